@@ -44,7 +44,7 @@ fn node_of_a_lab_passes_all_checks() -> Result<()> {
     ensure!(host.can_load && host.cpus > 0 && host.memlock.is_none_or(|bytes| bytes > 0), "{host:?}");
     let wakeups = host.wakeups.context("the wakeup latency was not measured")?;
     ensure!(wakeups.p50_us <= wakeups.p99_us && wakeups.p99_us <= wakeups.max_us && wakeups.max_us > 0, "{wakeups:?}");
-    let findings = doctor::judge(&facts);
+    let findings = doctor::evaluate(&facts);
     ensure!(has_finding(&findings, Level::Ok, "native XDP"), "{findings:#?}");
     ensure!(has_finding(&findings, Level::Note, "itself sends to a VIP are not seen"), "{findings:#?}");
     Ok(())
@@ -61,7 +61,7 @@ fn wrong_settings_of_a_node_are_found() -> Result<()> {
         std::fs::write("/proc/sys/net/ipv4/conf/eth0/rp_filter", "0")?;
         Ok(())
     })??;
-    let findings = doctor::judge(&gather_facts(&lab, "n1", TestMode::Look)?);
+    let findings = doctor::evaluate(&gather_facts(&lab, "n1", TestMode::Look)?);
     for text in ["IPv4 forwarding is off", "rp_filter is strict"] {
         ensure!(has_finding(&findings, Level::Warning, text), "not found: {text}: {findings:#?}");
     }
@@ -85,7 +85,7 @@ fn missing_settings_of_a_backend_are_found_and_fixed() -> Result<()> {
         path_heartbeat_key: None,
     };
     let host = lab.host("b1")?;
-    let check = || -> Result<Vec<Finding>> { Ok(backend::judge(&decap, &host.run(|| backend::gather("eth0"))??)) };
+    let check = || -> Result<Vec<Finding>> { Ok(backend::evaluate(&decap, &host.run(|| backend::gather("eth0"))??)) };
     let is_local = |findings: &[Finding], vip: &str| {
         findings.iter().any(|finding| finding.subject == vip && finding.level == Level::Ok)
     };

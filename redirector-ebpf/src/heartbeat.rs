@@ -23,7 +23,7 @@
 //! | 72..80 | digest of its pools' tables |
 //! | 80 | its health score, 0 to 100 |
 //! | 81 | its load in per cent, 0 to 100 |
-//! | 82 | its shed level, 0 to 3; plus 128 if it asks for [headless forwarding](crate::pipeline::relay) |
+//! | 82 | its shed level, 0 to 3; plus 128 if it asks for [headless forwarding](crate::pipeline::headless) |
 //! | 83 | 0 |
 //! | 84..88 | age of its agent's last update, in milliseconds |
 //! | 88..120 | nodes that the sender sees alive, one bit for each id, lowest id first |
@@ -240,7 +240,7 @@ impl Heartbeat {
             health: detail as u8,
             load: (detail >> 8) as u8,
             shed: (detail >> 16) as u8 & 0x7f,
-            asks_for_relay: detail >> 23 & 1 == 1,
+            requests_headless: detail >> 23 & 1 == 1,
             agent_age: (detail >> 32) as u32,
         }
     }

@@ -28,7 +28,7 @@ pub trait PathLivenessTables {
 
 /// Whether enough requests over a path monitor are without a reply, and the timeout has passed.
 #[inline(always)]
-pub fn is_silent(tx: &PathMonitorTx, rx: &PathMonitorRx, now: u64) -> bool {
+pub fn is_timed_out(tx: &PathMonitorTx, rx: &PathMonitorRx, now: u64) -> bool {
     let (sequence, answered, multiplier) = (tx.sequence.load(), rx.answered.load(), tx.multiplier.load());
     if answered == 0 || multiplier == 0 || sequence < answered || sequence - answered < multiplier {
         return false;
@@ -51,7 +51,7 @@ pub fn update_alive_bit<T: PathLivenessTables>(tables: &T, position: u32, now: u
     let mut on = alive_epoch != 0 && latch.alive_epoch.load() != u64::from(alive_epoch);
     if on && can_suspect {
         let fails = has_no_carrier
-            || monitor != NO_MONITOR && is_silent(tables.monitor_tx(monitor)?, tables.monitor_rx(monitor)?, now);
+            || monitor != NO_MONITOR && is_timed_out(tables.monitor_tx(monitor)?, tables.monitor_rx(monitor)?, now);
         if fails {
             latch.at.store(now);
             latch.alive_epoch.store(u64::from(alive_epoch));

@@ -44,11 +44,11 @@ pub const AGENT_TIMEOUT: u64 = 5_000_000_000;
 const AGENT_RESTART_TIME: u64 = 2_000_000_000;
 
 /// A peer gets relayed packets only while its agent's last update is younger than this, milliseconds.
-const RELAY_AGENT_AGE_MS: u32 = 500;
+const HEADLESS_AGENT_AGE_MS: u32 = 500;
 
 /// Time for the last flows of headless forwarding to end their handshakes and to be copied, nanoseconds. It is the
 /// default of `tcp_syn`.
-pub const AFTER_RELAY: u64 = 60_000_000_000;
+pub const AFTER_HEADLESS: u64 = 60_000_000_000;
 
 /// The tables that the check reads and writes.
 pub trait PeerLivenessTables {
@@ -83,7 +83,7 @@ pub fn shed_level(node: &LocalNode, status: &LocalStatus, now: u64) -> u8 {
 /// It counts from the last response, since the peer's next one is due an interval later. It also counts from the first
 /// unanswered request, since this node may have paused before.
 #[inline(always)]
-pub fn is_silent(config: &HeartbeatConfig, tx: &LinkTx, rx: &LinkRx, now: u64) -> bool {
+pub fn is_timed_out(config: &HeartbeatConfig, tx: &LinkTx, rx: &LinkRx, now: u64) -> bool {
     if tx.down.load() != 0 {
         return true;
     }
@@ -108,12 +108,12 @@ pub fn begin_round<W: PeerLivenessTables>(tables: &W, now: u64) -> Option<bool> 
     timer.tick(now);
     timer.rounds.store(timer.rounds.load() + 1);
     timer.alive.store(0);
-    timer.silent.store(0);
-    timer.is_relay_asked.store(0);
+    timer.unreachable.store(0);
+    timer.is_headless_requested.store(0);
     timer.is_agent_missing.store(0);
     let mut word = 0;
     while word < 4 {
-        timer.newly_silent[word].store(0);
+        timer.newly_unreachable[word].store(0);
         timer.alive_for_peers[word].store(0);
         timer.next_alive[word].store(0);
         word += 1;
@@ -150,18 +150,18 @@ pub fn check_peer<W: PeerLivenessTables>(tables: &W, index: u32) -> Option<()> {
     let links = timer.links.load();
     let (replying, has_carrier, has_restarted) =
         (links & INTERFACE_BITS, links >> CARRIER & INTERFACE_BITS != 0, links & RESTARTED != 0);
-    let silent = replying == 0;
+    let unreachable = replying == 0;
     if has_carrier {
         timer.alive.store(timer.alive.load() + 1);
-        if silent {
-            timer.silent.store(timer.silent.load() + 1);
+        if unreachable {
+            timer.unreachable.store(timer.unreachable.load() + 1);
         }
     }
     if timer.is_agent_stalled.load() != 0 {
         collect_view_of(tables, tracked, node);
     }
-    if silent || has_restarted {
-        set(&timer.newly_silent, node);
+    if unreachable || has_restarted {
+        set(&timer.newly_unreachable, node);
     }
     let current = tables.egress_interface(node)?;
     let egress = if replying >> preferred_interface & 1 == 1 {
@@ -170,7 +170,7 @@ pub fn check_peer<W: PeerLivenessTables>(tables: &W, index: u32) -> Option<()> {
         u64::from(replying.trailing_zeros())
     };
     // Does not write an unchanged value, since packets read the same cache line.
-    if !silent && current.load() != egress {
+    if !unreachable && current.load() != egress {
         current.store(egress);
     }
     Some(())
@@ -178,36 +178,36 @@ pub fn check_peer<W: PeerLivenessTables>(tables: &W, index: u32) -> Option<()> {
 
 /// Records whether a peer asks for headless forwarding, and whether it could serve the forwarded packets.
 #[inline(always)]
-fn collect_relay_request<W: PeerLivenessTables>(tables: &W, node: u8) -> Option<()> {
+fn collect_headless_request<W: PeerLivenessTables>(tables: &W, node: u8) -> Option<()> {
     let (config, timer) = (tables.heartbeat_config()?, tables.timer_state()?);
     let rx = tables.link_rx(link(node, tables.egress_interface(node)?.load() as u8))?;
     let status = NodeStatus::of(rx.node_status.load());
-    timer.is_relay_asked.store(timer.is_relay_asked.load() | u64::from(status.asks_for_relay));
-    if is_overdue(config, &rx.at, timer.now.load()) || status.agent_age >= RELAY_AGENT_AGE_MS {
+    timer.is_headless_requested.store(timer.is_headless_requested.load() | u64::from(status.requests_headless));
+    if is_overdue(config, &rx.at, timer.now.load()) || status.agent_age >= HEADLESS_AGENT_AGE_MS {
         timer.is_agent_missing.store(1);
     }
     Some(())
 }
 
-/// Decides whether this node uses [headless forwarding](crate::pipeline::relay), after all peers have been checked.
+/// Decides whether this node uses [headless forwarding](crate::pipeline::headless), after all peers have been checked.
 ///
 /// Headless forwarding begins without an agent. It lasts while a peer asks for it, since a new agent lacks the
 /// forwarded flows. It begins only after all peers have noticed that the agent is gone, so two nodes never forward to
 /// each other.
 ///
-/// Forwarded flows may be missing for [`AFTER_RELAY`] more. That time starts again while an agent is missing, since
+/// Forwarded flows may be missing for [`AFTER_HEADLESS`] more. That time starts again while an agent is missing, since
 /// only agents copy flows.
 #[inline(always)]
-pub fn update_relay<W: PeerLivenessTables>(tables: &W) -> Option<()> {
+pub fn update_headless<W: PeerLivenessTables>(tables: &W) -> Option<()> {
     let (config, timer, status) = (tables.heartbeat_config()?, tables.timer_state()?, tables.local_status()?);
-    let noticed_ns = u64::from(RELAY_AGENT_AGE_MS) * 1_000_000 + 2 * u64::from(config.multiplier) * config.interval;
+    let noticed_ns = u64::from(HEADLESS_AGENT_AGE_MS) * 1_000_000 + 2 * u64::from(config.multiplier) * config.interval;
     let is_agent_away = timer.now.load().saturating_sub(status.agent.load()) > noticed_ns;
     let is_agent_missing = timer.is_agent_missing.load() != 0;
-    let may_relay = timer.is_relay.load() != 0 || is_agent_away;
-    let is_relay = may_relay && timer.is_relay_asked.load() != 0 && !is_agent_missing;
-    timer.is_relay.store(u64::from(is_relay));
-    if is_relay || timer.has_relayed() && (is_agent_away || is_agent_missing) {
-        timer.relayed_until.store(timer.now.load() + AFTER_RELAY);
+    let may_be_headless = timer.is_headless.load() != 0 || is_agent_away;
+    let is_headless = may_be_headless && timer.is_headless_requested.load() != 0 && !is_agent_missing;
+    timer.is_headless.store(u64::from(is_headless));
+    if is_headless || timer.was_headless() && (is_agent_away || is_agent_missing) {
+        timer.headless_flows_until.store(timer.now.load() + AFTER_HEADLESS);
     }
     Some(())
 }
@@ -265,7 +265,7 @@ fn check_links<W: PeerLivenessTables>(tables: &W, tracked: &TrackedPeerCell, nod
     while interface < INTERFACES_MAX as u8 {
         if ports >> interface & 1 == 1 {
             let (tx, rx) = (tables.link_tx(link(node, interface))?, tables.link_rx(link(node, interface))?);
-            if !is_silent(config, tx, rx, timer.now.load()) {
+            if !is_timed_out(config, tx, rx, timer.now.load()) {
                 timer.links.store(timer.links.load() | 1 << interface);
             }
             if tx.down.load() == 0 {
@@ -285,17 +285,17 @@ fn check_links<W: PeerLivenessTables>(tables: &W, tracked: &TrackedPeerCell, nod
 #[inline(always)]
 pub fn decide_round<W: PeerLivenessTables>(tables: &W, can_suspect: bool) -> Option<()> {
     let (config, timer) = (tables.heartbeat_config()?, tables.timer_state()?);
-    let (alive, silent, now) = (timer.alive.load(), timer.silent.load(), timer.now.load());
+    let (alive, unreachable, now) = (timer.alive.load(), timer.unreachable.load(), timer.now.load());
     let timeout = u64::from(config.multiplier) * config.interval;
-    let most_silent = alive >= 2 && silent * 2 > alive;
+    let most_unreachable = alive >= 2 && unreachable * 2 > alive;
     let mut verdict = can_suspect;
-    if !most_silent {
-        timer.most_silent_since.store(0);
+    if !most_unreachable {
+        timer.most_unreachable_since.store(0);
     } else {
-        if timer.most_silent_since.load() == 0 {
-            timer.most_silent_since.store(now);
+        if timer.most_unreachable_since.load() == 0 {
+            timer.most_unreachable_since.store(now);
         }
-        if now.saturating_sub(timer.most_silent_since.load()) < timeout {
+        if now.saturating_sub(timer.most_unreachable_since.load()) < timeout {
             timer.frozen.store(timer.frozen.load() + 1);
             verdict = false;
         }
@@ -316,9 +316,9 @@ pub fn update_alive_bit<W: PeerLivenessTables>(tables: &W, index: u32) -> Option
     if latch.alive_epoch.load() == u64::from(alive_epoch) {
         return Some(());
     }
-    let is_silent = timer.verdict.load() != 0 && is_set(&timer.newly_silent, node);
+    let is_timed_out = timer.verdict.load() != 0 && is_set(&timer.newly_unreachable, node);
     // After a late round, heartbeats may still wait in the receive queue.
-    if is_silent || timer.now.load() >= timer.hold_until.load() && is_suspect_for_peers(timer, node) {
+    if is_timed_out || timer.now.load() >= timer.hold_until.load() && is_suspect_for_peers(timer, node) {
         latch.at.store(timer.now.load());
         latch.alive_epoch.store(u64::from(alive_epoch));
         return Some(());
@@ -328,7 +328,7 @@ pub fn update_alive_bit<W: PeerLivenessTables>(tables: &W, index: u32) -> Option
         return Some(());
     }
     set(&timer.next_alive, node);
-    collect_relay_request(tables, node)
+    collect_headless_request(tables, node)
 }
 
 /// Returns whether this node has no agent, and has heard no peer for so long that it may be the last node.
@@ -355,7 +355,7 @@ pub fn round<W: PeerLivenessTables>(tables: &W, now: u64) -> Option<[u64; 4]> {
     (0..peers).try_for_each(|index| check_peer(tables, index))?;
     decide_round(tables, can_suspect)?;
     (0..peers).try_for_each(|index| update_alive_bit(tables, index))?;
-    update_relay(tables)?;
+    update_headless(tables)?;
     let alive = &tables.timer_state()?.next_alive;
     Some([alive[0].load(), alive[1].load(), alive[2].load(), alive[3].load()])
 }

@@ -59,7 +59,7 @@ reasons! {
     NatReply "nat-reply" Transmit "A reply of a backend, translated and sent to its client.";
     NatReplyViaKernel "nat-reply-via-kernel" Pass "A reply of a backend, translated and passed to the kernel for routing.";
     Forwarded "forwarded" Transmit "Forwarded to the slot's owner.";
-    ForwardedFinal "forwarded-final" Transmit "Forwarded to the slot's previous owner, or on a detour to the backend.";
+    ForwardedFinal "forwarded-final" Transmit "Forwarded to the slot's previous owner, or rerouted through a peer.";
     ArpReplySent "arp-reply-sent" Transmit "Replied to an ARP request for a VIP that this node holds.";
     NdReplySent "nd-reply-sent" Transmit "Replied to a neighbour solicitation for a VIP that this node holds.";
     IcmpEchoReplySent "icmp-echo-reply-sent" Transmit "Replied to an echo request to a VIP.";
@@ -107,13 +107,13 @@ reasons! {
     HeartbeatUnknownSender "heartbeat-unknown-sender" Drop "A heartbeat from an unknown node, or for another one.";
     HeartbeatBadAuth "heartbeat-bad-auth" Drop "A heartbeat with an unknown key or a wrong authentication tag.";
     HeartbeatReplayed "heartbeat-replayed" Drop "A repeated heartbeat, or a reply that matches no recent request.";
-    Drill "drill" Drop "This node is silent for a drill.";
+    Drill "drill" Drop "This node is unreachable for a drill.";
     Decapsulated "decapsulated" Pass "A tunnel packet, decapsulated for this host.";
     FlowInsertLimit "flow-insert-limit" Pass "A flow was served but not inserted, because of the insert limit.";
     FlowBucketFull "flow-bucket-full" Pass "A flow was served but not inserted: both its buckets are full.";
     FlowEvicted "flow-evicted" Pass "A new flow replaced an unassured or expired one.";
     FlowInserted "flow-inserted" Pass "A new flow was inserted.";
-    NoPathAlive "no-path-alive" Pass "No path of the backend is alive; a detour or the fallback path was used.";
+    NoPathAlive "no-path-alive" Pass "No path of the backend is alive; the packet was rerouted or took the fallback path.";
     FlowEventLost "flow-event-lost" Pass "A flow event was lost: the ring buffer to the agent is full.";
     FlowReset "flow-reset" Pass "The backend of a TCP flow is down; its client got a reset.";
     FlowRedispatched "flow-redispatched" Pass "A new flow got another backend, since its own is suspect or closed.";

@@ -46,7 +46,7 @@ fn is_unreachable(lab: &Lab, from: &str, to: u8) -> Result<bool> {
 }
 
 #[test]
-fn killed_node_is_silent_and_keeps_its_carrier() -> Result<()> {
+fn killed_node_is_unreachable_and_keeps_its_carrier() -> Result<()> {
     for (fabric, name) in FABRICS {
         let (lab, _servers) = lab_with_echo(fabric, &format!("dead{name}"))?;
         let mut sleep = lab.host("n1")?.command("sleep");
@@ -334,9 +334,9 @@ fn stream_through_outage_of_n1(lab: &Lab, stream: &Stream) -> Result<StreamRepor
     wait_for_datagrams(&streaming, 200)?;
     lab.unplug("n1")?;
     wait_for_datagrams(&streaming, OUTAGE.as_millis() as u64)?;
-    wait_until("the stream reports the gap of n1", || streaming.silence() >= OUTAGE)?;
+    wait_until("the stream reports the gap of n1", || streaming.reply_age() >= OUTAGE)?;
     lab.plug("n1")?;
-    wait_until("all flows get replies again", || streaming.silence() < OUTAGE)?;
+    wait_until("all flows get replies again", || streaming.reply_age() < OUTAGE)?;
     streaming.finish()
 }
 

@@ -49,7 +49,7 @@ pub(crate) struct Checks {
     /// Unanswered heartbeats, by sender and peer.
     requests: BTreeMap<(NodeId, NodeId), VecDeque<SentHeartbeat>>,
     /// Responses that arrived while their receiver was paused: nonce, and the latest time of delivery.
-    waiting_answers: BTreeMap<(NodeId, NodeId), Vec<(u64, u64)>>,
+    waiting_responses: BTreeMap<(NodeId, NodeId), Vec<(u64, u64)>>,
     /// Digest of each committed state, by version.
     states: BTreeMap<LogIndex, u64>,
     /// Digest of the Maglev tables, by the versions in which the pools last changed.
@@ -82,7 +82,7 @@ impl Checks {
     pub(super) fn forget(&mut self, id: NodeId) {
         self.slots.remove(&id);
         self.requests.retain(|(sender, _), _| *sender != id);
-        self.waiting_answers.retain(|(sender, _), _| *sender != id);
+        self.waiting_responses.retain(|(sender, _), _| *sender != id);
     }
 
     pub(super) fn record_request(&mut self, sender: NodeId, peer: NodeId, request: SentHeartbeat) {
@@ -93,7 +93,7 @@ impl Checks {
         }
     }
 
-    pub(super) fn record_answer(&mut self, sender: NodeId, peer: NodeId, nonce: u64) {
+    pub(super) fn record_response(&mut self, sender: NodeId, peer: NodeId, nonce: u64) {
         if let Some(all) = self.requests.get_mut(&(sender, peer))
             && let Some(at) = all.iter().position(|sent| sent.nonce == nonce)
         {
@@ -101,17 +101,17 @@ impl Checks {
         }
     }
 
-    pub(super) fn record_waiting_answer(&mut self, sender: NodeId, peer: NodeId, nonce: u64, until: u64) {
-        self.waiting_answers.entry((sender, peer)).or_default().push((nonce, until));
+    pub(super) fn record_waiting_response(&mut self, sender: NodeId, peer: NodeId, nonce: u64, until: u64) {
+        self.waiting_responses.entry((sender, peer)).or_default().push((nonce, until));
     }
 
     /// Returns whether a response still waits for delivery. It does not count if a later one has arrived, or if it
     /// was lost in its last millisecond.
-    fn has_waiting_answer(&mut self, sender: NodeId, peer: NodeId, now: u64) -> bool {
-        let Some(answers) = self.waiting_answers.get_mut(&(sender, peer)) else { return false };
-        answers.retain(|(_, until)| *until >= now);
+    fn has_waiting_response(&mut self, sender: NodeId, peer: NodeId, now: u64) -> bool {
+        let Some(responses) = self.waiting_responses.get_mut(&(sender, peer)) else { return false };
+        responses.retain(|(_, until)| *until >= now);
         let sent = self.requests.get(&(sender, peer));
-        answers.iter().any(|(nonce, _)| sent.is_some_and(|all| all.iter().any(|sent| sent.nonce == *nonce)))
+        responses.iter().any(|(nonce, _)| sent.is_some_and(|all| all.iter().any(|sent| sent.nonce == *nonce)))
     }
 
     pub(super) fn acknowledged(&mut self, index: LogIndex, version: ConfigVersion, text: String) {
@@ -250,7 +250,7 @@ impl World {
         });
         let due = watch.multiplier as usize;
         let sent = self.checks.requests.get(&(host.id, peer));
-        let is_silent = sent.is_some_and(|sent| {
+        let is_timed_out = sent.is_some_and(|sent| {
             let age = |place: usize| sent.get(place).map_or(0, |sent| time.saturating_sub(sent.at));
             let long = (due as u64 - 1) * watch.interval + watch.reply_timeout_ns;
             sent.len() >= due && age(0) + MS >= long && age(due - 1) + MS >= watch.reply_timeout_ns
@@ -267,16 +267,16 @@ impl World {
             && is_overdue(plane.board.heard(peer, 0).at.load())
             && self.hosts.iter().any(|other| is_witness(other.id));
         let id = host.id;
-        let waits = self.checks.has_waiting_answer(id, peer, self.now);
+        let waits = self.checks.has_waiting_response(id, peer, self.now);
         self.checks.mix(u64::from(id.0) << 8 | u64::from(peer.0));
         self.summary.suspicions += 1;
         if rejoined || follows_peers {
             return;
         }
-        if !is_silent {
+        if !is_timed_out {
             self.checks.fail(format_args!("n{id} suspects n{peer} without enough unanswered heartbeats"));
         } else if waits {
-            self.checks.fail(format_args!("n{id} suspects n{peer}, although an answer waits for delivery"));
+            self.checks.fail(format_args!("n{id} suspects n{peer}, although a response waits for delivery"));
         }
     }
 

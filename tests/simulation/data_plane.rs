@@ -38,7 +38,7 @@ pub struct Board {
     heard: Arc<[LinkRx]>,
     watched: Vec<TrackedPeerCell>,
     latches: Vec<SuspectLatch>,
-    ways: Vec<SharedU64>,
+    peer_egress: Vec<SharedU64>,
     pulse: TimerState,
 }
 
@@ -110,7 +110,7 @@ impl PeerLivenessTables for Timer<'_> {
     }
 
     fn egress_interface(&self, node: u8) -> Option<&SharedU64> {
-        self.0.ways.get(usize::from(node))
+        self.0.peer_egress.get(usize::from(node))
     }
 }
 
@@ -165,7 +165,7 @@ impl Plane {
             heard: memory.heard.clone(),
             watched: (0..NODES).map(|_| TrackedPeerCell::default()).collect(),
             latches: (0..NODES).map(|_| SuspectLatch::default()).collect(),
-            ways: (0..NODES).map(|_| SharedU64::default()).collect(),
+            peer_egress: (0..NODES).map(|_| SharedU64::default()).collect(),
             pulse: TimerState::default(),
         };
         Self { tables: SimulatedTables { memory, bug }, board, me: config.node.id }
@@ -190,7 +190,7 @@ impl Plane {
         let Some(words) = round(&Timer(&self.board, watch), now) else { return Vec::new() };
         if let Some(timer) = Timer(&self.board, watch).timer_state() {
             let node = &mut self.tables.memory.desired.node;
-            (node.is_relay, node.has_relayed) = (timer.is_relay.load() as u8, timer.has_relayed().into());
+            (node.is_headless, node.was_headless) = (timer.is_headless.load() as u8, timer.was_headless().into());
         }
         let mut alive = AliveNodes { words };
         alive.set(self.me.0, true);

@@ -45,7 +45,7 @@ pub enum Fault {
     /// The agent of the VIP holder's successor is killed, and the holder fails.
     KillHolderAndNextAgent,
     /// The VIP holder's NIC towards the clients is dead. Its heartbeats go on.
-    DeadCard,
+    DeadNic,
     /// A node reaches no backend, and its checks have noticed that.
     CutFromBackends,
 }
@@ -67,7 +67,7 @@ const ALL: [Fault; 18] = [
     Fault::Storm,
     Fault::KillAllButOne,
     Fault::KillHolderAndNextAgent,
-    Fault::DeadCard,
+    Fault::DeadNic,
     Fault::CutFromBackends,
 ];
 
@@ -126,7 +126,7 @@ impl World {
                     self.hosts[usize::from(holder) - 1].power_off(self.now);
                 }
             }
-            Fault::DeadCard => self.segment.dead_card = self.segment.dead_card.or(self.holders().first().copied()),
+            Fault::DeadNic => self.segment.dead_nic = self.segment.dead_nic.or(self.holders().first().copied()),
             Fault::CutFromBackends => {
                 if let Some(plane) = &mut self.hosts[at].plane {
                     let memory = &mut plane.tables.memory;
@@ -185,7 +185,7 @@ impl World {
 
     pub(super) fn heal(&mut self) {
         self.network.heal();
-        self.segment.dead_card = None;
+        self.segment.dead_nic = None;
         for at in 0..self.hosts.len() {
             let host = &mut self.hosts[at];
             host.disk.set_full(false);
@@ -196,7 +196,7 @@ impl World {
             for bytes in waiting {
                 // The second to last byte of a node's MAC address is its id.
                 let from = NodeId(bytes[10]);
-                self.checks.record_waiting_answer(id, from, answered_nonce(&bytes), self.now + 3 * MS);
+                self.checks.record_waiting_response(id, from, answered_nonce(&bytes), self.now + 3 * MS);
                 self.network.send_frame(from, id, &bytes, self.now + self.random.number() % (2 * MS), &mut self.random);
             }
             self.start(at);

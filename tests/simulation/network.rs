@@ -22,7 +22,7 @@ pub enum Content {
     /// A batch of flows, with its sequence number.
     Batch(u64, Vec<u8>),
     /// The response to a batch.
-    Answer(u64, Vec<u8>),
+    Response(u64, Vec<u8>),
 }
 
 /// A transmission on its way.

@@ -15,7 +15,7 @@ const MAX_OUTAGE: u64 = 2 * SECOND;
 #[derive(Default)]
 pub(crate) struct Segment {
     /// The node whose NIC in this segment is dead. Its heartbeats use another one.
-    pub dead_card: Option<NodeId>,
+    pub dead_nic: Option<NodeId>,
     /// The node that clients send to: the last one whose announcement they got.
     announcer: Option<NodeId>,
     /// When the VIP was last served, or could not be.
@@ -24,7 +24,7 @@ pub(crate) struct Segment {
 
 impl World {
     fn is_on_segment(&self, host: &Host) -> bool {
-        host.forwards() && self.segment.dead_card != Some(host.id)
+        host.forwards() && self.segment.dead_nic != Some(host.id)
     }
 
     fn hears(&self, from: usize, to: usize) -> bool {

@@ -41,8 +41,8 @@ fn reported(view: &[u8], from: &[u8]) -> (u8, SelfState) {
     let config = configuration(ME, ME, ForwardMode::Mac);
     let key = config.cluster.key.expect("the test configuration has a key").0;
     let mut plane = Plane::new(&config, InjectedBug::None);
-    let desired =
-        compile(&config, key, &node::links(&config), plane.tables.memory.desired.registry.clone()).expect("the test configuration is valid");
+    let desired = compile(&config, key, &node::links(&config), plane.tables.memory.desired.registry.clone())
+        .expect("the test configuration is valid");
     let mut controller = LivenessController::new(NodeId(ME));
     let host = Host { boot_id: 1, next_incarnation: || Ok(INCARNATION), time: Time::ZERO };
     let keys = [heartbeat_key(key, 0)];

@@ -24,12 +24,12 @@ impl World {
                 self.opened += 1;
                 self.connections[at] = Connection::new(self.opened, self.now, &mut self.random);
             }
-            let fit: Vec<NodeId> =
+            let eligible: Vec<NodeId> =
                 self.hosts.iter().filter(|host| host.forwards() && host.is_serving).map(|host| host.id).collect();
-            if fit.is_empty() {
+            if eligible.is_empty() {
                 continue;
             }
-            let entry = self.random.pick(&fit);
+            let entry = self.random.pick(&eligible);
             self.send(at, entry);
         }
     }
@@ -52,7 +52,7 @@ impl World {
             match done.reason {
                 Reason::Served if !plane.tables.memory.paths_off.is_empty() => {
                     self.summary.lost += 1;
-                    return self.check_detour(&visited);
+                    return self.check_reroute(&visited);
                 }
                 Reason::Served => {
                     let backend = plane.backend(done.context.backend).unwrap_or_default().to_owned();
@@ -85,7 +85,7 @@ impl World {
     }
 
     /// Checks that a node without a path to the backend reroutes the packets of clients, if all peers are healthy.
-    fn check_detour(&mut self, visited: &[NodeId]) {
+    fn check_reroute(&mut self, visited: &[NodeId]) {
         let is_only_fault = self.hosts.iter().all(Host::is_agent_running) && self.has_recovered();
         if is_only_fault && visited.len() == 1 {
             self.checks.fail(format_args!("n{} sent a packet over a dead path", visited[0]));
@@ -112,10 +112,10 @@ impl World {
             self.checks.mix(u64::from(node.0) << 24 | connection as u64);
         }
         let mut planes = visited.iter().filter_map(|node| self.hosts[usize::from(*node) - 1].plane.as_ref());
-        let has_detour = planes.any(|plane| {
-            !plane.tables.memory.paths_off.is_empty() || plane.tables.memory.desired.node.has_relayed != 0
+        let has_reroute = planes.any(|plane| {
+            !plane.tables.memory.paths_off.is_empty() || plane.tables.memory.desired.node.was_headless != 0
         });
-        if visited.len() > 3 + usize::from(has_detour) || visits_node_twice && !has_detour {
+        if visited.len() > 3 + usize::from(has_reroute) || visits_node_twice && !has_reroute {
             self.checks.fail(format_args!("a packet took the route {visited:?}"));
         }
     }

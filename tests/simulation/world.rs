@@ -281,7 +281,7 @@ impl World {
                     if (is_replied || done.reason == Reason::HeartbeatAccepted)
                         && known == u64::from(heartbeat(&bytes).incarnation())
                     {
-                        self.checks.record_answer(to, from, answered_nonce(&bytes));
+                        self.checks.record_response(to, from, answered_nonce(&bytes));
                     }
                 }
                 content => {
@@ -289,12 +289,12 @@ impl World {
                     match content {
                         Content::Message(bytes) => agent.handle_message(plane, from, &bytes, time),
                         Content::Batch(sequence, bytes) => {
-                            let answer = agent.handle_batch(plane, from, &bytes, time);
-                            let answer = Content::Answer(sequence, answer);
-                            self.network.send(to, from, answer, at, &mut self.random);
+                            let response = agent.handle_batch(plane, from, &bytes, time);
+                            let response = Content::Response(sequence, response);
+                            self.network.send(to, from, response, at, &mut self.random);
                         }
-                        Content::Answer(sequence, bytes) => {
-                            agent.handle_batch_answer(plane, from, sequence, &bytes, time)
+                        Content::Response(sequence, bytes) => {
+                            agent.handle_batch_response(plane, from, sequence, &bytes, time)
                         }
                         Content::Frame(_) => {}
                     }
@@ -363,7 +363,7 @@ impl World {
                 }
                 AgentOutput::Probe(vip) => self.probe(at, vip),
                 AgentOutput::Announce(vip) => self.announce(at, vip),
-                AgentOutput::ProposalResult(change, answer) => self.handle_proposal_result(at, change, answer),
+                AgentOutput::ProposalResult(change, response) => self.handle_proposal_result(at, change, response),
             }
         }
     }
@@ -373,11 +373,11 @@ impl World {
         &mut self,
         at: usize,
         number: u64,
-        answer: Result<redirector_cluster::raft::driver::CommitResult, ProposeError>,
+        response: Result<redirector_cluster::raft::driver::CommitResult, ProposeError>,
     ) {
         let Some(mut change) = self.changes.remove(&number) else { return };
         let id = self.hosts[at].id;
-        match answer {
+        match response {
             Ok(done) => {
                 self.log(format_args!("change {number} is version {} at {}", done.version, done.index));
                 self.checks.acknowledged(done.index, done.version, change.text);

@@ -23,8 +23,8 @@ use redirector_ebpf::tables::path_monitor::{MONITORS, PathMonitorConfig, PathMon
 use redirector_ebpf::tables::service_cache::{LISTED_WORDS, SETS, ServiceCacheSet};
 use redirector_ebpf::tables::trace::{CapturedPacket, PackedTrace, TraceFilter};
 use redirector_ebpf::tables::{
-    AliveNodes, BUDGETS as RATE_LIMIT_COUNT, Backend, Bucket, ClosedService, Diversion, FlowRecord4, FlowRecord6,
-    FragmentKey, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, Path, PathTcpStats, Pool, Route, SegmentId,
+    AliveNodes, BUDGETS as RATE_LIMIT_COUNT, Backend, Bucket, ClosedService, FlowRecord4, FlowRecord6, FragmentKey,
+    LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, Path, PathTcpStats, Pool, PoolOverride, Route, SegmentId,
     Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
 };
 
@@ -153,7 +153,7 @@ pub(crate) static ROUTE_CACHE: PerCpuArray<CachedRoute, { 1 << ROUTE_CACHE_BITS 
 
 /// Pool overrides, by service. Written by the agent.
 #[btf_map]
-pub(crate) static DIVERSIONS: Array<Diversion, 1> = Array::new();
+pub(crate) static POOL_OVERRIDES: Array<PoolOverride, 1> = Array::new();
 
 /// Pools. Written by the agent.
 #[btf_map]

@@ -4,7 +4,9 @@ use aya_ebpf::programs::XdpContext;
 use redirector_ebpf::abi::program;
 use redirector_ebpf::packet::Frame;
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
-use redirector_ebpf::pipeline::{PacketContext, admission, canary, detour, mark, neighbour, path, redispatch, relay};
+use redirector_ebpf::pipeline::{
+    PacketContext, admission, canary, headless, mark, neighbour, path, redispatch, reroute,
+};
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::trace::switch;
 use redirector_ebpf::tables::{ForwardedBy, Tables, XdpInterface};
@@ -50,18 +52,18 @@ fn find_pool(ctx: &XdpContext) -> u32 {
 
 /// Finds the node to which the current packet is rerouted. Not inlined, since it needs stack.
 #[inline(never)]
-fn find_detour(ctx: &XdpContext) -> u32 {
+fn find_reroute_target(ctx: &XdpContext) -> u32 {
     let Some(context) = maps::PACKET_CONTEXT.get_ptr(0) else { return 0 };
     // SAFETY: as above.
-    detour::find_detour(&MapTables::new(ctx), unsafe { &*context }).into()
+    reroute::find_reroute_target(&MapTables::new(ctx), unsafe { &*context }).into()
 }
 
 /// Finds the node to which a headless node forwards the current packet. Not inlined, since it needs stack.
 #[inline(never)]
-fn find_relay_target(ctx: &XdpContext) -> u32 {
+fn find_headless_target(ctx: &XdpContext) -> u32 {
     let Some(context) = maps::PACKET_CONTEXT.get_ptr(0) else { return 0 };
     // SAFETY: as above.
-    relay::find_relay_target(&MapTables::new(ctx), unsafe { &*context })
+    headless::find_headless_target(&MapTables::new(ctx), unsafe { &*context })
 }
 
 /// Moves the current packet's flow to this backend. Separate from the search, since both together need too much stack.
@@ -140,13 +142,13 @@ impl Subprograms for MapTables<'_> {
     }
 
     #[inline(always)]
-    fn find_detour(&self, _: &PacketContext) -> u8 {
-        find_detour(self.ctx) as u8
+    fn find_reroute_target(&self, _: &PacketContext) -> u8 {
+        find_reroute_target(self.ctx) as u8
     }
 
     #[inline(always)]
-    fn find_relay_target(&self, _: &PacketContext) -> u32 {
-        find_relay_target(self.ctx)
+    fn find_headless_target(&self, _: &PacketContext) -> u32 {
+        find_headless_target(self.ctx)
     }
 
     #[inline(always)]

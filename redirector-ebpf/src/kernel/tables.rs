@@ -12,10 +12,10 @@ use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowRecord4, FlowReco
 use redirector_ebpf::tables::liveness::{TimerState, link};
 use redirector_ebpf::tables::path::alive;
 use redirector_ebpf::tables::{
-    AliveNodes, Backend, Bucket, ClosedService, DeniedKey, Diversion, ForwardedBy, FragmentKey, HeartbeatConfig,
-    LinkRx, LinkTx, LocalNode, LocalStatus, MaglevEntry, NatKey, NatSource, NeighbourKey, Path, PathMonitorConfig,
-    PathMonitorRx, PathMonitorTx, PathTcpStats, Pool, RateLimit, Route, SegmentId, Service, ServiceCacheSet,
-    ServiceKey, Slot, Tables, Traffic, Vip, XdpInterface,
+    AliveNodes, Backend, Bucket, ClosedService, DeniedKey, ForwardedBy, FragmentKey, HeartbeatConfig, LinkRx, LinkTx,
+    LocalNode, LocalStatus, MaglevEntry, NatKey, NatSource, NeighbourKey, Path, PathMonitorConfig, PathMonitorRx,
+    PathMonitorTx, PathTcpStats, Pool, PoolOverride, RateLimit, Route, SegmentId, Service, ServiceCacheSet, ServiceKey,
+    Slot, Tables, Traffic, Vip, XdpInterface,
 };
 
 use super::log::{self, ErrorKind};
@@ -140,8 +140,8 @@ impl Tables for MapTables<'_> {
     }
 
     #[inline(always)]
-    fn diversion(&self, service: u16) -> Option<&Diversion> {
-        maps::DIVERSIONS.get(u32::from(service))
+    fn pool_override(&self, service: u16) -> Option<&PoolOverride> {
+        maps::POOL_OVERRIDES.get(u32::from(service))
     }
 
     #[inline(always)]

@@ -118,7 +118,7 @@ extern "C" fn tick(_map: *mut c_void, _key: *mut u32, cell: *mut TimerCell) -> i
     let now = unsafe { aya_ebpf::helpers::bpf_ktime_get_ns() };
     let _ = round(now);
     let _ = check_paths();
-    let _ = peer_liveness::update_relay(&MapLiveness);
+    let _ = peer_liveness::update_headless(&MapLiveness);
     let _ = update_local_node(now);
     // SAFETY: the timer that called this function.
     let result = unsafe { bpf_timer_start(&raw mut (*cell).timer, ROUND, 0) };
@@ -168,21 +168,21 @@ fn update_local_node(now: u64) -> Option<()> {
         if target.read_volatile() != level {
             target.write_volatile(level);
         }
-        let is_silent = u8::from(MapLiveness.local_status()?.is_silent(now));
-        let target = &raw mut (*node).is_silent;
-        if target.read_volatile() != is_silent {
-            target.write_volatile(is_silent);
+        let is_in_drill = u8::from(MapLiveness.local_status()?.is_in_drill(now));
+        let target = &raw mut (*node).is_in_drill;
+        if target.read_volatile() != is_in_drill {
+            target.write_volatile(is_in_drill);
         }
         let timer = MapLiveness.timer_state()?;
-        let has_relayed = u8::from(timer.has_relayed());
-        let target = &raw mut (*node).has_relayed;
-        if target.read_volatile() != has_relayed {
-            target.write_volatile(has_relayed);
+        let was_headless = u8::from(timer.was_headless());
+        let target = &raw mut (*node).was_headless;
+        if target.read_volatile() != was_headless {
+            target.write_volatile(was_headless);
         }
-        let is_relay = timer.is_relay.load() as u8;
-        let target = &raw mut (*node).is_relay;
-        if target.read_volatile() != is_relay {
-            target.write_volatile(is_relay);
+        let is_headless = timer.is_headless.load() as u8;
+        let target = &raw mut (*node).is_headless;
+        if target.read_volatile() != is_headless {
+            target.write_volatile(is_headless);
         }
     }
     Some(())

@@ -12,7 +12,7 @@ use crate::tables::{BackendState, Service, Tables};
 #[inline(always)]
 pub fn find_pool<T: Tables>(tables: &T, context: &PacketContext) -> u16 {
     match &context.service {
-        Some(service) if service.is_diverted() => canary_pool(tables, service, context).unwrap_or(service.pool),
+        Some(service) if service.has_override() => canary_pool(tables, service, context).unwrap_or(service.pool),
         Some(service) => service.pool,
         None => 0,
     }
@@ -20,10 +20,11 @@ pub fn find_pool<T: Tables>(tables: &T, context: &PacketContext) -> u16 {
 
 #[inline(always)]
 fn canary_pool<T: Tables>(tables: &T, service: &Service, context: &PacketContext) -> Option<u16> {
-    let diversion = tables.diversion(service.id).filter(|diversion| diversion.canary_pool != 0)?;
-    let (pool, packet) = (diversion.canary_pool, &context.packet);
+    let pool_override = tables.pool_override(service.id).filter(|pool_override| pool_override.canary_pool != 0)?;
+    let (pool, packet) = (pool_override.canary_pool, &context.packet);
     let hash = maglev::entry_hash(service, &tables.node()?.hash_key, &packet.tuple, packet.v6, context.hash);
-    let is_in_share = (u32::from(hash.entropy()) * u32::from(WHOLE_SHARE)) >> 16 < u32::from(diversion.canary_share);
+    let is_in_share =
+        (u32::from(hash.entropy()) * u32::from(WHOLE_SHARE)) >> 16 < u32::from(pool_override.canary_share);
     if !is_in_share && !tables.lists_client(u32::from(service.id) | CANARY_CLIENTS, &packet.tuple.src) {
         return None;
     }

@@ -116,9 +116,9 @@ pub(super) fn follow_backend_state<'a, T: Tables>(
     let is_tcp = packet.tuple.protocol == protocol::TCP;
     // The flows of an entry that does not migrate are as old as they look.
     let is_new = || lookup.opens_flow(tables, packet) || !is_tcp && !lookup.maglev_entry.is_migrating();
-    let (backend, silence) = match decision {
+    let (backend, idle_s) = match decision {
         Decision::Known(_, found) | Decision::Reopened(_, found, _) => {
-            (found.entry.backend(), Some(found.entry.silence_s(tables.timestamp())))
+            (found.entry.backend(), Some(found.entry.idle_s(tables.timestamp())))
         }
         Decision::New(..) if is_new() => return (decision, true),
         Decision::New(_, backend, _) => (backend, None),
@@ -133,7 +133,7 @@ pub(super) fn follow_backend_state<'a, T: Tables>(
         backend => BackendState::from_number(backend.map_or(0, |backend| backend.state)),
     };
     let current = lookup.maglev_entry.backend();
-    match (old_flow::rule(state, PacketOf::of(packet), silence), decision) {
+    match (old_flow::rule(state, PacketOf::of(packet), idle_s), decision) {
         // A fenced database keeps its locks until it learns that the client has gone.
         (OldFlow::Reset, Decision::Known(..)) if state == BackendState::Fenced && packet.is_rst() => (decision, false),
         (OldFlow::Reset, Decision::Known(location, found)) => (Decision::Reset(Some((location, found))), false),
@@ -147,7 +147,7 @@ pub(super) fn follow_backend_state<'a, T: Tables>(
             (Decision::Reopened(location, found, current), true)
         }
         // The flow is closed, so its new connection need not stay. But a FIN or RST may be forged, too.
-        (OldFlow::Stays, Decision::Reopened(location, found, _)) if silence < Some(old_flow::SILENCE_S) => {
+        (OldFlow::Stays, Decision::Reopened(location, found, _)) if idle_s < Some(old_flow::MIN_IDLE_S) => {
             (Decision::Reopened(location, found, backend), true)
         }
         _ => (decision, packet.is_syn()),

@@ -67,7 +67,7 @@ pub(super) fn select_path<T: Subprograms>(
 ) -> StageResult<Destination> {
     let backend = tables.backend(id).ok_or(Reason::NoBackend)?;
     // An old flow may have a backend of the service's previous pool.
-    if id == 0 || backend.pool != service.pool && !context.has_flow_entry && !service.is_diverted() {
+    if id == 0 || backend.pool != service.pool && !context.has_flow_entry && !service.has_override() {
         return Err(Reason::NoBackend);
     }
     context.backend = id;

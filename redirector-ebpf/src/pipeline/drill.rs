@@ -14,8 +14,8 @@ const BFD_PORTS: [u16; 2] = [3784, 4784];
 
 /// Whether a drill makes this node unreachable.
 #[inline(always)]
-pub fn is_silent<T: Tables>(tables: &T) -> bool {
-    tables.node().is_some_and(|node| node.is_silent != 0)
+pub fn is_in_drill<T: Tables>(tables: &T) -> bool {
+    tables.node().is_some_and(|node| node.is_in_drill != 0)
 }
 
 /// Drops a client's packet, and records when. The last one marks the end of the gap.

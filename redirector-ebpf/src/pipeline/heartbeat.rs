@@ -78,7 +78,7 @@ fn try_process<T: Tables>(tables: &T, heartbeat: &mut Heartbeat) -> Result<Reaso
         return super::path_heartbeat::receive(tables, heartbeat);
     }
     let node = tables.node().ok_or(Reason::TablesMissing)?;
-    if node.is_silent != 0 {
+    if node.is_in_drill != 0 {
         return Err(Reason::Drill);
     }
     let config = tables.heartbeat_config().ok_or(Reason::TablesMissing)?;

@@ -38,21 +38,21 @@ pub fn entry_hash(service: &Service, key: &HashKey, tuple: &Tuple, v6: bool, has
 /// # Errors
 /// [`Reason::TablesMissing`] if `pool` or its table is missing. A missing previous pool is ignored.
 #[inline(always)]
-pub fn find_with_home<T: Tables>(
+pub fn find_with_previous_pool<T: Tables>(
     tables: &T,
     service: &Service,
     pool: u16,
     hash: FlowHash,
 ) -> StageResult<MaglevLookup> {
     let mut lookup = find(tables, &Service { pool, ..*service }, hash)?;
-    if service.is_diverted()
-        && let Some(diversion) = tables.diversion(service.id)
-        && diversion.home_pool != pool
-        && let Ok(home) = find(tables, &Service { pool: diversion.home_pool, ..*service }, hash)
+    if service.has_override()
+        && let Some(pool_override) = tables.pool_override(service.id)
+        && pool_override.previous_pool != pool
+        && let Ok(in_previous_pool) = find(tables, &Service { pool: pool_override.previous_pool, ..*service }, hash)
     {
-        let previous = home.maglev_entry.previous_backend();
+        let previous = in_previous_pool.maglev_entry.previous_backend();
         lookup.maglev_entry = MaglevEntry::new(lookup.maglev_entry.backend(), previous, false);
-        lookup.migrating_until = diversion.migrating_until;
+        lookup.migrating_until = pool_override.migrating_until;
     }
     Ok(lookup)
 }

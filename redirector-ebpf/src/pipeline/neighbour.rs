@@ -99,7 +99,7 @@ pub fn respond<F: Frame, T: Subprograms>(
 ) -> Reason {
     match tables.handle_neighbour_frame(frame) {
         NeighbourRequest::Nothing => reason,
-        _ if drill::is_silent(tables) => Reason::Drill,
+        _ if drill::is_in_drill(tables) => Reason::Drill,
         NeighbourRequest::Request => Reason::ArpReplySent,
         NeighbourRequest::Solicitation if tables.advertise(frame, interface) => Reason::NdReplySent,
         NeighbourRequest::Solicitation => Reason::ResizeFailed,

@@ -14,7 +14,7 @@
 //!
 //! "Not tracked" is about flows that may be older than the pool's last change. Later unknown flows are new.
 //!
-//! For a service with a [pool override](crate::tables::Diversion), active backends of other pools count as draining.
+//! For a service with a [pool override](crate::tables::PoolOverride), active backends of other pools count as draining.
 //! Backends that are closed for it count as refusing.
 
 use crate::packet::{Packet, PacketKind, protocol};
@@ -22,7 +22,7 @@ use crate::tables::BackendState;
 
 /// A flow must be idle for this many seconds before a SYN may move it. So a forged SYN cannot break a connection in
 /// use.
-pub const SILENCE_S: u64 = 3;
+pub const MIN_IDLE_S: u64 = 3;
 
 /// What happens to a flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,20 +64,20 @@ impl PacketOf {
     }
 }
 
-/// Returns what happens to the flow of a packet. `silence` is the time in seconds since the flow's packet before, or
+/// Returns what happens to the flow of a packet. `idle_s` is the time in seconds since the flow's packet before, or
 /// `None` if the flow table does not have the flow.
 #[inline(always)]
-pub const fn rule(state: BackendState, packet: PacketOf, silence: Option<u64>) -> OldFlow {
-    use BackendState::{Active, Closed, Draining, Fenced, Paused, Refusing, Rehashed, Silent, Unwell};
-    let is_in_use = matches!(silence, Some(seconds) if seconds < SILENCE_S);
+pub const fn rule(state: BackendState, packet: PacketOf, idle_s: Option<u64>) -> OldFlow {
+    use BackendState::{Active, Closed, Draining, Fenced, Paused, Refusing, Rehashed, Unhealthy, Unreachable};
+    let is_in_use = matches!(idle_s, Some(seconds) if seconds < MIN_IDLE_S);
     match (packet, state) {
         (_, Active) | (PacketOf::Error, _) => OldFlow::Stays,
-        (PacketOf::Syn, Draining | Unwell) if is_in_use => OldFlow::Stays,
+        (PacketOf::Syn, Draining | Unhealthy) if is_in_use => OldFlow::Stays,
         (PacketOf::Syn, _) => OldFlow::Moves,
-        (PacketOf::Tcp, Draining | Unwell | Refusing | Closed | Paused) => OldFlow::Stays,
-        (PacketOf::Tcp, Silent | Fenced) => OldFlow::Reset,
+        (PacketOf::Tcp, Draining | Unhealthy | Refusing | Closed | Paused) => OldFlow::Stays,
+        (PacketOf::Tcp, Unreachable | Fenced) => OldFlow::Reset,
         (PacketOf::Datagram, Draining) => OldFlow::Stays,
-        (PacketOf::Datagram, Unwell) if silence.is_some() => OldFlow::Stays,
+        (PacketOf::Datagram, Unhealthy) if idle_s.is_some() => OldFlow::Stays,
         (PacketOf::Datagram, _) | (PacketOf::Tcp, Rehashed) => OldFlow::Moves,
     }
 }
@@ -97,9 +97,9 @@ mod tests {
     const STATES: [BackendState; 6] = [
         BackendState::Active,
         BackendState::Draining,
-        BackendState::Unwell,
+        BackendState::Unhealthy,
         BackendState::Refusing,
-        BackendState::Silent,
+        BackendState::Unreachable,
         BackendState::Rehashed,
     ];
 
@@ -120,23 +120,23 @@ mod tests {
     ];
 
     #[test]
-    fn closed_is_as_refusing_and_fenced_as_silent() {
+    fn closed_is_as_refusing_and_fenced_as_unreachable() {
         for (state, like) in
-            [(BackendState::Closed, BackendState::Refusing), (BackendState::Fenced, BackendState::Silent)]
+            [(BackendState::Closed, BackendState::Refusing), (BackendState::Fenced, BackendState::Unreachable)]
         {
             assert_eq!(BackendState::from_number(state as u32), state);
             assert!(may_leave(state as u32, false), "the fast path would serve a {state:?} backend");
-            for (packet, silence, _) in TABLE {
-                assert_eq!(rule(state, packet, silence), rule(like, packet, silence), "{packet:?}, {state:?}");
+            for (packet, idle_s, _) in TABLE {
+                assert_eq!(rule(state, packet, idle_s), rule(like, packet, idle_s), "{packet:?}, {state:?}");
             }
         }
     }
 
     #[test]
     fn every_packet_in_every_state() {
-        for (packet, silence, expected) in TABLE {
+        for (packet, idle_s, expected) in TABLE {
             for (state, expected) in STATES.into_iter().zip(expected) {
-                assert_eq!(rule(state, packet, silence), expected, "{packet:?}, silent for {silence:?}, {state:?}");
+                assert_eq!(rule(state, packet, idle_s), expected, "{packet:?}, silent for {idle_s:?}, {state:?}");
                 assert_eq!(BackendState::from_number(state as u32), state);
                 let is_seen = may_leave(state as u32, packet == PacketOf::Syn);
                 assert!(is_seen || expected == Stays, "the fast path would keep {packet:?} on a {state:?} backend");

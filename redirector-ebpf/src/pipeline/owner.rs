@@ -5,8 +5,8 @@
 //! packet then goes to the slot's owner by this node's table or, if that is this node, to the previous owner.
 //!
 //! So a packet is forwarded twice at most. The second forward never goes to the sender of the first one, nor to the
-//! node itself. So no node gets a packet twice, even if the nodes' tables differ. Only [rerouting](super::detour) or
-//! [headless forwarding](super::relay) may return it to its sender.
+//! node itself. So no node gets a packet twice, even if the nodes' tables differ. Only [rerouting](super::reroute) or
+//! [headless forwarding](super::headless) may return it to its sender.
 
 use crate::abi::RANKS;
 use crate::tables::{AliveNodes, ForwardedBy, Slot};

@@ -96,8 +96,8 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<Redispatch> {
         }
         tries += 1;
     }
-    let diversion = tables.diversion(service.id).filter(|_| service.is_diverted())?;
-    let id = diversion.substitutes[first as usize % SUBSTITUTES];
+    let pool_override = tables.pool_override(service.id).filter(|_| service.has_override())?;
+    let id = pool_override.substitutes[first as usize % SUBSTITUTES];
     Some(Redispatch::new(id, path::first_alive(tables, &tables.backend(id)?)?))
 }
 

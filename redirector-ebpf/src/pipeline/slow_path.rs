@@ -9,7 +9,7 @@ use super::decide::{Decision, backend_without_entry, commit, decide, follow_back
 use super::destination::{Destination, select_path};
 use super::reply::{self, Reply};
 use super::subprograms::Subprograms;
-use super::{admission, drill, flow, fragment, heartbeat, maglev, neighbour, parse, path, relay, service, transmit};
+use super::{admission, drill, flow, fragment, headless, heartbeat, maglev, neighbour, parse, path, service, transmit};
 use crate::flow_hash::{DestinationHash, FlowHash};
 use crate::forward_header;
 use crate::packet::{Frame, Packet, PacketKind, protocol};
@@ -83,7 +83,7 @@ fn choose_destination<F: Frame, T: Subprograms>(
     let vip = find_vip(frame, tables, node, interface, context)?;
     parse::transport(frame, &mut context.packet)?;
     let context = barrier_ref(context);
-    if node.is_silent != 0 {
+    if node.is_in_drill != 0 {
         // Other nodes keep checking a backend on this one.
         let may_be_check = context.forwarded_by.is_delivered();
         return Err(if may_be_check { Reason::Drill } else { drill::lose_packet(tables) });
@@ -147,7 +147,7 @@ fn find_vip<F: Frame, T: Subprograms>(
         if heartbeat::is_heartbeat(frame, &context.packet) {
             return Err(heartbeat::receive(frame, tables, &context.packet, &mut context.heartbeat));
         }
-        if node.is_silent != 0 && drill::is_bfd(frame, &context.packet) {
+        if node.is_in_drill != 0 && drill::is_bfd(frame, &context.packet) {
             return Err(Reason::Drill);
         }
         neighbour::advertisement(frame, tables, &context.packet);
@@ -188,14 +188,14 @@ fn serve<T: Subprograms>(
     service: &Service,
     context: &mut PacketContext,
 ) -> StageResult<Destination> {
-    let target = if node.is_relay == 0 { 0 } else { tables.find_relay_target(context) };
+    let target = if node.is_headless == 0 { 0 } else { tables.find_headless_target(context) };
     if target != 0 {
-        return relay_packet(tables, node, service, context, target);
+        return forward_headless(tables, node, service, context, target);
     }
-    let pool = if service.is_diverted() { tables.find_pool(context) } else { service.pool };
+    let pool = if service.has_override() { tables.find_pool(context) } else { service.pool };
     let packet = &context.packet;
     let entry_hash = maglev::entry_hash(service, &node.hash_key, &packet.tuple, packet.v6, context.hash);
-    let lookup = maglev::find_with_home(tables, service, pool, entry_hash)?;
+    let lookup = maglev::find_with_previous_pool(tables, service, pool, entry_hash)?;
     if lookup.needs_owner {
         context.slot = context.hash.slot(node.slot_mask);
         context.version = tables.slot(context.slot).ok_or(Reason::TablesMissing)?.version;
@@ -206,7 +206,7 @@ fn serve<T: Subprograms>(
         // The service may have another pool now. Its flows stay, but those without an end must leave a backup.
         let stays = || {
             packet.tuple.protocol == protocol::TCP
-                || service.is_diverted() && tables.diversion(service.id).is_some_and(|it| it.backup_pool != pool)
+                || service.has_override() && tables.pool_override(service.id).is_some_and(|it| it.backup_pool != pool)
         };
         let is_valid = pool == service.pool || pool != 0 && stays();
         if !is_valid {
@@ -218,7 +218,7 @@ fn serve<T: Subprograms>(
         decide(tables, node, &lookup, context.hash, &context.packet, || Some(context.forwarded_by(tables)), is_valid)
             .ok_or(Reason::TablesMissing)?;
     if matches!(decision, Decision::New(..))
-        && let Some(to) = relay::find_former_target(tables, node, context)
+        && let Some(to) = headless::find_former_target(tables, node, context)
     {
         context.owner = to;
         return Ok(Destination::Node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal));
@@ -250,7 +250,7 @@ fn serve<T: Subprograms>(
     if matches!(destination, Destination::Backend) && tables.path_alive(context.path) == alive::ON {
         return Ok(destination);
     }
-    let via = tables.find_detour(context);
+    let via = tables.find_reroute_target(context);
     if via == 0 {
         return unless_paused(tables, context, destination);
     }
@@ -276,16 +276,16 @@ fn unless_paused<T: Subprograms>(
     Ok(destination)
 }
 
-/// Admits a packet, and sends it to another node by [headless forwarding](super::relay).
+/// Admits a packet, and sends it to another node by [headless forwarding](super::headless).
 #[inline(always)]
-fn relay_packet<T: Subprograms>(
+fn forward_headless<T: Subprograms>(
     tables: &T,
     node: &LocalNode,
     service: &Service,
     context: &mut PacketContext,
     target: u32,
 ) -> StageResult<Destination> {
-    let (to, is_forwarded) = (target as u8, target & relay::FINAL != 0);
+    let (to, is_forwarded) = (target as u8, target & headless::FINAL != 0);
     if let Err(deny_reason) = commit(tables, node, service, &context.packet, &Decision::Forward(to), || is_forwarded) {
         return deny(node, context, deny_reason);
     }

@@ -27,10 +27,10 @@ pub trait Subprograms: Tables {
     fn find_redispatch(&self, context: &PacketContext) -> u64;
     /// [`find_pool`](super::canary::find_pool).
     fn find_pool(&self, context: &PacketContext) -> u16;
-    /// [`find_detour`](super::detour::find_detour).
-    fn find_detour(&self, context: &PacketContext) -> u8;
-    /// [`find_relay_target`](super::relay::find_relay_target).
-    fn find_relay_target(&self, context: &PacketContext) -> u32;
+    /// [`find_reroute_target`](super::reroute::find_reroute_target).
+    fn find_reroute_target(&self, context: &PacketContext) -> u8;
+    /// [`find_headless_target`](super::headless::find_headless_target).
+    fn find_headless_target(&self, context: &PacketContext) -> u32;
     /// [`reassign_flow`](super::redispatch::reassign_flow).
     fn reassign_flow(&self, context: &PacketContext, backend: u16) -> bool;
     /// [`handle_neighbour_frame`](super::neighbour::handle_neighbour_frame).

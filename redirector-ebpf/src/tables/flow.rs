@@ -281,7 +281,7 @@ impl FlowEntry {
 
     /// Time since the stamp in seconds, up to about two hours; for an unassured entry up to 8.
     #[inline(always)]
-    pub fn silence_s(self, now: impl Into<Timestamp>) -> u64 {
+    pub fn idle_s(self, now: impl Into<Timestamp>) -> u64 {
         let idle = self.idle(now);
         if self.is_assured() { idle } else { idle / 1000 }
     }

@@ -69,7 +69,7 @@ pub struct LocalStatus {
     /// Time of the last request sent, monotonic nanoseconds.
     pub sender: SharedU64,
     /// End of a [drill](crate::pipeline::drill), monotonic nanoseconds; 0: none, or the agent has logged its end.
-    pub silent_until: SharedU64,
+    pub drill_until: SharedU64,
     /// When the drill last dropped a client's packet, monotonic nanoseconds. XDP writes it.
     pub last_loss: SharedU64,
 }
@@ -77,8 +77,8 @@ pub struct LocalStatus {
 impl LocalStatus {
     /// Whether a drill keeps the node unreachable at this time.
     #[inline(always)]
-    pub fn is_silent(&self, now: u64) -> bool {
-        now < self.silent_until.load()
+    pub fn is_in_drill(&self, now: u64) -> bool {
+        now < self.drill_until.load()
     }
 }
 
@@ -93,8 +93,8 @@ pub struct NodeStatus {
     pub load: u8,
     /// Shed level, 0 to 3.
     pub shed: u8,
-    /// Whether peers without an agent must use [headless forwarding](crate::pipeline::relay).
-    pub asks_for_relay: bool,
+    /// Whether peers without an agent must use [headless forwarding](crate::pipeline::headless).
+    pub requests_headless: bool,
     /// Milliseconds since the agent's last update.
     pub agent_age: u32,
 }
@@ -107,7 +107,7 @@ impl NodeStatus {
             | (self.health as u64) << 8
             | (self.load as u64) << 16
             | (self.shed as u64) << 24
-            | (self.asks_for_relay as u64) << 31
+            | (self.requests_headless as u64) << 31
             | (self.agent_age as u64) << 32
     }
 
@@ -119,7 +119,7 @@ impl NodeStatus {
             health: (word >> 8) as u8,
             load: (word >> 16) as u8,
             shed: (word >> 24) as u8 & 0x7f,
-            asks_for_relay: word >> 31 & 1 == 1,
+            requests_headless: word >> 31 & 1 == 1,
             agent_age: (word >> 32) as u32,
         }
     }
@@ -294,7 +294,7 @@ pub struct TimerState {
     /// Detection is paused until this time.
     pub hold_until: SharedU64,
     /// Since when most peers are unreachable; 0: they are not.
-    pub most_silent_since: SharedU64,
+    pub most_unreachable_since: SharedU64,
     /// Number of rounds.
     pub rounds: SharedU64,
     /// Number of late rounds. Detection is paused in a late round.
@@ -306,7 +306,7 @@ pub struct TimerState {
     /// This round: number of alive peers.
     pub alive: SharedU64,
     /// This round: number of alive peers that are unreachable.
-    pub silent: SharedU64,
+    pub unreachable: SharedU64,
     /// This round: 1 if unreachable peers are suspected; 0: detection is paused.
     pub verdict: SharedU64,
     /// This round: the time.
@@ -322,7 +322,7 @@ pub struct TimerState {
     /// State of the links of the peer that is being checked. The bits are private to [`crate::peer_liveness`].
     pub links: SharedU64,
     /// This round: peers that have become unreachable.
-    pub newly_silent: [SharedU64; 4],
+    pub newly_unreachable: [SharedU64; 4],
     /// This round: 1 if this node's agent sends no requests.
     pub is_agent_stalled: SharedU64,
     /// This round, while the agent sends no requests: nodes that any peer sees alive.
@@ -330,13 +330,13 @@ pub struct TimerState {
     /// This round: peers that stay alive.
     pub next_alive: [SharedU64; 4],
     /// This round: 1 if an alive peer asks for headless forwarding.
-    pub is_relay_asked: SharedU64,
+    pub is_headless_requested: SharedU64,
     /// This round: 1 if an alive peer is unreachable or has no agent.
     pub is_agent_missing: SharedU64,
-    /// 1 while this node uses [headless forwarding](crate::pipeline::relay).
-    pub is_relay: SharedU64,
+    /// 1 while this node uses [headless forwarding](crate::pipeline::headless).
+    pub is_headless: SharedU64,
     /// Until this time, a peer may have flows from headless forwarding that this node lacks.
-    pub relayed_until: SharedU64,
+    pub headless_flows_until: SharedU64,
 }
 
 impl TimerState {
@@ -351,8 +351,8 @@ impl TimerState {
 
     /// Whether a peer may have flows from headless forwarding that this node lacks.
     #[inline(always)]
-    pub fn has_relayed(&self) -> bool {
-        self.now.load() < self.relayed_until.load()
+    pub fn was_headless(&self) -> bool {
+        self.now.load() < self.headless_flows_until.load()
     }
 
     /// The time of the last round; None before the first round.

@@ -30,7 +30,7 @@ pub use passive_check::PathTcpStats;
 pub use path::{Backend, BackendState, ClosedService, NeighbourKey, Path, SegmentId, XdpInterface};
 pub use path_monitor::{PathMonitorConfig, PathMonitorRx, PathMonitorTx};
 pub use route::Route;
-pub use service::{Diversion, MaglevEntry, Pool, Service, ServiceKey, Vip};
+pub use service::{MaglevEntry, Pool, PoolOverride, Service, ServiceKey, Vip};
 pub use service_cache::ServiceCacheSet;
 
 use crate::abi::{NODES, RANKS};
@@ -71,8 +71,8 @@ pub trait Tables {
     fn nat_source(&self, key: &NatKey) -> Option<&NatSource>;
     /// Whether a service is closed on a backend. [`Backend::is_closed_for`] spares most packets this lookup.
     fn lists_closed(&self, key: ClosedService) -> bool;
-    /// The diversion of a service. It is valid if [`Service::is_diverted`].
-    fn diversion(&self, service: u16) -> Option<&Diversion>;
+    /// The diversion of a service. It is valid if [`Service::has_override`].
+    fn pool_override(&self, service: u16) -> Option<&PoolOverride>;
     /// A pool.
     fn pool(&self, id: u16) -> Option<&Pool>;
     /// An entry of a Maglev table.
@@ -262,15 +262,15 @@ pub struct LocalNode {
     pub reply_to_denied: u8,
     /// Minimum shed level, independent of the load.
     pub min_shed_level: u8,
-    /// 1: the node uses [headless forwarding](crate::pipeline::relay). The timer writes it in every round.
-    pub is_relay: u8,
+    /// 1: the node uses [headless forwarding](crate::pipeline::headless). The timer writes it in every round.
+    pub is_headless: u8,
     /// 1: packets that are for no VIP may be replies to [translate](crate::pipeline::nat).
     pub has_nat: u8,
     /// 1: the node is unreachable for a [drill](crate::pipeline::drill). The timer writes it in every round.
-    pub is_silent: u8,
-    /// 1: a peer may have flows from [headless forwarding](crate::pipeline::relay) that this node lacks. The timer
+    pub is_in_drill: u8,
+    /// 1: a peer may have flows from [headless forwarding](crate::pipeline::headless) that this node lacks. The timer
     /// writes it in every round.
-    pub has_relayed: u8,
+    pub was_headless: u8,
     /// Zero.
     pub pad: [u8; 5],
 }
@@ -322,6 +322,11 @@ impl AliveNodes {
     pub fn set(&mut self, node: u8, alive: bool) {
         let (word, bit) = (usize::from(node) / 64, 1u64 << (node % 64));
         if alive { self.words[word] |= bit } else { self.words[word] &= !bit }
+    }
+
+    /// Returns whether the bit of a node is set, for sets that do not mean "alive".
+    pub fn contains(&self, node: u8) -> bool {
+        self.is_alive(node)
     }
 }
 

@@ -99,7 +99,7 @@ impl Backend {
     /// Whether [`Self::is_closed_for`] may be true. This needs no lookup.
     #[inline(always)]
     pub const fn may_be_closed_for(&self, service: &Service) -> bool {
-        service.is_diverted() && self.closed_services & Self::service_bit(service.id) != 0
+        service.has_override() && self.closed_services & Self::service_bit(service.id) != 0
     }
 
     /// Whether this backend, which has this id, does not serve a service while others work.
@@ -120,11 +120,11 @@ pub enum BackendState {
     /// It keeps its flows until they end. Also a removed backend.
     Draining = 1,
     /// It is down, but its flows may still work: it responded to a check, though as unhealthy.
-    Unwell = 2,
+    Unhealthy = 2,
     /// It is down. Its host is alive and resets TCP flows itself.
     Refusing = 3,
     /// It is down and unreachable.
-    Silent = 4,
+    Unreachable = 4,
     /// It is down, and all its flows move to other backends.
     Rehashed = 5,
     /// It keeps its TCP connections. No other backend can serve, so the clients of all other flows are rejected.
@@ -140,7 +140,7 @@ impl BackendState {
     /// Whether open TCP connections stay on the backend.
     #[inline(always)]
     pub const fn keeps_connections(self) -> bool {
-        !matches!(self, Self::Silent | Self::Rehashed | Self::Fenced)
+        !matches!(self, Self::Unreachable | Self::Rehashed | Self::Fenced)
     }
 
     /// Returns the state with this number. An unknown number counts as [`BackendState::Active`].
@@ -148,9 +148,9 @@ impl BackendState {
     pub const fn from_number(number: u32) -> Self {
         match number {
             1 => Self::Draining,
-            2 => Self::Unwell,
+            2 => Self::Unhealthy,
             3 => Self::Refusing,
-            4 => Self::Silent,
+            4 => Self::Unreachable,
             5 => Self::Rehashed,
             6 => Self::Closed,
             7 => Self::Fenced,

@@ -84,8 +84,8 @@ pub struct Service {
 pub mod tracking {
     /// The service is configured as stateful.
     pub const STATEFUL: u8 = 1;
-    /// The service has a [`Diversion`](super::Diversion).
-    pub const DIVERTED: u8 = 2;
+    /// The service has a [`PoolOverride`](super::PoolOverride).
+    pub const HAS_OVERRIDE: u8 = 2;
 }
 
 /// Bits of [`Service::options`].
@@ -109,10 +109,10 @@ impl Service {
         self.tracking & tracking::STATEFUL != 0
     }
 
-    /// Whether it has a [`Diversion`].
+    /// Whether it has a [`PoolOverride`].
     #[inline(always)]
-    pub const fn is_diverted(&self) -> bool {
-        self.tracking & tracking::DIVERTED != 0
+    pub const fn has_override(&self) -> bool {
+        self.tracking & tracking::HAS_OVERRIDE != 0
     }
 }
 
@@ -129,11 +129,11 @@ pub const CANARY_CLIENTS: u32 = 1 << 16;
 /// its backup serves, or it avoids backends that the table still has. All its flows are tracked then.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Diversion {
+pub struct PoolOverride {
     /// As [`Pool::migrating_until`], for the move to another pool.
     pub migrating_until: u64,
     /// The pool that has its untracked flows.
-    pub home_pool: u16,
+    pub previous_pool: u16,
     /// Its backup; 0: none. Only TCP flows stay there when the backup stops serving.
     pub backup_pool: u16,
     /// The pool of its [canary](crate::pipeline::canary); 0: none. It stays after the canary's end, for the open flows.
@@ -202,4 +202,4 @@ impl MaglevEntry {
     }
 }
 
-no_padding! { Vip = 8, ServiceKey = 8, Service = 8, Diversion = 48, Pool = 16, MaglevEntry = 4 }
+no_padding! { Vip = 8, ServiceKey = 8, Service = 8, PoolOverride = 48, Pool = 16, MaglevEntry = 4 }

@@ -24,7 +24,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 
 use super::change::outcome::{ApplyError, PendingChange, summary};
 use super::request::peer::{CallError, Caller, call};
-use super::request::{Answer, Reply, rejected, unavailable, wrong};
+use super::request::{AgentResponse, Reply, rejected, unavailable, wrong};
 use super::{Agent, ConsensusStatus, LivenessStatus};
 
 /// How long a drill may keep a node unreachable.
@@ -37,7 +37,7 @@ pub const LEAD_TIME: Duration = Duration::from_millis(500);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time limit for another node's response.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long after its drill a node still attributes a missing quorum to the drill.
 const RETURN_TIME: Duration = Duration::from_secs(10);
@@ -101,7 +101,7 @@ impl Drills {
 }
 
 /// Returns why no node may fail now. `None`: the cluster is redundant, and no node is on its way in or out.
-pub fn obstacle(consensus: &ConsensusStatus, liveness: &LivenessStatus) -> Option<String> {
+pub fn rejection_reason(consensus: &ConsensusStatus, liveness: &LivenessStatus) -> Option<String> {
     if !consensus.redundant || !consensus.has_spare_voter {
         return Some(consensus.verdict().to_owned());
     }
@@ -113,8 +113,8 @@ pub fn obstacle(consensus: &ConsensusStatus, liveness: &LivenessStatus) -> Optio
 
 impl Agent {
     /// Begins a drill of any node. The response comes [`LEAD_TIME`] before the node becomes unreachable.
-    pub(super) fn start_drill(&mut self, node: NodeId, options: DrillOptions, by: String, answer: Reply) {
-        let started = self.check_drill(node, options).and_then(|()| match node == self.config.in_force.node.id {
+    pub(super) fn start_drill(&mut self, node: NodeId, options: DrillOptions, by: String, response: Reply) {
+        let started = self.check_drill(node, options).and_then(|()| match node == self.config.running.node.id {
             true => self.start_own_drill(options, by),
             false => self.forward_drill(node, DrillRequest { options, by }),
         });
@@ -124,17 +124,17 @@ impl Agent {
                 Err(error) => wrong(error),
             };
             // The client may have disconnected.
-            let _ = answer.send(outcome);
+            let _ = response.send(outcome);
         });
     }
 
     /// Responds to another agent that asks for a drill of this node.
     pub(super) fn serve_drill_request(&mut self, request: DrillRequest, caller: Caller) {
-        let (answer, answered) = oneshot::channel();
-        self.start_drill(self.config.in_force.node.id, request.options, author(&request.by, &name(caller.id)), answer);
+        let (response, answered) = oneshot::channel();
+        self.start_drill(self.config.running.node.id, request.options, author(&request.by, &name(caller.id)), response);
         tokio::spawn(async move {
-            if let Ok(answer) = answered.await {
-                caller.responder(&request).send(&answer);
+            if let Ok(response) = answered.await {
+                caller.responder(&request).send(&response);
             }
         });
     }
@@ -158,8 +158,8 @@ impl Agent {
         {
             return Err(DrillError::Running(name(node)));
         }
-        let status = self.consensus_status(&self.config_answer()).ok_or(ApplyError::NoCluster)?;
-        if let Some(why) = obstacle(&status, &self.cluster.liveness.status()) {
+        let status = self.consensus_status(&self.config_response()).ok_or(ApplyError::NoCluster)?;
+        if let Some(why) = rejection_reason(&status, &self.cluster.liveness.status()) {
             return Err(DrillError::NotRedundant(why));
         }
         let serves = status.members.iter().any(|member| member.node == node && member.state == "up");
@@ -169,19 +169,27 @@ impl Agent {
     fn forward_drill(&self, node: NodeId, request: DrillRequest) -> Result<Started, DrillError> {
         let transport = self.cluster.messaging.as_ref().ok_or(ApplyError::NoCluster)?.transport().clone();
         Ok(tokio::spawn(async move {
-            match call(&transport, node, request, ANSWER_TIMEOUT).await {
-                Ok(answer) => answer,
+            match call(&transport, node, request, RESPONSE_TIMEOUT).await {
+                Ok(response) => response,
                 Err(error @ CallError::Denied(_)) => wrong(error),
-                Err(error) => unavailable(&format!("{} does not answer, and may fall silent: {error}", name(node))),
+                Err(error) => {
+                    unavailable(&format!("{} does not respond, and may become unreachable: {error}", name(node)))
+                }
             }
         }))
     }
 
     fn start_own_drill(&mut self, options: DrillOptions, by: String) -> Result<Started, DrillError> {
-        let (node, version) = (self.config.in_force.node.id, self.config.saved.version);
+        let (node, version) = (self.config.running.node.id, self.config.saved.version);
         let warnings = self.drill_warnings(options.force)?;
-        let done =
-            Answer::Done { node: name(node), version, changes: vec![], warnings, durable: None, lagging: vec![] };
+        let done = AgentResponse::Done {
+            node: name(node),
+            version,
+            changes: vec![],
+            warnings,
+            durable: None,
+            lagging: vec![],
+        };
         if options.only_check {
             return Ok(tokio::spawn(async { done }));
         }
@@ -212,7 +220,7 @@ impl Agent {
 
     /// Returns what clients will notice if this node becomes unreachable, besides the usual gap.
     fn drill_warnings(&self, force: bool) -> Result<Vec<String>, DrillError> {
-        let me = name(self.config.in_force.node.id);
+        let me = name(self.config.running.node.id);
         let held = self.floating_status().into_iter().filter(|floating| floating.is_held);
         let held: Vec<String> = held.flat_map(|floating| floating.group.vips).map(|vip| vip.to_string()).collect();
         let mut warnings = Vec::new();
@@ -220,7 +228,7 @@ impl Agent {
             warnings.push(format!("{me} holds the floating VIP {}, whose connections break", summary(&held)));
         }
         let state = self.cluster.state().unwrap_or_default();
-        for (group, _) in state.groups_held_by(self.config.in_force.node.id) {
+        for (group, _) in state.groups_held_by(self.config.running.node.id) {
             warnings.push(format!(
                 "{group} is active on {me}, and gets no traffic: run `redirector switchover {group}` first"
             ));
@@ -231,7 +239,7 @@ impl Agent {
         if !force && !warnings.is_empty() {
             return Err(DrillError::BreaksConnections(warnings.join("; ")));
         }
-        let routed = self.config.in_force.vips.iter().filter(|vip| !vip.has_holder());
+        let routed = self.config.running.vips.iter().filter(|vip| !vip.has_holder());
         let routed: Vec<String> = routed.map(|vip| vip.address.to_string()).collect();
         if !routed.is_empty() {
             let vips = summary(&routed);
@@ -254,17 +262,17 @@ impl Agent {
     pub(super) fn update_drill(&mut self) {
         self.note_last_drill();
         match self.drills.next.as_mut().map(oneshot::Receiver::try_recv) {
-            Some(Ok(duration)) => self.fall_silent(duration),
+            Some(Ok(duration)) => self.become_unreachable(duration),
             // The commit has failed or timed out. Keeping the receiver would block all later drills.
             Some(Err(TryRecvError::Closed)) => self.drills.next = None,
             Some(Err(TryRecvError::Empty)) | None => {}
         }
-        let until = Time::from_nanos(self.cluster.liveness.maps.condition().silent_until.load());
+        let until = Time::from_nanos(self.cluster.liveness.maps.condition().drill_until.load());
         if until != Time::ZERO {
             self.drills.away_until = Some(until + RETURN_TIME);
-            self.cluster.messaging.iter().for_each(|peers| peers.transport().set_silent_until(until.as_nanos()));
+            self.cluster.messaging.iter().for_each(|peers| peers.transport().set_drill_until(until.as_nanos()));
             if Time::now() >= until {
-                self.log_end_of_silence(until);
+                self.log_end_of_drill(until);
             }
         } else if self.drills.away_until.is_some_and(|end| Time::now() >= end || self.has_found_others()) {
             self.drills.away_until = None;
@@ -275,26 +283,26 @@ impl Agent {
         self.events.quorum() == Some(true) && self.cluster.liveness.others_serve()
     }
 
-    fn fall_silent(&mut self, duration: Duration) {
+    fn become_unreachable(&mut self, duration: Duration) {
         self.drills.next = None;
         let condition = self.cluster.liveness.maps.condition();
         // Otherwise the last dropped packet of an earlier drill would be logged for this one.
         condition.last_loss.store(0);
-        condition.silent_until.store((Time::now() + duration).as_nanos());
-        self.events.publish(Event::DrillStarted { node: self.config.in_force.node.id, duration });
+        condition.drill_until.store((Time::now() + duration).as_nanos());
+        self.events.publish(Event::DrillStarted { node: self.config.running.node.id, duration });
     }
 
-    fn log_end_of_silence(&mut self, until: Time) {
+    fn log_end_of_drill(&mut self, until: Time) {
         let condition = self.cluster.liveness.maps.condition();
         let last_loss = Time::from_nanos(condition.last_loss.load());
-        let node = self.config.in_force.node.id;
+        let node = self.config.running.node.id;
         if last_loss != Time::ZERO {
             self.events.publish(Event::DrillLoss { node, at: last_loss.min(until) });
         }
         self.events.publish(Event::DrillEnded { node, at: until });
-        condition.silent_until.store(0);
+        condition.drill_until.store(0);
     }
 }
 
 /// The task that responds to a request for a drill.
-type Started = tokio::task::JoinHandle<Answer>;
+type Started = tokio::task::JoinHandle<AgentResponse>;

@@ -60,27 +60,27 @@ pub async fn run<S>(
     // Changes while no agent ran were not reported.
     node.read_interfaces().await;
     node.data_plane.read_next_hops().await;
-    let mut sessions = node.cluster.liveness.start_bfd(&node.config.in_force)?;
+    let mut sessions = node.cluster.liveness.start_bfd(&node.config.running)?;
     // Before the first state is read, so that no later one is missed.
     let mut decisions = node.cluster.decisions();
     node.parts.mark(Part::Configuration);
     settle(&mut node).await;
-    let mut questions = node.cluster.messaging.as_mut().and_then(PeerMessaging::take_requests);
+    let mut peer_requests = node.cluster.messaging.as_mut().and_then(PeerMessaging::take_requests);
     let mut liveness_changes = node.cluster.liveness.changes();
-    node.vips = Some(Vips::start(&node.config.in_force, &node.host.breakers, node.events.event_log.clone())?);
+    node.vips = Some(Vips::start(&node.config.running, &node.host.breakers, node.events.event_log.clone())?);
     node.parts.mark(Part::Vips);
     settle(&mut node).await;
     let (snapshot, mut publish_at) = (Snapshot::default(), Time::now());
     let (mut requests, mut requested) = Handle::new(snapshot.clone());
     requests.last_scan = node.data_plane.last_scan.clone();
-    let mut gate = Gate::new(node.config.in_force.cluster.id, node.events.event_log.clone());
+    let mut gate = Gate::new(node.config.running.cluster.id, node.events.event_log.clone());
     let transport = node.cluster.messaging.as_ref().map(|messaging| messaging.transport().clone());
     let requests = requests.with_peers(transport.map(|transport| StatusPeers { transport }));
     node.start_signing(&requests);
-    let _server = serve(&node.config.in_force, requests.clone())?;
+    let _server = serve(&node.config.running, requests.clone())?;
     let [mut tick, mut checks, mut repair, mut refresh] =
         [TICK_INTERVAL, CHECK_INTERVAL, REPAIR_INTERVAL, REFRESH_INTERVAL].map(timer);
-    tracing::info!(node = node.config.in_force.node.name, version = %node.config.saved.version, "agent started");
+    tracing::info!(node = node.config.running.node.name, version = %node.config.saved.version, "agent started");
     node.events.event_log.note(Kind::Agent, None, "the agent has started");
     systemd::ready();
 
@@ -100,12 +100,12 @@ pub async fn run<S>(
                 }
             },
             Some(query) = requested.recv(), if is_settled => {
-                handle::answer(&mut node, query).await;
+                handle::respond(&mut node, query).await;
                 node.parts.mark(Part::Vips);
             }
-            Some(question) = next_question(&mut questions), if is_settled => {
-                if let Some((request, caller)) = gate.admit(question) {
-                    handle::answer_peer(&mut node, &requests, request, caller).await;
+            Some(peer_request) = next_peer_request(&mut peer_requests), if is_settled => {
+                if let Some((request, caller)) = gate.admit(peer_request) {
+                    handle::respond_to_peer(&mut node, &requests, request, caller).await;
                 }
             }
             Ok(()) = sessions.changed() => node.cluster.liveness.set_sessions(sessions.borrow_and_update().clone()),
@@ -160,9 +160,9 @@ pub async fn run<S>(
 }
 
 /// Waits for a request of another agent. A node without peers gets none.
-async fn next_question(questions: &mut Option<mpsc::Receiver<Incoming>>) -> Option<Incoming> {
-    match questions {
-        Some(questions) => questions.recv().await,
+async fn next_peer_request(peer_requests: &mut Option<mpsc::Receiver<Incoming>>) -> Option<Incoming> {
+    match peer_requests {
+        Some(peer_requests) => peer_requests.recv().await,
         None => None,
     }
 }
@@ -201,13 +201,13 @@ async fn run_checks(node: &mut Agent) {
     node.sample_traffic();
     node.drops.update(&node.data_plane.desired, &node.data_plane.maps);
     node.replies.update(&node.data_plane.desired, &node.data_plane.maps);
-    node.veths.update(&node.config.in_force, &node.data_plane.desired.host_interfaces, node.data_plane.mode()).await;
+    node.veths.update(&node.config.running, &node.data_plane.desired.host_interfaces, node.data_plane.mode()).await;
     node.data_plane.check_host_filter().await;
     node.update_flow_scan();
     node.check_programs().await;
     node.update_upgrade();
     node.cluster.update_membership();
-    node.cluster.update_peer_versions(&node.config.in_force, &node.events.event_log);
+    node.cluster.update_peer_versions(&node.config.running, &node.events.event_log);
     node.log_events(true);
 }
 
@@ -242,7 +242,7 @@ async fn reload(node: &mut Agent) {
         Ok(change) => drop(tokio::spawn(change.log("configuration reloaded"))),
         Err(error) => {
             let error = anyhow::Error::new(error);
-            tracing::error!("cannot apply the files, keeping the configuration in force: {error:#}");
+            tracing::error!("cannot apply the files, keeping the running configuration: {error:#}");
         }
     }
 }

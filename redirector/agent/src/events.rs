@@ -14,7 +14,7 @@ use redirector_policy::event::{Detection, Event};
 use redirector_transport::quic;
 
 use super::history::{FailoverTimes, log};
-use super::member::heartbeats::{Liveness, Silence};
+use super::member::heartbeats::{ContactLoss, Liveness};
 
 /// Calls without a pause of detection until detection counts as resumed.
 const RESUMED_AFTER: u32 = 50;
@@ -39,7 +39,7 @@ pub(crate) struct EventRecorder {
     heartbeats: Option<u64>,
     counts: BTreeMap<(&'static str, Option<NodeId>), Count>,
     /// Peers that packets do not reach over the preferred interface, and the interface in use.
-    detours: BTreeMap<NodeId, String>,
+    reroutes: BTreeMap<NodeId, String>,
     /// The repairs of each standby group's files on this node.
     repairs: BTreeMap<String, u32>,
 }
@@ -73,9 +73,9 @@ impl EventRecorder {
         for (&node, peer) in detector.peers() {
             let before = self.peers.insert(node, (peer.state, peer.false_suspicions));
             let Some((state, false_suspicions)) = before.filter(|(state, _)| *state != peer.state) else { continue };
-            let has_served = matches!(state, PeerState::Alive | PeerState::AgentSilent);
+            let has_served = matches!(state, PeerState::Alive | PeerState::AgentUnreachable);
             match peer.state {
-                PeerState::Suspect if has_served => self.suspect(node, liveness.silence(node), services_of(node)),
+                PeerState::Suspect if has_served => self.suspect(node, liveness.contact_loss(node), services_of(node)),
                 PeerState::Alive if !has_served => {
                     self.publish(Event::NodeServing { node, was_alive: peer.false_suspicions > false_suspicions });
                 }
@@ -93,10 +93,10 @@ impl EventRecorder {
     }
 
     /// Publishes the suspicion of a peer, and measures how long it took.
-    fn suspect(&mut self, node: NodeId, silence: Silence, services: Vec<String>) {
-        self.failover_times.suspected.record(silence.detect_ms());
-        let last_seen = Time::from_millis(silence.heard_at_ms);
-        let fault = Detection { last_seen, detected_at: Time::from_millis(silence.suspected_at_ms), services };
+    fn suspect(&mut self, node: NodeId, contact_loss: ContactLoss, services: Vec<String>) {
+        self.failover_times.suspected.record(contact_loss.detect_ms());
+        let last_seen = Time::from_millis(contact_loss.heard_at_ms);
+        let fault = Detection { last_seen, detected_at: Time::from_millis(contact_loss.suspected_at_ms), services };
         self.publish(Event::NodeSuspected { node, fault });
     }
 
@@ -108,9 +108,9 @@ impl EventRecorder {
     /// Reports the interface for packets to a peer, and whether it is the preferred one.
     pub(super) fn peer_interface(&mut self, node: NodeId, interface: &str, is_preferred: bool) {
         let what = match is_preferred {
-            true if self.detours.remove(&node).is_some() => format!("packets to it use {interface} again"),
-            false if self.detours.get(&node).is_none_or(|before| before != interface) => {
-                self.detours.insert(node, interface.to_owned());
+            true if self.reroutes.remove(&node).is_some() => format!("packets to it use {interface} again"),
+            false if self.reroutes.get(&node).is_none_or(|before| before != interface) => {
+                self.reroutes.insert(node, interface.to_owned());
                 format!("packets to it use {interface}, since it does not reply on the preferred interface")
             }
             _ => return,
@@ -124,7 +124,7 @@ impl EventRecorder {
         self.freeze = match (self.freeze, new) {
             (None, 0) => None,
             (None, new) => {
-                let what = "detection paused: this host stalled, or most peers became silent at once";
+                let what = "detection paused: this host stalled, or most peers became unreachable at once";
                 self.event_log.note(Kind::DetectionPaused, None, what);
                 Some((new, 0))
             }
@@ -244,7 +244,7 @@ fn describe(state: PeerState) -> &'static str {
         PeerState::Disabled => "disabled in the configuration",
         PeerState::Syncing => "it replies, and receives flows before it serves",
         PeerState::Alive => "it serves",
-        PeerState::AgentSilent => "it serves, but its agent is inactive",
+        PeerState::AgentUnreachable => "it serves, but its agent is inactive",
         PeerState::Suspect => "suspected: the next owners serve its slots",
     }
 }

@@ -18,7 +18,7 @@ impl Agent {
 
     /// Returns the VIP groups that this node may hold.
     fn own_floating_groups(&self) -> impl Iterator<Item = &LocalGroup> {
-        self.floating_groups().iter().filter(|local| local.group.nodes.contains(&self.config.in_force.node.id))
+        self.floating_groups().iter().filter(|local| local.group.nodes.contains(&self.config.running.node.id))
     }
 
     pub(super) fn has_floating_vips(&self) -> bool {
@@ -38,7 +38,7 @@ impl Agent {
         let status = |local: &LocalGroup| FloatingStatus {
             group: local.group.clone(),
             is_held: held.contains(&local.group.vips[0]),
-            obstacle: local.obstacle().or(of_node.map(str::to_owned)),
+            ineligible_reason: local.ineligible_reason().or(of_node.map(str::to_owned)),
         };
         self.floating_groups().iter().map(status).collect()
     }
@@ -46,17 +46,17 @@ impl Agent {
     /// Returns the first local check that fails. A node has each kind of problem once.
     pub(super) fn local_check_problem(&self) -> Option<ClusterProblem> {
         let (vip, why) = self.own_floating_groups().find_map(|one| Some((one.group.vips[0], one.check_failure()?)))?;
-        let (me, cause) = (&self.config.in_force.node.name, format!("it cannot hold {vip}: {why}"));
+        let (me, cause) = (&self.config.running.node.name, format!("it cannot hold {vip}: {why}"));
         Some(ClusterProblem::new(ProblemKind::LocalCheckFails, me, cause, "redirector get vips -o wide"))
     }
 
     /// Describes why floating VIPs may have no second node.
-    pub(super) fn floating_half_failures(&self) -> Vec<String> {
-        let me = self.config.in_force.node.id;
+    pub(super) fn floating_partial_failures(&self) -> Vec<String> {
+        let me = self.config.running.node.id;
         let failure = |local: &LocalGroup| {
             let (vip, view) = (local.group.vips[0], self.view());
             let has_successor = local.group.nodes.iter().any(|node| *node != me && view.has_vote(*node));
-            match local.obstacle() {
+            match local.ineligible_reason() {
                 Some(why) => Some(format!("cannot hold {vip}: {why}")),
                 None if has_successor || view.members.len() < 2 => None,
                 None => Some(format!("is the only node that can hold {vip}")),

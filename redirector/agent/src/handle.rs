@@ -16,45 +16,47 @@ use super::change::warnings::Warnings;
 use super::member::connections::PeerMessaging;
 use super::rates::ServedRates;
 use super::request::peer::{Caller, PeerRequest};
-use super::request::{Answer, Handle, Query, Reply, Request, Snapshot, Status, rejected, wrong};
+use super::request::{AgentResponse, Handle, Query, Reply, Request, Snapshot, Status, rejected, wrong};
 use super::{Agent, credentials};
 
 /// Pause before the next snapshot, as a multiple of the time that the last one took. So they take half a percent of a core.
 const PUBLISH_PAUSE: u32 = 200;
 
-fn status(node: &Agent, status: Status) -> Answer {
+fn status(node: &Agent, status: Status) -> AgentResponse {
     let (config, liveness) = (&node.config, &node.cluster.liveness);
     match status {
         Status::Version => done(node, config.saved.version, Vec::new()),
-        Status::Configuration => Answer::Configuration {
-            version: config.saved.version_in_force(),
+        Status::Configuration => AgentResponse::Configuration {
+            version: config.saved.running_version(),
             text: config.saved.content.text.to_string(),
         },
-        Status::Nodes => Answer::Nodes {
+        Status::Nodes => AgentResponse::Nodes {
             liveness: Some(liveness.status()),
-            consensus: node.consensus_status(&node.config_answer()).map(Box::new),
+            consensus: node.consensus_status(&node.config_response()).map(Box::new),
         },
         Status::Replication => match node.cluster.messaging.as_ref().and_then(PeerMessaging::counters) {
-            Some(counters) => Answer::Replication { counters: serde_json::to_value(counters).unwrap_or_default() },
+            Some(counters) => {
+                AgentResponse::Replication { counters: serde_json::to_value(counters).unwrap_or_default() }
+            }
             None => rejected("this node does not replicate flows".to_owned()),
         },
         Status::Health => {
-            Answer::Health { health: node.host.status(&config.in_force, liveness.controller.hands_over()) }
+            AgentResponse::Health { health: node.host.status(&config.running, liveness.controller.hands_over()) }
         }
-        Status::Breakers => Answer::Breakers { breakers: node.host.breakers.statuses() },
+        Status::Breakers => AgentResponse::Breakers { breakers: node.host.breakers.statuses() },
         // The handle adds what takes longer.
-        Status::Rates => Answer::Rates { history: node.host.rates.samples(), served: ServedRates::default() },
-        Status::Findings => Answer::Findings { findings: Box::new(node.findings()) },
-        Status::Bfd => Answer::Bfd { sessions: liveness.sessions() },
-        Status::Paths => Answer::Paths { paths: liveness.path_status() },
-        Status::Services => Answer::Services { down: node.backends.policy.summary().down_services.clone() },
-        Status::Failovers => Answer::Failovers { times: node.events.failover_times.clone() },
-        Status::Floating => Answer::Floating { groups: node.floating_status() },
-        Status::History => Answer::History { history: Box::new(node.history()) },
-        Status::Clock => Answer::Clock { now: Moment::now() },
+        Status::Rates => AgentResponse::Rates { history: node.host.rates.samples(), served: ServedRates::default() },
+        Status::Findings => AgentResponse::Findings { findings: Box::new(node.findings()) },
+        Status::Bfd => AgentResponse::Bfd { sessions: liveness.sessions() },
+        Status::Paths => AgentResponse::Paths { paths: liveness.path_status() },
+        Status::Services => AgentResponse::Services { down: node.backends.policy.summary().down_services.clone() },
+        Status::Failovers => AgentResponse::Failovers { times: node.events.failover_times.clone() },
+        Status::Floating => AgentResponse::Floating { groups: node.floating_status() },
+        Status::History => AgentResponse::History { history: Box::new(node.history()) },
+        Status::Clock => AgentResponse::Clock { now: Moment::now() },
         Status::Backends => {
             let backends = node.backends.status(&node.data_plane.desired, &liveness.paths);
-            Answer::Backends { backends, configured: configured_backends(node) }
+            AgentResponse::Backends { backends, configured: configured_backends(node) }
         }
     }
 }
@@ -74,31 +76,31 @@ pub(super) fn publish(node: &Agent, snapshot: &Snapshot) -> Time {
     started + started.elapsed() * PUBLISH_PAUSE
 }
 
-fn done(node: &Agent, version: ConfigVersion, changes: Vec<String>) -> Answer {
-    let node = node.config.in_force.node.name.clone();
-    Answer::Done { node, version, changes, warnings: Vec::new(), durable: None, lagging: Vec::new() }
+fn done(node: &Agent, version: ConfigVersion, changes: Vec<String>) -> AgentResponse {
+    let node = node.config.running.node.name.clone();
+    AgentResponse::Done { node, version, changes, warnings: Vec::new(), durable: None, lagging: Vec::new() }
 }
 
 /// Responds to a request. If the cluster has to decide, a separate task responds later.
-pub(crate) async fn answer(node: &mut Agent, query: Query) {
-    let Query { request, user, answer } = query;
-    let by = format!("{user} on {}", node.config.in_force.node.name);
+pub(crate) async fn respond(node: &mut Agent, query: Query) {
+    let Query { request, user, response } = query;
+    let by = format!("{user} on {}", node.config.running.node.name);
     let version = node.config.saved.version;
     let cluster = &node.cluster;
     let now = match request {
-        Request::Get { status: Status::History } => return answer_with_events(node, answer),
+        Request::Get { status: Status::History } => return respond_with_events(node, response),
         Request::Get { status: kind } => status(node, kind),
         Request::Learn => {
-            node.host.load_shedder.learn(&node.config.in_force);
+            node.host.load_shedder.learn(&node.config.running);
             done(node, version, Vec::new())
         }
         Request::Diff { name, text } => match node.review(&name, &text).await {
             Ok((changes, warnings)) => {
-                let node = node.config.in_force.node.name.clone();
+                let node = node.config.running.node.name.clone();
                 return drop(tokio::spawn(async move {
                     let warnings = warnings.collect().await;
                     // The client may have disconnected.
-                    let _ = answer.send(Answer::Done {
+                    let _ = response.send(AgentResponse::Done {
                         node,
                         version,
                         changes,
@@ -112,56 +114,64 @@ pub(crate) async fn answer(node: &mut Agent, query: Query) {
         },
         Request::Apply { name, text, expect, confirm, force } => {
             let change = node.apply(&name, &text, expect, confirm, force, &by).await;
-            return answer_change(node, change.map(|change| (change, Warnings::default())), by, answer);
+            return respond_to_change(node, change.map(|change| (change, Warnings::default())), by, response);
         }
         Request::Edit { edits, expect, force } => {
             let change = node.edit(&edits, expect, force, &by).await;
-            return answer_change(node, change, by, answer);
+            return respond_to_change(node, change, by, response);
         }
         Request::Reload => {
             let change = node.reload().await;
-            return answer_change(node, change.map(|change| (change, Warnings::default())), by, answer);
+            return respond_to_change(node, change.map(|change| (change, Warnings::default())), by, response);
         }
         Request::Rollback { version, expect, force } => {
             let change = node.roll_back(version, expect, force, &by).await;
-            return answer_change(node, change, by, answer);
+            return respond_to_change(node, change, by, response);
         }
         Request::Confirm { expect } => {
             let change = node.confirm(expect, &by).await;
-            return answer_change(node, change.map(|change| (change, Warnings::default())), by, answer);
+            return respond_to_change(node, change.map(|change| (change, Warnings::default())), by, response);
         }
         Request::Draining { node: id } => match cluster.state() {
-            Some(state) => Answer::Draining { drains: state.members.get(&id).is_some_and(|member| member.draining) },
+            Some(state) => {
+                AgentResponse::Draining { drains: state.members.get(&id).is_some_and(|member| member.draining) }
+            }
             None => wrong(ApplyError::NoCluster),
         },
         Request::Drain { unless_last: true, .. } if !cluster.liveness.others_serve() => {
             rejected("cannot drain the last node: no other node is alive and serves".to_owned())
         }
         Request::Drain { node: id, .. } => {
-            return answer_when_committed(node, cluster.drain(id, true), Warnings::default(), by, answer);
+            return respond_when_committed(node, cluster.drain(id, true), Warnings::default(), by, response);
         }
         Request::Undrain { node: id } => {
-            return answer_when_committed(node, cluster.drain(id, false), Warnings::default(), by, answer);
+            return respond_when_committed(node, cluster.drain(id, false), Warnings::default(), by, response);
         }
         Request::Upgrade { request } => {
-            return answer_when_committed(node, node.request_upgrade(request), Warnings::default(), by, answer);
+            return respond_when_committed(node, node.request_upgrade(request), Warnings::default(), by, response);
         }
         Request::FinishUpgrade => {
-            return answer_when_committed(node, node.finish_upgrade(), Warnings::default(), by, answer);
+            return respond_when_committed(node, node.finish_upgrade(), Warnings::default(), by, response);
         }
         Request::MoveVip { vip, node: id } => {
-            return answer_when_committed(node, node.move_vip(vip, id), Warnings::default(), by, answer);
+            return respond_when_committed(node, node.move_vip(vip, id), Warnings::default(), by, response);
         }
         Request::Switchover { group, node: id, force, accept_damage } => {
             let force = Force::from_options(force, accept_damage);
-            return answer_when_committed(node, cluster.switch_over(group, id, force), Warnings::default(), by, answer);
+            return respond_when_committed(
+                node,
+                cluster.switch_over(group, id, force),
+                Warnings::default(),
+                by,
+                response,
+            );
         }
-        Request::Drill { node: id, options } => return node.start_drill(id, options, by, answer),
+        Request::Drill { node: id, options } => return node.start_drill(id, options, by, response),
         Request::ReportDrill { node: id, result } => {
-            return answer_when_committed(node, node.report_drill(id, result), Warnings::default(), by, answer);
+            return respond_when_committed(node, node.report_drill(id, result), Warnings::default(), by, response);
         }
         Request::RotateKeys => {
-            return answer_when_committed(node, node.rotate_keys(), Warnings::default(), by, answer);
+            return respond_when_committed(node, node.rotate_keys(), Warnings::default(), by, response);
         }
         Request::Restart => {
             node.must_restart = true;
@@ -170,41 +180,41 @@ pub(crate) async fn answer(node: &mut Agent, query: Query) {
         Request::Bootstrap => match node.bootstrap() {
             Ok(bootstrap) => {
                 let mut done = done(node, version, Vec::new());
-                if let Answer::Done { warnings, .. } = &mut done {
-                    warnings.extend(cluster.bootstrap_warning(&node.config.in_force));
+                if let AgentResponse::Done { warnings, .. } = &mut done {
+                    warnings.extend(cluster.bootstrap_warning(&node.config.running));
                 }
-                return answer_when_done(bootstrap, done, answer);
+                return respond_when_done(bootstrap, done, response);
             }
             Err(error) => wrong(error),
         },
         Request::Restore { backup } => match node.restore(&backup).await {
             Ok(restore) => {
                 let version = backup.version.max(version).next();
-                return answer_when_done(restore, done(node, version, Vec::new()), answer);
+                return respond_when_done(restore, done(node, version, Vec::new()), response);
             }
             Err(error) => wrong(error),
         },
         Request::Backup => match cluster.state() {
-            Some(state) => Answer::Backup { backup: Backup::of(node.config.in_force.cluster.id, &state) },
+            Some(state) => AgentResponse::Backup { backup: Backup::of(node.config.running.cluster.id, &state) },
             None => wrong(ApplyError::NoCluster),
         },
         Request::Recover { lost, only_check } => match cluster.check_lost(&lost).and_then(|()| cluster.consensus()) {
             Ok(consensus) => {
                 let recovery = consensus.recover(lost, only_check);
-                return answer_when_done(recovery, done(node, version, Vec::new()), answer);
+                return respond_when_done(recovery, done(node, version, Vec::new()), response);
             }
             Err(error) => wrong(error),
         },
     };
     // The client may have disconnected.
-    let _ = answer.send(now);
+    let _ = response.send(now);
 }
 
 /// Responds to a request that has passed the gate.
-pub(super) async fn answer_peer(node: &mut Agent, handle: &Handle, request: PeerRequest, caller: Caller) {
+pub(super) async fn respond_to_peer(node: &mut Agent, handle: &Handle, request: PeerRequest, caller: Caller) {
     let Some(messaging) = &node.cluster.messaging else { return };
     let transport = messaging.transport();
-    let cluster = &node.config.in_force.cluster;
+    let cluster = &node.config.running.cluster;
     match request {
         PeerRequest::Status(status) => handle.serve_status(status, caller),
         PeerRequest::Config(request) => node.serve_config_request(request, caller).await,
@@ -218,44 +228,46 @@ pub(super) async fn answer_peer(node: &mut Agent, handle: &Handle, request: Peer
 }
 
 /// Responds to a change of the configuration: at once, or when the cluster has decided.
-fn answer_change(node: &Agent, change: Result<(Change, Warnings), ApplyError>, by: String, answer: Reply) {
+fn respond_to_change(node: &Agent, change: Result<(Change, Warnings), ApplyError>, by: String, response: Reply) {
     let now = match change {
         Ok((Change::Done(applied), _)) => done(node, applied.version, applied.changes),
-        Ok((Change::Asked(asked), warnings)) => return answer_when_committed(node, Ok(*asked), warnings, by, answer),
+        Ok((Change::Asked(asked), warnings)) => {
+            return respond_when_committed(node, Ok(*asked), warnings, by, response);
+        }
         Err(error) => not_applied(error),
     };
     // The client may have disconnected.
-    let _ = answer.send(now);
+    let _ = response.send(now);
 }
 
 /// Responds with the node's history when its events are read from the disk.
-fn answer_with_events(node: &mut Agent, answer: Reply) {
+fn respond_with_events(node: &mut Agent, response: Reply) {
     // The observed time must reach until now.
     node.observe(false);
-    node.observer.answer_with_events(node.history(), answer);
+    node.observer.respond_with_events(node.history(), response);
 }
 
 /// Responds when `work` is done.
-fn answer_when_done<E: std::error::Error + Send + Sync + 'static>(
+fn respond_when_done<E: std::error::Error + Send + Sync + 'static>(
     work: impl Future<Output = Result<(), E>> + Send + 'static,
-    done: Answer,
-    answer: Reply,
+    done: AgentResponse,
+    response: Reply,
 ) {
     tokio::spawn(async move {
         // The client may have disconnected.
-        let _ = answer.send(work.await.map_or_else(wrong, |()| done));
+        let _ = response.send(work.await.map_or_else(wrong, |()| done));
     });
 }
 
 /// Responds when the cluster has decided.
-fn answer_when_committed(
+fn respond_when_committed(
     node: &Agent,
     asked: Result<PendingChange, ApplyError>,
     warnings: Warnings,
     by: String,
-    answer: Reply,
+    response: Reply,
 ) {
-    let (node, event_log) = (node.config.in_force.node.name.clone(), node.events.event_log.clone());
+    let (node, event_log) = (node.config.running.node.name.clone(), node.events.event_log.clone());
     tokio::spawn(async move {
         let warnings = warnings.collect().await;
         let decided = match asked {
@@ -266,9 +278,9 @@ fn answer_when_committed(
             event_log.note(Kind::Change, None, format!("{by} asked for: {}; version {version}", summary(changes)));
         }
         // The client may have disconnected.
-        let _ = answer.send(decided.map_or_else(
+        let _ = response.send(decided.map_or_else(
             not_applied,
-            |Applied { version, changes, durability: durable, lagging }| Answer::Done {
+            |Applied { version, changes, durability: durable, lagging }| AgentResponse::Done {
                 node,
                 version,
                 changes,
@@ -280,12 +292,12 @@ fn answer_when_committed(
     });
 }
 
-fn not_applied(error: ApplyError) -> Answer {
+fn not_applied(error: ApplyError) -> AgentResponse {
     let (present, is_unsure) = (error.present(), matches!(error, ApplyError::Consensus(ProposeError::Unknown)));
     let is_temporary = match error {
         ApplyError::Consensus(ProposeError::Rejected(_) | ProposeError::NotTaken(ProposalError::TooLong)) => false,
         ApplyError::Consensus(_) | ApplyError::Disk(_) | ApplyError::Maps(_) | ApplyError::Netlink(_) => true,
         _ => false,
     };
-    Answer::Rejected { reason: format!("{:#}", anyhow::Error::new(error)), present, is_unsure, is_temporary }
+    AgentResponse::Rejected { reason: format!("{:#}", anyhow::Error::new(error)), present, is_unsure, is_temporary }
 }

@@ -42,7 +42,7 @@ use change::active::ActiveConfig;
 use change::canary::LastAbort;
 pub(crate) use change::outcome::summary;
 pub use change::outcome::{Applied, ApplyError};
-use change::preflight::ConfigAnswer;
+use change::preflight::ConfigResponse;
 pub use change::preflight::LaggingNode;
 use diagnosis::{DropWatch, ReplyWatch, VethWatch};
 use dns::DnsWatch;
@@ -73,7 +73,7 @@ pub use redirector_health::shedding::shedder::LoadStatus;
 pub use redirector_policy::backend::drain::DrainStatus;
 use redirector_policy::planner::NodeReport;
 use redirector_policy::vip::liveness::ClusterLiveness;
-pub use request::{Answer, Handle, PeerAnswer, Request, Status};
+pub use request::{AgentResponse, Handle, PeerResponse, Request, Status};
 pub use start::load_alone;
 use tokio::task::JoinSet;
 use upgrade::Upgrade;
@@ -163,39 +163,39 @@ impl Agent {
     fn measure_host(&mut self) {
         let Self { config, data_plane, host, cluster, backends, .. } = self;
         let Cluster { liveness, messaging, .. } = cluster;
-        let of_host = host.measure(&config.in_force, data_plane, messaging.as_ref(), || liveness.heard_first());
+        let of_host = host.measure(&config.running, data_plane, messaging.as_ref(), || liveness.heard_first());
         liveness.controller.set_condition(backends.lower_report(of_host, Time::now()));
     }
 
     /// Returns what this node knows about the cluster, for VIP failover.
     fn view(&self) -> ClusterLiveness {
-        self.cluster.liveness.view(&self.config.in_force, self.host.is_attached)
+        self.cluster.liveness.view(&self.config.running, self.host.is_attached)
     }
 
     /// Returns the status of consensus. `own` is what this node reports about its configuration.
-    fn consensus_status(&self, own: &ConfigAnswer) -> Option<ConsensusStatus> {
-        let status = self.cluster.consensus_status(self.config.in_force.node.id, own, &self.view())?;
+    fn consensus_status(&self, own: &ConfigResponse) -> Option<ConsensusStatus> {
+        let status = self.cluster.consensus_status(self.config.running.node.id, own, &self.view())?;
         Some(ConsensusStatus { unconfirmed_s: self.config.time_to_confirm().map(|left| left.as_secs()), ..status })
     }
 
     /// Describes what works only by rerouting or through a temporary VIP holder. The cluster is not redundant then.
-    fn half_failures(&self) -> Vec<String> {
-        let mut failures = self.floating_half_failures();
+    fn partial_failures(&self) -> Vec<String> {
+        let mut failures = self.floating_partial_failures();
         let unreached = self.unreached_backends();
         if !unreached.is_empty() {
             failures.push(format!("does not reach {}", summary(&unreached)));
         }
-        let (view, me) = (self.view(), self.config.in_force.node.id);
+        let (view, me) = (self.view(), self.config.running.node.id);
         let held = vip::held(&self.data_plane.maps).unwrap_or_default();
-        let mut stood_in = Vec::new();
+        let mut held_temporarily = Vec::new();
         for (vip, ranks) in self.cluster.followed().iter().flat_map(|state| &state.vips) {
             let holder = ranks.iter().find(|node| view.can_take_over(**node));
             if holder.is_some_and(|holder| *holder != me) && vip.parse().is_ok_and(|vip| held.contains(&vip)) {
-                stood_in.push(vip.clone());
+                held_temporarily.push(vip.clone());
             }
         }
-        if !stood_in.is_empty() {
-            failures.push(format!("holds {} until the planned holder answers", summary(&stood_in)));
+        if !held_temporarily.is_empty() {
+            failures.push(format!("holds {} until the planned holder answers", summary(&held_temporarily)));
         }
         failures
     }
@@ -204,7 +204,7 @@ impl Agent {
     fn notify_vip_thread(&self, vips: vip::Handle) {
         let mut base = self.view();
         base.alive = AliveNodes::default();
-        base.alive.set(self.config.in_force.node.id.0, true);
+        base.alive.set(self.config.running.node.id.0, true);
         self.cluster.liveness.notify_vip_thread(vips, base);
     }
 
@@ -213,7 +213,7 @@ impl Agent {
         // The list has an empty place for each unused interface id.
         let indices = self.data_plane.desired.interfaces.iter().map(|interface| interface.ifindex);
         let indices = indices.filter(|index| *index != 0).collect();
-        self.host.set_interfaces(self.config.in_force.interfaces.len(), indices, links);
+        self.host.set_interfaces(self.config.running.interfaces.len(), indices, links);
     }
 
     /// Handles a change of an interface: records whether it has a carrier, and checks its XDP program soon.
@@ -281,7 +281,7 @@ impl Agent {
     /// each tick.
     fn log_events(&mut self, all: bool) {
         self.data_plane.log.flush();
-        self.events.states(&self.cluster.liveness, |node| services_of_node(&self.config.in_force, &self.cluster, node));
+        self.events.states(&self.cluster.liveness, |node| services_of_node(&self.config.running, &self.cluster, node));
         self.cluster.log_events(&mut self.events, all);
         self.data_plane.log_events(&mut self.events, all);
         self.observe(all);
@@ -289,7 +289,7 @@ impl Agent {
 
     /// Stops load shedding, BFD, consensus and the connections to peers.
     async fn end(&mut self) {
-        if let Err(error) = self.host.load_shedder.relieve(&self.config.in_force, &mut self.data_plane.maps) {
+        if let Err(error) = self.host.load_shedder.restore_minimum(&self.config.running, &mut self.data_plane.maps) {
             let error = anyhow::Error::new(error);
             tracing::error!("cannot reset the shed level, the kernel timer will do it: {error:#}");
         }

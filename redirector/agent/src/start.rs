@@ -39,12 +39,12 @@ impl Agent {
         let breakers = Breakers::default();
         let disk = breakers.breaker("data directory", DISK);
         let (config, data_plane, event_log) = load(files, mode, &breakers, &disk).await?;
-        let host = HostHealth::start(&config.in_force, breakers, disk)?;
+        let host = HostHealth::start(&config.running, breakers, disk)?;
         let mut cluster = Cluster::start(&config, &data_plane, &host, &event_log)?;
         let mut parts = Parts::default();
         parts.record(Part::Checks, cluster.liveness.start_error.take().map_or(Ok(()), Err));
-        let observer = Observer::start(&config.in_force, &host.breakers, &event_log)?;
-        let upgrade = Upgrade::start(Path::new(files.node_file()), &config.in_force.node, &event_log);
+        let observer = Observer::start(&config.running, &host.breakers, &event_log)?;
+        let upgrade = Upgrade::start(Path::new(files.node_file()), &config.running.node, &event_log);
         let backends = Backends::new(&data_plane.desired, Time::now());
         Ok(Self {
             config,
@@ -75,7 +75,7 @@ impl Agent {
     /// Starts to keep this node's credentials current, and to serve hosts that join if its configuration asks for that.
     pub(super) fn start_signing(&self, requests: &Handle) {
         let Some(messaging) = &self.cluster.messaging else { return };
-        let (config, transport, event_log) = (&self.config.in_force, messaging.transport(), &self.events.event_log);
+        let (config, transport, event_log) = (&self.config.running, messaging.transport(), &self.events.event_log);
         let Some(consensus) = &self.cluster.consensus else { return };
         credentials::start(config, transport, consensus.handle(), event_log);
         if config.accepts_joins()
@@ -119,14 +119,14 @@ async fn load(
     let was_committed = on_disk.as_ref().is_some_and(|on_disk| on_disk.is_committed);
     let config = ActiveConfig::start(parsed, files, on_disk.clone(), mode, disk.clone())?;
     if was_committed {
-        connections::wait_for_place(&config.in_force).await?;
+        connections::wait_for_place(&config.running).await?;
     } else {
         // With another node's file, it would take that node's place in the cluster.
-        host_addresses::check_member(&config.in_force, &netlink::interfaces().await?)
+        host_addresses::check_member(&config.running, &netlink::interfaces().await?)
             .with_context(|| format!("{} is not the file of this host", files.node_file()))?;
     }
-    latency_check::judge(&config.in_force)
-        .map_err(|error| anyhow::anyhow!("{error}; {}", latency_check::fix(&config.in_force, files.node_file())))?;
+    latency_check::evaluate(&config.running)
+        .map_err(|error| anyhow::anyhow!("{error}; {}", latency_check::fix(&config.running, files.node_file())))?;
     let data_plane = DataPlane::load(&config.with_resolved(), config.key, was_committed).await?;
     // An edited file is saved when it is committed. Until then, a restart finds the same situation.
     if !was_committed
@@ -134,7 +134,7 @@ async fn load(
         && let Err(error) = config.writer.commit(&config.saved).await
     {
         // Forwarding does not depend on the disk. The next start gets the same result.
-        tracing::error!(data = %data.display(), %error, "cannot save the configuration in force: free disk space");
+        tracing::error!(data = %data.display(), %error, "cannot save the running configuration: free disk space");
     }
     Ok((config, data_plane, event_log))
 }

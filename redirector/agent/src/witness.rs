@@ -34,7 +34,7 @@ use super::member::commands;
 use super::member::connections::members;
 use super::member::status::ConsensusStatus;
 use super::request::peer::{Gate, PeerRequest};
-use super::request::{self, Answer, Reply, Request, Snapshot, Status, rejected};
+use super::request::{self, AgentResponse, Reply, Request, Snapshot, Status, rejected};
 use super::upgrade::{Condition, Ending, Upgrade};
 
 /// Interval of checks for new events.
@@ -78,7 +78,7 @@ pub async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Handle) ->
     let breakers = Breakers::default();
     let mut recorder = EventRecorder::new(EventLog::start(&config.node.data_dir, breakers.breaker("event log", DISK)));
     let mut upgrade = Upgrade::start(path, &config.node, &recorder.event_log);
-    let (mut witness, mut questions) = Witness::start(config, identity, breakers)?;
+    let (mut witness, mut peer_requests) = Witness::start(config, identity, breakers)?;
     credentials::start(&witness.config, &witness.transport, &witness.handle, &recorder.event_log);
     let mut gate = Gate::new(witness.config.cluster.id, recorder.event_log.clone());
     let mut events = witness.handle.events();
@@ -89,10 +89,10 @@ pub async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Handle) ->
     systemd::ready();
     let ending = loop {
         tokio::select! {
-            Some(query) = queries.recv() => witness.handle_request(query.request, query.answer),
-            Some(question) = questions.recv() => {
+            Some(query) = queries.recv() => witness.handle_request(query.request, query.response),
+            Some(peer_request) = peer_requests.recv() => {
                 // All other requests are for nodes.
-                if let Some((PeerRequest::Status(status), caller)) = gate.admit(question) {
+                if let Some((PeerRequest::Status(status), caller)) = gate.admit(peer_request) {
                     handle.serve_status(status, caller);
                 }
             }
@@ -179,8 +179,8 @@ impl Witness {
     fn update_upgrade(&self, upgrade: &mut Upgrade) {
         let state = self.state();
         if upgrade.is_due(&state) {
-            let has_majority = self.handle.overview().borrow().status.has_quorum;
-            upgrade.update(&state, Condition::of_witness(has_majority));
+            let has_quorum = self.handle.overview().borrow().status.has_quorum;
+            upgrade.update(&state, Condition::of_witness(has_quorum));
             // If the queue is full, the next call repeats the report.
             self.handle.report(NodeReport { turn: upgrade.report(), ..NodeReport::default() });
         }
@@ -195,13 +195,13 @@ impl Witness {
         ConsensusStatus::of(overview, &self.state(), &self.transport.counters(), |_| true, true, |_| true)
     }
 
-    fn handle_request(&self, request: Request, answer: Reply) {
+    fn handle_request(&self, request: Request, response: Reply) {
         let name = self.config.node.name.clone();
         if matches!(request, Request::Reload) {
             self.transport.renew(&self.config.cluster);
         }
         let now = match request {
-            Request::Get { status: Status::Version } | Request::Reload => Answer::Done {
+            Request::Get { status: Status::Version } | Request::Reload => AgentResponse::Done {
                 node: name,
                 version: self.version,
                 changes: Vec::new(),
@@ -210,23 +210,23 @@ impl Witness {
                 lagging: Vec::new(),
             },
             Request::Get { status: Status::Nodes } => {
-                Answer::Nodes { liveness: None, consensus: Some(Box::new(self.status())) }
+                AgentResponse::Nodes { liveness: None, consensus: Some(Box::new(self.status())) }
             }
-            Request::Get { status: Status::Findings } => Answer::Findings {
+            Request::Get { status: Status::Findings } => AgentResponse::Findings {
                 findings: Box::new(Findings {
                     groups: self.groups.status(),
                     ..Findings::of_transport(&name, &self.transport, &BTreeMap::new())
                 }),
             },
-            Request::Get { status: Status::Breakers } => Answer::Breakers { breakers: self.breakers.statuses() },
+            Request::Get { status: Status::Breakers } => AgentResponse::Breakers { breakers: self.breakers.statuses() },
             Request::Backup if self.version == ConfigVersion::NONE => {
                 rejected(format!("{name} has not joined a cluster yet: there is nothing to back up"))
             }
-            Request::Backup => Answer::Backup { backup: Backup::of(self.config.cluster.id, &self.state()) },
+            Request::Backup => AgentResponse::Backup { backup: Backup::of(self.config.cluster.id, &self.state()) },
             _ => rejected(format!("{name} is a witness, which only votes: run this on a node")),
         };
         // The client may have disconnected.
-        let _ = answer.send(now);
+        let _ = response.send(now);
     }
 
     async fn end(&self) {

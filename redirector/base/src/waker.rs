@@ -16,7 +16,7 @@ pub struct ThreadWaker(Arc<OnceLock<Thread>>);
 
 impl ThreadWaker {
     /// Makes the current thread the one to wake. It must call this before it reads its queues for the first time.
-    pub fn answer(&self) {
+    pub fn register(&self) {
         self.0.get_or_init(thread::current);
     }
 
@@ -76,7 +76,7 @@ mod tests {
         let (waker, (queue_sender, queue)) = (ThreadWaker::default(), bounded(SENT as usize));
         let (sender, receiver_waker) = (WakingSender::new(queue_sender, waker.clone()), waker);
         let receiver = thread::spawn(move || {
-            receiver_waker.answer();
+            receiver_waker.register();
             let far = Time::now() + Duration::from_secs(600);
             let mut got = 0;
             while got < SENT {

@@ -36,7 +36,7 @@ impl Connection {
         self.0.get_mut().write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
         match self.read_head()?.status {
             200 => Ok(self.0),
-            status => Err(io::Error::other(format!("{path} answers with status {status}"))),
+            status => Err(io::Error::other(format!("{path} responds with status {status}"))),
         }
     }
 

@@ -60,11 +60,11 @@ pub enum EditError {
     NotAField(String),
     #[error("the id of a node cannot change: remove the node, and add it with another id")]
     FixedId,
-    #[error("{0} is not a list in the configuration in force")]
+    #[error("{0} is not a list in the running configuration")]
     NotAList(String),
-    #[error("{0} is not a table in the configuration in force")]
+    #[error("{0} is not a table in the running configuration")]
     NotATable(String),
-    #[error("cannot read the configuration in force")]
+    #[error("cannot read the running configuration")]
     Unreadable(#[from] TomlError),
 }
 

@@ -40,7 +40,7 @@ pub use fuzz::fuzz;
 pub use known_pools::read_changes;
 pub use model::bfd::{BfdAuthKind, BfdConfig, BfdKey, KEY_MAX};
 pub use model::canary::{CanaryConfig, CanaryShare};
-pub use model::checks::{DownAction, PassiveCheckMode, PoolHealthConfig, ServiceCheckTiming};
+pub use model::checks::{DownAction, L4CheckTiming, PassiveCheckMode, PoolHealthConfig};
 use model::decap;
 pub use model::decap::DecapConfig;
 pub use model::group::{GroupConfig, LEASE_MAX};

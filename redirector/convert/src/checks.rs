@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::scripts;
-use super::site::{Probe, Question, Timing, list, string};
+use super::site::{Probe, ProbeRequest, Timing, list, string};
 use super::statement::{Fate, Statement};
 
 const CHECKS: &str = "TCP_CHECK|HTTP_GET|SSL_GET|SMTP_CHECK|DNS_CHECK|MISC_CHECK|PING_CHECK|UDP_CHECK";
@@ -45,15 +45,15 @@ pub(super) fn probe(servers: &[RealServer<'_>], check_user: &mut Option<String>)
         }
     }
     let (_, first) = probes.iter().flatten().next()?;
-    let is_shared = probes.iter().all(|own| own.as_ref().is_some_and(|(_, own)| own.question == first.question));
+    let is_shared = probes.iter().all(|own| own.as_ref().is_some_and(|(_, own)| own.request == first.request));
     for (server, (check, own)) in servers.iter().zip(&probes).filter_map(|(server, own)| Some((server, own.as_ref()?)))
     {
         if is_shared && own.timing != first.timing {
             check.mark(Fate::Changed, "a pool has one probe, with the timing of its first check");
-        } else if !is_shared && own.question == Question::Network("tcp", vec![("port", server.port.to_string())]) {
-            check.mark_all_unneeded("the service check connects to each backend's own port");
+        } else if !is_shared && own.request == ProbeRequest::Network("tcp", vec![("port", server.port.to_string())]) {
+            check.mark_all_unneeded("the L4 check connects to each backend's own port");
         } else if !is_shared {
-            check.mark(Fate::Lost, "a pool has one probe, and these real servers differ; service checks watch them");
+            check.mark(Fate::Lost, "a pool has one probe, and these real servers differ; L4 checks watch them");
         }
     }
     is_shared.then(|| first.clone())
@@ -67,7 +67,7 @@ fn first_check<'a>(server: &RealServer<'a>, check_user: &mut Option<String>) -> 
     for check in checks {
         match first {
             None => first = convert(server, check, check_user).map(|probe| (check, probe)),
-            Some(_) => check.mark(Fate::Lost, "a pool has one probe, beside its service check"),
+            Some(_) => check.mark(Fate::Lost, "a pool has one probe, beside its L4 check"),
         }
     }
     first
@@ -79,29 +79,29 @@ fn convert(server: &RealServer<'_>, check: &Statement, check_user: &mut Option<S
     }
     let network = |kind, keys: Keys| match check.value("connect_port").unwrap_or(server.port) {
         0 => check.lose("it has no port"),
-        port => Some(Question::Network(kind, [vec![("port", port.to_string())], keys].concat())),
+        port => Some(ProbeRequest::Network(kind, [vec![("port", port.to_string())], keys].concat())),
     };
-    let (question, default_retries) = match check.word(0) {
+    let (request, default_retries) = match check.word(0) {
         "HTTP_GET" => (network("http", http(server, check)?)?, 1),
         "SSL_GET" => (network("https", http(server, check)?)?, 1),
         "SMTP_CHECK" => (network("tcp", vec![("steps", SMTP_STEPS.to_owned())])?, 1),
         "DNS_CHECK" => (network("dns", dns(check)?)?, 3),
         "UDP_CHECK" => (network("udp", udp(check)?)?, 1),
         "MISC_CHECK" => (command(server, check, check_user)?, 0),
-        "PING_CHECK" => (Question::Network("icmp", Vec::new()), 1),
+        "PING_CHECK" => (ProbeRequest::Network("icmp", Vec::new()), 1),
         _ => (network("tcp", Vec::new())?, 1),
     };
     check.mark_used();
     let retries: u32 =
         server.setting(check, "retry|nb_get_retry").and_then(Statement::argument).unwrap_or(default_retries);
-    let (default_timeout, timeout) = match question {
-        Question::Command(_) => (Duration::MAX, check.take("misc_timeout")),
-        Question::Network(..) => (Duration::from_secs(5), server.setting(check, "connect_timeout")),
+    let (default_timeout, timeout) = match request {
+        ProbeRequest::Command(_) => (Duration::MAX, check.take("misc_timeout")),
+        ProbeRequest::Network(..) => (Duration::from_secs(5), server.setting(check, "connect_timeout")),
     };
     // keepalived counts the retries after the first failure; `fall` counts all failures.
     let fall = retries.saturating_add(1);
     let defaults = Timing { interval: Duration::from_secs(60), timeout: default_timeout, rise: 1, fall };
-    Some(Probe { question, timing: scripts::timing(server.setting(check, "delay_loop"), timeout, defaults) })
+    Some(Probe { request, timing: scripts::timing(server.setting(check, "delay_loop"), timeout, defaults) })
 }
 
 /// The dialogue of `SMTP_CHECK`.
@@ -165,13 +165,13 @@ fn dns(check: &Statement) -> Option<Keys> {
     if !["A", "NS", "CNAME", "SOA", "MX", "TXT", "AAAA"].contains(&query_type.as_str()) {
         return check.lose("its `type` is not valid");
     }
-    check.mark(Fate::Changed, "the answer must have a record");
+    check.mark(Fate::Changed, "the DNS answer must have a record");
     Some(vec![("name", string(&name)), ("query_type", string(&query_type))])
 }
 
 fn udp(check: &Statement) -> Option<Keys> {
     let Some(reply) = check.take("require_reply") else {
-        check.mark_all_unneeded("the service check notices a closed UDP port");
+        check.mark_all_unneeded("the L4 check notices a closed UDP port");
         return None;
     };
     let (send, receive) = (check.take("payload").map_or(Some("00".to_owned()), hexadecimal), hexadecimal(reply));
@@ -189,7 +189,7 @@ fn hexadecimal(line: &Statement) -> Option<String> {
 }
 
 /// Converts a `MISC_CHECK`. The backend's address becomes a variable, so that all backends have the same command.
-fn command(server: &RealServer<'_>, check: &Statement, check_user: &mut Option<String>) -> Option<Question> {
+fn command(server: &RealServer<'_>, check: &Statement, check_user: &mut Option<String>) -> Option<ProbeRequest> {
     let Some(script) = check.take("misc_path").and_then(scripts::only_script) else {
         return check.lose("it has no valid `misc_path`");
     };
@@ -199,5 +199,5 @@ fn command(server: &RealServer<'_>, check: &Statement, check_user: &mut Option<S
     let is_address = |word: &str| word == address && !script.contains('\'');
     let words: Vec<&str> =
         script.split(' ').map(|word| if is_address(word) { "$REDIRECTOR_ADDRESS" } else { word }).collect();
-    Some(Question::Command(scripts::command(&words.join(" "))))
+    Some(ProbeRequest::Command(scripts::command(&words.join(" "))))
 }

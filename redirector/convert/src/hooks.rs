@@ -2,7 +2,7 @@
 
 use super::instances::Group;
 use super::scripts::{self, shell_word};
-use super::site::{DEFAULT_INTERFACE, Hook, Probe, Question, Role, Site, Vip};
+use super::site::{DEFAULT_INTERFACE, Hook, Probe, ProbeRequest, Role, Site, Vip};
 use super::statement::{Fate, Statement};
 
 const MAIL: &str =
@@ -151,7 +151,7 @@ impl<'a> Hooks<'a> {
 fn health_test(site: &Site, vip: &Vip) -> String {
     let carrier = scripts::carrier_test(vip.interface.as_deref().unwrap_or(DEFAULT_INTERFACE));
     match &vip.role {
-        Role::Floating { probe: Some(Probe { question: Question::Command(command), .. }), .. } => {
+        Role::Floating { probe: Some(Probe { request: ProbeRequest::Command(command), .. }), .. } => {
             format!("{carrier} && {}", as_user(site.check_user.as_deref(), command))
         }
         _ => carrier,

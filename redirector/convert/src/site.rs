@@ -87,12 +87,12 @@ impl Backend {
 
 #[derive(Clone, PartialEq)]
 pub(super) struct Probe {
-    pub(super) question: Question,
+    pub(super) request: ProbeRequest,
     pub(super) timing: Timing,
 }
 
 #[derive(Clone, PartialEq)]
-pub(super) enum Question {
+pub(super) enum ProbeRequest {
     Command(Vec<String>),
     /// The `kind`, and its keys with their values as TOML.
     Network(&'static str, Vec<(&'static str, String)>),
@@ -121,9 +121,9 @@ impl Site {
             _ => None,
         });
         let probes = of_vips.chain(self.pools.iter().filter_map(|pool| pool.probe.as_ref()));
-        let commands = probes.filter_map(|probe| match &probe.question {
-            Question::Command(command) => Some(command),
-            Question::Network(..) => None,
+        let commands = probes.filter_map(|probe| match &probe.request {
+            ProbeRequest::Command(command) => Some(command),
+            ProbeRequest::Network(..) => None,
         });
         commands.collect()
     }
@@ -215,9 +215,9 @@ fn pool_table(pool: &Pool) -> String {
 
 fn probe_table(owner: &str, probe: &Probe) -> String {
     let mut text = format!("\n[{owner}.probe]\n");
-    match &probe.question {
-        Question::Command(command) => text += &format!("kind = \"command\"\ncommand = {}\n", list(command)),
-        Question::Network(kind, keys) => {
+    match &probe.request {
+        ProbeRequest::Command(command) => text += &format!("kind = \"command\"\ncommand = {}\n", list(command)),
+        ProbeRequest::Network(kind, keys) => {
             text += &format!("kind = \"{kind}\"\n");
             text.extend(keys.iter().map(|(key, value)| format!("{key} = {value}\n")));
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::instances::Group;
 use super::scripts::{self, shell_word};
-use super::site::{Probe, Question, Timing};
+use super::site::{Probe, ProbeRequest, Timing};
 use super::statement::{Fate, Statement};
 
 /// The lists of tracked things.
@@ -41,7 +41,7 @@ pub(super) fn probe(group: &Group<'_>, check_user: &mut Option<String>) -> Optio
         [only] => (*only).to_owned(),
         _ => parts.iter().map(|part| format!("( {part} )")).collect::<Vec<_>>().join(" && "),
     };
-    Some(Probe { question: Question::Command(scripts::command(&script)), timing })
+    Some(Probe { request: ProbeRequest::Command(scripts::command(&script)), timing })
 }
 
 /// Marks the definitions that no probe uses.

@@ -7,8 +7,8 @@ use redirector_base::node::NodeId;
 use redirector_config::ConfigVersion;
 use redirector_policy::state::{
     ClusterState, Command, ConfigChange, Content, ContentChange, EntrySelection, LogIndex, Member, MigrationStep,
-    NextHome, Origin, PoolStep, RaftMembership, RolloutOptions, RolloutProgress, RolloutRequest, RolloutState,
-    ServingState, Step, Turn,
+    Origin, PoolStep, PreviousPoolUpdate, RaftMembership, RolloutOptions, RolloutProgress, RolloutRequest,
+    RolloutState, ServingState, Step, Turn,
 };
 use redirector_policy::version::{ClusterVersion, SupportedVersions};
 
@@ -73,13 +73,13 @@ pub fn commands() -> Vec<Command> {
         step(LogIndex(5), MigrationStep::Agree(EntrySelection::All)),
         apply(None, ContentChange::between(&two, &three)),
         Command::Admit(backend("c")),
-        Command::Warm { pool: "web".to_owned(), steps: named("c", 2) },
-        Command::Elapse { pool: "web".to_owned(), version: ConfigVersion(3), parts: named("b", 4) },
+        Command::SetSlowStart { pool: "web".to_owned(), steps: named("c", 2) },
+        Command::SetDrainProgress { pool: "web".to_owned(), version: ConfigVersion(3), parts: named("b", 4) },
         Command::SetOut(backend("a")),
         Command::Panic(named("web", 33)),
-        Command::SetHomes {
+        Command::SetPreviousPools {
             version: ConfigVersion(3),
-            homes: named("www", Some(NextHome { pool: "web".to_owned(), is_diverted: true })),
+            previous_pools: named("www", Some(PreviousPoolUpdate { pool: "web".to_owned(), has_override: true })),
         },
         join(NodeId(2)),
         join(NodeId(4)),
@@ -88,7 +88,7 @@ pub fn commands() -> Vec<Command> {
         Command::Demote { id: NodeId(2), disk: 2 },
         Command::NodeUp { id: NodeId(2), incarnation: 5 },
         Command::Drain(NodeId(2)),
-        Command::Relieve(NodeId(2)),
+        Command::CompleteDrain(NodeId(2)),
         Command::Undrain(NodeId(2)),
         Command::NodeDown { id: NodeId(2), incarnation: 5 },
         Command::NodeReturning { id: NodeId(2), incarnation: 6 },

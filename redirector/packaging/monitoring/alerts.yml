@@ -26,13 +26,13 @@ groups:
           summary: "{{ $labels.instance }} denies new flows at shed level {{ $value }}."
           runbook_url: "{{ $externalLabels.redirector_docs }}troubleshooting.md#node-overloaded"
 
-      - alert: RedirectorNoMajority
-        expr: max by (job) (redirector_cluster_majority) == 0
+      - alert: RedirectorNoQuorum
+        expr: max by (job) (redirector_cluster_quorum) == 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "The cluster has no majority, so it can commit no change."
-          runbook_url: "{{ $externalLabels.redirector_docs }}troubleshooting.md#no-majority"
+          summary: "The cluster has no quorum, so it can commit no change."
+          runbook_url: "{{ $externalLabels.redirector_docs }}troubleshooting.md#no-quorum"
 
       # An isolated node sees all others dead, so one opinion is not enough. A drained node may be off.
       - alert: RedirectorNodeDown
@@ -42,7 +42,7 @@ groups:
         for: 15s
         labels: { severity: warning }
         annotations:
-          summary: "Node {{ $labels.node }} does not answer its peers."
+          summary: "Node {{ $labels.node }} does not respond to its peers."
           runbook_url: "{{ $externalLabels.redirector_docs }}troubleshooting.md#node-down"
 
       - alert: RedirectorAgentDown

@@ -37,7 +37,7 @@ pub enum Kind {
     /// A command that a member sends to the leader to propose.
     Ask = 9,
     /// The leader's response.
-    Answer = 10,
+    Response = 10,
     /// A node's flow counts on draining backends.
     Tally = 11,
     /// A request to another agent.
@@ -47,7 +47,7 @@ pub enum Kind {
     /// A batch of flows.
     Flows = 14,
     /// The response to it.
-    FlowsAnswer = 15,
+    FlowsResponse = 15,
     /// Objects and text of the running configuration.
     Content = 18,
 }
@@ -61,7 +61,7 @@ impl Kind {
             | Self::Command
             | Self::Report
             | Self::Ask
-            | Self::Answer
+            | Self::Response
             | Self::Tally
             | Self::PeerRequest
             | Self::PeerReply => true,
@@ -71,7 +71,7 @@ impl Kind {
             | Self::Mark
             | Self::Message
             | Self::Flows
-            | Self::FlowsAnswer => false,
+            | Self::FlowsResponse => false,
         }
     }
 }

@@ -10,7 +10,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use redirector_agent::PeerAnswer;
+use redirector_agent::PeerResponse;
 use redirector_policy::state::{RolloutOptions, RolloutRequest};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -19,10 +19,10 @@ use tokio::runtime::Runtime;
 
 use super::access::GROUP;
 use super::types::{Confirmation, Draft, Edits, MovedVip, Recovery, Replacement, Rollback, Switchover, UpgradeOptions};
-use super::{AGE_HEADER, Answer, Problem, Request, Status};
+use super::{AGE_HEADER, AgentResponse, Problem, Request, Status};
 
 /// How long a client waits for the response.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why a client has no response.
 #[derive(Debug, thiserror::Error)]
@@ -31,16 +31,16 @@ pub enum ClientError {
     #[error(transparent)]
     Rejected(#[from] Problem),
     /// No agent listens.
-    #[error("no agent answers at {}: start it with `redirector run`", .0.display())]
+    #[error("no agent responds at {}: start it with `redirector run`", .0.display())]
     NoAgent(PathBuf, #[source] io::Error),
     /// The user may not connect.
     #[error("{} needs root or the group {GROUP}: try `sudo redirector …`", .0.display())]
     Denied(PathBuf),
     /// The connection has failed, or the time limit is over.
-    #[error("the agent does not answer; the request may have been done")]
-    Silent(#[from] io::Error),
+    #[error("the agent does not respond; the request may have been done")]
+    NoResponse(#[from] io::Error),
     /// The response is not the expected JSON.
-    #[error("cannot read the agent's answer: restart the agent, if it is of another version")]
+    #[error("cannot read the agent's response: restart the agent, if it is of another version")]
     Unreadable(#[from] serde_json::Error),
 }
 
@@ -135,7 +135,7 @@ impl Call {
 impl Client {
     /// Creates a client. It connects for each request.
     pub fn new(socket: PathBuf) -> Self {
-        Self { socket, timeout: ANSWER_TIMEOUT }
+        Self { socket, timeout: RESPONSE_TIMEOUT }
     }
 
     /// Returns a client with another time limit for each response.
@@ -182,12 +182,12 @@ impl Client {
     }
 
     /// Returns a part of the agent's state.
-    pub(crate) fn status(&self, status: Status) -> Result<Answer> {
+    pub(crate) fn status(&self, status: Status) -> Result<AgentResponse> {
         self.ask(&Request::Get { status })
     }
 
     /// Returns a part of the state of all other agents.
-    pub(crate) fn ask_peers(&self, status: Status) -> Result<Vec<PeerAnswer>> {
+    pub(crate) fn ask_peers(&self, status: Status) -> Result<Vec<PeerResponse>> {
         self.get(&format!("/internal/peers/{}", serde_json::to_value(status)?.as_str().unwrap_or_default()))
     }
 

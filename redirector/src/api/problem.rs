@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use redirector_agent::Answer;
+use redirector_agent::AgentResponse;
 use redirector_config::ConfigVersion;
 use redirector_dataplane::maps::MapsError;
 use serde::{Deserialize, Serialize};
@@ -49,10 +49,10 @@ impl Problem {
 }
 
 /// For a response that is not the wanted one.
-impl From<Answer> for Problem {
-    fn from(answer: Answer) -> Self {
-        let Answer::Rejected { reason, present, is_unsure, is_temporary } = answer else {
-            let error = "unexpected answer: restart the agent, since it is of another version";
+impl From<AgentResponse> for Problem {
+    fn from(response: AgentResponse) -> Self {
+        let AgentResponse::Rejected { reason, present, is_unsure, is_temporary } = response else {
+            let error = "unexpected response: restart the agent, since it is of another version";
             return Self::new(StatusCode::INTERNAL_SERVER_ERROR, error);
         };
         let status = match present {

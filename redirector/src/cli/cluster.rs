@@ -168,11 +168,11 @@ impl Drain {
         let (agent, id, name, durable) = self.member.change(|node| Request::Drain { node, unless_last: false })?;
         println!("moving all slots and VIPs off {name}{durable}");
         let until = Time::now() + Duration::from_secs(self.wait);
-        let (mut last_answer, mut has_begun) = (Time::now(), false);
+        let (mut last_response, mut has_begun) = (Time::now(), false);
         while Time::now() < until {
             match agent.consensus() {
                 Ok(consensus) => {
-                    last_answer = Time::now();
+                    last_response = Time::now();
                     match member(&consensus.members, id).map(|member| member.state.as_str()) {
                         Some("drained") => {
                             println!("{name} is drained: {}", if_stopped(&consensus.members, id));
@@ -189,7 +189,7 @@ impl Drain {
                         None => bail!("{name} has left the cluster"),
                     }
                 }
-                Err(error) if last_answer.elapsed() > AGENT_TIMEOUT => return Err(error),
+                Err(error) if last_response.elapsed() > AGENT_TIMEOUT => return Err(error),
                 Err(_) => {}
             }
             thread::sleep(POLL_INTERVAL);

@@ -50,7 +50,7 @@ impl Check {
             Ok(config) => {
                 let backends: usize = config.pools.iter().map(|pool| pool.backends.len()).sum();
                 let (vips, services) = (config.vips.len(), config.services.len());
-                if let Err(error) = latency_check::judge(&config) {
+                if let Err(error) = latency_check::evaluate(&config) {
                     let fix = latency_check::fix(&config, &file.display().to_string());
                     eprintln!("{}: `redirector run` does not accept it on this host: {error}; {fix}", file.display());
                 }

@@ -11,7 +11,7 @@ use redirector_config::{ConfigVersion, NodeConfig, ObjectEdit, text};
 
 use super::output;
 use crate::api;
-use crate::api::{Answer, Changed, Client, ClientError, Configuration, Problem, Request, Status};
+use crate::api::{AgentResponse, Changed, Client, ClientError, Configuration, Problem, Request, Status};
 
 /// How long a node may take to apply a version that the cluster has committed.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -50,8 +50,8 @@ impl From<Force> for ApplyOptions {
 
 /// A change is committed, but some live nodes do not use it.
 #[derive(Debug, thiserror::Error)]
-#[error("version {version} is not in force everywhere:{nodes}")]
-pub(super) struct NotInForce {
+#[error("version {version} is not applied everywhere:{nodes}")]
+pub(super) struct NotApplied {
     version: ConfigVersion,
     /// A line for each such node.
     nodes: String,
@@ -59,12 +59,12 @@ pub(super) struct NotInForce {
 
 impl NodeAgent {
     /// Returns a part of the agent's state.
-    pub(super) fn status(&self, status: Status) -> Result<Answer> {
+    pub(super) fn status(&self, status: Status) -> Result<AgentResponse> {
         Ok(self.client().status(status)?)
     }
 
     /// As [`NodeAgent::status`], with a short time limit, for commands that also work without the agent.
-    pub(super) fn status_soon(&self, status: Status) -> Option<Answer> {
+    pub(super) fn status_soon(&self, status: Status) -> Option<AgentResponse> {
         self.client().within(STATUS_TIMEOUT).status(status).ok()
     }
 
@@ -75,7 +75,7 @@ impl NodeAgent {
     /// Returns the state of consensus.
     pub(super) fn consensus(&self) -> Result<ConsensusStatus> {
         match self.status(Status::Nodes)? {
-            Answer::Nodes { consensus: Some(consensus), .. } => Ok(*consensus),
+            AgentResponse::Nodes { consensus: Some(consensus), .. } => Ok(*consensus),
             _ => bail!("consensus does not run on this node: the agent's log says why"),
         }
     }
@@ -100,7 +100,7 @@ impl NodeAgent {
     /// Applies a text if `version` is running, and prints the changes.
     ///
     /// # Errors
-    /// The change is rejected, or not applied everywhere: [`NotInForce`].
+    /// The change is rejected, or not applied everywhere: [`NotApplied`].
     pub(super) fn apply(&self, name: &str, text: &str, version: ConfigVersion, options: ApplyOptions) -> Result<()> {
         self.diff(name, text)?;
         self.try_apply(name, text, version, options)??.print()
@@ -200,7 +200,7 @@ impl NodeAgent {
             false => String::new(),
         };
         bail!(
-            "another change came first: version {present} is in force; {changes}check `redirector diff`, then apply \
+            "another change came first: version {present} is applied; {changes}check `redirector diff`, then apply \
              again"
         )
     }
@@ -217,13 +217,13 @@ impl Changed {
         let Self { version, changes, durable, lagging, .. } = self;
         let durable = durable.map_or_else(String::new, |durable| format!(", {durable}"));
         let (down, lagging): (Vec<_>, Vec<_>) = lagging.into_iter().partition(|node| node.is_down);
-        let in_force = if lagging.is_empty() { " is in force on all live nodes" } else { "" };
+        let applied_note = if lagging.is_empty() { " is applied on all live nodes" } else { "" };
         let mut lines: String = changes.iter().map(|change| format!("{change}\n")).collect();
         let count = match changes.len() {
             1 => "1 change".to_owned(),
             count => format!("{count} changes"),
         };
-        lines += &format!("committed: {count}, version {version}{in_force}{durable}\n");
+        lines += &format!("committed: {count}, version {version}{applied_note}{durable}\n");
         lines.extend(
             down.iter().map(|LaggingNode { node, .. }| format!("{node} is down, and gets it when it is back\n")),
         );
@@ -232,6 +232,6 @@ impl Changed {
             return Ok(());
         }
         let nodes = lagging.iter().map(|LaggingNode { node, reason, .. }| format!("\n  {node}: {reason}")).collect();
-        Err(NotInForce { version, nodes }.into())
+        Err(NotApplied { version, nodes }.into())
     }
 }

@@ -33,7 +33,7 @@ impl Doctor {
             let saved = doctor::latency_check::save(&node.data_dir, wakeups);
             saved.with_context(|| format!("cannot save the measured timer latency in {}", node.data_dir.display()))?;
         }
-        report(&doctor::judge(&facts), &self.output)
+        report(&doctor::evaluate(&facts), &self.output)
     }
 }
 
@@ -41,7 +41,7 @@ impl Doctor {
 pub(super) fn check_backend(settings: &DecapConfig) -> Result<()> {
     let mut findings: Vec<Finding> = Vec::new();
     for interface in &settings.interfaces {
-        for finding in backend::judge(settings, &backend::gather(interface)?) {
+        for finding in backend::evaluate(settings, &backend::gather(interface)?) {
             // Findings about the host as a whole are the same for each interface.
             if !findings.contains(&finding) {
                 findings.push(finding);

@@ -85,7 +85,7 @@ impl Drill {
             if self.check {
                 return Ok(checked);
             }
-            eprintln!("{} falls silent for {}", checked.node, humantime::format_duration(self.duration));
+            eprintln!("{} becomes unreachable for {}", checked.node, humantime::format_duration(self.duration));
             let report = ask(node, false)?;
             let further = report.warnings.iter().filter(|warning| !checked.warnings.contains(warning));
             further.for_each(|warning| eprintln!("warning: {warning}"));
@@ -123,7 +123,7 @@ impl Drill {
             format!("drill of node {node}\n{}", text_pairs(facts))
         })?;
         if detect_ms.is_none() {
-            bail!("no other node has noticed the silence of {node}: check `redirector get nodes` on the others");
+            bail!("no other node has noticed the loss of {node}: check `redirector get nodes` on the others");
         }
         ensure!(is_redundant_again, "the cluster is not redundant again: `redirector status` says why");
         Ok(())

@@ -100,7 +100,7 @@ fn read(node: &Node) -> Result<AllIncidents> {
 /// Says which nodes' records are missing.
 pub(super) fn warn_unanswered(nodes: &[String]) {
     if !nodes.is_empty() {
-        eprintln!("warning: no answer from {}: this is what the other nodes saw", nodes.join(", "));
+        eprintln!("warning: no response from {}: this is what the other nodes saw", nodes.join(", "));
     }
 }
 

@@ -42,7 +42,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 /// Exit status if a committed change is not applied on all live nodes.
-const NOT_IN_FORCE: u8 = 3;
+const NOT_APPLIED: u8 = 3;
 
 /// Balance TCP, UDP and ICMP flows in XDP, on a cluster of nodes that are all active.
 #[derive(Debug, Parser)]
@@ -211,7 +211,7 @@ pub fn main(arguments: Arguments) -> ExitCode {
         Err(error) => {
             // `eprintln!` would panic if the reader closes the pipe early.
             let _ = writeln!(io::stderr(), "redirector: {error:#}");
-            if error.is::<connect::NotInForce>() { ExitCode::from(NOT_IN_FORCE) } else { ExitCode::FAILURE }
+            if error.is::<connect::NotApplied>() { ExitCode::from(NOT_APPLIED) } else { ExitCode::FAILURE }
         }
     }
 }

@@ -39,18 +39,19 @@ impl Move {
             println!("{name} holds {vip} already");
             return Ok(());
         }
-        if let Some(why) = before.obstacles.get(name) {
+        if let Some(why) = before.ineligible_reasons.get(name) {
             bail!("nothing was moved, since {name} cannot hold {vip}: {why}");
         }
         agent.change(&Request::MoveVip { vip, node: target.node })?;
         let until = Time::now() + TIMEOUT;
         loop {
-            let FloatingVip { holder, group, obstacles } = look_up(&agent, vip)?;
+            let FloatingVip { holder, group, ineligible_reasons } = look_up(&agent, vip)?;
             if holder.as_ref() == Some(name) {
                 println!("{name} holds {}", group.join(", "));
                 return Ok(());
             }
-            let why = obstacles.get(name).map_or("a host without an agent may still answer for it", String::as_str);
+            let why =
+                ineligible_reasons.get(name).map_or("a host without an agent may still answer for it", String::as_str);
             ensure!(Time::now() < until, "{name} has not taken {vip}: {why}; `redirector get vips` shows its holder");
             thread::sleep(POLL_INTERVAL);
         }

@@ -59,7 +59,7 @@ pub(super) fn reload(node: &Node) -> Result<()> {
     if !done.changes.is_empty() {
         return done.print();
     }
-    println!("reloaded: version {} stays in force; in a cluster, only `redirector apply` changes it", done.version);
+    println!("reloaded: version {} stays applied; in a cluster, only `redirector apply` changes it", done.version);
     Ok(())
 }
 

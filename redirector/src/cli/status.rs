@@ -24,7 +24,7 @@ use crate::api::view::{
 const SCREEN_LINES: usize = 22;
 
 /// After this time, an agent counts as stuck. It waits two seconds for its peers, and one for each of its own parts.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Width of the labels of the first lines.
 const LABEL: usize = 10;
@@ -64,16 +64,16 @@ impl Status {
 
 /// Asks the agent. If it does not respond, root reads the maps.
 fn read(node: Node) -> Result<Summary> {
-    match node.client()?.within(ANSWER_TIMEOUT).get("/v1/status") {
-        Err(ClientError::NoAgent(..) | ClientError::Silent(_)) if require_capabilities().is_ok() => {}
-        answer => return Ok(answer?),
+    match node.client()?.within(RESPONSE_TIMEOUT).get("/v1/status") {
+        Err(ClientError::NoAgent(..) | ClientError::NoResponse(_)) if require_capabilities().is_ok() => {}
+        response => return Ok(response?),
     }
     let settings = node.agent()?.0;
     if load::directory(&settings.pin_dir).exists() {
         return Ok(view::summary(&Target::from(node))?);
     }
     if node.config().is_ok_and(|config| config.is_witness()) {
-        bail!("the witness does not answer: start it with `redirector witness`");
+        bail!("the witness does not respond: start it with `redirector witness`");
     }
     let cause = "no agent runs and no data plane is loaded, so this node forwards nothing";
     let problem = ClusterProblem::on_node(ProblemKind::DataPlaneMissing, &settings.name, cause, "redirector run");

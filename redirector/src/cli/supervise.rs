@@ -13,14 +13,14 @@ use redirector_base::process::{User, has_capabilities};
 use redirector_base::signals::ProcessSignals;
 use redirector_config::parse::values;
 use redirector_config::{LogFormat, ProbeConfig};
-use redirector_standby::{Application, Program, Settings, SignOfLife as _, StandbyMode};
+use redirector_standby::{Application, LivenessCheck as _, Program, Settings, StandbyMode};
 use rustix::process::Signal;
 use rustix::thread::CapabilitySet;
 
 use super::run::runtime;
 use super::target::Node;
 use crate::supervise::alone::{self, SupervisedTarget};
-use crate::supervise::sign_of_life::SignOfLife;
+use crate::supervise::liveness_check::LivenessCheck;
 use crate::supervise::{group, socket_directory};
 
 /// Directory of the sockets on hosts without an agent.
@@ -161,7 +161,7 @@ impl Supervise {
                 bail!("{flag} {timeout:?} is less than 100ms: a busy host is slower than that");
             }
         }
-        let sign = SignOfLife::of(self.timeout, self.probe.as_deref())?;
+        let sign = LivenessCheck::of(self.timeout, self.probe.as_deref())?;
         runtime()?.block_on(async {
             match &self.standby.group {
                 Some(group) => self.run_in_group(group, sign).await,
@@ -170,7 +170,7 @@ impl Supervise {
         })
     }
 
-    async fn run_alone(&self, name: &str, sign: SignOfLife) -> Result<()> {
+    async fn run_alone(&self, name: &str, sign: LivenessCheck) -> Result<()> {
         let signals = ProcessSignals::listen()?;
         let (target, run_dir) = match self.health_listen {
             Some(at) => (SupervisedTarget::backend(at).await?, PathBuf::from(RUN_DIR)),
@@ -191,7 +191,7 @@ impl Supervise {
         Ok(())
     }
 
-    async fn run_in_group(&self, name: &str, sign: SignOfLife) -> Result<()> {
+    async fn run_in_group(&self, name: &str, sign: LivenessCheck) -> Result<()> {
         let (config, options) = (self.node.config()?, &self.standby);
         ensure!(
             has_capabilities(CapabilitySet::SYS_ADMIN),
@@ -216,7 +216,7 @@ impl Supervise {
         Ok(redirector_standby::run(settings, group::credentials(&config.cluster)?, Box::new(sign)).await?)
     }
 
-    fn program(&self, [notify_socket, keepalive_socket]: [PathBuf; 2], sign: &SignOfLife) -> Result<Program> {
+    fn program(&self, [notify_socket, keepalive_socket]: [PathBuf; 2], sign: &LivenessCheck) -> Result<Program> {
         let mode = match (self.standby.promote.clone(), self.standby.demote.clone()) {
             (Some(promote), Some(demote)) => StandbyMode::Hooks { promote, demote },
             _ if self.standby.hot => StandbyMode::Events,

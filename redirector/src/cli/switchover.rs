@@ -51,9 +51,9 @@ impl Switchover {
                 return Ok(());
             }
             InstanceStatus { role: InstanceRole::Absent, .. } => {
-                bail!("nothing was changed: no supervisor answers on {node}")
+                bail!("nothing was changed: no supervisor responds on {node}")
             }
-            InstanceStatus { is_resting: true, .. } if before.active().is_some() => {
+            InstanceStatus { is_last_resort: true, .. } if before.active().is_some() => {
                 bail!("nothing was changed: {node} drains or does not serve, so it would hand over again")
             }
             InstanceStatus { role: InstanceRole::Inconsistent | InstanceRole::Syncing, .. } if !self.accept_damage => {
@@ -106,7 +106,7 @@ fn look_up(agent: &NodeAgent, name: &str) -> Result<GroupStatus> {
 
 fn best_standby(group: &GroupStatus) -> Result<&InstanceStatus> {
     let standbys =
-        group.instances.iter().filter(|instance| instance.role == InstanceRole::Standby && !instance.is_resting);
+        group.instances.iter().filter(|instance| instance.role == InstanceRole::Standby && !instance.is_last_resort);
     let best = standbys.min_by_key(|instance| instance.problem.is_some());
     best.with_context(|| {
         format!("{} has no standby on a node that serves: `redirector get groups` shows why", group.name)

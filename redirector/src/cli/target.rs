@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use redirector_agent::PeerAnswer;
+use redirector_agent::PeerResponse;
 use redirector_base::node::NodeId;
 use redirector_config::{Config, LogFormat, NodeConfig};
 use redirector_dataplane::maps::Maps;
@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 
 use super::connect::NodeAgent;
 use crate::api::view::Source;
-use crate::api::{Answer, Client, Problem, Status};
+use crate::api::{AgentResponse, Client, Problem, Status};
 
 /// Default path of the configuration.
 pub(super) const CONFIG: &str = "/etc/redirector/node.toml";
@@ -162,18 +162,18 @@ impl Source for Target {
         Ok(Self::maps(self)?)
     }
 
-    fn status(&self, status: Status) -> Result<Answer, Problem> {
+    fn status(&self, status: Status) -> Result<AgentResponse, Problem> {
         if self.pins.is_some() {
             return Err(anyhow!("the agent answers this: write --config FILE instead of --pins, to find it").into());
         }
         Ok(self.node.agent()?.status(status)?)
     }
 
-    fn status_soon(&self, status: Status) -> Option<Answer> {
+    fn status_soon(&self, status: Status) -> Option<AgentResponse> {
         NodeAgent(self.settings().ok()??).status_soon(status)
     }
 
-    fn ask_peers(&self, status: Status) -> Result<Vec<PeerAnswer>, Problem> {
+    fn ask_peers(&self, status: Status) -> Result<Vec<PeerResponse>, Problem> {
         Ok(self.node.client()?.ask_peers(status).map_err(anyhow::Error::new)?)
     }
 

@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const SHORT_WAIT: Duration = Duration::from_secs(3);
 
 /// Time limit for one response. A hanging agent must not keep the command from its successor.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long this node's agent may be away. It restarts twice in its turn.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(300);
@@ -87,7 +87,7 @@ impl Upgrade {
 }
 
 fn read(agent: &NodeAgent) -> Result<UpgradeStatus> {
-    Ok(agent.client().within(ANSWER_TIMEOUT).get("/v1/upgrade")?)
+    Ok(agent.client().within(RESPONSE_TIMEOUT).get("/v1/upgrade")?)
 }
 
 fn start(agent: &NodeAgent, request: RolloutRequest) -> Result<()> {
@@ -125,8 +125,8 @@ fn follow(agent: &NodeAgent, is_current: impl Fn(&UpgradeStatus) -> bool) -> Res
                 }
                 last = status;
             }
-            answer if answered_at.elapsed() > AGENT_TIMEOUT => {
-                answer.context("lost this node's agent: run `redirector upgrade follow` on another node")?;
+            response if answered_at.elapsed() > AGENT_TIMEOUT => {
+                response.context("lost this node's agent: run `redirector upgrade follow` on another node")?;
                 bail!("this node does not get the cluster's state: run `redirector upgrade follow` on another node");
             }
             _ => {}

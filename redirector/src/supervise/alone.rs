@@ -37,10 +37,10 @@ impl SupervisedTarget {
     }
 
     /// Responds to the next probe. Never returns for a node, because it has no health endpoint.
-    async fn answer(&self) -> io::Result<()> {
+    async fn respond(&self) -> io::Result<()> {
         match self {
             Self::Node(_) => std::future::pending().await,
-            Self::Backend(endpoint) => endpoint.answer().await,
+            Self::Backend(endpoint) => endpoint.respond().await,
         }
     }
 
@@ -94,7 +94,7 @@ pub(crate) async fn run(
     let mut tick = tokio::time::interval(TICK);
     while goal != Goal::Off || !application.state().is_off() {
         tokio::select! {
-            answered = target.answer() => {
+            answered = target.respond() => {
                 if let Err(error) = answered {
                     tracing::warn!(name, %error, "cannot answer a probe");
                     tokio::time::sleep(TICK).await;

@@ -63,7 +63,7 @@ impl HealthEndpoint {
     ///
     /// # Errors
     /// A connection could not be accepted. The next call may succeed.
-    pub(crate) async fn answer(&self) -> io::Result<()> {
+    pub(crate) async fn respond(&self) -> io::Result<()> {
         let Some(listener) = &self.open else { return pending().await };
         let (stream, _) = listener.accept().await?;
         if let Ok(permit) = self.connections.clone().try_acquire_owned() {
@@ -86,9 +86,9 @@ async fn respond(mut stream: TcpStream) -> io::Result<()> {
         }
     }
     if read > 0 {
-        let answer =
+        let response =
             "HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: 5\r\nConnection: close\r\n\r\nwell\n";
-        stream.write_all(answer.as_bytes()).await?;
+        stream.write_all(response.as_bytes()).await?;
     }
     stream.shutdown().await
 }
@@ -103,9 +103,9 @@ mod tests {
     async fn ask(at: SocketAddr, request: &[u8]) -> Option<String> {
         let mut stream = TcpStream::connect(at).await.ok()?;
         stream.write_all(request).await.ok()?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.ok()?;
-        Some(answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.ok()?;
+        Some(response)
     }
 
     /// Runs a test while the endpoint responds.
@@ -114,7 +114,7 @@ mod tests {
         loop {
             tokio::select! {
                 done = &mut test => return done,
-                answered = door.answer() => answered.unwrap(),
+                answered = door.respond() => answered.unwrap(),
             }
         }
     }
@@ -127,8 +127,8 @@ mod tests {
         for _ in 0..2 {
             door.open().await.unwrap();
             assert!(door.is_open());
-            let answer = while_answering(&door, ask(free, b"GET /health HTTP/1.1\r\nHost: b\r\n\r\n")).await.unwrap();
-            assert!(answer.starts_with("HTTP/1.1 200 OK\r\n") && answer.ends_with("\r\n\r\nwell\n"), "{answer}");
+            let response = while_answering(&door, ask(free, b"GET /health HTTP/1.1\r\nHost: b\r\n\r\n")).await.unwrap();
+            assert!(response.starts_with("HTTP/1.1 200 OK\r\n") && response.ends_with("\r\n\r\nwell\n"), "{response}");
             door.shut();
             assert_eq!(while_answering(&door, ask(free, b"GET / HTTP/1.1\r\n\r\n")).await, None);
         }
@@ -144,15 +144,15 @@ mod tests {
         let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
         let mut door = HealthEndpoint::shut_at(free).await.unwrap();
         door.open().await.unwrap();
-        let answer = while_answering(&door, ask(free, &[b'x'; MAX_REQUEST_BYTES])).await;
-        assert!(answer.is_some_and(|answer| answer.starts_with("HTTP/1.1 200")), "a request without an end");
+        let response = while_answering(&door, ask(free, &[b'x'; MAX_REQUEST_BYTES])).await;
+        assert!(response.is_some_and(|response| response.starts_with("HTTP/1.1 200")), "a request without an end");
         while_answering(&door, async {
             let mut idle = Vec::new();
             for _ in 0..MAX_CONNECTIONS {
                 idle.push(TcpStream::connect(free).await.unwrap());
             }
             let until = Time::now() + 30 * CONNECTION_TIMEOUT;
-            while ask(free, b"GET / HTTP/1.1\r\n\r\n").await.is_none_or(|answer| answer.is_empty()) {
+            while ask(free, b"GET / HTTP/1.1\r\n\r\n").await.is_none_or(|response| response.is_empty()) {
                 assert!(Time::now() < until, "idle connections block all others");
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }

@@ -11,8 +11,8 @@ pub(crate) mod alone;
 mod drain_marker;
 pub(crate) mod group;
 mod health_endpoint;
+pub(crate) mod liveness_check;
 mod node_drain;
-pub(crate) mod sign_of_life;
 
 use std::fs::{self, Permissions};
 use std::io;

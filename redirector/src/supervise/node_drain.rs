@@ -230,7 +230,7 @@ mod tests {
     use std::sync::Mutex;
     use std::sync::atomic::{AtomicBool, Ordering};
 
-    use redirector_agent::request::{Answer, Handle, Snapshot};
+    use redirector_agent::request::{AgentResponse, Handle, Snapshot};
     use redirector_config::ConfigVersion;
 
     use super::*;
@@ -283,7 +283,7 @@ mod tests {
             std::thread::spawn(move || {
                 let _server = server;
                 while let Some(query) = queries.blocking_recv() {
-                    let done = || Answer::Done {
+                    let done = || AgentResponse::Done {
                         node: "n7".into(),
                         version: ConfigVersion(1),
                         changes: Vec::new(),
@@ -291,13 +291,13 @@ mod tests {
                         durable: None,
                         lagging: Vec::new(),
                     };
-                    let answer = match query.request {
+                    let response = match query.request {
                         Request::Draining { node: NodeId(7) } => {
-                            Answer::Draining { drains: drains.load(Ordering::SeqCst) }
+                            AgentResponse::Draining { drains: drains.load(Ordering::SeqCst) }
                         }
                         Request::Drain { node: NodeId(7), unless_last: true } if is_last.load(Ordering::SeqCst) => {
                             requests.lock().unwrap().push("drain in vain".into());
-                            Answer::Rejected {
+                            AgentResponse::Rejected {
                                 reason: "the last".into(),
                                 present: None,
                                 is_unsure: false,
@@ -306,7 +306,7 @@ mod tests {
                         }
                         Request::Drain { node: NodeId(7), unless_last: true } if is_slow.load(Ordering::SeqCst) => {
                             requests.lock().unwrap().push("drain".into());
-                            Answer::Rejected {
+                            AgentResponse::Rejected {
                                 reason: "who knows".into(),
                                 present: None,
                                 is_unsure: true,
@@ -325,7 +325,7 @@ mod tests {
                         }
                         other => panic!("{other:?}"),
                     };
-                    query.answer.send(answer).unwrap();
+                    query.response.send(response).unwrap();
                 }
             });
             node

@@ -16,7 +16,7 @@
 //! | `application` | starts, promotes, demotes and kills the application, also one without a group |
 //! | `supervisor` | connects all of them |
 //!
-//! [`redirector_policy::lease`] decides who is active. Certificates and probes ([`SignOfLife`]) come from the caller.
+//! [`redirector_policy::lease`] decides who is active. Certificates and probes ([`LivenessCheck`]) come from the caller.
 #![deny(missing_docs, unsafe_code)]
 
 mod application;
@@ -29,7 +29,7 @@ mod replication;
 pub mod stream;
 mod supervisor;
 
-pub use application::{Application, Program, SignOfLife, StandbyMode};
+pub use application::{Application, LivenessCheck, Program, StandbyMode};
 pub use error::Error;
 pub use fuzz::fuzz;
 pub use supervisor::{Settings, run};

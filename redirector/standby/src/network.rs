@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quinn::{Connection, Endpoint, EndpointConfig, TokioRuntime, TransportConfig};
 use redirector_base::node::{NodeId, name};
-use redirector_policy::lease::{Answer, Request};
+use redirector_policy::lease::{Request, Response};
 use redirector_transport::quic::SupervisorCredentials;
 use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_recv_buffer_size_force};
 use tokio::sync::mpsc;
@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A voter that is unreachable for this long is dialled again. Its agent may have been restarted.
-const SILENCE: Duration = Duration::from_secs(1);
+const VOTER_TIMEOUT: Duration = Duration::from_secs(1);
 
 const REDIAL_PAUSE: Duration = Duration::from_millis(100);
 
@@ -63,7 +63,7 @@ pub(crate) async fn dial(
 pub(crate) struct Voters {
     endpoint: Endpoint,
     credentials: Arc<SupervisorCredentials>,
-    answers: mpsc::Sender<(NodeId, Answer)>,
+    responses: mpsc::Sender<(NodeId, Response)>,
     links: BTreeMap<NodeId, VoterLink>,
 }
 
@@ -77,9 +77,9 @@ struct VoterLink {
 impl Voters {
     pub(crate) fn new(
         credentials: Arc<SupervisorCredentials>,
-        answers: mpsc::Sender<(NodeId, Answer)>,
+        responses: mpsc::Sender<(NodeId, Response)>,
     ) -> io::Result<Self> {
-        Ok(Self { endpoint: endpoint(&credentials, 0)?, credentials, answers, links: BTreeMap::new() })
+        Ok(Self { endpoint: endpoint(&credentials, 0)?, credentials, responses, links: BTreeMap::new() })
     }
 
     /// Connects to exactly these agents.
@@ -88,9 +88,9 @@ impl Voters {
         for (&node, &address) in agents {
             self.links.entry(node).or_insert_with(|| {
                 let (connection, mut task) = (Arc::<Mutex<_>>::default(), JoinSet::new());
-                let (endpoint, credentials, answers) =
-                    (self.endpoint.clone(), self.credentials.clone(), self.answers.clone());
-                task.spawn(keep_connected(endpoint, credentials, (node, address), connection.clone(), answers));
+                let (endpoint, credentials, responses) =
+                    (self.endpoint.clone(), self.credentials.clone(), self.responses.clone());
+                task.spawn(keep_connected(endpoint, credentials, (node, address), connection.clone(), responses));
                 VoterLink { address, connection, _task: task }
             });
         }
@@ -110,7 +110,7 @@ async fn keep_connected(
     credentials: Arc<SupervisorCredentials>,
     voter: (NodeId, SocketAddr),
     current: Arc<Mutex<Option<Connection>>>,
-    answers: mpsc::Sender<(NodeId, Answer)>,
+    responses: mpsc::Sender<(NodeId, Response)>,
 ) {
     let mut last_error = String::new();
     loop {
@@ -120,11 +120,11 @@ async fn keep_connected(
             Ok(connection) => {
                 *current.lock() = Some(connection.clone());
                 let receive = async {
-                    while let Ok(Ok(datagram)) = timeout(SILENCE, connection.read_datagram()).await {
+                    while let Ok(Ok(datagram)) = timeout(VOTER_TIMEOUT, connection.read_datagram()).await {
                         last_error.clear();
-                        if let Some(answer) = Answer::decode(&datagram) {
+                        if let Some(response) = Response::decode(&datagram) {
                             // The next response replaces one that is dropped.
-                            let _ = answers.try_send((voter.0, answer));
+                            let _ = responses.try_send((voter.0, response));
                         }
                     }
                 };

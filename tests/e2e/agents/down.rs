@@ -78,12 +78,12 @@ fn node_without_agent_is_drained_without_loss() -> Result<()> {
 fn ensure_new_flows_leave_dead_backend(name: &str, nodes: u8) -> Result<()> {
     let topology = Topology { nodes, backends: 3, ..Topology::for_test(name) };
     let cluster = Cluster::up(&topology, all_service_kinds(&topology, &["l2"]))?;
-    let is_relay = || anyhow::Ok(cluster.maps(VICTIM)?.node.get(&0, 0)?.is_relay != 0);
+    let is_headless = || anyhow::Ok(cluster.maps(VICTIM)?.node.get(&0, 0)?.is_headless != 0);
     wait_until_redundant(&cluster)?;
     let vips = targets(&cluster.config, ECHO_PORT);
     cluster.lab.pause(VICTIM)?;
     wait_until("n1 sees no agent", || Ok(self::nodes(&cluster, "n1")?[VICTIM].state == "no-agent"))?;
-    ensure!(!is_relay()?, "{VICTIM} relays although its tables are right");
+    ensure!(!is_headless()?, "{VICTIM} is headless although its tables are right");
     let fault = cluster.lab.unplug("b1")?;
     let is_lost = |vip: SocketAddr| {
         let web = SocketAddr::new(vip.ip(), HTTP_PORT);
@@ -93,14 +93,14 @@ fn ensure_new_flows_leave_dead_backend(name: &str, nodes: u8) -> Result<()> {
     let loss = last_loss(&cluster, fault, &vips, is_lost)?;
     println!("last lost flow after {loss:.1?}");
     ensure!(loss < Duration::from_secs(10), "new flows were lost for {loss:.1?}");
-    ensure!(is_relay()?, "{VICTIM} does not relay");
+    ensure!(is_headless()?, "{VICTIM} is not headless");
     // Only the peers know the backends of these connections.
-    let mut relayed = Idle::open(&cluster, &cluster.config.targets(HTTP_PORT), 200)?;
+    let mut forwarded_headless = Idle::open(&cluster, &cluster.config.targets(HTTP_PORT), 200)?;
     cluster.lab.resume(VICTIM)?;
-    wait_until("the relay ends", || Ok(!is_relay()?))?;
-    let has_relayed = cluster.maps(VICTIM)?.node.get(&0, 0)?.has_relayed != 0;
-    ensure!(has_relayed, "{VICTIM} does not forward the last relayed connections");
-    relayed.ensure_on(&["b2", "b3"])?;
+    wait_until("headless forwarding ends", || Ok(!is_headless()?))?;
+    let was_headless = cluster.maps(VICTIM)?.node.get(&0, 0)?.was_headless != 0;
+    ensure!(was_headless, "{VICTIM} does not forward the last connections of its headless time");
+    forwarded_headless.ensure_on(&["b2", "b3"])?;
     cluster.lab.heal()?;
     cluster.lab.wait_until_healthy()
 }

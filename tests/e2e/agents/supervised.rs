@@ -68,7 +68,7 @@ fn node_drains_while_its_application_fails() -> Result<()> {
         Ok(committed_state(&cluster, "n3")? == "up")
     })?;
     // Without keepalives, the supervisor kills and restarts the application. The node drains only after two failures.
-    wait_until("the silent application is killed", || Ok(supervisor.log_tail().contains("no sign of life")))?;
+    wait_until("the hung application is killed", || Ok(supervisor.log_tail().contains("no liveness check")))?;
     supervisor.stop()?;
     ensure!(sleepers(&seconds)? == 0, "the application survived its supervisor");
     Ok(())
@@ -85,7 +85,7 @@ fn sleepers(seconds: &str) -> Result<usize> {
 const HEALTH_PORT: u16 = 8099;
 
 #[test]
-fn backend_gets_no_flows_while_its_application_is_silent() -> Result<()> {
+fn backend_gets_no_flows_while_its_application_hangs() -> Result<()> {
     let topology = Topology { nodes: 2, backends: 3, ..Topology::for_test("guardedb") };
     let mut config = all_service_kinds(&topology, &["l2"]);
     let probe = format!(
@@ -105,11 +105,11 @@ fn backend_gets_no_flows_while_its_application_is_silent() -> Result<()> {
         supervisor.args(["--health-listen", &format!("[::]:{HEALTH_PORT}"), "--", "sleep", "1000"]);
         cluster.lab.spawn(&name, "guard", supervisor)?;
     }
-    let (silent, stop) = (AtomicBool::new(false), AtomicBool::new(false));
+    let (unresponsive, stop) = (AtomicBool::new(false), AtomicBool::new(false));
     let send_keepalives = || -> Result<()> {
         let socket = UnixDatagram::unbound()?;
         while !stop.load(Ordering::Relaxed) {
-            let targets = sockets.iter().skip(usize::from(silent.load(Ordering::Relaxed)));
+            let targets = sockets.iter().skip(usize::from(unresponsive.load(Ordering::Relaxed)));
             // A starting supervisor has no socket yet.
             targets.for_each(|path| drop(socket.send_to(b"WATCHDOG=1", path)));
             std::thread::sleep(Duration::from_millis(100));
@@ -118,14 +118,14 @@ fn backend_gets_no_flows_while_its_application_is_silent() -> Result<()> {
     };
     std::thread::scope(|scope| -> Result<()> {
         let keepalives = scope.spawn(send_keepalives);
-        let result = check_failure_and_recovery(&cluster, &silent);
+        let result = check_failure_and_recovery(&cluster, &unresponsive);
         stop.store(true, Ordering::Relaxed);
         keepalives.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         result
     })
 }
 
-fn check_failure_and_recovery(cluster: &Cluster, silent: &AtomicBool) -> Result<()> {
+fn check_failure_and_recovery(cluster: &Cluster, unresponsive: &AtomicBool) -> Result<()> {
     cluster.lab.start_agents()?;
     let only_these_serve = |names: &[&str]| -> Result<bool> {
         let mut matches = true;
@@ -143,16 +143,16 @@ fn check_failure_and_recovery(cluster: &Cluster, silent: &AtomicBool) -> Result<
         let load = Load::new(targets(&cluster.config, HTTP_PORT), 100, Duration::from_secs(1));
         cluster.lab.client().run(|| load.run())
     };
-    silent.store(true, Ordering::Relaxed);
-    wait_until("b1 gets no flows while its application is silent", || only_these_serve(&["b2", "b3"]))?;
+    unresponsive.store(true, Ordering::Relaxed);
+    wait_until("b1 gets no flows while its application hangs", || only_these_serve(&["b2", "b3"]))?;
     let supervisor = cluster.lab.process("b1-guard")?.log_tail();
-    ensure!(supervisor.contains("no sign of life") && supervisor.contains("this backend is out"), "{supervisor}");
+    ensure!(supervisor.contains("no liveness check") && supervisor.contains("this backend is out"), "{supervisor}");
     let backends = cluster.run_ok("n1", &["get", "backends", "-o", "wide"])?;
     ensure!(backends.contains("its probes fail") && backends.contains("Connection refused"), "{backends}");
     let without = load()?;
     ensure_all_ok(&without)?;
     ensure!(!without.backends.contains_key("b1"), "{without:#?}");
-    silent.store(false, Ordering::Relaxed);
+    unresponsive.store(false, Ordering::Relaxed);
     wait_until("b1 serves again", || only_these_serve(&["b1", "b2", "b3"]))?;
     ensure_all_ok(&load()?)
 }
@@ -176,11 +176,11 @@ fn unmodified_nginx_is_healthy_while_it_runs_or_while_its_probe_succeeds() -> Re
         lab.spawn(host, "guard", supervisor)
     };
     let master = |host: &str| fs::read_to_string(lab.directory().join(format!("{host}-nginx-{HTTP_PORT}.pid")));
-    let answers = |number| answering_host(&lab, (Role::Backend(number).v4(), HTTP_PORT).into(), REPLY_TIMEOUT).is_ok();
+    let responds = |number| answering_host(&lab, (Role::Backend(number).v4(), HTTP_PORT).into(), REPLY_TIMEOUT).is_ok();
     let run = || {
         let plain = supervise("b1", &[])?;
         let probed = supervise("b2", &["--probe", r#"{ kind = "http", port = 80, interval = "1s" }"#])?;
-        wait_until("both serve", || Ok(answers(1) && answers(2)))?;
+        wait_until("both serve", || Ok(responds(1) && responds(2)))?;
         let masters = [master("b1")?, master("b2")?];
         // This takes three times as long as the longest time without a keepalive.
         for supervisor in [&plain, &probed] {
@@ -193,7 +193,7 @@ fn unmodified_nginx_is_healthy_while_it_runs_or_while_its_probe_succeeds() -> Re
         kill_process_group(group(&masters[1])?, Signal::STOP)?;
         for (number, host, before) in [(1, "b1", &masters[0]), (2, "b2", &masters[1])] {
             wait_until(&format!("nginx on {host} is restarted"), || {
-                Ok(master(host).is_ok_and(|now| now != *before) && answers(number))
+                Ok(master(host).is_ok_and(|now| now != *before) && responds(number))
             })?;
         }
         ensure!(probed.log_tail().contains("took longer than"), "the log does not say why the probe failed");

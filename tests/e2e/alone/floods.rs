@@ -85,8 +85,8 @@ fn fill(cluster: &Cluster, node: &str) -> Result<u64> {
 /// Checks that 99 % of users' datagrams got replies, that no flow timed out, and that none changed its backend.
 fn ensure_replies(what: &str, stream: &StreamReport) -> Result<()> {
     println!("{what}: {} of {} datagrams of {FLOWS} flows got replies", stream.answered, stream.sent);
-    let silent = stream.flows.iter().filter(|flow| flow.answered == 0).count();
-    ensure!(stream.answered * 100 >= stream.sent * 99 && silent == 0 && stream.moved == 0, "{what}: {stream:#?}");
+    let unreachable = stream.flows.iter().filter(|flow| flow.answered == 0).count();
+    ensure!(stream.answered * 100 >= stream.sent * 99 && unreachable == 0 && stream.moved == 0, "{what}: {stream:#?}");
     Ok(())
 }
 

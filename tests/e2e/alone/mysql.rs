@@ -67,7 +67,7 @@ fn mysql_probes_do_not_block_the_node() -> Result<()> {
     config.vip.truncate(1);
     config.service.retain(|service| service.pool == config.pool[0].name);
     config.pool[0].probe = PROBE.parse()?;
-    config.pool[0].health.service_check = Some("off".into());
+    config.pool[0].health.l4_check = Some("off".into());
     let cluster = Cluster::without_agents(&topology, config)?;
     // The first server accepts the probe's login, the second one denies it.
     let servers = [("b1", "redirector"), ("b2", "app")];

@@ -48,7 +48,7 @@ fn config(topology: &Topology) -> Config {
     }
     let mut pool = Pool::of_all(topology, "all", "l2", false);
     // Nothing listens on the port of `marked`.
-    pool.health.service_check = Some("off".into());
+    pool.health.l4_check = Some("off".into());
     config.pool.push(pool);
     // Ignore other load of the machine, and do not limit replies to denied clients.
     let marked = vip4(PRIORITIES.len() as u8);
@@ -109,9 +109,10 @@ fn explanations(cluster: &Cluster) -> Result<Explanations> {
         for (what, syn) in [("new", &["--syn"][..]), ("established", &[])] {
             for (at, mark) in [(&own, &[][..]), (&marked, &["--dscp", &mark])] {
                 let asked = [&["why", "tcp", "10.77.3.1:40000", at, "-o", "json"], syn, mark].concat();
-                let answer: Json = serde_json::from_str(&cluster.run_ok("n1", &asked)?)?;
-                let service = answer["service"].as_str().with_context(|| format!("a service: {answer:#}"))?.to_owned();
-                by_case.entry(what).or_default().insert(service, answer);
+                let response: Json = serde_json::from_str(&cluster.run_ok("n1", &asked)?)?;
+                let service =
+                    response["service"].as_str().with_context(|| format!("a service: {response:#}"))?.to_owned();
+                by_case.entry(what).or_default().insert(service, response);
             }
         }
     }
@@ -142,12 +143,12 @@ fn attempts(cluster: &Cluster, level: u64) -> Result<Option<[u64; 4]>> {
         for (what, expected) in
             [("new", expected_reason(class, level, true)), ("established", expected_reason(class, level, false))]
         {
-            for (service, answer) in &by_case[what] {
+            for (service, response) in &by_case[what] {
                 // Denied clients get a TCP RST.
                 let verdict = if expected.is_some() { "tcp-reset-sent" } else { "served" };
-                let has_verdict = answer["priority"] == PRIORITIES[class] && answer["verdict"] == verdict;
-                let has_reason = answer["denied_for"].as_str() == expected;
-                ensure!(has_verdict && has_reason, "level {level}, {what} of {service}: {answer:#}");
+                let has_verdict = response["priority"] == PRIORITIES[class] && response["verdict"] == verdict;
+                let has_reason = response["denied_for"].as_str() == expected;
+                ensure!(has_verdict && has_reason, "level {level}, {what} of {service}: {response:#}");
             }
         }
         let service = format!("{}-tcp", PRIORITIES[class]);

@@ -51,8 +51,8 @@ fn start_clients(cluster: &Cluster) -> Result<Workload> {
 }
 
 fn has_recent_replies(clients: &Workload) -> bool {
-    // `silence` counts from the start of the stream, so wait first.
-    clients.streaming_for() > 2 * RECENT && clients.silence() < RECENT
+    // `reply_age` counts from the start of the stream, so wait first.
+    clients.streaming_for() > 2 * RECENT && clients.reply_age() < RECENT
 }
 
 /// Sends queries from new ports to all VIPs until none has failed for a while. Returns the time of the last failure
@@ -95,7 +95,7 @@ fn leave_b1(cluster: &Cluster, clients: Workload, fault: Instant) -> Result<lab:
 }
 
 #[test]
-fn clients_leave_a_silent_backend_soon() -> Result<()> {
+fn clients_leave_an_unreachable_backend_soon() -> Result<()> {
     let (cluster, _endpoints) = start_cluster("silent")?;
     let clients = start_clients(&cluster)?;
     let fault = cluster.lab.unplug("b1")?;
@@ -162,10 +162,10 @@ fn refusing_backends_are_not_used_while_another_accepts() -> Result<()> {
 }
 
 #[test]
-fn unwell_backend_keeps_its_flows() -> Result<()> {
+fn unhealthy_backend_keeps_its_flows() -> Result<()> {
     let (cluster, endpoints) = start_cluster("unwell")?;
     let clients = start_clients(&cluster)?;
-    endpoints[0].is_unwell.store(true, Ordering::Relaxed);
+    endpoints[0].is_unhealthy.store(true, Ordering::Relaxed);
     wait_until("b1 gets no new flows", || Ok(!answering(&cluster)?.contains("b1")))?;
     ensure!(has_recent_replies(&clients), "a UDP flow of a stateful service has lost its backend");
     let (flows, connections) = clients.finish()?;
@@ -185,13 +185,14 @@ fn connections_stay_on_their_backends_when_a_backup_pool_serves() -> Result<()> 
             Ok(answering(&cluster)? == names.iter().map(|name| (*name).to_owned()).collect())
         })
     };
-    let set_unwell = |is_unwell| endpoints[..2].iter().for_each(|at| at.is_unwell.store(is_unwell, Ordering::Relaxed));
+    let set_unhealthy =
+        |is_unhealthy| endpoints[..2].iter().for_each(|at| at.is_unhealthy.store(is_unhealthy, Ordering::Relaxed));
     only(&["b1", "b2"])?;
     let first = open()??;
-    set_unwell(true);
+    set_unhealthy(true);
     only(&["b3"])?;
     let on_backup = open()??;
-    set_unwell(false);
+    set_unhealthy(false);
     only(&["b1", "b2"])?;
     for connections in [&first, &on_backup] {
         let lines = connections.lines();
@@ -208,7 +209,7 @@ fn connections_stay_on_their_backends_when_a_backup_pool_serves() -> Result<()> 
 #[test]
 fn backup_pools_serve_while_agents_restart() -> Result<()> {
     let (cluster, endpoints) = start_cluster_with("restart", |config| add_backups(config, "b3"))?;
-    endpoints[..2].iter().for_each(|at| at.is_unwell.store(true, Ordering::Relaxed));
+    endpoints[..2].iter().for_each(|at| at.is_unhealthy.store(true, Ordering::Relaxed));
     wait_until("only b3 gets new flows", || Ok(answering(&cluster)?.iter().eq(["b3"])))?;
     let load = Load::new(targets(&cluster.config, HTTP_PORT), 400, 10 * WAIT_TIMEOUT);
     let stop = AtomicBool::new(false);
@@ -222,7 +223,7 @@ fn backup_pools_serve_while_agents_restart() -> Result<()> {
     ensure_all_ok(&requests)?;
     ensure!(requests.backends.keys().eq(["b3"]), "{requests:#?}");
     // The services still follow the pools' health.
-    endpoints[..2].iter().for_each(|at| at.is_unwell.store(false, Ordering::Relaxed));
+    endpoints[..2].iter().for_each(|at| at.is_unhealthy.store(false, Ordering::Relaxed));
     wait_until("b1 and b2 get the new flows", || Ok(answering(&cluster)?.iter().eq(["b1", "b2"])))
 }
 
@@ -233,7 +234,7 @@ fn backend_stays_down_while_an_agent_starts() -> Result<()> {
     let states = || -> Result<BTreeMap<u16, u32>> {
         Ok(cluster.maps("n1")?.registry()?.backends.iter().map(|(id, backend)| (*id, backend.state)).collect())
     };
-    endpoints[0].is_unwell.store(true, Ordering::Relaxed);
+    endpoints[0].is_unhealthy.store(true, Ordering::Relaxed);
     wait_until("b1 is down in all pools", || {
         Ok(states()?.values().filter(|state| **state != 0).count() >= cluster.config.pool.len())
     })?;
@@ -268,7 +269,7 @@ fn clients_leave_a_backend_behind_a_broken_tunnel() -> Result<()> {
     let topology = Topology { nodes: 2, backends: 3, between: true, ..Topology::for_test("tunnel") };
     let mut config = Config { heartbeat: Some("fast".into()), ..all_service_kinds(&topology, &["ipip"]) };
     for pool in &mut config.pool {
-        pool.health.service_check = Some("off".into());
+        pool.health.l4_check = Some("off".into());
         pool.probe = format!("kind = \"tcp\"\nport = {HTTP_PORT}").parse()?;
     }
     let cluster = Cluster::up(&topology, config.with_fabrics(&topology))?;

@@ -138,7 +138,7 @@ fn flows_of_draining_backend_are_counted_and_end_at_timeout() -> Result<()> {
         cluster.lab.nodes().iter().map(|node| cluster.count(node, Reason::FlowReset)).sum::<Result<u64>>()?;
     ensure!(flow_resets >= left, "nodes sent {flow_resets} resets for {left} connections");
     let recently = Duration::from_millis(500);
-    wait_until("flows move to other backends", || Ok(moving.silence() < recently))?;
+    wait_until("flows move to other backends", || Ok(moving.reply_age() < recently))?;
     let moving = moving.finish()?;
     ensure!(moving.moved > 0 && moving.wrong == 0, "{moving:#?}");
     wait_for_flows(&cluster, 0)?;

@@ -80,7 +80,7 @@ impl Testbed {
         thread::sleep(Duration::from_secs(2));
         fail(&mut self.cluster)?;
         thread::sleep(Duration::from_secs(1));
-        wait_until("all trunks work", || Ok(stream.silence() < Duration::from_millis(500)))?;
+        wait_until("all trunks work", || Ok(stream.reply_age() < Duration::from_millis(500)))?;
         thread::sleep(QUIET);
         let report = stream.finish()?;
         ensure!(report.moved > 0, "no trunk was on the backend: {report:#?}");

@@ -118,7 +118,7 @@ fn backup_serves_only_the_closed_service() -> Result<()> {
     for (closed, open) in [("b1", "b2"), ("b2", "b3")] {
         cluster.lab.refuse(closed, "udp dport 7 reject")?;
         wait_for_port(&cluster, ECHO_PORT, &[open])?;
-        wait_until("all calls go on", || Ok(calls.silence() < TRY))?;
+        wait_until("all calls go on", || Ok(calls.reply_age() < TRY))?;
     }
     wait_for_port(&cluster, HTTP_PORT, &["b1", "b2"])?;
     idle.ensure_on(&["b1", "b2"])
@@ -133,7 +133,7 @@ fn added_backend_gets_nothing_before_its_first_good_check() -> Result<()> {
     let cluster = Cluster::without_agents(&topology, config)?;
     let endpoints: Vec<_> =
         ["b1", "b2", "b3"].iter().map(|at| HealthEndpoint::start(&cluster, at)).collect::<Result<_>>()?;
-    endpoints[2].is_unwell.store(true, Ordering::Relaxed);
+    endpoints[2].is_unhealthy.store(true, Ordering::Relaxed);
     cluster.lab.start_agents()?;
     let web = vec![(vip4(1), HTTP_PORT).into()];
     let (load, stop) = (Load::new(web.clone(), 100, WAIT_TIMEOUT), AtomicBool::new(false));
@@ -147,7 +147,7 @@ fn added_backend_gets_nothing_before_its_first_good_check() -> Result<()> {
     })?;
     ensure_all_ok(&requests)?;
     ensure!(requests.backends.keys().eq(["b1", "b2"]), "{requests:#?}");
-    endpoints[2].is_unwell.store(false, Ordering::Relaxed);
+    endpoints[2].is_unhealthy.store(false, Ordering::Relaxed);
     wait_until("b3 gets its share", || Ok(answering(&cluster, &web).is_ok_and(|found| found.contains("b3"))))
 }
 

@@ -158,9 +158,9 @@ fn check_panic_mode(cluster: &Cluster) -> Result<()> {
     let start = |backend| HealthEndpoint::start(cluster, backend);
     let endpoints = [start("b1")?, start("b2")?, start("b3")?];
     cluster.lab.start_agents()?;
-    endpoints[0].is_unwell.store(true, Ordering::Relaxed);
+    endpoints[0].is_unhealthy.store(true, Ordering::Relaxed);
     wait_for_entries(cluster, &["b2", "b3"])?;
-    endpoints[1].is_unwell.store(true, Ordering::Relaxed);
+    endpoints[1].is_unhealthy.store(true, Ordering::Relaxed);
     wait_for_state(cluster, "b2", "panic")?;
     wait_for_entries(cluster, &["b1", "b2", "b3"])?;
     // The tables change shortly before the log and commands show it.
@@ -174,7 +174,7 @@ fn check_panic_mode(cluster: &Cluster) -> Result<()> {
         let expected = if backend.name == "b3" { "alive" } else { "panic" };
         ensure!(health.state == expected && health.reason.is_some() == (expected == "panic"), "{backend:?}");
     }
-    endpoints.iter().for_each(|endpoint| endpoint.is_unwell.store(false, Ordering::Relaxed));
+    endpoints.iter().for_each(|endpoint| endpoint.is_unhealthy.store(false, Ordering::Relaxed));
     wait_until("panic mode ends", || Ok(!cluster.run_ok("n1", &["get", "services"])?.contains("(PANIC)")))?;
     ensure_all_ok(&requests(cluster)?)
 }
@@ -279,8 +279,8 @@ fn flows_of_a_down_backend_follow_on_down() -> Result<()> {
     let long =
         cluster.lab.client().run(|| LongConnections::open(&web, 48, Duration::from_millis(150), WAIT_TIMEOUT))??;
     let recently = Duration::from_millis(500);
-    // `silence` counts from the start of the stream, so wait first.
-    let gets_replies = |stream: &Streaming| stream.elapsed() > recently * 2 && stream.silence() < recently;
+    // `reply_age` counts from the start of the stream, so wait first.
+    let gets_replies = |stream: &Streaming| stream.elapsed() > recently * 2 && stream.reply_age() < recently;
     wait_until("all flows get replies", || Ok(gets_replies(&moves) && gets_replies(&stays)))?;
 
     let fault = cluster.lab.unplug("b1")?;
@@ -330,7 +330,7 @@ fn backend_drains_while_an_agent_is_away() -> Result<()> {
     send_new_flows_to(&mut cluster.config, "b2");
     cluster.lab.configure(&cluster.config)?;
     let output = cluster.run("n1", &["apply", &cluster.lab.config_file("n1").display().to_string()])?;
-    ensure!(output_text(&output).contains("not in force everywhere:\n  n3: "), "{}", output_text(&output));
+    ensure!(output_text(&output).contains("not applied everywhere:\n  n3: "), "{}", output_text(&output));
     wait_until("new connections reach b2 only", || {
         let load = requests(&cluster)?;
         ensure_all_ok(&load)?;
@@ -350,7 +350,7 @@ fn new_weight_does_not_wait_for_a_dead_node() -> Result<()> {
     wait_until("n1 suspects n3", || Ok(cluster.run_ok("n1", &["get", "nodes"])?.contains("suspect")))?;
     let backend = format!("{}/b1", cluster.config.pool[0].name);
     let output = cluster.run_ok("n1", &["set", "backend", &backend, "weight=9"])?;
-    ensure!(output.contains("in force on all live nodes") && output.contains("n3 is down, and gets it"), "{output}");
+    ensure!(output.contains("applied on all live nodes") && output.contains("n3 is down, and gets it"), "{output}");
     // The command returns when the weight is in use.
     let share = backends(&cluster, "n1")?.into_iter().map(|backend| backend.share).fold(0.0, f64::max);
     ensure!(share > 80.0, "b1 still has {share} % of new flows");

@@ -53,13 +53,13 @@ fn flows_leave_a_removed_backend_when_it_dies() -> Result<()> {
     }
     // After ten seconds, unknown UDP flows count as new. The known ones must stay.
     thread::sleep(Duration::from_secs(12));
-    ensure!(flows.silence() < Duration::from_secs(1), "a UDP flow has lost its removed backend");
+    ensure!(flows.reply_age() < Duration::from_secs(1), "a UDP flow has lost its removed backend");
 
     cluster.lab.unplug("b1")?;
     // On a busy machine b1 still replies while it is being unplugged. Only later replies show that a flow has moved.
     let fault = Instant::now();
     wait_until("UDP flows continue on other backends", || {
-        Ok(fault.elapsed() > Duration::from_secs(1) && flows.silence() < Duration::from_millis(500))
+        Ok(fault.elapsed() > Duration::from_secs(1) && flows.reply_age() < Duration::from_millis(500))
     })?;
     println!("UDP flows continue after {:.1?}", fault.elapsed());
     let flows = flows.finish()?;
@@ -90,7 +90,7 @@ fn flows_leave_a_dead_removed_backend_while_an_agent_is_away() -> Result<()> {
     let udp = targets(&cluster.config, ECHO_PORT);
     let flows = cluster.lab.client().run(|| Stream::new(320, &udp, 64).start())??;
     let work_since =
-        |time: Instant| time.elapsed() > Duration::from_secs(1) && flows.silence() < Duration::from_secs(1);
+        |time: Instant| time.elapsed() > Duration::from_secs(1) && flows.reply_age() < Duration::from_secs(1);
     let started = Instant::now();
     wait_until("all flows get replies", || Ok(work_since(started)))?;
     cluster.config.pool.iter_mut().for_each(|pool| pool.backend.retain(|backend| backend.name != "b1"));

@@ -76,7 +76,7 @@ fn path_with_failing_flows_is_reported_ejected_and_retried() -> Result<()> {
     for pool in &mut config.pool {
         pool.health.panic_threshold = Some(100);
         // They would notice the firewall first.
-        pool.health.service_check = Some("off".into());
+        pool.health.l4_check = Some("off".into());
         pool.health.passive_check = pool.name.starts_with("ipip").then(|| "eject".into());
     }
     let cluster = Cluster::up(&topology, config)?;

@@ -195,8 +195,8 @@ fn fallback_path_is_used_if_no_path_is_alive() -> Result<()> {
     cluster.lab.process("b1-decap")?.stop()?;
     wait_for_ranks(&cluster, &[], "b1")?;
     wait_for_ranks(&cluster, &[1, 2, 3], "b2")?;
-    let silent = paths(&cluster, "n1")?.into_iter().find(|path| path.backend == "b1").context("b1 has paths")?;
-    let reason = silent.health.and_then(|health| health.reason);
+    let unreachable = paths(&cluster, "n1")?.into_iter().find(|path| path.backend == "b1").context("b1 has paths")?;
+    let reason = unreachable.health.and_then(|health| health.reason);
     ensure!(reason.as_deref() == Some("its heartbeats went unanswered"), "{reason:?}");
     let lines = long.lines();
     wait_until("connections work over the fallback path", || Ok(long.lines() > lines + 400))?;

@@ -120,7 +120,7 @@ fn paths_follow_their_probes() -> Result<()> {
     let mut config = all_service_kinds(&topology, &["l2"]);
     for (pool, probe) in config.pool.iter_mut().zip(PROBES.iter().cycle()) {
         pool.probe = format!("{probe}\n{TIMING}").parse()?;
-        pool.health.service_check = Some("off".into());
+        pool.health.l4_check = Some("off".into());
     }
     let all: Vec<String> = config.pool.iter().map(|pool| pool.name.clone()).collect();
     let cluster = Cluster::without_agents(&topology, config)?;
@@ -186,7 +186,7 @@ fn probes_reach_vips_through_the_path() -> Result<()> {
     // One of each for each mode and IP version.
     for (pool, number) in config.pool.iter_mut().zip(0..) {
         pool.probe = format!("{}\n{TIMING}", VIP_PROBES[number / 2 % 2]).parse()?;
-        pool.health.service_check = Some("off".into());
+        pool.health.l4_check = Some("off".into());
     }
     let all: Vec<String> = config.pool.iter().map(|pool| pool.name.clone()).collect();
     let vips: Vec<IpAddr> = config.vip.iter().map(|vip| vip.address.parse()).collect::<Result<_, _>>()?;

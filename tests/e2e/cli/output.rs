@@ -59,7 +59,7 @@ fn tables_fit_100_columns(cluster: &Cluster) -> Result<()> {
         cluster.lab.client().run(|| fetch(target, "/", None, REPLY_TIMEOUT))??;
     }
     cluster.lab.refuse("b1", "tcp dport 80 drop")?;
-    wait_until("b1 has a long reason", || Ok(cluster.run_ok("n1", &["get", "backends"])?.contains("no answer")))?;
+    wait_until("b1 has a long reason", || Ok(cluster.run_ok("n1", &["get", "backends"])?.contains("no response")))?;
     for view in "nodes services backends drains paths slots flows vips replication health breakers bfd stats".split(' ')
     {
         let text = cluster.run_ok("n1", &["get", view])?;

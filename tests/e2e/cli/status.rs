@@ -31,9 +31,8 @@ fn status(cluster: &Cluster, node: &str) -> Result<Summary> {
 /// Waits until these nodes name exactly these causes, each as kind and subject. Effects on the cluster may come with
 /// them, but not without a cause.
 fn wait_for(cluster: &Cluster, nodes: &[&str], expected: &[&str]) -> Result<Summary> {
-    use ProblemKind::{NoMajority, NodeUnhealthy, NotRedundant, VipNotHeld};
-    let is_effect =
-        |kind| !expected.is_empty() && [NoMajority, NodeUnhealthy, NotRedundant, VipNotHeld].contains(&kind);
+    use ProblemKind::{NoQuorum, NodeUnhealthy, NotRedundant, VipNotHeld};
+    let is_effect = |kind| !expected.is_empty() && [NoQuorum, NodeUnhealthy, NotRedundant, VipNotHeld].contains(&kind);
     let mut last = Summary::default();
     for node in nodes {
         let waited = wait_until(&format!("{node} names {expected:?}"), || {
@@ -99,7 +98,7 @@ fn mistakes_of_backends_are_told_apart() -> Result<()> {
     let topology = Topology::for_test("mistakes");
     let mut cluster = Cluster::up(&topology, Config::standard(&topology).with_echo())?;
     wait_for(&cluster, &ALL, &[])?;
-    silent_backends_are_told_apart(&mut cluster)?;
+    unreachable_backends_are_told_apart(&mut cluster)?;
     backend_that_answers_arp_is_named(&cluster)?;
     udp_server_with_wrong_source_is_named(&mut cluster)?;
 
@@ -115,7 +114,7 @@ fn mistakes_of_backends_are_told_apart() -> Result<()> {
 }
 
 /// All of these get no response to their L4 checks.
-fn silent_backends_are_told_apart(cluster: &mut Cluster) -> Result<()> {
+fn unreachable_backends_are_told_apart(cluster: &mut Cluster) -> Result<()> {
     add_router(cluster)?;
     let (before, router) = (cluster.config.clone(), Role::Client.v4());
     let [l2, _, tunnelled, _] = &mut cluster.config.pool[..] else { anyhow::bail!("four pools are expected") };
@@ -277,8 +276,8 @@ fn healthy_cluster_has_no_problem_until_nodes_fail() -> Result<()> {
     cluster.lab.kill("n3")?;
     let alone = wait_for(&cluster, &["n1", "n2"], &["agent-down n2", "node-down n3"])?;
     ensure!(alone.services[0].count == 16 && alone.version.is_none(), "{alone:#?}");
-    wait_until("n1 has lost the majority", || {
-        Ok(status(&cluster, "n1")?.problems.iter().any(|problem| problem.kind == ProblemKind::NoMajority))
+    wait_until("n1 has lost quorum", || {
+        Ok(status(&cluster, "n1")?.problems.iter().any(|problem| problem.kind == ProblemKind::NoQuorum))
     })
 }
 

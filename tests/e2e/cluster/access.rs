@@ -140,7 +140,7 @@ impl Peer {
             Err(RequestError::Away(_)) => return Ok(Outcome::NoConnection),
             reply => reply?,
         };
-        match codec::open::<Result<CommitResult, ProposeError>>(Kind::Answer, cluster, &reply)? {
+        match codec::open::<Result<CommitResult, ProposeError>>(Kind::Response, cluster, &reply)? {
             Err(ProposeError::NotTaken(ProposalError::NotAllowed)) => Ok(Outcome::Denied),
             _ => Ok(Outcome::Served),
         }

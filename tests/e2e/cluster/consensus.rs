@@ -144,12 +144,12 @@ fn only_one_of_two_simultaneous_changes_is_applied(cluster: &mut Cluster) -> Res
 }
 
 #[test]
-fn without_majority_changes_are_rejected() -> Result<()> {
+fn without_quorum_changes_are_rejected() -> Result<()> {
     let mut cluster = start_cluster("minority")?;
     for node in ["n2", "n3"] {
         cluster.lab.kill_agent(node)?;
     }
-    wait_until("n1 sees that it has no majority", || {
+    wait_until("n1 sees that it has no quorum", || {
         let nodes = nodes(&cluster, "n1")?;
         Ok(nodes.iter().any(|node| node["self"] == true && node["consensus"]["quorum"] == false))
     })?;
@@ -157,10 +157,10 @@ fn without_majority_changes_are_rejected() -> Result<()> {
     set_weight(&mut cluster, 4)?;
     let file = cluster.lab.config_file("n1").display().to_string();
     let rejected = cluster.run_err("n1", &["apply", &file])?;
-    ensure!(rejected.contains("nothing was changed") && rejected.contains("majority"), "{rejected}");
+    ensure!(rejected.contains("nothing was changed") && rejected.contains("quorum"), "{rejected}");
     ensure!(
         before == (cluster.maglev_entries("n1")?, cluster.maps("n1")?.slots()?),
-        "tables were changed without a majority"
+        "tables were changed without a quorum"
     );
     let load = Load::new(targets(&cluster.config, HTTP_PORT), 200, WAIT_TIMEOUT / 10);
     ensure_all_ok(&cluster.lab.client().run(|| load.run())?)?;

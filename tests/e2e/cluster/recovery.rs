@@ -34,7 +34,7 @@ fn backup(cluster: &Cluster, node: &str) -> Result<(String, Json)> {
 }
 
 #[test]
-fn last_node_recovers_without_majority_and_others_rejoin() -> Result<()> {
+fn last_node_recovers_without_quorum_and_others_rejoin() -> Result<()> {
     let mut cluster = start_cluster("recover")?;
     apply_change(&mut cluster, "n2", 71)?;
     for flags in [&["--remove", "2"][..], &["--remove", "2", CONFIRM]] {
@@ -43,7 +43,7 @@ fn last_node_recovers_without_majority_and_others_rejoin() -> Result<()> {
     }
     cluster.lab.kill("n2")?;
     cluster.lab.kill("n3")?;
-    wait_until("n1 sees that it has no majority", || Ok(consensus_status(&cluster, "n1")?["quorum"] == false))?;
+    wait_until("n1 sees that it has no quorum", || Ok(consensus_status(&cluster, "n1")?["quorum"] == false))?;
 
     let traffic = cluster.start_workload()?;
     wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
@@ -51,13 +51,13 @@ fn last_node_recovers_without_majority_and_others_rejoin() -> Result<()> {
     cluster.config.flow_timeouts.insert("udp".into(), "72s".into());
     cluster.lab.configure(&cluster.config)?;
     let rejected = cluster.run_err("n1", &["apply", &file])?;
-    ensure!(rejected.contains("no majority"), "{rejected}");
+    ensure!(rejected.contains("no quorum"), "{rejected}");
     let warned = cluster.run_err("n1", &["unsafe-recover", "--remove", "2", "--remove", "3"])?;
     for part in ["nothing was changed", "ONLY VOTER", "LOST", "TWO CLUSTERS", CONFIRM] {
         ensure!(warned.contains(part), "`{part}` is not in: {warned}");
     }
     let rejected = cluster.run_err("n1", &["unsafe-recover", "--remove", "2", CONFIRM])?;
-    ensure!(rejected.contains("n3 is a member, does not answer"), "{rejected}");
+    ensure!(rejected.contains("n3 is a member, does not respond"), "{rejected}");
     let before = cluster.maps("n1")?.slots()?.len();
     let output = cluster.run_ok("n1", &["unsafe-recover", "--remove", "2", "--remove", "3", CONFIRM])?;
     ensure!(output.contains("only voter"), "{output}");

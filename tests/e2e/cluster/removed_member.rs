@@ -90,12 +90,12 @@ fn removed_node_forms_no_second_cluster_and_can_return() -> Result<()> {
     // Without n3, a dead voter would be half of the voters.
     cluster.lab.kill("n2")?;
     let output = cluster.run_err("n1", &["leave", "n3"])?;
-    ensure!(output.contains("no majority without it, since n2 does not answer"), "{output}");
+    ensure!(output.contains("no quorum without it, since n2 does not respond"), "{output}");
     wait_until("n2 is down", || {
         Ok(nodes(&cluster, "n1")?.iter().any(|node| node["cluster_state"]["state"] == "down"))
     })?;
     let output = cluster.run_err("n1", &["leave", "n3"])?;
-    ensure!(output.contains("no majority without it, since n2 does not answer"), "{output}");
+    ensure!(output.contains("no quorum without it, since n2 does not respond"), "{output}");
     Ok(())
 }
 
@@ -271,8 +271,8 @@ fn cluster_recovers_after_two_of_three_nodes_have_lost_their_data() -> Result<()
     wait_until("n2 and n3 serve nothing", || {
         Ok(nodes(&cluster, "n1")?.iter().all(|node| node["alive"] == (node["name"] == "n1")))
     })?;
-    wait_until("n2 waits for a majority", || {
-        Ok(nodes_text(&cluster, "n2")?.contains("as soon as a majority of the cluster's voters is reachable"))
+    wait_until("n2 waits for a quorum", || {
+        Ok(nodes_text(&cluster, "n2")?.contains("as soon as a quorum of the cluster's voters is reachable"))
     })?;
     let output = cluster.run_err("n1", &["leave", "n3"])?;
     ensure!(output.contains("redirector unsafe-recover"), "{output}");
@@ -330,7 +330,7 @@ fn agent_does_not_start_with_the_file_of_another_host() -> Result<()> {
     let output = output_text(&cluster.run("n2", &["set", "backend", &backend, "weight=7"])?);
     ensure!(output.contains("committed: 1 change"), "{output}");
     let nodes = nodes_text(&cluster, "n1")?;
-    ensure!(!nodes.contains("no majority"), "{nodes}");
+    ensure!(!nodes.contains("no quorum"), "{nodes}");
 
     cluster.lab.kill_agent("n3")?;
     cluster.run_ok("n3", &["unload"])?;

@@ -8,7 +8,7 @@ use lab::testbed::{Config, Topology};
 use crate::harness::{Cluster, output_text, wait_until};
 
 /// Exit status of `apply` if a committed version is not applied on all live nodes.
-const NOT_IN_FORCE: Option<i32> = Some(3);
+const NOT_APPLIED: Option<i32> = Some(3);
 
 /// Starts the agent of a node again, in a mount namespace that hides `/dev/net/tun`. Returns its process id.
 fn restart_without_tun(cluster: &Cluster, node: &str) -> Result<i32> {
@@ -43,7 +43,7 @@ fn probe_of_a_vip_without_tun_is_reported_until_it_starts() -> Result<()> {
     cluster.lab.configure(&cluster.config)?;
     let output = cluster.run("n1", &["apply", &file])?;
     let text = output_text(&output);
-    ensure!(output.status.code() == NOT_IN_FORCE && text.contains("n2: ") && text.contains("/dev/net/tun"), "{text}");
+    ensure!(output.status.code() == NOT_APPLIED && text.contains("n2: ") && text.contains("/dev/net/tun"), "{text}");
     ensure!(!text.contains("n3: "), "{text}");
 
     // `apply` has waited for longer than the agent waits between two attempts.

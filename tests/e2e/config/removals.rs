@@ -15,7 +15,7 @@ fn request(cluster: &Cluster, target: SocketAddr) -> Result<()> {
 }
 
 #[test]
-fn missing_empty_or_cut_off_file_removes_no_service() -> Result<()> {
+fn missing_empty_or_truncated_file_removes_no_service() -> Result<()> {
     let topology = Topology { nodes: 1, backends: 1, ..Topology::for_test("emptyfile") };
     let cluster = Cluster::without_agents(&topology, Config::standard(&topology))?;
     let node_file = cluster.lab.config_file("n1");
@@ -51,7 +51,7 @@ fn missing_empty_or_cut_off_file_removes_no_service() -> Result<()> {
 
     fs::write(&cluster_file, shared.split_once("[[service]]").context("the file has no service")?.0)?;
     agent.signal(libc::SIGHUP);
-    wait_until("the agent refuses the cut-off file", || Ok(agent.log_tail().contains("removes all services")))?;
+    wait_until("the agent refuses the truncated file", || Ok(agent.log_tail().contains("removes all services")))?;
     is_unchanged()?;
     let rejected = cluster.run_err("n1", &["apply", &file])?;
     ensure!(rejected.contains("removes all services") && rejected.contains("--force"), "{rejected}");

@@ -16,7 +16,7 @@ use crate::harness::consensus::have_applied_config;
 use crate::harness::{Cluster, output_text, wait_until};
 
 /// Exit status of `apply` if a committed version is not applied on all live nodes.
-const NOT_IN_FORCE: Option<i32> = Some(3);
+const NOT_APPLIED: Option<i32> = Some(3);
 
 /// Applies a text on a node, from a file beside the node's own. Returns the exit status and the output.
 fn apply(cluster: &Cluster, node: &str, text: &str) -> Result<(Option<i32>, String)> {
@@ -40,7 +40,7 @@ fn harmful_and_old_configurations_change_nothing() -> Result<()> {
     // Only node 2 knows that this is its own address.
     cluster.lab.host("n2")?.ip(&["address add 192.0.2.55/32 dev eth0"])?;
     let (status, output) = apply(&cluster, "n1", &vip("192.0.2.55"))?;
-    ensure!(status == Some(1) && output.contains("does not fit n2") && output.contains("eth0"), "{output}");
+    ensure!(status == Some(1) && output.contains("is incompatible with n2") && output.contains("eth0"), "{output}");
     let passed = vip("192.0.2.1") + "default_action = \"pass\"\n";
     let (status, output) = apply(&cluster, "n1", &passed)?;
     ensure!(status == Some(1) && output.contains("ip address add 192.0.2.1 dev lo"), "{output}");
@@ -66,7 +66,7 @@ fn harmful_and_old_configurations_change_nothing() -> Result<()> {
     cluster.lab.configure(&cluster.config)?;
     let file = cluster.lab.config_file("n1").display().to_string();
     let output = cluster.run_ok("n1", &["apply", &file])?;
-    ensure!(output.contains("in force on all live nodes"), "{output}");
+    ensure!(output.contains("applied on all live nodes"), "{output}");
     fs::write(cluster.lab.config_file("n2"), &second)?;
     fs::write(cluster.lab.config_file("n3"), format!("{third}\n# A comment.\n"))?;
     let agent = cluster.lab.process("n2-agent")?;
@@ -112,7 +112,7 @@ fn small_changes_are_versions(cluster: &Cluster) -> Result<()> {
     ensure!(to_come.contains("weight 3 -> 1") && changed.contains("weight 1 -> 3"), "{to_come}\n{changed}");
     cluster.run_ok("n2", &["rollback", version])?;
     let (_, before) = before.split_once('\n').context("the text")?;
-    ensure!(config("n3")?.ends_with(before), "the old version is not in force");
+    ensure!(config("n3")?.ends_with(before), "the old version is not applied");
     Ok(())
 }
 
@@ -141,12 +141,12 @@ fn unconfirmed_version_is_undone() -> Result<()> {
         Ok(text.lines().find(|line| line.starts_with("udp =")).map(str::to_owned))
     };
     let is = |node: &str, seconds: u32| Ok(timeout_on(node)?.is_some_and(|line| line.contains(&format!("{seconds}s"))));
-    ensure!(is("n3", 42)?, "the confirmed version is not in force");
+    ensure!(is("n3", 42)?, "the confirmed version is not applied");
     // `confirm` has created a version without changes.
     cluster.run_ok("n2", &["rollback"])?;
-    ensure!(is("n3", 41)?, "the confirmed change is still in force");
+    ensure!(is("n3", 41)?, "the confirmed change is still applied");
     cluster.run_ok("n1", &["rollback"])?;
-    ensure!(is("n3", 42)?, "the version before the rollback is not in force");
+    ensure!(is("n3", 42)?, "the version before the rollback is not applied");
 
     let change = |seconds: u32| -> Result<()> {
         let text = cluster.run_ok("n1", &["get", "config"])?.replace("udp = \"42s\"", &format!("udp = \"{seconds}s\""));
@@ -155,15 +155,15 @@ fn unconfirmed_version_is_undone() -> Result<()> {
         cluster.run_ok("n1", &["apply", &path.display().to_string(), "--confirm", "5s"]).map(drop)
     };
     change(43)?;
-    ensure!(is("n2", 43)?, "the unconfirmed version is not in force");
+    ensure!(is("n2", 43)?, "the unconfirmed version is not applied");
     wait_until("the leader undoes the version", || Ok(is("n2", 42)? && is("n3", 42)?))?;
     let rejected = cluster.run_err("n2", &["rollback"])?;
-    ensure!(rejected.contains("is not in force any more") && is("n2", 42)?, "{rejected}");
+    ensure!(rejected.contains("is no longer the running version") && is("n2", 42)?, "{rejected}");
     // The same content again is a version too.
     change(42)?;
     cluster.run_ok("n2", &["confirm"])?;
     let rejected = cluster.run_err("n2", &["rollback"])?;
-    ensure!(rejected.contains("is not in force any more") && is("n2", 42)?, "{rejected}");
+    ensure!(rejected.contains("is no longer the running version") && is("n2", 42)?, "{rejected}");
     change(42)?;
     cluster.run_ok("n2", &["rollback"])?;
     ensure!(is("n2", 42)?, "rollback has changed the content");
@@ -217,7 +217,7 @@ fn copy_of_an_old_version_undoes_nothing() -> Result<()> {
 }
 
 #[test]
-fn apply_names_nodes_on_which_a_version_is_not_in_force() -> Result<()> {
+fn apply_names_nodes_on_which_a_version_is_not_applied() -> Result<()> {
     let topology = Topology { backends: 2, ..Topology::for_test("lagging") };
     let mut cluster = Cluster::without_agents(&topology, Config::standard(&topology))?;
     cluster.lab.give_disk("n2")?;
@@ -234,7 +234,7 @@ fn apply_names_nodes_on_which_a_version_is_not_in_force() -> Result<()> {
         Ok(cluster.run_ok("n2", &["get", "health"])?.contains("No space left"))
     })?;
     let (status, output) = change(&mut cluster, 41)?;
-    ensure!(status == NOT_IN_FORCE && output.contains("n2: ") && output.contains("data directory"), "{output}");
+    ensure!(status == NOT_APPLIED && output.contains("n2: ") && output.contains("data directory"), "{output}");
     ensure!(!output.contains("n3: "), "{output}");
     wait_until("n1 shows that n2 stays behind", || {
         let nodes = cluster.run_ok("n1", &["get", "nodes"])?;
@@ -245,7 +245,7 @@ fn apply_names_nodes_on_which_a_version_is_not_in_force() -> Result<()> {
 
     cluster.lab.kill_agent("n3")?;
     let (status, output) = change(&mut cluster, 42)?;
-    ensure!(status == NOT_IN_FORCE && output.contains("n3: ") && !output.contains("n2: "), "{output}");
+    ensure!(status == NOT_APPLIED && output.contains("n3: ") && !output.contains("n2: "), "{output}");
     cluster.lab.start_agent("n3")?;
     wait_until("n3 uses the version", || have_applied_config(&cluster, &["n3".to_owned()]))
         .context("the node has missed a version")
@@ -267,7 +267,7 @@ fn change_does_not_wait_for_a_dead_agent() -> Result<()> {
         let output = cluster.run(&leader, &["set", "backend", &backend, weight])?;
         times.push(started.elapsed());
         let text = output_text(&output);
-        ensure!(output.status.code() == NOT_IN_FORCE, "{text}");
+        ensure!(output.status.code() == NOT_APPLIED, "{text}");
         ensure!(text.contains(&format!("{dead}: its agent does not run")), "{text}");
     }
     println!("the changes took {times:?}");
@@ -296,8 +296,8 @@ fn single_node_writes_changes_to_its_cluster_file() -> Result<()> {
     ensure!(changed.contains("weight = 3") && fs::read_to_string(&node_file)? == own, "{changed}");
     fs::write(&cluster_file, changed.replace("weight = 3", "weight = 5"))?;
     cluster.lab.process("n1-agent")?.signal(libc::SIGHUP);
-    let is_in_force = |text: &str| Ok(cluster.run_ok("n1", &["get", "config"])?.contains(text));
-    wait_until("the edited file is in force", || is_in_force("weight = 5"))?;
+    let is_applied = |text: &str| Ok(cluster.run_ok("n1", &["get", "config"])?.contains(text));
+    wait_until("the edited file is applied", || is_applied("weight = 5"))?;
 
     // A rejected text is not lost.
     let edit = |change: &str| -> Result<String> {
@@ -310,7 +310,7 @@ fn single_node_writes_changes_to_its_cluster_file() -> Result<()> {
     ensure!(fs::read_to_string(kept)?.contains("weight = -5"), "{kept} has another text");
     fs::remove_file(kept)?;
     let output = edit("s/weight = 5/weight = 6/")?;
-    ensure!(output.contains("weight 5 -> 6") && is_in_force("weight = 6")?, "{output}");
+    ensure!(output.contains("weight 5 -> 6") && is_applied("weight = 6")?, "{output}");
 
     // A comment is no change: the next one keeps it, and the link to the file.
     let linked = cluster_file.with_file_name("repository.toml");
@@ -329,7 +329,7 @@ fn single_node_writes_changes_to_its_cluster_file() -> Result<()> {
     let obstacle = linked.with_file_name("repository.toml.next");
     fs::create_dir(&obstacle)?;
     let output = set_weight("weight=6")?;
-    ensure!(output.contains("cannot write this change to") && is_in_force("weight = 6")?, "{output}");
+    ensure!(output.contains("cannot write this change to") && is_applied("weight = 6")?, "{output}");
     fs::remove_dir(&obstacle)?;
     // Only the file is mounted, as in many containers.
     let mount = |arguments: &[&str]| -> Result<()> {
@@ -341,11 +341,11 @@ fn single_node_writes_changes_to_its_cluster_file() -> Result<()> {
     let output = set_weight("weight=5");
     mount(&["umount"])?;
     let output = output?;
-    ensure!(output.contains("not its directory") && is_in_force("weight = 5")?, "{output}");
+    ensure!(output.contains("not its directory") && is_applied("weight = 5")?, "{output}");
     // An edited file is not overwritten, so it will undo the next change.
     fs::write(&cluster_file, changed.replace("weight = 7", "weight = 9"))?;
     let output = set_weight("weight=8")?;
-    ensure!(output.contains("undoes this one") && is_in_force("weight = 8")?, "{output}");
+    ensure!(output.contains("undoes this one") && is_applied("weight = 8")?, "{output}");
     ensure!(fs::read_to_string(&linked)?.contains("weight = 9"), "the edited file was overwritten");
     Ok(())
 }

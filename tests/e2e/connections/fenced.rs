@@ -66,7 +66,7 @@ fn switch_resets_both_ends_of_waiting_connections() -> Result<()> {
     wait_for_state(&cluster, "b1", "active")?;
     let queries = Queries::send(&cluster, &listeners[0])?;
     let fault_at = Instant::now();
-    endpoints[0].is_unwell.store(true, Ordering::Relaxed);
+    endpoints[0].is_unhealthy.store(true, Ordering::Relaxed);
     ensure_reset("clients of a primary that fails its probe", &queries.clients, fault_at)?;
     ensure_reset("sessions on that primary", &queries.servers, fault_at)?;
 

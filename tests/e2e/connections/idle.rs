@@ -17,7 +17,7 @@ use crate::harness::traffic::{Idle, ensure_unbroken};
 use crate::harness::{Cluster, WAIT_TIMEOUT, add_backups, all_service_kinds, wait_at_most, wait_until};
 
 /// Longer than the migration of an entry without idle connections.
-const SILENCE: Duration = Duration::from_secs(80);
+const IDLE_TIME: Duration = Duration::from_secs(80);
 
 /// Starts three nodes with services of all kinds. Also returns the web services.
 fn start(name: &str, change: impl Fn(&mut Config)) -> Result<(Cluster, Vec<SocketAddr>)> {
@@ -55,12 +55,11 @@ fn idle_connections_survive_a_new_backend_and_a_dead_node() -> Result<()> {
     let mut before = Idle::open(&cluster, &web, 300)?;
     add_b3(&cluster)?;
     let mut after = Idle::open(&cluster, &web, 300)?;
-    thread::sleep(SILENCE);
+    thread::sleep(IDLE_TIME);
     kill_n3(&cluster)?;
     before.ensure_on(&["b1", "b2"])?;
     after.ensure_on(&["b1", "b2", "b3"])
 }
-
 
 /// Each slot has four owners, so the fifth node needs extra replicas.
 #[test]
@@ -137,9 +136,8 @@ fn connections_stay_when_their_service_gets_another_pool() -> Result<()> {
     Ok(())
 }
 
-
 #[test]
-fn connections_survive_a_short_silence_of_their_backend() -> Result<()> {
+fn connections_survive_a_short_outage_of_their_backend() -> Result<()> {
     let (cluster, web) = start("blip", |_| {})?;
     let busy =
         cluster.lab.client().run(|| LongConnections::open(&web, 150, Duration::from_millis(100), WAIT_TIMEOUT))??;
@@ -147,8 +145,8 @@ fn connections_survive_a_short_silence_of_their_backend() -> Result<()> {
     let cut = cluster.lab.cut(&link)?;
     wait_for_state(&cluster, "b1", "down")?;
     thread::sleep(Duration::from_millis(700));
-    let silence = cluster.lab.repair(&link)? - cut;
-    ensure!(silence < Duration::from_secs(4), "inconclusive: the link was cut for {silence:?}");
+    let link_outage = cluster.lab.repair(&link)? - cut;
+    ensure!(link_outage < Duration::from_secs(4), "inconclusive: the link was cut for {link_outage:?}");
     wait_for_backends(&cluster, &["b1", "b2", "b3"])?;
     ensure_unbroken(&busy.finish())
 }

@@ -20,20 +20,20 @@ use crate::harness::Cluster;
 /// Port of the backends' health endpoints.
 const HEALTH_PORT: u16 = 8080;
 
-/// A health endpoint that reports success or, once `is_unwell` is set, status 503.
+/// A health endpoint that reports success or, once `is_unhealthy` is set, status 503.
 pub(crate) struct HealthEndpoint {
-    pub(crate) is_unwell: Arc<AtomicBool>,
+    pub(crate) is_unhealthy: Arc<AtomicBool>,
     is_over: Arc<AtomicBool>,
     pub(crate) thread: Option<JoinHandle<()>>,
 }
 
 impl HealthEndpoint {
     pub(crate) fn start(cluster: &Cluster, host: &str) -> Result<Self> {
-        let (is_unwell, is_over) = (Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
+        let (is_unhealthy, is_over) = (Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
         let thread = cluster.lab.host(host)?.run(|| -> Result<_> {
             let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, HEALTH_PORT))?;
             listener.set_nonblocking(true)?;
-            let (is_unwell, is_over) = (is_unwell.clone(), is_over.clone());
+            let (is_unhealthy, is_over) = (is_unhealthy.clone(), is_over.clone());
             Ok(thread::spawn(move || {
                 while !is_over.load(Ordering::Relaxed) {
                     let Ok((mut stream, _)) = listener.accept() else {
@@ -43,12 +43,12 @@ impl HealthEndpoint {
                     let _ = stream.set_nonblocking(false);
                     let _ = stream.set_read_timeout(Some(Duration::from_millis(200)));
                     let _ = stream.read(&mut [0; 1024]);
-                    let status = if is_unwell.load(Ordering::Relaxed) { "503 No" } else { "200 OK" };
+                    let status = if is_unhealthy.load(Ordering::Relaxed) { "503 No" } else { "200 OK" };
                     let _ = stream.write_all(format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n").as_bytes());
                 }
             }))
         })??;
-        Ok(Self { is_unwell, is_over, thread: Some(thread) })
+        Ok(Self { is_unhealthy, is_over, thread: Some(thread) })
     }
 }
 

@@ -29,13 +29,13 @@ fn drill_reports_the_gap_of_a_client_and_ends_by_itself() -> Result<()> {
     cluster.lab.route_vips_on_link()?;
     cluster.lab.start_agents()?;
     wait_until_redundant(&cluster)?;
-    let result = gap_is_that_of_a_client(&cluster).and_then(|()| silence_ends_without_agent_and_command(&cluster));
+    let result = gap_is_that_of_a_client(&cluster).and_then(|()| drill_ends_without_agent_and_command(&cluster));
     let events = |node: String| format!("\n{node}:\n{}", cluster.run_ok(&node, &["events"]).unwrap_or_default());
     result.with_context(|| cluster.lab.nodes().into_iter().map(events).collect::<String>())
 }
 
-fn is_silent(cluster: &Cluster, node: &str) -> Result<bool> {
-    Ok(cluster.maps(node)?.node.get(&0, 0)?.is_silent != 0)
+fn is_in_drill(cluster: &Cluster, node: &str) -> Result<bool> {
+    Ok(cluster.maps(node)?.node.get(&0, 0)?.is_in_drill != 0)
 }
 
 fn other_than(cluster: &Cluster, node: &str) -> Result<String> {
@@ -68,7 +68,7 @@ fn gap_is_that_of_a_client(cluster: &Cluster) -> Result<()> {
 
     let mut command = cluster.lab.redirector(&holder, &["drill", &holder, "--for", "3s", "-o", "json"])?;
     let command = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-    let during = wait_until("the node is silent", || is_silent(cluster, &holder)).and_then(|()| {
+    let during = wait_until("the node is unreachable", || is_in_drill(cluster, &holder)).and_then(|()| {
         ensure!(cluster.run_err(&other, &["drill", &other])?.contains("no drill"));
         ensure_session_works(cluster, &holder)
     });
@@ -113,7 +113,7 @@ fn ensure_session_works(cluster: &Cluster, node: &str) -> Result<()> {
 }
 
 /// The node holds a floating VIP, and another one runs the command.
-fn silence_ends_without_agent_and_command(cluster: &Cluster) -> Result<()> {
+fn drill_ends_without_agent_and_command(cluster: &Cluster) -> Result<()> {
     let floating = vip4(9).to_string();
     cluster.run_ok("n1", &["add", "vip", &floating, "advertise=floating"])?;
     let mut holder = None;
@@ -131,11 +131,11 @@ fn silence_ends_without_agent_and_command(cluster: &Cluster) -> Result<()> {
 
     let command = cluster.lab.redirector(&other, &["drill", &holder, "--for", "3s", "--force"])?;
     let command = cluster.lab.spawn(&other, "drill", command)?;
-    wait_until("the node is silent", || is_silent(cluster, &holder))?;
+    wait_until("the node is unreachable", || is_in_drill(cluster, &holder))?;
     cluster.lab.kill_agent(&holder)?;
     command.kill()?;
     let replies = cluster.count(&holder, Reason::HeartbeatReplied)?;
-    wait_until("the silence ends", || Ok(!is_silent(cluster, &holder)?))?;
+    wait_until("the drill ends", || Ok(!is_in_drill(cluster, &holder)?))?;
     wait_until("the node replies again", || Ok(cluster.count(&holder, Reason::HeartbeatReplied)? > replies))?;
     let refusal = || Ok(output_text(&cluster.run(&other, &["drill", &other, "--check"])?).contains("not redundant"));
     wait_until("a cluster that is not redundant refuses", refusal)?;

@@ -44,7 +44,7 @@ url = "http://{client}:{HOOK_PORT}/alerts"
     let vip = vip4(1).to_string();
     let holder = cluster.lab.holder(vip4(1).into())?;
     let others: Vec<String> = cluster.lab.nodes().into_iter().filter(|node| *node != holder).collect();
-    wait_for_state(&cluster, &holder, &[(VipAcquired, &vip), (ServiceUp, "web"), (MajorityBack, "")])?;
+    wait_for_state(&cluster, &holder, &[(VipAcquired, &vip), (ServiceUp, "web"), (QuorumRestored, "")])?;
     for node in &others {
         wait_for_state(&cluster, node, &[(VipReleased, &vip), (NodeUp, &holder), (BackendUp, "web/b2")])?;
     }
@@ -61,16 +61,16 @@ url = "http://{client}:{HOOK_PORT}/alerts"
     let next = cluster.lab.holder(vip4(1).into())?;
     wait_for_state(&cluster, &next, &[(VipAcquired, &vip), (NodeDown, &holder)])?;
     cluster.lab.kill_agent(others.iter().find(|node| **node != next).context("no third node")?)?;
-    wait_for_state(&cluster, &next, &[(MajorityLost, "")])?;
+    wait_for_state(&cluster, &next, &[(QuorumLost, "")])?;
 
     cluster.lab.kill_agent(&next)?;
     fs::remove_file(cluster.lab.directory().join(format!("{next}.notices")))?;
     cluster.lab.start_agent(&next)?;
-    let present = [(VipAcquired, &*vip), (NodeDown, &holder), (MajorityLost, ""), (VersionInstalled, version)];
+    let present = [(VipAcquired, &*vip), (NodeDown, &holder), (QuorumLost, ""), (VersionInstalled, version)];
     wait_for_state(&cluster, &next, &present)?;
     ensure!(notices(&cluster, &next)?.iter().any(|notice| notice.event == VipAcquired && notice.is_repeat));
     cluster.lab.heal()?;
-    wait_for_state(&cluster, &next, &[(MajorityBack, ""), (NodeUp, &holder)])
+    wait_for_state(&cluster, &next, &[(QuorumRestored, ""), (NodeUp, &holder)])
 }
 
 /// Returns what the program of a node has got.

@@ -46,7 +46,7 @@ fn incidents_and_downtime_match_what_a_client_saw() -> Result<()> {
 }
 
 #[test]
-fn silent_interface_of_a_live_holder_is_downtime() -> Result<()> {
+fn unreachable_interface_of_a_live_holder_is_downtime() -> Result<()> {
     let topology = Topology { backends: 1, between: true, ..Topology::for_test("standin") };
     let mut cluster = Cluster::without_agents(&topology, one_service(&topology).with_holders())?;
     cluster.lab.join_nodes_by_fabric_a()?;
@@ -57,8 +57,8 @@ fn silent_interface_of_a_live_holder_is_downtime() -> Result<()> {
     let link = cluster.lab.holder(vip4(1).into())?.parse().map_err(anyhow::Error::msg)?;
     let measured = measure(&mut cluster, |cluster| cluster.lab.cut(&link))?;
     let number = matching_outage(&cluster, "n1", &measured, 700)?.incident.context("the outage has no incident")?;
-    let silence = incident(&cluster, "n1", number)?;
-    ensure!(silence.services == ["web"] && has_stage(&silence, Stage::Switched), "{silence:#?}");
+    let link_outage = incident(&cluster, "n1", number)?;
+    ensure!(link_outage.services == ["web"] && has_stage(&link_outage, Stage::Switched), "{link_outage:#?}");
     cluster.lab.heal()?;
     wait_until("the incident is over", || Ok(incident(&cluster, "n1", number)?.ended_at_ms.is_some()))
 }
@@ -203,7 +203,7 @@ fn dead_holder_is_an_incident(cluster: &mut Cluster, holder: &str, [asked, skewe
     ensure!(death.ended_at_ms.is_none() && death.started_at_ms.abs_diff(outage.started_at_ms) < 500, "{death:#?}");
     ensure!(death.detect_ms >= Some(450) && death.recover_ms >= death.detect_ms, "{death:#?}");
     let first = |stage| death.timeline.iter().position(|entry| entry.stage == Some(stage));
-    let order = [Stage::LastSignOfLife, Stage::Suspected, Stage::Switched, Stage::Committed].map(first);
+    let order = [Stage::LastSeen, Stage::Suspected, Stage::Switched, Stage::Committed].map(first);
     ensure!(order[0].is_some() && order.is_sorted(), "{death:#?}");
     let suspected = death.timeline.iter().find(|entry| entry.message.starts_with("no reply from"));
     ensure!(
@@ -228,7 +228,7 @@ fn incident_ends_with_redundancy(cluster: &Cluster, asked: &str, number: usize) 
     let number = number.to_string();
     for (command, part) in [
         (&["incidents"][..], " failed "),
-        (&["incidents", "show", &number], "last-sign-of-life"),
+        (&["incidents", "show", &number], "last-seen"),
         (&["incidents", "show", &number, "--markdown"], "| switched |"),
         (&["availability", "web"], "the holder of its VIP had failed"),
     ] {

@@ -39,7 +39,7 @@ fn console_shows_a_dead_node_and_says_when_it_is_stale() -> Result<()> {
     page.wait_for_text("#incidents ul", "node n3")?;
 
     cluster.lab.pause("n1")?;
-    page.wait_for_text("#stale", "The agent of n1 does not answer")?;
+    page.wait_for_text("#stale", "The agent of n1 does not respond")?;
     cluster.lab.resume("n1")?;
     page.wait_for("#stale", "nothing", str::is_empty)?;
     ensure!(page.errors.is_empty(), "{:#?}", page.errors);
@@ -76,7 +76,7 @@ fn ensure_why_matches_command(cluster: &Cluster, page: &mut Browser) -> Result<(
     let (client, vip) = ("198.51.100.7:40000", format!("{}:{HTTP_PORT}", vip4(2)));
     let ask = |client: &str| format!("why.client.value = '{client}'; why.vip.value = '{vip}'; why.requestSubmit()");
     // The owner changes if a busy machine causes a suspicion.
-    wait_until("the form gives the answer of the command", || {
+    wait_until("the form gives the response of the command", || {
         page.evaluate(&ask(client))?;
         let why: Explanation = cluster.lab.ask("n1", &["why", "tcp", client, &vip])?;
         let text = page.text("#explanation")?;

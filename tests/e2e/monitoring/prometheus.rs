@@ -111,7 +111,7 @@ fn prometheus_fires_for_a_dead_node_and_a_dead_service() -> Result<()> {
     cluster.lab.stop_server("b2");
     let runbook = |kind: &str| format!("https://docs.example.com/redirector/troubleshooting.md#{kind}");
     let expected = BTreeSet::from([
-        ("Node n3 does not answer its peers.".to_owned(), runbook("node-down")),
+        ("Node n3 does not respond to its peers.".to_owned(), runbook("node-down")),
         ("Service stateless4 has no healthy backend.".to_owned(), runbook("service-down")),
     ]);
     wait_at_most(ALERT_TIMEOUT, "just these two alerts fire", || Ok(firing(&cluster)? == expected))

@@ -38,7 +38,7 @@ fn drained_node_fails_and_returns_without_loss() -> Result<()> {
     let client = cluster.lab.client();
     let long = client.run(|| LongConnections::open(&web, CONNECTIONS, Duration::from_millis(150), WAIT_TIMEOUT))??;
     let stream = client.run(|| Stream::new(PER_SECOND, &echo, FLOWS).start())??;
-    wait_until("every flow gets replies", || Ok(stream.silence() < Duration::from_millis(200)))?;
+    wait_until("every flow gets replies", || Ok(stream.reply_age() < Duration::from_millis(200)))?;
 
     let output = cluster.run_ok("n2", &["drain", VICTIM])?;
     ensure!(output.contains("n1 is drained"), "{output}");

@@ -19,7 +19,7 @@ const PRIMARY: &str = "eth0";
 /// Interface of the second link.
 const SECOND: &str = "eth1";
 /// Longer than any timeout: a node that is unreachable for so long is suspected.
-const SILENT_MS: u64 = 1500;
+const UNSEEN_MS: u64 = 1500;
 
 /// Returns the other nodes as one of them sees them.
 fn peers(cluster: &Cluster, by: &str) -> Result<BTreeMap<String, Node>> {
@@ -43,10 +43,10 @@ fn ensure_no_suspicion_was_counted(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether a peer's link has been unreachable for at least [`SILENT_MS`] (`silent`), or for less.
-fn is_silent(peer: &Node, interface: &str, silent: bool) -> bool {
+/// Returns whether a peer's link has been unreachable for at least [`UNSEEN_MS`] (`unreachable`), or for less.
+fn is_unreachable(peer: &Node, interface: &str, unreachable: bool) -> bool {
     let mut links = peer.links.iter().filter(|link| link.interface == interface);
-    links.any(|link| link.silent_ms.is_some_and(|ms| (ms >= SILENT_MS) == silent))
+    links.any(|link| link.unseen_ms.is_some_and(|ms| (ms >= UNSEEN_MS) == unreachable))
 }
 
 /// Waits until a node sends packets to another through this interface.
@@ -94,8 +94,10 @@ fn both_links_are_shown(cluster: &Cluster) -> Result<()> {
 
 fn failure_of_the_second_link_loses_nothing(cluster: &Cluster) -> Result<()> {
     let nodes = cluster.lab.nodes();
-    let is = |silent| {
-        holds_on_all(&nodes, |by| Ok(peers(cluster, by)?.values().all(|peer| is_silent(peer, SECOND, silent))))
+    let is = |unreachable| {
+        holds_on_all(&nodes, |by| {
+            Ok(peers(cluster, by)?.values().all(|peer| is_unreachable(peer, SECOND, unreachable)))
+        })
     };
     let traffic = cluster.start_workload()?;
     cluster.lab.cut(&Place::fabric(Between::A))?;

@@ -162,7 +162,7 @@ fn isolated_node_is_suspected_and_returns() -> Result<()> {
             let gap_us = measured.links.iter().map(|link| link.status.gap_us.max).max();
             ensure!(
                 gap_us >= Some(cut_us),
-                "{by} shows a gap of {gap_us:?} us to {of}, which was cut off for {cut_us} us"
+                "{by} shows a gap of {gap_us:?} us to {of}, which was isolated for {cut_us} us"
             );
         }
         let after = (suspicions(&cluster, &["n1", "n2"])?, suspicions(&cluster, &["n3"])?);

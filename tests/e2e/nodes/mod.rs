@@ -2,8 +2,8 @@
 
 mod drain;
 mod failures;
-mod half_failures;
 mod links;
 mod liveness;
+mod partial_failures;
 mod partition;
 mod unhealthy;

@@ -82,7 +82,7 @@ fn both_sides_of_a_partition_serve_and_converge_after_it() -> Result<()> {
         })?;
     }
     for by in MINORITY {
-        wait_until_node_sees(&cluster, by, "there is no majority", |nodes| {
+        wait_until_node_sees(&cluster, by, "there is no quorum", |nodes| {
             let own = nodes[by].consensus.as_ref();
             own.is_some_and(|own| !own.quorum) && MAJORITY.iter().all(|away| nodes[*away].state == "suspect")
         })?;
@@ -101,7 +101,7 @@ fn both_sides_of_a_partition_serve_and_converge_after_it() -> Result<()> {
     ensure!(output.contains("durable on 2 of 5") || output.contains("durable on 3 of 5"), "{output}");
     for node in MINORITY {
         let output = cluster.run_err(node, &["apply", &file(node)])?;
-        ensure!(output.contains("nothing was changed") && output.contains("majority"), "{output}");
+        ensure!(output.contains("nothing was changed") && output.contains("quorum"), "{output}");
     }
     ensure_requests_succeed(&cluster, &MAJORITY)?;
     ensure_requests_succeed(&cluster, &MINORITY)?;
@@ -113,7 +113,7 @@ fn both_sides_of_a_partition_serve_and_converge_after_it() -> Result<()> {
 
     let conflicts = FlowConflicts::create(&cluster)?;
     for (node, before) in MINORITY.iter().zip(before) {
-        ensure!(tables(&cluster, node)? == before, "{node} changed its tables without a majority");
+        ensure!(tables(&cluster, node)? == before, "{node} changed its tables without a quorum");
     }
     steer_vips_to(&cluster, &["n1", "n2", "n3", "n4", "n5"])?;
     conflicts.resolve(&cluster)?;
@@ -307,7 +307,7 @@ fn last_remaining_node_serves_all_connections() -> Result<()> {
     );
 
     let mut live: Vec<&str> = all.iter().map(String::as_str).collect();
-    let mut tables_without_majority = None;
+    let mut tables_without_quorum = None;
     while live.len() > 1 {
         wait_until("all nodes are in sync", || holds_on_all(&live, |node| is_in_sync(&cluster, node, &live)))?;
         // Kill the leader, if there is one.
@@ -332,11 +332,11 @@ fn last_remaining_node_serves_all_connections() -> Result<()> {
         live.iter().try_for_each(|node| ensure_why_matches_packets(&cluster, node))?;
         if live.len() <= 2 {
             let now = tables(&cluster, live[0])?;
-            let before = tables_without_majority.get_or_insert_with(|| now.clone());
-            ensure!(*before == now, "{} changed its tables without a majority", live[0]);
+            let before = tables_without_quorum.get_or_insert_with(|| now.clone());
+            ensure!(*before == now, "{} changed its tables without a quorum", live[0]);
             let file = cluster.lab.config_file(live[0]).display().to_string();
             let output = cluster.run_err(live[0], &["apply", &file, "--expect-version", "1"])?;
-            ensure!(output.contains("nothing was changed") && output.contains("majority"), "{output}");
+            ensure!(output.contains("nothing was changed") && output.contains("quorum"), "{output}");
         }
     }
     let last = nodes(&cluster, live[0])?;

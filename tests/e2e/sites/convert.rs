@@ -84,30 +84,30 @@ fn serve_and_fail_over(lab: &Lab, directory: &Path) -> Result<()> {
         start_nginx(lab, host, HTTP_PORT)?;
     }
     lab.start_agents()?;
-    wait_for_answers(lab, FLOATING, &["n2"])?;
-    wait_for_answers(lab, BALANCED, &["b1", "b2"])?;
+    wait_for_responses(lab, FLOATING, &["n2"])?;
+    wait_for_responses(lab, BALANCED, &["b1", "b2"])?;
 
     kill_nginx(lab, "n2")?;
     kill_nginx(lab, "b1")?;
-    wait_for_answers(lab, FLOATING, &["n1"])?;
+    wait_for_responses(lab, FLOATING, &["n1"])?;
     wait_until("notify_master has run on n1", || Ok(directory.join("master-n1").exists()))?;
-    wait_for_answers(lab, BALANCED, &["b2"])?;
+    wait_for_responses(lab, BALANCED, &["b2"])?;
 
     // keepalived preempts by default.
     start_nginx(lab, "n2", HTTP_PORT)?;
-    wait_for_answers(lab, FLOATING, &["n2"])?;
+    wait_for_responses(lab, FLOATING, &["n2"])?;
 
     lab.kill("n2")?;
-    wait_for_answers(lab, FLOATING, &["n1"])?;
-    wait_for_answers(lab, BALANCED, &["b2"])
+    wait_for_responses(lab, FLOATING, &["n1"])?;
+    wait_for_responses(lab, BALANCED, &["b2"])
 }
 
 /// Waits until 20 requests in a row work, and exactly these hosts respond to them.
-fn wait_for_answers(lab: &Lab, vip: u8, hosts: &[&str]) -> Result<()> {
+fn wait_for_responses(lab: &Lab, vip: u8, hosts: &[&str]) -> Result<()> {
     let target = SocketAddr::from((vip4(vip), HTTP_PORT));
     wait_until(&format!("{hosts:?} answer at {target}"), || {
-        let answers: Result<BTreeSet<String>> =
+        let responses: Result<BTreeSet<String>> =
             (0..20).map(|_| answering_host(lab, target, Duration::from_secs(1))).collect();
-        Ok(answers.is_ok_and(|answers| answers.iter().eq(hosts)))
+        Ok(responses.is_ok_and(|responses| responses.iter().eq(hosts)))
     })
 }

@@ -268,7 +268,7 @@ fn hosts_of_the_leader_and_of_the_primary_die() -> Result<()> {
 
 /// A node that hears no peer cannot know whether it is the last one alive.
 #[test]
-fn node_that_is_cut_off_keeps_only_the_vips_that_it_can_serve() -> Result<()> {
+fn node_that_is_isolated_keeps_only_the_vips_that_it_can_serve() -> Result<()> {
     let topology = Topology { backends: 2, ..Topology::for_test("dbandweb") };
     let mut config = Config::standard(&topology).with_holders();
     // The IPv6 VIPs have routes. The first VIP of each family is that of a database.
@@ -299,10 +299,10 @@ fn node_that_is_cut_off_keeps_only_the_vips_that_it_can_serve() -> Result<()> {
     wait_for_vips("the node has its VIPs again", [true, false], [true, true])?;
 
     lab.partition(&[&node], &[&others[..], &["b1", "b2"]].concat(), Cut::BothWays)?;
-    wait_until("the node has found both backends dead, and has no majority", || {
+    wait_until("the node has found both backends dead, and has no quorum", || {
         let backends: Vec<Json> = lab.ask(&node, &["get", "backends"])?;
-        let has_no_majority = output_text(&lab.redirector(&node, &["status"])?.output()?).contains("no-majority");
-        Ok(has_no_majority && backends.iter().all(|backend| backend["health"]["state"] != "alive"))
+        let has_no_quorum = output_text(&lab.redirector(&node, &["status"])?.output()?).contains("no-quorum");
+        Ok(has_no_quorum && backends.iter().all(|backend| backend["health"]["state"] != "alive"))
     })?;
     wait_for_vips("a node without backends keeps only the VIPs of the web too", [false, true], [false, true])?;
     wait_for_hosts(lab, &[database], &["b1"], Instant::now()).map(drop)
@@ -321,7 +321,7 @@ fn pool_without_panic_mode_rejects_clients() -> Result<()> {
     cluster.lab.start_agents()?;
     let mut open =
         cluster.lab.client().run(|| KeptConnection::open(&cluster.config.targets(HTTP_PORT), 0, REPLY_TIMEOUT))??;
-    endpoints.iter().for_each(|endpoint| endpoint.is_unwell.store(true, Ordering::Relaxed));
+    endpoints.iter().for_each(|endpoint| endpoint.is_unhealthy.store(true, Ordering::Relaxed));
     let is_rejected = |target: &SocketAddr| {
         let answer = match target.port() {
             HTTP_PORT => fetch(*target, "/", None, TRY).map(|response| response.backend),
@@ -338,6 +338,6 @@ fn pool_without_panic_mode_rejects_clients() -> Result<()> {
         let text = output_text(&cluster.run("n1", command)?);
         ensure!(!text.contains("panic mode") && !text.contains("PANIC"), "{text}");
     }
-    endpoints[1].is_unwell.store(false, Ordering::Relaxed);
+    endpoints[1].is_unhealthy.store(false, Ordering::Relaxed);
     wait_for_backends(&cluster, &["b2"])
 }

@@ -53,8 +53,8 @@ fn move_to(cluster: &Cluster, node: &str) -> Result<()> {
 fn wait_until_well(cluster: &Cluster) -> Result<()> {
     wait_until("both nodes can hold the addresses", || {
         let vips: serde_json::Value = serde_json::from_str(&cluster.run_ok("n2", &["get", "vips", "-o", "json"])?)?;
-        let has_majority = !output_text(&cluster.run("n2", &["status"])?).contains("no-majority");
-        Ok(has_majority && vips[0]["floating"]["obstacles"] == serde_json::json!({}))
+        let has_quorum = !output_text(&cluster.run("n2", &["status"])?).contains("no-quorum");
+        Ok(has_quorum && vips[0]["floating"]["ineligible_reasons"] == serde_json::json!({}))
     })
 }
 

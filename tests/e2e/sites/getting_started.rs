@@ -142,10 +142,10 @@ impl Site {
 
     /// Checks what the guide promises.
     fn ensure_serves_and_is_redundant(&self) -> Result<()> {
-        let mut answers = String::new();
+        let mut responses = String::new();
         wait_until("both web servers have answered", || {
-            answers += &output_text(&self.shell("client", "curl -s --max-time 5 http://192.0.2.10/")?.output()?);
-            Ok(["backend: b1", "backend: b2"].iter().all(|backend| answers.contains(backend)))
+            responses += &output_text(&self.shell("client", "curl -s --max-time 5 http://192.0.2.10/")?.output()?);
+            Ok(["backend: b1", "backend: b2"].iter().all(|backend| responses.contains(backend)))
         })?;
         let status = self.run("lb3", "redirector status")?;
         ensure!(status.contains(", redundant") && status.contains("3 alive (lb1, lb2, lb3)"), "{status}");

@@ -103,7 +103,7 @@ fn run(cluster: &Cluster) -> Result<()> {
     wait_until("`status` names no problem again", || Ok(problems(cluster)?.is_empty()))?;
 
     large_messages_arrive(cluster)?;
-    leave_checksums_to_cards(cluster)?;
+    leave_checksums_to_nics(cluster)?;
     large_messages_arrive(cluster)?;
     other_clients_are_dropped(cluster)?;
 
@@ -144,7 +144,7 @@ fn large_messages_arrive(cluster: &Cluster) -> Result<()> {
 }
 
 /// Switches the checksum offloads on, as veth has them by default.
-fn leave_checksums_to_cards(cluster: &Cluster) -> Result<()> {
+fn leave_checksums_to_nics(cluster: &Cluster) -> Result<()> {
     let lab = &cluster.lab;
     let switch = lab.host(&Role::Fabric.name(lab.topology().fabric))?;
     let senders = [(lab.client(), "eth0"), (lab.host("b1")?, "eth0"), (lab.host("b2")?, "eth0")];

@@ -210,13 +210,13 @@ fn supervisor_without_a_group_has_the_same_options() -> Result<()> {
         wait_until("it runs as its user", || Ok(reluctant.log_tail().contains("4001 4002 4003 /home/alice")))?;
         reluctant.signal(libc::SIGTERM);
         let daemon = supervise("daemon", &[], "setsid sleep 1000 &")?;
-        let silent = supervise("silent", &["--timeout", "1h", "--timeout-start", "200ms"], "exec sleep 1000")?;
+        let unresponsive = supervise("silent", &["--timeout", "1h", "--timeout-start", "200ms"], "exec sleep 1000")?;
 
         wait_until("the log names the daemon", || Ok(daemon.log_tail().contains("it daemonizes")))?;
-        wait_until("the start is too slow", || Ok(silent.log_tail().contains("a longer --timeout-start")))?;
+        wait_until("the start is too slow", || Ok(unresponsive.log_tail().contains("a longer --timeout-start")))?;
         wait_until("the reluctant program is killed", || Ok(!reluctant.alive()))?;
         ensure!(reluctant.log_tail().contains("goes on"), "the program has not got its signal");
-        daemon.stop().and(silent.stop())
+        daemon.stop().and(unresponsive.stop())
     };
     with_logs(&lab, test())
 }

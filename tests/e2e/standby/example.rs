@@ -44,14 +44,14 @@ fn example_site() -> Result<GroupSite> {
 }
 
 /// Waits until the instance with this fencing token responds to the client.
-fn wait_for_answer(site: &GroupSite, token: u64) -> Result<()> {
+fn wait_for_response(site: &GroupSite, token: u64) -> Result<()> {
     let socket = site.lab.client().run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
     socket.set_read_timeout(Some(TRY))?;
     wait_until(&format!("the server with token {token} answers"), || {
-        let mut answer = [0; 1500];
+        let mut response = [0; 1500];
         let request = b"OPTIONS sip:server SIP/2.0\r\nCall-ID: test\r\nCSeq: 1 OPTIONS\r\n\r\n";
-        let length = socket.send_to(request, site.target).and_then(|_| socket.recv(&mut answer)).unwrap_or(0);
-        Ok(String::from_utf8_lossy(&answer[..length]).contains(&format!("call-server/{token}\r\n")))
+        let length = socket.send_to(request, site.target).and_then(|_| socket.recv(&mut response)).unwrap_or(0);
+        Ok(String::from_utf8_lossy(&response[..length]).contains(&format!("call-server/{token}\r\n")))
     })
 }
 
@@ -66,14 +66,14 @@ fn serve_and_fail_over(site: &GroupSite) -> Result<()> {
         site.supervise(node, &flags, &[&server, &site.target.to_string()])?;
     }
     let (active, token) = site.wait_until_redundant()?;
-    wait_for_answer(site, token)?;
+    wait_for_response(site, token)?;
     let mut write = Command::new("sh");
     write.args(["-c", "cd \"$0\" && echo kept >file && sync file"]).arg(mount(site, &active));
     step::run(write.uid(NOBODY).gid(NOBODY))?;
 
     let standby = GroupSite::other(&active);
     site.lab.cut_power(&active)?;
-    wait_for_answer(site, site.wait_until_active(standby, token)?)?;
+    wait_for_response(site, site.wait_until_active(standby, token)?)?;
     ensure!(fs::read_to_string(plain(site, standby).join("file"))? == "kept\n");
     Ok(())
 }

@@ -106,7 +106,7 @@ fn failures_of_host_and_supervisor_lead_to_a_failover() -> Result<()> {
 }
 
 #[test]
-fn active_instance_goes_on_while_it_is_cut_off_from_the_leader() -> Result<()> {
+fn active_instance_goes_on_while_it_is_isolated_from_the_leader() -> Result<()> {
     with_site("cutleader", OPTIONS, |site| {
         let lab = &site.lab;
         let (mut active, _) = heal(site, |node| start_with(site, node, &["--checkpoints"]))?;
@@ -121,7 +121,7 @@ fn active_instance_goes_on_while_it_is_cut_off_from_the_leader() -> Result<()> {
             lab.partition(&[&active], &[standby], Cut::BothWays)?;
             commit(site, &active, "alone")?;
             wait_until("the standby's node has given up", || {
-                Ok(run_ok(site, standby, &["get", "backends", "-o", "json"])?.contains("this node has no majority"))
+                Ok(run_ok(site, standby, &["get", "backends", "-o", "json"])?.contains("this node has no quorum"))
             })?;
             wait_for_hosts(lab, &[site.target], &[&active], Instant::now())?;
             lab.heal()?;
@@ -188,7 +188,7 @@ fn groups_gather_on_one_node_when_the_link_between_the_nodes_fails() -> Result<(
 fn agents_come_and_go_and_only_an_operator_moves_the_instance() -> Result<()> {
     with_site("planned", OPTIONS, |site| {
         let lab = &site.lab;
-        wait_for_problem(site, "n1", &["group-down: app", "no supervisor answers on n2"])?;
+        wait_for_problem(site, "n1", &["group-down: app", "no supervisor responds on n2"])?;
         let before = heal(site, |node| start(site, node))?;
         let second =
             output_text(&lab.redirector("n1", &["supervise", "--group", GROUP])?.args(["--", "true"]).output()?);
@@ -220,7 +220,7 @@ fn agents_come_and_go_and_only_an_operator_moves_the_instance() -> Result<()> {
         site.supervisor(first)?.signal(libc::SIGTERM);
         site.wait_until_active(other, token)?;
         wait_for_hosts(lab, &[site.target], &[other], Instant::now())?;
-        wait_for_problem(site, other, &["group-degraded: app", &format!("no supervisor answers on {first}")])?;
+        wait_for_problem(site, other, &["group-degraded: app", &format!("no supervisor responds on {first}")])?;
         ensure_no_overlap(site, 4)
     })
 }

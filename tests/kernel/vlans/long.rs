@@ -48,8 +48,8 @@ fn site_in_a_vlan_serves_backends_with_the_kernels_tunnels() -> Result<()> {
     for reason in ["arp-reply-sent", "nd-reply-sent", "served", "heartbeat-accepted"] {
         ensure!(n1.contains_key(reason) || n2.contains_key(reason), "no packet was {reason}: n1 {n1:?}, n2 {n2:?}");
     }
-    let card = step::read(lab.host("n1")?.command("ip").args(["link", "show", "dev", "eth0"]))?;
-    ensure!(card.contains(" xdp "), "the card has no native program: {card}");
+    let nic = step::read(lab.host("n1")?.command("ip").args(["link", "show", "dev", "eth0"]))?;
+    ensure!(nic.contains(" xdp "), "the NIC has no native program: {nic}");
     wait_until("all next hops answer probes in the VLAN", || {
         let paths: Vec<Json> = lab.ask("n1", &["get", "paths"])?;
         let is_probed =

@@ -9,7 +9,7 @@ use redirector_dataplane::maps::address::address;
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::service::CANARY_CLIENTS;
-use redirector_ebpf::tables::{BackendState, Diversion};
+use redirector_ebpf::tables::{BackendState, PoolOverride};
 use redirector_policy::backend::overlay::Overlay;
 use redirector_policy::backend::{BackendId, ServiceId};
 
@@ -19,10 +19,10 @@ use super::ranks;
 fn with_canary(canary_share: u16) -> MemoryTables {
     let mut tables = node::node(1);
     ranks([1, 0, 0, 0])(&mut tables);
-    let (home_pool, canary_pool) = (pool(&tables, "l2"), pool(&tables, "ranked"));
-    let diversion = Diversion { home_pool, canary_pool, canary_share, ..Diversion::default() };
-    let diversions = BTreeMap::from([(ServiceId(service(&tables)), diversion)]);
-    tables.desired.set_overlay(Overlay { diversions, ..Overlay::default() });
+    let (previous_pool, canary_pool) = (pool(&tables, "l2"), pool(&tables, "ranked"));
+    let pool_override = PoolOverride { previous_pool, canary_pool, canary_share, ..PoolOverride::default() };
+    let pool_overrides = BTreeMap::from([(ServiceId(service(&tables)), pool_override)]);
+    tables.desired.set_overlay(Overlay { pool_overrides, ..Overlay::default() });
     tables.service_cache = tables.desired.service_cache();
     tables
 }
@@ -67,7 +67,7 @@ fn open_connections_stay_on_their_side() {
     let mut tables = with_canary(10_000);
     let (older, during) = (from("192.0.2.7", 2000), from("192.0.2.7", 2001));
     assert!(!reaches_canary(&tables, &older) && reaches_canary(&tables, &during.clone().syn()));
-    tables.desired.overlay.diversions.values_mut().for_each(|diversion| diversion.canary_share = 0);
+    tables.desired.overlay.pool_overrides.values_mut().for_each(|pool_override| pool_override.canary_share = 0);
     assert!(!reaches_canary(&tables, &older) && reaches_canary(&tables, &during));
 }
 

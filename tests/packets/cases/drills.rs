@@ -14,7 +14,7 @@ const VIP6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0x100, 0, 0, 0, 0, 1);
 const NEIGHBOUR: (Mac, Ipv4Addr) = ([2, 0xaa, 0, 0, 0, 7], Ipv4Addr::new(198, 51, 100, 77));
 
 #[test]
-fn silent_node_drops_all_but_the_traffic_of_its_host() {
+fn node_in_drill_drops_all_but_the_traffic_of_its_host() {
     let request = next_request(&heartbeat::node(Family::V4, 2, &[1]), 1);
     let source = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 7);
     let solicitation = solicitation(VIP6, NEIGHBOUR.0, source, &source_option(NEIGHBOUR.0));
@@ -33,7 +33,7 @@ fn silent_node_drops_all_but_the_traffic_of_its_host() {
         tables.now.set(1_000_000_000);
         let usual = send(&tables, &input).verdict.reason;
         assert_ne!(usual, Reason::Drill, "{label}");
-        tables.desired.node.is_silent = 1;
+        tables.desired.node.is_in_drill = 1;
         assert_eq!(send(&tables, &input).verdict.reason, if is_dropped { Reason::Drill } else { usual }, "{label}");
         assert_eq!(tables.condition.last_loss.load() != 0, is_loss, "{label}");
     }

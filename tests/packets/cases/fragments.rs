@@ -170,7 +170,7 @@ fn each_fragment_of_an_echo_request_gets_its_reply_once() {
     for request in [echo("192.0.2.7", "198.51.100.1", 7), echo("2001:db8:7::7", "2001:db8:100::10", 7)] {
         let mut tables = node::node(1);
         ranks([2, 0, 0, 0])(&mut tables);
-        let reply = request.clone().answer().ttl(64).from(mac(1, 0)).to(ROUTER);
+        let reply = request.clone().reversed().ttl(64).from(mac(1, 0)).to(ROUTER);
         let fragments = in_fragments(request);
         for (fragment, expected) in fragments.iter().zip(in_fragments(reply)) {
             let done = send(&tables, fragment);

@@ -52,7 +52,7 @@ fn assert_ignored(label: &str, by: &MemoryTables, frame: &[u8], reason: Reason) 
 
 fn set_status(tables: &mut MemoryTables) {
     let node_status =
-        NodeStatus { state: state::DRAINING, health: 90, load: 100, shed: 3, asks_for_relay: true, agent_age: 0 };
+        NodeStatus { state: state::DRAINING, health: 90, load: 100, shed: 3, requests_headless: true, agent_age: 0 };
     let status = &tables.condition;
     status.node_status.store(node_status.word());
     status.agent.store(tables.now.get() - 42_900_000);
@@ -104,7 +104,7 @@ fn reply_carries_status_of_its_sender() {
     assert_eq!(send(&one, &reply).verdict.reason, Reason::HeartbeatAccepted);
     let link_rx = link_rx(&one, 2);
     let node_status =
-        NodeStatus { state: state::DRAINING, health: 90, load: 100, shed: 3, asks_for_relay: true, agent_age: 42 };
+        NodeStatus { state: state::DRAINING, health: 90, load: 100, shed: 3, requests_headless: true, agent_age: 42 };
     assert_eq!(NodeStatus::of(link_rx.node_status.load()), node_status);
     assert_eq!([link_rx.applied.load(), link_rx.slots.load(), link_rx.pools.load()], [5, 6 << 40, u64::MAX]);
     assert_eq!([0, 1, 2, 3].map(|word| link_rx.view[word].load()), two.desired.alive.words);
@@ -156,7 +156,11 @@ fn request_answers_the_last_one_of_its_receiver() {
             let (link_rx, asked) = (link_rx(to, me), to.sent[link(me, 0) as usize].sequence.load());
             let measures = measures_round_trip(link_rx.last_peer_request.load() + 1);
             assert_eq!(is_replied(from, to), measures, "round {round}, from node {me}");
-            assert_eq!(link_rx.last_reply.load(), asked, "round {round}: node {me} has not answered the last request");
+            assert_eq!(
+                link_rx.last_reply.load(),
+                asked,
+                "round {round}: node {me} has not replied to the last request"
+            );
             assert_eq!(slot(&link_rx.times, asked).load(), to.now.get(), "round {round}, from node {me}");
         }
     }
@@ -177,13 +181,13 @@ fn second_request_without_own_one_in_between_gets_reply() {
 
 /// Somebody on the path could otherwise let a dead node look alive. Statistics need the real time.
 #[test]
-fn timeout_after_late_answer_starts_with_next_request() {
+fn timeout_after_late_response_starts_with_next_request() {
     let (one, two) = pair_after_exchange();
     is_replied(&two, &one);
     let (asked, sent_at) = (one.sent[link(2, 0) as usize].sequence.load(), one.now.get());
-    let answer = next_request(&two, 1);
+    let response = next_request(&two, 1);
     one.now.set(sent_at + 7 * INTERVAL);
-    deliver(&one, &answer);
+    deliver(&one, &response);
     let (tx, rx) = (&one.sent[link(2, 0) as usize], link_rx(&one, 2));
     assert_eq!((rx.last_reply.load(), slot(&rx.times, asked).load()), (asked, one.now.get()));
     assert_eq!(answered_at(INTERVAL, tx, rx), sent_at + INTERVAL);

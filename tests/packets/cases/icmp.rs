@@ -36,7 +36,7 @@ fn echo_request_is_handled_as_configured() {
             assert_eq!((out.to, out.outer().dst), (mac_of("10.0.1.1".parse().unwrap()), input.dst));
         });
     }
-    let reply = echo("192.0.2.7", "198.51.100.1", 7).answer();
+    let reply = echo("192.0.2.7", "198.51.100.1", 7).reversed();
     let reply = Packet { src: reply.dst, dst: reply.src, ..reply };
     case("echo reply sent to a VIP", &reply).ends(Reason::IcmpUnsupported, &[]);
     let drop = |tables: &mut MemoryTables| {
@@ -68,7 +68,7 @@ fn icmp_error_reaches_backend_of_quoted_flow() {
         let tables = node::node(1);
         let served = node::send(&tables, &flow.bytes());
         assert_eq!(served.verdict.reason, Reason::Served, "{label}");
-        let error = too_big(router, &flow.answer());
+        let error = too_big(router, &flow.reversed());
         case(label, &error).leaves(Reason::Served, served.verdict.interface, &[], |out| {
             assert_eq!(out.to, node::backend_mac(&tables, served.context.backend), "{label}");
             assert_eq!((out.outer().src, out.outer().dst), (error.src, error.dst));
@@ -87,13 +87,13 @@ fn icmp_error_follows_flow_entry_and_adds_none() {
     let other =
         node::backend(&tables, if first.context.backend == node::backend(&tables, "l2/a") { "l2/b" } else { "l2/a" });
     node::set_maglev_entries(&mut tables, "l2", redirector_ebpf::tables::MaglevEntry::new(other, other, false));
-    let error = node::send(&tables, &too_big("203.0.113.200", &flow.answer()).bytes());
+    let error = node::send(&tables, &too_big("203.0.113.200", &flow.reversed()).bytes());
     assert_eq!(
         (error.verdict.reason, error.context.backend, error.notes.len()),
         (Reason::Served, first.context.backend, 0)
     );
     // An error about an unknown flow goes to the backend of its Maglev entry.
-    let unknown = too_big("203.0.113.200", &udp("192.0.2.8:40000", "198.51.100.1:5060").answer());
+    let unknown = too_big("203.0.113.200", &udp("192.0.2.8:40000", "198.51.100.1:5060").reversed());
     let unknown = node::send(&tables, &unknown.bytes());
     assert_eq!((unknown.verdict.reason, unknown.context.backend, unknown.notes.len()), (Reason::Served, other, 0));
 }
@@ -102,7 +102,7 @@ fn icmp_error_follows_flow_entry_and_adds_none() {
 #[test]
 fn icmp_errors_are_exempt_from_new_flow_limits() {
     let error = |client: u16| {
-        too_big("203.0.113.200", &udp(&format!("192.0.2.7:{client}"), "198.51.100.1:5060").answer()).bytes()
+        too_big("203.0.113.200", &udp(&format!("192.0.2.7:{client}"), "198.51.100.1:5060").reversed()).bytes()
     };
     let flow = |client: u16| udp(&format!("192.0.2.7:{client}"), "198.51.100.1:5060").bytes();
     for (label, limit, denied) in [
@@ -133,14 +133,14 @@ fn icmp_errors_are_exempt_from_new_flow_limits() {
 
 #[test]
 fn icmp_error_without_valid_quote_is_dropped() {
-    let answer = tcp("192.0.2.7:40000", "198.51.100.1:80").answer();
-    let error = too_big("203.0.113.200", &answer);
-    let no_vip = too_big("203.0.113.200", &Packet { src: "198.51.100.9".parse().unwrap(), ..answer.clone() });
+    let response = tcp("192.0.2.7:40000", "198.51.100.1:80").reversed();
+    let error = too_big("203.0.113.200", &response);
+    let no_vip = too_big("203.0.113.200", &Packet { src: "198.51.100.9".parse().unwrap(), ..response.clone() });
     case("quoted source is no VIP", &Packet { dst: error.dst, ..no_vip }).ends(Reason::IcmpBadQuote, &[]);
     let mut short = error.clone();
     short.payload.truncate(27);
     case("truncated quote", &short).ends(Reason::IcmpBadQuote, &[]);
-    let optioned = too_big("203.0.113.200", &answer.clone().options(40));
+    let optioned = too_big("203.0.113.200", &response.clone().options(40));
     let cut = Packet { payload: optioned.payload[..40].to_vec(), ..optioned };
     case("quote truncated within its IPv4 options", &cut).ends(Reason::IcmpBadQuote, &[]);
     let mut later = error.clone();
@@ -151,7 +151,7 @@ fn icmp_error_without_valid_quote_is_dropped() {
     case("quote of GRE", &gre).ends(Reason::IcmpBadQuote, &[]);
     let layer = Layer::Icmp4(Icmpv4Type::Unknown { type_u8: 13, code_u8: 0, bytes5to8: [0; 4] });
     case("ICMP timestamp request", &Packet { layer, ..error }).ends(Reason::IcmpUnsupported, &[]);
-    let v6 = too_big("2001:db8:66::1", &tcp("[2001:db8:7::7]:40000", "[2001:db8:100::1]:80").answer());
+    let v6 = too_big("2001:db8:66::1", &tcp("[2001:db8:7::7]:40000", "[2001:db8:100::1]:80").reversed());
     let other_vip = Packet { dst: "2001:db8:100::10".parse().unwrap(), ..v6 };
     case("quoted source is another VIP, IPv6", &other_vip).ends(Reason::IcmpBadQuote, &[]);
 }

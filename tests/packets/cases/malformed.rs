@@ -18,8 +18,8 @@ fn kinds() -> Vec<(&'static str, Packet)> {
         ("TCP, extension headers", tcp(v6.0, v6.1).extensions(&[HopByHop, Destination(2), Authentication])),
         ("echo", echo("192.0.2.7", "198.51.100.1", 7)),
         ("echo, IPv6", echo("2001:db8:7::7", "2001:db8:100::1", 7)),
-        ("ICMP error", too_big("192.0.2.1", &tcp(v4.0, v4.1).answer())),
-        ("ICMPv6 error", too_big("2001:db8:7::1", &tcp(v6.0, v6.1).answer())),
+        ("ICMP error", too_big("192.0.2.1", &tcp(v4.0, v4.1).reversed())),
+        ("ICMPv6 error", too_big("2001:db8:7::1", &tcp(v6.0, v6.1).reversed())),
     ]
 }
 

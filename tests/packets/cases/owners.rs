@@ -110,7 +110,7 @@ fn unknown_flows_of_down_backend_are_reset_and_others_served() {
     let mut tables = owner("l2/b", "l2/a");
     send(&tables, &https(1).syn().bytes());
     let entry_count = |tables: &MemoryTables| tables.entries(false).len() + tables.entries(true).len();
-    change_state(&mut tables, BackendState::Silent);
+    change_state(&mut tables, BackendState::Unreachable);
     tables.pools.values_mut().for_each(|pool| pool.migrating_until = u64::MAX);
     served(&tables, "known flow on the alive backend", &https(1), "l2/b", true, &[]);
     served(&tables, "new flow", &https(2).syn(), "l2/b", false, RECORDED);
@@ -139,7 +139,7 @@ fn known_flows_of_down_backend_are_reset() {
     for packet in [https(1).syn(), https(1), sip(1)] {
         send(&tables, &packet.bytes());
     }
-    change_state(&mut tables, BackendState::Silent);
+    change_state(&mut tables, BackendState::Unreachable);
     for _ in 0..2 {
         assert_eq!(send(&tables, &https(1).bytes()).verdict.reason, Reason::TcpResetSent);
     }
@@ -154,14 +154,14 @@ fn known_flows_of_down_backend_are_reset() {
 /// The same flows while the backend is in each state. All have sent packets until now, and some are not tracked.
 #[test]
 fn state_of_backend_decides_about_its_flows() {
-    use BackendState::{Active, Draining, Refusing, Rehashed, Silent, Unwell};
+    use BackendState::{Active, Draining, Refusing, Rehashed, Unhealthy, Unreachable};
     const RESET: &str = "reset";
     for (state, tcp, datagram, unknown_tcp, unknown_datagram) in [
         (Active, "l2/a", "l2/a", "l2/a", "l2/a"),
         (Draining, "l2/a", "l2/a", "l2/a", "l2/a"),
-        (Unwell, "l2/a", "l2/a", "l2/a", "l2/b"),
+        (Unhealthy, "l2/a", "l2/a", "l2/a", "l2/b"),
         (Refusing, "l2/a", "l2/b", "l2/a", "l2/b"),
-        (Silent, RESET, "l2/b", RESET, "l2/b"),
+        (Unreachable, RESET, "l2/b", RESET, "l2/b"),
         (Rehashed, "l2/b", "l2/b", "l2/b", "l2/b"),
     ] {
         let mut tables = owner("l2/a", "l2/a");
@@ -277,7 +277,7 @@ fn forged_syn_or_reset_does_not_weaken_a_connection() {
 /// The client's port is used again, for example by a NAT gateway.
 #[test]
 fn new_connection_leaves_backend_that_gets_no_new_flows() {
-    for state in [BackendState::Draining, BackendState::Unwell] {
+    for state in [BackendState::Draining, BackendState::Unhealthy] {
         let tables = established_on_a(state);
         for (label, by) in
             [("SYN", "l2/a"), ("SYN after 1 s", "l2/a"), ("SYN after 2 s", "l2/a"), ("SYN after 3 s", "l2/b")]
@@ -287,7 +287,7 @@ fn new_connection_leaves_backend_that_gets_no_new_flows() {
         }
         served(&tables, "data of the new connection", &https(1), "l2/b", true, &[]);
     }
-    for state in [BackendState::Refusing, BackendState::Silent, BackendState::Rehashed] {
+    for state in [BackendState::Refusing, BackendState::Unreachable, BackendState::Rehashed] {
         served(&established_on_a(state), "SYN at once", &https(1).syn(), "l2/b", true, &[]);
     }
     let tables = established_on_a(BackendState::Active);
@@ -413,25 +413,25 @@ fn flow_is_served_untracked_over_insert_limit_and_dropped_without_backend() {
 }
 
 #[test]
-fn relay_serves_only_connections_that_it_knows() {
+fn headless_node_serves_only_connections_that_it_knows() {
     let mut tables = owner("l2/a", "l2/a");
     served(&tables, "SYN", &https(1).syn(), "l2/a", false, RECORDED);
     served(&tables, "datagram", &sip(1), "l2/a", false, RECORDED);
-    tables.desired.node.is_relay = 1;
+    tables.desired.node.is_headless = 1;
     served(&tables, "known connection", &https(1), "l2/a", true, &[]);
     for packet in [https(2).syn(), https(3), http(1).syn(), http(1), sip(1), sip(2)] {
         let done = send(&tables, &packet.bytes());
         assert_eq!((done.verdict.reason, done.context.owner), (Reason::Forwarded, 2));
     }
-    assert_eq!(tables.entries(false).len(), 2, "a relayed flow was recorded");
+    assert_eq!(tables.entries(false).len(), 2, "a headless node recorded a flow");
     tables.desired.alive.set(2, false);
     served(&tables, "no other owner is alive", &http(1), "l2/a", false, &[]);
 }
 
 #[test]
-fn owner_forwards_only_unknown_connections_after_a_relay() {
+fn owner_forwards_only_unknown_connections_after_headless_forwarding() {
     let mut tables = owner("l2/a", "l2/a");
-    tables.desired.node.has_relayed = 1;
+    tables.desired.node.was_headless = 1;
     let done = send(&tables, &https(1).bytes());
     assert_eq!((done.verdict.reason, done.context.owner), (Reason::ForwardedFinal, 2));
     served(&tables, "SYN", &https(2).syn(), "l2/a", false, RECORDED);

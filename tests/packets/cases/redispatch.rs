@@ -214,13 +214,13 @@ const ALL: [&str; 3] = ["l2/a", "l2/b", "l2/c"];
 
 #[test]
 fn node_without_a_path_forwards_to_another_owner() {
-    let detour = Reason::ForwardedFinal;
+    let reroute = Reason::ForwardedFinal;
     let client: fn(Packet) -> Packet = |packet| packet;
     let peer: fn(Packet) -> Packet = |packet| packet.from(node::mac(2, 0));
     for (label, order, from, expected) in [
-        ("from a client", [1, 2, 3, 0], client, (detour, 2)),
-        ("not back to the sender", [1, 2, 3, 0], peer, (detour, 3)),
-        ("only the sender is left", [1, 2, 0, 0], peer, (detour, 2)),
+        ("from a client", [1, 2, 3, 0], client, (reroute, 2)),
+        ("not back to the sender", [1, 2, 3, 0], peer, (reroute, 3)),
+        ("only the sender is left", [1, 2, 0, 0], peer, (reroute, 2)),
         ("final already", [1, 2, 3, 0], |packet| packet.final_from(2), (Reason::Served, 1)),
         ("no other node", [1, 0, 0, 0], client, (Reason::Served, 1)),
     ] {
@@ -245,7 +245,7 @@ fn previous_owner_without_a_path_returns_an_unknown_flow_once() {
 }
 
 #[test]
-fn flow_that_opens_on_a_detour_keeps_its_backend_afterwards() {
+fn flow_that_opens_on_a_reroute_keeps_its_backend_afterwards() {
     let mut tables = owner_without(&["l2/a"]);
     ranks([1, 2, 0, 0])(&mut tables);
     let packet = tcp_of(&tables, HTTPS, "l2/a", 0);

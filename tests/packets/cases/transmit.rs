@@ -182,7 +182,7 @@ fn ttl_is_decremented_and_its_end_is_reported() {
         node::send(tables, &v4(1).ttl(1).bytes());
     };
     case("reply limit reached", &v4(1).ttl(1)).with(limit_reached).ends(Reason::TtlExceeded, &[]);
-    let error = too_big("203.0.113.200", &v4(1).answer()).ttl(1);
+    let error = too_big("203.0.113.200", &v4(1).reversed()).ttl(1);
     case("no ICMP error about an ICMP error", &error).ends(Reason::TtlExceeded, &[]);
 }
 
@@ -239,7 +239,7 @@ fn too_long_packet_is_dropped_silently_over_limit_or_if_icmp_error() {
         assert_eq!(node::send(tables, &input.bytes()).verdict.reason, Reason::IcmpTooBigSent);
     };
     case("reply limit reached", &input).with(limit_reached).ends(Reason::MtuExceeded, &[]);
-    let mut error = too_big("203.0.113.200", &v4(1).answer());
+    let mut error = too_big("203.0.113.200", &v4(1).reversed());
     error.payload.resize(1_481 - 28, 0);
     case("no ICMP error about an ICMP error", &error).ends(Reason::MtuExceeded, &[]);
 }

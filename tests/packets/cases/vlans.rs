@@ -19,7 +19,7 @@ use redirector_ebpf::tables::path::RESOLVED;
 const VIP4: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
 const VIP6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0x100, 0, 0, 0, 0, 1);
 /// Kernel indices of `eth0`, `eth0.12` and `eth0.13`.
-const CARD: u32 = 2;
+const NIC: u32 = 2;
 const VLAN_12: u32 = 112;
 const VLAN_13: u32 = 113;
 /// The bits of priority 5 in a tag.
@@ -41,7 +41,7 @@ fn desired(text: &str) -> Result<DesiredTables, CompileError> {
     let config = node::parse(text);
     let mut links: Links = node::links(&config);
     for (id, index) in [(12, VLAN_12), (13, VLAN_13)] {
-        let (addresses, vlan) = (vec![IpAddr::from([10, id as u8, 0, 1])], Some(Vlan { card: "eth0".into(), id }));
+        let (addresses, vlan) = (vec![IpAddr::from([10, id as u8, 0, 1])], Some(Vlan { nic: "eth0".into(), id }));
         links.insert(
             format!("eth0.{id}"),
             HostInterface { index, mtu: 1_400, addresses, vlan, ..links["eth0"].clone() },
@@ -55,17 +55,17 @@ fn tables(text: &str) -> MemoryTables {
 }
 
 #[test]
-fn path_gets_card_and_tag_and_is_checked_in_its_vlan() {
-    let with_card = |path| configuration("10.13.0.9", path) + "[[interface]]\nname = \"eth0\"\n";
+fn path_gets_nic_and_tag_and_is_checked_in_its_vlan() {
+    let with_nic = |path| configuration("10.13.0.9", path) + "[[interface]]\nname = \"eth0\"\n";
     for (text, vlan, index) in [
         (configuration("10.12.0.9", ""), 12, VLAN_12),
         (configuration("10.12.0.9", "interface = \"eth0.12\", vlan = 12"), 12, VLAN_12),
-        (with_card("interface = \"eth0\", vlan = 13"), 13, VLAN_13),
+        (with_nic("interface = \"eth0\", vlan = 13"), 13, VLAN_13),
     ] {
         let tables = tables(&text);
         let DesiredTables { interfaces, neighbours, watched, paths, .. } = &tables.desired;
         let attached: Vec<u32> = interfaces.iter().map(|it| it.ifindex).filter(|index| *index != 0).collect();
-        assert_eq!(attached, [CARD]);
+        assert_eq!(attached, [NIC]);
         let (hop, checks) = (neighbours.values().next().unwrap(), watched.values().next().unwrap());
         assert_eq!((hop.interface, paths.values().next().unwrap().mtu), (index, 1_400));
         let (probe, services) = (checks.probe.as_ref().unwrap(), checks.services.as_ref().unwrap());
@@ -88,7 +88,7 @@ fn contradictory_vlans_are_rejected() {
         )
     };
     let text = configuration("10.12.0.9", "") + "[node]\nid = 1\n[[interface]]\nname = \"eth0.13\"\n";
-    assert!(matches!(desired(&(text + &member(1) + &member(2))), Err(CompileError::SharedCard { .. })));
+    assert!(matches!(desired(&(text + &member(1) + &member(2))), Err(CompileError::SharedNic { .. })));
 }
 
 #[test]
@@ -100,11 +100,11 @@ fn vip_is_answered_for_only_in_its_vlan() {
         (solicitation(VIP6, ROUTER, asker, &source_option(ROUTER)).bytes(), Reason::NdReplySent),
         (solicitation(VIP6, ROUTER, asker, &[]).bytes(), Reason::NdReplySent),
     ] {
-        tables.held = [(VIP4.into(), CARD), (VIP6.into(), CARD)].into();
+        tables.held = [(VIP4.into(), NIC), (VIP6.into(), NIC)].into();
         let untagged_reply = send(&tables, &request).bytes;
         for (held_on, tag, is_answered) in [
-            (CARD, PRIORITY, true),
-            (CARD, 12, false),
+            (NIC, PRIORITY, true),
+            (NIC, 12, false),
             (VLAN_12, 12, true),
             (VLAN_12, PRIORITY | 12, true),
             (VLAN_12, PRIORITY, false),

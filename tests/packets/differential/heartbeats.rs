@@ -92,7 +92,7 @@ impl Source {
             health,
             load,
             shed,
-            asks_for_relay: random.once_in(2),
+            requests_headless: random.once_in(2),
             agent_age: random.number() as u32,
         };
         let view = AliveNodes { words: std::array::from_fn(|_| random.number()) };
@@ -109,7 +109,7 @@ impl Source {
 fn host() -> MemoryTables {
     let mut host = heartbeat::node(Family::V4, ME, &[2, 3, 4]);
     let node_status =
-        NodeStatus { state: state::SYNCING, health: 77, load: 33, shed: 2, asks_for_relay: true, agent_age: 0 };
+        NodeStatus { state: state::SYNCING, health: 77, load: 33, shed: 2, requests_headless: true, agent_age: 0 };
     host.condition.node_status.store(node_status.word());
     host.condition.applied.store(0x0102_0304_0506_0708);
     host.condition.slots.store(u64::MAX);

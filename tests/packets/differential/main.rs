@@ -56,8 +56,8 @@ fn randomize(tables: &mut MemoryTables, random: &mut Random) {
         }
     }
     tables.desired.node.shed_level = random.pick(&[0, 0, 1, 2, 3]);
-    tables.desired.node.is_relay = u8::from(random.once_in(5));
-    tables.desired.node.has_relayed = u8::from(random.once_in(3));
+    tables.desired.node.is_headless = u8::from(random.once_in(5));
+    tables.desired.node.was_headless = u8::from(random.once_in(3));
     tables.desired.node.reply_to_denied = random.pick(&[0, 1]);
     // Sort by key: the order in a hash map would make a seed unrepeatable.
     let mut services: Vec<_> = tables.desired.services.iter_mut().collect();
@@ -66,7 +66,7 @@ fn randomize(tables: &mut MemoryTables, random: &mut Random) {
         service.options |= random.pick(&[0, option::DSCP]);
         service.class = random.pick(&[0, 1, 2, 3]);
     }
-    node::divert_randomly(tables, random);
+    node::override_pools_randomly(tables, random);
     let migrating_until = random.pick(&[0, u64::MAX]);
     for id in tables.desired.neighbours.keys().filter(|_| random.once_in(12)) {
         tables.neighbours.borrow_mut().remove(id);
@@ -78,11 +78,11 @@ fn randomize(tables: &mut MemoryTables, random: &mut Random) {
         let id = node::backend(tables, "gue4/a");
         Arc::make_mut(&mut tables.desired.backends).get_mut(&id).expect("the backend exists").paths = [0; 3];
     }
-    let card = tables.desired.interfaces[0];
-    let vlan = XdpInterface { ifindex: 100, ..card };
+    let nic = tables.desired.interfaces[0];
+    let vlan = XdpInterface { ifindex: 100, ..nic };
     tables.desired.vlans.insert(SegmentId::new(0, VLAN), vlan);
     let held = REQUESTED4.iter().chain(&REQUESTED6).filter_map(|vip| {
-        Some((vip.parse().expect("an address"), random.pick(&[None, Some(card), Some(vlan)])?.ifindex))
+        Some((vip.parse().expect("an address"), random.pick(&[None, Some(nic), Some(vlan)])?.ifindex))
     });
     tables.held = held.collect();
     let backends = tables.desired.backends.clone();
@@ -156,7 +156,7 @@ fn compare(seed: u64, reached: &mut HashSet<&'static str>) -> usize {
     (config.map_sizes.flows4, config.map_sizes.flows6) = (1 << 18, 1 << 18);
     let mut host = node::tables_of(node::desired(&config), &config);
     randomize(&mut host, &mut Random::new(seed));
-    host.desired.node.is_silent = u8::from(seed == 6);
+    host.desired.node.is_in_drill = u8::from(seed == 6);
     host.monitor_rules.sampling = 1 + seed as u8 % 2;
     let kernel = Kernel::load(&config, &host);
     let mut source = Source::new(seed, family, me);

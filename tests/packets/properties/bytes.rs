@@ -20,8 +20,8 @@ fn seeds() -> Vec<Vec<u8>> {
         udp("10.3.0.3:40000", "10.0.0.1:4199").bytes(),
         echo("192.0.2.7", "198.51.100.3", 7).bytes(),
         echo("2001:db8:7::7", "2001:db8:100::1", 7).bytes(),
-        too_big("203.0.113.1", &v4.answer()).bytes(),
-        too_big("2001:db8:66::1", &v6.answer()).bytes(),
+        too_big("203.0.113.1", &v4.reversed()).bytes(),
+        too_big("2001:db8:66::1", &v6.reversed()).bytes(),
         who_has([198, 51, 100, 1].into(), (ROUTER, [192, 0, 2, 7].into())),
         solicitation(vip6, ROUTER, "fe80::7".parse().expect("an address"), &source_option(ROUTER)).bytes(),
     ];

@@ -32,7 +32,7 @@ fn tables(seed: u64, family: Family, me: u8) -> MemoryTables {
         tables.desired.node.prefixes = 0;
     }
     tables.desired.node.reply_to_denied = random.pick(&[0, 0, 1]);
-    tables.desired.node.has_relayed = u8::from(seed.is_multiple_of(5));
+    tables.desired.node.was_headless = u8::from(seed.is_multiple_of(5));
     for slot in &mut tables.desired.slots {
         slot.ranks = [0; 4].map(|_: u8| random.pick(&[0, 1, 2, 3, 4, me, me, me]));
         slot.previous = random.pick(&[0, 0, 0, 1, 2, 3, 4]);
@@ -46,7 +46,7 @@ fn tables(seed: u64, family: Family, me: u8) -> MemoryTables {
     let backends: Vec<(u16, u16)> = tables.desired.backends.iter().map(|(id, backend)| (*id, backend.pool)).collect();
     let states = backends.iter().map(|(id, _)| (BackendId(*id), BackendState::from_number(random.below(24) as u32)));
     tables.desired.overlay.states = states.collect();
-    node::divert_randomly(&mut tables, random);
+    node::override_pools_randomly(&mut tables, random);
     for (id, pool) in tables.desired.pools.keys().map(|id| (*id, tables.pools[id])).collect::<Vec<_>>() {
         let mut own: Vec<u16> = backends.iter().filter(|(_, of)| *of == id).map(|(backend, _)| *backend).collect();
         own.extend(own.clone());

@@ -187,7 +187,7 @@ fn connection_without_room_goes_where_its_later_packets_go() {
     for (state, expected) in [
         (BackendState::Active, "l2/a"),
         (BackendState::Draining, "l2/a"),
-        (BackendState::Silent, "l2/b"),
+        (BackendState::Unreachable, "l2/b"),
         (BackendState::Rehashed, "l2/b"),
     ] {
         let (mut tables, mut random) = (small(), Random::new(10));

@@ -37,7 +37,7 @@ fn packets(random: &mut Random) -> Vec<Vec<u8>> {
         http.bytes(),
         http.clone().syn().bytes(),
         dns.bytes(),
-        too_big("203.0.113.9", &http.clone().answer()).bytes(),
+        too_big("203.0.113.9", &http.clone().reversed()).bytes(),
     ];
     // Use few ids, so that nodes still remember decisions for earlier packets with the same id.
     let id = random.below(2) as u32;
@@ -99,7 +99,7 @@ fn flow_has_one_backend_with_consistent_tables() {
                 );
             }
             let error =
-                cluster.send(1 + random.below(5) as u8, &too_big("203.0.113.9", &flow.clone().answer()).bytes());
+                cluster.send(1 + random.below(5) as u8, &too_big("203.0.113.9", &flow.clone().reversed()).bytes());
             assert_eq!(error.done.context.backend, opened.done.context.backend);
             let first_entry = 1 + random.below(5) as u8;
             let fragments = flow.sized(300).fragments(client, 128);
@@ -210,7 +210,7 @@ fn new_flows_keep_backend_if_one_node_suspects_their_owner() {
 
 /// When headless forwarding ends, its last connections have no copies yet, and must still keep their backend.
 #[test]
-fn new_connections_keep_backend_when_a_relay_ends() {
+fn new_connections_keep_backend_when_headless_forwarding_ends() {
     for mode in [ForwardMode::Mac, ForwardMode::Udp] {
         for count in 2..=5 {
             let mut cluster = Cluster::new(count, mode);
@@ -230,14 +230,14 @@ fn new_connections_keep_backend_when_a_relay_ends() {
                     assert!(route.visited.len() <= 3, "{mode:?}, {count} nodes: {:?}", route.visited);
                 }
             };
-            cluster.nodes[0].desired.node.is_relay = 1;
-            cluster.nodes[0].desired.node.has_relayed = 1;
+            cluster.nodes[0].desired.node.is_headless = 1;
+            cluster.nodes[0].desired.node.was_headless = 1;
             send_all(&cluster, 2_000..2_200, true, new);
-            cluster.nodes[0].desired.node.is_relay = 0;
+            cluster.nodes[0].desired.node.is_headless = 0;
             send_all(&cluster, 2_000..2_200, false, new);
             // Packets do not circle if all nodes have used headless forwarding. Later and older connections keep their
             // backends too.
-            cluster.nodes.iter_mut().for_each(|tables| tables.desired.node.has_relayed = 1);
+            cluster.nodes.iter_mut().for_each(|tables| tables.desired.node.was_headless = 1);
             send_all(&cluster, 3_000..3_200, true, new);
             send_all(&cluster, 2_000..2_200, false, new);
             send_all(&cluster, 3_000..3_200, false, new);

@@ -124,7 +124,7 @@ impl MonitoringNode {
     }
 
     fn stop_replies(&mut self, peer: u8) {
-        self.replying.retain(|(silent, _)| *silent != peer);
+        self.replying.retain(|(unreachable, _)| *unreachable != peer);
     }
 }
 
@@ -299,19 +299,26 @@ fn packets_use_interface_that_gets_replies() {
 }
 
 #[test]
-fn silent_majority_is_suspected_one_timeout_later() {
+fn unreachable_majority_is_suspected_one_timeout_later() {
     for peers in 1..=6u8 {
-        for silent in 1..=peers {
+        for unreachable in 1..=peers {
             let mut node = MonitoringNode::new(peers, 3);
-            (2..2 + silent).for_each(|peer| node.stop_replies(peer));
+            (2..2 + unreachable).for_each(|peer| node.stop_replies(peer));
             let timeout = 3 * INTERVAL;
-            let is_majority = peers >= 2 && silent * 2 > peers;
-            let suspected_after = timeout + REPLY_TIMEOUT + if is_majority { timeout } else { 0 };
+            let is_quorum = peers >= 2 && unreachable * 2 > peers;
+            let suspected_after = timeout + REPLY_TIMEOUT + if is_quorum { timeout } else { 0 };
             node.advance(node.answered_at(2) + suspected_after - MS - node.now);
-            assert!((2..2 + peers).all(|peer| node.is_alive(peer)), "{silent} of {peers} silent: suspected too early");
+            assert!(
+                (2..2 + peers).all(|peer| node.is_alive(peer)),
+                "{unreachable} of {peers} silent: suspected too early"
+            );
             node.advance(3 * MS);
             for peer in 2..2 + peers {
-                assert_eq!(node.is_alive(peer), peer >= 2 + silent, "{silent} of {peers} silent: node {peer}");
+                assert_eq!(
+                    node.is_alive(peer),
+                    peer >= 2 + unreachable,
+                    "{unreachable} of {peers} silent: node {peer}"
+                );
             }
         }
     }
@@ -326,11 +333,11 @@ fn majority_that_replies_again_in_time_stays_alive() {
     node.replying = replying;
     node.advance(20 * INTERVAL);
     assert!((2..6).all(|peer| node.is_alive(peer)));
-    assert_eq!(node.maps.timer.most_silent_since.load(), 0, "the extra timeout must start again next time");
+    assert_eq!(node.maps.timer.most_unreachable_since.load(), 0, "the extra timeout must start again next time");
 }
 
 #[test]
-fn node_without_agent_suspects_a_silent_peer_that_another_suspects() {
+fn node_without_agent_suspects_an_unreachable_peer_that_another_suspects() {
     let (all, without_2) = (0b1110, 0b1010);
     for (label, senders, view_of_3, incarnation_of_3, is_alive) in [
         ("node 2 has died", &[3][..], without_2, INCARNATION, false),
@@ -484,11 +491,11 @@ proptest! {
 }
 
 #[test]
-fn relay_begins_without_an_agent_and_lasts_while_it_is_asked_for() {
+fn headless_forwarding_begins_without_an_agent_and_lasts_while_it_is_asked_for() {
     let mut node = MonitoringNode::new(2, 3);
     node.now += 10_000 * MS;
     // Seconds since the last row, age of this node's agent, whether peer 2 asks, age of the agent of peer 3, and results.
-    for (label, wait_s, own_age_ms, is_asked, peer_age_ms, is_relay, has_relayed) in [
+    for (label, wait_s, own_age_ms, is_asked, peer_age_ms, is_headless, was_headless) in [
         ("the agent runs", 0, 0, true, 0, false, false),
         ("peers may not know yet that the agent is gone", 0, 520, true, 0, false, false),
         ("no peer asks", 0, 2_000, false, 0, false, false),
@@ -504,13 +511,13 @@ fn relay_begins_without_an_agent_and_lasts_while_it_is_asked_for() {
     ] {
         node.now += wait_s * 1_000 * MS;
         node.maps.status.agent.store(node.now - own_age_ms * MS);
-        for (peer, asks_for_relay, agent_age) in [(2, is_asked, 0), (3, false, peer_age_ms)] {
+        for (peer, requests_headless, agent_age) in [(2, is_asked, 0), (3, false, peer_age_ms)] {
             let rx = node.rx((peer, FIRST));
             rx.at.store(node.now);
-            rx.node_status.store(NodeStatus { asks_for_relay, agent_age, ..NodeStatus::default() }.word());
+            rx.node_status.store(NodeStatus { requests_headless, agent_age, ..NodeStatus::default() }.word());
         }
         node.advance(ROUND);
         let timer = node.maps.timer_state().unwrap();
-        assert_eq!((timer.is_relay.load() == 1, timer.has_relayed()), (is_relay, has_relayed), "{label}");
+        assert_eq!((timer.is_headless.load() == 1, timer.was_headless()), (is_headless, was_headless), "{label}");
     }
 }

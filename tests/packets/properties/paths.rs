@@ -94,7 +94,7 @@ impl World {
 }
 
 #[test]
-fn silent_path_is_suspected_until_new_alive_epoch() {
+fn unreachable_path_is_suspected_until_new_alive_epoch() {
     let world = World::new(MONITOR, 1);
     assert_eq!(world.advance(100, true, |_| true), None, "suspected although all requests got a reply");
     let last = *world.now.borrow();

@@ -7,7 +7,7 @@ use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_config::Config;
 use redirector_policy::vip::election::VipAction;
-use redirector_policy::vip::floating::{Fitness, FloatingGroup, GroupStateMachine, Situation};
+use redirector_policy::vip::floating::{FloatingGroup, GroupStateMachine, HostEligibility, Situation};
 use redirector_policy::vip::liveness::ClusterLiveness;
 
 use super::Agent;
@@ -18,7 +18,7 @@ pub(crate) struct Floating {
     group: FloatingGroup,
     pub(super) machine: GroupStateMachine,
     /// The result of the check of this node's application.
-    pub(crate) fitness: Fitness,
+    pub(crate) host_eligibility: HostEligibility,
 }
 
 impl Floating {
@@ -26,22 +26,26 @@ impl Floating {
     pub(super) fn adopt(config: &Config, held: &mut BTreeSet<IpAddr>, now: Time) -> Option<Self> {
         let group = FloatingGroup::of(config).pop()?;
         let machine = GroupStateMachine::new(held.remove(&group.vips[0]), now);
-        Some(Self { me: config.node.id, group, machine, fitness: Fitness::Pending })
+        Some(Self { me: config.node.id, group, machine, host_eligibility: HostEligibility::Pending })
     }
 
     pub(super) fn handle_view(&mut self, view: &ClusterLiveness, now: Time) {
-        self.machine.handle_view(Situation { me: self.me, group: &self.group, view, fitness: self.fitness }, now);
+        self.machine.handle_view(
+            Situation { me: self.me, group: &self.group, view, host_eligibility: self.host_eligibility },
+            now,
+        );
     }
 }
 
 impl Agent {
     pub(super) fn run_floating(&mut self, plane: &mut Plane, now: Time) {
-        let Some(Floating { me, group, machine, fitness }) = &mut self.floating else { return };
+        let Some(Floating { me, group, machine, host_eligibility }) = &mut self.floating else { return };
         if now < machine.due() {
             return;
         }
         let was_held = machine.is_held();
-        let frames = machine.run_round(Situation { me: *me, group, view: &self.vip_view, fitness: *fitness }, now);
+        let frames = machine
+            .run_round(Situation { me: *me, group, view: &self.vip_view, host_eligibility: *host_eligibility }, now);
 
         let vip = group.vips[0];
         let mut actions = match (was_held, machine.is_held()) {

@@ -9,7 +9,7 @@ use redirector_cluster::flow_sync::key::FlowKey;
 use redirector_cluster::flow_sync::receiver::FlowReceiver;
 use redirector_cluster::flow_sync::store::{Flows, Mapped};
 use redirector_cluster::flow_sync::targets::{FlowSync, FlowSyncStatus, SyncInput, SyncTargets};
-use redirector_cluster::flow_sync::wire::Answer;
+use redirector_cluster::flow_sync::wire::Response;
 use redirector_cluster::flow_sync::{PeerCounters, sender as copying};
 use redirector_dataplane::flows::{Flow, InsertResult};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord};
@@ -111,7 +111,7 @@ impl Agent {
             self.replication.in_flight.iter().filter(|(_, until)| **until <= now).map(|(flight, _)| *flight).collect();
         for (from, sequence) in late {
             self.replication.in_flight.remove(&(from, sequence));
-            sender.handle_answer(from, sequence, None, Time::from_nanos(now));
+            sender.handle_response(from, sequence, None, Time::from_nanos(now));
         }
         sender.handle_tick(&Self::flows(plane), Time::from_nanos(now));
         self.send_copies(plane, now);
@@ -138,14 +138,14 @@ impl Agent {
         for decided in taken.decided {
             self.replication.sender.handle_decided(decided, Time::from_nanos(now));
         }
-        taken.answer
+        taken.response
     }
 
     /// Handles the response to a batch.
-    pub fn handle_batch_answer(&mut self, plane: &Plane, from: NodeId, sequence: u64, bytes: &[u8], now: u64) {
+    pub fn handle_batch_response(&mut self, plane: &Plane, from: NodeId, sequence: u64, bytes: &[u8], now: u64) {
         if self.replication.in_flight.remove(&(from, sequence)).is_some() {
-            let answer = Answer::read(bytes, self.config.cluster.id).ok();
-            self.replication.sender.handle_answer(from, sequence, answer, Time::from_nanos(now));
+            let response = Response::read(bytes, self.config.cluster.id).ok();
+            self.replication.sender.handle_response(from, sequence, response, Time::from_nanos(now));
             self.send_copies(plane, now);
         }
     }

@@ -327,8 +327,8 @@ impl Agent {
         if self.watch.due() <= Time::from_nanos(now) && self.replication.bug != InjectedBug::UnwatchedHolder {
             let round = self.watch.run_round(&self.vips.watched(), Time::from_nanos(now));
             self.outputs.extend(round.probes.into_iter().map(AgentOutput::Probe));
-            for vip in round.silent {
-                let actions = self.vips.handle_silence(vip, Time::from_nanos(now));
+            for vip in round.unreachable {
+                let actions = self.vips.handle_unreachable_vip(vip, Time::from_nanos(now));
                 self.hold(plane, actions);
             }
         }
@@ -388,9 +388,9 @@ impl Agent {
     pub fn handle_arp_reply(&mut self, plane: &mut Plane, vip: IpAddr, now: u64) {
         self.watch.forget(vip);
         if let Some(floating) = &mut self.floating {
-            floating.machine.handle_answer();
+            floating.machine.handle_response();
         }
-        let actions = self.vips.handle_answer(vip, Time::from_nanos(now));
+        let actions = self.vips.handle_response(vip, Time::from_nanos(now));
         self.hold(plane, actions);
     }
 
@@ -418,7 +418,7 @@ impl Agent {
         while let Some(effect) = self.coordinator.poll() {
             match effect {
                 Effect::Send { to, bytes } => self.outputs.push(AgentOutput::SendMessage { to, bytes }),
-                Effect::Answer(change, answer) => self.outputs.push(AgentOutput::ProposalResult(change, answer)),
+                Effect::Response(change, response) => self.outputs.push(AgentOutput::ProposalResult(change, response)),
                 Effect::LogEvent(_) => {}
                 Effect::Publish if Arc::ptr_eq(&self.known, self.coordinator.state()) => {}
                 Effect::Publish => {

@@ -206,7 +206,7 @@ impl Site {
     /// Returns the number of services with a pool override on the first running node.
     pub fn overridden_services(&self) -> usize {
         let plane = self.running_hosts().find_map(|host| host.plane.as_ref());
-        plane.map_or(0, |plane| plane.tables.memory.desired.overlay.diversions.len())
+        plane.map_or(0, |plane| plane.tables.memory.desired.overlay.pool_overrides.len())
     }
 
     fn running_hosts(&self) -> impl Iterator<Item = &Host> {

@@ -9,7 +9,7 @@ use redirector_ebpf::tables::path::alive;
 use redirector_policy::backend::ServiceId;
 use redirector_policy::backend::down_cause::DownCause;
 use redirector_policy::backend::findings::CheckResults;
-use redirector_policy::vip::floating::Fitness;
+use redirector_policy::vip::floating::HostEligibility;
 
 use super::layout::{ServerId, server_of};
 use crate::MS;
@@ -73,7 +73,11 @@ impl Servers {
         let Host { id, agent: Some(agent), plane: Some(plane), .. } = host else { return };
         let seen_at = now.saturating_sub(detection_time(*id));
         if let Some(floating) = &mut agent.floating {
-            floating.fitness = if self.health_at(id.0, seen_at) == Health::Up { Fitness::Fit } else { Fitness::Unfit };
+            floating.host_eligibility = if self.health_at(id.0, seen_at) == Health::Up {
+                HostEligibility::Eligible
+            } else {
+                HostEligibility::Ineligible
+            };
         }
 
         let memory = &mut plane.tables.memory;
@@ -90,8 +94,8 @@ impl Servers {
             let failing = checks.services.iter().filter(|(_, check)| !health.serves(usize::from(check.port) - 1000));
             let closed: BTreeSet<ServiceId> = failing.map(|(service, _)| ServiceId(*service)).collect();
             let cause = match health {
-                Health::Dead => DownCause::Silent,
-                Health::FailsProbe => DownCause::Unwell,
+                Health::Dead => DownCause::Unreachable,
+                Health::FailsProbe => DownCause::Unhealthy,
                 _ if closed.len() == checks.services.len() => DownCause::Refusing,
                 _ => {
                     results.verified.extend(awaited.get(&backend));
@@ -103,7 +107,7 @@ impl Servers {
             results.failed_probes.extend((health == Health::FailsProbe).then_some(backend));
             memory.paths_off.insert(path, alive::OFF);
         }
-        let unreachable = results.failed.values().filter(|cause| **cause == DownCause::Silent).count();
+        let unreachable = results.failed.values().filter(|cause| **cause == DownCause::Unreachable).count();
         results.is_isolated = unreachable > 0 && unreachable == agent.catalog().backends.len();
         agent.backends.checks = results;
     }

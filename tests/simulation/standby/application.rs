@@ -14,7 +14,7 @@ use crate::SECOND;
 
 /// They are longer than any pause of a supervisor.
 const TIMEOUTS: Timeouts =
-    Timeouts { start: Duration::from_secs(30), silence: Duration::from_secs(5), stop: Duration::from_secs(30) };
+    Timeouts { start: Duration::from_secs(30), keepalive: Duration::from_secs(5), stop: Duration::from_secs(30) };
 
 /// The hooks of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

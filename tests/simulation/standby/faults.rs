@@ -143,7 +143,7 @@ impl World {
         }
         match (fault, &mut host.supervisor) {
             (Fault::PauseSupervisor | Fault::PauseHost, Some(supervisor)) => supervisor.is_paused = true,
-            (Fault::FailApplication, Some(supervisor)) => supervisor.is_fit = false,
+            (Fault::FailApplication, Some(supervisor)) => supervisor.is_eligible = false,
             (Fault::KillSupervisor | Fault::KillHost | Fault::LoseDisk, supervisor) => *supervisor = None,
             (Fault::RestoreCopy | Fault::EmptyCopy, supervisor) => *supervisor = None,
             _ => {}
@@ -196,7 +196,7 @@ impl World {
             host.application.failing = Default::default();
             host.start(self.now, &mut self.random);
             host.agent.iter_mut().for_each(|agent| agent.is_paused = false);
-            host.supervisor.iter_mut().for_each(|it| (it.is_paused, it.is_fit) = (false, true));
+            host.supervisor.iter_mut().for_each(|it| (it.is_paused, it.is_eligible) = (false, true));
         }
     }
 }

@@ -12,7 +12,7 @@ use redirector_cluster::raft::driver::{ROUND, TICK};
 use redirector_cluster::raft::node::RaftNode;
 use redirector_config::{Config, ConfigVersion};
 use redirector_policy::lease::{
-    Activity, Answer, Change, CopyId, Duty, GroupRecord, Instance, Local, Origin, Report, Request, Step, Token, View,
+    Activity, Change, CopyId, Duty, GroupRecord, Instance, Local, Origin, Report, Request, Response, Step, Token, View,
 };
 use redirector_policy::lifecycle::{Goal, Lifecycle};
 use redirector_policy::state::Command;
@@ -30,7 +30,7 @@ const OTHER_GROUP: &str = "other";
 pub(super) enum Message {
     Raft(Vec<u8>),
     Request(Request),
-    Answer(Answer),
+    Response(Response),
 }
 
 pub(super) struct Agent {
@@ -51,7 +51,7 @@ pub(super) struct Supervisor {
     /// The token of the holder that it follows, and a number that changes with it.
     pub(super) following: (Option<Token>, u64),
     /// Whether its host works, and whether its application could be promoted too.
-    pub(super) is_fit: bool,
+    pub(super) is_eligible: bool,
     pub(super) can_take_over: bool,
     pub(super) is_paused: bool,
 }
@@ -167,7 +167,7 @@ impl Host {
                 lifecycle: self.application.new_lifecycle(),
                 source: None,
                 following: (None, random.number()),
-                is_fit: true,
+                is_eligible: true,
                 can_take_over: false,
                 is_paused: false,
             });
@@ -198,7 +198,7 @@ impl Host {
     }
 
     /// Returns whether its agent follows a leader, or is one.
-    pub(super) fn has_majority(&self) -> bool {
+    pub(super) fn has_quorum(&self) -> bool {
         self.agent.as_ref().is_some_and(|agent| agent.coordinator.overview().status.has_quorum)
     }
 
@@ -227,13 +227,15 @@ impl Host {
         }
         for (from, message) in std::mem::take(&mut self.inbox) {
             match (message, &mut self.agent, &mut self.supervisor) {
-                (message @ Message::Answer(_), _, Some(Supervisor { is_paused: true, .. }))
+                (message @ Message::Response(_), _, Some(Supervisor { is_paused: true, .. }))
                 | (message @ (Message::Raft(_) | Message::Request(_)), Some(Agent { is_paused: true, .. }), _) => {
                     self.inbox.push((from, message));
                 }
-                (Message::Answer(answer), _, Some(supervisor)) => supervisor.instance.handle_answer(from, answer, time),
+                (Message::Response(response), _, Some(supervisor)) => {
+                    supervisor.instance.handle_response(from, response, time)
+                }
                 (Message::Raft(bytes), Some(agent), _) => agent.coordinator.handle_message(from, &bytes, time),
-                (Message::Request(request), Some(agent), _) => self.outbox.extend(agent.answer(from, request, time)),
+                (Message::Request(request), Some(agent), _) => self.outbox.extend(agent.respond(from, request, time)),
                 _ => {}
             }
         }
@@ -254,10 +256,10 @@ impl Host {
 }
 
 impl Agent {
-    fn answer(&mut self, from: NodeId, request: Request, time: Time) -> Option<(NodeId, Message)> {
-        let (answer, task) = self.voter.handle(from, request, time)?;
+    fn respond(&mut self, from: NodeId, request: Request, time: Time) -> Option<(NodeId, Message)> {
+        let (response, task) = self.voter.handle(from, request, time)?;
         task.into_iter().for_each(|task| self.carry_out(task));
-        Some((from, Message::Answer(answer)))
+        Some((from, Message::Response(response)))
     }
 
     fn carry_out(&mut self, task: ConsensusTask) {
@@ -301,7 +303,7 @@ impl Supervisor {
             copy: self.copy,
             files: replica.state(),
             is_used: self.is_used,
-            is_fit: self.is_fit && self.lifecycle.is_fit(time),
+            is_eligible: self.is_eligible && self.lifecycle.is_eligible(time),
             is_ending: false,
             activity,
             has_fence: hooks == Hooks::WithFence,
@@ -322,7 +324,7 @@ impl Supervisor {
     ) -> Option<(Token, Origin)> {
         let local = self.local(application.hooks, replica, time, flaw);
         self.instance.update(&local, time);
-        self.can_take_over = local.is_fit && local.is_consistent();
+        self.can_take_over = local.is_eligible && local.is_consistent();
         let (duty, record) = (self.instance.duty(), &self.instance.view()?.record);
         let upstream =
             record.holder_node().filter(|node| *node != me && local.activity == Activity::Idle).map(|_| record.token);

@@ -160,17 +160,17 @@ impl World {
         }
         let (active, other) = (self.hosts[index].id, self.hosts[other].id);
         self.cuts.extend([(active, other), (other, active)]);
-        self.note(format!("{active} is cut off from {other}"));
+        self.note(format!("{active} is isolated from {other}"));
         let (deadline, last_before) = (self.now + CUT_TIMEOUT, self.last_commit);
         while self.acknowledged.last().is_none_or(|commit| *commit <= last_before) {
             if self.now >= deadline {
-                return Err(format!("commits wait while {active} is cut off from {other}"));
+                return Err(format!("commits wait while {active} is isolated from {other}"));
             }
             self.step()?;
         }
         while self.has_witness() && !self.do_all_groups_get_traffic() {
             if self.now >= deadline {
-                return Err(format!("a group gets no traffic while {active} is cut off from {other}"));
+                return Err(format!("a group gets no traffic while {active} is isolated from {other}"));
             }
             self.step()?;
         }
@@ -179,7 +179,7 @@ impl World {
 
     fn do_all_groups_get_traffic(&self) -> bool {
         let Some(active) = self.hosts.iter().find(|host| host.may_act(self.now)) else { return false };
-        active.has_majority() && self.hosts.iter().filter_map(Host::holder_of_other_group).all(|it| it == active.id)
+        active.has_quorum() && self.hosts.iter().filter_map(Host::holder_of_other_group).all(|it| it == active.id)
     }
 
     /// Returns whether one instance serves and all others are in sync, or none can any more.

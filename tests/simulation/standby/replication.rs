@@ -108,7 +108,7 @@ impl World {
         let queue =
             [(source.last - 1, Operation::Listing(image.clone())), (source.last, Operation::Blocks(image.clone()))];
         let link = Link {
-            follower: Follower { copy: standby.copy, is_fit: standby.can_take_over },
+            follower: Follower { copy: standby.copy, is_eligible: standby.can_take_over },
             epoch: standby.following.1,
             queue: queue.into(),
             applied: 0,
@@ -143,7 +143,7 @@ impl World {
                 }
             }
             if forth && back && !has_failed {
-                (link.acknowledged, link.heard_at, link.follower.is_fit) =
+                (link.acknowledged, link.heard_at, link.follower.is_eligible) =
                     (link.applied, self.now, standby.can_take_over);
                 source.acks.acknowledge(to, link.applied);
             }

@@ -38,7 +38,7 @@ pub enum Command {
     },
     /// Test the product with emulated NICs.
     #[command(hide = true)]
-    Cards {
+    Nics {
         /// List the skipped NICs in this file.
         #[arg(long)]
         skipped: PathBuf,

@@ -3,11 +3,11 @@
 
 pub mod bench;
 pub mod budget;
-pub mod cards;
 pub mod chaos;
 pub mod cli;
 pub mod demo;
 pub mod kernel;
+pub mod nics;
 pub mod testbed;
 pub mod traffic;
 pub mod vm;

@@ -8,7 +8,7 @@ use anyhow::Result;
 use clap::Parser as _;
 use lab::cli::Command;
 use lab::kernel::{self, Matrix};
-use lab::{bench, cards, chaos, demo, testbed, traffic};
+use lab::{bench, chaos, demo, nics, testbed, traffic};
 
 fn main() -> ExitCode {
     xtask::step::exit_code(run(Command::parse()))
@@ -27,8 +27,8 @@ fn run(command: Command) -> Result<()> {
             let lines = kernel::check(matrix, &test, product.as_deref(), record)?;
             Ok(fs::write(skipped, lines.join("\n"))?)
         }
-        Command::Cards { skipped } => {
-            let lines = cards::check(&testbed::binary()?)?;
+        Command::Nics { skipped } => {
+            let lines = nics::check(&testbed::binary()?)?;
             Ok(fs::write(skipped, lines.join("\n"))?)
         }
     }

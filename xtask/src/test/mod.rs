@@ -66,7 +66,7 @@ enum Step {
     /// Every BPF program, and the product, on other kernels.
     Kernel,
     /// The product with emulated NICs.
-    Cards,
+    Nics,
 }
 
 impl Step {
@@ -75,7 +75,7 @@ impl Step {
         match self {
             Self::Lint | Self::Test | Self::E2e | Self::Sim => Tier::Default,
             Self::Alone | Self::Kernel => Tier::Ci,
-            Self::Deny | Self::Cards => Tier::Full,
+            Self::Deny | Self::Nics => Tier::Full,
         }
     }
 }
@@ -223,11 +223,11 @@ fn test_under_qemu(args: &Args, built: &Built, report: &mut Report) {
         });
         skipped.into_iter().flatten().for_each(|kernel| report.note(kernel));
     }
-    if args.selects(Step::Cards) {
-        let skipped = report.step("cards", "emulated NICs", || {
-            run_virtual_machines(Command::new(built.program(LAB)?).arg("cards"), built)
+    if args.selects(Step::Nics) {
+        let skipped = report.step("nics", "emulated NICs", || {
+            run_virtual_machines(Command::new(built.program(LAB)?).arg("nics"), built)
         });
-        skipped.into_iter().flatten().for_each(|cards| report.note(cards));
+        skipped.into_iter().flatten().for_each(|nics| report.note(nics));
     }
 }
 

@@ -27,7 +27,7 @@ use crate::tables::{DeniedKey, ForwardedBy, LocalNode, Path, Service, Tables, se
 pub fn run<F: Frame, T: Subprograms>(frame: &mut F, tables: &T) -> Option<Verdict> {
     let node = tables.node()?;
     let (ingress, interface) = tables.ingress()?;
-    if node.trace | node.is_relay | node.is_silent != 0 {
+    if node.trace | node.is_headless | node.is_in_drill != 0 {
         return None;
     }
     let link = parse::link(frame, interface.mac)?;
@@ -74,9 +74,9 @@ fn serve<F: Frame, T: Subprograms>(
     let (path, backend, rank) = match decision {
         Decision::Forward(node) => (tables.peer(node)?, 0, 0),
         // Its backend depends on whether it can be recorded, and on the pool override.
-        Decision::New(..) if lookup.maglev_entry.is_migrating() || service.is_diverted() => return None,
+        Decision::New(..) if lookup.maglev_entry.is_migrating() || service.has_override() => return None,
         // Headless forwarding may have sent its flow to a peer.
-        Decision::New(..) if node.has_relayed != 0 && !packet.is_syn() => return None,
+        Decision::New(..) if node.was_headless != 0 && !packet.is_syn() => return None,
         Decision::Untracked(id) | Decision::New(_, id, _) => backend(tables, &service, packet, id)?,
         Decision::Known(_, found) => backend(tables, &service, packet, found.entry.backend())?,
         Decision::Reopened(..) | Decision::ForwardFinal(_) | Decision::Reset(_) => return None,

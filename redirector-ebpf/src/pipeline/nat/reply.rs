@@ -26,7 +26,7 @@ pub fn run<F: Frame, T: Tables>(frame: &mut F, tables: &T, context: &mut PacketC
     parse::transport(frame, &mut barrier_ref(context).packet).ok()?;
     let source = find_source(tables, barrier_ref(context))?;
     context.destination = route(frame, tables, &barrier_ref(context).packet)?.0;
-    if drill::is_silent(tables) {
+    if drill::is_in_drill(tables) {
         tables.count(Reason::Drill);
         return Some(Verdict { reason: drill::lose_packet(tables), interface: 0 });
     }

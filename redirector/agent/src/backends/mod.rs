@@ -89,11 +89,11 @@ impl Backends {
 pub fn cluster_view(
     me: NodeId,
     state: &ClusterState,
-    has_majority: bool,
+    has_quorum: bool,
     controller: &LivenessController,
     maps: &impl LivenessTables,
 ) -> ClusterView {
     let alive = maps.alive();
     let voters = Voters::new(state, |id| id == me || alive.is_alive(id.0), controller.ahead(maps, Some(state.index)));
-    ClusterView { has_majority, is_current: state.index.0 >= maps.condition().applied.load(), voters: Some(voters) }
+    ClusterView { has_quorum, is_current: state.index.0 >= maps.condition().applied.load(), voters: Some(voters) }
 }

@@ -6,7 +6,7 @@ use redirector_health::backend::checker::Paths;
 use redirector_policy::backend::BackendId;
 use redirector_policy::backend::drain::DrainStatus;
 use redirector_policy::backend::record::{BackendPhase, BackendRecord, Rotation};
-use redirector_policy::state::WARMTH;
+use redirector_policy::state::SLOW_START_STEPS;
 use serde::{Deserialize, Serialize};
 
 use super::Backends;
@@ -54,11 +54,11 @@ impl Backends {
 /// Explains the share of new flows of a backend that passes its checks.
 fn why_in_rotation(record: &BackendRecord) -> Option<String> {
     let why = match record.rotation {
-        Rotation::SlowStart(step) => &format!("slow start: it has {step}/{WARMTH} of its weight"),
+        Rotation::SlowStart(step) => &format!("slow start: it has {step}/{SLOW_START_STEPS} of its weight"),
         Rotation::LastResort => "its node drains",
         Rotation::Active => "no other backend of its pool gets packets",
         Rotation::Fenced => "no check fails, but it is not the active backend",
-        Rotation::Paused => "this node has no majority, and the others may have switched",
+        Rotation::Paused => "this node has no quorum, and the others may have switched",
         Rotation::In | Rotation::Joining | Rotation::Leaving | Rotation::Out => return None,
     };
     Some(why.to_owned())

@@ -19,9 +19,9 @@ impl Agent {
         let liveness = &cluster.liveness;
         let state = cluster.state();
         if let Some(state) = &state {
-            let has_majority = cluster.consensus.as_ref().is_some_and(ConsensusClient::has_majority);
+            let has_quorum = cluster.consensus.as_ref().is_some_and(ConsensusClient::has_quorum);
             backends.cluster =
-                cluster_view(config.in_force.node.id, state, has_majority, &liveness.controller, &liveness.maps);
+                cluster_view(config.running.node.id, state, has_quorum, &liveness.controller, &liveness.maps);
         }
         backends.checks = liveness.paths.results(&data_plane.desired, backends.policy.awaited());
 
@@ -33,7 +33,7 @@ impl Agent {
     pub(crate) fn update_drains(&mut self) {
         let Some(state) = self.cluster.state() else { return };
         let now = Time::now();
-        let config = &self.config.in_force;
+        let config = &self.config.running;
         let alive = self.cluster.liveness.maps.alive();
         let members = config.members.iter().map(|member| member.id);
         let peers: Vec<NodeId> = members.filter(|id| *id != config.node.id && alive.is_alive(id.0)).collect();

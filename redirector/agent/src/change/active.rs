@@ -31,7 +31,7 @@ use crate::member::commands::is_alone;
 
 /// The configuration of this node.
 pub(crate) struct ActiveConfig {
-    pub(crate) in_force: Config,
+    pub(crate) running: Config,
     /// Its text and version, as on disk.
     pub(crate) saved: SavedConfig,
     /// The key from which the cluster's other keys are derived.
@@ -90,18 +90,18 @@ impl ActiveConfig {
         let shared = files.shared();
         let was_committed = on_disk.as_ref().is_some_and(|on_disk| on_disk.is_committed);
         let resolved = on_disk.as_ref().map(|on_disk| on_disk.resolved.clone()).unwrap_or_default();
-        let (mut in_force, saved) = at_start(parsed, shared, on_disk);
+        let (mut running, saved) = at_start(parsed, shared, on_disk);
         let saved = SavedConfig { resolved, ..saved };
-        override_mode(&mut in_force, mode);
-        in_force.confirm_within = saved.history.present.confirm_within;
+        override_mode(&mut running, mode);
+        running.confirm_within = saved.history.present.confirm_within;
         let proposed_at = UNIX_EPOCH + Duration::from_millis(saved.history.present.at_ms);
         Ok(Self {
-            key: key_of(&in_force)?,
+            key: key_of(&running)?,
             ca_secrets: Mutex::default(),
             mode,
             last_read: Mutex::default(),
             last_diff: Mutex::default(),
-            writer: ConfigWriter::new(&in_force.node.data_dir, disk),
+            writer: ConfigWriter::new(&running.node.data_dir, disk),
             confirmation: Confirmation::resume(saved.version, proposed_at.elapsed().ok()),
             traffic: TrafficSamples::default(),
             node_file: PathBuf::from(files.node_file()),
@@ -110,14 +110,14 @@ impl ActiveConfig {
             edited: (was_committed && !saved.is_committed).then(|| shared.text.clone()),
             knows_cluster: false,
             pending_proposal: None,
-            in_force,
+            running,
             saved,
         })
     }
 
     /// Returns the running configuration, with the backends from DNS.
     pub(crate) fn with_resolved(&self) -> Cow<'_, Config> {
-        self.saved.resolved.add_to(&self.in_force)
+        self.saved.resolved.add_to(&self.running)
     }
 
     /// Returns the heartbeat keys that this node accepts. It sends with the first one.
@@ -130,7 +130,7 @@ impl ActiveConfig {
         let Some(ca) = seed.ca else { return peers::heartbeat_key(self.key, seed.salt) };
         let mut secrets = self.ca_secrets.lock().unwrap_or_else(PoisonError::into_inner);
         if let Entry::Vacant(entry) = secrets.entry(ca) {
-            match self.in_force.cluster.ca_key.as_ref().and_then(|path| CaKeys::at(path).secret(ca)) {
+            match self.running.cluster.ca_key.as_ref().and_then(|path| CaKeys::at(path).secret(ca)) {
                 Some(secret) => _ = entry.insert(secret),
                 // A new node passes through the keys of earlier CAs while it reads the log.
                 None => tracing::warn!("the heartbeat key is of another CA: if peers reject it, restore `ca_key`"),
@@ -141,12 +141,12 @@ impl ActiveConfig {
 
     /// Reads a configuration. If it has no table of a single node, this node's own apply.
     pub(crate) fn parse(&self, name: &str, text: &str) -> Result<Config, Diagnostics> {
-        self.read(text, || redirector_config::parse_any(name, text, &self.in_force))
+        self.read(text, || redirector_config::parse_any(name, text, &self.running))
     }
 
     /// Reads the shared tables of a configuration. The others come from the running configuration.
     pub(crate) fn merge(&self, name: &str, text: &str) -> Result<Config, Diagnostics> {
-        self.read(text, || Ok((redirector_config::merge(name, text, &self.in_force)?, false)))
+        self.read(text, || Ok((redirector_config::merge(name, text, &self.running)?, false)))
     }
 
     /// Reads a text, unless it is the last one.
@@ -160,7 +160,7 @@ impl ActiveConfig {
             return Ok(last.config.clone());
         }
         let (mut config, is_shared) =
-            match redirector_config::read_changes(text, &self.in_force, &self.saved.content.text) {
+            match redirector_config::read_changes(text, &self.running, &self.saved.content.text) {
                 Some(config) => (config, true),
                 None => read()?,
             };
@@ -182,18 +182,18 @@ impl ActiveConfig {
     /// Returns what a configuration would change.
     pub(crate) fn changes_to(&self, next: &Config) -> Vec<String> {
         let mut last_diff = self.last_diff.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(last) = last_diff.as_ref().filter(|last| last.now == self.in_force && last.next == *next) {
+        if let Some(last) = last_diff.as_ref().filter(|last| last.now == self.running && last.next == *next) {
             return last.changes.clone();
         }
         let changes: Vec<String> =
-            redirector_config::diff(&self.in_force, next).iter().map(ToString::to_string).collect();
-        *last_diff = Some(LastDiff { now: self.in_force.clone(), next: next.clone(), changes: changes.clone() });
+            redirector_config::diff(&self.running, next).iter().map(ToString::to_string).collect();
+        *last_diff = Some(LastDiff { now: self.running.clone(), next: next.clone(), changes: changes.clone() });
         changes
     }
 
     /// Returns the running version, unless a client expects another one.
     pub(super) fn check_version(&self, expect: Option<ConfigVersion>) -> Result<ConfigVersion, ApplyError> {
-        let present = self.saved.version_in_force();
+        let present = self.saved.running_version();
         match expect {
             Some(expected) if expected != present => Err(ApplyError::Version { present, expected }),
             _ => Ok(present),
@@ -202,7 +202,7 @@ impl ActiveConfig {
 
     /// Checks that a configuration has the same tables of this node as the running one.
     pub(super) fn check_own_tables(&self, next: &Config) -> Result<(), ApplyError> {
-        let now = &self.in_force;
+        let now = &self.running;
         let own = [
             ("node", now.node == next.node),
             ("cluster", now.cluster == next.cluster),
@@ -223,7 +223,7 @@ impl ActiveConfig {
 
     /// Returns the author that the history names for an edit of the file. The real user is unknown.
     pub(super) fn editor(&self) -> String {
-        format!("file on {}", self.in_force.node.name)
+        format!("file on {}", self.running.node.name)
     }
 
     /// Returns whether this node has started with an edited file that the cluster of one has not committed. `committed` is
@@ -236,11 +236,11 @@ impl ActiveConfig {
     /// than what they have committed.
     pub(crate) fn check_edited_file(&mut self, state: &ClusterState) {
         let is_first = !std::mem::replace(&mut self.knows_cluster, true);
-        let is_shared = state.voters().any(|id| id != self.in_force.node.id);
+        let is_shared = state.voters().any(|id| id != self.running.node.id);
         if is_first && is_shared && self.has_uncommitted_file(&state.config.content.text) {
             tracing::warn!(
                 file = %self.file.display(),
-                "the file differs from the cluster's configuration, which comes in force: to change that, run \
+                "the file differs from the cluster's configuration, which is applied instead: to change that, run \
                  `redirector apply`"
             );
             self.edited = None;
@@ -250,7 +250,7 @@ impl ActiveConfig {
     /// Proposes the running configuration again, since the log of this node without peers has lost it.
     pub(crate) fn propose_again(&mut self) {
         let version = self.saved.version;
-        tracing::warn!(%version, "the Raft log has lost the configuration in force, which is committed again");
+        tracing::warn!(%version, "the Raft log has lost the running configuration, which is committed again");
         self.saved.is_committed = false;
         self.edited = Some(self.saved.content.text.to_string());
     }
@@ -270,15 +270,15 @@ impl ActiveConfig {
 
     /// Returns the version before the running one, if that awaits its confirmation.
     pub(super) fn before_unconfirmed(&self) -> Option<Config> {
-        if self.in_force.confirm_within.is_zero() {
+        if self.running.confirm_within.is_zero() {
             return None;
         }
-        Some(self.saved.before()?.content.objects.with_own(&self.in_force))
+        Some(self.saved.before()?.content.objects.with_own(&self.running))
     }
 
     /// Returns the time that is left to confirm the running version. `None` if it needs no confirmation.
     pub(crate) fn time_to_confirm(&self) -> Option<Duration> {
-        self.confirmation.time_left(self.saved.version, self.in_force.confirm_within, Time::now())
+        self.confirmation.time_left(self.saved.version, self.running.confirm_within, Time::now())
     }
 
     /// Returns the record of the committed configuration, as this node saves it.
@@ -297,18 +297,18 @@ impl ActiveConfig {
 
     /// Returns the configuration of a record, with this node's own tables.
     pub(crate) fn config_of(&self, saved: &SavedConfig) -> Result<Config, Diagnostics> {
-        let config = saved.content.for_node(&self.in_force, &format!("version {}", saved.version_in_force()))?;
+        let config = saved.content.for_node(&self.running, &format!("version {}", saved.running_version()))?;
         Ok(Config { confirm_within: saved.history.present.confirm_within, ..config })
     }
 
     /// Returns the text of the configuration file. Only a node without peers uses it.
     fn file_text(&self) -> Option<String> {
-        if is_alone(&self.in_force) { std::fs::read_to_string(&self.file).ok() } else { None }
+        if is_alone(&self.running) { std::fs::read_to_string(&self.file).ok() } else { None }
     }
 
     /// Returns the content of a configuration file with this node's own tables, or `None` if its text is invalid.
     fn content(&self, text: &str) -> Option<Config> {
-        redirector_config::merge(&self.file.display().to_string(), text, &self.in_force).ok()
+        redirector_config::merge(&self.file.display().to_string(), text, &self.running).ok()
     }
 
     /// Returns the text and content of the configuration file, if it was edited since it was last read.
@@ -323,14 +323,14 @@ impl ActiveConfig {
     /// Returns the digest of the configuration file if it can be replaced: it was not edited since it was last read, or has
     /// the same content as the running configuration, or as `next`, whose text is `shared`.
     pub(crate) fn digest_of_known_file(&self, next: &Config, shared: &str) -> Option<u64> {
-        let is_kept_current = next.accepts_joins() || is_alone(&self.in_force) && is_alone(next);
+        let is_kept_current = next.accepts_joins() || is_alone(&self.running) && is_alone(next);
         let text = is_kept_current.then(|| std::fs::read_to_string(&self.file))?.ok()?;
         let digest = digest(&text);
         let has_known_content = || {
             let content = self.content(&text)?;
             Some(
                 redirector_config::diff(next, &content).is_empty()
-                    || redirector_config::diff(&self.in_force, &content).is_empty(),
+                    || redirector_config::diff(&self.running, &content).is_empty(),
             )
         };
         let is_known = digest == self.saved.file || *text == *self.saved.content.text || text == shared;
@@ -340,7 +340,7 @@ impl ActiveConfig {
     /// Returns the running text, to change something in it. If only comments were edited in the file, it has them.
     pub(super) fn text_to_edit(&self) -> String {
         match self.edited_file() {
-            Some((text, Some(content))) if redirector_config::diff(&self.in_force, &content).is_empty() => {
+            Some((text, Some(content))) if redirector_config::diff(&self.running, &content).is_empty() => {
                 redirector_config::text::shared(&text).unwrap_or_else(|_| self.saved.content.text.to_string())
             }
             _ => self.saved.content.text.to_string(),
@@ -352,15 +352,15 @@ impl ActiveConfig {
     pub(super) fn warning_about_file(&self, next: &Config) -> Option<String> {
         let file = self.file.display();
         let Some((_, content)) = self.edited_file() else {
-            let needs_file = is_alone(next) && !redirector_config::diff(&self.in_force, next).is_empty();
+            let needs_file = is_alone(next) && !redirector_config::diff(&self.running, next).is_empty();
             let error = needs_file.then(|| store::check_replace_text(&self.file))?.err()?;
             return Some(format!("cannot write this change to {file}: {error}. The next edit of that file undoes it"));
         };
         let is_same =
             |known| content.as_ref().is_some_and(|content| redirector_config::diff(known, content).is_empty());
-        (!is_same(next) && !is_same(&self.in_force)).then(|| {
+        (!is_same(next) && !is_same(&self.running)).then(|| {
             format!(
-                "{file} has other changes that are not in force: the next reload or start of the agent undoes this one"
+                "{file} has other changes that are not applied: the next reload or start of the agent undoes this one"
             )
         })
     }
@@ -387,8 +387,8 @@ impl ActiveConfig {
 
 /// Returns whether the text of a configuration file replaces the running version: on a node without peers, if it was
 /// edited since it was last read. So a start or a reload never undoes what `apply` has changed.
-pub(super) fn replaces(text: &str, in_force: &Config, saved: &SavedConfig) -> bool {
-    is_alone(in_force) && saved.file != digest(text)
+pub(super) fn replaces(text: &str, running: &Config, saved: &SavedConfig) -> bool {
+    is_alone(running) && saved.file != digest(text)
 }
 
 /// Decides with which configuration a node starts. `parsed` is the one in its files.
@@ -413,7 +413,7 @@ fn at_start(parsed: Config, shared: &NamedText, on_disk: Option<SavedConfig>) ->
         Ok(committed) if replaces(text, &committed, &saved) && rules::removes_all_services(&committed, &parsed) => {
             tracing::error!(
                 file = name,
-                "the file has no services, or {CLUSTER_FILE} is missing: keeping the configuration in force. To remove \
+                "the file has no services, or {CLUSTER_FILE} is missing: keeping the running configuration. To remove \
                  all services, run `redirector apply --force`"
             );
             (committed, saved)
@@ -422,7 +422,7 @@ fn at_start(parsed: Config, shared: &NamedText, on_disk: Option<SavedConfig>) ->
         Ok(committed) if replaces(text, &committed, &saved) => from_file(parsed, saved.version.next()),
         Ok(committed) => (committed, saved),
         Err(mistakes) => {
-            tracing::error!(%mistakes, "the committed configuration does not fit this node, using the file for now");
+            tracing::error!(%mistakes, "the committed configuration is incompatible with this node, using the file for now");
             if is_alone(&parsed) { from_file(parsed, saved.version.next()) } else { (parsed, saved) }
         }
     }

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn node_without_majority_returns_by_itself() {
+    fn node_without_quorum_returns_by_itself() {
         let (mut node, start) = (Confirmation::default(), Time::now());
         assert_eq!(node.step(ConfigVersion(7), WITHIN, start, false, false), Step::Wait);
         assert_eq!(node.step(ConfigVersion(7), WITHIN, start + WITHIN, false, false), Step::Return);

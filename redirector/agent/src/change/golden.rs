@@ -10,7 +10,7 @@ use redirector_policy::access::KeyHash;
 use redirector_policy::codec::Kind;
 use redirector_policy::state::{Content, ContentChange};
 
-use super::preflight::{ConfigAnswer, ConfigRequest};
+use super::preflight::{ConfigRequest, ConfigResponse};
 use super::store::{self, SavedConfig};
 use crate::DrillOptions;
 use crate::request::peer::{CaKeyRequest, DrillRequest, MemberKeysRequest, PeerReply, PeerRequest, SigningRequest};
@@ -45,7 +45,7 @@ fn saved_configuration_keeps_its_format() {
 }
 
 #[test]
-fn questions_keep_their_format() {
+fn requests_keep_their_format() {
     let mut golden = Golden::default();
     let change = ContentChange::between(&samples::state().config.content, &Content::default());
     let options = DrillOptions { duration_ms: 2000, force: true, only_check: false };
@@ -61,14 +61,14 @@ fn questions_keep_their_format() {
     }
     golden.message(Kind::PeerReply, &PeerReply::<()>::Denied);
     golden.message(Kind::PeerReply, &PeerReply::Done(Ok::<String, String>("certificate".to_owned())));
-    let answer = ConfigAnswer {
+    let response = ConfigResponse {
         version: ConfigVersion(3),
         problem: Some("a problem".to_owned()),
         cannot_vote: true,
         suspects: [NodeId(2)].into(),
-        half_failures: vec!["has a fault".to_owned()],
+        partial_failures: vec!["has a fault".to_owned()],
         has_unsynced_flows: true,
     };
-    golden.message(Kind::PeerReply, &PeerReply::Done(answer));
-    golden.check("questions.txt");
+    golden.message(Kind::PeerReply, &PeerReply::Done(response));
+    golden.check("requests.txt");
 }

@@ -59,7 +59,7 @@ impl Change {
             Ok(applied) => tracing::info!(version = %applied.version, changes = applied.changes.len(), "{what}"),
             Err(error) => {
                 let error = anyhow::Error::new(error);
-                tracing::error!("the change is not applied, keeping the configuration in force: {error:#}");
+                tracing::error!("the change is not applied, keeping the running configuration: {error:#}");
             }
         }
     }
@@ -88,13 +88,13 @@ impl PendingChange {
             disk.write().await?;
         }
         if let Some((request, peers)) = &mut self.configuration {
-            let (unfit, silent) = peers.check(request).await;
-            if let Some(LaggingNode { node, reason, .. }) = unfit {
-                return Err(ApplyError::Unfit { node, reason });
+            let (incompatible, unreachable) = peers.check(request).await;
+            if let Some(LaggingNode { node, reason, .. }) = incompatible {
+                return Err(ApplyError::Incompatible { node, reason });
             }
             // This node stays too.
-            if peers.removes_voter && silent.len() * 2 > peers.nodes.len() {
-                return Err(ApplyError::LosesMajority(silent.join(" and ")));
+            if peers.removes_voter && unreachable.len() * 2 > peers.nodes.len() {
+                return Err(ApplyError::LosesQuorum(unreachable.join(" and ")));
             }
         }
         let is_stuck = async {
@@ -143,7 +143,7 @@ pub enum ApplyError {
     #[error(transparent)]
     Edit(#[from] EditError),
     /// Another change came first.
-    #[error("the configuration in force is version {present}, not {expected}: check `redirector diff` again")]
+    #[error("the running configuration is version {present}, not {expected}: check `redirector diff` again")]
     Version {
         /// Running version.
         present: ConfigVersion,
@@ -169,10 +169,10 @@ pub enum ApplyError {
     RemovesNodes(String),
     /// The configuration would leave the voters without a quorum.
     #[error(
-        "the other voters would have no majority without it, since {0} does not answer: remove that one first, or bring \
+        "the other voters would have no quorum without it, since {0} does not respond: remove that one first, or bring \
          it back. If several are lost for good, run `redirector unsafe-recover`"
     )]
-    LosesMajority(String),
+    LosesQuorum(String),
     /// A node that should be lost responds.
     #[error(
         "nothing was changed: {0} answers heartbeats, so it is not lost: `redirector get nodes` says what is wrong"
@@ -194,7 +194,7 @@ pub enum ApplyError {
     #[error("this node is not a member of the cluster any more: run the command on another node")]
     NotAMember,
     /// The time limit of the running version would undo the change.
-    #[error("the version in force awaits its confirmation: run `redirector confirm` or `redirector rollback` first")]
+    #[error("the running version awaits its confirmation: run `redirector confirm` or `redirector rollback` first")]
     Unconfirmed,
     /// A section that only `run` reads has changed.
     #[error("`[{0}]` cannot change while the node runs: edit the file that `run` reads, and restart")]
@@ -221,8 +221,8 @@ pub enum ApplyError {
     #[error("the change is not applied: cannot write it to the data directory")]
     Disk(#[from] std::io::Error),
     /// Another node cannot run the configuration.
-    #[error("nothing was changed: the configuration does not fit {node}: {reason}")]
-    Unfit {
+    #[error("nothing was changed: the configuration is incompatible with {node}: {reason}")]
+    Incompatible {
         /// Name of the node.
         node: String,
         /// Why not.
@@ -245,10 +245,10 @@ pub enum ApplyError {
 pub enum HistoryError {
     #[error("the history has no version {0}: see `redirector history`")]
     Unknown(ConfigVersion),
-    #[error("the history has no older version that differs from the one in force")]
+    #[error("the history has no older version that differs from the running one")]
     NoOther,
     #[error(
-        "version {0} is not in force any more, and was never confirmed. To go back, name a version of \
+        "version {0} is no longer the running version, and was never confirmed. To go back, name a version of \
          `redirector history`"
     )]
     NeverConfirmed(ConfigVersion),

@@ -58,7 +58,7 @@ pub enum ConfigRequest {
 /// The response of a node.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ConfigAnswer {
+pub struct ConfigResponse {
     /// The running version.
     pub(crate) version: ConfigVersion,
     /// Why the node cannot run the configuration, or why a newer version is not applied.
@@ -68,7 +68,7 @@ pub struct ConfigAnswer {
     /// Nodes that it does not reach by heartbeats.
     pub(crate) suspects: BTreeSet<NodeId>,
     /// Faults that another node, or this one, makes up for. Each continues a sentence that starts with its name.
-    pub(crate) half_failures: Vec<String>,
+    pub(crate) partial_failures: Vec<String>,
     /// Whether some nodes lack flows that it must send them.
     pub(crate) has_unsynced_flows: bool,
 }
@@ -95,7 +95,7 @@ pub(crate) struct ConfigPeers {
     /// respond.
     pub(crate) down: BTreeSet<NodeId>,
     /// Those whose heartbeats say that their agent is inactive. It may be dead, or only busy.
-    pub(crate) silent_agents: watch::Receiver<BTreeSet<NodeId>>,
+    pub(crate) unreachable_agents: watch::Receiver<BTreeSet<NodeId>>,
     /// Those whose agent was inactive, and did not acknowledge a request either. They are not asked again while it is
     /// inactive.
     pub(crate) dead: BTreeSet<NodeId>,
@@ -113,14 +113,14 @@ impl ConfigPeers {
     /// Asks all nodes whether they can run a configuration. Returns the first that cannot, and the names of those that
     /// do not respond.
     pub(super) async fn check(&mut self, request: &ConfigRequest) -> (Option<LaggingNode>, Vec<String>) {
-        let (mut unfit, mut silent) = (None, Vec::new());
-        for (id, answer) in self.ask(self.nodes.keys().copied().collect(), request).await {
-            match answer {
-                Ok(answer) => unfit = unfit.or_else(|| Some(self.lagging(id, answer.problem?))),
-                Err(_) => silent.push(self.nodes[&id].clone()),
+        let (mut incompatible, mut unreachable) = (None, Vec::new());
+        for (id, response) in self.ask(self.nodes.keys().copied().collect(), request).await {
+            match response {
+                Ok(response) => incompatible = incompatible.or_else(|| Some(self.lagging(id, response.problem?))),
+                Err(_) => unreachable.push(self.nodes[&id].clone()),
             }
         }
-        (unfit, silent)
+        (incompatible, unreachable)
     }
 
     /// Checks that no node runs a newer version.
@@ -129,8 +129,8 @@ impl ConfigPeers {
     /// [`BootstrapError::Outdated`] if a node runs a newer version. Also fails if [`driver::wait_for_peers`] does.
     pub(super) async fn check_newest(mut self, version: ConfigVersion) -> Result<(), BootstrapError> {
         driver::wait_for_peers(&self.transport).await?;
-        for (node, answer) in self.ask(self.nodes.keys().copied().collect(), &ConfigRequest::Version).await {
-            if let Some(newer) = answer.ok().map(|answer| answer.version).filter(|newer| *newer > version) {
+        for (node, response) in self.ask(self.nodes.keys().copied().collect(), &ConfigRequest::Version).await {
+            if let Some(newer) = response.ok().map(|response| response.version).filter(|newer| *newer > version) {
                 return Err(BootstrapError::Outdated { node, newer, version });
             }
         }
@@ -148,8 +148,8 @@ impl ConfigPeers {
         let mut waiting: BTreeSet<NodeId> = self.nodes.keys().copied().collect();
         loop {
             let mut lagging = Vec::new();
-            for (id, answer) in self.ask(waiting.clone(), &ConfigRequest::Version).await {
-                match reason(answer, version) {
+            for (id, response) in self.ask(waiting.clone(), &ConfigRequest::Version).await {
+                match reason(response, version) {
                     Some(reason) => lagging.push(self.lagging(id, reason)),
                     None => drop(waiting.remove(&id)),
                 }
@@ -166,9 +166,10 @@ impl ConfigPeers {
     pub(super) async fn until_an_agent_is_dead(&mut self) {
         loop {
             let is_live = |id: &NodeId| self.nodes.contains_key(id) && !self.down.contains(id);
-            let silent: BTreeSet<NodeId> = self.silent_agents.borrow().iter().copied().filter(is_live).collect();
-            self.ask(silent.clone(), &ConfigRequest::Version).await;
-            if !self.dead.is_disjoint(&silent) {
+            let unreachable: BTreeSet<NodeId> =
+                self.unreachable_agents.borrow().iter().copied().filter(is_live).collect();
+            self.ask(unreachable.clone(), &ConfigRequest::Version).await;
+            if !self.dead.is_disjoint(&unreachable) {
                 return;
             }
             sleep(POLL_INTERVAL).await;
@@ -194,41 +195,41 @@ impl ConfigPeers {
         &mut self,
         nodes: BTreeSet<NodeId>,
         request: &ConfigRequest,
-    ) -> Vec<(NodeId, Result<ConfigAnswer, String>)> {
-        self.dead.retain(|id| self.silent_agents.borrow().contains(id));
+    ) -> Vec<(NodeId, Result<ConfigResponse, String>)> {
+        self.dead.retain(|id| self.unreachable_agents.borrow().contains(id));
         let mut asked = JoinSet::new();
         for &node in nodes.difference(&self.dead) {
             let (peers, request) = (self.clone(), request.clone());
             asked.spawn(async move { (node, peers.ask_one(node, request).await) });
         }
-        let mut answers = Vec::new();
-        for (node, answer) in asked.join_all().await {
-            match answer {
-                Some(answer) => answers.push((node, answer)),
+        let mut responses = Vec::new();
+        for (node, response) in asked.join_all().await {
+            match response {
+                Some(response) => responses.push((node, response)),
                 None => drop(self.dead.insert(node)),
             }
         }
-        answers.extend(nodes.intersection(&self.dead).map(|node| (*node, Err(DEAD.to_owned()))));
-        answers
+        responses.extend(nodes.intersection(&self.dead).map(|node| (*node, Err(DEAD.to_owned()))));
+        responses
     }
 
     /// Sends a request to a node. Returns `None` if its agent is dead.
-    async fn ask_one(&self, node: NodeId, request: ConfigRequest) -> Option<Result<ConfigAnswer, String>> {
-        let is_silent = || self.silent_agents.borrow().contains(&node);
+    async fn ask_one(&self, node: NodeId, request: ConfigRequest) -> Option<Result<ConfigResponse, String>> {
+        let is_unreachable = || self.unreachable_agents.borrow().contains(&node);
         let is_dead = async {
             let received = self.transport.datagrams_from(node);
             sleep(ACK_TIMEOUT).await;
-            while !is_silent() || self.transport.datagrams_from(node) != received {
+            while !is_unreachable() || self.transport.datagrams_from(node) != received {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        let answer = tokio::select! {
-            answer = call(&self.transport, node, request, CHECK_TIMEOUT) => answer,
+        let response = tokio::select! {
+            response = call(&self.transport, node, request, CHECK_TIMEOUT) => response,
             () = is_dead => return None,
         };
-        match answer {
-            Ok(answer) => Some(Ok(answer)),
-            Err(CallError::Transport(RequestError::Away(_))) if is_silent() => None,
+        match response {
+            Ok(response) => Some(Ok(response)),
+            Err(CallError::Transport(RequestError::Away(_))) if is_unreachable() => None,
             Err(error) => Some(Err(error.to_string())),
         }
     }
@@ -237,60 +238,60 @@ impl ConfigPeers {
 /// The versions that the other nodes have applied, from their last responses.
 #[derive(Debug, Default)]
 pub(crate) struct PeerVersions {
-    answers: BTreeMap<NodeId, ConfigAnswer>,
+    responses: BTreeMap<NodeId, ConfigResponse>,
     asked_at: Option<Time>,
-    waiting: Option<oneshot::Receiver<BTreeMap<NodeId, ConfigAnswer>>>,
+    waiting: Option<oneshot::Receiver<BTreeMap<NodeId, ConfigResponse>>>,
 }
 
 impl PeerVersions {
     /// Returns the last response of a node.
-    pub(crate) fn of(&self, node: NodeId) -> Option<&ConfigAnswer> {
-        self.answers.get(&node)
+    pub(crate) fn of(&self, node: NodeId) -> Option<&ConfigResponse> {
+        self.responses.get(&node)
     }
 
     /// Returns whether to ask the nodes again.
     pub(crate) fn is_due(&self) -> bool {
-        let interval = ASK_INTERVAL.max(ASK_INTERVAL_PER_NODE * self.answers.len() as u32);
+        let interval = ASK_INTERVAL.max(ASK_INTERVAL_PER_NODE * self.responses.len() as u32);
         self.waiting.is_none() && self.asked_at.is_none_or(|at| at.elapsed() >= interval)
     }
 
     /// Asks all nodes for their versions.
     pub(crate) fn ask(&mut self, mut peers: ConfigPeers) {
-        let (answer, waiting) = oneshot::channel();
+        let (response, waiting) = oneshot::channel();
         (self.asked_at, self.waiting) = (Some(Time::now()), Some(waiting));
         tokio::spawn(async move {
-            let answers = peers.ask(peers.nodes.keys().copied().collect(), &ConfigRequest::Version).await.into_iter();
+            let responses = peers.ask(peers.nodes.keys().copied().collect(), &ConfigRequest::Version).await.into_iter();
             // The agent may have stopped.
-            let _ = answer.send(answers.filter_map(|(node, answer)| Some((node, answer.ok()?))).collect());
+            let _ = response.send(responses.filter_map(|(node, response)| Some((node, response.ok()?))).collect());
         });
     }
 
     /// Takes new responses, and logs which nodes cannot use the newest version any more, or can again.
-    pub(crate) fn take_answers(&mut self, event_log: &EventLog) {
+    pub(crate) fn take_responses(&mut self, event_log: &EventLog) {
         let Some(waiting) = &mut self.waiting else { return };
-        let answers = match waiting.try_recv() {
+        let responses = match waiting.try_recv() {
             Err(TryRecvError::Empty) => return,
-            answers => answers.unwrap_or_default(),
+            responses => responses.unwrap_or_default(),
         };
         self.waiting = None;
-        for (node, answer) in &answers {
+        for (node, response) in &responses {
             let had_problem = self.of(*node).is_some_and(|before| before.problem.is_some());
-            let what = match &answer.problem {
-                Some(problem) if !had_problem => format!("it stays at version {}: {problem}", answer.version),
-                None if had_problem => format!("it uses version {} now", answer.version),
+            let what = match &response.problem {
+                Some(problem) if !had_problem => format!("it stays at version {}: {problem}", response.version),
+                None if had_problem => format!("it uses version {} now", response.version),
                 _ => continue,
             };
             event_log.note(event_log::Kind::Change, Some(*node), what);
         }
-        self.answers = answers;
+        self.responses = responses;
     }
 }
 
 /// Returns why a version is not applied on the node that responded. `None` if it is.
-fn reason(answer: Result<ConfigAnswer, String>, version: ConfigVersion) -> Option<String> {
-    match answer {
-        Ok(answer) if answer.version >= version => None,
-        Ok(answer) => Some(answer.problem.unwrap_or_else(|| format!("it still uses version {}", answer.version))),
+fn reason(response: Result<ConfigResponse, String>, version: ConfigVersion) -> Option<String> {
+    match response {
+        Ok(response) if response.version >= version => None,
+        Ok(response) => Some(response.problem.unwrap_or_else(|| format!("it still uses version {}", response.version))),
         Err(error) => Some(error),
     }
 }
@@ -301,15 +302,15 @@ mod tests {
 
     #[test]
     fn node_lags_until_it_has_the_version() {
-        let answer = |version, problem: Option<&str>| {
-            Ok(ConfigAnswer { version, problem: problem.map(str::to_owned), ..ConfigAnswer::default() })
+        let response = |version, problem: Option<&str>| {
+            Ok(ConfigResponse { version, problem: problem.map(str::to_owned), ..ConfigResponse::default() })
         };
-        assert_eq!(reason(answer(ConfigVersion(7), None), ConfigVersion(7)), None);
-        assert_eq!(reason(answer(ConfigVersion(6), None), ConfigVersion(7)).unwrap(), "it still uses version 6");
+        assert_eq!(reason(response(ConfigVersion(7), None), ConfigVersion(7)), None);
+        assert_eq!(reason(response(ConfigVersion(6), None), ConfigVersion(7)).unwrap(), "it still uses version 6");
         assert_eq!(
-            reason(answer(ConfigVersion(6), Some("no interface `eth9`")), ConfigVersion(7)).unwrap(),
+            reason(response(ConfigVersion(6), Some("no interface `eth9`")), ConfigVersion(7)).unwrap(),
             "no interface `eth9`"
         );
-        assert_eq!(reason(Err("no answer".to_owned()), ConfigVersion(7)).unwrap(), "no answer");
+        assert_eq!(reason(Err("no response".to_owned()), ConfigVersion(7)).unwrap(), "no response");
     }
 }

@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 
 use super::active::replaces;
 use super::outcome::{Applied, ApplyError, Change, PendingChange, summary};
-use super::preflight::{ConfigAnswer, ConfigRequest};
+use super::preflight::{ConfigRequest, ConfigResponse};
 use super::rules;
 use super::store::SavedConfig;
 use super::warnings::Warnings;
@@ -51,7 +51,7 @@ impl Agent {
         let mut next = self.config.parse(name, text)?;
         next.confirm_within = confirm.unwrap_or_default();
         let mut change = self.change(&next, text, expect, force, by)?;
-        self.check_fit(&next).await?;
+        self.check_compatibility(&next).await?;
         if let Change::Asked(pending) = &mut change {
             pending.disk = Some(self.config.writer.for_test_write(&self.config.saved));
         }
@@ -82,7 +82,7 @@ impl Agent {
     /// # Errors
     /// Fails if the files cannot be read, or [`Self::reload_files`] rejects them. The running configuration stays.
     pub(crate) async fn reload(&mut self) -> Result<Change, ApplyError> {
-        self.cluster.renew_certificate(&self.config.in_force);
+        self.cluster.renew_certificate(&self.config.running);
         let files = ConfigFiles::read(&self.config.node_file)?;
         self.reload_files(&files).await
     }
@@ -97,19 +97,19 @@ impl Agent {
         self.config.check_own_files(files)?;
         let NamedText { name, text } = files.shared();
         self.config.file = PathBuf::from(name);
-        if replaces(text, &self.config.in_force, &self.config.saved) {
+        if replaces(text, &self.config.running, &self.config.saved) {
             files.check_not_empty()?;
             return self.apply(name, text, None, None, false, &self.config.editor()).await;
         }
         let version = self.config.saved.version;
-        let is_alone = commands::is_alone(&self.config.in_force);
+        let is_alone = commands::is_alone(&self.config.running);
         let differences = if is_alone { 0 } else { self.config.changes_to(&self.config.parse(name, text)?).len() };
         if differences > 0 {
             tracing::warn!(
                 file = name,
                 differences,
                 %version,
-                "the file differs from the cluster's configuration, which stays in force: to change that, run \
+                "the file differs from the cluster's configuration, which stays applied: to change that, run \
                  `redirector apply`"
             );
         }
@@ -126,7 +126,7 @@ impl Agent {
         by: &str,
     ) -> Result<Change, ApplyError> {
         self.cluster.check_membership()?;
-        let (now, version) = (&self.config.in_force, self.config.saved.version);
+        let (now, version) = (&self.config.running, self.config.saved.version);
         rules::check_members(now, next, self.cluster.state().as_deref())?;
         self.cluster.check_remaining_voters(next)?;
         rules::check_confirmation(now, next, self.config.before_unconfirmed().as_ref())?;
@@ -144,7 +144,7 @@ impl Agent {
             if !consensus.overview().status.has_quorum {
                 return Err(ProposeError::NotTaken(ProposalError::NoQuorum).into());
             }
-            consensus.in_force()
+            consensus.running_version()
         } else {
             let origin = commands::origin(next, by, summary(&changes));
             consensus.ok_or(ApplyError::NoCluster)?.propose(&content, origin, expected)
@@ -168,10 +168,10 @@ impl Agent {
         let interfaces = netlink::interfaces().await?;
         let addresses: Vec<_> = interfaces.iter().flat_map(|interface| interface.addresses.clone()).collect();
         let mut warnings = redirector_config::warnings(&next, &addresses);
-        let hops = rules::new_next_hops(&self.config.in_force, &next, &interfaces);
+        let hops = rules::new_next_hops(&self.config.running, &next, &interfaces);
         warnings.extend(self.panic_warnings(&next));
         warnings.extend(rules::lost_pools(&self.data_plane.desired, &next));
-        warnings.extend(rules::removals(&self.config.in_force, &next));
+        warnings.extend(rules::removals(&self.config.running, &next));
         warnings.extend(self.config.warning_about_file(&next));
         Ok((self.config.changes_to(&next), Warnings { known: warnings, hops }))
     }
@@ -179,7 +179,7 @@ impl Agent {
     /// Checks that a configuration removes neither all services nor one that has traffic on this node.
     fn check_services(&self, next: &Config) -> Result<(), ApplyError> {
         let has_traffic = |service: &str| self.config.traffic.has_traffic(&self.data_plane, service);
-        rules::check_services(&self.config.in_force, next, has_traffic)
+        rules::check_services(&self.config.running, next, has_traffic)
     }
 
     /// Checks a change that another node is about to propose. A node whose log is at another version cannot evaluate
@@ -187,17 +187,17 @@ impl Agent {
     async fn check_for_peer(&self, base: ConfigVersion, change: &ContentChange, force: bool) -> Result<(), ApplyError> {
         let state = self.cluster.state().filter(|state| state.config.version == base);
         let Some((content, _)) = state.and_then(|state| change.apply(&state.config.content)) else { return Ok(()) };
-        let next = content.for_node(&self.config.in_force, "the new configuration")?;
+        let next = content.for_node(&self.config.running, "the new configuration")?;
         if !force {
             self.check_services(&next)?;
         }
-        self.check_fit(&next).await
+        self.check_compatibility(&next).await
     }
 
     /// Checks that this host can run a configuration.
-    async fn check_fit(&self, next: &Config) -> Result<(), ApplyError> {
+    async fn check_compatibility(&self, next: &Config) -> Result<(), ApplyError> {
         host_addresses::check(next, &netlink::interfaces().await?)?;
-        latency_check::judge(next)?;
+        latency_check::evaluate(next)?;
         authorities::check(next)?;
         routes::check(&self.data_plane.unrouted_paths(next).await?)?;
         self.data_plane.check(&self.config.saved.resolved.add_to(next), self.config.key).await
@@ -205,27 +205,27 @@ impl Agent {
 
     /// Responds to another agent's request about this node's configuration.
     pub(crate) async fn serve_config_request(&self, request: ConfigRequest, caller: Caller) {
-        let mut answer = self.config_answer();
+        let mut response = self.config_response();
         if let ConfigRequest::Check { base, change, force } = &request {
             let checked = self.check_for_peer(*base, change, *force).await;
-            answer.problem = checked.err().map(|error| format!("{:#}", anyhow::Error::new(error)));
+            response.problem = checked.err().map(|error| format!("{:#}", anyhow::Error::new(error)));
         }
-        caller.responder(&request).send(&answer);
+        caller.responder(&request).send(&response);
     }
 
     /// Returns which version this node uses, and why it could not use a newer one.
-    pub(crate) fn config_answer(&self) -> ConfigAnswer {
+    pub(crate) fn config_response(&self) -> ConfigResponse {
         let disk = self.host.disk_problem();
         let cannot_vote = disk.is_some() || self.cluster.consensus.is_none();
         let problem = self.parts.problem().cloned().or(disk).or_else(|| self.cluster.problem.clone());
         let suspects = self.cluster.liveness.controller.peers_in(&[PeerState::Suspect, PeerState::Unknown]).collect();
-        let has_unsynced_flows = self.cluster.has_unsynced_flows(self.config.in_force.node.id);
-        ConfigAnswer {
-            version: self.unchecked_since.unwrap_or(self.config.saved.version_in_force()),
+        let has_unsynced_flows = self.cluster.has_unsynced_flows(self.config.running.node.id);
+        ConfigResponse {
+            version: self.unchecked_since.unwrap_or(self.config.saved.running_version()),
             problem,
             cannot_vote,
             suspects,
-            half_failures: self.half_failures(),
+            partial_failures: self.partial_failures(),
             has_unsynced_flows,
         }
     }
@@ -236,17 +236,17 @@ impl Agent {
         let Some(text) = self.config.file_to_propose().filter(|_| has_cluster) else { return };
         let file = self.config.file.display().to_string();
         // If the Raft log has lost the running version, that version still needs its confirmation.
-        let confirm_within = self.config.in_force.confirm_within;
+        let confirm_within = self.config.running.confirm_within;
         let next =
             self.config.parse(&file, &text).map(|next| Config { confirm_within, ..next }).map_err(ApplyError::from);
         match next.and_then(|next| self.change(&next, &text, None, false, &self.config.editor())) {
             Ok(Change::Asked(pending_change)) => {
-                let (answer, pending_proposal) = oneshot::channel();
+                let (response, pending_proposal) = oneshot::channel();
                 self.config.pending_proposal = Some(pending_proposal);
                 tokio::spawn(async move {
                     let decided = pending_change.decide().await;
                     // The agent may have stopped.
-                    let _ = answer.send(decided.is_ok());
+                    let _ = response.send(decided.is_ok());
                     match decided {
                         Ok(Applied { version, .. }) => {
                             tracing::info!(%version, "the edited configuration file is committed")
@@ -261,7 +261,7 @@ impl Agent {
             Ok(Change::Done(_)) => self.config.edited = None,
             Err(error) => {
                 let error = anyhow::Error::new(error);
-                tracing::error!(file, "invalid configuration file, keeping the configuration in force: {error:#}");
+                tracing::error!(file, "invalid configuration file, keeping the running configuration: {error:#}");
                 self.config.edited = None;
             }
         }
@@ -276,7 +276,7 @@ impl Agent {
     pub(crate) fn update_consensus(&mut self) {
         self.propose_file();
         if let Some(consensus) = &self.cluster.consensus {
-            consensus.configure(&self.config.in_force);
+            consensus.configure(&self.config.running);
         }
     }
 
@@ -289,7 +289,7 @@ impl Agent {
         let SavedConfig { version, is_committed, .. } = self.config.saved;
         // After the loss of all Raft logs, the nodes still have their running configuration.
         let is_lost = is_committed && self.cluster.state().is_none();
-        let former = if is_lost { self.cluster.config_peers(&self.config.in_force) } else { None };
+        let former = if is_lost { self.cluster.config_peers(&self.config.running) } else { None };
         let desired = &self.data_plane.desired;
         let sizes = committed::sizes(&self.data_plane.maps, desired)?;
         let name = |id: u16| desired.registry.name(kind::POOL, u32::from(id)).map(str::to_owned);
@@ -297,7 +297,7 @@ impl Agent {
         let (consensus, peers) = (self.cluster.consensus()?, self.cluster.liveness.alive());
         let begun = self.cluster.liveness.begun_peers();
         let bootstrap =
-            consensus.bootstrap(&self.config.in_force, &self.config.saved, sizes, &peers, &desired.slots, begun);
+            consensus.bootstrap(&self.config.running, &self.config.saved, sizes, &peers, &desired.slots, begun);
         Ok(async move {
             if let Some(former) = former {
                 former.check_newest(version).await?;
@@ -335,10 +335,10 @@ impl Agent {
         if !state.can_rotate_keys() {
             return Err(ProposeError::Rejected(CommandError::KeyIsChanging).into());
         }
-        let ca = match &self.config.in_force.cluster.ca_key {
+        let ca = match &self.config.running.cluster.ca_key {
             Some(ca_key) => {
                 self.cluster.check_all_connected(&state)?;
-                Some(CaKeys::at(ca_key).create_next(self.config.in_force.cluster.id)?)
+                Some(CaKeys::at(ca_key).create_next(self.config.running.cluster.id)?)
             }
             None => None,
         };

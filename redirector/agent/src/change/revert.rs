@@ -20,7 +20,7 @@ impl Agent {
         if leads && status.has_quorum {
             self.propose_returned();
         }
-        let (version, within) = (self.config.saved.version, self.config.in_force.confirm_within);
+        let (version, within) = (self.config.saved.version, self.config.running.confirm_within);
         let step = self.config.confirmation.step(version, within, Time::now(), status.has_quorum, leads);
         if step == Step::Wait {
             return;
@@ -36,7 +36,7 @@ impl Agent {
                 Err(error) => tracing::error!("cannot propose it: {:#}", anyhow::Error::new(error)),
             }
         } else if let Err(error) = self.return_alone(before).await {
-            tracing::error!("cannot put it in force: {:#}", anyhow::Error::new(error));
+            tracing::error!("cannot apply it: {:#}", anyhow::Error::new(error));
         }
     }
 
@@ -56,7 +56,7 @@ impl Agent {
             return;
         }
         let (saved, Ok(consensus)) = (&self.config.saved, self.cluster.consensus()) else { return };
-        let (config, change) = (&self.config.in_force, "- the unconfirmed version".to_owned());
+        let (config, change) = (&self.config.running, "- the unconfirmed version".to_owned());
         let origin = commands::origin(config, NOT_CONFIRMED, change.clone());
         let change = PendingChange::of(consensus.propose(&saved.content, origin, Some(saved.version)), change);
         tokio::spawn(Change::Asked(Box::new(change)).log("the unconfirmed version is undone"));

@@ -24,7 +24,7 @@ impl Agent {
         let present = self.config.check_version(expect)?;
         let to = match to {
             Some(version) => version,
-            None => last_other(&self.config.saved, &self.config.in_force)?,
+            None => last_other(&self.config.saved, &self.config.running)?,
         };
         let content = self.config.saved.content_of(to).ok_or(HistoryError::Unknown(to))?;
         let name = format!("version {to}");
@@ -41,7 +41,7 @@ impl Agent {
         let present = self.config.check_version(expect)?;
         if self.config.time_to_confirm().is_none() {
             let newest = self.cluster.state().map_or(present, |state| state.config.version);
-            let node = self.config.in_force.node.name.clone();
+            let node = self.config.running.node.name.clone();
             let error =
                 if newest > present { HistoryError::Behind { node, newest } } else { HistoryError::Confirmed(present) };
             return Err(error.into());
@@ -52,17 +52,17 @@ impl Agent {
 }
 
 /// Returns the last version before the running one that differs from it. One that a confirmation has created does not.
-fn last_other(saved: &SavedConfig, in_force: &Config) -> Result<ConfigVersion, HistoryError> {
+fn last_other(saved: &SavedConfig, running: &Config) -> Result<ConfigVersion, HistoryError> {
     let mut record = saved.before().ok_or(HistoryError::NoOther)?;
     // Until it is confirmed, only the version before it is possible.
     if saved.history.is_unconfirmed() {
-        return Ok(record.version_in_force());
+        return Ok(record.running_version());
     }
-    while redirector_config::diff(&record.content.objects.with_own(in_force), in_force).is_empty() {
+    while redirector_config::diff(&record.content.objects.with_own(running), running).is_empty() {
         record = record.before().ok_or(HistoryError::NoOther)?;
     }
     match record.history.is_unconfirmed() {
-        true => Err(HistoryError::NeverConfirmed(record.version_in_force())),
-        false => Ok(record.version_in_force()),
+        true => Err(HistoryError::NeverConfirmed(record.running_version())),
+        false => Ok(record.running_version()),
     }
 }

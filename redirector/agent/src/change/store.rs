@@ -42,7 +42,7 @@ pub struct SavedConfig {
 
 impl SavedConfig {
     /// Returns the version whose content is running.
-    pub fn version_in_force(&self) -> ConfigVersion {
+    pub fn running_version(&self) -> ConfigVersion {
         self.returned_to.unwrap_or(self.version)
     }
 
@@ -56,10 +56,10 @@ impl SavedConfig {
     /// Returns the content of the running version, or of an earlier one. `None` if the history does not have it.
     pub fn content_of(&self, version: ConfigVersion) -> Option<Content> {
         let mut record = self.clone();
-        while record.version_in_force() > version {
+        while record.running_version() > version {
             record = record.before()?;
         }
-        (record.version_in_force() == version).then_some(record.content)
+        (record.running_version() == version).then_some(record.content)
     }
 
     /// Returns whether the next record has the same committed version, and other backends from DNS.
@@ -116,7 +116,7 @@ fn content_path(data: &Path, key: u64) -> PathBuf {
 
 /// Returns the key of a record's content. The text alone would not do: it has other objects after a default has changed.
 fn content_key(record: &SavedConfig) -> u64 {
-    digest(&record.content.text).wrapping_add(record.version_in_force().0)
+    digest(&record.content.text).wrapping_add(record.running_version().0)
 }
 
 fn checksum(content: u64, record: &SavedConfig) -> io::Result<u32> {

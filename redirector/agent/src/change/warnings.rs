@@ -16,8 +16,8 @@ impl Warnings {
     /// Asks the new next hops by ARP or ND, and returns all warnings.
     pub(crate) async fn collect(self) -> Vec<String> {
         let Self { mut known, hops } = self;
-        let silent = next_hops::silent(hops.iter().map(|(hop, _)| *hop).collect()).await;
-        for ((_, address), node) in hops.into_iter().filter(|(hop, _)| silent.contains(hop)) {
+        let unreachable = next_hops::unreachable(hops.iter().map(|(hop, _)| *hop).collect()).await;
+        for ((_, address), node) in hops.into_iter().filter(|(hop, _)| unreachable.contains(hop)) {
             known.push(format!(
                 "{address}, the next hop of {node}, does not answer ARP or ND here: packets to {node} would be lost"
             ));

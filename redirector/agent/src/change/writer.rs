@@ -56,9 +56,9 @@ impl ConfigWriter {
         self.clone().write()
     }
 
-    /// Returns a writer whose [`Self::write`] tests the disk. It writes `in_force` if nothing was committed before.
-    pub(crate) fn for_test_write(&self, in_force: &SavedConfig) -> Self {
-        self.wanted.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(|| Arc::new(in_force.clone()));
+    /// Returns a writer whose [`Self::write`] tests the disk. It writes `running` if nothing was committed before.
+    pub(crate) fn for_test_write(&self, running: &SavedConfig) -> Self {
+        self.wanted.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(|| Arc::new(running.clone()));
         self.clone()
     }
 

@@ -127,15 +127,15 @@ impl Case<'_> {
     /// Names the reason why the path does not serve.
     fn failure(&self) -> Option<ClusterProblem> {
         let (interface, next_hop) = (self.interface, self.next_hop);
-        let silent_vip = self.fault.silent_vip;
+        let unreachable_vip = self.fault.unreachable_vip;
         let paths = "redirector get paths".to_owned();
-        Some(match (&self.fault.failure, silent_vip) {
+        Some(match (&self.fault.failure, unreachable_vip) {
             (None, None) => return None,
             (Some(failure), _) if self.fault.is_replaced => {
                 let cause = format!("its path by {interface} to {next_hop} is out, and another one serves: {failure}");
                 self.problem(ProblemKind::PathDown, cause, paths)
             }
-            (Some(_), _) if self.is_behind_router(silent_vip.is_some()) => self.behind_router(),
+            (Some(_), _) if self.is_behind_router(unreachable_vip.is_some()) => self.behind_router(),
             (_, Some(vip)) => self.lacks_vip(vip),
             (Some(_), None) if !self.is_resolved => {
                 let protocol = if next_hop.is_ipv4() { "ARP" } else { "neighbour discovery" };

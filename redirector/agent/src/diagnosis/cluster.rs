@@ -46,7 +46,7 @@ impl Findings {
         for (id, counters) in transport.counters().peers {
             let heard = match heartbeats.get(&id).map(|peer| peer.state) {
                 Some(PeerState::Alive | PeerState::Syncing) => Heard::Agent,
-                Some(PeerState::AgentSilent) => Heard::DataPlane,
+                Some(PeerState::AgentUnreachable) => Heard::DataPlane,
                 Some(PeerState::Suspect | PeerState::Unknown) => Heard::Nothing,
                 Some(PeerState::Disabled) | None => Heard::NotAsked,
             };
@@ -89,7 +89,7 @@ fn certificate_problem(me: &str, transport: &Transport) -> Option<ClusterProblem
 
 impl Agent {
     pub(super) fn consensus_problems(&self) -> Vec<ClusterProblem> {
-        let own = self.config_answer();
+        let own = self.config_response();
         let Some(status) = self.consensus_status(&own) else { return Vec::new() };
         if let Some(cause) = status.exclusions().into_iter().next() {
             return vec![self.own_problem(ProblemKind::NotAMember, cause, "redirector get nodes")];
@@ -113,8 +113,8 @@ impl Agent {
             problems.push(ClusterProblem::new(ProblemKind::UpgradeStopped, member, failure, next));
         }
         if !status.quorum {
-            let cause = "it reaches no majority of the voters: forwarding continues, but no change is possible";
-            problems.push(self.own_problem(ProblemKind::NoMajority, cause, "redirector get nodes"));
+            let cause = "it has no quorum: forwarding continues, but no change is possible";
+            problems.push(self.own_problem(ProblemKind::NoQuorum, cause, "redirector get nodes"));
         } else if let Some(cause) = self.redundancy_gap(&status) {
             problems.push(of_cluster(ProblemKind::NotRedundant, cause, "redirector get nodes"));
         }
@@ -126,8 +126,8 @@ impl Agent {
         if status.redundant || status.members.len() < 2 {
             return None;
         }
-        let detail = status.single_points_of_failure.iter().chain(&status.half_failures).next().cloned();
+        let detail = status.single_points_of_failure.iter().chain(&status.partial_failures).next().cloned();
         // A cluster without replication is never redundant, and its operator has chosen that.
-        detail.or_else(|| self.config.in_force.replication.enabled.then(|| status.verdict().to_owned()))
+        detail.or_else(|| self.config.running.replication.enabled.then(|| status.verdict().to_owned()))
     }
 }

@@ -69,8 +69,8 @@ impl DropWatch {
             self.compare(Sample { dropped, sent, served, wrong_heartbeats, not_linear }, Time::now());
         }
         if self.reading.is_none() && self.started_at.is_none_or(|at| at.elapsed() >= INTERVAL) {
-            let cards = desired.host_interfaces.iter().filter(|(_, link)| link.vlan.is_none());
-            let names: Vec<String> = cards.map(|(name, _)| name.clone()).collect();
+            let nics = desired.host_interfaces.iter().filter(|(_, link)| link.vlan.is_none());
+            let names: Vec<String> = nics.map(|(name, _)| name.clone()).collect();
             let read = |name: String| driver_drops(&name).map(|count| (name, count));
             self.reading = Some(spawn_blocking(move || names.into_iter().filter_map(read).collect()));
             self.started_at = Some(Time::now());

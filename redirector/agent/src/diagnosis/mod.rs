@@ -50,7 +50,7 @@ pub struct Findings {
 impl Agent {
     /// Returns what this node finds wrong now.
     pub(super) fn findings(&self) -> Findings {
-        let (me, liveness) = (&self.config.in_force.node.name, &self.cluster.liveness);
+        let (me, liveness) = (&self.config.running.node.name, &self.cluster.liveness);
         let mut findings = match &self.cluster.messaging {
             Some(messaging) => {
                 Findings::of_transport(me, messaging.transport(), liveness.controller.detector().peers())
@@ -83,7 +83,7 @@ impl Agent {
 
     /// Returns a problem of this node. `command` must run on it.
     fn own_problem(&self, kind: ProblemKind, cause: impl Into<String>, command: &str) -> ClusterProblem {
-        ClusterProblem::on_node(kind, &self.config.in_force.node.name, cause, command)
+        ClusterProblem::on_node(kind, &self.config.running.node.name, cause, command)
     }
 
     fn interface_problems(&self) -> Vec<ClusterProblem> {
@@ -143,14 +143,14 @@ impl Agent {
         let problem = |(pool, name, failure): (&str, &str, &str)| {
             let cause = format!("it keeps its last backends, since {name} has no usable answer: {failure}");
             let kind = if dns::is_srv(name) { "SRV" } else { "A" };
-            let next = format!("dig {name} {kind}   # on {}", self.config.in_force.node.name);
+            let next = format!("dig {name} {kind}   # on {}", self.config.running.node.name);
             ClusterProblem::new(ProblemKind::DnsFailed, pool, cause, next)
         };
         self.dns.failures().map(problem).collect()
     }
 
     fn health_problems(&self) -> Vec<ClusterProblem> {
-        let health = self.host.status(&self.config.in_force, false);
+        let health = self.host.status(&self.config.running, false);
         let mut problems = Vec::new();
         if health.slot_share < FULL_SHARE {
             let worse = health.metrics.iter().filter(|metric| metric.severity != Severity::Good);
@@ -174,12 +174,12 @@ mod tests {
     use redirector_transport::quic::DialFailure;
 
     use super::*;
-    use crate::Answer;
+    use crate::AgentResponse;
     use crate::request::peer::PeerReply;
 
     #[test]
     fn findings_match_their_golden_file() {
-        let dial_failure = Some(DialFailure::NoAnswer);
+        let dial_failure = Some(DialFailure::NoResponse);
         let findings = Findings {
             problems: vec![ClusterProblem::on_node(ProblemKind::DriverDrops, "n1", "why", "redirector doctor")],
             peers: vec![PeerFault { name: "n2".to_owned(), heard: Heard::DataPlane, dial_failure, port: 4201 }],
@@ -190,7 +190,7 @@ mod tests {
             certificate_expires_at_s: Some(1_800_000_000),
         };
         let mut golden = Golden::default();
-        golden.message(Kind::PeerReply, &PeerReply::Done(Answer::Findings { findings: Box::new(findings) }));
+        golden.message(Kind::PeerReply, &PeerReply::Done(AgentResponse::Findings { findings: Box::new(findings) }));
         golden.check("findings.txt");
     }
 }

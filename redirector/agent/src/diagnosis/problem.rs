@@ -25,7 +25,7 @@ macro_rules! kinds {
 
 kinds! {
     DataPlaneMissing "data-plane-missing" "This node has no maps, or XDP is not attached to one of its interfaces.";
-    AgentDown "agent-down" "A node forwards, but its agent does not answer.";
+    AgentDown "agent-down" "A node forwards, but its agent does not respond.";
     CertificateExpired "certificate-expired" "A certificate is not valid now.";
     CaMismatch "ca-mismatch" "Two agents have certificates of different authorities.";
     KeyMismatch "key-mismatch" "Two nodes have different keys for heartbeats.";
@@ -54,7 +54,7 @@ kinds! {
     BfdDown "bfd-down" "A BFD session with a router is not up.";
     NotAMember "not-a-member" "A node takes no part in the cluster.";
     NoCluster "no-cluster" "No cluster was created yet.";
-    NoMajority "no-majority" "A node reaches no majority of the voters.";
+    NoQuorum "no-quorum" "A node has no quorum.";
     ConfigNotApplied "config-not-applied" "A node cannot use the newest configuration, or could not store the next one.";
     ChangeUnconfirmed "change-unconfirmed" "A change is undone unless an operator confirms it.";
     UpgradeStopped "upgrade-stopped" "A rolling upgrade has failed at a member.";

@@ -97,7 +97,7 @@ impl DnsWatch {
 impl Agent {
     /// On the leader: proposes new answers, and starts the lookups that are due.
     pub(super) async fn update_dns(&mut self) {
-        let has_names = self.config.in_force.pools.iter().any(|pool| pool.dns.is_some());
+        let has_names = self.config.running.pools.iter().any(|pool| pool.dns.is_some());
         let consensus = self.cluster.consensus.as_ref();
         let leader = consensus.filter(|consensus| has_names && consensus.overview().status.role == Role::Leader);
         let Some(state) = leader.and_then(|leader| leader.state()) else {
@@ -116,7 +116,7 @@ impl Agent {
         if let Some(consensus) = self.cluster.consensus.as_ref().filter(|_| !changed.is_empty()) {
             consensus.resolve(state.config.version, changed);
         }
-        self.dns.start_lookups(&self.config.in_force.pools, Time::now());
+        self.dns.start_lookups(&self.config.running.pools, Time::now());
     }
 
     /// Takes the results of the lookups that have ended. Returns the backends that differ from the committed ones.
@@ -125,7 +125,7 @@ impl Agent {
         while let Some(ended) = self.dns.lookups.try_join_next() {
             // Nobody aborts a single lookup, so it has panicked.
             let (pool, answer) = ended.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
-            if !self.config.in_force.pools.contains(&pool) {
+            if !self.config.running.pools.contains(&pool) {
                 // The pool may get these settings back before the next lookups start.
                 self.dns.names.remove(&pool.name);
                 continue;
@@ -163,9 +163,9 @@ impl Agent {
             return Ok(backends.clone());
         }
         let (mut backends, mut rejections) =
-            redirector_config::backends_of_records(&self.config.in_force, pool, &records);
+            redirector_config::backends_of_records(&self.config.running, pool, &records);
         let pools = vec![Arc::new(PoolConfig { backends: backends.clone(), ..pool.clone() })];
-        let site = Config { pools, ..self.config.in_force.clone() };
+        let site = Config { pools, ..self.config.running.clone() };
         for error in self.data_plane.unrouted_paths(&site).await.map_err(|error| error.to_string())? {
             backends.retain(|backend| backend.name != error.backend);
             rejections.push(error.to_string());
@@ -191,14 +191,14 @@ impl Agent {
         if answers.is_empty() {
             return Ok(());
         }
-        let next = committed.updated(answers, &self.config.in_force.pools).add_to(&self.config.in_force);
+        let next = committed.updated(answers, &self.config.running.pools).add_to(&self.config.running);
         let checked = self.data_plane.check(&next, self.config.key).await;
         checked.map_err(|error| format!("{:#}", anyhow::Error::new(error)))
     }
 
     /// Returns what other backends from DNS would change.
     pub(super) fn changes_by_dns(&self, next: &ResolvedBackends) -> Vec<String> {
-        let changes = redirector_config::diff(&self.config.with_resolved(), &next.add_to(&self.config.in_force));
+        let changes = redirector_config::diff(&self.config.with_resolved(), &next.add_to(&self.config.running));
         changes.iter().map(ToString::to_string).collect()
     }
 }

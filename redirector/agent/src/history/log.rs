@@ -35,7 +35,7 @@ fn line(event: &Event) -> Option<(Kind, String)> {
         Event::VipAcquired(vip) => (Kind::Takeover, format!("VIP {vip} acquired")),
         Event::VipReleased(vip) => (Kind::Takeover, format!("VIP {vip} released")),
         Event::VipUnreachable { vip, .. } => (Kind::Takeover, format!("the holder of {vip} does not answer for it")),
-        Event::VipHandedBack(vip) => (Kind::Takeover, format!("this node no longer stands in for {vip}")),
+        Event::VipHandedBack(vip) => (Kind::Takeover, format!("this node is no longer the temporary holder of {vip}")),
 
         Event::BackendsSuspected { backends, .. } => {
             (Kind::Backend, format!("{}: suspected, no path works", summary(backends)))
@@ -47,7 +47,7 @@ fn line(event: &Event) -> Option<(Kind, String)> {
         Event::BackendActivated(backend) => (Kind::Backend, format!("{backend} is the active backend")),
         Event::BackendFenced(backend) => (Kind::Backend, format!("{backend} is no longer active: its connections end")),
         Event::BackendPaused(backend) => {
-            (Kind::Backend, format!("{backend} is no longer active: this node has no majority"))
+            (Kind::Backend, format!("{backend} is no longer active: this node has no quorum"))
         }
         Event::Drain { backend, state } => (Kind::Backend, drain_text(backend, *state)),
         Event::PanicStarted { pool, healthy_percent } => (
@@ -69,7 +69,7 @@ fn line(event: &Event) -> Option<(Kind, String)> {
         }
 
         Event::DrillStarted { duration, .. } => {
-            (Kind::Own, format!("this node is silent for a drill of {}", humantime::format_duration(*duration)))
+            (Kind::Own, format!("this node is unreachable for a drill of {}", humantime::format_duration(*duration)))
         }
         Event::DrillLoss { .. } => (Kind::Own, "the drill has dropped its last packet of a client".into()),
         Event::DrillEnded { .. } => (Kind::Own, "the drill is over: this node answers again".into()),
@@ -122,16 +122,16 @@ fn peer(event: &Event) -> Option<NodeId> {
 /// Returns the fact of an event that is a step from a fault to its repair.
 fn fact(event: &Event) -> Option<Fact> {
     Some(match event {
-        Event::QuorumLost => Fact::new(FactKind::MajorityLost, []),
-        Event::QuorumRestored => Fact::new(FactKind::MajorityBack, []),
+        Event::QuorumLost => Fact::new(FactKind::QuorumLost, []),
+        Event::QuorumRestored => Fact::new(FactKind::QuorumRestored, []),
         Event::Redundant => Fact::new(FactKind::Redundant, []),
         Event::NodeSuspected { node, fault } => detected(Fact::new(FactKind::NodeSuspected, [name(*node)]), fault),
         Event::NodeServing { node, .. } | Event::NodeRemoved(node) => Fact::new(FactKind::NodeBack, [name(*node)]),
         Event::NodeEjected { node, last_seen } => {
-            Fact { silent_ms: last_seen.map_or(0, age_ms), ..Fact::new(FactKind::NodeDown, [name(*node)]) }
+            Fact { unseen_ms: last_seen.map_or(0, age_ms), ..Fact::new(FactKind::NodeDown, [name(*node)]) }
         }
         Event::VipAcquired(vip) => Fact::new(FactKind::VipAcquired, [vip.to_string()]),
-        Event::VipUnreachable { vip, fault } => detected(Fact::new(FactKind::VipSilent, [vip.to_string()]), fault),
+        Event::VipUnreachable { vip, fault } => detected(Fact::new(FactKind::VipUnreachable, [vip.to_string()]), fault),
         Event::VipHandedBack(vip) => Fact::new(FactKind::VipBack, [vip.to_string()]),
         Event::BackendsSuspected { backends, fault } => {
             detected(Fact::new(FactKind::BackendSuspected, backends.clone()), fault)
@@ -140,7 +140,7 @@ fn fact(event: &Event) -> Option<Fact> {
         Event::BackendEjected(backend) => Fact::new(FactKind::BackendDown, [backend.clone()]),
         Event::ServicesDown(services) => {
             let fact = Fact::new(FactKind::ServiceDown, services.keys().cloned());
-            Fact { silent_ms: age_ms(*services.values().min()?), services: fact.subjects.clone(), ..fact }
+            Fact { unseen_ms: age_ms(*services.values().min()?), services: fact.subjects.clone(), ..fact }
         }
         Event::ServicesBack { up, removed } => Fact::new(FactKind::ServiceBack, up.iter().chain(removed).cloned()),
         Event::DrillStarted { node, .. } => Fact::new(FactKind::DrillStarted, [name(*node)]),
@@ -156,7 +156,7 @@ fn fact(event: &Event) -> Option<Fact> {
 
 fn detected(fact: Fact, fault: &Detection) -> Fact {
     let delay_ms = age_ms(fault.detected_at);
-    Fact { services: fault.services.clone(), silent_ms: age_ms(fault.last_seen), delay_ms, ..fact }
+    Fact { services: fault.services.clone(), unseen_ms: age_ms(fault.last_seen), delay_ms, ..fact }
 }
 
 fn age_ms(time: Time) -> u64 {

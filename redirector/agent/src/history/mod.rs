@@ -11,9 +11,9 @@
 mod failover_times;
 #[cfg(test)]
 mod golden;
-mod ledger;
 pub(crate) mod log;
 mod observer;
+mod outage_log;
 mod reader;
 mod store;
 mod takeovers;
@@ -21,8 +21,8 @@ mod takeovers;
 use std::collections::BTreeSet;
 
 pub use failover_times::{FailoverTimes, TimeHistogram};
-pub use ledger::{Ledger, ObservedSpan, OutageCause, RecordedOutage};
 pub(super) use observer::{Observer, services_of_node};
+pub use outage_log::{ObservedSpan, OutageCause, OutageLog, RecordedOutage};
 use redirector_base::event_log::{Fact, Kind};
 use redirector_base::moment::Moment;
 use serde::{Deserialize, Serialize};
@@ -39,9 +39,9 @@ pub struct NodeHistory {
     /// Names of the nodes, backends, services and VIPs that it finds failed now.
     pub failing: BTreeSet<String>,
     /// Whether it reaches a quorum now.
-    pub has_majority: bool,
+    pub has_quorum: bool,
     /// Its outage log: when it observed the services, and when they were down.
-    pub ledger: Ledger,
+    pub outage_log: OutageLog,
 }
 
 /// An event, as other nodes get it.

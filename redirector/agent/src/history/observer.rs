@@ -20,9 +20,9 @@ use redirector_policy::event::{Detection, Event};
 use redirector_policy::state::{ClusterState, LogIndex, ServingState};
 
 use super::NodeHistory;
-use super::ledger::Ledger;
+use super::outage_log::OutageLog;
 use super::reader::EventReader;
-use super::store::{self, LedgerWriter};
+use super::store::{self, OutageLogWriter};
 use super::takeovers::Takeovers;
 use crate::data_dir::DISK;
 use crate::hooks::Hooks;
@@ -44,9 +44,9 @@ const REDUNDANCY_WATCH_MS: u64 = 300_000;
 
 /// What the agent has last seen. All times are uptimes in ms.
 pub(crate) struct Observer {
-    ledger: Ledger,
+    outage_log: OutageLog,
     /// `None` after the end.
-    writer: Option<LedgerWriter>,
+    writer: Option<OutageLogWriter>,
     reader: EventReader,
     hooks: Hooks,
     started_at: u64,
@@ -72,11 +72,11 @@ pub(crate) struct Observer {
 impl Observer {
     /// Reads the outage log, and starts the hooks.
     pub(crate) fn start(config: &Config, breakers: &Breakers, event_log: &EventLog) -> Result<Self> {
-        let mut ledger = store::read(&config.node.data_dir, event_log);
-        ledger.end_span();
-        let writer = LedgerWriter::start(config.node.data_dir.clone(), breakers.breaker("availability", DISK));
+        let mut outage_log = store::read(&config.node.data_dir, event_log);
+        outage_log.end_span();
+        let writer = OutageLogWriter::start(config.node.data_dir.clone(), breakers.breaker("availability", DISK));
         Ok(Self {
-            ledger,
+            outage_log,
             writer: Some(writer.context("cannot start the thread that stores downtime")?),
             reader: EventReader::start(config.node.data_dir.clone())
                 .context("cannot start the thread that reads events")?,
@@ -96,17 +96,17 @@ impl Observer {
     }
 
     /// Adds the events on the disk to a history, and responds with it.
-    pub(crate) fn answer_with_events(&self, history: NodeHistory, answer: Reply) {
-        self.reader.answer(history, answer);
+    pub(crate) fn respond_with_events(&self, history: NodeHistory, response: Reply) {
+        self.reader.respond(history, response);
     }
 
     /// Stores the outage log for the next agent.
     pub(crate) fn end(&mut self) {
-        self.ledger.outages.append(&mut self.takeovers.in_doubt);
+        self.outage_log.outages.append(&mut self.takeovers.in_doubt);
         if self.observed_at.is_some() {
             self.save(Moment::now());
         }
-        self.writer.take().into_iter().for_each(LedgerWriter::end);
+        self.writer.take().into_iter().for_each(OutageLogWriter::end);
     }
 
     /// The outage log as a subscriber.
@@ -117,17 +117,18 @@ impl Observer {
             Event::ServicesDown(services) => {
                 // The spans of the last agent may be near, but this one knows nothing from before it has settled.
                 let settled_at = self.started_at + SETTLING_MS;
-                self.ledger.open(services.iter().map(|(name, at)| (name.clone(), at.as_millis().max(settled_at))), now);
+                self.outage_log
+                    .open(services.iter().map(|(name, at)| (name.clone(), at.as_millis().max(settled_at))), now);
             }
-            Event::ServicesBack { up, removed } => self.ledger.close(&up.iter().chain(removed).cloned().collect()),
+            Event::ServicesBack { up, removed } => self.outage_log.close(&up.iter().chain(removed).cloned().collect()),
             _ => return,
         }
         self.save_at = 0;
     }
 
     fn save(&mut self, now: Moment) {
-        self.ledger.tidy(now);
-        self.writer.iter().for_each(|writer| writer.save(self.ledger.clone()));
+        self.outage_log.tidy(now);
+        self.writer.iter().for_each(|writer| writer.save(self.outage_log.clone()));
         self.save_at = now.uptime_ms + SAVE_INTERVAL_MS;
     }
 }
@@ -157,7 +158,7 @@ impl Agent {
             self.observe_redundancy(now);
             for outage in self.observer.takeovers.confirm(now, self.backends.policy.isolated_at().map(Time::as_millis))
             {
-                self.observer.ledger.outages.push(outage);
+                self.observer.outage_log.outages.push(outage);
                 self.observer.save_at = 0;
             }
             if now.uptime_ms >= self.observer.save_at {
@@ -176,21 +177,21 @@ impl Agent {
     /// Returns what this node remembers, without its events.
     pub(crate) fn history(&self) -> NodeHistory {
         let observer = &self.observer;
-        let silent =
+        let unreachable =
             self.cluster.liveness.controller.peers_in(&[PeerState::Suspect, PeerState::Syncing, PeerState::Unknown]);
-        let own = self.drills.is_away().then_some(self.config.in_force.node.id);
-        let nodes = silent.chain(observer.down_nodes.iter().copied()).chain(own).map(name);
-        let stood_in = observer.takeovers.stood_in.iter().map(IpAddr::to_string);
+        let own = self.drills.is_away().then_some(self.config.running.node.id);
+        let nodes = unreachable.chain(observer.down_nodes.iter().copied()).chain(own).map(name);
+        let held_temporarily = observer.takeovers.held_temporarily.iter().map(IpAddr::to_string);
         NodeHistory {
-            node: name(self.config.in_force.node.id),
+            node: name(self.config.running.node.id),
             now: Moment::now(),
             events: Vec::new(),
             failing: nodes
-                .chain(stood_in)
+                .chain(held_temporarily)
                 .chain(observer.backends.backends.keys().chain(&observer.backends.down_services).cloned())
                 .collect(),
-            has_majority: observer.quorum == Some(true),
-            ledger: observer.ledger.clone(),
+            has_quorum: observer.quorum == Some(true),
+            outage_log: observer.outage_log.clone(),
         }
     }
 
@@ -203,11 +204,11 @@ impl Agent {
         let before = observer.observed_at.replace(now.uptime_ms);
         let down = observer.backends.down_services.iter().map(|service| (service.clone(), now.uptime_ms));
         match before {
-            Some(before) if now.uptime_ms <= before + PAUSE_MS => return observer.ledger.advance(now),
-            Some(_) => observer.ledger.resume(down, now),
+            Some(before) if now.uptime_ms <= before + PAUSE_MS => return observer.outage_log.advance(now),
+            Some(_) => observer.outage_log.resume(down, now),
             None => {
-                observer.ledger.begin_span(now);
-                observer.ledger.open(down, now);
+                observer.outage_log.begin_span(now);
+                observer.outage_log.open(down, now);
             }
         }
         observer.save_at = 0;
@@ -217,7 +218,7 @@ impl Agent {
     }
 
     fn observe_version(&mut self, now: Moment) {
-        let version = self.config.saved.version_in_force();
+        let version = self.config.saved.running_version();
         if self.observer.version.is_some_and(|(known, _)| known == version) {
             return;
         }
@@ -232,9 +233,9 @@ impl Agent {
 
     /// Gives the outage log and the hooks the objects of the running configuration.
     fn publish_present(&mut self, now: Moment) {
-        let services = self.config.in_force.services.iter().map(|service| &service.name);
-        self.observer.ledger.set_services(services, now);
-        if !self.config.in_force.hooks.is_empty() {
+        let services = self.config.running.services.iter().map(|service| &service.name);
+        self.observer.outage_log.set_services(services, now);
+        if !self.config.running.hooks.is_empty() {
             self.observer.hooks.set_present(self.present_state());
         }
     }
@@ -242,10 +243,10 @@ impl Agent {
     /// Returns the state of each object, as the event that leads to it.
     fn present_state(&self) -> Vec<(HookEvent, String)> {
         use HookEvent::*;
-        let (config, observer) = (&self.config.in_force, &self.observer);
+        let (config, observer) = (&self.config.running, &self.observer);
         let mut state = vec![
-            (VersionInstalled, self.config.saved.version_in_force().to_string()),
-            (if observer.quorum == Some(true) { MajorityBack } else { MajorityLost }, String::new()),
+            (VersionInstalled, self.config.saved.running_version().to_string()),
+            (if observer.quorum == Some(true) { QuorumRestored } else { QuorumLost }, String::new()),
         ];
         if let Ok(held) = vip::held(&self.data_plane.maps) {
             let vips = config.vips.iter().filter(|vip| vip.has_holder()).map(|vip| vip.address.address());
@@ -317,9 +318,9 @@ impl Agent {
         if self.observer.observed_at.is_none() {
             return;
         }
-        for &node in down.intersection(&before).filter(|id| **id != self.config.in_force.node.id) {
+        for &node in down.intersection(&before).filter(|id| **id != self.config.running.node.id) {
             let last_seen =
-                suspects.get(&node).map(|_| Time::from_millis(self.cluster.liveness.silence(node).heard_at_ms));
+                suspects.get(&node).map(|_| Time::from_millis(self.cluster.liveness.contact_loss(node).heard_at_ms));
             if let Some(last_seen) = last_seen {
                 self.events.failover_times.committed.record(last_seen.elapsed().as_millis() as u64);
             }
@@ -331,7 +332,7 @@ impl Agent {
         if now.uptime_ms >= self.observer.degraded_until {
             return;
         }
-        let status = self.cluster.consensus_status(self.config.in_force.node.id, &self.config_answer(), &self.view());
+        let status = self.cluster.consensus_status(self.config.running.node.id, &self.config_response(), &self.view());
         if status.is_some_and(|status| status.redundant) {
             self.observer.degraded_until = 0;
             self.events.publish(Event::Redundant);
@@ -343,7 +344,7 @@ impl Agent {
             // The VIP thread has logged it, with the exact time.
             let event = if change.is_held { Event::VipAcquired(change.vip) } else { Event::VipReleased(change.vip) };
             self.events.undelivered.push(event);
-            self.observer.takeovers.observe(change, now, &self.config.in_force, &self.cluster, &mut self.events);
+            self.observer.takeovers.observe(change, now, &self.config.running, &self.cluster, &mut self.events);
         }
     }
 
@@ -351,7 +352,7 @@ impl Agent {
         let present = self.observer.backends.clone();
         let backends = keys_not_in(&present.backends, &before.backends);
         if let Some(last_seen) = backends.iter().filter_map(|backend| self.backend_last_seen(backend)).min() {
-            let services = services_of_backends(&self.config.in_force, &backends);
+            let services = services_of_backends(&self.config.running, &backends);
             let fault = Detection { last_seen, detected_at: Time::now(), services };
             self.events.publish(Event::BackendsSuspected { backends, fault });
         }

@@ -8,10 +8,10 @@ use redirector_base::event_log::{self, Entry, Kind, LoggedEvent};
 use redirector_base::node::name;
 
 use super::{NodeHistory, PastEvent};
-use crate::request::{Answer, Reply, unavailable};
+use crate::request::{AgentResponse, Reply, unavailable};
 
 /// Most requests that wait. Each node of a large cluster may ask at once.
-const QUESTIONS_MAX: usize = 64;
+const REQUESTS_MAX: usize = 64;
 
 /// Kinds of events that may explain a fault.
 const CONTEXT: [Kind; 8] =
@@ -22,21 +22,21 @@ pub(super) struct EventReader(Sender<(NodeHistory, Reply)>);
 
 impl EventReader {
     pub(super) fn start(data: PathBuf) -> io::Result<Self> {
-        let (questions, waiting) = bounded::<(NodeHistory, Reply)>(QUESTIONS_MAX);
+        let (requests, waiting) = bounded::<(NodeHistory, Reply)>(REQUESTS_MAX);
         thread::Builder::new().name("history".to_owned()).spawn(move || {
             for (history, reply) in waiting.iter().filter(|(_, reply)| !reply.is_closed()) {
                 // The client may have disconnected.
                 let _ = reply.send(match read_events(&data) {
-                    Ok(events) => Answer::History { history: Box::new(NodeHistory { events, ..history }) },
+                    Ok(events) => AgentResponse::History { history: Box::new(NodeHistory { events, ..history }) },
                     Err(error) => unavailable(&format!("cannot read the event log in {}: {error}", data.display())),
                 });
             }
         })?;
-        Ok(Self(questions))
+        Ok(Self(requests))
     }
 
     /// Has the events added to a history. Never blocks.
-    pub(super) fn answer(&self, history: NodeHistory, reply: Reply) {
+    pub(super) fn respond(&self, history: NodeHistory, reply: Reply) {
         // If the queue is full, the client learns that the agent is busy.
         let _ = self.0.try_send((history, reply));
     }

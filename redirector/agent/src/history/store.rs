@@ -10,7 +10,7 @@ use redirector_base::breaker::Breaker;
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::file;
 
-use super::ledger::Ledger;
+use super::outage_log::OutageLog;
 
 pub(super) const FILE: &str = "availability.json";
 const FORMAT: &str = "1";
@@ -22,10 +22,10 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const END_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Reads the outage log in a data directory. If it cannot be used, the time that it covered is unknown.
-pub(super) fn read(data: &Path, event_log: &EventLog) -> Ledger {
+pub(super) fn read(data: &Path, event_log: &EventLog) -> OutageLog {
     let why = match fs::read_to_string(data.join(FILE)).map(|text| file::open(FORMAT, &text)) {
-        Ok(Some(ledger)) => return ledger,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ledger::default(),
+        Ok(Some(outage_log)) => return outage_log,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return OutageLog::default(),
         Ok(None) => "it is damaged".to_owned(),
         Err(error) => error.to_string(),
     };
@@ -34,32 +34,32 @@ pub(super) fn read(data: &Path, event_log: &EventLog) -> Ledger {
         None,
         format!("cannot read {FILE}, so this node's earlier downtime is unknown: {why}"),
     );
-    Ledger::default()
+    OutageLog::default()
 }
 
 /// Writes an outage log, and returns when it is on disk.
-pub(super) fn write(data: &Path, ledger: &Ledger) -> io::Result<()> {
-    file::replace(&data.join(FILE), file::seal(FORMAT, ledger)?.as_bytes(), file::SECRET)
+pub(super) fn write(data: &Path, outage_log: &OutageLog) -> io::Result<()> {
+    file::replace(&data.join(FILE), file::seal(FORMAT, outage_log)?.as_bytes(), file::SECRET)
 }
 
 /// Passes outage logs to the thread.
-pub(super) struct LedgerWriter {
-    next: Sender<Ledger>,
+pub(super) struct OutageLogWriter {
+    next: Sender<OutageLog>,
     /// Takes back an outage log that still waits.
-    waiting: Receiver<Ledger>,
+    waiting: Receiver<OutageLog>,
     /// Closes when the thread has ended.
     ended: Receiver<()>,
 }
 
-impl LedgerWriter {
+impl OutageLogWriter {
     pub(super) fn start(data: PathBuf, breaker: Arc<Breaker>) -> io::Result<Self> {
-        let ((next, waiting), (running, ended)) = (bounded::<Ledger>(1), bounded(0));
-        let ledgers = waiting.clone();
+        let ((next, waiting), (running, ended)) = (bounded::<OutageLog>(1), bounded(0));
+        let outage_logs = waiting.clone();
         thread::Builder::new().name("availability".to_owned()).spawn(move || {
             let _running = running;
-            for ledger in &ledgers {
+            for outage_log in &outage_logs {
                 // The circuit breaker logs failures.
-                while breaker.call(|| write(&data, &ledger)).is_err() && ledgers.is_empty() {
+                while breaker.call(|| write(&data, &outage_log)).is_err() && outage_logs.is_empty() {
                     thread::sleep(RETRY_PAUSE);
                 }
             }
@@ -68,10 +68,10 @@ impl LedgerWriter {
     }
 
     /// Has an outage log written instead of one that still waits. Never blocks.
-    pub(super) fn save(&self, ledger: Ledger) {
+    pub(super) fn save(&self, outage_log: OutageLog) {
         let _ = self.waiting.try_recv();
         // There is room now, since nobody else sends.
-        let _ = self.next.try_send(ledger);
+        let _ = self.next.try_send(outage_log);
     }
 
     /// Waits a short time until the last outage log is on disk.

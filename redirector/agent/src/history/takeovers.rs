@@ -8,12 +8,12 @@ use redirector_base::moment::Moment;
 use redirector_base::node::NodeId;
 use redirector_config::{Config, Prefix};
 use redirector_policy::event::{Detection, Event};
-use redirector_policy::vip::watch::SILENT_AFTER;
+use redirector_policy::vip::watch::UNREACHABLE_AFTER;
 
-use super::ledger::{OutageCause, RecordedOutage};
+use super::outage_log::{OutageCause, RecordedOutage};
 use crate::events::EventRecorder;
 use crate::member::Cluster;
-use crate::member::heartbeats::Silence;
+use crate::member::heartbeats::ContactLoss;
 use crate::vip::HolderChange;
 
 /// A takeover later than this after the holder's last heartbeat has another cause, in ms.
@@ -27,7 +27,7 @@ pub(super) struct Takeovers {
     /// Outages that this node has ended, and is not sure about yet.
     pub(super) in_doubt: Vec<RecordedOutage>,
     /// VIPs that it took since their holder did not answer for them.
-    pub(super) stood_in: BTreeSet<IpAddr>,
+    pub(super) held_temporarily: BTreeSet<IpAddr>,
 }
 
 impl Takeovers {
@@ -40,70 +40,75 @@ impl Takeovers {
         cluster: &Cluster,
         events: &mut EventRecorder,
     ) {
-        let HolderChange { vip, is_held, is_stand_in, at_ms, .. } = change;
+        let HolderChange { vip, is_held, is_temporary_holder, at_ms, .. } = change;
         if !is_held {
-            if self.stood_in.remove(&vip) {
+            if self.held_temporarily.remove(&vip) {
                 events.publish(Event::VipHandedBack(vip));
             }
             return;
         }
-        let unanswered =
-            Silence { heard_at_ms: at_ms.saturating_sub(SILENT_AFTER.as_millis() as u64), suspected_at_ms: at_ms };
-        let Some(silence) = silence_of_holder(&change, config, cluster).or(is_stand_in.then_some(unanswered)) else {
+        let unanswered = ContactLoss {
+            heard_at_ms: at_ms.saturating_sub(UNREACHABLE_AFTER.as_millis() as u64),
+            suspected_at_ms: at_ms,
+        };
+        let Some(contact_loss) =
+            contact_loss_of_holder(&change, config, cluster).or(is_temporary_holder.then_some(unanswered))
+        else {
             return;
         };
         let services = config.services.iter().filter(|service| service.vip == Prefix::from(vip));
         let services: Vec<String> = services.map(|service| service.name.clone()).collect();
-        let length_ms = at_ms - silence.heard_at_ms;
+        let length_ms = at_ms - contact_loss.heard_at_ms;
         events.failover_times.vip_acquired.record(length_ms);
         self.in_doubt.push(RecordedOutage {
-            start: now.at_uptime(silence.heard_at_ms),
+            start: now.at_uptime(contact_loss.heard_at_ms),
             length_ms,
-            detect_ms: silence.detect_ms().min(length_ms),
+            detect_ms: contact_loss.detect_ms().min(length_ms),
             is_open: false,
             cause: OutageCause::NoHolder,
             services: services.iter().cloned().collect(),
         });
-        if is_stand_in {
-            self.stood_in.insert(vip);
+        if is_temporary_holder {
+            self.held_temporarily.insert(vip);
             // The suspicion comes before the takeover in a timeline.
             let detected_at = Time::from_millis(at_ms.saturating_sub(1));
-            let fault = Detection { last_seen: Time::from_millis(silence.heard_at_ms), detected_at, services };
+            let fault = Detection { last_seen: Time::from_millis(contact_loss.heard_at_ms), detected_at, services };
             events.publish(Event::VipUnreachable { vip, fault });
         }
     }
 
     /// Returns the outages that are sure now. If this node has reached no backend since, the fault was its own, and the
     /// holder has kept serving.
-    pub(super) fn confirm(&mut self, now: Moment, cut_off_at_ms: Option<u64>) -> Vec<RecordedOutage> {
+    pub(super) fn confirm(&mut self, now: Moment, isolated_at_ms: Option<u64>) -> Vec<RecordedOutage> {
         let due = self.in_doubt.extract_if(.., |one| now.uptime_ms >= one.start.uptime_ms + one.length_ms + DOUBT_MS);
-        due.filter(|outage| cut_off_at_ms.is_none_or(|at| at < outage.start.uptime_ms)).collect()
+        due.filter(|outage| isolated_at_ms.is_none_or(|at| at < outage.start.uptime_ms)).collect()
     }
 }
 
 /// Returns how the last holder became unreachable. The votes of the others may move a VIP before this node suspects its
 /// holder, so half a timeout is enough.
-fn silence_of_holder(change: &HolderChange, config: &Config, cluster: &Cluster) -> Option<Silence> {
+fn contact_loss_of_holder(change: &HolderChange, config: &Config, cluster: &Cluster) -> Option<ContactLoss> {
     let ranks = cluster.followed()?.vips.get(&change.vip.to_string())?;
     let ahead = ranks.iter().take_while(|node| **node != config.node.id);
     let half_timeout_ms = cluster.liveness.controller.timeout().as_millis() as u64 / 2;
-    last_silence(change, ahead.map(|node| (*node, cluster.liveness.silence(*node))), half_timeout_ms)
+    last_contact_loss(change, ahead.map(|node| (*node, cluster.liveness.contact_loss(*node))), half_timeout_ms)
 }
 
 /// Returns the latest loss of contact among the nodes `ahead` of this one, if all were unreachable for `least_ms` at
 /// the takeover.
-fn last_silence(
+fn last_contact_loss(
     change: &HolderChange,
-    ahead: impl Iterator<Item = (NodeId, Silence)>,
+    ahead: impl Iterator<Item = (NodeId, ContactLoss)>,
     least_ms: u64,
-) -> Option<Silence> {
-    let silent_ms = |silence: &Silence| change.at_ms.saturating_sub(silence.heard_at_ms);
+) -> Option<ContactLoss> {
+    let unseen_ms = |contact_loss: &ContactLoss| change.at_ms.saturating_sub(contact_loss.heard_at_ms);
     // A node without an agent replies, but takes no VIP over. Its agent may be back by now.
-    let is_passed_over =
-        |(node, silence): &(NodeId, Silence)| change.without_agent.is_alive(node.0) && silent_ms(silence) < least_ms;
-    let silences = ahead.filter(|node| !is_passed_over(node)).map(|(_, silence)| silence);
-    let last = silences.max_by_key(|silence| silence.heard_at_ms)?;
-    (least_ms..=TAKEOVER_MAX_MS).contains(&silent_ms(&last)).then_some(last)
+    let is_passed_over = |(node, contact_loss): &(NodeId, ContactLoss)| {
+        change.without_agent.is_alive(node.0) && unseen_ms(contact_loss) < least_ms
+    };
+    let contact_losses = ahead.filter(|node| !is_passed_over(node)).map(|(_, contact_loss)| contact_loss);
+    let last = contact_losses.max_by_key(|contact_loss| contact_loss.heard_at_ms)?;
+    (least_ms..=TAKEOVER_MAX_MS).contains(&unseen_ms(&last)).then_some(last)
 }
 
 #[cfg(test)]
@@ -113,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn takeover_ends_an_outage_if_all_better_nodes_are_silent_or_without_an_agent() {
+    fn takeover_ends_an_outage_if_all_better_nodes_are_unreachable_or_without_an_agent() {
         for (label, heard_at_ms, inactive_agent, expected) in [
             ("both have died", [9000, 9400], None, Some(9400)),
             ("the second hands over", [9400, 10_020], None, None),
@@ -123,10 +128,10 @@ mod tests {
             let mut without_agent = AliveNodes::default();
             inactive_agent.into_iter().for_each(|node| without_agent.set(node, true));
             let vip = IpAddr::from([192, 0, 2, 1]);
-            let change = HolderChange { vip, is_held: true, is_stand_in: false, without_agent, at_ms: 10_000 };
-            let silences = heard_at_ms.map(|heard_at_ms| Silence { heard_at_ms, suspected_at_ms: 10_000 });
-            let last = last_silence(&change, [NodeId(1), NodeId(2)].into_iter().zip(silences), 300);
-            assert_eq!(last.map(|silence| silence.heard_at_ms), expected, "{label}");
+            let change = HolderChange { vip, is_held: true, is_temporary_holder: false, without_agent, at_ms: 10_000 };
+            let contact_losses = heard_at_ms.map(|heard_at_ms| ContactLoss { heard_at_ms, suspected_at_ms: 10_000 });
+            let last = last_contact_loss(&change, [NodeId(1), NodeId(2)].into_iter().zip(contact_losses), 300);
+            assert_eq!(last.map(|contact_loss| contact_loss.heard_at_ms), expected, "{label}");
         }
     }
 }

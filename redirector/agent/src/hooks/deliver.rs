@@ -100,7 +100,7 @@ async fn send(
     let mut tasks = JoinSet::new();
     tasks.spawn(connection);
     let status = sender.send_request(request).await?.status();
-    ensure!(status.is_success(), "the server answered with status {status}");
+    ensure!(status.is_success(), "the server responded with status {status}");
     Ok(())
 }
 

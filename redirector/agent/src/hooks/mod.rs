@@ -88,8 +88,8 @@ impl Hooks {
     pub(super) fn handle(&self, event: &Event) {
         match event {
             Event::VersionInstalled(version) => self.notify(HookEvent::VersionInstalled, [version.to_string()]),
-            Event::QuorumLost => self.notify(HookEvent::MajorityLost, [String::new()]),
-            Event::QuorumRestored => self.notify(HookEvent::MajorityBack, [String::new()]),
+            Event::QuorumLost => self.notify(HookEvent::QuorumLost, [String::new()]),
+            Event::QuorumRestored => self.notify(HookEvent::QuorumRestored, [String::new()]),
             Event::NodeDown(node) => self.notify(HookEvent::NodeDown, [name(*node)]),
             Event::NodeUp(node) => self.notify(HookEvent::NodeUp, [name(*node)]),
             Event::VipAcquired(vip) => self.notify(HookEvent::VipAcquired, [vip.to_string()]),

@@ -33,7 +33,7 @@ fn object(notice: &Notice) -> Object {
         NodeUp | NodeDown => NodeUp,
         BackendUp | BackendDown => BackendUp,
         ServiceUp | ServiceDown => ServiceUp,
-        MajorityBack | MajorityLost => MajorityBack,
+        QuorumRestored | QuorumLost => QuorumRestored,
         VersionInstalled => return (VersionInstalled, String::new()),
     };
     (good, notice.subject.clone())

@@ -23,7 +23,7 @@ use redirector_config::{Config, ConfigVersion, ObjectEdit};
 use redirector_policy::access::KeyHash;
 use redirector_policy::state::{ClusterState, Command};
 use redirector_transport::join;
-use redirector_transport::join::{JoinAnswer, JoinRequest, NodeWelcome, REQUEST_BYTES_MAX, Welcome};
+use redirector_transport::join::{JoinRequest, JoinResponse, NodeWelcome, REQUEST_BYTES_MAX, Welcome};
 use redirector_transport::pki::{self, Authority, MemberRole, NodeName, Token};
 use redirector_transport::quic::Transport;
 use refusals::Refusals;
@@ -32,7 +32,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
-use super::request::{Answer, Handle, Request, Status};
+use super::request::{AgentResponse, Handle, Request, Status};
 
 /// Most connections at a time. It exceeds what [`ACCEPT_PAUSE`] lets in during [`REQUEST_TIMEOUT`], so idle connections
 /// cannot take all places.
@@ -198,8 +198,9 @@ impl Server {
                 );
             }
         })?;
-        let answer: JoinAnswer = self.answer(&authority, source, &request).await.map_err(|error| format!("{error:#}"));
-        match &answer {
+        let response: JoinResponse =
+            self.respond(&authority, source, &request).await.map_err(|error| format!("{error:#}"));
+        match &response {
             Ok(Welcome { id, .. }) => {
                 let what = format!("the host at {source} has got the certificate of {} {id}", request.role);
                 tracing::info!("{what}");
@@ -208,7 +209,7 @@ impl Server {
             // Further lines may quote the configuration, which not all readers of events may see.
             Err(why) => self.note_refusal(source, why.lines().next().unwrap_or_default()),
         }
-        Ok(join::within(SEND_TIMEOUT, join::send(&mut stream, &answer)).await?)
+        Ok(join::within(SEND_TIMEOUT, join::send(&mut stream, &response)).await?)
     }
 
     fn refusals(&self) -> MutexGuard<'_, Refusals> {
@@ -223,7 +224,7 @@ impl Server {
     }
 
     /// Checks the join token, and makes the host a member unless it is one.
-    async fn answer(&self, authority: &Authority, source: IpAddr, request: &JoinRequest) -> Result<Welcome> {
+    async fn respond(&self, authority: &Authority, source: IpAddr, request: &JoinRequest) -> Result<Welcome> {
         let is_blocked = self.refusals().is_blocked(source, Time::now());
         ensure!(!is_blocked, "too many attempts from {source} were refused: try again in a minute");
         let token: Token = request.token.parse()?;
@@ -299,7 +300,7 @@ impl Server {
 
     async fn configuration(&self) -> Result<(ConfigVersion, String)> {
         match self.agent.ask(Request::Get { status: Status::Configuration }, String::new()).await {
-            Answer::Configuration { version, text } => Ok((version, text)),
+            AgentResponse::Configuration { version, text } => Ok((version, text)),
             _ => bail!("the agent is stopping: try again"),
         }
     }
@@ -329,7 +330,7 @@ impl Server {
     /// Asks for the new member. It also succeeds if a later attempt may work: the caller reads the configuration again.
     async fn commit(&self, edit: ObjectEdit, version: ConfigVersion, source: IpAddr, deadline: Time) -> Result<()> {
         let request = Request::Edit { edits: vec![edit], expect: Some(version), force: false };
-        if let Answer::Rejected { reason, present, is_unsure, is_temporary } =
+        if let AgentResponse::Rejected { reason, present, is_unsure, is_temporary } =
             self.agent.ask(request, format!("a join from {source}")).await
         {
             let may_work_later = present.is_some() || is_unsure || is_temporary;

@@ -113,7 +113,7 @@ pub fn machine(config: &Config, incarnation: u64, seed: u128) -> node::RaftConfi
 pub fn timeouts(config: &Config) -> PlannerTimeouts {
     PlannerTimeouts {
         down: config.liveness.down_after,
-        silent: config.liveness.agent_down_after,
+        agent_down: config.liveness.agent_down_after,
         ..PlannerTimeouts::default()
     }
 }

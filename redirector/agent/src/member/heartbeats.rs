@@ -40,7 +40,7 @@ pub(crate) struct Liveness {
     pub(crate) controller: LivenessController,
     pub(crate) paths: Paths,
     /// The peers that serve although their agent is inactive, for tasks that wait for responses.
-    pub(super) silent_agents: watch::Sender<BTreeSet<NodeId>>,
+    pub(super) unreachable_agents: watch::Sender<BTreeSet<NodeId>>,
     /// The thread that runs BFD sessions, if any is configured.
     speaker: Option<Speaker>,
     event_log: EventLog,
@@ -51,12 +51,12 @@ pub(crate) struct Liveness {
 
 /// How a peer became unreachable, by the monotonic clock.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Silence {
+pub(crate) struct ContactLoss {
     pub(crate) heard_at_ms: u64,
     pub(crate) suspected_at_ms: u64,
 }
 
-impl Silence {
+impl ContactLoss {
     /// Returns the time from the last heartbeat to the suspicion.
     pub(crate) fn detect_ms(self) -> u64 {
         self.suspected_at_ms.saturating_sub(self.heard_at_ms)
@@ -134,7 +134,7 @@ impl Liveness {
             sender,
             controller: LivenessController::new(config.node.id),
             paths,
-            silent_agents: watch::Sender::default(),
+            unreachable_agents: watch::Sender::default(),
             speaker: None,
             event_log: event_log.clone(),
             started: Time::now(),
@@ -198,13 +198,13 @@ impl Liveness {
     }
 
     /// Returns when a suspect peer was last heard, and when the timer suspected it.
-    pub(crate) fn silence(&self, node: NodeId) -> Silence {
+    pub(crate) fn contact_loss(&self, node: NodeId) -> ContactLoss {
         let links = self.controller.links().iter().filter(|(peer, _)| *peer == node);
         let heard_at = links.map(|(_, interface)| self.maps.heard(node, *interface).at.load()).max().unwrap_or(0);
         // The timer does not suspect a peer that becomes unreachable while it syncs. Its latch is older then.
         let suspected_at = Some(self.maps.latch(node).at.load()).filter(|at| *at >= heard_at).unwrap_or_else(now);
         let heard_at = if heard_at == 0 { suspected_at } else { heard_at };
-        Silence { heard_at_ms: heard_at / 1_000_000, suspected_at_ms: suspected_at / 1_000_000 }
+        ContactLoss { heard_at_ms: heard_at / 1_000_000, suspected_at_ms: suspected_at / 1_000_000 }
     }
 
     /// Returns the alive peers and their incarnations.
@@ -270,7 +270,7 @@ impl Liveness {
     ) -> Option<NodeReport> {
         self.paths.step();
         let report = tick::run_tick(&mut self.controller, &self.maps, desired, flow_sync, reconciler, Time::now());
-        self.silent_agents.send_replace(self.controller.peers_in(&[PeerState::AgentSilent]).collect());
+        self.unreachable_agents.send_replace(self.controller.peers_in(&[PeerState::AgentUnreachable]).collect());
         report
     }
 

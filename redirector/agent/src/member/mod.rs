@@ -37,7 +37,7 @@ use tokio::sync::watch;
 use super::change::active::ActiveConfig;
 use super::change::confirm::limit_wait;
 use super::change::outcome::{ApplyError, PendingChange};
-use super::change::preflight::{ConfigAnswer, ConfigPeers, INSTALL_TIMEOUT, PeerVersions};
+use super::change::preflight::{ConfigPeers, ConfigResponse, INSTALL_TIMEOUT, PeerVersions};
 use super::events::EventRecorder;
 use super::host::HostHealth;
 use super::reconcile::installer::DataPlane;
@@ -69,12 +69,12 @@ impl Cluster {
         host: &HostHealth,
         event_log: &EventLog,
     ) -> Result<Self> {
-        let (in_force, directory) = (&config.in_force, &data_plane.directory);
+        let (running, directory) = (&config.running, &data_plane.directory);
         let keys = config.heartbeat_keys();
-        let liveness = Liveness::start(directory, in_force, &keys, &data_plane.desired, &host.breakers, event_log)?;
-        load::start_timer(&mut load::open(directory, in_force, 0)?)?;
+        let liveness = Liveness::start(directory, running, &keys, &data_plane.desired, &host.breakers, event_log)?;
+        load::start_timer(&mut load::open(directory, running, 0)?)?;
         let mut busy_port = None;
-        let (mut messaging, problem) = match PeerMessaging::start(in_force, directory) {
+        let (mut messaging, problem) = match PeerMessaging::start(running, directory) {
             Ok(messaging) => (messaging, None),
             Err(error) => {
                 tracing::error!("cannot talk to other agents: {error:#}");
@@ -87,7 +87,7 @@ impl Cluster {
             }
         };
         let version = if config.saved.is_committed { config.saved.version } else { ConfigVersion::NONE };
-        let consensus = ConsensusClient::start(in_force, messaging.as_mut(), &liveness, version, host.disk.clone())
+        let consensus = ConsensusClient::start(running, messaging.as_mut(), &liveness, version, host.disk.clone())
             .map_err(|error| format!("this node takes no part in the cluster: {error:#}"))
             .inspect_err(|problem| tracing::error!("{problem}"));
         let problem = problem.or(consensus.as_ref().err().cloned());
@@ -141,7 +141,7 @@ impl Cluster {
     /// change back.
     ///
     /// # Errors
-    /// [`ApplyError::LosesMajority`] if the change removes a voter, and at least half of the others are unreachable.
+    /// [`ApplyError::LosesQuorum`] if the change removes a voter, and at least half of the others are unreachable.
     pub(super) fn check_remaining_voters(&self, next: &Config) -> Result<(), ApplyError> {
         let (Some(consensus), Some(state)) = (&self.consensus, self.state()) else { return Ok(()) };
         if !consensus.overview().status.has_quorum {
@@ -150,14 +150,14 @@ impl Cluster {
         }
         let staying: Vec<NodeId> = state.voters().filter(|id| next.voters().any(|(next, _)| next == *id)).collect();
         let (transport, alive) = (consensus.transport(), self.liveness.maps.alive());
-        let answers = |id: NodeId| {
+        let responds = |id: NodeId| {
             let is_connected = transport.peers.get(&id).is_some_and(|peer| peer.connected);
             id == next.node.id || is_connected && (alive.is_alive(id.0) || !state.is_node(id))
         };
-        let silent: Vec<String> = staying.iter().filter(|id| !answers(**id)).map(|id| name(*id)).collect();
+        let unreachable: Vec<String> = staying.iter().filter(|id| !responds(**id)).map(|id| name(*id)).collect();
         let removes_any = staying.len() < state.voters().count();
-        if removes_any && !silent.is_empty() && silent.len() * 2 >= staying.len() {
-            return Err(ApplyError::LosesMajority(silent.join(" and ")));
+        if removes_any && !unreachable.is_empty() && unreachable.len() * 2 >= staying.len() {
+            return Err(ApplyError::LosesQuorum(unreachable.join(" and ")));
         }
         Ok(())
     }
@@ -249,12 +249,12 @@ impl Cluster {
     /// # Errors
     /// The heartbeat configuration cannot be written, or checks of backends cannot start.
     pub(crate) fn configure(&mut self, config: &ActiveConfig, desired: &DesiredTables) -> Result<()> {
-        self.connect_members(&config.in_force);
+        self.connect_members(&config.running);
         if let Some(messaging) = &mut self.messaging {
             messaging.configure();
         }
         // Last, since flow sync must know the new tables also if this fails.
-        self.liveness.configure(&config.in_force, &config.heartbeat_keys(), desired)
+        self.liveness.configure(&config.running, &config.heartbeat_keys(), desired)
     }
 
     /// Connects to all members, and closes the connections to nodes that have left.
@@ -306,12 +306,12 @@ impl Cluster {
         };
         let decisions = self.decisions();
         let install_timeout = limit_wait(INSTALL_TIMEOUT, next.confirm_within);
-        let (silent_agents, dead) = (self.liveness.silent_agents.subscribe(), BTreeSet::new());
+        let (unreachable_agents, dead) = (self.liveness.unreachable_agents.subscribe(), BTreeSet::new());
         Some(ConfigPeers {
             transport,
             nodes,
             down,
-            silent_agents,
+            unreachable_agents,
             dead,
             removes_voter,
             leaving,
@@ -322,7 +322,7 @@ impl Cluster {
 
     /// Asks the other nodes regularly which version they use.
     pub(super) fn update_peer_versions(&mut self, config: &Config, event_log: &EventLog) {
-        self.peer_versions.take_answers(event_log);
+        self.peer_versions.take_responses(event_log);
         if self.peer_versions.is_due()
             && let Some(peers) = self.config_peers(config)
         {
@@ -334,13 +334,13 @@ impl Cluster {
     pub(crate) fn consensus_status(
         &self,
         me: NodeId,
-        own: &ConfigAnswer,
+        own: &ConfigResponse,
         view: &ClusterLiveness,
     ) -> Option<ConsensusStatus> {
         let alive = self.liveness.maps.alive();
         let delivered = self.messaging.as_ref().and_then(|messaging| messaging.delivered());
-        let answer = |id| if id == me { Some(own) } else { self.peer_versions.of(id) };
-        let can_vote = |id| answer(id).is_none_or(|answer| !answer.cannot_vote);
+        let response = |id| if id == me { Some(own) } else { self.peer_versions.of(id) };
+        let can_vote = |id| response(id).is_none_or(|response| !response.cannot_vote);
         let is_alive = |id: NodeId| id == me || alive.is_alive(id.0);
         let Some(consensus) = &self.consensus else {
             return self
@@ -349,24 +349,24 @@ impl Cluster {
                 .map(|problem| ConsensusStatus { problem: Some(problem), ..Default::default() });
         };
         let mut status = consensus.status(is_alive, delivered.as_ref(), can_vote);
-        let lacks_copies = |id| is_alive(id) && answer(id).is_some_and(|answer| answer.has_unsynced_flows);
+        let lacks_copies = |id| is_alive(id) && response(id).is_some_and(|response| response.has_unsynced_flows);
         status.flows_in_sync &= !status.members.iter().any(|member| lacks_copies(member.node));
         status.redundant &= status.flows_in_sync;
         // The committed state follows some seconds later.
-        let troubled = [PeerState::Suspect, PeerState::AgentSilent];
+        let troubled = [PeerState::Suspect, PeerState::AgentUnreachable];
         let is_up = |id: NodeId| status.members.iter().any(|member| member.node == id && member.state == "up");
         status.redundant &= !self.liveness.controller.peers_in(&troubled).any(is_up);
         for node in status.members.iter().map(|member| member.node).filter(|id| is_alive(*id)) {
-            let suspects = answer(node).into_iter().flat_map(|answer| &answer.suspects);
+            let suspects = response(node).into_iter().flat_map(|response| &response.suspects);
             let suspects = suspects.filter(|id| **id != node && is_alive(**id));
             status.broken_pairs.extend(suspects.map(|suspect| (name(node), name(*suspect))));
-            let failures = answer(node).into_iter().flat_map(|answer| &answer.half_failures);
-            status.half_failures.extend(failures.map(|failure| format!("{} {failure}", name(node))));
+            let failures = response(node).into_iter().flat_map(|response| &response.partial_failures);
+            status.partial_failures.extend(failures.map(|failure| format!("{} {failure}", name(node))));
         }
         if let Some(state) = self.state().filter(|state| state.members.len() > 1) {
             status.single_points_of_failure = redundancy::single_points_of_failure(&state, view, me);
         }
-        status.redundant &= status.half_failures.is_empty() && status.single_points_of_failure.is_empty();
+        status.redundant &= status.partial_failures.is_empty() && status.single_points_of_failure.is_empty();
         // Its heartbeats show a peer's cluster even if its agent cannot be reached.
         let begun = self.begun_peers().into_iter().map(name).filter(|_| status.version == ConfigVersion::NONE);
         status.rivals.extend(begun);
@@ -377,8 +377,8 @@ impl Cluster {
             status.disk_problem.clone_from(&own.problem);
         }
         for member in &mut status.members {
-            member.config_version = answer(member.node).map(|answer| answer.version);
-            member.problem = answer(member.node).and_then(|answer| answer.problem.clone());
+            member.config_version = response(member.node).map(|response| response.version);
+            member.problem = response(member.node).and_then(|response| response.problem.clone());
         }
         status.redundant &=
             status.broken_pairs.is_empty() && status.members.iter().all(|member| member.problem.is_none());

@@ -78,7 +78,7 @@ pub(crate) struct Progress {
     /// Version of the configuration that it has applied completely, including new backends. 0 if there is none.
     version: ConfigVersion,
     /// Version of the running configuration.
-    in_force: ConfigVersion,
+    running_version: ConfigVersion,
     /// Why it could not apply the next one.
     problem: Option<String>,
 }
@@ -94,13 +94,13 @@ pub(crate) struct Proposal {
 }
 
 impl ConsensusClient {
-    /// Starts consensus on this node. `in_force` is the version of the running configuration; 0 if it was not
+    /// Starts consensus on this node. `running_version` is the version of the running configuration; 0 if it was not
     /// committed.
     pub(crate) fn start(
         config: &Config,
         messaging: Option<&mut PeerMessaging>,
         liveness: &Liveness,
-        in_force: ConfigVersion,
+        running_version: ConfigVersion,
         disk: Arc<Breaker>,
     ) -> Result<Self> {
         let peers = messaging.and_then(PeerMessaging::take_consensus_inbox);
@@ -110,14 +110,15 @@ impl ConsensusClient {
             .map_err(|error| anyhow::anyhow!("cannot get random bytes from the kernel: {error}"))?;
         let incarnation = liveness.incarnation()?;
         let machine = commands::machine(config, incarnation, u128::from_le_bytes(seed));
-        let (timeouts, planner) = (commands::timeouts(config), commands::planner(config, in_force));
+        let (timeouts, planner) = (commands::timeouts(config), commands::planner(config, running_version));
         let file = config.node.data_dir.join("raft.redb");
         let settings = ConsensusSettings { machine, file, breaker: disk, timeouts, planner };
         std::fs::create_dir_all(&config.node.data_dir)?;
         let handle = driver::start(settings, peers)?;
         let state = handle.state();
         let known = Some(state.borrow().clone()).filter(|_| handle.overview().borrow().status.role != Role::Unread);
-        let reconciler = Reconciler::new(config.node.id, incarnation, known.as_deref(), liveness.applied(), in_force);
+        let reconciler =
+            Reconciler::new(config.node.id, incarnation, known.as_deref(), liveness.applied(), running_version);
         let events = handle.events();
         let groups = transport.as_ref().map(|transport| Groups::start(transport, handle.clone()));
         Ok(Self {
@@ -158,7 +159,7 @@ impl ConsensusClient {
     }
 
     /// Returns whether this node is part of a quorum that can commit.
-    pub(crate) fn has_majority(&self) -> bool {
+    pub(crate) fn has_quorum(&self) -> bool {
         self.handle.can_commit()
     }
 
@@ -188,7 +189,7 @@ impl ConsensusClient {
             None => (self.reconciler.followed().is_some() || counters.given_up > 0, false),
             // While its disk fails, a node without peers commits changes that its next start does not find.
             Some(state) if is_alone && status.role == Role::Leader && status.applied == status.last => {
-                let lacks_config = state.config.version < self.reconciler.in_force();
+                let lacks_config = state.config.version < self.reconciler.running_version();
                 (lacks_config || status.applied < self.reconciler.installed(), lacks_config)
             }
             Some(_) => (false, false),
@@ -207,10 +208,10 @@ impl ConsensusClient {
 
     /// Responds to clients whose change this node has applied completely. `problem` says why it could not apply one.
     pub(crate) fn publish_progress(&self, problem: Option<&String>) {
-        let (done, in_force) = (self.reconciler.done(), self.reconciler.in_force());
+        let (done, running_version) = (self.reconciler.done(), self.reconciler.running_version());
         self.progress.send_modify(|progress| {
             progress.version = done.unwrap_or(progress.version);
-            progress.in_force = in_force;
+            progress.running_version = running_version;
             progress.problem = problem.cloned();
         });
     }
@@ -262,13 +263,13 @@ impl ConsensusClient {
     }
 
     /// Waits for the running configuration, which this node may still be applying.
-    pub(crate) fn in_force(&self) -> Proposal {
+    pub(crate) fn running_version(&self) -> Proposal {
         self.proposal(None)
     }
 
     /// Proposes a command. Without one, it only waits for the running configuration.
     pub(crate) fn proposal(&self, command: Option<Command>) -> Proposal {
-        let (handle, version) = (self.handle.clone(), self.reconciler.in_force());
+        let (handle, version) = (self.handle.clone(), self.reconciler.running_version());
         Proposal { handle, command, version, progress: self.progress.subscribe(), apply_timeout: APPLY_TIMEOUT }
     }
 
@@ -315,7 +316,7 @@ impl ConsensusClient {
 
     /// Applies the list of possible members and the planner's settings. The leader also corrects the members' weights.
     pub(crate) fn configure(&self, config: &Config) {
-        self.handle.configure(commands::planner(config, self.reconciler.in_force()));
+        self.handle.configure(commands::planner(config, self.reconciler.running_version()));
         let Some(state) = self.state().filter(|_| self.handle.overview().borrow().status.role == Role::Leader) else {
             return;
         };
@@ -393,12 +394,12 @@ impl Proposal {
                 () = async { drop(self.progress.wait_for(|progress| progress.version >= version).await) } => return,
                 () = is_stuck => {}
             }
-            drop(self.progress.wait_for(|progress| progress.in_force >= version).await);
+            drop(self.progress.wait_for(|progress| progress.running_version >= version).await);
         };
         let is_late = timeout(self.apply_timeout, applied).await.is_err();
-        let Progress { in_force, problem, .. } = self.progress.borrow().clone();
+        let Progress { running_version, problem, .. } = self.progress.borrow().clone();
         // If only new backends are missing, this node waits for others.
-        let is_missing = is_late && (in_force < version || problem.is_some());
+        let is_missing = is_late && (running_version < version || problem.is_some());
         let problem = is_missing.then(|| problem.unwrap_or_else(|| "it still applies the change".to_owned()));
         Ok((version, durable, problem))
     }

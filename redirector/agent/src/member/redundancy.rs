@@ -37,7 +37,7 @@ fn has_successor(view: &ClusterLiveness, me: NodeId, holder: NodeId, ranks: &[No
     let alive = without(view.alive, holder);
     let survivors = view.members.iter().copied().filter(|node| alive.is_alive(node.0));
     let mut after = ClusterLiveness { alive, peers: survivors.map(|node| (node, alive)).collect(), ..view.clone() };
-    after.unwilling.set(me.0, view.eligibility != Eligibility::Ready);
+    after.ineligible.set(me.0, view.eligibility != Eligibility::Ready);
     view.members.iter().filter(|node| **node != holder).any(|&node| {
         after.eligibility = eligibility(view, me, node);
         matches!(after.eligibility, Eligibility::Ready | Eligibility::LastResort)
@@ -51,7 +51,7 @@ fn eligibility(view: &ClusterLiveness, me: NodeId, node: NodeId) -> Eligibility 
         view.eligibility
     } else if !view.has_vote(node) {
         Eligibility::Ineligible
-    } else if view.unwilling.is_alive(node.0) {
+    } else if view.ineligible.contains(node.0) {
         Eligibility::LastResort
     } else {
         Eligibility::Ready
@@ -88,7 +88,7 @@ mod tests {
                 members: [1, 2, 3].map(NodeId).into(),
                 alive: nodes(alive),
                 without_agent: nodes(without_agent),
-                unwilling: nodes(draining),
+                ineligible: nodes(draining),
                 eligibility: Eligibility::Ready,
                 ..ClusterLiveness::default()
             };

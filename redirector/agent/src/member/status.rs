@@ -87,7 +87,7 @@ pub struct ConsensusStatus {
     #[serde(default)]
     pub broken_pairs: Vec<(String, String)>,
     /// Faults of live nodes that rerouting or a temporary VIP holder makes up for, one sentence each.
-    pub half_failures: Vec<String>,
+    pub partial_failures: Vec<String>,
     /// What would not be served without some node, one sentence for each such node.
     pub single_points_of_failure: Vec<String>,
     /// Why this node cannot talk to others, or take part in consensus.
@@ -162,14 +162,14 @@ impl ConsensusStatus {
                 "not a member yet: add the [[member]] of these nodes to this node's file, and restart the agent"
             }
             Self { version: ConfigVersion::NONE, rivals, .. } if !rivals.is_empty() => {
-                "this node joins the cluster by itself, as soon as a majority of the cluster's voters is reachable"
+                "this node joins the cluster by itself, as soon as a quorum of the cluster's voters is reachable"
             }
             Self { rivals, .. } if !rivals.is_empty() => {
                 "two clusters: on the nodes of the wrong one, stop the agent, run `redirector unload`, remove the data \
              directory, and start the agent"
             }
             Self { version: ConfigVersion::NONE, .. } => "there is no cluster yet: run `redirector init` on one node",
-            Self { quorum: false, .. } => "no majority: forwarding continues, but no change is possible",
+            Self { quorum: false, .. } => "no quorum: forwarding continues, but no change is possible",
             Self { members, .. } if members.len() == 1 => "not redundant: this is the only node",
             Self { redundant: true, has_spare_voter: true, .. } => "redundant: any one node may fail",
             Self { redundant: true, .. } => {
@@ -270,7 +270,7 @@ impl ConsensusStatus {
             rivals: status.rivals.iter().map(|node| name(*node)).collect(),
             flows_in_sync: copied,
             broken_pairs: Vec::new(),
-            half_failures: Vec::new(),
+            partial_failures: Vec::new(),
             single_points_of_failure: Vec::new(),
             has_spare_voter: status.has_quorum && reachable.saturating_sub(1) * 2 > voters,
             log: LogStatus {

@@ -2,7 +2,7 @@
 //! peers are in sync.
 
 use redirector_base::clock::Time;
-use redirector_cluster::flow_sync::targets::{CommittedView, FlowSync, SyncInput, spare_services};
+use redirector_cluster::flow_sync::targets::{CommittedView, FlowSync, SyncInput, extra_replica_services};
 use redirector_cluster::peers::LivenessController;
 use redirector_dataplane::desired::DesiredTables;
 use redirector_dataplane::maps::peers::LivenessTables;
@@ -24,10 +24,11 @@ pub fn run_tick(
     if let Some(flow_sync) = &mut flow_sync {
         let awaited = reconciler.as_ref().and_then(|reconciler| reconciler.awaited());
         // A node that returns from isolation is in no rank of its table for flow sync.
-        let spare_services = if awaited.is_some() { Default::default() } else { spare_services(committed, desired) };
+        let extra_replica_services =
+            if awaited.is_some() { Default::default() } else { extra_replica_services(committed, desired) };
         let (slots, digest, committed) =
             awaited.unwrap_or_else(|| (&desired.slots, maps.condition().slots.load(), committed));
-        flow_sync.set_targets(SyncInput { slots, digest, alive: maps.alive(), committed, spare_services });
+        flow_sync.set_targets(SyncInput { slots, digest, alive: maps.alive(), committed, extra_replica_services });
     }
     maps.condition().agent.store(time.as_nanos());
     let mut delivered = flow_sync.and_then(|flow_sync| flow_sync.delivered());
@@ -35,7 +36,7 @@ pub fn run_tick(
         let ahead = controller.ahead(maps, reconciler.known());
         delivered.to.retain(|peer| !reconciler.blocks_new_peers() && !ahead.contains(peer));
     }
-    controller.update_relays(maps, desired, delivered.as_ref(), committed, time);
+    controller.update_headless_peers(maps, desired, delivered.as_ref(), committed, time);
     controller.step(maps, delivered.as_ref(), committed, time);
     reconciler.map(|reconciler| reconciler.report(controller, delivered.as_ref(), time))
 }

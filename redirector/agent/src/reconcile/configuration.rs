@@ -75,7 +75,7 @@ impl Agent {
     /// Logs an event if the text of a version, which is all that operators see, differs from its objects. Nodes never
     /// propose that, but a witness that leads can commit anything.
     fn compare_with_text(&self, next: &Config, saved: &SavedConfig) {
-        if self.config.in_force.witnesses.is_empty() || self.config.saved.differs_by_dns_only(saved) {
+        if self.config.running.witnesses.is_empty() || self.config.saved.differs_by_dns_only(saved) {
             return;
         }
         let next = next.clone();
@@ -105,7 +105,7 @@ impl Agent {
         if matches!(installed, Ok(Installed::Later)) {
             return Ok(Installed::Later);
         }
-        let me = self.config.in_force.node.id;
+        let me = self.config.running.node.id;
         let is_removed = installed.is_err() && !state.config.content.objects.lists_member(me);
         self.cluster.set_unlisted(is_removed);
         if is_removed {
@@ -136,10 +136,10 @@ impl Agent {
         }
         let (changes, cause) = match self.config.saved.differs_by_dns_only(&saved) {
             true => (self.changes_by_dns(&saved.resolved), "backends have changed in DNS".to_owned()),
-            false => (self.config.changes_to(&next), format!("version {version} is in force")),
+            false => (self.config.changes_to(&next), format!("version {version} is applied")),
         };
         self.compare_with_text(&next, &saved);
-        self.put_in_force(next, desired, saved, refreshed).await?;
+        self.make_running(next, desired, saved, refreshed).await?;
         tracing::info!(%version, changes = changes.len(), "committed configuration applied");
         let message = format!("{cause}: {}", summary(&changes));
         self.events.event_log.note(Kind::Change, None, message);
@@ -160,10 +160,10 @@ impl Agent {
         let (refreshed, Some(compiled)) = (result?, compiled) else { return Ok(()) };
         let (next, mut desired) = self.current_tables(compiled, &saved).await?;
         desired.slots.clone_from(&self.data_plane.desired.slots);
-        self.put_in_force(next, desired, saved, refreshed).await?;
+        self.make_running(next, desired, saved, refreshed).await?;
         self.parts.mark(Part::Checks);
         self.parts.mark(Part::Vips);
-        let message = "cut off by an unconfirmed version: this node uses the one before it";
+        let message = "isolated by an unconfirmed version: this node uses the one before it";
         self.events.event_log.note(Kind::Change, None, message);
         Ok(())
     }
@@ -223,7 +223,7 @@ impl Agent {
 
     /// Starts to make a node without peers a cluster of one.
     pub(super) fn form_cluster_of_one(&mut self) {
-        if !commands::is_alone(&self.config.in_force) {
+        if !commands::is_alone(&self.config.running) {
             return;
         }
         let Ok(bootstrap) = self.bootstrap() else { return };
@@ -233,7 +233,7 @@ impl Agent {
                 Ok(Err(error)) => {
                     tracing::error!("no backend can be taken out yet, will retry: {:#}", anyhow::Error::new(error));
                 }
-                Err(_) => tracing::error!("no backend can be taken out yet: the disk does not answer"),
+                Err(_) => tracing::error!("no backend can be taken out yet: the disk does not respond"),
             }
             Finished::Bootstrap
         });
@@ -249,14 +249,14 @@ impl Agent {
             Ok(Finished::Bootstrap) => {}
             Ok(Finished::Saved(result)) => {
                 if let (Err(error), false) = (&result, self.is_unsaved) {
-                    tracing::error!(%error, "cannot save the configuration in force, will retry");
+                    tracing::error!(%error, "cannot save the running configuration, will retry");
                 }
                 self.is_unsaved = result.is_err();
             }
             Ok(Finished::Committed(prepared)) => self.prepared = Some(prepared),
             Ok(Finished::Returned(prepared)) => {
                 if let Err(error) = self.finish_return(*prepared).await {
-                    tracing::error!("cannot put the version before in force: {:#}", anyhow::Error::new(error));
+                    tracing::error!("cannot apply the previous version: {:#}", anyhow::Error::new(error));
                 }
             }
         }
@@ -265,7 +265,7 @@ impl Agent {
 
     /// Computes the tables again if this host's addresses or routes have changed. Returns whether they have.
     pub(super) async fn install_for_changed_interfaces(&mut self) -> Result<bool, ApplyError> {
-        let Some(addresses) = self.data_plane.changed_interfaces(&self.config.in_force).await? else {
+        let Some(addresses) = self.data_plane.changed_interfaces(&self.config.running).await? else {
             return Ok(false);
         };
         if addresses.is_empty() {
@@ -280,7 +280,7 @@ impl Agent {
         desired.committed_entries = Some(BTreeMap::new());
         let hops = next_hops::added(&self.data_plane.desired.neighbours, &desired.neighbours);
         let refreshed = next_hops::keep(hops.iter()).await;
-        self.put_in_force(self.config.in_force.clone(), desired, self.config.saved.clone(), refreshed).await?;
+        self.make_running(self.config.running.clone(), desired, self.config.saved.clone(), refreshed).await?;
         if self.data_plane.attach_new_interfaces(&self.events.event_log).await? {
             // Their carriers were reported before the tables had their indices.
             self.read_interfaces().await;
@@ -291,7 +291,7 @@ impl Agent {
 
     /// Writes a saved configuration to the maps. [`Part::Checks`] must follow. `refreshed` are its new next hops that the
     /// kernel does not keep resolved.
-    async fn put_in_force(
+    async fn make_running(
         &mut self,
         next: Config,
         mut desired: DesiredTables,
@@ -304,8 +304,8 @@ impl Agent {
         self.backends.step(&mut desired, self.cluster.state().as_deref(), Time::now());
         self.data_plane.install(desired, refreshed).await?;
         self.host.load_shedder.was_written(shed_level);
-        self.unchecked_since.get_or_insert(self.config.saved.version_in_force());
-        (self.config.in_force, self.config.saved) = (next, saved);
+        self.unchecked_since.get_or_insert(self.config.saved.running_version());
+        (self.config.running, self.config.saved) = (next, saved);
         Ok(())
     }
 }

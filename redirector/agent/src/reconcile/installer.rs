@@ -100,7 +100,7 @@ pub(crate) fn links(interfaces: Vec<netlink::Interface>) -> Links {
             mtu: interface.mtu,
             addresses: interface.addresses.iter().map(|(address, _)| *address).collect(),
             is_reachable: host_addresses::is_reachable(interface),
-            vlan: vlan.map(|(card, id)| Vlan { card: card.name.clone(), id }),
+            vlan: vlan.map(|(nic, id)| Vlan { nic: nic.name.clone(), id }),
         };
         (interface.name.clone(), link)
     };
@@ -108,17 +108,17 @@ pub(crate) fn links(interfaces: Vec<netlink::Interface>) -> Links {
 }
 
 /// Returns the interfaces that need a program. Several VLANs may share one.
-fn cards<'a>(config: &Config, all: &'a [netlink::Interface]) -> Vec<(&'a netlink::Interface, XdpMode)> {
-    let mut cards: Vec<(&netlink::Interface, XdpMode)> = Vec::new();
+fn nics<'a>(config: &Config, all: &'a [netlink::Interface]) -> Vec<(&'a netlink::Interface, XdpMode)> {
+    let mut nics: Vec<(&netlink::Interface, XdpMode)> = Vec::new();
     for configured in &config.interfaces {
-        let Some(card) = all.iter().find(|it| it.name == configured.name).map(|it| it.card(all)) else { continue };
-        match cards.iter_mut().find(|(known, _)| known.index == card.index) {
+        let Some(nic) = all.iter().find(|it| it.name == configured.name).map(|it| it.nic(all)) else { continue };
+        match nics.iter_mut().find(|(known, _)| known.index == nic.index) {
             Some((_, mode @ XdpMode::Auto)) => *mode = configured.mode,
             Some(_) => {}
-            None => cards.push((card, configured.mode)),
+            None => nics.push((nic, configured.mode)),
         }
     }
-    cards
+    nics
 }
 
 impl DataPlane {
@@ -162,7 +162,7 @@ impl DataPlane {
         }
         let mut desired = compile(&routed.config, key, &links(all.clone()), &present)?;
         desired.routes = routed.routes;
-        let wanted = cards(config, &all);
+        let wanted = nics(config, &all);
         let claim = attach::claim(&directory, &wanted)?;
         if !attach::is_attached(&directory)? {
             load::remove_program_array(&directory)?;
@@ -420,7 +420,7 @@ impl DataPlane {
 
     /// Returns the unresolved next hops, for the health score.
     pub(crate) fn unresolved_next_hops(&self, config: &Config, time: Time) -> Unresolved {
-        self.neighbours.judge(&next_hops::judged(config, &self.desired), time)
+        self.neighbours.evaluate(&next_hops::for_health_score(config, &self.desired), time)
     }
 
     /// Checks an interface's program soon: after a change, the driver may no longer run it. Returns the interface's place
@@ -479,11 +479,11 @@ impl DataPlane {
     /// of an unknown version were dropped.
     pub(crate) fn log_events(&self, events: &mut EventRecorder, all: bool) {
         for (&node, first) in &self.desired.peers {
-            if self.desired.ways.range((node, 0)..=(node, u8::MAX)).nth(1).is_none() {
+            if self.desired.peer_paths.range((node, 0)..=(node, u8::MAX)).nth(1).is_none() {
                 continue;
             }
             // If the map cannot be read, the next check reads it.
-            let Ok(selected) = self.maps.ways.get(&u32::from(node.0), 0) else { continue };
+            let Ok(selected) = self.maps.peer_egress.get(&u32::from(node.0), 0) else { continue };
             let name = self.desired.registry.name(kind::INTERFACE, selected as u32 + 1).unwrap_or("another interface");
             events.peer_interface(node, name, selected == u64::from(first.interface));
         }

@@ -18,7 +18,7 @@ use tokio::sync::Mutex;
 /// Time limit for resolving next hops during a configuration change.
 const RESOLVE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Held while a task adds entries to the kernel's neighbour table and waits for them. Otherwise [`silent`] could delete an
+/// Held while a task adds entries to the kernel's neighbour table and waits for them. Otherwise [`unreachable`] could delete an
 /// entry that a new configuration needs.
 static ASKING: Mutex<()> = Mutex::const_new(());
 
@@ -35,12 +35,12 @@ pub(super) async fn resolve(hops: &[NextHop]) -> Vec<NextHop> {
     }
     let _asking = ASKING.lock().await;
     let by_agent = keep(hops.iter()).await;
-    wait_for_answers(hops.iter().map(|hop| (hop.interface, hop.address)).collect()).await;
+    wait_for_responses(hops.iter().map(|hop| (hop.interface, hop.address)).collect()).await;
     by_agent
 }
 
 /// Waits until the kernel has resolved these hosts. Returns those that it has not resolved in time.
-async fn wait_for_answers(mut hosts: BTreeSet<(u32, IpAddr)>) -> BTreeSet<(u32, IpAddr)> {
+async fn wait_for_responses(mut hosts: BTreeSet<(u32, IpAddr)>) -> BTreeSet<(u32, IpAddr)> {
     let deadline = Time::now() + RESOLVE_TIMEOUT;
     loop {
         for neighbour in kernel_table().await.iter().filter(|neighbour| neighbour.state.is_usable()) {
@@ -81,7 +81,7 @@ pub(crate) async fn keep(hops: impl Iterator<Item = &NextHop>) -> Vec<NextHop> {
 }
 
 /// Returns those of these hosts, with the indices of their interfaces, that do not answer ARP or neighbour discovery.
-pub(crate) async fn silent(hosts: BTreeSet<(u32, IpAddr)>) -> BTreeSet<(u32, IpAddr)> {
+pub(crate) async fn unreachable(hosts: BTreeSet<(u32, IpAddr)>) -> BTreeSet<(u32, IpAddr)> {
     if hosts.is_empty() {
         return hosts;
     }
@@ -96,7 +96,7 @@ pub(crate) async fn silent(hosts: BTreeSet<(u32, IpAddr)>) -> BTreeSet<(u32, IpA
             Err(error) => tracing::debug!(%address, %error, "cannot ask this next hop"),
         }
     }
-    let hosts = wait_for_answers(hosts).await;
+    let hosts = wait_for_responses(hosts).await;
     // The configuration may never be applied.
     for (interface, address) in asked {
         if let Err(error) = netlink::drop_neighbour(interface, address).await {
@@ -143,7 +143,7 @@ async fn kernel_table() -> Vec<Neighbour> {
 }
 
 /// Returns all next hops for the health score, and whether each is a cluster node.
-pub(crate) fn judged(config: &Config, desired: &DesiredTables) -> Vec<Hop> {
+pub(crate) fn for_health_score(config: &Config, desired: &DesiredTables) -> Vec<Hop> {
     let links = config.members.iter().flat_map(|member| member.links.iter().map(|link| link.address));
     let members: BTreeSet<IpAddr> = config.members.iter().map(|member| member.address).chain(links).collect();
     let hop = |hop: &NextHop| {

@@ -101,7 +101,7 @@ impl PathMtus {
 
     /// Lowers the MTU of the tunnels to other nodes.
     pub(super) fn lower_peers(&self, desired: &mut DesiredTables) {
-        for path in desired.peers.values_mut().chain(desired.ways.values_mut()).filter(|path| path.is_tunnel()) {
+        for path in desired.peers.values_mut().chain(desired.peer_paths.values_mut()).filter(|path| path.is_tunnel()) {
             if let Some(&(mtu, _)) = self.learnt.get(&remote(path)) {
                 path.mtu = path.mtu.min(mtu);
             }
@@ -110,7 +110,7 @@ impl PathMtus {
 }
 
 fn tunnels(desired: &DesiredTables) -> impl Iterator<Item = &Path> {
-    desired.paths.values().chain(desired.ways.values()).filter(|path| path.is_tunnel())
+    desired.paths.values().chain(desired.peer_paths.values()).filter(|path| path.is_tunnel())
 }
 
 fn remote(path: &Path) -> IpAddr {
@@ -147,11 +147,11 @@ mod tests {
             (TooBig { target: other, ..error }, 1500),
             (TooBig { protocol: protocol::TCP, ..error }, 1500),
         ] {
-            let mut desired = DesiredTables { ways: [((NodeId(2), 0), path)].into(), ..DesiredTables::default() };
+            let mut desired = DesiredTables { peer_paths: [((NodeId(2), 0), path)].into(), ..DesiredTables::default() };
             let (mut mtus, now) = (PathMtus::default(), Time::now());
             mtus.learn(&[error], &desired, now);
             mtus.lower_peers(&mut desired);
-            assert_eq!(desired.ways[&(NodeId(2), 0)].mtu, expected, "{error:?}");
+            assert_eq!(desired.peer_paths[&(NodeId(2), 0)].mtu, expected, "{error:?}");
             assert_eq!(mtus.learn(&[error], &desired, now), [], "it is learnt once");
             assert_eq!([now, now + LIFETIME].map(|at| mtus.expire(at)), [false, expected < 1500]);
         }

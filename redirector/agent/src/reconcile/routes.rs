@@ -8,7 +8,7 @@ use std::ops::Bound;
 use redirector_base::netlink;
 use redirector_base::netlink::{Destination, Interface};
 use redirector_config::Config;
-use redirector_dataplane::desired::routes::{HostNetwork, Obstacle, RouteError, Routes, order_addresses};
+use redirector_dataplane::desired::routes::{HostNetwork, RouteError, Routes, UnusableReason, order_addresses};
 use redirector_dataplane::desired::{CompileError, DesiredTables};
 
 use super::path_mtus::PathMtus;
@@ -96,7 +96,7 @@ pub(super) async fn interfaces(config: &Config, before: &DesiredTables) -> Resul
 /// # Errors
 /// [`CompileError::Route`].
 pub(crate) fn check(errors: &[RouteError]) -> Result<(), ApplyError> {
-    match errors.iter().find(|error| error.obstacle != Obstacle::NoRoute) {
+    match errors.iter().find(|error| error.reason != UnusableReason::NoRoute) {
         Some(error) => Err(CompileError::Route(error.clone()).into()),
         None => Ok(()),
     }

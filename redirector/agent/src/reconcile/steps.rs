@@ -37,7 +37,7 @@ impl Node for Agent {
             self.form_cluster_of_one();
             return None;
         };
-        let (committed, here) = (state.slots.len(), self.config.in_force.cluster.slots);
+        let (committed, here) = (state.slots.len(), self.config.running.cluster.slots);
         if committed != here as usize {
             tracing::error!(
                 committed,
@@ -55,7 +55,7 @@ impl Node for Agent {
             tracing::error!("cannot write the names of nodes: {:#}", anyhow::Error::new(error));
         }
         node::set_names(&state.names);
-        self.cluster.connect_members(&self.config.in_force);
+        self.cluster.connect_members(&self.config.running);
         if state.heartbeat_keys == self.config.saved.heartbeat_keys {
             return false;
         }
@@ -126,10 +126,10 @@ impl Node for Agent {
     }
 
     async fn configure_vips(&mut self) {
-        self.set_links(vip::links(&self.config.in_force).await);
+        self.set_links(vip::links(&self.config.running).await);
         if let Some(vips) = &mut self.vips {
             let committed = self.cluster.followed().map(|state| &**state);
-            vips.configure(&self.config.in_force, committed, self.host.links.as_ref()).await;
+            vips.configure(&self.config.running, committed, self.host.links.as_ref()).await;
             if let Some(links) = &self.host.links {
                 vips.follow_interfaces(&self.data_plane.desired.host_interfaces, links);
             }
@@ -147,12 +147,12 @@ impl Node for Agent {
         self.log_events(false);
         if let Some(vips) = &mut self.vips {
             vips.follow_services(
-                &self.config.in_force,
+                &self.config.running,
                 &self.backends.policy.summary().down_services,
                 &self.events.event_log,
             )
             .await;
-            vips.follow_pause(&self.config.in_force, self.backends.policy.is_paused()).await;
+            vips.follow_pause(&self.config.running, self.backends.policy.is_paused()).await;
         }
         let view = self.view();
         let Some(handle) = self.vips.as_ref().filter(|vips| vips.is_news(&view)).map(vip::Vips::handle) else { return };

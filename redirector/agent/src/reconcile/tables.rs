@@ -71,7 +71,7 @@ pub struct Reconciler {
     /// Log index of the last state that was applied completely.
     installed: LogIndex,
     /// Version of the running configuration; 0 if it was not committed.
-    in_force: ConfigVersion,
+    running_version: ConfigVersion,
     resynced: LogIndex,
     entries_with_old_flows: BTreeMap<String, EntrySet>,
     idle_entries: BTreeMap<String, IdleEntries>,
@@ -92,23 +92,24 @@ const SYNCING_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl Reconciler {
     /// Creates the reconciler of a node that starts. `known` is the state in its log, or `None` if the log cannot be
-    /// read. `applied` is the log index of the maps, `in_force` the version of the configuration. A node with an empty
+    /// read. `applied` is the log index of the maps, `running_version` the version of the configuration. A node with an empty
     /// log applies the first state that it receives.
     pub fn new(
         me: NodeId,
         incarnation: u64,
         known: Option<&ClusterState>,
         applied: LogIndex,
-        in_force: ConfigVersion,
+        running_version: ConfigVersion,
     ) -> Self {
         let has_none = known.is_some_and(|known| known.index == LogIndex::NONE);
-        let (installed, in_force) = if has_none { (LogIndex::NONE, ConfigVersion::NONE) } else { (applied, in_force) };
+        let (installed, running_version) =
+            if has_none { (LogIndex::NONE, ConfigVersion::NONE) } else { (applied, running_version) };
         Self {
             me,
             incarnation,
             followed: Arc::default(),
             installed,
-            in_force,
+            running_version,
             resynced: LogIndex::NONE,
             entries_with_old_flows: BTreeMap::new(),
             idle_entries: BTreeMap::new(),
@@ -126,7 +127,7 @@ impl Reconciler {
 
     /// Forgets all versions after the loss of the log. The node applies the next state that it receives.
     pub(crate) fn forget(&mut self) {
-        (self.installed, self.in_force) = (LogIndex::NONE, ConfigVersion::NONE);
+        (self.installed, self.running_version) = (LogIndex::NONE, ConfigVersion::NONE);
     }
 
     /// Returns the state from which the slots and Maglev entries in the maps were computed.
@@ -145,8 +146,8 @@ impl Reconciler {
     }
 
     /// Returns the version of the running configuration; 0 if it was not committed.
-    pub(crate) fn in_force(&self) -> ConfigVersion {
-        self.in_force
+    pub(crate) fn running_version(&self) -> ConfigVersion {
+        self.running_version
     }
 
     /// Returns this node's incarnation.
@@ -156,7 +157,7 @@ impl Reconciler {
 
     /// Returns whether a state has a newer configuration than the running one.
     pub(crate) fn is_newer(&self, state: &ClusterState) -> bool {
-        state.config.version > self.in_force
+        state.config.version > self.running_version
     }
 
     /// Returns whether to keep the current slot table although a newer one is committed.
@@ -232,7 +233,7 @@ impl Reconciler {
 
     /// Records the version of the running configuration.
     pub(crate) fn set_active_version(&mut self, version: ConfigVersion) {
-        self.in_force = version;
+        self.running_version = version;
     }
 
     /// Adds the slots and Maglev entries of a state to the tables of its configuration. `before` are the tables in the
@@ -376,7 +377,7 @@ impl Reconciler {
         time: Time,
     ) -> NodeReport {
         let complete_from: Option<&BTreeSet<NodeId>> = delivered.map(|delivered| &delivered.from);
-        let unresponsive = controller.peers_in(&[Peer::Suspect, Peer::AgentSilent]);
+        let unresponsive = controller.peers_in(&[Peer::Suspect, Peer::AgentUnreachable]);
         let unresponsive: BTreeSet<NodeId> = unresponsive.chain(controller.outdated_peers(time)).collect();
         if let Some(state) = self.followed() {
             // A serving node may have flows that this node needs. A node that is down cannot send any.
@@ -392,7 +393,7 @@ impl Reconciler {
         NodeReport {
             incarnation: self.incarnation,
             suspects: controller.peers_in(&[Peer::Suspect, Peer::Unknown]).collect(),
-            silent: controller.peers_in(&[Peer::AgentSilent]).collect(),
+            unreachable_agents: controller.peers_in(&[Peer::AgentUnreachable]).collect(),
             unhealthy_peers: controller.unhealthy_peers(),
             share: controller.share(),
             installed: self.installed,

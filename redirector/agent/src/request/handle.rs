@@ -8,8 +8,8 @@ use redirector_dataplane::flows::scan_thread::LastScan;
 use tokio::sync::{mpsc, oneshot};
 
 use super::peer::Caller;
-use super::survey::{PeerAnswer, StatusPeers};
-use super::{Answer, Query, Request, Snapshot, Status, unavailable};
+use super::survey::{PeerResponse, StatusPeers};
+use super::{AgentResponse, Query, Request, Snapshot, Status, unavailable};
 use crate::rates::{RateMeter, ServedRates};
 
 /// Most requests that wait for the agent.
@@ -43,7 +43,7 @@ impl Handle {
 
     /// Asks all other nodes and witnesses for a part of their state, within two seconds. It does not wait for this agent.
     /// A witness asks nobody, and neither does a node without a certificate.
-    pub async fn ask_peers(&self, status: Status) -> Vec<PeerAnswer> {
+    pub async fn ask_peers(&self, status: Status) -> Vec<PeerResponse> {
         match &self.peers {
             Some(peers) => peers.ask(status).await,
             None => Vec::new(),
@@ -51,24 +51,26 @@ impl Handle {
     }
 
     /// Sends a request in the name of a user, and waits for the response.
-    pub async fn ask(&self, request: Request, user: String) -> Answer {
-        let (answer, answered) = oneshot::channel();
+    pub async fn ask(&self, request: Request, user: String) -> AgentResponse {
+        let (response, answered) = oneshot::channel();
         // If this fails, the channel for the response closes.
-        let _ = self.queries.send(Query { request, user, answer }).await;
+        let _ = self.queries.send(Query { request, user, response }).await;
         answered.await.unwrap_or_else(|_| unavailable("the agent is stopping"))
     }
 
     /// Returns a part of the agent's state. If the agent is busy, returns the last known one and its age.
-    pub async fn status(&self, status: Status) -> (Arc<Answer>, Option<Duration>) {
-        let (answer, answered) = oneshot::channel();
+    pub async fn status(&self, status: Status) -> (Arc<AgentResponse>, Option<Duration>) {
+        let (response, answered) = oneshot::channel();
         // The queue is full only if the agent is busy. Then the channel for the response closes at once.
-        let _ = self.queries.try_send(Query { request: Request::Get { status }, user: String::new(), answer });
-        let answer = match tokio::time::timeout(STATUS_TIMEOUT, answered).await {
-            Ok(Ok(Answer::Rates { history, .. })) => Answer::Rates { history, served: self.served_rates().await },
-            Ok(Ok(answer)) => answer,
+        let _ = self.queries.try_send(Query { request: Request::Get { status }, user: String::new(), response });
+        let response = match tokio::time::timeout(STATUS_TIMEOUT, answered).await {
+            Ok(Ok(AgentResponse::Rates { history, .. })) => {
+                AgentResponse::Rates { history, served: self.served_rates().await }
+            }
+            Ok(Ok(response)) => response,
             _ => return self.last_status(status),
         };
-        (Arc::new(answer), None)
+        (Arc::new(response), None)
     }
 
     /// Measures on another thread. Without a measurement, the result is marked as incomplete.
@@ -79,9 +81,9 @@ impl Handle {
     }
 
     /// Returns the last known part of the agent's state and its age, without asking the agent.
-    pub fn last_status(&self, status: Status) -> (Arc<Answer>, Option<Duration>) {
+    pub fn last_status(&self, status: Status) -> (Arc<AgentResponse>, Option<Duration>) {
         match self.snapshot.last(status) {
-            Some((answer, age)) => (answer, Some(age)),
+            Some((response, age)) => (response, Some(age)),
             None => (Arc::new(unavailable("the agent is busy")), None),
         }
     }
@@ -91,13 +93,13 @@ impl Handle {
         let responder = caller.responder(&status);
         if status == Status::Clock {
             // Each further step would blur the time.
-            return responder.send(&Answer::Clock { now: Moment::now() });
+            return responder.send(&AgentResponse::Clock { now: Moment::now() });
         }
         let agent = self.clone();
         tokio::spawn(async move {
-            let (answer, _) = agent.status(status).await;
+            let (response, _) = agent.status(status).await;
             // The response of a large site has megabytes, and the agent's loop runs on this thread.
-            tokio::task::spawn_blocking(move || responder.send(&answer));
+            tokio::task::spawn_blocking(move || responder.send(&response));
         });
     }
 }
@@ -110,11 +112,11 @@ mod tests {
     async fn status_of_a_busy_agent_is_the_last_known_one() {
         let snapshot = Snapshot::default();
         let (handle, mut waiting) = Handle::new(snapshot.clone());
-        let (answer, age) = handle.status(Status::Version).await;
-        assert!(format!("{answer:?}").contains("the agent is busy") && age.is_none());
-        snapshot.store(Status::Version, Answer::Draining { drains: true });
-        let (answer, age) = handle.status(Status::Version).await;
-        assert!(matches!(*answer, Answer::Draining { drains: true }));
+        let (response, age) = handle.status(Status::Version).await;
+        assert!(format!("{response:?}").contains("the agent is busy") && age.is_none());
+        snapshot.store(Status::Version, AgentResponse::Draining { drains: true });
+        let (response, age) = handle.status(Status::Version).await;
+        assert!(matches!(*response, AgentResponse::Draining { drains: true }));
         assert!(age.unwrap() >= STATUS_TIMEOUT);
         waiting.try_recv().unwrap();
     }

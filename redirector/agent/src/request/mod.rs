@@ -19,7 +19,7 @@ use redirector_health::bfd;
 use redirector_policy::state::backup::Backup;
 use redirector_policy::state::{DrillResult, RolloutRequest};
 use serde::{Deserialize, Serialize};
-pub use survey::PeerAnswer;
+pub use survey::PeerResponse;
 pub(crate) use survey::StatusPeers;
 use tokio::sync::oneshot;
 
@@ -223,8 +223,8 @@ impl Status {
 
 /// A response of the agent.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(tag = "answer", rename_all = "lowercase")]
-pub enum Answer {
+#[serde(tag = "response", rename_all = "lowercase")]
+pub enum AgentResponse {
     /// The request was done.
     Done {
         /// Name of the node.
@@ -351,20 +351,20 @@ pub enum Answer {
     },
 }
 
-pub(super) fn rejected(reason: String) -> Answer {
-    Answer::Rejected { reason, present: None, is_unsure: false, is_temporary: false }
+pub(super) fn rejected(reason: String) -> AgentResponse {
+    AgentResponse::Rejected { reason, present: None, is_unsure: false, is_temporary: false }
 }
 
-pub(super) fn unavailable(reason: &str) -> Answer {
-    Answer::Rejected { reason: reason.to_owned(), present: None, is_unsure: false, is_temporary: true }
+pub(super) fn unavailable(reason: &str) -> AgentResponse {
+    AgentResponse::Rejected { reason: reason.to_owned(), present: None, is_unsure: false, is_temporary: true }
 }
 
-pub(super) fn wrong(error: impl std::error::Error + Send + Sync + 'static) -> Answer {
+pub(super) fn wrong(error: impl std::error::Error + Send + Sync + 'static) -> AgentResponse {
     rejected(format!("{:#}", anyhow::Error::new(error)))
 }
 
 /// Takes the response to a request.
-pub type Reply = oneshot::Sender<Answer>;
+pub type Reply = oneshot::Sender<AgentResponse>;
 
 /// A request of a client.
 pub struct Query {
@@ -373,11 +373,11 @@ pub struct Query {
     /// Name of the user.
     pub(super) user: String,
     /// The channel for the response.
-    pub answer: Reply,
+    pub response: Reply,
 }
 
 /// A response, and when it was true.
-type Stored = (Time, Arc<Answer>);
+type Stored = (Time, Arc<AgentResponse>);
 
 /// The last known responses to status requests.
 #[derive(Clone, Default)]
@@ -385,14 +385,14 @@ pub struct Snapshot(Arc<Mutex<HashMap<Status, Stored>>>);
 
 impl Snapshot {
     /// Stores the response to a status request.
-    pub(super) fn store(&self, status: Status, answer: Answer) {
-        let mut answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        answers.insert(status, (Time::now(), Arc::new(answer)));
+    pub(super) fn store(&self, status: Status, response: AgentResponse) {
+        let mut responses = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        responses.insert(status, (Time::now(), Arc::new(response)));
     }
 
     /// Returns the last response, and its age.
-    fn last(&self, status: Status) -> Option<(Arc<Answer>, Duration)> {
-        let answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        answers.get(&status).map(|(at, answer)| (answer.clone(), at.elapsed()))
+    fn last(&self, status: Status) -> Option<(Arc<AgentResponse>, Duration)> {
+        let responses = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        responses.get(&status).map(|(at, response)| (response.clone(), at.elapsed()))
     }
 }

@@ -18,8 +18,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use super::{Answer, Status};
-pub use crate::change::preflight::{ConfigAnswer, ConfigRequest};
+use super::{AgentResponse, Status};
+pub use crate::change::preflight::{ConfigRequest, ConfigResponse};
 pub use crate::drill::DrillRequest;
 
 /// Least time between two events about one peer. A flood of requests would push all other events out of the log.
@@ -77,17 +77,17 @@ pub trait PeerQuery: Sized {
 
 impl PeerQuery for Status {
     const REQUEST: fn(Self) -> PeerRequest = PeerRequest::Status;
-    type Reply = Answer;
+    type Reply = AgentResponse;
 }
 
 impl PeerQuery for ConfigRequest {
     const REQUEST: fn(Self) -> PeerRequest = PeerRequest::Config;
-    type Reply = ConfigAnswer;
+    type Reply = ConfigResponse;
 }
 
 impl PeerQuery for DrillRequest {
     const REQUEST: fn(Self) -> PeerRequest = PeerRequest::Drill;
-    type Reply = Answer;
+    type Reply = AgentResponse;
 }
 
 impl PeerQuery for SigningRequest {

@@ -14,10 +14,10 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::peer::call;
-use super::{Answer, Status};
+use super::{AgentResponse, Status};
 
 /// How long a peer may take to respond. A busy agent sends its last known state after one second.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a peer may take to acknowledge the request. The connection to a dead agent stays open for some seconds.
 const ACK_TIMEOUT: Duration = Duration::from_millis(500);
@@ -28,13 +28,13 @@ const GOOD_ROUND_TRIP: Duration = Duration::from_millis(2);
 
 /// The response of another node or a witness.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct PeerAnswer {
+pub struct PeerResponse {
     /// Its id.
     pub node: NodeId,
     /// Its name.
     pub name: String,
     /// Its response, or why there is none. A witness rejects most requests.
-    pub answer: Result<Answer, String>,
+    pub response: Result<AgentResponse, String>,
     /// This host's monotonic time halfway between request and response, in ms. It relates the two clocks.
     pub midway_ms: u64,
 }
@@ -47,7 +47,7 @@ pub(crate) struct StatusPeers {
 
 impl StatusPeers {
     /// Asks all at the same time. Returns one entry for each, sorted by id.
-    pub(super) async fn ask(&self, status: Status) -> Vec<PeerAnswer> {
+    pub(super) async fn ask(&self, status: Status) -> Vec<PeerResponse> {
         let mut asked = JoinSet::new();
         for node in self.transport.counters().peers.into_keys() {
             let peers = self.clone();
@@ -58,21 +58,21 @@ impl StatusPeers {
                 }
             });
         }
-        let mut answers = asked.join_all().await;
-        answers.sort_by_key(|answer| answer.node);
-        answers
+        let mut responses = asked.join_all().await;
+        responses.sort_by_key(|response| response.node);
+        responses
     }
 
     /// Returns the quickest of several responses. A clock is only known to within half of the round trip.
-    async fn read_clock(&self, node: NodeId) -> PeerAnswer {
+    async fn read_clock(&self, node: NodeId) -> PeerResponse {
         let (mut best, mut least) = self.ask_timed(node, Status::Clock).await;
         for _ in 1..CLOCK_SAMPLES {
-            if best.answer.is_err() || least <= GOOD_ROUND_TRIP {
+            if best.response.is_err() || least <= GOOD_ROUND_TRIP {
                 break;
             }
             match self.ask_timed(node, Status::Clock).await {
-                (PeerAnswer { answer: Err(_), .. }, _) => break,
-                (answer, round_trip) if round_trip < least => (best, least) = (answer, round_trip),
+                (PeerResponse { response: Err(_), .. }, _) => break,
+                (response, round_trip) if round_trip < least => (best, least) = (response, round_trip),
                 _ => {}
             }
         }
@@ -80,22 +80,22 @@ impl StatusPeers {
     }
 
     /// Returns a response, and how long it took.
-    async fn ask_timed(&self, node: NodeId, status: Status) -> (PeerAnswer, Duration) {
+    async fn ask_timed(&self, node: NodeId, status: Status) -> (PeerResponse, Duration) {
         let asked_at = now();
-        let answer = self.ask_one(node, status).await;
+        let response = self.ask_one(node, status).await;
         let answered_at = now();
         let midway_ms = asked_at.midpoint(answered_at) / 1_000_000;
-        (PeerAnswer { node, name: name(node), answer, midway_ms }, Duration::from_nanos(answered_at - asked_at))
+        (PeerResponse { node, name: name(node), response, midway_ms }, Duration::from_nanos(answered_at - asked_at))
     }
 
-    async fn ask_one(&self, node: NodeId, status: Status) -> Result<Answer, String> {
+    async fn ask_one(&self, node: NodeId, status: Status) -> Result<AgentResponse, String> {
         let received = self.transport.datagrams_from(node);
         let is_dead = async {
             sleep(ACK_TIMEOUT).await;
             self.transport.datagrams_from(node) == received
         };
         tokio::select! {
-            answer = call(&self.transport, node, status, ANSWER_TIMEOUT) => answer.map_err(|error| error.to_string()),
+            response = call(&self.transport, node, status, RESPONSE_TIMEOUT) => response.map_err(|error| error.to_string()),
             true = is_dead => Err("its agent does not run, or cannot be reached".to_owned()),
         }
     }

@@ -49,9 +49,9 @@ pub fn check_own_binary(file: &Path) -> Result<Build> {
     let mut config = redirector_config::load(file)?;
     if !config.is_witness() {
         match saved_config::peek(&config.node.data_dir) {
-            Ok(saved) => config = saved.content.for_node(&config, "the configuration in force")?,
+            Ok(saved) => config = saved.content.for_node(&config, "the running configuration")?,
             Err(error) if error.kind() == ErrorKind::NotFound => {}
-            Err(error) => return Err(error).context("cannot read the configuration in force"),
+            Err(error) => return Err(error).context("cannot read the running configuration"),
         }
         load::verify(&config)?;
     }

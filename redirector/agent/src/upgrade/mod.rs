@@ -47,7 +47,7 @@ use store::Store;
 use trial::OnTrial;
 use turn::OwnTurn;
 
-const NO_MAJORITY: &str = "it reaches no majority of the voters";
+const NO_QUORUM: &str = "it has no quorum";
 
 /// What a member knows about itself and its peers during its turn.
 #[derive(Debug, Default)]
@@ -71,8 +71,8 @@ pub(super) struct Condition {
 
 impl Condition {
     /// Returns the condition of a witness.
-    pub(super) fn of_witness(has_majority: bool) -> Self {
-        Self { flaw: (!has_majority).then(|| NO_MAJORITY.to_owned()), ..Self::default() }
+    pub(super) fn of_witness(has_quorum: bool) -> Self {
+        Self { flaw: (!has_quorum).then(|| NO_QUORUM.to_owned()), ..Self::default() }
     }
 }
 

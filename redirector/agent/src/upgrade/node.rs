@@ -8,7 +8,7 @@ use redirector_health::heartbeat::SelfState;
 use redirector_policy::state::{ClusterState, Command, RolloutRequest};
 use redirector_policy::version::ClusterVersion;
 
-use super::{Condition, NO_MAJORITY, PacketCounts};
+use super::{Condition, NO_QUORUM, PacketCounts};
 use crate::Agent;
 use crate::change::outcome::{ApplyError, PendingChange, summary};
 
@@ -50,7 +50,7 @@ impl Agent {
     }
 
     fn upgrade_condition(&self, state: &ClusterState) -> Condition {
-        let (config, data_plane) = (&self.config.in_force, &self.data_plane);
+        let (config, data_plane) = (&self.config.running, &self.data_plane);
         let can_drain = state.members.iter().any(|(id, member)| *id != config.node.id && member.weight > 0);
         let unrouted = config.vips.iter().find(|vip| vip.advertise == Advertise::None);
         let counts = data_plane.maps.all_reasons.sums(|cpus| cpus.iter().sum()).unwrap_or_default();
@@ -70,7 +70,7 @@ impl Agent {
 
     /// Returns whether the cluster lets this node serve with its present maps.
     fn serves(&self, state: &ClusterState) -> bool {
-        let me = self.config.in_force.node.id;
+        let me = self.config.running.node.id;
         let incarnation = self.cluster.consensus.as_ref().map(|consensus| consensus.reconciler.incarnation());
         // After this node has lost its maps, the committed state may still show its previous incarnation as up.
         let is_up = state.is_up(me) && state.members.get(&me).map(|member| member.incarnation) == incarnation;
@@ -79,9 +79,9 @@ impl Agent {
 
     /// Returns why this node does not work fully.
     fn flaw(&self, state: &ClusterState) -> Option<String> {
-        let (config, own) = (&self.config.in_force, self.config_answer());
+        let (config, own) = (&self.config.running, self.config_response());
         let consensus = self.cluster.consensus.as_ref().filter(|consensus| consensus.overview().status.has_quorum);
-        let Some(consensus) = consensus else { return Some(NO_MAJORITY.to_owned()) };
+        let Some(consensus) = consensus else { return Some(NO_QUORUM.to_owned()) };
         let (view, unreached) = (self.view(), self.unreached_backends());
         let suspecting = view.suspecting(config.node.id).next();
         let is_behind = state.turn().is_some_and(|turn| consensus.reconciler.installed() < turn.id);
@@ -102,7 +102,7 @@ impl Agent {
 
     /// Returns whether this node is due to own slots, and owns none. A watch would see no packets then.
     fn lacks_slots(&self, state: &ClusterState) -> bool {
-        let me = self.config.in_force.node.id;
+        let me = self.config.running.node.id;
         let is_watched = state.watched_node() == Some(me);
         let is_due = state.members.get(&me).is_some_and(|member| member.weight > 0 && (is_watched || !member.draining));
         is_due && !self.data_plane.desired.slots.iter().any(|slot| slot.ranks[0] == me.0)
@@ -110,12 +110,12 @@ impl Agent {
 
     /// Returns why the other nodes cannot carry this node's load.
     fn shortage(&self, state: &ClusterState) -> Option<String> {
-        let (config, liveness) = (&self.config.in_force, &self.cluster.liveness);
+        let (config, liveness) = (&self.config.running, &self.cluster.liveness);
         // The other nodes already carry the load of a drained node.
         if state.members.get(&config.node.id).is_some_and(|member| member.drained) {
             return None;
         }
-        let is_redundant = self.consensus_status(&self.config_answer()).is_some_and(|status| status.redundant);
+        let is_redundant = self.consensus_status(&self.config_response()).is_some_and(|status| status.redundant);
         if config.replication.enabled && !is_redundant {
             return Some("the cluster is not redundant".to_owned());
         }
@@ -134,7 +134,7 @@ impl Agent {
         } else if self.data_plane.desired.local_pools().any(|pool| !state.groups.contains_key(pool)) {
             Some("a backend runs on this node".to_owned())
         } else {
-            (!self.config.in_force.replication.enabled).then(|| "flows are not replicated".to_owned())
+            (!self.config.running.replication.enabled).then(|| "flows are not replicated".to_owned())
         }
     }
 

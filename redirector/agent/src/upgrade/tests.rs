@@ -107,7 +107,7 @@ fn agent_without_a_guard_acts_by_step_and_attempt() {
 }
 
 fn well(step: Step) -> Observation {
-    Observation { step: Some(step), is_relieved: false, flaw: None, fault: None }
+    Observation { step: Some(step), is_handed_over: false, flaw: None, fault: None }
 }
 
 fn run_trial(rows: Vec<(u64, Observation, ToGuard, TurnOutcome)>) {
@@ -138,12 +138,12 @@ fn failed_binary_gives_up_when_it_is_drained_or_cannot_be() {
     let faulty = || (0, Observation { fault: Some(why()), ..well(Serving) }, ToGuard::Keepalive, Failed(why()));
     let give_up =
         |seconds, seen, reason: &str| (seconds, seen, ToGuard::GiveUp(reason.to_owned()), Failed(reason.into()));
-    let drained = || Observation { is_relieved: true, ..well(RollingBack) };
+    let drained = || Observation { is_handed_over: true, ..well(RollingBack) };
     run_trial(vec![faulty(), (1, well(RollingBack), ToGuard::Keepalive, Failed(why())), give_up(2, drained(), "why")]);
     run_trial(vec![faulty(), give_up(15, well(Keeping), "why")]);
     run_trial(vec![give_up(0, drained(), "the upgrade was stopped")]);
     run_trial(vec![give_up(0, Observation { step: None, ..drained() }, "the upgrade was stopped")]);
-    let flawed = || Observation { flaw: Some(why()), is_relieved: true, ..well(Restarting) };
+    let flawed = || Observation { flaw: Some(why()), is_handed_over: true, ..well(Restarting) };
     run_trial(vec![
         (0, flawed(), ToGuard::Keepalive, Waiting(why())),
         give_up(60, flawed(), "the new binary does not work after 60s: why"),

@@ -35,7 +35,7 @@ pub(super) struct Observation {
     /// `None`: the turn is over.
     pub(super) step: Option<Step>,
     /// Whether the node has no slots and VIPs to hand over first.
-    pub(super) is_relieved: bool,
+    pub(super) is_handed_over: bool,
     /// Why it does not work fully now. That may pass.
     pub(super) flaw: Option<String>,
     /// Why it has failed.
@@ -65,7 +65,7 @@ impl TrialStateMachine {
             self.failure = self.find_failure(&seen, now).map(|reason| (reason, now));
         }
         if let Some((reason, since)) = &self.failure {
-            let must_wait = !seen.is_relieved && now - *since < DRAIN_TIMEOUT;
+            let must_wait = !seen.is_handed_over && now - *since < DRAIN_TIMEOUT;
             let message = if must_wait { ToGuard::Keepalive } else { ToGuard::GiveUp(reason.clone()) };
             return (message, TurnOutcome::Failed(reason.clone()));
         }
@@ -192,7 +192,7 @@ impl OnTrial {
             fault = self.rounds.fault().or_else(|| excessive_drops(self.counted?, packets));
         }
         let drained_by_turn = turn.filter(|turn| turn.drains).and_then(|turn| state.members.get(&turn.node));
-        let is_relieved = drained_by_turn.is_none_or(|member| member.drained);
-        Observation { step: turn.map(|turn| turn.step), is_relieved, flaw, fault }
+        let is_handed_over = drained_by_turn.is_none_or(|member| member.drained);
+        Observation { step: turn.map(|turn| turn.step), is_handed_over, flaw, fault }
     }
 }

@@ -285,9 +285,9 @@ pub(crate) async fn links(config: &Config) -> Option<Links> {
         }
         let subnet = |(address, length): &(_, u8)| (interface.name.clone(), Prefix::around(*address, *length));
         links.subnets.extend(found.iter().flat_map(|found| &found.addresses).map(subnet));
-        let card = found.map(|found| found.card(&all));
-        links.attached += usize::from(card.is_some_and(|card| card.xdp.iter().any(|xdp| fits(xdp.mode))));
-        links.is_attached &= card.is_some_and(|card| !card.xdp.is_empty());
+        let nic = found.map(|found| found.nic(&all));
+        links.attached += usize::from(nic.is_some_and(|nic| nic.xdp.iter().any(|xdp| fits(xdp.mode))));
+        links.is_attached &= nic.is_some_and(|nic| !nic.xdp.is_empty());
     }
     Some(links)
 }

@@ -86,7 +86,7 @@ pub struct HolderChange {
     /// Whether the node holds it now.
     pub is_held: bool,
     /// Whether it is a temporary holder, in place of a holder that does not respond.
-    pub is_stand_in: bool,
+    pub is_temporary_holder: bool,
     /// Peers that could take no VIP over at that time, since their agents were inactive.
     pub without_agent: AliveNodes,
     /// When, by the monotonic clock.
@@ -198,7 +198,7 @@ struct VipThread {
     failing: BTreeMap<String, Time>,
     /// The last view, and whether a drill keeps this node unreachable.
     view: Option<ClusterLiveness>,
-    is_silent: bool,
+    is_in_drill: bool,
     event_log: EventLog,
     changes: crossbeam::channel::Sender<HolderChange>,
 }
@@ -228,7 +228,7 @@ impl VipThread {
             claims: ForeignClaims::default(),
             failing: BTreeMap::new(),
             view: None,
-            is_silent: false,
+            is_in_drill: false,
             event_log,
             changes,
         };
@@ -246,8 +246,8 @@ impl VipThread {
             tracing::warn!(%error, "VIP thread has no real-time priority: takeovers may take longer");
         }
         loop {
-            let is_silent = self.maps.liveness.condition().is_silent(Time::now().as_nanos());
-            if std::mem::replace(&mut self.is_silent, is_silent) != is_silent {
+            let is_in_drill = self.maps.liveness.condition().is_in_drill(Time::now().as_nanos());
+            if std::mem::replace(&mut self.is_in_drill, is_in_drill) != is_in_drill {
                 self.follow_view(Time::now());
             }
             loop {
@@ -287,7 +287,7 @@ impl VipThread {
     fn follow_view(&mut self, now: Time) {
         let Some(mut view) = self.view.clone() else { return };
         // A node in a drill hears no peer. It would take all VIPs, and claim them at the end of the drill.
-        if self.is_silent {
+        if self.is_in_drill {
             view.eligibility = Eligibility::Draining;
         }
         self.floating.handle_view(&view, now);
@@ -349,9 +349,9 @@ impl VipThread {
     }
 
     fn report(&self, vip: IpAddr, is_held: bool) {
-        let is_stand_in = is_held && self.machine.is_standing_in(vip);
+        let is_temporary_holder = is_held && self.machine.is_temporary_holder(vip);
         let without_agent = self.view.as_ref().map(|view| view.without_agent).unwrap_or_default();
-        let change = HolderChange { vip, is_held, is_stand_in, without_agent, at_ms: Time::now().as_millis() };
+        let change = HolderChange { vip, is_held, is_temporary_holder, without_agent, at_ms: Time::now().as_millis() };
         // The agent may be stopping.
         let _ = self.changes.send(change);
     }
@@ -389,7 +389,7 @@ impl VipThread {
                 let Some(interface) = self.settings.interfaces.get(&vip) else { continue };
                 // Another interface on the same segment hears this node's own announcements.
                 if interface == name {
-                    self.floating.handle_answer(vip);
+                    self.floating.handle_response(vip);
                 }
                 let is_foreign = self.settings.known_interfaces.contains(name) && !foreign::is_member(&self.maps, mac);
                 if is_foreign {
@@ -401,8 +401,8 @@ impl VipThread {
         for (vip, must_yield) in claimed {
             self.watch.forget(vip);
             let actions = match must_yield {
-                true => self.machine.handle_foreign_answer(vip, Time::now()),
-                false => self.machine.handle_answer(vip, Time::now()),
+                true => self.machine.handle_foreign_response(vip, Time::now()),
+                false => self.machine.handle_response(vip, Time::now()),
             };
             self.act(actions);
         }
@@ -415,9 +415,9 @@ impl VipThread {
         }
         let round = self.watch.run_round(&self.machine.watched(), now);
         self.act(round.probes.into_iter().map(VipAction::Probe).collect());
-        for vip in round.silent {
+        for vip in round.unreachable {
             tracing::warn!(%vip, "holder is alive but does not answer for the VIP: check the interface on both nodes");
-            let actions = self.machine.handle_silence(vip, now);
+            let actions = self.machine.handle_unreachable_vip(vip, now);
             self.act(actions);
         }
     }
@@ -431,7 +431,7 @@ impl VipThread {
     /// Does something on the segment of a VIP. After an error, the segment's sockets are opened again. A node in a
     /// drill does nothing.
     fn on_segment(&mut self, what: &str, vip: IpAddr, act: impl FnOnce(&mut Segment) -> io::Result<()>) {
-        let Some(name) = self.settings.interfaces.get(&vip).filter(|_| !self.is_silent).cloned() else { return };
+        let Some(name) = self.settings.interfaces.get(&vip).filter(|_| !self.is_in_drill).cloned() else { return };
         let result = match self.segments.contains_key(&name) {
             true => Ok(()),
             false => self.open_segment(&name),
@@ -464,8 +464,8 @@ impl VipThread {
 
     fn open_segment(&mut self, name: &str) -> io::Result<()> {
         let index = net::interface::index(name)?;
-        let card = self.maps.port_numbers.get(&index, 0).ok().map(|segment| u32::from(segment.interface()));
-        let xdp_interface = card.and_then(|card| self.maps.interfaces.get(&card, 0).ok());
+        let nic = self.maps.ifindex_to_id.get(&index, 0).ok().map(|segment| u32::from(segment.interface()));
+        let xdp_interface = nic.and_then(|nic| self.maps.interfaces.get(&nic, 0).ok());
         let xdp_interface = xdp_interface.ok_or_else(|| io::Error::other("XDP is not attached to it"))?;
         let segment = Segment::open(name, mac_bytes(xdp_interface.mac))?;
         for (vip, _) in self.settings.interfaces.iter().filter(|(_, interface)| *interface == name) {

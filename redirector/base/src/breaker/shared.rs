@@ -81,8 +81,8 @@ impl Breaker {
     /// # Errors
     /// The breaker is open, or half open with a trial call under way. The error says when to try again.
     pub fn acquire(&self) -> Result<Permit<'_>, Open> {
-        let (answer, now) = self.change(|machine, now| (machine.ask(now), now));
-        match answer {
+        let (response, now) = self.change(|machine, now| (machine.ask(now), now));
+        match response {
             Ok(leave) => Ok(Permit { breaker: self, leave: Some(leave) }),
             Err(skipped) => Err(Open { name: self.name.clone(), again: skipped.again - now }),
         }

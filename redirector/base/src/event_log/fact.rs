@@ -12,7 +12,7 @@ pub struct Fact {
     /// Names of the services that depend on them. Only suspicions have them.
     pub services: Vec<String>,
     /// Time from when they were last seen alive until the event.
-    pub silent_ms: u64,
+    pub unseen_ms: u64,
     /// Time from the change until the event. The kernel timer suspects a peer before the agent learns of it.
     pub delay_ms: u64,
 }
@@ -20,7 +20,7 @@ pub struct Fact {
 impl Fact {
     /// Creates a fact that has just become true.
     pub fn new(kind: FactKind, subjects: impl IntoIterator<Item = String>) -> Self {
-        Self { kind, subjects: subjects.into_iter().collect(), services: Vec::new(), silent_ms: 0, delay_ms: 0 }
+        Self { kind, subjects: subjects.into_iter().collect(), services: Vec::new(), unseen_ms: 0, delay_ms: 0 }
     }
 }
 
@@ -37,7 +37,7 @@ pub enum FactKind {
     /// This node holds a VIP.
     VipAcquired,
     /// The holder of a VIP does not answer for it, so this node is its temporary holder.
-    VipSilent,
+    VipUnreachable,
     /// This node is no longer the temporary holder.
     VipBack,
     /// This node has no working path to a backend.
@@ -51,9 +51,9 @@ pub enum FactKind {
     /// A service has a backend again, or was removed.
     ServiceBack,
     /// This node cannot reach a quorum.
-    MajorityLost,
+    QuorumLost,
     /// It reaches one again.
-    MajorityBack,
+    QuorumRestored,
     /// Any one node may fail again.
     Redundant,
     /// This node makes itself unreachable for a drill.

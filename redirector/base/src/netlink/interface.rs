@@ -46,12 +46,12 @@ impl Interface {
     /// Returns the interface below a VLAN, if XDP can serve the VLAN there. That needs the same MAC address, and one tag.
     pub fn below_vlan<'a>(&self, all: &'a [Self]) -> Option<&'a Self> {
         let lower = self.vlan.and(self.lower)?;
-        let fits = |card: &&Self| card.mac == self.mac && card.kind.as_deref() != Some("vlan");
-        all.iter().find(|card| card.index == lower).filter(fits)
+        let fits = |nic: &&Self| nic.mac == self.mac && nic.kind.as_deref() != Some("vlan");
+        all.iter().find(|nic| nic.index == lower).filter(fits)
     }
 
     /// Returns the interface whose XDP program gets this one's frames.
-    pub fn card<'a>(&'a self, all: &'a [Self]) -> &'a Self {
+    pub fn nic<'a>(&'a self, all: &'a [Self]) -> &'a Self {
         self.below_vlan(all).unwrap_or(self)
     }
 }

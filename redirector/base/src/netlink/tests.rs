@@ -314,10 +314,10 @@ fn received_and_dropped_packets_are_counted() {
 #[test]
 fn next_hop_without_reply_is_reported() {
     with_veth(|_| async {
-        const SILENT: &str = "10.0.0.77";
+        const UNREACHABLE: &str = "10.0.0.77";
         let index = interface("near").await.expect("it was just made").index;
         let mut watch = watch().expect("a watch");
-        keep_neighbour(index, address(SILENT)).await.expect("the request succeeds");
+        keep_neighbour(index, address(UNREACHABLE)).await.expect("the request succeeds");
         // The kernel retries for three seconds before it reports a failure.
         let first_failure = async {
             loop {
@@ -328,7 +328,7 @@ fn next_hop_without_reply_is_reported() {
             }
         };
         let entry = tokio::time::timeout(TIMEOUT, first_failure).await.expect("the kernel reports a failure");
-        assert_eq!(entry.address, address(SILENT));
+        assert_eq!(entry.address, address(UNREACHABLE));
     });
 }
 

@@ -26,7 +26,7 @@ pub struct View {
     pub to_all_ranks: bool,
     /// Services whose flows also go to nodes outside the ranks, as extra replicas. A node that hears no owner serves
     /// all packets itself, and the Maglev tables do not tell the backends of these flows.
-    pub spare_services: BTreeSet<u16>,
+    pub extra_replica_services: BTreeSet<u16>,
 }
 
 impl View {
@@ -42,8 +42,8 @@ impl View {
     }
 
     /// Returns whether a full sync of `node` includes the extra replica of a flow. One sender is enough.
-    pub(crate) fn sends_spare(&self, node: NodeId, slot: u32, service: u16) -> bool {
-        self.spare_services.contains(&service) && self.owner(slot) == node
+    pub(crate) fn sends_extra_replica(&self, node: NodeId, slot: u32, service: u16) -> bool {
+        self.extra_replica_services.contains(&service) && self.owner(slot) == node
     }
 
     /// Returns the first live owner of a slot; 0 if it has none.

@@ -20,7 +20,7 @@ use super::key::FlowKey;
 use super::placement::{FlowClaim, MergeDecision, View, merge, needs_copy};
 use super::replicated_flows::{PeerCopy, ReplicatedFlows};
 use super::store::Flows;
-use super::wire::{Answer, Batch, BatchError, BatchStatus, FlowCopy, Header};
+use super::wire::{Batch, BatchError, BatchStatus, FlowCopy, Header, Response};
 
 const SECOND: u64 = 1_000_000_000;
 /// Packet times in flow entries are seconds modulo this.
@@ -39,7 +39,7 @@ pub struct ResolvedConflict {
 #[derive(Clone, Debug)]
 pub struct BatchOutcome {
     /// Encoded response for the sender.
-    pub answer: Vec<u8>,
+    pub response: Vec<u8>,
     /// Conflicts that this node has resolved. The peers with copies must get the result.
     pub decided: Vec<ResolvedConflict>,
     /// Why the batch was rejected, if it was.
@@ -120,19 +120,19 @@ impl FlowReceiver {
             && header.sequence <= sequence
         {
             self.counters.stale += 1;
-            let answer = self.answer(BatchStatus::Stale, sequence, Vec::new());
-            return BatchOutcome { answer, decided: Vec::new(), rejected: None };
+            let response = self.response(BatchStatus::Stale, sequence, Vec::new());
+            return BatchOutcome { response, decided: Vec::new(), rejected: None };
         }
         self.live.note_incarnation(from, header.incarnation);
         let id = |kind, name: &String| names.id(kind, name).map(|id| id as u16);
         let services: Vec<_> = batch.services.iter().map(|name| id(kind::SERVICE, name)).collect();
         let backends: Vec<_> = batch.backends.iter().map(|name| id(kind::BACKEND, name)).collect();
         let (mut missed, mut decided) = (Vec::new(), Vec::new());
-        let refuses_spares = self.refuses_spares(&header, flows);
+        let refuses_extra_replicas = self.refuses_extra_replicas(&header, flows);
         for (place, copy) in batch.flows.iter().enumerate() {
             let names = (services[usize::from(copy.service)], backends[usize::from(copy.backend)]);
             let outcome = match names {
-                _ if refuses_spares && self.is_new_spare(copy, flows) => FlowOutcome::Missed,
+                _ if refuses_extra_replicas && self.is_new_extra_replica(copy, flows) => FlowOutcome::Missed,
                 (Some(service), Some(backend)) => self.apply_flow(from, copy, service, backend, flows, now),
                 _ => {
                     self.counters.unknown_names += 1;
@@ -149,18 +149,18 @@ impl FlowReceiver {
         // After a restart of this agent, the sender's "in sync" may still refer to the previous incarnation.
         let complete = (header.complete && header.receiver == self.own.incarnation).then_some(header.as_of);
         self.senders.insert(from, Sender { incarnation: header.incarnation, sequence: header.sequence, complete });
-        BatchOutcome { answer: self.answer(BatchStatus::Taken, header.sequence, missed), decided, rejected: None }
+        BatchOutcome { response: self.response(BatchStatus::Taken, header.sequence, missed), decided, rejected: None }
     }
 
     /// Returns whether this node needs the rest of its flow table for its own slots. Only with the sender's slot table
     /// does it know which those are.
-    fn refuses_spares(&self, header: &Header, flows: &impl Flows) -> bool {
-        !self.view.spare_services.is_empty()
+    fn refuses_extra_replicas(&self, header: &Header, flows: &impl Flows) -> bool {
+        !self.view.extra_replica_services.is_empty()
             && self.live.len() as u64 > flows.places() / 4
             && header.as_of == self.view.version()
     }
 
-    fn is_new_spare(&self, copy: &FlowCopy, flows: &impl Flows) -> bool {
+    fn is_new_extra_replica(&self, copy: &FlowCopy, flows: &impl Flows) -> bool {
         self.view.is_outside(self.slot(copy), self.own.node) && flows.find(&copy.key).is_none()
     }
 
@@ -176,12 +176,12 @@ impl FlowReceiver {
             self.counters.rejected += 1;
             BatchStatus::Rejected
         };
-        BatchOutcome { answer: self.answer(verdict, 0, Vec::new()), decided: Vec::new(), rejected: Some(rejected) }
+        BatchOutcome { response: self.response(verdict, 0, Vec::new()), decided: Vec::new(), rejected: Some(rejected) }
     }
 
-    fn answer(&self, verdict: BatchStatus, sequence: u64, missed: Vec<u16>) -> Vec<u8> {
+    fn response(&self, verdict: BatchStatus, sequence: u64, missed: Vec<u16>) -> Vec<u8> {
         let Identity { node, cluster, incarnation, .. } = self.own;
-        Answer { verdict, node, cluster, incarnation, sequence, missed }.write()
+        Response { verdict, node, cluster, incarnation, sequence, missed }.write()
     }
 
     /// Stores one flow. `service` and `backend` are ids on this node.

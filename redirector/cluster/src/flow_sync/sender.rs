@@ -23,7 +23,7 @@ use super::placement::{SlotSet, View};
 use super::receiver::ResolvedConflict;
 use super::replicated_flows::{PeerCopy, ReplicatedFlows};
 use super::store::Flows;
-use super::wire::{Answer, BatchStatus, BatchWriter, FlowCopy, Header, NotWritten};
+use super::wire::{BatchStatus, BatchWriter, FlowCopy, Header, NotWritten, Response};
 
 /// Flow table positions that one tick scans per peer.
 const PLACES_A_TICK: u64 = 1 << 14;
@@ -102,11 +102,11 @@ impl FlowSender {
     /// Applies a slot table and the alive nodes. Starts a full sync of each peer that now needs more flows.
     pub fn handle_view(&mut self, view: View) {
         self.as_of = view.version();
-        let has_more_spares = !view.spare_services.is_subset(&self.view.spare_services);
+        let has_more_extra_replicas = !view.extra_replica_services.is_subset(&self.view.extra_replica_services);
         for (&id, peer) in &mut self.peers {
             let wanted = SlotSet::wanted(&view, self.own.node, id);
             let before = std::mem::replace(&mut peer.wanted, wanted);
-            if has_more_spares || peer.wanted.exceeds(&before) {
+            if has_more_extra_replicas || peer.wanted.exceeds(&before) {
                 peer.resynchronise();
             }
         }
@@ -143,7 +143,7 @@ impl FlowSender {
         let slot = self.slot(&key);
         self.live.seen(key, backend);
         // The flow's service is not known before its batch is written.
-        let may_need = |peer: &Peer| peer.wanted.holds(slot) || !self.view.spare_services.is_empty();
+        let may_need = |peer: &Peer| peer.wanted.holds(slot) || !self.view.extra_replica_services.is_empty();
         for peer in self.peers.values_mut().filter(|peer| peer.is_connected() && may_need(peer)) {
             peer.push(Pending { key, changed: Some(changed), queued: now, is_correction: false });
         }
@@ -171,24 +171,24 @@ impl FlowSender {
     }
 
     /// Handles the response to a batch. `None` means that no response came.
-    pub fn handle_answer(&mut self, from: NodeId, sequence: u64, answer: Option<Answer>, now: Time) {
+    pub fn handle_response(&mut self, from: NodeId, sequence: u64, response: Option<Response>, now: Time) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
         let Some(flight) = peer.finish_batch(sequence) else { return };
-        let Some(answer) = answer.filter(|answer| answer.node == from) else {
+        let Some(response) = response.filter(|response| response.node == from) else {
             peer.put_back(flight);
             // The peer is not in sync until the waiting flows have reached it.
             peer.resynchronise();
             peer.back_off(now);
             return;
         };
-        peer.incarnation = answer.incarnation;
-        self.live.note_incarnation(from, answer.incarnation);
+        peer.incarnation = response.incarnation;
+        self.live.note_incarnation(from, response.incarnation);
         self.restart_outdated_syncs();
         let mask = self.mask();
         let Some(peer) = self.peers.get_mut(&from) else { return };
-        if answer.verdict == BatchStatus::Taken && answer.sequence == sequence {
+        if response.verdict == BatchStatus::Taken && response.sequence == sequence {
             peer.batch_delivered(flight.sync_status, now);
-            let missed: HashSet<u16> = answer.missed.into_iter().collect();
+            let missed: HashSet<u16> = response.missed.into_iter().collect();
             for (place, (flow, held)) in flight.flows.iter().enumerate() {
                 if missed.contains(&(place as u16)) {
                     peer.counters.missed += 1;
@@ -203,10 +203,10 @@ impl FlowSender {
             return peer.finish_sync_if_delivered();
         }
         peer.put_back(flight);
-        match answer.verdict {
+        match response.verdict {
             BatchStatus::Taken => {}
             BatchStatus::Damaged => peer.counters.damaged += 1,
-            BatchStatus::Stale => peer.sequence = peer.sequence.max(answer.sequence),
+            BatchStatus::Stale => peer.sequence = peer.sequence.max(response.sequence),
             BatchStatus::Rejected => return peer.pause(now),
         }
         peer.back_off(now);
@@ -240,7 +240,7 @@ impl FlowSender {
             while full_sync.place < end && peer.pending.len() < pace.pending / 2 {
                 if let Some((key, flow)) = find_assured(flows, full_sync.place, now)
                     && let slot = key.slot(&own.hash_key, mask)
-                    && (peer.wanted.holds(slot) || self.view.sends_spare(own.node, slot, flow.record.service))
+                    && (peer.wanted.holds(slot) || self.view.sends_extra_replica(own.node, slot, flow.record.service))
                 {
                     live.seen(key, flow.entry.backend());
                     if needs_update(flows, &flow, live.held(&key, id), now) {
@@ -308,7 +308,7 @@ impl FlowSender {
                 is_outdated = true;
             }
         }
-        if is_outdated && self.view.spare_services.contains(&flow.record.service) {
+        if is_outdated && self.view.extra_replica_services.contains(&flow.record.service) {
             for peer in self.peers.values_mut().filter(|peer| peer.is_connected() && !peer.wanted.holds(slot)) {
                 peer.push(pending());
             }
@@ -379,7 +379,7 @@ impl FlowSender {
             let Some(flow) = flows.find(&key).filter(|flow| is_replicated(flows, flow, now)) else { continue };
             let wanted = waiting.is_correction
                 || peer.wanted.holds(self.slot(&key))
-                || self.view.spare_services.contains(&flow.record.service);
+                || self.view.extra_replica_services.contains(&flow.record.service);
             let (held, origin) = self.live.known(&key, to);
             if !wanted || !needs_update(flows, &flow, held, now) {
                 continue;

@@ -17,12 +17,12 @@ use super::events::Changed;
 use super::receiver::ResolvedConflict;
 use super::sender::{FlowSender, Outgoing, SendLimits};
 use super::shared::{Shared, lock};
-use super::wire::Answer;
+use super::wire::Response;
 
 /// How long a peer may take to respond to a batch.
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// Capacity of the response queue. Each peer sends at most one response.
-const ANSWERS: usize = 256;
+const RESPONSES: usize = 256;
 /// Interval for checking connections and publishing counters.
 const SLOW_TICK: Duration = Duration::from_millis(50);
 /// Tick interval while no flow waits.
@@ -45,7 +45,7 @@ const WARNING: Duration = Duration::from_secs(10);
 struct Answered {
     from: NodeId,
     sequence: u64,
-    answer: Option<Answer>,
+    response: Option<Response>,
 }
 
 pub(super) struct Worker {
@@ -54,7 +54,7 @@ pub(super) struct Worker {
     runtime: Handle,
     changed: Receiver<Changed>,
     decided: Receiver<ResolvedConflict>,
-    answers: WakingSender<Answered>,
+    responses: WakingSender<Answered>,
     answered: Receiver<Answered>,
     waker: ThreadWaker,
     /// The connected peers, and how many connections each had made.
@@ -75,7 +75,7 @@ impl Worker {
         decided: Receiver<ResolvedConflict>,
         waker: ThreadWaker,
     ) -> Self {
-        let (answers, answered) = bounded(ANSWERS);
+        let (responses, answered) = bounded(RESPONSES);
         let machine = FlowSender::new(shared.own, pace, shared.live.clone());
         let now = Time::now();
         Self {
@@ -84,7 +84,7 @@ impl Worker {
             runtime,
             changed,
             decided,
-            answers: WakingSender::new(answers, waker.clone()),
+            responses: WakingSender::new(responses, waker.clone()),
             answered,
             waker,
             connections: Vec::new(),
@@ -98,7 +98,7 @@ impl Worker {
     pub(super) fn run(mut self) {
         let tick = self.shared.settings.tick();
         let mut next = Time::now();
-        self.waker.answer();
+        self.waker.register();
         while !self.shared.is_stopping() {
             let (event, answered) = (self.changed.try_recv(), self.answered.try_recv());
             let is_idle = event.is_err() && answered.is_err();
@@ -106,8 +106,8 @@ impl Worker {
                 self.handle(event);
                 next = next.min(Time::now() + tick);
             }
-            if let Ok(Answered { from, sequence, answer }) = answered {
-                self.machine.handle_answer(from, sequence, answer, Time::now());
+            if let Ok(Answered { from, sequence, response }) = answered {
+                self.machine.handle_response(from, sequence, response, Time::now());
                 self.send();
             }
             if is_idle {
@@ -197,13 +197,13 @@ impl Worker {
         let flows = self.shared.flows(&known);
         for Outgoing { to, sequence, bytes } in self.machine.poll_batches(&flows, &known.names, Time::now()) {
             let (transport, cluster) = (self.shared.transport.clone(), self.shared.own.cluster);
-            let answers = self.answers.clone();
+            let responses = self.responses.clone();
             drop(self.runtime.spawn(async move {
-                let answer = match transport.request(to, Channel::Flows, bytes, TIMEOUT).await {
-                    Ok(answer) => match Answer::read(&answer, cluster) {
-                        Ok(answer) => Some(answer),
+                let response = match transport.request(to, Channel::Flows, bytes, TIMEOUT).await {
+                    Ok(response) => match Response::read(&response, cluster) {
+                        Ok(response) => Some(response),
                         Err(error) => {
-                            tracing::warn!(to = name(to), %error, "cannot read a peer's answer to a flow batch");
+                            tracing::warn!(to = name(to), %error, "cannot read a peer's response to a flow batch");
                             None
                         }
                     },
@@ -213,7 +213,7 @@ impl Worker {
                     }
                 };
                 // The queue has room, because each peer sends at most one response.
-                let _ = answers.try_send(Answered { from: to, sequence, answer });
+                let _ = responses.try_send(Answered { from: to, sequence, response });
             }));
         }
     }

@@ -55,13 +55,13 @@ pub struct SyncInput<'a> {
     pub alive: AliveNodes,
     /// The committed state.
     pub committed: CommittedView<'a>,
-    /// See [`View::spare_services`].
-    pub spare_services: BTreeSet<u16>,
+    /// See [`View::extra_replica_services`].
+    pub extra_replica_services: BTreeSet<u16>,
 }
 
 /// Returns the services that have a pool override, or whose pool migrates. None in a cluster whose nodes all fit into
 /// the ranks.
-pub fn spare_services(committed: CommittedView<'_>, desired: &DesiredTables) -> BTreeSet<u16> {
+pub fn extra_replica_services(committed: CommittedView<'_>, desired: &DesiredTables) -> BTreeSet<u16> {
     let CommittedView::On(state) = committed else { return BTreeSet::new() };
     if desired.peers.len() < RANKS {
         return BTreeSet::new();
@@ -69,7 +69,7 @@ pub fn spare_services(committed: CommittedView<'_>, desired: &DesiredTables) -> 
     let migrating = state.pools.iter().filter(|(_, pool)| pool.phase() != MigrationPhase::Settled);
     let pools: BTreeSet<u32> = migrating.filter_map(|(name, _)| desired.registry.id(kind::POOL, name)).collect();
     let services = desired.service_pools.iter().filter(|(_, pool)| pools.contains(&u32::from(**pool)));
-    services.map(|(service, _)| service).copied().chain(desired.overlay.diversions.keys().map(|id| id.0)).collect()
+    services.map(|(service, _)| service).copied().chain(desired.overlay.pool_overrides.keys().map(|id| id.0)).collect()
 }
 
 /// The agent's interface to flow sync.
@@ -99,18 +99,18 @@ impl SyncTargets {
     /// cluster, the first two `alive` ranks need them. Until this node knows the committed state, it assumes all ranks.
     /// Otherwise it could report a peer as in sync too early.
     pub fn view(&mut self, input: SyncInput<'_>) -> Option<View> {
-        let SyncInput { slots, digest, alive, committed, spare_services } = input;
+        let SyncInput { slots, digest, alive, committed, extra_replica_services } = input;
         let (alive, to_all_ranks) = match committed {
             CommittedView::Nothing => (alive, false),
             CommittedView::Unknown => (alive, true),
             CommittedView::On(state) => (present(state), true),
         };
-        let view = Some((alive, digest, to_all_ranks, spare_services.clone()));
+        let view = Some((alive, digest, to_all_ranks, extra_replica_services.clone()));
         if self.seen == view {
             return None;
         }
         self.seen = view;
-        Some(View { slots: slots.to_vec(), alive, to_all_ranks, spare_services })
+        Some(View { slots: slots.to_vec(), alive, to_all_ranks, extra_replica_services })
     }
 }
 

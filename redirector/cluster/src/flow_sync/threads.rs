@@ -150,7 +150,7 @@ fn receive_batches(
         }
         if let Some(reply) = reply {
             // The peer may have disconnected. It then sends the batch again.
-            let _ = reply.send(outcome.answer);
+            let _ = reply.send(outcome.response);
         }
     }
 }

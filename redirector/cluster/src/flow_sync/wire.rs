@@ -104,7 +104,7 @@ pub enum BatchStatus {
 
 /// Response to a batch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answer {
+pub struct Response {
     /// What the receiver did with the batch.
     pub verdict: BatchStatus,
     /// Node id of the receiver.
@@ -182,20 +182,20 @@ impl Batch {
     }
 }
 
-impl Answer {
+impl Response {
     /// Decodes a response of this cluster.
     ///
     /// # Errors
     /// Fails if the frame is damaged, or of another kind, another cluster or a newer version, or if the node id is
     /// invalid.
     pub fn read(bytes: &[u8], cluster: u32) -> Result<Self, BatchError> {
-        let answer: Self = codec::open(Kind::FlowsAnswer, cluster.into(), bytes)?;
-        if is_node(answer.node) { Ok(Self { cluster, ..answer }) } else { Err(BatchError::Absurd("node id")) }
+        let response: Self = codec::open(Kind::FlowsResponse, cluster.into(), bytes)?;
+        if is_node(response.node) { Ok(Self { cluster, ..response }) } else { Err(BatchError::Absurd("node id")) }
     }
 
     /// Encodes the response.
     pub(crate) fn write(&self) -> Vec<u8> {
-        codec::seal(Kind::FlowsAnswer, self.cluster.into(), self)
+        codec::seal(Kind::FlowsResponse, self.cluster.into(), self)
     }
 }
 

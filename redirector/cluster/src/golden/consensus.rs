@@ -148,7 +148,7 @@ fn report_keeps_its_format() {
     let report = NodeReport {
         incarnation: 5,
         suspects: [NodeId(2)].into(),
-        silent: [NodeId(3)].into(),
+        unreachable_agents: [NodeId(3)].into(),
         unhealthy_peers: [NodeId(4)].into(),
         share: 3,
         installed: LogIndex(30),
@@ -166,7 +166,7 @@ fn report_keeps_its_format() {
         ca_step: LogIndex(28),
         versions: SupportedVersions::new(1, 2),
         turn: None,
-        diverted: named("www", true),
+        overridden: named("www", true),
     };
     let mut golden = Golden::default();
     golden.message(Kind::Report, &report);
@@ -189,13 +189,13 @@ fn unknown_field_is_ignored_in_a_report_but_not_in_a_command() {
 fn forwarded_proposals_keep_their_format() {
     let mut golden = Golden::default();
     golden.message(Kind::Ask, &Command::Drain(NodeId(2)));
-    for answer in [
+    for response in [
         Ok(CommitResult { version: ConfigVersion(4), index: LogIndex(30), durable_on: 2, of: 3 }),
         Err(ProposeError::Rejected(CommandError::Version { present: ConfigVersion(4), expected: ConfigVersion(3) })),
         Err(ProposeError::NotTaken(ProposalError::NotLeader(NodeId(2)))),
         Err(ProposeError::Unknown),
     ] {
-        golden.message(Kind::Answer, &answer);
+        golden.message(Kind::Response, &response);
     }
     golden.check("proposals.txt");
 }

@@ -6,7 +6,7 @@ use redirector_base::node::NodeId;
 use redirector_golden::Golden;
 use redirector_policy::codec::Kind;
 use redirector_policy::lease::{
-    Answer, Change, CopyId, FileState, Force, Position, Progress, Renewal, Report, Request, Step, Successor, Token,
+    Change, CopyId, FileState, Force, Position, Progress, Renewal, Report, Request, Response, Step, Successor, Token,
 };
 use redirector_policy::state::{ClusterState, Command, Content, Member, RaftMembership, ServingState};
 
@@ -79,8 +79,8 @@ fn groups_keep_their_format_and_their_pools_follow() {
     golden.line(format!("Request {:02x?}", Request { group: "calls".to_owned(), renewal, change, report }.encode()));
     let view = state.group_views().remove("calls");
     golden.line(format!(
-        "Answer {:02x?}",
-        Answer { index: 7, view, grant: renewal, is_holder_silent: false, is_current: true, copies }.encode()
+        "Response {:02x?}",
+        Response { index: 7, view, grant: renewal, is_holder_unreachable: false, is_current: true, copies }.encode()
     ));
     golden.check("groups.txt");
 }

@@ -17,7 +17,7 @@ use redirector_policy::slots::target;
 use redirector_policy::state::{LogIndex, Pool, PoolWeights};
 
 use crate::flow_sync::key::FlowKey;
-use crate::flow_sync::wire::{Answer, BATCH_BYTES_MAX, Batch, BatchStatus, BatchWriter, FlowCopy, Header};
+use crate::flow_sync::wire::{BATCH_BYTES_MAX, Batch, BatchStatus, BatchWriter, FlowCopy, Header, Response};
 
 /// Client and service of an IPv4 flow and of an IPv6 flow.
 const FLOWS: [(&str, &str); 2] =
@@ -57,8 +57,8 @@ fn flow_batches_keep_their_format() {
     let mut golden = Golden::default();
     golden.frame("Flows", &frame);
     for verdict in [BatchStatus::Taken, BatchStatus::Damaged, BatchStatus::Stale, BatchStatus::Rejected] {
-        let answer = Answer { verdict, node: NodeId(2), cluster: 0, incarnation: 4, sequence: 3, missed: vec![1] };
-        golden.message(Kind::FlowsAnswer, &answer);
+        let response = Response { verdict, node: NodeId(2), cluster: 0, incarnation: 4, sequence: 3, missed: vec![1] };
+        golden.message(Kind::FlowsResponse, &response);
     }
     golden.check("flow-batches.txt");
 }
@@ -76,7 +76,7 @@ fn heartbeats_keep_their_format() {
         let mut heartbeat = Heartbeat::default();
         heartbeat.set_head(&config, CLUSTER, kind, 1, 2);
         heartbeat.set_sequence(8, 9, 10, 11);
-        let status = NodeStatus { state: 1, health: 90, load: 40, shed: 2, asks_for_relay: false, agent_age: 300 };
+        let status = NodeStatus { state: 1, health: 90, load: 40, shed: 2, requests_headless: false, agent_age: 300 };
         heartbeat.set_status(status, [12, 13, 14], &AliveNodes { words: [6, 0, 0, 1] });
         add(&format!("{kind:?}"), heartbeat);
     }

@@ -50,7 +50,7 @@ impl Groups {
                     }
                     Some(_) = connections.join_next() => {}
                     accepted = supervisors.recv() => match accepted {
-                        Ok((node, connection)) => drop(connections.spawn(own.clone().answer(node, connection))),
+                        Ok((node, connection)) => drop(connections.spawn(own.clone().respond(node, connection))),
                         Err(RecvError::Lagged(_)) => {}
                         Err(RecvError::Closed) => return,
                     },
@@ -83,13 +83,13 @@ impl Shared {
         voter
     }
 
-    async fn answer(self: Arc<Self>, node: NodeId, connection: Connection) {
+    async fn respond(self: Arc<Self>, node: NodeId, connection: Connection) {
         while let Ok(datagram) = connection.read_datagram().await {
             let Some(request) = Request::decode(&datagram) else { continue };
             let group = request.group.clone();
-            let Some((answer, task)) = self.voter().handle(node, request, Time::now()) else { continue };
+            let Some((response, task)) = self.voter().handle(node, request, Time::now()) else { continue };
             // The supervisor asks again.
-            let _ = connection.send_datagram(answer.encode().into());
+            let _ = connection.send_datagram(response.encode().into());
             if let Some(task) = task {
                 self.carry_out(group, task);
             }

@@ -39,7 +39,7 @@ pub struct InstanceStatus {
     /// What it does.
     pub role: InstanceRole,
     /// Whether its node or backend drains, so that it is active only if no other instance can be.
-    pub is_resting: bool,
+    pub is_last_resort: bool,
     /// Size of the changes that it has not acknowledged. `None` unless the active instance replicates to it.
     pub lag_bytes: Option<u64>,
     /// Age of the oldest of them.
@@ -150,7 +150,7 @@ impl GroupStatus {
             InstanceStatus {
                 node: host.name.clone(),
                 role,
-                is_resting: host.is_resting,
+                is_last_resort: host.is_last_resort,
                 lag_bytes: progress.map(|progress| progress.lag_bytes),
                 lag_ms: progress.map(|progress| progress.lag_ms),
                 synced_percent: syncing

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
-use redirector_policy::lease::{Answer, Change, Copies, Renewal, Request, Step, View, Voter};
+use redirector_policy::lease::{Change, Copies, Renewal, Request, Response, Step, View, Voter};
 use redirector_policy::raft_status::{RaftStatus, Role};
 use redirector_policy::state::{ClusterState, Command};
 
@@ -50,7 +50,7 @@ pub struct GroupVoter {
     forward_at: BTreeMap<(String, NodeId), Time>,
     /// The groups that this node serves, and the polls since their supervisor's last request. Polls are counted, since
     /// an agent that was paused has heard nothing for a long time.
-    silent_polls: BTreeMap<String, u32>,
+    missed_polls: BTreeMap<String, u32>,
 }
 
 impl GroupVoter {
@@ -67,7 +67,7 @@ impl GroupVoter {
             is_current: false,
             requests,
             forward_at,
-            silent_polls: BTreeMap::new(),
+            missed_polls: BTreeMap::new(),
         }
     }
 
@@ -85,18 +85,24 @@ impl GroupVoter {
     }
 
     /// Responds to the supervisor on a node. Without a state that could have its group, there is no response.
-    pub fn handle(&mut self, from: NodeId, request: Request, now: Time) -> Option<(Answer, Option<ConsensusTask>)> {
+    pub fn handle(&mut self, from: NodeId, request: Request, now: Time) -> Option<(Response, Option<ConsensusTask>)> {
         let Request { group, renewal, change, report } = request;
         if from == self.me {
-            self.silent_polls.remove(&group);
+            self.missed_polls.remove(&group);
         }
         let (index, is_current) = (self.state.index.0, self.is_current);
-        let mut answer =
-            Answer { index, view: None, grant: None, is_holder_silent: false, is_current, copies: Copies::new() };
-        let Some(view) = self.views.get(&group) else { return is_current.then_some((answer, None)) };
-        answer.view = Some(view.clone());
+        let mut response = Response {
+            index,
+            view: None,
+            grant: None,
+            is_holder_unreachable: false,
+            is_current,
+            copies: Copies::new(),
+        };
+        let Some(view) = self.views.get(&group) else { return is_current.then_some((response, None)) };
+        response.view = Some(view.clone());
         if !view.hosts.contains_key(&from) {
-            return Some((answer, None));
+            return Some((response, None));
         }
         let change = change.filter(|change| view.record.clone().apply(0, from, change).is_ok());
         let rival = change.as_ref().and_then(|change| self.rival(&group, view, from, &change.step, now));
@@ -104,33 +110,33 @@ impl GroupVoter {
             let must_yield = rival.is_some() && rival == self.leader && self.state.withholds_grants(self.me);
             // The holder may know of a longer lease before this member does. A refusal could end its lease.
             let renewal = renewal.map(|it| Renewal { lease: it.lease.min(view.record.longest_lease()), ..it });
-            answer.grant = renewal.filter(|it| !must_yield && self.voter.grants(&group, view, from, *it, now));
-            answer.is_holder_silent = self.voter.is_holder_silent(&group, view, now);
+            response.grant = renewal.filter(|it| !must_yield && self.voter.grants(&group, view, from, *it, now));
+            response.is_holder_unreachable = self.voter.is_holder_unreachable(&group, view, now);
         }
         let requests = self.requests.entry(group.clone()).or_default();
         requests.insert(from, LastRequest { report, renews: renewal.is_some(), at: now });
-        if view.record.holder.is_none() || answer.is_holder_silent {
-            answer.copies = copies(view, requests, now);
+        if view.record.holder.is_none() || response.is_holder_unreachable {
+            response.copies = copies(view, requests, now);
         }
         let lease = view.lease;
         let Some(change) = change.filter(|_| rival.is_none()) else {
             self.forward_at.remove(&(group, from));
-            return Some((answer, None));
+            return Some((response, None));
         };
-        Some((answer, self.task(group, from, change, lease, now)))
+        Some((response, self.task(group, from, change, lease, now)))
     }
 
     /// Returns what ends the traffic of groups whose supervisor on this node has ended. A standby would do that, but all
     /// supervisors may have ended.
     pub fn poll(&mut self) -> Vec<(String, ConsensusTask)> {
-        let before = std::mem::take(&mut self.silent_polls);
+        let before = std::mem::take(&mut self.missed_polls);
         let mut tasks = Vec::new();
         for (group, View { record, lease, .. }) in &self.views {
             if !self.is_current || !record.is_serving || record.holder_node() != Some(self.me) {
                 continue;
             }
             let polls = before.get(group).map_or(1, |polls| polls.saturating_add(1));
-            self.silent_polls.insert(group.clone(), polls);
+            self.missed_polls.insert(group.clone(), polls);
             if POLL_INTERVAL * polls <= *lease + CONNECT_TIME {
                 continue;
             }

@@ -1,8 +1,8 @@
 //! Liveness controller: decides which peers are alive, and whether this node may serve. Feeds the failure detector from
 //! the maps, and writes its decisions to the alive bits. Without I/O.
 
+mod headless;
 mod readiness;
-mod relay;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,7 +55,7 @@ pub struct LivenessController {
     /// Status in the last heartbeat of each peer that replies.
     node_status: BTreeMap<NodeId, NodeStatus>,
     /// Peers that must use headless forwarding, and when each was last seen without an agent.
-    relays: BTreeMap<NodeId, Time>,
+    headless_peers: BTreeMap<NodeId, Time>,
 }
 
 /// The status that this node sends in heartbeats.
@@ -113,7 +113,7 @@ impl LivenessController {
             hands_over: false,
             is_removed: false,
             node_status: BTreeMap::new(),
-            relays: BTreeMap::new(),
+            headless_peers: BTreeMap::new(),
         }
     }
 
@@ -235,7 +235,7 @@ impl LivenessController {
         let gives_away = self.drains || self.hands_over;
         self.own == SelfState::Active
             && !gives_away
-            && self.relays.is_empty()
+            && self.headless_peers.is_empty()
             && peers.all(|state| matches!(state, Peer::Alive | Peer::Disabled))
     }
 
@@ -299,7 +299,7 @@ impl LivenessController {
         for (&node, first) in &self.first {
             let interfaces: Vec<u8> =
                 self.links.iter().filter(|(peer, _)| *peer == node).map(|(_, interface)| *interface).collect();
-            let replies = |interface: &u8| self.answers(maps, node, *interface, time);
+            let replies = |interface: &u8| self.responds(maps, node, *interface, time);
             if interfaces.len() > 1 && interfaces.iter().any(replies) {
                 all += 1;
                 on_first += usize::from(replies(first));
@@ -320,7 +320,7 @@ impl LivenessController {
         self.node_status.retain(|node, _| self.allowed.contains_key(node));
         for (&node, &allowed) in &self.allowed {
             let mut seen = self.observe(maps, node, allowed, time, delivered);
-            match seen.answers {
+            match seen.responds {
                 true => drop(self.node_status.insert(node, seen.node_status)),
                 false => drop(self.node_status.remove(&node)),
             }
@@ -367,8 +367,8 @@ impl LivenessController {
             (false, true) => state::DRAINING,
             (false, false) => state::ACTIVE,
         };
-        let asks_for_relay = !self.relays.is_empty();
-        let node_status = NodeStatus { state: own_state, health, load, shed, asks_for_relay, agent_age: 0 };
+        let requests_headless = !self.headless_peers.is_empty();
+        let node_status = NodeStatus { state: own_state, health, load, shed, requests_headless, agent_age: 0 };
         maps.condition().node_status.store(node_status.word());
     }
 
@@ -409,7 +409,7 @@ impl LivenessController {
     ) -> Observation {
         let mut seen = Observation {
             allowed,
-            answers: false,
+            responds: false,
             incarnation: 0,
             node_status: NodeStatus::default(),
             is_committed: true,
@@ -422,7 +422,7 @@ impl LivenessController {
             if heard.last_reply.load() == 0 {
                 continue;
             }
-            seen.answers |= self.answers(maps, node, *interface, time);
+            seen.responds |= self.responds(maps, node, *interface, time);
             if heard.at.load() >= latest {
                 latest = heard.at.load();
                 seen.incarnation = heard.incarnation.load() as u32;
@@ -433,7 +433,7 @@ impl LivenessController {
     }
 
     /// Returns whether a peer responded on a link within the timeout.
-    fn answers(&self, maps: &impl LivenessTables, node: NodeId, interface: u8, time: Time) -> bool {
+    fn responds(&self, maps: &impl LivenessTables, node: NodeId, interface: u8, time: Time) -> bool {
         let answered_at = answered_at(self.interval, maps.sent(node, interface), maps.heard(node, interface));
         answered_at != 0 && time - Time::from_nanos(answered_at) <= self.timeout
     }
@@ -474,7 +474,7 @@ pub fn voices(maps: &impl LivenessTables, links: &[(NodeId, u8)], timeout: Durat
         let peer_view = AliveNodes { words: std::array::from_fn(|word| heard.view[word].load()) };
         view.peers.insert(*node, peer_view);
         let status = NodeStatus::of(heard.node_status.load());
-        view.unwilling.set(node.0, status.state == state::DRAINING);
+        view.ineligible.set(node.0, status.state == state::DRAINING);
         view.without_agent.set(node.0, status.agent_age >= AGENT_LATE_MS);
     }
     view

@@ -8,7 +8,7 @@ use redirector_base::node::NodeId;
 use redirector_dataplane::maps::peers::LivenessTables;
 use redirector_ebpf::tables::AliveNodes;
 use redirector_ebpf::tables::liveness::{LinkRx, NodeStatus};
-use redirector_health::heartbeat::{AGENT_SILENT, SelfState};
+use redirector_health::heartbeat::{AGENT_TIMEOUT, SelfState};
 use redirector_policy::state::{ClusterState, LogIndex, ServingState};
 
 use super::{CommittedView, LivenessController};
@@ -161,7 +161,7 @@ impl LivenessController {
     fn waits_for_flows(&mut self, maps: &impl LivenessTables, delivered: Option<&FlowSyncStatus>, time: Time) -> bool {
         // Only agents send flows, so waiting for a peer without one would always run into the time limit.
         let has_agent =
-            |heard: &LinkRx| u128::from(NodeStatus::of(heard.node_status.load()).agent_age) < AGENT_SILENT.as_millis();
+            |heard: &LinkRx| u128::from(NodeStatus::of(heard.node_status.load()).agent_age) < AGENT_TIMEOUT.as_millis();
         let voters = || self.heard(maps, time).filter(|(_, heard)| has_agent(heard));
         let counts = |heard: &LinkRx| {
             let view = AliveNodes { words: std::array::from_fn(|word| heard.view[word].load()) };

@@ -38,7 +38,7 @@ pub struct PoolHealthConfig {
     #[serde(with = "text_form::duration")]
     pub reset_after: Duration,
     /// When the services are checked through the paths. `None`: never.
-    pub service_check: Option<ServiceCheckTiming>,
+    pub l4_check: Option<L4CheckTiming>,
     /// What a failed passive check does.
     pub passive_check: PassiveCheckMode,
     /// How long a backend that is back takes to get its full weight. Zero: it gets it at once.
@@ -54,14 +54,14 @@ pub struct PoolHealthConfig {
 
 /// When a path's services are checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct ServiceCheckTiming {
+pub struct L4CheckTiming {
     /// Time between two checks.
     pub interval: Duration,
     /// Consecutive failures after which the path is unhealthy.
     pub fall: u32,
 }
 
-impl ServiceCheckTiming {
+impl L4CheckTiming {
     /// Finds a dead host within a second. So a client's first TCP retransmission reaches another one.
     pub const DEFAULT: Self = Self { interval: Duration::from_millis(500), fall: 3 };
 
@@ -90,28 +90,28 @@ impl ServiceCheckTiming {
     }
 }
 
-impl fmt::Display for ServiceCheckTiming {
+impl fmt::Display for L4CheckTiming {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} x {}", humantime::format_duration(self.interval), self.fall)
     }
 }
 
-text_form::implement!(ServiceCheckTiming, timing);
+text_form::implement!(L4CheckTiming, timing);
 
 /// Parses `off`, or a timing.
-fn service_check(text: &str) -> Result<Option<ServiceCheckTiming>, InvalidValue> {
+fn l4_check(text: &str) -> Result<Option<L4CheckTiming>, InvalidValue> {
     if text == "off" { Ok(None) } else { timing(text).map(Some) }
 }
 
 /// Parses the interval of L4 checks and the number of failures.
-fn timing(text: &str) -> Result<ServiceCheckTiming, InvalidValue> {
+fn timing(text: &str) -> Result<L4CheckTiming, InvalidValue> {
     let fix = "write \"off\", or 100ms to 1m and 1 to 10 failures, as in \"500ms x 3\"";
-    let wrong = || InvalidValue::new(format!("{text:?} is not the timing of service checks"), fix);
+    let wrong = || InvalidValue::new(format!("{text:?} is not the timing of L4 checks"), fix);
     let (interval, fall) = text.split_once('x').ok_or_else(wrong)?;
     let interval = crate::parse_duration(interval.trim()).map_err(|_| wrong())?;
     let fall = fall.trim().parse().map_err(|_| wrong())?;
     let fits = (Duration::from_millis(100)..=Duration::from_secs(60)).contains(&interval) && (1..=10).contains(&fall);
-    if fits { Ok(ServiceCheckTiming { interval, fall }) } else { Err(wrong()) }
+    if fits { Ok(L4CheckTiming { interval, fall }) } else { Err(wrong()) }
 }
 
 /// What happens if flows fail on a path that responds to heartbeats and probes.
@@ -151,7 +151,7 @@ impl Default for PoolHealthConfig {
             follow_bfd: true,
             on_down: DownAction::Auto,
             reset_after: Duration::from_secs(5),
-            service_check: Some(ServiceCheckTiming::DEFAULT),
+            l4_check: Some(L4CheckTiming::DEFAULT),
             passive_check: PassiveCheckMode::Warn,
             slow_start: Duration::ZERO,
             drain_timeout: None,
@@ -175,7 +175,7 @@ pub(crate) fn health(mut r: Reader<'_>) -> PoolHealthConfig {
         reset_after: r
             .duration("reset_after", Duration::ZERO..=Duration::from_secs(3600))
             .unwrap_or(default.reset_after),
-        service_check: r.parsed("service_check", service_check).unwrap_or(default.service_check),
+        l4_check: r.parsed("l4_check", l4_check).unwrap_or(default.l4_check),
         passive_check: r.choice("passive_check").unwrap_or(default.passive_check),
         slow_start: r.duration("slow_start", Duration::ZERO..=Duration::from_secs(3600)).unwrap_or(default.slow_start),
         drain_timeout,
@@ -212,7 +212,7 @@ mod tests {
     fn checks_of_many_paths_are_rarer() {
         let cases = [(1, 0.0..0.5), (500, 0.4..0.5), (1_000, 0.7..0.71), (4_000, 1.4..1.41), (50_000, 9.9..10.1)];
         for (paths, seconds) in cases {
-            let least = ServiceCheckTiming::least_interval(paths).as_secs_f64();
+            let least = L4CheckTiming::least_interval(paths).as_secs_f64();
             assert!(seconds.contains(&least), "{paths} paths: {least} s");
         }
     }

@@ -18,7 +18,7 @@ use crate::parse::values::InvalidValue;
 pub struct ProbeConfig {
     /// The kind of probe.
     #[serde(flatten)]
-    pub question: ProbeKind,
+    pub request: ProbeKind,
     /// Where it goes.
     pub target: ProbeTarget,
     /// Time from the start of one probe to the next.
@@ -261,15 +261,14 @@ pub(crate) fn probe(mut r: Reader<'_>) -> Option<ProbeConfig> {
     let jitter = r.number("jitter", 0..=50).unwrap_or(10);
     let (rise, fall) = (r.number("rise", 1..=100).unwrap_or(2), r.number("fall", 1..=100).unwrap_or(3));
     let target = r.choice("target").unwrap_or_default();
-    let question = kind.map(|kind| question(&mut r, kind));
-    if let Some(question) = question.as_ref().filter(|question| target == ProbeTarget::Vip && question.port().is_none())
-    {
-        let message = format!("a probe of kind {:?} cannot go to the VIP", question.name());
+    let request = kind.map(|kind| request(&mut r, kind));
+    if let Some(request) = request.as_ref().filter(|request| target == ProbeTarget::Vip && request.port().is_none()) {
+        let message = format!("a probe of kind {:?} cannot go to the VIP", request.name());
         let fix = "remove `target`, or write a kind with a port, as in kind = \"tcp\"";
         r.wrong("target", InvalidValue::new(message, fix));
     }
     r.done();
-    Some(ProbeConfig { question: question?, target, interval, timeout, jitter, rise, fall })
+    Some(ProbeConfig { request: request?, target, interval, timeout, jitter, rise, fall })
 }
 
 /// Reads the table `probe` of a check that goes to this host itself.
@@ -277,14 +276,14 @@ pub(crate) fn local(r: &mut Reader<'_>) -> Option<ProbeConfig> {
     let local = r.table("probe").and_then(probe)?;
     if local.target == ProbeTarget::Vip {
         r.wrong("probe", InvalidValue::new("a local check goes to this host itself", "remove `target`"));
-    } else if local.question == ProbeKind::Neighbour {
+    } else if local.request == ProbeKind::Neighbour {
         let fix = "write kind = \"command\" with a program that checks the router";
         r.wrong("probe", InvalidValue::new("a local check has no next hop", fix));
     }
     Some(local)
 }
 
-fn question(r: &mut Reader<'_>, kind: Kind) -> ProbeKind {
+fn request(r: &mut Reader<'_>, kind: Kind) -> ProbeKind {
     match kind {
         Kind::Tcp => ProbeKind::Tcp { port: port(r, None), steps: r.tables("steps").into_iter().map(step).collect() },
         Kind::Http => {

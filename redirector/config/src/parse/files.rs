@@ -62,7 +62,11 @@ impl ConfigFiles {
             None if !text.trim().is_empty() => format!("{name} has no shared tables, and {CLUSTER_FILE} is missing"),
             _ => format!("{name} is empty"),
         };
-        Err(Diagnostics::unread(name, message, "restore the file: `redirector get config` prints what is in force"))
+        Err(Diagnostics::unread(
+            name,
+            message,
+            "restore the file: `redirector get config` prints the running configuration",
+        ))
     }
 
     /// Returns the path of the node file.

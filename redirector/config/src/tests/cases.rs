@@ -266,7 +266,7 @@ pub(super) const CASES: &[(&str, &str, &str, &str)] = &[
     (
         "min_migration_time = \"10s\"",
         "min_migration_time = \"10s\"\n[pool.health]\nservice_check = \"50ms x 3\"",
-        "pool[1].health.service_check",
+        "pool[1].health.l4_check",
         "write \"off\", or 100ms to 1m and 1 to 10 failures",
     ),
     (

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::warnings::listed;
-use crate::{Config, PoolConfig, ProbeConfig, ServiceCheckTiming};
+use crate::{Config, L4CheckTiming, PoolConfig, ProbeConfig};
 
 /// Returns the detection times as lines of text. Pools with the same times share a line.
 pub fn detection_times(config: &Config) -> Vec<String> {
-    let is_checked = |pool: &&Arc<PoolConfig>| pool.health.service_check.is_some();
+    let is_checked = |pool: &&Arc<PoolConfig>| pool.health.l4_check.is_some();
     let backends = config.pools.iter().filter(is_checked).flat_map(|pool| &pool.backends);
     // A node with many paths checks less often than configured, so the configured interval would promise too much.
-    let least = ServiceCheckTiming::least_interval(backends.map(|backend| backend.paths.len()).sum());
+    let least = L4CheckTiming::least_interval(backends.map(|backend| backend.paths.len()).sum());
     let mut lines: Vec<(String, Vec<&str>)> = Vec::new();
     for pool in &config.pools {
         let line = match pool.group {
@@ -31,11 +31,11 @@ pub fn detection_times(config: &Config) -> Vec<String> {
 }
 
 fn detection_time(pool: &PoolConfig, least: Duration) -> String {
-    let service = pool.health.service_check.map(|timing| {
-        let timing = ServiceCheckTiming { interval: timing.interval.max(least), ..timing };
+    let service = pool.health.l4_check.map(|timing| {
+        let timing = L4CheckTiming { interval: timing.interval.max(least), ..timing };
         format!("a dead backend is noticed after {}", span(timing.detection_time()))
     });
-    let probe = pool.probe.as_ref().map(|probe| (probe.question.name(), span(probe.detection_time())));
+    let probe = pool.probe.as_ref().map(|probe| (probe.request.name(), span(probe.detection_time())));
     match (service, probe) {
         (Some(service), Some((kind, span))) => format!("{service}, a failed {kind} probe after {span}"),
         (Some(service), None) => service,

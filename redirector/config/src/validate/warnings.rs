@@ -12,14 +12,14 @@ pub fn warnings(config: &Config, addresses: &[(IpAddr, u8)]) -> Vec<String> {
             warnings.push(format!("VIP {vip} is the {kind} address of {network}: hosts in that network cannot use it"));
         }
     }
-    let has_checks = |pool: &PoolConfig| pool.health.service_check.is_some() || pool.probe.is_some();
+    let has_checks = |pool: &PoolConfig| pool.health.l4_check.is_some() || pool.probe.is_some();
     let tunnels = config.pools.iter().filter(|pool| pool.mode.is_tunnel() && !has_checks(pool));
     let tunnels = tunnels.map(|pool| pool.name.as_str());
     if config.cluster.path_heartbeat_key.is_none()
         && let Some(pools) = listed(tunnels.collect())
     {
         warnings.push(format!(
-            "nobody notices a broken tunnel to the backends of {pools}: remove `service_check = \"off\"`, or set \
+            "nobody notices a broken tunnel to the backends of {pools}: remove `l4_check = \"off\"`, or set \
              `path_heartbeat_key` in [cluster] and in the [decap] of the backends"
         ));
     }

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use redirector_config::{ProbeConfig, ServiceCheckTiming};
+use redirector_config::{L4CheckTiming, ProbeConfig};
 use redirector_ebpf::tables::Path;
 
 /// Greatest number of services that are checked on one path.
@@ -14,7 +14,7 @@ pub const CHECK_TTL: u8 = 2;
 
 /// The services that the end of a path must serve.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ServiceChecks {
+pub struct L4Checks {
     /// The end of the path.
     pub host: CheckedHost,
     /// The ports of the services, each with its service's id. At least one.
@@ -35,7 +35,7 @@ pub struct CheckedHost {
     /// The interface's MAC address.
     pub mac: u64,
     /// When to check.
-    pub timing: ServiceCheckTiming,
+    pub timing: L4CheckTiming,
 }
 
 /// A service, as a path's end must serve it. Ordered by VIP and port.
@@ -64,7 +64,7 @@ pub enum Expected {
     /// The port accepts connections.
     Connection,
     /// Something responds at the VIP. For ranges of ports, of which only some may be open, and for ICMP.
-    Answer,
+    Response,
     /// Something responds at the VIP, and no ICMP error tells that the UDP port is closed.
     OpenUdpPort,
 }

@@ -88,18 +88,18 @@ impl DesiredTables {
                 ..plain
             };
             self.peers.insert(member.id, path);
-            self.ways.insert((member.id, path.interface), path);
+            self.peer_paths.insert((member.id, path.interface), path);
             self.links.insert((member.id, path.interface), path);
             for link_config in &member.links {
                 let is_marked = peer.is_some() && link_config.next_hop == link_config.address;
                 let link = self.member_link(link_config, links, peer.filter(|_| is_marked))?;
                 if self.links.insert((member.id, link.interface), link).is_some() {
-                    return Err(CompileError::SharedCard { node: member.id, interface: link_config.interface.clone() });
+                    return Err(CompileError::SharedNic { node: member.id, interface: link_config.interface.clone() });
                 }
                 // Routed packets go to the node's one address, whichever interface they use.
                 let kind = if is_marked { carried::L2 } else { carried::HOP };
                 let routed = Path { kind, outer_v6: path.outer_v6, local: path.local, remote: path.remote, ..link };
-                self.ways.insert((member.id, link.interface), Path { remote_port: path.remote_port, ..routed });
+                self.peer_paths.insert((member.id, link.interface), Path { remote_port: path.remote_port, ..routed });
             }
         }
         weights.sort_unstable();

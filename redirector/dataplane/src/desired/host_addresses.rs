@@ -108,7 +108,7 @@ fn check_accepted(config: &Config, accepts: impl Fn(IpAddr) -> bool) -> Result<(
 /// Rejects a local check that runs a command which this node does not allow.
 pub(super) fn check_local_commands(config: &Config) -> Result<(), CompileError> {
     for vip in &config.vips {
-        if let Some(ProbeKind::Command { command }) = vip.probe.as_ref().map(|probe| &probe.question)
+        if let Some(ProbeKind::Command { command }) = vip.probe.as_ref().map(|probe| &probe.request)
             && let Some(program) = command.first()
             && !config.node.check_commands.contains(command)
         {
@@ -159,7 +159,7 @@ mod tests {
         check_local_commands(&config).unwrap();
 
         let command = vec!["/bin/true".to_owned(), "/etc/nologin".to_owned()];
-        config.vips[0].probe.as_mut().unwrap().question = ProbeKind::Command { command: command.clone() };
+        config.vips[0].probe.as_mut().unwrap().request = ProbeKind::Command { command: command.clone() };
         check_local_commands(&config).unwrap_err();
         config.node.check_commands.push(command);
         check_local_commands(&config).unwrap();

@@ -159,7 +159,7 @@ impl Inputs<'_> {
         for vip in restricted {
             let mut of_vip = Chain { family, rules: Vec::new() };
             if self.config.members.len() > 1 {
-                self.accept_service_checks(&mut of_vip, vip);
+                self.accept_l4_checks(&mut of_vip, vip);
                 self.accept_probes(&mut of_vip, vip, open_ports);
             }
             self.add_services(&mut of_vip, vip);
@@ -171,7 +171,7 @@ impl Inputs<'_> {
 
     /// Accepts what looks like an L4 check, from any source: the configuration need not have the other nodes'
     /// addresses of this family. Such packets complete no connection.
-    fn accept_service_checks(&self, chain: &mut Chain, vip: &VipConfig) {
+    fn accept_l4_checks(&self, chain: &mut Chain, vip: &VipConfig) {
         for service in self.services_of(vip).iter().filter(|service| self.is_local(service)) {
             for (_, check) in checked_services(&[service], &self.desired.registry) {
                 if check.expected == Expected::Connection && service.clients.is_empty() {
@@ -296,10 +296,10 @@ fn probes(config: &Config, desired: &DesiredTables) -> HashMap<IpAddr, Vec<Port>
     let mut probes: HashMap<IpAddr, Vec<Port>> = HashMap::new();
     for pool in config.pools.iter().filter(|pool| local_pools.contains(pool.name.as_str())) {
         if let Some(probe) = &pool.probe
-            && let Some(number) = probe.question.port()
+            && let Some(number) = probe.request.port()
             && let Some(services) = services.get(pool.name.as_str())
         {
-            let protocol = if probe.question.is_tcp() { Protocol::Tcp } else { Protocol::Udp };
+            let protocol = if probe.request.is_tcp() { Protocol::Tcp } else { Protocol::Udp };
             for vip in probe_target::vips(pool, services).unwrap_or_default() {
                 probes.entry(vip).or_default().push(Port { protocol, number });
             }

@@ -17,7 +17,7 @@ use crate::maps::address::mac_word;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Vlan {
     /// The name of the interface below it.
-    pub card: String,
+    pub nic: String,
     /// Its tag.
     pub id: u16,
 }
@@ -29,8 +29,8 @@ impl HostInterface {
 }
 
 /// Returns the name of the interface whose XDP program gets the frames of this one.
-pub fn card<'a>(links: &'a Links, interface: &'a str) -> &'a str {
-    links.get(interface).and_then(|link| link.vlan.as_ref()).map_or(interface, |vlan| &vlan.card)
+pub fn nic<'a>(links: &'a Links, interface: &'a str) -> &'a str {
+    links.get(interface).and_then(|link| link.vlan.as_ref()).map_or(interface, |vlan| &vlan.nic)
 }
 
 /// Returns the name of the host's interface for a VLAN on the NIC of `interface`. That is `interface` itself if `id` is
@@ -39,21 +39,22 @@ pub(super) fn in_vlan<'a>(links: &'a Links, interface: &'a str, id: u16) -> &'a 
     if id == 0 {
         return interface;
     }
-    let card = card(links, interface);
-    let is_wanted = |link: &HostInterface| link.vlan.as_ref().is_some_and(|vlan| vlan.id == id && vlan.card == card);
+    let nic = nic(links, interface);
+    let is_wanted = |link: &HostInterface| link.vlan.as_ref().is_some_and(|vlan| vlan.id == id && vlan.nic == nic);
     links.iter().find(|(_, link)| is_wanted(link)).map_or(interface, |(name, _)| name)
 }
 
 impl DesiredTables {
     /// Returns the id of an attached interface.
     pub fn interface_id(&self, interface: &str) -> Option<u8> {
-        let number = self.registry.id(named::INTERFACE, card(&self.host_interfaces, interface))? - 1;
+        let number = self.registry.id(named::INTERFACE, nic(&self.host_interfaces, interface))? - 1;
         self.interfaces.get(number as usize).filter(|xdp_interface| xdp_interface.ifindex != 0).map(|_| number as u8)
     }
 
     /// Returns whether any path sends VLAN-tagged packets from this interface.
     pub fn has_vlans(&self, ifindex: u32) -> bool {
-        let paths = self.paths.values().chain(self.peers.values()).chain(self.ways.values()).chain(self.links.values());
+        let paths =
+            self.paths.values().chain(self.peers.values()).chain(self.peer_paths.values()).chain(self.links.values());
         let egress =
             |path: &Path| self.interfaces.get(usize::from(path.interface)).map_or(0, |interface| interface.ifindex);
         paths.filter(|path| path.vlan != 0).any(|path| egress(path) == ifindex)
@@ -68,13 +69,13 @@ impl DesiredTables {
     /// Returns the segment of a VLAN, if its NIC is attached.
     fn segment_of(&self, link: &HostInterface) -> Option<SegmentId> {
         let vlan = link.vlan.as_ref()?;
-        Some(SegmentId::new(self.interface_id(&vlan.card)?, vlan.id))
+        Some(SegmentId::new(self.interface_id(&vlan.nic)?, vlan.id))
     }
 
     pub(super) fn add_interfaces(&mut self, config: &Config, links: &Links) -> Result<(), CompileError> {
         self.interfaces = vec![XdpInterface::default(); INTERFACES_MAX];
         for interface in &config.interfaces {
-            let name = card(links, &interface.name);
+            let name = nic(links, &interface.name);
             let link = links.get(name).ok_or_else(|| CompileError::NoInterface(name.to_owned()))?;
             // Interface ids start at 0, ids in the registry at 1.
             let number = self.registry.assign(named::INTERFACE, name, INTERFACES_MAX as u32 + 1)? - 1;

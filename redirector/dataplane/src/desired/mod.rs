@@ -38,7 +38,7 @@ use redirector_policy::maglev::{Member, TableCache};
 pub use services::own_addresses;
 
 use super::maps::address::mapped;
-use crate::desired::checks::{ServiceChecks, Target};
+use crate::desired::checks::{L4Checks, Target};
 
 /// An interface of this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,7 +102,7 @@ pub struct PathChecks {
     /// Minimum time until the path is used again.
     pub hold_down: Duration,
     /// The checks of the services at its end; `None` if nothing there can be checked.
-    pub services: Option<ServiceChecks>,
+    pub services: Option<L4Checks>,
     /// The active probe of the far end, if configured.
     pub probe: Option<Target>,
     /// What the passive check does when flows on the path fail.
@@ -169,7 +169,7 @@ pub struct DesiredTables {
     /// The preferred path to each other node.
     pub peers: BTreeMap<NodeId, Path>,
     /// All paths for packets to other nodes, by node and interface.
-    pub ways: BTreeMap<(NodeId, u8), Path>,
+    pub peer_paths: BTreeMap<(NodeId, u8), Path>,
     /// Paths of the heartbeats, by node and interface.
     pub links: BTreeMap<(NodeId, u8), Path>,
     pub slots: Vec<Slot>,
@@ -209,8 +209,8 @@ pub enum CompileError {
         vlan: u16,
     },
     /// Two links to a node would fail together.
-    #[error("two links to node {node} use the card of `{interface}`: remove one, or move it to another card")]
-    SharedCard {
+    #[error("two links to node {node} use the NIC of `{interface}`: remove one, or move it to another NIC")]
+    SharedNic {
         /// The node.
         node: NodeId,
         /// The interface of the second link.
@@ -437,8 +437,8 @@ impl DesiredTables {
             self.registry.paths.values().map(|path| (path.neighbour, path.interface)).collect();
         for (id, interface) in hops {
             if let Some((address, name)) = self.registry.next_hop(id) {
-                let card = self.interfaces.get(usize::from(interface)).map_or(0, |interface| interface.ifindex);
-                let interface = self.host_interfaces.get(name).map_or(card, |link| link.index);
+                let nic = self.interfaces.get(usize::from(interface)).map_or(0, |interface| interface.ifindex);
+                let interface = self.host_interfaces.get(name).map_or(nic, |link| link.index);
                 self.neighbours.entry(id).or_insert(NextHop { interface, address, peer: None });
             }
         }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_config::{
-    BackendState, BfdConfig, ClusterConfig, Config, HeartbeatTiming, MapSizesConfig, MemberConfig, Mode, NamedObjects,
-    NodeConfig, PathConfig, PoolConfig, ProbeKind, Protocol, Renames, ServiceCheckTiming, ServiceConfig,
+    BackendState, BfdConfig, ClusterConfig, Config, HeartbeatTiming, L4CheckTiming, MapSizesConfig, MemberConfig, Mode,
+    NamedObjects, NodeConfig, PathConfig, PoolConfig, ProbeKind, Protocol, Renames, ServiceConfig,
 };
 use redirector_ebpf::abi::{GUE_PORT, PATHS};
 use redirector_ebpf::tables::names::kind as named;
@@ -20,7 +20,7 @@ use redirector_policy::maglev::Member;
 use super::interfaces::in_vlan;
 use super::probe_target::{check_vip_sources, far_end, services_by_pool, vips};
 use super::{CompileError, DesiredPool, DesiredTables, Links, PathChecks, PathMonitor, paths_size, source};
-use crate::desired::checks::{CheckedHost, CheckedService, Expected, SERVICES_MAX, ServiceChecks};
+use crate::desired::checks::{CheckedHost, CheckedService, Expected, L4Checks, SERVICES_MAX};
 use crate::desired::ids::Registry;
 use crate::maps::address::{address, ip};
 
@@ -32,7 +32,7 @@ const LOOPBACK: XdpInterface = XdpInterface { mac: 0, ifindex: 1, mtu: 0 };
 
 /// Rejects a probe that runs a command which only another node allows.
 fn check_command(config: &Config, pool: &PoolConfig) -> Result<(), CompileError> {
-    let Some(ProbeKind::Command { command }) = pool.probe.as_ref().map(|probe| &probe.question) else { return Ok(()) };
+    let Some(ProbeKind::Command { command }) = pool.probe.as_ref().map(|probe| &probe.request) else { return Ok(()) };
     match command.first() {
         Some(program) if !config.node.check_commands.contains(command) => {
             Err(CompileError::CommandNotAllowed { pool: pool.name.clone(), program: program.clone() })
@@ -65,8 +65,8 @@ pub(super) fn checked_services(services: &[&ServiceConfig], registry: &Registry)
         let (id, vip) = (registry.id(named::SERVICE, &service.name).unwrap_or(0) as u16, service.vip.address());
         for range in &service.ports {
             let (port, expected) = match service.protocol {
-                Protocol::Icmp => (DISCARD, Expected::Answer),
-                _ if range.first != range.last => (range.first.max(DISCARD), Expected::Answer),
+                Protocol::Icmp => (DISCARD, Expected::Response),
+                _ if range.first != range.last => (range.first.max(DISCARD), Expected::Response),
                 Protocol::Tcp => (range.first, Expected::Connection),
                 Protocol::Udp => (range.first, Expected::OpenUdpPort),
             };
@@ -331,23 +331,23 @@ impl DesiredTables {
             rise: pool.health.rise,
             hold_down: pool.health.hold_down,
             probe: self.probe_target(config, pool, path_entry, (interface, next_hop), checks.vips.as_deref(), links),
-            services: self.service_checks(pool, path_entry, (interface, next_hop), &checks.services, links),
+            services: self.l4_checks(pool, path_entry, (interface, next_hop), &checks.services, links),
             passive: pool.health.passive_check,
             session: config.bfds.iter().position(session).filter(|_| pool.health.follow_bfd),
         }
     }
 
     /// Returns the checks of these services through a path.
-    fn service_checks(
+    fn l4_checks(
         &self,
         pool: &PoolConfig,
         path_entry: &Path,
         (interface, next_hop): (&str, IpAddr),
         services: &[(u16, CheckedService)],
         links: &Links,
-    ) -> Option<ServiceChecks> {
-        let timing = match pool.health.service_check? {
-            ServiceCheckTiming::DEFAULT if path_entry.ends_on_node() => ServiceCheckTiming::ON_NODES,
+    ) -> Option<L4Checks> {
+        let timing = match pool.health.l4_check? {
+            L4CheckTiming::DEFAULT if path_entry.ends_on_node() => L4CheckTiming::ON_NODES,
             timing => timing,
         };
         let with_source = |(id, service): &(u16, CheckedService)| {
@@ -372,7 +372,7 @@ impl DesiredTables {
             mac,
             timing,
         };
-        (!services.is_empty()).then_some(ServiceChecks { host, services })
+        (!services.is_empty()).then_some(L4Checks { host, services })
     }
 
     fn path(

@@ -36,9 +36,9 @@ pub(super) fn services_by_pool(config: &Config) -> PoolServices<'_> {
 /// asks for a port of its own, it goes to all VIPs of the pool. `None` if it goes to the backends' own addresses.
 pub(super) fn vips(pool: &PoolConfig, services: &[&ServiceConfig]) -> Option<Vec<IpAddr>> {
     let probe = pool.probe.as_ref().filter(|probe| probe.target == ProbeTarget::Vip)?;
-    let protocol = if probe.question.is_tcp() { Protocol::Tcp } else { Protocol::Udp };
+    let protocol = if probe.request.is_tcp() { Protocol::Tcp } else { Protocol::Udp };
     let has_port = |service: &ServiceConfig| {
-        let port = probe.question.port();
+        let port = probe.request.port();
         service.protocol == protocol
             && service.ports.iter().any(|range| port.is_some_and(|port| (range.first..=range.last).contains(&port)))
     };

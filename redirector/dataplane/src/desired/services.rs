@@ -28,9 +28,9 @@ impl DesiredTables {
             let Some(own) = self.service_pools.get(&service.id) else { continue };
             let id = ServiceId(service.id);
             service.pool = *self.backups.get(own).filter(|_| overlay.on_backup.contains(&id)).unwrap_or(own);
-            service.tracking &= !tracking::DIVERTED;
-            if overlay.diversions.contains_key(&id) {
-                service.tracking |= tracking::DIVERTED;
+            service.tracking &= !tracking::HAS_OVERRIDE;
+            if overlay.pool_overrides.contains_key(&id) {
+                service.tracking |= tracking::HAS_OVERRIDE;
             }
         }
         std::mem::replace(&mut self.overlay, overlay)
@@ -43,8 +43,8 @@ impl DesiredTables {
 
     /// Returns the pools that may have open flows of a service: that of its untracked flows, and that of its last canary.
     pub fn pools_with_flows(&self, service: u16) -> impl Iterator<Item = u16> {
-        let pools = match self.overlay.diversions.get(&ServiceId(service)) {
-            Some(diversion) => [diversion.home_pool, diversion.canary_pool],
+        let pools = match self.overlay.pool_overrides.get(&ServiceId(service)) {
+            Some(pool_override) => [pool_override.previous_pool, pool_override.canary_pool],
             None => [self.service_pools.get(&service).copied().unwrap_or(0), 0],
         };
         pools.into_iter().filter(|pool| *pool != 0)

@@ -77,8 +77,8 @@ impl ScanTask {
     fn need(&self, flow: &Flow, tables: &MaglevTables) -> EntryNeed {
         let service = ServiceId(flow.record.service);
         let backend = BackendId(flow.entry.backend());
-        let pool_of_untracked = match self.overlay.diversions.get(&service) {
-            Some(diversion) => Some(PoolId(diversion.home_pool)),
+        let pool_of_untracked = match self.overlay.pool_overrides.get(&service) {
+            Some(pool_override) => Some(PoolId(pool_override.previous_pool)),
             None => self.catalog.services.get(&service).map(|service| service.pool),
         };
         let fallback = pool_of_untracked.and_then(|pool| self.maglev_entry(flow, pool, tables));
@@ -108,7 +108,7 @@ impl ScanTask {
         }
         if let Some(served) = result.drains.served.get_mut(&BackendId(backend)) {
             let slot = FlowHash::of(&self.hash_key, &flow.record.tuple, flow.v6).slot(self.slot_mask);
-            let is_open = !flow.entry.is_closed() || flow.entry.is_assured() && flow.entry.silence_s(time) < CLOSED_S;
+            let is_open = !flow.entry.is_closed() || flow.entry.is_assured() && flow.entry.idle_s(time) < CLOSED_S;
             *served += u64::from(is_open && self.serves.get(slot as usize) == Some(&true));
         }
     }
@@ -179,7 +179,7 @@ impl FlowScan {
             tables: MaglevTables::new(),
             expiry: FlowExpiry { timeouts: task.idle, fill_percent: flows.fill_percent() },
             // A service with a pool override may have flows on any backend.
-            is_counted: vec![!task.overlay.diversions.is_empty(); backend_ids],
+            is_counted: vec![!task.overlay.pool_overrides.is_empty(); backend_ids],
             is_used: vec![false; backend_ids],
             result: ScanResult::default(),
             task,
@@ -187,10 +187,10 @@ impl FlowScan {
         for (&id, pool) in &scan.task.catalog.clone().pools {
             scan.add_if_migrating(id, pool, maps)?;
         }
-        for (service, diversion) in &scan.task.overlay.diversions {
+        for (service, pool_override) in &scan.task.overlay.pool_overrides {
             let Some(own) = scan.task.catalog.services.get(service) else { continue };
             scan.result.in_place.insert(*service);
-            for pool in [own.pool, PoolId(diversion.home_pool)] {
+            for pool in [own.pool, PoolId(pool_override.previous_pool)] {
                 if let Entry::Vacant(place) = scan.tables.entry(pool) {
                     place.insert(maps.maglev_entries(&maps.pool(pool.0)?)?);
                 }

@@ -46,9 +46,9 @@ pub fn install_after(maps: &mut Maps, desired: &DesiredTables, before: &DesiredT
     interfaces(maps, desired)?;
     peer_paths(maps, desired)?;
     // The timer would restore its flags only after a millisecond of packets.
-    let LocalNode { is_relay, has_relayed, is_silent, .. } = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
+    let LocalNode { is_headless, was_headless, is_in_drill, .. } = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
     maps.node
-        .set(0, LocalNode { is_relay, has_relayed, is_silent, ..desired.node }, 0)
+        .set(0, LocalNode { is_headless, was_headless, is_in_drill, ..desired.node }, 0)
         .map_err(written("LOCAL_NODE"))?;
     alive(maps, desired)?;
     committed::slots(maps, desired)?;
@@ -76,7 +76,7 @@ pub fn install_after(maps: &mut Maps, desired: &DesiredTables, before: &DesiredT
         && desired.services == before.services
         && desired.ranges == before.ranges
         && desired.clients == before.clients
-        && desired.overlay.diversions == before.overlay.diversions;
+        && desired.overlay.pool_overrides == before.overlay.pool_overrides;
     if !has_same_services {
         vips_and_services(maps, desired)?;
     }
@@ -97,13 +97,13 @@ fn paths(maps: &mut Maps, desired: &DesiredTables, before: &DesiredTables) -> Re
 /// Writes the paths to other nodes. The timer selects one per node; this only replaces a selected path that no longer
 /// exists.
 fn peer_paths(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
-    for (&(id, interface), path) in &desired.ways {
+    for (&(id, interface), path) in &desired.peer_paths {
         maps.peers.set(link(id.0, interface), path, 0).map_err(written("PEER_PATHS"))?;
     }
     for (&id, first) in &desired.peers {
-        let selected = maps.ways.get(&u32::from(id.0), 0).map_err(read("PEER_EGRESS"))?;
-        if !desired.ways.contains_key(&(id, selected as u8)) {
-            maps.ways.set(u32::from(id.0), u64::from(first.interface), 0).map_err(written("PEER_EGRESS"))?;
+        let selected = maps.peer_egress.get(&u32::from(id.0), 0).map_err(read("PEER_EGRESS"))?;
+        if !desired.peer_paths.contains_key(&(id, selected as u8)) {
+            maps.peer_egress.set(u32::from(id.0), u64::from(first.interface), 0).map_err(written("PEER_EGRESS"))?;
         }
     }
     Ok(())
@@ -203,9 +203,9 @@ fn interfaces(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError>
     }
     update(&mut maps.vlans, &desired.vlans, "VLANS")?;
     // An interface that was created again has another index, and the map may have no room for both.
-    let old: Vec<u32> = maps.port_numbers.keys().flatten().filter(|index| !segments.contains_key(index)).collect();
-    old.iter().try_for_each(|index| maps.port_numbers.remove(index)).map_err(written("IFINDEX_TO_ID"))?;
-    update(&mut maps.port_numbers, &segments, "IFINDEX_TO_ID")
+    let old: Vec<u32> = maps.ifindex_to_id.keys().flatten().filter(|index| !segments.contains_key(index)).collect();
+    old.iter().try_for_each(|index| maps.ifindex_to_id.remove(index)).map_err(written("IFINDEX_TO_ID"))?;
+    update(&mut maps.ifindex_to_id, &segments, "IFINDEX_TO_ID")
 }
 
 /// Writes the VIPs and services, with their pool overrides.
@@ -213,8 +213,8 @@ fn interfaces(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError>
 /// # Errors
 /// Fails if the kernel rejects a read or a write, or cannot create the service cache. Earlier writes are not undone.
 pub fn vips_and_services(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
-    for (&id, diversion) in &desired.overlay.diversions {
-        maps.diversions.set(id.0.into(), diversion, 0).map_err(written("DIVERSIONS"))?;
+    for (&id, pool_override) in &desired.overlay.pool_overrides {
+        maps.pool_overrides.set(id.0.into(), pool_override, 0).map_err(written("POOL_OVERRIDES"))?;
     }
     // A service's clients are listed as long as it has the flag.
     for ((bits, data), value) in &desired.clients {
@@ -244,9 +244,9 @@ pub fn vips_and_services(maps: &mut Maps, desired: &DesiredTables) -> Result<(),
     update(&mut maps.vips6, &vips6, "VIPS6")?;
     update_trie(&mut maps.prefixes4, &prefixes4, "VIP_PREFIXES4")?;
     update_trie(&mut maps.prefixes6, &prefixes6, "VIP_PREFIXES6")?;
-    if maps.cells()? != cells {
+    if maps.service_cache()? != cells {
         let table = batch::new_array_of_size(&cells, "SERVICE_CACHE")?;
-        maps.cells.set(0, &table, 0).map_err(written("SERVICE_CACHE"))?;
+        maps.service_cache.set(0, &table, 0).map_err(written("SERVICE_CACHE"))?;
     }
     update_trie(&mut maps.clients, &desired.clients, "CLIENTS")?;
     set_vip_filter(maps, &present, |word| vip_filter[word])

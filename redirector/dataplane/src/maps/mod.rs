@@ -25,8 +25,8 @@ use redirector_ebpf::tables::names::{Name, NameKey, kind};
 use redirector_ebpf::tables::service_cache::{SETS, ServiceCacheSet};
 use redirector_ebpf::tables::trace::TraceFilter;
 use redirector_ebpf::tables::{
-    AliveNodes, Backend, ClosedService, DeniedKey, Diversion, FragmentKey, LocalNode, MaglevEntry, NatKey, NatSource,
-    NeighbourKey, Path, Pool, SegmentId, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
+    AliveNodes, Backend, ClosedService, DeniedKey, FragmentKey, LocalNode, MaglevEntry, NatKey, NatSource,
+    NeighbourKey, Path, Pool, PoolOverride, SegmentId, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
 };
 
 use super::bpf::batch;
@@ -42,20 +42,20 @@ pub struct Maps {
     pub node: Array<MapData, LocalNode>,
     pub interfaces: Array<MapData, XdpInterface>,
     pub devices: DevMap<MapData>,
-    pub port_numbers: HashMap<MapData, u32, SegmentId>,
+    pub ifindex_to_id: HashMap<MapData, u32, SegmentId>,
     pub vlans: HashMap<MapData, SegmentId, XdpInterface>,
     pub vips4: HashMap<MapData, u32, Vip>,
     pub vips6: HashMap<MapData, Address, Vip>,
     pub prefixes4: LpmTrie<MapData, u32, Vip>,
     pub prefixes6: LpmTrie<MapData, [u32; 4], Vip>,
-    pub cells: ArrayOfMaps<MapData>,
+    pub service_cache: ArrayOfMaps<MapData>,
     pub vip_filter: Array<MapData, u64>,
     pub services: HashMap<MapData, ServiceKey, Service>,
     pub ranges: LpmTrie<MapData, [u32; 2], Service>,
     pub clients: LpmTrie<MapData, [u32; 5], u8>,
     pub closed_services: HashMap<MapData, ClosedService, u8>,
     pub nat_sources: HashMap<MapData, NatKey, NatSource>,
-    pub diversions: Array<MapData, Diversion>,
+    pub pool_overrides: Array<MapData, PoolOverride>,
     pub pools: Array<MapData, Pool>,
     pub pool_tables: ArrayOfMaps<MapData>,
     /// The same map, for replacing many tables in one call.
@@ -65,7 +65,7 @@ pub struct Maps {
     pub(super) known_slots: Mutex<Option<Vec<Slot>>>,
     pub alive: Array<MapData, AliveNodes>,
     pub peers: Array<MapData, Path>,
-    pub ways: Array<MapData, u64>,
+    pub peer_egress: Array<MapData, u64>,
     pub peer_macs: HashMap<MapData, u64, u32>,
     pub backends: Array<MapData, Backend>,
     pub paths: Array<MapData, Path>,
@@ -105,20 +105,20 @@ impl Maps {
             node: open(directory, "LOCAL_NODE", Map::Array)?,
             interfaces: open(directory, "INTERFACES", Map::Array)?,
             devices: open(directory, "REDIRECT_DEVS", Map::DevMap)?,
-            port_numbers: open(directory, "IFINDEX_TO_ID", Map::HashMap)?,
+            ifindex_to_id: open(directory, "IFINDEX_TO_ID", Map::HashMap)?,
             vlans: open(directory, "VLANS", Map::HashMap)?,
             vips4: open(directory, "VIPS4", Map::HashMap)?,
             vips6: open(directory, "VIPS6", Map::HashMap)?,
             prefixes4: open(directory, "VIP_PREFIXES4", Map::LpmTrie)?,
             prefixes6: open(directory, "VIP_PREFIXES6", Map::LpmTrie)?,
-            cells: open(directory, "SERVICE_CACHE", Map::ArrayOfMaps)?,
+            service_cache: open(directory, "SERVICE_CACHE", Map::ArrayOfMaps)?,
             vip_filter: open(directory, "VIP_FILTER", Map::Array)?,
             services: open(directory, "SERVICES", Map::HashMap)?,
             ranges: open(directory, "PORT_RANGES", Map::LpmTrie)?,
             clients: open(directory, "CLIENTS", Map::LpmTrie)?,
             closed_services: open(directory, "CLOSED_SERVICES", Map::HashMap)?,
             nat_sources: open(directory, "NAT_SOURCES", Map::HashMap)?,
-            diversions: open(directory, "DIVERSIONS", Map::Array)?,
+            pool_overrides: open(directory, "POOL_OVERRIDES", Map::Array)?,
             pools: open(directory, "POOLS", Map::Array)?,
             pool_tables: open(directory, "MAGLEV_TABLES", Map::ArrayOfMaps)?,
             all_pool_tables: open_data(directory, "MAGLEV_TABLES")?,
@@ -126,7 +126,7 @@ impl Maps {
             known_slots: Mutex::default(),
             alive: open(directory, "ALIVE_NODES", Map::Array)?,
             peers: open(directory, "PEER_PATHS", Map::Array)?,
-            ways: open(directory, "PEER_EGRESS", Map::Array)?,
+            peer_egress: open(directory, "PEER_EGRESS", Map::Array)?,
             peer_macs: open(directory, "PEER_MACS", Map::HashMap)?,
             backends: open(directory, "BACKENDS", Map::Array)?,
             paths: open(directory, "PATHS", Map::Array)?,
@@ -170,7 +170,7 @@ impl Maps {
     /// # Errors
     /// [`MapsError::Use`] if the peer's interface or path cannot be read.
     pub fn peer(&self, node: NodeId) -> Result<Path, MapsError> {
-        let port = self.ways.get(&u32::from(node.0), 0).map_err(read("PEER_EGRESS"))?;
+        let port = self.peer_egress.get(&u32::from(node.0), 0).map_err(read("PEER_EGRESS"))?;
         self.peers.get(&link(node.0, port as u8), 0).map_err(read("PEER_PATHS"))
     }
 
@@ -245,8 +245,8 @@ impl Maps {
     ///
     /// # Errors
     /// Fails if the cache exists but cannot be read.
-    pub fn cells(&self) -> Result<Vec<ServiceCacheSet>, MapsError> {
-        match current_table(|| self.cells.get(&0, 0)) {
+    pub fn service_cache(&self) -> Result<Vec<ServiceCacheSet>, MapsError> {
+        match current_table(|| self.service_cache.get(&0, 0)) {
             Ok(table) => batch::read_array(&table, SETS as u32, "SERVICE_CACHE"),
             Err(MapError::KeyNotFound) => Ok(Vec::new()),
             Err(source) => Err(read("SERVICE_CACHE")(source)),

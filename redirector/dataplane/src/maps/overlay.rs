@@ -20,10 +20,10 @@ pub fn read_present(maps: &Maps) -> Result<DesiredTables, MapsError> {
     let overlay = &mut present.overlay;
     for service in maps.services()? {
         let id = ServiceId(service.id);
-        if service.is_diverted() {
-            let diversion = maps.diversions.get(&service.id.into(), 0).map_err(read("DIVERSIONS"))?;
-            overlay.diversions.insert(id, diversion);
-            overlay.on_backup.extend((diversion.backup_pool == service.pool).then_some(id));
+        if service.has_override() {
+            let pool_override = maps.pool_overrides.get(&service.id.into(), 0).map_err(read("POOL_OVERRIDES"))?;
+            overlay.pool_overrides.insert(id, pool_override);
+            overlay.on_backup.extend((pool_override.backup_pool == service.pool).then_some(id));
         }
         if !overlay.on_backup.contains(&id) {
             present.service_pools.insert(service.id, service.pool);
@@ -72,7 +72,7 @@ pub fn write_changes(maps: &mut Maps, desired: &DesiredTables, before: &Overlay)
         &differing(&overlay.states, &before.states) | &differing(&overlay.closed, &before.closed),
     )?;
     write_panic_modes(maps, desired, &overlay.panic_pools ^ &before.panic_pools)?;
-    if overlay.diversions != before.diversions || overlay.on_backup != before.on_backup {
+    if overlay.pool_overrides != before.pool_overrides || overlay.on_backup != before.on_backup {
         install::vips_and_services(maps, desired)?;
     }
     Ok(())

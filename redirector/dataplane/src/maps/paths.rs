@@ -106,8 +106,8 @@ impl PathMaps {
     }
 
     /// Returns whether enough heartbeats in a row timed out to suspect the monitor's paths.
-    pub fn is_silent(&self, monitor: u16, now: u64) -> bool {
-        path_liveness::is_silent(self.sent(monitor), self.heard(monitor), now)
+    pub fn is_timed_out(&self, monitor: u16, now: u64) -> bool {
+        path_liveness::is_timed_out(self.sent(monitor), self.heard(monitor), now)
     }
 
     /// Returns how many heartbeats in a row got a reply, up to the last one whose reply is due. `None` if there never

@@ -172,7 +172,7 @@ pub fn note_backend_settings(vips: &BTreeSet<Prefix>, former: &mut FormerSetting
     if let Some(vip) = of_agent {
         return Err(HostSetupError::OfAgent(vip));
     }
-    for (setting, value) in unfit_settings(vips, &SETTINGS[..2])? {
+    for (setting, value) in wrong_settings(vips, &SETTINGS[..2])? {
         former.insert(setting.name.to_owned(), value);
     }
     Ok(())
@@ -183,7 +183,7 @@ pub fn note_backend_settings(vips: &BTreeSet<Prefix>, former: &mut FormerSetting
 /// # Errors
 /// Fails if a sysctl cannot be read or written, or if netlink cannot list, add or remove a VIP.
 pub fn add_backend_vips(vips: &BTreeSet<Prefix>) -> Result<(), HostSetupError> {
-    for (setting, _) in unfit_settings(vips, &SETTINGS[..2])? {
+    for (setting, _) in wrong_settings(vips, &SETTINGS[..2])? {
         setting.write(setting.values[0])?;
     }
     keep(BACKEND, vips, present()?)
@@ -254,20 +254,20 @@ fn prepare(directory: &Path, vips: &BTreeSet<Prefix>, settings: &[Setting]) -> R
 }
 
 /// Returns the settings that must change for these VIPs, with their present values.
-fn unfit_settings<'a>(
+fn wrong_settings<'a>(
     vips: &BTreeSet<Prefix>,
     settings: &'a [Setting],
 ) -> Result<Vec<(&'a Setting, u32)>, HostSetupError> {
-    let mut unfit = Vec::new();
+    let mut wrong = Vec::new();
     if has_ipv4(vips) {
         for setting in settings {
             let value = setting.read()?;
             if !setting.values.contains(&value) {
-                unfit.push((setting, value));
+                wrong.push((setting, value));
             }
         }
     }
-    Ok(unfit)
+    Ok(wrong)
 }
 
 fn has_ipv4(vips: &BTreeSet<Prefix>) -> bool {

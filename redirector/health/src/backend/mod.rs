@@ -8,12 +8,12 @@
 //! The kernel timer suspects a path without the agent; see [`redirector_ebpf::path_liveness`]. Only the agent marks a
 //! path alive, and the state machine in [`redirector_policy::backend::path_state`] decides when.
 
-mod answers;
 pub mod checker;
+pub(crate) mod l4_check;
 mod monitor_ids;
 pub mod passive;
 pub mod probe;
+mod responses;
 mod results;
-pub(crate) mod service_check;
 pub mod test_packets;
 pub mod tickle;

@@ -21,7 +21,7 @@ use redirector_base::net::packet::IpPacket;
 use redirector_base::net::packet_socket::PacketSocket;
 use redirector_base::net::reserved_port::{BLOCK, ReservedPorts};
 use redirector_config::{Config, Protocol};
-use redirector_dataplane::desired::interfaces::card;
+use redirector_dataplane::desired::interfaces::nic;
 use redirector_dataplane::desired::{DesiredTables, HostInterface};
 use redirector_dataplane::maps::address::mac_word;
 use redirector_dataplane::program::attach;
@@ -29,14 +29,14 @@ use redirector_ebpf::packet::protocol;
 use serde::{Deserialize, Serialize};
 use socket2::Socket;
 
-use super::answers::{self, Ports};
+use super::responses::{self, Ports};
 use crate::path_frame::{FrameAddresses, Payload, write_payload};
 
 /// Most services of one protocol, address family, tracking and mode that get test packets.
 const SERVICES_PER_KIND: usize = 3;
 
 /// How long backends may take to respond, and how often the responses are read.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(5);
 
 /// Greatest length of a frame or a response that is read.
@@ -101,7 +101,7 @@ struct Packet<'a> {
 
 impl Packet<'_> {
     /// Returns whether it goes on the wire when XDP sends it.
-    fn expects_answer(&self) -> bool {
+    fn expects_response(&self) -> bool {
         self.service.is_tcp && self.service.source.is_some()
     }
 }
@@ -110,10 +110,10 @@ impl PacketTest {
     /// Chooses the services. `directory` has the pins. Returns `None` if the node has no interface.
     pub fn new(config: &Config, desired: &DesiredTables, directory: &Path) -> Option<Self> {
         let links = &desired.host_interfaces;
-        let first = card(links, config.first_interface());
+        let first = nic(links, config.first_interface());
         let ingress = (first.to_owned(), links.get(first)?.clone());
         let names = || config.interfaces.iter().map(|one| one.name.as_str());
-        let names = names().chain(names().map(|name| card(links, name)));
+        let names = names().chain(names().map(|name| nic(links, name)));
         let interfaces: Vec<HostInterface> = names.filter_map(|name| links.get(name)).cloned().collect();
         let modes: BTreeMap<&String, u8> = config.pools.iter().map(|pool| (&pool.name, pool.mode as u8)).collect();
         let (mut counts, mut services, local_vips) = (BTreeMap::new(), Vec::new(), desired.local_vips());
@@ -145,7 +145,7 @@ impl PacketTest {
     pub fn run(&self, count: u16) -> io::Result<Reaches> {
         let program = attach::attached_program(&self.directory, &self.ingress.0)?;
         let ports = ReservedPorts::reserve()?;
-        let sockets = answers::sockets(Ports { value: ports.first, mask: !(BLOCK - 1) }, FRAME_MAX as u32)?;
+        let sockets = responses::sockets(Ports { value: ports.first, mask: !(BLOCK - 1) }, FRAME_MAX as u32)?;
         let (mut packets, mut sequence) = (Vec::new(), getrandom::u32()?);
         for service in &self.services {
             for offset in 0..count.min(BLOCK) {
@@ -156,10 +156,10 @@ impl PacketTest {
         for packet in &mut packets {
             packet.reach = self.send(&program, packet, &request(packet))?;
         }
-        read_answers(&sockets, &mut packets);
+        read_responses(&sockets, &mut packets);
         let mut reaches = Reaches::new();
         for packet in &packets {
-            if packet.reach >= Reach::Sent && packet.expects_answer() {
+            if packet.reach >= Reach::Sent && packet.expects_response() {
                 // It ends the half-open connection, so the server never sees it.
                 let reset = TcpHeader { rst: true, ..tcp_header(packet, packet.sequence.wrapping_add(1)) };
                 self.send(&program, packet, &reset.to_bytes())?;
@@ -185,9 +185,9 @@ impl PacketTest {
         let source = sent.get(6..).and_then(<[u8]>::first_chunk).map_or(0, |mac| mac_word(*mac));
         let is_egress = |one: &&HostInterface| mac_word(one.mac) == source;
         // The frame has its VLAN tag already.
-        let mut cards = self.interfaces.iter().filter(|one| one.vlan.is_none());
-        let Some(egress) = cards.find(is_egress) else { return Ok(Reach::Dropped) };
-        if packet.expects_answer() {
+        let mut nics = self.interfaces.iter().filter(|one| one.vlan.is_none());
+        let Some(egress) = nics.find(is_egress) else { return Ok(Reach::Dropped) };
+        if packet.expects_response() {
             PacketSocket::open(egress.index)?.send(&mut [sent.to_vec()]);
         }
         Ok(Reach::Sent)
@@ -235,9 +235,9 @@ fn request(packet: &Packet<'_>) -> Vec<u8> {
 }
 
 /// Waits until all SYNs on the wire have a SYN-ACK, or the time is over.
-fn read_answers(sockets: &[Socket], packets: &mut [Packet<'_>]) {
-    let (deadline, mut buffer) = (Time::now() + ANSWER_TIMEOUT, [0; FRAME_MAX]);
-    while packets.iter().any(|one| one.reach == Reach::Sent && one.expects_answer()) && Time::now() < deadline {
+fn read_responses(sockets: &[Socket], packets: &mut [Packet<'_>]) {
+    let (deadline, mut buffer) = (Time::now() + RESPONSE_TIMEOUT, [0; FRAME_MAX]);
+    while packets.iter().any(|one| one.reach == Reach::Sent && one.expects_response()) && Time::now() < deadline {
         thread::sleep(POLL);
         for mut socket in sockets {
             while let Ok(length) = socket.read(&mut buffer) {

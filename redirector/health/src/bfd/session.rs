@@ -99,7 +99,7 @@ pub(super) struct Session {
     /// The peer has not confirmed the timers yet.
     is_polling: bool,
     /// A poll of the peer needs a response.
-    owes_answer: bool,
+    owes_response: bool,
     /// The peer must learn about a change at once.
     has_changed: bool,
     /// The session was up, and the peer has not disabled it since.
@@ -123,7 +123,7 @@ impl Session {
             jitter: 0,
             rng_state: seed | 1,
             is_polling: false,
-            owes_answer: false,
+            owes_response: false,
             has_changed: false,
             was_up: false,
             changes: Vec::new(),
@@ -218,7 +218,7 @@ impl Session {
             (BfdState::Up, BfdState::Down) => self.enter(BfdState::Down, diagnostic::NEIGHBOR_DOWN, now),
             _ => {}
         }
-        self.owes_answer |= packet.poll;
+        self.owes_response |= packet.poll;
         Ok(())
     }
 
@@ -243,7 +243,7 @@ impl Session {
 
     /// Returns a packet to send now. Call it until it returns `None`.
     pub(super) fn poll_packet(&mut self, now: Time) -> Option<Packet> {
-        let last = std::mem::take(&mut self.owes_answer);
+        let last = std::mem::take(&mut self.owes_response);
         if !last {
             let is_due = self.due().is_some_and(|due| due <= now);
             if !is_due && !std::mem::take(&mut self.has_changed) {
@@ -269,7 +269,7 @@ impl Session {
 
     /// Returns when the session needs the next call at the latest.
     pub(super) fn poll_timeout(&self) -> Option<Time> {
-        if self.has_changed || self.owes_answer {
+        if self.has_changed || self.owes_response {
             return Some(Time::ZERO);
         }
         let expires = self.detection().zip(self.heard).map(|(time, heard)| heard + time);

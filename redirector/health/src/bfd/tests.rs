@@ -67,7 +67,7 @@ fn state_machine_matches_the_table() {
         (Init, [Down, Init, Up, Up], Down, [NEIGHBOR_DOWN, NONE, NONE, NONE, EXPIRED]),
         (Up, [Down, Down, Up, Up], Down, [NEIGHBOR_DOWN, NEIGHBOR_DOWN, NONE, NONE, EXPIRED]),
     ];
-    for (state, heard, silent, why) in table {
+    for (state, heard, timed_out, why) in table {
         for (at, remote) in BfdState::ALL.into_iter().enumerate() {
             let mut session = in_state(state);
             let handled = session.handle_packet(&packet_in_state(remote), T);
@@ -85,7 +85,7 @@ fn state_machine_matches_the_table() {
         }
         let mut session = in_state(state);
         session.handle_timeout(T + Duration::from_secs(10));
-        assert_eq!((session.state(), session.diagnostic()), (silent, why[4]), "{state:?}, silence");
+        assert_eq!((session.state(), session.diagnostic()), (timed_out, why[4]), "{state:?}, silence");
     }
 }
 
@@ -165,9 +165,9 @@ fn poll_is_answered_at_once_without_a_poll_bit() {
     let mut session = in_state(BfdState::Up);
     let now = T + Duration::from_millis(1);
     session.handle_packet(&Packet { poll: true, min_rx: 70_000, ..packet_in_state(BfdState::Up) }, now).unwrap();
-    let answers = sent(&mut session, now);
-    assert_eq!(answers.len(), 1);
-    assert!(answers[0].last && !answers[0].poll && answers[0].min_tx == 50_000);
+    let responses = sent(&mut session, now);
+    assert_eq!(responses.len(), 1);
+    assert!(responses[0].last && !responses[0].poll && responses[0].min_tx == 50_000);
     assert_eq!(session.interval(), Some(Duration::from_millis(70)));
 }
 

@@ -58,7 +58,7 @@ pub fn gather(name: &str) -> Result<Facts, Error> {
 }
 
 /// Evaluates the facts against the decap configuration.
-pub fn judge(decap: &DecapConfig, facts: &Facts) -> Vec<Finding> {
+pub fn evaluate(decap: &DecapConfig, facts: &Facts) -> Vec<Finding> {
     let mut findings = sources(decap);
     findings.extend(decap.vips.iter().map(|prefix| vip(prefix, &facts.routes)));
     match &facts.interface {

@@ -100,7 +100,7 @@ impl fmt::Display for Program {
         let mode = match self.mode {
             AttachedMode::Native => "native",
             AttachedMode::Generic => "generic",
-            AttachedMode::Hardware => "on the card",
+            AttachedMode::Hardware => "on the NIC",
         };
         write!(f, "`{}` ({mode}, id {})", self.name.as_deref().unwrap_or("?"), self.id)
     }

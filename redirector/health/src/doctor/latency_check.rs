@@ -84,7 +84,7 @@ pub(crate) fn is_required(config: &Config) -> bool {
 ///
 /// # Errors
 /// Fails if there is no measurement since the last boot, its file is unreadable or damaged, or timers fire too late.
-pub fn judge(config: &Config) -> Result<(), LatencyCheckError> {
+pub fn evaluate(config: &Config) -> Result<(), LatencyCheckError> {
     if !is_required(config) {
         return Ok(());
     }
@@ -139,34 +139,34 @@ mod tests {
         let scratch = tempfile::tempdir().unwrap();
         let data = scratch.path().join("data");
         let config = config(&data, HeartbeatTiming::EXTREME);
-        assert!(matches!(judge(&config), Err(LatencyCheckError::Unmeasured)));
+        assert!(matches!(evaluate(&config), Err(LatencyCheckError::Unmeasured)));
         save(&data, WakeupLatency { max_us: 9_000, ..PRECISE }).unwrap();
-        assert!(matches!(judge(&config), Err(LatencyCheckError::Late { max_us: 9_000, .. })));
+        assert!(matches!(evaluate(&config), Err(LatencyCheckError::Late { max_us: 9_000, .. })));
         save(&data, PRECISE).unwrap();
-        assert!(judge(&config).is_ok());
+        assert!(evaluate(&config).is_ok());
 
         let valid = fs::read(path(&data)).unwrap();
         for at in 0..valid.len() {
             let mut damaged = valid.clone();
             damaged[at] ^= 4;
             fs::write(path(&data), &damaged).unwrap();
-            assert!(matches!(judge(&config), Err(LatencyCheckError::Damaged(_))), "byte {at} was flipped");
+            assert!(matches!(evaluate(&config), Err(LatencyCheckError::Damaged(_))), "byte {at} was flipped");
         }
         let mut measured: Measured = file::open(FORMAT, std::str::from_utf8(&valid).unwrap()).unwrap();
         measured.boot_id = "another".to_owned();
         fs::write(path(&data), file::seal(FORMAT, &measured).unwrap()).unwrap();
-        assert!(matches!(judge(&config), Err(LatencyCheckError::Unmeasured)), "the host has rebooted");
+        assert!(matches!(evaluate(&config), Err(LatencyCheckError::Unmeasured)), "the host has rebooted");
         fs::remove_dir_all(&data).unwrap();
 
         let fast = Config {
             liveness: redirector_config::LivenessConfig { heartbeat: HeartbeatTiming::FAST, ..config.liveness.clone() },
             ..config.clone()
         };
-        assert!(judge(&fast).is_ok());
+        assert!(evaluate(&fast).is_ok());
         let skipped = Config {
             cluster: redirector_config::ClusterConfig { skip_latency_check: true, ..config.cluster.clone() },
             ..config
         };
-        assert!(judge(&skipped).is_ok());
+        assert!(evaluate(&skipped).is_ok());
     }
 }

@@ -123,7 +123,7 @@ pub fn gather(interface: Option<&str>, mode: TestMode) -> Result<Facts, Error> {
     let interfaces = block_on(async || {
         let all = netlink::interfaces().await?;
         let wanted = match interface {
-            Some(name) => vec![netlink::interface(name).await?.card(&all).clone()],
+            Some(name) => vec![netlink::interface(name).await?.nic(&all).clone()],
             None => all.iter().filter(|interface| is_relevant(interface, &all)).cloned().collect(),
         };
         let mut interfaces = Vec::new();
@@ -150,7 +150,7 @@ fn is_relevant(interface: &netlink::Interface, all: &[netlink::Interface]) -> bo
 }
 
 /// Evaluates the facts: first the host, then each interface.
-pub fn judge(facts: &Facts) -> Vec<Finding> {
+pub fn evaluate(facts: &Facts) -> Vec<Finding> {
     let mut findings = rules::host(&facts.host);
     if facts.interfaces.is_empty() {
         findings.push(

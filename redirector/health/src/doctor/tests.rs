@@ -66,7 +66,7 @@ fn expect(findings: &[Finding], level: Level, words: &str) {
 #[test]
 fn good_host_has_no_warnings() {
     let facts = Facts { host: good_host(), interfaces: vec![good_interface()] };
-    let findings = judge(&facts);
+    let findings = evaluate(&facts);
     let worst = findings.iter().map(|finding| finding.level).max();
     assert_eq!(worst, Some(Level::Note), "{findings:#?}");
     expect(&findings, Level::Note, "itself sends to a VIP are not seen");
@@ -101,10 +101,10 @@ fn each_host_fault_is_found() {
     for (break_it, level, words) in cases {
         let mut host = good_host();
         break_it(&mut host);
-        expect(&judge(&Facts { host, interfaces: vec![good_interface()] }), level, words);
+        expect(&evaluate(&Facts { host, interfaces: vec![good_interface()] }), level, words);
     }
     assert!(slow.fits(Duration::from_millis(100), 3) && !slow.fits(Duration::from_millis(10), 3));
-    expect(&judge(&Facts { host: good_host(), interfaces: Vec::new() }), Error, "no interface is up");
+    expect(&evaluate(&Facts { host: good_host(), interfaces: Vec::new() }), Error, "no interface is up");
 }
 
 fn virtio_without_guest_offloads(interface: &mut Interface) {
@@ -196,7 +196,7 @@ fn each_interface_fault_is_found() {
     for (break_it, level, words) in cases {
         let mut interface = good_interface();
         break_it(&mut interface);
-        expect(&judge(&Facts { host: good_host(), interfaces: vec![interface] }), level, words);
+        expect(&evaluate(&Facts { host: good_host(), interfaces: vec![interface] }), level, words);
     }
 }
 
@@ -204,7 +204,7 @@ fn each_interface_fault_is_found() {
 fn generic_xdp_needs_no_warnings_about_gro_and_mtu() {
     let features = XdpFeatures { native: false, ..ALL };
     let interface = Interface { mtu: 9000, features: Some(features), ..good_interface() };
-    let findings = judge(&Facts { host: good_host(), interfaces: vec![interface] });
+    let findings = evaluate(&Facts { host: good_host(), interfaces: vec![interface] });
     assert!(
         !findings.iter().any(|finding| finding.message.contains("GRO") || finding.message.contains("MTU")),
         "{findings:#?}"
@@ -214,7 +214,7 @@ fn generic_xdp_needs_no_warnings_about_gro_and_mtu() {
 #[test]
 fn fixes_escape_interface_names_for_sysctl() {
     let interface = Interface { name: "eth0.7".into(), forwarding4: Some(false), ..good_interface() };
-    let findings = judge(&Facts { host: good_host(), interfaces: vec![interface] });
+    let findings = evaluate(&Facts { host: good_host(), interfaces: vec![interface] });
     let fix = findings.iter().find(|finding| finding.message.contains("IPv4 forwarding")).and_then(|it| it.fix.clone());
     assert_eq!(fix.as_deref(), Some("sysctl -w net.ipv4.conf.eth0/7.forwarding=1"));
     assert!(
@@ -254,7 +254,7 @@ fn good_backend() -> backend::Facts {
 
 #[test]
 fn good_backend_has_no_warnings() {
-    let findings = backend::judge(&decap(), &good_backend());
+    let findings = backend::evaluate(&decap(), &good_backend());
     assert!(findings.iter().all(|finding| finding.level == Level::Ok), "{findings:#?}");
     assert_eq!(findings.iter().filter(|finding| finding.message == "is a local address").count(), 3);
 }
@@ -294,6 +294,6 @@ fn each_backend_fault_is_found() {
     for (break_it, level, words) in cases {
         let (mut decap, mut facts) = (decap(), good_backend());
         break_it(&mut decap, &mut facts);
-        expect(&backend::judge(&decap, &facts), level, words);
+        expect(&backend::evaluate(&decap, &facts), level, words);
     }
 }

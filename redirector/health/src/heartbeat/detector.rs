@@ -23,7 +23,7 @@ use redirector_policy::flap_damping::FlapDamping;
 use serde::Serialize;
 
 /// A peer whose agent has been inactive for this long is shown as "no agent". Its data plane keeps forwarding.
-pub const AGENT_SILENT: Duration = Duration::from_secs(1);
+pub const AGENT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The hold-down after the first suspicion.
 const DAMPING: Duration = Duration::from_millis(250);
@@ -46,7 +46,7 @@ pub enum PeerState {
     /// It serves.
     Alive,
     /// It serves, but its agent is inactive.
-    AgentSilent,
+    AgentUnreachable,
     /// It does not reply. The next owners serve its slots.
     Suspect,
 }
@@ -57,7 +57,7 @@ pub struct Observation {
     /// Whether the configuration enables it.
     pub allowed: bool,
     /// Whether it replied within the timeout.
-    pub answers: bool,
+    pub responds: bool,
     /// The incarnation in its last reply; 0 before the first one.
     pub incarnation: u32,
     /// The status in its last reply.
@@ -95,7 +95,7 @@ pub struct Peer {
     /// Whether it was suspected and has not become alive again.
     fallen: bool,
     incarnation: u32,
-    answers_since: Option<Time>,
+    responds_since: Option<Time>,
     damping: FlapDamping,
 }
 
@@ -109,7 +109,7 @@ impl Peer {
             false_suspicions: 0,
             fallen: false,
             incarnation: 0,
-            answers_since: None,
+            responds_since: None,
             damping: FlapDamping::new(now),
         }
     }
@@ -130,19 +130,19 @@ impl Peer {
             return Some(PeerAction::ClearAlive);
         }
         if self.admitted {
-            let silent = seen.node_status.agent_age as u128 >= AGENT_SILENT.as_millis();
-            self.enter(if silent { PeerState::AgentSilent } else { PeerState::Alive }, now);
+            let unreachable = seen.node_status.agent_age as u128 >= AGENT_TIMEOUT.as_millis();
+            self.enter(if unreachable { PeerState::AgentUnreachable } else { PeerState::Alive }, now);
             return None;
         }
-        if !seen.answers || seen.incarnation == 0 {
-            self.answers_since = None;
+        if !seen.responds || seen.incarnation == 0 {
+            self.responds_since = None;
             self.enter(if self.fallen { PeerState::Suspect } else { PeerState::Unknown }, now);
             return None;
         }
         let ready =
             matches!(seen.node_status.state, state::ACTIVE | state::DRAINING) && seen.delivered && seen.is_committed;
-        let answers_since = *self.answers_since.get_or_insert(now);
-        let settles = self.fallen && now - answers_since < SETTLING;
+        let responds_since = *self.responds_since.get_or_insert(now);
+        let settles = self.fallen && now - responds_since < SETTLING;
         if !ready || settles || self.damping.holds(now) {
             self.enter(PeerState::Syncing, now);
             return None;
@@ -165,7 +165,7 @@ impl Peer {
     }
 
     fn suspected(&mut self, now: Time) {
-        (self.admitted, self.fallen, self.answers_since) = (false, true, None);
+        (self.admitted, self.fallen, self.responds_since) = (false, true, None);
         self.suspicions += 1;
         self.damping.record_failure(now, DAMPING, DAMPING_MAX);
         self.enter(PeerState::Suspect, now);

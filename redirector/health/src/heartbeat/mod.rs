@@ -19,7 +19,7 @@ mod tests;
 
 use std::time::Duration;
 
-pub use detector::{AGENT_SILENT, FailureDetector, Observation, Peer, PeerAction, PeerState, SelfState};
+pub use detector::{AGENT_TIMEOUT, FailureDetector, Observation, Peer, PeerAction, PeerState, SelfState};
 pub use path_monitors::{MonitorTarget, PathMonitorPlan, PathMonitorStats};
 pub use schedule::{Changes, HeartbeatPlan, HeartbeatScheduler, LinkPlan};
 pub use sender::{HeartbeatSender, StartError, Watcher};

@@ -278,9 +278,9 @@ impl Work {
         }
         for link in &mut self.links {
             let (node, interface) = (link.plan.node, link.plan.path.interface);
-            let is_silent =
+            let is_timed_out =
                 || self.maps.heard(node, interface).last_reply.load() < self.maps.sent(node, interface).sequence.load();
-            if is_due || is_silent() {
+            if is_due || is_timed_out() {
                 let word = self.neighbours.get(&link.plan.path.neighbour, 0).unwrap_or(0);
                 link.target_mac = (word & RESOLVED != 0).then(|| octets(word));
             }
@@ -316,7 +316,7 @@ impl Work {
             }
         });
         // In a drill, the requests count as lost. So this node finds itself isolated.
-        if !self.maps.condition().is_silent(time) {
+        if !self.maps.condition().is_in_drill(time) {
             self.send_frames();
         }
     }

@@ -109,7 +109,7 @@ impl Neighbours {
     }
 
     /// Finds the unresolved next hops.
-    pub fn judge(&self, hops: &[Hop], now: Time) -> Unresolved {
+    pub fn evaluate(&self, hops: &[Hop], now: Time) -> Unresolved {
         let entry = |hop: &Hop| self.entries.get(&(hop.interface, hop.address)).copied();
         let is_resolved = |hop: &&Hop| entry(hop) == Some(Entry::Resolved);
         let works: BTreeSet<u32> = hops.iter().filter(is_resolved).map(|hop| hop.interface).collect();
@@ -156,17 +156,17 @@ mod tests {
     }
 
     /// Tracks next hops in these states, and checks them when the kernel's requests have timed out.
-    fn judged(hops: &[(Hop, NeighbourState)]) -> Unresolved {
+    fn evaluated(hops: &[(Hop, NeighbourState)]) -> Unresolved {
         let mut neighbours = Neighbours::default();
         let keys = || hops.iter().map(|(hop, _)| (hop.interface, hop.address));
         neighbours.read(keys(), [].iter(), T0);
         hops.iter().for_each(|(hop, state)| neighbours.observe(hop.interface, hop.address, Some(*state), T0));
         let hops: Vec<Hop> = hops.iter().map(|(hop, _)| hop.clone()).collect();
-        neighbours.judge(&hops, T0 + REQUEST_TIMEOUT)
+        neighbours.evaluate(&hops, T0 + REQUEST_TIMEOUT)
     }
 
     #[test]
-    fn only_interfaces_without_any_answer_count() {
+    fn only_interfaces_without_any_response_count() {
         use NeighbourState::{Failed, Incomplete, Reachable, Stale};
         // Backends, gateways and peers on interfaces 1 and 2; how many count against the node, and of how many.
         let (b1, b2, c1, peer1, peer2) =
@@ -189,7 +189,7 @@ mod tests {
             (vec![(&b1, Failed), (&peer2, Reachable)], 1, 1),
         ] {
             let hops: Vec<_> = hops.into_iter().map(|(hop, state)| (hop.clone(), state)).collect();
-            let found = judged(&hops);
+            let found = evaluated(&hops);
             assert_eq!((found.own, found.of), (own, of), "{hops:?}: {found:?}");
         }
     }
@@ -221,7 +221,7 @@ mod tests {
                 neighbours.observe(one.interface, one.address, *state, now);
             }
             let hops = [one];
-            let is_unresolved = |at: Time| neighbours.judge(&hops, at).own == 1;
+            let is_unresolved = |at: Time| neighbours.evaluate(&hops, at).own == 1;
             match after {
                 Some(after) => {
                     assert!(after.is_zero() || !is_unresolved(now + after - MS), "{states:?}: too soon");
@@ -247,7 +247,7 @@ mod tests {
         let incomplete = [entry(&one, NeighbourState::Incomplete), entry(&other, NeighbourState::Incomplete)];
         neighbours.read([key(&one)].into_iter(), incomplete.iter(), T0);
         neighbours.read([key(&one), key(&other)].into_iter(), incomplete.iter(), T0 + 2 * REQUEST_TIMEOUT / 3);
-        let found = neighbours.judge(&[one.clone(), other.clone()], T0 + REQUEST_TIMEOUT);
+        let found = neighbours.evaluate(&[one.clone(), other.clone()], T0 + REQUEST_TIMEOUT);
         assert_eq!((found.own, found.of), (1, 2));
         assert_eq!(found.details, "unresolved next hops: 1 of 2: 10.0.1.1 on eth1");
         neighbours.read([key(&other)].into_iter(), [].iter(), T0 + REQUEST_TIMEOUT);
@@ -259,11 +259,12 @@ mod tests {
     #[test]
     fn description_names_at_most_four_next_hops() {
         let hops: Vec<_> = (1..=9).map(|last| (hop(1, last, false), NeighbourState::Failed)).collect();
-        let found = judged(&hops);
+        let found = evaluated(&hops);
         assert_eq!((found.own, found.of), (9, 9));
         assert!(found.details.ends_with("10.0.1.4 on eth1, and 5 more"), "{}", found.details);
-        let excused = judged(&[(hop(1, 1, false), NeighbourState::Failed), (hop(1, 9, true), NeighbourState::Stale)]);
+        let excused =
+            evaluated(&[(hop(1, 1, false), NeighbourState::Failed), (hop(1, 9, true), NeighbourState::Stale)]);
         assert_eq!(excused.details, "unresolved next hops: 1 of 1: 10.0.1.1 on eth1 (others on it answer)");
-        assert_eq!(judged(&[]).details, "");
+        assert_eq!(evaluated(&[]).details, "");
     }
 }

@@ -136,7 +136,7 @@ impl LoadShedder {
     ///
     /// # Errors
     /// Fails if the level cannot be written. The kernel timer then lowers it a little later.
-    pub fn relieve(&mut self, config: &Config, maps: &mut Maps) -> Result<(), MapsError> {
+    pub fn restore_minimum(&mut self, config: &Config, maps: &mut Maps) -> Result<(), MapsError> {
         self.write(maps, config.limits.min_shed_level)
     }
 

@@ -11,14 +11,14 @@ use super::path_state::PathFault;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum DownCause {
     /// A check got an unexpected response. Established flows may still work.
-    Unwell,
+    Unhealthy,
     /// Its heartbeats or its BFD session have timed out, but the last check through its path succeeded. Either the host
     /// is dead, or only their responder has stopped.
     Uncertain,
     /// Its host is alive and refuses connections or datagrams: the application has ended.
     Refusing,
     /// Nothing responds.
-    Silent,
+    Unreachable,
 }
 
 impl DownCause {
@@ -28,11 +28,11 @@ impl DownCause {
         match (fault, failure) {
             (_, Some(failure)) => failure.cause,
             // A restarted agent knows the fault, and checks again before connections end.
-            (None | Some(PathFault::ProbesFail | PathFault::ServiceFails | PathFault::HostSilent), None) => {
-                Self::Unwell
+            (None | Some(PathFault::ProbesFail | PathFault::ServiceFails | PathFault::HostUnreachable), None) => {
+                Self::Unhealthy
             }
-            (Some(PathFault::Silent | PathFault::SessionDown), None) if is_usable => Self::Uncertain,
-            (Some(_), None) => Self::Silent,
+            (Some(PathFault::Unreachable | PathFault::SessionDown), None) if is_usable => Self::Uncertain,
+            (Some(_), None) => Self::Unreachable,
         }
     }
 }
@@ -59,20 +59,20 @@ impl CheckFailure {
 
     /// The check got an unexpected response. Also for a failure of this host: it says nothing about the backend, so
     /// it takes the least grave cause.
-    pub fn unwell(reason: impl Display) -> Self {
-        Self::new(DownCause::Unwell, reason)
+    pub fn unhealthy(reason: impl Display) -> Self {
+        Self::new(DownCause::Unhealthy, reason)
     }
 
     /// Nothing has responded.
-    pub fn silent(reason: impl Display) -> Self {
-        Self::new(DownCause::Silent, reason)
+    pub fn timed_out(reason: impl Display) -> Self {
+        Self::new(DownCause::Unreachable, reason)
     }
 
     /// The first packets of a check failed. `step` says which, such as "connecting to 10.0.0.1:80".
     pub fn unreachable(step: impl Display, error: &io::Error) -> Self {
         let cause = match error.kind() {
             io::ErrorKind::ConnectionRefused => DownCause::Refusing,
-            _ => DownCause::Silent,
+            _ => DownCause::Unreachable,
         };
         Self::new(cause, format!("{step}: {error}"))
     }
@@ -93,18 +93,18 @@ mod tests {
         let unreachable = |kind| CheckFailure::unreachable("connecting to 10.0.0.1:80", &io::Error::from(kind));
         let refused = unreachable(io::ErrorKind::ConnectionRefused);
         for (fault, failure, cause) in [
-            (None, None, DownCause::Unwell),
-            (Some(PathFault::Silent), None, DownCause::Silent),
-            (Some(PathFault::NoCarrier), None, DownCause::Silent),
-            (Some(PathFault::ServiceFails), None, DownCause::Unwell),
-            (Some(PathFault::ProbesFail), None, DownCause::Unwell),
-            (Some(PathFault::ProbesFail), Some(CheckFailure::unwell("status 503")), DownCause::Unwell),
-            (Some(PathFault::ProbesFail), Some(unreachable(io::ErrorKind::HostUnreachable)), DownCause::Silent),
+            (None, None, DownCause::Unhealthy),
+            (Some(PathFault::Unreachable), None, DownCause::Unreachable),
+            (Some(PathFault::NoCarrier), None, DownCause::Unreachable),
+            (Some(PathFault::ServiceFails), None, DownCause::Unhealthy),
+            (Some(PathFault::ProbesFail), None, DownCause::Unhealthy),
+            (Some(PathFault::ProbesFail), Some(CheckFailure::unhealthy("status 503")), DownCause::Unhealthy),
+            (Some(PathFault::ProbesFail), Some(unreachable(io::ErrorKind::HostUnreachable)), DownCause::Unreachable),
             (Some(PathFault::ProbesFail), Some(refused), DownCause::Refusing),
         ] {
             assert_eq!(DownCause::of_path(fault, failure.as_ref(), false), cause, "{fault:?}, {failure:?}");
             let with_healthy_check = match fault {
-                Some(PathFault::Silent) => DownCause::Uncertain,
+                Some(PathFault::Unreachable) => DownCause::Uncertain,
                 _ => cause,
             };
             assert_eq!(DownCause::of_path(fault, failure.as_ref(), true), with_healthy_check, "{fault:?}, {failure:?}");

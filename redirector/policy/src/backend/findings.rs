@@ -35,7 +35,7 @@ pub struct CheckResults {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ClusterView {
     /// Whether it is part of a quorum that can commit.
-    pub has_majority: bool,
+    pub has_quorum: bool,
     /// Whether its committed state is as new as its maps. After a restart, its log may lack the last change.
     pub is_current: bool,
     /// What heartbeats say about the other voters. `None` without a committed state.
@@ -104,7 +104,7 @@ impl CheckHistory {
         now: Time,
     ) -> Findings {
         if let Some(voters) = cluster.voters {
-            self.contact.observe(cluster.has_majority, voters, now);
+            self.contact.observe(cluster.has_quorum, voters, now);
         }
         if checks.is_isolated {
             self.isolated_at = Some(now);
@@ -112,7 +112,7 @@ impl CheckHistory {
 
         // A node whose own link has failed would take all backends out, and then those that recover last.
         let has_own_fault = self.isolated_at.is_some_and(|at| now < at + RECOVERY);
-        let is_alone = !cluster.has_majority && !self.is_starting(now) && !has_own_fault;
+        let is_alone = !cluster.has_quorum && !self.is_starting(now) && !has_own_fault;
         self.alone_since = is_alone.then(|| self.alone_since.unwrap_or(now));
 
         let mut failures = BTreeMap::new();
@@ -123,7 +123,7 @@ impl CheckHistory {
             failures.insert(id, failure);
             // Without a failed probe, this cause means that the backend responds again and waits out its hold-down.
             let has_patience = now < failure.since + rules.probe_patience
-                || cause == DownCause::Unwell && before.tolerated.contains(&id);
+                || cause == DownCause::Unhealthy && before.tolerated.contains(&id);
             if rules.has_one_active && has_patience && !checks.failed_probes.contains(&id) {
                 tolerated.insert(id);
             }
@@ -149,7 +149,7 @@ impl CheckHistory {
 
         // Timeouts say nothing about a backend while this node's own fault may cause them.
         let own_fault_until = self.alone_since.max(self.isolated_at).unwrap_or_default();
-        let is_short = cause == DownCause::Silent && now < own_fault_until.max(cause_since) + reset_after;
+        let is_short = cause == DownCause::Unreachable && now < own_fault_until.max(cause_since) + reset_after;
         let lasting_cause = if is_short { DownCause::Uncertain } else { cause };
         Failure { cause, lasting_cause, since, cause_since }
     }
@@ -164,7 +164,7 @@ impl CheckHistory {
         }
 
         // A backend that has died with its node may have taken the quorum along, so clients cannot wait for a commit.
-        for (&id, _) in checks.failed.iter().filter(|(_, cause)| **cause == DownCause::Silent) {
+        for (&id, _) in checks.failed.iter().filter(|(_, cause)| **cause == DownCause::Unreachable) {
             let is_on_peer = catalog.backends.get(&id).is_some_and(|backend| backend.location == Location::Peer);
             if is_on_peer && let Some(pool) = catalog.pool_of(id) {
                 closed.entry(id).or_default().extend(&pool.services);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use redirector_base::clock::Time;
-use redirector_ebpf::tables::{BackendState, Diversion};
+use redirector_ebpf::tables::{BackendState, PoolOverride};
 
 use super::catalog::{BackendId, Catalog, PoolId, ServiceId, ServiceSpec};
 
@@ -17,7 +17,7 @@ pub struct Overlay {
     /// Backends that are past their drain timeout. Their flow entries are deleted.
     pub drained: BTreeSet<BackendId>,
     /// The services whose flows are not all where their pool's Maglev table puts them.
-    pub diversions: BTreeMap<ServiceId, Diversion>,
+    pub pool_overrides: BTreeMap<ServiceId, PoolOverride>,
     /// The services whose backup pools serve.
     pub on_backup: BTreeSet<ServiceId>,
     /// The pools in panic mode. XDP does not redispatch their new flows.
@@ -43,7 +43,7 @@ impl Overlay {
     /// it also works while an agent starts.
     #[must_use]
     pub fn carry_over(&self, before: &Catalog, next: &Catalog, now: Time) -> Self {
-        let mut overlay = Self { diversions: BTreeMap::new(), ..self.clone() };
+        let mut overlay = Self { pool_overrides: BTreeMap::new(), ..self.clone() };
         overlay.panic_pools.retain(|pool| next.pools.contains_key(pool));
         overlay.on_backup.retain(|service| {
             let pool = next.services.get(service).and_then(|service| next.pools.get(&service.pool));
@@ -52,8 +52,8 @@ impl Overlay {
 
         for (&id, service) in &next.services {
             let pool_before = before.services.get(&id).map_or(service.pool, |before| before.pool);
-            if let Some(kept) = carry_over_service(self.diversions.get(&id), pool_before, service, next, now) {
-                overlay.diversions.insert(id, kept);
+            if let Some(kept) = carry_over_service(self.pool_overrides.get(&id), pool_before, service, next, now) {
+                overlay.pool_overrides.insert(id, kept);
             }
         }
 
@@ -70,13 +70,13 @@ impl Overlay {
 
 /// Returns the pool override of a service that has had one, or has got another pool or a canary.
 fn carry_over_service(
-    installed: Option<&Diversion>,
+    installed: Option<&PoolOverride>,
     pool_before: PoolId,
     service: &ServiceSpec,
     catalog: &Catalog,
     now: Time,
-) -> Option<Diversion> {
-    let mut previous = installed.map_or(pool_before, |installed| PoolId(installed.home_pool));
+) -> Option<PoolOverride> {
+    let mut previous = installed.map_or(pool_before, |installed| PoolId(installed.previous_pool));
     if !catalog.pools.contains_key(&previous) {
         previous = service.pool;
     }
@@ -84,10 +84,11 @@ fn carry_over_service(
         return None;
     }
 
-    let mut next = Diversion { home_pool: previous.0, canary_share: 0, ..installed.copied().unwrap_or_default() };
+    let mut next =
+        PoolOverride { previous_pool: previous.0, canary_share: 0, ..installed.copied().unwrap_or_default() };
     let last_canary = PoolId(next.canary_pool);
     match service.canary {
-        Some(canary) => next = Diversion { canary_pool: canary.pool.0, canary_share: canary.share, ..next },
+        Some(canary) => next = PoolOverride { canary_pool: canary.pool.0, canary_share: canary.share, ..next },
         None if last_canary == service.pool || !catalog.pools.contains_key(&last_canary) => next.canary_pool = 0,
         // The pool of a canary that has ended still has open flows.
         None => {}

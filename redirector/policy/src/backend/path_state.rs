@@ -60,11 +60,11 @@ pub struct Observation {
     /// Number of replies in a row, up to the last request whose timeout is over. `None` if nothing ever replied.
     pub streak: Option<u32>,
     /// Whether enough requests in a row timed out to suspect it.
-    pub is_silent: bool,
+    pub is_timed_out: bool,
     /// The result of its L4 checks.
     pub services: CheckResult,
     /// Whether they fail since nothing responds.
-    pub is_host_silent: bool,
+    pub is_host_unreachable: bool,
     /// The result of its probe.
     pub probes: CheckResult,
     /// The state of the BFD session with its next hop or end.
@@ -142,7 +142,7 @@ impl PathStateMachine {
         if self.admitted {
             // A path that never replied can only be suspect because of its carrier.
             let off = (!seen.on).then_some(if seen.carrier && seen.streak.is_some() {
-                PathFault::Silent
+                PathFault::Unreachable
             } else {
                 PathFault::NoCarrier
             });
@@ -159,8 +159,8 @@ impl PathStateMachine {
             return None;
         }
         if seen.streak == Some(0) {
-            if seen.is_silent {
-                self.why = Some(PathFault::Silent);
+            if seen.is_timed_out {
+                self.why = Some(PathFault::Unreachable);
             }
             self.enter(PathState::Suspect, now);
             return None;
@@ -181,8 +181,8 @@ impl PathStateMachine {
         if !seen.carrier {
             return Some(PathFault::NoCarrier);
         }
-        if seen.is_host_silent {
-            return Some(PathFault::HostSilent);
+        if seen.is_host_unreachable {
+            return Some(PathFault::HostUnreachable);
         }
         let checks = [
             (PathFault::ServiceFails, seen.services),
@@ -226,7 +226,7 @@ impl PathStateMachine {
 pub enum PathFault {
     /// The end of the path does not reply to heartbeats.
     #[error("its heartbeats went unanswered")]
-    Silent = 1,
+    Unreachable = 1,
     /// Its interface has no carrier.
     #[error("its interface has no carrier")]
     NoCarrier,
@@ -240,26 +240,26 @@ pub enum PathFault {
     #[error("its passive check fails")]
     PassiveCheckFails,
     /// A service at its end does not respond.
-    #[error("a service does not answer")]
+    #[error("a service does not respond")]
     ServiceFails,
     /// An earlier agent left it down, for a reason that is not known.
     #[error("it was down before the agent started")]
     DownBefore,
     /// No service at its end responds, not even by a refusal.
-    #[error("a service does not answer")]
-    HostSilent,
+    #[error("a service does not respond")]
+    HostUnreachable,
 }
 
 impl PathFault {
     const ALL: [Self; 8] = [
-        Self::Silent,
+        Self::Unreachable,
         Self::NoCarrier,
         Self::ProbesFail,
         Self::SessionDown,
         Self::PassiveCheckFails,
         Self::ServiceFails,
         Self::DownBefore,
-        Self::HostSilent,
+        Self::HostUnreachable,
     ];
 
     /// Returns the fault with this number.
@@ -283,22 +283,22 @@ mod tests {
         on: true,
         carrier: true,
         streak: Some(9),
-        is_silent: false,
+        is_timed_out: false,
         services: CheckResult::Unknown,
-        is_host_silent: false,
+        is_host_unreachable: false,
         probes: CheckResult::Unknown,
         session: CheckResult::Unknown,
         flows: CheckResult::Unknown,
         is_needed: false,
     };
     const LATE: Observation = Observation { streak: Some(0), ..GOOD };
-    const OFF: Observation = Observation { on: false, is_silent: true, ..LATE };
+    const OFF: Observation = Observation { on: false, is_timed_out: true, ..LATE };
     const KINDS: [(&str, Observation); 12] = [
         ("nothing known", Observation { streak: None, ..GOOD }),
         ("answers", GOOD),
         ("answers not yet in a row", Observation { streak: Some(2), ..GOOD }),
         ("a late reply", LATE),
-        ("silent, not off yet", Observation { is_silent: true, ..LATE }),
+        ("silent, not off yet", Observation { is_timed_out: true, ..LATE }),
         ("off", OFF),
         ("off, and answers", Observation { on: false, ..GOOD }),
         ("no carrier", Observation { on: false, carrier: false, ..GOOD }),
@@ -363,9 +363,9 @@ mod tests {
         for (name, why) in [
             ("probes fail", PathFault::ProbesFail),
             ("a late reply", PathFault::ProbesFail),
-            ("silent, not off yet", PathFault::Silent),
+            ("silent, not off yet", PathFault::Unreachable),
             ("a service fails", PathFault::ServiceFails),
-            ("off", PathFault::Silent),
+            ("off", PathFault::Unreachable),
         ] {
             let (_, seen) = KINDS.iter().find(|(kind, _)| *kind == name).unwrap();
             path.observe(T, &RULES, seen);

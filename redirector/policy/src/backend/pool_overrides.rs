@@ -1,4 +1,4 @@
-//! Decides which services have a [`Diversion`].
+//! Decides which services have a [`PoolOverride`].
 //!
 //! | cause | new flows go to |
 //! |---|---|
@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_ebpf::tables::service::SUBSTITUTES;
-use redirector_ebpf::tables::{BackendState, Diversion};
+use redirector_ebpf::tables::{BackendState, PoolOverride};
 
 use super::catalog::{AdminState, BackendId, Catalog, PoolId, ServiceId, ServiceSpec};
 use super::findings::Findings;
@@ -69,7 +69,7 @@ impl OverrideTracker {
         findings: &Findings,
         overlay: &mut Overlay,
     ) {
-        let installed = std::mem::take(&mut overlay.diversions);
+        let installed = std::mem::take(&mut overlay.pool_overrides);
         let progress_before = std::mem::take(&mut self.progress);
         overlay.closed.clear();
         overlay.on_backup.clear();
@@ -91,13 +91,13 @@ impl OverrideTracker {
             }
 
             let backup = catalog.pools[&service.pool].backup.filter(|backup| *backup != progress.previous);
-            let next = Diversion {
-                home_pool: progress.previous.0,
+            let next = PoolOverride {
+                previous_pool: progress.previous.0,
                 backup_pool: backup.map_or(0, |backup| backup.0),
                 substitutes: maglev::build(&choice.substitutes, SUBSTITUTES).try_into().unwrap_or_default(),
                 ..installed.get(&id).copied().unwrap_or_default()
             };
-            overlay.diversions.insert(id, next);
+            overlay.pool_overrides.insert(id, next);
             overlay.on_backup.extend(choice.is_on_backup.then_some(id));
             for backend in choice.closed {
                 overlay.closed.entry(backend).or_default().insert(id);
@@ -140,21 +140,21 @@ impl Progress {
         state: &ClusterState,
         service: &ServiceSpec,
         choice: &Choice,
-        installed: Option<&Diversion>,
+        installed: Option<&PoolOverride>,
     ) -> Self {
-        let committed = state.homes.get(&service.name);
+        let committed = state.previous_pools.get(&service.name);
         let previous = match committed {
             Some(committed) if committed.pool == catalog.pools[&service.pool].name => Some(service.pool),
             Some(committed) => catalog.pool_id(&committed.pool),
             None => None,
         };
         // State and catalog may be a version apart, and have different names. Then the maps know best.
-        let previous = previous.or(installed.map(|installed| PoolId(installed.home_pool)));
+        let previous = previous.or(installed.map(|installed| PoolId(installed.previous_pool)));
         Self {
             previous: previous.unwrap_or(service.pool),
             own: service.pool,
             has_cause: choice.is_on_backup || !choice.substitutes.is_empty() || service.canary.is_some(),
-            is_committed: committed.map_or(installed.is_some(), |committed| committed.is_diverted),
+            is_committed: committed.map_or(installed.is_some(), |committed| committed.has_override),
             quiet_since: None,
             could_stop: false,
         }

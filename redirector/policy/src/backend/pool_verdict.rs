@@ -30,7 +30,7 @@ pub enum PoolDecision {
 ///
 /// Panic mode is for doubt. A backend that refuses or is unreachable gets nothing while another one does better, and
 /// does not count for the threshold.
-pub fn judge<'a>(backends: impl IntoIterator<Item = Backend<'a>>, panic: u8) -> PoolDecision {
+pub fn evaluate<'a>(backends: impl IntoIterator<Item = Backend<'a>>, panic: u8) -> PoolDecision {
     let backends: Vec<Backend<'a>> = backends.into_iter().collect();
     let best = backends.iter().filter(|backend| backend.weight > 0).map(|backend| backend.down).min().flatten();
     let (mut total, mut healthy, mut usable) = (0u64, 0u64, 0u64);
@@ -62,9 +62,9 @@ mod tests {
     fn backend(name: &str) -> Backend<'_> {
         let down = match &name[..1] {
             "h" => None,
-            "u" => Some(DownCause::Unwell),
+            "u" => Some(DownCause::Unhealthy),
             "r" => Some(DownCause::Refusing),
-            _ => Some(DownCause::Silent),
+            _ => Some(DownCause::Unreachable),
         };
         Backend { name, weight: name[name.len() - 1..].parse().unwrap(), down }
     }
@@ -96,7 +96,7 @@ mod tests {
                 Some(share) => PoolDecision::Panic(share, out),
                 None => PoolDecision::Out(out),
             };
-            assert_eq!(judge(backends.split_whitespace().map(backend), threshold), expected, "{backends}");
+            assert_eq!(evaluate(backends.split_whitespace().map(backend), threshold), expected, "{backends}");
         }
     }
 }

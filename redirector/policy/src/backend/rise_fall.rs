@@ -128,7 +128,7 @@ mod tests {
     /// Adds a success for each `+` and a failure for each `-`. Returns the result after each.
     fn feed(machine: &mut ProbeStateMachine, tries: &str) -> Vec<CheckResult> {
         let ends =
-            |c: char| if c == '+' { Ok(Some(Duration::from_millis(3))) } else { Err(CheckFailure::unwell("no")) };
+            |c: char| if c == '+' { Ok(Some(Duration::from_millis(3))) } else { Err(CheckFailure::unhealthy("no")) };
         tries
             .chars()
             .map(|c| {

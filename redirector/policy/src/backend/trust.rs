@@ -58,8 +58,8 @@ pub(super) struct Contact {
 }
 
 impl Contact {
-    pub(super) fn observe(&mut self, has_majority: bool, voters: Voters, now: Time) {
-        let is_isolated = !has_majority && (voters.unheard_are_quorum || voters.is_any_ahead);
+    pub(super) fn observe(&mut self, has_quorum: bool, voters: Voters, now: Time) {
+        let is_isolated = !has_quorum && (voters.unheard_are_quorum || voters.is_any_ahead);
         if is_isolated != self.is_isolated {
             self.is_isolated = is_isolated;
             self.since = None;
@@ -98,14 +98,14 @@ mod tests {
     #[test]
     fn trust_ends_when_the_others_can_commit_alone() {
         for (times, trust, case) in [
-            ("mm", Trust::Unknown, "consensus claims a majority at its start"),
+            ("mm", Trust::Unknown, "consensus claims a quorum at its start"),
             ("mmssssss", Trust::Unknown, "a new agent still connects"),
-            ("mmsssssssssss", Trust::Lost, "a new agent finds no majority"),
+            ("mmsssssssssss", Trust::Lost, "a new agent finds no quorum"),
             ("mbbbb", Trust::Unknown, "its log is old"),
             ("mbbbbm", Trust::Full, "it has caught up"),
             ("mmmssmss", Trust::Full, "two elections"),
             ("mmmsss", Trust::Lost, "a partition"),
-            ("mmmaaa", Trust::Lost, "only the agents are cut off"),
+            ("mmmaaa", Trust::Lost, "only the agents are isolated"),
             ("mmmffffffff", Trust::Full, "one of two nodes is dead"),
             ("fff", Trust::Full, "one of two nodes starts alone"),
             ("mmmsssbbbb", Trust::Lost, "it has not caught up after a partition"),

@@ -9,7 +9,7 @@
 //! A holder releases the lease only after its demotion. If that is [stuck](Activity::Stuck), the holder stops renewing,
 //! so that the next one fences it. Without a fence, it goes on renewing, so that there is no next one.
 //!
-//! Call [`Instance::handle_answer`] for each response. Then call [`Instance::update`], follow [`Instance::duty`], and
+//! Call [`Instance::handle_response`] for each response. Then call [`Instance::update`], follow [`Instance::duty`], and
 //! send the result of [`Instance::poll`] to all voters.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +19,7 @@ use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 
 use super::history::Position;
-use super::message::{Answer, Renewal, View};
+use super::message::{Renewal, Response, View};
 use super::record::{Change, CopyId, Force, Holder, Step, Successor, Token};
 use super::recovery::{Condition, Copies, FileState, recoverable};
 
@@ -62,7 +62,7 @@ pub struct Follower {
     /// Its copy.
     pub copy: CopyId,
     /// Whether its application could be promoted.
-    pub is_fit: bool,
+    pub is_eligible: bool,
 }
 
 /// What the supervisor knows about its own host.
@@ -75,7 +75,7 @@ pub struct Local {
     /// Whether its checkpoints have been part of a group. A new record cannot tell whether they are the newest.
     pub is_used: bool,
     /// Whether its disk and its application work.
-    pub is_fit: bool,
+    pub is_eligible: bool,
     /// Whether the supervisor is about to end.
     pub is_ending: bool,
     /// What its application does.
@@ -136,12 +136,12 @@ enum Phase {
 
 /// A voter's last response.
 #[derive(Clone, Copy, Debug)]
-struct LastAnswer {
+struct LastResponse {
     at: Time,
     /// The revision of its record, if it grants leases.
     revision: Option<u64>,
     /// The fencing token whose holder has timed out at this voter.
-    silent: Option<Token>,
+    unreachable: Option<Token>,
 }
 
 /// The state of one instance.
@@ -152,7 +152,7 @@ pub struct Instance {
     /// The newest view, its log index, and when a voter last had it.
     view: Option<View>,
     seen: (u64, Time),
-    answers: BTreeMap<NodeId, LastAnswer>,
+    responses: BTreeMap<NodeId, LastResponse>,
     /// The copies of the other instances, and the revision at which they were reported.
     copies: (u64, Copies),
     /// The last grant of each voter, for the present claim.
@@ -165,7 +165,7 @@ pub struct Instance {
     /// When it last sent a request, and the change in it.
     sent: (Time, Option<Change>),
     /// Since when it has been active on a node that is only a last resort.
-    resting_since: Option<Time>,
+    last_resort_since: Option<Time>,
 }
 
 impl Instance {
@@ -176,14 +176,14 @@ impl Instance {
             phase: Phase::Standby(None),
             view: None,
             seen: Default::default(),
-            answers: BTreeMap::new(),
+            responses: BTreeMap::new(),
             copies: Default::default(),
             grants: BTreeMap::new(),
             deadlines: Deadlines::default(),
             retired: None,
             proposed: Default::default(),
             sent: Default::default(),
-            resting_since: None,
+            last_resort_since: None,
         }
     }
 
@@ -228,8 +228,8 @@ impl Instance {
     }
 
     /// Returns whether a quorum of the voters responds.
-    pub fn has_majority(&self, now: Time) -> bool {
-        self.is_majority(now, |_| true)
+    pub fn has_quorum(&self, now: Time) -> bool {
+        self.is_quorum(now, |_| true)
     }
 
     /// Returns when the next request is due.
@@ -240,12 +240,12 @@ impl Instance {
     }
 
     /// Handles a voter's response.
-    pub fn handle_answer(&mut self, from: NodeId, answer: Answer, now: Time) {
-        let Answer { index, view, grant, is_holder_silent, is_current, copies } = answer;
+    pub fn handle_response(&mut self, from: NodeId, response: Response, now: Time) {
+        let Response { index, view, grant, is_holder_unreachable, is_current, copies } = response;
         let reported_at = view.as_ref().map(|view| view.record.revision);
-        let silent = view.as_ref().filter(|_| is_holder_silent).map(|view| view.record.token);
+        let unreachable = view.as_ref().filter(|_| is_holder_unreachable).map(|view| view.record.token);
         let revision = view.as_ref().filter(|_| is_current).map(|view| view.record.revision);
-        self.answers.insert(from, LastAnswer { at: now, revision, silent });
+        self.responses.insert(from, LastResponse { at: now, revision, unreachable });
         let voters = view.as_ref().map(|view| view.voters.clone());
         // A voter that lags must not roll the view back. Only a standby accepts that, as after a restore from a backup.
         if index >= self.seen.0 || matches!(self.phase, Phase::Standby(_)) && now - self.seen.1 >= FORGET_AFTER {
@@ -281,8 +281,9 @@ impl Instance {
             return self.retire(None);
         }
         self.extend_deadlines();
-        let is_resting = is_established && self.held_view().is_some_and(|view| view.hosts[&self.me.node].is_resting);
-        self.resting_since = is_resting.then(|| self.resting_since.unwrap_or(now));
+        let is_last_resort =
+            is_established && self.held_view().is_some_and(|view| view.hosts[&self.me.node].is_last_resort);
+        self.last_resort_since = is_last_resort.then(|| self.last_resort_since.unwrap_or(now));
         match self.phase {
             Phase::Standby(_) if is_holder => self.phase = Phase::Acquiring(now),
             Phase::Standby(since) => self.phase = Phase::Standby(self.is_free(now).then(|| since.unwrap_or(now))),
@@ -291,14 +292,16 @@ impl Instance {
                     Some(view) if self.could_be_granted(now) => view.record.longest_lease() * ACQUIRE_LEASES,
                     _ => UNKNOWN_CLAIM_TIMEOUT,
                 };
-                if !is_holder || !local.is_fit || local.is_ending || now - since >= timeout {
+                if !is_holder || !local.is_eligible || local.is_ending || now - since >= timeout {
                     self.retire(None);
                 } else if self.granted_until(65) > now {
                     self.phase = Phase::Active;
                 }
             }
             // Without its generation on disk it can get no standby, so it could never hand over.
-            Phase::Active if !local.is_fit && !self.held_view().is_some_and(|it| local.has_begun(it.record.token)) => {
+            Phase::Active
+                if !local.is_eligible && !self.held_view().is_some_and(|it| local.has_begun(it.record.token)) =>
+            {
                 self.retire(None);
             }
             Phase::Active => self.phase = self.handover(local, now).map_or(Phase::Active, Phase::Leaving),
@@ -314,7 +317,7 @@ impl Instance {
     /// Returns the renewal and the change of the next request, if one is due.
     pub fn poll(&mut self, local: &Local, now: Time) -> Option<(Option<Renewal>, Option<Change>)> {
         // An isolated node must not make its agent start elections.
-        let view = self.view.as_ref().filter(|_| self.has_majority(now));
+        let view = self.view.as_ref().filter(|_| self.has_quorum(now));
         let change =
             view.and_then(|view| Some(Change { revision: view.record.revision, step: self.step(view, local, now)? }));
         if now < self.next_request_at() && change == self.sent.1 {
@@ -368,23 +371,24 @@ impl Instance {
     }
 
     /// Returns whether a quorum of the voters has just sent a response for which `says` holds.
-    fn is_majority(&self, now: Time, says: impl Fn(&LastAnswer) -> bool) -> bool {
+    fn is_quorum(&self, now: Time, says: impl Fn(&LastResponse) -> bool) -> bool {
         let Some(View { voters, lease, .. }) = &self.view else { return false };
-        let answers = voters.keys().filter_map(|voter| self.answers.get(voter));
-        answers.filter(|answer| now - answer.at < *lease / 2 && says(answer)).count() * 2 > voters.len()
+        let responses = voters.keys().filter_map(|voter| self.responses.get(voter));
+        responses.filter(|response| now - response.at < *lease / 2 && says(response)).count() * 2 > voters.len()
     }
 
     /// Returns whether a quorum could grant it a lease: these voters have the newest record. An agent that is
     /// partitioned from the leader responds too, but never learns of a new token.
     fn could_be_granted(&self, now: Time) -> bool {
         let Some(View { record, .. }) = &self.view else { return false };
-        self.is_majority(now, |answer| answer.revision >= Some(record.revision))
+        self.is_quorum(now, |response| response.revision >= Some(record.revision))
     }
 
     /// Returns whether it may claim the lease. A claim that nobody grants would only keep the other instances waiting.
     fn is_free(&self, now: Time) -> bool {
         let Some(View { record, .. }) = &self.view else { return false };
-        let is_over = record.holder.is_none() || self.is_majority(now, |answer| answer.silent == Some(record.token));
+        let is_over =
+            record.holder.is_none() || self.is_quorum(now, |response| response.unreachable == Some(record.token));
         is_over && self.could_be_granted(now)
     }
 
@@ -392,19 +396,19 @@ impl Instance {
     fn handover(&self, local: &Local, now: Time) -> Option<Option<NodeId>> {
         let View { record, hosts, .. } = self.view.as_ref()?;
         let can_serve = |node: &NodeId| {
-            local.followers.get(node).is_some_and(|it| it.is_fit && record.in_sync.get(node) == Some(&it.copy))
+            local.followers.get(node).is_some_and(|it| it.is_eligible && record.in_sync.get(node) == Some(&it.copy))
         };
-        let best = hosts.iter().filter(|(node, _)| can_serve(node)).min_by_key(|(_, host)| host.is_resting);
-        let is_resting = hosts.get(&self.me.node).is_none_or(|host| host.is_draining)
-            || self.resting_since.is_some_and(|since| now - since >= BOOT_TIME);
-        let is_failing = !local.is_fit || !local.is_consistent();
+        let best = hosts.iter().filter(|(node, _)| can_serve(node)).min_by_key(|(_, host)| host.is_last_resort);
+        let is_last_resort = hosts.get(&self.me.node).is_none_or(|host| host.is_draining)
+            || self.last_resort_since.is_some_and(|since| now - since >= BOOT_TIME);
+        let is_failing = !local.is_eligible || !local.is_consistent();
         match (record.successor, best) {
             (Some(Successor { node, force }), _)
                 if node != self.me.node && (force != Force::None || can_serve(&node)) =>
             {
                 Some(Some(node))
             }
-            (_, Some((node, host))) if is_failing || local.is_ending || is_resting && !host.is_resting => {
+            (_, Some((node, host))) if is_failing || local.is_ending || is_last_resort && !host.is_last_resort => {
                 Some(Some(*node))
             }
             _ => local.is_ending.then_some(None),
@@ -461,14 +465,14 @@ impl Instance {
     /// Returns how long a free lease is left to better instances. `None` if this one cannot serve.
     fn claim_delay(&self, view: &View, local: &Local) -> Option<Duration> {
         let (View { record, hosts, lease, .. }, me) = (view, self.me.node);
-        let host = hosts.get(&me).filter(|_| local.is_fit && !local.is_ending)?;
+        let host = hosts.get(&me).filter(|_| local.is_eligible && !local.is_ending)?;
         if record.successor.is_some_and(|successor| successor.node == me) {
             return Some(Duration::ZERO);
         }
         // Instances claim one after the other. Their agents would otherwise split the votes of an election.
         let is_rival = |node: &NodeId| record.in_sync.contains_key(node) && record.holder_node() != Some(*node);
-        let rank = hosts.range(..me).filter(|(node, host)| is_rival(node) && !host.is_resting).count() as u32;
-        Some(*lease * rank / 2 + *lease * (u32::from(record.successor.is_some()) + 2 * u32::from(host.is_resting)))
+        let rank = hosts.range(..me).filter(|(node, host)| is_rival(node) && !host.is_last_resort).count() as u32;
+        Some(*lease * rank / 2 + *lease * (u32::from(record.successor.is_some()) + 2 * u32::from(host.is_last_resort)))
     }
 
     fn update_step(&self, view: &View, local: &Local, is_serving: bool) -> Option<Step> {

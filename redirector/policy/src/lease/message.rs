@@ -39,7 +39,7 @@ pub struct Renewal {
 
 /// A voter's response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answer {
+pub struct Response {
     /// Log index of the voter's state.
     pub index: u64,
     /// `None` if that state has no such group.
@@ -47,7 +47,7 @@ pub struct Answer {
     /// The renewal, if the voter grants it.
     pub grant: Option<Renewal>,
     /// Whether the voter has not heard the holder for a whole lease.
-    pub is_holder_silent: bool,
+    pub is_holder_unreachable: bool,
     /// Whether the voter has caught up with a leader since its start. Until then, it grants nothing.
     pub is_current: bool,
     /// While the lease is free: the copies that instances with this view have reported.
@@ -77,7 +77,7 @@ pub struct Host {
     /// Its address.
     pub address: IpAddr,
     /// Whether it drains or does not serve. Its instance is active only if no other one can be.
-    pub is_resting: bool,
+    pub is_last_resort: bool,
     /// Whether it is a last resort because its node or its backend drains. Otherwise it may only have booted.
     pub is_draining: bool,
 }
@@ -135,7 +135,7 @@ impl Request {
     }
 }
 
-impl Answer {
+impl Response {
     /// Encodes it.
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_stdvec(self).expect("all its parts have known lengths")

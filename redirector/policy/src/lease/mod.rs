@@ -25,7 +25,7 @@ mod voter;
 
 pub use history::{History, Origin, Position};
 pub use instance::{Activity, Deadlines, Duty, Follower, Instance, Local};
-pub use message::{Answer, Host, Progress, Renewal, Report, Request, View};
+pub use message::{Host, Progress, Renewal, Report, Request, Response, View};
 pub use record::{Change, CopyId, Force, GroupRecord, Holder, Refusal, Step, Successor, Token};
 pub use recovery::{Condition, Copies, FileState, NoRecovery, recoverable};
 pub use voter::Voter;

@@ -159,8 +159,12 @@ mod tests {
     fn decide(in_sync: &[u8], floor: Option<u64>, hosts: [Option<FileState>; 2]) -> Result<Vec<u8>, NoRecovery> {
         let in_sync = in_sync.iter().map(|node| (NodeId(*node), CopyId(1))).collect();
         let record = GroupRecord { token: Token(5), in_sync, floor: floor.map(position), ..GroupRecord::default() };
-        let host =
-            Host { name: String::new(), address: Ipv4Addr::LOCALHOST.into(), is_resting: false, is_draining: false };
+        let host = Host {
+            name: String::new(),
+            address: Ipv4Addr::LOCALHOST.into(),
+            is_last_resort: false,
+            is_draining: false,
+        };
         let view = View {
             record,
             lease: Duration::ZERO,

@@ -84,7 +84,7 @@ fn restarted_voter_waits_for_a_long_lease_that_may_still_run() {
     take(&mut record, N1, claim(0)).unwrap();
     take(&mut record, N1, Step::Release { successor: None }).unwrap();
     take(&mut record, N1, claim(0)).unwrap();
-    assert!(!grants(&record, LEASE, 29_999), "the lease was shortened, and a cut-off holder may not know");
+    assert!(!grants(&record, LEASE, 29_999), "the lease was shortened, and an isolated holder may not know");
     assert!(grants(&record, LEASE_MAX, 30_000));
     take(&mut record, N1, Step::Update { is_serving: true, in_sync: [(N1, CopyId::NONE)].into(), floor: None })
         .unwrap();
@@ -101,27 +101,30 @@ fn step_in_a_cut(instance: &mut Instance, own: (&GroupRecord, bool), newest: &Gr
     for (voter, (record, is_current)) in [(N1, own), (N2, (newest, true))] {
         let view = Some(View {
             voters: NodeId::up_to(3).map(|node| (node, SocketAddr::from((address, 1)))).collect(),
-            hosts: [(N1, Host { name: "n1".into(), address: address.into(), is_resting: false, is_draining: false })]
-                .into(),
+            hosts: [(
+                N1,
+                Host { name: "n1".into(), address: address.into(), is_last_resort: false, is_draining: false },
+            )]
+            .into(),
             ..view(record)
         });
-        let answer = Answer {
+        let response = Response {
             index: record.revision,
             view,
             grant: None,
-            is_holder_silent: false,
+            is_holder_unreachable: false,
             is_current,
             copies: Copies::new(),
         };
-        instance.handle_answer(voter, answer, now);
+        instance.handle_response(voter, response, now);
     }
-    let local = Local { is_fit: true, ..Local::default() };
+    let local = Local { is_eligible: true, ..Local::default() };
     instance.update(&local, now);
     instance.poll(&local, now).and_then(|(_, change)| change).map(|change| change.step)
 }
 
 #[test]
-fn instance_leaves_the_lease_to_others_if_no_majority_could_grant_it() {
+fn instance_leaves_the_lease_to_others_if_no_quorum_could_grant_it() {
     let (old, mut newest, mut instance) = (GroupRecord::default(), GroupRecord::default(), Instance::new(N1, 0));
     assert_eq!(step_in_a_cut(&mut instance, (&old, false), &newest, 0), None, "its agent has just started");
     assert_eq!(step_in_a_cut(&mut instance, (&old, true), &newest, 100), Some(claim(0)));
@@ -137,7 +140,8 @@ fn instance_leaves_the_lease_to_others_if_no_majority_could_grant_it() {
 /// Returns for how many seconds the holder on a last-resort node serves, while the standby's node is up.
 fn seconds_until_handover(is_draining: bool) -> Option<u64> {
     let address = Ipv6Addr::LOCALHOST;
-    let host = |is_resting, is_draining| Host { name: "n".into(), address: address.into(), is_resting, is_draining };
+    let host =
+        |is_last_resort, is_draining| Host { name: "n".into(), address: address.into(), is_last_resort, is_draining };
     let mut record = GroupRecord::default();
     take(&mut record, N1, claim(0)).unwrap();
     record.in_sync.insert(N2, CopyId::NONE);
@@ -146,21 +150,21 @@ fn seconds_until_handover(is_draining: bool) -> Option<u64> {
         hosts: [(N1, host(true, is_draining)), (N2, host(false, false))].into(),
         ..view(&record)
     };
-    let followers = [(N2, Follower { copy: CopyId::NONE, is_fit: true })].into();
-    let local = Local { is_fit: true, activity: Activity::Serving, followers, ..Local::default() };
+    let followers = [(N2, Follower { copy: CopyId::NONE, is_eligible: true })].into();
+    let local = Local { is_eligible: true, activity: Activity::Serving, followers, ..Local::default() };
     let mut instance = Instance::new(N1, 0);
     let tenths = (0..600).find(|tenths| {
         let now = Time::from_millis(tenths * 100);
         let grant = Renewal { token: record.token, lease: LEASE, sent_at_ns: now.as_nanos(), is_established: true };
-        let answer = Answer {
+        let response = Response {
             index: 1,
             view: Some(view.clone()),
             grant: Some(grant),
-            is_holder_silent: false,
+            is_holder_unreachable: false,
             is_current: true,
             copies: Copies::new(),
         };
-        instance.handle_answer(N1, answer, now);
+        instance.handle_response(N1, response, now);
         instance.update(&local, now);
         instance.duty() == Duty::Leave(record.token)
     });
@@ -204,15 +208,22 @@ fn largest_messages_fit_into_a_datagram() {
         hosts: nodes
             .clone()
             .map(|node| {
-                (node, Host { name: "x".repeat(63), address: address.into(), is_resting: true, is_draining: true })
+                (node, Host { name: "x".repeat(63), address: address.into(), is_last_resort: true, is_draining: true })
             })
             .collect(),
         ..view(&GroupRecord { in_sync, floor, unfenced: nodes.collect(), ..GroupRecord::default() })
     };
     assert!(
-        Answer { index: u64::MAX, view: Some(view), grant: renewal, is_holder_silent: true, is_current: true, copies }
-            .encode()
-            .len()
+        Response {
+            index: u64::MAX,
+            view: Some(view),
+            grant: renewal,
+            is_holder_unreachable: true,
+            is_current: true,
+            copies
+        }
+        .encode()
+        .len()
             <= DATAGRAM_MAX - 50
     );
 }

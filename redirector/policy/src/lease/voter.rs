@@ -61,7 +61,7 @@ impl Voter {
     }
 
     /// Returns whether it has not heard the holder for a whole lease.
-    pub fn is_holder_silent(&mut self, group: &str, view: &View, now: Time) -> bool {
+    pub fn is_holder_unreachable(&mut self, group: &str, view: &View, now: Time) -> bool {
         let heard = &mut self.promises.entry(group.to_owned()).or_default().heard;
         // A new holder gets a whole lease for its first renewal, or it would inherit its predecessor's timeout.
         if heard.0 != view.record.token {

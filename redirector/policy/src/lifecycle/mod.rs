@@ -50,7 +50,7 @@ pub struct Timeouts {
     /// Until its first keepalive, and for a promotion.
     pub start: Duration,
     /// Between two keepalives.
-    pub silence: Duration,
+    pub keepalive: Duration,
     /// For an orderly stop, and for a demotion.
     pub stop: Duration,
 }
@@ -196,7 +196,7 @@ impl Lifecycle {
     }
 
     /// Returns whether it is active, or could be promoted now.
-    pub fn is_fit(&self, now: Time) -> bool {
+    pub fn is_eligible(&self, now: Time) -> bool {
         match self.phase {
             Phase::Off | Phase::Killed | Phase::Undoing => !self.is_hot() && now >= self.not_before,
             Phase::Standby => self.signs.is_some() && now - self.started_at >= WARM_UP,
@@ -206,7 +206,7 @@ impl Lifecycle {
 
     /// Returns why it has failed, until it works again or may be tried again.
     pub fn failure(&self, now: Time) -> Option<&String> {
-        self.failure.as_ref().filter(|_| !self.is_fit(now))
+        self.failure.as_ref().filter(|_| !self.is_eligible(now))
     }
 
     /// Returns when it last started, stopped or changed its role.
@@ -261,7 +261,7 @@ impl Lifecycle {
     }
 
     fn is_steady(&self) -> bool {
-        self.signs.is_some_and(|(first, last)| last - first >= self.timeouts.silence * STEADY_TIMEOUTS)
+        self.signs.is_some_and(|(first, last)| last - first >= self.timeouts.keepalive * STEADY_TIMEOUTS)
     }
 
     fn check_health(&self, runner: &mut impl Runner, now: Time) -> Result<(), String> {
@@ -269,14 +269,14 @@ impl Lifecycle {
         if !self.is_running() || self.phase == Phase::Stopping {
             return Ok(());
         }
-        let Timeouts { start, silence, .. } = self.timeouts;
+        let Timeouts { start, keepalive, .. } = self.timeouts;
         match (runner.exit(), self.signs) {
             (Some(how), _) => Err(how),
             (None, None) if now - self.started_at > start => Err(format!(
-                "the application has shown no sign of life within {start:?} of its start: it may need a longer --timeout-start"
+                "the application has passed no liveness check within {start:?} of its start: it may need a longer --timeout-start"
             )),
-            (None, Some((_, last))) if now - last > silence => {
-                Err(format!("the application has shown no sign of life for {silence:?}"))
+            (None, Some((_, last))) if now - last > keepalive => {
+                Err(format!("the application has passed no liveness check for {keepalive:?}"))
             }
             (None, _) => Ok(()),
         }
@@ -295,7 +295,7 @@ impl Lifecycle {
             (Phase::Off, _) if now < self.not_before => {}
             (Phase::Off, _) if self.is_hot() => self.start(runner, None, now)?,
             (Phase::Off, Goal::Active(token)) => self.start(runner, Some(token), now)?,
-            (Phase::Standby, Goal::Active(token)) if self.is_fit(now) => {
+            (Phase::Standby, Goal::Active(token)) if self.is_eligible(now) => {
                 // Set first: a promotion that fails halfway must be undone too.
                 self.is_promoted = true;
                 self.enter(Phase::Promoting, now);

@@ -3,7 +3,7 @@
 use super::*;
 
 const TIMEOUTS: Timeouts =
-    Timeouts { start: Duration::from_secs(25), silence: Duration::from_secs(2), stop: Duration::from_secs(40) };
+    Timeouts { start: Duration::from_secs(25), keepalive: Duration::from_secs(2), stop: Duration::from_secs(40) };
 const ACTIVE: Goal = Goal::Active(Token(1));
 
 /// An application that does what the test sets, and records each call with its second.
@@ -87,7 +87,7 @@ fn serving(promotion: Promotion) -> (Lifecycle, Script) {
 }
 
 #[test]
-fn each_event_of_a_serving_application_has_its_answer() {
+fn each_event_of_a_serving_application_has_its_response() {
     use Promotion::{Event, Hook, Start};
     let exits: fn(&mut Script) = |it| it.has_exited = true;
     let hangs: fn(&mut Script) = |it| it.is_alive = false;
@@ -122,7 +122,7 @@ fn each_event_of_a_serving_application_has_its_answer() {
 }
 
 #[test]
-fn first_sign_of_life_may_take_the_start_timeout() {
+fn first_keepalive_may_take_the_start_timeout() {
     let (mut lifecycle, mut script) = (Lifecycle::new(Promotion::Start, TIMEOUTS), Script::default());
     assert_eq!(script.run(&mut lifecycle, ACTIVE, 47), "start 0, kill 26, start 27");
     script.is_alive = true;
@@ -145,7 +145,9 @@ fn demote_follows_every_promote_until_it_succeeds() {
     lifecycle.inherit_promotion();
     script.failing = "demote";
     assert_eq!(script.run(&mut lifecycle, ACTIVE, 4), "demote 0, kill 0, demote 1, kill 1, demote 3, kill 3");
-    assert!(lifecycle.activity() == Activity::Stuck && !lifecycle.is_off() && !lifecycle.is_fit(Time::from_secs(9)));
+    assert!(
+        lifecycle.activity() == Activity::Stuck && !lifecycle.is_off() && !lifecycle.is_eligible(Time::from_secs(9))
+    );
     script.failing = "";
     assert_eq!(script.run(&mut lifecycle, Goal::Standby, 8), "demote 7, kill 7, start 7");
     assert_eq!(lifecycle.activity(), Activity::Idle);

@@ -13,27 +13,27 @@ use redirector_base::node::NodeId;
 use super::report::Tally;
 use super::{NodeReport, Planner, PlannerInput, note};
 use crate::backend::down_cause::DownCause;
-use crate::backend::pool_verdict::{Backend, PoolDecision, judge};
-use crate::state::{ClusterState, Command, DRAIN_PARTS, MigrationPhase, Pool, WARMTH};
+use crate::backend::pool_verdict::{Backend, PoolDecision, evaluate};
+use crate::state::{ClusterState, Command, DRAIN_PARTS, MigrationPhase, Pool, SLOW_START_STEPS};
 
 impl Planner {
     /// Returns the nodes that have a say about backends: the present ones, unless they are known to be unable to report.
-    pub(super) fn judges(&self, state: &ClusterState, now: Time) -> Vec<NodeId> {
-        let is_away = |id: &NodeId| self.suspected_since.contains_key(id) || self.silent_since.contains_key(id);
+    pub(super) fn evaluators(&self, state: &ClusterState, now: Time) -> Vec<NodeId> {
+        let is_away = |id: &NodeId| self.suspected_since.contains_key(id) || self.unreachable_since.contains_key(id);
         let present = state.members.keys().copied().filter(|id| state.is_present(*id));
         present.filter(|id| self.report(*id, now).is_some() || !is_away(id)).collect()
     }
 
     /// Admits the added backends that at least half of the nodes have found healthy.
     pub(super) fn joining(&self, state: &ClusterState, now: Time) -> Option<Command> {
-        let judges = self.judges(state, now);
-        let reports: Vec<&NodeReport> = judges.iter().filter_map(|id| self.report(*id, now)).collect();
+        let evaluators = self.evaluators(state, now);
+        let reports: Vec<&NodeReport> = evaluators.iter().filter_map(|id| self.report(*id, now)).collect();
         let reported: BTreeSet<&String> = reports.iter().flat_map(|report| report.backends.keys()).collect();
 
         let mut admitted: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for name in reported {
             for backend in state.pools.get(name).into_iter().flat_map(|pool| &pool.joining) {
-                if Tally::of(&reports, name, backend).healthy * 2 >= judges.len() {
+                if Tally::of(&reports, name, backend).healthy * 2 >= evaluators.len() {
                     admitted.entry(name.clone()).or_default().insert(backend.clone());
                 }
             }
@@ -44,7 +44,7 @@ impl Planner {
     /// Updates the pools in panic mode. If these are unchanged, updates the backends that are out.
     pub(super) fn backends(&mut self, view: &PlannerInput<'_>, now: Time) -> Option<Command> {
         let state = view.state;
-        let nodes = self.judges(state, now);
+        let nodes = self.evaluators(state, now);
         // A new leader has no reports yet. It would take each dead backend for healthy.
         if self.reports_of(&nodes, now).len() * 2 <= nodes.len() {
             return None;
@@ -125,14 +125,14 @@ impl Planner {
             let cause = if is_back || tally.refusing * 2 > voters {
                 DownCause::Refusing
             } else if tally.unreachable == reporters {
-                DownCause::Silent
+                DownCause::Unreachable
             } else {
                 DownCause::Uncertain
             };
             let down = self.should_be_out(view, name, backend, is_down, now).then_some(cause);
             backends.push(Backend { name: backend, weight: pool.weight(backend), down });
         }
-        judge(backends, view.times.panics.get(name).copied().unwrap_or(0))
+        evaluate(backends, view.times.panics.get(name).copied().unwrap_or(0))
     }
 
     /// Returns the healthy share to commit for a pool in panic mode. 0 makes its backup serve.
@@ -185,7 +185,7 @@ impl Planner {
         // With slow start, a backend comes back with its first step, which must be committed before.
         let needs_first_step = pool.configured.0.contains_key(backend)
             && view.times.slow_starts.contains_key(name)
-            && !state.warming.get(name).is_some_and(|steps| steps.contains_key(backend));
+            && !state.slow_start.get(name).is_some_and(|steps| steps.contains_key(backend));
         pool.out.contains(backend) && needs_first_step
     }
 
@@ -193,38 +193,40 @@ impl Planner {
     /// follows only after the one before is applied.
     pub(super) fn plan_slow_start(&mut self, view: &PlannerInput<'_>, now: Time) -> Option<Command> {
         let state = view.state;
-        if state.warming.is_empty() && view.times.slow_starts.is_empty() {
-            self.warm_since.clear();
+        if state.slow_start.is_empty() && view.times.slow_starts.is_empty() {
+            self.slow_start_since.clear();
             return None;
         }
-        let is_warming = |(pool, backend): &(String, String)| {
-            state.warming.get(pool).is_some_and(|steps| steps.contains_key(backend))
+        let is_in_slow_start = |(pool, backend): &(String, String)| {
+            state.slow_start.get(pool).is_some_and(|steps| steps.contains_key(backend))
         };
-        self.warm_since.retain(|key, _| is_warming(key));
+        self.slow_start_since.retain(|key, _| is_in_slow_start(key));
         for (name, pool) in state.pools.iter().filter(|(_, pool)| pool.takes_change()) {
-            let before = state.warming.get(name).cloned().unwrap_or_default();
+            let before = state.slow_start.get(name).cloned().unwrap_or_default();
             let Some(duration) = view.times.slow_starts.get(name) else {
                 if before.is_empty() {
                     continue;
                 }
-                return Some(Command::Warm { pool: name.clone(), steps: BTreeMap::new() });
+                return Some(Command::SetSlowStart { pool: name.clone(), steps: BTreeMap::new() });
             };
             let mut steps = before.clone();
             for (backend, &step) in &before {
-                let since = self.warm_since.entry((name.clone(), backend.clone())).or_insert((step, now));
+                let since = self.slow_start_since.entry((name.clone(), backend.clone())).or_insert((step, now));
                 // In panic mode a backend that is down is not out. Its slow start does not advance either.
                 let is_down = self.dead.contains(&(name.clone(), backend.clone()));
                 if is_down || pool.out.contains(backend) || since.0 != step {
                     *since = (step, now);
-                } else if pool.phase() != MigrationPhase::Announced && now - since.1 >= *duration / u32::from(WARMTH) {
+                } else if pool.phase() != MigrationPhase::Announced
+                    && now - since.1 >= *duration / u32::from(SLOW_START_STEPS)
+                {
                     steps.insert(backend.clone(), step + 1);
                 }
             }
             let is_configured = |backend: &&String| pool.configured.0.contains_key(*backend);
             steps.extend(pool.out.iter().filter(is_configured).map(|backend| (backend.clone(), 1)));
-            steps.retain(|_, step| *step < WARMTH);
+            steps.retain(|_, step| *step < SLOW_START_STEPS);
             if steps != before {
-                return Some(Command::Warm { pool: name.clone(), steps });
+                return Some(Command::SetSlowStart { pool: name.clone(), steps });
             }
         }
         None
@@ -266,7 +268,7 @@ impl Planner {
             parts.retain(|_, passed| *passed > 0);
             if parts != before {
                 let version = state.config.version;
-                return Some(Command::Elapse { pool: name.clone(), version, parts });
+                return Some(Command::SetDrainProgress { pool: name.clone(), version, parts });
             }
         }
         None

@@ -36,10 +36,10 @@
 //! leader needs nothing from the planner of the old one: it gets the same reports and reaches the same decisions.
 
 mod backends;
-mod homes;
 mod members;
 mod one_active;
 mod pools;
+mod previous_pools;
 mod report;
 mod rollout;
 mod slots;
@@ -66,9 +66,9 @@ pub struct PlannerTimeouts {
     /// A node must be suspect for this long before it is marked down.
     pub down: Duration,
     /// A node's agent must be unreachable for this long before its slots move away.
-    pub silent: Duration,
+    pub agent_down: Duration,
     /// The same while the node may still send new flows to a failed backend.
-    pub silent_at_failure: Duration,
+    pub agent_down_at_failure: Duration,
     /// A node that is down must report for this long, suspected by no node, before it is marked syncing.
     pub back: Duration,
     /// Older reports are ignored.
@@ -94,8 +94,8 @@ impl Default for PlannerTimeouts {
     fn default() -> Self {
         Self {
             down: Duration::from_secs(10),
-            silent: Duration::from_secs(30),
-            silent_at_failure: Duration::from_secs(1),
+            agent_down: Duration::from_secs(30),
+            agent_down_at_failure: Duration::from_secs(1),
             back: Duration::from_secs(2),
             report: Duration::from_secs(1),
             forwarding: Duration::from_secs(10),
@@ -129,9 +129,9 @@ pub enum ProposalKind {
     /// Active backends of pools with `one_active`.
     OneActive,
     /// Pool overrides of services.
-    Homes,
+    PreviousPools,
     /// Slow start of backends.
-    Warmth,
+    SlowStart,
     /// Drain time of backends.
     Deadlines,
     /// Migrations of pools.
@@ -159,8 +159,8 @@ impl ProposalKind {
         Self::Backends,
         Self::Joining,
         Self::OneActive,
-        Self::Homes,
-        Self::Warmth,
+        Self::PreviousPools,
+        Self::SlowStart,
         Self::Deadlines,
         Self::Pools,
         Self::Memberships,
@@ -214,7 +214,7 @@ pub struct Planner {
     reports: BTreeMap<NodeId, (Time, NodeReport)>,
     suspected_since: BTreeMap<NodeId, Time>,
     well_since: BTreeMap<NodeId, Time>,
-    silent_since: BTreeMap<NodeId, Time>,
+    unreachable_since: BTreeMap<NodeId, Time>,
     idle_since: BTreeMap<NodeId, Time>,
     incomplete_since: Option<Time>,
     removed_since: BTreeMap<NodeId, Time>,
@@ -229,7 +229,7 @@ pub struct Planner {
     /// Log index of the last state in which no pool migrated.
     settled_index: LogIndex,
     /// Version of the last configuration whose services all had a previous pool recorded.
-    homes_version: ConfigVersion,
+    previous_pools_version: ConfigVersion,
     /// By pool: the log index of its last step, and when this planner learned of it.
     stepped_at: BTreeMap<String, (LogIndex, Time)>,
     /// Whether a report has other backends that are down than the one before.
@@ -250,7 +250,7 @@ pub struct Planner {
     /// Version of the configuration, and the backends from DNS, when removed backends were last forgotten.
     cleaned_at: (ConfigVersion, ResolvedBackends),
     /// By pool and backend: the slow-start step, and since when.
-    warm_since: BTreeMap<(String, String), (u8, Time)>,
+    slow_start_since: BTreeMap<(String, String), (u8, Time)>,
     /// By pool and backend: the parts of the drain time passed, and since when.
     drained_since: BTreeMap<(String, String), (u8, Time)>,
 }
@@ -263,7 +263,7 @@ impl Planner {
             reports: BTreeMap::new(),
             suspected_since: BTreeMap::new(),
             well_since: BTreeMap::new(),
-            silent_since: BTreeMap::new(),
+            unreachable_since: BTreeMap::new(),
             idle_since: BTreeMap::new(),
             incomplete_since: None,
             removed_since: BTreeMap::new(),
@@ -275,7 +275,7 @@ impl Planner {
             one_active: one_active::OneActivePools::default(),
             settled_at: BTreeMap::new(),
             settled_index: LogIndex::NONE,
-            homes_version: ConfigVersion::NONE,
+            previous_pools_version: ConfigVersion::NONE,
             stepped_at: BTreeMap::new(),
             dead: BTreeSet::new(),
             has_news: false,
@@ -285,7 +285,7 @@ impl Planner {
             checked_at: LogIndex::NONE,
             are_all_healthy: false,
             cleaned_at: (ConfigVersion::NONE, ResolvedBackends::default()),
-            warm_since: BTreeMap::new(),
+            slow_start_since: BTreeMap::new(),
             drained_since: BTreeMap::new(),
         }
     }
@@ -341,8 +341,8 @@ impl Planner {
                 ProposalKind::Backends => self.backends(view, now),
                 ProposalKind::Joining => self.joining(view.state, now),
                 ProposalKind::OneActive => self.active_backends(view.state, now),
-                ProposalKind::Homes => self.homes(view, now),
-                ProposalKind::Warmth => self.plan_slow_start(view, now),
+                ProposalKind::PreviousPools => self.previous_pools(view, now),
+                ProposalKind::SlowStart => self.plan_slow_start(view, now),
                 ProposalKind::Deadlines => self.deadlines(view, now),
                 ProposalKind::Pools => self.pools(view.state, now),
                 ProposalKind::Memberships => {
@@ -367,7 +367,7 @@ impl Planner {
     }
 
     /// Returns whether a majority of the other present nodes lists a node in this set of their reports.
-    fn majority_reports(
+    fn quorum_reports(
         &self,
         state: &ClusterState,
         id: NodeId,
@@ -386,7 +386,7 @@ impl Planner {
     /// Updates since when nodes are suspect, well or without agent.
     fn watch(&mut self, state: &ClusterState, now: Time) {
         for &id in state.members.keys() {
-            let is_suspect = self.majority_reports(state, id, now, |report| &report.suspects);
+            let is_suspect = self.quorum_reports(state, id, now, |report| &report.suspects);
             let is_suspect_to_anyone = state
                 .members
                 .keys()
@@ -394,8 +394,8 @@ impl Planner {
             note(&mut self.suspected_since, id, is_suspect, now);
             let is_well = !is_suspect_to_anyone && self.report(id, now).is_some();
             note(&mut self.well_since, id, is_well, now);
-            let is_silent = self.majority_reports(state, id, now, |report| &report.silent);
-            note(&mut self.silent_since, id, is_silent, now);
+            let is_unreachable = self.quorum_reports(state, id, now, |report| &report.unreachable_agents);
+            note(&mut self.unreachable_since, id, is_unreachable, now);
         }
     }
 
@@ -421,7 +421,7 @@ impl Planner {
             }
             let is_ready = member.serving_state == ServingState::Syncing && report.incarnation == incarnation;
             let is_up =
-                is_ready && self.has_its_flows(state, id, report) && self.has_all_diversions(state, report, now);
+                is_ready && self.has_its_flows(state, id, report) && self.has_all_pool_overrides(state, report, now);
             is_up.then_some(Command::NodeUp { id, incarnation })
         })
     }
@@ -457,7 +457,7 @@ impl Planner {
         let is_done = |(&id, &since): (&NodeId, &Time)| {
             let has_withdrawn = self.report(id, now).is_some_and(|report| report.has_withdrawn);
             let is_free = has_withdrawn && !state.holds_lease(id);
-            (is_free && now - since >= self.timeouts.draining).then_some(Command::Relieve(id))
+            (is_free && now - since >= self.timeouts.draining).then_some(Command::CompleteDrain(id))
         };
         self.idle_since.iter().find_map(is_done)
     }

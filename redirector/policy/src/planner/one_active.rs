@@ -63,17 +63,17 @@ struct Votes<'a> {
     pool: &'a str,
     reports: &'a [&'a NodeReport],
     /// Number of the nodes that have a say, also those without a report.
-    judges: usize,
+    evaluators: usize,
 }
 
 impl Votes<'_> {
     fn is_down(&self, backend: &str) -> bool {
-        Tally::of(self.reports, self.pool, backend).unhealthy * 2 > self.judges
+        Tally::of(self.reports, self.pool, backend).unhealthy * 2 > self.evaluators
     }
 
     /// A backend without results is not healthy: it may be a replica.
     fn is_healthy(&self, backend: &str) -> bool {
-        Tally::of(self.reports, self.pool, backend).healthy * 2 >= self.judges.max(1)
+        Tally::of(self.reports, self.pool, backend).healthy * 2 >= self.evaluators.max(1)
     }
 }
 
@@ -84,11 +84,11 @@ impl Planner {
         if pools.is_empty() {
             return None;
         }
-        let judges = self.judges(state, now);
-        let reports: Vec<&NodeReport> = judges.iter().filter_map(|id| self.report(*id, now)).collect();
+        let evaluators = self.evaluators(state, now);
+        let reports: Vec<&NodeReport> = evaluators.iter().filter_map(|id| self.report(*id, now)).collect();
         let mut steps = Vec::new();
         for (config, pool, waited) in pools {
-            let votes = Votes { pool: &config.name, reports: &reports, judges: judges.len() };
+            let votes = Votes { pool: &config.name, reports: &reports, evaluators: evaluators.len() };
             let last = match &pool.one_active {
                 Some(OneActive::Stopped(last)) => Some(last),
                 _ => None,

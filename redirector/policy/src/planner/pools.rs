@@ -77,7 +77,7 @@ impl Planner {
     fn goes_on_without(&self, late: &[NodeId], pool: &Pool, waited: Duration) -> bool {
         let are_suspect = late.iter().all(|id| self.suspected_since.contains_key(id));
         // A node without an agent uses headless forwarding when a backend has failed.
-        let is_away = |id| self.suspected_since.contains_key(id) || self.silent_since.contains_key(id);
+        let is_away = |id| self.suspected_since.contains_key(id) || self.unreachable_since.contains_key(id);
         let timeout = match (are_suspect, pool.removes_failed_backend()) {
             (_, true) if late.iter().all(is_away) => Duration::ZERO,
             (true, _) | (_, true) => self.timeouts.late_at_failure,

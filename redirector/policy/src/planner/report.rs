@@ -24,7 +24,7 @@ pub struct NodeReport {
     /// The nodes that it suspects.
     pub suspects: BTreeSet<NodeId>,
     /// The nodes whose data plane replies, but whose agent has been inactive for too long.
-    pub silent: BTreeSet<NodeId>,
+    pub unreachable_agents: BTreeSet<NodeId>,
     /// The nodes whose heartbeats ask to move their slots away.
     pub unhealthy_peers: BTreeSet<NodeId>,
     /// The share of slots that its health allows, in quarters.
@@ -50,7 +50,7 @@ pub struct NodeReport {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub turn: Option<TurnReport>,
     /// The services with a pool override, and whether it could end each.
-    pub diverted: BTreeMap<String, bool>,
+    pub overridden: BTreeMap<String, bool>,
 }
 
 /// Reports by the names of pool and backend. A missing backend has the default report.
@@ -87,7 +87,7 @@ impl Tally {
             tally.healthy += usize::from(report.result == CheckResult::Healthy);
             tally.unhealthy += usize::from(report.result == CheckResult::Unhealthy);
             tally.refusing += usize::from(report.cause == Some(DownCause::Refusing));
-            tally.unreachable += usize::from(report.cause == Some(DownCause::Silent));
+            tally.unreachable += usize::from(report.cause == Some(DownCause::Unreachable));
             tally.removed += usize::from(report.is_removed);
         }
         tally
@@ -137,7 +137,7 @@ impl Default for NodeReport {
         Self {
             incarnation: 0,
             suspects: BTreeSet::new(),
-            silent: BTreeSet::new(),
+            unreachable_agents: BTreeSet::new(),
             unhealthy_peers: BTreeSet::new(),
             share: FULL_SHARE,
             installed: LogIndex::NONE,
@@ -149,7 +149,7 @@ impl Default for NodeReport {
             versions: SupportedVersions::OWN,
             ca_step: LogIndex::NONE,
             turn: None,
-            diverted: BTreeMap::new(),
+            overridden: BTreeMap::new(),
         }
     }
 }

@@ -145,7 +145,7 @@ fn advance(progress: &mut RolloutProgress, turn: Turn, seen: &Situation<'_>) {
             // In these steps, the member itself is away for a while.
             let absent = seen.absent.as_ref().filter(|_| !matches!(step, Restarting | Keeping));
             progress.waits_for = match (absent, outcome) {
-                (Some(absent), _) => Some(format!("{absent} does not answer, or does not serve yet")),
+                (Some(absent), _) => Some(format!("{absent} does not respond, or does not serve yet")),
                 (None, Some(Waiting(reason))) => Some(reason.clone()),
                 (None, _) => None,
             };

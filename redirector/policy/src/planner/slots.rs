@@ -59,9 +59,10 @@ impl Planner {
     /// node's weight is reduced by its health, unless all nodes are unhealthy.
     pub(super) fn set_target(&mut self, state: &ClusterState, now: Time) {
         let mut weights = state.weights();
-        let is_silent =
-            |id: &NodeId| self.silent_since.get(id).is_some_and(|&at| now - at >= self.silent_timeout(state, *id));
-        weights.retain(|(id, _)| !is_silent(id));
+        let is_unreachable = |id: &NodeId| {
+            self.unreachable_since.get(id).is_some_and(|&at| now - at >= self.agent_down_timeout(state, *id))
+        };
+        weights.retain(|(id, _)| !is_unreachable(id));
         if weights.is_empty() {
             weights = state.weights();
         }
@@ -78,10 +79,10 @@ impl Planner {
     }
 
     /// Returns how long a node without an agent keeps its slots.
-    fn silent_timeout(&self, state: &ClusterState, id: NodeId) -> Duration {
+    fn agent_down_timeout(&self, state: &ClusterState, id: NodeId) -> Duration {
         match self.uses_failed_backend(state, id) {
-            true => self.timeouts.silent.min(self.timeouts.silent_at_failure),
-            false => self.timeouts.silent,
+            true => self.timeouts.agent_down.min(self.timeouts.agent_down_at_failure),
+            false => self.timeouts.agent_down,
         }
     }
 
@@ -94,8 +95,8 @@ impl Planner {
     /// Returns how long packets of unknown flows are forwarded to the previous owner of a slot. Not for long if its agent
     /// is away and its tables name a failed backend: then it knows little, and sends new UDP flows there.
     pub(super) fn forwarding_time(&self, state: &ClusterState, new_flows: Duration) -> Duration {
-        match self.silent_since.keys().any(|id| self.uses_failed_backend(state, *id)) {
-            true => self.timeouts.silent_at_failure,
+        match self.unreachable_since.keys().any(|id| self.uses_failed_backend(state, *id)) {
+            true => self.timeouts.agent_down_at_failure,
             false => self.timeouts.forwarding.max(new_flows),
         }
     }
@@ -103,7 +104,7 @@ impl Planner {
     /// Returns the share of slots that a node's health allows, in quarters. A failing disk may delay a node's report,
     /// so its heartbeats to other nodes count too.
     fn share(&self, state: &ClusterState, id: NodeId, now: Time) -> u8 {
-        if self.majority_reports(state, id, now, |report| &report.unhealthy_peers) {
+        if self.quorum_reports(state, id, now, |report| &report.unhealthy_peers) {
             return 0;
         }
         self.report(id, now).map_or(FULL_SHARE, |report| report.share.min(FULL_SHARE))

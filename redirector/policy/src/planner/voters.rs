@@ -34,7 +34,7 @@ enum Health {
     /// It has not worked for long.
     Failed,
     /// It does not work now.
-    Silent,
+    Unreachable,
     Working,
 }
 
@@ -87,7 +87,7 @@ impl Voters {
             (*before, *worked_at) = (matched, now);
             return Health::Working;
         }
-        if now - *worked_at >= timeout { Health::Failed } else { Health::Silent }
+        if now - *worked_at >= timeout { Health::Failed } else { Health::Unreachable }
     }
 }
 
@@ -161,11 +161,11 @@ mod tests {
         let member = |(id, letter): (NodeId, char)| {
             let (votes, has_log, health) = match letter {
                 'V' | 'W' => (true, true, Health::Working),
-                's' => (true, true, Health::Silent),
+                's' => (true, true, Health::Unreachable),
                 'F' | 'X' => (true, false, Health::Failed),
                 'L' | 'w' => (false, true, Health::Working),
                 'b' => (false, false, Health::Working),
-                'f' => (false, true, Health::Silent),
+                'f' => (false, true, Health::Unreachable),
                 _ => panic!("unknown letter {letter}"),
             };
             let is_witness = "WXw".contains(letter);
@@ -209,19 +209,19 @@ mod tests {
     }
 
     #[test]
-    fn member_has_failed_when_silent_or_stuck_for_long() {
+    fn member_has_failed_when_unreachable_or_stuck_for_long() {
         let peer = |matched, is_heard| Peer { id: NodeId(2), votes: true, matched: Some(matched), is_heard };
         let mut voters = Voters::default();
         for (now, peer, commit, expected, why) in [
-            (0, peer(LogIndex::NONE, true), 5, Health::Silent, "a new leader does not know yet how far it is"),
+            (0, peer(LogIndex::NONE, true), 5, Health::Unreachable, "a new leader does not know yet how far it is"),
             (100, peer(LogIndex(3), true), 5, Health::Working, "it catches up"),
             (200, peer(LogIndex(5), true), 5, Health::Working, "it has all that is committed"),
             (5_000, peer(LogIndex(5), true), 5, Health::Working, "nothing new is committed"),
-            (5_100, peer(LogIndex(5), true), 6, Health::Silent, "its disk may be slow"),
-            (14_900, peer(LogIndex(5), true), 9, Health::Silent, "not for long enough"),
+            (5_100, peer(LogIndex(5), true), 6, Health::Unreachable, "its disk may be slow"),
+            (14_900, peer(LogIndex(5), true), 9, Health::Unreachable, "not for long enough"),
             (15_000, peer(LogIndex(5), true), 9, Health::Failed, "its disk has failed"),
             (15_100, peer(LogIndex(9), true), 9, Health::Working, "it has recovered"),
-            (15_200, peer(LogIndex(9), false), 9, Health::Silent, "it is not heard"),
+            (15_200, peer(LogIndex(9), false), 9, Health::Unreachable, "it is not heard"),
             (25_100, peer(LogIndex(9), false), 9, Health::Failed, "it is down"),
         ] {
             assert_eq!(

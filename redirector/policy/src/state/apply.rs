@@ -7,9 +7,9 @@ use std::sync::Arc;
 use redirector_base::node::NodeId;
 use redirector_config::{BackendConfig, ConfigVersion, Objects, Renames};
 
-use super::command::{ActiveStep, Command, CommandError, ConfigChange, MigrationStep, NextHome, PoolStep};
+use super::command::{ActiveStep, Command, CommandError, ConfigChange, MigrationStep, PoolStep, PreviousPoolUpdate};
 use super::pool::{OneActive, Pool, PoolWeights};
-use super::{ClusterState, Member, RaftMembership, ServiceHome, ServingState, VipMove, slots};
+use super::{ClusterState, Member, PreviousPool, RaftMembership, ServingState, VipMove, slots};
 use crate::slots::Ranks;
 use crate::state::LogIndex;
 
@@ -74,7 +74,7 @@ fn change(state: &mut ClusterState, index: LogIndex, command: &Command) -> Resul
         Command::SetOut(pools) => {
             for (name, out) in pools {
                 if let Some(pool) = state.pools.get_mut(name).map(Arc::make_mut) {
-                    pool.set_out(out, warming(&state.warming, name), index);
+                    pool.set_out(out, slow_start(&state.slow_start, name), index);
                 }
             }
             Ok(())
@@ -83,7 +83,7 @@ fn change(state: &mut ClusterState, index: LogIndex, command: &Command) -> Resul
             for (name, backends) in pools {
                 if let Some(pool) = state.pools.get_mut(name).map(Arc::make_mut) {
                     pool.joining.retain(|backend| !backends.contains(backend));
-                    pool.lead(warming(&state.warming, name), index);
+                    pool.lead(slow_start(&state.slow_start, name), index);
                 }
             }
             Ok(())
@@ -92,13 +92,13 @@ fn change(state: &mut ClusterState, index: LogIndex, command: &Command) -> Resul
             steps.iter().for_each(|step| set_active(state, index, step));
             Ok(())
         }
-        Command::SetHomes { version, .. } if *version != state.config.version => Err(CommandError::OutOfTurn),
-        Command::SetHomes { homes, .. } => {
-            let all = Arc::make_mut(&mut state.homes);
-            for (service, home) in homes.clone() {
-                match home {
-                    Some(NextHome { pool, is_diverted }) => {
-                        all.insert(service, ServiceHome { pool, is_diverted, since: index })
+        Command::SetPreviousPools { version, .. } if *version != state.config.version => Err(CommandError::OutOfTurn),
+        Command::SetPreviousPools { previous_pools, .. } => {
+            let all = Arc::make_mut(&mut state.previous_pools);
+            for (service, previous) in previous_pools.clone() {
+                match previous {
+                    Some(PreviousPoolUpdate { pool, has_override }) => {
+                        all.insert(service, PreviousPool { pool, has_override, since: index })
                     }
                     None => all.remove(&service),
                 };
@@ -107,8 +107,8 @@ fn change(state: &mut ClusterState, index: LogIndex, command: &Command) -> Resul
         }
         Command::Resolve { version, .. } if *version != state.config.version => Err(CommandError::OutOfTurn),
         Command::Resolve { pools, .. } => set_backends(state, index, &state.config.content.objects.clone(), pools),
-        Command::Warm { pool, steps } => warm(state, index, pool, steps),
-        Command::Elapse { pool, version, parts } => elapse(state, pool, *version, parts),
+        Command::SetSlowStart { pool, steps } => set_slow_start(state, index, pool, steps),
+        Command::SetDrainProgress { pool, version, parts } => set_drain_progress(state, pool, *version, parts),
         Command::Panic(pools) => {
             // A pool may have been removed after the proposal.
             state.panicking = pools.clone();
@@ -151,7 +151,7 @@ fn change(state: &mut ClusterState, index: LogIndex, command: &Command) -> Resul
         Command::Demote { id, disk } => demote(state, *id, *disk),
         Command::Retire { id, disk } => retire(state, *id, *disk),
         Command::Leave(id) => leave(state, index, *id),
-        Command::Relieve(id) => relieve(state, index, *id),
+        Command::CompleteDrain(id) => complete_drain(state, index, *id),
         Command::Witness { id, disk, address } => {
             let membership = Some(RaftMembership { disk: *disk, votes: false });
             let (address, serving_state) = (address.clone(), ServingState::Witness);
@@ -230,7 +230,7 @@ pub(super) fn follow_one_active(state: &mut ClusterState, index: LogIndex) {
         let pool = state.pools.get_mut(&config.name);
         if let Some(pool) = pool.filter(|pool| pool.one_active.is_some() != config.one_active) {
             let next = config.one_active.then_some(OneActive::NoneYet);
-            Arc::make_mut(pool).set_one_active(next, warming(&state.warming, &config.name), index);
+            Arc::make_mut(pool).set_one_active(next, slow_start(&state.slow_start, &config.name), index);
         }
     }
     state.follow_groups(index);
@@ -239,7 +239,7 @@ pub(super) fn follow_one_active(state: &mut ClusterState, index: LogIndex) {
 fn set_active(state: &mut ClusterState, index: LogIndex, step: &ActiveStep) {
     let pool = state.pools.get_mut(&step.pool).filter(|_| !state.groups.contains_key(&step.pool));
     if let Some(pool) = pool.filter(|pool| pool.since == step.since && pool.one_active.is_some()) {
-        Arc::make_mut(pool).set_one_active(Some(step.next.clone()), warming(&state.warming, &step.pool), index);
+        Arc::make_mut(pool).set_one_active(Some(step.next.clone()), slow_start(&state.slow_start, &step.pool), index);
     }
 }
 
@@ -255,7 +255,7 @@ fn set_pools(
         return Err(CommandError::Unsettled(name.clone()));
     }
     state.pools.retain(|name, _| pools.contains_key(name));
-    state.warming.retain(|name, steps| {
+    state.slow_start.retain(|name, steps| {
         steps.retain(|backend, _| pools.get(name).is_some_and(|pool| pool.0.contains_key(backend)));
         !steps.is_empty()
     });
@@ -266,8 +266,8 @@ fn set_pools(
     });
     for (name, definition) in pools {
         match state.pools.get_mut(name) {
-            Some(pool) if pool.follows(definition) && !state.warming.contains_key(name) => {}
-            Some(pool) => Arc::make_mut(pool).change(definition, warming(&state.warming, name), index),
+            Some(pool) if pool.follows(definition) && !state.slow_start.contains_key(name) => {}
+            Some(pool) => Arc::make_mut(pool).change(definition, slow_start(&state.slow_start, name), index),
             None => drop(state.pools.insert(name.clone(), Pool::settled(definition.clone(), index).into())),
         }
     }
@@ -282,22 +282,22 @@ fn rest_backends(state: &mut ClusterState, index: LogIndex) {
     for config in objects.pools() {
         let backends = config.backends.iter().chain(state.resolved.added_to(config));
         let backends = backends.filter(|backend| addresses.contains(&backend.address));
-        let resting: BTreeSet<String> = backends.map(|backend| backend.name.clone()).collect();
-        if let Some(pool) = state.pools.get_mut(&config.name).filter(|pool| pool.resting != resting) {
+        let last_resort: BTreeSet<String> = backends.map(|backend| backend.name.clone()).collect();
+        if let Some(pool) = state.pools.get_mut(&config.name).filter(|pool| pool.last_resort != last_resort) {
             let pool = Arc::make_mut(pool);
-            pool.resting = resting;
-            pool.lead(warming(&state.warming, &config.name), index);
+            pool.last_resort = last_resort;
+            pool.lead(slow_start(&state.slow_start, &config.name), index);
         }
     }
 }
 
 /// Returns the slow-start steps of a pool's backends.
-fn warming<'a>(all: &'a BTreeMap<String, BTreeMap<String, u8>>, pool: &str) -> &'a BTreeMap<String, u8> {
+fn slow_start<'a>(all: &'a BTreeMap<String, BTreeMap<String, u8>>, pool: &str) -> &'a BTreeMap<String, u8> {
     static NONE: BTreeMap<String, u8> = BTreeMap::new();
     all.get(pool).unwrap_or(&NONE)
 }
 
-fn warm(
+fn set_slow_start(
     state: &mut ClusterState,
     index: LogIndex,
     name: &str,
@@ -312,14 +312,14 @@ fn warm(
     let steps: BTreeMap<String, u8> = configured.map(|(backend, step)| (backend.clone(), *step)).collect();
     pool.lead(&steps, index);
     if steps.is_empty() {
-        state.warming.remove(name);
+        state.slow_start.remove(name);
     } else {
-        state.warming.insert(name.to_owned(), steps);
+        state.slow_start.insert(name.to_owned(), steps);
     }
     Ok(())
 }
 
-fn elapse(
+fn set_drain_progress(
     state: &mut ClusterState,
     name: &str,
     version: ConfigVersion,
@@ -397,7 +397,7 @@ fn drain(state: &mut ClusterState, id: NodeId) -> Result<(), CommandError> {
     member(state, id).map(|member| member.draining = true)
 }
 
-fn relieve(state: &mut ClusterState, index: LogIndex, id: NodeId) -> Result<(), CommandError> {
+fn complete_drain(state: &mut ClusterState, index: LogIndex, id: NodeId) -> Result<(), CommandError> {
     if !member(state, id)?.draining || !state.owns_nothing(id) {
         return Err(CommandError::Stale(id));
     }

@@ -61,18 +61,18 @@ pub enum Command {
     /// Removes a member.
     Leave(NodeId),
     /// Completes a drain: the node owns nothing, and is no longer the previous owner of any slot.
-    Relieve(NodeId),
+    CompleteDrain(NodeId),
     /// Sets the backends, by pool, that get no new flows, since they are down on a majority of the nodes. All other
     /// configured backends of these pools get new flows.
     SetOut(BTreeMap<String, BTreeSet<String>>),
     /// Adds a witness's disk as a learner. A witness votes and has no data plane.
     Witness { id: NodeId, disk: u128, address: String },
-    /// Sets the slow-start steps of a pool's backends, out of [`WARMTH`](super::WARMTH). All others have their full
+    /// Sets the slow-start steps of a pool's backends, out of [`SLOW_START_STEPS`](super::SLOW_START_STEPS). All others have their full
     /// weight.
-    Warm { pool: String, steps: BTreeMap<String, u8> },
+    SetSlowStart { pool: String, steps: BTreeMap<String, u8> },
     /// Sets how many of [`DRAIN_PARTS`](super::DRAIN_PARTS) of their drain time a pool's backends have used. All others
     /// have used none. `version` is that of the configuration that drains them.
-    Elapse { pool: String, version: ConfigVersion, parts: BTreeMap<String, u8> },
+    SetDrainProgress { pool: String, version: ConfigVersion, parts: BTreeMap<String, u8> },
     /// Sets the pools in panic mode, each with its share of healthy backends in per cent.
     Panic(BTreeMap<String, u8>),
     /// Starts to replace the CA, if there is a new one, and then the heartbeat key. `salt` is that of the new key.
@@ -102,7 +102,7 @@ pub enum Command {
     },
     /// Sets the previous pools of these services, and whether they have a pool override. `None` removes a service.
     /// `version` is that of the configuration.
-    SetHomes { version: ConfigVersion, homes: BTreeMap<String, Option<NextHome>> },
+    SetPreviousPools { version: ConfigVersion, previous_pools: BTreeMap<String, Option<PreviousPoolUpdate>> },
     /// Gives added backends their share, by pool, since they have passed their first checks.
     Admit(BTreeMap<String, BTreeSet<String>>),
     /// Sets the backends that the DNS names of these pools have given. `version` is that of the configuration.
@@ -139,13 +139,13 @@ pub struct ConfigChange {
     pub content: ContentChange,
 }
 
-/// The next [`ServiceHome`](super::ServiceHome) of a service in [`Command::SetHomes`].
+/// The next [`PreviousPool`](super::PreviousPool) of a service in [`Command::SetPreviousPools`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the names say it")]
 #[serde(deny_unknown_fields)]
-pub struct NextHome {
+pub struct PreviousPoolUpdate {
     pub pool: String,
-    pub is_diverted: bool,
+    pub has_override: bool,
 }
 
 /// A step of one pool in [`Command::PoolSteps`].

@@ -65,8 +65,8 @@ impl ClusterState {
     /// So many witnesses go on that the leader's grant completes a quorum. The lease ends only if the leader is
     /// isolated.
     pub fn withholds_grants(&self, me: NodeId) -> bool {
-        let majority = self.voters().count() / 2 + 1;
-        self.voting_witnesses().skip(majority.saturating_sub(2)).any(|witness| witness == me)
+        let quorum = self.voters().count() / 2 + 1;
+        self.voting_witnesses().skip(quorum.saturating_sub(2)).any(|witness| witness == me)
     }
 
     /// Returns the witnesses that vote, by id.

@@ -37,8 +37,8 @@ impl ClusterState {
         let host = |(node, backend): (NodeId, &BackendConfig)| {
             let is_draining =
                 self.members.get(&node).is_none_or(|member| member.draining) || backend.state != BackendState::Active;
-            let is_resting = is_draining || !self.is_up(node);
-            (node, Host { name: self.name(node), address: backend.address, is_resting, is_draining })
+            let is_last_resort = is_draining || !self.is_up(node);
+            (node, Host { name: self.name(node), address: backend.address, is_last_resort, is_draining })
         };
         // The state keeps the address with which a member has joined. A voter counts also without a valid one.
         let address = |node: NodeId| {

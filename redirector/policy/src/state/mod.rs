@@ -32,14 +32,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 pub use ca_rotation::{CaRotation, CaStep, NewCa};
-pub use command::{ActiveStep, Command, CommandError, ConfigChange, MigrationStep, NextHome, PoolStep};
+pub use command::{ActiveStep, Command, CommandError, ConfigChange, MigrationStep, PoolStep, PreviousPoolUpdate};
 pub use content::{Content, ContentChange};
 pub use drill::{Drill, DrillResult};
 pub use heartbeat_keys::{HeartbeatKeys, KeySeed};
 pub use history::{History, Origin};
 pub use log_index::LogIndex;
 pub use pool::{
-    DRAIN_PARTS, EntrySelection, EntrySet, MigrationPhase, OneActive, Pool, PoolChange, PoolWeights, WARMTH,
+    DRAIN_PARTS, EntrySelection, EntrySet, MigrationPhase, OneActive, Pool, PoolChange, PoolWeights, SLOW_START_STEPS,
 };
 use redirector_base::node::NodeId;
 use redirector_config::{ConfigVersion, ResolvedBackends};
@@ -81,7 +81,7 @@ pub struct ClusterState {
     /// in both: there may be thousands.
     pub pools: BTreeMap<String, Arc<Pool>>,
     /// Where the untracked flows of each service are, by its name.
-    pub homes: Arc<BTreeMap<String, ServiceHome>>,
+    pub previous_pools: Arc<BTreeMap<String, PreviousPool>>,
     /// The nodes that may hold each VIP, in order of rank.
     pub vips: BTreeMap<String, Vec<NodeId>>,
     /// The last move of each group of floating VIPs, by its first VIP. It does not say where the group is now.
@@ -95,8 +95,8 @@ pub struct ClusterState {
     pub drill: Option<Drill>,
     /// UUIDs of the disks that an operator has removed. Their nodes must join with a new log.
     pub given_up: BTreeSet<u128>,
-    /// Backends in slow start, by pool, and how many of [`WARMTH`] steps of their weight they have.
-    pub warming: BTreeMap<String, BTreeMap<String, u8>>,
+    /// Backends in slow start, by pool, and how many of [`SLOW_START_STEPS`] steps of their weight they have.
+    pub slow_start: BTreeMap<String, BTreeMap<String, u8>>,
     /// Draining backends with a timeout, by pool, and how many of [`DRAIN_PARTS`] of that time have passed.
     pub drains: BTreeMap<String, BTreeMap<String, u8>>,
     /// Pools in panic mode, with the share of healthy backends in per cent when it began.
@@ -133,14 +133,14 @@ pub struct SharedConfig {
     pub content: Content,
 }
 
-/// The committed part of a service's [`Diversion`](redirector_ebpf::tables::Diversion).
+/// The committed part of a service's [`PoolOverride`](redirector_ebpf::tables::PoolOverride).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct ServiceHome {
+pub struct PreviousPool {
     /// The pool that has its untracked flows. It follows the configured pool when none can be left.
     pub pool: String,
     /// Whether all nodes track its flows.
-    pub is_diverted: bool,
+    pub has_override: bool,
     /// Log index of the last change.
     pub since: LogIndex,
 }

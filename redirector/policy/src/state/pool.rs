@@ -25,7 +25,7 @@ const STEPS_MAX: usize = 512;
 const STEPS_TO_FOLD: usize = 16;
 
 /// Steps of slow start. Each is a change of the pool that moves entries to the starting backend only.
-pub const WARMTH: u8 = 8;
+pub const SLOW_START_STEPS: u8 = 8;
 
 /// Parts of a backend's drain time. A new leader counts at most one of them twice.
 pub const DRAIN_PARTS: u8 = 16;
@@ -50,7 +50,7 @@ pub struct Pool {
     pub joining: BTreeSet<String>,
     /// Backends on nodes that drain. They get new flows only if no other backend can.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub resting: BTreeSet<String>,
+    pub last_resort: BTreeSet<String>,
     /// The table before the first unfinished change.
     pub base: PoolWeights,
     /// Size of that table in entries. It never shrinks.
@@ -203,7 +203,7 @@ impl Pool {
             configured,
             out,
             joining,
-            resting: BTreeSet::new(),
+            last_resort: BTreeSet::new(),
             size,
             base: definition,
             steps: Vec::new(),
@@ -221,9 +221,14 @@ impl Pool {
     }
 
     /// Starts or ends `one_active`, or changes the active backend.
-    pub(super) fn set_one_active(&mut self, next: Option<OneActive>, warming: &BTreeMap<String, u8>, index: LogIndex) {
+    pub(super) fn set_one_active(
+        &mut self,
+        next: Option<OneActive>,
+        slow_start: &BTreeMap<String, u8>,
+        index: LogIndex,
+    ) {
         (self.one_active, self.since) = (next, index);
-        self.lead(warming, index);
+        self.lead(slow_start, index);
     }
 
     /// Gives a pool with `one_active` its table at once: no flow may stay on another backend, so nothing migrates. Without
@@ -335,7 +340,7 @@ impl Pool {
     }
 
     /// Sets the configured backends. Starts a migration if the table changes.
-    pub(super) fn change(&mut self, definition: &PoolWeights, warming: &BTreeMap<String, u8>, index: LogIndex) {
+    pub(super) fn change(&mut self, definition: &PoolWeights, slow_start: &BTreeMap<String, u8>, index: LogIndex) {
         self.joining.extend(definition.0.keys().filter(|backend| !self.configured.0.contains_key(*backend)).cloned());
         self.configured.clone_from(definition);
         self.out.retain(|backend| definition.0.contains_key(backend));
@@ -343,44 +348,48 @@ impl Pool {
         if definition.0.iter().all(|(backend, weight)| *weight == 0 || self.joining.contains(backend)) {
             self.joining.clear();
         }
-        self.lead(warming, index);
+        self.lead(slow_start, index);
     }
 
     /// Sets the backends that are out. Starts a migration if the table changes.
-    pub(super) fn set_out(&mut self, out: &BTreeSet<String>, warming: &BTreeMap<String, u8>, index: LogIndex) {
+    pub(super) fn set_out(&mut self, out: &BTreeSet<String>, slow_start: &BTreeMap<String, u8>, index: LogIndex) {
         // A draining or removed backend has no entries, so its failure starts no migration. But it has flows, and
         // `since` shows which nodes still send them there.
         if !out.is_subset(&self.out) {
             self.since = index;
         }
         self.out.clone_from(out);
-        self.lead(warming, index);
+        self.lead(slow_start, index);
     }
 
     /// Returns the weights that its table should have. Weights are relative: if one backend is in slow start, the
-    /// weights of all others are multiplied by [`WARMTH`].
-    fn target(&self, warming: &BTreeMap<String, u8>) -> PoolWeights {
-        let has_full_weight = |name: &String| !warming.contains_key(name) || self.out.contains(name);
-        let scale = if self.configured.0.keys().all(has_full_weight) { 1 } else { u32::from(WARMTH) };
-        let weight = |name: &String, own: u32| match warming.get(name) {
+    /// weights of all others are multiplied by [`SLOW_START_STEPS`].
+    fn target(&self, slow_start: &BTreeMap<String, u8>) -> PoolWeights {
+        let has_full_weight = |name: &String| !slow_start.contains_key(name) || self.out.contains(name);
+        let scale = if self.configured.0.keys().all(has_full_weight) { 1 } else { u32::from(SLOW_START_STEPS) };
+        let weight = |name: &String, own: u32| match slow_start.get(name) {
             _ if self.out.contains(name) || self.joining.contains(name) => 0,
-            Some(&step) if scale > 1 => own.saturating_mul(step.clamp(1, WARMTH).into()),
+            Some(&step) if scale > 1 => own.saturating_mul(step.clamp(1, SLOW_START_STEPS).into()),
             _ => own.saturating_mul(scale),
         };
         let target = self.configured.0.iter().map(|(name, &own)| (name.clone(), weight(name, own)));
         let mut target = PoolWeights(target.collect());
-        if target.0.iter().any(|(name, &weight)| weight > 0 && !self.resting.contains(name)) {
-            target.0.iter_mut().filter(|(name, _)| self.resting.contains(*name)).for_each(|(_, weight)| *weight = 0);
+        if target.0.iter().any(|(name, &weight)| weight > 0 && !self.last_resort.contains(name)) {
+            target
+                .0
+                .iter_mut()
+                .filter(|(name, _)| self.last_resort.contains(*name))
+                .for_each(|(_, weight)| *weight = 0);
         }
         if target.0.values().all(|&weight| weight == 0) { self.configured.clone() } else { target }
     }
 
     /// Starts a migration to the table that it should have, unless it has that already.
-    pub(super) fn lead(&mut self, warming: &BTreeMap<String, u8>, index: LogIndex) {
+    pub(super) fn lead(&mut self, slow_start: &BTreeMap<String, u8>, index: LogIndex) {
         if self.one_active.is_some() {
             return self.replace_table(index);
         }
-        let target = self.target(warming);
+        let target = self.target(slow_start);
         if *self.latest() != target {
             self.steps.push(PoolChange::Announce(target));
             self.since = index;

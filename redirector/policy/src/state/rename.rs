@@ -12,14 +12,14 @@ impl ClusterState {
     pub(super) fn renamed(&self, renames: &Renames, next: &Objects) -> Self {
         let mut state = self.clone();
         rename_keys(&mut state.pools, &renames.pools);
-        rename_keys(&mut state.warming, &renames.pools);
+        rename_keys(&mut state.slow_start, &renames.pools);
         rename_keys(&mut state.drains, &renames.pools);
         rename_keys(&mut state.panicking, &renames.pools);
 
         let resolved = renames.pools.iter().map(|(old, new)| (new.clone(), self.resolved.of(old).to_vec()));
         state.resolved = self.resolved.updated(&resolved.collect(), next.pools());
 
-        let services = Arc::make_mut(&mut state.homes);
+        let services = Arc::make_mut(&mut state.previous_pools);
         rename_keys(services, &renames.services);
         for service in services.values_mut() {
             if let Some(new) = renames.pools.get(&service.pool) {

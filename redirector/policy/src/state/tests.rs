@@ -139,15 +139,15 @@ fn last_voter_and_last_owner_cannot_leave() {
 #[test]
 fn drain_completes_only_when_node_owns_nothing() {
     let mut state = cluster(3);
-    assert_eq!(state.apply(LogIndex(4), &Command::Relieve(NodeId(3))), Err(CommandError::Stale(NodeId(3))));
+    assert_eq!(state.apply(LogIndex(4), &Command::CompleteDrain(NodeId(3))), Err(CommandError::Stale(NodeId(3))));
     state.apply(LogIndex(5), &Command::Drain(NodeId(3))).unwrap();
-    assert_eq!(state.apply(LogIndex(6), &Command::Relieve(NodeId(3))), Err(CommandError::Stale(NodeId(3))));
+    assert_eq!(state.apply(LogIndex(6), &Command::CompleteDrain(NodeId(3))), Err(CommandError::Stale(NodeId(3))));
     let ranks = target(&state.weights(), SLOTS as usize, 1).unwrap();
     state.apply(LogIndex(7), &Command::Move { first: 0, ranks }).unwrap();
     assert!(state.slots.iter().any(|slot| slot.previous == NodeId(3)));
     let others: Vec<NodeId> =
         state.slots.iter().map(|slot| slot.previous).filter(|&id| id != NodeId::NONE && id != NodeId(3)).collect();
-    state.apply(LogIndex(8), &Command::Relieve(NodeId(3))).unwrap();
+    state.apply(LogIndex(8), &Command::CompleteDrain(NodeId(3))).unwrap();
     let left: Vec<NodeId> = state.slots.iter().map(|slot| slot.previous).filter(|&id| id != NodeId::NONE).collect();
     assert_eq!((left, state.members[&NodeId(3)].state()), (others, MemberState::Drained));
     state.apply(LogIndex(9), &Command::Undrain(NodeId(3))).unwrap();
@@ -285,34 +285,34 @@ fn weights_follow_slow_start_and_backends_out() {
     let mut state = cluster(1);
     apply_pools(&mut state, 3, &[("a", 2), ("bb", 3)]);
     let weights = |state: &ClusterState| state.pools["web"].latest().0.values().copied().collect::<Vec<_>>();
-    let warm = |steps: &[(&str, u8)]| {
+    let set_slow_start = |steps: &[(&str, u8)]| {
         let steps = steps.iter().map(|(name, step)| ((*name).to_owned(), *step)).collect();
-        Command::Warm { pool: "web".to_owned(), steps }
+        Command::SetSlowStart { pool: "web".to_owned(), steps }
     };
     let out = |names: &[&str]| {
         Command::SetOut([("web".to_owned(), names.iter().map(|name| (*name).to_owned()).collect())].into())
     };
     for (index, command, expected) in [
         (4, out(&["bb"]), [2, 0]),
-        (5, warm(&[("bb", 1)]), [2, 0]),
+        (5, set_slow_start(&[("bb", 1)]), [2, 0]),
         (6, out(&[]), [16, 3]),
-        (7, warm(&[("bb", 2)]), [16, 6]),
+        (7, set_slow_start(&[("bb", 2)]), [16, 6]),
         (8, out(&["a"]), [0, 6]),
-        (9, warm(&[("a", 1), ("bb", 7)]), [0, 21]),
+        (9, set_slow_start(&[("a", 1), ("bb", 7)]), [0, 21]),
         (10, out(&["a", "bb"]), [2, 3]),
-        (11, warm(&[("bb", 7)]), [2, 3]),
+        (11, set_slow_start(&[("bb", 7)]), [2, 3]),
         (12, out(&[]), [16, 21]),
-        (13, warm(&[]), [2, 3]),
+        (13, set_slow_start(&[]), [2, 3]),
     ] {
         state.apply(LogIndex(index), &command).unwrap();
         assert_eq!(weights(&state), expected, "{command:?}");
     }
-    assert!(state.warming.is_empty());
-    state.apply(LogIndex(14), &warm(&[("bb", 7)])).unwrap();
+    assert!(state.slow_start.is_empty());
+    state.apply(LogIndex(14), &set_slow_start(&[("bb", 7)])).unwrap();
     apply_pools(&mut state, 15, &[("a", 2)]);
-    assert!(state.warming.is_empty(), "a removed backend is not in slow start");
+    assert!(state.slow_start.is_empty(), "a removed backend is not in slow start");
     assert_eq!(
-        state.apply(LogIndex(16), &Command::Warm { pool: "x".to_owned(), steps: [].into() }),
+        state.apply(LogIndex(16), &Command::SetSlowStart { pool: "x".to_owned(), steps: [].into() }),
         Err(CommandError::OutOfTurn)
     );
 }
@@ -321,20 +321,20 @@ fn weights_follow_slow_start_and_backends_out() {
 fn drain_time_restarts_with_each_drain() {
     let mut state = cluster(1);
     apply_pools(&mut state, 3, &[("a", 2), ("bb", 3)]);
-    let elapse = |version, parts: &[(&str, u8)]| {
+    let set_drain_progress = |version, parts: &[(&str, u8)]| {
         let parts = parts.iter().map(|(name, part)| ((*name).to_owned(), *part)).collect();
-        Command::Elapse { pool: "web".to_owned(), version, parts }
+        Command::SetDrainProgress { pool: "web".to_owned(), version, parts }
     };
     let version = state.config.version;
     assert_eq!(
-        state.apply(LogIndex(4), &elapse(version, &[("bb", 1)])),
+        state.apply(LogIndex(4), &set_drain_progress(version, &[("bb", 1)])),
         Err(CommandError::OutOfTurn),
         "the backend is not draining"
     );
     apply_pools(&mut state, 5, &[("a", 2), ("bb", 0)]);
     let version = state.config.version;
     let drained = |state: &ClusterState| state.drained("web").cloned().collect::<Vec<_>>();
-    state.apply(LogIndex(6), &elapse(version, &[("bb", DRAIN_PARTS)])).unwrap();
+    state.apply(LogIndex(6), &set_drain_progress(version, &[("bb", DRAIN_PARTS)])).unwrap();
     assert!(drained(&state).is_empty(), "entries still name it");
     step(&mut state, 7, MigrationStep::Switch).unwrap();
     assert_eq!(drained(&state), ["bb"]);
@@ -343,11 +343,11 @@ fn drain_time_restarts_with_each_drain() {
     apply_pools(&mut state, 9, &[("a", 3), ("bb", 1)]);
     assert!(state.drains.is_empty() && drained(&state).is_empty());
     apply_pools(&mut state, 10, &[("a", 3), ("bb", 0)]);
-    let late = state.apply(LogIndex(11), &elapse(version, &[("bb", DRAIN_PARTS)]));
+    let late = state.apply(LogIndex(11), &set_drain_progress(version, &[("bb", DRAIN_PARTS)]));
     assert_eq!(late, Err(CommandError::OutOfTurn), "the command belongs to the drain before");
-    state.apply(LogIndex(12), &elapse(state.config.version, &[("bb", 3)])).unwrap();
+    state.apply(LogIndex(12), &set_drain_progress(state.config.version, &[("bb", 3)])).unwrap();
     assert_eq!(state.drains["web"]["bb"], 3);
-    state.apply(LogIndex(13), &elapse(state.config.version, &[])).unwrap();
+    state.apply(LogIndex(13), &set_drain_progress(state.config.version, &[])).unwrap();
     assert!(state.drains.is_empty());
 }
 
@@ -366,7 +366,7 @@ fn commands() -> impl Strategy<Value = Command> {
         (id.clone(), 1u64..3).prop_map(|(id, incarnation)| Command::NodeUp { id, incarnation }),
         id.clone().prop_map(Command::Drain),
         id.clone().prop_map(Command::Undrain),
-        id.clone().prop_map(Command::Relieve),
+        id.clone().prop_map(Command::CompleteDrain),
         (id.clone(), 0u32..9).prop_map(|(id, weight)| Command::SetWeights(BTreeMap::from([(id, weight)]))),
         (0u32..SLOTS + 9, prop::collection::vec(rank, 0..12)).prop_map(|(first, ranks)| Command::Move { first, ranks }),
         (0u64..40).prop_map(LogIndex).prop_map(|unchanged_since| Command::Forget { unchanged_since }),
@@ -397,9 +397,9 @@ fn commands() -> impl Strategy<Value = Command> {
                 advance
             }])),
         ("web|no", prop::collection::btree_map("[ab]", 1u8..9, 0..3))
-            .prop_map(|(pool, steps)| Command::Warm { pool, steps }),
+            .prop_map(|(pool, steps)| Command::SetSlowStart { pool, steps }),
         ("web|no", (0u64..5).prop_map(ConfigVersion), prop::collection::btree_map("[ab]", 1u8..9, 0..3))
-            .prop_map(|(pool, version, parts)| Command::Elapse { pool, version, parts }),
+            .prop_map(|(pool, version, parts)| Command::SetDrainProgress { pool, version, parts }),
         any::<u128>().prop_map(|salt| Command::RotateKeys { salt, ca: None }),
         (0u64..40).prop_map(LogIndex).prop_map(|since| Command::KeyRotationStep { since }),
         prop::collection::btree_set("[ab]", 0..3)
@@ -420,9 +420,9 @@ proptest! {
         let mut pool = full.clone();
         pool.set_out(&[names[0].clone()].into(), &BTreeMap::new(), LogIndex(2));
         let mut last = entries(&pool);
-        for step in 1..=WARMTH {
-            let warming = if step < WARMTH { [(names[0].clone(), step)].into() } else { BTreeMap::new() };
-            pool.set_out(&BTreeSet::new(), &warming, LogIndex(3));
+        for step in 1..=SLOW_START_STEPS {
+            let slow_start = if step < SLOW_START_STEPS { [(names[0].clone(), step)].into() } else { BTreeMap::new() };
+            pool.set_out(&BTreeSet::new(), &slow_start, LogIndex(3));
             let now = entries(&pool);
             let moved_between_others = last.iter().zip(&now).filter(|(old, new)| old != new && **new != 1).count();
             let share = |entries: &[u16]| entries.iter().filter(|&&one| one == 1).count();

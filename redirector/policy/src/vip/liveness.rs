@@ -29,7 +29,7 @@ pub struct ClusterLiveness {
     /// Nodes that each peer considers alive, from its last heartbeat.
     pub peers: BTreeMap<NodeId, AliveNodes>,
     /// Peers that report that they hold no VIPs, because they drain or are unhealthy.
-    pub unwilling: AliveNodes,
+    pub ineligible: AliveNodes,
     /// Peers whose XDP replies, but whose agent is inactive.
     pub without_agent: AliveNodes,
     /// Eligibility of this node.
@@ -48,7 +48,7 @@ impl ClusterLiveness {
 
     /// Returns whether a peer takes a VIP over when the nodes before it are out.
     pub fn can_take_over(&self, peer: NodeId) -> bool {
-        self.has_vote(peer) && !self.unwilling.is_alive(peer.0)
+        self.has_vote(peer) && !self.ineligible.contains(peer.0)
     }
 
     /// Returns whether the view of a node counts.

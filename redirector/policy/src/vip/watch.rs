@@ -14,7 +14,7 @@ const INTERVAL: Duration = Duration::from_millis(200);
 /// Unanswered probes in a row after which a VIP is unreachable. Default heartbeats notice a death much sooner.
 const MISSES: u8 = 4;
 /// Time from the round before the first unanswered probe until a VIP is unreachable.
-pub const SILENT_AFTER: Duration = INTERVAL.saturating_mul(MISSES as u32 + 1);
+pub const UNREACHABLE_AFTER: Duration = INTERVAL.saturating_mul(MISSES as u32 + 1);
 /// Further VIPs in each round while a holder seems unreachable. With the repeated probes, a switch gets 500 per second.
 const BATCH: usize = 25;
 
@@ -24,7 +24,7 @@ pub struct Round {
     /// VIPs to probe for now.
     pub probes: Vec<IpAddr>,
     /// VIPs for which no node answers.
-    pub silent: Vec<IpAddr>,
+    pub unreachable: Vec<IpAddr>,
 }
 
 /// The open probes of a node.
@@ -65,7 +65,7 @@ impl HolderWatch {
         let mut round = Round::default();
         for (vip, probes) in &mut self.unanswered {
             *probes += 1;
-            if *probes > MISSES { round.silent.push(*vip) } else { round.probes.push(*vip) }
+            if *probes > MISSES { round.unreachable.push(*vip) } else { round.probes.push(*vip) }
         }
         self.unanswered.retain(|_, probes| *probes <= MISSES);
         round
@@ -77,16 +77,16 @@ mod tests {
     use super::*;
 
     /// Runs 20 rounds over 100 VIPs. Returns the number of probes, and the last bytes of the unreachable VIPs.
-    fn watch(answers: impl Fn(u32, u8) -> bool) -> (usize, BTreeSet<u8>) {
+    fn watch(responds: impl Fn(u32, u8) -> bool) -> (usize, BTreeSet<u8>) {
         let mut vips: BTreeMap<IpAddr, u8> = (0..100).map(|last| (IpAddr::from([192, 0, 2, last]), last)).collect();
-        let (mut watch, mut probes, mut silent) = (HolderWatch::new(Time::now()), 0, BTreeSet::new());
+        let (mut watch, mut probes, mut unreachable) = (HolderWatch::new(Time::now()), 0, BTreeSet::new());
         for number in 0..20 {
             let round = watch.run_round(&vips.keys().copied().collect(), watch.due());
             probes += round.probes.len();
-            round.probes.into_iter().filter(|vip| answers(number, vips[vip])).for_each(|vip| watch.forget(vip));
-            silent.extend(round.silent.iter().filter_map(|vip| vips.remove(vip)));
+            round.probes.into_iter().filter(|vip| responds(number, vips[vip])).for_each(|vip| watch.forget(vip));
+            unreachable.extend(round.unreachable.iter().filter_map(|vip| vips.remove(vip)));
         }
-        (probes, silent)
+        (probes, unreachable)
     }
 
     #[test]
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn all_vips_of_a_silent_holder_are_found() {
+    fn all_vips_of_an_unreachable_holder_are_found() {
         assert_eq!(watch(|_, last| last % 2 == 1).1, (0..100).step_by(2).collect());
     }
 }

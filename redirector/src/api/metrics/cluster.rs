@@ -37,7 +37,7 @@ pub(super) fn nodes(out: &mut Encoder, nodes: &[Node]) -> fmt::Result {
     t.gauge("member_log_index", "Index up to which it has the log; on the leader.", |(_, member)| {
         member.log_index.map(|index| index.0)
     })?;
-    t.gauge("member_config_version", "Version that it has in force.", |(_, member)| {
+    t.gauge("member_config_version", "Version of its running configuration.", |(_, member)| {
         member.config_version.map(|version| version.0)
     })?;
     t.gauge("member_newest_cluster_version", "Newest cluster version that it supports.", |(_, member)| {
@@ -56,7 +56,7 @@ pub(super) fn heartbeats(out: &mut Encoder, views: &Views) -> fmt::Result {
     let links = views.nodes.iter().flat_map(|node| node.links.iter().map(move |link| (&node.name, link)));
     let mut t = out.table(links, ["node", "interface"], |(name, link)| [name.clone(), link.interface.clone()]);
     t.counter("link_heartbeats", "Heartbeats sent to a peer.", |(_, link)| link.requests)?;
-    t.gauge("link_silent_seconds", "Time since its last reply.", |(_, link)| from_ms(link.silent_ms))?;
+    t.gauge("link_last_reply_age_seconds", "Time since its last reply.", |(_, link)| from_ms(link.unseen_ms))?;
     let links = peers().flat_map(|(name, measured)| measured.links.iter().map(move |link| (name, link)));
     let mut t = out.table(links, ["node", "interface"], |(name, link)| [name.clone(), link.interface_name.clone()]);
     t.counter("link_timed_heartbeats", "Heartbeats that measure the round trip.", |(_, link)| link.status.sent)?;
@@ -88,8 +88,8 @@ pub(super) fn slots(out: &mut Encoder, owners: &[Owner]) -> fmt::Result {
 
 pub(super) fn consensus(out: &mut Encoder, status: Option<&ConsensusStatus>) -> fmt::Result {
     let mut t = out.single(status);
-    t.gauge("cluster_majority", "Whether a majority of the voters is reachable.", |status| status.quorum)?;
-    t.gauge("cluster_spare_voter", "Whether the majority survives a failure.", |status| status.has_spare_voter)?;
+    t.gauge("cluster_quorum", "Whether a quorum of the voters is reachable.", |status| status.quorum)?;
+    t.gauge("cluster_spare_voter", "Whether the quorum survives a failure.", |status| status.has_spare_voter)?;
     t.gauge("cluster_flows_in_sync", "Whether all peers have this node's flows.", |status| status.flows_in_sync)?;
     t.gauge("cluster_version", "Version of the formats between members.", |status| status.cluster_version)?;
     t.gauge("cluster_key_rotation", "Whether the CA or the heartbeat key is being replaced.", |status| {
@@ -128,7 +128,7 @@ pub(super) fn consensus(out: &mut Encoder, status: Option<&ConsensusStatus>) -> 
 fn faults(status: &ConsensusStatus) -> [(&'static str, usize); 9] {
     [
         ("broken-pair", status.broken_pairs.len()),
-        ("half-failure", status.half_failures.len()),
+        ("partial-failure", status.partial_failures.len()),
         ("single-point-of-failure", status.single_points_of_failure.len()),
         ("incompatible", status.incompatible.len()),
         ("refused-by", status.refused_by.len()),

@@ -17,7 +17,7 @@ use prometheus_client::registry::Registry;
 use serde::Deserialize;
 
 use super::view::{self, Source};
-use super::{Answer, Problem, Status};
+use super::{AgentResponse, Problem, Status};
 
 /// Parameters of `/metrics`.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
@@ -64,7 +64,7 @@ impl Views {
         let breakers = view::breakers(source).unwrap_or_default();
         if is_witness {
             let certificate_expires_at_s = match source.status(Status::Findings)? {
-                Answer::Findings { findings } => findings.certificate_expires_at_s,
+                AgentResponse::Findings { findings } => findings.certificate_expires_at_s,
                 _ => None,
             };
             return Ok(Self { nodes: view::nodes(source)?, breakers, certificate_expires_at_s, ..Self::default() });

@@ -50,7 +50,7 @@ pub(super) fn services(out: &mut Encoder, services: &[Service]) -> fmt::Result {
     t.gauge("service_up", "Whether a backend that gets its new flows passes its checks.", |row| row.is_up)?;
     t.gauge("service_stateful", "Whether owners track all its flows.", |row| row.stateful)?;
     t.gauge("service_panic_mode", "Whether its pool uses all backends, healthy or not.", |row| row.is_panic_mode)?;
-    t.gauge("service_diverted", "Whether its flows are tracked for now.", |row| row.is_diverted)?;
+    t.gauge("service_pool_override", "Whether its flows are tracked for now.", |row| row.has_override)?;
     t.counter("service_packets", "Packets of a service.", |row| row.packets)?;
     t.counter("service_bytes", "Bytes of a service.", |row| row.bytes)
 }
@@ -145,7 +145,7 @@ pub(super) fn paths(out: &mut Encoder, paths: &[Path]) -> fmt::Result {
         let [pool, backend, rank] = labels(row);
         [pool, backend, rank, check.to_owned()]
     });
-    t.counters("path_checks", "Service checks and probes, by result.", "result", |(.., status)| {
+    t.counters("path_checks", "L4 checks and probes, by result.", "result", |(.., status)| {
         [("succeeded", status.succeeded), ("failed", status.failed)]
     })?;
     t.gauge("path_check_seconds", "Duration of the last good check.", |(.., status)| from_us(status.took_us))

@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Json};
-use redirector_agent::{Answer, Request, Status};
+use redirector_agent::{AgentResponse, Request, Status};
 use redirector_base::node::NodeId;
 use redirector_config::{CONFIRMATION, ConfigVersion};
 use redirector_policy::state::backup::Backup;
@@ -58,7 +58,7 @@ pub(super) fn restricted() -> Routes {
 
 pub(super) async fn change(node: Node, user: User, request: Request) -> Outcome {
     match node.agent.ask(request, user.name()).await {
-        Answer::Done { node, version, changes, warnings, durable, lagging } => {
+        AgentResponse::Done { node, version, changes, warnings, durable, lagging } => {
             Ok(Json(Changed { node, version, changes, warnings, durable, lagging }))
         }
         other => Err(other.into()),
@@ -78,19 +78,19 @@ async fn peer_statuses(node: Node, Path(part): Path<Status>) -> Response {
 /// Returns a part of the agent's state as it is. Commands that read the maps themselves complete their views with it.
 /// It may change with each release, so it is not below `/v1`.
 async fn status(node: Node, Path(part): Path<Status>) -> Result<Response, Problem> {
-    let (answer, age) = node.agent.status(part).await;
-    match *answer {
-        Answer::Rejected { .. } => Err(Arc::unwrap_or_clone(answer).into()),
-        _ => Ok(with_age(Json(answer).into_response(), age)),
+    let (response, age) = node.agent.status(part).await;
+    match *response {
+        AgentResponse::Rejected { .. } => Err(Arc::unwrap_or_clone(response).into()),
+        _ => Ok(with_age(Json(response).into_response(), age)),
     }
 }
 
 /// Show the node's name and the running configuration version.
 #[utoipa::path(get, path = "/v1/version", tag = "read", responses((status = OK, body = Version)))]
 async fn version(node: Node) -> Result<Response, Problem> {
-    let (answer, age) = node.agent.status(Status::Version).await;
-    match Arc::unwrap_or_clone(answer) {
-        Answer::Done { node, version, .. } => Ok(with_age(Json(Version { node, version }).into_response(), age)),
+    let (response, age) = node.agent.status(Status::Version).await;
+    match Arc::unwrap_or_clone(response) {
+        AgentResponse::Done { node, version, .. } => Ok(with_age(Json(Version { node, version }).into_response(), age)),
         other => Err(other.into()),
     }
 }
@@ -98,9 +98,9 @@ async fn version(node: Node) -> Result<Response, Problem> {
 /// Show the running configuration.
 #[utoipa::path(get, path = "/v1/config", tag = "admin", responses((status = OK, body = Configuration)))]
 async fn configuration(node: Node) -> Result<Response, Problem> {
-    let (answer, age) = node.agent.status(Status::Configuration).await;
-    match Arc::unwrap_or_clone(answer) {
-        Answer::Configuration { version, text } => {
+    let (response, age) = node.agent.status(Status::Configuration).await;
+    match Arc::unwrap_or_clone(response) {
+        AgentResponse::Configuration { version, text } => {
             Ok(with_age(Json(Configuration { version, text }).into_response(), age))
         }
         other => Err(other.into()),
@@ -192,7 +192,7 @@ async fn bootstrap(node: Node, user: User) -> Outcome {
 )]
 async fn backup(node: Node, user: User) -> Result<Vec<u8>, Problem> {
     match node.agent.ask(Request::Backup, user.name()).await {
-        Answer::Backup { backup } => Ok(backup.seal().map_err(anyhow::Error::new)?),
+        AgentResponse::Backup { backup } => Ok(backup.seal().map_err(anyhow::Error::new)?),
         other => Err(other.into()),
     }
 }
@@ -234,7 +234,7 @@ async fn rotate_keys(node: Node, user: User) -> Outcome {
 )]
 async fn drain_state(node: Node, Path(id): Path<NodeId>) -> Result<Json<DrainState>, Problem> {
     match node.agent.ask(Request::Draining { node: id }, String::new()).await {
-        Answer::Draining { drains } => Ok(Json(DrainState { drains })),
+        AgentResponse::Draining { drains } => Ok(Json(DrainState { drains })),
         other => Err(other.into()),
     }
 }

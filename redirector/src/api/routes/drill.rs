@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use axum::extract::Path;
 use axum::{Extension, Json};
-use redirector_agent::drill::{LEAD_TIME, obstacle};
-use redirector_agent::{Answer, DrillOptions, Request, Status};
+use redirector_agent::drill::{LEAD_TIME, rejection_reason};
+use redirector_agent::{AgentResponse, DrillOptions, Request, Status};
 use redirector_base::clock::Time;
 use redirector_base::moment::Moment;
 use redirector_base::node::NodeId;
@@ -45,7 +45,7 @@ async fn drill(
 async fn run(node: Node, user: String, id: NodeId, options: DrillOptions) -> Result<DrillReport, Problem> {
     let asked_at_ms = Moment::now().at_ms;
     let mut report = match node.agent.ask(Request::Drill { node: id, options }, user.clone()).await {
-        Answer::Done { node, warnings, .. } => DrillReport { node, warnings, result: None, incident: None },
+        AgentResponse::Done { node, warnings, .. } => DrillReport { node, warnings, result: None, incident: None },
         other => return Err(other.into()),
     };
     if options.only_check {
@@ -68,7 +68,9 @@ async fn run(node: Node, user: String, id: NodeId, options: DrillOptions) -> Res
     let (detect_ms, gap_ms) = report.incident.as_ref().map_or((None, None), |one| (one.detect_ms, one.recover_ms));
     let result = DrillResult { detect_ms, gap_ms, is_redundant_again };
     report.result = Some(result);
-    if let Answer::Rejected { reason, .. } = node.agent.ask(Request::ReportDrill { node: id, result }, user).await {
+    if let AgentResponse::Rejected { reason, .. } =
+        node.agent.ask(Request::ReportDrill { node: id, result }, user).await
+    {
         report.warnings.push(format!("`redirector status` will not show this result: {reason}"));
     }
     Ok(report)
@@ -76,8 +78,8 @@ async fn run(node: Node, user: String, id: NodeId, options: DrillOptions) -> Res
 
 async fn is_redundant(node: &Node) -> bool {
     match node.agent.ask(Request::Get { status: Status::Nodes }, String::new()).await {
-        Answer::Nodes { liveness: Some(liveness), consensus: Some(consensus) } => {
-            obstacle(&consensus, &liveness).is_none()
+        AgentResponse::Nodes { liveness: Some(liveness), consensus: Some(consensus) } => {
+            rejection_reason(&consensus, &liveness).is_none()
         }
         _ => false,
     }

@@ -87,7 +87,7 @@ type Node = axum::extract::State<Arc<Served>>;
     components(schemas(Problem)),
     tags(
         (name = "read", description = "For root, and for members of the group `redirector`."),
-        (name = "admin", description = "For root only: changes, and answers that hold keys or passwords."),
+        (name = "admin", description = "For root only: changes, and responses that hold keys or passwords."),
     )
 )]
 struct Description;

@@ -13,7 +13,7 @@ use super::source::{Outcome, respond};
 use super::{Node, Served};
 use crate::api::metrics::{self, ScrapeOptions};
 use crate::api::view::{self, Source as _};
-use crate::api::{Answer, Problem, Status};
+use crate::api::{AgentResponse, Problem, Status};
 
 /// An agent is stuck if its last known state is older than this. A large change keeps it busy for some seconds.
 const STUCK_AFTER: Duration = Duration::from_secs(30);
@@ -42,9 +42,9 @@ async fn scrape(node: Node, Query(options): Query<ScrapeOptions>) -> Outcome {
 async fn healthz(node: Node) -> Outcome {
     respond(node, |source| match (source.status(Status::Nodes)?, source.age()) {
         (_, Some(age)) if age > STUCK_AFTER => {
-            Err(Problem::unavailable(format!("the agent has not answered for {} s: restart it", age.as_secs())))
+            Err(Problem::unavailable(format!("the agent has not responded for {} s: restart it", age.as_secs())))
         }
-        (Answer::Nodes { consensus, .. }, _) => match consensus.and_then(|consensus| consensus.problem) {
+        (AgentResponse::Nodes { consensus, .. }, _) => match consensus.and_then(|consensus| consensus.problem) {
             Some(problem) => Err(Problem::unavailable(problem)),
             None => Ok("ok\n".into_response()),
         },
@@ -68,9 +68,9 @@ fn why_not_ready(own: &view::Node) -> Option<String> {
     let Some(committed) = own.cluster_state.as_ref().map(|member| member.state.as_str()) else {
         return Some(format!("{} has not joined a cluster", own.name));
     };
-    let has_majority = own.consensus.as_ref().is_some_and(|consensus| consensus.quorum);
+    let has_quorum = own.consensus.as_ref().is_some_and(|consensus| consensus.quorum);
     match (committed, own.state.as_str()) {
-        ("witness", _) => (!has_majority).then(|| format!("{} reaches no majority", own.name)),
+        ("witness", _) => (!has_quorum).then(|| format!("{} has no quorum", own.name)),
         ("up", "alive") => None,
         ("up", state) | (state, _) => Some(format!("{} is {state}", own.name)),
     }

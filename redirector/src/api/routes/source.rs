@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use redirector_agent::{Answer, PeerAnswer, Status};
+use redirector_agent::{AgentResponse, PeerResponse, Status};
 use redirector_base::clock::thread_cpu_time;
 use redirector_base::node::NodeId;
 use redirector_config::Config;
@@ -53,8 +53,8 @@ impl Source for Inside {
         Ok(Maps::open(&load::directory(&settings.pin_dir))?)
     }
 
-    fn status(&self, status: Status) -> Result<Answer, Problem> {
-        let (answer, age) = match self.age() {
+    fn status(&self, status: Status) -> Result<AgentResponse, Problem> {
+        let (response, age) = match self.age() {
             // Each request to a busy agent would take a second.
             Some(_) => self.node.agent.last_status(status),
             None => self.runtime.block_on(self.node.agent.status(status)),
@@ -62,14 +62,14 @@ impl Source for Inside {
         if let Some(age) = age {
             self.age.get_or_init(|| age);
         }
-        Ok(Arc::unwrap_or_clone(answer))
+        Ok(Arc::unwrap_or_clone(response))
     }
 
-    fn status_soon(&self, status: Status) -> Option<Answer> {
+    fn status_soon(&self, status: Status) -> Option<AgentResponse> {
         self.status(status).ok()
     }
 
-    fn ask_peers(&self, status: Status) -> Result<Vec<PeerAnswer>, Problem> {
+    fn ask_peers(&self, status: Status) -> Result<Vec<PeerResponse>, Problem> {
         Ok(self.runtime.block_on(self.node.agent.ask_peers(status)))
     }
 
@@ -122,8 +122,8 @@ pub(super) async fn on_worker<T: Send + 'static>(
 }
 
 /// Lets a worker make a response from views.
-pub(super) async fn respond(node: Node, answer: impl FnOnce(&Inside) -> Outcome + Send + 'static) -> Outcome {
-    with_source(&node, |source| Ok(with_age(answer(source)?, source.age()))).await
+pub(super) async fn respond(node: Node, respond: impl FnOnce(&Inside) -> Outcome + Send + 'static) -> Outcome {
+    with_source(&node, |source| Ok(with_age(respond(source)?, source.age()))).await
 }
 
 /// Lets a worker make views.

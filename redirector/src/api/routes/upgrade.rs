@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::Json;
 use redirector_agent::upgrade::UpgradeStatus;
-use redirector_agent::{Answer, Request, Status};
+use redirector_agent::{AgentResponse, Request, Status};
 use redirector_policy::state::{RolloutOptions, RolloutRequest};
 use utoipa_axum::routes;
 
@@ -36,9 +36,9 @@ pub(super) fn restricted() -> Routes {
 /// Show the progress of the last rolling upgrade.
 #[utoipa::path(get, path = "/v1/upgrade", tag = "read", responses((status = OK, body = UpgradeStatus)))]
 async fn upgrade_status(node: Node) -> Result<Json<UpgradeStatus>, Problem> {
-    let (answer, _) = node.agent.status(Status::Nodes).await;
-    match Arc::unwrap_or_clone(answer) {
-        Answer::Nodes { consensus, .. } => Ok(Json(consensus.map(|status| status.upgrade).unwrap_or_default())),
+    let (response, _) = node.agent.status(Status::Nodes).await;
+    match Arc::unwrap_or_clone(response) {
+        AgentResponse::Nodes { consensus, .. } => Ok(Json(consensus.map(|status| status.upgrade).unwrap_or_default())),
         other => Err(other.into()),
     }
 }

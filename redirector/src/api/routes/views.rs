@@ -18,7 +18,7 @@ use crate::api::access::Caller;
 use crate::api::view::{
     self, AvailabilityOptions, Event, EventOptions, EventReader, FOLLOW_INTERVAL, FlowFilter, Source,
 };
-use crate::api::why::{Explanation, Question, explain};
+use crate::api::why::{Explanation, WhyRequest, explain};
 
 /// Returns the routes for all clients, also those of the HTTP listener.
 pub(super) fn readable() -> Routes {
@@ -189,9 +189,9 @@ async fn flows(node: Node, Query(filter): Query<FlowFilter>) -> Outcome {
 }
 
 /// Explain where a flow goes, and why.
-#[utoipa::path(get, path = "/v1/why", tag = "read", params(Question), responses((status = OK, body = Explanation)))]
-async fn why(node: Node, Query(question): Query<Question>) -> Outcome {
-    serve(node, move |source| explain(source, question)).await
+#[utoipa::path(get, path = "/v1/why", tag = "read", params(WhyRequest), responses((status = OK, body = Explanation)))]
+async fn why(node: Node, Query(request): Query<WhyRequest>) -> Outcome {
+    serve(node, move |source| explain(source, request)).await
 }
 
 /// Show this node's event log. With `follow`, the response has one event in a line, and does not end.

@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 
 use super::shares::Share;
 use super::{LocalMaps, Source, sum, while_asking};
-use crate::api::{Answer, Problem, Status};
+use crate::api::{AgentResponse, Problem, Status};
 
 /// A backend of a pool.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
@@ -61,7 +61,7 @@ pub(in crate::api) fn backend_statuses(source: &dyn Source) -> HashMap<u16, Back
 
 /// As [`backend_statuses`], and returns their addresses and weights too.
 fn ask_agent(source: &dyn Source) -> (HashMap<u16, BackendStatus>, HashMap<u16, (IpAddr, u32)>) {
-    let Some(Answer::Backends { backends, configured }) = source.status_soon(Status::Backends) else {
+    let Some(AgentResponse::Backends { backends, configured }) = source.status_soon(Status::Backends) else {
         return Default::default();
     };
     (backends.into_iter().map(|status| (status.backend, status)).collect(), configured.into_iter().collect())

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{LocalMaps, Source};
-use crate::api::{Answer, Problem, Status};
+use crate::api::{AgentResponse, Problem, Status};
 
 /// A draining backend.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
@@ -23,7 +23,7 @@ pub struct Drain {
 pub(crate) fn drains(source: &dyn Source) -> Result<Vec<Drain>, Problem> {
     let local = LocalMaps::open(source)?;
     let backends = match source.status(Status::Backends)? {
-        Answer::Backends { backends, .. } => backends,
+        AgentResponse::Backends { backends, .. } => backends,
         other => return Err(other.into()),
     };
     let drain = |backend: BackendStatus| {

@@ -13,7 +13,7 @@ use utoipa::ToSchema;
 
 use super::Source;
 use super::names::Names;
-use crate::api::{Answer, Problem, Status};
+use crate::api::{AgentResponse, Problem, Status};
 
 /// Where a floating VIP is.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
@@ -23,7 +23,7 @@ pub struct FloatingVip {
     /// The VIPs that move together, this one included.
     pub group: Vec<String>,
     /// Why nodes of its list would not take it now, by their names.
-    pub obstacles: BTreeMap<String, String>,
+    pub ineligible_reasons: BTreeMap<String, String>,
 }
 
 /// Returns each floating VIP with the names of its nodes: the holder first, then the others in their order.
@@ -38,14 +38,14 @@ pub(crate) fn floating_vips(
     for FloatingStatus { group, .. } in reports.get(&me).into_iter().flatten() {
         let status = |node: &NodeId| reports.get(node)?.iter().find(|one| one.group.vips.first() == group.vips.first());
         let holder = group.nodes.iter().find(|node| status(node).is_some_and(|status| status.is_held));
-        let obstacle = |node: &NodeId| match status(node) {
-            Some(status) => Some((names.node(*node), status.obstacle.clone()?)),
-            None => Some((names.node(*node), "its agent does not answer".to_owned())),
+        let ineligible_reason = |node: &NodeId| match status(node) {
+            Some(status) => Some((names.node(*node), status.ineligible_reason.clone()?)),
+            None => Some((names.node(*node), "its agent does not respond".to_owned())),
         };
         let vip = FloatingVip {
             holder: holder.map(|node| names.node(*node)),
             group: group.vips.iter().map(IpAddr::to_string).collect(),
-            obstacles: group.nodes.iter().filter_map(obstacle).collect(),
+            ineligible_reasons: group.nodes.iter().filter_map(ineligible_reason).collect(),
         };
         let nodes = holder.into_iter().chain(group.nodes.iter().filter(|node| Some(*node) != holder));
         let nodes: Vec<String> = nodes.map(|node| names.node(*node)).collect();
@@ -56,11 +56,11 @@ pub(crate) fn floating_vips(
 
 /// Returns what each node says. Without the agent, only this node's file and maps are known.
 fn reports(source: &dyn Source, maps: &Maps, me: NodeId) -> Result<HashMap<NodeId, Vec<FloatingStatus>>, Problem> {
-    let Some(Answer::Floating { groups }) = source.status_soon(Status::Floating) else {
+    let Some(AgentResponse::Floating { groups }) = source.status_soon(Status::Floating) else {
         let held = vip::held(maps)?;
         let status = |group: FloatingGroup| FloatingStatus {
             is_held: group.vips.iter().any(|vip| held.contains(vip)),
-            obstacle: Some("its agent does not answer".to_owned()),
+            ineligible_reason: Some("its agent does not respond".to_owned()),
             group,
         };
         let groups = source.config()?.map(|config| FloatingGroup::of(&config)).unwrap_or_default();
@@ -69,7 +69,7 @@ fn reports(source: &dyn Source, maps: &Maps, me: NodeId) -> Result<HashMap<NodeI
     let peers = if groups.is_empty() { Vec::new() } else { source.ask_peers(Status::Floating).unwrap_or_default() };
     let mut reports = HashMap::from([(me, groups)]);
     for peer in peers {
-        if let Ok(Answer::Floating { groups }) = peer.answer {
+        if let Ok(AgentResponse::Floating { groups }) = peer.response {
             reports.insert(peer.node, groups);
         }
     }

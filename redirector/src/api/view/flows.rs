@@ -24,7 +24,8 @@ use crate::api::Problem;
 use crate::api::types::optional_text;
 
 /// Names of the states of flows.
-const STATES: [&str; 8] = ["syn-sent", "handshake", "established", "closing", "udp-stream", "udp-new", "midstream", "other"];
+const STATES: [&str; 8] =
+    ["syn-sent", "handshake", "established", "closing", "udp-stream", "udp-new", "midstream", "other"];
 
 /// Flows in a page unless the client asks for another number.
 const PAGE_DEFAULT: usize = 1000;

@@ -6,20 +6,20 @@ use redirector_agent::diagnosis::{ClusterProblem, Findings, ProblemKind};
 use redirector_cluster::groups::{GroupStatus, InstanceRole, InstanceStatus};
 
 use super::Source;
-use crate::api::{Answer, Problem, Status};
+use crate::api::{AgentResponse, Problem, Status};
 
 /// Returns all standby groups. It needs the agent.
 pub(crate) fn groups(source: &dyn Source) -> Result<Vec<GroupStatus>, Problem> {
     let own = match source.status(Status::Findings)? {
-        Answer::Findings { findings } => findings,
+        AgentResponse::Findings { findings } => findings,
         other => return Err(other.into()),
     };
     if own.groups.iter().all(|group| absent(group) == 0) {
         return Ok(own.groups);
     }
     let peers = source.ask_peers(Status::Findings)?;
-    let peers = peers.iter().filter_map(|peer| match &peer.answer {
-        Ok(Answer::Findings { findings }) => Some(&**findings),
+    let peers = peers.iter().filter_map(|peer| match &peer.response {
+        Ok(AgentResponse::Findings { findings }) => Some(&**findings),
         _ => None,
     });
     Ok(join([&*own].into_iter().chain(peers)))
@@ -67,6 +67,6 @@ fn reason(instance: &InstanceStatus) -> Option<String> {
         (None, InstanceRole::Stale) => format!("{node} may have missed changes"),
         (None, InstanceRole::Inconsistent) => format!("{node} is inconsistent, since its resync was interrupted"),
         (None, InstanceRole::Damaged) => format!("the files on {node} are damaged"),
-        (None, InstanceRole::Absent) => format!("no supervisor answers on {node}"),
+        (None, InstanceRole::Absent) => format!("no supervisor responds on {node}"),
     })
 }

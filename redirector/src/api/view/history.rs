@@ -45,7 +45,7 @@ impl History {
             changed_by: origin.by.clone(),
             summary: origin.summary.clone(),
         };
-        let present = saved.is_committed.then(|| (saved.version_in_force(), &saved.history.present));
+        let present = saved.is_committed.then(|| (saved.running_version(), &saved.history.present));
         let mut revisions: Vec<Revision> = present.into_iter().chain(saved.history.earlier()).map(revision).collect();
         revisions.reverse();
         revisions

@@ -56,7 +56,7 @@ pub(crate) use paths::paths;
 pub(crate) use rates::rates;
 pub use rates::{NodeRates, Rates};
 pub use redirector_agent::HealthStatus;
-use redirector_agent::PeerAnswer;
+use redirector_agent::PeerResponse;
 pub use redirector_agent::diagnosis::{ClusterProblem, ProblemKind};
 pub use redirector_agent::history::{FailoverTimes, TimeHistogram};
 pub use redirector_base::breaker::BreakerStatus;
@@ -82,7 +82,7 @@ pub(crate) use summary::{Survey, summary, survey};
 pub use vips::Vip;
 pub(crate) use vips::{vip_lines, vips};
 
-use super::{Answer, Problem, Status};
+use super::{AgentResponse, Problem, Status};
 
 /// Where a view gets its data. The API is a source within the agent, and a command is one outside of it.
 pub(crate) trait Source: Sync {
@@ -90,13 +90,13 @@ pub(crate) trait Source: Sync {
     fn maps(&self) -> Result<Maps, Problem>;
 
     /// Asks the agent for a part of its state.
-    fn status(&self, status: Status) -> Result<Answer, Problem>;
+    fn status(&self, status: Status) -> Result<AgentResponse, Problem>;
 
     /// As [`Source::status`], with a short time limit, for views that also work without the agent.
-    fn status_soon(&self, status: Status) -> Option<Answer>;
+    fn status_soon(&self, status: Status) -> Option<AgentResponse>;
 
     /// Asks all other nodes and witnesses for a part of their state, within two seconds. It needs this node's agent.
-    fn ask_peers(&self, status: Status) -> Result<Vec<PeerAnswer>, Problem>;
+    fn ask_peers(&self, status: Status) -> Result<Vec<PeerResponse>, Problem>;
 
     /// Reads the node's configuration file, if there is one.
     fn config(&self) -> Result<Option<Config>, Problem>;
@@ -123,7 +123,7 @@ pub(crate) trait Source: Sync {
 /// Returns this node's metrics with their thresholds, and its load. It needs the agent.
 pub(crate) fn health(source: &dyn Source) -> Result<HealthStatus, Problem> {
     match source.status(Status::Health)? {
-        Answer::Health { health } => Ok(health),
+        AgentResponse::Health { health } => Ok(health),
         other => Err(other.into()),
     }
 }
@@ -131,7 +131,7 @@ pub(crate) fn health(source: &dyn Source) -> Result<HealthStatus, Problem> {
 /// Returns the circuit breakers. It needs the agent.
 pub(crate) fn breakers(source: &dyn Source) -> Result<Vec<BreakerStatus>, Problem> {
     match source.status(Status::Breakers)? {
-        Answer::Breakers { breakers } => Ok(breakers),
+        AgentResponse::Breakers { breakers } => Ok(breakers),
         other => Err(other.into()),
     }
 }
@@ -139,7 +139,7 @@ pub(crate) fn breakers(source: &dyn Source) -> Result<Vec<BreakerStatus>, Proble
 /// Returns how long the failovers took that this agent has seen.
 pub(crate) fn failovers(source: &dyn Source) -> Result<FailoverTimes, Problem> {
     match source.status(Status::Failovers)? {
-        Answer::Failovers { times } => Ok(times),
+        AgentResponse::Failovers { times } => Ok(times),
         other => Err(other.into()),
     }
 }
@@ -147,7 +147,7 @@ pub(crate) fn failovers(source: &dyn Source) -> Result<FailoverTimes, Problem> {
 /// Returns the BFD sessions. It needs the agent.
 pub(crate) fn bfd(source: &dyn Source) -> Result<Vec<BfdStatus>, Problem> {
     match source.status(Status::Bfd)? {
-        Answer::Bfd { sessions } => Ok(sessions),
+        AgentResponse::Bfd { sessions } => Ok(sessions),
         other => Err(other.into()),
     }
 }
@@ -155,7 +155,7 @@ pub(crate) fn bfd(source: &dyn Source) -> Result<Vec<BfdStatus>, Problem> {
 /// Returns the counters of flow replication. It needs the agent.
 pub(crate) fn replication(source: &dyn Source) -> Result<Replication, Problem> {
     match source.status(Status::Replication)? {
-        Answer::Replication { counters } => Ok(serde_json::from_value(counters).map_err(anyhow::Error::new)?),
+        AgentResponse::Replication { counters } => Ok(serde_json::from_value(counters).map_err(anyhow::Error::new)?),
         other => Err(other.into()),
     }
 }
@@ -204,8 +204,8 @@ impl LocalMaps {
 /// Asks the agent, and reads the maps meanwhile. In large sites, both take a while.
 fn while_asking<A: Default + Send, M>(ask: impl FnOnce() -> A + Send, read: impl FnOnce() -> M) -> (M, A) {
     thread::scope(|scope| {
-        let answer = scope.spawn(ask);
-        (read(), answer.join().unwrap_or_default())
+        let response = scope.spawn(ask);
+        (read(), response.join().unwrap_or_default())
     })
 }
 

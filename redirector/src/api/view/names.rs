@@ -1,11 +1,11 @@
 //! Names for the numbers in the maps.
 
-use redirector_ebpf::tables::flow::FlowEntry;
 use redirector_base::node::NodeId;
 use redirector_dataplane::desired::ids::{Registry, word};
 use redirector_dataplane::maps::{Maps, MapsError};
 use redirector_ebpf::packet::headers::Mac;
 use redirector_ebpf::packet::protocol as number;
+use redirector_ebpf::tables::flow::FlowEntry;
 use redirector_ebpf::tables::flow::FlowState;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::{RESOLVED, kind as carried};

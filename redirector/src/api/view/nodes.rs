@@ -15,12 +15,12 @@ use redirector_ebpf::packet::Address;
 use redirector_ebpf::tables::liveness::{NodeStatus, TrackedPeer, answered_at, slot, state};
 use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::{AliveNodes, Path};
-use redirector_health::heartbeat::{AGENT_SILENT, LatencySummary};
+use redirector_health::heartbeat::{AGENT_TIMEOUT, LatencySummary};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{LocalMaps, Names, Source};
-use crate::api::{Answer, Problem, Status};
+use crate::api::{AgentResponse, Problem, Status};
 
 /// A node, as this node sees it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
@@ -76,7 +76,7 @@ pub struct Link {
     /// Microseconds from the last answered request to its reply.
     pub round_trip_us: Option<u64>,
     /// Milliseconds since the last reply.
-    pub silent_ms: Option<u64>,
+    pub unseen_ms: Option<u64>,
 }
 
 /// What this node's agent has measured about a peer.
@@ -119,7 +119,7 @@ impl Sender {
 /// lists the agents that it reaches.
 pub(crate) fn nodes(source: &dyn Source) -> Result<Vec<Node>, Problem> {
     let (liveness, consensus) = match source.status_soon(Status::Nodes) {
-        Some(Answer::Nodes { liveness, consensus }) => (liveness, consensus),
+        Some(AgentResponse::Nodes { liveness, consensus }) => (liveness, consensus),
         _ => (None, None),
     };
     let is_witness = match (&liveness, &consensus) {
@@ -129,7 +129,7 @@ pub(crate) fn nodes(source: &dyn Source) -> Result<Vec<Node>, Problem> {
         (None, None) => source.config()?.is_some_and(|own| own.is_witness()),
     };
     if is_witness && consensus.is_none() {
-        return Err(Problem::unavailable("the witness does not answer: start it with `redirector witness`"));
+        return Err(Problem::unavailable("the witness does not respond: start it with `redirector witness`"));
     }
     let local = if is_witness { None } else { Some(LocalMaps::open(source)?) };
     let mut nodes = local.as_ref().map_or_else(|| Ok(Vec::new()), list)?;
@@ -240,7 +240,7 @@ struct Seen {
     state: u8,
     node_status: Option<NodeStatus>,
     agent_age_ms: Option<u64>,
-    answers: bool,
+    responds: bool,
 }
 
 fn seen(local: &LocalMaps, id: NodeId) -> Seen {
@@ -259,9 +259,9 @@ fn seen(local: &LocalMaps, id: NodeId) -> Seen {
             requests: sent.sequence.load(),
             answered,
             round_trip_us: (round_trip != 0).then_some(u64::from(round_trip as u32 / 1000)),
-            silent_ms: replied_at.map(|replied_at| time.saturating_sub(replied_at) / 1_000_000),
+            unseen_ms: replied_at.map(|replied_at| time.saturating_sub(replied_at) / 1_000_000),
         });
-        seen.answers |= answered != 0 && time.saturating_sub(answered_at(watch.interval, sent, heard)) <= timeout;
+        seen.responds |= answered != 0 && time.saturating_sub(answered_at(watch.interval, sent, heard)) <= timeout;
         let at = heard.at.load();
         if at > latest {
             latest = at;
@@ -290,14 +290,14 @@ fn state_of(
     agent_age: Option<u64>,
 ) -> &'static str {
     let maps = &local.maps.liveness;
-    let agent_is_silent = agent_age.is_some_and(|age| u128::from(age) >= AGENT_SILENT.as_millis());
+    let is_agent_unreachable = agent_age.is_some_and(|age| u128::from(age) >= AGENT_TIMEOUT.as_millis());
     if me {
         let admitted = |id: &NodeId| maps.tracked_peer(*id).is_some_and(|(_, peer)| peer.alive_epoch != 0);
         let peers: Vec<NodeId> = NodeId::all().filter(admitted).collect();
         let is_isolated = !peers.is_empty() && peers.iter().all(|peer| !alive.is_alive(peer.0));
         return match NodeStatus::of(maps.condition().node_status.load()).state {
             _ if is_isolated => "isolated",
-            _ if agent_is_silent => "no-agent",
+            _ if is_agent_unreachable => "no-agent",
             state::SYNCING => "syncing",
             state::DRAINING => "draining",
             _ => "alive",
@@ -308,11 +308,11 @@ fn state_of(
     if alive.is_alive(id.0) {
         return match seen.state {
             state::DRAINING => "draining",
-            _ if agent_is_silent => "no-agent",
+            _ if is_agent_unreachable => "no-agent",
             _ => "alive",
         };
     }
-    match (seen.answers, alive_epoch != 0 && maps.latch(id).alive_epoch.load() == u64::from(alive_epoch)) {
+    match (seen.responds, alive_epoch != 0 && maps.latch(id).alive_epoch.load() == u64::from(alive_epoch)) {
         (true, _) => "syncing",
         (false, true) => "suspect",
         (false, false) => "unknown",

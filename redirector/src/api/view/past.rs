@@ -4,7 +4,7 @@ use redirector_agent::history::NodeHistory;
 use redirector_base::moment::Moment;
 
 use super::Source;
-use crate::api::{Answer, Problem, Status};
+use crate::api::{AgentResponse, Problem, Status};
 
 /// The histories of the nodes that have responded.
 pub(super) struct ClusterHistory {
@@ -36,21 +36,21 @@ pub(super) fn collect(source: &dyn Source) -> Result<ClusterHistory, Problem> {
     let clocks = source.ask_peers(Status::Clock)?;
     let peers = source.ask_peers(Status::History)?;
     let own = match source.status(Status::History)? {
-        Answer::History { history } => *history,
+        AgentResponse::History { history } => *history,
         other => return Err(other.into()),
     };
     let now = own.now;
     let own = PlacedHistory { history: own, there: now, here_ms: now.at_ms };
     let mut all = ClusterHistory { now_ms: now.at_ms, nodes: vec![own], unanswered: Vec::new() };
     for peer in peers {
-        let clock = clocks.iter().find(|clock| clock.node == peer.node).map(|clock| (&clock.answer, clock.midway_ms));
-        match (peer.answer, clock) {
-            (Ok(Answer::History { history }), Some((Ok(Answer::Clock { now: there }), midway_ms))) => {
+        let clock = clocks.iter().find(|clock| clock.node == peer.node).map(|clock| (&clock.response, clock.midway_ms));
+        match (peer.response, clock) {
+            (Ok(AgentResponse::History { history }), Some((Ok(AgentResponse::Clock { now: there }), midway_ms))) => {
                 let here_ms = now.at_uptime(midway_ms).at_ms;
                 all.nodes.push(PlacedHistory { history: *history, there: *there, here_ms });
             }
             // A witness sees no faults.
-            (Ok(Answer::Rejected { is_temporary: false, .. }), _) => {}
+            (Ok(AgentResponse::Rejected { is_temporary: false, .. }), _) => {}
             _ => all.unanswered.push(peer.name),
         }
     }
@@ -62,7 +62,7 @@ pub(super) fn collect(source: &dyn Source) -> Result<ClusterHistory, Problem> {
 pub(super) mod tests {
     use std::collections::BTreeSet;
 
-    use redirector_agent::history::Ledger;
+    use redirector_agent::history::OutageLog;
 
     use super::*;
 
@@ -77,8 +77,8 @@ pub(super) mod tests {
     pub(in crate::api::view) fn cluster(nodes: usize, now_ms: u64) -> ClusterHistory {
         let now = at(now_ms);
         let node = |number| {
-            let (node, failing, ledger) = (format!("n{number}"), BTreeSet::new(), Ledger::default());
-            let history = NodeHistory { node, now, events: Vec::new(), failing, has_majority: true, ledger };
+            let (node, failing, outage_log) = (format!("n{number}"), BTreeSet::new(), OutageLog::default());
+            let history = NodeHistory { node, now, events: Vec::new(), failing, has_quorum: true, outage_log };
             PlacedHistory { history, there: now, here_ms: now.at_ms }
         };
         ClusterHistory { now_ms: now.at_ms, nodes: (1..=nodes).map(node).collect(), unanswered: Vec::new() }

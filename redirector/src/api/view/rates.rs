@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use redirector_agent::PeerAnswer;
+use redirector_agent::PeerResponse;
 use redirector_agent::rates::{Rate, RateSample, ServedRates};
 use redirector_base::node::NodeId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{LocalMaps, Source, while_asking};
-use crate::api::{Answer, Problem, Status};
+use crate::api::{AgentResponse, Problem, Status};
 
 /// Packet rates of the whole cluster.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
@@ -40,18 +40,18 @@ pub(crate) fn rates(source: &dyn Source) -> Result<Rates, Problem> {
     let own = (local.names.node(NodeId(local.node.id)), Ok(own?));
     let mut all = Rates::default();
     all.served.is_complete = true;
-    for (name, answer) in
-        [own].into_iter().chain(peers.into_iter().map(|PeerAnswer { name, answer, .. }| (name, answer)))
+    for (name, response) in
+        [own].into_iter().chain(peers.into_iter().map(|PeerResponse { name, response, .. }| (name, response)))
     {
-        match answer {
-            Ok(Answer::Rates { history, served }) => {
+        match response {
+            Ok(AgentResponse::Rates { history, served }) => {
                 all.nodes.push(NodeRates { name, history });
                 all.served.is_complete &= served.is_complete;
                 add(&mut all.served.services, served.services);
                 add(&mut all.served.backends, served.backends);
             }
             // A witness has no traffic.
-            Ok(Answer::Rejected { is_temporary: false, .. }) => {}
+            Ok(AgentResponse::Rejected { is_temporary: false, .. }) => {}
             _ => all.unanswered.push(name),
         }
     }

@@ -13,7 +13,7 @@ use utoipa::ToSchema;
 
 use super::names::{class, protocol};
 use super::{LocalMaps, Source, all, sum};
-use crate::api::{Answer, Problem, Status};
+use crate::api::{AgentResponse, Problem, Status};
 
 /// A service on one VIP and protocol.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
@@ -34,7 +34,7 @@ pub struct Service {
     /// Whether the pool is in panic mode: too few of its backends are healthy, so all are used.
     pub is_panic_mode: bool,
     /// Whether its flows are tracked for now, since some are not where the pool's table puts them.
-    pub is_diverted: bool,
+    pub has_override: bool,
     pub packets: u64,
     pub bytes: u64,
 }
@@ -64,7 +64,7 @@ pub(crate) fn services(source: &dyn Source) -> Result<Vec<Service>, Problem> {
         found.entry(identity).or_insert((service, Vec::new())).1.push(range(&key, bits));
     }
     let down = match source.status_soon(Status::Services) {
-        Some(Answer::Services { down }) => Some(down),
+        Some(AgentResponse::Services { down }) => Some(down),
         _ => None,
     };
     let mut services = Vec::new();
@@ -81,7 +81,7 @@ pub(crate) fn services(source: &dyn Source) -> Result<Vec<Service>, Problem> {
             ports: if protocol == "icmp" { Vec::new() } else { merged(ports) },
             priority: class(service.class).to_owned(),
             stateful: service.is_stateful(),
-            is_diverted: service.is_diverted(),
+            has_override: service.has_override(),
             pool: local.names.pool(service.pool),
             canary: canary_rule(&local, &service)?,
             is_panic_mode: pool.is_panic_mode != 0,
@@ -128,11 +128,11 @@ fn merged(mut ports: Vec<Ports>) -> Vec<String> {
 
 /// Reads the canary of a service from the maps.
 fn canary_rule(local: &LocalMaps, service: &MapService) -> Result<Option<CanaryRule>, MapsError> {
-    if !service.is_diverted() {
+    if !service.has_override() {
         return Ok(None);
     }
-    let diversion = local.maps.diversions.get(&service.id.into(), 0).map_err(read("DIVERSIONS"))?;
-    if diversion.canary_pool == 0 {
+    let pool_override = local.maps.pool_overrides.get(&service.id.into(), 0).map_err(read("POOL_OVERRIDES"))?;
+    if pool_override.canary_pool == 0 {
         return Ok(None);
     }
     let listed = all(local.maps.clients.iter(), "CLIENTS")?.into_iter().filter_map(|(key, v6)| {
@@ -143,9 +143,9 @@ fn canary_rule(local: &LocalMaps, service: &MapService) -> Result<Option<CanaryR
     let mut clients: Vec<Prefix> = listed.collect();
     clients.sort_unstable();
     // After a canary ends, the pool override still names its pool.
-    Ok((diversion.canary_share != 0 || !clients.is_empty()).then(|| CanaryRule {
-        pool: local.names.pool(diversion.canary_pool),
-        share_parts: diversion.canary_share,
+    Ok((pool_override.canary_share != 0 || !clients.is_empty()).then(|| CanaryRule {
+        pool: local.names.pool(pool_override.canary_pool),
+        share_parts: pool_override.canary_share,
         clients: clients.iter().map(Prefix::to_string).collect(),
     }))
 }

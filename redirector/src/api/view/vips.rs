@@ -18,7 +18,7 @@ use utoipa::ToSchema;
 
 use super::names::{echo, unmatched};
 use super::{FloatingVip, LocalMaps, Source, all, floating_vips, ranges};
-use crate::api::{Answer, Problem, Status};
+use crate::api::{AgentResponse, Problem, Status};
 
 /// A virtual address, or a prefix of them.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
@@ -73,7 +73,7 @@ pub(crate) fn vips(source: &dyn Source) -> Result<Vec<Vip>, Problem> {
 /// Returns the planned holders: from the agent, or from the configuration if the agent does not respond.
 fn holders(source: &dyn Source) -> Result<HolderPlan, Problem> {
     match source.status_soon(Status::Nodes) {
-        Some(Answer::Nodes { consensus: Some(consensus), .. }) if consensus.version != ConfigVersion::NONE => {
+        Some(AgentResponse::Nodes { consensus: Some(consensus), .. }) if consensus.version != ConfigVersion::NONE => {
             Ok(consensus.vips.into_iter().filter_map(|(vip, holders)| Some((vip.parse().ok()?, holders))).collect())
         }
         _ => Ok(source.config()?.map(|config| plan::of(&config)).unwrap_or_default()),

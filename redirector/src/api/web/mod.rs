@@ -60,7 +60,7 @@ pub(super) fn start(node: &NodeConfig, served: Served) -> Result<()> {
     let routes = routes::public_router(served)
         .merge(console::routes())
         .layer(Extension(Caller::UNKNOWN))
-        .layer(middleware::from_fn_with_state(reuse::Answers::default(), reuse::answer))
+        .layer(middleware::from_fn_with_state(reuse::ResponseCache::default(), reuse::respond))
         .layer(middleware::from_fn_with_state(guard::HostNames::of(node), guard::check));
     let runtime = tokio::runtime::Builder::new_current_thread()
         .thread_name("http view")

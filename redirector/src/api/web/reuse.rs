@@ -23,7 +23,7 @@ const FRESH: Duration = Duration::from_millis(500);
 /// thread, and one write of 40 MB takes longer than a round of fast heartbeats.
 const PIECE_BYTES: usize = 64 << 10;
 
-struct Answer {
+struct CachedResponse {
     made_at: Time,
     head: Parts,
     body: Bytes,
@@ -31,32 +31,32 @@ struct Answer {
 
 /// Responses that are fresh, or that a client waits for.
 #[derive(Clone, Default)]
-pub(super) struct Answers(Arc<Mutex<HashMap<Uri, Arc<OnceCell<Answer>>>>>);
+pub(super) struct ResponseCache(Arc<Mutex<HashMap<Uri, Arc<OnceCell<CachedResponse>>>>>);
 
-impl Answers {
-    fn place_of(&self, uri: &Uri) -> Arc<OnceCell<Answer>> {
-        let mut answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        answers.retain(|_, place| match place.get() {
-            Some(answer) => answer.made_at.elapsed() < FRESH,
+impl ResponseCache {
+    fn place_of(&self, uri: &Uri) -> Arc<OnceCell<CachedResponse>> {
+        let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        cache.retain(|_, place| match place.get() {
+            Some(cached) => cached.made_at.elapsed() < FRESH,
             None => Arc::strong_count(place) > 1,
         });
-        answers.entry(uri.clone()).or_default().clone()
+        cache.entry(uri.clone()).or_default().clone()
     }
 }
 
 /// Responds to a request, with the response to an equal one if there is one.
-pub(super) async fn answer(State(answers): State<Answers>, mut request: Request, next: Next) -> Response {
+pub(super) async fn respond(State(cache): State<ResponseCache>, mut request: Request, next: Next) -> Response {
     // The response to HEAD would lack the body. The server leaves that out by itself.
     *request.method_mut() = Method::GET;
-    let place = answers.place_of(request.uri());
+    let place = cache.place_of(request.uri());
     let make = async || {
         let (mut head, body) = next.run(request).await.into_parts();
         // All routes respond from memory, so this cannot fail.
         let body = to_bytes(body, usize::MAX).await.unwrap_or_default();
         head.headers.insert(header::CONTENT_LENGTH, body.len().into());
-        Answer { made_at: Time::now(), head, body }
+        CachedResponse { made_at: Time::now(), head, body }
     };
-    let Answer { head, body, .. } = place.get_or_init(make).await;
+    let CachedResponse { head, body, .. } = place.get_or_init(make).await;
     Response::from_parts(head.clone(), in_pieces(body.clone()))
 }
 

@@ -143,7 +143,8 @@ impl Explanation {
         let entry_hash = service
             .map_or(hash, |service| maglev::entry_hash(&service, &node.hash_key, &query.tuple(), query.v6(), hash));
         let pool = canary::find_pool(tables, &context);
-        let lookup = service.and_then(|service| maglev::find_with_home(tables, &service, pool, entry_hash).ok());
+        let lookup =
+            service.and_then(|service| maglev::find_with_previous_pool(tables, &service, pool, entry_hash).ok());
         let rows = tables.pool(pool).map_or(0, |pool| pool.maglev_entries);
         let is_forwarded = matches!(verdict.reason, Reason::Forwarded | Reason::ForwardedFinal)
             || context.owner != 0 && context.owner != node.id;
@@ -272,9 +273,9 @@ impl Explanation {
 
 /// Says on which side of its service's canary a new flow is. `pool` gets it.
 fn canary_note(tables: &MemoryTables, names: &Names, context: &PacketContext, pool: u16) -> Option<String> {
-    let service = context.service.filter(|service| service.is_diverted())?;
-    let diversion = tables.diversion(service.id)?;
-    let (canary, share) = (names.pool(diversion.canary_pool), CanaryShare(diversion.canary_share));
+    let service = context.service.filter(|service| service.has_override())?;
+    let pool_override = tables.pool_override(service.id)?;
+    let (canary, share) = (names.pool(pool_override.canary_pool), CanaryShare(pool_override.canary_share));
     if pool == service.pool {
         return (share.0 != 0).then(|| format!("the canary {canary} gets {share} of the new flows, but not this one"));
     }
@@ -295,15 +296,15 @@ fn owner_why(tables: &MemoryTables, slot: &Slot, context: &PacketContext, lookup
     let (me, alive) = (tables.desired.node.id, &tables.desired.alive);
     let first = owner::first_alive(slot, alive);
     let needed = match context.service {
-        Some(service) if service.is_diverted() => "the service is diverted",
+        Some(service) if service.has_override() => "the service has a pool override",
         _ if lookup.maglev_entry.is_migrating() => "the Maglev entry is migrating",
         _ => "the service is stateful",
     };
     if context.verdict.reason == Reason::ForwardedFinal && context.path != 0 {
-        return "a detour: no path from this node to the backend is alive".to_owned();
+        return "rerouted: no path from this node to the backend is alive".to_owned();
     }
-    if tables.desired.node.is_relay != 0 && context.verdict.reason == Reason::Forwarded {
-        return "a relay: a backend has failed while this node had no agent".to_owned();
+    if tables.desired.node.is_headless != 0 && context.verdict.reason == Reason::Forwarded {
+        return "headless forwarding: a backend has failed while this node had no agent".to_owned();
     }
     if !lookup.needs_owner {
         return "not needed: any node may serve a stateless service whose Maglev entry is not migrating".to_owned();
@@ -311,9 +312,9 @@ fn owner_why(tables: &MemoryTables, slot: &Slot, context: &PacketContext, lookup
     if context.owner == 0 {
         return format!("{needed}, but an earlier stage has handled the packet");
     }
-    let has_relayed = tables.desired.node.has_relayed != 0;
-    if context.verdict.reason == Reason::ForwardedFinal && has_relayed && context.owner != slot.previous {
-        return format!("{needed}; this node has relayed to it, so it may track the flow");
+    let was_headless = tables.desired.node.was_headless != 0;
+    if context.verdict.reason == Reason::ForwardedFinal && was_headless && context.owner != slot.previous {
+        return format!("{needed}; this node has forwarded to it while headless, so it may track the flow");
     }
     if context.verdict.reason == Reason::ForwardedFinal {
         return format!("{needed}; it is the slot's previous owner, which may track the flow");
@@ -389,7 +390,7 @@ fn notes(tables: &MemoryTables, explanation: &Explanation, is_forwarded: bool) -
     }
     let budgets = [tables.desired.node.new_flows, tables.desired.node.new_flows_per_source];
     if budgets != [0, 0] {
-        notes.push("new flows are rate-limited here, and this answer assumes that no limit is reached".to_owned());
+        notes.push("new flows are rate-limited here, and this result assumes that no limit is reached".to_owned());
     }
     notes
 }

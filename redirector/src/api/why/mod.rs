@@ -23,7 +23,7 @@ use super::view::{self, Source};
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, IntoParams, clap::Args)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(crate) struct Question {
+pub(crate) struct WhyRequest {
     /// Protocol of the flow.
     #[arg(value_enum)]
     #[param(value_type = String, pattern = "tcp|udp|icmp")]
@@ -48,8 +48,8 @@ pub(crate) struct Question {
 }
 
 /// Responds to a query about a flow.
-pub(crate) fn explain(source: &dyn Source, question: Question) -> Result<Explanation, Problem> {
-    let Question { protocol, client, vip, syn, dscp } = question;
+pub(crate) fn explain(source: &dyn Source, request: WhyRequest) -> Result<Explanation, Problem> {
+    let WhyRequest { protocol, client, vip, syn, dscp } = request;
     if dscp > 63 {
         return Err(Problem::bad_request("`dscp` is from 0 to 63"));
     }

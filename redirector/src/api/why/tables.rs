@@ -35,15 +35,15 @@ pub(super) fn read(maps: &Maps, names: &Names, query: &Query) -> Result<MemoryTa
     let packet = Packet { v6: query.v6(), tuple: query.tuple(), ..Packet::default() };
     let vip = service::find_vip(&tables, &packet).ok();
     let Some(service) = vip.and_then(|vip| service::find(&tables, &vip, &packet)) else { return Ok(tables) };
-    let diversion = maps.diversions.get(&u32::from(service.id), 0).map_err(reading("DIVERSIONS"))?;
-    if service.has(option::RESTRICTED) || diversion.canary_pool != 0 {
+    let pool_override = maps.pool_overrides.get(&u32::from(service.id), 0).map_err(reading("POOL_OVERRIDES"))?;
+    if service.has(option::RESTRICTED) || pool_override.canary_pool != 0 {
         let clients = maps.clients.iter().map(|entry| entry.map(|(key, v6)| ((key.prefix_len(), key.data()), v6)));
         tables.desired.clients = clients.collect::<Result<_, _>>().map_err(reading("CLIENTS"))?;
     }
-    tables.desired.overlay.diversions.insert(ServiceId(service.id), diversion);
+    tables.desired.overlay.pool_overrides.insert(ServiceId(service.id), pool_override);
     tables.desired.overlay.closed = overlay::read_closed(maps)?;
-    let mut pools = vec![service.pool, diversion.home_pool];
-    pools.extend((diversion.canary_pool != 0).then_some(diversion.canary_pool));
+    let mut pools = vec![service.pool, pool_override.previous_pool];
+    pools.extend((pool_override.canary_pool != 0).then_some(pool_override.canary_pool));
     for &id in &pools {
         let pool = maps.pools.get(&u32::from(id), 0).map_err(reading("POOLS"))?;
         tables.tables.insert(pool.table, maps.maglev_entries(&pool)?);

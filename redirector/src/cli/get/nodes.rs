@@ -38,7 +38,7 @@ fn print_remarks(consensus: &ConsensusStatus, output: Output) -> Result<()> {
         output.remark(&format!("{node} gets no heartbeats from {suspect}"))?;
     }
     for problem in
-        consensus.exclusions().iter().chain(&consensus.half_failures).chain(&consensus.single_points_of_failure)
+        consensus.exclusions().iter().chain(&consensus.partial_failures).chain(&consensus.single_points_of_failure)
     {
         output.remark(problem)?;
     }

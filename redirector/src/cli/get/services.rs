@@ -15,9 +15,9 @@ impl Row for Service {
             self.protocol.clone(),
             ports,
             self.priority.clone(),
-            match (self.stateful, self.is_diverted) {
+            match (self.stateful, self.has_override) {
                 (true, _) => "yes",
-                (false, true) => "diverted",
+                (false, true) => "override",
                 (false, false) => "no",
             }
             .to_owned(),

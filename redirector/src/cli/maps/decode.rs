@@ -26,8 +26,8 @@ use redirector_ebpf::tables::path::alive;
 use redirector_ebpf::tables::service::CANARY_CLIENTS;
 use redirector_ebpf::tables::service_cache::ServiceCacheEntry;
 use redirector_ebpf::tables::{
-    AliveNodes, Backend, BackendState, Diversion, ForwardedBy, FragmentKey, LocalNode, MaglevEntry, NeighbourKey, Path,
-    Pool, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
+    AliveNodes, Backend, BackendState, ForwardedBy, FragmentKey, LocalNode, MaglevEntry, NeighbourKey, Path, Pool,
+    PoolOverride, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
 };
 use serde_json::{Value, json};
 
@@ -82,7 +82,7 @@ impl Decoder {
                     (0..maps.devices.len()).filter_map(|index| Some((index, maps.devices.get(index, 0).ok()?)));
                 Box::new(devices.map(|(index, device)| entry(index, json!({"ifindex": device.if_index}))))
             }
-            "IFINDEX_TO_ID" => hash("IFINDEX_TO_ID", maps.port_numbers.iter(), |ifindex, segment| {
+            "IFINDEX_TO_ID" => hash("IFINDEX_TO_ID", maps.ifindex_to_id.iter(), |ifindex, segment| {
                 let (interface, vlan) = (segment.interface(), segment.vlan());
                 entry(ifindex, json!({"interface": interface, "name": names.interface(interface), "vlan": vlan}))
             })?,
@@ -97,7 +97,7 @@ impl Decoder {
                 Box::new(here.map(|(prefix, line)| entry(prefix, vip(&line))))
             }
             "SERVICE_CACHE" => {
-                let sets = maps.cells()?.into_iter().enumerate();
+                let sets = maps.service_cache()?.into_iter().enumerate();
                 let cells = sets.flat_map(|(set, cells)| cells.ways.map(|cell| (set, cell)));
                 Box::new(cells.filter(|(_, cell)| cell.sort != 0).map(|(set, cell)| entry(set, self.cell(&cell))))
             }
@@ -127,15 +127,15 @@ impl Decoder {
             "CLOSED_SERVICES" => hash("CLOSED_SERVICES", maps.closed_services.iter(), |key, _| {
                 entry(names.service(key.service), json!({"backend": names.backend_if(key.backend)}))
             })?,
-            "DIVERSIONS" => array("DIVERSIONS", maps.diversions.iter(), |index, row: Diversion| {
+            "POOL_OVERRIDES" => array("POOL_OVERRIDES", maps.pool_overrides.iter(), |index, row: PoolOverride| {
                 let substitutes: Vec<_> = row.substitutes.into_iter().filter_map(|id| names.backend_if(id)).collect();
-                let (service, home) = (names.service(index as u16), names.pool(row.home_pool));
+                let (service, previous) = (names.service(index as u16), names.pool(row.previous_pool));
                 let canary = (row.canary_pool != 0).then(|| names.pool(row.canary_pool));
                 let row_json = json!({
-                    "service": service, "home_pool": home, "substitutes": substitutes,
+                    "service": service, "previous_pool": previous, "substitutes": substitutes,
                     "canary_pool": canary, "canary_share": CanaryShare(row.canary_share),
                 });
-                (row.home_pool != 0).then_some(row_json)
+                (row.previous_pool != 0).then_some(row_json)
             })?,
             "POOLS" => array("POOLS", maps.pools.iter(), |index, pool: Pool| {
                 let name = names.pool(index as u16);
@@ -171,7 +171,7 @@ impl Decoder {
                 let node = names.node(NodeId((index as usize / INTERFACES_MAX) as u8));
                 (path != Path::default()).then(|| self.path(Some(node), &path))
             })?,
-            "PEER_EGRESS" => array("PEER_EGRESS", maps.ways.iter(), |index, port: u64| {
+            "PEER_EGRESS" => array("PEER_EGRESS", maps.peer_egress.iter(), |index, port: u64| {
                 let is_member = maps.peer(NodeId(index as u8)).is_ok_and(|path| path != Path::default());
                 is_member
                     .then(|| json!({"node": names.node(NodeId(index as u8)), "interface": names.interface(port as u8)}))
@@ -296,13 +296,13 @@ impl Decoder {
         let limit = |rate: u32| (rate != 0).then_some(rate);
         json!({
             "id": node.id, "name": self.names.node(NodeId(node.id)), "cluster": node.cluster, "slots": node.slot_mask + 1,
-            "shed_level": node.shed_level, "min_shed_level": node.min_shed_level, "is_relay": node.is_relay != 0,
-            "has_relayed": node.has_relayed != 0,
+            "shed_level": node.shed_level, "min_shed_level": node.min_shed_level, "is_headless": node.is_headless != 0,
+            "was_headless": node.was_headless != 0,
             "replies_to_denied": node.reply_to_denied != 0, "trace": node.trace != 0, "prefixes": node.prefixes != 0,
             "hop4": some_address(&node.hop4, false), "hop6": some_address(&node.hop6, true),
             "new_flows": limit(node.new_flows), "new_flows_per_source": limit(node.new_flows_per_source),
             "inserts": limit(node.flow_inserts_per_s), "replies": node.replies, "idle_s": node.idle,
-            "is_silent": node.is_silent != 0,
+            "is_in_drill": node.is_in_drill != 0,
             // The keys are secret.
             "keys": "hidden",
         })
@@ -330,7 +330,7 @@ impl Decoder {
     fn service(&self, line: &Service) -> Value {
         json!({
             "name": self.names.service(line.id), "id": line.id, "pool": self.names.pool(line.pool),
-            "class": class(line.class), "stateful": line.is_stateful(), "diverted": line.is_diverted(),
+            "class": class(line.class), "stateful": line.is_stateful(), "has_override": line.has_override(),
         })
     }
 
@@ -347,7 +347,7 @@ impl Decoder {
     }
 
     fn held(&self, vip: IpAddr, ifindex: u32) -> Entry {
-        let interface = self.maps.port_numbers.get(&ifindex, 0).ok();
+        let interface = self.maps.ifindex_to_id.get(&ifindex, 0).ok();
         entry(
             vip,
             json!({"ifindex": ifindex, "interface": interface.map(|segment| self.names.interface(segment.interface()))}),

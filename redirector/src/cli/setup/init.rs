@@ -15,7 +15,7 @@ use super::files::{CA, CA_KEY, NodeFiles, PRIVATE_KEY};
 use super::network::Network;
 use super::service;
 use super::token::{self, Validity};
-use crate::api::{Answer, Changed, ClientError, Request, Status};
+use crate::api::{AgentResponse, Changed, ClientError, Request, Status};
 use crate::cli::connect::NodeAgent;
 use crate::cli::run::runtime;
 use crate::cli::target::Node;
@@ -104,11 +104,11 @@ impl Init {
             }
             return Ok(());
         }
-        if !service::wait("the agent does not answer", || has_certificate(&agent))? {
+        if !service::wait("the agent does not respond", || has_certificate(&agent))? {
             println!("restarting the agent; forwarding continues");
             match agent.client().ask::<Changed>(&Request::Restart) {
                 // The agent may be faster than its response.
-                Ok(_) | Err(ClientError::Silent(_)) => {}
+                Ok(_) | Err(ClientError::NoResponse(_)) => {}
                 Err(error) => return Err(error.into()),
             }
             service::wait("the agent does not use its certificate", || has_certificate(&agent)?.then_some(()))?;
@@ -118,8 +118,8 @@ impl Init {
             bootstrap(&agent)?;
         }
         service::wait("the cluster cannot commit changes", || {
-            let (in_force, consensus) = (agent.configuration().ok()?.0, agent.consensus().ok()?);
-            (consensus.quorum && consensus.version >= in_force).then_some(())
+            let (running_version, consensus) = (agent.configuration().ok()?.0, agent.consensus().ok()?);
+            (consensus.quorum && consensus.version >= running_version).then_some(())
         })?;
         println!("{} is ready", config.node.name);
         Ok(())
@@ -128,7 +128,7 @@ impl Init {
 
 /// Returns whether the agent uses a certificate. `None` if it does not respond.
 fn has_certificate(agent: &NodeAgent) -> Option<bool> {
-    let Answer::Findings { findings } = agent.status_soon(Status::Findings)? else { return None };
+    let AgentResponse::Findings { findings } = agent.status_soon(Status::Findings)? else { return None };
     Some(findings.certificate_expires_at_s.is_some())
 }
 

@@ -142,7 +142,9 @@ fn write_files(files: &mut NodeFiles, welcome: &Welcome, cluster: u32, port: u16
         files.set("cluster", "path_heartbeat_key", hex(key))?;
     }
     files.default_interfaces(&node.interfaces);
-    files.check(shared).context("the cluster's configuration does not fit this host: correct that, and join again")?;
+    files
+        .check(shared)
+        .context("the cluster's configuration is incompatible with this host: correct that, and join again")?;
     files.write_secret(CLUSTER_FILE, shared)?;
     files.write("")
 }

@@ -8,12 +8,12 @@ use anyhow::Result;
 
 use super::output::Output;
 use super::target::Target;
-use crate::api::why::{self, Question};
+use crate::api::why::{self, WhyRequest};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Why {
     #[command(flatten)]
-    question: Question,
+    request: WhyRequest,
     #[command(flatten)]
     target: Target,
     #[command(flatten)]
@@ -22,8 +22,8 @@ pub(super) struct Why {
 
 impl Why {
     pub(super) fn run(self) -> Result<()> {
-        let path = format!("/v1/why?{}", serde_urlencoded::to_string(self.question)?);
-        let explanation = self.target.view(&path, |source| why::explain(source, self.question))?;
+        let path = format!("/v1/why?{}", serde_urlencoded::to_string(self.request)?);
+        let explanation = self.target.view(&path, |source| why::explain(source, self.request))?;
         self.output.one(&explanation, || explanation.text())
     }
 }

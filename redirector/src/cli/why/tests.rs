@@ -21,12 +21,12 @@ use crate::api::why::query::{End, Protocol, Query};
 
 const MAC: u64 = 0x0605_0403_0202;
 
-fn question(kind: Protocol, client: &str, vip: &str, syn: bool) -> Query {
+fn request(kind: Protocol, client: &str, vip: &str, syn: bool) -> Query {
     Query::new(kind, client.parse().unwrap(), vip.parse().unwrap(), syn).unwrap()
 }
 
 fn web(syn: bool) -> Query {
-    question(Protocol::Tcp, "10.0.0.1:1234", "10.77.0.1:80", syn)
+    request(Protocol::Tcp, "10.0.0.1:1234", "10.77.0.1:80", syn)
 }
 
 /// Creates the tables of node 1 of two, with a stateful and a stateless service on one pool of two backends. All slots
@@ -86,8 +86,8 @@ fn names() -> Names {
     Names::new(Registry::new(named.map(|(kind, id, name)| (NameKey { kind, id }, name.to_owned()))))
 }
 
-fn ask(tables: &MemoryTables, question: &Query) -> Explanation {
-    Explanation::new(tables, &names(), question)
+fn ask(tables: &MemoryTables, request: &Query) -> Explanation {
+    Explanation::new(tables, &names(), request)
 }
 
 fn slot(ranks: [u8; 4]) -> Slot {
@@ -96,8 +96,8 @@ fn slot(ranks: [u8; 4]) -> Slot {
 
 #[test]
 fn stateful_flow_is_served_by_its_owner() {
-    let answer = ask(&tables(slot([1, 2, 0, 0]), MaglevEntry::new(1, 1, false)), &web(true));
-    let json = serde_json::to_value(&answer).unwrap();
+    let response = ask(&tables(slot([1, 2, 0, 0]), MaglevEntry::new(1, 1, false)), &web(true));
+    let json = serde_json::to_value(&response).unwrap();
     for (field, value) in [
         ("owner", "n1"),
         ("backend", "b1"),
@@ -124,16 +124,16 @@ fn new_flow_of_a_suspect_backend_is_redispatched() {
     tables.pools.get_mut(&1).unwrap().maglev_entries = 2;
     tables.tables.insert(2, vec![MaglevEntry::new(1, 1, false), MaglevEntry::new(2, 2, false)]);
     let flow_of_entry = |tables: &MemoryTables| {
-        let ask = |port| ask(tables, &question(Protocol::Tcp, &format!("10.0.0.1:{port}"), "10.77.0.1:80", true));
-        let is_of = |answer: &Explanation| {
-            answer.maglev_entry.as_ref().is_some_and(|row| row.backend.as_deref() == Some("l2/b1"))
+        let ask = |port| ask(tables, &request(Protocol::Tcp, &format!("10.0.0.1:{port}"), "10.77.0.1:80", true));
+        let is_of = |response: &Explanation| {
+            response.maglev_entry.as_ref().is_some_and(|row| row.backend.as_deref() == Some("l2/b1"))
         };
         (1..100).map(ask).find(is_of).unwrap()
     };
-    let answer = flow_of_entry(&tables);
-    assert_eq!((answer.backend.as_deref(), answer.backend_from.as_deref()), (Some("b2"), Some("other")));
-    assert_eq!((answer.redispatched_from.as_deref(), answer.path), (Some("l2/b1"), Some(1)));
-    let text = answer.text();
+    let response = flow_of_entry(&tables);
+    assert_eq!((response.backend.as_deref(), response.backend_from.as_deref()), (Some("b2"), Some("other")));
+    assert_eq!((response.redispatched_from.as_deref(), response.path), (Some("l2/b1"), Some(1)));
+    let text = response.text();
     assert!(text.contains("b2: from another Maglev entry, because no path to l2/b1 is alive"), "{text}");
     tables.pools.get_mut(&1).unwrap().is_panic_mode = 1;
     tables.set_bucket(false, 0, [0; 8]);
@@ -143,33 +143,33 @@ fn new_flow_of_a_suspect_backend_is_redispatched() {
 
 #[test]
 fn other_node_names_owner_and_backend() {
-    let answer = ask(&tables(slot([2, 1, 0, 0]), MaglevEntry::new(1, 1, false)), &web(false));
-    assert_eq!((answer.owner.as_deref(), answer.backend.as_deref()), (Some("n2"), Some("b1")));
+    let response = ask(&tables(slot([2, 1, 0, 0]), MaglevEntry::new(1, 1, false)), &web(false));
+    assert_eq!((response.owner.as_deref(), response.backend.as_deref()), (Some("n2"), Some("b1")));
     assert_eq!(
-        (answer.verdict.as_str(), answer.backend_from.as_deref(), answer.path),
+        (response.verdict.as_str(), response.backend_from.as_deref(), response.path),
         ("forwarded", Some("row"), Some(1))
     );
-    assert!(answer.notes.iter().any(|note| note.starts_with("n2 decides by its flow table")), "{:?}", answer.notes);
+    assert!(response.notes.iter().any(|note| note.starts_with("n2 decides by its flow table")), "{:?}", response.notes);
 }
 
 #[test]
 fn next_rank_owns_the_slots_of_a_failed_primary() {
     let mut tables = tables(slot([2, 1, 0, 0]), MaglevEntry::new(1, 1, false));
     tables.desired.alive.set(2, false);
-    let answer = ask(&tables, &web(true));
-    assert_eq!(answer.owner.as_deref(), Some("n1"));
-    assert!(answer.owner_reason.unwrap().contains("rank 2"));
-    assert!(!answer.ranks[0].alive && answer.ranks[1].alive);
+    let response = ask(&tables, &web(true));
+    assert_eq!(response.owner.as_deref(), Some("n1"));
+    assert!(response.owner_reason.unwrap().contains("rank 2"));
+    assert!(!response.ranks[0].alive && response.ranks[1].alive);
 }
 
 #[test]
 fn stateless_flow_has_an_owner_only_while_its_entry_migrates() {
-    let shared = question(Protocol::Tcp, "10.0.0.1:1234", "10.77.0.1:81", false);
-    let answer = ask(&tables(slot([2, 1, 0, 0]), MaglevEntry::new(1, 1, false)), &shared);
-    assert_eq!((answer.owner, answer.backend.as_deref(), answer.verdict.as_str()), (None, Some("b1"), "served"));
-    let answer = ask(&tables(slot([2, 1, 0, 0]), MaglevEntry::new(2, 1, false)), &shared);
-    assert_eq!((answer.owner.as_deref(), answer.backend.as_deref()), (Some("n2"), Some("b2")));
-    assert!(answer.notes[0].contains("before the pool's change stays on l2/b1"), "{:?}", answer.notes);
+    let shared = request(Protocol::Tcp, "10.0.0.1:1234", "10.77.0.1:81", false);
+    let response = ask(&tables(slot([2, 1, 0, 0]), MaglevEntry::new(1, 1, false)), &shared);
+    assert_eq!((response.owner, response.backend.as_deref(), response.verdict.as_str()), (None, Some("b1"), "served"));
+    let response = ask(&tables(slot([2, 1, 0, 0]), MaglevEntry::new(2, 1, false)), &shared);
+    assert_eq!((response.owner.as_deref(), response.backend.as_deref()), (Some("n2"), Some("b2")));
+    assert!(response.notes[0].contains("before the pool's change stays on l2/b1"), "{:?}", response.notes);
 }
 
 #[test]
@@ -187,11 +187,11 @@ fn tracked_flow_keeps_its_backend() {
     words[3] = entry.0;
     tables.set_bucket(false, 0, words);
     tables.set_tuple(false, 3, FlowRecord { tuple, service: 1, since: now, version: 9 });
-    let answer = ask(&tables, &web(false));
-    assert_eq!((answer.backend.as_deref(), answer.backend_from.as_deref()), (Some("b1"), Some("flow")));
-    let known = answer.flow.as_ref().unwrap();
+    let response = ask(&tables, &web(false));
+    assert_eq!((response.backend.as_deref(), response.backend_from.as_deref()), (Some("b1"), Some("flow")));
+    let known = response.flow.as_ref().unwrap();
     assert_eq!((known.state.as_str(), known.assured, known.idle_s), ("established", true, Some(5)));
-    let text = answer.text();
+    let text = response.text();
     assert!(text.contains("tracked here: established, assured, idle 5 s, on l2/b1"), "{text}");
 }
 
@@ -199,16 +199,16 @@ fn tracked_flow_keeps_its_backend() {
 fn first_alive_path_is_used() {
     let mut tables = tables(slot([1, 2, 0, 0]), MaglevEntry::new(1, 1, false));
     tables.paths_off = [(1, alive::OFF)].into();
-    let answer = ask(&tables, &web(true));
-    assert_eq!((answer.path, answer.verdict.as_str()), (Some(2), "served"));
+    let response = ask(&tables, &web(true));
+    assert_eq!((response.path, response.verdict.as_str()), (Some(2), "served"));
     for (first, second, path, why) in [
         (alive::OFF, alive::OFF, 1, "no path is alive: the first one is the fallback"),
         (alive::UNPLUGGED, alive::OFF, 2, "no path is alive: rank 2 is the first whose interface has a carrier"),
         (alive::UNPLUGGED, alive::UNPLUGGED, 1, "no path is alive: the first one is the fallback"),
     ] {
         tables.paths_off = [(1, first), (2, second)].into();
-        let answer = ask(&tables, &web(true));
-        assert_eq!((answer.path, answer.path_reason.as_deref()), (Some(path), Some(why)));
+        let response = ask(&tables, &web(true));
+        assert_eq!((response.path, response.path_reason.as_deref()), (Some(path), Some(why)));
     }
 }
 
@@ -245,29 +245,29 @@ fn packets_are_shed_by_service_priority_or_dscp() {
                 service(&mut tables, own, uses_dscp);
                 tables.desired.node.shed_level = level;
                 let vip = format!("10.77.0.1:{port}");
-                let asked = question(Protocol::Tcp, "10.0.0.1:1234", &vip, syn).marked(dscp);
+                let asked = request(Protocol::Tcp, "10.0.0.1:1234", &vip, syn).marked(dscp);
                 // Only a node that tracks a flow of a stateful service sheds it. No node does here.
                 let verdict = if port == 80 && verdict == "shed-established" { "served" } else { verdict };
-                let answer = ask(&tables, &asked);
+                let response = ask(&tables, &asked);
                 assert_eq!(
-                    (answer.priority.as_deref(), answer.verdict.as_str()),
+                    (response.priority.as_deref(), response.verdict.as_str()),
                     (Some(class), verdict),
                     "{says}, {syn}"
                 );
                 assert_eq!(
-                    answer.denied_for.as_deref(),
+                    response.denied_for.as_deref(),
                     Some(verdict).filter(|verdict| *verdict != "served"),
                     "{says}"
                 );
-                let is_other = answer.priority.as_deref() != answer.service_priority.as_deref();
-                let text = answer.text();
+                let is_other = response.priority.as_deref() != response.service_priority.as_deref();
+                let text = response.text();
                 assert_eq!(text.contains(&format!("{class} by DSCP {dscp}, ")), is_other, "{says}: {text}");
                 let is_vain = dscp != 0 && uses_dscp == 0;
                 assert_eq!(text.contains("ignores the DSCP"), is_vain, "{says}: {text}");
             }
         }
     }
-    let v6 = question(Protocol::Udp, "[2001:db8::1]:1", "[2001:db8:77::1]:7", false).marked(46);
+    let v6 = request(Protocol::Udp, "[2001:db8::1]:1", "[2001:db8:77::1]:7", false).marked(46);
     let header: Ipv6 = v6.frame(MAC).read(14).unwrap();
     assert_eq!((header.class() >> 2, u32::from_be(header.version_class_label) >> 28), (46, 6));
 }
@@ -280,31 +280,34 @@ fn denied_packets_are_shown_only_for_this_service() {
         reason: reason.into(),
         packets,
     };
-    let mut answer = ask(&tables(slot([1, 2, 0, 0]), MaglevEntry::new(1, 1, false)), &web(true));
-    assert!(!answer.text().contains("denied"));
-    answer.count(vec![
+    let mut response = ask(&tables(slot([1, 2, 0, 0]), MaglevEntry::new(1, 1, false)), &web(true));
+    assert!(!response.text().contains("denied"));
+    response.count(vec![
         one("static", "low", "shed-new-flow", 9),
         one("web", "low", "shed-new-flow", 7),
         one("web", "normal", "over-budget", 0),
         one("web", "low", "shed-established", 3),
     ]);
-    let json = serde_json::to_value(&answer).unwrap();
+    let json = serde_json::to_value(&response).unwrap();
     assert_eq!(json["denied"].as_array().unwrap().len(), 2);
     assert_eq!((&json["denied"][0]["packets"], &json["denied"][1]["reason"]), (&7.into(), &"shed-established".into()));
-    let text = answer.text();
+    let text = response.text();
     assert!(text.contains("7 packets of this service with priority low: shed") && !text.contains(" 9 "), "{text}");
 }
 
 #[test]
 fn packets_without_a_backend_have_a_verdict() {
     let tables = tables(slot([1, 0, 0, 0]), MaglevEntry::new(1, 1, false));
-    let answer = ask(&tables, &question(Protocol::Tcp, "10.0.0.1:1", "10.9.9.9:80", false));
-    assert_eq!((answer.verdict.as_str(), answer.service, answer.backend, answer.owner), ("not-vip", None, None, None));
-    let answer = ask(&tables, &question(Protocol::Udp, "10.0.0.1:1", "10.77.0.1:80", false));
-    assert_eq!(answer.verdict.as_str(), "no-service-drop");
-    assert!(answer.text().contains("no-service-drop"));
-    let answer = ask(&tables, &question(Protocol::Icmp, "10.0.0.1", "10.77.0.1", false));
-    assert_eq!(answer.verdict.as_str(), "icmp-echo-reply-sent");
+    let response = ask(&tables, &request(Protocol::Tcp, "10.0.0.1:1", "10.9.9.9:80", false));
+    assert_eq!(
+        (response.verdict.as_str(), response.service, response.backend, response.owner),
+        ("not-vip", None, None, None)
+    );
+    let response = ask(&tables, &request(Protocol::Udp, "10.0.0.1:1", "10.77.0.1:80", false));
+    assert_eq!(response.verdict.as_str(), "no-service-drop");
+    assert!(response.text().contains("no-service-drop"));
+    let response = ask(&tables, &request(Protocol::Icmp, "10.0.0.1", "10.77.0.1", false));
+    assert_eq!(response.verdict.as_str(), "icmp-echo-reply-sent");
     tables.neighbours.borrow_mut().clear();
     assert_eq!(ask(&tables, &web(true)).verdict.as_str(), "next-hop-unresolved");
 }

@@ -84,11 +84,11 @@ impl KeepaliveListener {
     pub(crate) fn heard(&mut self) -> bool {
         let by_datagram = self.read_datagrams();
         self.accept();
-        let mut silent = Vec::with_capacity(self.talkers.len());
+        let mut idle = Vec::with_capacity(self.talkers.len());
         let (mut heard, mut talked) = (by_datagram, Vec::new());
         for mut client in self.talkers.drain(..) {
             match client.listen() {
-                ReadResult::Nothing => silent.push(client),
+                ReadResult::Nothing => idle.push(client),
                 ReadResult::Something => {
                     heard = true;
                     talked.push(client);
@@ -96,8 +96,8 @@ impl KeepaliveListener {
                 ReadResult::Last(was_line) => heard |= was_line,
             }
         }
-        silent.extend(talked);
-        self.talkers = silent;
+        idle.extend(talked);
+        self.talkers = idle;
         heard
     }
 
@@ -129,7 +129,7 @@ impl KeepaliveListener {
                 }
             };
             if self.talkers.len() >= CONNECTIONS {
-                tracing::warn!("more than {CONNECTIONS} keepalive connections: closing the longest silent one");
+                tracing::warn!("more than {CONNECTIONS} keepalive connections: closing the one that was idle longest");
                 self.talkers.remove(0);
             }
             self.talkers.push(KeepaliveConnection { stream, part: 0 });

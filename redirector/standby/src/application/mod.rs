@@ -25,7 +25,7 @@ use crate::checkpoints::Checkpoints;
 use crate::error::Error;
 
 /// What shows that the application is healthy.
-pub trait SignOfLife {
+pub trait LivenessCheck {
     /// Returns whether there was a sign since the last call. `has_keepalive` says whether the application has sent one.
     fn is_seen(&mut self, has_keepalive: bool) -> bool;
 
@@ -47,7 +47,7 @@ pub struct Application {
 
 struct HostRunner {
     program: Program,
-    sign: Box<dyn SignOfLife>,
+    sign: Box<dyn LivenessCheck>,
     keepalives: KeepaliveListener,
     group: Option<GroupParts>,
     processes: Option<Processes>,
@@ -68,7 +68,7 @@ impl Application {
     ///
     /// # Errors
     /// Its sockets cannot be opened, or this process cannot become a subreaper.
-    pub fn alone(program: Program, sign: Box<dyn SignOfLife>) -> Result<Self, Error> {
+    pub fn alone(program: Program, sign: Box<dyn LivenessCheck>) -> Result<Self, Error> {
         set_child_subreaper(Some(getpid())).map_err(Into::into).map_err(Error::system("adopt orphans"))?;
         Self::new(program, sign, None)
     }
@@ -76,7 +76,7 @@ impl Application {
     /// Creates the application of a standby group. It has its socket at this path.
     pub(crate) fn in_group(
         mut program: Program,
-        sign: Box<dyn SignOfLife>,
+        sign: Box<dyn LivenessCheck>,
         events: Arc<Checkpoints>,
         socket: &Path,
     ) -> Result<Self, Error> {
@@ -91,7 +91,7 @@ impl Application {
         Ok(application)
     }
 
-    fn new(mut program: Program, sign: Box<dyn SignOfLife>, group: Option<GroupParts>) -> Result<Self, Error> {
+    fn new(mut program: Program, sign: Box<dyn LivenessCheck>, group: Option<GroupParts>) -> Result<Self, Error> {
         let keepalives = KeepaliveListener::listen(&program.notify_socket, &program.keepalive_socket);
         let keepalives = keepalives.map_err(Error::system("listen for keepalives"))?;
         for socket in [&program.notify_socket, &program.keepalive_socket] {
@@ -106,7 +106,7 @@ impl Application {
             StandbyMode::Events => Promotion::Event,
             StandbyMode::Hooks { .. } => Promotion::Hook,
         };
-        let timeouts = Timeouts { start: program.start_timeout, silence: sign.timeout(), stop: program.stop_timeout };
+        let timeouts = Timeouts { start: program.start_timeout, keepalive: sign.timeout(), stop: program.stop_timeout };
         let runner = HostRunner { program, sign, keepalives, group, processes: None, hook: "" };
         Ok(Self { lifecycle: Lifecycle::new(promotion, timeouts), runner })
     }

@@ -56,7 +56,7 @@ impl DiskCheck {
     pub(crate) fn failure(&self) -> Option<String> {
         let (last, directory) = (self.last.lock(), self.directory.display());
         if last.started_at.is_some_and(|at| at.elapsed() >= TIMEOUT) {
-            return Some(format!("the disk of {directory} has not answered for {TIMEOUT:?}"));
+            return Some(format!("the disk of {directory} has not responded for {TIMEOUT:?}"));
         }
         last.error.as_ref().map(|error| format!("the disk of {directory} fails: {error}"))
     }

@@ -110,7 +110,9 @@ async fn reply(
 ) -> io::Result<Infallible> {
     let (mut last, mut batch, mut is_synced) = (0, Vec::new(), false);
     loop {
-        Frame::encode(&Reply::Acknowledge { is_fit: replica.is_fit.load(Relaxed) }).write(last, stream).await?;
+        Frame::encode(&Reply::Acknowledge { is_eligible: replica.is_eligible.load(Relaxed) })
+            .write(last, stream)
+            .await?;
         if timeout(KEEPALIVE, applied.recv_many(&mut batch, usize::MAX)).await == Ok(0) {
             return Err(io::Error::other("a change has failed"));
         }

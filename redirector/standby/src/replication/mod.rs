@@ -40,7 +40,7 @@ pub(crate) struct Replica {
     pub(crate) files: Option<Arc<Files>>,
     pub(crate) credentials: Arc<SupervisorCredentials>,
     /// Whether this instance could be promoted.
-    pub(crate) is_fit: AtomicBool,
+    pub(crate) is_eligible: AtomicBool,
     /// Why the last connection failed, until one works.
     pub(crate) problem: Mutex<Option<String>>,
     /// Wakes the supervisor when a standby comes or goes.
@@ -89,7 +89,7 @@ struct Welcome {
 #[derive(Debug, Serialize, Deserialize)]
 enum Reply {
     /// The standby has applied changes, or is still there.
-    Acknowledge { is_fit: bool },
+    Acknowledge { is_eligible: bool },
     /// The response to the listing.
     Differences(Differences),
     /// The response to a fetch.

@@ -131,10 +131,12 @@ async fn replicate(standby: Standby, replica: &Arc<Replica>) -> io::Result<Infal
     };
     let read = async {
         loop {
-            let silent = |_| io::Error::other(format!("it has been silent for {patience:?}"));
-            let (number, frame) = timeout(patience, Frame::read(&mut receive)).await.map_err(silent)??;
+            let timed_out = |_| io::Error::other(format!("it has sent nothing for {patience:?}"));
+            let (number, frame) = timeout(patience, Frame::read(&mut receive)).await.map_err(timed_out)??;
             match frame.decode()? {
-                Reply::Acknowledge { is_fit } if link.acknowledge(number, is_fit)? => replica.news.notify_one(),
+                Reply::Acknowledge { is_eligible } if link.acknowledge(number, is_eligible)? => {
+                    replica.news.notify_one()
+                }
                 Reply::Acknowledge { .. } => {}
                 Reply::Differences(files) => responses.try_send(files).map_err(io::Error::other)?,
                 Reply::Block(data) => link.deliver(data)?,

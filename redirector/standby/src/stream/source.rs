@@ -220,7 +220,7 @@ impl Link {
             pending: VecDeque::new(),
             pending_bytes: 0,
             acknowledged: (0, Time::now()),
-            follower: Follower { copy, is_fit: false },
+            follower: Follower { copy, is_eligible: false },
             complete_at: None,
             progress: Progress::default(),
             fetches: VecDeque::new(),
@@ -283,7 +283,7 @@ impl Link {
     }
 
     /// Takes an acknowledgement. Returns whether the standby has become a follower, or its eligibility has changed.
-    pub(crate) fn acknowledge(&self, number: u64, is_fit: bool) -> io::Result<bool> {
+    pub(crate) fn acknowledge(&self, number: u64, is_eligible: bool) -> io::Result<bool> {
         let now = Time::now();
         let (is_news, is_stalled) = self.with(|link, _, acks| {
             let is_complete = link.complete_at.is_some_and(|at| link.acknowledged.0 < at && at <= number);
@@ -295,8 +295,8 @@ impl Link {
             // A standby with a hung disk may keep its connection alive, and would then block writers forever.
             let holds_up = acks.awaits(self.node) || link.pending_bytes >= BACKLOG_MAX;
             let since = link.pending.front().map_or(now, |(_, _, at)| link.acknowledged.1.max(*at));
-            let was_fit = std::mem::replace(&mut link.follower.is_fit, is_fit);
-            (is_complete || was_fit != is_fit, holds_up && now - since >= STALL_TIMEOUT)
+            let was_eligible = std::mem::replace(&mut link.follower.is_eligible, is_eligible);
+            (is_complete || was_eligible != is_eligible, holds_up && now - since >= STALL_TIMEOUT)
         })?;
         self.source.changed.notify_waiters();
         if is_stalled {

@@ -103,8 +103,8 @@ impl Host {
             data.spawn(ship_timed(checkpoints.clone()));
             data.spawn(scrub(checkpoints.clone(), damage.clone()));
         }
-        let (is_fit, problem, news) = (AtomicBool::new(false), Mutex::default(), Notify::new());
-        let replica = Arc::new(Replica { copy, writer, checkpoints, files, credentials, is_fit, problem, news });
+        let (is_eligible, problem, news) = (AtomicBool::new(false), Mutex::default(), Notify::new());
+        let replica = Arc::new(Replica { copy, writer, checkpoints, files, credentials, is_eligible, problem, news });
         Ok(Self { replica, disk, damage, data, _mount: mount, _runtime: runtime })
     }
 

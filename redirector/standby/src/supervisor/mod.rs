@@ -18,7 +18,7 @@ use redirector_base::kill_timer::KillTimer;
 use redirector_base::node::{self, NodeId};
 use redirector_base::real_time::{PriorityGuard, be_real_time};
 use redirector_base::signals::ProcessSignals;
-use redirector_policy::lease::{Activity, Answer, Duty, Instance, Local, Report, Request};
+use redirector_policy::lease::{Activity, Duty, Instance, Local, Report, Request, Response};
 use redirector_policy::lifecycle::Goal;
 use redirector_transport::quic::SupervisorCredentials;
 use role::Role;
@@ -26,7 +26,7 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use crate::application::fence::Fence;
-use crate::application::{Application, SignOfLife};
+use crate::application::{Application, LivenessCheck};
 use crate::error::Error;
 use crate::network::Voters;
 
@@ -41,7 +41,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The voters have this long to respond after the start. After that, a missing quorum is reported as a problem.
 const START_TIME: Duration = Duration::from_secs(3);
 
-const ANSWERS_MAX: usize = 256;
+const RESPONSES_MAX: usize = 256;
 
 struct Supervisor {
     settings: Settings,
@@ -71,10 +71,10 @@ struct Supervisor {
 pub async fn run(
     settings: Settings,
     credentials: Arc<SupervisorCredentials>,
-    sign: Box<dyn SignOfLife>,
+    sign: Box<dyn LivenessCheck>,
 ) -> Result<(), Error> {
     let mut signals = ProcessSignals::listen().map_err(Error::system("listen for signals"))?;
-    let (sender, mut answers) = mpsc::channel(ANSWERS_MAX);
+    let (sender, mut responses) = mpsc::channel(RESPONSES_MAX);
     let mut supervisor = Supervisor::new(settings, credentials, sign, sender)?;
     let replica = supervisor.host.replica.clone();
     let _priority = PriorityGuard;
@@ -82,8 +82,8 @@ pub async fn run(
         tracing::warn!(%error, "lease thread has no real-time priority: a busy host may lose the lease");
     }
     loop {
-        while let Ok((voter, answer)) = answers.try_recv() {
-            supervisor.handle_answer(voter, answer)?;
+        while let Ok((voter, response)) = responses.try_recv() {
+            supervisor.handle_response(voter, response)?;
         }
         supervisor.step(Time::now())?;
         if supervisor.has_ended(Time::now()) {
@@ -91,7 +91,7 @@ pub async fn run(
             return Ok(());
         }
         tokio::select! {
-            Some((voter, answer)) = answers.recv() => supervisor.handle_answer(voter, answer)?,
+            Some((voter, response)) = responses.recv() => supervisor.handle_response(voter, response)?,
             () = replica.news.notified() => {}
             () = sleep(supervisor.pause(Time::now())) => {}
             () = signals.stop() => supervisor.is_ending = true,
@@ -103,11 +103,11 @@ impl Supervisor {
     fn new(
         settings: Settings,
         credentials: Arc<SupervisorCredentials>,
-        sign: Box<dyn SignOfLife>,
-        answers: mpsc::Sender<(NodeId, Answer)>,
+        sign: Box<dyn LivenessCheck>,
+        responses: mpsc::Sender<(NodeId, Response)>,
     ) -> Result<Self, Error> {
         let host = Host::set_up(&settings, credentials.clone())?;
-        let mut voters = Voters::new(credentials, answers).map_err(Error::system("open a UDP socket"))?;
+        let mut voters = Voters::new(credentials, responses).map_err(Error::system("open a UDP socket"))?;
         voters.set(&settings.agents);
         let events = host.replica.checkpoints.clone();
         Ok(Self {
@@ -127,9 +127,9 @@ impl Supervisor {
         })
     }
 
-    fn handle_answer(&mut self, voter: NodeId, answer: Answer) -> Result<(), Error> {
+    fn handle_response(&mut self, voter: NodeId, response: Response) -> Result<(), Error> {
         let (Settings { group, node: me, agents, .. }, now) = (&self.settings, Time::now());
-        self.instance.handle_answer(voter, answer, now);
+        self.instance.handle_response(voter, response, now);
         let Some(view) = self.instance.view().filter(|view| view.hosts.contains_key(me)) else {
             // The first voter that responds may lack the last change.
             return match self.instance.view() {
@@ -165,7 +165,7 @@ impl Supervisor {
         // Starting a process takes time, and a renewal counts from now.
         let now = Time::now();
         let local = self.local(now);
-        self.host.replica.is_fit.store(local.is_fit && local.is_consistent() && !self.is_ending, Relaxed);
+        self.host.replica.is_eligible.store(local.is_eligible && local.is_consistent() && !self.is_ending, Relaxed);
         if let Some((renewal, change)) = self.instance.poll(&local, now) {
             let report = self.report(now);
             self.voters.send(&Request { group: self.settings.group.clone(), renewal, change, report });
@@ -193,7 +193,7 @@ impl Supervisor {
             copy: self.host.replica.copy,
             files: self.host.replica.file_state(),
             is_used: self.role.is_used,
-            is_fit: self.application.state().is_fit(now) && self.host_failure().is_none(),
+            is_eligible: self.application.state().is_eligible(now) && self.host_failure().is_none(),
             is_ending: self.is_ending,
             activity,
             has_fence: self.fence.exists(),
@@ -220,13 +220,13 @@ impl Supervisor {
     }
 
     fn report(&mut self, now: Time) -> Report {
-        let is_alone = now - self.started_at >= START_TIME && !self.instance.has_majority(now);
+        let is_alone = now - self.started_at >= START_TIME && !self.instance.has_quorum(now);
         let problems = [
             self.host_failure(),
             self.host.replica.file_damage(),
             self.application.state().failure(now).or(self.fence.failure(now)).cloned(),
             self.replication_problem(),
-            is_alone.then(|| "it reaches no majority of the voters".to_owned()),
+            is_alone.then(|| "it has no quorum".to_owned()),
         ];
         let mut problem = problems.into_iter().flatten().next();
         if problem != self.problem {
@@ -279,6 +279,6 @@ impl Supervisor {
         }
         let is_late = now - *self.off_since.get_or_insert(now) >= RELEASE_TIMEOUT;
         // Without a quorum, the release cannot be committed, so waiting for it would only delay the exit.
-        is_late || !self.instance.is_named() || !self.instance.has_majority(now)
+        is_late || !self.instance.is_named() || !self.instance.has_quorum(now)
     }
 }

@@ -31,12 +31,12 @@ use super::pki::{MemberRole, Token};
 pub const REQUEST_BYTES_MAX: u32 = 64 << 10;
 
 /// Longest response. It has the configuration.
-const ANSWER_BYTES_MAX: u32 = 128 << 20;
+const RESPONSE_BYTES_MAX: u32 = 128 << 20;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time limit for the exchange. The node waits for the cluster to commit the new member.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(90);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A host's request. Its address is the source of the connection.
 #[derive(Serialize, Deserialize)]
@@ -58,7 +58,7 @@ pub struct JoinRequest {
 }
 
 /// The welcome, or why the node refuses the host.
-pub type JoinAnswer = Result<Welcome, String>;
+pub type JoinResponse = Result<Welcome, String>;
 
 /// What a new member needs for its files.
 #[derive(Serialize, Deserialize)]
@@ -104,8 +104,8 @@ pub enum JoinError {
     OtherCa(SocketAddr),
     #[error("{0} did not prove that it has the CA's key, so the token was not sent: check the address and both clocks")]
     Handshake(SocketAddr, #[source] io::Error),
-    #[error("{0} did not answer: it is safe to run the command again")]
-    NoAnswer(SocketAddr, #[source] io::Error),
+    #[error("{0} did not respond: it is safe to run the command again")]
+    NoResponse(SocketAddr, #[source] io::Error),
     #[error("{0} refuses this host: {1}")]
     Refused(SocketAddr, String),
 }
@@ -114,7 +114,7 @@ pub enum JoinError {
 ///
 /// # Errors
 /// The node is unreachable, has another CA than the join token names, fails the TLS handshake, or rejects the request.
-/// After [`JoinError::NoAnswer`], no valid response has arrived, but the node may have accepted the request.
+/// After [`JoinError::NoResponse`], no valid response has arrived, but the node may have accepted the request.
 pub async fn ask(own: IpAddr, node: SocketAddr, token: &Token, request: &JoinRequest) -> Result<Welcome, JoinError> {
     let stream = within(CONNECT_TIMEOUT, connect(own, node)).await.map_err(|error| JoinError::Connect(node, error))?;
     let mut stream =
@@ -126,10 +126,10 @@ pub async fn ask(own: IpAddr, node: SocketAddr, token: &Token, request: &JoinReq
         })?;
     let exchange = async {
         send(&mut stream, request).await?;
-        receive::<JoinAnswer>(&mut stream, ANSWER_BYTES_MAX).await
+        receive::<JoinResponse>(&mut stream, RESPONSE_BYTES_MAX).await
     };
-    let answer = within(ANSWER_TIMEOUT, exchange).await.map_err(|error| JoinError::NoAnswer(node, error))?;
-    answer.map_err(|why| JoinError::Refused(node, why))
+    let response = within(RESPONSE_TIMEOUT, exchange).await.map_err(|error| JoinError::NoResponse(node, error))?;
+    response.map_err(|why| JoinError::Refused(node, why))
 }
 
 async fn connect(own: IpAddr, node: SocketAddr) -> io::Result<TcpStream> {

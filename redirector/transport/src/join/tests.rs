@@ -82,8 +82,8 @@ fn messages_match_their_golden_file() {
     };
     let mut golden = Golden::default();
     golden.line(serde_json::to_string(&request(&token)).unwrap());
-    for answer in [Ok(welcome), JoinAnswer::Err("why".to_owned())] {
-        golden.line(serde_json::to_string(&answer).unwrap());
+    for response in [Ok(welcome), JoinResponse::Err("why".to_owned())] {
+        golden.line(serde_json::to_string(&response).unwrap());
     }
     golden.check("join.txt");
 }

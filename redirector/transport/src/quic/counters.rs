@@ -27,7 +27,7 @@ pub struct Counters {
 #[serde(rename_all = "kebab-case")]
 pub enum DialFailure {
     /// Nothing came back.
-    NoAnswer,
+    NoResponse,
     /// The peer's certificate is not valid at this time.
     PeerExpired,
     /// The peer says that of this node's certificate.

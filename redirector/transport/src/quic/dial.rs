@@ -36,7 +36,7 @@ enum DialError {
     Welcome(FrameError),
     #[error("the peer does not support {}, which this node does: upgrade the older node", SupportedVersions::OWN)]
     NoCommonVersion,
-    #[error("no answer within {HANDSHAKE:?}")]
+    #[error("no response within {HANDSHAKE:?}")]
     Late,
     #[error("{0}")]
     UnknownKey(String),
@@ -128,7 +128,7 @@ fn report_failure(peer: &Peer, error: &DialError) {
         DialError::Connect(_) | DialError::Welcome(_) | DialError::NoCommonVersion | DialError::Late => (false, false),
     };
     let failure = match error {
-        DialError::Late | DialError::Connection(ConnectionError::TimedOut) => DialFailure::NoAnswer,
+        DialError::Late | DialError::Connection(ConnectionError::TimedOut) => DialFailure::NoResponse,
         DialError::Connection(error @ ConnectionError::TransportError(_)) if is_expiry(error) => {
             DialFailure::PeerExpired
         }
@@ -148,7 +148,7 @@ fn report_failure(peer: &Peer, error: &DialError) {
     let address = peer.address();
     match error {
         DialError::Late | DialError::Connection(ConnectionError::TimedOut) => {
-            tracing::debug!(peer = name(peer.id), %address, "no answer")
+            tracing::debug!(peer = name(peer.id), %address, "no response")
         }
         error => {
             if let Some(suppressed) = peer.pace.due() {

@@ -23,7 +23,7 @@ use super::member_keys::{AcceptedKeys, identify};
 use super::peer::Peer;
 use super::queue::{REQUESTS_MAX, SendQueue};
 use super::shared::Shared;
-use super::socket::SilenceableSocket;
+use super::socket::DrillSocket;
 use super::{
     CertificateState, Channel, Counters, Identity, Inboxes, Member, RequestError, StartError, accept, code, dial, send,
     tls,
@@ -92,7 +92,7 @@ pub fn start(
     // The endpoint starts its tasks in the current runtime.
     let entered = handle.enter();
     let quic = EndpointConfig::default();
-    let socket = Arc::new(SilenceableSocket::new(TokioRuntime.wrap_udp_socket(socket).map_err(failed)?));
+    let socket = Arc::new(DrillSocket::new(TokioRuntime.wrap_udp_socket(socket).map_err(failed)?));
     let endpoint =
         Endpoint::new_with_abstract_socket(quic, Some(configs.server), socket.clone(), Arc::new(TokioRuntime))
             .map_err(failed)?;
@@ -166,8 +166,8 @@ impl Transport {
     }
 
     /// Loses all datagrams until this monotonic time, for a drill.
-    pub fn set_silent_until(&self, time_ns: u64) {
-        self.shared.socket.set_silent_until(time_ns);
+    pub fn set_drill_until(&self, time_ns: u64) {
+        self.shared.socket.set_drill_until(time_ns);
     }
 
     /// Sends a one-way message. It is dropped and counted if the peer is disconnected or the queue is full. Order is

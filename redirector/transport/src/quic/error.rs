@@ -30,16 +30,16 @@ pub enum RequestError {
     Unknown(NodeId),
     #[error("{} is not connected", name(*.0))]
     Away(NodeId),
-    #[error("too many requests to {} are waiting for an answer", name(*.0))]
+    #[error("too many requests to {} are waiting for a response", name(*.0))]
     Busy(NodeId),
-    #[error("{} did not answer in time", name(*.0))]
+    #[error("{} did not respond in time", name(*.0))]
     Late(NodeId),
-    #[error("lost the connection to {} before the answer", name(*.0))]
+    #[error("lost the connection to {} before the response", name(*.0))]
     Lost(NodeId),
-    #[error("{} declined to answer", name(*.0))]
+    #[error("{} declined to respond", name(*.0))]
     Declined(NodeId),
     #[error("the request is too long: {0}")]
     Oversized(FrameError),
-    #[error("{} answered with a bad frame: {error}", name(*peer))]
+    #[error("{} responded with a bad frame: {error}", name(*peer))]
     Damaged { peer: NodeId, error: FrameError },
 }

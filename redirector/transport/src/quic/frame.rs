@@ -35,7 +35,7 @@ pub(super) enum Kind {
     /// Message that needs a response.
     Request,
     /// Response to a request.
-    Answer,
+    Response,
     /// First frame on an accepted connection. The connection can be used after it.
     Accepted,
     /// There is a newer connection: use it for sending. This one closes soon.
@@ -138,7 +138,7 @@ impl Kind {
     }
 
     fn from_byte(byte: u8) -> Option<Self> {
-        [Self::OneWay, Self::Request, Self::Answer, Self::Accepted, Self::GoAway]
+        [Self::OneWay, Self::Request, Self::Response, Self::Accepted, Self::GoAway]
             .into_iter()
             .find(|kind| kind.byte() == byte)
     }

@@ -45,7 +45,7 @@ pub(super) async fn read_connection(shared: Arc<Shared>, peer: Arc<Peer>, connec
                 Err(error) => break error,
             },
             request_streams = context.connection.accept_bi() => match request_streams {
-                Ok((answer, request)) => drop(streams.spawn(answer_request(context.clone(), request, answer))),
+                Ok((response, request)) => drop(streams.spawn(respond_to_request(context.clone(), request, response))),
                 Err(error) => break error,
             },
             Some(_) = streams.join_next() => {}
@@ -107,8 +107,8 @@ async fn read_messages(context: Arc<PeerConnection>, mut stream: RecvStream) {
     }
 }
 
-async fn answer_request(context: Arc<PeerConnection>, mut request: RecvStream, mut answer: SendStream) {
-    let given_up = answer.stopped();
+async fn respond_to_request(context: Arc<PeerConnection>, mut request: RecvStream, mut response: SendStream) {
+    let given_up = response.stopped();
     let (channel, payload) = match read_last_frame(&mut request, Kind::Request, None).await {
         Ok(received) => received,
         Err(rejected) => {
@@ -116,7 +116,7 @@ async fn answer_request(context: Arc<PeerConnection>, mut request: RecvStream, m
                 context.count_bad_frame(&error);
             }
             // Both streams may have ended already.
-            let _ = (request.stop(code::DAMAGED), answer.reset(code::DAMAGED));
+            let _ = (request.stop(code::DAMAGED), response.reset(code::DAMAGED));
             return;
         }
     };
@@ -131,13 +131,13 @@ async fn answer_request(context: Arc<PeerConnection>, mut request: RecvStream, m
     };
     let Some(payload) = payload else {
         // The peer may have given up already.
-        let _ = answer.reset(code::DECLINED);
+        let _ = response.reset(code::DECLINED);
         return;
     };
     if let Err(error) = frame::check_length(&payload) {
-        tracing::error!(peer = name(context.peer.id), ?channel, %error, "cannot send an answer");
-        let _ = answer.reset(code::DECLINED);
-    } else if FrameStream::new(answer).write(channel, Kind::Answer, &payload).await.is_ok() {
+        tracing::error!(peer = name(context.peer.id), ?channel, %error, "cannot send a response");
+        let _ = response.reset(code::DECLINED);
+    } else if FrameStream::new(response).write(channel, Kind::Response, &payload).await.is_ok() {
         context.peer.count(|counters| counters.count_sent(&payload));
     }
 }

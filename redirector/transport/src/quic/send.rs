@@ -108,8 +108,8 @@ pub(super) async fn request(
     frame::check_length(&payload).map_err(RequestError::Oversized)?;
     let connection = peer.connection().ok_or(RequestError::Away(peer.id))?;
     let _permit = peer.lane(channel).requests.try_acquire().map_err(|_| RequestError::Busy(peer.id))?;
-    let answer = exchange(peer, &connection, channel, &payload);
-    tokio::time::timeout(timeout, answer).await.unwrap_or(Err(RequestError::Late(peer.id)))
+    let response = exchange(peer, &connection, channel, &payload);
+    tokio::time::timeout(timeout, response).await.unwrap_or(Err(RequestError::Late(peer.id)))
 }
 
 async fn exchange(
@@ -119,7 +119,7 @@ async fn exchange(
     payload: &[u8],
 ) -> Result<Vec<u8>, RequestError> {
     let lost = |_: ConnectionError| RequestError::Lost(peer.id);
-    let (stream, mut answer) = connection.open_bi().await.map_err(lost)?;
+    let (stream, mut response) = connection.open_bi().await.map_err(lost)?;
     let mut stream = FrameStream::new(stream);
     stream.write(channel, Kind::Request, payload).await.map_err(|error| match error {
         WriteError::Stopped(_) => RequestError::Declined(peer.id),
@@ -128,8 +128,8 @@ async fn exchange(
     // Dropping the stream after a whole frame finishes it.
     drop(stream);
     peer.count(|counters| counters.count_sent(payload));
-    let (_, answer) =
-        read_last_frame(&mut answer, Kind::Answer, Some(channel)).await.map_err(|rejected| match rejected {
+    let (_, response) =
+        read_last_frame(&mut response, Kind::Response, Some(channel)).await.map_err(|rejected| match rejected {
             FrameReadError::Frame(error) => {
                 peer.count(|counters| counters.damaged_frames += 1);
                 RequestError::Damaged { peer: peer.id, error }
@@ -137,6 +137,6 @@ async fn exchange(
             FrameReadError::Reset(code::DECLINED) => RequestError::Declined(peer.id),
             FrameReadError::Reset(_) | FrameReadError::Lost => RequestError::Lost(peer.id),
         })?;
-    peer.count(|counters| counters.count_received(&answer));
-    Ok(answer)
+    peer.count(|counters| counters.count_received(&response));
+    Ok(response)
 }

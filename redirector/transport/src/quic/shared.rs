@@ -17,7 +17,7 @@ use super::clock::Validity;
 use super::log_limiter::LogLimiter;
 use super::member_keys::AcceptedKeys;
 use super::peer::Peer;
-use super::socket::SilenceableSocket;
+use super::socket::DrillSocket;
 use super::{Channel, Incoming, code};
 use crate::pki::NodeName;
 
@@ -27,7 +27,7 @@ pub(super) struct Shared {
     pub(super) own_key: Mutex<KeyHash>,
     pub(super) keys: AcceptedKeys,
     pub(super) endpoint: Endpoint,
-    pub(super) socket: Arc<SilenceableSocket>,
+    pub(super) socket: Arc<DrillSocket>,
     pub(super) runtime: Handle,
     /// Local port of the socket.
     pub(super) port: u16,

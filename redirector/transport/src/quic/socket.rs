@@ -13,34 +13,34 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 use redirector_base::clock::now;
 
 #[derive(Debug)]
-pub(super) struct SilenceableSocket {
+pub(super) struct DrillSocket {
     inner: Arc<dyn AsyncUdpSocket>,
     /// Monotonic nanoseconds; 0: no drill.
-    silent_until: AtomicU64,
+    drill_until: AtomicU64,
 }
 
-impl SilenceableSocket {
+impl DrillSocket {
     pub(super) fn new(inner: Arc<dyn AsyncUdpSocket>) -> Self {
-        Self { inner, silent_until: AtomicU64::new(0) }
+        Self { inner, drill_until: AtomicU64::new(0) }
     }
 
-    pub(super) fn set_silent_until(&self, time_ns: u64) {
-        self.silent_until.store(time_ns, Relaxed);
+    pub(super) fn set_drill_until(&self, time_ns: u64) {
+        self.drill_until.store(time_ns, Relaxed);
     }
 
-    fn is_silent(&self) -> bool {
-        let until = self.silent_until.load(Relaxed);
+    fn is_in_drill(&self) -> bool {
+        let until = self.drill_until.load(Relaxed);
         until != 0 && now() < until
     }
 }
 
-impl AsyncUdpSocket for SilenceableSocket {
+impl AsyncUdpSocket for DrillSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
         self.inner.clone().create_io_poller()
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        if self.is_silent() { Ok(()) } else { self.inner.try_send(transmit) }
+        if self.is_in_drill() { Ok(()) } else { self.inner.try_send(transmit) }
     }
 
     fn poll_recv(
@@ -49,7 +49,7 @@ impl AsyncUdpSocket for SilenceableSocket {
         buffers: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        self.inner.poll_recv(context, buffers, meta).map_ok(|count| if self.is_silent() { 0 } else { count })
+        self.inner.poll_recv(context, buffers, meta).map_ok(|count| if self.is_in_drill() { 0 } else { count })
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {

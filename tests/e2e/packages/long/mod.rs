@@ -56,8 +56,8 @@ impl Site {
     }
 
     fn wait_until_it_serves(&self) -> Result<()> {
-        let answers = |vip: &SocketAddr| fetch(*vip, "/", None, Duration::from_secs(1)).is_ok();
-        wait_until("both VIPs answer", || self.lab.client().run(|| vips().iter().all(answers)))
+        let responds = |vip: &SocketAddr| fetch(*vip, "/", None, Duration::from_secs(1)).is_ok();
+        wait_until("both VIPs answer", || self.lab.client().run(|| vips().iter().all(responds)))
     }
 
     /// Runs `work` under requests and open connections. None of them may fail.

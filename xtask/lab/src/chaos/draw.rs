@@ -77,7 +77,7 @@ pub(super) fn network_changes(shape: Shape, config: &Config, random: &mut Rng) -
 pub(super) fn faults(shape: Shape, random: &mut Rng) -> Vec<Fault> {
     // Deaths are the most common faults.
     let mut kinds = [FaultKind::value_variants(), &[FaultKind::Kill, FaultKind::DeadBackend].repeat(3)].concat();
-    if shape.has_two_cards {
+    if shape.has_two_nics {
         // A cut takes only the NIC with the VIPs.
         kinds.extend([FaultKind::Cut; 6]);
     }

@@ -29,7 +29,7 @@ use verdict::Episode;
 use xtask::step;
 
 use crate::testbed::Fault;
-use crate::traffic::{ANSWER_TIMEOUT, CONNECTION_TIMEOUT, ECHO_PORT, HTTP_PORT, Pattern, Workload};
+use crate::traffic::{CONNECTION_TIMEOUT, ECHO_PORT, HTTP_PORT, Pattern, RESPONSE_TIMEOUT, Workload};
 
 /// Episodes in each round. Later ones meet the migrations and idle connections of earlier ones.
 const EPISODES: usize = 4;
@@ -166,7 +166,7 @@ fn start_workload(site: &Site) -> Result<Workload> {
 fn run_episode(site: &Site, workload: &mut Workload, faults: Vec<Fault>, random: &mut Rng) -> Result<Episode> {
     let duration = Duration::from_secs(DURATIONS_S[random.usize(..DURATIONS_S.len())]);
     let pause = Duration::from_millis(if random.bool() { 0 } else { random.u64(..2_000) });
-    workload.open_idle(&site.config.targets(HTTP_PORT), IDLE_CONNECTIONS, ANSWER_TIMEOUT * 3, CONNECTION_TIMEOUT)?;
+    workload.open_idle(&site.config.targets(HTTP_PORT), IDLE_CONNECTIONS, RESPONSE_TIMEOUT * 3, CONNECTION_TIMEOUT)?;
     // Their copies are on the way for some milliseconds.
     thread::sleep(Duration::from_millis(100));
     site.wait_until_whole()?;

@@ -51,8 +51,8 @@ fn update(lab: &Lab, used: &mut Vec<String>) -> Result<()> {
     for (number, node) in (1..).zip(lab.nodes()) {
         // A live host refuses the connection.
         let ask = |_| TcpStream::connect_timeout(&(Role::Node(number).v4(), 179).into(), TRY).err();
-        let answers = (0..TRIES).filter_map(ask).any(|error| error.kind() == ErrorKind::ConnectionRefused);
-        if answers && announces(lab, &node)? {
+        let responds = (0..TRIES).filter_map(ask).any(|error| error.kind() == ErrorKind::ConnectionRefused);
+        if responds && announces(lab, &node)? {
             ready.push(node);
         }
     }

@@ -22,28 +22,28 @@ pub(super) struct Shape {
     /// Whether a router spreads the flows. Otherwise one node holds each VIP.
     pub(super) is_routed: bool,
     /// Whether heartbeats and agents use another NIC than the VIPs.
-    pub(super) has_two_cards: bool,
+    pub(super) has_two_nics: bool,
 }
 
 impl Shape {
     /// Returns the eight shapes in turn. Every other time, three nodes with ARP have two NICs.
     pub(super) fn nth(layout: Layout, number: u64) -> Self {
         if layout.is_on_nodes() {
-            return Self { layout, nodes: 2, has_witness: number % 2 == 1, is_routed: false, has_two_cards: false };
+            return Self { layout, nodes: 2, has_witness: number % 2 == 1, is_routed: false, has_two_nics: false };
         }
         let (nodes, has_witness) = [(2, false), (2, true), (3, false), (5, false)][number as usize % 4];
         if layout == Layout::Tunnels {
-            return Self { layout, nodes, has_witness, is_routed: true, has_two_cards: false };
+            return Self { layout, nodes, has_witness, is_routed: true, has_two_nics: false };
         }
-        Self { layout, nodes, has_witness, is_routed: number % 8 >= 4, has_two_cards: number % 16 == 10 }
+        Self { layout, nodes, has_witness, is_routed: number % 8 >= 4, has_two_nics: number % 16 == 10 }
     }
 }
 
 impl fmt::Display for Shape {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let witness = if self.has_witness { " and a witness" } else { "" };
-        let cards = if self.has_two_cards { " with two cards" } else { "" };
-        write!(f, "{} nodes{witness}{cards}, {}", self.nodes, if self.is_routed { "ECMP" } else { "ARP" })
+        let nics = if self.has_two_nics { " with two NICs" } else { "" };
+        write!(f, "{} nodes{witness}{nics}, {}", self.nodes, if self.is_routed { "ECMP" } else { "ARP" })
     }
 }
 
@@ -65,7 +65,7 @@ impl Site {
             nodes: shape.nodes,
             backends: if shape.layout.is_on_nodes() { 0 } else { BACKENDS },
             fabric: if shape.layout == Layout::Tunnels { Fabric::Routed } else { Fabric::Switched },
-            between: shape.has_two_cards,
+            between: shape.has_two_nics,
             ..Topology::for_test("chaos")
         };
         let config = Config { has_witness: shape.has_witness, ..shape.layout.config(&topology, shape.is_routed) };
@@ -79,7 +79,7 @@ impl Site {
         if shape.layout == Layout::Tunnels {
             lab.start_decaps()?;
         }
-        if shape.has_two_cards {
+        if shape.has_two_nics {
             lab.join_nodes_by_fabric_a()?;
         }
         if shape.has_witness {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use super::layout::Layout;
 use super::site::Shape;
 use crate::testbed::{Fault, FaultKind as Kind};
-use crate::traffic::{ANSWER_TIMEOUT, Observation, Pattern};
+use crate::traffic::{Observation, Pattern, RESPONSE_TIMEOUT};
 
 /// Time for the cluster to get over a fault.
 const GRACE: Duration = Duration::from_secs(2);
@@ -88,7 +88,7 @@ impl Episode {
     }
 
     fn must_be_answered(&self, one: &Observation) -> bool {
-        let is_near = |time: &Range<Instant>| time.start < one.sent + ANSWER_TIMEOUT && one.sent < time.end + GRACE;
+        let is_near = |time: &Range<Instant>| time.start < one.sent + RESPONSE_TIMEOUT && one.sent < time.end + GRACE;
         let is_healed = self.disturbances.last().is_some_and(|healing| one.sent > healing.end);
         let is_promised = is_healed || self.exception().is_none();
         one.pattern <= Pattern::Sip && one.sent >= self.began && is_promised && !self.disturbances.iter().any(is_near)
@@ -157,7 +157,7 @@ mod tests {
         let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
         // Pattern, time of the request, backend and start of its flow, response, and whether that is a failure.
-        for (pattern, sent, flow, answer, is_failure) in [
+        for (pattern, sent, flow, response, is_failure) in [
             (Pattern::Web, 11, None, None, false),
             (Pattern::Web, 13, None, None, true),
             (Pattern::Dns, 23, None, None, true),
@@ -175,7 +175,7 @@ mod tests {
                 sent: at(sent),
                 took: Duration::ZERO,
                 flow: flow.map(|(backend, opened)| (backend.to_owned(), at(opened))),
-                result: answer.map(str::to_owned).ok_or_else(String::new),
+                result: response.map(str::to_owned).ok_or_else(String::new),
             };
             let episode = Episode {
                 shape: Shape::nth(Layout::Tier, 2),

@@ -133,7 +133,7 @@ pub struct Health {
     /// What happens to the flows of a backend that is down: `auto`, `keep`, `rehash` or `reset`.
     pub on_down: Option<String>,
     /// Timing of L4 checks, or `off`.
-    pub service_check: Option<String>,
+    pub l4_check: Option<String>,
     /// Passive check of paths: `off`, `warn` or `eject`.
     pub passive_check: Option<String>,
     /// Time in which a recovered backend gets its full weight.

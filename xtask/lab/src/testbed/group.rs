@@ -47,7 +47,7 @@ pub enum Disks {
 pub struct Instance {
     pub node: String,
     pub role: String,
-    pub is_resting: bool,
+    pub is_last_resort: bool,
     pub problem: Option<String>,
     pub copied_bytes: Option<u64>,
 }
@@ -200,7 +200,8 @@ impl GroupSite {
     /// The queried agent does not run, or the wait times out.
     pub fn wait_until_redundant(&self) -> Result<(String, u64)> {
         let is_whole = |instances: &[Instance]| {
-            let has = |role: &str| instances.iter().any(|it| it.role == role && it.problem.is_none() && !it.is_resting);
+            let has =
+                |role: &str| instances.iter().any(|it| it.role == role && it.problem.is_none() && !it.is_last_resort);
             has("active") && has("standby")
         };
         self.wait_for_all("n2", 0, is_whole)?;

@@ -35,8 +35,8 @@ impl Host {
         stream.set_read_timeout(Some(TIMEOUT))?;
         // With version 1.0, no server sends chunks.
         stream.write_all(format!("{request} HTTP/1.0\r\nHost: {name}\r\n\r\n").as_bytes())?;
-        let bytes = read_in_pieces(stream).with_context(|| format!("{server} does not answer {request}"))?;
-        let text = String::from_utf8(bytes).with_context(|| format!("the answer to {request} is not text"))?;
+        let bytes = read_in_pieces(stream).with_context(|| format!("{server} does not respond to {request}"))?;
+        let text = String::from_utf8(bytes).with_context(|| format!("the response to {request} is not text"))?;
         let (head, body) = text.split_once("\r\n\r\n").with_context(|| format!("{request}: no header in {text:?}"))?;
         let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).context("no status")?;
         Ok(HttpReply { status, head: head.to_owned(), body: body.to_owned() })

@@ -75,7 +75,7 @@ use crate::traffic::{HTTP_PORT, Server, fetch};
 const STATE: &str = "/run/redirector-lab";
 const SERVER_READY: Duration = Duration::from_secs(20);
 /// Time limit for one reply of a server.
-const ANSWER: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const TOPOLOGY_FILE: &str = "topology.json";
 
 /// A lab that is up. Dropping it takes it down if [`Lab::up`] created it, unless [`Lab::keep`] was called.
@@ -242,8 +242,9 @@ impl Lab {
         for (name, server) in self.backends().iter().zip(&servers) {
             let host = self.host(name)?;
             agents::wait_for(server, &servers, SERVER_READY, || {
-                let answer = host.run(|| fetch(([127, 0, 0, 1], HTTP_PORT).into(), "/ready", None, ANSWER))?;
-                Ok(answer.err().map(|error| format!("{error:#}")))
+                let response =
+                    host.run(|| fetch(([127, 0, 0, 1], HTTP_PORT).into(), "/ready", None, RESPONSE_TIMEOUT))?;
+                Ok(response.err().map(|error| format!("{error:#}")))
             })?;
         }
         Ok(())

@@ -77,10 +77,10 @@ fn set_link(interface: &str, program: i32) -> Result<()> {
     let index = index(interface)?;
     let mut socket = Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW, Some(libc::NETLINK_ROUTE.into()))?;
     socket.send(&set_xdp(index, program))?;
-    let mut answer = [0u8; 4096];
+    let mut response = [0u8; 4096];
     // The kernel acknowledges at once, so this does not block for long.
-    let length = socket.read(&mut answer)?;
-    let verdict = answer[..length].get(NLMSG_HEADER..NLMSG_HEADER + 4).context("short netlink answer")?;
+    let length = socket.read(&mut response)?;
+    let verdict = response[..length].get(NLMSG_HEADER..NLMSG_HEADER + 4).context("short netlink answer")?;
     match i32::from_ne_bytes(verdict.try_into()?) {
         0 => Ok(()),
         errno => Err(io::Error::from_raw_os_error(-errno).into()),

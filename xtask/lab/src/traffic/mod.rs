@@ -26,7 +26,7 @@ pub use flow_stats::FlowReport;
 pub use kept::KeptConnection;
 pub use load::{Load, LoadReport};
 pub use long::{LongConnections, LongReport};
-pub use recorded::{ANSWER_TIMEOUT, CONNECTION_TIMEOUT, Observation, Pattern};
+pub use recorded::{CONNECTION_TIMEOUT, Observation, Pattern, RESPONSE_TIMEOUT};
 pub use server::Server;
 pub use stream::{Stream, StreamReport, Streaming};
 pub use udp::ask;

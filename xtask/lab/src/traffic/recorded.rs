@@ -12,7 +12,7 @@ use super::{KeptConnection, ask, fetch};
 use crate::testbed::client_addresses;
 
 /// Time limit for a response. It is too short for a repeated SYN.
-pub const ANSWER_TIMEOUT: Duration = Duration::from_millis(900);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_millis(900);
 /// An open connection without a response for this time is broken. TCP repeats ever more rarely during a fault.
 pub const CONNECTION_TIMEOUT: Duration = Duration::from_secs(40);
 /// Time between two requests of a client.
@@ -96,18 +96,18 @@ impl Client {
         match self.pattern {
             // `fetch` would insist that the backend has seen the VIP.
             Pattern::NatWeb => {
-                let mut connection = KeptConnection::open(&[self.target], self.number, ANSWER_TIMEOUT)?;
-                connection.send().and_then(|()| connection.receive(ANSWER_TIMEOUT))?;
+                let mut connection = KeptConnection::open(&[self.target], self.number, RESPONSE_TIMEOUT)?;
+                connection.send().and_then(|()| connection.receive(RESPONSE_TIMEOUT))?;
                 Ok(connection.backend)
             }
-            Pattern::Web => Ok(fetch(self.target, &"/".repeat(PATH_BYTES), Some(source), ANSWER_TIMEOUT)?.backend),
-            Pattern::Dns => ask(self.target, Some(source), b"query", ANSWER_TIMEOUT),
+            Pattern::Web => Ok(fetch(self.target, &"/".repeat(PATH_BYTES), Some(source), RESPONSE_TIMEOUT)?.backend),
+            Pattern::Dns => ask(self.target, Some(source), b"query", RESPONSE_TIMEOUT),
             Pattern::Sip => {
                 let call = match &self.call {
                     Some(call) => call,
                     None => self.call.insert(UdpSocket::bind((source, 0))?),
                 };
-                call.set_read_timeout(Some(ANSWER_TIMEOUT))?;
+                call.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
                 call.send_to(b"call", self.target)?;
                 let mut reply = [0; 64];
                 let length = call.recv(&mut reply).context("no reply")?;
@@ -116,7 +116,7 @@ impl Client {
             Pattern::Busy | Pattern::Idle => {
                 let mut connection = match self.connection.take() {
                     Some(connection) => connection,
-                    None => KeptConnection::open(&[self.target], self.number, ANSWER_TIMEOUT)?,
+                    None => KeptConnection::open(&[self.target], self.number, RESPONSE_TIMEOUT)?,
                 };
                 connection.send()?;
                 connection.receive(CONNECTION_TIMEOUT)?;

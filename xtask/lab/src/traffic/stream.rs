@@ -155,7 +155,7 @@ impl Streaming {
     }
 
     /// Returns the time since the last reply, for the flow where it is longest.
-    pub fn silence(&self) -> Duration {
+    pub fn reply_age(&self) -> Duration {
         let last_reply_ns = self
             .shared
             .last_reply_ns

@@ -25,7 +25,7 @@ const LINE_INTERVAL: Duration = Duration::from_millis(50);
 /// Time without a reply after which a connection counts as broken. No fault should interrupt traffic for so long.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The stream is stable if every flow had a reply within this time.
-const STABLE_SILENCE: Duration = Duration::from_millis(100);
+const STABLE_REPLY_AGE: Duration = Duration::from_millis(100);
 const POLL: Duration = Duration::from_millis(5);
 /// Minimum and maximum time for which the stream continues after a fault.
 const OBSERVATION_MIN: Duration = Duration::from_secs(1);
@@ -71,9 +71,9 @@ impl Workload {
         workload.open_long(web, connections, LINE_INTERVAL, REPLY_TIMEOUT)?;
         workload.start_stream(stream)?;
 
-        // Just after the start, `silence` is short for every flow.
-        thread::sleep(STABLE_SILENCE);
-        while workload.silence() > STABLE_SILENCE / 2 {
+        // Just after the start, `reply_age` is short for every flow.
+        thread::sleep(STABLE_REPLY_AGE);
+        while workload.reply_age() > STABLE_REPLY_AGE / 2 {
             ensure!(workload.streaming_for() <= REPLY_TIMEOUT, "the stream gets no replies, even before the fault");
             thread::sleep(POLL);
         }
@@ -162,13 +162,13 @@ impl Workload {
     }
 
     /// Returns the longest time since a flow of the stream had its last reply. Endless without a stream.
-    pub fn silence(&self) -> Duration {
-        self.stream.as_ref().map_or(Duration::MAX, Streaming::silence)
+    pub fn reply_age(&self) -> Duration {
+        self.stream.as_ref().map_or(Duration::MAX, Streaming::reply_age)
     }
 
     /// Returns whether every flow of the stream had a reply within 200 ms.
     pub fn all_flows_get_replies(&self) -> bool {
-        self.silence() < Duration::from_millis(200)
+        self.reply_age() < Duration::from_millis(200)
     }
 
     /// Returns the number of lines that the long connections have exchanged.
@@ -211,7 +211,7 @@ impl Workload {
     pub fn measure_outage(&mut self) -> Result<StreamReport> {
         let started = Instant::now();
         while started.elapsed() < OBSERVATION_MIN
-            || (self.silence() > STABLE_SILENCE && started.elapsed() < OBSERVATION_MAX)
+            || (self.reply_age() > STABLE_REPLY_AGE && started.elapsed() < OBSERVATION_MAX)
         {
             thread::sleep(POLL);
         }

@@ -11,7 +11,7 @@ use redirector_config::Prefix;
 use redirector_dataplane::program::host_setup;
 use redirector_policy::state::VipMove;
 use redirector_policy::vip::election::VipAction;
-use redirector_policy::vip::floating::{Fitness, GroupStateMachine, Situation};
+use redirector_policy::vip::floating::{GroupStateMachine, HostEligibility, Situation};
 use redirector_policy::vip::liveness::ClusterLiveness;
 
 use super::{FloatingSettings, LocalGroup};
@@ -97,15 +97,18 @@ impl FloatingHolder {
 
     pub(in crate::vip) fn handle_view(&mut self, view: &ClusterLiveness, now: Time) {
         for (local, machine) in self.groups.values_mut() {
-            machine.handle_view(Situation { me: self.me, group: &local.group, view, fitness: local.fitness() }, now);
+            machine.handle_view(
+                Situation { me: self.me, group: &local.group, view, host_eligibility: local.host_eligibility() },
+                now,
+            );
         }
         self.view = Some(view.clone());
     }
 
     /// Notes that another host claims an address.
-    pub(in crate::vip) fn handle_answer(&mut self, address: IpAddr) {
+    pub(in crate::vip) fn handle_response(&mut self, address: IpAddr) {
         if let Some((_, machine)) = self.groups.get_mut(&address) {
-            machine.handle_answer();
+            machine.handle_response();
         }
     }
 
@@ -123,9 +126,10 @@ impl FloatingHolder {
         for (first, (local, machine)) in self.groups.iter_mut().filter(|(_, (_, machine))| machine.due() <= now) {
             // A host that could not be set up may lack the address on `lo`. As a holder, it would attract clients in
             // vain.
-            let fitness = if self.retry_at.is_some() { Fitness::Unfit } else { local.fitness() };
+            let host_eligibility =
+                if self.retry_at.is_some() { HostEligibility::Ineligible } else { local.host_eligibility() };
             let was_held = machine.is_held();
-            let frames = machine.run_round(Situation { me: self.me, group: &local.group, view, fitness }, now);
+            let frames = machine.run_round(Situation { me: self.me, group: &local.group, view, host_eligibility }, now);
             has_changed |= machine.is_held() != was_held;
             if frames.needs_probe {
                 sends.push(VipAction::Probe(*first));

@@ -23,7 +23,7 @@ use redirector_dataplane::desired::checks::Target;
 use redirector_health::backend::probe::{ProbeResults, Prober};
 use redirector_policy::backend::path_state::CheckResult;
 use redirector_policy::state::VipMove;
-use redirector_policy::vip::floating::{Fitness, FloatingGroup, floating_vips};
+use redirector_policy::vip::floating::{FloatingGroup, HostEligibility, floating_vips};
 use serde::{Deserialize, Serialize};
 
 /// What a node says about a VIP group.
@@ -34,7 +34,7 @@ pub struct FloatingStatus {
     /// Whether the node holds it.
     pub is_held: bool,
     /// Why the node does not take it now.
-    pub obstacle: Option<String>,
+    pub ineligible_reason: Option<String>,
 }
 
 /// A VIP group, and what this host's eligibility for it depends on.
@@ -48,16 +48,16 @@ pub(crate) struct LocalGroup {
 }
 
 impl LocalGroup {
-    fn fitness(&self) -> Fitness {
+    fn host_eligibility(&self) -> HostEligibility {
         let result =
             |check: &Option<Arc<ProbeResults>>| check.as_ref().map_or(CheckResult::Pending, |one| one.check_result());
         let any_is = |wanted| self.checks.iter().any(|check| result(check) == wanted);
         if self.without_carrier.is_some() || any_is(CheckResult::Unhealthy) {
-            Fitness::Unfit
+            HostEligibility::Ineligible
         } else if any_is(CheckResult::Pending) {
-            Fitness::Pending
+            HostEligibility::Pending
         } else {
-            Fitness::Fit
+            HostEligibility::Eligible
         }
     }
 
@@ -68,13 +68,14 @@ impl LocalGroup {
     }
 
     /// Returns why this host cannot serve the group now.
-    pub(crate) fn obstacle(&self) -> Option<String> {
+    pub(crate) fn ineligible_reason(&self) -> Option<String> {
         if let Some(interface) = &self.without_carrier {
             return Some(format!("{interface} has no carrier"));
         }
         match self.check_failure() {
             Some(why) => Some(format!("its local check fails: {why}")),
-            None => (self.fitness() != Fitness::Fit).then(|| "its local check has no result yet".to_owned()),
+            None => (self.host_eligibility() != HostEligibility::Eligible)
+                .then(|| "its local check has no result yet".to_owned()),
         }
     }
 }

@@ -52,13 +52,13 @@ fn reconnected_peer_is_in_sync_only_after_full_sync() {
 }
 
 #[test]
-fn spare_copies_reach_all_nodes_once() {
+fn extra_replicas_reach_all_nodes_once() {
     let mut world = World::new(6);
     world.copy_to_all();
     (0..100).for_each(|port| world.record(NodeId(1), port, 1, FlowState::Established));
     world.run(2 * SECOND);
     assert!(world.node(NodeId(6)).flows.len() < 100);
-    world.give_spares();
+    world.give_extra_replicas();
     world.run(2 * SECOND);
     world.record(NodeId(1), 100, 2, FlowState::Established);
     world.run(100 * MILLISECOND);
@@ -70,10 +70,10 @@ fn spare_copies_reach_all_nodes_once() {
 }
 
 #[test]
-fn spare_copies_leave_room_for_own_slots() {
+fn extra_replicas_leave_room_for_own_slots() {
     let mut world = World::new(6);
     world.copy_to_all();
-    world.give_spares();
+    world.give_extra_replicas();
     (0..3_000).for_each(|port| world.record(NodeId(1), port, 1, FlowState::Established));
     world.run(15 * SECOND);
     world.assert_same();
@@ -322,7 +322,7 @@ proptest! {
                 Fault::Restart(node, everything) => world.restart(node, everything),
                 Fault::Deaf(node, deaf) => world.deaf(node, deaf),
                 Fault::Damage(node) => world.damage(node),
-                Fault::Lose(node) => world.lose_answer(node),
+                Fault::Lose(node) => world.lose_response(node),
                 Fault::Wait(time) => world.run(u64::from(time) * MILLISECOND),
             }
         }

@@ -8,7 +8,7 @@ use redirector_policy::codec::FrameError;
 use super::world::{CLUSTER, Node, SECOND, World, key};
 use crate::flow_sync::Received;
 use crate::flow_sync::receiver::BatchOutcome;
-use crate::flow_sync::wire::{Answer, BatchError, BatchStatus, BatchWriter, FlowCopy, Header};
+use crate::flow_sync::wire::{BatchError, BatchStatus, BatchWriter, FlowCopy, Header, Response};
 
 const HEADER: Header =
     Header { cluster: CLUSTER, sender: NodeId(1), incarnation: 9, sequence: 5, receiver: 2, complete: true, as_of: 1 };
@@ -40,8 +40,8 @@ fn receive(world: &mut World, from: NodeId, bytes: &[u8]) -> BatchOutcome {
 }
 
 fn verdict(outcome: &BatchOutcome) -> (BatchStatus, u64) {
-    let answer = Answer::read(&outcome.answer, CLUSTER).expect("a valid answer");
-    (answer.verdict, answer.sequence)
+    let response = Response::read(&outcome.response, CLUSTER).expect("a valid answer");
+    (response.verdict, response.sequence)
 }
 
 #[test]
@@ -102,10 +102,10 @@ fn batch_for_an_earlier_incarnation_does_not_complete_the_sync() {
 fn expired_flows_and_unknown_names_are_not_stored() {
     let mut world = World::new(2);
     let unknown = receive(&mut world, NodeId(1), &batch(HEADER, &[flow(1), flow(2)], "pool/nobody"));
-    assert_eq!(Answer::read(&unknown.answer, CLUSTER).unwrap().missed, [0, 1]);
+    assert_eq!(Response::read(&unknown.response, CLUSTER).unwrap().missed, [0, 1]);
     let over = FlowCopy { state: FlowState::Closing, idle: 40, ..flow(3) };
     let outcome = receive(&mut world, NodeId(1), &batch(Header { sequence: 6, ..HEADER }, &[over], "pool/b1"));
-    assert!(Answer::read(&outcome.answer, CLUSTER).unwrap().missed.is_empty());
+    assert!(Response::read(&outcome.response, CLUSTER).unwrap().missed.is_empty());
     assert!(world.node(NodeId(2)).flows.is_empty());
     let counters = world.node(NodeId(2)).receiver.counters;
     assert_eq!((counters.unknown_names, counters.kept, counters.applied), (2, 1, 0));
@@ -113,7 +113,7 @@ fn expired_flows_and_unknown_names_are_not_stored() {
 
 /// After any bogus response, the flows stay queued and are sent again.
 #[test]
-fn false_answers_acknowledge_nothing() {
+fn false_responses_acknowledge_nothing() {
     let mut world = World::new(2);
     world.record(NodeId(1), 1, 1, FlowState::Established);
     let now = world.now + SECOND;
@@ -122,7 +122,7 @@ fn false_answers_acknowledge_nothing() {
     machine.handle_tick(flows, Time::from_nanos(now));
     machine.handle_tick(flows, Time::from_nanos(now + SECOND));
     let mut at = now + SECOND;
-    let valid = Answer {
+    let valid = Response {
         verdict: BatchStatus::Taken,
         node: NodeId(2),
         cluster: CLUSTER,
@@ -130,19 +130,19 @@ fn false_answers_acknowledge_nothing() {
         sequence: 0,
         missed: Vec::new(),
     };
-    for false_answer in [
-        Answer { sequence: 4_711, ..valid.clone() },
-        Answer { node: NodeId(3), ..valid.clone() },
-        Answer { verdict: BatchStatus::Stale, sequence: u64::MAX, ..valid.clone() },
-        Answer { verdict: BatchStatus::Stale, sequence: 0, ..valid.clone() },
-        Answer { verdict: BatchStatus::Rejected, ..valid.clone() },
-        Answer { incarnation: 8, missed: (0..=u16::MAX).collect(), ..valid },
+    for false_response in [
+        Response { sequence: 4_711, ..valid.clone() },
+        Response { node: NodeId(3), ..valid.clone() },
+        Response { verdict: BatchStatus::Stale, sequence: u64::MAX, ..valid.clone() },
+        Response { verdict: BatchStatus::Stale, sequence: 0, ..valid.clone() },
+        Response { verdict: BatchStatus::Rejected, ..valid.clone() },
+        Response { incarnation: 8, missed: (0..=u16::MAX).collect(), ..valid },
     ] {
         at += 10 * SECOND;
         machine.handle_tick(flows, Time::from_nanos(at));
         let batches = machine.poll_batches(flows, names, Time::from_nanos(at));
         assert_eq!(batches.len(), 1);
-        machine.handle_answer(NodeId(2), batches[0].sequence, Some(false_answer), Time::from_nanos(at));
+        machine.handle_response(NodeId(2), batches[0].sequence, Some(false_response), Time::from_nanos(at));
         assert_eq!(machine.counters(Time::from_nanos(at))[&NodeId(2)].acknowledged, 0);
     }
 }

@@ -23,7 +23,7 @@ use crate::flow_sync::receiver::FlowReceiver;
 use crate::flow_sync::replicated_flows::ReplicatedFlows;
 use crate::flow_sync::sender::{FlowSender, Outgoing, SendLimits};
 use crate::flow_sync::store::Flows;
-use crate::flow_sync::wire::Answer;
+use crate::flow_sync::wire::Response;
 
 pub(super) const MILLISECOND: u64 = 1_000_000;
 pub(super) const SECOND: u64 = 1_000 * MILLISECOND;
@@ -108,7 +108,7 @@ pub(super) struct Node {
     alive: bool,
     deaf: bool,
     damage: bool,
-    lose_answer: bool,
+    lose_response: bool,
 }
 
 impl Node {
@@ -130,7 +130,7 @@ impl Node {
             alive: true,
             deaf: false,
             damage: false,
-            lose_answer: false,
+            lose_response: false,
         }
     }
 
@@ -158,7 +158,7 @@ pub(super) fn key(port: u16) -> FlowKey {
 /// A message in the network: a batch or the response to one.
 enum Message {
     Batch { from: NodeId, batch: Outgoing },
-    Answer { from: NodeId, to: NodeId, sequence: u64, answer: Option<Answer> },
+    Response { from: NodeId, to: NodeId, sequence: u64, response: Option<Response> },
 }
 
 pub(super) struct World {
@@ -239,8 +239,8 @@ impl World {
         for (_, message) in due {
             match message {
                 Message::Batch { from, batch } => self.deliver_batch(from, batch),
-                Message::Answer { from, to, sequence, answer } => {
-                    self.node_mut(to).machine.handle_answer(from, sequence, answer, Time::from_nanos(now));
+                Message::Response { from, to, sequence, response } => {
+                    self.node_mut(to).machine.handle_response(from, sequence, response, Time::from_nanos(now));
                 }
             }
         }
@@ -249,17 +249,17 @@ impl World {
     fn deliver_batch(&mut self, from: NodeId, batch: Outgoing) {
         let (now, sequence, connected) = (self.now, batch.sequence, self.connected(from, batch.to));
         let node = self.node_mut(batch.to);
-        let answer = if connected && !node.deaf {
+        let response = if connected && !node.deaf {
             let outcome =
                 node.receiver.handle_batch(from, &batch.bytes, &node.flows, &node.names, Time::from_nanos(now));
             outcome.decided.iter().for_each(|decided| node.machine.handle_decided(*decided, Time::from_nanos(now)));
-            let answer = Answer::read(&outcome.answer, CLUSTER).expect("a valid answer");
-            Some(answer).filter(|_| !std::mem::take(&mut node.lose_answer))
+            let response = Response::read(&outcome.response, CLUSTER).expect("a valid answer");
+            Some(response).filter(|_| !std::mem::take(&mut node.lose_response))
         } else {
             None
         };
-        let at = now + if answer.is_some() { DELAY } else { TIMEOUT };
-        self.messages.push((at, Message::Answer { from: batch.to, to: from, sequence, answer }));
+        let at = now + if response.is_some() { DELAY } else { TIMEOUT };
+        self.messages.push((at, Message::Response { from: batch.to, to: from, sequence, response }));
     }
 
     /// Records an assured flow on a node.
@@ -332,8 +332,8 @@ impl World {
     }
 
     /// Loses the node's next response.
-    pub(super) fn lose_answer(&mut self, id: NodeId) {
-        self.node_mut(id).lose_answer = true;
+    pub(super) fn lose_response(&mut self, id: NodeId) {
+        self.node_mut(id).lose_response = true;
     }
 
     /// Starts a new agent. With `everything`, the node has also lost its flow table.
@@ -354,8 +354,8 @@ impl World {
     }
 
     /// Nodes outside the ranks now get extra replicas.
-    pub(super) fn give_spares(&mut self) {
-        self.view.spare_services = self.nodes.keys().map(|id| 100 + u16::from(id.0)).collect();
+    pub(super) fn give_extra_replicas(&mut self) {
+        self.view.extra_replica_services = self.nodes.keys().map(|id| 100 + u16::from(id.0)).collect();
         self.set_view();
     }
 

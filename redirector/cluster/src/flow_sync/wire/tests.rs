@@ -115,7 +115,7 @@ proptest! {
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
     ) {
         prop_assert!(Batch::read(&start, CLUSTER).is_err());
-        prop_assert!(Answer::read(&start, CLUSTER).is_err());
+        prop_assert!(Response::read(&start, CLUSTER).is_err());
         let changed = with_new_checksum(encode_batch(header, &flows), |bytes| {
             for (at, value) in changes {
                 let at = at.index(bytes.len());
@@ -133,7 +133,7 @@ proptest! {
     }
 
     #[test]
-    fn answer_survives_encoding_and_changes_are_detected(
+    fn response_survives_encoding_and_changes_are_detected(
         verdict in prop::sample::select(vec![BatchStatus::Taken, BatchStatus::Damaged, BatchStatus::Stale, BatchStatus::Rejected]),
         numbers: (u64, u64),
         missed in prop::collection::vec(any::<u16>(), 0..30),
@@ -141,13 +141,13 @@ proptest! {
         flip in 1..=255u8,
     ) {
         let (incarnation, sequence) = numbers;
-        let answer = Answer { verdict, node: NodeId(3), cluster: CLUSTER, incarnation, sequence, missed };
-        let mut bytes = answer.write();
-        prop_assert_eq!(Answer::read(&bytes, CLUSTER), Ok(answer));
-        prop_assert_eq!(Answer::read(&bytes, CLUSTER + 1), Err(FOREIGN));
+        let response = Response { verdict, node: NodeId(3), cluster: CLUSTER, incarnation, sequence, missed };
+        let mut bytes = response.write();
+        prop_assert_eq!(Response::read(&bytes, CLUSTER), Ok(response));
+        prop_assert_eq!(Response::read(&bytes, CLUSTER + 1), Err(FOREIGN));
         let at = at.index(bytes.len());
         bytes[at] ^= flip;
-        prop_assert_eq!(Answer::read(&bytes, CLUSTER), Err(DAMAGED));
+        prop_assert_eq!(Response::read(&bytes, CLUSTER), Err(DAMAGED));
     }
 }
 
@@ -199,7 +199,7 @@ fn other_versions_clusters_and_invalid_fields_are_rejected() {
     let bytes = encode_batch(HEAD, &[sample_flow()]);
     assert_eq!(Batch::read(&bytes, 8), Err(FOREIGN));
     let newer = BatchError::Frame(FrameError::Newer { found: 2, known: 1 });
-    for (at, value, rejected) in [(0, Kind::FlowsAnswer as u8, FOREIGN), (1, 2, newer), (20, 2, FOREIGN)] {
+    for (at, value, rejected) in [(0, Kind::FlowsResponse as u8, FOREIGN), (1, 2, newer), (20, 2, FOREIGN)] {
         let changed = with_new_checksum(bytes.clone(), |bytes| bytes[at] = value);
         assert_eq!(Batch::read(&changed, CLUSTER), Err(rejected), "{value} at {at}");
     }

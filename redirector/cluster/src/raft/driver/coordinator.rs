@@ -26,7 +26,7 @@ pub enum Effect<A> {
         to: NodeId,
         bytes: Vec<u8>,
     },
-    Answer(A, Result<CommitResult, ProposeError>),
+    Response(A, Result<CommitResult, ProposeError>),
     LogEvent(Event),
     /// Publish state and status, since they may have changed.
     Publish,
@@ -242,18 +242,18 @@ impl<D: Disk, A> Coordinator<D, A> {
             match action {
                 Action::Send { to, bytes } => self.outputs.push_back(Effect::Send { to, bytes }),
                 Action::Applied { index, outcome, .. } => tracing::debug!(%index, ?outcome, "committed"),
-                Action::Done { proposal, result } => self.answer(proposal, result),
+                Action::Done { proposal, result } => self.respond(proposal, result),
                 Action::StateChanged => {}
                 Action::Event(event) => self.outputs.push_back(Effect::LogEvent(event)),
             }
         }
     }
 
-    fn answer(&mut self, proposal: ProposalId, answer: Result<CommitResult, ProposeError>) {
+    fn respond(&mut self, proposal: ProposalId, response: Result<CommitResult, ProposeError>) {
         match self.waiting.remove(&proposal) {
-            Some(Waiting::Proposer(proposer)) => self.outputs.push_back(Effect::Answer(proposer, answer)),
+            Some(Waiting::Proposer(proposer)) => self.outputs.push_back(Effect::Response(proposer, response)),
             Some(Waiting::Planner(concern)) => {
-                if let Err(error) = answer {
+                if let Err(error) = response {
                     tracing::debug!(?concern, %error, "planned step failed");
                 }
                 self.planner.finished(concern);

@@ -55,7 +55,7 @@ const QUEUE_LENGTH: usize = 1024;
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long the leader may take to respond to a proposal.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long peers may take to report whether they are members of a cluster.
 const HELLO_TIMEOUT: Duration = Duration::from_millis(300);
@@ -184,7 +184,7 @@ async fn propose_for(handle: Handle, from: NodeId, role: PeerRole, payload: Vec<
         Err(error) => return tracing::warn!(from = name(from), %error, "cannot decode a forwarded proposal"),
     };
     // The requester may have gone.
-    let _ = reply.send(codec::seal(Kind::Answer, cluster, &result));
+    let _ = reply.send(codec::seal(Kind::Response, cluster, &result));
 }
 
 impl Handle {
@@ -220,16 +220,16 @@ impl Handle {
     pub async fn propose(&self, command: Command) -> Result<CommitResult, ProposeError> {
         let until = Time::now() + LEADER_TIMEOUT;
         loop {
-            let mut answer = self.propose_here(command.clone()).await;
-            if let Err(ProposeError::NotTaken(ProposalError::NotLeader(leader))) = answer {
-                answer = self.propose_at(leader, &command).await;
+            let mut response = self.propose_here(command.clone()).await;
+            if let Err(ProposeError::NotTaken(ProposalError::NotLeader(leader))) = response {
+                response = self.propose_at(leader, &command).await;
             }
-            let why = match answer {
+            let why = match response {
                 Err(ProposeError::NotTaken(why)) if why.may_pass() && Time::now() < until => why,
                 Err(ProposeError::NotTaken(ProposalError::NotLeader(_))) => {
                     return Err(ProposeError::NotTaken(ProposalError::NoQuorum));
                 }
-                answer => return answer,
+                response => return response,
             };
             tracing::debug!(%why, "proposal failed, retrying");
             sleep(RETRY).await;
@@ -238,8 +238,8 @@ impl Handle {
 
     /// Proposes a change if this node leads.
     pub(crate) async fn propose_here(&self, command: Command) -> Result<CommitResult, ProposeError> {
-        let (answer, answered) = oneshot::channel();
-        match self.calls.try_send(Box::new(move |thread| thread.coordinator.propose(&command, answer))) {
+        let (response, answered) = oneshot::channel();
+        match self.calls.try_send(Box::new(move |thread| thread.coordinator.propose(&command, response))) {
             Ok(()) => answered.await.unwrap_or(Err(ProposeError::Unknown)),
             Err(TrySendError::Full(_)) => Err(ProposeError::NotTaken(ProposalError::Busy)),
             Err(TrySendError::Disconnected(_)) => Err(ProposeError::Ended),
@@ -252,12 +252,14 @@ impl Handle {
             return Err(ProposeError::NotTaken(ProposalError::NotLeader(leader)));
         };
         let ask = codec::seal(Kind::Ask, self.cluster.into(), command);
-        match transport.request(leader, Channel::Consensus, ask, ANSWER_TIMEOUT).await {
-            Ok(answer) => codec::open(Kind::Answer, self.cluster.into(), &answer).unwrap_or(Err(ProposeError::Unknown)),
+        match transport.request(leader, Channel::Consensus, ask, RESPONSE_TIMEOUT).await {
+            Ok(response) => {
+                codec::open(Kind::Response, self.cluster.into(), &response).unwrap_or(Err(ProposeError::Unknown))
+            }
             Err(Away(_) | Busy(_) | Unknown(_)) => Err(ProposeError::NotTaken(ProposalError::NotLeader(leader))),
             Err(Oversized(_)) => Err(ProposeError::NotTaken(ProposalError::TooLong)),
             Err(error) => {
-                tracing::warn!(leader = name(leader), %error, "leader did not answer a proposal");
+                tracing::warn!(leader = name(leader), %error, "leader did not respond to a proposal");
                 Err(ProposeError::Unknown)
             }
         }
@@ -273,12 +275,12 @@ impl Handle {
         &self,
         call: impl FnOnce(&mut RaftNode<BreakerDisk<File>>) -> T + Send + 'static,
     ) -> io::Result<T> {
-        let (answer, answered) = oneshot::channel();
+        let (response, answered) = oneshot::channel();
         self.call(|thread| {
             let result = thread.coordinator.with_node(call);
             thread.act();
             // The caller may have gone.
-            let _ = answer.send(result);
+            let _ = response.send(result);
         });
         answered.await.map_err(|_| io::Error::other("consensus is not running on this node"))
     }
@@ -367,8 +369,8 @@ impl Handle {
 
     /// Stops the consensus thread and closes the log.
     pub async fn end(&self) {
-        let (answer, ended) = oneshot::channel();
-        self.call(|thread| thread.ended = Some(answer));
+        let (response, ended) = oneshot::channel();
+        self.call(|thread| thread.ended = Some(response));
         // Fails if the thread has stopped already.
         let _ = ended.await;
     }

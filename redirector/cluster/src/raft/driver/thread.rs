@@ -21,10 +21,10 @@ const MAX_CATCH_UP: u32 = 5;
 
 pub(super) type Call = Box<dyn FnOnce(&mut Thread) + Send>;
 
-pub(super) type Answer = oneshot::Sender<Result<CommitResult, ProposeError>>;
+pub(super) type Responder = oneshot::Sender<Result<CommitResult, ProposeError>>;
 
 pub(super) struct Thread {
-    pub(super) coordinator: Coordinator<BreakerDisk<File>, Answer>,
+    pub(super) coordinator: Coordinator<BreakerDisk<File>, Responder>,
     pub(super) transport: Option<Transport>,
     pub(super) state: watch::Sender<Arc<ClusterState>>,
     pub(super) overview: watch::Sender<ConsensusOverview>,
@@ -38,7 +38,7 @@ pub(super) struct Thread {
 impl Thread {
     /// Runs until [`Self::ended`] is set, or until all handles are dropped.
     pub(super) fn run(mut self, calls: &Receiver<Call>, waker: &ThreadWaker) {
-        waker.answer();
+        waker.register();
         let (mut next_tick, mut next_round) = (Time::now() + TICK, Time::now());
         self.act();
         loop {
@@ -79,9 +79,9 @@ impl Thread {
                         transport.send(to, Channel::Consensus, bytes);
                     }
                 }
-                Effect::Answer(waiting, answer) => {
+                Effect::Response(waiting, response) => {
                     // The proposer may have gone.
-                    let _ = waiting.send(answer);
+                    let _ = waiting.send(response);
                 }
                 Effect::LogEvent(event) => {
                     match &event {

@@ -182,8 +182,8 @@ mod tests {
         let (minute, call_timeout) = (Duration::from_secs(60), Duration::from_millis(50));
         let policy = Policy { failures: 3, window: minute, timeout: Duration::ZERO, call_timeout };
         let breaker = Arc::new(Breaker::new("disk", policy));
-        let (answer, answers) = channel();
-        let mut disk = BreakerDisk::new(Stalling(answers), breaker.clone(), true);
+        let (response, responses) = channel();
+        let mut disk = BreakerDisk::new(Stalling(responses), breaker.clone(), true);
         let writer = thread::spawn(move || {
             let stalled = disk.write(&Batch::default());
             (disk, stalled)
@@ -192,11 +192,11 @@ mod tests {
         let status = breaker.status().counters;
         assert_eq!((status.failed, status.last_failure.as_deref()), (3, Some("a call has not come back within 50ms")));
         assert!(!writer.is_finished());
-        answer.send(()).unwrap();
+        response.send(()).unwrap();
         let (mut disk, stalled) = writer.join().unwrap();
         assert!(stalled.is_ok(), "the delayed write succeeds");
         wait_until("the breaker does not close", || {
-            answer.send(()).unwrap();
+            response.send(()).unwrap();
             disk.write(&Batch::default()).is_ok() && breaker.state() == BreakerState::Closed
         });
     }

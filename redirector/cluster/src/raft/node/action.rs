@@ -72,7 +72,7 @@ pub enum ProposeError {
     Rejected(CommandError),
     #[error("nothing was changed: {0}")]
     NotTaken(ProposalError),
-    #[error("result unknown: the leader did not answer. It is safe to try again")]
+    #[error("result unknown: the leader did not respond. It is safe to try again")]
     Unknown,
     #[error("nothing was changed: consensus is not running on this node")]
     Ended,
@@ -85,7 +85,7 @@ pub enum ProposalError {
     #[error("{} is the leader", name(*.0))]
     NotLeader(NodeId),
     #[error(
-        "no majority of the voters is reachable: changes are possible again when more nodes are back. If they are lost for \
+        "no quorum: changes are possible again when more nodes are back. If they are lost for \
          good, see `redirector unsafe-recover --help`"
     )]
     NoQuorum,
@@ -205,23 +205,23 @@ pub enum RecoverError {
     #[error("this node is not in a cluster: `redirector init` creates one, `redirector restore` does so from a backup")]
     NotBegun,
     #[error(
-        "nothing was changed: a majority of the voters answers ({}), so no recovery is needed; `redirector leave` \
+        "nothing was changed: a quorum of the voters responds ({}), so no recovery is needed; `redirector leave` \
          removes a node",
         list(.0)
     )]
-    Majority(Vec<NodeId>),
+    HasQuorum(Vec<NodeId>),
     #[error(
-        "nothing was changed: {} is to be removed but still answers: stop its agent for good, or do not name it",
+        "nothing was changed: {} is to be removed but still responds: stop its agent for good, or do not name it",
         name(*.0)
     )]
-    Answers(NodeId),
+    Reachable(NodeId),
     #[error(
-        "nothing was changed: {} is a member, does not answer and is not to be removed: bring it back, or add \
+        "nothing was changed: {} is a member, does not respond and is not to be removed: bring it back, or add \
          `--remove {}` if it is lost",
         name(*.0),
         .0
     )]
-    Silent(NodeId),
+    Unreachable(NodeId),
     #[error("nothing was changed: {} has a longer log, which may hold more changes: recover on that node", name(*.0))]
     Ahead(NodeId),
     #[error("nothing was changed: {} has the same log, and only one node may recover: run the command there", name(*.0))]

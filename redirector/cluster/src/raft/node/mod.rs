@@ -253,11 +253,11 @@ impl<D: Disk> RaftNode<D> {
             (Body::Fetch { entries, snapshot }, Phase::Running(running)) => {
                 let commit = running.raft().raft_log.committed;
                 let now = || running.snapshot(&self.own.state);
-                let body = repair::answer(running.log(), commit, &entries, snapshot, now);
+                let body = repair::respond(running.log(), commit, &entries, snapshot, now);
                 self.own.send(from, running.log().identity.disk, body);
             }
             (Body::Fetch { entries, snapshot }, Phase::Repairing(repair)) => {
-                let (disk, body) = repair.answer(&entries, snapshot);
+                let (disk, body) = repair.respond(&entries, snapshot);
                 self.own.send(from, disk, body);
             }
             (Body::Fetched { snapshot: Some(snapshot), .. }, Phase::Running(running))

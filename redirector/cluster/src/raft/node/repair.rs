@@ -14,7 +14,7 @@ use crate::raft::message::{Body, Entry, Snapshot};
 const MAX_ENTRIES: usize = 256;
 
 /// Maximum bytes of entries per response. With a snapshot they still fit into a message.
-const MAX_ANSWER_BYTES: usize = 8 << 20;
+const MAX_RESPONSE_BYTES: usize = 8 << 20;
 
 /// After this many useless responses a peer counts as having none of the damaged records. If that is true for more than
 /// half of the peers, the repair fails.
@@ -23,7 +23,7 @@ const MAX_USELESS: u32 = 8;
 pub(super) struct Repair<D> {
     pub(super) log: Log<D>,
     pub(super) damage: Damage,
-    useless_answers: BTreeMap<NodeId, u32>,
+    useless_responses: BTreeMap<NodeId, u32>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub(super) enum Done {
 
 impl<D: Disk> Repair<D> {
     pub(super) fn new(log: Log<D>, damage: Damage) -> Self {
-        Self { log, damage, useless_answers: BTreeMap::new() }
+        Self { log, damage, useless_responses: BTreeMap::new() }
     }
 
     pub(super) fn tick(&self, own: &mut NodeCommon) {
@@ -74,16 +74,16 @@ impl<D: Disk> Repair<D> {
             return Done::Whole;
         }
         if self.damage == before {
-            *self.useless_answers.entry(from).or_default() += 1;
+            *self.useless_responses.entry(from).or_default() += 1;
         }
-        let without = self.useless_answers.values().filter(|&&count| count >= MAX_USELESS).count();
+        let without = self.useless_responses.values().filter(|&&count| count >= MAX_USELESS).count();
         if without * 2 > own.peers().len() { Done::GaveUp } else { Done::NotYet }
     }
 
     /// Responds to a peer's request. Records that are damaged there may be intact here.
-    pub(super) fn answer(&self, wanted: &[u64], snapshot: Option<u64>) -> (u128, Body) {
+    pub(super) fn respond(&self, wanted: &[u64], snapshot: Option<u64>) -> (u128, Body) {
         let kept = || self.log.snapshot().map(|(snapshot, _)| snapshot.clone());
-        (self.log.identity.disk, answer(&self.log, self.log.commit(), wanted, snapshot, kept))
+        (self.log.identity.disk, respond(&self.log, self.log.commit(), wanted, snapshot, kept))
     }
 
     /// Returns whether a snapshot replaces damaged records.
@@ -113,7 +113,7 @@ impl<D: Disk> Repair<D> {
 }
 
 /// Responds to a peer's request for records. `now` creates a snapshot of the present state.
-pub(super) fn answer<D: Disk>(
+pub(super) fn respond<D: Disk>(
     log: &Log<D>,
     commit: u64,
     wanted: &[u64],
@@ -123,7 +123,7 @@ pub(super) fn answer<D: Disk>(
     let mut bytes = 0;
     let fits = |entry: &&raft::eraftpb::Entry| {
         bytes += entry.data.len() + entry.context.len();
-        bytes <= MAX_ANSWER_BYTES
+        bytes <= MAX_RESPONSE_BYTES
     };
     let entries = wanted.iter().take(MAX_ENTRIES).filter_map(|&index| log.entry(index)).take_while(fits);
     let entries: Vec<Entry> = entries.map(Entry::from).collect();

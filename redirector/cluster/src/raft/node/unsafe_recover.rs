@@ -90,14 +90,14 @@ impl<D: Disk> RaftNode<D> {
         let voters: Vec<NodeId> = state.voters().collect();
         let reachable: Vec<NodeId> = voters.iter().copied().filter(|id| *id == me || is_fresh(id)).collect();
         if reachable.len() * 2 > voters.len() {
-            return Err(RecoverError::Majority(reachable));
+            return Err(RecoverError::HasQuorum(reachable));
         }
         if let Some(&id) = lost.iter().find(|id| is_fresh(id)) {
-            return Err(RecoverError::Answers(id));
+            return Err(RecoverError::Reachable(id));
         }
         let others = || state.members.keys().copied().filter(|id| *id != me && !lost.contains(id));
         if let Some(id) = others().find(|id| !is_fresh(id)) {
-            return Err(RecoverError::Silent(id));
+            return Err(RecoverError::Unreachable(id));
         }
         let own = running.end_of_log();
         if let Some(id) = others().find(|id| self.own.surveyed[id].0 > own) {

@@ -61,25 +61,25 @@ fn three_nodes_commit_the_same_state() {
 }
 
 #[test]
-fn proposal_without_majority_fails() {
+fn proposal_without_quorum_fails() {
     let mut net = Net::of(3, 4);
     let leader = net.leader();
-    net.cut_off(&[leader]);
+    net.isolate(&[leader]);
     net.run(100);
     assert_eq!(net.propose(leader, &text("minority")), Some(ProposalResult::Rejected(ProposalError::NoQuorum)));
     assert!(!net.machines[&leader].status().is_redundant);
-    let index = net.commit(&text("majority"));
+    let index = net.commit(&text("quorum"));
     net.heal();
     net.until_agreed();
     assert!(net.state(leader).index >= index);
-    assert_eq!(&*net.state(leader).config.content.text, "majority");
+    assert_eq!(&*net.state(leader).config.content.text, "quorum");
 }
 
 #[test]
 fn proposal_during_partition_is_never_reported_committed() {
     let mut net = Net::of(3, 5);
     let leader = net.leader();
-    net.cut_off(&[leader]);
+    net.isolate(&[leader]);
     let result = net.propose(leader, &text("lost"));
     assert!(matches!(result, Some(ProposalResult::Unknown | ProposalResult::Rejected(_))), "{result:?}");
     net.commit(&text("kept"));
@@ -215,7 +215,7 @@ fn node_with_full_disk_does_not_vote_until_disk_has_space() {
 #[test]
 fn node_far_behind_catches_up_by_snapshot() {
     let mut net = Net::of(3, 10);
-    net.cut_off(&[NodeId(3)]);
+    net.isolate(&[NodeId(3)]);
     for round in 0..400 {
         net.commit(&text(&round.to_string()));
     }
@@ -355,7 +355,7 @@ fn check_acknowledged_changes(mut net: Net, faults: Vec<Fault>) -> Result<(), Te
     let mut acknowledged = LogIndex::NONE;
     for (number, fault) in faults.into_iter().enumerate() {
         match fault {
-            Fault::Partition(ids) => net.cut_off(&ids),
+            Fault::Partition(ids) => net.isolate(&ids),
             Fault::OneWay(from, to) => drop(net.cut.insert((from, to))),
             Fault::Loss(loss) => net.loss = loss,
             Fault::Kill(id) => {
@@ -458,7 +458,7 @@ fn second_cluster_is_rejected_or_reported() {
 
     let mut net = Net::empty(3, 23);
     net.is_divided = true;
-    net.cut_off(&[NodeId(2)]);
+    net.isolate(&[NodeId(2)]);
     for id in [1, 2].map(NodeId) {
         net.machines.get_mut(&id).unwrap().bootstrap(|disk| genesis(id, disk)).unwrap();
     }

@@ -163,7 +163,7 @@ async fn three_nodes_survive_loss_and_return_of_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn witness_gives_majority_and_lost_majority_is_recovered() {
+async fn witness_gives_quorum_and_lost_quorum_is_recovered() {
     let mut cluster = Cluster::of(3, Some(NodeId(3))).await;
     let is_whole = |handle: &Handle| {
         let state = handle.state().borrow().clone();
@@ -192,11 +192,11 @@ async fn witness_gives_majority_and_lost_majority_is_recovered() {
     assert_eq!((done.durable_on, done.of), (2, 3));
     // On a busy host the witness may respond late and count as unreachable, so try again.
     let rejected = timeout(TIMEOUT, async {
-        while !matches!(handle(&cluster).recover([NodeId(2)].into(), false).await, Err(RecoverError::Majority(ids)) if ids == [1, 3].map(NodeId))
+        while !matches!(handle(&cluster).recover([NodeId(2)].into(), false).await, Err(RecoverError::HasQuorum(ids)) if ids == [1, 3].map(NodeId))
         {
         }
     });
-    assert!(rejected.await.is_ok(), "recovery is not refused although a majority answers");
+    assert!(rejected.await.is_ok(), "recovery is not refused although a quorum answers");
 
     cluster.end(NodeId(3)).await;
     let (handle, _) = &cluster.nodes[&NodeId(1)];

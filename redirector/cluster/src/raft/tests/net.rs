@@ -148,7 +148,7 @@ impl Net {
     }
 
     /// Separates these nodes from all others, in both directions.
-    pub(super) fn cut_off(&mut self, ids: &[NodeId]) {
+    pub(super) fn isolate(&mut self, ids: &[NodeId]) {
         for one in NodeId::up_to(self.nodes) {
             for other in NodeId::up_to(self.nodes) {
                 if ids.contains(&one) != ids.contains(&other) {

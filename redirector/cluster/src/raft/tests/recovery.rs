@@ -40,7 +40,7 @@ fn only_the_first_of_two_nodes_with_the_same_log_recovers() {
 }
 
 #[test]
-fn recovered_cluster_accepts_changes_and_old_majority_rejoins() {
+fn recovered_cluster_accepts_changes_and_old_quorum_rejoins() {
     let mut net = Net::of(3, 71);
     net.commit(&text("kept"));
     net.until_agreed();
@@ -93,7 +93,7 @@ fn recovered_cluster_accepts_changes_and_old_majority_rejoins() {
 }
 
 #[test]
-fn recovery_keeps_changes_acknowledged_by_lost_majority() {
+fn recovery_keeps_changes_acknowledged_by_lost_quorum() {
     let mut net = Net::of(3, 72);
     let leader = net.leader();
     let left = NodeId::up_to(3).find(|id| *id != leader).unwrap();
@@ -135,10 +135,10 @@ fn other_survivors_keep_their_slots_and_rejoin_raft() {
 }
 
 #[test]
-fn recovery_needs_exactly_the_silent_members() {
+fn recovery_needs_exactly_the_unreachable_members() {
     let mut net = Net::of(3, 74);
     let majority = recover(&mut net, NodeId(1), &[NodeId(2)]);
-    assert!(matches!(&majority, Err(RecoverError::Majority(reachable)) if reachable.len() == 3), "{majority:?}");
+    assert!(matches!(&majority, Err(RecoverError::HasQuorum(reachable)) if reachable.len() == 3), "{majority:?}");
     net.until_agreed();
 
     let mut net = Net::of(5, 75);
@@ -149,8 +149,8 @@ fn recovery_needs_exactly_the_silent_members() {
     net.run(200);
     let before = net.state(NodeId(1)).clone();
     for (lost, expected) in [
-        (&[2u8, 3, 4, 5][..], "n2 is to be removed but still answers"),
-        (&[4, 5], "n3 is a member, does not answer"),
+        (&[2u8, 3, 4, 5][..], "n2 is to be removed but still responds"),
+        (&[4, 5], "n3 is a member, does not respond"),
         (&[1, 3, 4, 5], "n1 is this node"),
         (&[3, 4, 5, 9], "n9 is not a member"),
     ] {
@@ -245,7 +245,7 @@ fn witness_votes_and_owns_nothing() {
             break;
         }
         let leader = net.leader();
-        net.cut_off(&[leader]);
+        net.isolate(&[leader]);
         net.run(200);
         net.heal();
         net.until_agreed();

@@ -94,7 +94,7 @@ fn removed_voter_is_replaced() {
 }
 
 #[test]
-fn learner_notices_that_there_is_no_majority() {
+fn learner_notices_that_there_is_no_quorum() {
     let mut net = Net::with_planners(9, 106);
     assert!(net.machines[&NodeId(9)].status().has_quorum);
     kill_voters(&mut net, 4);

@@ -34,7 +34,7 @@ pub type Routes = BTreeMap<Destination, Option<KernelRoute>>;
 
 /// A path has no usable route, and never had one.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("backend {pool}/{backend} at {address} {obstacle}")]
+#[error("backend {pool}/{backend} at {address} {reason}")]
 pub struct RouteError {
     /// The name of the pool.
     pub pool: String,
@@ -43,12 +43,12 @@ pub struct RouteError {
     /// The far end of the path.
     pub address: IpAddr,
     /// What is wrong with the route.
-    pub obstacle: Obstacle,
+    pub reason: UnusableReason,
 }
 
 /// Why a route is not usable.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Obstacle {
+pub enum UnusableReason {
     /// The kernel has none. It may come later, such as by BGP.
     #[error("has no route: add one, or set `next_hop` on its path")]
     NoRoute,
@@ -133,9 +133,9 @@ impl<'a> HostNetwork<'a> {
                             Arc::make_mut(&mut config.to_mut().pools[pool_index]).backends[index].paths[rank] =
                                 complete;
                         }
-                        Err(obstacle) => {
+                        Err(reason) => {
                             let (pool, backend) = (pool.name.clone(), backend.name.clone());
-                            errors.push(RouteError { pool, backend, address: path.remote, obstacle });
+                            errors.push(RouteError { pool, backend, address: path.remote, reason });
                         }
                     }
                 }
@@ -152,11 +152,11 @@ impl<'a> HostNetwork<'a> {
         routes: &Routes,
         entry: impl Fn() -> Option<&'r Path>,
         registry: &Registry,
-    ) -> Result<Option<PathConfig>, Obstacle> {
+    ) -> Result<Option<PathConfig>, UnusableReason> {
         let mut route = match follows_host(path) {
             true => self
                 .route(pool.mode, path, routes)
-                .or_else(|obstacle| self.last_route(pool.mode, path, entry(), registry).ok_or(obstacle))?,
+                .or_else(|reason| self.last_route(pool.mode, path, entry(), registry).ok_or(reason))?,
             false => {
                 let Some(interface) = self.configured(path.interface_on(self.config)) else { return Ok(None) };
                 Route { interface, next_hop: path.next_hop(), source: self.source_in_subnet(path) }
@@ -192,7 +192,7 @@ impl<'a> HostNetwork<'a> {
         (own.is_ipv6() == path.remote.is_ipv6() && has_address(interface, own)).then_some(own)
     }
 
-    fn route(&self, mode: Mode, path: &PathConfig, routes: &Routes) -> Result<Route<'a>, Obstacle> {
+    fn route(&self, mode: Mode, path: &PathConfig, routes: &Routes) -> Result<Route<'a>, UnusableReason> {
         let subnet = self.subnet(path);
         if let Some(next_hop) = path.next_hop {
             let interface = subnet.map_or(self.config.first_interface(), |subnet| subnet.interface);
@@ -201,13 +201,13 @@ impl<'a> HostNetwork<'a> {
         if let Some(&Subnet { interface, source, .. }) = subnet {
             return Ok(Route { interface, next_hop: path.remote, source });
         }
-        let route = routes.get(&self.destination(path)).copied().flatten().ok_or(Obstacle::NoRoute)?;
+        let route = routes.get(&self.destination(path)).copied().flatten().ok_or(UnusableReason::NoRoute)?;
         let interface = self.interfaces.iter().find(|interface| interface.index == route.interface);
-        let interface = interface.ok_or(Obstacle::NoRoute)?;
+        let interface = interface.ok_or(UnusableReason::NoRoute)?;
         let (member, interface) = (self.member_source(interface, path), interface.name.as_str());
         match route.gateway {
-            _ if self.configured(interface).is_none() => Err(Obstacle::OtherInterface(interface.to_owned())),
-            Some(router) if mode == Mode::L2 => Err(Obstacle::Router(router)),
+            _ if self.configured(interface).is_none() => Err(UnusableReason::OtherInterface(interface.to_owned())),
+            Some(router) if mode == Mode::L2 => Err(UnusableReason::Router(router)),
             gateway => {
                 let source =
                     member.or(route.source).filter(|source| !is_link_local(*source) && self.sources.contains(source));

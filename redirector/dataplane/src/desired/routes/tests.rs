@@ -68,13 +68,13 @@ fn fields_that_are_not_set_come_from_subnets_and_routes() {
 #[test]
 fn new_path_without_a_usable_route_is_named() {
     for (mode, route, expected) in [
-        ("l2", via(1, "10.0.0.254"), Some(Obstacle::Router(address("10.0.0.254")))),
+        ("l2", via(1, "10.0.0.254"), Some(UnusableReason::Router(address("10.0.0.254")))),
         ("l2", via(1, "on the segment"), None),
-        ("gue", via(3, "10.2.0.254"), Some(Obstacle::OtherInterface("eth2".to_owned()))),
-        ("gue", None, Some(Obstacle::NoRoute)),
+        ("gue", via(3, "10.2.0.254"), Some(UnusableReason::OtherInterface("eth2".to_owned()))),
+        ("gue", None, Some(UnusableReason::NoRoute)),
     ] {
         let (_, mut errors) = complete(&site(mode, FAR), route, &Registry::default());
-        assert_eq!(errors.pop().map(|error| error.obstacle), expected, "{mode} {route:?}");
+        assert_eq!(errors.pop().map(|error| error.reason), expected, "{mode} {route:?}");
     }
 }
 

@@ -15,7 +15,7 @@ use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::packet::{Address, Frame, Packet, Tuple};
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
 use redirector_ebpf::pipeline::{
-    PacketContext, admission, canary, detour, mark, nat, neighbour, path, redispatch, relay, transmit_packet,
+    PacketContext, admission, canary, headless, mark, nat, neighbour, path, redispatch, reroute, transmit_packet,
 };
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, WAYS};
@@ -25,8 +25,8 @@ use redirector_ebpf::tables::passive_check::SYN_RECORDS;
 use redirector_ebpf::tables::path::{RESOLVED, alive};
 use redirector_ebpf::tables::path_monitor::{PathMonitorConfig, PathMonitorRx, PathMonitorTx};
 use redirector_ebpf::tables::{
-    AliveNodes, BUDGETS, Backend, Bucket, ClosedService, DeniedKey, Diversion, ForwardedBy, FragmentKey, LocalNode,
-    MaglevEntry, NatKey, NatSource, NeighbourKey, Path, PathTcpStats, Pool, RateLimit, Route, SegmentId, Service,
+    AliveNodes, BUDGETS, Backend, Bucket, ClosedService, DeniedKey, ForwardedBy, FragmentKey, LocalNode, MaglevEntry,
+    NatKey, NatSource, NeighbourKey, Path, PathTcpStats, Pool, PoolOverride, RateLimit, Route, SegmentId, Service,
     ServiceCacheSet, ServiceKey, Slot, Tables, Vip, XdpInterface,
 };
 use redirector_policy::backend::{BackendId, ServiceId};
@@ -226,8 +226,8 @@ impl Tables for MemoryTables {
         services.is_some_and(|services| services.contains(&ServiceId(key.service)))
     }
 
-    fn diversion(&self, service: u16) -> Option<&Diversion> {
-        self.desired.overlay.diversions.get(&ServiceId(service))
+    fn pool_override(&self, service: u16) -> Option<&PoolOverride> {
+        self.desired.overlay.pool_overrides.get(&ServiceId(service))
     }
 
     fn pool(&self, id: u16) -> Option<&Pool> {
@@ -402,16 +402,16 @@ impl Subprograms for MemoryTables {
         redispatch::find_redispatch(self, context).word()
     }
 
-    fn find_relay_target(&self, context: &PacketContext) -> u32 {
-        relay::find_relay_target(self, context)
+    fn find_headless_target(&self, context: &PacketContext) -> u32 {
+        headless::find_headless_target(self, context)
     }
 
     fn find_pool(&self, context: &PacketContext) -> u16 {
         canary::find_pool(self, context)
     }
 
-    fn find_detour(&self, context: &PacketContext) -> u8 {
-        detour::find_detour(self, context)
+    fn find_reroute_target(&self, context: &PacketContext) -> u8 {
+        reroute::find_reroute_target(self, context)
     }
 
     fn reassign_flow(&self, context: &PacketContext, backend: u16) -> bool {

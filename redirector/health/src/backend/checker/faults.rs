@@ -8,7 +8,7 @@ use redirector_policy::backend::BackendId;
 
 use super::Paths;
 use super::path::Watch;
-use crate::backend::service_check::Symptom;
+use crate::backend::l4_check::Symptom;
 
 /// Most faulty paths that are looked at. The agent's loop does that, and a large site may lose all its paths at once.
 const FAULTY_MAX: usize = 1000;
@@ -25,7 +25,7 @@ pub struct FaultyPath {
     /// Whether it is out, and another path of the backend serves.
     pub is_replaced: bool,
     /// A VIP at which its end times out, although it responds at its own address.
-    pub silent_vip: Option<IpAddr>,
+    pub unreachable_vip: Option<IpAddr>,
     /// The VIPs for which its end answers ARP or ND.
     pub claimed_vips: Vec<IpAddr>,
     /// A UDP service, and the other address that its replies come from.
@@ -38,11 +38,13 @@ impl FaultyPath {
     fn add(&mut self, symptom: Symptom, services: &[(u16, CheckedService)], watch: &Watch) {
         let mut services = services.iter().map(|(_, service)| service);
         match symptom {
-            Symptom::SilentAt(vip) if services.clone().any(|service| service.vip == vip) => self.silent_vip = Some(vip),
-            Symptom::SilentAt(_) if watch.is_host_silent() => {
-                self.silent_vip = self.silent_vip.or(services.next().map(|service| service.vip));
+            Symptom::UnreachableAt(vip) if services.clone().any(|service| service.vip == vip) => {
+                self.unreachable_vip = Some(vip)
             }
-            Symptom::SilentAt(_) => {}
+            Symptom::UnreachableAt(_) if watch.is_host_unreachable() => {
+                self.unreachable_vip = self.unreachable_vip.or(services.next().map(|service| service.vip));
+            }
+            Symptom::UnreachableAt(_) => {}
             Symptom::Claims(vip) => {
                 // The settings for ARP are the same for all addresses of a host.
                 let is_claimed = |other: &IpAddr| *other == vip || vip.is_ipv4() && other.is_ipv4();
@@ -58,7 +60,7 @@ impl FaultyPath {
 
     fn is_faulty(&self) -> bool {
         self.failure.is_some()
-            || self.silent_vip.is_some()
+            || self.unreachable_vip.is_some()
             || !self.claimed_vips.is_empty()
             || self.wrong_source.is_some()
     }
@@ -67,7 +69,7 @@ impl FaultyPath {
 impl Paths {
     /// Returns the faulty paths. It takes no time if there are none.
     pub fn faulty(&self, desired: &DesiredTables) -> Vec<FaultyPath> {
-        let symptoms = self.service_checker.symptoms();
+        let symptoms = self.l4_checker.symptoms();
         let candidates = match symptoms.is_empty() {
             true => self.unsteady.clone(),
             false => self.paths.keys().copied().collect(),

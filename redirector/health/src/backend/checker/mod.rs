@@ -3,8 +3,8 @@
 
 pub mod faults;
 mod input;
+mod last_seen;
 mod path;
-mod sign_of_life;
 pub mod status;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -29,10 +29,10 @@ use redirector_policy::backend::path_state::{
 use redirector_policy::backend::{BackendId, ServiceId};
 use status::PathStatus;
 
+use super::l4_check::{L4Checker, ServiceResults};
 use super::passive::counters::{CheckedPaths, Flows};
 use super::passive::{TICK, counters};
 use super::probe::Prober;
-use super::service_check::{ServiceChecker, ServiceResults};
 use super::{monitor_ids, probe};
 use crate::heartbeat::{MonitorTarget, PathMonitorPlan, PathMonitorStats, REPLY_TIMEOUT_DIVISOR, REPLY_TIMEOUT_MIN};
 
@@ -54,7 +54,7 @@ pub struct Paths {
     /// How often a path became alive or was taken out, or a service closed or opened.
     changes: u64,
     prober: Prober,
-    service_checker: ServiceChecker,
+    l4_checker: L4Checker,
     breakers: Breakers,
     /// State of the BFD sessions, in the order of the configuration.
     sessions: Vec<CheckResult>,
@@ -91,7 +91,7 @@ impl Paths {
             down: Vec::new(),
             changes: 0,
             prober: Prober::new(directory),
-            service_checker: ServiceChecker::new(directory),
+            l4_checker: L4Checker::new(directory),
             breakers: breakers.clone(),
             sessions: Vec::new(),
             rules: PathMonitorConfig::default(),
@@ -124,7 +124,7 @@ impl Paths {
         let targets = desired.watched.iter().filter_map(|(&id, watched)| Some((id, watched.probe.clone()?)));
         let probed = self.prober.configure(targets.collect(), &self.breakers).context("probes")?;
         let services = desired.watched.iter().filter_map(|(&id, watched)| Some((id, watched.services.as_ref()?)));
-        let mut checked = self.service_checker.configure(services)?;
+        let mut checked = self.l4_checker.configure(services)?;
         for (_, watch) in self.paths.extract_if(.., |id, _| !desired.watched.contains_key(id)) {
             self.maps.set_tracked_path(watch.row, TrackedPath::default());
         }
@@ -251,7 +251,7 @@ impl Paths {
         watch.alive_epoch = self.maps.tracked_path(watch.row).alive_epoch;
         if watch.alive_epoch == 0 || latch.alive_epoch.load() == u64::from(watch.alive_epoch) {
             let answered = watch.monitor.is_some_and(|monitor| self.maps.heard(monitor).answered.load() != 0);
-            let why = PathFault::from_number(latch.why.load()).or(answered.then_some(PathFault::Silent));
+            let why = PathFault::from_number(latch.why.load()).or(answered.then_some(PathFault::Unreachable));
             watch.health.adopt_fallen(clock, &watch.rules, why);
         }
     }
@@ -318,9 +318,9 @@ impl Paths {
                 on: watch.alive_epoch != 0 && self.maps.latch(id).alive_epoch.load() != u64::from(watch.alive_epoch),
                 carrier: !self.down.contains(&watch.interface),
                 streak: watch.streak(&self.maps, time),
-                is_silent: watch.monitor.is_some_and(|monitor| self.maps.is_silent(monitor, time)),
+                is_timed_out: watch.monitor.is_some_and(|monitor| self.maps.is_timed_out(monitor, time)),
                 services: if has_better_path { CheckResult::Unhealthy } else { watch.services.result() },
-                is_host_silent: watch.is_host_silent(),
+                is_host_unreachable: watch.is_host_unreachable(),
                 probes: watch.probe_result(),
                 session: watch.session(&self.sessions),
                 flows: if watch.flows.is_ejected(clock, is_used) {
@@ -372,13 +372,13 @@ impl Paths {
         }
         for id in &active {
             if let Some(watch) = self.paths.get_mut(id) {
-                watch.flows.judge(&watch.name, &pools);
+                watch.flows.evaluate(&watch.name, &pools);
             }
         }
-        let is_fit = |path: u16| {
+        let is_eligible = |path: u16| {
             self.paths.get(&path).is_some_and(|watch| watch.health.admitted && watch.flows.complaint().is_none())
         };
-        let should_eject = |watch: &Watch| watch.health.admitted && watch.flows.should_eject(is_fit);
+        let should_eject = |watch: &Watch| watch.health.admitted && watch.flows.should_eject(is_eligible);
         let ejected: Vec<u16> =
             active.iter().copied().filter(|id| self.paths.get(id).is_some_and(should_eject)).collect();
         for id in &ejected {
@@ -387,9 +387,9 @@ impl Paths {
             }
         }
         self.has_news |= !ejected.is_empty();
-        let judged = active.iter().filter_map(|id| Some((*id, &self.paths.get(id)?.flows)));
-        let opened = judged.clone().map(|(_, flows)| flows.opened()).sum();
-        self.checked.put_back(judged);
+        let evaluated = active.iter().filter_map(|id| Some((*id, &self.paths.get(id)?.flows)));
+        let opened = evaluated.clone().map(|(_, flows)| flows.opened()).sum();
+        self.checked.put_back(evaluated);
         let sampling = if self.checked.is_empty() { 0 } else { counters::sampling_rate(self.rules.sampling, opened) };
         if sampling != self.rules.sampling {
             self.rules.sampling = sampling;
@@ -423,7 +423,8 @@ impl Paths {
                 results.verified.insert(id);
             }
         }
-        results.is_isolated = results.failed.values().any(|cause| *cause == DownCause::Silent) && !self.reach_any();
+        results.is_isolated =
+            results.failed.values().any(|cause| *cause == DownCause::Unreachable) && !self.reach_any();
         results
     }
 
@@ -437,7 +438,7 @@ impl Paths {
     fn reach_any(&self) -> bool {
         self.paths.values().any(|watch| match watch.health.state {
             PathState::Alive | PathState::Recovering => true,
-            PathState::Suspect => watch.down_cause() != DownCause::Silent,
+            PathState::Suspect => watch.down_cause() != DownCause::Unreachable,
             PathState::Unchecked => false,
         })
     }

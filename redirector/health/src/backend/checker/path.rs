@@ -12,9 +12,9 @@ use redirector_policy::backend::BackendId;
 use redirector_policy::backend::down_cause::{CheckFailure, DownCause};
 use redirector_policy::backend::path_state::{CheckResult, PathFault, PathState, PathStateMachine, RecoveryPolicy};
 
+use crate::backend::l4_check::ServiceResults;
 use crate::backend::passive::counters::Flows;
 use crate::backend::probe::ProbeResults;
-use crate::backend::service_check::ServiceResults;
 
 /// One path.
 pub(super) struct Watch {
@@ -52,15 +52,17 @@ pub(super) fn name(desired: &DesiredTables, backend: u16, interface: u8) -> Stri
 
 impl Watch {
     /// Returns whether all L4 checks of its host time out.
-    pub(super) fn is_host_silent(&self) -> bool {
+    pub(super) fn is_host_unreachable(&self) -> bool {
         match self.services.result() {
             CheckResult::Healthy => false,
-            CheckResult::Unhealthy => self.services.failure().is_some_and(|failure| failure.cause == DownCause::Silent),
+            CheckResult::Unhealthy => {
+                self.services.failure().is_some_and(|failure| failure.cause == DownCause::Unreachable)
+            }
             // After an agent restart, a host that was unreachable stays down until it responds to a check.
             CheckResult::Pending | CheckResult::Unknown => {
                 !self.services.is_empty()
                     && !self.services.has_failure()
-                    && self.health.is_out_for(PathFault::HostSilent)
+                    && self.health.is_out_for(PathFault::HostUnreachable)
             }
         }
     }
@@ -75,7 +77,7 @@ impl Watch {
     pub(super) fn down_cause(&self) -> DownCause {
         match self.health.state {
             // It responds, and only waits for the end of its hold-down.
-            PathState::Recovering => DownCause::Unwell,
+            PathState::Recovering => DownCause::Unhealthy,
             _ => DownCause::of_path(self.health.why, self.failure().as_ref(), self.is_usable()),
         }
     }
@@ -96,7 +98,7 @@ impl Watch {
     /// Returns how many heartbeats in a row were answered. A path that has timed out stays out until some are.
     pub(super) fn streak(&self, maps: &PathMaps, time: u64) -> Option<u32> {
         let streak = maps.streak(self.monitor?, time);
-        streak.or_else(|| self.health.is_out_for(PathFault::Silent).then_some(0))
+        streak.or_else(|| self.health.is_out_for(PathFault::Unreachable).then_some(0))
     }
 
     /// Returns the results of the L4 checks and of the probe.
@@ -132,7 +134,7 @@ impl Watch {
     pub(super) fn failure(&self) -> Option<CheckFailure> {
         match self.health.why? {
             PathFault::ProbesFail => self.probed.as_ref()?.failure(),
-            PathFault::ServiceFails | PathFault::HostSilent => self.services.failure(),
+            PathFault::ServiceFails | PathFault::HostUnreachable => self.services.failure(),
             _ => None,
         }
     }

@@ -90,10 +90,10 @@ impl Flows {
         self.signals.complaint()
     }
 
-    /// Returns whether to eject the path: it is faulty, the configuration says so, and another path of its backend is `fit`.
-    pub(crate) fn should_eject(&self, fit: impl Fn(u16) -> bool) -> bool {
+    /// Returns whether to eject the path: it is faulty, the configuration says so, and another path of its backend is `is_eligible`.
+    pub(crate) fn should_eject(&self, is_eligible: impl Fn(u16) -> bool) -> bool {
         let is_bad = self.passive == PassiveCheckMode::Eject && self.signals.complaint().is_some();
-        is_bad && self.others.iter().any(|other| fit(*other))
+        is_bad && self.others.iter().any(|other| is_eligible(*other))
     }
 
     /// Takes the path out until its next trial.
@@ -109,9 +109,9 @@ impl Flows {
     }
 
     /// Evaluates the path by its recent counts and those of its pool.
-    pub(crate) fn judge(&mut self, path: &str, pools: &BTreeMap<u16, Counts>) {
+    pub(crate) fn evaluate(&mut self, path: &str, pools: &BTreeMap<u16, Counts>) {
         let had_fault = self.signals.complaint().is_some();
-        self.signals.judge(pools.get(&self.pool).copied().unwrap_or_default() - self.signals.recent());
+        self.signals.evaluate(pools.get(&self.pool).copied().unwrap_or_default() - self.signals.recent());
         match self.signals.complaint() {
             Some(complaint) if !had_fault => tracing::warn!(path, "passive check failed: {complaint}"),
             None if had_fault => tracing::info!(path, "passive check passes again"),

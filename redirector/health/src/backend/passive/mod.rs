@@ -124,7 +124,7 @@ impl Signals {
     }
 
     /// Evaluates the path. `others` are the `recent` counts of the pool's other paths.
-    pub(crate) fn judge(&mut self, others: Counts) {
+    pub(crate) fn evaluate(&mut self, others: Counts) {
         if self.recent == Counts::default() {
             self.complaint = None;
             return;
@@ -183,14 +183,14 @@ mod tests {
     }
 
     /// The result after ticks with these counts.
-    fn judged(ticks: &[Counts], others: Counts) -> Option<PassiveFault> {
+    fn evaluated(ticks: &[Counts], others: Counts) -> Option<PassiveFault> {
         let mut signals = Signals::new(T, Counts::default());
         let mut counted = Counts::default();
         for tick in ticks {
             counted = counted + *tick;
             signals.tick(counted);
         }
-        signals.judge(others);
+        signals.evaluate(others);
         signals.complaint()
     }
 
@@ -210,7 +210,7 @@ mod tests {
             ("resets of older flows", vec![counts(0, 0, 30)], quiet, Some(PassiveFault::Reset(3000, 2))),
             ("a few resets", vec![counts(100, 0, 9)], quiet, None),
         ] {
-            assert_eq!(judged(&ticks, others), complaint, "{label}");
+            assert_eq!(evaluated(&ticks, others), complaint, "{label}");
         }
     }
 
@@ -219,12 +219,12 @@ mod tests {
         let good = vec![counts(50, 0, 0); 16];
         let dying = [counts(50, 0, 0), counts(50, 50, 0), counts(50, 50, 0)];
         let soon = [good.clone(), dying.to_vec()].concat();
-        assert!(matches!(judged(&soon, Counts::default()), Some(PassiveFault::Unanswered(_))));
+        assert!(matches!(evaluated(&soon, Counts::default()), Some(PassiveFault::Unanswered(_))));
         // One new connection every four seconds. Each SYN is repeated after one second and after three more.
         let few = [counts(1, 0, 0), counts(0, 1, 0), counts(0, 0, 0), counts(0, 1, 0)].repeat(4);
-        assert!(matches!(judged(&few, Counts::default()), Some(PassiveFault::Unanswered(_))));
+        assert!(matches!(evaluated(&few, Counts::default()), Some(PassiveFault::Unanswered(_))));
         let long_ago = [vec![counts(10, 30, 0)], vec![counts(50, 0, 0); 16]].concat();
-        assert_eq!(judged(&long_ago, Counts::default()), None);
+        assert_eq!(evaluated(&long_ago, Counts::default()), None);
     }
 
     #[test]

@@ -28,7 +28,7 @@ pub struct AuthorityError {
 /// Fails for the first CA file of an HTTPS probe that [`read`] rejects.
 pub fn check(config: &Config) -> Result<(), AuthorityError> {
     let check = |probe: &Option<ProbeConfig>, owner: fmt::Arguments<'_>| match probe {
-        Some(ProbeConfig { question: ProbeKind::Https { ca: Some(file), .. }, .. }) => read(file)
+        Some(ProbeConfig { request: ProbeKind::Https { ca: Some(file), .. }, .. }) => read(file)
             .map(drop)
             .map_err(|reason| AuthorityError { owner: owner.to_string(), file: file.clone(), reason }),
         _ => Ok(()),

@@ -25,14 +25,14 @@ impl Drop for ProcessGroup {
 async fn find_user(name: &str, deadline: Deadline) -> Result<(u32, u32), CheckFailure> {
     let name = name.to_owned();
     let lookup = tokio::task::spawn_blocking(move || user_ids(&name));
-    let found = deadline.within("the lookup of `check_user`", lookup).await?.map_err(CheckFailure::unwell)?;
-    found.map_err(|error| CheckFailure::unwell(format!("`check_user`: {error}")))
+    let found = deadline.within("the lookup of `check_user`", lookup).await?.map_err(CheckFailure::unhealthy)?;
+    found.map_err(|error| CheckFailure::unhealthy(format!("`check_user`: {error}")))
 }
 
 /// Runs the command as the node's user for checks. Its environment contains only the path, and its processes are killed
 /// at the end.
 pub(super) async fn ask(target: &Target, command: &[String], deadline: Deadline) -> Result<(), CheckFailure> {
-    let [program, arguments @ ..] = command else { return Err(CheckFailure::unwell("no command is configured")) };
+    let [program, arguments @ ..] = command else { return Err(CheckFailure::unhealthy("no command is configured")) };
     let (user, group) = find_user(&target.check_user, deadline).await?;
     let mut process = tokio::process::Command::new(program);
     run_as(process.as_std_mut(), user, group);
@@ -48,8 +48,8 @@ pub(super) async fn ask(target: &Target, command: &[String], deadline: Deadline)
         .process_group(0)
         .kill_on_drop(true)
         .spawn()
-        .map_err(|error| CheckFailure::unwell(format!("{program} cannot be started: {error}")))?;
+        .map_err(|error| CheckFailure::unhealthy(format!("{program} cannot be started: {error}")))?;
     let _group = ProcessGroup(child.id());
-    let status = deadline.within(program, child.wait()).await?.map_err(CheckFailure::unwell)?;
-    if status.success() { Ok(()) } else { Err(CheckFailure::unwell(format!("{program} ended with {status}"))) }
+    let status = deadline.within(program, child.wait()).await?.map_err(CheckFailure::unhealthy)?;
+    if status.success() { Ok(()) } else { Err(CheckFailure::unhealthy(format!("{program} ended with {status}"))) }
 }

@@ -22,9 +22,9 @@ pub(super) struct Late {
 }
 
 impl std::convert::From<Late> for CheckFailure {
-    /// For steps after the first response. Without any, use [`CheckFailure::silent`].
+    /// For steps after the first response. Without any, use [`CheckFailure::timed_out`].
     fn from(late: Late) -> Self {
-        Self::unwell(late)
+        Self::unhealthy(late)
     }
 }
 
@@ -107,7 +107,7 @@ impl<'a> Route<'a> {
             socket.set_nonblocking(true)?;
             Ok(socket)
         };
-        open().map_err(|error| CheckFailure::unwell(format!("cannot open a socket: {error}")))
+        open().map_err(|error| CheckFailure::unhealthy(format!("cannot open a socket: {error}")))
     }
 }
 
@@ -117,6 +117,6 @@ pub(super) async fn tcp(route: &Route<'_>, port: u16, deadline: Deadline) -> Res
     let socket = TcpSocket::from_std_stream(socket.into());
     let to = SocketAddr::new(route.address, port);
     let step = format!("connecting to {to}");
-    let connected = deadline.within(&step, socket.connect(to)).await.map_err(CheckFailure::silent)?;
+    let connected = deadline.within(&step, socket.connect(to)).await.map_err(CheckFailure::timed_out)?;
     connected.map_err(|error| CheckFailure::unreachable(step, &error))
 }

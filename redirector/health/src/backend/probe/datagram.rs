@@ -24,10 +24,10 @@ async fn exchange(
 ) -> Result<(), CheckFailure> {
     let to = SocketAddr::new(route.address, port);
     let socket =
-        UdpSocket::from_std(route.socket(Type::DGRAM, Some(Protocol::UDP))?.into()).map_err(CheckFailure::unwell)?;
+        UdpSocket::from_std(route.socket(Type::DGRAM, Some(Protocol::UDP))?.into()).map_err(CheckFailure::unhealthy)?;
     let failed = |what| move |error| CheckFailure::unreachable(format!("{what} {to}"), &error);
     socket.connect(to).await.map_err(failed("no route to"))?;
-    let own = socket.local_addr().map_err(CheckFailure::unwell)?;
+    let own = socket.local_addr().map_err(CheckFailure::unhealthy)?;
     socket.send(&request(own)).await.map_err(failed("cannot send to"))?;
     let mut last = None;
     let mut reply = [0; MAX_REPLY_BYTES];
@@ -35,7 +35,7 @@ async fn exchange(
         let received = deadline.within("the reply", socket.recv(&mut reply)).await;
         let len = match (received, last) {
             (Err(_), Some(last)) => return Err(last),
-            (received, _) => received.map_err(CheckFailure::silent)?.map_err(failed("no reply from"))?,
+            (received, _) => received.map_err(CheckFailure::timed_out)?.map_err(failed("no reply from"))?,
         };
         match check(&reply[..len]) {
             Ok(()) => return Ok(()),
@@ -56,7 +56,10 @@ pub(super) async fn bytes(
         if reply.starts_with(receive) {
             Ok(())
         } else {
-            Err(CheckFailure::unwell(format!("reply of {} bytes does not start with the expected bytes", reply.len())))
+            Err(CheckFailure::unhealthy(format!(
+                "reply of {} bytes does not start with the expected bytes",
+                reply.len()
+            )))
         }
     };
     exchange(route, port, deadline, |_| send.to_vec(), check).await
@@ -64,7 +67,7 @@ pub(super) async fn bytes(
 
 fn random() -> Result<u64, CheckFailure> {
     let mut bytes = [0; 8];
-    getrandom::fill(&mut bytes).map_err(CheckFailure::unwell)?;
+    getrandom::fill(&mut bytes).map_err(CheckFailure::unhealthy)?;
     Ok(u64::from_le_bytes(bytes))
 }
 
@@ -97,25 +100,25 @@ fn query(id: u16, name: &str, query_type: QueryType) -> Vec<u8> {
 /// Checks whether this is the reply to query `id`, with an accepted code. `NOERROR` needs a record, too.
 fn check_reply(id: u16, query_type: QueryType, accepted: &[ResponseCode], reply: &[u8]) -> Result<(), CheckFailure> {
     let Some((head, _)) = reply.split_first_chunk::<12>() else {
-        return Err(CheckFailure::unwell(format!("reply is truncated: {} bytes", reply.len())));
+        return Err(CheckFailure::unhealthy(format!("reply is truncated: {} bytes", reply.len())));
     };
     if head[..2] != id.to_be_bytes() || head[2] & 0x80 == 0 {
-        return Err(CheckFailure::unwell("reply to another query"));
+        return Err(CheckFailure::unhealthy("reply to another query"));
     }
     let code = head[3] & 0xf;
     let known = ResponseCode::value_variants().iter().find(|known| **known as u8 == code);
-    let Some(known) = known else { return Err(CheckFailure::unwell(format!("server returned error {code}"))) };
+    let Some(known) = known else { return Err(CheckFailure::unhealthy(format!("server returned error {code}"))) };
     if !accepted.contains(known) {
-        return Err(CheckFailure::unwell(format!("server returned {known}")));
+        return Err(CheckFailure::unhealthy(format!("server returned {known}")));
     }
     // Records that do not fit are left out, but the header says so.
     let (is_truncated, records) = (head[2] & 2 != 0, u16::from_be_bytes([head[6], head[7]]));
     match (known, query_type) {
         (ResponseCode::NoError, _) if is_truncated || records > 0 => Ok(()),
         (ResponseCode::NoError, QueryType::A | QueryType::Aaaa) => {
-            Err(CheckFailure::unwell("reply without an address"))
+            Err(CheckFailure::unhealthy("reply without an address"))
         }
-        (ResponseCode::NoError, _) => Err(CheckFailure::unwell("reply without a record")),
+        (ResponseCode::NoError, _) => Err(CheckFailure::unhealthy("reply without a record")),
         _ => Ok(()),
     }
 }
@@ -151,13 +154,13 @@ fn options(own: SocketAddr, to: SocketAddr, call: &str) -> Vec<u8> {
 fn check_response(reply: &[u8], call: &str, statuses: &Statuses) -> Result<(), CheckFailure> {
     let text = String::from_utf8_lossy(reply);
     let status = text.strip_prefix("SIP/2.0 ").and_then(|rest| rest.get(..3)?.parse::<u16>().ok());
-    let Some(status) = status else { return Err(CheckFailure::unwell("response is not SIP/2.0")) };
+    let Some(status) = status else { return Err(CheckFailure::unhealthy("response is not SIP/2.0")) };
     if !text.contains(call) {
-        return Err(CheckFailure::unwell("response to another call"));
+        return Err(CheckFailure::unhealthy("response to another call"));
     }
     match status {
-        100..=199 => Err(CheckFailure::unwell(format!("no final response after status {status}"))),
+        100..=199 => Err(CheckFailure::unhealthy(format!("no final response after status {status}"))),
         _ if statuses.contains(status) => Ok(()),
-        _ => Err(CheckFailure::unwell(format!("status {status} is not {statuses}"))),
+        _ => Err(CheckFailure::unhealthy(format!("status {status} is not {statuses}"))),
     }
 }

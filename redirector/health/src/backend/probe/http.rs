@@ -45,7 +45,7 @@ pub(super) async fn ask(
 ) -> Result<(), CheckFailure> {
     let host = request_settings.host.map_or_else(|| SocketAddr::new(address, port).to_string(), str::to_owned);
     let builder = hyper::Request::get(request_settings.path).header(HOST, host).header(USER_AGENT, AGENT);
-    let request = builder.body(Empty::<Bytes>::new()).map_err(CheckFailure::unwell)?;
+    let request = builder.body(Empty::<Bytes>::new()).map_err(CheckFailure::unhealthy)?;
     let mut stream = EarlyReply::new(stream);
     let handshake = http1::Builder::new().max_buf_size(MAX_HEADER_BYTES).handshake(TokioIo::new(&mut stream));
     let (mut sender, connection) = deadline.within("HTTP", handshake).await?.map_err(http_error)?;
@@ -54,7 +54,7 @@ pub(super) async fn ask(
             deadline.within("the response status", sender.send_request(request)).await?.map_err(http_error)?;
         let status = response.status().as_u16();
         if !request_settings.status.contains(status) {
-            return Err(CheckFailure::unwell(format!("status {status} is not {}", request_settings.status)));
+            return Err(CheckFailure::unhealthy(format!("status {status} is not {}", request_settings.status)));
         }
         match request_settings.body {
             Some(wanted) => check_body(response, wanted.as_bytes(), deadline).await,
@@ -65,7 +65,7 @@ pub(super) async fn ask(
     match stream.foreign_protocol() {
         Some(reply) if result.is_err() => {
             tracing::debug!(?reply, "http probe got a reply that is not HTTP");
-            Err(CheckFailure::unwell("HTTP error: the reply is not HTTP"))
+            Err(CheckFailure::unhealthy("HTTP error: the reply is not HTTP"))
         }
         _ => result,
     }
@@ -84,12 +84,12 @@ async fn check_body(response: Response<Incoming>, wanted: &[u8], deadline: Deadl
             return Ok(());
         }
         if read.len() == MAX_BODY_BYTES {
-            return Err(CheckFailure::unwell(format!(
+            return Err(CheckFailure::unhealthy(format!(
                 "the first {MAX_BODY_BYTES} bytes of the body do not contain the expected text"
             )));
         }
     }
-    Err(CheckFailure::unwell(format!("the body ({} bytes) does not contain the expected text", read.len())))
+    Err(CheckFailure::unhealthy(format!("the body ({} bytes) does not contain the expected text", read.len())))
 }
 
 /// Calls gRPC's health check.
@@ -103,7 +103,7 @@ pub(super) async fn grpc<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     let uri = format!("http://{}/grpc.health.v1.Health/Check", SocketAddr::new(address, port));
     let builder = hyper::Request::builder().method(Method::POST).uri(uri);
     let builder = builder.header(CONTENT_TYPE, "application/grpc").header("te", "trailers").header(USER_AGENT, AGENT);
-    let request = builder.body(Full::new(Bytes::from(check(service)))).map_err(CheckFailure::unwell)?;
+    let request = builder.body(Full::new(Bytes::from(check(service)))).map_err(CheckFailure::unhealthy)?;
     let handshake = http2::Builder::new(TokioExecutor::new())
         .max_header_list_size(MAX_HEADER_BYTES as u32)
         .handshake(TokioIo::new(stream));
@@ -112,7 +112,7 @@ pub(super) async fn grpc<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         let response =
             deadline.within("the response headers", sender.send_request(request)).await?.map_err(http_error)?;
         if response.status().as_u16() != 200 {
-            return Err(CheckFailure::unwell(format!("status {}", response.status().as_u16())));
+            return Err(CheckFailure::unhealthy(format!("status {}", response.status().as_u16())));
         }
         check_grpc_status(response.headers())?;
         let mut body = response.into_body();
@@ -120,7 +120,7 @@ pub(super) async fn grpc<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         while let Some(frame) = deadline.within("the gRPC message", body.frame()).await? {
             match frame.map_err(http_error)?.into_data() {
                 Ok(data) if read.len() + data.len() > MAX_GRPC_BYTES => {
-                    return Err(CheckFailure::unwell(format!(
+                    return Err(CheckFailure::unhealthy(format!(
                         "reply of more than {MAX_GRPC_BYTES} bytes is not a health check"
                     )));
                 }
@@ -160,13 +160,13 @@ fn check_grpc_status(headers: &hyper::HeaderMap) -> Result<(), CheckFailure> {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     match text("grpc-status") {
         None | Some("0") => Ok(()),
-        Some("5") => Err(CheckFailure::unwell("unknown service (gRPC status 5)")),
-        Some("12") => Err(CheckFailure::unwell("server has no health check (gRPC status 12)")),
+        Some("5") => Err(CheckFailure::unhealthy("unknown service (gRPC status 5)")),
+        Some("12") => Err(CheckFailure::unhealthy("server has no health check (gRPC status 12)")),
         Some(status) => {
             tracing::debug!(status, reply = ?text("grpc-message"), "grpc probe got an error");
             match status.parse::<u8>() {
-                Ok(number) => Err(CheckFailure::unwell(format!("gRPC status {number}"))),
-                Err(_) => Err(CheckFailure::unwell("gRPC status is not valid")),
+                Ok(number) => Err(CheckFailure::unhealthy(format!("gRPC status {number}"))),
+                Err(_) => Err(CheckFailure::unhealthy("gRPC status is not valid")),
             }
         }
     }
@@ -175,17 +175,17 @@ fn check_grpc_status(headers: &hyper::HeaderMap) -> Result<(), CheckFailure> {
 /// Checks whether `HealthCheckResponse { status }` (field 1, an enumeration) is SERVING.
 fn check_serving(framed: &[u8]) -> Result<(), CheckFailure> {
     let Some((&[compressed, a, b, c, d], message)) = framed.split_first_chunk::<5>() else {
-        return Err(CheckFailure::unwell(format!("reply is truncated: {} bytes", framed.len())));
+        return Err(CheckFailure::unhealthy(format!("reply is truncated: {} bytes", framed.len())));
     };
     if compressed != 0 || u32::from_be_bytes([a, b, c, d]) as usize != message.len() {
-        return Err(CheckFailure::unwell("reply has a wrong message length"));
+        return Err(CheckFailure::unhealthy("reply has a wrong message length"));
     }
     match *message {
-        [] => Err(CheckFailure::unwell("server returned UNKNOWN")),
+        [] => Err(CheckFailure::unhealthy("server returned UNKNOWN")),
         [0x08, SERVING] => Ok(()),
-        [0x08, 2] => Err(CheckFailure::unwell("server returned NOT_SERVING")),
-        [0x08, 3] => Err(CheckFailure::unwell("server returned SERVICE_UNKNOWN")),
-        _ => Err(CheckFailure::unwell("reply is not a health check")),
+        [0x08, 2] => Err(CheckFailure::unhealthy("server returned NOT_SERVING")),
+        [0x08, 3] => Err(CheckFailure::unhealthy("server returned SERVICE_UNKNOWN")),
+        _ => Err(CheckFailure::unhealthy("reply is not a health check")),
     }
 }
 
@@ -208,7 +208,7 @@ async fn drive<T>(
 
 fn http_error(error: hyper::Error) -> CheckFailure {
     if error.is_incomplete_message() {
-        return CheckFailure::unwell("HTTP error: the server closed the connection before the end of the headers");
+        return CheckFailure::unhealthy("HTTP error: the server closed the connection before the end of the headers");
     }
     let mut why = error.to_string();
     let mut source = std::error::Error::source(&error);
@@ -216,5 +216,5 @@ fn http_error(error: hyper::Error) -> CheckFailure {
         why = format!("{why}: {error}");
         source = error.source();
     }
-    CheckFailure::unwell(format!("HTTP error: {why}"))
+    CheckFailure::unhealthy(format!("HTTP error: {why}"))
 }

@@ -20,9 +20,9 @@ pub(super) async fn ask(route: &Route<'_>, deadline: Deadline) -> Result<(), Che
     let v4 = route.address.is_ipv4();
     let protocol = if v4 { Protocol::ICMPV4 } else { Protocol::ICMPV6 };
     let socket = route.socket(Type::RAW, Some(protocol))?;
-    let socket = register(socket).map_err(CheckFailure::unwell)?;
+    let socket = register(socket).map_err(CheckFailure::unhealthy)?;
     let mut nonce = [0; 12];
-    getrandom::fill(&mut nonce).map_err(CheckFailure::unwell)?;
+    getrandom::fill(&mut nonce).map_err(CheckFailure::unhealthy)?;
     let request = request(v4, &nonce);
     let to = SocketAddr::new(route.address, 0);
     socket
@@ -32,8 +32,8 @@ pub(super) async fn ask(route: &Route<'_>, deadline: Deadline) -> Result<(), Che
     socket.get_ref().send(&request).map_err(|error| CheckFailure::unreachable("cannot send", &error))?;
     let mut reply = [0; MAX_REPLY_BYTES];
     loop {
-        let ready = deadline.within("the echo reply", socket.readable()).await.map_err(CheckFailure::silent)?;
-        let mut ready = ready.map_err(CheckFailure::unwell)?;
+        let ready = deadline.within("the echo reply", socket.readable()).await.map_err(CheckFailure::timed_out)?;
+        let mut ready = ready.map_err(CheckFailure::unhealthy)?;
         match ready.get_inner().read(&mut reply) {
             Ok(len) if is_echo(v4, &nonce, &reply[..len]) => return Ok(()),
             Ok(_) => {}

@@ -48,7 +48,7 @@ async fn ask(
     deadline: Deadline,
     open: &mut Option<Box<dyn Stream>>,
 ) -> Result<(), CheckFailure> {
-    match &target.probe.question {
+    match &target.probe.request {
         ProbeKind::Tcp { port, steps } => {
             let stream = open.insert(Box::new(connect::tcp(route, *port, deadline).await?));
             steps::run(stream, steps, deadline).await

@@ -36,22 +36,22 @@ async fn log_in(stream: &mut dyn Stream, user: &str) -> Result<(), CheckFailure>
         Some(&PROTOCOL) => {}
         Some(&ERROR) if greeting.error_number() == Some(HOST_DENIED) => return Ok(()),
         Some(&ERROR) => return Err(greeting.failure()),
-        _ => return Err(CheckFailure::unwell("the server does not greet as MySQL does")),
+        _ => return Err(CheckFailure::unhealthy("the server does not greet as MySQL does")),
     }
     send(stream, greeting.number.wrapping_add(1), &login(user)).await?;
     loop {
-        let answer = Packet::read(stream).await?;
-        match answer.payload.first() {
+        let response = Packet::read(stream).await?;
+        match response.payload.first() {
             Some(&ACCEPTED) => return send(stream, 0, &[QUIT]).await,
             Some(&MORE_DATA) => {}
             // An empty password is empty with every method.
-            Some(&OTHER_METHOD) => send(stream, answer.number.wrapping_add(1), &[]).await?,
+            Some(&OTHER_METHOD) => send(stream, response.number.wrapping_add(1), &[]).await?,
             Some(&ERROR) => {
                 // SQLSTATE 28000: invalid authorisation.
-                let (state, _) = answer.error();
-                return if state == "28000" { Ok(()) } else { Err(answer.failure()) };
+                let (state, _) = response.error();
+                return if state == "28000" { Ok(()) } else { Err(response.failure()) };
             }
-            _ => return Err(CheckFailure::unwell("the server does not answer the login as MySQL does")),
+            _ => return Err(CheckFailure::unhealthy("the server does not respond to the login as MySQL does")),
         }
     }
 }
@@ -75,7 +75,7 @@ fn login(user: &str) -> Vec<u8> {
 async fn send(stream: &mut dyn Stream, number: u8, payload: &[u8]) -> Result<(), CheckFailure> {
     let [a, b, c, _] = (payload.len() as u32).to_le_bytes();
     let packet = [&[a, b, c, number], payload].concat();
-    stream.write_all(&packet).await.map_err(|error| CheckFailure::unwell(format!("cannot send the login: {error}")))
+    stream.write_all(&packet).await.map_err(|error| CheckFailure::unhealthy(format!("cannot send the login: {error}")))
 }
 
 /// A packet of the server, with its number in the exchange.
@@ -86,13 +86,14 @@ struct Packet {
 
 impl Packet {
     async fn read(stream: &mut dyn Stream) -> Result<Self, CheckFailure> {
-        let failed = |error: io::Error| CheckFailure::unwell(format!("the connection ended during the login: {error}"));
+        let failed =
+            |error: io::Error| CheckFailure::unhealthy(format!("the connection ended during the login: {error}"));
         let mut header = [0; 4];
         stream.read_exact(&mut header).await.map_err(failed)?;
         let [a, b, c, number] = header;
         let length = u32::from_le_bytes([a, b, c, 0]) as usize;
         if length > MAX_PACKET_BYTES {
-            return Err(CheckFailure::unwell("the server does not greet as MySQL does"));
+            return Err(CheckFailure::unhealthy("the server does not greet as MySQL does"));
         }
         let mut payload = vec![0; length];
         stream.read_exact(&mut payload).await.map_err(failed)?;
@@ -106,7 +107,7 @@ impl Packet {
     /// Returns the failure for an error. It leaves out the message, which may name users and hosts.
     fn failure(&self) -> CheckFailure {
         tracing::debug!(reply = ?self.error().1, "mysql probe got an error");
-        CheckFailure::unwell(format!("server returned error {}", self.error_number().unwrap_or_default()))
+        CheckFailure::unhealthy(format!("server returned error {}", self.error_number().unwrap_or_default()))
     }
 
     /// Returns SQLSTATE and message of an error. They follow its first byte and its number.

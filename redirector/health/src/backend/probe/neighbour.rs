@@ -45,20 +45,20 @@ impl NeighbourProber {
     /// Asks for the next hop's MAC address and waits for the reply.
     pub(super) async fn ask(&self, target: &Target, deadline: Deadline) -> Result<(), CheckFailure> {
         if target.follows_routes {
-            return Err(CheckFailure::unwell(
+            return Err(CheckFailure::unhealthy(
                 "ARP and ND probes need an interface in the path's VLAN: add one, or configure another kind of probe",
             ));
         }
         let step = format!("the reply of {}", target.next_hop);
-        match deadline.within(&step, self.send(target)).await.map_err(CheckFailure::silent)? {
-            Ok(result) => result.map_err(|error| CheckFailure::unwell(format!("on {}: {error}", target.interface))),
-            Err(_) => Err(CheckFailure::unwell(format!("on {}: the socket was closed", target.interface))),
+        match deadline.within(&step, self.send(target)).await.map_err(CheckFailure::timed_out)? {
+            Ok(result) => result.map_err(|error| CheckFailure::unhealthy(format!("on {}: {error}", target.interface))),
+            Err(_) => Err(CheckFailure::unhealthy(format!("on {}: the socket was closed", target.interface))),
         }
     }
 
     /// Closes the sockets that none of these targets needs.
     pub(super) fn retain<'a>(&self, targets: impl Iterator<Item = &'a Target>) {
-        let probed: Vec<&Target> = targets.filter(|target| target.probe.question == ProbeKind::Neighbour).collect();
+        let probed: Vec<&Target> = targets.filter(|target| target.probe.request == ProbeKind::Neighbour).collect();
         self.queues()
             .retain(|(name, mac), _| probed.iter().any(|target| target.interface == *name && target.mac == *mac));
     }

@@ -58,10 +58,10 @@ async fn run(
         let begins = Time::now();
         results.machine().begins(begins, random());
         let (deadline, mut open) = (Deadline::after(target.probe.timeout), None);
-        let vip = vips.map(|vips| vips.reserve(turn, &target.probe.question)).transpose();
+        let vip = vips.map(|vips| vips.reserve(turn, &target.probe.request)).transpose();
         let result = match &vip {
             Ok(vip) => ask(target, &Route::new(target, vip.as_ref()), neighbours, deadline, &mut open).await,
-            Err(error) => Err(CheckFailure::unwell(format!("cannot reserve a port: {error}"))),
+            Err(error) => Err(CheckFailure::unhealthy(format!("cannot reserve a port: {error}"))),
         };
         permit.report_result(&result);
         turn += usize::from(result.is_ok());
@@ -163,8 +163,8 @@ impl Prober {
             timeout: probe.interval,
             call_timeout: probe.timeout * 2,
         };
-        let kind = probe.question.name();
-        let port = probe.question.port().map(|port| format!(" port {port}")).unwrap_or_default();
+        let kind = probe.request.name();
+        let port = probe.request.port().map(|port| format!(" port {port}")).unwrap_or_default();
         let at = if target.vips.is_some() { "VIPs at " } else { "" };
         let name = format!("{kind} probe of {at}{}{port} on {}", target.address, target.interface);
         let breaker = breakers.breaker(name, policy);

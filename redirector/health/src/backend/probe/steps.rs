@@ -17,7 +17,7 @@ pub(super) async fn run(stream: &mut dyn Stream, steps: &[TcpStep], deadline: De
         let name = format!("step {number}");
         if let Some(text) = &step.send {
             let sent = deadline.within(&name, stream.write_all(text.as_bytes())).await?;
-            sent.map_err(|error| CheckFailure::unwell(format!("{name} cannot send: {error}")))?;
+            sent.map_err(|error| CheckFailure::unhealthy(format!("{name} cannot send: {error}")))?;
         }
         if let Some(text) = &step.expect {
             expect(stream, &mut unmatched, text, &name, deadline).await?;
@@ -46,11 +46,11 @@ async fn expect(
         match deadline.within(step, stream.read(&mut part)).await {
             Ok(Ok(0)) => break,
             Ok(Ok(read)) => unmatched.extend_from_slice(&part[..read]),
-            Ok(Err(error)) => return Err(CheckFailure::unwell(format!("{step} cannot read: {error}"))),
+            Ok(Err(error)) => return Err(CheckFailure::unhealthy(format!("{step} cannot read: {error}"))),
             Err(late) if unmatched.is_empty() => return Err(late.into()),
             Err(_) => break,
         }
     }
     tracing::debug!(step, reply = ?String::from_utf8_lossy(unmatched), "tcp probe got an unexpected reply");
-    Err(CheckFailure::unwell(format!("{step} got {} bytes without the expected text", unmatched.len())))
+    Err(CheckFailure::unhealthy(format!("{step} got {} bytes without the expected text", unmatched.len())))
 }

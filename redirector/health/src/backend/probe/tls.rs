@@ -26,24 +26,24 @@ pub(super) async fn start(
 ) -> Result<TlsStream<TcpStream>, CheckFailure> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let config = config.map_err(CheckFailure::unwell)?;
+    let config = config.map_err(CheckFailure::unhealthy)?;
     let config = match ca {
         None => {
             config.dangerous().with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate)).with_no_client_auth()
         }
         Some(file) => {
             let roots = authorities::read(file)
-                .map_err(|reason| CheckFailure::unwell(format!("{}: {reason}", file.display())))?;
+                .map_err(|reason| CheckFailure::unhealthy(format!("{}: {reason}", file.display())))?;
             config.with_root_certificates(roots).with_no_client_auth()
         }
     };
     let name = match host {
-        Some(host) => ServerName::try_from(host.to_owned()).map_err(CheckFailure::unwell)?,
+        Some(host) => ServerName::try_from(host.to_owned()).map_err(CheckFailure::unhealthy)?,
         None => ServerName::from(address),
     };
     let handshake = TlsConnector::from(Arc::new(config)).connect(name, stream);
     let stream = deadline.within("the TLS handshake", handshake).await?;
-    stream.map_err(|error| CheckFailure::unwell(format!("the TLS handshake failed: {error}")))
+    stream.map_err(|error| CheckFailure::unhealthy(format!("the TLS handshake failed: {error}")))
 }
 
 /// Accepts any certificate and signature, for probes without `ca`. They check whether a backend serves, not its

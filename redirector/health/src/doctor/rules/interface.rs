@@ -144,7 +144,7 @@ fn unfinished_checksums(interface: &Interface) -> Option<Finding> {
 /// Notes that the NIC is down for a moment when a program is attached or detached.
 fn reset(interface: &Interface) -> Option<Finding> {
     let resets = interface.driver.as_deref() == Some("igb") && !is_generic(interface);
-    let message = "the driver resets the card when native XDP is attached or detached: the link is down for 2 s";
+    let message = "the driver resets the NIC when native XDP is attached or detached: the link is down for 2 s";
     resets.then(|| Finding::note(&interface.name, message))
 }
 
@@ -242,7 +242,7 @@ fn queues(interface: &Interface, cpus: usize) -> Option<Finding> {
         "{queues} receive queue{} for {cpus} CPUs: the other CPUs stay idle",
         if queues == 1 { "" } else { "s" }
     );
-    let fix = format!("ethtool -L {name} combined {cpus}, if the card supports it");
+    let fix = format!("ethtool -L {name} combined {cpus}, if the NIC supports it");
     // Virtual interfaces have no interrupts to distribute.
     let level = if queues <= 1 && interface.kind.is_none() { Level::Warning } else { Level::Note };
     Some(Finding::new(level, name, message).fix(fix))
@@ -279,11 +279,8 @@ fn offloads(interface: &Interface) -> Vec<Finding> {
         ),
         (
             interface.vlan_stripping == Some(true),
-            Finding::warning(
-                name,
-                "the card removes VLAN tags before XDP sees a packet, which then counts as untagged",
-            )
-            .fix(off("rxvlan")),
+            Finding::warning(name, "the NIC removes VLAN tags before XDP sees a packet, which then counts as untagged")
+                .fix(off("rxvlan")),
         ),
     ];
     faults.into_iter().filter_map(|(applies, finding)| applies.then_some(finding)).collect()

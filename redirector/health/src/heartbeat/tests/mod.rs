@@ -54,7 +54,7 @@ enum Past {
     /// It replied again, and the hold-down is over.
     FellLongAgo,
     /// It did not reply, and the hold-down is over.
-    FellSilent,
+    FellUnreachable,
 }
 
 const IN: Option<PeerAction> = Some(PeerAction::MarkAlive(7));
@@ -73,16 +73,16 @@ const TABLE: [(Past, [Outcome; 11]); 9] = [
     (Past::Unready, [(Disabled, None), (Unknown, None), (Unknown, None), (Alive, IN), (Unknown, None),
         (Syncing, None), (Syncing, None), (Alive, IN), (Alive, IN), (Alive, IN), (Syncing, None)]),
     (Past::LetIn, [(Disabled, OUT), (Alive, None), (Suspect, None), (Syncing, None), (Alive, None),
-        (Alive, None), (Alive, None), (Alive, None), (Alive, None), (AgentSilent, None), (Syncing, OUT)]),
+        (Alive, None), (Alive, None), (Alive, None), (Alive, None), (AgentUnreachable, None), (Syncing, OUT)]),
     (Past::LostItsAgent, [(Disabled, OUT), (Alive, None), (Suspect, None), (Syncing, None), (Alive, None),
-        (Alive, None), (Alive, None), (Alive, None), (Alive, None), (AgentSilent, None), (Syncing, OUT)]),
+        (Alive, None), (Alive, None), (Alive, None), (Alive, None), (AgentUnreachable, None), (Syncing, OUT)]),
     (Past::Fell, [(Disabled, None), (Suspect, None), (Suspect, None), (Syncing, None), (Suspect, None),
         (Syncing, None), (Syncing, None), (Syncing, None), (Syncing, None), (Syncing, None), (Syncing, None)]),
     (Past::FellAndAnswered, [(Disabled, None), (Suspect, None), (Suspect, None), (Syncing, None), (Suspect, None),
         (Syncing, None), (Syncing, None), (Syncing, None), (Syncing, None), (Syncing, None), (Syncing, None)]),
     (Past::FellLongAgo, [(Disabled, None), (Suspect, None), (Suspect, None), (Alive, IN), (Suspect, None),
         (Syncing, None), (Syncing, None), (Alive, IN), (Alive, IN), (Alive, IN), (Syncing, None)]),
-    (Past::FellSilent, [(Disabled, None), (Suspect, None), (Suspect, None), (Syncing, None), (Suspect, None),
+    (Past::FellUnreachable, [(Disabled, None), (Suspect, None), (Suspect, None), (Syncing, None), (Suspect, None),
         (Syncing, None), (Syncing, None), (Syncing, None), (Syncing, None), (Syncing, None), (Syncing, None)]),
 ];
 
@@ -94,7 +94,7 @@ fn seen(event: Event, admitted: bool) -> Observation {
     let status = |state| NodeStatus { state, health: 100, ..NodeStatus::default() };
     let ready = Observation {
         allowed: true,
-        answers: true,
+        responds: true,
         incarnation: 7,
         node_status: status(state::ACTIVE),
         on: admitted,
@@ -103,8 +103,8 @@ fn seen(event: Event, admitted: bool) -> Observation {
     };
     match event {
         Forbidden => Observation { allowed: false, ..ready },
-        Quiet => Observation { answers: false, ..ready },
-        Off => Observation { answers: false, on: false, ..ready },
+        Quiet => Observation { responds: false, ..ready },
+        Off => Observation { responds: false, on: false, ..ready },
         OffAnswering => Observation { on: false, ..ready },
         Nameless => Observation { incarnation: 0, ..ready },
         Unready => Observation { node_status: status(state::SYNCING), ..ready },
@@ -140,13 +140,13 @@ fn detector_after(past: Past) -> (FailureDetector, Time) {
         Past::Unready => &[Unready],
         Past::LetIn => &[Ready],
         Past::LostItsAgent => &[Ready, NoAgent],
-        Past::Fell | Past::FellSilent => &[Ready, Off],
+        Past::Fell | Past::FellUnreachable => &[Ready, Off],
         Past::FellAndAnswered | Past::FellLongAgo => &[Ready, Off, Ready],
     };
     for event in events {
         observe(&mut detector, T0, *event);
     }
-    (detector, if matches!(past, Past::FellLongAgo | Past::FellSilent) { T0 + 250 * MS } else { T0 + MS })
+    (detector, if matches!(past, Past::FellLongAgo | Past::FellUnreachable) { T0 + 250 * MS } else { T0 + MS })
 }
 
 #[test]
@@ -158,8 +158,8 @@ fn every_event_in_every_situation() {
             assert_eq!(observe(&mut detector, now, event), action, "{past:?} on {event:?}");
             let peer = peer(&mut detector);
             assert_eq!(peer.state, state, "{past:?} on {event:?}");
-            assert_eq!(peer.admitted, matches!(state, Alive | AgentSilent), "{past:?} on {event:?}");
-            let passed_by = before == AgentSilent && event == OffAnswering;
+            assert_eq!(peer.admitted, matches!(state, Alive | AgentUnreachable), "{past:?} on {event:?}");
+            let passed_by = before == AgentUnreachable && event == OffAnswering;
             assert_eq!(peer.since, if state == before && !passed_by { since } else { now }, "{past:?} on {event:?}");
         }
     }

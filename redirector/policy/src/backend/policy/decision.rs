@@ -9,7 +9,7 @@ use super::PolicyInput;
 use crate::backend::catalog::{AdminState, BackendId, BackendSpec, Catalog, PoolId, PoolSpec};
 use crate::backend::down_cause::DownCause;
 use crate::backend::findings::Findings;
-use crate::backend::pool_verdict::{Backend, PoolDecision, judge};
+use crate::backend::pool_verdict::{Backend, PoolDecision, evaluate};
 use crate::backend::record::{BackendRecord, PoolMode, Rotation};
 use crate::backend::trust::Trust;
 use crate::state::{ClusterState, Pool};
@@ -135,13 +135,13 @@ impl CommittedPool<'_> {
                 Some(failure) => Some(failure.cause),
                 // After a reboot, a dead backend has no result yet.
                 None if self.committed.out.contains(name) && !findings.verified.contains(&id) => {
-                    Some(DownCause::Silent)
+                    Some(DownCause::Unreachable)
                 }
                 None => None,
             };
             backends.push(Backend { name, weight: self.committed.weight(name), down });
         }
-        match judge(backends, self.pool.rules.panic_threshold) {
+        match evaluate(backends, self.pool.rules.panic_threshold) {
             PoolDecision::Out(out) => Verdict { out, ..Verdict::default() },
             PoolDecision::Panic(share, out) => Verdict { out, shortage: Some(share), ..Verdict::default() },
         }
@@ -154,9 +154,9 @@ impl CommittedPool<'_> {
             Rotation::Leaving
         } else if self.committed.joining.contains(backend) {
             Rotation::Joining
-        } else if self.committed.resting.contains(backend) {
+        } else if self.committed.last_resort.contains(backend) {
             Rotation::LastResort
-        } else if let Some(step) = self.state.warming.get(&self.pool.name).and_then(|steps| steps.get(backend)) {
+        } else if let Some(step) = self.state.slow_start.get(&self.pool.name).and_then(|steps| steps.get(backend)) {
             Rotation::SlowStart(*step)
         } else {
             Rotation::In

@@ -63,7 +63,7 @@ impl BackendPolicy {
         let is_isolated = self.isolated_at().is_some_and(|at| now - at < VERDICT_TIME);
         let missed = self.suspects().filter(|(backend, failure)| {
             let is_own_fault = is_isolated || now - failure.cause_since >= VERDICT_TIME;
-            backend.location == Location::BehindNat && failure.cause == DownCause::Silent && is_own_fault
+            backend.location == Location::BehindNat && failure.cause == DownCause::Unreachable && is_own_fault
         });
         SCORE_WITHOUT_ONE.checked_div(u8::try_from(missed.count()).unwrap_or(u8::MAX))
     }

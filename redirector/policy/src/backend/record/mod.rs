@@ -168,7 +168,7 @@ impl BackendRecord {
         match self.rotation {
             Rotation::Leaving | Rotation::Out => true,
             // A replica fails the probe that asks for the primary. That is no fault.
-            Rotation::Fenced | Rotation::Paused => self.cause() > Some(DownCause::Unwell),
+            Rotation::Fenced | Rotation::Paused => self.cause() > Some(DownCause::Unhealthy),
             Rotation::In | Rotation::Joining | Rotation::SlowStart(_) | Rotation::LastResort | Rotation::Active => {
                 false
             }
@@ -196,10 +196,10 @@ impl BackendRecord {
 /// Returns the state that applies an action to the flows of a backend.
 fn state_for(action: DownAction, cause: Option<DownCause>) -> BackendState {
     match (action, cause) {
-        (DownAction::Keep, _) | (DownAction::Auto, None | Some(DownCause::Unwell)) => BackendState::Unwell,
+        (DownAction::Keep, _) | (DownAction::Auto, None | Some(DownCause::Unhealthy)) => BackendState::Unhealthy,
         // Both keep TCP connections, and move other flows.
         (DownAction::Auto, Some(DownCause::Uncertain | DownCause::Refusing)) => BackendState::Refusing,
-        (DownAction::Reset, _) | (DownAction::Auto, Some(DownCause::Silent)) => BackendState::Silent,
+        (DownAction::Reset, _) | (DownAction::Auto, Some(DownCause::Unreachable)) => BackendState::Unreachable,
         (DownAction::Rehash, _) => BackendState::Rehashed,
     }
 }

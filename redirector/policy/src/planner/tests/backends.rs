@@ -4,7 +4,7 @@ use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 
 use super::*;
-use crate::state::{DRAIN_PARTS, Slot, WARMTH};
+use crate::state::{DRAIN_PARTS, SLOW_START_STEPS, Slot};
 
 /// A cluster with one pool, `web`, with a slow start of `ms`.
 fn with_slow_start(nodes: u8, backends: &[&str], weight: u32, ms: u64) -> World {
@@ -19,7 +19,7 @@ fn with_slow_start(nodes: u8, backends: &[&str], weight: u32, ms: u64) -> World 
 }
 
 #[test]
-fn backend_is_out_while_down_on_majority() {
+fn backend_is_out_while_down_on_quorum() {
     let mut world = World::of(3);
     world.settle();
     let names = ["one", "two"].map(|name| (name.to_owned(), 1));
@@ -47,7 +47,7 @@ fn backend_is_out_while_down_on_majority() {
     assert!(out(&world).is_empty(), "down on one node only");
     find(&mut world, &[1, 3].map(NodeId), &["one"]);
     world.pass();
-    assert_eq!(out(&world), ["one"], "down on a majority");
+    assert_eq!(out(&world), ["one"], "down on a quorum");
     live(&mut world);
     assert_eq!((out(&world), world.state.pools["web"].phase()), (vec!["one".to_owned()], MigrationPhase::Settled));
     let entries = world.state.pools["web"].maglev_entries(|name| u16::from(name == "one") + 1);
@@ -58,7 +58,7 @@ fn backend_is_out_while_down_on_majority() {
     assert!(entries.iter().any(|entry| entry.backend() == 2), "if all are down, all are used");
     find(&mut world, &[NodeId(2)], &["two"]);
     live(&mut world);
-    assert!(out(&world).is_empty(), "alive on a majority");
+    assert!(out(&world).is_empty(), "alive on a quorum");
     let entries = world.state.pools["web"].maglev_entries(|name| u16::from(name == "one") + 1);
     assert!(entries.iter().any(|entry| entry.backend() == 2) && entries.iter().any(|entry| entry.backend() == 1));
 }
@@ -106,14 +106,14 @@ fn slow_start_moves_entries_only_to_the_returning_backend() {
             last = now;
         }
     }
-    assert!(levels.is_sorted() && levels.len() == usize::from(WARMTH), "{levels:?}");
+    assert!(levels.is_sorted() && levels.len() == usize::from(SLOW_START_STEPS), "{levels:?}");
     assert_eq!(last, full, "same entries as before the failure");
-    let due = |step: usize| full.len() * step / (step + 3 * usize::from(WARMTH));
+    let due = |step: usize| full.len() * step / (step + 3 * usize::from(SLOW_START_STEPS));
     assert!(levels.iter().zip(1..).all(|((entries, _), step)| entries.abs_diff(due(step)) <= 8), "{levels:?}");
     // Entries change one round after a step is committed, and its time starts then.
     let (_, elapsed_ms) = levels[levels.len() - 1];
     assert!((7_000..=9_500).contains(&elapsed_ms), "{elapsed_ms} ms");
-    assert!(world.state.warming.is_empty());
+    assert!(world.state.slow_start.is_empty());
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn repeated_failure_restarts_slow_start() {
             report.backends = failing(BTreeMap::from([("web".to_owned(), names)]));
             world.pass();
         }
-        world.state.warming.get("web").and_then(|steps| steps.get("one")).copied()
+        world.state.slow_start.get("web").and_then(|steps| steps.get("one")).copied()
     };
     assert_eq!(live(&mut world, 50, true), Some(1));
     assert_eq!(live(&mut world, 400, false), Some(4), "two seconds until it counts as back, then three steps");
@@ -167,7 +167,7 @@ fn pool_with_endless_migration_still_takes_out_failed_backends() {
     }
     live(&mut world, false);
     let weights: BTreeSet<u32> = world.state.pools["web"].latest().0.values().copied().collect();
-    assert_eq!((world.state.warming.len(), weights), (0, [1].into()));
+    assert_eq!((world.state.slow_start.len(), weights), (0, [1].into()));
 }
 
 /// The agent of node 3 is away.
@@ -237,7 +237,7 @@ fn failed_backend_moves_slots_of_node_without_agent_early() {
         world.reports.remove(&NodeId(3));
         let dead = BTreeMap::from([("web".to_owned(), BTreeSet::from(["one".to_owned()]))]);
         for report in world.reports.values_mut() {
-            report.silent.insert(NodeId(3));
+            report.unreachable_agents.insert(NodeId(3));
             report.backends = failing(if is_down { dead.clone() } else { BTreeMap::new() });
         }
         let began = world.now;
@@ -349,7 +349,7 @@ fn panic_mode_uses_all_backends_and_pauses_slow_start() {
     let all: &[u8] = &[1, 2, 3];
     let parts = |world: &World| {
         let weights = world.state.pools["web"].latest().0.clone();
-        ["one", "two", "three"].map(|name| weights[name] * u32::from(WARMTH) / weights["three"])
+        ["one", "two", "three"].map(|name| weights[name] * u32::from(SLOW_START_STEPS) / weights["three"])
     };
     find(&mut world, 50, &[(all, "one")]);
     assert_eq!((parts(&world), world.state.panicking.len()), ([0, 8, 8], 0));
@@ -371,7 +371,7 @@ fn panic_mode_uses_all_backends_and_pauses_slow_start() {
 
 /// On each node half of the pool is down, which is within the threshold. On a majority three quarters are down.
 #[test]
-fn panic_threshold_counts_backends_down_on_majority() {
+fn panic_threshold_counts_backends_down_on_quorum() {
     let views: [(&[u8], &str); 3] = [(&[1, 3], "one"), (&[1, 2], "two"), (&[2, 3], "three")];
     for (panic, out, panicking) in [(50, 0, Some(25)), (26, 0, Some(25)), (25, 3, None), (0, 3, None)] {
         let mut world = with_slow_start(3, &["one", "two", "three", "four"], 1, 0);

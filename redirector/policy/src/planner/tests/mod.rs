@@ -10,7 +10,7 @@ use super::*;
 use crate::backend::path_state::CheckResult;
 use crate::slots::{FULL_SHARE, target};
 use crate::state::{
-    Content, EntrySet, LogIndex, Member, MemberState, MigrationPhase, PoolWeights, RaftMembership, ServiceHome,
+    Content, EntrySet, LogIndex, Member, MemberState, MigrationPhase, PoolWeights, PreviousPool, RaftMembership,
 };
 
 const SLOTS: u32 = 256;
@@ -121,13 +121,13 @@ impl World {
 }
 
 #[test]
-fn node_suspected_by_majority_is_marked_down() {
+fn node_suspected_by_quorum_is_marked_down() {
     let mut world = World::of(3);
     world.settle();
     world.reports.remove(&NodeId(3));
     world.reports.get_mut(&NodeId(1)).unwrap().suspects.insert(NodeId(3));
     for _ in 0..300 {
-        assert!(world.pass().is_empty(), "one of two nodes is no majority");
+        assert!(world.pass().is_empty(), "one of two nodes is no quorum");
     }
     world.reports.get_mut(&NodeId(2)).unwrap().suspects.insert(NodeId(3));
     let rounds = (0..300).position(|_| world.pass().contains(&Command::NodeDown { id: NodeId(3), incarnation: 1 }));
@@ -195,18 +195,18 @@ fn returning_node_gets_slots_only_with_their_flows() {
 }
 
 #[test]
-fn returning_node_serves_only_when_it_diverts_what_the_others_do() {
+fn returning_node_serves_only_with_the_pool_overrides_of_its_peers() {
     let mut world = World::of(2);
-    let home = ServiceHome { pool: "web".into(), is_diverted: false, since: LogIndex(1) };
-    world.state.homes = BTreeMap::from([("web".to_owned(), home)]).into();
+    let previous = PreviousPool { pool: "web".into(), has_override: false, since: LogIndex(1) };
+    world.state.previous_pools = BTreeMap::from([("web".to_owned(), previous)]).into();
     world.settle();
-    let divert =
-        |world: &mut World, id| world.reports.get_mut(&NodeId(id)).unwrap().diverted.insert("web".into(), false);
-    divert(&mut world, 1);
+    let override_pools =
+        |world: &mut World, id| world.reports.get_mut(&NodeId(id)).unwrap().overridden.insert("web".into(), false);
+    override_pools(&mut world, 1);
     world.reports.get_mut(&NodeId(2)).unwrap().incarnation = 2;
     world.settle();
     assert_eq!(world.state.members[&NodeId(2)].serving_state, ServingState::Syncing);
-    divert(&mut world, 2);
+    override_pools(&mut world, 2);
     world.settle();
     assert!(world.state.is_up(NodeId(2)) && world.is_on_target());
 }
@@ -240,9 +240,9 @@ fn node_without_agent_loses_its_slots_until_agent_is_back() {
     let mut world = World::of(3);
     world.settle();
     for id in [1, 2].map(NodeId) {
-        world.reports.get_mut(&id).unwrap().silent.insert(NodeId(3));
+        world.reports.get_mut(&id).unwrap().unreachable_agents.insert(NodeId(3));
     }
-    let ticks = PlannerTimeouts::default().silent.as_millis() / 100;
+    let ticks = PlannerTimeouts::default().agent_down.as_millis() / 100;
     for _ in 0..ticks {
         assert_eq!(world.pass(), [], "the agent may only be restarting");
     }
@@ -250,7 +250,7 @@ fn node_without_agent_loses_its_slots_until_agent_is_back() {
     assert!(world.state.slots.iter().all(|slot| slot.ranks[0] != NodeId(3) && slot.ranks[1] != NodeId(3)));
     assert_eq!(world.state.members[&NodeId(3)].state(), MemberState::Up, "it still forwards packets");
     for id in [1, 2].map(NodeId) {
-        world.reports.get_mut(&id).unwrap().silent.clear();
+        world.reports.get_mut(&id).unwrap().unreachable_agents.clear();
     }
     world.settle();
     assert!(world.is_on_target());
@@ -377,7 +377,7 @@ fn node_is_drained_when_it_owns_and_holds_nothing() {
     assert!(world.state.owns_nothing(NodeId(3)));
     assert_eq!(world.state.members[&NodeId(3)].state(), MemberState::Draining, "it still holds VIPs");
     world.reports.get_mut(&NodeId(3)).unwrap().has_withdrawn = true;
-    assert_eq!(world.pass(), [Command::Relieve(NodeId(3))]);
+    assert_eq!(world.pass(), [Command::CompleteDrain(NodeId(3))]);
     assert_eq!(world.state.members[&NodeId(3)].state(), MemberState::Drained);
     assert!(world.state.slots.iter().all(|slot| slot.previous != NodeId(3)));
     world.settle();

@@ -70,7 +70,7 @@ fn first_backend_that_is_known_to_be_healthy_becomes_active() {
 }
 
 #[test]
-fn only_a_majority_stops_a_pool_and_the_last_backend_returns_first() {
+fn only_a_quorum_stops_a_pool_and_the_last_backend_returns_first() {
     let mut world = serving();
     find(&mut world, &[1], "ab", "c");
     assert_eq!(active_after(&mut world, 200), "c");

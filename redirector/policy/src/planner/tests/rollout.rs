@@ -33,7 +33,7 @@ impl World {
     }
 
     /// Lets the member whose turn it is report this about its step, for 20 s.
-    fn answer(&mut self, outcome: TurnOutcome) {
+    fn respond(&mut self, outcome: TurnOutcome) {
         let turn = self.state.turn().unwrap();
         if let Some(report) = self.reports.get_mut(&turn.node) {
             report.turn = Some(TurnReport { turn: turn.id, step: turn.step, outcome });
@@ -51,7 +51,7 @@ impl World {
     fn go_to(&mut self, step: Step) {
         while self.step() != Some(step) {
             let before = self.state.turn();
-            self.answer(if self.step() == Some(Checking) { ready(true) } else { TurnOutcome::Done });
+            self.respond(if self.step() == Some(Checking) { ready(true) } else { TurnOutcome::Done });
             assert_ne!(self.state.turn(), before);
         }
     }
@@ -78,7 +78,7 @@ fn each_node_drains_and_gets_a_small_share_and_the_leader_is_last() {
         world.go_to(Keeping);
         assert_eq!(world.command(&Command::RaiseClusterVersion(ClusterVersion(1))), Err(CommandError::Upgrading));
         assert_eq!(world.command(&Command::Drain(node)), Err(CommandError::InTurn(node)));
-        world.answer(TurnOutcome::Done);
+        world.respond(TurnOutcome::Done);
     }
     assert_eq!((&world.progress().state, world.progress().upgraded.len()), (&RolloutState::Complete, 3));
     assert!(world.is_on_target());
@@ -101,12 +101,12 @@ fn failure_or_abort_in_any_step_ends_with_a_node_that_serves() {
             if is_aborted {
                 world.command(&Command::Rollout(RolloutRequest::Abort)).unwrap();
             }
-            world.answer(if is_aborted { TurnOutcome::Working } else { TurnOutcome::Failed(why()) });
+            world.respond(if is_aborted { TurnOutcome::Working } else { TurnOutcome::Failed(why()) });
             assert_eq!(world.step(), expected, "{step:?}");
             assert_eq!(world.state.members[&FIRST].drained, expected == Some(RollingBack), "{step:?}");
             if expected.is_some() {
                 assert_eq!(world.command(&Command::Rollout(RolloutRequest::Resume)), Err(CommandError::Upgrading));
-                world.answer(TurnOutcome::RolledBack(why()));
+                world.respond(TurnOutcome::RolledBack(why()));
             }
             let stopped = RolloutState::Stopped { node: FIRST, reason: why() };
             assert_eq!(world.progress().state, if is_aborted { RolloutState::Aborted } else { stopped }, "{step:?}");
@@ -124,8 +124,8 @@ fn draining_node_serves_again_while_another_one_is_away() {
     world.go_to(Draining);
     let report = world.reports.remove(&NodeId(3)).unwrap();
     world.wait(15);
-    world.answer(TurnOutcome::Done);
-    world.answer(ready(true));
+    world.respond(TurnOutcome::Done);
+    world.respond(ready(true));
     assert_eq!((world.step(), world.state.members[&FIRST].state()), (Some(Checking), MemberState::Up));
     assert!(world.progress().waits_for.as_ref().is_some_and(|reason| reason.starts_with("n3 ")));
     world.reports.insert(NodeId(3), report);
@@ -155,11 +155,11 @@ fn drain_of_an_operator_stays_and_a_node_may_need_none() {
         if is_drained {
             world.command(&Command::Drain(FIRST)).unwrap();
         }
-        world.answer(ready(is_drained));
+        world.respond(ready(is_drained));
         while world.state.turn().is_some_and(|turn| turn.node == FIRST) {
             assert_ne!(world.step(), Some(Watching));
             assert_eq!(world.state.members[&FIRST].draining, is_drained);
-            world.answer(TurnOutcome::Done);
+            world.respond(TurnOutcome::Done);
         }
         assert_eq!(world.state.members[&FIRST].drained, is_drained);
     }
@@ -168,9 +168,9 @@ fn drain_of_an_operator_stays_and_a_node_may_need_none() {
 #[test]
 fn member_with_another_release_stops_the_upgrade() {
     let mut world = World::upgrading(3);
-    world.answer(TurnOutcome::Unchanged { release: "1.0".to_owned() });
+    world.respond(TurnOutcome::Unchanged { release: "1.0".to_owned() });
     assert!(world.progress().unchanged.contains(&FIRST));
-    world.answer(ready(true));
+    world.respond(ready(true));
     assert!(
         matches!(&world.progress().state, RolloutState::Stopped { node: NodeId(3), reason } if reason.contains("2.0"))
     );

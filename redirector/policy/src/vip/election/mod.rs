@@ -49,14 +49,14 @@ pub struct Timing {
     /// Number of probes that must time out.
     pub probes: u8,
     /// How long to wait for the response to a probe.
-    pub answer: Duration,
+    pub response: Duration,
     /// Hold-down: how long a better-ranked node must be back before it gets the VIP back.
     pub damping: Duration,
 }
 
 impl Default for Timing {
     fn default() -> Self {
-        Self { probes: 3, answer: Duration::from_millis(10), damping: Duration::from_secs(1) }
+        Self { probes: 3, response: Duration::from_millis(10), damping: Duration::from_secs(1) }
     }
 }
 
@@ -121,7 +121,7 @@ pub struct VipStateMachine {
     /// When a draining node releases its remaining VIPs.
     give_up: Option<Time>,
     /// VIPs that this node holds since their holder is alive but does not answer.
-    standing_in: BTreeSet<IpAddr>,
+    held_temporarily: BTreeSet<IpAddr>,
     /// When each VIP was announced in reply to another node, within the hold-down.
     defended: BTreeMap<IpAddr, Time>,
     /// VIPs that this node has held, or for which a peer has answered. No foreign host delays their failover.
@@ -142,7 +142,7 @@ impl VipStateMachine {
             view: ClusterLiveness::default(),
             vips,
             give_up: None,
-            standing_in: BTreeSet::new(),
+            held_temporarily: BTreeSet::new(),
             defended: BTreeMap::new(),
             taken: held.clone(),
             foreign: BTreeSet::new(),
@@ -163,7 +163,7 @@ impl VipStateMachine {
         let has_new_node =
             |from: &AliveNodes, to: &AliveNodes| from.words.iter().zip(to.words).any(|(from, to)| to & !from != 0);
         let gained = has_new_node(&old.alive, &self.view.alive);
-        let lost = has_new_node(&self.view.alive, &old.alive) || has_new_node(&old.unwilling, &self.view.unwilling);
+        let lost = has_new_node(&self.view.alive, &old.alive) || has_new_node(&old.ineligible, &self.view.ineligible);
         let was_suspected = old.suspecting(self.me).ne(self.view.suspecting(self.me));
         let draining = self.view.eligibility == Eligibility::Draining;
         self.give_up = if draining { self.give_up.or(Some(now + self.timing.damping)) } else { None };
@@ -202,7 +202,7 @@ impl VipStateMachine {
     }
 
     /// Handles a response for a VIP from another node.
-    pub fn handle_answer(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
+    pub fn handle_response(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
         let mut actions = Vec::new();
         let Some((ranks, state)) = self.vips.get(&vip) else { return actions };
         self.taken.insert(vip);
@@ -211,14 +211,14 @@ impl VipStateMachine {
             VipState::Probing(..) => match self.should_hold(ranks) {
                 ShouldHold::Mine => VipState::Contested(ShouldHold::Mine, now + self.timing.damping),
                 // Without a quorum, this node cannot know whether the other one is about to release the VIP.
-                turn => VipState::Contested(turn, now + CONTESTED_RETRY * self.timing.answer),
+                turn => VipState::Contested(turn, now + CONTESTED_RETRY * self.timing.response),
             },
             VipState::Releasing(left, _) if left < self.timing.probes => {
                 // The holder's interface may have begun to work after the last announcement. It must hear one, so that it
                 // calls the clients back.
-                if self.give_up.is_none() && self.standing_in.remove(&vip) {
+                if self.give_up.is_none() && self.held_temporarily.remove(&vip) {
                     actions.push(VipAction::Announce(vip));
-                    VipState::Releasing(self.timing.probes, now + CONTESTED_RETRY * self.timing.answer)
+                    VipState::Releasing(self.timing.probes, now + CONTESTED_RETRY * self.timing.response)
                 } else {
                     actions.push(VipAction::Release(vip));
                     self.idle_state()
@@ -243,16 +243,16 @@ impl VipStateMachine {
     }
 
     /// Handles a response for a VIP from a host outside the cluster.
-    pub fn handle_foreign_answer(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
+    pub fn handle_foreign_response(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
         if self.taken.contains(&vip) {
-            return self.handle_answer(vip, now);
+            return self.handle_response(vip, now);
         }
         if let Some((_, state)) = self.vips.get_mut(&vip) {
             self.foreign.insert(vip);
             if matches!(state, VipState::Probing(..)) {
                 let for_all = FOREIGN_PROBE_INTERVAL * self.foreign.len() as u32;
                 *state =
-                    VipState::Contested(ShouldHold::Perhaps, now + for_all.max(CONTESTED_RETRY * self.timing.answer));
+                    VipState::Contested(ShouldHold::Perhaps, now + for_all.max(CONTESTED_RETRY * self.timing.response));
             }
         }
         Vec::new()
@@ -269,18 +269,18 @@ impl VipStateMachine {
     }
 
     /// Handles a watched VIP for which no node answers. This node holds it until another one answers.
-    pub fn handle_silence(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
+    pub fn handle_unreachable_vip(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
         let Some((_, state @ VipState::Standby)) = self.vips.get_mut(&vip) else { return Vec::new() };
         *state = VipState::Releasing(self.timing.probes, now + self.timing.damping);
-        self.standing_in.insert(vip);
+        self.held_temporarily.insert(vip);
         self.taken.insert(vip);
         self.foreign.remove(&vip);
         vec![VipAction::Hold(vip), VipAction::Announce(vip)]
     }
 
     /// Returns whether this node holds a VIP only as a temporary holder, since its holder does not answer.
-    pub fn is_standing_in(&self, vip: IpAddr) -> bool {
-        self.standing_in.contains(&vip)
+    pub fn is_temporary_holder(&self, vip: IpAddr) -> bool {
+        self.held_temporarily.contains(&vip)
     }
 
     /// Handles the timers that are due. Call it at the time that [`VipStateMachine::due`] returns.
@@ -288,7 +288,7 @@ impl VipStateMachine {
         let mut actions = Vec::new();
         for (vip, (_, state)) in self.vips.iter().filter(|_| self.give_up.is_none()) {
             // The node that should take over does not answer, and clients may have its address.
-            if matches!(state, VipState::Releasing(0, at) if *at <= now) && self.standing_in.insert(*vip) {
+            if matches!(state, VipState::Releasing(0, at) if *at <= now) && self.held_temporarily.insert(*vip) {
                 actions.push(VipAction::Announce(*vip));
             }
         }
@@ -314,7 +314,7 @@ impl VipStateMachine {
                 self.foreign.remove(vip);
             }
         }
-        self.standing_in.retain(|vip| matches!(vips.get(vip), Some((_, VipState::Releasing(..)))));
+        self.held_temporarily.retain(|vip| matches!(vips.get(vip), Some((_, VipState::Releasing(..)))));
         self.vips = vips;
     }
 
@@ -402,7 +402,7 @@ impl VipStateMachine {
             VipState::Releasing(0, _) => VipState::Releasing(all, now + self.timing.damping),
             VipState::Releasing(left, _) => {
                 // A holder whose interface works again must learn that clients have this node's address.
-                if left == all && self.standing_in.contains(&vip) {
+                if left == all && self.held_temporarily.contains(&vip) {
                     actions.push(VipAction::Announce(vip));
                 }
                 self.probe_before_releasing(vip, left, now, actions)
@@ -414,13 +414,13 @@ impl VipStateMachine {
     fn probe_before_holding(&self, vip: IpAddr, left: u8, now: Time, actions: &mut Vec<VipAction>) -> VipState {
         actions.push(VipAction::Probe(vip));
         // A foreign host does not answer in XDP, so it may be late.
-        let answers = if self.foreign.contains(&vip) { CONTESTED_RETRY } else { 1 };
-        VipState::Probing(left.saturating_sub(1), now + answers * self.timing.answer)
+        let responses = if self.foreign.contains(&vip) { CONTESTED_RETRY } else { 1 };
+        VipState::Probing(left.saturating_sub(1), now + responses * self.timing.response)
     }
 
     fn probe_before_releasing(&self, vip: IpAddr, left: u8, now: Time, actions: &mut Vec<VipAction>) -> VipState {
         actions.push(VipAction::Probe(vip));
-        VipState::Releasing(left.saturating_sub(1), now + self.timing.answer)
+        VipState::Releasing(left.saturating_sub(1), now + self.timing.response)
     }
 
     fn should_hold(&self, ranks: &[NodeId]) -> ShouldHold {

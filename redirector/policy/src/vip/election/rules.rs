@@ -26,10 +26,10 @@ pub fn should_hold(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> Shou
     let (mut all_are_out, mut one_has_failed) = (true, false);
     for &node in better.iter().filter(|node| view.members.contains(node)) {
         let has_failed = match quorum {
-            true => is_majority(view, |member| suspects(view, me, member, node)),
+            true => is_quorum(view, |member| suspects(view, me, member, node)),
             false => !view.alive.is_alive(node.0),
         };
-        let is_out = has_failed || view.unwilling.is_alive(node.0);
+        let is_out = has_failed || view.ineligible.contains(node.0);
         if !is_out && !view.without_agent.is_alive(node.0) {
             return ShouldHold::Other;
         }
@@ -50,9 +50,9 @@ fn suspects(view: &ClusterLiveness, me: NodeId, member: NodeId, node: NodeId) ->
 }
 
 pub(super) fn has_quorum(view: &ClusterLiveness) -> bool {
-    is_majority(view, |member| view.has_vote(member))
+    is_quorum(view, |member| view.has_vote(member))
 }
 
-fn is_majority(view: &ClusterLiveness, agrees: impl Fn(NodeId) -> bool) -> bool {
+fn is_quorum(view: &ClusterLiveness, agrees: impl Fn(NodeId) -> bool) -> bool {
     view.members.iter().filter(|member| agrees(**member)).count() * 2 > view.members.len()
 }

@@ -75,13 +75,13 @@ const DOUBT_TIME: Duration = Duration::from_secs(3);
 
 /// Whether this host can serve a group, by its local checks and its interfaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fitness {
+pub enum HostEligibility {
     /// All checks pass, and all interfaces have a carrier.
-    Fit,
+    Eligible,
     /// A check has no result yet. The node keeps what it holds, and takes nothing.
     Pending,
     /// A check fails, or an interface has no carrier.
-    Unfit,
+    Ineligible,
 }
 
 /// What a node knows at one step.
@@ -94,7 +94,7 @@ pub struct Situation<'a> {
     /// The liveness of its peers.
     pub view: &'a ClusterLiveness,
     /// Whether this host can serve the group.
-    pub fitness: Fitness,
+    pub host_eligibility: HostEligibility,
 }
 
 impl Situation<'_> {
@@ -116,18 +116,22 @@ impl Situation<'_> {
     }
 
     /// Returns whether most members are alive. Late agents count too: they do not show that this node is isolated.
-    fn hears_majority(&self) -> bool {
+    fn hears_quorum(&self) -> bool {
         let members = &self.view.members;
         members.iter().filter(|node| self.view.alive.is_alive(node.0)).count() * 2 > members.len()
     }
 
     fn is_barred(&self) -> bool {
         let is_listed = self.group.nodes.contains(&self.me);
-        !is_listed || self.fitness == Fitness::Unfit || self.view.eligibility == Eligibility::Draining
+        !is_listed
+            || self.host_eligibility == HostEligibility::Ineligible
+            || self.view.eligibility == Eligibility::Draining
     }
 
     fn may_take(&self) -> bool {
-        !self.is_barred() && self.fitness == Fitness::Fit && self.view.eligibility != Eligibility::Ineligible
+        !self.is_barred()
+            && self.host_eligibility == HostEligibility::Eligible
+            && self.view.eligibility != Eligibility::Ineligible
     }
 }
 
@@ -200,7 +204,7 @@ impl GroupStateMachine {
     }
 
     /// Notes that another host has answered for the group, or has announced it.
-    pub fn handle_answer(&mut self) {
+    pub fn handle_response(&mut self) {
         (self.is_answered, self.has_seen_holder) = (true, true);
     }
 
@@ -235,13 +239,13 @@ impl GroupStateMachine {
     /// Runs a round. The caller must have passed on all responses that arrived before `now`.
     pub fn run_round(&mut self, situation: Situation<'_>, now: Time) -> Frames {
         let is_answered = std::mem::take(&mut self.is_answered);
-        let is_silent = self.is_probing && !is_answered;
-        if !situation.hears_majority() {
+        let is_unclaimed = self.is_probing && !is_answered;
+        if !situation.hears_quorum() {
             self.doubt_until = now + DOUBT_TIME;
         }
-        let needs_announcement = self.is_held && is_silent && self.conflicts > 0;
+        let needs_announcement = self.is_held && is_unclaimed && self.conflicts > 0;
         self.conflicts = if self.is_held && is_answered { self.conflicts + 1 } else { 0 };
-        self.misses = if !self.is_held && is_silent && situation.may_take() { self.misses + 1 } else { 0 };
+        self.misses = if !self.is_held && is_unclaimed && situation.may_take() { self.misses + 1 } else { 0 };
         let (must_yield, may_preempt) = (self.must_yield(situation), self.may_preempt(situation, now));
         if self.is_held {
             if situation.is_barred() || must_yield || self.conflicts >= self.patience(situation, now) {
@@ -315,11 +319,11 @@ impl GroupStateMachine {
         let is_steady = now - *self.ready_since.get_or_insert(now) >= PREEMPT_DELAY;
         // A holder without an agent would never release.
         let all_can_yield = !situation.others().any(|node| view.without_agent.is_alive(node.0));
-        if !situation.group.preempt || !is_steady || !all_can_yield || !situation.hears_majority() {
+        if !situation.group.preempt || !is_steady || !all_can_yield || !situation.hears_quorum() {
             return false;
         }
         // A peer is heard before it counts as alive.
-        let is_ahead = |node: NodeId| view.peers.contains_key(&node) && !view.unwilling.is_alive(node.0);
+        let is_ahead = |node: NodeId| view.peers.contains_key(&node) && !view.ineligible.contains(node.0);
         !std::mem::replace(&mut self.has_preempted, true) && !situation.better().any(is_ahead)
     }
 }

@@ -7,12 +7,12 @@ use redirector_base::node::NodeId;
 use redirector_ebpf::tables::AliveNodes;
 
 use super::FloatingGroup;
-use crate::vip::floating::{Fitness, GroupStateMachine, Situation};
+use crate::vip::floating::{GroupStateMachine, HostEligibility, Situation};
 use crate::vip::liveness::{ClusterLiveness, Eligibility};
 
 struct Node {
     machine: GroupStateMachine,
-    fitness: Fitness,
+    host_eligibility: HostEligibility,
     eligibility: Eligibility,
     /// Nodes with the same number reach each other.
     side: u8,
@@ -39,7 +39,7 @@ impl Segment {
         let node = |number: u8| Node {
             // The rounds of the nodes are not in step.
             machine: GroupStateMachine::new(false, now + Duration::from_millis(30) * u32::from(nodes - number)),
-            fitness: Fitness::Fit,
+            host_eligibility: HostEligibility::Eligible,
             eligibility: Eligibility::Ready,
             side: 0,
         };
@@ -53,7 +53,7 @@ impl Segment {
         for (id, node) in self.group.nodes.iter().zip(&self.nodes).filter(|(_, node)| node.side == self.nodes[of].side)
         {
             view.alive.set(id.0, true);
-            view.unwilling.set(id.0, node.eligibility == Eligibility::LastResort);
+            view.ineligible.set(id.0, node.eligibility == Eligibility::LastResort);
             view.peers.insert(*id, AliveNodes::default());
         }
         view
@@ -62,7 +62,12 @@ impl Segment {
     fn step(&mut self, at: usize) {
         let (view, side) = (self.view(at), self.nodes[at].side);
         let node = &mut self.nodes[at];
-        let situation = Situation { me: self.group.nodes[at], group: &self.group, view: &view, fitness: node.fitness };
+        let situation = Situation {
+            me: self.group.nodes[at],
+            group: &self.group,
+            view: &view,
+            host_eligibility: node.host_eligibility,
+        };
         node.machine.handle_view(situation, self.now);
         if self.now < node.machine.due() {
             return;
@@ -73,10 +78,10 @@ impl Segment {
             (0..self.nodes.len()).filter(|one| *one != at && self.nodes[*one].side == side).collect();
         if announces {
             self.announced_by = Some(at);
-            others.iter().for_each(|other| self.nodes[*other].machine.handle_answer());
+            others.iter().for_each(|other| self.nodes[*other].machine.handle_response());
         }
         if frames.needs_probe && others.iter().any(|other| self.nodes[*other].machine.is_held()) {
-            self.nodes[at].machine.handle_answer();
+            self.nodes[at].machine.handle_response();
         }
     }
 
@@ -99,9 +104,9 @@ impl Segment {
 #[test]
 fn best_node_gets_the_group_although_its_first_check_is_late() {
     let mut segment = Segment::starting(3, false);
-    segment.nodes[0].fitness = Fitness::Pending;
+    segment.nodes[0].host_eligibility = HostEligibility::Pending;
     assert_eq!(segment.run(1000), [0u8; 0]);
-    segment.nodes[0].fitness = Fitness::Fit;
+    segment.nodes[0].host_eligibility = HostEligibility::Eligible;
     assert_eq!(segment.run(5000), [1]);
 }
 
@@ -109,9 +114,9 @@ fn best_node_gets_the_group_although_its_first_check_is_late() {
 fn group_follows_the_local_check_and_moves_back_only_with_preempt() {
     for (preempt, expected) in [(false, 2), (true, 1)] {
         let mut segment = Segment::new(3, preempt);
-        segment.nodes[0].fitness = Fitness::Unfit;
+        segment.nodes[0].host_eligibility = HostEligibility::Ineligible;
         assert_eq!(segment.run(700), [2]);
-        segment.nodes[0].fitness = Fitness::Fit;
+        segment.nodes[0].host_eligibility = HostEligibility::Eligible;
         assert_eq!(segment.run(10_000), [expected]);
         assert_eq!(segment.announced_by, Some(usize::from(expected) - 1));
     }
@@ -142,7 +147,8 @@ fn one_holder_remains_after_a_partition_and_announces() {
 #[test]
 fn pending_check_and_flow_sync_release_nothing() {
     let mut segment = Segment::new(2, false);
-    (segment.nodes[0].fitness, segment.nodes[0].eligibility) = (Fitness::Pending, Eligibility::Ineligible);
+    (segment.nodes[0].host_eligibility, segment.nodes[0].eligibility) =
+        (HostEligibility::Pending, Eligibility::Ineligible);
     assert_eq!(segment.run(5000), [1]);
 }
 
@@ -151,7 +157,7 @@ fn draining_node_yields_once_and_is_the_last_resort() {
     let mut segment = Segment::new(2, false);
     segment.nodes[0].eligibility = Eligibility::LastResort;
     assert_eq!(segment.run(500), [2]);
-    segment.nodes[1].fitness = Fitness::Unfit;
+    segment.nodes[1].host_eligibility = HostEligibility::Ineligible;
     assert_eq!(segment.run(1000), [1]);
     (0..100).for_each(|_| assert_eq!(segment.run(50), [1]));
 }
@@ -169,7 +175,7 @@ fn moved_group_stays_at_its_target() {
 #[test]
 fn move_to_a_failing_node_ends_at_the_best_one() {
     let mut segment = Segment::new(3, false);
-    segment.nodes[2].fitness = Fitness::Unfit;
+    segment.nodes[2].host_eligibility = HostEligibility::Ineligible;
     segment.move_to(3);
     assert_eq!(segment.run(5000), [1]);
 }
@@ -179,6 +185,9 @@ fn unlisted_node_releases() {
     let mut segment = Segment::new(2, false);
     let (view, group) = (segment.view(0), FloatingGroup { nodes: vec![NodeId(2)], ..segment.group.clone() });
     let machine = &mut segment.nodes[0].machine;
-    machine.run_round(Situation { me: NodeId(1), group: &group, view: &view, fitness: Fitness::Fit }, segment.now);
+    machine.run_round(
+        Situation { me: NodeId(1), group: &group, view: &view, host_eligibility: HostEligibility::Eligible },
+        segment.now,
+    );
     assert!(!machine.is_held());
 }

@@ -25,7 +25,7 @@ const DAY_MS: u64 = 86_400_000;
 const SLACK_MS: u64 = 2000;
 
 /// How far the times may differ at which two nodes have last heard the same holder, in ms.
-const SAME_SILENCE_MS: u64 = 2000;
+const LAST_SEEN_TOLERANCE_MS: u64 = 2000;
 
 /// A day, month or year: its name, and its time.
 type CalendarPeriod = (String, Range<u64>);
@@ -41,14 +41,14 @@ struct NodeRecords<'a> {
 impl<'a> NodeRecords<'a> {
     fn of(node: &'a PlacedHistory) -> Self {
         let time = |start, length_ms| node.place(start)..node.place(start) + length_ms;
-        let ledger = &node.history.ledger;
+        let outage_log = &node.history.outage_log;
         let mut outages: HashMap<&str, Vec<_>> = HashMap::new();
-        for outage in &ledger.outages {
+        for outage in &outage_log.outages {
             for service in &outage.services {
                 outages.entry(service).or_default().push((time(outage.start, outage.length_ms), outage));
             }
         }
-        Self { node, observed: ledger.spans.iter().map(|span| time(span.start, span.length_ms)).collect(), outages }
+        Self { node, observed: outage_log.spans.iter().map(|span| time(span.start, span.length_ms)).collect(), outages }
     }
 
     fn outages_of(&self, service: &str) -> &[(Range<u64>, &'a RecordedOutage)] {
@@ -71,7 +71,7 @@ pub(super) fn count(
         return Err(Problem::bad_request(format!("{date:?} is not a date: write it as in 2026-12-25")));
     };
     let mut names: BTreeSet<&String> =
-        history.nodes.iter().flat_map(|node| node.history.ledger.services.keys()).collect();
+        history.nodes.iter().flat_map(|node| node.history.outage_log.services.keys()).collect();
     if let Some(wanted) = &options.service {
         names.retain(|name| *name == wanted);
         if names.is_empty() {
@@ -97,7 +97,7 @@ pub(super) fn count(
 fn up_and_down(service: &str, records: &[NodeRecords<'_>], now_ms: u64) -> (Intervals, Intervals) {
     let (mut observed, mut served, mut without_holder) = (Vec::new(), Vec::new(), Vec::new());
     for node in records {
-        let Some(since) = node.node.history.ledger.services.get(service) else { continue };
+        let Some(since) = node.node.history.outage_log.services.get(service) else { continue };
         let times = |cause| {
             let outages = node.outages_of(service).iter().filter(move |(_, outage)| outage.cause == cause);
             outages.map(|(time, _)| time.start..time.end.min(now_ms))
@@ -121,7 +121,7 @@ fn up_and_down(service: &str, records: &[NodeRecords<'_>], now_ms: u64) -> (Inte
 fn end_at_first_takeover(without_holder: &mut [Range<u64>]) {
     without_holder.sort_by_key(|time| time.start);
     let is_same_fault =
-        |one: &Range<u64>, next: &Range<u64>| next.start < one.end && next.start <= one.start + SAME_SILENCE_MS;
+        |one: &Range<u64>, next: &Range<u64>| next.start < one.end && next.start <= one.start + LAST_SEEN_TOLERANCE_MS;
     for reports in without_holder.chunk_by_mut(is_same_fault) {
         let end = reports.iter().map(|time| time.end).min().unwrap_or(0);
         reports.iter_mut().for_each(|time| time.end = end.max(time.start));
@@ -152,7 +152,7 @@ fn outage(service: &str, time: Range<u64>, records: &[NodeRecords<'_>], incident
         cause: match cause {
             OutageCause::NoBackend => "no backend passed its checks".to_owned(),
             OutageCause::NoHolder if incident.is_some_and(|incident| incident.is_drill) => {
-                "a drill silenced the holder of its VIP".to_owned()
+                "a drill made the holder of its VIP unreachable".to_owned()
             }
             OutageCause::NoHolder => "the holder of its VIP had failed".to_owned(),
         },
@@ -217,12 +217,12 @@ mod tests {
     const MORNING_MS: u64 = 8 * 3_600_000;
 
     fn record(node: &mut PlacedHistory, spans: &[(u64, u64)], outages: &[(u64, u64, OutageCause)]) {
-        let ledger = &mut node.history.ledger;
-        ledger.services.insert("web".to_owned(), at(1000));
-        ledger
+        let outage_log = &mut node.history.outage_log;
+        outage_log.services.insert("web".to_owned(), at(1000));
+        outage_log
             .spans
             .extend(spans.iter().map(|&(start, end)| ObservedSpan { start: at(start), length_ms: end - start }));
-        ledger.outages.extend(outages.iter().map(|&(start, end, cause)| RecordedOutage {
+        outage_log.outages.extend(outages.iter().map(|&(start, end, cause)| RecordedOutage {
             start: at(start),
             length_ms: end - start,
             detect_ms: 200,

@@ -35,14 +35,14 @@ pub(super) struct Seen<'a> {
 pub(super) type SeenFact<'a> = (Seen<'a>, &'a Fact);
 
 /// Returns the last contact before a fact, or the time of the fact if it has none.
-pub(super) fn sign_of_life_ms((seen, fact): SeenFact<'_>) -> u64 {
-    (seen.at_ms + fact.delay_ms).saturating_sub(fact.silent_ms).min(seen.at_ms)
+pub(super) fn last_seen_ms((seen, fact): SeenFact<'_>) -> u64 {
+    (seen.at_ms + fact.delay_ms).saturating_sub(fact.unseen_ms).min(seen.at_ms)
 }
 
 /// A fault and its events.
 pub(super) struct Fault<'a> {
     /// The last contact before its first fact. If a node stalls, it notices the fault long after that.
-    silent_since_ms: u64,
+    unreachable_since_ms: u64,
     noticed_at_ms: u64,
     /// When and where the node became unreachable, if this is a drill.
     pub(super) drill: Option<Seen<'a>>,
@@ -68,10 +68,10 @@ fn subjects(fact: &Fact) -> Option<(Vec<(FaultKind, &str)>, bool)> {
         FactKind::BackendBack => (FaultKind::Backend, true),
         FactKind::ServiceDown => (FaultKind::Service, false),
         FactKind::ServiceBack => (FaultKind::Service, true),
-        FactKind::VipSilent => (FaultKind::Vip, false),
+        FactKind::VipUnreachable => (FaultKind::Vip, false),
         FactKind::VipBack => (FaultKind::Vip, true),
-        FactKind::MajorityLost => return Some((vec![(FaultKind::Majority, "")], false)),
-        FactKind::MajorityBack => return Some((vec![(FaultKind::Majority, "")], true)),
+        FactKind::QuorumLost => return Some((vec![(FaultKind::Quorum, "")], false)),
+        FactKind::QuorumRestored => return Some((vec![(FaultKind::Quorum, "")], true)),
         FactKind::VipAcquired | FactKind::Redundant => return None,
     };
     Some((fact.subjects.iter().map(|name| (kind, name.as_str())).collect(), is_back))
@@ -80,7 +80,7 @@ fn subjects(fact: &Fact) -> Option<(Vec<(FaultKind, &str)>, bool)> {
 impl<'a> Fault<'a> {
     /// Returns the kind of what has failed first in the chain of causes.
     pub(super) fn kind(&self) -> FaultKind {
-        self.subjects.keys().next().map_or(FaultKind::Majority, |(kind, _)| *kind)
+        self.subjects.keys().next().map_or(FaultKind::Quorum, |(kind, _)| *kind)
     }
 
     /// Returns the first event with a fact of this kind.
@@ -130,12 +130,13 @@ impl<'a> Fault<'a> {
 
     /// Returns whether a timeout, from the last contact until it was noticed, is near the one that began this fault.
     fn began_with(&self, (seen, fact): SeenFact<'_>) -> bool {
-        self.silent_since_ms <= seen.at_ms + TOGETHER_MS
-            && sign_of_life_ms((seen, fact)) <= self.noticed_at_ms + TOGETHER_MS
+        self.unreachable_since_ms <= seen.at_ms + TOGETHER_MS
+            && last_seen_ms((seen, fact)) <= self.noticed_at_ms + TOGETHER_MS
     }
 
     fn covers(&self, at_ms: u64, aftermath_ms: u64) -> bool {
-        self.silent_since_ms <= at_ms + TOGETHER_MS && self.ended_at_ms().is_none_or(|end| at_ms <= end + aftermath_ms)
+        self.unreachable_since_ms <= at_ms + TOGETHER_MS
+            && self.ended_at_ms().is_none_or(|end| at_ms <= end + aftermath_ms)
     }
 
     /// Returns whether a further failure is part of this fault.
@@ -169,14 +170,14 @@ impl<'a> Fault<'a> {
 pub(super) fn find<'a>(facts: &[SeenFact<'a>]) -> Vec<Fault<'a>> {
     let kind = |(_, fact): &SeenFact<'a>| subjects(fact).and_then(|(subjects, _)| Some(subjects.first()?.0));
     let mut faults = group(facts.iter().copied().filter(|fact| kind(fact) == Some(FaultKind::Node)));
-    let [mut of_backends, mut of_vips, mut of_majority] = [const { Vec::new() }; 3];
+    let [mut of_backends, mut of_vips, mut of_quorum] = [const { Vec::new() }; 3];
     for &(seen, fact) in facts.iter().filter(|fact| kind(fact) != Some(FaultKind::Node)) {
         let is_part = |fault: &&mut Fault<'a>| match fact.kind {
             FactKind::Redundant => fault.noticed_at_ms <= seen.at_ms && fault.covers(seen.at_ms, REDUNDANT_WITHIN_MS),
-            FactKind::VipAcquired | FactKind::MajorityLost | FactKind::MajorityBack => {
+            FactKind::VipAcquired | FactKind::QuorumLost | FactKind::QuorumRestored => {
                 fault.covers(seen.at_ms, AFTERMATH_MS)
             }
-            FactKind::VipSilent => fault.began_with((seen, fact)),
+            FactKind::VipUnreachable => fault.began_with((seen, fact)),
             _ => fault.covers(seen.at_ms, 0) && fault.names().any(|name| name == seen.node),
         };
         let is_back = subjects(fact).is_some_and(|(_, is_back)| is_back);
@@ -185,13 +186,13 @@ pub(super) fn find<'a>(facts: &[SeenFact<'a>]) -> Vec<Fault<'a>> {
         let is_separate = fault.is_none() || is_back;
         fault.into_iter().for_each(|fault| fault.facts.push((seen, fact)));
         match kind(&(seen, fact)) {
-            Some(FaultKind::Majority) if is_separate => of_majority.push((seen, fact)),
+            Some(FaultKind::Quorum) if is_separate => of_quorum.push((seen, fact)),
             Some(FaultKind::Vip) if is_separate => of_vips.push((seen, fact)),
             Some(_) if is_separate => of_backends.push((seen, fact)),
             _ => {}
         }
     }
-    faults.extend([of_backends, of_vips, of_majority].into_iter().flat_map(|facts| group(facts.into_iter())));
+    faults.extend([of_backends, of_vips, of_quorum].into_iter().flat_map(|facts| group(facts.into_iter())));
     faults.iter_mut().for_each(|fault| fault.facts.sort_by_key(|(seen, _)| seen.at_ms));
     faults
 }
@@ -204,10 +205,10 @@ fn group<'a>(facts: impl Iterator<Item = SeenFact<'a>>) -> Vec<Fault<'a>> {
     for (seen, fact) in facts {
         let Some((subjects, is_back)) = subjects(fact) else { continue };
         if matches!(fact.kind, FactKind::DrillLoss | FactKind::DrillEnded) {
-            let is_silent = |fault: &&mut Fault<'a>| {
+            let is_unreachable = |fault: &&mut Fault<'a>| {
                 fault.drill.is_some_and(|drill| drill.node == seen.node) && fault.first(FactKind::DrillEnded).is_none()
             };
-            faults.iter_mut().rfind(is_silent).into_iter().for_each(|fault| fault.continue_drill((seen, fact)));
+            faults.iter_mut().rfind(is_unreachable).into_iter().for_each(|fault| fault.continue_drill((seen, fact)));
             continue;
         }
         if is_back {
@@ -222,8 +223,8 @@ fn group<'a>(facts: impl Iterator<Item = SeenFact<'a>>) -> Vec<Fault<'a>> {
         let index = faults.iter().rposition(|fault| fault.includes((seen, fact), &subjects)).unwrap_or_else(|| {
             let (facts, services, subjects) = Default::default();
             let drill = (fact.kind == FactKind::DrillStarted).then_some(seen);
-            let silent_since_ms = sign_of_life_ms((seen, fact)).max(seen.at_ms.saturating_sub(STALL_MAX_MS));
-            faults.push(Fault { silent_since_ms, noticed_at_ms: seen.at_ms, drill, facts, services, subjects });
+            let unreachable_since_ms = last_seen_ms((seen, fact)).max(seen.at_ms.saturating_sub(STALL_MAX_MS));
+            faults.push(Fault { unreachable_since_ms, noticed_at_ms: seen.at_ms, drill, facts, services, subjects });
             faults.len() - 1
         });
         for key in subjects {

@@ -64,7 +64,7 @@ pub enum FaultKind {
     /// A live holder did not answer for its VIPs.
     Vip,
     /// The voters had no quorum, although no node had failed.
-    Majority,
+    Quorum,
 }
 
 /// A line of a timeline.
@@ -85,7 +85,7 @@ pub struct TimelineEntry {
 #[serde(rename_all = "kebab-case")]
 pub enum Stage {
     /// The last heartbeat, or the last good check.
-    LastSignOfLife,
+    LastSeen,
     /// A node noticed the fault.
     Suspected,
     /// Traffic uses other nodes or backends.
@@ -124,7 +124,7 @@ pub(super) fn find(history: &ClusterHistory) -> Vec<Incident> {
     let mut faults = faults::find(&facts);
     let still_fails = |kind, name: &str| {
         history.nodes.iter().any(|node| match kind {
-            FaultKind::Majority => !node.history.has_majority,
+            FaultKind::Quorum => !node.history.has_quorum,
             _ => node.history.failing.contains(name),
         })
     };

@@ -19,7 +19,7 @@ fn history_of(lines: &[Line<'_>], failing: &str) -> ClusterHistory {
         for (later_ms, node) in (0..).zip(*nodes) {
             let mut fact = Fact::new(*kind, subjects.split_whitespace().map(str::to_owned));
             if matches!(kind, NodeSuspected | BackendSuspected) {
-                (fact.silent_ms, fact.services) = (300, vec!["web".to_owned()]);
+                (fact.unseen_ms, fact.services) = (300, vec!["web".to_owned()]);
             }
             let event = PastEvent { at: at(ms + later_ms), kind: Kind::Peer, message: String::new(), fact: Some(fact) };
             history.nodes[node - 1].history.events.push(event);
@@ -29,8 +29,8 @@ fn history_of(lines: &[Line<'_>], failing: &str) -> ClusterHistory {
 }
 
 /// Lets the first fact of a node follow a longer time without contact, as after a stall.
-fn set_silence(history: &mut ClusterHistory, node: usize, silent_ms: u64) {
-    history.nodes[node - 1].history.events[0].fact.as_mut().unwrap().silent_ms = silent_ms;
+fn set_unseen_ms(history: &mut ClusterHistory, node: usize, unseen_ms: u64) {
+    history.nodes[node - 1].history.events[0].fact.as_mut().unwrap().unseen_ms = unseen_ms;
 }
 
 /// Returns title, start and end.
@@ -51,7 +51,7 @@ fn both_sides_of_a_partition_make_one_incident() {
             (10_020, &[1], VipAcquired, "192.0.2.1"),
             (10_300, &[3], NodeSuspected, "n1"),
             (10_300, &[3], NodeSuspected, "n2"),
-            (11_000, &[3], MajorityLost, ""),
+            (11_000, &[3], QuorumLost, ""),
             (11_500, &[3], BackendSuspected, "web/a web/b"),
             (13_000, &[3], ServiceDown, "web"),
             (15_000, &[1, 2], NodeDown, "n3"),
@@ -62,7 +62,7 @@ fn both_sides_of_a_partition_make_one_incident() {
     );
     assert_eq!(outline(&incidents), [("node n3 failed", 9700, Some(30_000))]);
     use Stage::*;
-    let expected = [LastSignOfLife, Suspected, Switched, Switched, Committed, Back, Redundant];
+    let expected = [LastSeen, Suspected, Switched, Switched, Committed, Back, Redundant];
     assert_eq!(stages(&incidents[0]), expected);
     assert_eq!((incidents[0].detect_ms, incidents[0].recover_ms), (Some(300), Some(320)));
     assert_eq!(incidents[0].services, ["web"]);
@@ -112,39 +112,39 @@ fn late_report_of_a_service_belongs_to_the_fault_of_its_backend() {
 }
 
 #[test]
-fn silent_vip_is_an_incident_unless_its_holder_has_died() {
+fn unreachable_vip_is_an_incident_unless_its_holder_has_died() {
     let incidents = incidents_of(
         &[
-            (10_000, &[1], VipSilent, "192.0.2.1"),
+            (10_000, &[1], VipUnreachable, "192.0.2.1"),
             (20_000, &[1], VipBack, "192.0.2.1"),
-            (30_000, &[1], VipSilent, "192.0.2.1"),
+            (30_000, &[1], VipUnreachable, "192.0.2.1"),
             (31_000, &[1, 2], NodeSuspected, "n3"),
         ],
         "n3 192.0.2.1",
     );
     assert_eq!(
         outline(&incidents),
-        [("VIP 192.0.2.1 fell silent", 10_000, Some(20_000)), ("node n3 failed", 30_700, None)]
+        [("VIP 192.0.2.1 became unreachable", 10_000, Some(20_000)), ("node n3 failed", 30_700, None)]
     );
 }
 
 #[test]
 fn late_suspicion_of_a_stalled_node_is_the_same_step() {
     let mut history = history_of(&[(10_000, &[1], NodeSuspected, "n3"), (12_300, &[2], NodeSuspected, "n3")], "n3");
-    set_silence(&mut history, 2, 2600);
+    set_unseen_ms(&mut history, 2, 2600);
     let incidents = find(&history);
     assert_eq!(outline(&incidents), [("node n3 failed", 9700, None)]);
-    assert_eq!(stages(&incidents[0]), [Stage::LastSignOfLife, Stage::Suspected, Stage::Switched]);
+    assert_eq!(stages(&incidents[0]), [Stage::LastSeen, Stage::Suspected, Stage::Switched]);
     assert_eq!(incidents[0].timeline[1].nodes, ["n1", "n2"]);
 }
 
 #[test]
-fn stall_between_silent_vip_and_suspicion_makes_no_second_incident() {
+fn stall_between_unreachable_vip_and_suspicion_makes_no_second_incident() {
     for (vip_at_ms, suspected_at_ms, stalled) in [(10_000, 12_300, 2), (12_300, 10_000, 1)] {
         let lines: [Line<'_>; 2] =
-            [(vip_at_ms, &[1], VipSilent, "192.0.2.1"), (suspected_at_ms, &[2], NodeSuspected, "n3")];
+            [(vip_at_ms, &[1], VipUnreachable, "192.0.2.1"), (suspected_at_ms, &[2], NodeSuspected, "n3")];
         let mut history = history_of(&lines, "n3 192.0.2.1");
-        set_silence(&mut history, stalled, 2600);
+        set_unseen_ms(&mut history, stalled, 2600);
         assert_eq!(outline(&find(&history)), [("node n3 failed", 9700, None)], "n{stalled} has stalled");
     }
 }
@@ -161,13 +161,13 @@ fn second_takeover_of_a_vip_does_not_delay_the_recovery() {
 
 #[test]
 fn incident_without_its_last_event_does_not_stay_open() {
-    let incidents = incidents_of(&[(10_000, &[1], MajorityLost, ""), (20_000, &[1], ServiceDown, "web")], "");
-    let expected = [("the majority was lost", 10_000, Some(10_000)), ("service web went down", 20_000, Some(20_000))];
+    let incidents = incidents_of(&[(10_000, &[1], QuorumLost, ""), (20_000, &[1], ServiceDown, "web")], "");
+    let expected = [("quorum was lost", 10_000, Some(10_000)), ("service web went down", 20_000, Some(20_000))];
     assert_eq!(outline(&incidents), expected);
 }
 
 #[test]
-fn drill_counts_from_its_silence_until_the_last_lost_packet() {
+fn drill_counts_from_its_start_until_the_last_lost_packet() {
     let incidents = incidents_of(
         &[
             (10_000, &[3], DrillStarted, "n3"),

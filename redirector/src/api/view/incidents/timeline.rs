@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use redirector_base::event_log::{FactKind, Kind};
 
-use super::faults::{Fault, Seen, SeenFact, TOGETHER_MS, sign_of_life_ms};
+use super::faults::{Fault, Seen, SeenFact, TOGETHER_MS, last_seen_ms};
 use super::{FaultKind, Incident, Stage, TimelineEntry};
 
 /// Other events are shown if they are this near to a step, in ms.
@@ -38,7 +38,7 @@ pub(super) fn incident(fault: &Fault<'_>, others: &[Seen<'_>]) -> Incident {
     let has_outside = fault.facts.iter().any(|(seen, fact)| !is_failed(seen) && fact.kind == FactKind::NodeSuspected);
     let is_inside = |seen: &Seen<'_>| (has_outside || fault.drill.is_some()) && is_failed(seen);
     let outside: Vec<SeenFact<'_>> = fault.facts.iter().copied().filter(|(seen, _)| !is_inside(seen)).collect();
-    let (started_at_ms, detect_ms, sign_of_life) = match fault.drill {
+    let (started_at_ms, detect_ms, last_seen) = match fault.drill {
         Some(drill) => {
             let suspicion = outside.iter().find(|(_, fact)| fact.kind == FactKind::NodeSuspected);
             (drill.at_ms, suspicion.map(|(seen, _)| seen.at_ms.saturating_sub(drill.at_ms)), None)
@@ -48,8 +48,7 @@ pub(super) fn incident(fault: &Fault<'_>, others: &[Seen<'_>]) -> Incident {
     // Clients may send to an unreachable node for longer than the other nodes know.
     let last_loss_ms = fault.first(FactKind::DrillLoss).map(|seen| seen.at_ms);
     let steps = steps(&fault.facts, is_inside);
-    let mut timeline: Vec<TimelineEntry> =
-        sign_of_life.into_iter().chain(steps.iter().flat_map(Step::entries)).collect();
+    let mut timeline: Vec<TimelineEntry> = last_seen.into_iter().chain(steps.iter().flat_map(Step::entries)).collect();
     timeline.extend(context(&timeline, others, started_at_ms));
     timeline.sort_by_key(|entry| entry.at_ms);
     let services = outside.iter().flat_map(|(_, fact)| &fact.services).cloned();
@@ -88,15 +87,15 @@ fn start(facts: &[SeenFact<'_>]) -> (u64, Option<u64>, Option<TimelineEntry>) {
     let first = facts.iter().take_while(|(seen, _)| seen.at_ms <= noticed_at_ms + TOGETHER_MS);
     // A node that stalls may suspect the holder of an unreachable VIP much later.
     let suspicion = facts.iter().find(|(_, fact)| fact.kind == FactKind::NodeSuspected);
-    let timed = first.chain(suspicion).filter(|(_, fact)| fact.silent_ms > 0);
-    let signs = timed.map(|(seen, fact)| (sign_of_life_ms((*seen, fact)), seen.node, fact.kind));
+    let timed = first.chain(suspicion).filter(|(_, fact)| fact.unseen_ms > 0);
+    let signs = timed.map(|(seen, fact)| (last_seen_ms((*seen, fact)), seen.node, fact.kind));
     let Some((at_ms, node, kind)) = signs.min_by_key(|(at_ms, ..)| *at_ms) else { return (noticed_at_ms, None, None) };
     let message = match kind {
         FactKind::NodeSuspected | FactKind::NodeDown => "the last heartbeat arrived".to_owned(),
-        FactKind::VipSilent => "the holder last answered".to_owned(),
+        FactKind::VipUnreachable => "the holder last answered".to_owned(),
         _ => "the last check succeeded".to_owned(),
     };
-    let entry = TimelineEntry { at_ms, stage: Some(Stage::LastSignOfLife), nodes: vec![node.to_owned()], message };
+    let entry = TimelineEntry { at_ms, stage: Some(Stage::LastSeen), nodes: vec![node.to_owned()], message };
     (at_ms, Some(noticed_at_ms.saturating_sub(at_ms)), Some(entry))
 }
 
@@ -116,8 +115,8 @@ fn recovered_at_ms(fault: &Fault<'_>, steps: &[Step<'_>]) -> Option<u64> {
             Some(slots.last_at_ms.max(vips.map_or(0, |vips| vips.last_at_ms)))
         }
         FaultKind::Backend => of(FactKind::BackendDown).next().map(|step| step.last_at_ms),
-        FaultKind::Vip => of(FactKind::VipSilent).next().map(|step| step.last_at_ms),
-        FaultKind::Service | FaultKind::Majority => None,
+        FaultKind::Vip => of(FactKind::VipUnreachable).next().map(|step| step.last_at_ms),
+        FaultKind::Service | FaultKind::Quorum => None,
     };
     switched.or(fault.ended_at_ms())
 }
@@ -129,7 +128,7 @@ fn steps<'a>(facts: &[SeenFact<'a>], is_inside: impl Fn(&Seen<'a>) -> bool) -> V
         let (kind, is_inside) = (fact.kind, is_inside(seen));
         let is_same = |step: &Step<'a>| (step.kind, step.is_inside) == (kind, is_inside);
         // A node that stalls suspects a peer later than the others, but for the same loss of contact.
-        let at_ms = if kind == FactKind::NodeSuspected { sign_of_life_ms((*seen, fact)) } else { seen.at_ms };
+        let at_ms = if kind == FactKind::NodeSuspected { last_seen_ms((*seen, fact)) } else { seen.at_ms };
         let known = steps.iter().rposition(|step| is_same(step) && at_ms <= step.first_at_ms + TOGETHER_MS);
         let index = known.unwrap_or_else(|| {
             let (nodes, subjects) = Default::default();
@@ -154,17 +153,17 @@ impl Step<'_> {
             FactKind::NodeSuspected => (Stage::Suspected, format!("no reply from {names}")),
             FactKind::NodeDown => (Stage::Committed, format!("committed as down: {names}")),
             FactKind::VipAcquired => (Stage::Switched, format!("VIP acquired: {names}")),
-            FactKind::VipSilent => (Stage::Suspected, format!("no node answers for {names}")),
+            FactKind::VipUnreachable => (Stage::Suspected, format!("no node answers for {names}")),
             FactKind::VipBack => (Stage::Back, format!("the holder answers again for {names}")),
             FactKind::BackendSuspected => (Stage::Suspected, format!("no path works to {names}")),
             FactKind::BackendDown => (Stage::Committed, format!("no new flows for {names}")),
             FactKind::NodeBack | FactKind::BackendBack => (Stage::Back, format!("back, or removed: {names}")),
             FactKind::ServiceDown => (Stage::Down, format!("service down: {names}")),
             FactKind::ServiceBack => (Stage::Back, format!("service up: {names}")),
-            FactKind::MajorityLost => (Stage::Down, "no majority: no changes are possible".to_owned()),
-            FactKind::MajorityBack => (Stage::Back, "a majority is reached again".to_owned()),
+            FactKind::QuorumLost => (Stage::Down, "no quorum: no changes are possible".to_owned()),
+            FactKind::QuorumRestored => (Stage::Back, "quorum is restored".to_owned()),
             FactKind::Redundant => (Stage::Redundant, "each slot and VIP has a second node again".to_owned()),
-            FactKind::DrillStarted => (Stage::LastSignOfLife, "falls silent for a drill".to_owned()),
+            FactKind::DrillStarted => (Stage::LastSeen, "becomes unreachable for a drill".to_owned()),
             FactKind::DrillLoss => (Stage::Switched, "drops the last packet of a client".to_owned()),
             FactKind::DrillEnded => (Stage::Back, "answers again".to_owned()),
         };
@@ -174,7 +173,7 @@ impl Step<'_> {
         }
         let switch = match self.kind {
             FactKind::NodeSuspected => Some("the next owners serve its slots"),
-            FactKind::VipSilent => Some("the next holder stands in"),
+            FactKind::VipUnreachable => Some("a temporary holder takes over"),
             FactKind::BackendDown => Some("the other backends get the new flows"),
             _ => None,
         };
@@ -216,8 +215,8 @@ fn title(kind: FaultKind, names: &BTreeSet<&str>) -> String {
         FaultKind::Node => ("node", "failed"),
         FaultKind::Backend => ("backend", "failed"),
         FaultKind::Service => ("service", "went down"),
-        FaultKind::Vip => ("VIP", "fell silent"),
-        FaultKind::Majority => return "the majority was lost".to_owned(),
+        FaultKind::Vip => ("VIP", "became unreachable"),
+        FaultKind::Quorum => return "quorum was lost".to_owned(),
     };
     match names.len() {
         1 => format!("{noun} {} {verb}", list(names)),

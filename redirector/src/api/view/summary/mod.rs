@@ -12,7 +12,7 @@ use std::time::Duration;
 use peers::Reports;
 use redirector_agent::diagnosis::{ClusterProblem, Findings, Heard, PeerFault, ProblemKind, keep_first};
 use redirector_agent::upgrade::UpgradeStatus;
-use redirector_agent::{ConsensusStatus, PeerAnswer};
+use redirector_agent::{ConsensusStatus, PeerResponse};
 use redirector_cluster::groups::GroupStatus;
 use redirector_config::ConfigVersion;
 use redirector_policy::state::{Drill, DrillResult};
@@ -23,7 +23,7 @@ use utoipa::ToSchema;
 use super::{
     Backend, Canary, Node, Service, Source, Vip, backends, canaries, groups, nodes, services, vips, while_asking,
 };
-use crate::api::{Answer, Problem, Status};
+use crate::api::{AgentResponse, Problem, Status};
 
 /// Most names in a [`StateCount`].
 const NAMES_MAX: usize = 10;
@@ -135,17 +135,17 @@ pub(crate) struct Survey {
 pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
     let objects = || Ok::<_, Problem>((nodes(source)?, services(source)?, vips(source)?, backends(source)?));
     let own = source.status_soon(Status::Findings);
-    let has_agent = matches!(own, Some(Answer::Findings { .. }));
+    let has_agent = matches!(own, Some(AgentResponse::Findings { .. }));
     let ask_peers = || if has_agent { source.ask_peers(Status::Findings).unwrap_or_default() } else { Vec::new() };
-    let (objects, answers) = while_asking(ask_peers, objects);
+    let (objects, responses) = while_asking(ask_peers, objects);
     let (nodes, services, vips, backends) = objects?;
     let me = nodes.iter().find(|node| node.is_self).map(|node| node.name.clone()).unwrap_or_default();
     let own = match own {
-        Some(Answer::Findings { findings }) => *findings,
+        Some(AgentResponse::Findings { findings }) => *findings,
         _ => findings_without_agent(&me, &nodes, &vips),
     };
     let certificate_expires_at_s = own.certificate_expires_at_s;
-    let (mut reports, unanswered) = sort_answers(answers);
+    let (mut reports, unanswered) = sort_responses(responses);
     reports.insert(me.clone(), own);
     let holders = holders(&vips, &nodes, &reports);
     let mut effects: Vec<_> = degraded_services(&services).chain(unheld_vips(&vips, &holders)).collect();
@@ -179,11 +179,11 @@ pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
 }
 
 /// Returns the findings of the peers that have responded, and a problem for each other one.
-fn sort_answers(answers: Vec<PeerAnswer>) -> (Reports, Vec<ClusterProblem>) {
+fn sort_responses(responses: Vec<PeerResponse>) -> (Reports, Vec<ClusterProblem>) {
     let (mut reports, mut unanswered) = (Reports::new(), Vec::new());
-    for PeerAnswer { name, answer, .. } in answers {
-        match answer {
-            Ok(Answer::Findings { findings }) => drop(reports.insert(name, *findings)),
+    for PeerResponse { name, response, .. } in responses {
+        match response {
+            Ok(AgentResponse::Findings { findings }) => drop(reports.insert(name, *findings)),
             other => {
                 let cause = format!(
                     "it does not say what it sees: {}",
@@ -198,7 +198,7 @@ fn sort_answers(answers: Vec<PeerAnswer>) -> (Reports, Vec<ClusterProblem>) {
 
 /// Returns what the maps show while the agent does not respond.
 fn findings_without_agent(me: &str, nodes: &[Node], vips: &[Vip]) -> Findings {
-    let cause = "its agent does not answer: it forwards, but checks no backend and cannot ask the other nodes";
+    let cause = "its agent does not respond: it forwards, but checks no backend and cannot ask the other nodes";
     let fault = |node: &Node| {
         let heard = match node.state.as_str() {
             "suspect" => Heard::Nothing,

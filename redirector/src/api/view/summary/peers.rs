@@ -37,7 +37,7 @@ pub(super) fn problems(reports: &Reports) -> Vec<ClusterProblem> {
 /// Returns what is wrong between a node and a peer: with their heartbeats, and with their connection.
 fn kinds(node: &Findings, peer: &PeerFault, reports: &Reports) -> impl Iterator<Item = ProblemKind> {
     let runs = |peer: &PeerFault| {
-        reports.contains_key(&peer.name) || peer.dial_failure.is_some_and(|failure| failure != DialFailure::NoAnswer)
+        reports.contains_key(&peer.name) || peer.dial_failure.is_some_and(|failure| failure != DialFailure::NoResponse)
     };
     // XDP does not count wrong heartbeats by sender. They come from a peer that runs but times out, if there is one.
     let has_other_suspect = || node.peers.iter().any(|other| other.heard == Heard::Nothing && runs(other));
@@ -56,9 +56,11 @@ fn kinds(node: &Findings, peer: &PeerFault, reports: &Reports) -> impl Iterator<
     let of_connection = match peer.dial_failure {
         Some(DialFailure::Untrusted) => Some(ProblemKind::CaMismatch),
         Some(DialFailure::PeerExpired) => Some(ProblemKind::CertificateExpired),
-        Some(DialFailure::NoAnswer) if peer.heard == Heard::Agent || runs(peer) => Some(ProblemKind::AgentPortBlocked),
+        Some(DialFailure::NoResponse) if peer.heard == Heard::Agent || runs(peer) => {
+            Some(ProblemKind::AgentPortBlocked)
+        }
         // The node with that certificate says so itself, and so does a node that is refused.
-        Some(DialFailure::NoAnswer | DialFailure::OwnExpired | DialFailure::Other) | None => None,
+        Some(DialFailure::NoResponse | DialFailure::OwnExpired | DialFailure::Other) | None => None,
     };
     of_heartbeats.into_iter().chain(of_connection)
 }
@@ -111,14 +113,16 @@ fn describe(kind: ProblemKind, subject: &str, pairs: &[Pair<'_>]) -> ClusterProb
             "redirector pki show /etc/redirector/node-*.crt",
         ),
         ProblemKind::AgentPortBlocked => (
-            format!("it runs, but UDP port {port} is silent between it and {others}: a firewall probably drops it"),
+            format!(
+                "it runs, but UDP port {port} is unreachable between it and {others}: a firewall probably drops it"
+            ),
             "nft list ruleset",
         ),
         ProblemKind::HeartbeatsLost => (
             format!("it runs, but heartbeats (UDP port 4200) are lost between it and {others}"),
             "redirector get nodes -o wide",
         ),
-        ProblemKind::AgentDown => ("it forwards, but its agent is silent".to_owned(), "redirector run"),
+        ProblemKind::AgentDown => ("it forwards, but its agent is unreachable".to_owned(), "redirector run"),
         _ => ("it answers neither heartbeats nor at the port of the agents".to_owned(), "redirector status"),
     };
     let seen_by: BTreeSet<String> = pairs.iter().map(|(node, _)| (*node).to_owned()).collect();
@@ -155,15 +159,15 @@ mod tests {
         let majority: &[(&str, &[&str])] = &[("n2", &["n1"]), ("n3", &["n1"])];
         let odd: &[(&str, &[&str])] = &[("n1", &["n2", "n3"])];
         let all = [majority, odd].concat();
-        let (silent, untrusted) = (Some(DialFailure::NoAnswer), Some(DialFailure::Untrusted));
+        let (unreachable, untrusted) = (Some(DialFailure::NoResponse), Some(DialFailure::Untrusted));
         for side in [majority, odd] {
-            assert_eq!(named(side, Heard::Agent, silent, false), "agent-port-blocked n1");
+            assert_eq!(named(side, Heard::Agent, unreachable, false), "agent-port-blocked n1");
             assert_eq!(named(side, Heard::Agent, untrusted, false), "ca-mismatch n1");
         }
         assert_eq!(named(&all, Heard::Nothing, None, true), "key-mismatch n1");
         assert_eq!(named(&all, Heard::Nothing, None, false), "heartbeats-lost n1");
-        assert_eq!(named(majority, Heard::DataPlane, silent, false), "agent-down n1");
-        assert_eq!(named(majority, Heard::Nothing, silent, false), "node-down n1");
-        assert_eq!(named(odd, Heard::Nothing, silent, false), "node-down n3, node-down n2");
+        assert_eq!(named(majority, Heard::DataPlane, unreachable, false), "agent-down n1");
+        assert_eq!(named(majority, Heard::Nothing, unreachable, false), "node-down n1");
+        assert_eq!(named(odd, Heard::Nothing, unreachable, false), "node-down n3, node-down n2");
     }
 }

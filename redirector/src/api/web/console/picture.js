@@ -55,12 +55,12 @@ function nodeBox(node) {
 function nodeGrid(nodes) {
   const cell = (node) =>
     h(`span.cell.${tone(node.state)}`, { title: `${node.name}: ${node.state}, ${short(node.packets)} packets/s` }, node.id);
-  const unwell = worstFirst(nodes).filter((node) => tone(node.state) !== "good");
+  const unhealthy = worstFirst(nodes).filter((node) => tone(node.state) !== "good");
   return h("div.box", { "data-key": "nodes" },
     h("div.line.head", h("span.name", plural(nodes.length, "node")), h("span"), rate(sum(nodes, (node) => node.packets))),
     h("div.cells", nodes.map(cell)),
-    unwell.slice(0, 4).map((node) => line(node)),
-    unwell.length > 4 && h("div.muted", `and ${some(unwell.slice(4).map((node) => node.name), 3)}`));
+    unhealthy.slice(0, 4).map((node) => line(node)),
+    unhealthy.length > 4 && h("div.muted", `and ${some(unhealthy.slice(4).map((node) => node.name), 3)}`));
 }
 
 function poolBox(pool) {
@@ -98,7 +98,7 @@ function edges(vips, nodes, pools) {
       const pool = pools.find((pool) => pool.name === service.pool);
       if (!pool) continue;
       // A stateless service is served where it enters, and a stateful one by the owners of its slots.
-      const servers = service.stateful || service.is_diverted ? hubs : entries(vip);
+      const servers = service.stateful || service.has_override ? hubs : entries(vip);
       servers.forEach(({ key, part }) => add(key, `pool ${pool.name}`, service.packets * part, service.state === "down"));
     }
   }

@@ -77,7 +77,7 @@ function staleReason() {
   const { error, isOverdue, isBusy, data } = feeds.status;
   const agent = data ? `The agent of ${data.node}` : "The agent";
   if (error?.status) return `${agent} says: ${error.message}.`;
-  if (error || isOverdue) return `${agent} does not answer. Try the console of another node.`;
+  if (error || isOverdue) return `${agent} does not respond. Try the console of another node.`;
   return isBusy ? `${agent} is busy.` : null;
 }
 

@@ -24,7 +24,7 @@ fn read(bytes: &[u8]) -> Result<(Channel, Kind, Vec<u8>), FrameError> {
 fn frames_match_their_golden_file() {
     let mut golden = Golden::default();
     for channel in Channel::ALL {
-        for kind in [Kind::OneWay, Kind::Request, Kind::Answer, Kind::Accepted, Kind::GoAway] {
+        for kind in [Kind::OneWay, Kind::Request, Kind::Response, Kind::Accepted, Kind::GoAway] {
             golden.line(format_args!("{channel:?} {kind:?} {}", hex(&frame(channel, kind, b"ab"))));
         }
     }
@@ -36,7 +36,7 @@ fn channel() -> impl Strategy<Value = Channel> {
 }
 
 fn kind() -> impl Strategy<Value = Kind> {
-    proptest::sample::select(vec![Kind::OneWay, Kind::Request, Kind::Answer, Kind::Accepted, Kind::GoAway])
+    proptest::sample::select(vec![Kind::OneWay, Kind::Request, Kind::Response, Kind::Accepted, Kind::GoAway])
 }
 
 fn payload() -> impl Strategy<Value = Vec<u8>> {

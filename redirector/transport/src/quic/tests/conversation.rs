@@ -69,7 +69,7 @@ async fn request_is_answered_declined_or_fails() {
     let long = ask(vec![0; PAYLOAD_MAX + 1], TIMEOUT).await;
     assert_eq!(long, Err(RequestError::Oversized(FrameError::Oversized(PAYLOAD_MAX + 1))));
     let large = vec![5; 3 << 20];
-    assert_eq!(ask(large.clone(), TIMEOUT).await.map(|answer| answer[1..] == large), Ok(true));
+    assert_eq!(ask(large.clone(), TIMEOUT).await.map(|response| response[1..] == large), Ok(true));
     assert_eq!(
         one.transport.request(NodeId(9), Channel::Control, vec![], TIMEOUT).await,
         Err(RequestError::Unknown(NodeId(9)))
@@ -241,7 +241,7 @@ async fn relay(to: SocketAddr, forwards: Arc<AtomicBool>) -> SocketAddr {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn silent_connection_times_out_and_is_replaced() {
+async fn unreachable_connection_times_out_and_is_replaced() {
     let authority = Authority::of(7);
     let (one, mut two) = (authority.node(NodeId(1)), authority.node(NodeId(2)));
     let forwards = Arc::new(AtomicBool::new(true));

@@ -185,12 +185,12 @@ async fn bad_frames_are_counted_and_the_connection_stays_open() {
         assert_eq!(payload, [count as u8]);
     }
     // A damaged request gets no response and reaches no inbox.
-    let (mut stream, mut answer) = connection.open_bi().await.unwrap();
+    let (mut stream, mut response) = connection.open_bi().await.unwrap();
     let mut damaged = frame(Kind::Request, b"what");
     damaged[0] ^= 1;
     stream.write_all(&damaged).await.unwrap();
     let _ = stream.finish();
-    assert!(timeout(TIMEOUT, answer.read_to_end(100)).await.unwrap().is_err());
+    assert!(timeout(TIMEOUT, response.read_to_end(100)).await.unwrap().is_err());
     assert_eq!(node.counts(NodeId(2)).damaged_frames, bad.len() as u64 + 1);
     assert!(node.inboxes.flows.try_recv().is_err());
     assert!(connection.close_reason().is_none());
@@ -272,34 +272,34 @@ async fn dialled_node_of_unknown_version_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bad_answer_is_reported_as_error() {
+async fn bad_response_is_reported_as_error() {
     let (node, _rogue, connection) = connected_rogue().await;
-    let answers = tokio::spawn({
+    let responses = tokio::spawn({
         let connection = connection.clone();
         async move {
-            let mut answer = frame(Kind::Answer, b"answer");
+            let mut response = frame(Kind::Response, b"answer");
             for at in [7, 0, 5] {
                 let (mut stream, mut request) = connection.accept_bi().await.unwrap();
                 request.read_to_end(100).await.unwrap();
-                answer[at] ^= 1;
-                stream.write_all(&answer).await.unwrap();
-                answer[at] ^= 1;
+                response[at] ^= 1;
+                stream.write_all(&response).await.unwrap();
+                response[at] ^= 1;
                 let _ = stream.finish();
             }
             // One response is truncated, and one is lost with its connection.
             let (mut stream, _request) = connection.accept_bi().await.unwrap();
-            stream.write_all(&answer[..HEADER + 1]).await.unwrap();
+            stream.write_all(&response[..HEADER + 1]).await.unwrap();
             let _ = stream.finish();
             let _lost = connection.accept_bi().await.unwrap();
             connection.close(code::ENDED, b"");
         }
     });
     for count in 1..=4 {
-        let answer = node.transport.request(NodeId(2), Channel::Flows, b"?".to_vec(), TIMEOUT).await;
-        assert!(matches!(answer, Err(RequestError::Damaged { peer: NodeId(2), .. })), "{answer:?}");
+        let response = node.transport.request(NodeId(2), Channel::Flows, b"?".to_vec(), TIMEOUT).await;
+        assert!(matches!(response, Err(RequestError::Damaged { peer: NodeId(2), .. })), "{response:?}");
         assert_eq!(node.counts(NodeId(2)).damaged_frames, count);
     }
-    let answer = node.transport.request(NodeId(2), Channel::Flows, b"?".to_vec(), TIMEOUT).await;
-    assert_eq!(answer, Err(RequestError::Lost(NodeId(2))));
-    answers.await.unwrap();
+    let response = node.transport.request(NodeId(2), Channel::Flows, b"?".to_vec(), TIMEOUT).await;
+    assert_eq!(response, Err(RequestError::Lost(NodeId(2))));
+    responses.await.unwrap();
 }

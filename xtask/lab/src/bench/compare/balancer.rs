@@ -122,7 +122,7 @@ impl Balancer {
         }
         // iperf3 closes its port between two runs.
         for pool in pool.iter_mut().filter(|pool| pool.name == format!("tcp{IPERF_PORT}")) {
-            pool.health.service_check = Some("off".into());
+            pool.health.l4_check = Some("off".into());
         }
         let members = [(self as u8, 1)].into();
         let config = Config { vip: vec![Vip::new(vip.into())], service, pool, members, ..Config::default() };

@@ -59,7 +59,7 @@ fn write_targets(page: &mut String, results: &Results) -> Result<()> {
     if few > 0 {
         write!(page, "; {few} more have too few values")?;
     }
-    page.push_str(". Each section describes its method: test runs and veth pairs, no network cards.</p>");
+    page.push_str(". Each section describes its method: test runs and veth pairs, no NICs.</p>");
     page.push_str("<div class=\"wide\"><table><tr>");
     page.push_str("<th>measurement</th><th>of</th><th>figure</th><th class=\"figure\">measured</th>");
     page.push_str("<th class=\"figure\">target</th><th></th></tr>");

@@ -102,7 +102,7 @@ pub(super) const ALL: &[Shape] = &[
         name: "forward",
         title: "Packets per second over veth",
         how: "Sends frames through a veth pair with native XDP. The same CPU creates, transmits, handles and counts \
-              a frame. The floor is a minimal program in the same place. A veth is not a network card.",
+              a frame. The floor is a minimal program in the same place. A veth is not a NIC.",
         keys: &["way", "cores", "flows"],
         figures: &[
             more("ratio_median", "of the floor", 0.10, 0.02),
@@ -149,7 +149,7 @@ pub(super) const ALL: &[Shape] = &[
         name: "standby",
         title: "Hot standby",
         how: "Runs the example call server on two nodes, with a witness. Gap: from the silent death of the active host to \
-              the first answer of the other one. A commit has 256 bytes, and its floor is a UDP round trip between the \
+              the first response of the other one. A commit has 256 bytes, and its floor is a UDP round trip between the \
               nodes. The floor of file writes is the same disk without replication. Both copies share that disk and \
               this machine's CPUs. Standby again: from the start of a switchover, or from the end of a pause of the \
               standby, until `get groups` shows a standby.",
@@ -227,7 +227,7 @@ pub(super) const ALL: &[Shape] = &[
         name: "sites",
         title: "Many services",
         how: "Starts real agents with this many services and backends, with default checks, and times the commands that \
-              an operator runs. In a cluster, a change counts as done when it is in force on all nodes.",
+              an operator runs. In a cluster, a change counts as done when it is applied on all nodes.",
         keys: &["nodes", "services", "backends_each"],
         figures: &[
             less("start_s", "start s", 0.25, 0.5),

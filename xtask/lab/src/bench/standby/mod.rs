@@ -58,10 +58,10 @@ fn kill(site: &GroupSite, has_all: bool) -> Result<f64> {
     let (socket, stop) = (lab.client().run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??, AtomicBool::new(false));
     let (died, answered) = thread::scope(|scope| {
         scope.spawn(|| ask_until(&socket, site.target, &stop));
-        let answer = scope.spawn(|| first_answer_after(&socket, token));
+        let response = scope.spawn(|| first_response_after(&socket, token));
         // The moment is random within the renewals and the heartbeats.
         thread::sleep(Duration::from_millis(fastrand::u64(500..700)));
-        let (died, answered) = (lab.kill(victim), answer.join());
+        let (died, answered) = (lab.kill(victim), response.join());
         stop.store(true, Ordering::Relaxed);
         (died, answered)
     });
@@ -99,11 +99,11 @@ fn ask_until(socket: &UdpSocket, target: SocketAddr, stop: &AtomicBool) {
 }
 
 /// Returns when the first response with a greater fencing token arrives.
-fn first_answer_after(socket: &UdpSocket, token: u64) -> Result<Instant> {
+fn first_response_after(socket: &UdpSocket, token: u64) -> Result<Instant> {
     socket.set_read_timeout(Some(TIMEOUT))?;
     let (mut datagram, until) = ([0; 1500], Instant::now() + TIMEOUT);
     while Instant::now() < until {
-        let length = socket.recv(&mut datagram).context("the call server does not answer")?;
+        let length = socket.recv(&mut datagram).context("the call server does not respond")?;
         let text = String::from_utf8_lossy(&datagram[..length]);
         if text.lines().find_map(|line| line.strip_prefix("Server: call-server/")?.parse().ok()) > Some(token) {
             return Ok(Instant::now());

@@ -76,8 +76,8 @@ async fn tcp_probe_compares_the_banner() {
     assert_eq!(probe(banner(port, "220 mail.example")).await, Ok(()), "the banner arrives in two parts");
     let why = probe(banner(port, "SSH-2.0")).await.unwrap_err();
     assert_eq!(why, "step 1 got 24 bytes without the expected text");
-    let silent = server(b"", b"", NOW, true).await;
-    assert_timeout(banner(silent, "220"), "step 1 took longer than 300ms").await;
+    let unresponsive = server(b"", b"", NOW, true).await;
+    assert_timeout(banner(unresponsive, "220"), "step 1 took longer than 300ms").await;
 }
 
 /// Returns how many sockets of this process are connected to a port.
@@ -95,7 +95,7 @@ async fn closed_connections_leave_no_sockets() {
     let port = server(b"", b"", NOW, true).await;
     let (breakers, mut prober) = (Breakers::default(), Prober::new(Path::new("/")));
     let kinds = [tcp(port), http(port, None), ProbeKind::Grpc { port, service: String::new() }];
-    let targets = kinds.map(|question| target(question, Duration::from_millis(40)));
+    let targets = kinds.map(|request| target(request, Duration::from_millis(40)));
     let probed = prober.configure((0..).zip(targets).collect(), &breakers).unwrap();
     let deadline = Instant::now() + Duration::from_secs(30);
     while probed.values().any(|probed| probed.status().succeeded + probed.status().failed < 3) {

@@ -7,7 +7,7 @@ fn configured(probe: &str) -> ProbeKind {
     let text = include_str!("../../../../../example-small.toml");
     let text = text.replacen("[[pool.backend]]", &format!("[pool.probe]\n{probe}\n[[pool.backend]]"), 1);
     let config = redirector_config::parse("probe.toml", &text).unwrap_or_else(|mistakes| panic!("{mistakes}"));
-    config.pools[0].probe.clone().expect("the pool has a probe").question
+    config.pools[0].probe.clone().expect("the pool has a probe").request
 }
 
 /// Starts the authoritative server of `example.org`, which has only an IPv6 address. It refuses other names.
@@ -15,19 +15,19 @@ async fn authoritative() -> u16 {
     const NAME: &[u8] = b"\x07example\x03org\x00";
     const AAAA: [u8; 4] = [0, 28, 0, 1];
     datagrams(|query| {
-        let mut answer = query.to_vec();
+        let mut response = query.to_vec();
         let (code, records) = match query[12..].strip_prefix(NAME) {
-            Some(question) if question == AAAA => (0, 1),
+            Some(request) if request == AAAA => (0, 1),
             Some(_) => (0, 0),
             None => (5, 0),
         };
-        (answer[2], answer[3], answer[7]) = (0x84, code, records);
+        (response[2], response[3], response[7]) = (0x84, code, records);
         if records > 0 {
             // A pointer to the name in the query, type, class, time to live, and the address.
-            answer.extend([0xc0, 12].into_iter().chain(AAAA).chain([0, 0, 0, 60, 0, 16]));
-            answer.extend(Ipv6Addr::LOCALHOST.octets());
+            response.extend([0xc0, 12].into_iter().chain(AAAA).chain([0, 0, 0, 60, 0, 16]));
+            response.extend(Ipv6Addr::LOCALHOST.octets());
         }
-        vec![answer]
+        vec![response]
     })
     .await
 }
@@ -47,9 +47,9 @@ async fn dns_probe_selects_query_type_and_response_codes() {
 #[tokio::test]
 async fn dns_probe_accepts_a_truncated_answer() {
     let port = datagrams(|query| {
-        let mut answer = query.to_vec();
-        answer[2] |= 0x82;
-        vec![answer]
+        let mut response = query.to_vec();
+        response[2] |= 0x82;
+        vec![response]
     });
     assert_eq!(probe(resolves(port.await, QueryType::A, &[ResponseCode::NoError])).await, Ok(()));
 }

@@ -12,11 +12,11 @@ async fn probes_survive_a_failed_change_and_end_with_the_next() {
     let (breakers, mut prober) = (Breakers::default(), Prober::new(Path::new("/")));
     let [old, new] = listeners.each_ref().map(|(_, port)| target(tcp(*port), Duration::from_millis(40)));
     let vips = Some(VipPath { path: Default::default(), ifindex: 1, mac: 0, vips: Vec::new() });
-    let unfit = Target { vips, ..old.clone() };
+    let unusable = Target { vips, ..old.clone() };
     let before = prober.configure(BTreeMap::from([(1, old.clone())]), &breakers).unwrap();
 
     for _ in 0..3 {
-        let targets = BTreeMap::from([(1, old.clone()), (2, new.clone()), (3, unfit.clone())]);
+        let targets = BTreeMap::from([(1, old.clone()), (2, new.clone()), (3, unusable.clone())]);
         assert!(prober.configure(targets, &breakers).is_err());
         assert_eq!(breakers.statuses().len(), 2, "each running probe has one circuit breaker");
     }

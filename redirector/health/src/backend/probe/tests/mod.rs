@@ -38,9 +38,9 @@ fn ok() -> Statuses {
     Statuses(vec![StatusRange { first: 200, last: 299 }])
 }
 
-fn target(question: ProbeKind, timeout: Duration) -> Target {
+fn target(request: ProbeKind, timeout: Duration) -> Target {
     let interval = Duration::from_millis(50);
-    let probe = ProbeConfig { question, target: ProbeTarget::Backend, interval, timeout, jitter: 10, rise: 2, fall: 3 };
+    let probe = ProbeConfig { request, target: ProbeTarget::Backend, interval, timeout, jitter: 10, rise: 2, fall: 3 };
     let check_user = "nobody".to_owned();
     let interface = "lo".to_owned();
     let (follows_routes, mac, vips) = (false, [0; 6], None);
@@ -59,25 +59,25 @@ async fn ask_once(target: &Target) -> Result<(), CheckFailure> {
 }
 
 /// Sends a probe with a timeout that only a hanging probe reaches.
-async fn probe(question: ProbeKind) -> Result<(), String> {
-    ask_once(&target(question, Duration::from_secs(10))).await.map_err(|failure| failure.to_string())
+async fn probe(request: ProbeKind) -> Result<(), String> {
+    ask_once(&target(request, Duration::from_secs(10))).await.map_err(|failure| failure.to_string())
 }
 
 /// Sends a probe that must time out, and returns the reason.
-async fn probe_timeout(question: ProbeKind) -> String {
+async fn probe_timeout(request: ProbeKind) -> String {
     let began = Instant::now();
     let why =
-        ask_once(&target(question, Duration::from_millis(300))).await.expect_err("the probe must time out").to_string();
+        ask_once(&target(request, Duration::from_millis(300))).await.expect_err("the probe must time out").to_string();
     assert!(began.elapsed() < Duration::from_secs(5), "{why} after {:?}", began.elapsed());
     why
 }
 
 /// Checks the reason of a probe that must time out. On a busy machine, the time may be over before the server has replied.
 /// The probe is repeated then.
-async fn assert_timeout(question: ProbeKind, expected: &str) {
+async fn assert_timeout(request: ProbeKind, expected: &str) {
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
-        let why = probe_timeout(question.clone()).await;
+        let why = probe_timeout(request.clone()).await;
         if why == expected {
             return;
         }
@@ -193,8 +193,8 @@ async fn http_probe_survives_truncated_huge_slow_and_invalid_responses() {
     assert_eq!(probe(http(found, Some("healthy"))).await, Ok(()), "the text arrives in two parts");
     let slow = server(b"HTTP/1.1 200 OK\r\n\r\n", b"a", Duration::from_millis(20), true).await;
     assert_timeout(http(slow, Some("healthy")), "the response body took longer than 300ms").await;
-    let silent = server(b"", b"", NOW, true).await;
-    assert_timeout(http(silent, None), "the response status took longer than 300ms").await;
+    let unresponsive = server(b"", b"", NOW, true).await;
+    assert_timeout(http(unresponsive, None), "the response status took longer than 300ms").await;
 }
 
 /// Starts a TLS server for one host name. Returns its port and the file of its certificate.
@@ -243,8 +243,8 @@ async fn https_probe_verifies_the_certificate_only_with_a_ca() {
     certificate.close().unwrap();
     assert!(probe(https(None, Some(&file))).await.unwrap_err().contains(&*file.to_string_lossy()));
     let plain = server(b"no TLS here", b"", NOW, true).await;
-    let question = ProbeKind::Https { port: plain, path: "/".into(), host: None, status: ok(), body: None, ca: None };
-    assert!(probe(question).await.unwrap_err().starts_with("the TLS handshake failed:"));
+    let request = ProbeKind::Https { port: plain, path: "/".into(), host: None, status: ok(), body: None, ca: None };
+    assert!(probe(request).await.unwrap_err().starts_with("the TLS handshake failed:"));
 }
 
 /// Starts a gRPC server that always returns this message and status.
@@ -287,13 +287,13 @@ async fn grpc_probe_checks_the_serving_status() {
 }
 
 /// Starts a UDP server that sends these responses to each datagram.
-async fn datagrams(answers: impl Fn(&[u8]) -> Vec<Vec<u8>> + Send + 'static) -> u16 {
+async fn datagrams(responses: impl Fn(&[u8]) -> Vec<Vec<u8>> + Send + 'static) -> u16 {
     let socket = UdpSocket::bind((LOCAL, 0)).await.unwrap();
     let port = socket.local_addr().unwrap().port();
     tokio::spawn(async move {
-        let mut question = [0; 2048];
-        while let Ok((len, from)) = socket.recv_from(&mut question).await {
-            for answer in answers(&question[..len]) {
+        let mut request = [0; 2048];
+        while let Ok((len, from)) = socket.recv_from(&mut request).await {
+            for answer in responses(&request[..len]) {
                 let _ = socket.send_to(&answer, from).await;
             }
         }
@@ -306,7 +306,7 @@ static HUGE: [u8; 60_000] = [b'x'; 60_000];
 
 #[tokio::test]
 async fn udp_probe_compares_the_reply() {
-    let port = datagrams(|question| vec![b"no".to_vec(), [b"pong ", question].concat()]).await;
+    let port = datagrams(|request| vec![b"no".to_vec(), [b"pong ", request].concat()]).await;
     let bytes = |receive: &[u8]| ProbeKind::Udp { port, send: Bytes(b"ping".into()), receive: Bytes(receive.into()) };
     assert_eq!(probe(bytes(b"pong p")).await, Ok(()), "the first, wrong answer is ignored");
     assert_eq!(probe(bytes(b"")).await, Ok(()));
@@ -315,12 +315,12 @@ async fn udp_probe_compares_the_reply() {
     let bytes = |receive: &[u8]| ProbeKind::Udp { port: huge, send: Bytes(vec![1]), receive: Bytes(receive.into()) };
     assert_eq!(probe(bytes(b"pong")).await, Ok(()), "only the beginning matters");
     assert_timeout(bytes(b"pang"), "reply of 2048 bytes does not start with the expected bytes").await;
-    let silent = datagrams(|_| Vec::new()).await;
-    let question = ProbeKind::Udp { port: silent, send: Bytes(vec![1]), receive: Bytes(vec![]) };
-    assert_timeout(question, "the reply took longer than 300ms").await;
+    let unresponsive = datagrams(|_| Vec::new()).await;
+    let request = ProbeKind::Udp { port: unresponsive, send: Bytes(vec![1]), receive: Bytes(vec![]) };
+    assert_timeout(request, "the reply took longer than 300ms").await;
     let nobody = UdpSocket::bind((LOCAL, 0)).await.unwrap().local_addr().unwrap().port();
-    let question = ProbeKind::Udp { port: nobody, send: Bytes(vec![1]), receive: Bytes(vec![]) };
-    assert!(probe(question).await.unwrap_err().contains("refused"));
+    let request = ProbeKind::Udp { port: nobody, send: Bytes(vec![1]), receive: Bytes(vec![]) };
+    assert!(probe(request).await.unwrap_err().contains("refused"));
 }
 
 fn resolves(port: u16, query_type: QueryType, codes: &[ResponseCode]) -> ProbeKind {
@@ -329,10 +329,10 @@ fn resolves(port: u16, query_type: QueryType, codes: &[ResponseCode]) -> ProbeKi
 
 #[tokio::test]
 async fn dns_probe_needs_an_address_in_the_reply() {
-    let dns = |code: u8, answers: u8, id: u8, len: usize| async move {
-        let port = datagrams(move |question| {
-            let mut answer = question.to_vec();
-            (answer[0], answer[2], answer[3], answer[7]) = (answer[0] ^ id, 0x80, code, answers);
+    let dns = |code: u8, responses: u8, id: u8, len: usize| async move {
+        let port = datagrams(move |request| {
+            let mut answer = request.to_vec();
+            (answer[0], answer[2], answer[3], answer[7]) = (answer[0] ^ id, 0x80, code, responses);
             answer.resize(if len < HUGE.len() { answer.len().min(len) } else { len }, b'x');
             vec![answer]
         });
@@ -340,7 +340,7 @@ async fn dns_probe_needs_an_address_in_the_reply() {
     };
     assert_eq!(probe(dns(0, 1, 0, 512).await).await, Ok(()));
     assert_eq!(probe(dns(0, 1, 0, HUGE.len()).await).await, Ok(()), "only the header is checked");
-    for (code, answers, id, len, why) in [
+    for (code, responses, id, len, why) in [
         (0, 0, 0, 512, "reply without an address"),
         (2, 0, 0, 512, "server returned SERVFAIL"),
         (3, 0, 0, 512, "server returned NXDOMAIN"),
@@ -348,7 +348,7 @@ async fn dns_probe_needs_an_address_in_the_reply() {
         (0, 1, 1, HUGE.len(), "reply to another query"),
         (0, 1, 0, 11, "reply is truncated: 11 bytes"),
     ] {
-        assert_timeout(dns(code, answers, id, len).await, why).await;
+        assert_timeout(dns(code, responses, id, len).await, why).await;
     }
 }
 
@@ -356,8 +356,8 @@ async fn dns_probe_needs_an_address_in_the_reply() {
 async fn sip_probe_checks_the_status() {
     let sip = |status: &'static str, echoes: bool, padding: &'static [u8]| async move {
         let padding = String::from_utf8_lossy(padding);
-        let port = datagrams(move |question| {
-            let text = String::from_utf8(question.to_vec()).unwrap();
+        let port = datagrams(move |request| {
+            let text = String::from_utf8(request.to_vec()).unwrap();
             assert!(text.starts_with("OPTIONS sip:") && text.ends_with("Content-Length: 0\r\n\r\n"), "{text}");
             let call = text.lines().find(|line| line.starts_with("Call-ID:")).unwrap();
             let call = if echoes { call } else { "Call-ID: another" };

@@ -57,8 +57,8 @@ impl Forwarder {
     }
 
     /// Passes all responses to the namespace.
-    pub(super) async fn receive_all(&self, answers: &AsyncFd<Socket>) {
-        read_all(answers, |packet| self.receive(packet)).await;
+    pub(super) async fn receive_all(&self, responses: &AsyncFd<Socket>) {
+        read_all(responses, |packet| self.receive(packet)).await;
     }
 
     /// Sends a packet over its path. Returns `None` if it has none.

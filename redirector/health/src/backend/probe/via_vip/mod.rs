@@ -36,8 +36,8 @@ use redirector_dataplane::maps::MapsError;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::runtime::Runtime;
 
-use crate::backend::answers;
-use crate::backend::answers::Ports;
+use crate::backend::responses;
+use crate::backend::responses::Ports;
 use crate::path_frame::FrameAddresses;
 
 /// The source ports of probes: 61,440 and above. By default, the kernel does not use them for other sockets.
@@ -93,7 +93,7 @@ impl VipProber {
         let neighbours = maps::open_array(directory, "NEIGHBOURS")?;
         let forwarder = Forwarder::new(interface, neighbours).map_err(StartError::Socket)?;
         let shared = Arc::new(Shared { namespace, forwarder });
-        for socket in answers::sockets(PORTS, u32::MAX).map_err(StartError::Socket)? {
+        for socket in responses::sockets(PORTS, u32::MAX).map_err(StartError::Socket)? {
             let socket = register(socket).map_err(StartError::Socket)?;
             let shared = shared.clone();
             runtime.spawn(async move { shared.forwarder.receive_all(&socket).await });

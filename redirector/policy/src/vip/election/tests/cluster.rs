@@ -46,7 +46,7 @@ impl Cluster {
             members: NodeId::up_to(self.part.len() as u8).collect(),
             alive,
             peers: (0..self.part.len()).filter(near).map(|other| (NodeId(other as u8 + 1), self.sees(other))).collect(),
-            unwilling: nodes(
+            ineligible: nodes(
                 (0..self.part.len())
                     .filter(|other| near(other) && self.eligibility[*other] != Eligibility::Ready)
                     .map(|other| other as u8 + 1),
@@ -64,9 +64,10 @@ impl Cluster {
     fn act(&mut self, node: usize, actions: Vec<VipAction>) {
         for action in actions {
             let VipAction::Probe(vip) = action else { continue };
-            let answers = |other: usize| other != node && self.part[other] == self.part[node] && self.holds(other, vip);
-            if (0..self.machines.len()).any(answers) {
-                let done = self.machines[node].handle_answer(vip, self.now);
+            let responds =
+                |other: usize| other != node && self.part[other] == self.part[node] && self.holds(other, vip);
+            if (0..self.machines.len()).any(responds) {
+                let done = self.machines[node].handle_response(vip, self.now);
                 assert!(done.iter().all(|action| !matches!(action, VipAction::Probe(_))));
             }
         }
@@ -104,8 +105,8 @@ impl Cluster {
 
     /// Returns the VIPs, by part with a ready node, whose number of holders matches the condition.
     fn vips_by_holders(&self, matches: impl Fn(usize) -> bool) -> BTreeSet<(u8, IpAddr)> {
-        let fit = |node: &usize| self.eligibility[*node] == Eligibility::Ready;
-        let parts: BTreeSet<u8> = (0..self.part.len()).filter(fit).map(|node| self.part[node]).collect();
+        let is_eligible = |node: &usize| self.eligibility[*node] == Eligibility::Ready;
+        let parts: BTreeSet<u8> = (0..self.part.len()).filter(is_eligible).map(|node| self.part[node]).collect();
         let vips: Vec<IpAddr> = self.machines[0].vips.keys().copied().collect();
         let holders = |part: u8, vip: IpAddr| {
             (0..self.part.len()).filter(|node| self.part[*node] == part && self.holds(*node, vip)).count()
@@ -119,14 +120,14 @@ impl Cluster {
 #[derive(Clone, Debug)]
 enum Change {
     Cut(Vec<u8>),
-    Fitness(usize, Eligibility),
+    Eligibility(usize, Eligibility),
 }
 
 fn changes() -> impl Strategy<Value = Change> {
     let eligibility = prop_oneof![Just(Eligibility::Ready), Just(Eligibility::Draining), Just(Eligibility::Ineligible)];
     prop_oneof![
         3 => prop::collection::vec(0u8..3, 5).prop_map(Change::Cut),
-        1 => (0usize..5, eligibility).prop_map(|(node, eligibility)| Change::Fitness(node, eligibility)),
+        1 => (0usize..5, eligibility).prop_map(|(node, eligibility)| Change::Eligibility(node, eligibility)),
     ]
 }
 
@@ -140,12 +141,12 @@ proptest! {
         let mut cluster = Cluster::new(count as u8, 4);
         // A view arrives within one step. Then a node may probe in vain, perhaps just before the holder releases the
         // VIP.
-        let max_gap = 2 * u32::from(TIMING.probes) * (TIMING.answer + STEP) + CONTESTED_RETRY * TIMING.answer;
+        let max_gap = 2 * u32::from(TIMING.probes) * (TIMING.response + STEP) + CONTESTED_RETRY * TIMING.response;
         cluster.run(3 * TIMING.damping);
         for (change, millis) in changes_and_times {
             match change {
                 Change::Cut(parts) => cluster.part = parts[..count].to_vec(),
-                Change::Fitness(node, eligibility) => cluster.eligibility[node % count] = eligibility,
+                Change::Eligibility(node, eligibility) => cluster.eligibility[node % count] = eligibility,
             }
             cluster.stale = (0..count).collect();
             let without_holder = cluster.run(Duration::from_millis(millis));

@@ -6,10 +6,10 @@ use super::*;
 fn vip_of_a_foreign_host_is_taken_when_it_is_free() {
     let mut now = Time::now();
     let mut machine = machine(Standby, now);
-    machine.handle_foreign_answer(VIP, now);
+    machine.handle_foreign_response(VIP, now);
     assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), now)), "P", "the better node has failed");
     for _ in 0..50 {
-        machine.handle_foreign_answer(VIP, now);
+        machine.handle_foreign_response(VIP, now);
         assert_eq!(wait(&mut machine, &mut now), "P");
     }
     assert_eq!([(); 3].map(|()| wait(&mut machine, &mut now)), ["P", "P", "HA"]);
@@ -19,7 +19,7 @@ fn vip_of_a_foreign_host_is_taken_when_it_is_free() {
 fn foreign_host_delays_no_failover_of_a_vip_that_the_cluster_holds() {
     let now = Time::now();
     let mut machine = machine(Standby, now);
-    machine.handle_answer(VIP, now);
-    machine.handle_foreign_answer(VIP, now);
+    machine.handle_response(VIP, now);
+    machine.handle_foreign_response(VIP, now);
     assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), now)), "HA");
 }

@@ -10,7 +10,7 @@ use super::*;
 
 const ME: NodeId = NodeId(2);
 const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
-const TIMING: Timing = Timing { probes: 3, answer: Duration::from_millis(10), damping: Duration::from_secs(1) };
+const TIMING: Timing = Timing { probes: 3, response: Duration::from_millis(10), damping: Duration::from_secs(1) };
 
 fn nodes(ids: impl IntoIterator<Item = u8>) -> AliveNodes {
     let mut set = AliveNodes::default();
@@ -24,7 +24,7 @@ fn view(alive: &[u8], seen_by_3: &[u8]) -> ClusterLiveness {
         members: [1, 2, 3].map(NodeId).into(),
         alive: nodes(alive.iter().copied()),
         peers: [(NodeId(3), nodes(seen_by_3.iter().copied()))].into(),
-        unwilling: AliveNodes::default(),
+        ineligible: AliveNodes::default(),
         without_agent: AliveNodes::default(),
         eligibility: Eligibility::Ready,
     }
@@ -40,7 +40,7 @@ enum Event {
     /// Only node 2 suspects node 1.
     SuspectToMe,
     /// Node 1 is alive and drains.
-    Unwilling,
+    PeerIneligible,
     /// This node sees no other node.
     Alone,
     /// This node drains; all nodes see each other.
@@ -48,7 +48,7 @@ enum Event {
     /// This node is unhealthy; all nodes see each other.
     Ineligible,
     /// Another node answers a probe.
-    Answer,
+    Response,
     /// The timer expires.
     Due,
 }
@@ -57,11 +57,11 @@ const EVENTS: [Event; 9] = [
     Event::AllIn,
     Event::Suspect,
     Event::SuspectToMe,
-    Event::Unwilling,
+    Event::PeerIneligible,
     Event::Alone,
     Event::Drain,
     Event::Ineligible,
-    Event::Answer,
+    Event::Response,
     Event::Due,
 ];
 
@@ -140,7 +140,7 @@ const TABLE: [(Event, [(Named, &str); 8]); 9] = [
         ],
     ),
     (
-        Event::Unwilling,
+        Event::PeerIneligible,
         [(Probing, "P"), (Held, "HA"), (Probing, ""), (Asked, ""), (Held, "HA"), (Held, "A"), (Held, "A"), (Held, "A")],
     ),
     (
@@ -162,7 +162,7 @@ const TABLE: [(Event, [(Named, &str); 8]); 9] = [
     ),
     (Event::Ineligible, [(Off, ""), (Off, ""), (Off, ""), (Off, ""), (Off, ""), (Off, "R"), (Off, "R"), (Off, "R")]),
     (
-        Event::Answer,
+        Event::Response,
         [
             (Off, ""),
             (Standby, ""),
@@ -218,8 +218,8 @@ fn state_machine_matches_the_table() {
                 Event::AllIn => machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now),
                 Event::Suspect => machine.handle_view(view(&[2, 3], &[2, 3]), now),
                 Event::SuspectToMe => machine.handle_view(view(&[2, 3], &[1, 2, 3]), now),
-                Event::Unwilling => {
-                    machine.handle_view(ClusterLiveness { unwilling: nodes([1]), ..view(&[1, 2, 3], &[1, 2, 3]) }, now)
+                Event::PeerIneligible => {
+                    machine.handle_view(ClusterLiveness { ineligible: nodes([1]), ..view(&[1, 2, 3], &[1, 2, 3]) }, now)
                 }
                 Event::Alone => machine.handle_view(view(&[2], &[1, 2, 3]), now),
                 Event::Drain => machine.handle_view(
@@ -230,7 +230,7 @@ fn state_machine_matches_the_table() {
                     ClusterLiveness { eligibility: Eligibility::Ineligible, ..view(&[1, 2, 3], &[1, 2, 3]) },
                     now,
                 ),
-                Event::Answer => machine.handle_answer(VIP, now),
+                Event::Response => machine.handle_response(VIP, now),
                 Event::Due => machine.handle_time(now),
             };
             let found = (named(machine.vips[&VIP].1), initials(&done));
@@ -247,22 +247,22 @@ fn wait(machine: &mut VipStateMachine, now: &mut Time) -> String {
 }
 
 #[test]
-fn without_majority_a_node_holds_the_vip_after_three_unanswered_probes() {
+fn without_quorum_a_node_holds_the_vip_after_three_unanswered_probes() {
     let mut now = Time::now();
     let mut machine = machine(Standby, now);
     let begin = now;
     assert_eq!(initials(&machine.handle_view(view(&[2], &[]), now)), "P");
     assert_eq!([(); 3].map(|()| wait(&mut machine, &mut now)), ["P", "P", "HA"]);
-    assert_eq!(now - begin, 3 * TIMING.answer);
+    assert_eq!(now - begin, 3 * TIMING.response);
 }
 
 #[test]
-fn without_majority_a_node_leaves_an_answered_vip() {
+fn without_quorum_a_node_leaves_an_answered_vip() {
     let mut now = Time::now();
     let mut machine = machine(Standby, now);
     machine.handle_view(view(&[2], &[]), now);
     for _ in 0..3 {
-        assert_eq!(initials(&machine.handle_answer(VIP, now)), "");
+        assert_eq!(initials(&machine.handle_response(VIP, now)), "");
         assert_eq!(wait(&mut machine, &mut now), "P", "probes again after a while");
     }
 }
@@ -273,23 +273,23 @@ fn better_ranked_node_takes_the_vip_back_after_hold_down() {
     let plan = HolderPlan::from([(VIP, vec![ME, NodeId(1), NodeId(3)])]);
     let mut machine = VipStateMachine::new(ME, TIMING, &plan, &BTreeSet::new());
     assert_eq!(initials(&machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now)), "P");
-    machine.handle_answer(VIP, now);
+    machine.handle_response(VIP, now);
     let begin = now;
     assert_eq!(wait(&mut machine, &mut now), "HA");
     assert_eq!(now - begin, TIMING.damping);
 }
 
 #[test]
-fn new_majority_does_not_shorten_the_hold_down() {
+fn new_quorum_does_not_shorten_the_hold_down() {
     let mut now = Time::now();
     let plan = HolderPlan::from([(VIP, vec![ME, NodeId(1), NodeId(3)])]);
     let mut machine = VipStateMachine::new(ME, TIMING, &plan, &BTreeSet::new());
     assert_eq!(initials(&machine.handle_view(view(&[2], &[]), now)), "P");
-    machine.handle_answer(VIP, now);
+    machine.handle_response(VIP, now);
     let begin = now;
     assert_eq!(initials(&machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now)), "");
-    assert_eq!(wait(&mut machine, &mut now), "P", "it was contested while there was no majority");
-    machine.handle_answer(VIP, now);
+    assert_eq!(wait(&mut machine, &mut now), "P", "it was contested while there was no quorum");
+    machine.handle_response(VIP, now);
     assert_eq!(wait(&mut machine, &mut now), "HA");
     assert!(now - begin >= TIMING.damping);
 }
@@ -299,7 +299,7 @@ fn holder_of_a_new_plan_waits_for_the_hold_down() {
     let mut now = Time::now();
     let mut machine = machine(Standby, now);
     assert_eq!(initials(&machine.handle_plan(&HolderPlan::from([(VIP, vec![ME, NodeId(1), NodeId(3)])]), now)), "P");
-    machine.handle_answer(VIP, now);
+    machine.handle_response(VIP, now);
     let begin = now;
     assert_eq!(wait(&mut machine, &mut now), "HA");
     assert_eq!(now - begin, TIMING.damping);
@@ -316,18 +316,18 @@ fn holder_keeps_the_vip_until_the_better_ranked_node_answers() {
     assert_eq!([(); 3].map(|()| wait(&mut machine, &mut now)), ["P", "P", "A"]);
     assert!(machine.vips[&VIP].1.holds(), "no node answers");
     assert_eq!(wait(&mut machine, &mut now), "AP");
-    assert_eq!(initials(&machine.handle_answer(VIP, now)), "A");
+    assert_eq!(initials(&machine.handle_response(VIP, now)), "A");
     assert_eq!(wait(&mut machine, &mut now), "P");
-    assert_eq!(initials(&machine.handle_answer(VIP, now)), "R");
+    assert_eq!(initials(&machine.handle_response(VIP, now)), "R");
 }
 
 #[test]
-fn draining_node_releases_the_vip_on_answer_or_timeout() {
+fn draining_node_releases_the_vip_on_response_or_timeout() {
     let begin = Time::now();
     let drained = ClusterLiveness { eligibility: Eligibility::Draining, ..view(&[1, 2, 3], &[1, 2, 3]) };
     let mut machine = machine(Held, begin);
     assert_eq!(initials(&machine.handle_view(drained.clone(), begin)), "P");
-    assert_eq!(initials(&machine.handle_answer(VIP, begin)), "R");
+    assert_eq!(initials(&machine.handle_response(VIP, begin)), "R");
 
     let mut machine = self::machine(Held, begin);
     let mut now = begin;
@@ -417,7 +417,7 @@ fn holder_announces_again_whenever_another_may_have() {
     machine.handle_view(view(&[1, 2, 3], &[1, 3]), now);
     assert_eq!(initials(&machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now)), "A", "it was suspected");
     assert_eq!(initials(&machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now)), "", "nothing has changed");
-    let claims = [now, now, now + TIMING.damping].map(|at| initials(&machine.handle_answer(VIP, at)));
+    let claims = [now, now, now + TIMING.damping].map(|at| initials(&machine.handle_response(VIP, at)));
     assert_eq!(claims, ["A", "", "A"], "another node announces it");
 }
 
@@ -431,16 +431,16 @@ fn node_that_has_not_yet_released_a_vip_announces_it_when_the_holder_fails() {
 }
 
 #[test]
-fn first_successor_stands_in_until_the_holder_answers() {
+fn first_successor_holds_temporarily_until_the_holder_answers() {
     let mut now = Time::now();
     let mut machine = machine(Standby, now);
     assert_eq!(machine.watched(), [VIP].into());
-    assert_eq!(initials(&machine.handle_silence(VIP, now)), "HA");
+    assert_eq!(initials(&machine.handle_unreachable_vip(VIP, now)), "HA");
     assert_eq!([(); 5].map(|()| wait(&mut machine, &mut now)), ["AP", "P", "P", "", "AP"]);
-    assert_eq!(initials(&machine.handle_answer(VIP, now)), "A", "the holder may have heard only the probe");
-    assert_eq!(initials(&machine.handle_answer(VIP, now)), "", "it announces the VIP too");
+    assert_eq!(initials(&machine.handle_response(VIP, now)), "A", "the holder may have heard only the probe");
+    assert_eq!(initials(&machine.handle_response(VIP, now)), "", "it announces the VIP too");
     assert_eq!(wait(&mut machine, &mut now), "P");
-    assert_eq!(initials(&machine.handle_answer(VIP, now)), "R");
+    assert_eq!(initials(&machine.handle_response(VIP, now)), "R");
     machine.handle_plan(&HolderPlan::from([(VIP, vec![NodeId(1), NodeId(3), ME])]), now);
     assert_eq!(machine.watched(), [].into());
 }

@@ -11,14 +11,14 @@
 //! | comes from another node | another owner, as final |
 //! | is final | the backend of its flow entry; without one, back to its sender |
 //!
-//! A packet cannot circle, since [only one node forwards this way](crate::peer_liveness::update_relay).
+//! A packet cannot circle, since [only one node forwards this way](crate::peer_liveness::update_headless).
 //!
 //! When headless forwarding ends, the node lacks the newest forwarded flows: their copies are on the way, or their
 //! handshakes have not ended. So for a while, the owner forwards packets of unknown TCP connections as it did while
 //! headless, but always as final.
 
 use super::context::PacketContext;
-use super::detour::other_owner;
+use super::reroute::other_owner;
 use super::{flow, owner};
 use crate::packet::protocol;
 use crate::tables::{LocalNode, Tables};
@@ -29,13 +29,13 @@ pub const FINAL: u32 = 1 << 8;
 /// Returns the node to which a headless node forwards a packet, with [`FINAL`]. 0: this node decides about the packet
 /// itself.
 #[inline(always)]
-pub fn find_relay_target<T: Tables>(tables: &T, context: &PacketContext) -> u32 {
+pub fn find_headless_target<T: Tables>(tables: &T, context: &PacketContext) -> u32 {
     find(tables, context).unwrap_or(0)
 }
 
 #[inline(always)]
 fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u32> {
-    if tables.node()?.is_relay == 0 {
+    if tables.node()?.is_headless == 0 {
         return None;
     }
     let (packet, forwarded_by) = (&context.packet, context.forwarded_by(tables));
@@ -56,7 +56,7 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u32> {
 /// here. Only TCP needs this: each unknown flow of another protocol is chosen as the peer chose it.
 #[inline(always)]
 pub(super) fn find_former_target<T: Tables>(tables: &T, node: &LocalNode, context: &PacketContext) -> Option<u8> {
-    if node.has_relayed == 0 || context.packet.tuple.protocol != protocol::TCP || context.packet.is_syn() {
+    if node.was_headless == 0 || context.packet.tuple.protocol != protocol::TCP || context.packet.is_syn() {
         return None;
     }
     let (slot, alive) = (tables.slot(context.hash.slot(node.slot_mask))?, tables.alive()?);

@@ -16,7 +16,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The user as which a probe's command runs.
 const CHECK_USER: &str = "nobody";
 
-pub(crate) enum SignOfLife {
+pub(crate) enum LivenessCheck {
     /// The application runs.
     Running,
     /// It sends keepalives, within this time.
@@ -34,7 +34,7 @@ pub(crate) struct RunningProbe {
     timeout: Duration,
 }
 
-impl SignOfLife {
+impl LivenessCheck {
     /// Chooses the sign by `--timeout` and `--probe`, and starts the probe.
     pub(crate) fn of(timeout: Option<Duration>, probe: Option<&ProbeConfig>) -> Result<Self> {
         let Some(probe) = probe else { return Ok(timeout.map_or(Self::Running, Self::Keepalives)) };
@@ -55,7 +55,7 @@ impl SignOfLife {
     }
 }
 
-impl redirector_standby::SignOfLife for SignOfLife {
+impl redirector_standby::LivenessCheck for LivenessCheck {
     fn timeout(&self) -> Duration {
         match self {
             Self::Running => DEFAULT_TIMEOUT,

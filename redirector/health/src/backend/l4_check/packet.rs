@@ -115,16 +115,16 @@ fn header(request: Request, source_port: u16, destination_port: u16, sequence: u
 
 /// A response to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Answer {
+pub(super) struct Response {
     pub(super) host: u16,
     pub(super) vip: IpAddr,
     pub(super) port: u16,
-    pub(super) kind: AnswerKind,
+    pub(super) kind: ResponseKind,
 }
 
 /// What a response says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum AnswerKind {
+pub(super) enum ResponseKind {
     /// The port accepts the connection.
     Accepted,
     /// The port is closed, or a firewall rejects the connection.
@@ -136,19 +136,19 @@ pub(super) enum AnswerKind {
 const ICMPV6: u8 = protocol::ICMPV6;
 
 /// Reads a packet from its IP header on. `None` if it is no response.
-pub(super) fn read(packet: &[u8], secret: Secret) -> Option<Answer> {
+pub(super) fn read(packet: &[u8], secret: Secret) -> Option<Response> {
     let packet = IpPacket::read(packet)?;
     match packet.protocol {
         protocol::TCP => {
             let tcp = TcpHeaderSlice::from_slice(packet.bytes).ok()?;
             let kind = match (tcp.ack(), tcp.syn(), tcp.rst()) {
-                (true, true, false) => AnswerKind::Accepted,
-                (true, false, true) => AnswerKind::Refused,
+                (true, true, false) => ResponseKind::Accepted,
+                (true, false, true) => ResponseKind::Refused,
                 _ => return None,
             };
             let host = secret.host_of_sequence(tcp.acknowledgment_number().wrapping_sub(1))?;
-            let answer = Answer { host, vip: packet.source, port: tcp.source_port(), kind };
-            (tcp.destination_port() == secret.port(host)).then_some(answer)
+            let response = Response { host, vip: packet.source, port: tcp.source_port(), kind };
+            (tcp.destination_port() == secret.port(host)).then_some(response)
         }
         protocol::ICMP | ICMPV6 => unreachable(&packet, secret),
         _ => None,
@@ -163,7 +163,7 @@ pub(super) fn read_reply(packet: &[u8]) -> Option<(SocketAddr, u16)> {
 
 /// Reads an ICMP error of the VIP's host, or of a firewall there. Errors of routers are ignored: then the host is
 /// unreachable.
-fn unreachable(error: &IpPacket<'_>, secret: Secret) -> Option<Answer> {
+fn unreachable(error: &IpPacket<'_>, secret: Secret) -> Option<Response> {
     /// Protocol and port unreachable, and prohibited by a firewall.
     const CODES: [u8; 5] = [2, 3, 9, 10, 13];
     /// Prohibited by a firewall, and port unreachable.
@@ -176,12 +176,12 @@ fn unreachable(error: &IpPacket<'_>, secret: Secret) -> Option<Answer> {
     let quoted = IpPacket::read(error.bytes.get(8..)?).filter(|_| is_refusal)?;
     let host = quoted.identification ^ secret.identification(0);
     let kind = match quoted.protocol {
-        protocol::UDP => AnswerKind::DatagramRefused,
-        protocol::TCP if word(quoted.bytes, 4)? == secret.sequence(host) => AnswerKind::Refused,
+        protocol::UDP => ResponseKind::DatagramRefused,
+        protocol::TCP if word(quoted.bytes, 4)? == secret.sequence(host) => ResponseKind::Refused,
         _ => return None,
     };
     let [source, target] = [port(quoted.bytes, 0)?, port(quoted.bytes, 2)?];
-    (source == secret.port(host)).then_some(Answer { host, vip: quoted.target, port: target, kind })
+    (source == secret.port(host)).then_some(Response { host, vip: quoted.target, port: target, kind })
 }
 
 #[cfg(test)]

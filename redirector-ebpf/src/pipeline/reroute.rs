@@ -16,7 +16,7 @@ use crate::tables::{AliveNodes, BackendState, Slot, Tables};
 
 /// Returns the node to which a packet is rerouted after its path is chosen. 0: the packet takes that path.
 #[inline(always)]
-pub fn find_detour<T: Tables>(tables: &T, context: &PacketContext) -> u8 {
+pub fn find_reroute_target<T: Tables>(tables: &T, context: &PacketContext) -> u8 {
     find(tables, context).unwrap_or(0)
 }
 

@@ -1,4 +1,4 @@
-//! Decides when peers without an agent must use [headless forwarding](redirector_ebpf::pipeline::relay).
+//! Decides when peers without an agent must use [headless forwarding](redirector_ebpf::pipeline::headless).
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use redirector_base::clock::Time;
 use redirector_base::node::name;
 use redirector_dataplane::desired::DesiredTables;
 use redirector_dataplane::maps::peers::LivenessTables;
-use redirector_health::heartbeat::AGENT_SILENT;
+use redirector_health::heartbeat::AGENT_TIMEOUT;
 use redirector_policy::state::LogIndex;
 
 use super::readiness::FLOWS;
@@ -16,7 +16,7 @@ use crate::flow_sync::targets::FlowSyncStatus;
 impl LivenessController {
     /// Asks for headless forwarding when a peer without an agent may use a failed backend. The request ends when the
     /// peer's agent is back, and has the committed state and the flows of this node.
-    pub fn update_relays(
+    pub fn update_headless_peers(
         &mut self,
         maps: &impl LivenessTables,
         desired: &DesiredTables,
@@ -24,10 +24,10 @@ impl LivenessController {
         committed: CommittedView<'_>,
         time: Time,
     ) {
-        let before = std::mem::take(&mut self.relays);
+        let before = std::mem::take(&mut self.headless_peers);
         let alive = maps.alive();
         for (&node, status) in self.node_status.iter().filter(|(node, _)| alive.is_alive(node.0)) {
-            let is_away = Duration::from_millis(status.agent_age.into()) >= AGENT_SILENT;
+            let is_away = Duration::from_millis(status.agent_age.into()) >= AGENT_TIMEOUT;
             if !is_away && !before.contains_key(&node) {
                 continue;
             }
@@ -41,18 +41,22 @@ impl LivenessController {
                 Some(_) => continue,
                 None if !may_use_failed_backend(LogIndex(applied), desired, committed) => continue,
                 None => {
-                    tracing::warn!(node = name(node), "a backend has failed: the node without an agent must relay");
+                    tracing::warn!(
+                        node = name(node),
+                        "a backend has failed: the node without an agent must forward headless"
+                    );
                     time
                 }
             };
-            self.relays.insert(node, last_away);
+            self.headless_peers.insert(node, last_away);
         }
     }
 }
 
 /// Returns whether tables from the log index `applied` may send new flows to a backend that this node avoids.
 fn may_use_failed_backend(applied: LogIndex, desired: &DesiredTables, committed: CommittedView<'_>) -> bool {
-    let has_substitutes = desired.overlay.diversions.values().any(|diversion| diversion.substitutes[0] != 0);
+    let has_substitutes =
+        desired.overlay.pool_overrides.values().any(|pool_override| pool_override.substitutes[0] != 0);
     let has_changed = matches!(committed, CommittedView::On(state) if state.has_failure_since(applied));
     has_changed || has_substitutes || !desired.overlay.on_backup.is_empty()
 }

@@ -23,11 +23,11 @@ const SERIES: &[&str] = &["6.12"];
 const FLAVOUR: &str = "amd64";
 
 /// If set, only machines whose name contains this text are tested.
-const FILTER_ENV: &str = "REDIRECTOR_CARDS";
+const FILTER_ENV: &str = "REDIRECTOR_NICS";
 
 /// A NIC.
 #[derive(Clone, Copy)]
-struct Card {
+struct Nic {
     /// Name of qemu's device.
     device: &'static str,
     /// Kernel modules of its driver.
@@ -49,22 +49,21 @@ enum Native {
     Works,
 }
 
-const VIRTIO: Card = Card {
+const VIRTIO: Nic = Nic {
     device: "virtio-net-pci",
     modules: &["virtio_pci", "virtio_net"],
     queues: 1,
     native: Native::Works,
     has_jumbo: true,
 };
-const VIRTIO_4: Card = Card { queues: 4, ..VIRTIO };
-const VMXNET3: Card =
-    Card { device: "vmxnet3", modules: &["vmxnet3"], queues: 1, native: Native::ShortFrames, has_jumbo: false };
-const IGB: Card = Card { device: "igb", modules: &["igb"], queues: 1, native: Native::ShortFrames, has_jumbo: true };
-const E1000E: Card =
-    Card { device: "e1000e", modules: &["e1000e"], queues: 1, native: Native::Missing, has_jumbo: true };
+const VIRTIO_4: Nic = Nic { queues: 4, ..VIRTIO };
+const VMXNET3: Nic =
+    Nic { device: "vmxnet3", modules: &["vmxnet3"], queues: 1, native: Native::ShortFrames, has_jumbo: false };
+const IGB: Nic = Nic { device: "igb", modules: &["igb"], queues: 1, native: Native::ShortFrames, has_jumbo: true };
+const E1000E: Nic = Nic { device: "e1000e", modules: &["e1000e"], queues: 1, native: Native::Missing, has_jumbo: true };
 
 /// The NICs of each machine: `eth0` and `eth1`.
-const MACHINES: [[Card; 2]; 6] = [[VIRTIO; 2], [VIRTIO_4; 2], [VMXNET3; 2], [IGB; 2], [E1000E; 2], [VIRTIO, IGB]];
+const MACHINES: [[Nic; 2]; 6] = [[VIRTIO; 2], [VIRTIO_4; 2], [VMXNET3; 2], [IGB; 2], [E1000E; 2], [VIRTIO, IGB]];
 
 /// XDP mode, as the product's option `--mode` calls it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,7 +86,7 @@ impl Mode {
 /// # Errors
 /// This host is not x86-64, no kernel can be fetched, or a test fails.
 pub fn check(product: &Path) -> Result<Vec<String>> {
-    ensure!(env::consts::ARCH == "x86_64", "the emulated cards are for x86_64");
+    ensure!(env::consts::ARCH == "x86_64", "the emulated NICs are for x86_64");
     let archive = Archive::open()?;
     let kernel = match env::var_os(KERNEL_ENV) {
         Some(image) => Kernel::at(PathBuf::from(image)),
@@ -96,23 +95,23 @@ pub fn check(product: &Path) -> Result<Vec<String>> {
     let mut skipped = Vec::new();
     let mut machines = Vec::new();
     let filter = env::var(FILTER_ENV).unwrap_or_default();
-    for cards in MACHINES.into_iter().filter(|cards| name(cards).contains(&filter)) {
-        match emulator(&archive, &cards) {
-            Ok(qemu) => machines.push((qemu, cards)),
-            Err(error) => skipped.push(format!("{} was not tested: {error:#}", name(&cards))),
+    for nics in MACHINES.into_iter().filter(|nics| name(nics).contains(&filter)) {
+        match emulator(&archive, &nics) {
+            Ok(qemu) => machines.push((qemu, nics)),
+            Err(error) => skipped.push(format!("{} was not tested: {error:#}", name(&nics))),
         }
     }
     let mut outcomes = Vec::new();
     for some in machines.chunks(step::cpus()) {
         thread::scope(|scope| {
-            let check = |(qemu, cards): &(PathBuf, [Card; 2])| check_machine(qemu, &kernel, product, cards);
+            let check = |(qemu, nics): &(PathBuf, [Nic; 2])| check_machine(qemu, &kernel, product, nics);
             let running: Vec<_> = some.iter().map(|machine| scope.spawn(move || check(machine))).collect();
             for machine in running {
                 outcomes.extend(machine.join().unwrap_or_else(|panic| resume_unwind(panic)));
             }
         });
     }
-    println!("\nnetwork cards on Linux {}", kernel.release);
+    println!("\nNICs on Linux {}", kernel.release);
     outcomes.iter().for_each(|outcome| println!("{outcome}"));
     let failed: Vec<String> = outcomes.iter().filter_map(Outcome::failure).collect();
     ensure!(failed.is_empty(), "{}", failed.join("; "));
@@ -120,17 +119,17 @@ pub fn check(product: &Path) -> Result<Vec<String>> {
 }
 
 /// Tests the modes one after the other in one machine. Stops after a failure, which may leave anything behind.
-fn check_machine(qemu: &Path, kernel: &Kernel, product: &Path, cards: &[Card; 2]) -> Vec<Outcome> {
+fn check_machine(qemu: &Path, kernel: &Kernel, product: &Path, nics: &[Nic; 2]) -> Vec<Outcome> {
     let mut testbed = None;
     let mut outcomes = Vec::new();
     for mode in [Mode::Native, Mode::Generic] {
         let started = Instant::now();
         let running = match &mut testbed {
             Some(testbed) => Ok(testbed),
-            none => Testbed::start(qemu, kernel, product, cards).map(|testbed| none.insert(testbed)),
+            none => Testbed::start(qemu, kernel, product, nics).map(|testbed| none.insert(testbed)),
         };
-        let result = running.and_then(|testbed| check_mode(testbed, cards, mode));
-        let outcome = Outcome { cards: name(cards), mode, result, elapsed: started.elapsed() };
+        let result = running.and_then(|testbed| check_mode(testbed, nics, mode));
+        let outcome = Outcome { nics: name(nics), mode, result, elapsed: started.elapsed() };
         println!("  {outcome}");
         let has_failed = outcome.result.is_err();
         outcomes.push(outcome);
@@ -143,26 +142,26 @@ fn check_machine(qemu: &Path, kernel: &Kernel, product: &Path, cards: &[Card; 2]
 }
 
 /// Returns the installed emulator, or Debian's newer one if that lacks one of the NICs.
-fn emulator(archive: &Archive, cards: &[Card; 2]) -> Result<PathBuf> {
+fn emulator(archive: &Archive, nics: &[Nic; 2]) -> Result<PathBuf> {
     let has_all = |qemu: &Path| {
-        cards.iter().all(|card| {
-            let help = Command::new(qemu).args(["-device", &format!("{},help", card.device)]).output();
+        nics.iter().all(|nic| {
+            let help = Command::new(qemu).args(["-device", &format!("{},help", nic.device)]).output();
             help.is_ok_and(|help| !help.stdout.is_empty())
         })
     };
     if has_all(Path::new(QEMU)) {
         return Ok(QEMU.into());
     }
-    let newer = archive.emulator().context("the installed qemu lacks a card")?;
-    ensure!(has_all(&newer), "the installed qemu lacks a card, and that of Debian 12 does not run here");
+    let newer = archive.emulator().context("the installed qemu lacks a NIC")?;
+    ensure!(has_all(&newer), "the installed qemu lacks a NIC, and that of Debian 12 does not run here");
     Ok(newer)
 }
 
-fn name(cards: &[Card; 2]) -> String {
-    let name = |card: &Card| match card.queues {
-        1 => card.device.to_owned(),
-        queues => format!("{}, {queues} queues", card.device),
+fn name(nics: &[Nic; 2]) -> String {
+    let name = |nic: &Nic| match nic.queues {
+        1 => nic.device.to_owned(),
+        queues => format!("{}, {queues} queues", nic.device),
     };
-    let [first, second] = cards.each_ref().map(name);
+    let [first, second] = nics.each_ref().map(name);
     if first == second { first } else { format!("{first} and {second}") }
 }

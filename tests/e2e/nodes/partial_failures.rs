@@ -94,13 +94,13 @@ fn drained_node_serves_while_it_is_the_last() -> Result<()> {
 }
 
 #[test]
-fn holder_that_is_cut_off_from_the_backends_uses_other_nodes() -> Result<()> {
-    let cluster = start("detour", 3)?;
+fn holder_that_is_isolated_from_the_backends_uses_other_nodes() -> Result<()> {
+    let cluster = start("reroute", 3)?;
     let (holder, other) = holder_and_successor(&cluster)?;
     ensure_served(&cluster, || cluster.lab.partition(&[&holder], &["b1", "b2", "b3"], Cut::BothWays))?;
     wait_for_reason(&cluster, &other, &format!("{holder} does not reach"))?;
     let why = cluster.run_ok(&holder, &["why", "tcp", "10.77.3.1:40000", &format!("{}:{HTTP_PORT}", vip4(1))])?;
-    ensure!(why.contains("a detour"), "{why}");
+    ensure!(why.contains("rerouted"), "{why}");
     ensure_served(&cluster, || cluster.lab.heal().and_then(|()| wait_until_redundant(&cluster)))
 }
 
@@ -146,12 +146,12 @@ fn vips_leave_an_interface_without_carrier() -> Result<()> {
 }
 
 #[test]
-fn vips_leave_a_silent_interface() -> Result<()> {
+fn vips_leave_an_unreachable_interface() -> Result<()> {
     ensure_vips_leave_dead_interface("deadcard", FaultKind::Cut)
 }
 
 #[test]
-fn clients_return_to_a_holder_that_was_cut_off_for_a_moment() -> Result<()> {
+fn clients_return_to_a_holder_that_was_isolated_for_a_moment() -> Result<()> {
     let cluster = start("moment", 3)?;
     let (holder, successor) = holder_and_successor(&cluster)?;
     // A new holder repeats its announcements for ten seconds anyway.

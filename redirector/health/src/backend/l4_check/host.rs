@@ -13,7 +13,7 @@ use redirector_dataplane::desired::checks::{CheckedHost, CheckedService, Expecte
 use redirector_dataplane::maps::address::ip;
 use redirector_ebpf::tables::path::kind;
 
-use super::host_check::{HostCheck, Question};
+use super::host_check::{DueCheck, HostCheck};
 use super::packet::{self, Request, Secret};
 use crate::path_frame::{FrameAddresses, octets};
 
@@ -95,8 +95,8 @@ impl Host {
     }
 
     /// Queues the frames of a request, and those that look for symptoms if they are due.
-    pub(super) fn ask(&mut self, question: &Question, now: Time, sockets: &mut Sockets) {
-        let Question { service, asks_neighbour } = question;
+    pub(super) fn ask(&mut self, due_check: &DueCheck, now: Time, sockets: &mut Sockets) {
+        let DueCheck { service, asks_neighbour } = due_check;
         self.queue(Request::Syn, service, sockets);
         if service.expected == Expected::OpenUdpPort {
             self.queue(Request::Datagram, service, sockets);
@@ -108,7 +108,8 @@ impl Host {
         if self.checks.path.kind == kind::NAT {
             return;
         }
-        if self.state.is_silent(service) && self.asked_directly.is_none_or(|(_, at)| now >= at + SYMPTOM_INTERVAL) {
+        if self.state.is_unreachable(service) && self.asked_directly.is_none_or(|(_, at)| now >= at + SYMPTOM_INTERVAL)
+        {
             self.asked_directly = Some((*service, now));
             self.queue_directly(Request::Syn, sockets);
         }
@@ -125,8 +126,8 @@ impl Host {
     }
 
     /// Returns the VIP that caused a request to the host's own address, if that is still unreachable.
-    pub(super) fn silent_vip(&self) -> Option<IpAddr> {
-        self.asked_directly.filter(|(service, _)| self.state.is_silent(service)).map(|(service, _)| service.vip)
+    pub(super) fn unreachable_vip(&self) -> Option<IpAddr> {
+        self.asked_directly.filter(|(service, _)| self.state.is_unreachable(service)).map(|(service, _)| service.vip)
     }
 
     /// Queues an ARP or ND probe for an address. Only this host gets it.

@@ -23,7 +23,7 @@ const STALL_MAX_MS: u64 = 10_000;
 
 /// The records of one node. Time outside of its spans and outages is unknown.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ledger {
+pub struct OutageLog {
     /// The oldest comes first.
     pub spans: Vec<ObservedSpan>,
     /// In the order in which they were noticed.
@@ -73,7 +73,7 @@ pub enum OutageCause {
     NoHolder,
 }
 
-impl Ledger {
+impl OutageLog {
     /// Starts a span. Outages of the last one end with that.
     pub(super) fn begin_span(&mut self, now: Moment) {
         self.end_span();
@@ -195,62 +195,65 @@ mod tests {
         Moment { at_ms: 1_000_000 + uptime_ms, uptime_ms, boot: 1 }
     }
 
-    fn outages(ledger: &Ledger) -> Vec<(u64, u64, bool, String)> {
+    fn outages(outage_log: &OutageLog) -> Vec<(u64, u64, bool, String)> {
         let names = |outage: &RecordedOutage| outage.services.iter().cloned().collect();
-        ledger.outages.iter().map(|one| (one.start.uptime_ms, one.length_ms, one.is_open, names(one))).collect()
+        outage_log.outages.iter().map(|one| (one.start.uptime_ms, one.length_ms, one.is_open, names(one))).collect()
     }
 
     #[test]
     fn services_that_fail_together_can_return_apart() {
-        let mut ledger = Ledger::default();
-        ledger.begin_span(at(1000));
-        ledger.open([("a", 2010), ("b", 2020), ("c", 5)].map(|(name, at)| (name.to_owned(), at)), at(3000));
-        ledger.advance(at(4000));
-        ledger.close(&["a".to_owned(), "c".to_owned()].into());
-        ledger.advance(at(5000));
+        let mut outage_log = OutageLog::default();
+        outage_log.begin_span(at(1000));
+        outage_log.open([("a", 2010), ("b", 2020), ("c", 5)].map(|(name, at)| (name.to_owned(), at)), at(3000));
+        outage_log.advance(at(4000));
+        outage_log.close(&["a".to_owned(), "c".to_owned()].into());
+        outage_log.advance(at(5000));
         let expected = [(1000, 3000, false, "c"), (2010, 2990, true, "b"), (2010, 1990, false, "a")];
-        assert_eq!(outages(&ledger), expected.map(|(start, length, open, name)| (start, length, open, name.into())));
-        ledger.begin_span(at(9000));
-        ledger.advance(at(9500));
-        assert_eq!(outages(&ledger)[1], (2010, 2990, false, "b".into()), "the pause is unknown");
+        assert_eq!(
+            outages(&outage_log),
+            expected.map(|(start, length, open, name)| (start, length, open, name.into()))
+        );
+        outage_log.begin_span(at(9000));
+        outage_log.advance(at(9500));
+        assert_eq!(outages(&outage_log)[1], (2010, 2990, false, "b".into()), "the pause is unknown");
     }
 
     #[test]
     fn stall_of_the_agent_neither_delays_nor_splits_an_outage() {
-        let mut ledger = Ledger::default();
-        ledger.begin_span(at(1000));
-        ledger.advance(at(2500));
-        ledger.resume([], at(4800));
+        let mut outage_log = OutageLog::default();
+        outage_log.begin_span(at(1000));
+        outage_log.advance(at(2500));
+        outage_log.resume([], at(4800));
         let down = || [("a".to_owned(), 2000)];
-        ledger.open(down(), at(5000));
-        ledger.advance(at(6000));
-        ledger.resume(down(), at(8300));
-        assert_eq!(outages(&ledger), [(2000, 6300, true, "a".into())]);
+        outage_log.open(down(), at(5000));
+        outage_log.advance(at(6000));
+        outage_log.resume(down(), at(8300));
+        assert_eq!(outages(&outage_log), [(2000, 6300, true, "a".into())]);
 
-        ledger.resume(down(), at(60_000));
+        outage_log.resume(down(), at(60_000));
         let expected = [(2000, 6300, false, "a".into()), (60_000, 0, true, "a".into())];
-        assert_eq!(outages(&ledger), expected, "a long pause is unknown");
+        assert_eq!(outages(&outage_log), expected, "a long pause is unknown");
     }
 
     #[test]
     fn dropped_outage_leaves_unknown_time() {
-        let (mut ledger, name) = (Ledger::default(), "a".to_owned());
-        ledger.begin_span(at(0));
-        ledger.set_services([&name].into_iter(), at(0));
+        let (mut outage_log, name) = (OutageLog::default(), "a".to_owned());
+        outage_log.begin_span(at(0));
+        outage_log.set_services([&name].into_iter(), at(0));
         for second in 0..=RECORDS_MAX as u64 {
-            ledger.open([(name.clone(), second * 1000)], at(second * 1000 + 300));
-            ledger.close(&[name.clone()].into());
+            outage_log.open([(name.clone(), second * 1000)], at(second * 1000 + 300));
+            outage_log.close(&[name.clone()].into());
         }
-        ledger.tidy(at(6_000_000));
-        assert_eq!((ledger.outages.len(), ledger.services[&name]), (RECORDS_MAX, at(300)));
+        outage_log.tidy(at(6_000_000));
+        assert_eq!((outage_log.outages.len(), outage_log.services[&name]), (RECORDS_MAX, at(300)));
     }
 
     #[test]
     fn records_of_this_boot_follow_the_wall_clock() {
-        let mut ledger = Ledger::default();
-        ledger.begin_span(Moment { boot: 7, ..at(10) });
-        ledger.begin_span(at(20));
-        ledger.tidy(Moment { at_ms: 5_000_030, ..at(30) });
-        assert_eq!(ledger.spans.iter().map(|span| span.start.at_ms).collect::<Vec<_>>(), [1_000_010, 5_000_020]);
+        let mut outage_log = OutageLog::default();
+        outage_log.begin_span(Moment { boot: 7, ..at(10) });
+        outage_log.begin_span(at(20));
+        outage_log.tidy(Moment { at_ms: 5_000_030, ..at(30) });
+        assert_eq!(outage_log.spans.iter().map(|span| span.start.at_ms).collect::<Vec<_>>(), [1_000_010, 5_000_020]);
     }
 }

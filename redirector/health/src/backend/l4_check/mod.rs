@@ -34,4 +34,4 @@ mod thread;
 
 pub(crate) use results::ServiceResults;
 pub(crate) use symptoms::Symptom;
-pub(crate) use thread::ServiceChecker;
+pub(crate) use thread::L4Checker;

@@ -12,12 +12,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_base::clock::Time;
-use redirector_config::ServiceCheckTiming;
+use redirector_config::L4CheckTiming;
 use redirector_dataplane::desired::checks::{CheckedService, Expected, SERVICES_MAX};
 use redirector_policy::backend::down_cause::{CheckFailure, DownCause};
 use redirector_policy::backend::path_state::CheckResult;
 
-use super::packet::{Answer, AnswerKind};
+use super::packet::{Response, ResponseKind};
 use crate::backend::probe::{ProbeResults, ProbeStateMachine, Rules};
 
 /// Hosts send one ICMP error per second to each address. Closed UDP ports take turns at this pace.
@@ -33,10 +33,10 @@ const HOST_PACE: Duration = Duration::from_millis(5);
 const RISE: u32 = 2;
 
 /// Number of services that must time out until the whole host counts as unreachable.
-const SILENT_SERVICES: usize = 4;
+const UNREACHABLE_SERVICES: usize = 4;
 
 /// Requests without any response after which a service is unreachable. The last one may still be on its way.
-const SILENT_REQUESTS: u8 = 4;
+const MISSED_REQUESTS: u8 = 4;
 
 /// The results of a host's services.
 pub(super) type HostResults = BTreeMap<CheckedService, Arc<ProbeResults>>;
@@ -48,7 +48,7 @@ pub(super) struct HostCheck {
     services: Vec<Service>,
     /// When to act next for each service.
     schedule: BTreeSet<(Time, usize)>,
-    timing: ServiceCheckTiming,
+    timing: L4CheckTiming,
     /// Time between two checks of a service while its result is sure.
     interval: Duration,
     /// Whether the host is asked by ARP or ND for services that need not respond.
@@ -58,12 +58,12 @@ pub(super) struct HostCheck {
     /// When other services were last made due.
     hurried_at: Time,
     /// Services that have timed out since the host's last response.
-    silent_services: usize,
+    unreachable_services: usize,
 }
 
 /// A request to send.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Question {
+pub(super) struct DueCheck {
     pub(super) service: CheckedService,
     /// Whether to ask by ARP or ND too.
     pub(super) asks_neighbour: bool,
@@ -76,8 +76,8 @@ enum Failure {
     ConnectionRefused,
     #[error("port unreachable")]
     PortUnreachable,
-    #[error("no answer")]
-    NoAnswer,
+    #[error("no response")]
+    NoResponse,
     #[error("its host does not answer ARP or ND")]
     NoNeighbour,
 }
@@ -114,14 +114,14 @@ impl Service {
     }
 
     /// Returns whether a timeout says nothing about it: a firewall may drop SYNs to closed ports.
-    fn may_be_silent(&self) -> bool {
+    fn may_drop_requests(&self) -> bool {
         self.checked.expected != Expected::Connection && self.answered_at.is_none()
     }
 
     fn failure(&self, why: Failure) -> CheckFailure {
         let cause = match why {
             Failure::ConnectionRefused | Failure::PortUnreachable => DownCause::Refusing,
-            Failure::NoAnswer | Failure::NoNeighbour => DownCause::Silent,
+            Failure::NoResponse | Failure::NoNeighbour => DownCause::Unreachable,
         };
         let CheckedService { vip, port, expected, .. } = self.checked;
         let protocol = if expected == Expected::OpenUdpPort { "udp" } else { "tcp" };
@@ -130,13 +130,13 @@ impl Service {
 }
 
 /// Creates the results of a service that has not been checked yet.
-pub(super) fn new_results(timing: ServiceCheckTiming, now: Time) -> Arc<ProbeResults> {
+pub(super) fn new_results(timing: L4CheckTiming, now: Time) -> Arc<ProbeResults> {
     let rules = Rules { interval: timing.interval, jitter: 0, rise: RISE, fall: timing.fall };
     Arc::new(ProbeResults::new("service", ProbeStateMachine::new(rules, now, 0)))
 }
 
 impl HostCheck {
-    pub(super) fn new(timing: ServiceCheckTiming, is_neighbour: bool) -> Self {
+    pub(super) fn new(timing: L4CheckTiming, is_neighbour: bool) -> Self {
         Self {
             services: Vec::new(),
             schedule: BTreeSet::new(),
@@ -146,7 +146,7 @@ impl HostCheck {
             neighbour_answered_at: Time::ZERO,
             answered_at: Time::ZERO,
             hurried_at: Time::ZERO,
-            silent_services: 0,
+            unreachable_services: 0,
         }
     }
 
@@ -172,7 +172,7 @@ impl HostCheck {
 
     /// Returns the next request that is due. Checks without a response end first. They do not count if this node has
     /// dropped packets since their start; it last did at `dropped_at`.
-    pub(super) fn next(&mut self, now: Time, dropped_at: Option<Time>) -> Option<Question> {
+    pub(super) fn next(&mut self, now: Time, dropped_at: Option<Time>) -> Option<DueCheck> {
         loop {
             let (_, index) = self.schedule.first().copied().filter(|(due, _)| *due <= now)?;
             let service = &mut self.services[index];
@@ -182,16 +182,16 @@ impl HostCheck {
             }
             (service.is_open, service.sent) = (true, now);
             service.unanswered = service.unanswered.saturating_add(1);
-            let asks_neighbour = self.is_neighbour && service.may_be_silent();
-            let question = Question { service: service.checked, asks_neighbour };
+            let asks_neighbour = self.is_neighbour && service.may_drop_requests();
+            let due_check = DueCheck { service: service.checked, asks_neighbour };
             self.set_due(index, now + self.timing.retry());
-            return Some(question);
+            return Some(due_check);
         }
     }
 
     /// Takes back a request that was not sent. It is due again at this time.
-    pub(super) fn postpone(&mut self, question: &Question, due: Time) {
-        if let Ok(index) = self.services.binary_search_by_key(&question.service, |service| service.checked) {
+    pub(super) fn postpone(&mut self, due_check: &DueCheck, due: Time) {
+        if let Ok(index) = self.services.binary_search_by_key(&due_check.service, |service| service.checked) {
             let service = &mut self.services[index];
             (service.is_open, service.unanswered) = (false, service.unanswered.saturating_sub(1));
             self.set_due(index, due);
@@ -204,9 +204,9 @@ impl HostCheck {
     }
 
     /// Returns whether several requests in a row to a service had no response of any kind.
-    pub(super) fn is_silent(&self, service: &CheckedService) -> bool {
+    pub(super) fn is_unreachable(&self, service: &CheckedService) -> bool {
         let index = self.services.binary_search_by_key(service, |service| service.checked);
-        index.is_ok_and(|index| self.services[index].unanswered >= SILENT_REQUESTS)
+        index.is_ok_and(|index| self.services[index].unanswered >= MISSED_REQUESTS)
     }
 
     /// Returns the services in order.
@@ -226,22 +226,22 @@ impl HostCheck {
     }
 
     /// Processes a response. Returns a service that it is about.
-    pub(super) fn answered(&mut self, now: Time, answer: &Answer) -> Option<CheckedService> {
-        (self.answered_at, self.silent_services) = (now, 0);
+    pub(super) fn answered(&mut self, now: Time, response: &Response) -> Option<CheckedService> {
+        (self.answered_at, self.unreachable_services) = (now, 0);
         let address = |service: &Service| (service.checked.vip, service.checked.port);
-        let first = self.services.partition_point(|service| address(service) < (answer.vip, answer.port));
-        let end = self.services.partition_point(|service| address(service) <= (answer.vip, answer.port));
+        let first = self.services.partition_point(|service| address(service) < (response.vip, response.port));
+        let end = self.services.partition_point(|service| address(service) <= (response.vip, response.port));
         for index in first..end {
             let service = &mut self.services[index];
             service.unanswered = 0;
-            if answer.kind == AnswerKind::DatagramRefused {
+            if response.kind == ResponseKind::DatagramRefused {
                 service.refused_at = (service.checked.expected == Expected::OpenUdpPort).then_some(now);
                 continue;
             }
             service.answered_at = Some(now);
-            let result = match (service.checked.expected, answer.kind) {
-                (Expected::Connection, AnswerKind::Refused) => Err(Failure::ConnectionRefused),
-                (Expected::Connection | Expected::Answer, _) => Ok(()),
+            let result = match (service.checked.expected, response.kind) {
+                (Expected::Connection, ResponseKind::Refused) => Err(Failure::ConnectionRefused),
+                (Expected::Connection | Expected::Response, _) => Ok(()),
                 // The ICMP error may still be on its way.
                 (Expected::OpenUdpPort, _) => continue,
             };
@@ -256,15 +256,15 @@ impl HostCheck {
     fn result_at_timeout(&self, index: usize, now: Time) -> Option<Result<(), Failure>> {
         let service = &self.services[index];
         // Responses are read just before the next request leaves. Those belong to the request before.
-        let is_answer = |at: Time| at > service.sent;
+        let is_response = |at: Time| at > service.sent;
         if service.refused_at.is_some_and(|at| now - at < DATAGRAM_REFUSED) {
             Some(Err(Failure::PortUnreachable))
-        } else if service.answered_at.is_some_and(is_answer) {
+        } else if service.answered_at.is_some_and(is_response) {
             Some(Ok(()))
-        } else if !service.may_be_silent() {
-            Some(Err(Failure::NoAnswer))
+        } else if !service.may_drop_requests() {
+            Some(Err(Failure::NoResponse))
         } else if self.is_neighbour {
-            Some(if is_answer(self.neighbour_answered_at) { Ok(()) } else { Err(Failure::NoNeighbour) })
+            Some(if is_response(self.neighbour_answered_at) { Ok(()) } else { Err(Failure::NoNeighbour) })
         } else {
             // Only a closed UDP port can have made it unhealthy, and that is over.
             matches!(service.results.check_result(), CheckResult::Healthy | CheckResult::Unhealthy).then_some(Ok(()))
@@ -295,7 +295,7 @@ impl HostCheck {
                 let closed = self.services.iter().filter(|service| service.refused_at.is_some()).count();
                 interval = interval.max(ICMP_PACE * closed as u32);
             }
-            Err(Failure::NoAnswer) if before == CheckResult::Healthy => self.count_silent_service(now),
+            Err(Failure::NoResponse) if before == CheckResult::Healthy => self.count_unreachable_service(now),
             _ => {}
         }
         self.set_due(index, sent + interval);
@@ -316,15 +316,15 @@ impl HostCheck {
     }
 
     /// Counts a service that has timed out. Takes all others out if the whole host is unreachable.
-    fn count_silent_service(&mut self, now: Time) {
+    fn count_unreachable_service(&mut self, now: Time) {
         let (all_retries, _) = self.timing.detection_time();
         if now - self.answered_at < all_retries {
             return;
         }
-        self.silent_services += 1;
-        if self.silent_services == SILENT_SERVICES {
-            for service in self.services.iter().filter(|service| !service.may_be_silent()) {
-                service.results.machine().fail(now, service.failure(Failure::NoAnswer));
+        self.unreachable_services += 1;
+        if self.unreachable_services == UNREACHABLE_SERVICES {
+            for service in self.services.iter().filter(|service| !service.may_drop_requests()) {
+                service.results.machine().fail(now, service.failure(Failure::NoResponse));
             }
         }
     }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use redirector_base::clock::Time;
-use redirector_config::ServiceCheckTiming;
+use redirector_config::L4CheckTiming;
 use redirector_dataplane::desired::checks::{CheckedService, Expected};
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::Path;
@@ -14,10 +14,10 @@ use redirector_policy::backend::path_state::CheckResult;
 
 use super::ServiceResults;
 use super::host_check::{HostCheck, HostResults, new_results};
-use super::packet::{Answer, AnswerKind, Request, Secret, read, write};
+use super::packet::{Request, Response, ResponseKind, Secret, read, write};
 use crate::path_frame::FrameAddresses;
 
-const TIMING: ServiceCheckTiming = ServiceCheckTiming::DEFAULT;
+const TIMING: L4CheckTiming = L4CheckTiming::DEFAULT;
 /// Time between two looks at the host.
 const STEP: Duration = Duration::from_millis(10);
 const SECOND: Duration = Duration::from_secs(1);
@@ -53,25 +53,25 @@ impl Simulation {
         self.results.closed(self.now).into_iter().collect()
     }
 
-    /// Runs for this time, or until the result is `until`. `answer` gives the host's responses to a request.
+    /// Runs for this time, or until the result is `until`. `response` gives the host's responses to a request.
     fn run(
         &mut self,
         limit: Duration,
         until: Option<CheckResult>,
-        answer: impl Fn(&CheckedService) -> Vec<AnswerKind>,
+        response: impl Fn(&CheckedService) -> Vec<ResponseKind>,
     ) -> Duration {
         let began = self.now;
         while self.now - began < limit && until != Some(self.results.result()) {
             let dropped_at = self.drops.then_some(self.now);
-            let questions: Vec<_> = std::iter::from_fn(|| self.host.next(self.now, dropped_at)).collect();
+            let due_checks: Vec<_> = std::iter::from_fn(|| self.host.next(self.now, dropped_at)).collect();
             self.now += STEP;
-            self.asked += questions.len();
-            for question in questions {
-                let CheckedService { vip, port, .. } = question.service;
-                for kind in answer(&question.service) {
-                    self.host.answered(self.now, &Answer { host: 1, vip, port, kind });
+            self.asked += due_checks.len();
+            for due_check in due_checks {
+                let CheckedService { vip, port, .. } = due_check.service;
+                for kind in response(&due_check.service) {
+                    self.host.answered(self.now, &Response { host: 1, vip, port, kind });
                 }
-                if question.asks_neighbour && self.answers_arp {
+                if due_check.asks_neighbour && self.answers_arp {
                     self.host.neighbour_answered(self.now);
                 }
             }
@@ -81,22 +81,22 @@ impl Simulation {
 }
 
 /// The responses of hosts.
-const ACCEPTS: &[AnswerKind] = &[AnswerKind::Accepted];
-const REFUSES: &[AnswerKind] = &[AnswerKind::Refused];
-const SILENT: &[AnswerKind] = &[];
-const CLOSED_UDP: &[AnswerKind] = &[AnswerKind::Refused, AnswerKind::DatagramRefused];
+const ACCEPTS: &[ResponseKind] = &[ResponseKind::Accepted];
+const REFUSES: &[ResponseKind] = &[ResponseKind::Refused];
+const NO_RESPONSE: &[ResponseKind] = &[];
+const CLOSED_UDP: &[ResponseKind] = &[ResponseKind::Refused, ResponseKind::DatagramRefused];
 
 #[test]
 fn dead_process_and_dead_host_are_noticed_within_a_second() {
     let ms = Duration::from_millis;
-    let silent = TIMING.detection_time();
-    assert_eq!(silent, (ms(450), ms(950)));
+    let timed_out = TIMING.detection_time();
+    assert_eq!(timed_out, (ms(450), ms(950)));
     for (name, expected, good, bad, noticed) in [
         ("closed port", Expected::Connection, ACCEPTS, REFUSES, ms(300)..ms(800)),
-        ("dead host", Expected::Connection, ACCEPTS, SILENT, silent.0..silent.1),
-        ("closed UDP port", Expected::OpenUdpPort, REFUSES, CLOSED_UDP, silent.0..silent.1),
-        ("dead host with a UDP service", Expected::OpenUdpPort, REFUSES, SILENT, silent.0..silent.1),
-        ("dead host with a range of ports", Expected::Answer, REFUSES, SILENT, silent.0..silent.1),
+        ("dead host", Expected::Connection, ACCEPTS, NO_RESPONSE, timed_out.0..timed_out.1),
+        ("closed UDP port", Expected::OpenUdpPort, REFUSES, CLOSED_UDP, timed_out.0..timed_out.1),
+        ("dead host with a UDP service", Expected::OpenUdpPort, REFUSES, NO_RESPONSE, timed_out.0..timed_out.1),
+        ("dead host with a range of ports", Expected::Response, REFUSES, NO_RESPONSE, timed_out.0..timed_out.1),
     ] {
         let mut seen: Option<Range<Duration>> = None;
         for moment in (0..500).step_by(10).map(ms) {
@@ -105,7 +105,11 @@ fn dead_process_and_dead_host_are_noticed_within_a_second() {
             assert_eq!(simulation.results.result(), CheckResult::Healthy, "{name}");
             let took = simulation.run(5 * SECOND, Some(CheckResult::Unhealthy), |_| bad.to_vec());
             let cause = simulation.results.failure().map(|failure| failure.cause);
-            assert_eq!(cause, Some(if bad == SILENT { DownCause::Silent } else { DownCause::Refusing }), "{name}");
+            assert_eq!(
+                cause,
+                Some(if bad == NO_RESPONSE { DownCause::Unreachable } else { DownCause::Refusing }),
+                "{name}"
+            );
             let seen = seen.get_or_insert(took..took);
             (seen.start, seen.end) = (seen.start.min(took), seen.end.max(took));
         }
@@ -121,7 +125,7 @@ fn lost_packets_do_no_harm() {
     let asked = std::cell::Cell::new(0);
     simulation.run(60 * SECOND, Some(CheckResult::Unhealthy), |_| {
         asked.set(asked.get() + 1);
-        if asked.get() % 3 == 0 { ACCEPTS.to_vec() } else { SILENT.to_vec() }
+        if asked.get() % 3 == 0 { ACCEPTS.to_vec() } else { NO_RESPONSE.to_vec() }
     });
     assert_eq!(simulation.results.result(), CheckResult::Healthy);
 }
@@ -129,11 +133,11 @@ fn lost_packets_do_no_harm() {
 #[test]
 fn each_service_has_its_own_result() {
     let services: Vec<_> = (80..90).map(|port| service(port, Expected::Connection)).collect();
-    for (failing, answer) in [(83..84, REFUSES), (83..84, SILENT), (80..89, REFUSES), (81..90, SILENT)] {
+    for (failing, response) in [(83..84, REFUSES), (83..84, NO_RESPONSE), (80..89, REFUSES), (81..90, NO_RESPONSE)] {
         let mut simulation = Simulation::new(&services);
         simulation.run(SECOND, None, |_| ACCEPTS.to_vec());
         simulation.run(2 * SECOND, Some(CheckResult::Unhealthy), |service| {
-            if failing.contains(&service.port) { answer.to_vec() } else { ACCEPTS.to_vec() }
+            if failing.contains(&service.port) { response.to_vec() } else { ACCEPTS.to_vec() }
         });
         assert_eq!((simulation.results.result(), simulation.closed()), (CheckResult::Healthy, failing.collect()));
         simulation.run(SECOND, None, |_| ACCEPTS.to_vec());
@@ -148,69 +152,69 @@ fn death_of_a_host_is_noticed_within_a_second_with_any_number_of_services() {
         let mut simulation = Simulation::new(&services);
         simulation.run(20 * SECOND, None, |_| ACCEPTS.to_vec());
         assert!(simulation.asked <= 20 * 200, "{} checks of {count} services", simulation.asked);
-        let took = simulation.run(20 * SECOND, Some(CheckResult::Unhealthy), |_| SILENT.to_vec());
+        let took = simulation.run(20 * SECOND, Some(CheckResult::Unhealthy), |_| NO_RESPONSE.to_vec());
         assert!(took < SECOND, "{took:?} with {count} services");
-        assert_eq!(simulation.results.failure().map(|failure| failure.cause), Some(DownCause::Silent));
+        assert_eq!(simulation.results.failure().map(|failure| failure.cause), Some(DownCause::Unreachable));
         assert_eq!(simulation.closed(), [0; 0], "a service seemed to fail by itself");
     }
 }
 
 #[test]
-fn no_service_is_closed_by_a_silence_of_the_whole_host() {
+fn no_service_is_closed_by_a_timeout_of_the_whole_host() {
     for steps in (20..200).step_by(5) {
         let mut simulation = Simulation::new(&[service(7, Expected::OpenUdpPort), service(80, Expected::Connection)]);
         simulation.run(SECOND, None, |_| ACCEPTS.to_vec());
         for step in 0..400 {
-            simulation.run(STEP, None, |_| if step < steps { SILENT.to_vec() } else { ACCEPTS.to_vec() });
+            simulation.run(STEP, None, |_| if step < steps { NO_RESPONSE.to_vec() } else { ACCEPTS.to_vec() });
             assert_eq!(simulation.closed(), [0; 0], "step {step}, silent for {steps}");
         }
     }
 }
 
 #[test]
-fn answers_that_this_node_drops_do_not_count() {
+fn responses_that_this_node_drops_do_not_count() {
     let mut simulation = Simulation::new(&[service(80, Expected::Connection)]);
     simulation.run(SECOND, None, |_| ACCEPTS.to_vec());
     for (drops, result) in [(true, CheckResult::Healthy), (false, CheckResult::Unhealthy)] {
         simulation.drops = drops;
-        simulation.run(5 * SECOND, None, |_| SILENT.to_vec());
+        simulation.run(5 * SECOND, None, |_| NO_RESPONSE.to_vec());
         assert_eq!(simulation.results.result(), result);
     }
 }
 
 #[test]
-fn silence_of_what_never_answered_says_nothing_without_an_open_port() {
+fn timeout_of_a_host_that_never_responded_is_ignored_without_an_open_port() {
     for (expected, check_result) in [
         (Expected::Connection, CheckResult::Unhealthy),
-        (Expected::Answer, CheckResult::Unknown),
+        (Expected::Response, CheckResult::Unknown),
         (Expected::OpenUdpPort, CheckResult::Unknown),
     ] {
         let mut simulation = Simulation::new(&[service(53, expected)]);
-        simulation.run(10 * SECOND, None, |_| SILENT.to_vec());
+        simulation.run(10 * SECOND, None, |_| NO_RESPONSE.to_vec());
         assert_eq!(simulation.results.result(), check_result, "{expected:?}");
         assert!(!simulation.results.is_pending(), "{expected:?}");
     }
     // Behind a firewall that drops SYNs, the closed UDP port is still seen, and its end too.
     let mut simulation = Simulation::new(&[service(53, Expected::OpenUdpPort)]);
-    let refused = [AnswerKind::DatagramRefused];
+    let refused = [ResponseKind::DatagramRefused];
     simulation.run(5 * SECOND, Some(CheckResult::Unhealthy), |_| refused.to_vec());
     assert_eq!(simulation.results.result(), CheckResult::Unhealthy);
-    simulation.run(5 * SECOND, Some(CheckResult::Healthy), |_| SILENT.to_vec());
+    simulation.run(5 * SECOND, Some(CheckResult::Healthy), |_| NO_RESPONSE.to_vec());
     assert_eq!(simulation.results.result(), CheckResult::Healthy);
 }
 
 #[test]
 fn next_hop_tells_about_a_host_whose_firewall_drops_syns() {
     let mut simulation = Simulation::of(HostCheck::new(TIMING, true), &[service(53, Expected::OpenUdpPort)]);
-    for (answers, check_result) in [(false, CheckResult::Unhealthy), (true, CheckResult::Healthy)].repeat(2) {
-        simulation.answers_arp = answers;
-        simulation.run(3 * SECOND, None, |_| SILENT.to_vec());
+    for (responds, check_result) in [(false, CheckResult::Unhealthy), (true, CheckResult::Healthy)].repeat(2) {
+        simulation.answers_arp = responds;
+        simulation.run(3 * SECOND, None, |_| NO_RESPONSE.to_vec());
         assert_eq!(simulation.results.result(), check_result);
     }
 }
 
 #[test]
-fn answers_are_recognised() {
+fn responses_are_recognised() {
     const SECRET: Secret = Secret { first_port: 40_000, number: 0xfedc_ba98 };
     for (source, vip) in [("10.0.0.1", "192.0.2.10"), ("2001:db8::1", "2001:db8::10")] {
         let address = |text: &str| text.parse::<IpAddr>().expect("an address");
@@ -244,19 +248,19 @@ fn answers_are_recognised() {
             (tcp[12], tcp[13]) = (5 << 4, flags);
             back(&syn, protocol::TCP, &tcp)
         };
-        let answer = |kind| Some(Answer { host: 4711, vip, port: 80, kind });
+        let response = |kind| Some(Response { host: 4711, vip, port: 80, kind });
         let next = sequence.wrapping_add(1);
-        assert_eq!(read(&reply(0x12, next), SECRET), answer(AnswerKind::Accepted));
-        assert_eq!(read(&reply(0x14, next), SECRET), answer(AnswerKind::Refused));
+        assert_eq!(read(&reply(0x12, next), SECRET), response(ResponseKind::Accepted));
+        assert_eq!(read(&reply(0x14, next), SECRET), response(ResponseKind::Refused));
         assert_eq!(read(&reply(0x10, next), SECRET), None);
-        assert_eq!(read(&reply(0x12, next ^ 1 << 20), SECRET), None, "the answer to somebody else");
+        assert_eq!(read(&reply(0x12, next ^ 1 << 20), SECRET), None, "the response to somebody else");
         let unreachable = |code: u8, quoted: &[u8]| {
             let kind = if source.is_ipv4() { 3 } else { 1 };
             back(&syn, icmp, &[&[kind, code, 0, 0, 0, 0, 0, 0], &quoted[..header + 8]].concat())
         };
         let (port, host) = if source.is_ipv4() { (3, 1) } else { (4, 3) };
-        assert_eq!(read(&unreachable(port, &syn), SECRET), answer(AnswerKind::Refused));
-        assert_eq!(read(&unreachable(port, &ip(Request::Datagram)), SECRET), answer(AnswerKind::DatagramRefused));
+        assert_eq!(read(&unreachable(port, &syn), SECRET), response(ResponseKind::Refused));
+        assert_eq!(read(&unreachable(port, &ip(Request::Datagram)), SECRET), response(ResponseKind::DatagramRefused));
         assert_eq!(read(&unreachable(host, &syn), SECRET), None, "a router does not speak for the host");
         let complete = reply(0x12, next);
         for length in 0..complete.len() - 20 + 13 {

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use xtask::step;
 
 use super::testbed::{MTU, TAGGED, Testbed, WAYS};
-use super::{Card, Mode, Native};
+use super::{Mode, Native, Nic};
 use crate::testbed::Host;
 use crate::traffic::{fetch, upload};
 
@@ -29,7 +29,7 @@ const TUNNEL_BYTES: u32 = 20;
 
 /// Result of the tests with one pair of NICs in one mode.
 pub(super) struct Outcome {
-    pub(super) cards: String,
+    pub(super) nics: String,
     pub(super) mode: Mode,
     pub(super) result: Result<Served>,
     pub(super) elapsed: Duration,
@@ -60,19 +60,19 @@ impl fmt::Display for Outcome {
             Ok(Served::Nothing) => "refused, as the driver has none".to_owned(),
             Err(_) => "FAILED".to_owned(),
         };
-        write!(f, "{:<28}{:<9}{:>5.0} s  {result}", self.cards, self.mode.name(), self.elapsed.as_secs_f32())
+        write!(f, "{:<28}{:<9}{:>5.0} s  {result}", self.nics, self.mode.name(), self.elapsed.as_secs_f32())
     }
 }
 
 impl Outcome {
     pub(super) fn failure(&self) -> Option<String> {
-        self.result.as_ref().err().map(|error| format!("{}, {}: {error:#}", self.cards, self.mode.name()))
+        self.result.as_ref().err().map(|error| format!("{}, {}: {error:#}", self.nics, self.mode.name()))
     }
 }
 
 /// Runs the product in one mode, and removes it.
-pub(super) fn check_mode(testbed: &mut Testbed, cards: &[Card; 2], mode: Mode) -> Result<Served> {
-    let native = cards.iter().map(|card| card.native).min().unwrap_or(Native::Missing);
+pub(super) fn check_mode(testbed: &mut Testbed, nics: &[Nic; 2], mode: Mode) -> Result<Served> {
+    let native = nics.iter().map(|nic| nic.native).min().unwrap_or(Native::Missing);
     let before = settings(testbed)?;
     if (mode, native) == (Mode::Native, Native::Missing) {
         ensure_rejected(testbed, &before)?;
@@ -81,10 +81,10 @@ pub(super) fn check_mode(testbed: &mut Testbed, cards: &[Card; 2], mode: Mode) -
     testbed.run(&format!("start {}", mode.name()))?;
     ensure_served(testbed).context("after the start")?;
     testbed.run("ip link set eth0 down && ip link set eth1 down && ip link set eth0 up && ip link set eth1 up")?;
-    ensure_served(testbed).context("after the cards were down and up")?;
+    ensure_served(testbed).context("after the NICs were down and up")?;
 
     let rejects_jumbo = (mode, native) == (Mode::Native, Native::ShortFrames);
-    let has_jumbo = cards.iter().all(|card| card.has_jumbo);
+    let has_jumbo = nics.iter().all(|nic| nic.has_jumbo);
     if has_jumbo && !rejects_jumbo {
         ensure_jumbo_served(testbed, mode).with_context(|| format!("with MTU {JUMBO_MTU}"))?;
     }

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 
-use super::Card;
+use super::Nic;
 use crate::testbed::{Between, Host, Lab, Process, Role, Topology, VIPS4, vip4};
 use crate::traffic::HTTP_PORT;
 use crate::vm::{Initramfs, Kernel, Machine, SERVE, Shell};
@@ -78,8 +78,8 @@ impl Way {
 
 /// The ways of an untagged client's packets.
 pub(super) const WAYS: [Way; 3] = [
-    Way { name: "same card", vip: 1, mode: "l2", backend: 1, path: r#"interface = "eth0""# },
-    Way { name: "other card", vip: 2, mode: "l2", backend: 1, path: "interface = \"eth1\"\nnext_hop = \"10.78.2.1\"" },
+    Way { name: "same NIC", vip: 1, mode: "l2", backend: 1, path: r#"interface = "eth0""# },
+    Way { name: "other NIC", vip: 2, mode: "l2", backend: 1, path: "interface = \"eth1\"\nnext_hop = \"10.78.2.1\"" },
     Way { name: "tunnel", vip: 3, mode: "ipip", backend: 1, path: "interface = \"eth1\"\nremote = \"10.78.2.1\"" },
 ];
 pub(super) const TAGGED: Way =
@@ -94,23 +94,23 @@ pub(super) struct Testbed {
 
 impl Testbed {
     /// Boots a machine with these NICs, and starts the hosts around it.
-    pub(super) fn start(qemu: &Path, kernel: &Kernel, product: &Path, cards: &[Card; 2]) -> Result<Self> {
+    pub(super) fn start(qemu: &Path, kernel: &Kernel, product: &Path, nics: &[Nic; 2]) -> Result<Self> {
         // Several machines run at once.
         static STARTED: AtomicU32 = AtomicU32::new(0);
-        let name = format!("cards{}x", STARTED.fetch_add(1, Relaxed));
+        let name = format!("nics{}x", STARTED.fetch_add(1, Relaxed));
         let topology = Topology { nodes: 0, backends: 3, between: true, ..Topology::for_test(&name) };
         let mut lab = Lab::up(&topology)?;
         lab.serve()?;
         connect_hosts(&lab)?;
         start_decap(&lab, product)?;
-        let archive = initramfs(&lab, kernel, product, cards)?;
+        let archive = initramfs(&lab, kernel, product, nics)?;
         let socket = lab.directory().join("machine");
         // A driver uses as many queues as there are CPUs.
-        let cpus = cards.iter().map(|card| card.queues).max().unwrap_or(1);
+        let cpus = nics.iter().map(|nic| nic.queues).max().unwrap_or(1);
         let mut devices = vec!["-smp".to_owned(), cpus.to_string()];
         devices.extend(Shell::device(&socket));
-        for (number, card) in cards.iter().enumerate() {
-            devices.extend(card_device(&lab, number, card)?);
+        for (number, nic) in nics.iter().enumerate() {
+            devices.extend(nic_device(&lab, number, nic)?);
         }
         let mut command = lab.host("bridge")?.command(qemu);
         command.args(Machine { kernel, initramfs: &archive, devices: &devices }.args());
@@ -196,35 +196,35 @@ fn start_decap(lab: &Lab, product: &Path) -> Result<()> {
 }
 
 /// Creates the far end of a NIC, and returns the emulator's arguments for both ends.
-fn card_device(lab: &Lab, number: usize, card: &Card) -> Result<[String; 4]> {
+fn nic_device(lab: &Lab, number: usize, nic: &Nic) -> Result<[String; 4]> {
     let (bridge, mac) = match number {
         0 => ("br0", Role::Node(1).mac_bytes()),
         _ => ("bra", Role::Node(1).mac_on(Between::A)),
     };
     let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
-    let (tap, queues) = (format!("card{number}"), card.queues);
-    let (tap_flag, card_options) = if queues > 1 { (" multi_queue", ",mq=on") } else { ("", "") };
+    let (tap, queues) = (format!("nic{number}"), nic.queues);
+    let (tap_flag, nic_options) = if queues > 1 { (" multi_queue", ",mq=on") } else { ("", "") };
     lab.host("bridge")?.ip(&[
         format!("tuntap add dev {tap} mode tap vnet_hdr{tap_flag}"),
         format!("link set {tap} mtu {BRIDGE_MTU} master {bridge} up"),
     ])?;
     // The virtual functions of an `igb` take the slots from 16 behind its own.
-    let (device, slot) = (card.device, 4 * (number + 1));
+    let (device, slot) = (nic.device, 4 * (number + 1));
     Ok([
         "-netdev".to_owned(),
         format!("tap,id={tap},ifname={tap},script=no,downscript=no,queues={queues}"),
         "-device".to_owned(),
-        format!("{device},netdev={tap},mac={mac},addr={slot},romfile={card_options}"),
+        format!("{device},netdev={tap},mac={mac},addr={slot},romfile={nic_options}"),
     ])
 }
 
-fn initramfs(lab: &Lab, kernel: &Kernel, product: &Path, cards: &[Card; 2]) -> Result<std::path::PathBuf> {
+fn initramfs(lab: &Lab, kernel: &Kernel, product: &Path, nics: &[Nic; 2]) -> Result<std::path::PathBuf> {
     let initramfs = Initramfs::new(lab.directory().join("root"))?;
     initramfs.program(product, "redirector")?;
     initramfs.installed("ip")?;
     initramfs.installed("ethtool")?;
     // The order decides which NIC is eth0.
-    let modules: Vec<&str> = cards.iter().flat_map(|card| card.modules).chain(&["8021q"]).copied().collect();
+    let modules: Vec<&str> = nics.iter().flat_map(|nic| nic.modules).chain(&["8021q"]).copied().collect();
     initramfs.modules(kernel, &modules)?;
     let archive = lab.directory().join("initramfs");
     initramfs.pack(&[IP, &network(), WORK, SERVE].concat(), &archive)?;

@@ -13,8 +13,8 @@ use aya::maps::{Array, MapData};
 use redirector_base::clock::{Time, sleep_until};
 use redirector_base::net::packet_socket::PacketSocket;
 use redirector_base::net::reserved_port::{BLOCK, ReservedPorts};
-use redirector_config::ServiceCheckTiming;
-use redirector_dataplane::desired::checks::{CheckedHost, CheckedService, ServiceChecks};
+use redirector_config::L4CheckTiming;
+use redirector_dataplane::desired::checks::{CheckedHost, CheckedService, L4Checks};
 use redirector_dataplane::maps;
 use redirector_dataplane::maps::MapsError;
 use redirector_ebpf::tables::path::{RESOLVED, kind};
@@ -23,10 +23,10 @@ use socket2::Socket;
 use super::ServiceResults;
 use super::host::{Frames, Host, Sockets, is_neighbour, own_address};
 use super::host_check::{HostCheck, HostResults, new_results};
-use super::packet::{self, Answer, AnswerKind, Request, Secret};
+use super::packet::{self, Request, Response, ResponseKind, Secret};
 use super::symptoms::{Symptom, Symptoms};
-use crate::backend::answers;
-use crate::backend::answers::Ports;
+use crate::backend::responses;
+use crate::backend::responses::Ports;
 use crate::path_frame::octets;
 
 /// How often the thread sends and reads. A fixed pace costs less than waking up for each response.
@@ -37,7 +37,7 @@ const ROUND_CHECKS_MAX: usize = 400;
 const HOST_CHECKS_MAX: usize = 64;
 
 /// Greatest length of a response that is read: an ICMP error quotes the headers of the request.
-const ANSWER_MAX: usize = 160;
+const RESPONSE_MAX: usize = 160;
 
 /// The checks cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -51,7 +51,7 @@ pub(crate) enum StartError {
 }
 
 /// All L4 checks of this node. Dropping it ends the thread.
-pub(crate) struct ServiceChecker {
+pub(crate) struct L4Checker {
     directory: PathBuf,
     checks: Plan,
     thread: Option<Running>,
@@ -72,7 +72,7 @@ struct Shared {
 
 type Plan = HashMap<CheckedHost, HostResults>;
 
-impl ServiceChecker {
+impl L4Checker {
     /// Creates a checker without checks. `directory` has the pinned maps.
     pub(crate) fn new(directory: &FilePath) -> Self {
         Self { directory: directory.to_owned(), checks: Plan::new(), thread: None }
@@ -84,10 +84,10 @@ impl ServiceChecker {
     /// [`StartError`], with the first checks.
     pub(crate) fn configure<'a>(
         &mut self,
-        checks: impl Iterator<Item = (u16, &'a ServiceChecks)>,
+        checks: impl Iterator<Item = (u16, &'a L4Checks)>,
     ) -> Result<BTreeMap<u16, ServiceResults>, StartError> {
         let (before, now, mut paths) = (std::mem::take(&mut self.checks), Time::now(), BTreeMap::new());
-        for (path, ServiceChecks { host, services }) in checks {
+        for (path, L4Checks { host, services }) in checks {
             let (known, shared) = (before.get(host), self.checks.entry(host.clone()).or_default());
             let mut results = Vec::new();
             for (id, service) in services {
@@ -124,14 +124,14 @@ impl Running {
             secret,
             _ports: ports,
             neighbours: maps::open_array(directory, "NEIGHBOURS")?,
-            answers: answers::sockets(Ports { value: secret.first_port, mask: !(BLOCK - 1) }, ANSWER_MAX as u32)?,
+            responses: responses::sockets(Ports { value: secret.first_port, mask: !(BLOCK - 1) }, RESPONSE_MAX as u32)?,
             sockets: Sockets::default(),
             vips: HashSet::new(),
             hosts: BTreeMap::new(),
             first_host: 0,
             dropped_at: None,
         };
-        let handle = thread::Builder::new().name("service-checks".to_owned()).spawn(move || work.run())?;
+        let handle = thread::Builder::new().name("l4-checks".to_owned()).spawn(move || work.run())?;
         Ok(Self { shared, handle: Some(handle) })
     }
 }
@@ -151,7 +151,7 @@ struct Work {
     secret: Secret,
     _ports: ReservedPorts,
     neighbours: Array<MapData, u64>,
-    answers: [Socket; 2],
+    responses: [Socket; 2],
     sockets: Sockets,
     /// The VIPs of this plan, and of the one before: their responses may still arrive.
     vips: HashSet<IpAddr>,
@@ -172,7 +172,7 @@ impl Work {
             // With the real time, a request would often miss its round by some microseconds.
             let time = due.max(Time::now() - ROUND / 2);
             // First the responses: if this thread was late, they have waited, and must not count as missing.
-            self.read_answers(time);
+            self.read_responses(time);
             self.send_requests(time);
             due = (time + ROUND).max(Time::now() + ROUND / 2);
         }
@@ -181,7 +181,7 @@ impl Work {
     fn take_plan(&mut self) {
         let Some(mut plan) = self.shared.plan.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
         let (now, count) = (Time::now(), plan.len() as f64);
-        let least = ServiceCheckTiming::least_interval(plan.values().map(HostResults::len).sum());
+        let least = L4CheckTiming::least_interval(plan.values().map(HostResults::len).sum());
         let services = self.hosts.values().flat_map(|host| host.state.services());
         self.vips = services.chain(plan.values().flat_map(HostResults::keys)).map(|service| service.vip).collect();
         self.hosts.retain(|_, host| plan.contains_key(&host.checks));
@@ -204,21 +204,21 @@ impl Work {
         }
         match PacketSocket::open(interface) {
             Ok(socket) => drop(self.sockets.interfaces.insert(interface, (socket, Frames::default()))),
-            Err(error) => tracing::error!(interface, %error, "cannot open a socket for service checks"),
+            Err(error) => tracing::error!(interface, %error, "cannot open a socket for L4 checks"),
         }
     }
 
-    fn read_answers(&mut self, now: Time) {
-        let mut packet = [0; ANSWER_MAX];
-        for family in 0..self.answers.len() {
-            while let Ok(length) = (&self.answers[family]).read(&mut packet) {
-                if let Some(answer) = packet::read(&packet[..length], self.secret) {
-                    self.handle_answer(&answer, now);
+    fn read_responses(&mut self, now: Time) {
+        let mut packet = [0; RESPONSE_MAX];
+        for family in 0..self.responses.len() {
+            while let Ok(length) = (&self.responses[family]).read(&mut packet) {
+                if let Some(response) = packet::read(&packet[..length], self.secret) {
+                    self.handle_response(&response, now);
                 } else if let Some((sender, port)) = packet::read_reply(&packet[..length]) {
                     self.handle_reply(sender, port, now);
                 }
             }
-            if answers::has_dropped(&self.answers[family]) {
+            if responses::has_dropped(&self.responses[family]) {
                 self.dropped_at = Some(now);
             }
         }
@@ -226,17 +226,17 @@ impl Work {
         self.send_frames(now);
     }
 
-    fn handle_answer(&mut self, answer: &Answer, now: Time) {
-        let Some(host) = self.hosts.get_mut(&answer.host) else { return };
-        let is_accepted = answer.kind == AnswerKind::Accepted;
-        if answer.vip == own_address(&host.checks) && !self.vips.contains(&answer.vip) {
-            if let Some(vip) = host.silent_vip() {
-                self.shared.symptoms.note(&host.checks, Symptom::SilentAt(vip), host.symptom_end(now));
+    fn handle_response(&mut self, response: &Response, now: Time) {
+        let Some(host) = self.hosts.get_mut(&response.host) else { return };
+        let is_accepted = response.kind == ResponseKind::Accepted;
+        if response.vip == own_address(&host.checks) && !self.vips.contains(&response.vip) {
+            if let Some(vip) = host.unreachable_vip() {
+                self.shared.symptoms.note(&host.checks, Symptom::UnreachableAt(vip), host.symptom_end(now));
             }
             if is_accepted {
                 host.queue_directly(Request::Rst, &mut self.sockets);
             }
-        } else if let Some(service) = host.state.answered(now, answer).filter(|_| is_accepted) {
+        } else if let Some(service) = host.state.answered(now, response).filter(|_| is_accepted) {
             host.queue(Request::Rst, &service, &mut self.sockets);
         }
     }
@@ -294,7 +294,7 @@ impl Work {
             }
             let mut next_hop = None;
             for _ in 0..HOST_CHECKS_MAX {
-                let Some(question) = host.state.next(now, self.dropped_at) else { break };
+                let Some(due_check) = host.state.next(now, self.dropped_at) else { break };
                 let read = || self.neighbours.get(&host.checks.path.neighbour, 0).unwrap_or(0);
                 let word = *next_hop.get_or_insert_with(read);
                 host.mac = octets(word);
@@ -303,12 +303,12 @@ impl Work {
                     continue;
                 }
                 // A machine with several addresses would take two SYNs from one port for the same connection.
-                let CheckedService { vip, port, .. } = question.service;
+                let CheckedService { vip, port, .. } = due_check.service;
                 let behind_router = (!is_neighbour(&host.checks)).then_some(host.checks.path.remote);
                 if sent.insert((host.mac, behind_router, self.secret.port(id), vip, port)) {
-                    host.ask(&question, now, &mut self.sockets);
+                    host.ask(&due_check, now, &mut self.sockets);
                 } else {
-                    host.state.postpone(&question, now + ROUND);
+                    host.state.postpone(&due_check, now + ROUND);
                 }
             }
         }

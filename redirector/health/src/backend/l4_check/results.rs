@@ -41,7 +41,7 @@ impl ServiceResults {
             return CheckResult::Pending;
         }
         // A service without a result may work, unless the host is unreachable.
-        let is_reachable = self.failure().is_some_and(|failure| failure.cause != DownCause::Silent);
+        let is_reachable = self.failure().is_some_and(|failure| failure.cause != DownCause::Unreachable);
         if is_reachable && any_open(CheckResult::Unknown) { CheckResult::Unknown } else { CheckResult::Unhealthy }
     }
 
@@ -54,7 +54,7 @@ impl ServiceResults {
             let is_sure = match port.failure.as_ref().map(|failure| failure.cause) {
                 // The whole host may have been unreachable. So the port must time out once more while the others
                 // respond.
-                Some(DownCause::Silent) => {
+                Some(DownCause::Unreachable) => {
                     others.is_some_and(|others| port.since.max(others) + TOGETHER <= port.failed_at)
                 }
                 _ => port.since + TOGETHER <= now,
@@ -87,8 +87,8 @@ impl ServiceResults {
         let present = self.with_result(CheckResult::Unhealthy).filter_map(|(_, port)| port.failure());
         let past = || self.0.iter().find_map(|(_, port)| port.failure());
         let mut failure = present.min_by_key(|failure| failure.cause).or_else(past)?;
-        if failure.cause == DownCause::Silent && self.with_result(CheckResult::Healthy).next().is_some() {
-            failure.cause = DownCause::Unwell;
+        if failure.cause == DownCause::Unreachable && self.with_result(CheckResult::Healthy).next().is_some() {
+            failure.cause = DownCause::Unhealthy;
         }
         Some(failure)
     }

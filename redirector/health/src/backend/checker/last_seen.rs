@@ -16,8 +16,8 @@ impl Paths {
 
     /// Returns the last success of the check that has failed first. `None` if the path works.
     fn failed_after(&self, watch: &Watch, service: Option<u16>) -> Option<Time> {
-        let is_silent = watch.health.is_out_for(PathFault::Silent);
-        let heartbeat = watch.monitor.filter(|_| is_silent).map(|monitor| self.maps.heard(monitor).at.load());
+        let is_timed_out = watch.health.is_out_for(PathFault::Unreachable);
+        let heartbeat = watch.monitor.filter(|_| is_timed_out).map(|monitor| self.maps.heard(monitor).at.load());
         let times = [
             watch.services.failed_after(service),
             watch.probed.as_ref().and_then(|probe| probe.failed_after()),

@@ -70,7 +70,7 @@ fn pool_without_settings_is_watched() -> Result<()> {
     let pool = cluster.config.service[0].pool.clone();
     ensure!(b1.command("sysctl").args(["-qw", "net.ipv4.ip_forward=1"]).status()?.success(), "sysctl fails");
     b1.ip(&[format!("address del {vip}/32 dev lo"), format!("route replace {vip}/32 via 10.77.1.1")])?;
-    wait_for_b1(&cluster, "b1 lacks the VIP", |down| down == pool, &format!("tcp {vip}:80: no answer"))?;
+    wait_for_b1(&cluster, "b1 lacks the VIP", |down| down == pool, &format!("tcp {vip}:80: no response"))?;
     ensure_served(&cluster, |served| served != pool)?;
     b1.ip(&[format!("route del {vip}/32 via 10.77.1.1"), format!("address add {vip}/32 dev lo")])?;
     wait_for_b1(&cluster, "b1 has the VIP again", |_| false, "")?;
@@ -85,7 +85,7 @@ fn pool_without_settings_is_watched() -> Result<()> {
     wait_for_b1(&cluster, "the server of b1 is back", |_| false, "")?;
 
     cluster.lab.unplug("b1")?;
-    wait_for_b1(&cluster, "b1 is dead", |_| true, "no answer")?;
+    wait_for_b1(&cluster, "b1 is dead", |_| true, "no response")?;
     ensure_served(&cluster, |_| false)?;
     cluster.lab.heal()?;
     wait_for_b1(&cluster, "b1 is back", |_| false, "")
@@ -143,7 +143,7 @@ fn firewalled_udp_servers_are_watched_by_arp_and_nd() -> Result<()> {
     config.service.retain(|service| service.protocol == "udp");
     let is_unwatched = |pool: &str| pool.starts_with("l2-stateless");
     for pool in config.pool.iter_mut().filter(|pool| is_unwatched(&pool.name)) {
-        pool.health.service_check = Some("off".into());
+        pool.health.l4_check = Some("off".into());
     }
     let cluster = Cluster::without_agents(&topology, config)?;
     cluster.lab.backends().iter().try_for_each(|backend| drop_tcp(&cluster, backend))?;
@@ -162,7 +162,7 @@ fn firewalled_udp_servers_are_watched_by_arp_and_nd() -> Result<()> {
     };
     wait_for("next hops answer", "alive")?;
     cluster.lab.unplug("b1")?;
-    wait_for("the next hop b1 is silent", "down")?;
+    wait_for("the next hop b1 is unreachable", "down")?;
     let reasons: Vec<String> = backends(&cluster)?.into_values().filter_map(|backend| backend.health?.reason).collect();
     ensure!(reasons.iter().any(|why| why.ends_with("its host does not answer ARP or ND")), "{reasons:#?}");
     cluster.lab.heal()?;

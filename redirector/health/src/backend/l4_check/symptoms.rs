@@ -18,7 +18,7 @@ use redirector_dataplane::desired::checks::CheckedHost;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Symptom {
     /// It responds at its own address, and not at this VIP.
-    SilentAt(IpAddr),
+    UnreachableAt(IpAddr),
     /// It answers ARP or ND for this VIP, or sends ARP requests in its name.
     Claims(IpAddr),
     /// A UDP reply comes from this address, which is no VIP.
