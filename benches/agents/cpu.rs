@@ -82,13 +82,16 @@ pub(crate) fn run(short: bool, rows: &mut Rows) -> Result<()> {
 
 /// Waits until all nodes are up and all slots are at their owners, i.e. until Raft commits nothing for a while.
 fn wait_until_stable(nodes: &[Node]) -> Result<()> {
-    let (started, mut since, mut before) = (Instant::now(), Instant::now(), 0);
+    let started = Instant::now();
+    let mut since = Instant::now();
+    let mut before = 0;
     while started.elapsed() < STABLE_TIMEOUT {
         thread::sleep(Duration::from_millis(200));
         let known = nodes.iter().map(Node::consensus).collect::<Result<Vec<_>>>()?;
         let commit = known.iter().map(|(commit, _)| *commit).max().unwrap_or(0);
         if commit != before || !known.iter().all(|(_, redundant)| *redundant) {
-            (since, before) = (Instant::now(), commit);
+            since = Instant::now();
+            before = commit;
         }
         if since.elapsed() >= QUIET_TIME {
             return Ok(());

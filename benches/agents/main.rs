@@ -16,7 +16,8 @@ use lab::bench::rows::Rows;
 
 fn main() -> Result<()> {
     // `--short` runs fewer and shorter steps.
-    let (mut short, mut json) = (false, None);
+    let mut short = false;
+    let mut json = None;
     let mut name = None;
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {

@@ -60,7 +60,8 @@ fn used(thread: &Path) -> Result<(String, u64)> {
         let path = thread.join(name);
         fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
     };
-    let (name, schedule) = (read("comm")?, read("schedstat")?);
+    let name = read("comm")?;
+    let schedule = read("schedstat")?;
     let ran = schedule.split_whitespace().next().and_then(|word| word.parse().ok());
     Ok((name.trim_end().to_owned(), ran.with_context(|| format!("{}/schedstat has no CPU time", thread.display()))?))
 }

@@ -218,8 +218,8 @@ fn wait_until_acknowledged(nodes: &[Node], started: Instant) -> Result<(Vec<Coun
         let counters = nodes.iter().map(Node::counters).collect::<Result<Vec<_>>>()?;
         let elapsed = started.elapsed();
         let peers = || counters.iter().flat_map(|one| one.peers.values());
-        let (arrived, waiting) =
-            (peers().map(|peer| peer.acknowledged).sum::<u64>(), peers().map(|peer| peer.backlog).sum::<u64>());
+        let arrived = peers().map(|peer| peer.acknowledged).sum::<u64>();
+        let waiting = peers().map(|peer| peer.backlog).sum::<u64>();
         let events: u64 = counters.iter().map(|one| one.events + one.events_lost).sum();
         let in_sync = peers().all(|peer| peer.state == SyncState::InSync);
         if waiting == 0 && in_sync && events > 0 && arrived >= events && arrived == before {

@@ -250,7 +250,8 @@ impl Site {
         let log = fs::read_to_string(self.lab.directory().join("n1-agent.log"))?;
         ensure!(!log.contains("panic mode on"), "the backends fail their checks, so the agent was not idle");
         let list_s = self.time(&["get", "backends", "-o", "json"])?;
-        let (scrape_s, short_scrape_s) = (self.scrape("/metrics")?, self.scrape("/metrics?omit=backends")?);
+        let scrape_s = self.scrape("/metrics")?;
+        let short_scrape_s = self.scrape("/metrics?omit=backends")?;
         let one_weight_s = self.time(&["set", "backend", "p0/b0", "weight=2"])?;
         let many_weights_s = self.apply(&self.text(MANY))?;
         Ok(Measurement {
@@ -287,7 +288,8 @@ impl Site {
             let nodes: Vec<Value> = self.lab.ask("n1", &["get", "nodes"])?;
             nodes.iter().find_map(|node| node["sender"]["skipped"].as_u64()).context("n1 does not show its sender")
         };
-        let (before, started) = (skipped()?, Instant::now());
+        let before = skipped()?;
+        let started = Instant::now();
         while started.elapsed() < SCRAPE_TIME {
             step()?;
         }

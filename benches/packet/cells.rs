@@ -59,7 +59,9 @@ pub(crate) enum Table {
 
 /// A cell with established flows of an IPv4 service.
 pub(crate) const fn cell(name: &'static str, port: u16, table: Table, targets: [f64; 3]) -> Cell {
-    let (v6, tags, opens) = (false, 0, false);
+    let v6 = false;
+    let tags = 0;
+    let opens = false;
     Cell { name, port, v6, tags, varies: Varies::Source, opens, table, targets, reason: Reason::Served }
 }
 
@@ -122,7 +124,8 @@ impl Cell {
         } else if self.tags == 1 {
             (link.single_vlan(VlanId::ZERO).ipv4([10, 0, 0, 0], vip4, 64), 18 + 20 + 20)
         } else if self.v6 {
-            let (client, vip) = ([0x20, 1, 0xd, 0xb8, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0], "2001:db8:100::1");
+            let client = [0x20, 1, 0xd, 0xb8, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+            let vip = "2001:db8:100::1";
             let vip: std::net::Ipv6Addr = vip.parse().unwrap_or(std::net::Ipv6Addr::LOCALHOST);
             (link.ipv6(client, vip.octets(), 64), 14 + 40 + 20)
         } else if self.is_reply() {

@@ -94,7 +94,8 @@ struct SliceResult {
 
 impl SliceResult {
     fn add(&mut self, other: Self) {
-        (self.made, self.ended) = (self.made + other.made, self.ended + other.ended);
+        self.made = self.made + other.made;
+        self.ended = self.ended + other.ended;
     }
 
     fn lost_pct(self) -> f64 {
@@ -248,8 +249,11 @@ impl VethBench {
             _ => super::cells::ALL[0],
         };
         self.prepare(way, &cell, flows)?;
-        let (mut own, mut floors, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
-        let (mut all, mut all_floors) = (SliceResult::default(), SliceResult::default());
+        let mut own = Vec::new();
+        let mut floors = Vec::new();
+        let mut ratios = Vec::new();
+        let mut all = SliceResult::default();
+        let mut all_floors = SliceResult::default();
         let meter = DisturbanceMeter::start();
         self.slices = Slices::default();
         for _ in 0..rounds {
@@ -342,7 +346,9 @@ impl VethBench {
         let before = self.frames_back()?;
         let started = Instant::now();
         let generator: &Xdp = self.ebpf.program("bench_generate").context("no generator")?.try_into()?;
-        let (outside, slice, node) = (self.outside, self.slice, &self.node);
+        let outside = self.outside;
+        let slice = self.slice;
+        let node = &self.node;
         let made: u64 = thread::scope(|scope| {
             let stream = |cpu: usize| {
                 move || {
@@ -436,7 +442,8 @@ const TRACKED_BUCKETS: &str = "/sys/module/nf_conntrack/parameters/hashsize";
 
 impl ConntrackSize {
     fn enlarge() -> Result<Self> {
-        let (max, buckets) = (fs::read_to_string(TRACKED_MAX), fs::read_to_string(TRACKED_BUCKETS));
+        let max = fs::read_to_string(TRACKED_MAX);
+        let buckets = fs::read_to_string(TRACKED_BUCKETS);
         let (Ok(max), Ok(buckets)) = (max, buckets) else { return Ok(Self(None)) };
         fs::write(TRACKED_BUCKETS, (TRACKED / 2).to_string()).context(TRACKED_BUCKETS)?;
         fs::write(TRACKED_MAX, TRACKED.to_string()).context(TRACKED_MAX)?;

@@ -230,13 +230,15 @@ impl Measurement {
 fn measure(bench: &mut Bench, cell: &Cell, flows: u64, rounds: usize) -> Result<Rounds> {
     bench.prepare(cell, flows)?;
     bench.slices();
-    let (mut measured, meter) = (Rounds::default(), DisturbanceMeter::start());
+    let mut measured = Rounds::default();
+    let meter = DisturbanceMeter::start();
     for _ in 0..rounds {
         measured.floor.push(bench.floor(cell, flows)?);
         measured.own.push(bench.cell(cell, flows)?);
         measured.wrapper.push(bench.wrapper(cell, flows)?);
     }
-    (measured.disturbance, measured.slices) = (meter.disturbance(), bench.slices());
+    measured.disturbance = meter.disturbance();
+    measured.slices = bench.slices();
     Ok(measured)
 }
 

@@ -101,7 +101,8 @@ impl Bench {
         let object = fs::read(xtask::build::bpf_object(xtask::ebpf::BENCH_OBJECT)?)?;
         let mut ebpf = EbpfLoader::new().load(&object)?;
         load(&mut ebpf, "bench_wrapper")?;
-        let (floor, nothing) = (load(&mut ebpf, "bench_floor")?, load(&mut ebpf, "bench_return")?);
+        let floor = load(&mut ebpf, "bench_floor")?;
+        let nothing = load(&mut ebpf, "bench_return")?;
         let program: &Xdp = node.ebpf.program("redirector").context("no program redirector")?.try_into()?;
         let program = program.fd()?.try_clone()?;
         let measured = ProgramArray::try_from(ebpf.take_map("MEASURED").context("no map MEASURED")?)?;

@@ -83,7 +83,8 @@ pub(crate) fn run(options: &Options, rows: &mut Rows) -> Result<()> {
             let Percentiles { p50, p99, max } = figure.ms;
             let spread = format!("{p50:.2}/{p99:.2}/{max:.2}");
             let verdict = if p99 > TARGET { " missed" } else { "" };
-            let (returned, ranks) = (figure.returned_ms.p50, figure.ranks_ms.p50);
+            let returned = figure.returned_ms.p50;
+            let ranks = figure.ranks_ms.p50;
             println!("{change:<7} {nodes:>5} {spread:>24} {returned:>18.2} {ranks:>18.2}{verdict}");
             rows.push(&figure)?;
         }
@@ -128,10 +129,8 @@ impl Rewrite {
         let mut times = Vec::new();
         for round in 0..rounds {
             let id = round % nodes + 1;
-            let (down, up) = (
-                Command::NodeDown { id: NodeId(id), incarnation: 1 },
-                Command::NodeUp { id: NodeId(id), incarnation: 1 },
-            );
+            let down = Command::NodeDown { id: NodeId(id), incarnation: 1 };
+            let up = Command::NodeUp { id: NodeId(id), incarnation: 1 };
             let died = self.change(Some(&down))?;
             // The node comes back, and every slot gets its previous owners again.
             self.commit(&Command::NodeReturning { id: NodeId(id), incarnation: 1 })?;
@@ -155,7 +154,8 @@ impl Rewrite {
     /// Commits a command, or new owners if there is none, and writes the slots to the maps.
     fn change(&mut self, command: Option<&Command>) -> Result<Times> {
         let before = self.outer.get(&0, 0)?;
-        let (stop, seen) = (AtomicBool::new(false), AtomicU64::new(0));
+        let stop = AtomicBool::new(false);
+        let seen = AtomicU64::new(0);
         let watch = Array::<_, u32>::try_from(Map::Array(MapData::from_pin(self.node.directory.join("SLOTS"))?))?;
         let started = Instant::now();
         std::thread::scope(|scope| {

@@ -97,12 +97,16 @@ impl Scale<'_> {
     ) -> Result<Measured> {
         bench.prepare(cell, flows)?;
         bench.slices();
-        let (mut own, mut floor, meter) = (Vec::new(), Vec::new(), DisturbanceMeter::start());
+        let mut own = Vec::new();
+        let mut floor = Vec::new();
+        let meter = DisturbanceMeter::start();
         for _ in 0..self.rows.rounds(self.rounds) {
             floor.push(bench.floor(cell, flows)?);
             own.push(bench.cell(cell, flows)?);
         }
-        let (memory_bytes, disturbance, slices) = (memory(bench.directory())?, meter.disturbance(), bench.slices());
+        let memory_bytes = memory(bench.directory())?;
+        let disturbance = meter.disturbance();
+        let slices = bench.slices();
         let measured = Measured { own, floor, memory_bytes, disturbance, slices };
         self.show(measured.figure(axis, count, cell.name)?)?;
         Ok(measured)
@@ -189,7 +193,8 @@ fn text(size: &Size) -> String {
     (0..size.services).for_each(|number| service(1_000 + number, false));
     text += "[[pool]]\nname = \"pool\"\nmode = \"ipip\"\n";
     for number in 0..size.backends {
-        let (high, low) = (number / 250, number % 250 + 1);
+        let high = number / 250;
+        let low = number % 250 + 1;
         text += &format!(
             "[[pool.backend]]\nname = \"b{number}\"\naddress = \"10.1.{high}.{low}\"\n\
              [[pool.backend.path]]\ninterface = \"eth0\"\nnext_hop = \"10.0.0.254\"\n"

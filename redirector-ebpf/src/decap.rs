@@ -83,7 +83,8 @@ fn unwrap<F: Frame, S: DecapTables>(frame: &mut F, tables: &S, config: &DecapPar
         payload(frame, tables, config, &outer, ip.protocol, 14 + header)
     } else if ethernet.ethertype == ethertype::IPV6.to_be() {
         let ip: Ipv6 = frame.read(14).ok_or(Reason::NotVip)?;
-        let (src, dst) = (Address { words: ip.src }, Address { words: ip.dst });
+        let src = Address { words: ip.src };
+        let dst = Address { words: ip.dst };
         payload(frame, tables, config, &Outer { src, dst, v6: true, tos: ip.class() }, ip.next, 54)
     } else {
         Err(Reason::NotIp)

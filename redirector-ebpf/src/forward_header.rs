@@ -117,7 +117,8 @@ pub fn unwrap<F: Frame, T: Tables>(
 ) -> StageResult<UnverifiedForward> {
     let at = usize::from(packet.l4) + 8;
     let header: ForwardHeader = frame.read(at).ok_or(Reason::ForwardMalformed)?;
-    let (start, middle) = (u64::from_le(header.start), u64::from_be(header.middle));
+    let start = u64::from_le(header.start);
+    let middle = u64::from_be(header.middle);
     let sender = (start >> 32) as u8;
     let forwarded_by = match start >> 24 & 0xff {
         1 => ForwardedBy::forwarded(sender),

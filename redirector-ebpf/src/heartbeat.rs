@@ -325,7 +325,8 @@ impl Heartbeat {
     /// Turns a request to this far end into the reply, without its tag.
     #[inline(always)]
     pub fn make_path_reply(&mut self, boot_id: u64, now: u64) {
-        let (key_id, requester_boot_id) = ((self.words[0] >> 48) as u8, self.words[2]);
+        let key_id = (self.words[0] >> 48) as u8;
+        let requester_boot_id = self.words[2];
         self.set_path_head(key_id, self.cluster(), HeartbeatKind::PathReply, 0, self.source());
         self.words[2] = boot_id;
         self.words[5] = requester_boot_id;

@@ -29,12 +29,16 @@ pub trait PathLivenessTables {
 /// Whether enough requests over a path monitor are without a reply, and the timeout has passed.
 #[inline(always)]
 pub fn is_timed_out(tx: &PathMonitorTx, rx: &PathMonitorRx, now: u64) -> bool {
-    let (sequence, answered, multiplier) = (tx.sequence.load(), rx.answered.load(), tx.multiplier.load());
+    let sequence = tx.sequence.load();
+    let answered = rx.answered.load();
+    let multiplier = tx.multiplier.load();
     if answered == 0 || multiplier == 0 || sequence < answered || sequence - answered < multiplier {
         return false;
     }
-    let (first, last) = (tx.time(answered + 1), tx.time(answered + multiplier));
-    let (interval, reply_timeout_ns) = (tx.interval.load(), tx.reply_timeout_ns.load());
+    let first = tx.time(answered + 1);
+    let last = tx.time(answered + multiplier);
+    let interval = tx.interval.load();
+    let reply_timeout_ns = tx.reply_timeout_ns.load();
     now.saturating_sub(first) >= (multiplier - 1) * interval + reply_timeout_ns
         && now.saturating_sub(last) >= reply_timeout_ns
 }
@@ -47,7 +51,8 @@ pub fn update_alive_bit<T: PathLivenessTables>(tables: &T, position: u32, now: u
     if path == 0 {
         return Some(());
     }
-    let (latch, bit) = (tables.path_latch(path)?, tables.path_alive_word(path)?);
+    let latch = tables.path_latch(path)?;
+    let bit = tables.path_alive_word(path)?;
     let mut on = alive_epoch != 0 && latch.alive_epoch.load() != u64::from(alive_epoch);
     if on && can_suspect {
         let fails = has_no_carrier

@@ -87,12 +87,14 @@ pub fn is_timed_out(config: &HeartbeatConfig, tx: &LinkTx, rx: &LinkRx, now: u64
     if tx.down.load() != 0 {
         return true;
     }
-    let (sequence, answered) = (tx.sequence.load(), rx.last_reply.load());
+    let sequence = tx.sequence.load();
+    let answered = rx.last_reply.load();
     let multiplier = u64::from(config.multiplier);
     if sequence < answered || sequence - answered < multiplier || multiplier == 0 {
         return false;
     }
-    let (first, last) = (tx.time(answered + 1), tx.time(answered + multiplier));
+    let first = tx.time(answered + 1);
+    let last = tx.time(answered + multiplier);
     now.saturating_sub(answered_at(config.interval, tx, rx)) >= multiplier * config.interval + config.reply_timeout_ns
         && now.saturating_sub(first) >= (multiplier - 1) * config.interval + config.reply_timeout_ns
         && now.saturating_sub(last) >= config.reply_timeout_ns
@@ -101,7 +103,9 @@ pub fn is_timed_out(config: &HeartbeatConfig, tx: &LinkTx, rx: &LinkRx, now: u64
 /// Starts a round and resets its state. Returns whether peers may be suspected so far.
 #[inline(always)]
 pub fn begin_round<W: PeerLivenessTables>(tables: &W, now: u64) -> Option<bool> {
-    let (config, timer, status) = (tables.heartbeat_config()?, tables.timer_state()?, tables.local_status()?);
+    let config = tables.heartbeat_config()?;
+    let timer = tables.timer_state()?;
+    let status = tables.local_status()?;
     let last = timer.last.load();
     let gap = now.saturating_sub(last);
     timer.last.store(now);
@@ -148,8 +152,9 @@ pub fn check_peer<W: PeerLivenessTables>(tables: &W, index: u32) -> Option<()> {
     }
     check_links(tables, tracked, node, ports)?;
     let links = timer.links.load();
-    let (replying, has_carrier, has_restarted) =
-        (links & INTERFACE_BITS, links >> CARRIER & INTERFACE_BITS != 0, links & RESTARTED != 0);
+    let replying = links & INTERFACE_BITS;
+    let has_carrier = links >> CARRIER & INTERFACE_BITS != 0;
+    let has_restarted = links & RESTARTED != 0;
     let unreachable = replying == 0;
     if has_carrier {
         timer.alive.store(timer.alive.load() + 1);
@@ -179,7 +184,8 @@ pub fn check_peer<W: PeerLivenessTables>(tables: &W, index: u32) -> Option<()> {
 /// Records whether a peer asks for headless forwarding, and whether it could serve the forwarded packets.
 #[inline(always)]
 fn collect_headless_request<W: PeerLivenessTables>(tables: &W, node: u8) -> Option<()> {
-    let (config, timer) = (tables.heartbeat_config()?, tables.timer_state()?);
+    let config = tables.heartbeat_config()?;
+    let timer = tables.timer_state()?;
     let rx = tables.link_rx(link(node, tables.egress_interface(node)?.load() as u8))?;
     let status = NodeStatus::of(rx.node_status.load());
     timer.is_headless_requested.store(timer.is_headless_requested.load() | u64::from(status.requests_headless));
@@ -199,7 +205,9 @@ fn collect_headless_request<W: PeerLivenessTables>(tables: &W, node: u8) -> Opti
 /// only agents copy flows.
 #[inline(always)]
 pub fn update_headless<W: PeerLivenessTables>(tables: &W) -> Option<()> {
-    let (config, timer, status) = (tables.heartbeat_config()?, tables.timer_state()?, tables.local_status()?);
+    let config = tables.heartbeat_config()?;
+    let timer = tables.timer_state()?;
+    let status = tables.local_status()?;
     let noticed_ns = u64::from(HEADLESS_AGENT_AGE_MS) * 1_000_000 + 2 * u64::from(config.multiplier) * config.interval;
     let is_agent_away = timer.now.load().saturating_sub(status.agent.load()) > noticed_ns;
     let is_agent_missing = timer.is_agent_missing.load() != 0;
@@ -221,7 +229,8 @@ fn is_overdue(config: &HeartbeatConfig, last: &SharedU64, now: u64) -> bool {
 /// Adds a peer and the nodes that it sees alive to [`TimerState::alive_for_peers`], unless the peer is unreachable.
 #[inline(always)]
 fn collect_view_of<W: PeerLivenessTables>(tables: &W, tracked: &TrackedPeerCell, node: u8) -> Option<()> {
-    let (config, timer) = (tables.heartbeat_config()?, tables.timer_state()?);
+    let config = tables.heartbeat_config()?;
+    let timer = tables.timer_state()?;
     let rx = tables.link_rx(link(node, tables.egress_interface(node)?.load() as u8))?;
     // A peer with new maps sees no node alive at first.
     if is_overdue(config, &rx.at, timer.now.load()) || rx.incarnation.load() != tracked.incarnation.load() {
@@ -259,12 +268,14 @@ const RESTARTED: u64 = 1 << 32;
 /// instructions.
 #[inline(always)]
 fn check_links<W: PeerLivenessTables>(tables: &W, tracked: &TrackedPeerCell, node: u8, ports: u16) -> Option<()> {
-    let (config, timer) = (tables.heartbeat_config()?, tables.timer_state()?);
+    let config = tables.heartbeat_config()?;
+    let timer = tables.timer_state()?;
     timer.links.store(0);
     let mut interface = 0;
     while interface < INTERFACES_MAX as u8 {
         if ports >> interface & 1 == 1 {
-            let (tx, rx) = (tables.link_tx(link(node, interface))?, tables.link_rx(link(node, interface))?);
+            let tx = tables.link_tx(link(node, interface))?;
+            let rx = tables.link_rx(link(node, interface))?;
             if !is_timed_out(config, tx, rx, timer.now.load()) {
                 timer.links.store(timer.links.load() | 1 << interface);
             }
@@ -284,8 +295,11 @@ fn check_links<W: PeerLivenessTables>(tables: &W, tracked: &TrackedPeerCell, nod
 /// Decides whether this round may suspect peers, after all have been checked.
 #[inline(always)]
 pub fn decide_round<W: PeerLivenessTables>(tables: &W, can_suspect: bool) -> Option<()> {
-    let (config, timer) = (tables.heartbeat_config()?, tables.timer_state()?);
-    let (alive, unreachable, now) = (timer.alive.load(), timer.unreachable.load(), timer.now.load());
+    let config = tables.heartbeat_config()?;
+    let timer = tables.timer_state()?;
+    let alive = timer.alive.load();
+    let unreachable = timer.unreachable.load();
+    let now = timer.now.load();
     let timeout = u64::from(config.multiplier) * config.interval;
     let most_unreachable = alive >= 2 && unreachable * 2 > alive;
     let mut verdict = can_suspect;

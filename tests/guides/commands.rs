@@ -56,7 +56,8 @@ impl Programs {
 
 /// Returns a line without its comment, with `TEXT` for what is quoted, and without the brackets of optional words.
 fn plain(line: &str) -> String {
-    let (mut plain, mut quote) = (String::new(), None);
+    let mut plain = String::new();
+    let mut quote = None;
     for letter in line.split(" #").next().unwrap_or(line).replace("$(", " $ ").chars() {
         match (quote, letter) {
             (None, '"' | '\'') => {
@@ -100,7 +101,9 @@ fn check_value(argument: &Arg, values: &str) -> Result<(), String> {
 }
 
 fn check(command: &Command, words: &[&str]) -> Result<(), String> {
-    let (name, mut positionals, mut rest) = (command.get_name(), command.get_positionals(), words);
+    let name = command.get_name();
+    let mut positionals = command.get_positionals();
+    let mut rest = words;
     while let [word, after @ ..] = rest {
         rest = after;
         if SEPARATORS.contains(word) {

@@ -21,7 +21,8 @@ impl Page {
     pub(crate) fn parse(text: &str) -> Self {
         let mut page = Self::default();
         // The text of the present heading or block.
-        let (mut inner, mut language) = (String::new(), String::new());
+        let mut inner = String::new();
+        let mut language = String::new();
         for event in Parser::new_ext(text, Options::ENABLE_TABLES) {
             match event {
                 Event::Start(Tag::Link { dest_url, .. } | Tag::Image { dest_url, .. }) => {
@@ -51,7 +52,8 @@ impl Page {
     fn add_anchor(&mut self, heading: &str) {
         let mut plain = heading.to_lowercase().replace(' ', "-");
         plain.retain(|letter| letter.is_alphanumeric() || "-_".contains(letter));
-        let (mut anchor, mut repeats) = (plain.clone(), 0);
+        let mut anchor = plain.clone();
+        let mut repeats = 0;
         while !self.anchors.insert(anchor) {
             repeats += 1;
             anchor = format!("{plain}-{repeats}");

@@ -45,7 +45,8 @@ fn serve_on_each_kind_of_bond() -> Result<()> {
 }
 
 fn lose_each_member(lab: &Lab, config: &Config, mode: &str) -> Result<()> {
-    let (switch, ports) = (lab.host("bridge")?, lab.create_bond("n1", mode)?);
+    let switch = lab.host("bridge")?;
+    let ports = lab.create_bond("n1", mode)?;
     wait_until_served(lab, config)?;
     let link = step::read(lab.host("n1")?.command("ip").args(["link", "show", "dev", "eth0"]))?;
     ensure!(link.contains(" xdp "), "XDP is not native: {link}");

@@ -73,7 +73,9 @@ impl Function {
         let mut copies = [false; 16];
         for (index, instruction) in bytes.chunks_exact(8).enumerate() {
             let at = start + index as u64 * 8;
-            let (code, target, source) = (instruction[0], instruction[1] & 15, instruction[1] >> 4);
+            let code = instruction[0];
+            let target = instruction[1] & 15;
+            let source = instruction[1] >> 4;
             let offset = i16::from_le_bytes([instruction[2], instruction[3]]).into();
             let value = i32::from_le_bytes([instruction[4], instruction[5], instruction[6], instruction[7]]).into();
             let copied = std::mem::take(&mut copies[usize::from(target)]);

@@ -33,7 +33,8 @@ fn cluster_serves_detects_failure_and_unloads() -> Result<()> {
     let mut config = Config { heartbeat: Some(HEARTBEATS.into()), ..Config::standard(&topology).with_holders() };
     // Tunnels need another BPF program on the backend, which takes time to verify.
     for pool in &mut config.pool {
-        (pool.mode, pool.probe) = ("l2".into(), PROBE.parse()?);
+        pool.mode = "l2".into();
+        pool.probe = PROBE.parse()?;
     }
     let mut lab = Lab::up(&topology)?;
     lab.serve()?;
@@ -43,7 +44,8 @@ fn cluster_serves_detects_failure_and_unloads() -> Result<()> {
 
     let targets = config.targets(HTTP_PORT);
     lab.client().run(|| targets.iter().try_for_each(|target| fetch(*target, "/", None, WAIT_TIMEOUT).map(drop)))??;
-    let (n1, n2) = (reasons(&lab, "n1")?, reasons(&lab, "n2")?);
+    let n1 = reasons(&lab, "n1")?;
+    let n2 = reasons(&lab, "n2")?;
     for reason in ["arp-reply-sent", "nd-reply-sent", "served"] {
         ensure!(n1.contains_key(reason) || n2.contains_key(reason), "no packet was {reason}: n1 {n1:?}, n2 {n2:?}");
     }

@@ -93,7 +93,8 @@ fn first_instruction(program: &str) -> usize {
 }
 
 fn datagram() -> Vec<u8> {
-    let (ours, theirs) = ([2, 0, 0, 0, 0, 1], [2, 0, 0, 0, 0, 2]);
+    let ours = [2, 0, 0, 0, 0, 1];
+    let theirs = [2, 0, 0, 0, 0, 2];
     let mut packet = Vec::new();
     PacketBuilder::ethernet2(theirs, ours)
         .ipv4([192, 0, 2, 1], [198, 51, 100, 1], 64)

@@ -109,7 +109,8 @@ fn one_way_partition_affects_one_direction() -> Result<()> {
         let socket = |host: &str, role: Role| -> Result<UdpSocket> {
             Ok(lab.host(host)?.run(|| UdpSocket::bind((role.v4(), 9)))??)
         };
-        let (client, node) = (socket("c1", Role::Client)?, socket("n1", Role::Node(1))?);
+        let client = socket("c1", Role::Client)?;
+        let node = socket("n1", Role::Node(1))?;
         let arrives = |from: &UdpSocket, to: &UdpSocket, timeout: Duration| -> Result<bool> {
             to.set_read_timeout(Some(timeout))?;
             from.send_to(b"x", to.local_addr()?)?;
@@ -167,7 +168,8 @@ fn disk_hangs_or_is_full_until_healed() -> Result<()> {
     write(&lab, "n1", "healed").context("the disk is full after healing")?;
     // A frozen disk must not block taking the lab down.
     lab.freeze("n1")?;
-    let (directory, name) = (lab.directory().to_owned(), lab.topology().name.clone());
+    let directory = lab.directory().to_owned();
+    let name = lab.topology().name.clone();
     lab.down()?;
     let mounts = std::fs::read_to_string("/proc/self/mountinfo")?;
     ensure!(!directory.exists() && !mounts.contains(&name), "a disk is still mounted");
@@ -212,7 +214,8 @@ fn busy_loops_use_cpu_until_healed() -> Result<()> {
         };
         busy.iter().map(of).sum()
     };
-    let (before, deadline) = (used()?, Instant::now() + WAIT_TIMEOUT);
+    let before = used()?;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while used()? < before + 20 {
         ensure!(Instant::now() < deadline, "the busy loops use no CPU time");
         thread::sleep(Duration::from_millis(20));
@@ -314,7 +317,8 @@ fn stream_reports_losses_and_gaps() -> Result<()> {
         ensure!(report.gap_max_us >= 400_000 && report.lost == report.sent - report.answered, "{report:#?}");
         let mut has_other_gaps = false;
         for flow in &report.flows {
-            let (is_cut, has_gap) = (flow.target == targets[0], Duration::from_micros(flow.gap_max_us) >= OUTAGE);
+            let is_cut = flow.target == targets[0];
+            let has_gap = Duration::from_micros(flow.gap_max_us) >= OUTAGE;
             ensure!(is_cut == (flow.lost >= 90) && (has_gap || !is_cut), "{flow:#?}");
             has_other_gaps |= has_gap && !is_cut;
         }

@@ -103,7 +103,8 @@ fn flows_enter_at_all_nodes_or_at_the_chosen_one() -> Result<()> {
         ensure!(lab.route_vips_on_link().is_ok() == (fabric == Fabric::Switched), "VIPs on link need a switched lab");
         lab.steer(VIPS4, &["n1", "n2", "n3"])?;
         lab.steer(VIPS6, &["n1", "n2", "n3"])?;
-        let (vip4, vip6) = (vip4(1), vip6(1));
+        let vip4 = vip4(1);
+        let vip6 = vip6(1);
         let mut servers = Vec::new();
         for node in lab.nodes() {
             let host = lab.host(&node)?;

@@ -84,7 +84,8 @@ fn node_serves_flows_of_down_node_on_their_backends() -> Result<()> {
         let closing = flows.values().filter(|(_, _, state)| *state == FlowState::Closing as u8).count();
         ensure!(closing == 100, "{closing} flows are closing");
 
-        let (sender, receiver) = (one.replication.counters(), two.replication.counters());
+        let sender = one.replication.counters();
+        let receiver = two.replication.counters();
         let to_node_2 = &sender.peers[&NodeId(2)];
         println!("sender {sender:#?}\nreceiver {:#?}", receiver.received);
         println!("{:.1} bytes a flow on the wire", to_node_2.bytes as f64 / to_node_2.sent as f64);
@@ -121,7 +122,8 @@ fn node_serves_flows_of_down_node_on_their_backends() -> Result<()> {
 fn damaged_batch_is_detected_and_resent_to_its_receiver_only() -> Result<()> {
     in_namespaces(|| {
         let authority = Authority::new()?;
-        let (damages, intact) = (Arc::new(AtomicUsize::new(3)), Arc::default());
+        let damages = Arc::new(AtomicUsize::new(3));
+        let intact = Arc::default();
         let one = Node::start_of(3, 1, authority.identity(1)?, &intact)?;
         let two = Node::start_of(3, 2, authority.identity(2)?, &damages)?;
         let three = Node::start_of(3, 3, authority.identity(3)?, &intact)?;

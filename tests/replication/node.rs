@@ -61,7 +61,8 @@ fn configuration(id: u8, nodes: u8) -> Config {
         pool.name = "before".to_owned();
         config.pools.insert(0, pool.into());
         let mut service = config.services[0].clone();
-        (service.name, service.ports) = ("before".to_owned(), vec![PortRange { first: 1, last: 1 }]);
+        service.name = "before".to_owned();
+        service.ports = vec![PortRange { first: 1, last: 1 }];
         config.services.insert(0, service);
     }
     config
@@ -94,7 +95,8 @@ impl Node {
         let mut host = node::tables(&config);
         for slot in &mut host.desired.slots {
             let ranks = std::array::from_fn(|rank| if rank < usize::from(nodes) { rank as u8 + 1 } else { 0 });
-            (slot.ranks, slot.version) = (ranks, 1);
+            slot.ranks = ranks;
+            slot.version = 1;
         }
         let mut maps = Maps::open(&directory)?;
         install::install(&mut maps, &host.desired)?;

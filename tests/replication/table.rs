@@ -30,7 +30,8 @@ struct SmallTable {
 impl SmallTable {
     fn load(vip: &str) -> Result<Self> {
         let mut config = cluster::configuration(1, 2, ForwardMode::Mac);
-        (config.map_sizes.flows4, config.map_sizes.flows6) = (1_024, 1_024);
+        config.map_sizes.flows4 = 1_024;
+        config.map_sizes.flows6 = 1_024;
         let directory = load::prepare("/sys/fs/bpf/small".as_ref())?;
         let vip = vip.parse()?;
         drop(load::open(&directory, &config, 0)?);
@@ -48,7 +49,8 @@ impl SmallTable {
     /// Inserts a client's flow with this backend, last refreshed at `at`.
     /// `may_replace` says whether it may replace the flow's existing entry.
     fn insert(&self, number: u32, backend: u16, assured: bool, at: u64, may_replace: bool) -> InsertResult {
-        let (src, dst) = (self.client(number), self.vip);
+        let src = self.client(number);
+        let dst = self.vip;
         let tuple = node::tuple((src.ip(), src.port()), (dst.ip(), dst.port()), protocol::TCP);
         let record = FlowRecord { tuple, service: 1, since: at, version: 1 };
         let copy = FlowInsert { record: &record, v6: self.vip.is_ipv6(), idle: &self.idle, now: now() };
@@ -91,7 +93,8 @@ fn check_replaced_entries(small: &SmallTable) -> Result<()> {
     for number in 600..900 {
         small.insert(number, 3, true, long_ago, false);
     }
-    let (not_assured, expired) = (small.on(2).len(), small.on(3).len());
+    let not_assured = small.on(2).len();
+    let expired = small.on(3).len();
     ensure!(assured.len() > 280 && not_assured > 100 && expired > 200, "{} {not_assured} {expired}", assured.len());
 
     let mut full = 0;

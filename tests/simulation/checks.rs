@@ -153,7 +153,8 @@ impl World {
     /// them.
     fn check_state(&mut self, at: usize) {
         let Host { id, agent: Some(agent), plane: Some(plane), seen, .. } = &mut self.hosts[at] else { return };
-        let (id, state) = (*id, agent.coordinator.state().clone());
+        let id = *id;
+        let state = agent.coordinator.state().clone();
         if Arc::ptr_eq(seen, &state) {
             return;
         }
@@ -282,7 +283,8 @@ impl World {
 
     /// Checks that a peer has all flows that it needs when a node marks it alive.
     pub(super) fn check_marked_alive(&mut self, at: usize, peer: NodeId) {
-        let (host, other) = (&self.hosts[at], &self.hosts[usize::from(peer) - 1]);
+        let host = &self.hosts[at];
+        let other = &self.hosts[usize::from(peer) - 1];
         self.checks.mix(u64::from(host.id.0) << 16 | u64::from(peer.0));
         let (Some(plane), Some(theirs)) = (&host.plane, &other.plane) else {
             // The peer may have failed after its last reply.
@@ -314,9 +316,12 @@ impl World {
 
     /// Returns a flow of `host` that belongs to `other` by the slot table of `host`, but is missing there.
     fn missing(&self, host: &Host, other: &Host) -> Option<String> {
-        let (plane, theirs) = (host.plane.as_ref()?, other.plane.as_ref()?);
-        let (memory, time) = (&plane.tables.memory, host.time(self.now));
-        let (hash, idle) = (memory.desired.node.hash_key, memory.desired.node.idle);
+        let plane = host.plane.as_ref()?;
+        let theirs = other.plane.as_ref()?;
+        let memory = &plane.tables.memory;
+        let time = host.time(self.now);
+        let hash = memory.desired.node.hash_key;
+        let idle = memory.desired.node.idle;
         let mask = memory.desired.slots.len() as u32 - 1;
         memory.flows.iter(&hash).find_map(|flow| {
             // Only assured flows are replicated. A flow that was copied to this host may have become assured later than
@@ -360,7 +365,8 @@ impl World {
     /// Returns whether there is one leader, one slot table, and two owners of each slot.
     pub(super) fn is_stable(&self) -> bool {
         let Some(first) = self.hosts[0].agent.as_ref() else { return false };
-        let (leader, version) = (first.status().leader, first.coordinator.state().index);
+        let leader = first.status().leader;
+        let version = first.coordinator.state().index;
         let slots = self.hosts[0].plane.as_ref().map(|plane| digest(plane.slots()));
         leader.is_some()
             && self.hosts.iter().all(|host| {

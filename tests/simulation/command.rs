@@ -37,8 +37,11 @@ fn main() -> ExitCode {
         return run_standby(first, seeds);
     }
     let began = Instant::now();
-    let (next, failed, seconds, suspicions, packets) =
-        (AtomicU64::new(first), AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
+    let next = AtomicU64::new(first);
+    let failed = AtomicU64::new(0);
+    let seconds = AtomicU64::new(0);
+    let suspicions = AtomicU64::new(0);
+    let packets = AtomicU64::new(0);
     let work = || loop {
         let seed = next.fetch_add(1, Ordering::Relaxed);
         if seed >= first + seeds {
@@ -75,7 +78,9 @@ fn main() -> ExitCode {
 }
 
 fn run_standby(first: u64, seeds: u64) -> ExitCode {
-    let (began, next, results) = (Instant::now(), AtomicU64::new(first), Mutex::new(Vec::new()));
+    let began = Instant::now();
+    let next = AtomicU64::new(first);
+    let results = Mutex::new(Vec::new());
     let work = || loop {
         let seed = next.fetch_add(1, Ordering::Relaxed);
         if seed >= first + seeds {

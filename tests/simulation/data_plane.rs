@@ -72,8 +72,8 @@ impl LivenessTables for Board {
         self.alive.get()
     }
 
-    fn watched(&self, maglev_entry: usize) -> &TrackedPeerCell {
-        &self.watched[maglev_entry]
+    fn watched(&self, row: usize) -> &TrackedPeerCell {
+        &self.watched[row]
     }
 }
 
@@ -175,7 +175,8 @@ impl Plane {
     pub fn run(&mut self, frame: &[u8], now: u64) -> Done {
         let tables = &self.tables.memory;
         tables.now.set(now);
-        let (mut frame, mut context) = (MemoryFrame::new(frame), PacketContext::default());
+        let mut frame = MemoryFrame::new(frame);
+        let mut context = PacketContext::default();
         let verdict = pipeline::process_packet(&mut frame, tables, &mut context);
         tables.counted.borrow_mut().clear();
         Done { reason: verdict.reason, context, bytes: frame.bytes().to_vec() }
@@ -190,7 +191,8 @@ impl Plane {
         let Some(words) = round(&Timer(&self.board, watch), now) else { return Vec::new() };
         if let Some(timer) = Timer(&self.board, watch).timer_state() {
             let node = &mut self.tables.memory.desired.node;
-            (node.is_headless, node.was_headless) = (timer.is_headless.load() as u8, timer.was_headless().into());
+            node.is_headless = timer.is_headless.load() as u8;
+            node.was_headless = timer.was_headless().into();
         }
         let mut alive = AliveNodes { words };
         alive.set(self.me.0, true);
@@ -209,7 +211,8 @@ impl Plane {
     /// Writes the desired tables.
     pub fn install(&mut self, desired: &DesiredTables) {
         let memory = &mut self.tables.memory;
-        let (slots, alive) = (std::mem::take(&mut memory.desired.slots), memory.desired.alive);
+        let slots = std::mem::take(&mut memory.desired.slots);
+        let alive = memory.desired.alive;
         memory.desired = DesiredTables { slots, alive, ..desired.clone() };
         committed::follow(&mut self.tables, desired).expect("writes to memory do not fail");
         self.write_overlay(desired);

@@ -74,7 +74,8 @@ impl SimulatedDisk {
     pub fn lose(&self) {
         self.log.borrow_mut().records.clear();
         let mut rest = self.rest.borrow_mut();
-        (rest.committed, rest.incarnation) = (None, 0);
+        rest.committed = None;
+        rest.incarnation = 0;
     }
 
     /// Flips a random bit of a random record.

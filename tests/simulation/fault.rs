@@ -103,7 +103,9 @@ impl World {
         if !self.recovered && !keeps || matches!(fault, Fault::KillLeaderAndHolder | Fault::KillAllButOne) {
             self.connections.iter_mut().for_each(|connection| connection.guaranteed = false);
         }
-        (self.recovered, self.has_faults, self.last_disturbance) = (false, true, self.now);
+        self.recovered = false;
+        self.has_faults = true;
+        self.last_disturbance = self.now;
         let at = self.random.below(self.hosts.len());
         self.log(format_args!("{fault:?} (n{})", at + 1));
         match fault {
@@ -160,7 +162,8 @@ impl World {
             }
             Fault::NonTransitive => {
                 let other = (at + 1 + self.random.below(4)) as u8 % HOSTS + 1;
-                let (one, other) = (NodeId(at as u8 + 1), NodeId(other));
+                let one = NodeId(at as u8 + 1);
+                let other = NodeId(other);
                 self.cut(|from, to| (from, to) == (one, other) || (from, to) == (other, one));
             }
             Fault::Storm => {
@@ -190,7 +193,8 @@ impl World {
             let host = &mut self.hosts[at];
             host.disk.set_full(false);
             host.plane.iter_mut().for_each(|plane| plane.tables.memory.paths_off.clear());
-            (host.paused, host.agent_paused) = (false, false);
+            host.paused = false;
+            host.agent_paused = false;
             let waiting = std::mem::take(&mut host.waiting);
             let id = host.id;
             for bytes in waiting {
@@ -201,7 +205,8 @@ impl World {
             }
             self.start(at);
         }
-        (self.has_faults, self.last_disturbance) = (false, self.now);
+        self.has_faults = false;
+        self.last_disturbance = self.now;
         self.log("all faults end");
     }
 }

@@ -103,7 +103,8 @@ impl Host {
             let start = Start { text: &self.text, disk: &self.disk, now: time, life, boot, bug };
             self.agent = Some(Agent::start(&start, plane, random));
         }
-        (self.paused, self.agent_paused) = (false, false);
+        self.paused = false;
+        self.agent_paused = false;
     }
 
     /// Returns whether the host may run again. A real boot takes longer than the peers need to detect the failure.
@@ -115,8 +116,11 @@ impl Host {
     pub fn power_off(&mut self, now: u64) {
         self.failed_at = now;
         self.disk.cut_power();
-        (self.plane, self.agent) = (None, None);
-        (self.paused, self.agent_paused, self.is_serving) = (false, false, false);
+        self.plane = None;
+        self.agent = None;
+        self.paused = false;
+        self.agent_paused = false;
+        self.is_serving = false;
         self.waiting.clear();
         self.assured.clear();
     }

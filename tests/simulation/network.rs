@@ -178,6 +178,8 @@ impl Network {
     /// Ends all network faults.
     pub fn heal(&mut self) {
         self.cuts.clear();
-        (self.loss, self.duplication, self.jitter) = (0, 0, 0);
+        self.loss = 0;
+        self.duplication = 0;
+        self.jitter = 0;
     }
 }

@@ -32,7 +32,8 @@ fn requests_of_previous_agent_cause_no_suspicion() {
         .word
         .store(TrackedPeer { node: PEER, ports: 1, preferred_interface: 0, alive_epoch: 1 }.word());
     let mut now = 1_000 * INTERVAL;
-    let (sent, heard) = (plane.board.sent(NodeId(PEER), 0), plane.board.heard(NodeId(PEER), 0));
+    let sent = plane.board.sent(NodeId(PEER), 0);
+    let heard = plane.board.heard(NodeId(PEER), 0);
     (1..=5).for_each(|number| slot(&sent.times, number).store(now));
     sent.sequence.store(5);
     slot(&heard.times, 1).store(now);

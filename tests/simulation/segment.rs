@@ -28,7 +28,8 @@ impl World {
     }
 
     fn hears(&self, from: usize, to: usize) -> bool {
-        let (from, to) = (&self.hosts[from], &self.hosts[to]);
+        let from = &self.hosts[from];
+        let to = &self.hosts[to];
         from.id != to.id && self.is_on_segment(from) && self.is_on_segment(to) && self.network.is_open(from.id, to.id)
     }
 
@@ -55,7 +56,8 @@ impl World {
 
     fn deliver_claim(&mut self, at: usize, vip: IpAddr) {
         let host = &mut self.hosts[at];
-        let (time, is_running) = (host.time(self.now), host.is_agent_running());
+        let time = host.time(self.now);
+        let is_running = host.is_agent_running();
         if let (Some(plane), Some(agent), true) = (&mut host.plane, &mut host.agent, is_running) {
             agent.handle_arp_reply(plane, vip, time);
         }
@@ -69,7 +71,8 @@ impl World {
         if is_served || !can_be_served {
             self.segment.served_at = self.now;
         } else if self.now - self.segment.served_at.max(self.last_disturbance) > MAX_OUTAGE {
-            let (announcer, status) = (self.segment.announcer, self.cluster_status());
+            let announcer = self.segment.announcer;
+            let status = self.cluster_status();
             self.checks.fail(format_args!("the VIP is not served: clients send to {announcer:?}\n{status}"));
         }
     }

@@ -35,7 +35,9 @@ impl World {
         let minority = [first + 1, (first + 2) % 5 + 1].map(NodeId);
         let majority: Vec<NodeId> = NodeId::up_to(5).filter(|id| !minority.contains(id)).collect();
         self.change_at = u64::MAX;
-        (self.recovered, self.has_faults, self.last_disturbance) = (false, true, self.now);
+        self.recovered = false;
+        self.has_faults = true;
+        self.last_disturbance = self.now;
         self.connections.clear();
         self.cut(|one, other| minority.contains(&one) != minority.contains(&other));
         let others = majority.clone();
@@ -77,7 +79,8 @@ impl World {
                 let used = if flow.by_both { "both sides" } else { "the minority" };
                 let describe_flow = self.describe_flow(flow.at);
                 let client = self.connections[flow.at].client;
-                let (minority, majority) = (&flow.minority, &flow.majority);
+                let minority = &flow.minority;
+                let majority = &flow.majority;
                 let what = format!(
                     "{client}: the minority chose {minority}, the majority {majority}, and {used} used it; \
                      now nodes have {choices:?}: "
@@ -96,7 +99,8 @@ impl World {
         for number in 0..FLOWS as u64 {
             let mut connection = Connection::new(59_000 + number, self.now, &mut self.random);
             connection.service.set_port(443);
-            (connection.next, connection.ends) = (u64::MAX, u64::MAX);
+            connection.next = u64::MAX;
+            connection.ends = u64::MAX;
             self.connections.push(connection);
         }
         let mut chosen = Vec::new();

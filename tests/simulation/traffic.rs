@@ -37,7 +37,10 @@ impl World {
     /// Sends a packet to a node, and follows it while nodes forward it.
     pub(super) fn send(&mut self, connection: usize, entry: NodeId) {
         let mut frame = self.connections[connection].packet().bytes();
-        let (mut at, mut from, mut visited, mut sender) = (entry, ROUTER, Vec::new(), entry);
+        let mut at = entry;
+        let mut from = ROUTER;
+        let mut visited = Vec::new();
+        let mut sender = entry;
         self.summary.packets += 1;
         let lost = loop {
             frame[..6].copy_from_slice(&node::mac(at.0, 0));
@@ -180,7 +183,8 @@ impl World {
             // owner's new incarnation.
             Some(_) if connection.guaranteed && by_rejoined => self.summary.moved += 1,
             Some(first) if connection.guaranteed && is_reached => {
-                let (client, port) = (connection.client, connection.service.port());
+                let client = connection.client;
+                let port = connection.service.port();
                 let message = format!("{client} to port {port} moved from {first} to {backend} by {visited:?}");
                 let what = format!("{message}: {}", self.describe_flow(at));
                 self.checks.fail(what);

@@ -128,7 +128,8 @@ impl World {
         if self.random.once_in(SPLIT_BRAIN_ONE_IN) {
             self.run_split_brain()?;
         }
-        (self.summary.virtual_seconds, self.summary.digest) = (self.now / SECOND, self.checks.digest);
+        self.summary.virtual_seconds = self.now / SECOND;
+        self.summary.digest = self.checks.digest;
         Ok(self.summary)
     }
 
@@ -265,7 +266,8 @@ impl World {
             let hosts = &self.hosts;
             let listens = |id: NodeId| hosts[usize::from(id) - 1].is_agent_running();
             let Some((at, transmission)) = self.network.arrival(self.now, listens) else { return };
-            let (from, to) = (transmission.from, transmission.to);
+            let from = transmission.from;
+            let to = transmission.to;
             let host = &mut self.hosts[usize::from(to) - 1];
             let time = host.time(at);
             match transmission.content {
@@ -346,7 +348,8 @@ impl World {
 
     /// Carries out the outputs of an agent.
     fn execute_outputs(&mut self, at: usize) {
-        let (id, now) = (self.hosts[at].id, self.now);
+        let id = self.hosts[at].id;
+        let now = self.now;
         let time = self.hosts[at].time(now);
         let outputs = self.hosts[at].agent.as_mut().map(|agent| agent.outputs()).unwrap_or_default();
         for output in outputs {

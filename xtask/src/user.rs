@@ -43,7 +43,8 @@ pub fn become_root(why: &str) -> Result<()> {
         }
         sudo.arg(assignment);
     }
-    let (uid, gid) = (getuid().as_raw(), getgid().as_raw());
+    let uid = getuid().as_raw();
+    let gid = getgid().as_raw();
     sudo.arg(format!("{USER_ENV}={uid}:{gid}"));
     sudo.arg(env::current_exe().context("cannot find the path of this program")?).args(env::args_os().skip(1));
     Err(sudo.exec()).context("cannot run sudo; install it, or run this command as root")

@@ -123,7 +123,8 @@ mod programs {
         let mac = start as *mut [u16; 3];
         // SAFETY: within the packet, as checked above.
         unsafe {
-            let (dst, src) = (*mac, *mac.add(1));
+            let dst = *mac;
+            let src = *mac.add(1);
             *mac = src;
             *mac.add(1) = dst;
         }

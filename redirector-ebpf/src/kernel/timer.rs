@@ -215,7 +215,8 @@ extern "C" fn check_path(index: u32, _context: *mut c_void) -> i64 {
 
 #[inline(always)]
 fn check_path_at(index: u32) -> Option<()> {
-    let (state, count) = (MapLiveness.timer_state()?, maps::MONITOR_CONF.get(0)?.paths);
+    let state = MapLiveness.timer_state()?;
+    let count = maps::MONITOR_CONF.get(0)?.paths;
     let position = state.row.load() as u32 + index;
     let position = if position >= count { position - count } else { position };
     path_liveness::update_alive_bit(&MapLiveness, position, state.now.load(), state.can_suspect.load() != 0)

@@ -93,7 +93,8 @@ impl<const N: usize> Head<'_, N> {
                 if cfg!(target_arch = "bpf") { target.read() } else { target.read_unaligned() }
             }
         };
-        let (first, second) = (u32::from(half(AT).to_le()), u32::from(half(AT + 2).to_le()));
+        let first = u32::from(half(AT).to_le());
+        let second = u32::from(half(AT + 2).to_le());
         u32::from_le(first | second << 16)
     }
 }
@@ -297,7 +298,8 @@ impl Packet {
     #[inline(always)]
     pub fn copy_flow_to(&self, target: &mut Self) {
         store_volatile(&mut target.v6, self.v6);
-        let (from, to) = (&self.tuple, &mut target.tuple);
+        let from = &self.tuple;
+        let to = &mut target.tuple;
         let mut word = 0;
         while word < 4 {
             store_volatile(&mut to.src.words[word], from.src.words[word]);

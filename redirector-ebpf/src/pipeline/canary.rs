@@ -21,7 +21,8 @@ pub fn find_pool<T: Tables>(tables: &T, context: &PacketContext) -> u16 {
 #[inline(always)]
 fn canary_pool<T: Tables>(tables: &T, service: &Service, context: &PacketContext) -> Option<u16> {
     let pool_override = tables.pool_override(service.id).filter(|pool_override| pool_override.canary_pool != 0)?;
-    let (pool, packet) = (pool_override.canary_pool, &context.packet);
+    let pool = pool_override.canary_pool;
+    let packet = &context.packet;
     let hash = maglev::entry_hash(service, &tables.node()?.hash_key, &packet.tuple, packet.v6, context.hash);
     let is_in_share =
         (u32::from(hash.entropy()) * u32::from(WHOLE_SHARE)) >> 16 < u32::from(pool_override.canary_share);

@@ -84,7 +84,8 @@ pub(super) fn decide<'a, T: Tables>(
     }
     if !packet.is_syn() && (!is_owner || slot.previous != 0) {
         // Looked up again, since this is rare and the stack has no room to keep them.
-        let (slot, alive) = (tables.slot(hash.slot(node.slot_mask))?, tables.alive()?);
+        let slot = tables.slot(hash.slot(node.slot_mask))?;
+        let alive = tables.alive()?;
         let owner = owner::first_alive(slot, alive);
         if let Some(forward) = forward(owner::route_unknown_flow(slot, alive, owner, me, forwarded_by()?)) {
             return Some(forward);

@@ -38,12 +38,15 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u32> {
     if tables.node()?.is_headless == 0 {
         return None;
     }
-    let (packet, forwarded_by) = (&context.packet, context.forwarded_by(tables));
+    let packet = &context.packet;
+    let forwarded_by = context.forwarded_by(tables);
     let may_stay = packet.tuple.protocol == protocol::TCP || forwarded_by.is_final();
     if may_stay && flow::find(tables, &flow::locate(tables, packet, context.hash).ok()?, packet).is_some() {
         return None;
     }
-    let (node, alive, sender) = (tables.node()?, tables.alive()?, forwarded_by.sender());
+    let node = tables.node()?;
+    let alive = tables.alive()?;
+    let sender = forwarded_by.sender();
     let to = match forwarded_by.is_final() {
         true => sender,
         false => other_owner(tables.slot(context.hash.slot(node.slot_mask))?, alive, node.id, sender),
@@ -59,7 +62,8 @@ pub(super) fn find_former_target<T: Tables>(tables: &T, node: &LocalNode, contex
     if node.was_headless == 0 || context.packet.tuple.protocol != protocol::TCP || context.packet.is_syn() {
         return None;
     }
-    let (slot, alive) = (tables.slot(context.hash.slot(node.slot_mask))?, tables.alive()?);
+    let slot = tables.slot(context.hash.slot(node.slot_mask))?;
+    let alive = tables.alive()?;
     let forwarded_by = context.forwarded_by(tables);
     if forwarded_by.is_final() || owner::first_alive(slot, alive) != node.id {
         return None;

@@ -43,7 +43,8 @@ const UDP_BYTES: u16 = 8 + BYTES as u16;
 /// Whether the lengths in the IP and UDP headers match a heartbeat. The reply keeps both headers' lengths.
 #[inline(always)]
 pub(crate) fn has_valid_length<F: Frame>(frame: &F, packet: &Packet) -> bool {
-    let (l3, l4) = (usize::from(packet.l3), usize::from(packet.l4));
+    let l3 = usize::from(packet.l3);
+    let l4 = usize::from(packet.l4);
     l3 + usize::from(packet.l3_len) == l4 + usize::from(UDP_BYTES)
         && frame.read::<Udp>(l4).is_some_and(|udp| udp.len == UDP_BYTES.to_be())
 }
@@ -120,7 +121,8 @@ fn try_process<T: Tables>(tables: &T, heartbeat: &mut Heartbeat) -> Result<Reaso
     // A request with an unknown incarnation gets a reply, but its content is ignored. A request with an older
     // incarnation was replayed. It may also come from a peer whose clock went back and whose disk is lost; then the
     // peer's next reply corrects the incarnation.
-    let (known, incarnation) = (rx.incarnation.load(), u64::from(heartbeat.incarnation()));
+    let known = rx.incarnation.load();
+    let incarnation = u64::from(heartbeat.incarnation());
     if incarnation < known {
         return Err(Reason::HeartbeatReplayed);
     }
@@ -183,7 +185,9 @@ fn make_reply<T: Tables>(
 ) -> Option<()> {
     let status = tables.local_status()?;
     let alive: &AliveNodes = tables.alive()?;
-    let (requester, nonce, boot_id) = (heartbeat.source(), heartbeat.nonce(), heartbeat.boot_id());
+    let requester = heartbeat.source();
+    let nonce = heartbeat.nonce();
+    let boot_id = heartbeat.boot_id();
     let mut node_status = NodeStatus::of(status.node_status.load());
     node_status.agent_age = age_ms(status.agent.load(), now);
     heartbeat.set_head(config, cluster, HeartbeatKind::Reply, me, requester);
@@ -214,7 +218,8 @@ fn send_back<F: Frame, T: Tables>(frame: &mut F, tables: &T, packet: &Packet, he
 /// Swaps the frame's addresses and writes this heartbeat into it.
 #[inline(always)]
 pub(crate) fn write_reply<F: Frame>(frame: &mut F, packet: &Packet, own_mac: u64, heartbeat: &Heartbeat) -> Option<()> {
-    let (l3, l4) = (usize::from(packet.l3), usize::from(packet.l4));
+    let l3 = usize::from(packet.l3);
+    let l4 = usize::from(packet.l4);
     let mut ethernet: Ethernet = frame.read(0)?;
     ethernet.dst = ethernet.src;
     ethernet.src = crate::packet::headers::Mac::from_word(own_mac);

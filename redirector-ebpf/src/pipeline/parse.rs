@@ -67,7 +67,8 @@ fn is_tag(kind: u16) -> bool {
 /// Interprets an IPv4 header at offset `l3`. `None` if it is inconsistent. The caller checks the frame's length.
 #[inline(always)]
 pub(super) fn ipv4(ip: &Ipv4, l3: u16, source_mac: u64) -> Option<Packet> {
-    let (header, total) = (u16::from(ip.version_ihl & 0xf) * 4, u16::from_be(ip.total_len));
+    let header = u16::from(ip.version_ihl & 0xf) * 4;
+    let total = u16::from_be(ip.total_len);
     if ip.version_ihl >> 4 != 4 || header < 20 || total < header {
         return None;
     }
@@ -207,7 +208,8 @@ fn skip_extensions<F: Frame>(frame: &F, packet: &mut Packet) -> StageResult<()> 
             protocol::FRAGMENT => {
                 let detail = u16::from_be(extension.detail);
                 let (kind, fragment) = fragment_kind(detail >> 3, detail & 1 == 1);
-                (packet.kind, packet.fragment_offset) = (kind, detail >> 3);
+                packet.kind = kind;
+                packet.fragment_offset = detail >> 3;
                 packet.fragment_id = if fragment { extension.id } else { 0 };
             }
             protocol::AUTHENTICATION => len = (usize::from(extension.len) + 2) * 4,

@@ -71,7 +71,8 @@ pub fn find_redispatch<T: Tables>(tables: &T, context: &PacketContext) -> Redisp
 #[inline(always)]
 fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<Redispatch> {
     let packet = &context.packet;
-    let (node, service) = (tables.node()?, context.service?);
+    let node = tables.node()?;
+    let service = context.service?;
     let has_ports = matches!(packet.kind, PacketKind::Unfragmented | PacketKind::FirstFragment);
     if !has_ports || !context.is_new_flow || context.owner != node.id {
         return None;

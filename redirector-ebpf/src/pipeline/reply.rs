@@ -118,7 +118,8 @@ fn address_frame<F: Frame, T: Tables>(frame: &mut F, tables: &T, context: &mut P
         let packet = &mut context.packet;
         Link::new(route.mac(), own.mac).replace(frame, packet, route.vlan(), packet.v6).ok_or(Reason::ResizeFailed)?;
         let l3 = 14 + u16::from(transmit::tag_len(route.vlan()));
-        (packet.l3, packet.l4) = (l3, packet.l4 - packet.l3 + l3);
+        packet.l4 = packet.l4 - packet.l3 + l3;
+        packet.l3 = l3;
         context.verdict.interface = route.interface();
         return Ok(());
     }
@@ -126,7 +127,8 @@ fn address_frame<F: Frame, T: Tables>(frame: &mut F, tables: &T, context: &mut P
     context.verdict.interface = ingress;
     let mut to = context.packet.source_mac;
     if !context.forwarded_by(tables).is_none() {
-        (to, context.verdict.reason) = (own.mac, Reason::ReplyViaKernel);
+        to = own.mac;
+        context.verdict.reason = Reason::ReplyViaKernel;
     }
     let readdress =
         |ethernet: &mut Ethernet| (ethernet.dst, ethernet.src) = (Mac::from_word(to), Mac::from_word(own.mac));
@@ -136,7 +138,8 @@ fn address_frame<F: Frame, T: Tables>(frame: &mut F, tables: &T, context: &mut P
 /// Turns an echo request into its reply, in place. Each fragment becomes the same fragment of the reply.
 #[inline(always)]
 fn echo<F: Frame>(frame: &mut F, packet: &Packet) -> StageResult<()> {
-    let (l3, l4) = (usize::from(packet.l3), usize::from(packet.l4));
+    let l3 = usize::from(packet.l3);
+    let l4 = usize::from(packet.l4);
     let (request, reply) = if packet.v6 { (icmpv6::ECHO, icmpv6::ECHO_REPLY) } else { (icmp::ECHO, icmp::ECHO_REPLY) };
     if packet.v6 {
         let mut ip: Ipv6 = frame.read(l3).ok_or(Reason::ResizeFailed)?;
@@ -171,7 +174,8 @@ fn echo<F: Frame>(frame: &mut F, packet: &Packet) -> StageResult<()> {
 /// Writes an IP header from the VIP to the client, for `len` bytes of payload. Returns the header's length.
 #[inline(always)]
 fn write_ip<F: Frame>(frame: &mut F, packet: &Packet, protocol: u8, len: usize) -> StageResult<usize> {
-    let (l3, tuple) = (usize::from(packet.l3), &packet.tuple);
+    let l3 = usize::from(packet.l3);
+    let tuple = &packet.tuple;
     if packet.v6 {
         let header = Ipv6 {
             version_class_label: (6u32 << 28).to_be(),
@@ -242,7 +246,8 @@ fn reset<F: Frame>(frame: &mut F, packet: &Packet) -> StageResult<()> {
 #[inline(always)]
 fn error<F: Frame>(frame: &mut F, context: &mut PacketContext, reply: Reply) -> Option<()> {
     let packet = &context.packet;
-    let (l3, l4) = (usize::from(packet.l3), usize::from(packet.l4));
+    let l3 = usize::from(packet.l3);
+    let l4 = usize::from(packet.l4);
     let (ip, next, wanted) =
         if packet.v6 { (40, protocol::ICMPV6, ERROR_MAX as usize - 8) } else { (20, protocol::ICMP, l4 - l3 + 8) };
     let quote = wanted.min(packet.l3_len.into()).min(frame.linear_length().saturating_sub(l3));

@@ -34,7 +34,8 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u8> {
         }
     }
     let forwarded_by = context.forwarded_by(tables);
-    let (node, alive) = (tables.node()?, tables.alive()?);
+    let node = tables.node()?;
+    let alive = tables.alive()?;
     let slot = tables.slot(context.hash.slot(node.slot_mask))?;
     if forwarded_by.is_final() {
         let is_previous_owner = is_paused || slot.previous == node.id;

@@ -258,7 +258,8 @@ fn serve<T: Subprograms>(
     if context.is_new_flow && context.backend != lookup.maglev_entry.backend() {
         tables.reassign_flow(context, lookup.maglev_entry.backend());
     }
-    (context.owner, context.backend) = (via, 0);
+    context.owner = via;
+    context.backend = 0;
     Ok(Destination::Node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal))
 }
 
@@ -285,7 +286,8 @@ fn forward_headless<T: Subprograms>(
     context: &mut PacketContext,
     target: u32,
 ) -> StageResult<Destination> {
-    let (to, is_forwarded) = (target as u8, target & headless::FINAL != 0);
+    let to = target as u8;
+    let is_forwarded = target & headless::FINAL != 0;
     if let Err(deny_reason) = commit(tables, node, service, &context.packet, &Decision::Forward(to), || is_forwarded) {
         return deny(node, context, deny_reason);
     }

@@ -230,7 +230,8 @@ fn outer4<'a, F: Frame, const N: usize>(
     const VERSION: u8 = 0x45;
     let mut head = tunnel_room(frame, packet, path)?;
     let len = packet.l3_len + (N as u16 - 14);
-    let (src, dst) = (vary(path, hash.entropy()).words[0], path.remote.words[0]);
+    let src = vary(path, hash.entropy()).words[0];
+    let dst = path.remote.words[0];
     let start = u16::from_ne_bytes([VERSION, packet.tos]);
     let life = u16::from_ne_bytes([OUTER_TTL, protocol]);
     let sum = u32::from(start)

@@ -60,7 +60,8 @@ impl Bucket {
     /// Whether an entry has this tag. Without a branch, since the CPU cannot predict which ways are in use.
     #[inline(always)]
     pub fn has_tag(&self, tag: u32) -> bool {
-        let (mut borrows, mut way) = (0, 0);
+        let mut borrows = 0;
+        let mut way = 0;
         while way < WAYS {
             borrows |= ((self.word(way).load() ^ u64::from(tag)) & u64::from(TAG_MAX)).wrapping_sub(1);
             way += 1;
@@ -71,7 +72,8 @@ impl Bucket {
     /// Whether all entries are assured.
     #[inline(always)]
     pub fn is_full(&self) -> bool {
-        let (mut common, mut way) = (u64::MAX, 0);
+        let mut common = u64::MAX;
+        let mut way = 0;
         while way < WAYS {
             common &= self.word(way).load();
             way += 1;
@@ -82,7 +84,8 @@ impl Bucket {
     /// Whether at least half of the entries are assured. Without a branch, like [`FlowEntry::idle_wrapping`].
     #[inline(always)]
     pub fn is_half_assured(&self) -> bool {
-        let (mut assured, mut way) = (0, 0);
+        let mut assured = 0;
+        let mut way = 0;
         while way < WAYS {
             // Adds the bits in place: the sum of eight needs three more bits.
             assured += self.word(way).load() & 1 << FlowEntry::ASSURED;

@@ -358,7 +358,9 @@ impl TimerState {
     /// The time of the last round; None before the first round.
     #[inline(always)]
     pub fn timestamp(&self) -> Option<Timestamp> {
-        let (now, seconds, milliseconds) = (self.now.load(), self.seconds.load(), self.milliseconds.load());
+        let now = self.now.load();
+        let seconds = self.seconds.load();
+        let milliseconds = self.milliseconds.load();
         if seconds == 0 { None } else { Some(Timestamp { now, seconds, milliseconds }) }
     }
 }

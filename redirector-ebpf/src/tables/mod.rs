@@ -320,7 +320,8 @@ impl AliveNodes {
 
     /// Sets or clears a node's bit.
     pub fn set(&mut self, node: u8, alive: bool) {
-        let (word, bit) = (usize::from(node) / 64, 1u64 << (node % 64));
+        let word = usize::from(node) / 64;
+        let bit = 1u64 << (node % 64);
         if alive { self.words[word] |= bit } else { self.words[word] &= !bit }
     }
 

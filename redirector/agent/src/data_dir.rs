@@ -54,7 +54,8 @@ pub(super) fn prepare(data: &Path) -> io::Result<()> {
     let mut is_shared = false;
     for file in fs::read_dir(data)? {
         let file = file?;
-        let (name, metadata) = (file.file_name(), file.metadata()?);
+        let name = file.file_name();
+        let metadata = file.metadata()?;
         let is_own = FILES.iter().any(|own| name.as_encoded_bytes().starts_with(own.as_bytes()));
         is_shared |= !is_own;
         let mode = metadata.permissions().mode();
@@ -84,7 +85,8 @@ mod tests {
         fs::set_permissions(&data, Permissions::from_mode(0o755)).unwrap();
         prepare(&data).unwrap();
         assert_eq!(mode(&data), 0o700);
-        let (old, foreign) = (data.join("committed.json"), data.join("notes.txt"));
+        let old = data.join("committed.json");
+        let foreign = data.join("notes.txt");
         for file in [&old, &foreign] {
             fs::write(file, "").unwrap();
             fs::set_permissions(file, Permissions::from_mode(0o644)).unwrap();

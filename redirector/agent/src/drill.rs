@@ -180,7 +180,8 @@ impl Agent {
     }
 
     fn start_own_drill(&mut self, options: DrillOptions, by: String) -> Result<Started, DrillError> {
-        let (node, version) = (self.config.running.node.id, self.config.saved.version);
+        let node = self.config.running.node.id;
+        let version = self.config.saved.version;
         let warnings = self.drill_warnings(options.force)?;
         let done = AgentResponse::Done {
             node: name(node),
@@ -197,10 +198,12 @@ impl Agent {
         if self.drills.next.is_some() {
             return Err(DrillError::Running(name(node)));
         }
-        let (index, duration_ms) = (self.drills.seen.0, options.duration_ms);
+        let index = self.drills.seen.0;
+        let duration_ms = options.duration_ms;
         let drill = Drill { node, index, started_at_ms: Moment::now().at_ms, duration_ms, result: None };
         let proposal = self.cluster.consensus()?.proposal(Some(Command::StartDrill(drill)));
-        let ((begin, next), event_log) = (oneshot::channel(), self.events.event_log.clone());
+        let (begin, next) = oneshot::channel();
+        let event_log = self.events.event_log.clone();
         self.drills.next = Some(next);
         Ok(tokio::spawn(async move {
             match tokio::time::timeout(COMMIT_TIMEOUT, proposal.decide(std::future::ready(()))).await {

@@ -70,7 +70,8 @@ pub async fn run<S>(
     node.vips = Some(Vips::start(&node.config.running, &node.host.breakers, node.events.event_log.clone())?);
     node.parts.mark(Part::Vips);
     settle(&mut node).await;
-    let (snapshot, mut publish_at) = (Snapshot::default(), Time::now());
+    let snapshot = Snapshot::default();
+    let mut publish_at = Time::now();
     let (mut requests, mut requested) = Handle::new(snapshot.clone());
     requests.last_scan = node.data_plane.last_scan.clone();
     let mut gate = Gate::new(node.config.running.cluster.id, node.events.event_log.clone());

@@ -277,7 +277,8 @@ mod tests {
         let text = logged(|events| {
             let mut received = Received::default();
             for (damaged, conflicts) in [(0, 0), (2, 0), (2, 0), (3, 1)] {
-                (received.damaged, received.conflicts) = (damaged, conflicts);
+                received.damaged = damaged;
+                received.conflicts = conflicts;
                 events.received_flows(&received);
             }
             (0..2 * REPEAT_AFTER).for_each(|_| events.received_flows(&received));

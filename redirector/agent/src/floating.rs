@@ -46,7 +46,8 @@ impl Agent {
     /// Returns the first local check that fails. A node has each kind of problem once.
     pub(super) fn local_check_problem(&self) -> Option<ClusterProblem> {
         let (vip, why) = self.own_floating_groups().find_map(|one| Some((one.group.vips[0], one.check_failure()?)))?;
-        let (me, cause) = (&self.config.running.node.name, format!("it cannot hold {vip}: {why}"));
+        let me = &self.config.running.node.name;
+        let cause = format!("it cannot hold {vip}: {why}");
         Some(ClusterProblem::new(ProblemKind::LocalCheckFails, me, cause, "redirector get vips -o wide"))
     }
 
@@ -54,7 +55,8 @@ impl Agent {
     pub(super) fn floating_partial_failures(&self) -> Vec<String> {
         let me = self.config.running.node.id;
         let failure = |local: &LocalGroup| {
-            let (vip, view) = (local.group.vips[0], self.view());
+            let vip = local.group.vips[0];
+            let view = self.view();
             let has_successor = local.group.nodes.iter().any(|node| *node != me && view.has_vote(*node));
             match local.ineligible_reason() {
                 Some(why) => Some(format!("cannot hold {vip}: {why}")),

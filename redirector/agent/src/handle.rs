@@ -23,7 +23,8 @@ use super::{Agent, credentials};
 const PUBLISH_PAUSE: u32 = 200;
 
 fn status(node: &Agent, status: Status) -> AgentResponse {
-    let (config, liveness) = (&node.config, &node.cluster.liveness);
+    let config = &node.config;
+    let liveness = &node.cluster.liveness;
     match status {
         Status::Version => done(node, config.saved.version, Vec::new()),
         Status::Configuration => AgentResponse::Configuration {
@@ -267,7 +268,8 @@ fn respond_when_committed(
     by: String,
     response: Reply,
 ) {
-    let (node, event_log) = (node.config.running.node.name.clone(), node.events.event_log.clone());
+    let event_log = node.events.event_log.clone();
+    let node = node.config.running.node.name.clone();
     tokio::spawn(async move {
         let warnings = warnings.collect().await;
         let decided = match asked {
@@ -293,7 +295,8 @@ fn respond_when_committed(
 }
 
 fn not_applied(error: ApplyError) -> AgentResponse {
-    let (present, is_unsure) = (error.present(), matches!(error, ApplyError::Consensus(ProposeError::Unknown)));
+    let present = error.present();
+    let is_unsure = matches!(error, ApplyError::Consensus(ProposeError::Unknown));
     let is_temporary = match error {
         ApplyError::Consensus(ProposeError::Rejected(_) | ProposeError::NotTaken(ProposalError::TooLong)) => false,
         ApplyError::Consensus(_) | ApplyError::Disk(_) | ApplyError::Maps(_) | ApplyError::Netlink(_) => true,

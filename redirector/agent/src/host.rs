@@ -149,7 +149,8 @@ impl HostHealth {
 
     fn measure_health(&mut self, settings: &HealthConfig, now: Time) {
         let readings = self.probes.read(&self.host, &settings.thresholds, now);
-        (self.host.delay, self.host.received) = (Duration::ZERO, None);
+        self.host.delay = Duration::ZERO;
+        self.host.received = None;
         for (metric, value, verdict) in self.metrics.observe(readings, now) {
             let details = self.metrics.details(metric);
             match verdict {
@@ -159,7 +160,8 @@ impl HostHealth {
             }
         }
         if self.slot_share.observe(self.metrics.score(), self.metrics.has_failed(), settings, now) {
-            let (share, score) = (self.slot_share.share(), self.metrics.score());
+            let share = self.slot_share.share();
+            let score = self.metrics.score();
             tracing::warn!(score, "slot share set to {share}/4 because of the health score");
         }
     }

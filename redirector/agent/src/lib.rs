@@ -185,7 +185,8 @@ impl Agent {
         if !unreached.is_empty() {
             failures.push(format!("does not reach {}", summary(&unreached)));
         }
-        let (view, me) = (self.view(), self.config.running.node.id);
+        let view = self.view();
+        let me = self.config.running.node.id;
         let held = vip::held(&self.data_plane.maps).unwrap_or_default();
         let mut held_temporarily = Vec::new();
         for (vip, ranks) in self.cluster.followed().iter().flat_map(|state| &state.vips) {
@@ -259,8 +260,8 @@ impl Agent {
 
     /// Uses the result of the last scan of the flow tables, and requests the next one.
     fn update_flow_scan(&mut self) {
-        let (draining, alive) =
-            (self.backends.drains.countable(Time::now()).map(|id| id.0).collect(), self.cluster.liveness.maps.alive());
+        let draining = self.backends.drains.countable(Time::now()).map(|id| id.0).collect();
+        let alive = self.cluster.liveness.maps.alive();
         let is_migrating = self.cluster.consensus.as_ref().is_some_and(ConsensusClient::is_migrating);
         let Some(scan) = self.data_plane.scan_flows(draining, is_migrating, &alive) else { return };
         self.quiet = None;

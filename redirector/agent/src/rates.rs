@@ -178,7 +178,8 @@ impl RateMeter {
 }
 
 fn between(before: &Reading, now: &Reading, maps: &Maps) -> Result<ServedRates, MapsError> {
-    let (span, registry) = (now.at - before.at, maps.registry()?);
+    let span = now.at - before.at;
+    let registry = maps.registry()?;
     let mut services = rates(&now.services, &before.services, span);
     let backends = rates(&now.backends, &before.backends, span);
     let mut served: HashMap<u16, f32> = HashMap::new();
@@ -208,7 +209,8 @@ mod tests {
 
     #[test]
     fn history_keeps_the_last_rates() {
-        let (mut history, start) = (RateHistory::default(), Time::now());
+        let mut history = RateHistory::default();
+        let start = Time::now();
         for step in 0..200 {
             history.record(start + Duration::from_secs(2 * step), [100 * step, step, 0], step as u8);
         }

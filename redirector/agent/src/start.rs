@@ -75,7 +75,9 @@ impl Agent {
     /// Starts to keep this node's credentials current, and to serve hosts that join if its configuration asks for that.
     pub(super) fn start_signing(&self, requests: &Handle) {
         let Some(messaging) = &self.cluster.messaging else { return };
-        let (config, transport, event_log) = (&self.config.running, messaging.transport(), &self.events.event_log);
+        let config = &self.config.running;
+        let transport = messaging.transport();
+        let event_log = &self.events.event_log;
         let Some(consensus) = &self.cluster.consensus else { return };
         credentials::start(config, transport, consensus.handle(), event_log);
         if config.accepts_joins()
@@ -108,7 +110,8 @@ async fn load(
 ) -> Result<(ActiveConfig, DataPlane, EventLog)> {
     let parsed = files.parse()?;
     if parsed.is_witness() {
-        let (id, name) = (parsed.node.id, &files.shared().name);
+        let id = parsed.node.id;
+        let name = &files.shared().name;
         bail!("node {id} is a [[witness]] in {name}, which has no data plane: start it with `redirector witness`");
     }
     let data = parsed.node.data_dir.clone();

@@ -61,7 +61,8 @@ pub async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Handle) ->
     let mut signals = ProcessSignals::listen()?;
     data_dir::create_private_files();
     let config = redirector_config::load(path)?;
-    let (name, id) = (path.display(), config.node.id);
+    let name = path.display();
+    let id = config.node.id;
     if !config.is_witness() {
         bail!("node {id} is not a [[witness]] in {name}: start it with `redirector run`");
     }

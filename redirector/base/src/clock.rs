@@ -111,7 +111,8 @@ mod tests {
 
     #[test]
     fn arithmetic_saturates() {
-        let (early, late) = (Time::from_secs(1), Time::from_millis(3500));
+        let early = Time::from_secs(1);
+        let late = Time::from_millis(3500);
         assert_eq!((late - early, early - late), (Duration::from_millis(2500), Duration::ZERO));
         assert_eq!(early - Duration::from_secs(2), Time::ZERO);
         assert_eq!((early + Duration::from_nanos(7)).as_nanos(), 1_000_000_007);

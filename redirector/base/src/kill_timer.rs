@@ -22,7 +22,8 @@ impl KillTimer {
         // SAFETY: all bytes zero is a valid `sigevent`, and both pointers are valid for the call.
         checked(unsafe {
             let mut event: libc::sigevent = mem::zeroed();
-            (event.sigev_notify, event.sigev_signo) = (libc::SIGEV_SIGNAL, libc::SIGKILL);
+            event.sigev_notify = libc::SIGEV_SIGNAL;
+            event.sigev_signo = libc::SIGKILL;
             libc::timer_create(libc::CLOCK_BOOTTIME, &raw mut event, &raw mut timer)
         })?;
         Ok(Self(timer))

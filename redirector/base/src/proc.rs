@@ -111,7 +111,8 @@ mod tests {
 
     #[test]
     fn steal_is_relative_to_total_time() {
-        let (before, after) = (total("10 0 10 70 0 0 0 10 5 5"), total("20 0 20 130 0 0 0 30 5 5"));
+        let before = total("10 0 10 70 0 0 0 10 5 5");
+        let after = total("20 0 20 130 0 0 0 30 5 5");
         assert_eq!(after.busy_since(before), Duration::from_millis(200));
         assert_eq!(
             [after.stolen_since(before), before.stolen_since(before), before.stolen_since(after)],

@@ -63,7 +63,8 @@ impl User {
     /// The user does not exist or has too many groups, or the lookup fails.
     pub fn find(name: &str) -> io::Result<Self> {
         let mut user = Self::without_groups(name)?;
-        let (name, mut count) = (CString::new(name)?, GROUPS_MAX as libc::c_int);
+        let name = CString::new(name)?;
+        let mut count = GROUPS_MAX as libc::c_int;
         let mut groups = vec![0; GROUPS_MAX];
         // SAFETY: all pointers are valid for the call, and the list has room for `count` groups.
         if unsafe { libc::getgrouplist(name.as_ptr(), user.group, groups.as_mut_ptr(), &raw mut count) } < 0 {
@@ -75,7 +76,8 @@ impl User {
 
     fn without_groups(user: &str) -> io::Result<Self> {
         let name = CString::new(user)?;
-        let (mut entry, mut found) = (MaybeUninit::<libc::passwd>::uninit(), ptr::null_mut());
+        let mut entry = MaybeUninit::<libc::passwd>::uninit();
+        let mut found = ptr::null_mut();
         let mut buffer = [0; 4096];
         // SAFETY: all pointers are valid for the call, and the buffer has the given length. Afterwards `found` is null,
         // or points to the filled entry.
@@ -98,7 +100,9 @@ impl User {
     /// Makes a command run as this user, with the groups and the variables that systemd gives for `User=`.
     pub fn log_in(&self, command: &mut Command) {
         command.env("HOME", &self.home).env("USER", &self.name).env("LOGNAME", &self.name);
-        let (id, group, groups) = (self.id, self.group, self.groups.clone());
+        let id = self.id;
+        let group = self.group;
+        let groups = self.groups.clone();
         // `Command::uid` would give up root before the closure can set the groups.
         // SAFETY: between fork and exec, the closure makes three system calls and allocates nothing.
         unsafe {

@@ -27,7 +27,8 @@ impl Sandbox {
     /// # Errors
     /// Its thread, its namespaces or its init process cannot be created, for example without `CAP_SYS_ADMIN`.
     pub fn new() -> io::Result<Self> {
-        let ((commands, waiting), (started, children)) = (channel::<Command>(), channel());
+        let (commands, waiting) = channel::<Command>();
+        let (started, children) = channel();
         // Namespaces belong to a thread, so one thread starts all processes.
         thread::Builder::new().name("sandbox".to_owned()).spawn(move || {
             // The sandbox may have been dropped.

@@ -73,8 +73,10 @@ mod tests {
     #[test]
     fn receiver_never_sleeps_through_a_message() {
         const SENT: u32 = 10_000;
-        let (waker, (queue_sender, queue)) = (ThreadWaker::default(), bounded(SENT as usize));
-        let (sender, receiver_waker) = (WakingSender::new(queue_sender, waker.clone()), waker);
+        let waker = ThreadWaker::default();
+        let (queue_sender, queue) = bounded(SENT as usize);
+        let sender = WakingSender::new(queue_sender, waker.clone());
+        let receiver_waker = waker;
         let receiver = thread::spawn(move || {
             receiver_waker.register();
             let far = Time::now() + Duration::from_secs(600);

@@ -136,7 +136,8 @@ fn part_with(text: &str, kind: ObjectKind, name: &str) -> Option<Range<usize>> {
         let mut document = text.parse::<DocumentMut>().ok()?;
         Objects::of(document.as_table_mut(), kind.name()).ok()?.index(kind, name)
     };
-    let (mut end, mut comments) = (0, 0);
+    let mut end = 0;
+    let mut comments = 0;
     for Part { table, text } in text::parts(text)? {
         let start = end;
         end += text.len();
@@ -150,7 +151,8 @@ fn part_with(text: &str, kind: ObjectKind, name: &str) -> Option<Range<usize>> {
 
 /// Returns where the last top-level table of a kind is.
 fn last_part(text: &str, kind: ObjectKind) -> Option<Range<usize>> {
-    let (mut end, mut last) = (0, None);
+    let mut end = 0;
+    let mut last = None;
     for part in text::parts(text)? {
         let start = end;
         end += part.text.len();

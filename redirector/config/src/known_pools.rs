@@ -89,7 +89,8 @@ mod tests {
     fn indented_and_commented_headers_are_usual() {
         let layout =
             |text: String| text.replace("[[pool.backend]]", "  [[pool.backend]]").replace("[[pool]]", " [[pool]] # A.");
-        let (before, text) = (layout(site(&[("one", 1), ("two", 2)])), layout(site(&[("one", 1), ("two", 7)])));
+        let before = layout(site(&[("one", 1), ("two", 2)]));
+        let text = layout(site(&[("one", 1), ("two", 7)]));
         let own = parse("own", &[NODE, &before].concat()).unwrap();
         let config = read_changes(&text, &own, &before).unwrap();
         assert_eq!(config, merge("whole", &text, &own).unwrap());

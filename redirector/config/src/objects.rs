@@ -347,7 +347,8 @@ mod tests {
 
     #[test]
     fn change_has_only_the_objects_that_differ() {
-        let (old, new) = (objects(&pools(&[(1, 1), (2, 1), (3, 1)])), objects(&pools(&[(1, 1), (3, 5), (4, 1)])));
+        let old = objects(&pools(&[(1, 1), (2, 1), (3, 1)]));
+        let new = objects(&pools(&[(1, 1), (3, 5), (4, 1)]));
         let changes = ObjectChanges::between(&old, &new);
         let ObjectChanges::Parts(parts) = &changes else { panic!("{changes:?}") };
         assert_eq!(parts.pools, ListChange { put: new.pools[1..].to_vec(), delete: vec!["p2".into()], order: None });
@@ -359,7 +360,8 @@ mod tests {
     proptest! {
         #[test]
         fn changes_lead_to_the_new_objects(old in some_pools(), new in some_pools()) {
-            let (old, new) = (objects(&pools(&old)), objects(&pools(&new)));
+            let old = objects(&pools(&old));
+            let new = objects(&pools(&new));
             prop_assert_eq!(read_back(&ObjectChanges::between(&old, &new)).apply(&old), Some(Arc::new(new)));
         }
     }

@@ -95,7 +95,8 @@ pub fn backends_of_records(
     let alone = |service: &ServiceConfig| ServiceConfig { pool: pool.name.clone(), canary: None, ..service.clone() };
     let services = config.services.iter().filter(uses_pool).map(alone).collect();
     let mut site = Config { services, ..config.clone() };
-    let (mut backends, mut rejections) = (BTreeMap::new(), Vec::new());
+    let mut backends = BTreeMap::new();
+    let mut rejections = Vec::new();
     for backend in records.iter().map(|record| record.backend(pool.mode)) {
         site.pools = vec![Arc::new(PoolConfig { backup: None, backends: vec![backend.clone()], ..pool.clone() })];
         match rejection(&site, backend.address) {

@@ -60,7 +60,9 @@ pub fn parts(text: &str) -> Option<Vec<Part<'_>>> {
     if ["\"\"\"", "'''"].iter().any(|quotes| memmem::find(text.as_bytes(), quotes.as_bytes()).is_some()) {
         return None;
     }
-    let (mut parts, mut table, mut start) = (Vec::new(), "", 0);
+    let mut parts = Vec::new();
+    let mut table = "";
+    let mut start = 0;
     // A search for brackets is much faster than a look at each line.
     for at in memchr_iter(b'[', text.as_bytes()) {
         match text.as_bytes()[..at].last() {
@@ -83,7 +85,8 @@ pub fn parts(text: &str) -> Option<Vec<Part<'_>>> {
             Some(_) => return None,
             None => {
                 parts.push(Part { table, text: &text[start..at] });
-                (table, start) = (name, at);
+                table = name;
+                start = at;
             }
         }
     }

@@ -174,7 +174,8 @@ fn udp(check: &Statement) -> Option<Keys> {
         check.mark_all_unneeded("the L4 check notices a closed UDP port");
         return None;
     };
-    let (send, receive) = (check.take("payload").map_or(Some("00".to_owned()), hexadecimal), hexadecimal(reply));
+    let send = check.take("payload").map_or(Some("00".to_owned()), hexadecimal);
+    let receive = hexadecimal(reply);
     let Some((send, receive)) = send.filter(|send| !send.is_empty()).zip(receive) else {
         return check.lose("a `udp` probe needs whole bytes in hexadecimal, without wildcards");
     };

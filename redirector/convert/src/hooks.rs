@@ -77,7 +77,8 @@ impl<'a> Hooks<'a> {
 
     /// Adds one hook for both events of a subject, so that their scripts keep their order.
     fn add(&mut self, events: [&'static str; 2], subject: &str, scripts: [Vec<String>; 2]) {
-        let (mut on, mut cases) = (Vec::new(), String::new());
+        let mut on = Vec::new();
+        let mut cases = String::new();
         for (event, scripts) in events.into_iter().zip(scripts).filter(|(_, scripts)| !scripts.is_empty()) {
             on.push(event);
             cases += &format!("{event}@{subject}) {};; ", scripts.join("; "));
@@ -124,7 +125,8 @@ impl<'a> Hooks<'a> {
     }
 
     fn mail_script(&self) -> Option<String> {
-        let (server, recipients) = (self.global("smtp_server")?, &self.global("notification_email")?.block);
+        let server = self.global("smtp_server")?;
+        let recipients = &self.global("notification_email")?.block;
         if self.mail_events.is_empty() || recipients.is_empty() {
             return None;
         }

@@ -64,7 +64,8 @@ impl<'a> Group<'a> {
 
 /// Returns the VRRP groups of a node that have an address.
 pub(super) fn groups(id: usize, node: &Statement) -> Vec<Group<'_>> {
-    let (sync_groups, mut groups) = (node.all("vrrp_sync_group"), Vec::<Group<'_>>::new());
+    let sync_groups = node.all("vrrp_sync_group");
+    let mut groups = Vec::<Group<'_>>::new();
     let entries = sync_groups.iter().flat_map(|group| group.entries("group").into_iter().map(|entry| (*group, entry)));
     let entries: Vec<(&Statement, &Statement)> = entries.collect();
     for instance in node.all("vrrp_instance") {

@@ -102,7 +102,8 @@ fn services<'a>(site: &Site, node: &'a Statement, block: &'a Statement) -> Optio
         Some("UDP") => "udp",
         Some(other) => return block.lose(format!("a service has TCP, UDP or ICMP, and not {other}")),
     };
-    let (hash, mut services) = (hash(block), Vec::<Service>::new());
+    let hash = hash(block);
+    let mut services = Vec::<Service>::new();
     for &(vip, port, _) in &targets {
         let mut service = Service { vip, protocol, port, hash, pool: String::new() };
         service.pool = services.first().unwrap_or(&service).name();
@@ -264,7 +265,8 @@ impl<'a> VirtualServer<'a> {
         block: &'a Statement,
         mode: Option<&'static str>,
     ) -> Option<RealServer<'a>> {
-        let (address, own_port) = (block.address(block.word(1))?, port(block, 2)?);
+        let address = block.address(block.word(1))?;
+        let own_port = port(block, 2)?;
         let mode = mode.or_else(|| block.lose("no mode stands for its method"))?;
         let differs = |service: &Service| ![0, own_port].contains(&service.port);
         let is_translated = mode == "nat" && own_port != 0 && self.services.iter().any(differs);

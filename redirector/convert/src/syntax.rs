@@ -269,7 +269,8 @@ fn definition(line: &str) -> Option<(&str, &str)> {
 
 /// Returns the text before a `#` or `!` that is outside of quotes.
 fn without_comment(line: &str) -> &str {
-    let (mut quote, mut is_escaped) = (None, false);
+    let mut quote = None;
+    let mut is_escaped = false;
     for (at, c) in line.char_indices() {
         match c {
             _ if is_escaped => is_escaped = false,
@@ -291,7 +292,8 @@ enum Token {
 
 /// Divides a line into words and braces.
 fn tokens(line: &str) -> Vec<Token> {
-    let (mut tokens, mut rest) = (Vec::new(), without_comment(line));
+    let mut tokens = Vec::new();
+    let mut rest = without_comment(line);
     while !rest.is_empty() {
         let (token, after) = match rest.split_at_checked(1) {
             Some(("{", after)) if template_length(rest).is_none() => (Token::Open, after),
@@ -306,7 +308,8 @@ fn tokens(line: &str) -> Vec<Token> {
 
 /// Returns the first word without its quotes, and the text behind it.
 fn word(mut rest: &str) -> (Token, &str) {
-    let (mut word, mut quote) = (String::new(), None);
+    let mut word = String::new();
+    let mut quote = None;
     loop {
         if let Some(length) = template_length(rest).filter(|_| quote.is_none()) {
             word.push_str(&rest[..length]);

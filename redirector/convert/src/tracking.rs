@@ -58,7 +58,8 @@ fn script<'a>(node: &Statement, entry: &'a Statement, check_user: &mut Option<St
         return entry.lose("its vrrp_script is not carried over");
     };
     scripts::choose_user(node, definition, check_user);
-    let (rise, fall) = (definition.value("rise").unwrap_or(1), definition.value("fall").unwrap_or(1));
+    let rise = definition.value("rise").unwrap_or(1);
+    let fall = definition.value("fall").unwrap_or(1);
     let timing =
         scripts::timing(definition.take("interval"), definition.take("timeout"), Timing { rise, fall, ..DEFAULT });
     Some(Tracked { entry, script, timing })

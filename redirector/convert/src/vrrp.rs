@@ -25,7 +25,8 @@ pub(super) fn add_vips(site: &mut Site, groups: &[Group<'_>]) {
 
 /// Adds the addresses of one virtual router. The first one without a service leads the others.
 fn add_router(site: &mut Site, peers: &[&Group<'_>]) {
-    let (mut leader, mut has_services) = (None, false);
+    let mut leader = None;
+    let mut has_services = false;
     for own in peers.iter().flat_map(|group| &group.addresses) {
         let Address { entry, address, interface, .. } = own;
         if !peers.iter().all(|peer| peer.has(*address)) {

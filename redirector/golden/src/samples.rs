@@ -53,7 +53,8 @@ pub fn genesis() -> ClusterState {
 /// Returns a log with each kind of command. Its first index is 2.
 pub fn commands() -> Vec<Command> {
     let apply = |expect, content| {
-        let (by, summary) = ("root on n1".to_owned(), "a backend".to_owned());
+        let by = "root on n1".to_owned();
+        let summary = "a backend".to_owned();
         let origin = Origin { by, at_ms: 1_700_000_000_000, summary, confirm_within: Duration::from_secs(20) };
         Command::Apply(ConfigChange { expect, origin, content })
     };

@@ -101,7 +101,8 @@ pub fn write(frame: &mut Vec<u8>, addresses: &FrameAddresses, heartbeat: &Heartb
     for (to, word) in bytes[8..].chunks_exact_mut(8).zip(heartbeat.words) {
         to.copy_from_slice(&word.to_le_bytes());
     }
-    let (protocol, traffic_class) = (protocol::UDP, NETWORK_CONTROL);
+    let protocol = protocol::UDP;
+    let traffic_class = NETWORK_CONTROL;
     write_payload(
         frame,
         addresses,

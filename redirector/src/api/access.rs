@@ -86,9 +86,11 @@ mod tests {
     #[test]
     fn group_may_enter_only_a_directory_of_sockets() {
         let directory = tempfile::tempdir().unwrap();
-        let (directory, mode) = (directory.path(), |path: &Path| fs::metadata(path).unwrap().mode() & 0o777);
+        let directory = directory.path();
+        let mode = |path: &Path| fs::metadata(path).unwrap().mode() & 0o777;
         fs::set_permissions(directory, Permissions::from_mode(0o700)).unwrap();
-        let (socket, secret) = (directory.join("n1.sock"), directory.join("key"));
+        let socket = directory.join("n1.sock");
+        let secret = directory.join("key");
         std::os::unix::net::UnixListener::bind(&socket).unwrap();
         let group = fs::metadata(&socket).unwrap().gid();
         fs::write(&secret, "").unwrap();

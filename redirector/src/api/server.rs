@@ -100,7 +100,8 @@ impl Server {
             Problem::new(StatusCode::TOO_MANY_REQUESTS, format!("the agent has {CLIENTS_MAX} clients already"))
         };
         let [admins, readers, refused] = std::array::from_fn(|_| Arc::new(Semaphore::new(CLIENTS_MAX)));
-        let (routes, refusal) = (routes::router(served), Router::new().fallback(refuse));
+        let routes = routes::router(served);
+        let refusal = Router::new().fallback(refuse);
         Self { routes, refusal, owner, admins, readers, refused }
     }
 

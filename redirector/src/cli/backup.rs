@@ -46,9 +46,11 @@ impl Restore {
         let bytes = fs::read(&self.file).with_context(|| format!("cannot read {name}"))?;
         let backup = backup::Backup::open(&bytes).with_context(|| name.to_string())?;
         let agent = self.node.agent()?;
-        let (own, other) = (self.node.config()?.cluster.id, backup.cluster);
+        let own = self.node.config()?.cluster.id;
+        let other = backup.cluster;
         ensure!(other == own, "nothing was changed: {name} is of cluster {other}, but this node is of cluster {own}");
-        let (old, members) = (backup.version, backup.members.clone());
+        let old = backup.version;
+        let members = backup.members.clone();
         let done = agent.change(&Request::Restore { backup })?;
         println!("created a cluster with {} from version {old} of the backup, as version {}", done.node, done.version);
         for member in members.iter().filter(|member| member.role != "node") {

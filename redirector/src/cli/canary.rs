@@ -81,7 +81,8 @@ impl Named {
     }
 
     fn canary_pool(&self, agent: &NodeAgent) -> Result<String> {
-        let (services, name): (Vec<Service>, _) = (agent.client().get("/v1/services")?, &self.service);
+        let services: Vec<Service> = agent.client().get("/v1/services")?;
+        let name = &self.service;
         let service = services.into_iter().find(|service| service.name == *name);
         let service = service.with_context(|| format!("there is no service {name}: see `redirector get services`"))?;
         let canary = service.canary.map(|canary| canary.pool);

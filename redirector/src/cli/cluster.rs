@@ -168,7 +168,8 @@ impl Drain {
         let (agent, id, name, durable) = self.member.change(|node| Request::Drain { node, unless_last: false })?;
         println!("moving all slots and VIPs off {name}{durable}");
         let until = Time::now() + Duration::from_secs(self.wait);
-        let (mut last_response, mut has_begun) = (Time::now(), false);
+        let mut last_response = Time::now();
+        let mut has_begun = false;
         while Time::now() < until {
             match agent.consensus() {
                 Ok(consensus) => {

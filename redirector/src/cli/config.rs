@@ -49,7 +49,8 @@ impl Check {
         match self.load(file)? {
             Ok(config) => {
                 let backends: usize = config.pools.iter().map(|pool| pool.backends.len()).sum();
-                let (vips, services) = (config.vips.len(), config.services.len());
+                let vips = config.vips.len();
+                let services = config.services.len();
                 if let Err(error) = latency_check::evaluate(&config) {
                     let fix = latency_check::fix(&config, &file.display().to_string());
                     eprintln!("{}: `redirector run` does not accept it on this host: {error}; {fix}", file.display());
@@ -169,7 +170,8 @@ pub(super) struct Apply {
 
 impl Apply {
     pub(super) fn run(self) -> Result<()> {
-        let (agent, files) = (self.new.agent()?, ConfigFiles::read(&self.new.file)?);
+        let agent = self.new.agent()?;
+        let files = ConfigFiles::read(&self.new.file)?;
         files.check_not_empty()?;
         let NamedText { name, text } = files.shared();
         let options = ApplyOptions { confirm: self.confirm, ..self.force.into() };

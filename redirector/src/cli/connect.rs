@@ -112,7 +112,8 @@ impl NodeAgent {
     /// # Errors
     /// As [`NodeAgent::apply`].
     pub(super) fn edit(&self, edits: Vec<ObjectEdit>, force: bool) -> Result<()> {
-        let (request, deadline) = (Request::Edit { edits, expect: None, force }, Time::now() + APPLY_TIMEOUT);
+        let request = Request::Edit { edits, expect: None, force };
+        let deadline = Time::now() + APPLY_TIMEOUT;
         loop {
             match self.try_change(&request)? {
                 Err(Problem { present: Some(_), .. }) if Time::now() < deadline => thread::sleep(POLL_INTERVAL),
@@ -147,7 +148,9 @@ impl NodeAgent {
         version: ConfigVersion,
         options: ApplyOptions,
     ) -> Result<Result<Changed, Problem>> {
-        let (name, text, expect) = (name.to_owned(), text.to_owned(), Some(version));
+        let name = name.to_owned();
+        let text = text.to_owned();
+        let expect = Some(version);
         self.try_change(&Request::Apply { name, text, expect, confirm: options.confirm, force: options.force })
     }
 

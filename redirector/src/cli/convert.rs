@@ -82,8 +82,8 @@ fn read_matching(pattern: &Path) -> Result<Vec<Source>> {
 /// Returns the list of what the user does before the first start.
 fn next_steps(converted: &Converted, directory: &Path) -> String {
     let step = |text: &str| wrap("- ", "  ", text);
-    let (mut text, directory) =
-        (converted.tasks.iter().map(|task| step(task)).collect::<String>(), directory.display());
+    let mut text = converted.tasks.iter().map(|task| step(task)).collect::<String>();
+    let directory = directory.display();
     let is_cluster = converted.nodes.len() > 1;
     if is_cluster {
         text += &format!("- Create the certificates:\n    redirector pki init --dir {directory} --cluster 1\n");

@@ -58,7 +58,9 @@ async fn serve(settings: &Settings, mode: XdpMode) -> Result<()> {
     let mut signals = ProcessSignals::listen()?;
     let watch = netlink::watch()?;
     let addresses = own_addresses().await?;
-    let (mut locks, mut pin_dirs, mut maps) = (Vec::new(), Vec::new(), Vec::new());
+    let mut locks = Vec::new();
+    let mut pin_dirs = Vec::new();
+    let mut maps = Vec::new();
     let mut result = Ok(());
     for name in &settings.interfaces {
         let interface = netlink::interface(name).await?;

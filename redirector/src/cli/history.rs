@@ -64,8 +64,10 @@ pub(super) fn read(node: &Node, version: ConfigVersion) -> Result<String> {
 
 /// Prints what changed from one version to another.
 pub(super) fn compare(node: &Node, from: ConfigVersion, to: ConfigVersion) -> Result<()> {
-    let (own, history) = (node.config()?, saved(node)?);
-    let (old, new) = (history.content(from)?.objects, history.content(to)?.objects);
+    let own = node.config()?;
+    let history = saved(node)?;
+    let old = history.content(from)?.objects;
+    let new = history.content(to)?.objects;
     let changes = redirector_config::diff(&old.with_own(&own), &new.with_own(&own));
     output::print_changes(&changes, format_args!("from version {from} to version {to}"))
 }

@@ -31,10 +31,12 @@ pub(super) struct Move {
 
 impl Move {
     pub(super) fn run(self) -> Result<()> {
-        let (agent, vip) = (self.node.agent()?, self.vip);
+        let agent = self.node.agent()?;
+        let vip = self.vip;
         let members = agent.consensus()?.members;
         let target = find_member(&members, &self.target)?;
-        let (name, before) = (&target.name, look_up(&agent, vip)?);
+        let name = &target.name;
+        let before = look_up(&agent, vip)?;
         if before.holder.as_ref() == Some(name) {
             println!("{name} holds {vip} already");
             return Ok(());

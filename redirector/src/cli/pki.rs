@@ -125,9 +125,12 @@ impl Row for Line {
 
     fn cells(&self) -> Vec<String> {
         let node = if self.authority { "ca".to_owned() } else { cell(self.node) };
-        let (before, after) = (self.not_before.clone(), self.not_after.clone());
+        let before = self.not_before.clone();
+        let after = self.not_after.clone();
         let state = self.state.to_owned();
-        let (file, subject, fingerprint) = (self.file.clone(), self.subject.clone(), self.fingerprint.clone());
+        let file = self.file.clone();
+        let subject = self.subject.clone();
+        let fingerprint = self.fingerprint.clone();
         vec![file, subject, node, cell(self.cluster), before, after, state, fingerprint]
     }
 }

@@ -192,7 +192,8 @@ impl Supervise {
     }
 
     async fn run_in_group(&self, name: &str, sign: LivenessCheck) -> Result<()> {
-        let (config, options) = (self.node.config()?, &self.standby);
+        let config = self.node.config()?;
+        let options = &self.standby;
         ensure!(
             has_capabilities(CapabilitySet::SYS_ADMIN),
             "--group needs root, to confine the application: use --user for it"

@@ -37,8 +37,10 @@ pub(super) struct Switchover {
 
 impl Switchover {
     pub(super) fn run(self) -> Result<()> {
-        let (agent, name) = (self.node.agent()?, &self.group);
-        let (members, before) = (agent.consensus()?.members, look_up(&agent, name)?);
+        let agent = self.node.agent()?;
+        let name = &self.group;
+        let members = agent.consensus()?.members;
+        let before = look_up(&agent, name)?;
         let target = match &self.to {
             Some(node) => find_member(&members, node)?,
             None => find_member(&members, &best_standby(&before)?.node)?,
@@ -77,7 +79,8 @@ impl Switchover {
         let Self { force, accept_damage, .. } = self;
         agent.change(&Request::Switchover { group: name.clone(), node: target.node, force, accept_damage })?;
         let timeout = TIMEOUT + Duration::from_millis(before.lease_ms) * TIMEOUT_LEASES;
-        let (mut until, mut has_failed) = (Time::now() + timeout, false);
+        let mut until = Time::now() + timeout;
+        let mut has_failed = false;
         loop {
             let group = look_up(&agent, name)?;
             if let Some(active) = group.active().filter(|_| group.token > before.token) {

@@ -65,7 +65,8 @@ impl Upgrade {
         match action {
             None => {
                 let usual = RolloutOptions::default();
-                let (watch, timeout) = (watch.unwrap_or(usual.watch), timeout.unwrap_or(usual.timeout));
+                let watch = watch.unwrap_or(usual.watch);
+                let timeout = timeout.unwrap_or(usual.timeout);
                 start(&node.agent()?, RolloutRequest::Start(RolloutOptions { binary, watch, timeout, force }))
             }
             Some(Action::Resume(node)) => start(&node.agent()?, RolloutRequest::Resume),
@@ -106,7 +107,9 @@ fn abort(agent: &NodeAgent) -> Result<()> {
 
 /// Prints each change until the upgrade has ended. `is_current` skips what the agent knew before the request.
 fn follow(agent: &NodeAgent, is_current: impl Fn(&UpgradeStatus) -> bool) -> Result<UpgradeStatus> {
-    let (started, mut answered_at, mut last) = (Time::now(), Time::now(), UpgradeStatus::default());
+    let started = Time::now();
+    let mut answered_at = Time::now();
+    let mut last = UpgradeStatus::default();
     let mut changed = (LogIndex::NONE, started);
     loop {
         match read(agent) {

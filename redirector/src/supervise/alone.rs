@@ -90,7 +90,8 @@ pub(crate) async fn run(
     failures: u32,
     mut signals: ProcessSignals,
 ) {
-    let (mut goal, mut is_out) = (Goal::Active(Token::default()), target.is_out());
+    let mut goal = Goal::Active(Token::default());
+    let mut is_out = target.is_out();
     let mut tick = tokio::time::interval(TICK);
     while goal != Goal::Off || !application.state().is_off() {
         tokio::select! {

@@ -78,7 +78,8 @@ impl HealthEndpoint {
 }
 
 async fn respond(mut stream: TcpStream) -> io::Result<()> {
-    let (mut request, mut read) = ([0; MAX_REQUEST_BYTES], 0);
+    let mut request = [0; MAX_REQUEST_BYTES];
+    let mut read = 0;
     while read < MAX_REQUEST_BYTES && !request[..read].windows(4).any(|end| end == b"\r\n\r\n") {
         match stream.read(&mut request[read..]).await? {
             0 => break,

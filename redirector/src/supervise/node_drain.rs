@@ -164,7 +164,8 @@ impl NodeDrain {
 
     /// Sets why the node must drain; `None` means that it must serve.
     pub(crate) fn want(&mut self, why: Option<String>) {
-        (self.drain_reason, self.last_done) = (why, None);
+        self.drain_reason = why;
+        self.last_done = None;
         self.not_before = Time::now();
     }
 
@@ -267,7 +268,8 @@ mod tests {
             let directory = tempfile::tempdir().unwrap();
             let data = directory.path().to_owned();
             let mut config = redirector_config::parse("example", include_str!("../../example-small.toml")).unwrap();
-            (config.node.run_dir, config.node.name) = (data.clone(), "n7".into());
+            config.node.run_dir = data.clone();
+            config.node.name = "n7".into();
             let (handle, mut queries) = Handle::new(Snapshot::default());
             let server = api::listen(Path::new("example"), &config, handle).unwrap();
             let node = Self {
@@ -278,7 +280,9 @@ mod tests {
                 is_slow: Arc::default(),
                 requests: Arc::default(),
             };
-            let (drains, is_last, requests) = (node.drains.clone(), node.is_last.clone(), node.requests.clone());
+            let drains = node.drains.clone();
+            let is_last = node.is_last.clone();
+            let requests = node.requests.clone();
             let is_slow = node.is_slow.clone();
             std::thread::spawn(move || {
                 let _server = server;

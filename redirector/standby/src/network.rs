@@ -87,9 +87,11 @@ impl Voters {
         self.links.retain(|node, link| agents.get(node) == Some(&link.address));
         for (&node, &address) in agents {
             self.links.entry(node).or_insert_with(|| {
-                let (connection, mut task) = (Arc::<Mutex<_>>::default(), JoinSet::new());
-                let (endpoint, credentials, responses) =
-                    (self.endpoint.clone(), self.credentials.clone(), self.responses.clone());
+                let connection = Arc::<Mutex<_>>::default();
+                let mut task = JoinSet::new();
+                let endpoint = self.endpoint.clone();
+                let credentials = self.credentials.clone();
+                let responses = self.responses.clone();
                 task.spawn(keep_connected(endpoint, credentials, (node, address), connection.clone(), responses));
                 VoterLink { address, connection, _task: task }
             });

@@ -82,7 +82,8 @@ fn no_decision_reads_the_wall_clock() -> Result<()> {
         "agent/src/change/store.rs",
     ];
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("redirector");
-    let (mut folders, mut read) = (vec![root.clone()], Vec::new());
+    let mut folders = vec![root.clone()];
+    let mut read = Vec::new();
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(&folder)? {
             let path = entry?.path();

@@ -27,7 +27,8 @@ fn restarted_agents_adopt_data_plane_and_break_no_connection() -> Result<()> {
     config.pool.iter_mut().for_each(|pool| pool.backend.truncate(2));
     let mut cluster = Cluster::up(&topology, config)?;
     let client = cluster.lab.client();
-    let (web, echo) = (targets(&cluster.config, HTTP_PORT), targets(&cluster.config, ECHO_PORT));
+    let web = targets(&cluster.config, HTTP_PORT);
+    let echo = targets(&cluster.config, ECHO_PORT);
     let long = client.run(|| LongConnections::open(&web, 48, Duration::from_millis(150), WAIT_TIMEOUT))??;
     let streams = client.run(|| Stream::new(480, &echo, 24).start())??;
     let load = Load::new(web.clone(), 200, 10 * WAIT_TIMEOUT);

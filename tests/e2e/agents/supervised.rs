@@ -105,7 +105,8 @@ fn backend_gets_no_flows_while_its_application_hangs() -> Result<()> {
         supervisor.args(["--health-listen", &format!("[::]:{HEALTH_PORT}"), "--", "sleep", "1000"]);
         cluster.lab.spawn(&name, "guard", supervisor)?;
     }
-    let (unresponsive, stop) = (AtomicBool::new(false), AtomicBool::new(false));
+    let unresponsive = AtomicBool::new(false);
+    let stop = AtomicBool::new(false);
     let send_keepalives = || -> Result<()> {
         let socket = UnixDatagram::unbound()?;
         while !stop.load(Ordering::Relaxed) {
@@ -169,7 +170,8 @@ fn socket_of(cluster: &Cluster, name: &str) -> PathBuf {
 fn unmodified_nginx_is_healthy_while_it_runs_or_while_its_probe_succeeds() -> Result<()> {
     let lab = Lab::up(&Topology { nodes: 0, backends: 2, ..Topology::for_test("guardedn") })?;
     let supervise = |host: &str, options: &[&str]| {
-        let (nginx, name) = (nginx(&lab, host, HTTP_PORT)?, format!("{}-{host}", lab.topology().name));
+        let nginx = nginx(&lab, host, HTTP_PORT)?;
+        let name = format!("{}-{host}", lab.topology().name);
         let mut supervisor = lab.host(host)?.command(binary()?);
         supervisor.args(["supervise", "--name", &name, "--health-listen", &format!("[::]:{HEALTH_PORT}")]);
         supervisor.args(options).arg("--").arg(nginx.get_program()).args(nginx.get_args());

@@ -248,7 +248,8 @@ fn bfd_flood_of_a_peer_takes_no_other_session_down() -> Result<()> {
         all.into_iter().find(|one| one["peer"] == peer.to_string()).context("a session of each peer")
     };
     wait_until("the nodes' session is up", || Ok(session_with(peers[1])?["state"] == "up"))?;
-    let (before, flood) = (session_with(peers[1])?, cluster.lab.host("b1")?);
+    let before = session_with(peers[1])?;
+    let flood = cluster.lab.host("b1")?;
     let (sent, malformed) = flood.run(|| -> Result<(u64, u64)> {
         let socket = std::net::UdpSocket::bind((peers[2], 49_200))?;
         socket.set_ttl(255)?;
@@ -257,7 +258,9 @@ fn bfd_flood_of_a_peer_takes_no_other_session_down() -> Result<()> {
         let mut packet = [0u8; 24];
         packet[..8].copy_from_slice(&[0x20, 0x40, 3, 24, 0, 0, 0, 9]);
         packet[12..24].copy_from_slice(&[0, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0, 0]);
-        let (mut sent, mut malformed, started) = (0u64, 0u64, Instant::now());
+        let mut sent = 0u64;
+        let mut malformed = 0u64;
+        let started = Instant::now();
         while started.elapsed() < Duration::from_secs(3) {
             while (sent as f64) < started.elapsed().as_secs_f64() * f64::from(FLOOD) {
                 packet[1] = 0x40 | (sent as u8 & 3) << 6;
@@ -272,7 +275,8 @@ fn bfd_flood_of_a_peer_takes_no_other_session_down() -> Result<()> {
         }
         Ok((sent, malformed))
     })??;
-    let (after, of_flood) = (session_with(peers[1])?, session_with(peers[2])?);
+    let after = session_with(peers[1])?;
+    let of_flood = session_with(peers[2])?;
     let discarded: u64 = of_flood["discarded"].parse::<BTreeMap<String, u64>>()?.values().sum();
     println!("{discarded} of {sent} packets were discarded, {malformed} were malformed: {of_flood:#}");
     ensure!(discarded > 0, "none of {sent} packets arrived: {of_flood:#}");

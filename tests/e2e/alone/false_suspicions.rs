@@ -36,7 +36,8 @@ fn timing(cluster: &Cluster, node: &str) -> Result<Timing> {
     let sender = &nodes.iter().find(|node| node["self"] == true).context("the node itself")?["sender"];
     ensure!(sender["real_time"] == true, "the sender of {node} has no real-time priority: {sender}");
     let [timer_state]: [Json; 1] = cluster.lab.ask(node, &["maps", "dump", "TIMER_STATE"])?;
-    let (mut suspicions, mut gap_max_us) = (0, 0);
+    let mut suspicions = 0;
+    let mut gap_max_us = 0;
     for peer in nodes.iter().filter(|node| node["self"] == false) {
         suspicions += peer["measured"]["suspicions"].parse::<u64>()?;
         for link in peer["measured"]["links"].as_array().context("the links of a peer")? {

@@ -23,7 +23,8 @@ fn flapping_node_stays_out_longer_each_time() -> Result<()> {
     let cluster = Cluster::up(&topology, config)?;
     let traffic = cluster.start_workload()?;
     wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
-    let (others, mut times) = (["n1", "n2"], Vec::new());
+    let others = ["n1", "n2"];
+    let mut times = Vec::new();
     for failure in 1..=FAILURES {
         let cut = Instant::now();
         cluster.lab.partition(&["n3"], &others, Cut::Heartbeats)?;

@@ -55,7 +55,8 @@ fn frames(kind: Kind, nodes: u8) -> Vec<Vec<u8>> {
         )),
     };
     let frame = |number: u32| {
-        let (node, stateful_vip) = (1 + (number % u32::from(nodes)) as u8, vip4(2));
+        let node = 1 + (number % u32::from(nodes)) as u8;
+        let stateful_vip = vip4(2);
         let packet = match kind {
             Kind::Syn | Kind::OnePrefix => tcp_between(source(number), (stateful_vip, HTTP_PORT).into()).syn(),
             Kind::Ack => tcp_between(source(number), (stateful_vip, HTTP_PORT).into()),
@@ -104,8 +105,11 @@ fn flood(frames: &[Vec<u8>]) -> Result<u64> {
     ensure!(index != 0, "the client has no eth0");
     // SAFETY: all bytes zero is a valid address.
     let mut to: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
-    (to.sll_family, to.sll_ifindex, to.sll_halen) = (libc::AF_PACKET as u16, index as i32, 6);
-    let (started, mut sent) = (Instant::now(), 0u64);
+    to.sll_family = libc::AF_PACKET as u16;
+    to.sll_ifindex = index as i32;
+    to.sll_halen = 6;
+    let started = Instant::now();
+    let mut sent = 0u64;
     while started.elapsed() < DURATION {
         let due = (started.elapsed().as_secs_f64() * f64::from(FLOOD)) as u64;
         for number in sent..due {
@@ -133,7 +137,8 @@ fn flood(frames: &[Vec<u8>]) -> Result<u64> {
 fn floods_break_no_connection_and_block_no_new_one() -> Result<()> {
     let topology = Topology::for_test("floods");
     let mut config = all_service_kinds(&topology, &["l2"]);
-    let (web, echo) = (targets(&config, HTTP_PORT), targets(&config, ECHO_PORT));
+    let web = targets(&config, HTTP_PORT);
+    let echo = targets(&config, ECHO_PORT);
     config.vip.push(Vip::new(vip4(9).into()));
     config.service.push(Service {
         name: "discard".into(),
@@ -173,7 +178,8 @@ fn floods_break_no_connection_and_block_no_new_one() -> Result<()> {
         ensure!(users.ok * 100 >= users.sent * 99 && users.sent > 0, "{kind:?}: {users:#?}");
         ensure_replies(&format!("{kind:?}, new"), &new?)?;
         for node in cluster.lab.nodes() {
-            let (fill, level) = (fill(&cluster, &node)?, cluster.maps(&node)?.node.get(&0, 0)?.shed_level);
+            let fill = fill(&cluster, &node)?;
+            let level = cluster.maps(&node)?.node.get(&0, 0)?.shed_level;
             println!("{kind:?}: {node} has {fill} % assured flows and shed level {level}");
             ensure!(level == 0, "{kind:?}: {node} sheds at level {level}");
             ensure!(

@@ -58,7 +58,8 @@ fn migrations_do_not_stall_the_agent() -> Result<()> {
     wait_until("all pools migrate", || Ok(migrating()? == POOLS))?;
 
     let maps = cluster.maps("n1")?;
-    let (key, started) = (maps.node.get(&0, 0)?.hash_key, Instant::now());
+    let key = maps.node.get(&0, 0)?.hash_key;
+    let started = Instant::now();
     ensure!(maps.flows.iter(&key).count() >= FLOWS, "flows are missing");
     let walk = started.elapsed();
     let mut longest = Duration::ZERO;

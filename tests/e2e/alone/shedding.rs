@@ -73,7 +73,8 @@ fn denied(cluster: &Cluster) -> Result<BTreeMap<(String, String), u64>> {
     let stats: Json = cluster.lab.ask("n1", &["get", "stats"])?;
     let all = stats["denied"].as_array().context("a list of denied packets")?;
     let line = |one: &Json| {
-        let (service, priority): (String, String) = (one["service"].parse()?, one["priority"].parse()?);
+        let service: String = one["service"].parse()?;
+        let priority: String = one["priority"].parse()?;
         ensure!(service.starts_with(&priority), "another priority than its service: {one}");
         Ok(((service, one["reason"].parse()?), one["packets"].parse()?))
     };
@@ -121,7 +122,8 @@ fn explanations(cluster: &Cluster) -> Result<Explanations> {
 
 /// Opens connections of each priority and returns how many succeeded. `None` if n1 did not stay at this level.
 fn attempts(cluster: &Cluster, level: u64) -> Result<Option<[u64; 4]>> {
-    let (before, mut answered) = (denied(cluster)?, [0; 4]);
+    let before = denied(cluster)?;
+    let mut answered = [0; 4];
     if level_of_n1(cluster, "n1")?.0 != level {
         return Ok(None);
     }
@@ -134,7 +136,8 @@ fn attempts(cluster: &Cluster, level: u64) -> Result<Option<[u64; 4]>> {
     if level_of_n1(cluster, "n1")?.0 != level {
         return Ok(None);
     }
-    let (after, by_case) = (denied(cluster)?, explanations(cluster)?);
+    let after = denied(cluster)?;
+    let by_case = explanations(cluster)?;
     if level_of_n1(cluster, "n1")?.0 != level {
         return Ok(None);
     }
@@ -181,7 +184,8 @@ fn each_shed_level_denies_exactly_its_priorities() -> Result<()> {
     let open = |class| {
         client.run(|| LongConnections::open(&[target(class, HTTP_PORT)], 4, WAIT_TIMEOUT / 60, WAIT_TIMEOUT))?
     };
-    let (kept, lowest) = (vec![open(0)?, open(1)?, open(2)?], open(3)?);
+    let kept = vec![open(0)?, open(1)?, open(2)?];
+    let lowest = open(3)?;
     for (rate, level) in RATES {
         let flows = lab::testbed::client_addresses(vip4(1).into()).into_iter().take(8);
         let flows = flows.map(|source| (SocketAddr::new(source, 0), target(0, ECHO_PORT))).collect();
@@ -252,7 +256,9 @@ fn measured_capacity_is_used_by_the_agent() -> Result<()> {
     let flows = flows.map(|source| (SocketAddr::new(source, 0), target(0, ECHO_PORT))).collect();
     let streaming = cluster.lab.client().run(|| Stream { per_second: 30_000, flows }.start())??;
     // Other load on the machine may make the measurement fail.
-    let (mut measured, mut output, deadline) = (None, String::new(), Instant::now() + WAIT_TIMEOUT);
+    let mut measured = None;
+    let mut output = String::new();
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while measured.is_none() && Instant::now() < deadline {
         let result = cluster.run("n1", &["measure-capacity", "--duration", "2s", "-o", "json"])?;
         output = crate::harness::output_text(&result);
@@ -263,8 +269,9 @@ fn measured_capacity_is_used_by_the_agent() -> Result<()> {
     let measured = measured.with_context(|| format!("the measurement failed: {output}"))?;
     println!("{measured:#}");
     let number = |name: &str| measured[name].as_f64().with_context(|| format!("{name} of {measured}"));
-    let (capacity, seen, share) =
-        (number("packets_per_second")?, number("seen_per_second")?, number("softirq_percent")?);
+    let capacity = number("packets_per_second")?;
+    let seen = number("seen_per_second")?;
+    let share = number("softirq_percent")?;
     ensure!(seen > 1_000.0 && (5.0..=100.0).contains(&share), "{measured:#}");
     ensure!(
         (capacity * share / 100.0 / seen - 1.0).abs() < 0.01

@@ -54,7 +54,8 @@ fn serve_zone(cluster: &Cluster, records: &str) -> Result<()> {
     fs::create_dir(&directory)?;
     let zone = format!("$TTL 1\n@ SOA ns admin 1 3600 600 86400 1\n@ NS ns\nns A 192.0.2.53\n{records}");
     fs::write(directory.join("example.org.zone"), zone)?;
-    let (directory, address) = (directory.display(), Role::Client.v4());
+    let directory = directory.display();
+    let address = Role::Client.v4();
     let settings = format!(
         "server:\n  rundir: {directory}\n  listen: {address}@53\ndatabase:\n  storage: {directory}\n\
          zone:\n  - domain: example.org\n    storage: {directory}\n"

@@ -59,7 +59,8 @@ fn has_recent_replies(clients: &Workload) -> bool {
 /// since the fault, and the backends that responded after it.
 fn query(cluster: &Cluster, fault: Instant) -> Result<(Duration, BTreeSet<String>)> {
     let vips = targets(&cluster.config, ECHO_PORT);
-    let (mut last_failure, mut answered) = (fault, BTreeSet::new());
+    let mut last_failure = fault;
+    let mut answered = BTreeSet::new();
     cluster.lab.client().run(|| {
         while last_failure.elapsed() < Duration::from_secs(3) && fault.elapsed() < WAIT_TIMEOUT {
             for vip in &vips {
@@ -136,7 +137,8 @@ fn missing_vip_on_a_backend_breaks_no_connection_of_others() -> Result<()> {
     }
     let clients = start_clients(&cluster)?;
     cluster.run_ok("n1", &["add", "vip", VIP])?;
-    let (vip, ports) = (format!("vip={VIP}"), format!("ports={HTTP_PORT}"));
+    let vip = format!("vip={VIP}");
+    let ports = format!("ports={HTTP_PORT}");
     cluster.run_ok("n1", &["add", "service", "new", &vip, &ports, "protocol=tcp", "pool=l2-stateless-v4"])?;
     wait_until("b1 gets no new flows of that service", || {
         let backends: Vec<Json> = cluster.lab.ask("n1", &["get", "backends"])?;

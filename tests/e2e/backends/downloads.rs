@@ -37,7 +37,8 @@ impl Servers {
         for backend in cluster.lab.backends() {
             let listener = cluster.lab.host(&backend)?.run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, PORT)))??;
             listener.set_nonblocking(true)?;
-            let (has_sent_all, is_over) = (servers.has_sent_all.clone(), servers.is_over.clone());
+            let has_sent_all = servers.has_sent_all.clone();
+            let is_over = servers.is_over.clone();
             servers.threads.push(thread::spawn(move || accept(&listener, &backend, &has_sent_all, &is_over)));
         }
         Ok(servers)

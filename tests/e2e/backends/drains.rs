@@ -38,7 +38,8 @@ fn flows_left(drains: &[Drain]) -> u64 {
 
 /// Waits until every node shows this number of remaining flows in [`reset_drains`].
 fn wait_for_flows(cluster: &Cluster, left: u64) -> Result<()> {
-    let (mut here, nodes) = (0, cluster.lab.nodes());
+    let mut here = 0;
+    let nodes = cluster.lab.nodes();
     for node in &nodes {
         let mut last = Vec::new();
         let result = wait_until(&format!("{node} shows {left} flows"), || {
@@ -61,7 +62,8 @@ fn set_state(cluster: &mut Cluster, state: &str) {
 /// Sets the drain timeout, which also starts for backends that already drain.
 fn set_timeout(cluster: &mut Cluster, timeout: &str) {
     for (pool, action) in cluster.config.pool.iter_mut().zip(ON_TIMEOUT) {
-        (pool.health.drain_timeout, pool.health.on_drain_timeout) = (Some(timeout.into()), Some(action.into()));
+        pool.health.drain_timeout = Some(timeout.into());
+        pool.health.on_drain_timeout = Some(action.into());
     }
 }
 
@@ -97,7 +99,8 @@ fn flows_of_draining_backend_are_counted_and_end_at_timeout() -> Result<()> {
     let topology = Topology { nodes: 2, backends: 3, ..Topology::for_test("drains") };
     let mut cluster = Cluster::up(&topology, all_service_kinds(&topology, &["ipip"]))?;
     let web = targets_of(&cluster, HTTP_PORT, "reset");
-    let (ending, staying) = (open(&cluster, &web, 36)?, open(&cluster, &web, 36)?);
+    let ending = open(&cluster, &web, 36)?;
+    let staying = open(&cluster, &web, 36)?;
     let echo = targets_of(&cluster, ECHO_PORT, "rehash");
     let moving = cluster.lab.client().run(|| Stream::new(200, &echo, 24).start())??;
 

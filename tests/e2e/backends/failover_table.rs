@@ -33,7 +33,8 @@ impl Testbed {
         config.vip.retain(|vip| config.service.iter().any(|service| service.vip == vip.address));
         config.pool.retain(|pool| config.service.iter().any(|service| service.pool == pool.name));
         let cluster = Cluster::up(&topology, config)?;
-        let (echo, web) = (targets(&cluster.config, ECHO_PORT), targets(&cluster.config, HTTP_PORT));
+        let echo = targets(&cluster.config, ECHO_PORT);
+        let web = targets(&cluster.config, HTTP_PORT);
         let testbed = Self { cluster, echo, web };
         testbed.wait_until_healthy()?;
         Ok(testbed)

@@ -136,7 +136,8 @@ fn added_backend_gets_nothing_before_its_first_good_check() -> Result<()> {
     endpoints[2].is_unhealthy.store(true, Ordering::Relaxed);
     cluster.lab.start_agents()?;
     let web = vec![(vip4(1), HTTP_PORT).into()];
-    let (load, stop) = (Load::new(web.clone(), 100, WAIT_TIMEOUT), AtomicBool::new(false));
+    let load = Load::new(web.clone(), 100, WAIT_TIMEOUT);
+    let stop = AtomicBool::new(false);
     let requests = thread::scope(|scope| {
         let requests = scope.spawn(|| cluster.lab.client().run(|| load.run_until(&stop, |_, _| ())));
         let address = format!("address={}", Role::Backend(3).v4());
@@ -165,9 +166,11 @@ fn only_host_that_returns_gets_all_new_flows() -> Result<()> {
 #[test]
 fn hundreds_of_pools_of_the_same_hosts_cause_no_suspicion() -> Result<()> {
     let topology = Topology { nodes: 1, backends: 14, ..Topology::for_test("manypools") };
-    let (mut config, web) = (Config::default(), Config::standard(&topology).service.remove(0));
+    let mut config = Config::default();
+    let web = Config::standard(&topology).service.remove(0);
     for number in 1..=700 {
-        let (name, vip) = (format!("s{number}"), Ipv4Addr::from(0xc612_0000 + number));
+        let name = format!("s{number}");
+        let vip = Ipv4Addr::from(0xc612_0000 + number);
         config.vip.push(Vip::new(vip.into()));
         config.pool.push(Pool::of_all(&topology, &name, "l2", false));
         config.service.push(Service { name: name.clone(), vip: vip.to_string(), pool: name, ..web.clone() });

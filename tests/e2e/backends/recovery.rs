@@ -306,7 +306,8 @@ fn flows_of_a_down_backend_follow_on_down() -> Result<()> {
     cluster.lab.heal()?;
     wait_for_entries(&cluster, &["b1", "b2", "b3"])?;
     wait_until("all flows get replies again", || Ok(gets_replies(&stays) && gets_replies(&moves)))?;
-    let (moves, stays) = (moves.finish()?, stays.finish()?);
+    let moves = moves.finish()?;
+    let stays = stays.finish()?;
     ensure!(stays.moved == 0 && stays.wrong == 0, "{stays:#?}");
     let mut stateless =
         stays.flows.iter().filter(|flow| pool_of(&cluster.config, flow.target.ip()).contains("stateless"));

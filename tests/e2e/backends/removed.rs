@@ -29,7 +29,8 @@ fn flows_leave_a_removed_backend_when_it_dies() -> Result<()> {
     config.flow_timeouts = ["udp_stream", "tcp_close"].map(|name| (name.to_owned(), "6s".to_owned())).into();
     config.pool.iter_mut().for_each(|pool| pool.min_migration_time = Some("10s".into()));
     let mut cluster = Cluster::up(&topology, config)?;
-    let (udp, tcp) = (targets(&cluster.config, ECHO_PORT), targets(&cluster.config, HTTP_PORT));
+    let udp = targets(&cluster.config, ECHO_PORT);
+    let tcp = targets(&cluster.config, HTTP_PORT);
     let (flows, connections) = cluster.lab.client().run(|| -> Result<_> {
         let flows = Stream::new(200, &udp, 24).start()?;
         Ok((flows, LongConnections::open(&tcp, 24, Duration::from_millis(200), WAIT_TIMEOUT)?))

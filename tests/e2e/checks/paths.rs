@@ -70,7 +70,8 @@ fn why(cluster: &Cluster, vip: IpAddr, port: u16) -> Result<Explanation> {
 #[test]
 fn traffic_moves_to_the_other_fabric_and_back_without_loss() -> Result<()> {
     let cluster = start_cluster("fabrics", &["l2", "ipip", "gue"])?;
-    let (web, echo) = (targets(&cluster.config, HTTP_PORT), targets(&cluster.config, ECHO_PORT));
+    let web = targets(&cluster.config, HTTP_PORT);
+    let echo = targets(&cluster.config, ECHO_PORT);
     wait_for_ranks(&cluster, &[1, 2, 3], "")?;
     for path in paths(&cluster, "n1")? {
         let heartbeats = path.health.as_ref().and_then(|health| health.heartbeats.as_ref());
@@ -214,7 +215,8 @@ fn fallback_path_is_used_if_no_path_is_alive() -> Result<()> {
     cluster.lab.unlink(&Place::fabric(Between::A))?;
     wait_for_ranks(&cluster, &[2, 3], "b2")?;
     wait_until("connections work over fabric B", || {
-        let (lines, all) = (long.lines(), paths(&cluster, "n1")?);
+        let lines = long.lines();
+        let all = paths(&cluster, "n1")?;
         thread::sleep(Duration::from_millis(200));
         let later = paths(&cluster, "n1")?;
         let packets_sent = |rank| {

@@ -124,7 +124,8 @@ fn paths_follow_their_probes() -> Result<()> {
     }
     let all: Vec<String> = config.pool.iter().map(|pool| pool.name.clone()).collect();
     let cluster = Cluster::without_agents(&topology, config)?;
-    let (one, _two) = (HealthEndpoint::start(&cluster, "b1", &ANY)?, HealthEndpoint::start(&cluster, "b2", &ANY)?);
+    let one = HealthEndpoint::start(&cluster, "b1", &ANY)?;
+    let _two = HealthEndpoint::start(&cluster, "b2", &ANY)?;
     cluster.lab.start_agents()?;
     wait_for(&cluster, "all probes succeed", |_| false)?;
     ensure!(served_by_b1(&cluster)? == all, "b1 does not serve all pools");
@@ -194,7 +195,8 @@ fn probes_reach_vips_through_the_path() -> Result<()> {
     let _one = HealthEndpoint::start(&cluster, "b1", &vips)?;
     let _two = HealthEndpoint::start(&cluster, "b2", &vips)?;
     // The node has the VIPs, too, and drops packets that come from the wrong interface.
-    let (node, b1) = (cluster.lab.host("n1")?, cluster.lab.host("b1")?);
+    let node = cluster.lab.host("n1")?;
+    let b1 = cluster.lab.host("b1")?;
     let on_lo = |vip: &IpAddr| format!("{vip}/{} dev lo", if vip.is_ipv4() { 32 } else { 128 });
     node.ip(&vips.iter().map(|vip| format!("address add {}", on_lo(vip))).collect::<Vec<_>>())?;
     let strict = ["-qw", "net.ipv4.conf.all.rp_filter=1", "net.ipv4.conf.eth0.rp_filter=1"];

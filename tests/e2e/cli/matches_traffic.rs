@@ -110,7 +110,8 @@ fn commands_match_traffic_during_node_failure() -> Result<()> {
         for by in &others {
             let seen = nodes(&cluster, by)?;
             let node = &seen[victim];
-            let (state, serving_state) = (node.state.as_str(), committed_state(&seen, victim));
+            let state = node.state.as_str();
+            let serving_state = committed_state(&seen, victim);
             // The node's state and its committed state are read one after the other, so they may differ.
             ensure!(node.alive != (state == "syncing"), "{by} shows {victim} as {node:?}");
             ensure!(matches!(state, "syncing" | "alive"), "{by} shows {victim} as {node:?}");

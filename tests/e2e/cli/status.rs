@@ -69,7 +69,9 @@ fn backend(name: &str, address: [u8; 4], next_hop: impl Into<IpAddr>) -> Backend
 fn add_udp_service(Cluster { lab, config }: &mut Cluster, name: &str, backend: u8, vip: Ipv4Addr, port: u16) {
     let backend = vec![Backend::new(lab.topology(), backend, false)];
     config.pool.push(Pool { name: name.into(), backend, ..config.pool[0].clone() });
-    let (vip, protocol, ports) = (vip.to_string(), "udp".into(), Ports::One(port));
+    let vip = vip.to_string();
+    let protocol = "udp".into();
+    let ports = Ports::One(port);
     config.service.push(Service {
         name: name.into(),
         pool: name.into(),
@@ -116,7 +118,8 @@ fn mistakes_of_backends_are_told_apart() -> Result<()> {
 /// All of these get no response to their L4 checks.
 fn unreachable_backends_are_told_apart(cluster: &mut Cluster) -> Result<()> {
     add_router(cluster)?;
-    let (before, router) = (cluster.config.clone(), Role::Client.v4());
+    let before = cluster.config.clone();
+    let router = Role::Client.v4();
     let [l2, _, tunnelled, _] = &mut cluster.config.pool[..] else { anyhow::bail!("four pools are expected") };
     l2.backend.push(backend("ghost", [10, 77, 2, 99], [10, 77, 2, 99]));
     l2.backend.push(backend("far", [10, 99, 0, 2], [10, 99, 0, 2]));

@@ -151,7 +151,8 @@ pub(super) fn secrets_are_only_where_they_belong(cluster: &Cluster) -> Result<()
     }
     let backup = path(cluster, "n1", "backup.json");
     cluster.run_ok("n1", &["backup", &backup.display().to_string()])?;
-    let (ca_key, key) = (read("n1", "ca.key")?, read("n1", "cluster.key")?);
+    let ca_key = read("n1", "ca.key")?;
+    let key = read("n1", "cluster.key")?;
     for file in [backup, cluster.lab.config_file(WITNESS), path(cluster, WITNESS, "data/raft.redb")] {
         let text = String::from_utf8_lossy(&fs::read(&file)?).into_owned();
         let secrets = [ca_key.lines().nth(2).context("a short key")?, key.trim()];
@@ -233,7 +234,9 @@ fn wrong_tokens_are_refused(cluster: &Cluster, first: &[Vec<&str>]) -> Result<()
     let token_of = |output: String| output.split_whitespace().find(|word| word.starts_with("rdr1.")).map(str::to_owned);
     let expired = token_of(cluster.run_ok("n1", &["token", "--valid-for", "0s"])?).context("no token")?;
     let foreign = token_of(cluster.run_ok("n3", &["init"])?).context("no token")?;
-    let (address, valid, of_witness) = (first[0][1], first[0][3], first[1][4]);
+    let address = first[0][1];
+    let valid = first[0][3];
+    let of_witness = first[1][4];
     let promoted = of_witness.replace(".witness.", ".node.");
     let refusal = |host, token: &str| cluster.run_err(host, &["join", address, "--token", token]);
     for (token, output, event) in [

@@ -110,7 +110,8 @@ fn members_leave_and_join_after_the_confirmation() -> Result<()> {
     };
     let all = cluster.run_ok("n1", &["get", "config"])?;
     let all = all.split_once('\n').context("the line with the version")?.1.to_owned();
-    let (all, two) = (file("all.toml", &all)?, file("two.toml", &without_member(&all, 3))?);
+    let two = file("two.toml", &without_member(&all, 3))?;
+    let all = file("all.toml", &all)?;
     let is_member = || -> Result<bool> {
         Ok(nodes(&cluster, "n1")?.iter().any(|node| node["name"] == "n3" && !node["cluster_state"].is_null()))
     };

@@ -53,14 +53,16 @@ fn ca_is_replaced_without_agent_restarts() -> Result<()> {
     let topology = Topology::for_test("renewal");
     let mut cluster = Cluster::up(&topology, all_service_kinds(&topology, &["l2"]))?;
     let directory = cluster.lab.directory().join("pki");
-    let (new, ca) = (cluster.lab.directory().join("new-pki"), directory.join("ca.crt"));
+    let new = cluster.lab.directory().join("new-pki");
+    let ca = directory.join("ca.crt");
     let text = |path: &Path| path.display().to_string();
     wait_until("all agents are connected", || all_connected(&cluster))?;
     let traffic = cluster.start_workload()?;
 
     fs::create_dir(&new)?;
     pki(&["init", "--dir", &text(&new), "--cluster", CLUSTER])?;
-    let (old_ca, new_ca) = (fs::read_to_string(&ca)?, fs::read_to_string(new.join("ca.crt"))?);
+    let old_ca = fs::read_to_string(&ca)?;
+    let new_ca = fs::read_to_string(new.join("ca.crt"))?;
     fs::write(&ca, format!("{old_ca}{new_ca}"))?;
     reread(&cluster)?;
     for node in ["1", "2", "3"] {
@@ -71,7 +73,8 @@ fn ca_is_replaced_without_agent_restarts() -> Result<()> {
     reread(&cluster)?;
 
     // An agent that starts now knows only the new CA. Agents that started with the old CA must accept it.
-    let (n1, n2) = (cluster.lab.process("n1-agent")?.pid, cluster.lab.process("n2-agent")?.pid);
+    let n1 = cluster.lab.process("n1-agent")?.pid;
+    let n2 = cluster.lab.process("n2-agent")?.pid;
     cluster.lab.kill_agent("n3")?;
     cluster.lab.start_agent("n3")?;
     wait_until("all agents are connected", || all_connected(&cluster))?;

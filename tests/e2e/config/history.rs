@@ -14,7 +14,8 @@ fn node_that_missed_versions_has_the_same_history() -> Result<()> {
     let cluster = Cluster::up(&topology, Config::standard(&topology))?;
     let pool = &cluster.config.pool[0];
     let backend = format!("{}/{}", pool.name, pool.backend[0].name);
-    let (leader, nodes) = (cluster.lab.leader()?, cluster.lab.nodes());
+    let leader = cluster.lab.leader()?;
+    let nodes = cluster.lab.nodes();
     let away = if leader == "n3" { "n2" } else { "n3" };
     let has_weight =
         |node: &str, weight: u32| Ok(cluster.run_ok(node, &["get", "config"])?.contains(&format!("weight = {weight}")));

@@ -98,7 +98,8 @@ fn dump(directory: &Path) -> Result<BTreeMap<String, Values>> {
 
 fn values(map: &MapData) -> Result<Values> {
     let info = map.info()?;
-    let (mut key, mut next) = (None::<Vec<u8>>, vec![0; info.key_size() as usize]);
+    let mut key = None::<Vec<u8>>;
+    let mut next = vec![0; info.key_size() as usize];
     let mut values = Values::new();
     while element(map, GET_NEXT_KEY, key.as_deref(), &mut next)? {
         let mut value = vec![0; info.value_size() as usize];

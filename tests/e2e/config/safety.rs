@@ -32,7 +32,9 @@ fn harmful_and_old_configurations_change_nothing() -> Result<()> {
     let mut cluster = Cluster::up(&topology, Config::standard(&topology))?;
     let nodes = cluster.lab.nodes();
     let own_file = |node: &str| fs::read_to_string(cluster.lab.config_file(node));
-    let (first, second, third) = (own_file("n1")?, own_file("n2")?, own_file("n3")?);
+    let first = own_file("n1")?;
+    let second = own_file("n2")?;
+    let third = own_file("n3")?;
 
     let vip = |address: &str| format!("{first}\n[[vip]]\naddress = \"{address}\"\n");
     let (status, output) = apply(&cluster, "n1", &vip("10.77.0.0/16"))?;
@@ -107,8 +109,8 @@ fn small_changes_are_versions(cluster: &Cluster) -> Result<()> {
     let history = cluster.run_ok("n2", &["history"])?;
     ensure!(history.contains(&format!("{backend}: weight 1 -> 3")) && history.contains(" on n1 "), "{history}");
     let next = (version.parse::<u64>()? + 1).to_string();
-    let (to_come, changed) =
-        (cluster.run_ok("n2", &["diff", version])?, cluster.run_ok("n2", &["diff", version, &next])?);
+    let to_come = cluster.run_ok("n2", &["diff", version])?;
+    let changed = cluster.run_ok("n2", &["diff", version, &next])?;
     ensure!(to_come.contains("weight 3 -> 1") && changed.contains("weight 1 -> 3"), "{to_come}\n{changed}");
     cluster.run_ok("n2", &["rollback", version])?;
     let (_, before) = before.split_once('\n').context("the text")?;

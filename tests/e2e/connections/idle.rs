@@ -117,7 +117,8 @@ fn move_services(cluster: &Cluster, suffix: &str) -> Result<()> {
 fn connections_stay_when_their_service_gets_another_pool() -> Result<()> {
     let (cluster, web) = start("newpool", with_other_pools)?;
     let calls = cluster.lab.client().run(|| Stream::new(200, &cluster.config.targets(ECHO_PORT), 24).start())??;
-    let (mut first, mut unseen) = (Idle::open(&cluster, &web, 100)?, Idle::open(&cluster, &web, 100)?);
+    let mut first = Idle::open(&cluster, &web, 100)?;
+    let mut unseen = Idle::open(&cluster, &web, 100)?;
     wait_until("all calls have begun", || Ok(calls.elapsed() > Duration::from_secs(1)))?;
     move_services(&cluster, "-backup")?;
     let mut second = Idle::open(&cluster, &web, 100)?;

@@ -56,12 +56,14 @@ fn pool_changes_break_no_connection() -> Result<()> {
     let topology = Topology { backends: 4, ..Topology::for_test("change") };
     let mut cluster = Cluster::up(&topology, three_backends(&topology, &["l2", "ipip"]))?;
     let client = cluster.lab.client();
-    let (web, echo) = (targets(&cluster.config, HTTP_PORT), targets(&cluster.config, ECHO_PORT));
+    let web = targets(&cluster.config, HTTP_PORT);
+    let echo = targets(&cluster.config, ECHO_PORT);
     let long = client.run(|| LongConnections::open(&web, 64, Duration::from_millis(150), WAIT_TIMEOUT))??;
     let streams = client.run(|| Stream::new(480, &echo, 24).start())??;
 
     let load = Load::new(web, 200, Duration::from_secs(12));
-    let (drained, late_flows) = (OnceLock::new(), AtomicU64::new(0));
+    let drained = OnceLock::new();
+    let late_flows = AtomicU64::new(0);
     let count_late = |_, response: &Response| {
         let started = Instant::now() - response.elapsed;
         if response.backend == "b1" && drained.get().is_some_and(|since| started > *since) {

@@ -17,7 +17,8 @@ const MIN_MOVED: f64 = 0.3;
 
 /// For each node in turn: changes the pools, kills the node and revives it.
 fn kill_each_node_after_a_change(cluster: &mut Cluster, replicated: bool) -> Result<LongReport> {
-    let (nodes, backends) = (cluster.lab.nodes(), ["b1", "b2", "b3"]);
+    let nodes = cluster.lab.nodes();
+    let backends = ["b1", "b2", "b3"];
     let web = targets(&cluster.config, HTTP_PORT);
     let client = cluster.lab.client();
     let open = |count| client.run(|| LongConnections::open(&web, count, Duration::from_millis(150), WAIT_TIMEOUT))?;
@@ -88,7 +89,9 @@ fn copies_of_active_flows_do_not_time_out() -> Result<()> {
         config.flow_timeouts.insert(state.into(), format!("{}s", IDLE.as_secs()));
     }
     let mut cluster = Cluster::up(&topology, config)?;
-    let (nodes, others, victim) = (cluster.lab.nodes(), ["n1", "n2"], "n3");
+    let nodes = cluster.lab.nodes();
+    let others = ["n1", "n2"];
+    let victim = "n3";
     let web = targets(&cluster.config, HTTP_PORT);
     let open = || LongConnections::open(&web, CONNECTIONS / 2, Duration::from_millis(150), WAIT_TIMEOUT);
     let long = cluster.lab.client().run(open)??;
@@ -100,7 +103,8 @@ fn copies_of_active_flows_do_not_time_out() -> Result<()> {
     [VIPS4, VIPS6].iter().try_for_each(|vips| cluster.lab.steer(vips, &others))?;
     thread::sleep(4 * IDLE);
     let moved_flows = |node: &str| flows_off_maglev_choice(&cluster, node);
-    let (served, copies) = (moved_flows(victim)?, [moved_flows("n1")?, moved_flows("n2")?]);
+    let served = moved_flows(victim)?;
+    let copies = [moved_flows("n1")?, moved_flows("n2")?];
     let lost: Vec<_> = served.iter().filter(|flow| copies.iter().all(|copy| !copy.contains(*flow))).collect();
     ensure!(
         served.len() > CONNECTIONS / 12,

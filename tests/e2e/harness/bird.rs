@@ -97,12 +97,14 @@ pub(crate) fn router_bird_config(nodes: &[Role]) -> String {
              ipv{version} {{ import none; export where source = RTS_BGP; }};\n}}\nprotocol static links{version} {{\n  ipv{version};\n"
         );
         for node in nodes {
-            let (address, link) = (node.addresses()[family], node.name(Fabric::Routed));
+            let address = node.addresses()[family];
+            let link = node.name(Fabric::Routed);
             text += &format!("  route {address}/{bits} via \"{link}\";\n");
         }
         text += "}\n";
         for node in nodes {
-            let (address, name) = (node.addresses()[family], node.name(Fabric::Routed));
+            let address = node.addresses()[family];
+            let name = node.name(Fabric::Routed);
             text += &format!(
                 "protocol bgp {name}v{version} {{\n  local {own} as 65000; neighbor {address} as 65100; multihop 2;\n  \
                  connect delay time 1; connect retry time 1; error wait time 1, 2;\n  \

@@ -42,7 +42,8 @@ pub(crate) fn send_segment(from: SocketAddr, to: SocketAddr, flags: u8) -> Resul
 /// Sends the payload of an IP packet with this protocol. With `IPPROTO_RAW`, `packet` includes the IP header.
 pub(crate) fn send(protocol: libc::c_int, to: IpAddr, packet: &[u8]) -> Result<()> {
     let family = if to.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
-    let (data, length) = (packet.as_ptr().cast(), packet.len());
+    let data = packet.as_ptr().cast();
+    let length = packet.len();
     // SAFETY: integers in, the descriptor is checked and owned; all bytes zero is a valid address of either family;
     // address and packet outlive the calls, and their sizes are given.
     let sent = unsafe {
@@ -89,8 +90,10 @@ impl Tap {
     /// Starts to capture frames that fulfil `wanted`.
     pub(crate) fn open(interface: &str, wanted: impl Fn(&[u8]) -> bool + Send + 'static) -> Result<Self> {
         let socket = open_socket(interface)?;
-        let (stop, frames) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Vec::new())));
-        let (stopped, kept) = (stop.clone(), frames.clone());
+        let stop = Arc::new(AtomicBool::new(false));
+        let frames = Arc::new(Mutex::new(Vec::new()));
+        let stopped = stop.clone();
+        let kept = frames.clone();
         let listen = move || {
             let mut frame = [0; FRAME_MAX];
             while !stopped.load(Ordering::Relaxed) {
@@ -143,7 +146,8 @@ fn open_socket(interface: &str) -> io::Result<OwnedFd> {
         address.sll_ifindex = index as i32;
         let size = size_of_val(&address) as u32;
         checked(libc::bind(socket.as_raw_fd(), (&raw const address).cast(), size))?;
-        let (value, size) = ((&raw const timeout).cast(), size_of_val(&timeout) as u32);
+        let value = (&raw const timeout).cast();
+        let size = size_of_val(&timeout) as u32;
         checked(libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_RCVTIMEO, value, size))?;
         Ok(socket)
     }

@@ -29,11 +29,13 @@ pub(crate) struct HealthEndpoint {
 
 impl HealthEndpoint {
     pub(crate) fn start(cluster: &Cluster, host: &str) -> Result<Self> {
-        let (is_unhealthy, is_over) = (Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
+        let is_unhealthy = Arc::<AtomicBool>::default();
+        let is_over = Arc::<AtomicBool>::default();
         let thread = cluster.lab.host(host)?.run(|| -> Result<_> {
             let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, HEALTH_PORT))?;
             listener.set_nonblocking(true)?;
-            let (is_unhealthy, is_over) = (is_unhealthy.clone(), is_over.clone());
+            let is_unhealthy = is_unhealthy.clone();
+            let is_over = is_over.clone();
             Ok(thread::spawn(move || {
                 while !is_over.load(Ordering::Relaxed) {
                     let Ok((mut stream, _)) = listener.accept() else {

@@ -98,7 +98,8 @@ pub(crate) fn wait_for_announcements(cluster: &Cluster, tap: &Tap, vips: &[IpAdd
         let announcements = announcements(tap, vip, killed_at);
         for frame in &expected {
             let times = &announcements[frame];
-            let (burst, repeats) = (times[BURST - 1] - times[0], times[BURST + REPEATS - 1] - times[BURST - 1]);
+            let burst = times[BURST - 1] - times[0];
+            let repeats = times[BURST + REPEATS - 1] - times[BURST - 1];
             println!("{vip}: {BURST} announcements within {burst:?}, {REPEATS} more within {repeats:?}");
             ensure!(burst < repeats, "{vip} was not announced in a burst: {times:?}");
         }

@@ -59,7 +59,9 @@ pub(crate) struct WallClock(File);
 impl WallClock {
     pub(crate) fn of(cluster: &Cluster) -> Result<Self> {
         let path = |name: &str| cluster.lab.directory().join(name);
-        let (source, library, offset) = (path("clock.c"), path("clock.so"), path("clock.offset"));
+        let source = path("clock.c");
+        let library = path("clock.so");
+        let offset = path("clock.offset");
         fs::write(&source, SHIM)?;
         let mut file = File::options().create(true).truncate(true).write(true).open(&offset)?;
         file.write_all(&0_i64.to_ne_bytes())?;

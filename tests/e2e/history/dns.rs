@@ -18,7 +18,8 @@ const SECRET: &str = "c2VjcmV0IG9mIHRoZSB0ZXN0IG9mIEROUyBmYWlsb3Zlcg==";
 fn client_follows_the_name_to_the_standby_and_back() -> Result<()> {
     let topology = Topology { nodes: 1, backends: 2, ..Topology::for_test("dns") };
     let mut config = one_service(&topology);
-    let (name, vip) = ("standby".to_owned(), Vip::new(vip4(2).into()));
+    let name = "standby".to_owned();
+    let vip = Vip::new(vip4(2).into());
     config.service.push(Service {
         name: name.clone(),
         pool: name.clone(),
@@ -63,7 +64,8 @@ fn start_dns_server(cluster: &Cluster) -> Result<()> {
     fs::create_dir(&directory)?;
     let zone = "$TTL 60\n@ SOA ns admin 1 3600 600 86400 1\n@ NS ns\nns A 192.0.2.53\n";
     fs::write(directory.join("example.org.zone"), zone)?;
-    let (directory, address) = (directory.display(), Role::Client.v4());
+    let directory = directory.display();
+    let address = Role::Client.v4();
     let settings = format!(
         "server:\n  rundir: {directory}\n  listen: {address}@53\ndatabase:\n  storage: {directory}\n\
          key:\n  - id: redirector\n    algorithm: hmac-sha256\n    secret: {SECRET}\n\
@@ -77,7 +79,8 @@ fn start_dns_server(cluster: &Cluster) -> Result<()> {
 
 /// Waits until a client that resolves the name is served by this backend.
 fn wait_for_backend(cluster: &Cluster, backend: &str) -> Result<()> {
-    let (client, server) = (cluster.lab.client(), format!("@{}", Role::Client.v4()));
+    let client = cluster.lab.client();
+    let server = format!("@{}", Role::Client.v4());
     wait_until(&format!("{NAME} leads to {backend}"), || {
         let answer = client.command("dig").args(["+short", &server, NAME]).output()?;
         let Ok(address) = String::from_utf8(answer.stdout)?.trim().parse::<IpAddr>() else { return Ok(false) };

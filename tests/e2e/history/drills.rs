@@ -79,8 +79,10 @@ fn gap_is_that_of_a_client(cluster: &Cluster) -> Result<()> {
     idle.ensure_on(&["b1", "b2"])?;
 
     let report: DrillReport = serde_json::from_slice(&output.stdout)?;
-    let (result, incident) = (report.result.context("no result")?, report.incident.context("no incident")?);
-    let (gap_ms, client_ms) = (result.gap_ms.context("no gap")?, client.gap_max_us / 1000);
+    let result = report.result.context("no result")?;
+    let incident = report.incident.context("no incident")?;
+    let gap_ms = result.gap_ms.context("no gap")?;
+    let client_ms = client.gap_max_us / 1000;
     println!("{result:?}; the client's gap: {client_ms} ms");
     print!("{}", cluster.run_ok(&other, &["incidents", "show", &incident.number.to_string()])?);
     ensure!(gap_ms.abs_diff(client_ms) <= TOLERANCE_MS + client.lateness_max_us / 1000, "{client_ms}: {incident:#?}");

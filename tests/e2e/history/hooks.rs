@@ -22,7 +22,8 @@ const HOOK_PORT: u16 = 9000;
 fn hooks_get_each_change_in_order_and_the_state_after_a_restart() -> Result<()> {
     let topology = Topology { backends: 2, ..Topology::for_test("hooks") };
     let mut cluster = Cluster::without_agents(&topology, one_service(&topology).with_holders())?;
-    let (directory, client) = (cluster.lab.directory().display().to_string(), Role::Client.v4());
+    let directory = cluster.lab.directory().display().to_string();
+    let client = Role::Client.v4();
     cluster.config.more = format!(
         r#"
 [[hook]]

@@ -29,7 +29,8 @@ fn incidents_and_downtime_match_what_a_client_saw() -> Result<()> {
     cluster.lab.start_agents()?;
     let holder = cluster.lab.holder(vip4(1).into())?;
     let others: Vec<String> = cluster.lab.nodes().into_iter().filter(|node| *node != holder).collect();
-    let (asked, skewed) = (&others[0], &others[1]);
+    let asked = &others[0];
+    let skewed = &others[1];
     let clock = WallClock::of(&cluster)?;
     clock.jump(-1)?;
     cluster.lab.process(&format!("{skewed}-agent"))?.stop()?;
@@ -113,9 +114,11 @@ struct Measured {
 
 /// Runs a fault while a client sends requests. The fault returns when it has started.
 fn measure(cluster: &mut Cluster, fault: impl FnOnce(&mut Cluster) -> Result<Instant>) -> Result<Measured> {
-    let (client, is_over) = (cluster.lab.client(), AtomicBool::new(false));
+    let client = cluster.lab.client();
+    let is_over = AtomicBool::new(false);
     let is_served = || fetch((vip4(1), HTTP_PORT).into(), "/", None, TRY).is_ok();
-    let (mut served_at, mut failed_at) = (Vec::new(), Vec::new());
+    let mut served_at = Vec::new();
+    let mut failed_at = Vec::new();
     let wait_for_response = || wait_until("the client is served", || client.run(is_served));
     wait_for_response()?;
     served_at.push(Instant::now()..Instant::now());
@@ -156,7 +159,8 @@ fn matching_outage(cluster: &Cluster, node: &str, measured: &Measured, more_ms: 
         |one: &Outage| !one.is_open && (one.started_at_ms..one.started_at_ms + one.down_ms).contains(&measured.at_ms);
     let find = || anyhow::Ok(web(cluster, node)?.outages.into_iter().find(is_it));
     wait_until(&format!("an outage is recorded around {measured:?}"), || Ok(find()?.is_some()))?;
-    let (outage, measured_ms) = (find()?.context("the outage is gone")?, measured.down_ms);
+    let outage = find()?.context("the outage is gone")?;
+    let measured_ms = measured.down_ms;
     println!("{}: the client measured {measured_ms} ms, the nodes {} ms", outage.cause, outage.down_ms);
     ensure!(
         outage.down_ms + LESS_MS >= measured.failed_ms && outage.down_ms <= measured_ms + more_ms,

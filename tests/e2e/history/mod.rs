@@ -17,7 +17,8 @@ fn one_service(topology: &Topology) -> Config {
     let mut config = Config::standard(topology);
     config.vip.truncate(1);
     config.service.truncate(1);
-    (config.service[0].name, config.service[0].pool) = ("web".to_owned(), "web".to_owned());
+    config.service[0].name = "web".to_owned();
+    config.service[0].pool = "web".to_owned();
     config.pool = vec![Pool::of_all(topology, "web", "l2", false)];
     config
 }

@@ -47,8 +47,8 @@ fn console_shows_a_dead_node_and_says_when_it_is_stale() -> Result<()> {
 }
 
 fn with_traffic(cluster: &Cluster, work: impl FnOnce() -> Result<()>) -> Result<()> {
-    let (load, stop) =
-        (Load::new(cluster.config.targets(HTTP_PORT), 40, Duration::from_secs(240)), AtomicBool::new(false));
+    let load = Load::new(cluster.config.targets(HTTP_PORT), 40, Duration::from_secs(240));
+    let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| cluster.lab.client().run(|| load.run_until(&stop, |_, _| ())));
         let result = work();
@@ -73,7 +73,8 @@ fn ensure_rates_are_shown(cluster: &Cluster, page: &mut Browser) -> Result<()> {
 }
 
 fn ensure_why_matches_command(cluster: &Cluster, page: &mut Browser) -> Result<()> {
-    let (client, vip) = ("198.51.100.7:40000", format!("{}:{HTTP_PORT}", vip4(2)));
+    let client = "198.51.100.7:40000";
+    let vip = format!("{}:{HTTP_PORT}", vip4(2));
     let ask = |client: &str| format!("why.client.value = '{client}'; why.vip.value = '{vip}'; why.requestSubmit()");
     // The owner changes if a busy machine causes a suspicion.
     wait_until("the form gives the response of the command", || {

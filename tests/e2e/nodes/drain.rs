@@ -34,7 +34,8 @@ fn drained_node_fails_and_returns_without_loss() -> Result<()> {
     cluster.lab.start_agents()?;
     let held = cluster.lab.held_vips(VICTIM)?;
     ensure!(!held.is_empty() && listed_slots(&cluster, "n2")? > 0, "{VICTIM} holds no VIP or owns no slots");
-    let (web, echo) = (targets(&cluster.config, HTTP_PORT), targets(&cluster.config, ECHO_PORT));
+    let web = targets(&cluster.config, HTTP_PORT);
+    let echo = targets(&cluster.config, ECHO_PORT);
     let client = cluster.lab.client();
     let long = client.run(|| LongConnections::open(&web, CONNECTIONS, Duration::from_millis(150), WAIT_TIMEOUT))??;
     let stream = client.run(|| Stream::new(PER_SECOND, &echo, FLOWS).start())??;

@@ -69,7 +69,8 @@ fn kill_each_node(
         let others: Vec<&str> = nodes.iter().filter(|node| *node != victim).map(String::as_str).collect();
         prepare(cluster, &others)?;
         wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
-        let (lines, vips) = (traffic.lines(), cluster.lab.held_vips(victim)?);
+        let lines = traffic.lines();
+        let vips = cluster.lab.held_vips(victim)?;
         let killed_at = cluster.lab.kill(victim)?;
         thread::sleep(Duration::from_millis(500).saturating_sub(killed_at.elapsed()));
         wait_until(&format!("all flows get replies without {victim}"), || Ok(traffic.all_flows_get_replies()))?;
@@ -111,7 +112,8 @@ fn failure_with_extreme_heartbeats_breaks_no_connection() -> Result<()> {
     let mut config = all_service_kinds(&topology, &["l2"]);
     config.heartbeat = Some("extreme".to_owned());
     let cluster = Cluster::up(&topology, config)?;
-    let (victim, others) = ("n3", ["n1", "n2"]);
+    let victim = "n3";
+    let others = ["n1", "n2"];
     [VIPS4, VIPS6].iter().try_for_each(|vips| cluster.lab.steer(vips, &others))?;
     let traffic = cluster.start_workload()?;
     wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;

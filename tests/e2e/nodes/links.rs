@@ -149,7 +149,8 @@ fn failure_of_the_primary_link_moves_traffic(cluster: &Cluster) -> Result<()> {
 
 /// Starts traffic and waits until its flows are replicated. Newer flows may be lost with their owner.
 fn start_replicated_traffic(cluster: &Cluster) -> Result<Workload> {
-    let (nodes, traffic) = (cluster.lab.nodes(), cluster.start_workload()?);
+    let nodes = cluster.lab.nodes();
+    let traffic = cluster.start_workload()?;
     wait_until("every flow has run for a while", || Ok(traffic.all_flows_get_replies() && traffic.is_warmed_up()))?;
     wait_until("all nodes are in sync", || holds_on_all(&nodes, |node| is_in_sync(cluster, node, &nodes)))?;
     Ok(traffic)
@@ -193,7 +194,8 @@ fn unhealthy_node_keeps_a_quarter_of_its_share(cluster: &Cluster) -> Result<()> 
 fn node_without_primary_link_drains(cluster: &Cluster) -> Result<()> {
     let others = ["n1", "n2"];
     [VIPS4, VIPS6].iter().try_for_each(|vips| cluster.lab.steer(vips, &others))?;
-    let (share, held) = (peers(cluster, "n1")?["n3"].primary_slots, cluster.lab.held_vips("n3")?);
+    let share = peers(cluster, "n1")?["n3"].primary_slots;
+    let held = cluster.lab.held_vips("n3")?;
     ensure!(!held.is_empty(), "n3 holds no VIP");
     let traffic = start_replicated_traffic(cluster)?;
     Fault::new(FaultKind::Cut, "n3").inject(&cluster.lab)?;

@@ -154,7 +154,8 @@ impl FlowConflicts {
                 Ok(all.iter().all(|ends| choices.contains_key(ends)))
             })?;
         }
-        let (majority, minority) = (choices_of(cluster, &MAJORITY)?, choices_of(cluster, &MINORITY)?);
+        let majority = choices_of(cluster, &MAJORITY)?;
+        let minority = choices_of(cluster, &MINORITY)?;
         let conflicting: Vec<_> = all.into_iter().filter(|ends| majority[ends] != minority[ends]).collect();
         ensure!(conflicting.len() > CONFLICTS / 3, "only {} flows have different backends", conflicting.len());
         let (used_in_minority, used_on_both) = conflicting.split_at(conflicting.len() / 2);
@@ -224,7 +225,8 @@ impl FlowConflicts {
 
     /// Checks that the nodes have counted the conflicts, and those that they lost.
     fn check_counters(&self, cluster: &Cluster) -> Result<()> {
-        let (mut found, mut lost) = (BTreeMap::new(), BTreeMap::new());
+        let mut found = BTreeMap::new();
+        let mut lost = BTreeMap::new();
         for node in cluster.lab.nodes() {
             let status: Json = cluster.lab.ask(&node, &["get", "replication"])?;
             let count = |what: &str| status["received"][what].parse::<u64>();
@@ -246,7 +248,8 @@ fn send(cluster: &Cluster, all: &[FlowKey], flags: u8) -> Result<()> {
 /// Returns the backends of a node's assured flows.
 fn choices(cluster: &Cluster, node: &str) -> Result<Choices> {
     let maps = cluster.maps(node)?;
-    let (key, registry) = (maps.node.get(&0, 0)?.hash_key, maps.registry()?);
+    let key = maps.node.get(&0, 0)?.hash_key;
+    let registry = maps.registry()?;
     let name = |id: u16| registry.name(kind::BACKEND, u32::from(id)).unwrap_or("none").to_owned();
     let assured = maps.flows.iter(&key).filter(|flow| flow.entry.is_assured());
     Ok(assured.map(|flow| ((flow.source(), flow.destination()), name(flow.entry.backend()))).collect())
@@ -256,7 +259,8 @@ fn choices(cluster: &Cluster, node: &str) -> Result<Choices> {
 fn describe_flow(cluster: &Cluster, ends: &FlowKey) -> String {
     let one = |node: String| -> Result<String> {
         let maps = cluster.maps(&node)?;
-        let (key, registry) = (maps.node.get(&0, 0)?.hash_key, maps.registry()?);
+        let key = maps.node.get(&0, 0)?.hash_key;
+        let registry = maps.registry()?;
         let flow = maps.flows.iter(&key).find(|flow| (flow.source(), flow.destination()) == *ends);
         let Some(flow) = flow else { return Ok(format!("{node}: none")) };
         let slot = FlowHash::of(&key, &flow.record.tuple, flow.v6).slot(maps.node.get(&0, 0)?.slot_mask);

@@ -32,7 +32,8 @@ fn has_drained(cluster: &Cluster) -> Result<bool> {
 }
 
 fn has_its_share(cluster: &Cluster) -> Result<bool> {
-    let (n2, n3) = (node_entry(cluster, "n2")?, node_entry(cluster, "n3")?);
+    let n2 = node_entry(cluster, "n2")?;
+    let n3 = node_entry(cluster, "n3")?;
     let slots = |node: &Json| node["primary_slots"].parse::<u64>();
     Ok(n3["state"] == "alive" && slots(&n3)? > 0 && slots(&n3)?.abs_diff(slots(&n2)?) < 10)
 }
@@ -45,8 +46,10 @@ fn node_with_failed_disk_drains_and_returns() -> Result<()> {
     let cluster = Cluster::without_agents(&topology, config)?;
     cluster.lab.give_disk("n3")?;
     cluster.lab.start_agents()?;
-    let (client, stop) = (cluster.lab.client(), AtomicBool::new(false));
-    let (web, echo) = (targets(&cluster.config, HTTP_PORT), targets(&cluster.config, ECHO_PORT));
+    let client = cluster.lab.client();
+    let stop = AtomicBool::new(false);
+    let web = targets(&cluster.config, HTTP_PORT);
+    let echo = targets(&cluster.config, ECHO_PORT);
     let long = client.run(|| LongConnections::open(&web, 24, Duration::from_millis(150), WAIT_TIMEOUT))??;
     let datagrams = client.run(|| Stream::new(400, &echo, 8).start())??;
     let load = Load::new(web, 50, Duration::from_secs(600));
@@ -58,7 +61,8 @@ fn node_with_failed_disk_drains_and_returns() -> Result<()> {
     });
     result?;
     ensure_all_ok(&load.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?)?;
-    let (long, datagrams) = (long.finish(), datagrams.finish()?);
+    let long = long.finish();
+    let datagrams = datagrams.finish()?;
     ensure!(long.broken == 0 && long.opened == 24, "{long:#?}");
     ensure!(datagrams.answered == datagrams.sent && datagrams.wrong == 0, "{datagrams:?}");
     cluster.ensure_no_drops()

@@ -19,7 +19,8 @@ fn backend_is_prepared_and_reload_reports_its_result() -> Result<()> {
 
 fn backend_is_prepared_and_restored(cluster: &Cluster) -> Result<()> {
     // The lab has prepared its backends, but not its client.
-    let (host, file) = (cluster.lab.client(), cluster.lab.directory().join("backend.json"));
+    let host = cluster.lab.client();
+    let file = cluster.lab.directory().join("backend.json");
     let shell = |line: &str| step::read(host.command("sh").args(["-ec", line]));
     let prepare = |args: &str| -> Result<Command> {
         let mut command = host.command(binary()?);

@@ -45,7 +45,8 @@ fn ensure_complete(list: &str, prefix: &str) -> Result<()> {
 
 #[test]
 fn packages_are_complete() -> Result<()> {
-    let (binary, output) = (binary()?, tempfile::tempdir()?);
+    let binary = binary()?;
+    let output = tempfile::tempdir()?;
 
     let deb = package::deb(&binary, output.path())?;
     ensure_complete(&shell("dpkg-deb --contents \"$0\"", &deb)?, "./usr")?;
@@ -57,7 +58,8 @@ fn packages_are_complete() -> Result<()> {
     let rpm = package::rpm(&binary, output.path())?;
     let query = |what: &str| shell(&format!("rpm --dbpath \"$0.database\" --query --package {what} \"$0\""), &rpm);
     ensure_complete(&query("--list --verbose")?, " /usr")?;
-    let (scripts, requires) = (query("--scripts")?, query("--requires")?);
+    let scripts = query("--scripts")?;
+    let requires = query("--requires")?;
     ensure!(scripts.contains("systemd-sysusers") && scripts.contains("redirector unload"), "{scripts}");
     ensure!(requires.contains("libc.so.6"), "{requires}");
 

@@ -21,7 +21,9 @@ const BALANCED: u8 = 2;
 /// Returns the keepalived.conf of a node. Its notify script leaves a file in `directory`.
 fn keepalived_file(id: u8, directory: &Path) -> String {
     let (state, priority, peer) = if id == 2 { ("MASTER", 150, 1) } else { ("BACKUP", 100, 2) };
-    let (floating, balanced, peer) = (vip4(FLOATING), vip4(BALANCED), Role::Node(peer).v4());
+    let floating = vip4(FLOATING);
+    let balanced = vip4(BALANCED);
+    let peer = Role::Node(peer).v4();
     let real_server = |number| {
         let address = Role::Backend(number).v4();
         format!("real_server {address} 80 {{\n HTTP_GET {{\n url {{ path / }}\n retry 2\n }}\n }}")

@@ -277,7 +277,8 @@ fn node_that_is_isolated_keeps_only_the_vips_that_it_can_serve() -> Result<()> {
         *pool = Pool { one_active: number < 2, ..Pool::of_all(&topology, &pool.name, "l2", false) };
     }
     let cluster = Cluster::up(&topology, config)?;
-    let (lab, [database, web]) = (&cluster.lab, [1, 2].map(|number| SocketAddr::from((vip4(number), HTTP_PORT))));
+    let lab = &cluster.lab;
+    let [database, web] = [1, 2].map(|number| SocketAddr::from((vip4(number), HTTP_PORT)));
     lab.route_vips_on_link()?;
     let node = lab.holder(database.ip())?;
     let wait_for_vips = |what: &str, held: [bool; 2], routed: [bool; 2]| {

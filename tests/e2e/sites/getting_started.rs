@@ -120,7 +120,8 @@ impl Site {
     }
 
     fn follow_guide(&self) -> Result<()> {
-        let (guide, mut token) = (fs::read_to_string(GUIDE)?, String::new());
+        let guide = fs::read_to_string(GUIDE)?;
+        let mut token = String::new();
         for Step { host, script } in steps(&guide)? {
             if script.starts_with("apt install ") && script.lines().count() == 1 {
                 continue;
@@ -155,7 +156,8 @@ impl Site {
 
 #[test]
 fn getting_started_leads_to_a_redundant_cluster_that_serves() -> Result<()> {
-    let (site, start) = (Site::boot()?, Instant::now());
+    let site = Site::boot()?;
+    let start = Instant::now();
     if let Err(error) = site.follow_guide().and_then(|()| site.ensure_serves_and_is_redundant()) {
         let log = |process: &Process| format!("\n{}:\n{}", process.label, process.log_tail());
         bail!("{error:#}{}", site.lab.processes()?.iter().map(log).collect::<String>());

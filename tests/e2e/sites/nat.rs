@@ -42,8 +42,9 @@ fn further_tables() -> String {
     }
     let services = [("tcp", HTTP_PORT, NGINX_PORT), ("tcp", UPLOAD_PORT, HTTP_PORT), ("udp", DATAGRAM_PORT, ECHO_PORT)];
     for (family, (protocol, port, to)) in (0..2).flat_map(|family| services.map(|service| (family, service))).skip(1) {
-        let (name, vip, client) =
-            (format!("{protocol}{port}-{family}"), vips()[family], Role::Client.addresses()[family]);
+        let name = format!("{protocol}{port}-{family}");
+        let vip = vips()[family];
+        let client = Role::Client.addresses()[family];
         let clients = if port == UPLOAD_PORT { format!("clients = ['{client}']") } else { String::new() };
         let backend = |number| {
             format!("{{ name = 'b{number}', address = '{}', port = {to} }}", Role::Backend(number).addresses()[family])
@@ -85,7 +86,8 @@ fn translated_connections_survive_a_node() -> Result<()> {
 }
 
 fn run(cluster: &Cluster) -> Result<()> {
-    let (lab, web) = (&cluster.lab, vips().map(|vip| SocketAddr::new(vip, HTTP_PORT)));
+    let lab = &cluster.lab;
+    let web = vips().map(|vip| SocketAddr::new(vip, HTTP_PORT));
     for backend in BOTH {
         start_nginx(lab, backend, NGINX_PORT)?;
     }

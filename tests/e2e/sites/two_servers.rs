@@ -34,7 +34,8 @@ fn two_servers_share_the_load_and_survive_each_other() -> Result<()> {
 }
 
 fn run(cluster: &Cluster, files: SiteFiles) -> Result<()> {
-    let (lab, web) = (&cluster.lab, targets(HTTP_PORT));
+    let lab = &cluster.lab;
+    let web = targets(HTTP_PORT);
     BOTH.iter().try_for_each(|node| start_nginx(lab, node, HTTP_PORT))?;
     lab.start_agents()?;
     wait_until("`status` names no problem", || Ok(cluster.run("n1", &["status"])?.status.success()))?;

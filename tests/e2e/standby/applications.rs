@@ -26,7 +26,8 @@ fn crashing(site: &GroupSite, node: &str) -> String {
 /// The hook `--demote` fails while the lab has the file `NODE-stuck`. The hook `--promote` notes if the other host still
 /// has the address.
 fn start_with_hooks(site: &GroupSite, node: &str, has_fence: bool) -> Result<()> {
-    let (lab, other) = (site.lab.directory().display(), site.lab.host(GroupSite::other(node))?);
+    let lab = site.lab.directory().display();
+    let other = site.lab.host(GroupSite::other(node))?;
     let there = format!("ip -n {} address", other.namespace());
     let promote = format!("{there} show to {ADDRESS} >>{lab}/overlaps && ip address add {ADDRESS} dev lo");
     let demote = format!("test ! -e {lab}/{node}-stuck && ip address flush to {ADDRESS}");
@@ -55,9 +56,11 @@ fn ensure_only_address_on(site: &GroupSite, expected: &str) -> Result<()> {
 fn address_of_a_hook_is_never_on_two_hosts() -> Result<()> {
     // Without a fence, a host that loses its lease on a busy machine would keep the address for a moment.
     with_site("demotes", GroupOptions { lease: Some("2s"), ..GroupOptions::default() }, |site| {
-        let (lab, file) = (&site.lab, |node: &str, what: &str| site.lab.write_file(&format!("{node}-{what}"), ""));
+        let lab = &site.lab;
+        let file = |node: &str, what: &str| site.lab.write_file(&format!("{node}-{what}"), "");
         let (first, token) = heal(site, |node| start_with_hooks(site, node, false))?;
-        let (first, second) = (&*first, GroupSite::other(&first));
+        let second = GroupSite::other(&first);
+        let first = &*first;
         file(first, "crash")?;
         let token = site.wait_until_active(second, token)?;
         ensure_only_address_on(site, second).context("after a crash")?;
@@ -130,14 +133,15 @@ fn policy(pid: i32) -> Result<i32> {
 
 /// Starts a program that serves once the lab has the file `ready`, and that only SIGUSR1 stops.
 fn start_slowly(site: &GroupSite, node: &str) -> Result<()> {
-    let (lab, nginx) = (site.lab.directory().display(), nginx(&site.lab, node, HTTP_PORT)?);
+    let lab = site.lab.directory().display();
+    let nginx = nginx(&site.lab, node, HTTP_PORT)?;
     let config = nginx.get_args().last().context("nginx has no file")?.display();
     let script = format!(
         "trap '' TERM; trap 'echo {node} stops >>{lab}/runs; exit' USR1; echo {node} starts $(cut -d' ' -f41 /proc/$$/stat) >>{lab}/runs
          until test -e {lab}/ready; do sleep 0.1; done; nginx -e stderr -g 'master_process off;' -c {config} & wait"
     );
-    let (probe, directory) =
-        ("{ kind = 'http', port = 80, interval = '200ms' }", mount(site, node).display().to_string());
+    let probe = "{ kind = 'http', port = 80, interval = '200ms' }";
+    let directory = mount(site, node).display().to_string();
     let flags = ["--probe", probe, "--timeout-start", "5m", "--kill-signal", "SIGUSR1", "--directory", &directory];
     site.supervise(node, &flags, &["sh", "-c", &script]).map(drop)
 }

@@ -39,10 +39,12 @@ fn is_refused<T>(result: Result<T, Error>, expected: u16, words: &str) -> bool {
 fn commits_survive_and_a_stale_standby_needs_force() -> Result<()> {
     with_site("commits", GroupOptions::default(), |site| {
         let (first, token) = heal(site, |node| start(site, node))?;
-        let (first, second) = (&*first, GroupSite::other(&first));
+        let second = GroupSite::other(&first);
+        let first = &*first;
         commits_reach_the_standby(site, first, second)?;
 
-        let (mut one, mut other) = (Client::new(site.socket(first)), Client::new(site.socket(second)));
+        let mut one = Client::new(site.socket(first));
+        let mut other = Client::new(site.socket(second));
         one.put("timed", b"last", Mode::Timed)?;
         run_ok(site, second, &["switchover", GROUP])?;
         let (_, second_token) = site.wait_until_redundant()?;
@@ -86,7 +88,8 @@ pub(super) fn commit(site: &GroupSite, node: &str, name: &str) -> Result<()> {
 }
 
 fn commits_reach_the_standby(site: &GroupSite, active: &str, standby: &str) -> Result<()> {
-    let (mut writer, mut reader) = (Client::new(site.socket(active)), Client::new(site.socket(standby)));
+    let mut writer = Client::new(site.socket(active));
+    let mut reader = Client::new(site.socket(standby));
     let mut events = reader.watch()?;
     ensure!(events.next().transpose()? == Some(Event::State { sections: Vec::new() }));
     curl(site, active, "/sections/call/1", &["-X", "PUT", "--data-binary", "ringing"])?;

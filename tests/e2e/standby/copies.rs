@@ -88,7 +88,8 @@ fn first_start_serves_the_existing_data(site: &GroupSite) -> Result<()> {
     fs::write(&precious, "the only copy")?;
     BOTH.iter().try_for_each(|node| start(site, node))?;
     wait_until("the supervisor of n1 has refused", || Ok(!site.supervisor("n1")?.alive()))?;
-    let (refusal, files) = (site.output("n1")?, plain(site, "n1"));
+    let refusal = site.output("n1")?;
+    let files = plain(site, "n1");
     ensure!(refusal.contains("move") && refusal.contains(&files.display().to_string()), "{refusal}");
 
     wait_until("the empty host has reported", || Ok(site.group("n2")?.1[1].role != "absent"))?;
@@ -157,7 +158,8 @@ fn emptied_active_host_hands_over_and_is_repaired(site: &GroupSite) -> Result<()
 /// Flips one bit of a plain file, as a disk would: its size and its time stay.
 fn flip_bit(path: &Path, offset: u64) -> Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
-    let (modified, mut byte) = (file.metadata()?.modified()?, [0]);
+    let modified = file.metadata()?.modified()?;
+    let mut byte = [0];
     file.read_exact_at(&mut byte, offset)?;
     file.write_all_at(&[byte[0] ^ 1], offset)?;
     file.set_modified(modified)?;
@@ -176,7 +178,8 @@ fn wait_for_repair(site: &GroupSite, repairs: usize, name: &str, data: &[u8]) ->
 }
 
 fn good_block_wins_after_a_switchover(site: &GroupSite) -> Result<()> {
-    let (data, repairs) = (pattern(1 << 20), count_repairs(site)?);
+    let data = pattern(1 << 20);
+    let repairs = count_repairs(site)?;
     write_synced(&mount(site, &site.wait_until_redundant()?.0).join("read"), &data)?;
     let (active, _) = site.wait_until_redundant()?;
     let standby = GroupSite::other(&active);
@@ -188,7 +191,8 @@ fn good_block_wins_after_a_switchover(site: &GroupSite) -> Result<()> {
 }
 
 fn scrub_repairs_a_block_without_a_reader(site: &GroupSite) -> Result<()> {
-    let (data, repairs) = (pattern(1 << 20), count_repairs(site)?);
+    let data = pattern(1 << 20);
+    let repairs = count_repairs(site)?;
     write_synced(&mount(site, &site.wait_until_redundant()?.0).join("unread"), &data)?;
     let (active, _) = site.wait_until_redundant()?;
     let standby = GroupSite::other(&active);
@@ -370,7 +374,8 @@ fn number_after(text: &str, word: &str) -> Result<u64> {
 fn ensure_cheap_resync(site: &GroupSite, before: &Work) -> Result<()> {
     site.wait_until_redundant()?;
     let after = Work::of(site)?;
-    let (read, replicated) = (after.read_bytes - before.read_bytes, after.replicated_bytes - before.replicated_bytes);
+    let read = after.read_bytes - before.read_bytes;
+    let replicated = after.replicated_bytes - before.replicated_bytes;
     println!("{read} bytes were read, and {replicated} replicated");
     // This includes the scrub, but is far below the sparse file.
     ensure!(read < 64 << 20, "the supervisors have read {read} bytes");
@@ -393,7 +398,8 @@ fn work_of_a_resync_follows_what_has_changed() -> Result<()> {
         run_ok(site, &active, &["switchover", GROUP])?;
         ensure_cheap_resync(site, &before).context("a switchover")?;
 
-        let ((active, _), before) = (site.wait_until_redundant()?, Work::of(site)?);
+        let (active, _) = site.wait_until_redundant()?;
+        let before = Work::of(site)?;
         let standby = GroupSite::other(&active);
         site.supervisor(standby)?.signal(libc::SIGSTOP);
         // The sync returns when the cluster has committed that the standby is stale.

@@ -26,7 +26,8 @@ const LONGEST_RUN: Duration = Duration::from_secs(1500);
 
 /// SQLite prints each row's id after its commit, until the file `stop` exists. Redis rewrites its log often.
 fn start(site: &GroupSite, node: &str) -> Result<()> {
-    let (lab, directory) = (site.lab.directory().display(), mount(site, node).display().to_string());
+    let lab = site.lab.directory().display();
+    let directory = mount(site, node).display().to_string();
     let script = format!(
         "cd {directory}; sqlite3 db 'create table if not exists t (id integer primary key, data)' || exit
          while test ! -e {lab}/stop; do echo 'insert into t (data) values (randomblob(3000)); select max(id) from t;'; sleep 0.01; done |
@@ -77,7 +78,9 @@ fn kill_hosts(site: &GroupSite, deaths: usize, redis: &Mutex<Vec<u64>>) -> Resul
 
 fn ensure_no_write_is_lost(name: &str, deaths: usize) -> Result<()> {
     with_site(name, GroupOptions { tcp_port: Some(REDIS_PORT), ..GroupOptions::default() }, |site| {
-        let (redis, stop, began) = (Mutex::default(), AtomicBool::new(false), Instant::now());
+        let redis = Mutex::default();
+        let stop = AtomicBool::new(false);
+        let began = Instant::now();
         let client = || {
             while !stop.load(Ordering::Relaxed) && began.elapsed() < LONGEST_RUN {
                 // Each death ends a connection.
@@ -98,7 +101,8 @@ fn ensure_no_write_is_lost(name: &str, deaths: usize) -> Result<()> {
             let before = sqlite_acknowledged(site)?.len();
             wait_until("SQLite writes or stops", || Ok(has_stopped() || sqlite_acknowledged(site)?.len() > before))?;
         }
-        let (sqlite, redis) = (sqlite_acknowledged(site)?, redis.into_inner()?);
+        let sqlite = sqlite_acknowledged(site)?;
+        let redis = redis.into_inner()?;
         for (name, values) in [("SQLite", &sqlite), ("Redis", &redis)] {
             let lost = values.windows(2).find(|pair| pair[0] >= pair[1]);
             ensure!(lost.is_none(), "{name} has lost an acknowledged write: {lost:?}");
@@ -107,7 +111,8 @@ fn ensure_no_write_is_lost(name: &str, deaths: usize) -> Result<()> {
         // Redis may still rewrite its log.
         wait_until("the copies are equal", || Ok(ensure_equal_copies(site).is_ok()))?;
         site.supervisor(GroupSite::other(&active))?.kill()?;
-        let (copy, query) = (plain(site, GroupSite::other(&active)), "pragma integrity_check; select count(*) from t");
+        let copy = plain(site, GroupSite::other(&active));
+        let query = "pragma integrity_check; select count(*) from t";
         let checked = step::read(Command::new("sqlite3").arg(copy.join("db")).arg(query))?;
         ensure!(checked.split_whitespace().eq(["ok", &sqlite[sqlite.len() - 1].to_string()]), "{checked}");
         step::read(Command::new("redis-check-aof").arg(copy.join("appendonlydir/appendonly.aof.manifest"))).map(drop)

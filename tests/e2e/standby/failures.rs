@@ -24,7 +24,8 @@ fn start(site: &GroupSite, node: &str) -> Result<()> {
 
 /// Starts nginx. A process that has left its group appends the token to a file of the lab, all the time.
 fn start_with(site: &GroupSite, node: &str, flags: &[&str]) -> Result<()> {
-    let (log, nginx) = (site.lab.directory().join("tokens"), nginx(&site.lab, node, HTTP_PORT)?);
+    let log = site.lab.directory().join("tokens");
+    let nginx = nginx(&site.lab, node, HTTP_PORT)?;
     let config = nginx.get_args().last().context("nginx has no file")?.display();
     let script = format!(
         "setsid sh -c 'trap \"\" TERM; while echo $REDIRECTOR_TOKEN >>{}; do sleep 0.1; done' & \
@@ -61,7 +62,8 @@ type Case<'a> = (&'a str, &'a dyn Fn(&str) -> Result<()>);
 fn ensure_failovers(site: &GroupSite, faults: &[Case<'_>]) -> Result<()> {
     let (mut active, mut token) = heal(site, |node| start(site, node))?;
     for (name, fault) in faults {
-        let (standby, began) = (GroupSite::other(&active), Instant::now());
+        let standby = GroupSite::other(&active);
+        let began = Instant::now();
         fault(&active).context(name.to_string())?;
         token = site.wait_until_active(standby, token).context(name.to_string())?;
         print!("{name}: ");
@@ -134,7 +136,8 @@ fn active_instance_goes_on_while_it_is_isolated_from_the_leader() -> Result<()> 
 
 /// Adds the group `second` on the same VIP, with its supervisors. Returns the address of its service.
 fn add_second_group(site: &GroupSite, lease: &str) -> Result<SocketAddr> {
-    let (lab, target) = (&site.lab, SocketAddr::new(site.target.ip(), HTTP_PORT + 1));
+    let lab = &site.lab;
+    let target = SocketAddr::new(site.target.ip(), HTTP_PORT + 1);
     let mut text = run_ok(site, "n1", &["get", "config"])?;
     text += "\n[[service]]\nname = 'second'\npool = 'second'\nprotocol = 'tcp'\n";
     text += &format!("vip = '{}'\nports = {}\n", target.ip(), target.port());
@@ -154,7 +157,8 @@ fn add_second_group(site: &GroupSite, lease: &str) -> Result<SocketAddr> {
 
 /// Makes one group active on each node, and cuts the link between the nodes. One node must then serve both groups.
 pub(crate) fn ensure_groups_gather(site: &GroupSite, lease: &str) -> Result<()> {
-    let (lab, targets) = (&site.lab, [site.target, add_second_group(site, lease)?]);
+    let lab = &site.lab;
+    let targets = [site.target, add_second_group(site, lease)?];
     let wait_until_well = || wait_until("all is well", || Ok(run(site, "n1", &["status"])?.status.success()));
     let (first, _) = heal(site, |node| start_with(site, node, &["--checkpoints"]))?;
     wait_until_well()?;
@@ -203,7 +207,8 @@ fn agents_come_and_go_and_only_an_operator_moves_the_instance() -> Result<()> {
             wait_until("all is well", || Ok(run(site, node, &["status"])?.status.success()))?;
         }
 
-        let (first, other) = (&*before.0, GroupSite::other(&before.0));
+        let first = &*before.0;
+        let other = GroupSite::other(&before.0);
         let refusal = output_text(&run(site, other, &["drill", first, "--check"])?);
         ensure!(refusal.contains("no drill"), "{refusal}");
         let output = run_ok(site, first, &["switchover", GROUP])?;

@@ -75,7 +75,8 @@ fn ensure_unsupported_calls_fail(directory: &Path) -> Result<()> {
 
 /// An open file that was renamed over has no path any more. It still takes a mode, and its successor keeps its own.
 fn ensure_replaced_file_takes_a_mode(directory: &Path) -> Result<()> {
-    let (path, next) = (directory.join("replaced"), directory.join("successor"));
+    let path = directory.join("replaced");
+    let next = directory.join("successor");
     let replaced = File::create(&path)?;
     File::create(&next)?.set_permissions(Permissions::from_mode(0o640))?;
     fs::rename(&next, &path)?;
@@ -94,7 +95,8 @@ fn is_in_fsync(thread: &Pid) -> bool {
 /// Lets many `fsync` wait for a frozen standby. Returns whether a lookup has ended while all of them still waited.
 fn lookup_overtakes_fsyncs(site: &GroupSite) -> Result<bool> {
     let (active, _) = site.wait_until_redundant()?;
-    let (here, standby) = (mount(site, &active), GroupSite::other(&active));
+    let here = mount(site, &active);
+    let standby = GroupSite::other(&active);
     let files = (0..16).map(|number| File::create(here.join(format!("waits-{number}"))));
     let files = files.collect::<io::Result<Vec<File>>>()?;
     site.lab.freeze(standby)?;
@@ -136,7 +138,8 @@ fn exerciser_passes_and_both_copies_are_equal() -> Result<()> {
     // No step expects a failover, so a stall of the machine must not end the lease.
     with_site("fsx", GroupOptions { lease: Some("3s"), ..GroupOptions::default() }, |site| {
         let (active, _) = heal(site, |node| start(site, node))?;
-        let (here, there) = (mount(site, &active), mount(site, GroupSite::other(&active)));
+        let here = mount(site, &active);
+        let there = mount(site, GroupSite::other(&active));
         let mut fsx = Command::new(setup::find("fsx").context("fsx is missing: run `cargo xtask setup --for ci`")?);
         fsx.args(["-N", "3000", "-S", "1", "-f"]).arg(site.lab.write_file("fsx.toml", FSX)?);
         step::read(fsx.arg("-P").arg(site.lab.directory()).arg(here.join("fsx")))?;
@@ -171,7 +174,8 @@ fn returning_host_copies_what_differs_and_full_disks_lose_nothing() -> Result<()
         fs::create_dir_all(plain(site, "n1"))?;
         write_synced(&plain(site, "n1").join("old"), b"old")?;
         start(site, "n1")?;
-        let (token, here) = (site.wait_until_active("n1", 0)?, mount(site, "n1"));
+        let token = site.wait_until_active("n1", 0)?;
+        let here = mount(site, "n1");
         write_synced(&here.join("large"), &(0..8 << 20).map(|at: u32| (at % 251) as u8).collect::<Vec<_>>())?;
 
         fs::create_dir_all(plain(site, "n2"))?;

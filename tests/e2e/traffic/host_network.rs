@@ -67,7 +67,8 @@ fn tunnels_keep_their_source(cluster: &mut Cluster) -> Result<()> {
 }
 
 fn permanent_entry_wins(cluster: &mut Cluster) -> Result<()> {
-    let (node, backend) = (cluster.lab.host("n1")?, Role::Backend(1));
+    let node = cluster.lab.host("n1")?;
+    let backend = Role::Backend(1);
     let has_permanent = || Ok(cluster.maps("n1")?.neighbours.iter().flatten().any(|word| word & PERMANENT != 0));
     node.ip(&[format!("neighbour replace {} lladdr {} dev eth0 nud permanent", backend.v4(), backend.mac())])?;
     wait_until("the maps have the permanent entry", has_permanent)?;
@@ -124,13 +125,15 @@ fn node_serves_behind_snooping_and_on_a_bridge() -> Result<()> {
 }
 
 fn vip_is_found_without_an_agent(cluster: &mut Cluster) -> Result<()> {
-    let (node, switch) = (cluster.lab.host("n1")?, cluster.lab.host("bridge")?);
+    let node = cluster.lab.host("n1")?;
+    let switch = cluster.lab.host("bridge")?;
     let is_member = |group| {
         let groups = step::read(switch.command("bridge").args(["mdb", "show"]))?;
         anyhow::Ok(groups.contains(&format!("port n1 grp {group} ")))
     };
     // This membership ends after those of the agent's sockets.
-    let (group, witness_group) = (solicited_node(vip6(1)), solicited_node(vip6(77)));
+    let group = solicited_node(vip6(1));
+    let witness_group = solicited_node(vip6(77));
     cluster.lab.start_snooping()?;
     let witness = node.run(|| {
         let socket = UdpSocket::bind("[::]:0")?;

@@ -149,7 +149,8 @@ fn long_packets_get_replies_in_generic_mode() -> Result<()> {
     };
     let had_bad_pages = has_bad_pages()?;
     let cluster = start_cluster("long")?;
-    let (node, client) = (cluster.lab.host("n1")?, cluster.lab.client());
+    let node = cluster.lab.host("n1")?;
+    let client = cluster.lab.client();
     let to_client = format!("link add eth1 mtu 9000 type veth peer name eth1 mtu 9000 netns {}", client.namespace());
     node.ip(&[&to_client, "address add 10.99.0.1/24 dev eth1", "link set eth1 up"])?;
     client.ip(&["address add 10.99.0.2/24 dev eth1", "link set eth1 up"])?;

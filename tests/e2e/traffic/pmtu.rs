@@ -64,7 +64,8 @@ fn node_learns_the_mtu_behind_a_router() -> Result<()> {
     let topology = Topology { nodes: 1, backends: 1, fabric: Fabric::Routed, ..Topology::for_test("routermtu") };
     let cluster = Cluster::up(&topology, Config::standard(&topology))?;
     cluster.lab.host("r1")?.ip(&["link set b1 mtu 1400"])?;
-    let (body, targets) = ("x".repeat(100_000), cluster.config.targets(HTTP_PORT));
+    let body = "x".repeat(100_000);
+    let targets = cluster.config.targets(HTTP_PORT);
     cluster
         .lab
         .client()

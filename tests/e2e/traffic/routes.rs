@@ -17,7 +17,8 @@ fn ip(cluster: &Cluster, host: &str, line: impl Fn(usize) -> String) -> Result<(
 }
 
 fn wait_for_paths(cluster: &Cluster, interface: &str, next_hops: [impl ToString; 2]) -> Result<()> {
-    let (next_hops, mut last) = (next_hops.map(|hop| hop.to_string()), Vec::new());
+    let next_hops = next_hops.map(|hop| hop.to_string());
+    let mut last = Vec::new();
     let waited = wait_until(&format!("all paths are alive, and use {interface} and {next_hops:?}"), || {
         last = paths(cluster, "n1")?;
         let routed = last.iter().filter(|path| path.interface == interface && next_hops.contains(&path.next_hop));
@@ -41,7 +42,8 @@ fn paths_follow_routes_and_outlive_them() -> Result<()> {
 }
 
 fn follow_routes(cluster: &Cluster) -> Result<()> {
-    let (first, second) = (Role::Backend(1).addresses(), Role::Backend(1).addresses_on(Between::A));
+    let first = Role::Backend(1).addresses();
+    let second = Role::Backend(1).addresses_on(Between::A);
     ip(cluster, "b1", |family| format!("address add {} dev lo", FAR[family]))?;
     ip(cluster, "n1", |family| format!("route add {} via {}", FAR[family], first[family]))?;
     cluster.lab.start_agents()?;

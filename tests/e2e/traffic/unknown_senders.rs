@@ -39,7 +39,8 @@ fn unexpected_tunnel_packets_are_not_decapsulated() -> Result<()> {
     }
 
     // The tunnel ends at an address that the backend gets only later.
-    let (end, mac) = (Ipv4Addr::new(10, 77, 2, 200), Role::Backend(1).mac());
+    let end = Ipv4Addr::new(10, 77, 2, 200);
+    let mac = Role::Backend(1).mac();
     let node = cluster.lab.host("n1")?;
     node.ip(&[format!("neighbour add {end} lladdr {mac} dev eth0")])?;
     let is_counted = |reason| {

@@ -35,7 +35,8 @@ fn unload_removes_everything(cluster: &Cluster) -> Result<()> {
         }
         Ok(())
     })??;
-    let (ours, program) = (maps_of(cluster)?, cluster.program("n1")?.context("no program was attached")?);
+    let ours = maps_of(cluster)?;
+    let program = cluster.program("n1")?.context("no program was attached")?;
     ensure!(ours.len() > 20 && ours.is_subset(&maps()?) && programs()?.contains(&program), "{ours:?}, {program}");
 
     cluster.run_ok("n1", &["unload"])?;

@@ -70,6 +70,7 @@ fn run_on_node(cluster: &Cluster, command: &str) -> Result<()> {
 }
 
 fn ensure_uploads_succeed(cluster: &Cluster) -> Result<()> {
-    let (body, targets) = ("x".repeat(1 << 20), cluster.config.targets(HTTP_PORT));
+    let body = "x".repeat(1 << 20);
+    let targets = cluster.config.targets(HTTP_PORT);
     cluster.lab.client().run(|| targets.iter().try_for_each(|target| upload(*target, &body, WAIT_TIMEOUT).map(drop)))?
 }

@@ -17,7 +17,8 @@ fn two_nodes_and_a_witness_are_upgraded_without_a_broken_connection() -> Result<
     let topology = Topology { nodes: 2, ..Topology::for_test("upgrade") };
     let site = Site::up(&topology, Config { has_witness: true, ..all_service_kinds(&topology, &["l2"]) })?;
     let run = || {
-        let (clients, new) = (start_clients(&site.cluster)?, site.copy_of_old()?);
+        let clients = start_clients(&site.cluster)?;
+        let new = site.copy_of_old()?;
         site.install(&new)?;
         let output = site.upgrade("n1", &[])?;
         ensure!(output.contains("small share") && output.matches("is upgraded").count() == 3, "{output}");

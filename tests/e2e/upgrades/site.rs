@@ -45,7 +45,8 @@ impl Site {
 
     /// Installs the program under test, and starts the agents. It is stripped as in a package, since agents copy it.
     pub(super) fn of(cluster: Cluster) -> Result<Self> {
-        let (lab, has_witness) = (&cluster.lab, cluster.config.has_witness);
+        let lab = &cluster.lab;
+        let has_witness = cluster.config.has_witness;
         let old = lab.directory().join("redirector-old");
         step::run(Command::new("strip").arg("-o").arg(&old).arg(binary()?))?;
         let hosts: Vec<String> = lab.nodes().into_iter().chain(has_witness.then(|| Lab::WITNESS_HOST.into())).collect();

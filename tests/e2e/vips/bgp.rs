@@ -104,7 +104,8 @@ fn nodes_out_of_service_withdraw_their_routes(cluster: &Cluster) -> Result<()> {
 /// The disk of node 2 is full. It withdraws its routes while it can still serve, and announces them again afterwards.
 fn unhealthy_node_withdraws_its_routes(cluster: &Cluster) -> Result<()> {
     let client = cluster.lab.client();
-    let (load, stop) = (Load::new(targets(&cluster.config, HTTP_PORT), 100, 2 * WAIT_TIMEOUT), AtomicBool::new(false));
+    let load = Load::new(targets(&cluster.config, HTTP_PORT), 100, 2 * WAIT_TIMEOUT);
+    let stop = AtomicBool::new(false);
     let load = thread::scope(|scope| -> Result<_> {
         let running = scope.spawn(|| client.run(|| load.run_until(&stop, |_, _| ())));
         let withdrawn = wait_until("node 2 has withdrawn its routes", || {

@@ -44,7 +44,8 @@ fn clients_resolve_vips_to_their_current_holders() -> Result<()> {
     }
 
     check_multicast_groups(&cluster, &vips)?;
-    let (vip, holder) = (vips[0].to_string(), format!("n{}", plan[&vips[0]][0]));
+    let vip = vips[0].to_string();
+    let holder = format!("n{}", plan[&vips[0]][0]);
     let dump = cluster.run_ok(&holder, &["maps", "dump", "HELD_VIPS4"])?;
     ensure!(dump.contains(&vip) && dump.contains("eth0"), "{dump}");
     let table = cluster.run_ok(&holder, &["get", "vips"])?;

@@ -29,7 +29,8 @@ fn vips_are_left_to_other_hosts() -> Result<()> {
 }
 
 fn vips_of_a_foreign_host_are_taken_when_free_or_told(cluster: &Cluster) -> Result<()> {
-    let (old, vips) = (cluster.lab.host("b2")?, [IpAddr::from(vip4(1)), vip6(1).into()]);
+    let old = cluster.lab.host("b2")?;
+    let vips = [IpAddr::from(vip4(1)), vip6(1).into()];
     let wait_for_conflicts = |expected: &[IpAddr]| {
         wait_until(&format!("status names the old balancer for {expected:?}"), || {
             let conflicts = problems(cluster, "n1", ProblemKind::VipConflict)?;
@@ -62,7 +63,8 @@ fn vips_of_a_foreign_host_are_taken_when_free_or_told(cluster: &Cluster) -> Resu
 }
 
 fn route_is_withdrawn_while_all_services_are_down(cluster: &Cluster) -> Result<()> {
-    let (withdrawn, kept) = (vip4(2).to_string(), vip6(2).to_string());
+    let withdrawn = vip4(2).to_string();
+    let kept = vip6(2).to_string();
     let wait_for_routes = |expected: [bool; 2]| {
         let has_them = |node: &str| {
             let routes = step::read(cluster.lab.host(node)?.command("ip").args(["route", "show", "table", "all"]))?;

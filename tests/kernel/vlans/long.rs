@@ -44,7 +44,8 @@ fn site_in_a_vlan_serves_backends_with_the_kernels_tunnels() -> Result<()> {
         lab.client().run(|| config.targets(HTTP_PORT).into_iter().try_for_each(|target| fetch(target).map(drop)))?
     };
     fetch_all(&lab)?;
-    let (n1, n2) = (reasons(&lab, "n1")?, reasons(&lab, "n2")?);
+    let n1 = reasons(&lab, "n1")?;
+    let n2 = reasons(&lab, "n2")?;
     for reason in ["arp-reply-sent", "nd-reply-sent", "served", "heartbeat-accepted"] {
         ensure!(n1.contains_key(reason) || n2.contains_key(reason), "no packet was {reason}: n1 {n1:?}, n2 {n2:?}");
     }
@@ -66,7 +67,8 @@ fn site_in_a_vlan_serves_backends_with_the_kernels_tunnels() -> Result<()> {
 /// Returns VIPs with holders for `l2` and `ipip` in both families, and for `gue` over IPv4.
 fn config(topology: &Topology) -> Result<Config> {
     let mut config = Config { heartbeat: Some(HEARTBEATS.into()), ..Config::standard(topology) };
-    let (vip, name) = (IpAddr::from(vip4(3)), "gue4".to_owned());
+    let vip = IpAddr::from(vip4(3));
+    let name = "gue4".to_owned();
     config.vip.push(Vip::new(vip));
     config.pool.push(Pool::of_all(topology, &name, "gue", false));
     config.service.push(Service { name: name.clone(), vip: vip.to_string(), pool: name, ..config.service[0].clone() });
@@ -78,7 +80,8 @@ fn config(topology: &Topology) -> Result<Config> {
 
 /// Moves the addresses of a host into the VLAN. It has none outside.
 fn move_to_vlan(lab: &Lab, role: Role) -> Result<()> {
-    let (v4, v6) = (role.v4(), role.v6());
+    let v4 = role.v4();
+    let v6 = role.v6();
     lab.host(&role.name(lab.topology().fabric))?.ip(&[
         format!("link add link eth0 name {VLAN} up type vlan id 12"),
         "address flush dev eth0 scope global".to_owned(),

@@ -78,7 +78,9 @@ fn shed_level_denies_its_priorities() {
 fn denied_packets_are_counted_by_service_priority_and_reason() {
     let mut tables = node_at(3, class::LOW);
     let service = |packet: &Packet| send(&tables, &packet.bytes()).context.service.unwrap().id;
-    let (web, secure, phone) = (service(&stateless(1).syn()), service(&stateful(1).syn()), service(&sip(1)));
+    let web = service(&stateless(1).syn());
+    let secure = service(&stateful(1).syn());
+    let phone = service(&sip(1));
     tables.denied.borrow_mut().clear();
     establish(&mut tables, &sip(2));
     for port in 10..13 {
@@ -113,7 +115,14 @@ fn denied_packets_are_counted_by_service_priority_and_reason() {
 /// Lower effort (RFC 8622) is DSCP 1.
 #[test]
 fn dscp_sets_priority_if_service_allows_it() {
-    let (default, lower_effort, ef, voice, af11, af21, af31, af41) = (0, 1, 46, 44, 10, 18, 26, 34);
+    let default = 0;
+    let lower_effort = 1;
+    let ef = 46;
+    let voice = 44;
+    let af11 = 10;
+    let af21 = 18;
+    let af31 = 26;
+    let af41 = 34;
     for (dscp, expected) in [
         (default, class::HIGH),
         (lower_effort, class::LOW),

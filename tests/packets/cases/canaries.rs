@@ -19,7 +19,8 @@ use super::ranks;
 fn with_canary(canary_share: u16) -> MemoryTables {
     let mut tables = node::node(1);
     ranks([1, 0, 0, 0])(&mut tables);
-    let (previous_pool, canary_pool) = (pool(&tables, "l2"), pool(&tables, "ranked"));
+    let previous_pool = pool(&tables, "l2");
+    let canary_pool = pool(&tables, "ranked");
     let pool_override = PoolOverride { previous_pool, canary_pool, canary_share, ..PoolOverride::default() };
     let pool_overrides = BTreeMap::from([(ServiceId(service(&tables)), pool_override)]);
     tables.desired.set_overlay(Overlay { pool_overrides, ..Overlay::default() });
@@ -57,7 +58,8 @@ fn greater_share_keeps_the_flows_of_a_smaller_one() {
 #[test]
 fn named_clients_get_the_canary_without_a_share() {
     let mut tables = with_canary(0);
-    let ([a, b, c, d], list) = (address([192, 0, 2, 0].into()).words, u32::from(service(&tables)) | CANARY_CLIENTS);
+    let [a, b, c, d] = address([192, 0, 2, 0].into()).words;
+    let list = u32::from(service(&tables)) | CANARY_CLIENTS;
     tables.desired.clients.insert((32 + 28, [list, a, b, c, d]), 0);
     assert_eq!((chosen(&tables, "192.0.2.7").len(), chosen(&tables, "192.0.2.17").len()), (1000, 0));
 }
@@ -65,7 +67,8 @@ fn named_clients_get_the_canary_without_a_share() {
 #[test]
 fn open_connections_stay_on_their_side() {
     let mut tables = with_canary(10_000);
-    let (older, during) = (from("192.0.2.7", 2000), from("192.0.2.7", 2001));
+    let older = from("192.0.2.7", 2000);
+    let during = from("192.0.2.7", 2001);
     assert!(!reaches_canary(&tables, &older) && reaches_canary(&tables, &during.clone().syn()));
     tables.desired.overlay.pool_overrides.values_mut().for_each(|pool_override| pool_override.canary_share = 0);
     assert!(!reaches_canary(&tables, &older) && reaches_canary(&tables, &during));

@@ -45,7 +45,8 @@ fn later_fragments_follow_the_first() {
         for later in &fragments[1..] {
             let done = send(&tables, later);
             assert_eq!((done.verdict.reason, done.context.backend), (Reason::Served, first.context.backend), "{label}");
-            let (one, other) = (decode(&first.bytes), decode(&done.bytes));
+            let one = decode(&first.bytes);
+            let other = decode(&done.bytes);
             assert_eq!((one.to, one.from, &one.tags), (other.to, other.from, &other.tags), "{label}");
             assert!(other.outer().fragment);
         }

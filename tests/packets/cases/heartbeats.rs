@@ -30,7 +30,8 @@ fn pair_after_exchange() -> (MemoryTables, MemoryTables) {
 
 /// Sends a request from one node to another, and the reply back.
 fn exchange(requester: &MemoryTables, responder: &MemoryTables) {
-    let (from, to) = (requester.desired.node.id, responder.desired.node.id);
+    let from = requester.desired.node.id;
+    let to = responder.desired.node.id;
     let done = deliver(responder, &next_request(requester, to));
     assert_eq!(done.verdict.reason, Reason::HeartbeatReplied);
     let reply = heartbeat_of(&done.bytes);
@@ -153,7 +154,8 @@ fn request_answers_the_last_one_of_its_receiver() {
         for (from, to) in [(&one, &two), (&two, &one)] {
             to.now.set(to.now.get() + INTERVAL / 2);
             let me = from.desired.node.id;
-            let (link_rx, asked) = (link_rx(to, me), to.sent[link(me, 0) as usize].sequence.load());
+            let link_rx = link_rx(to, me);
+            let asked = to.sent[link(me, 0) as usize].sequence.load();
             let measures = measures_round_trip(link_rx.last_peer_request.load() + 1);
             assert_eq!(is_replied(from, to), measures, "round {round}, from node {me}");
             assert_eq!(
@@ -164,7 +166,8 @@ fn request_answers_the_last_one_of_its_receiver() {
             assert_eq!(slot(&link_rx.times, asked).load(), to.now.get(), "round {round}, from node {me}");
         }
     }
-    let (last, measured) = (one.sent[link(2, 0) as usize].sequence.load(), link_rx(&one, 2).round_trip.load() >> 32);
+    let last = one.sent[link(2, 0) as usize].sequence.load();
+    let measured = link_rx(&one, 2).round_trip.load() >> 32;
     assert!(measures_round_trip(measured) && last - measured < ROUND_TRIP_EVERY, "{measured} of {last}");
 }
 
@@ -184,11 +187,13 @@ fn second_request_without_own_one_in_between_gets_reply() {
 fn timeout_after_late_response_starts_with_next_request() {
     let (one, two) = pair_after_exchange();
     is_replied(&two, &one);
-    let (asked, sent_at) = (one.sent[link(2, 0) as usize].sequence.load(), one.now.get());
+    let asked = one.sent[link(2, 0) as usize].sequence.load();
+    let sent_at = one.now.get();
     let response = next_request(&two, 1);
     one.now.set(sent_at + 7 * INTERVAL);
     deliver(&one, &response);
-    let (tx, rx) = (&one.sent[link(2, 0) as usize], link_rx(&one, 2));
+    let tx = &one.sent[link(2, 0) as usize];
+    let rx = link_rx(&one, 2);
     assert_eq!((rx.last_reply.load(), slot(&rx.times, asked).load()), (asked, one.now.get()));
     assert_eq!(answered_at(INTERVAL, tx, rx), sent_at + INTERVAL);
 }
@@ -211,7 +216,8 @@ fn request_that_answers_no_recent_one_gets_reply() {
     is_replied(&two, &one);
     let last_reply = link_rx(&two, 1).last_reply.load();
     let tx = &two.sent[link(1, 0) as usize];
-    let (last, nonce_base) = (tx.sequence.load(), tx.nonce_base.load());
+    let last = tx.sequence.load();
+    let nonce_base = tx.nonce_base.load();
     for (label, nonce) in [
         ("none", 0),
         ("the time, as in older versions", one.now.get()),
@@ -254,7 +260,8 @@ fn invalid_heartbeat_is_dropped_with_its_reason() {
         ("shed level 4", 82, 4, Reason::HeartbeatMalformed),
         ("reserved byte set", 83, 1, Reason::HeartbeatMalformed),
     ] {
-        let (mut bad, shift) = (good, at % 8 * 8);
+        let mut bad = good;
+        let shift = at % 8 * 8;
         bad.words[at / 8] = bad.words[at / 8] & !(0xff << shift) | value << shift;
         bad.seal(&one.watch);
         assert_ignored(label, &two, &frame(Family::V4, 1, 2, &bad), reason);
@@ -293,7 +300,8 @@ fn node_that_sent_no_request_knows_no_sender() {
 
 #[test]
 fn both_keys_are_accepted_during_rotation() {
-    let (old, new) = ((7, heartbeat_config(1).keys[0]), (9, heartbeat_config(1).keys[1]));
+    let old = (7, heartbeat_config(1).keys[0]);
+    let new = (9, heartbeat_config(1).keys[1]);
     let keys = |first: (u8, [u64; 2]), second: (u8, [u64; 2])| (vec![first.0, second.0], vec![first.1, second.1]);
     let none = (0, [0; 2]);
     // Steps of a key rotation. Nodes that are at most one step apart must accept each other's heartbeats.
@@ -328,7 +336,8 @@ fn both_keys_are_accepted_during_rotation() {
 #[test]
 fn replayed_request_is_dropped() {
     let (one, two) = pair_after_exchange();
-    let (first, second) = (next_request(&one, 2), next_request(&one, 2));
+    let first = next_request(&one, 2);
+    let second = next_request(&one, 2);
     assert_eq!(deliver(&two, &second).verdict.reason, Reason::HeartbeatReplied);
     assert_ignored("replayed request", &two, &frame(Family::V4, 1, 2, &second), Reason::HeartbeatReplayed);
     assert_ignored("older request", &two, &frame(Family::V4, 1, 2, &first), Reason::HeartbeatReplayed);

@@ -8,7 +8,8 @@ use redirector_ebpf::reason::{Reason, XdpAction};
 use super::case_of;
 
 fn kinds() -> Vec<(&'static str, Packet)> {
-    let (v4, v6) = (("192.0.2.7:40000", "198.51.100.1:80"), ("[2001:db8:7::7]:40000", "[2001:db8:100::1]:80"));
+    let v4 = ("192.0.2.7:40000", "198.51.100.1:80");
+    let v6 = ("[2001:db8:7::7]:40000", "[2001:db8:100::1]:80");
     vec![
         ("TCP", tcp(v4.0, v4.1)),
         ("TCP, two tags, options", tcp(v4.0, v4.1).tags(&[1, 2]).options(12)),

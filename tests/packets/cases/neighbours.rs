@@ -21,7 +21,8 @@ fn node_with_two_paths(hop: IpAddr) -> MemoryTables {
     let mut config = node::configuration(1);
     let ranked = config.pools.iter_mut().find(|pool| pool.name == "ranked").expect("the pool");
     for (path, interface) in Arc::make_mut(ranked).backends[0].paths.iter_mut().zip(["eth0", "eth1"]) {
-        (path.interface, path.next_hop) = (Some(interface.into()), Some(hop));
+        path.interface = Some(interface.into());
+        path.next_hop = Some(hop);
     }
     node::tables(&config)
 }
@@ -44,7 +45,8 @@ fn reply_of(hop: IpAddr, interface: u8) -> (Vec<u8>, Reason) {
     match hop {
         IpAddr::V4(hop) => {
             let link = Ethernet2Header { source: NEW, destination: me, ether_type: EtherType::ARP };
-            let (hardware, reply) = (ArpHardwareId::ETHERNET, ArpOperation::REPLY);
+            let hardware = ArpHardwareId::ETHERNET;
+            let reply = ArpOperation::REPLY;
             let arp =
                 ArpPacket::new(hardware, EtherType::IPV4, reply, &NEW, &hop.octets(), &me, &[10, 0, interface, 1]);
             ([&link.to_bytes()[..], &arp.expect("the sizes fit").to_bytes()].concat(), Reason::NotIp)

@@ -107,7 +107,8 @@ fn reply_must_match_nonce_path_monitor_and_boot() {
     }
     assert_eq!(reason_of(&first), Reason::HeartbeatReplayed, "reply to a request that is too old");
     let mut early = next_request(&tables, MONITOR);
-    (early.words[3], early.words[4]) = (early.words[3] + 1, early.words[4] + 1);
+    early.words[3] += 1;
+    early.words[4] += 1;
     early.seal_with(&PATH_KEY);
     assert_eq!(reason_of(&reply_to(&early)), Reason::HeartbeatReplayed, "reply to a request that was not sent yet");
     let mut other = next_request(&tables, MONITOR);

@@ -69,7 +69,8 @@ fn traffic_to_other_hosts_passes_unchanged() {
         .ends(Reason::NotVip, &[]);
     case("no VIP, extension headers", &tcp(V6.0, "[2001:db8:100::77]:80").extensions(&[Routing(3)]))
         .ends(Reason::NotVip, &[]);
-    let (src, dst) = ("10.0.0.9".parse().unwrap(), "10.0.0.1".parse().unwrap());
+    let src = "10.0.0.9".parse().unwrap();
+    let dst = "10.0.0.1".parse().unwrap();
     case("OSPF to this host", &raw(src, dst, 89, vec![7; 40])).ends(Reason::NotVip, &[]);
     let mut arp = ours.bytes();
     arp[12..14].copy_from_slice(&[0x08, 0x06]);

@@ -151,8 +151,8 @@ fn old_flow_stays_on_suspect_backend_during_migration() {
         [("datagram that may belong to an old flow", 1, u64::MAX), ("datagram of a new flow", 2, 0)]
     {
         tables.pools.values_mut().for_each(|pool| pool.migrating_until = migrating_until);
-        let (packet, notes) =
-            (sip_of(&tables, "l2/a", at), if migrating_until == 0 { REDISPATCHED } else { STAYS_NEW });
+        let packet = sip_of(&tables, "l2/a", at);
+        let notes = if migrating_until == 0 { REDISPATCHED } else { STAYS_NEW };
         let done = served(&tables, label, &packet, notes);
         assert_eq!(done.context.redispatched_from != 0, migrating_until == 0, "{label}");
     }

@@ -74,7 +74,8 @@ fn nodes_own_address_is_served_by_the_kernel_although_a_vip_covers_it() {
 fn packet_without_service_gets_default_action_of_vip() {
     case("drop", &tcp(CLIENT, "198.51.100.1:22")).ends(Reason::NoServiceDrop, &[]);
     case("pass", &tcp(CLIENT, "198.51.100.3:22")).ends(Reason::NoServicePass, &[]);
-    let (src, dst) = ("192.0.2.7".parse().unwrap(), "198.51.100.2".parse().unwrap());
+    let src = "192.0.2.7".parse().unwrap();
+    let dst = "198.51.100.2".parse().unwrap();
     case("GRE gets no reply", &raw(src, dst, 47, vec![0; 20])).ends(Reason::NoServiceDrop, &[]);
     let reset = tcp(CLIENT, "198.51.100.2:22").flags(|tcp| tcp.rst = true);
     case("reset gets no reset", &reset).ends(Reason::NoServiceDrop, &[]);
@@ -133,7 +134,8 @@ fn icmpv6_error_quotes_as_much_as_fits() {
     let with_headers = datagram.clone().extensions(&[Extension::Destination(20)]).tags(&[5, 6]);
     for input in (0..40).chain(1_180..1_190).chain([1_452]).map(|len| datagram.clone().sized(len)).chain([with_headers])
     {
-        let (done, whole) = (node::send(&tables, &input.bytes()), input.ip_bytes());
+        let done = node::send(&tables, &input.bytes());
+        let whole = input.ip_bytes();
         tables.now.set(tables.now.get() + 1_000_000_000);
         let out = decode(&done.bytes);
         let Body::Icmp6(icmp, quote) = &assert_returned(&out, CLIENT6, &input.tags).body else { panic!() };

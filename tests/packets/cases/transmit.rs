@@ -31,8 +31,10 @@ fn ip(text: &str) -> IpAddr {
 fn packet_is_encapsulated_for_each_tunnel_and_family() {
     let router4 = (0, mac_of(ip("10.0.0.254")));
     let router6 = (1, mac_of(ip("2001:db8::ffff")));
-    let (far4, far6) = (("10.0.0.1", "10.9.0.1"), ("2001:db8:1::1", "2001:db8:9::1"));
-    let (gue4, gue6) = (("10.0.0.1", "10.9.0.2"), ("2001:db8:1::1", "2001:db8:9::2"));
+    let far4 = ("10.0.0.1", "10.9.0.1");
+    let far6 = ("2001:db8:1::1", "2001:db8:9::1");
+    let gue4 = ("10.0.0.1", "10.9.0.2");
+    let gue6 = ("2001:db8:1::1", "2001:db8:9::2");
     for (label, input, (interface, next), (local, remote), tags, over_udp) in [
         ("IPv4 in IPv4", v4(1), router4, far4, &[][..], false),
         ("IPv6 in IPv4", v6(1), router4, far4, &[], false),
@@ -76,7 +78,9 @@ fn outer_headers_are_constant_within_flow_and_differ_between_flows() {
         let done = node::send(&tables, &tcp(&format!("192.0.2.7:{client}"), &format!("198.51.100.10:{port}")).bytes());
         decode(&done.bytes)
     };
-    let (mut ports, mut sources, mut labels) = (HashSet::new(), HashSet::new(), HashSet::new());
+    let mut ports = HashSet::new();
+    let mut sources = HashSet::new();
+    let mut labels = HashSet::new();
     for client in 1_000..1_256 {
         let source_port = || {
             let seen = seen(3, client);

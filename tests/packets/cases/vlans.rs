@@ -41,7 +41,8 @@ fn desired(text: &str) -> Result<DesiredTables, CompileError> {
     let config = node::parse(text);
     let mut links: Links = node::links(&config);
     for (id, index) in [(12, VLAN_12), (13, VLAN_13)] {
-        let (addresses, vlan) = (vec![IpAddr::from([10, id as u8, 0, 1])], Some(Vlan { nic: "eth0".into(), id }));
+        let addresses = vec![IpAddr::from([10, id as u8, 0, 1])];
+        let vlan = Some(Vlan { nic: "eth0".into(), id });
         links.insert(
             format!("eth0.{id}"),
             HostInterface { index, mtu: 1_400, addresses, vlan, ..links["eth0"].clone() },
@@ -66,9 +67,11 @@ fn path_gets_nic_and_tag_and_is_checked_in_its_vlan() {
         let DesiredTables { interfaces, neighbours, watched, paths, .. } = &tables.desired;
         let attached: Vec<u32> = interfaces.iter().map(|it| it.ifindex).filter(|index| *index != 0).collect();
         assert_eq!(attached, [NIC]);
-        let (hop, checks) = (neighbours.values().next().unwrap(), watched.values().next().unwrap());
+        let hop = neighbours.values().next().unwrap();
+        let checks = watched.values().next().unwrap();
         assert_eq!((hop.interface, paths.values().next().unwrap().mtu), (index, 1_400));
-        let (probe, services) = (checks.probe.as_ref().unwrap(), checks.services.as_ref().unwrap());
+        let probe = checks.probe.as_ref().unwrap();
+        let services = checks.services.as_ref().unwrap();
         assert_eq!((&probe.interface, probe.follows_routes), (&format!("eth0.{vlan}"), false));
         assert_eq!((services.host.ifindex, services.host.path.vlan), (index, 0), "the kernel adds the tag");
 
@@ -128,7 +131,8 @@ fn vip_is_answered_for_only_in_its_vlan() {
 #[test]
 fn next_hop_is_learnt_only_in_its_vlan() {
     const NEW: [u8; 6] = [2, 0xaa, 0, 0, 0, 9];
-    let (hop4, hop6) = (Ipv4Addr::new(10, 12, 0, 9), "2001:db8:12::9".parse().unwrap());
+    let hop4 = Ipv4Addr::new(10, 12, 0, 9);
+    let hop6 = "2001:db8:12::9".parse().unwrap();
     let mut advertisement = announcement(hop6, NEW).remove(0);
     advertisement[..6].copy_from_slice(&mac(1, 0));
     let arp_reply = arp(ArpOperation::REPLY, mac(1, 0), (NEW, hop4), (mac(1, 0), [10, 12, 0, 1].into()));

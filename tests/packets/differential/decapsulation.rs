@@ -32,7 +32,8 @@ fn seeds() -> Vec<Vec<u8>> {
     for (inner, outer) in (0..16).map(|marks| (marks & 3, marks >> 2)) {
         for (protocol, packet) in [4, 41].into_iter().zip(inners(1, inner)) {
             for source in ["10.0.0.1", "10.0.0.77"] {
-                let (src, dst) = (source.parse().expect("an address"), "10.9.0.1".parse().expect("an address"));
+                let src = source.parse().expect("an address");
+                let dst = "10.9.0.1".parse().expect("an address");
                 let tunnel: Packet = raw(src, dst, protocol, packet.ip_bytes());
                 seeds.push(tunnel.to(mac(9, 0)).tos(outer).bytes());
             }
@@ -63,7 +64,8 @@ fn decap_program_gives_same_results_as_host_code() {
     assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
     let host = Backend::default();
     let kernel = Decap::load(&host);
-    let (seeds, mut random) = (seeds(), Random::new(1));
+    let seeds = seeds();
+    let mut random = Random::new(1);
     let mut counted = vec![0u64; Reason::ALL.len()];
     for at in 0..PACKETS {
         let mut frame = seeds[random.below(seeds.len())].clone();

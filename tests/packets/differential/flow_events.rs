@@ -28,7 +28,8 @@ fn flow_event_is_emitted_when_flow_becomes_assured_or_closes() {
     let mut host = node::tables(&config);
     assert_eq!(host.desired.node.emit_flow_events, 1, "flow events must be on in a cluster with other members");
     host.desired.slots.iter_mut().enumerate().for_each(|(at, slot)| {
-        (slot.ranks, slot.version) = ([1, 2, 0, 0], at as u64 + 1);
+        slot.ranks = [1, 2, 0, 0];
+        slot.version = at as u64 + 1;
     });
     let backend = node::backend(&host, "l2/a");
     node::set_maglev_entries(&mut host, "l2", MaglevEntry::new(backend, backend, false));
@@ -100,7 +101,8 @@ fn full_ring_buffer_loses_events_but_no_packets() {
     frames.iter().for_each(|frame| drop(kernel.run(frame)));
     sleep(PAUSE);
     frames.iter().for_each(|frame| drop(kernel.run(frame)));
-    let (emitted, lost) = (kernel.flow_events().len() as u64, kernel.counted(Reason::FlowEventLost));
+    let emitted = kernel.flow_events().len() as u64;
+    let lost = kernel.counted(Reason::FlowEventLost);
     println!("{emitted} flow events read, {lost} lost");
     assert!(lost > 0 && emitted + lost == u64::from(FLOWS));
     assert_eq!(kernel.counted(Reason::Served), 2 * u64::from(FLOWS));

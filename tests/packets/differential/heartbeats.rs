@@ -41,7 +41,8 @@ impl Source {
         }
         let heartbeat = self.heartbeat(host);
         let family = self.random.pick(&[Family::V4, Family::V6]);
-        let (from, tags) = (self.random.pick(&[2, 3, 4]), self.random.below(8));
+        let from = self.random.pick(&[2, 3, 4]);
+        let tags = self.random.below(8);
         let packet = packet(family, from, ME, heartbeat::bytes(&heartbeat)).tags(&[12, 13][..tags.saturating_sub(5)]);
         let options = if family == Family::V4 && self.random.once_in(6) { 8 } else { 0 };
         let mut frame = packet.options(options).ttl(self.random.number() as u8).bytes();
@@ -67,7 +68,8 @@ impl Source {
         let config =
             if config.key_ids[0] == 9 { HeartbeatConfig { keys: [host.watch.keys[1]; 2], ..config } } else { config };
         let mut heartbeat = Heartbeat::default();
-        let (cluster, target) = (random.pick(&[7, 7, 7, 7, 7, 7, 8]), random.pick(&[ME, ME, ME, ME, ME, ME, 2]));
+        let cluster = random.pick(&[7, 7, 7, 7, 7, 7, 8]);
+        let target = random.pick(&[ME, ME, ME, ME, ME, ME, 2]);
         let tx = &host.sent[link(from, 0) as usize];
         let now = random.number();
         let number = (tx.sequence.load() + 1).saturating_sub(random.pick(&[0, 1, 1, 1, 2, 3, 15, 16, 17, 18]));
@@ -86,7 +88,10 @@ impl Source {
         // Prefer valid values.
         let mut up_to =
             |most: usize| if random.once_in(20) { random.number() as u8 } else { random.below(most + 1) as u8 };
-        let (state, health, load, shed) = (up_to(3), up_to(100), up_to(100), up_to(3));
+        let state = up_to(3);
+        let health = up_to(100);
+        let load = up_to(100);
+        let shed = up_to(3);
         let node_status = NodeStatus {
             state,
             health,
@@ -167,7 +172,8 @@ fn compare(host: &MemoryTables, kernel: &Kernel, counted: &mut [u64], frame: &[u
         assert_eq!(bytes, done.bytes, "`{}`", reason.name());
     }
     for node in [0, 1, 2, 3, 4, 5, 255] {
-        let (ours, kernels) = (heartbeat::link_rx(host, node), kernel.liveness().heard(NodeId(node), 0));
+        let ours = heartbeat::link_rx(host, node);
+        let kernels = kernel.liveness().heard(NodeId(node), 0);
         assert_eq!(
             without_times(kernels),
             without_times(ours),

@@ -47,7 +47,8 @@ fn frame_with_its_headers_in_a_fragment_passes_to_the_kernel() -> Result<()> {
     assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
     let config = node::configuration(1);
     let kernel = Kernel::load(&config, &node::tables(&config));
-    let (ssh4, ssh6) = (tcp("192.0.2.7:40000", "10.0.0.1:22"), tcp("[2001:db8:7::7]:40000", "[2001:db8::1]:22"));
+    let ssh4 = tcp("192.0.2.7:40000", "10.0.0.1:22");
+    let ssh6 = tcp("[2001:db8:7::7]:40000", "[2001:db8::1]:22");
     for (packet, count) in [ssh4.clone(), ssh6, ssh4.tags(&[12])].iter().zip(1..) {
         // A test run needs the Ethernet header in linear memory.
         let action = kernel.run_fragmented(&packet.bytes(), 14);

@@ -138,7 +138,8 @@ impl Kernel {
     /// Copies the heartbeat configuration, this node's status and the sent requests.
     fn copy_heartbeat_state(&mut self, host: &MemoryTables) {
         self.liveness.set_watch(&host.watch).expect("configure heartbeats");
-        let (status, installed) = (&host.condition, self.liveness.condition());
+        let status = &host.condition;
+        let installed = self.liveness.condition();
         installed.node_status.store(status.node_status.load());
         installed.applied.store(status.applied.load());
         installed.slots.store(status.slots.load());
@@ -146,8 +147,8 @@ impl Kernel {
         for (node, interface) in
             (0..=u8::MAX).flat_map(|node| (0..INTERFACES_MAX as u8).map(move |interface| (node, interface)))
         {
-            let (tx, installed_tx) =
-                (&host.sent[link(node, interface) as usize], self.liveness.sent(NodeId(node), interface));
+            let tx = &host.sent[link(node, interface) as usize];
+            let installed_tx = self.liveness.sent(NodeId(node), interface);
             installed_tx.nonce_base.store(tx.nonce_base.load());
             installed_tx.sequence.store(tx.sequence.load());
         }

@@ -153,7 +153,8 @@ fn compare(seed: u64, reached: &mut HashSet<&'static str>) -> usize {
     let (family, me) = [(Family::V4, 1), (Family::V4, 3), (Family::V6, 4)][seed as usize % 3];
     let mut config = node::configuration_in(family, me);
     // Make the flow tables so large that no entry is evicted. Eviction depends on the clocks, which differ.
-    (config.map_sizes.flows4, config.map_sizes.flows6) = (1 << 18, 1 << 18);
+    config.map_sizes.flows4 = 1 << 18;
+    config.map_sizes.flows6 = 1 << 18;
     let mut host = node::tables_of(node::desired(&config), &config);
     randomize(&mut host, &mut Random::new(seed));
     host.desired.node.is_in_drill = u8::from(seed == 6);
@@ -176,8 +177,8 @@ fn compare(seed: u64, reached: &mut HashSet<&'static str>) -> usize {
     denied.sort_unstable_by_key(|(key, _)| (key.0, key.1, key.2 as u8));
     assert_eq!(kernel.denied(), denied, "seed {seed}: denied packets by service, priority and reason");
     for (&id, rank) in host.desired.backends.keys().flat_map(|id| (0..PATHS as u8).map(move |rank| (id, rank))) {
-        let (kernel_stats, host_stats) =
-            (kernel.tcp_stats(id, rank), &host.signals[usize::from(id)][usize::from(rank)]);
+        let kernel_stats = kernel.tcp_stats(id, rank);
+        let host_stats = &host.signals[usize::from(id)][usize::from(rank)];
         // Retransmissions are recognized by time, and the clocks differ.
         let host_stats = (host_stats.syns.load(), host_stats.resets.load());
         assert_eq!(

@@ -67,7 +67,8 @@ fn reply_follows_kernel_route() {
     for path in Arc::make_mut(&mut host.desired.paths).values_mut() {
         path.mtu = 1_300;
     }
-    let (v4, v6): (IpAddr, IpAddr) = ("192.0.2.7".parse().unwrap(), "2001:db8:7::7".parse().unwrap());
+    let v4: IpAddr = "192.0.2.7".parse().unwrap();
+    let v6: IpAddr = "2001:db8:7::7".parse().unwrap();
     for client in [v4, v6] {
         host.routes.insert(address(client), Route::new(0, 0, mac_word(GATEWAY)));
     }

@@ -45,7 +45,8 @@ impl Site {
     /// Sends a frame through both, and returns the result.
     #[track_caller]
     fn send(&self, frame: &[u8], reason: Reason) -> Vec<u8> {
-        let (done, before) = (node::send(&self.host, frame), self.kernel.counted(reason));
+        let done = node::send(&self.host, frame);
+        let before = self.kernel.counted(reason);
         assert_eq!(done.verdict.reason, reason, "{:?}", done.context.packet);
         let (_, bytes) = self.kernel.run(frame);
         assert_eq!(self.kernel.counted(reason), before + 1, "the kernel has another reason than `{}`", reason.name());
@@ -119,7 +120,8 @@ fn nat_translates_both_directions_with_right_checksums() {
 
 #[test]
 fn nat_reply_gets_the_tag_of_its_route() {
-    let (site, client) = (Site::new(), format!("{TAGGED_CLIENT}:9"));
+    let site = Site::new();
+    let client = format!("{TAGGED_CLIENT}:9");
     let reply = site.send(&udp("10.0.0.11:8080", &client).bytes(), Reason::NatReply);
     assert_eq!(reply, sent(udp("198.51.100.1:80", &client), GATEWAY).tags(&[12]).bytes());
     // It exceeds the MTU of the VLAN, so the kernel must tell the backend.
@@ -142,7 +144,8 @@ fn nat_keeps_the_meaning_of_udp_checksums() {
 fn nat_translates_icmp_errors_and_their_quotes() {
     let site = Site::new();
     for [client, vip, backend, router] in ENDS {
-        let (vip_address, backend_mac) = (socket(vip).ip().to_string(), mac_of(socket(backend).ip()));
+        let vip_address = socket(vip).ip().to_string();
+        let backend_mac = mac_of(socket(backend).ip());
         for (build, error) in
             [tcp, udp].into_iter().flat_map(|build| [(build, too_big as fn(&str, &Packet) -> _), (build, error)])
         {
@@ -172,7 +175,8 @@ fn other_packets_of_a_nat_backend_go_to_the_kernel_unchanged() {
         assert_eq!(site.send(&packet.bytes(), Reason::NotVip), packet.bytes());
     }
     // The kernel has not resolved this client. It also finishes the checksum.
-    let (reply, translated) = (udp("10.0.0.11:8080", "10.0.0.99:9"), udp("198.51.100.1:80", "10.0.0.99:9"));
+    let reply = udp("10.0.0.11:8080", "10.0.0.99:9");
+    let translated = udp("198.51.100.1:80", "10.0.0.99:9");
     assert_eq!(site.send(&reply.bytes(), Reason::NatReplyViaKernel), translated.bytes());
     assert_eq!(site.send(&unfinished(&reply), Reason::NatReplyViaKernel), unfinished(&translated));
 }
@@ -184,7 +188,8 @@ fn packet_for_a_backend_on_a_node_is_balanced_once() {
         (tcp("192.0.2.7:9", "198.51.100.2:1"), tcp("192.0.2.7:9", "198.51.100.2:2")),
         (udp("[2001:db8:7::7]:9", "[2001:db8:100::2]:1"), udp("[2001:db8:7::7]:9", "[2001:db8:100::2]:2")),
     ] {
-        let (here, there) = (here.sized(1_450), there.sized(1_450));
+        let here = here.sized(1_450);
+        let there = there.sized(1_450);
         assert_eq!(site.send(&here.bytes(), Reason::Delivered), here.bytes());
         let delivered = sent(there.clone(), mac(2, 0)).delivered_from(1);
         assert_eq!(site.send(&there.bytes(), Reason::Served), delivered.bytes());

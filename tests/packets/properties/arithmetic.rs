@@ -30,7 +30,8 @@ fn states() -> impl Strategy<Value = FlowState> {
 #[test]
 fn checksum_after_ttl_decrement_equals_general_update() {
     for (ttl, protocol) in [(2_u8, 6_u8), (64, 17), (255, 47), (1, 0)] {
-        let (old, new) = (u16::from_ne_bytes([ttl, protocol]), u16::from_ne_bytes([ttl - 1, protocol]));
+        let old = u16::from_ne_bytes([ttl, protocol]);
+        let new = u16::from_ne_bytes([ttl - 1, protocol]);
         for before in 0..=u16::MAX {
             assert_eq!(
                 checksum::after_ttl_decrement(before),
@@ -116,7 +117,8 @@ proptest! {
         gaps in prop::collection::vec(0u64..50_000_000, 1..400),
     ) {
         let limit = SharedU64::new(0);
-        let (start, mut now) = (SECOND, SECOND);
+        let start = SECOND;
+        let mut now = SECOND;
         let mut passed = 0u64;
         for gap in gaps {
             now += gap;

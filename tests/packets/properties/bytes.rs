@@ -42,7 +42,8 @@ fn damage(random: &mut Random, frame: &mut Vec<u8>) {
 
 #[test]
 fn random_and_damaged_frames_break_no_invariant() {
-    let (seeds, mut random) = (seeds(), Random::new(3));
+    let seeds = seeds();
+    let mut random = Random::new(3);
     for round in 0..200_000 {
         let mut frame = if random.once_in(8) {
             let len = random.below(200) + 1;

@@ -12,7 +12,8 @@ const CHANGES: usize = 300;
 
 /// Changes one part of the configuration, or of the host's interfaces.
 fn change(config: &mut Config, links: &mut Links, random: &mut Random) {
-    let (other, at) = (config.pools[random.below(config.pools.len())].clone(), random.below(config.pools.len()));
+    let other = config.pools[random.below(config.pools.len())].clone();
+    let at = random.below(config.pools.len());
     let has_service = config.services.iter().any(|service| service.pool == config.pools[at].name);
     let pool: &mut PoolConfig = Arc::make_mut(&mut config.pools[at]);
     let backend = random.below(pool.backends.len());
@@ -45,11 +46,13 @@ fn change(config: &mut Config, links: &mut Links, random: &mut Random) {
 fn tables_after_a_change_are_those_of_the_whole_configuration() {
     let mut random = Random::new(7);
     let mut config = node::configuration(1);
-    let (key, mut links) = (config.cluster.key.expect("the configuration has a key").0, node::links(&config));
+    let key = config.cluster.key.expect("the configuration has a key").0;
+    let mut links = node::links(&config);
     let mut before: DesiredTables = node::desired(&config);
     for step in 0..CHANGES {
         change(&mut config, &mut links, &mut random);
-        let (registry, service_pools) = (before.registry.clone(), before.service_pools.clone());
+        let registry = before.registry.clone();
+        let service_pools = before.service_pools.clone();
         let without_pools = DesiredTables { registry, service_pools, ..DesiredTables::default() };
         let whole = compile_after(&config, key, &links, &without_pools).expect("the configuration compiles");
         let after = compile_after(&config, key, &links, &before).expect("the configuration compiles");

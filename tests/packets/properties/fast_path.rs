@@ -20,7 +20,8 @@ fn tables(seed: u64, family: Family, me: u8) -> MemoryTables {
     let random = &mut Random::new(seed);
     let mut config = node::configuration_in(family, me);
     // Use few buckets, so that some are full.
-    (config.map_sizes.flows4, config.map_sizes.flows6) = (64, 64);
+    config.map_sizes.flows4 = 64;
+    config.map_sizes.flows6 = 64;
     config.limits.new_flows_per_second = random.pick(&[0, 0, 50]);
     config.limits.new_flows_per_source = random.pick(&[0, 0, 50]);
     config.limits.flow_inserts_per_second = random.pick(&[0, 0, 20]);
@@ -80,7 +81,8 @@ fn common_packet(random: &mut Random, me: u8) -> Vec<u8> {
         4 => tcp(&client, &format!("{vip}:443")).flags(|header| header.fin = true),
         5 => tcp(&client, &format!("{vip}:80")),
         6 => {
-            let (ip, port) = (if v6 { "[2001:db8:100::10]" } else { "198.51.100.10" }, 1 + random.below(7));
+            let ip = if v6 { "[2001:db8:100::10]" } else { "198.51.100.10" };
+            let port = 1 + random.below(7);
             tcp(&client, &format!("{ip}:{port}")).sized(random.pick(&[0, 100, 1_400]))
         }
         _ => tcp(&client, &format!("{vip}:443")),
@@ -121,8 +123,10 @@ fn fast_path_gives_same_result_as_slow_path() {
     let mut taken = 0;
     for seed in 0..SEEDS {
         let (family, me) = [(Family::V4, 1), (Family::V4, 3), (Family::V6, 4)][seed as usize % 3];
-        let (fast, slow) = (tables(seed, family, me), tables(seed, family, me));
-        let (mut source, random) = (Source::new(seed, family, me), &mut Random::new(!seed));
+        let fast = tables(seed, family, me);
+        let slow = tables(seed, family, me);
+        let mut source = Source::new(seed, family, me);
+        let random = &mut Random::new(!seed);
         for at in 0..PACKETS {
             let bytes = if random.once_in(2) { source.frame() } else { common_packet(random, me) };
             let (got, by_fast_path) = send(&fast, &bytes, true);

@@ -47,7 +47,8 @@ fn flood_never_evicts_assured_flows() {
         ("ACK", false, |packet| packet),
         ("UDP", true, |packet| packet),
     ] {
-        let (mut tables, mut random) = (small(), Random::new(4));
+        let mut tables = small();
+        let mut random = Random::new(4);
         let assured: Vec<Packet> = (0..12)
             .map(|_| flow(&mut random, datagrams))
             .filter(|packet| {
@@ -82,7 +83,8 @@ fn flood_never_evicts_assured_flows() {
 /// However long an ACK flood lasts, half of each bucket stays free for flows whose SYN the node saw.
 #[test]
 fn ack_flood_fills_at_most_half_of_each_bucket() {
-    let (tables, mut random) = (small(), Random::new(8));
+    let tables = small();
+    let mut random = Random::new(8);
     let assured = || {
         let all = tables.entries(false);
         let is_assured = |bucket: usize| {
@@ -121,7 +123,8 @@ fn ack_flood_fills_at_most_half_of_each_bucket() {
 /// During a flood, a new flow still has time to become assured: the oldest flow that is not assured is evicted first.
 #[test]
 fn oldest_unassured_flow_is_evicted_first() {
-    let (tables, mut random) = (small(), Random::new(5));
+    let tables = small();
+    let mut random = Random::new(5);
     for _ in 0..64 {
         node::send(&tables, &flow(&mut random, false).syn().bytes());
         advance_ms(&tables, 1);
@@ -142,7 +145,8 @@ fn oldest_unassured_flow_is_evicted_first() {
 
 #[test]
 fn full_bucket_serves_flow_untracked_and_expired_entry_is_replaced() {
-    let (tables, mut random) = (small(), Random::new(6));
+    let tables = small();
+    let mut random = Random::new(6);
     for _ in 0..100 {
         let packet = flow(&mut random, true);
         node::send(&tables, &packet.bytes());
@@ -166,9 +170,11 @@ fn connect(tables: &MemoryTables, packet: &Packet) -> [u16; 2] {
 #[test]
 fn table_that_is_80_per_cent_full_records_nearly_all_flows() {
     const BUCKETS: usize = 2_048;
-    let (tables, mut random) = (with_buckets(BUCKETS), Random::new(9));
+    let tables = with_buckets(BUCKETS);
+    let mut random = Random::new(9);
     let key = tables.desired.node.hash_key;
-    let (mut opened, mut missed) = (0, 0);
+    let mut opened = 0;
+    let mut missed = 0;
     // Flows that come and go fill more buckets than the first ones do.
     for round in 0..64 {
         let before = tables.entries(false).len();
@@ -190,7 +196,8 @@ fn connection_without_room_goes_where_its_later_packets_go() {
         (BackendState::Unreachable, "l2/b"),
         (BackendState::Rehashed, "l2/b"),
     ] {
-        let (mut tables, mut random) = (small(), Random::new(10));
+        let mut tables = small();
+        let mut random = Random::new(10);
         (0..100).for_each(|_| _ = connect(&tables, &flow(&mut random, false)));
         let [previous, current, expected] = ["l2/a", "l2/b", expected].map(|name| node::backend(&tables, name));
         node::set_maglev_entries(&mut tables, "l2", MaglevEntry::new(current, previous, true));
@@ -205,7 +212,8 @@ fn flow_refreshed_during_sweep_stays() {
     const SECOND: u64 = 1_000_000_000;
     let mut random = Random::new(7);
     for _ in 0..200 {
-        let (tables, packet) = (small(), flow(&mut random, false));
+        let tables = small();
+        let packet = flow(&mut random, false);
         tables.now.set((random.number() % 20_000 + 1) * SECOND - 3_000_000);
         node::send(&tables, &packet.clone().syn().bytes());
         advance_ms(&tables, 2);
@@ -213,7 +221,8 @@ fn flow_refreshed_during_sweep_stays() {
         let start = tables.now.get();
         advance_ms(&tables, 1 + random.number() % 30_000);
         node::send(&tables, &packet.bytes());
-        let (key, idle) = (tables.desired.node.hash_key, tables.desired.node.idle);
+        let key = tables.desired.node.hash_key;
+        let idle = tables.desired.node.idle;
         let swept = tables.flows.sweep(
             (0, 1),
             &key,
@@ -247,15 +256,18 @@ proptest! {
         (now, passed, ahead) in (10_000_000..20_000_000u64, 0..8_000u64, 0..64u64), limit in 1..7_200u16,
     ) {
         const MILLISECOND: u64 = 1_000_000;
-        let (second, idle) = (1_000 * MILLISECOND, [limit; 8]);
+        let second = 1_000 * MILLISECOND;
+        let idle = [limit; 8];
         let first = |at| FlowEntry::first(1, 1, FlowState::Established, false, at);
         let assured = |at| first(at).refreshed(FlowState::Established, true, at);
-        let (seconds, milliseconds) = (now * second, now * MILLISECOND);
+        let seconds = now * second;
+        let milliseconds = now * MILLISECOND;
         prop_assert_eq!(assured(seconds - passed * second).expired(&idle, seconds), passed > u64::from(limit));
         prop_assert_eq!(assured(seconds - passed * second).idle(seconds), passed);
         let not_assured = first(milliseconds - passed * MILLISECOND);
         prop_assert_eq!(not_assured.expired(&idle, milliseconds), passed >= (u64::from(limit) + 1) * 1_000);
-        let (later_assured, later) = (assured(seconds + ahead * second), first(milliseconds + ahead * MILLISECOND));
+        let later_assured = assured(seconds + ahead * second);
+        let later = first(milliseconds + ahead * MILLISECOND);
         for (entry, now) in [(later_assured, seconds), (later, milliseconds)] {
             prop_assert!(entry.idle(now) == 0 && !entry.expired(&idle, now));
         }

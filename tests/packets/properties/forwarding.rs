@@ -58,7 +58,8 @@ fn check_routes(mode: ForwardMode) {
             }
             let packets = packets(&mut random);
             for _ in 0..packets.len() {
-                let (packet, entry) = (random.below(packets.len()), 1 + random.below(cluster.nodes.len()) as u8);
+                let packet = random.below(packets.len());
+                let entry = 1 + random.below(cluster.nodes.len()) as u8;
                 let route = cluster.send(entry, &packets[packet]);
                 let visited = &route.visited;
                 let visits_node_twice = (1..visited.len()).any(|at| visited[..at].contains(&visited[at]));
@@ -157,7 +158,8 @@ fn assert_flows_stay(cluster: &Cluster, flows: &[(Packet, u32)], entries: impl F
 fn new_flows_keep_backend_while_nodes_switch_to_new_owner() {
     for mode in [ForwardMode::Mac, ForwardMode::Udp] {
         for seed in 0..40 {
-            let (mut random, count) = (Random::new(seed), 3 + seed as usize % 3);
+            let mut random = Random::new(seed);
+            let count = 3 + seed as usize % 3;
             let mut cluster = Cluster::new(count as u8, mode);
             let flows = open_flows(&mut cluster, &mut random);
             let mut order: Vec<usize> = (0..count).collect();
@@ -171,7 +173,9 @@ fn new_flows_keep_backend_while_nodes_switch_to_new_owner() {
                 );
                 for slot in &mut cluster.nodes[node].desired.slots {
                     let old = slot.ranks;
-                    (slot.ranks[0], slot.ranks[1], slot.previous) = (old[1], old[0], old[0]);
+                    slot.ranks[0] = old[1];
+                    slot.ranks[1] = old[0];
+                    slot.previous = old[0];
                     slot.version += 1;
                 }
             }
@@ -185,7 +189,8 @@ fn new_flows_keep_backend_while_nodes_switch_to_new_owner() {
 fn new_flows_keep_backend_if_one_node_suspects_their_owner() {
     for mode in [ForwardMode::Mac, ForwardMode::Udp] {
         for seed in 0..40 {
-            let (mut random, count) = (Random::new(seed), 4);
+            let mut random = Random::new(seed);
+            let count = 4;
             let mut cluster = Cluster::new(count, mode);
             let flows = open_flows(&mut cluster, &mut random);
             let slots = cluster.nodes[0].desired.slots.clone();

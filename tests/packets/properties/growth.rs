@@ -37,6 +37,7 @@ fn time_for(services: usize) -> Duration {
 
 #[test]
 fn eight_times_the_services_take_less_than_24_times_as_long() {
-    let (few, many) = (time_for(250), time_for(2_000));
+    let few = time_for(250);
+    let many = time_for(2_000);
     assert!(many < 24 * few, "250 services take {few:?}, 2,000 take {many:?}");
 }

@@ -45,7 +45,9 @@ impl MonitoringNode {
         let peers: Vec<u8> = (2..2 + peers).collect();
         let replying = peers.iter().flat_map(|peer| [(*peer, 0), (*peer, 1)]).collect();
         let now = 1_000 * MS;
-        let (alive, sends, round_interval) = (AliveNodes::default(), true, ROUND);
+        let alive = AliveNodes::default();
+        let sends = true;
+        let round_interval = ROUND;
         let mut node = Self { maps, now, alive, sends, round_interval, next: now, peers, replying };
         node.advance(2 * INTERVAL);
         for peer in node.peers.clone() {
@@ -338,7 +340,8 @@ fn majority_that_replies_again_in_time_stays_alive() {
 
 #[test]
 fn node_without_agent_suspects_an_unreachable_peer_that_another_suspects() {
-    let (all, without_2) = (0b1110, 0b1010);
+    let all = 0b1110;
+    let without_2 = 0b1010;
     for (label, senders, view_of_3, incarnation_of_3, is_alive) in [
         ("node 2 has died", &[3][..], without_2, INCARNATION, false),
         ("only its agent has stopped", &[3], all, INCARNATION, true),
@@ -371,7 +374,8 @@ fn burst_of_requests_does_not_shorten_timeout() {
         node.maps.status.sender.store(node.now);
         node.advance(ROUND);
     }
-    let (elapsed, timeout) = (node.now - node.answered_at(2), 3 * INTERVAL + REPLY_TIMEOUT);
+    let elapsed = node.now - node.answered_at(2);
+    let timeout = 3 * INTERVAL + REPLY_TIMEOUT;
     assert!((timeout..timeout + 2 * ROUND).contains(&elapsed), "{elapsed} ns");
 }
 
@@ -406,7 +410,10 @@ proptest! {
         // The second link has no carrier, so only the first one counts.
         node.tx((2, 1)).down.store(1);
         let first = node.tx((2, 0)).sequence.load();
-        let (mut times, mut answered, mut last, mut paused_until) = (Vec::new(), 0, node.now, 0);
+        let mut times = Vec::new();
+        let mut answered = 0;
+        let mut last = node.now;
+        let mut paused_until = 0;
         let mut answered_at = node.answered_at(2);
         for action in actions {
             let unanswered = times.len() - answered;
@@ -421,7 +428,8 @@ proptest! {
                 Action::Reply(before) => {
                     let number = (times.len() as u64).saturating_sub(before) as usize;
                     if number > answered {
-                        (answered, answered_at) = (number, node.now);
+                        answered = number;
+                        answered_at = node.now;
                         node.reply((2, 0), first + number as u64);
                     }
                 }

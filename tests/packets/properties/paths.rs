@@ -67,7 +67,8 @@ impl World {
     /// Advances the clock in steps of 1 ms, sends the due requests and runs the timer. `replies` decides which requests
     /// get a reply. Returns the time at which the alive bit was first off.
     fn advance(&self, ms: u64, can_suspect: bool, replies: impl Fn(u64) -> bool) -> Option<u64> {
-        let (tx, rx) = (&self.tx[usize::from(MONITOR)], &self.rx[usize::from(MONITOR)]);
+        let tx = &self.tx[usize::from(MONITOR)];
+        let rx = &self.rx[usize::from(MONITOR)];
         let mut off = None;
         for _ in 0..ms {
             let now = *self.now.borrow() + MS;
@@ -156,7 +157,8 @@ fn path_without_alive_epoch_or_carrier_is_off() {
             "with its carrier back, the path must wait for a new alive epoch"
         );
     }
-    let (world, now) = (World::new(MONITOR, 1), 0);
+    let world = World::new(MONITOR, 1);
+    let now = 0;
     // An empty cell of the list, and an index beyond its end.
     assert_eq!(update_alive_bit(&world, 0, now, true), Some(()));
     assert_eq!(update_alive_bit(&world, 99, now, true), None);

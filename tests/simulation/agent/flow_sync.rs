@@ -127,7 +127,8 @@ impl Agent {
 
     /// Handles a batch of flows from another node. Returns the response.
     pub fn handle_batch(&mut self, plane: &Plane, from: NodeId, bytes: &[u8], now: u64) -> Vec<u8> {
-        let (names, flows) = (&plane.tables.memory.desired.registry, Self::flows(plane));
+        let names = &plane.tables.memory.desired.registry;
+        let flows = Self::flows(plane);
         let receiver = &mut self.replication.receiver;
         let taken = match self.replication.bug {
             InjectedBug::LostCopies => {

@@ -345,7 +345,8 @@ impl Agent {
                         heartbeat: &redirector_ebpf::heartbeat::Heartbeat| {
             let octets = |word| Mac::from_word(word).0.map(u16::to_ne_bytes).concat().try_into().expect("six bytes");
             let ip = |address| redirector_dataplane::maps::address::ip(address, false);
-            let (source, target) = (ip(&link.path.local), ip(&link.path.remote));
+            let source = ip(&link.path.local);
+            let target = ip(&link.path.remote);
             let way = FrameAddresses {
                 source_mac: octets(link.mac),
                 target_mac: node::mac(link.node.0, 0),
@@ -407,7 +408,8 @@ impl Agent {
             && self.status().leader == Some(self.config.node.id)
         {
             let state = self.coordinator.state();
-            let (version, index) = (state.config.version.next(), state.index.next());
+            let version = state.config.version.next();
+            let index = state.index.next();
             let done = Done { version, index, durable_on: 1, of: 5 };
             self.outputs.push(AgentOutput::ProposalResult(change, Ok(done)));
         }

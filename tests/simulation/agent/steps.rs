@@ -121,7 +121,8 @@ impl Node for Steps<'_> {
         agent.backends.step(&mut desired, Some(state), Time::from_nanos(*now));
         plane.tables.memory.now.set(*now);
         plane.install(&desired);
-        (agent.config, agent.desired) = (next, desired);
+        agent.config = next;
+        agent.desired = desired;
         Ok(Installed::Changed)
     }
 

@@ -81,7 +81,8 @@ impl Application {
     }
 
     pub(super) fn power_off(&mut self) {
-        (self.has_resource, self.fence) = (false, None);
+        self.has_resource = false;
+        self.fence = None;
     }
 
     /// Returns whether these nodes are fenced for a token. Starts the hook otherwise.
@@ -121,7 +122,8 @@ impl Runner for Application {
 
     fn promote(&mut self, _: Token) -> Result<(), String> {
         // It may fail or be killed after this.
-        (self.hook, self.has_resource) = (Some(Hook::Promoting), true);
+        self.hook = Some(Hook::Promoting);
+        self.has_resource = true;
         Ok(())
     }
 
@@ -150,7 +152,8 @@ impl Runner for Application {
     }
 
     fn kill(&mut self) {
-        (self.process, self.hook) = (Process::Ended, None);
+        self.process = Process::Ended;
+        self.hook = None;
     }
 
     fn have_ended(&mut self) -> bool {
@@ -171,7 +174,8 @@ impl World {
             self.note(format!("{node} is fenced for {token:?}"));
             let index = usize::from(node) - 1;
             let host = &mut self.hosts[index];
-            (host.agent, host.supervisor) = (None, None);
+            host.agent = None;
+            host.supervisor = None;
             host.application.power_off();
             self.repairs.push((self.now + SECOND, Repair::Host(index)));
         }

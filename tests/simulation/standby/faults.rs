@@ -87,9 +87,11 @@ impl World {
             Hooks::WithFence if self.random.once_in(3) => &HOOK_FAULTS,
             Hooks::WithFence | Hooks::None => &FAULTS,
         };
-        let (fault, index) = (self.random.pick(faults), self.random.below(self.hosts.len()));
+        let fault = self.random.pick(faults);
+        let index = self.random.below(self.hosts.len());
         let other = self.draw_other(index);
-        let (node, other) = (self.hosts[index].id, self.hosts[other].id);
+        let node = self.hosts[index].id;
+        let other = self.hosts[other].id;
         let longest = self.random.pick(&[300, 1_000, 4_000]);
         let length = (50 + self.random.number() % longest) * MS;
         let mut repair = Repair::Network;
@@ -189,7 +191,8 @@ impl World {
             self.note(format!("repair of {repair:?}"));
             let Repair::Host(index) = repair else {
                 self.cuts.clear();
-                (self.loss, self.delay) = (0, 0);
+                self.loss = 0;
+                self.delay = 0;
                 continue;
             };
             let host = &mut self.hosts[index];

@@ -90,8 +90,9 @@ fn text(id: u8, witnesses: u8, lease_ms: u32) -> String {
 impl Host {
     /// Starts three nodes, or two with witnesses. The first one creates the cluster.
     pub(super) fn cluster(random: &mut Random, flaw: Flaw) -> Vec<Self> {
-        let (witnesses, is_on_disk, lease_ms) =
-            (random.pick(&[0, 0, 1, 1, 1, 1, 2, 3]), !random.once_in(3), random.pick(&[200, 500, 1500]));
+        let witnesses = random.pick(&[0, 0, 1, 1, 1, 1, 2, 3]);
+        let is_on_disk = !random.once_in(3);
+        let lease_ms = random.pick(&[200, 500, 1500]);
         let hooks = random.pick(&[
             Hooks::None,
             Hooks::None,
@@ -140,7 +141,8 @@ impl Host {
 
     /// Starts the agent and the supervisor, unless they run.
     pub(super) fn start(&mut self, now: u64, random: &mut Random) {
-        let (config, time) = (&self.config, self.time(now));
+        let config = &self.config;
+        let time = self.time(now);
         if self.agent.is_none() {
             let seed = u128::from(random.number()) << 64 | u128::from(random.number());
             let node = RaftNode::new(commands::machine(config, 1, seed), self.disk.clone()).expect("the disk works");
@@ -325,7 +327,8 @@ impl Supervisor {
         let local = self.local(application.hooks, replica, time, flaw);
         self.instance.update(&local, time);
         self.can_take_over = local.is_eligible && local.is_consistent();
-        let (duty, record) = (self.instance.duty(), &self.instance.view()?.record);
+        let duty = self.instance.duty();
+        let record = &self.instance.view()?.record;
         let upstream =
             record.holder_node().filter(|node| *node != me && local.activity == Activity::Idle).map(|_| record.token);
         if upstream != self.following.0 {
@@ -336,7 +339,8 @@ impl Supervisor {
             Duty::Serve(token) if self.source.is_none() => {
                 self.source = Some(Source::new(token, record.in_sync.keys().copied().filter(|node| *node != me)));
                 replica.begin_generation(token, record.origin, random.number());
-                (self.is_used, promoted) = (true, Some((token, record.origin)));
+                self.is_used = true;
+                promoted = Some((token, record.origin));
             }
             Duty::Serve(_) | Duty::Leave(_) => {}
             Duty::StandBy => self.source = None,

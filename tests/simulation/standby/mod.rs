@@ -158,10 +158,12 @@ impl World {
         if self.random.once_in(2) {
             self.hosts[other].claim_other_group();
         }
-        let (active, other) = (self.hosts[index].id, self.hosts[other].id);
+        let active = self.hosts[index].id;
+        let other = self.hosts[other].id;
         self.cuts.extend([(active, other), (other, active)]);
         self.note(format!("{active} is isolated from {other}"));
-        let (deadline, last_before) = (self.now + CUT_TIMEOUT, self.last_commit);
+        let deadline = self.now + CUT_TIMEOUT;
+        let last_before = self.last_commit;
         while self.acknowledged.last().is_none_or(|commit| *commit <= last_before) {
             if self.now >= deadline {
                 return Err(format!("commits wait while {active} is isolated from {other}"));

@@ -48,7 +48,8 @@ impl Replica {
             (false, true) => Condition::Damaged,
             (false, false) => Condition::Consistent,
         };
-        let (position, is_empty) = (history.position, commits.is_empty());
+        let position = history.position;
+        let is_empty = commits.is_empty();
         self.is_on_disk.then_some(FileState { position, condition, is_empty, has_checkpoints: false })
     }
 

@@ -74,7 +74,8 @@ impl World {
             return Ok(());
         };
         if source.is_serving && source.waiting.len() < 8 && self.random.once_in(4) {
-            (self.last_commit, source.last) = (self.last_commit + 1, source.last + 1);
+            self.last_commit += 1;
+            source.last += 1;
             let replica = &mut self.hosts[index].replica;
             let mut position = replica.present.history.position.expect("its generation has begun");
             position.syncs += u64::from(self.flaw != Flaw::PositionIsNotStored);
@@ -97,7 +98,8 @@ impl World {
     }
 
     fn connect(&mut self, source: &mut Source, index: usize, other: usize) {
-        let (from, to) = (self.hosts[index].id, self.hosts[other].id);
+        let from = self.hosts[index].id;
+        let to = self.hosts[other].id;
         let Some(standby) = self.hosts[other].supervisor.as_ref().filter(|it| !it.is_paused) else { return };
         let is_reached = self.is_open(from, to) && self.is_open(to, from) && standby.following.0 == Some(source.token);
         if !is_reached || source.links.contains_key(&to) || source.acks.awaits(to) || !self.random.once_in(20) {
@@ -121,8 +123,10 @@ impl World {
     }
 
     fn transfer(&mut self, source: &mut Source, index: usize, other: usize) -> Result<(), String> {
-        let (from, to) = (self.hosts[index].id, self.hosts[other].id);
-        let (forth, back) = (self.is_open(from, to), self.is_open(to, from));
+        let from = self.hosts[index].id;
+        let to = self.hosts[other].id;
+        let forth = self.is_open(from, to);
+        let back = self.is_open(to, from);
         let (Some(link), host) = (source.links.get_mut(&to), &mut self.hosts[other]) else { return Ok(()) };
         // A standby that knows of damage connects again, and so does one whose resync has failed.
         let mut has_failed = link.applied >= link.complete_at && host.replica.is_damaged() && host.replica.knows_damage;
@@ -143,8 +147,9 @@ impl World {
                 }
             }
             if forth && back && !has_failed {
-                (link.acknowledged, link.heard_at, link.follower.is_eligible) =
-                    (link.applied, self.now, standby.can_take_over);
+                link.acknowledged = link.applied;
+                link.heard_at = self.now;
+                link.follower.is_eligible = standby.can_take_over;
                 source.acks.acknowledge(to, link.applied);
             }
         }

@@ -166,7 +166,8 @@ fn run_on_all(kernels: Vec<Kernel>, initramfs: &Path) -> Vec<Outcome> {
 
 fn run_on(kernel: &Kernel, initramfs: &Path) -> Outcome {
     let name = kernel.release.trim_end_matches(FLAVOUR).trim_end_matches('-').to_owned();
-    let (started, mut costs) = (Instant::now(), Costs::new());
+    let started = Instant::now();
+    let mut costs = Costs::new();
     let machine = Machine { kernel, initramfs, devices: &INSTRUCTION_CLOCK.map(str::to_owned) };
     let result = machine.run(TIMEOUT, |line| {
         println!("  {name} | {line}");

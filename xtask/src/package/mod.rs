@@ -39,12 +39,14 @@ pub fn command(args: &Args) -> Result<()> {
             built.program(REDIRECTOR)?.to_owned()
         }
     };
-    let (scratch, output) = (tempfile::tempdir()?, args.output.clone());
+    let scratch = tempfile::tempdir()?;
+    let output = args.output.clone();
     let output = output.unwrap_or_else(|| step::target().join("package"));
     user::with_file_rights(|| fs::create_dir_all(&output)).with_context(|| format!("create {}", output.display()))?;
     for build in [deb, rpm, tarball] {
         let built = build(&binary, scratch.path())?;
-        let (file, bytes) = (output.join(built.file_name().context("a package has a name")?), fs::read(&built)?);
+        let file = output.join(built.file_name().context("a package has a name")?);
+        let bytes = fs::read(&built)?;
         user::with_file_rights(|| fs::write(&file, &bytes)).with_context(|| format!("write {}", file.display()))?;
         println!("{:>5.1} MB  {}", bytes.len() as f64 / 1e6, file.display());
     }
@@ -88,7 +90,8 @@ pub fn deb(binary: &Path, output: &Path) -> Result<PathBuf> {
 /// # Errors
 /// The files cannot be staged, or `rpmbuild` fails.
 pub fn rpm(binary: &Path, output: &Path) -> Result<PathBuf> {
-    let (tree, work) = (Tree::stage(binary, "usr")?, tempfile::tempdir()?);
+    let tree = Tree::stage(binary, "usr")?;
+    let work = tempfile::tempdir()?;
     tree.add_config_directory()?;
     tree.set_modes()?;
     let name = format!("redirector-{}-1.{}.rpm", package_version(), env::consts::ARCH);

@@ -54,7 +54,8 @@ impl Tree {
 
     /// Adds the stripped binary, and what it generates from its commands.
     fn add_program(&self, binary: &Path) -> Result<()> {
-        let (stripped, pages) = (self.prefix.join("bin/redirector"), self.prefix.join("share/man/man1"));
+        let stripped = self.prefix.join("bin/redirector");
+        let pages = self.prefix.join("share/man/man1");
         create_parent(&stripped)?;
         step::read(Command::new("strip").arg("-o").arg(&stripped).arg(binary))?;
         step::read(Command::new(binary).args(["generate", "man"]).arg(&pages))?;

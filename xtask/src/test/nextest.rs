@@ -185,7 +185,8 @@ fn read_test_case(case: Node<'_, '_>, logs: &Logs) -> Result<TestRun> {
     let attribute = |name| case.attribute(name).with_context(|| format!("a test in nextest's report has no {name}"));
     let child = |name: &str| case.children().find(|child| child.has_tag_name(name));
     let [stdout, stderr] = ["system-out", "system-err"].map(|name| child(name).and_then(|child| child.text()));
-    let (stdout, stderr) = (stdout.unwrap_or_default(), stderr.unwrap_or_default());
+    let stdout = stdout.unwrap_or_default();
+    let stderr = stderr.unwrap_or_default();
     let failure = child("failure").or(child("error")).map(|failure| failure.attribute("type").unwrap_or_default());
     let verdict = match failure {
         None => Verdict::Passed,
@@ -193,7 +194,8 @@ fn read_test_case(case: Node<'_, '_>, logs: &Logs) -> Result<TestRun> {
         // A timeout or a signal has ended it.
         Some(_) => Verdict::Failed,
     };
-    let (executable, name) = (attribute("classname")?.to_owned(), attribute("name")?.to_owned());
+    let executable = attribute("classname")?.to_owned();
+    let name = attribute("name")?.to_owned();
     if !verdict.is_failure() {
         logs.remove(&name)?;
     }

@@ -69,7 +69,8 @@ mod tests {
 
     #[test]
     fn second_run_needs_a_listed_test_without_wrong_values() {
-        let (listed, too_slow) = (MAY_RUN_TWICE[0].0, Verdict::TooSlow(String::new()));
+        let listed = MAY_RUN_TWICE[0].0;
+        let too_slow = Verdict::TooSlow(String::new());
         assert!(too_slow.allows_second_run(listed));
         assert!(!too_slow.allows_second_run("another") && too_slow.is_failure());
         assert!(!Verdict::Failed.allows_second_run(listed));

@@ -27,7 +27,8 @@ pub(super) struct Ingress {
 pub(super) fn link<F: Frame>(frame: &F, own_mac: u64) -> Option<Ingress> {
     let head = frame.head::<HEAD4>(0)?;
     // The lower 48 bits of each word are a MAC address: the destination, and the source followed by the ethertype.
-    let (to, from) = (head.get::<0, u64>().to_le(), head.get::<6, u64>().to_le());
+    let to = head.get::<0, u64>().to_le();
+    let from = head.get::<6, u64>().to_le();
     if to & MAC != own_mac {
         return None;
     }

@@ -44,7 +44,8 @@ fn try_translate<F: Frame, T: Tables>(frame: &mut F, tables: &T, context: &mut P
     let path = tables.path(context.path)?;
     let l3 = if path.vlan == 0 { 14 } else { 18 };
     let packet = &mut context.packet;
-    (packet.l3, packet.l4) = (l3, packet.l4 - packet.l3 + l3);
+    packet.l4 = packet.l4 - packet.l3 + l3;
+    packet.l3 = l3;
     if unfinished::is_unfinished(frame, &barrier_ref(context).packet) {
         unfinished::finish(frame, context)?;
     }

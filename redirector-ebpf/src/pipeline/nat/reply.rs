@@ -47,7 +47,8 @@ fn find_source<'a, T: Tables>(tables: &'a T, context: &PacketContext) -> Option<
         if word & FIRST_FRAGMENT == 0 {
             return None;
         }
-        (key.port, key.protocol) = (word as u16, (word >> 16) as u8);
+        key.port = word as u16;
+        key.protocol = (word >> 16) as u8;
     }
     let source = tables.nat_source(&key)?;
     if matches!(kind, PacketKind::FirstFragment) {

@@ -23,7 +23,8 @@ impl Side {
 /// Translates TCP, UDP, their fragments, and ICMP errors about them.
 #[inline(always)]
 pub(super) fn packet<F: Frame>(frame: &mut F, packet: &Packet, side: Side, to: &Address, to_port: u16) -> Option<()> {
-    let (l3, l4) = (usize::from(packet.l3), usize::from(packet.l4));
+    let l3 = usize::from(packet.l3);
+    let l4 = usize::from(packet.l4);
     let end = l3 + usize::from(packet.l3_len);
     let outer = address(frame, l3, packet.v6, side, to)?;
     match packet.kind {

@@ -101,7 +101,8 @@ pub(super) fn advertise<F: Frame>(frame: &mut F, own: Mac, l3: usize) -> Option<
         frame.adjust_head(-(GROWTH as i32))?;
         // Move the content to the new start. The kernel adds room at the front, but it is needed at the end.
         // The last four bytes of the link-layer header cover the tag.
-        let (ethernet, last) = (frame.read::<Ethernet>(GROWTH)?, frame.read::<u32>(l3 - 4 + GROWTH)?);
+        let ethernet = frame.read::<Ethernet>(GROWTH)?;
+        let last = frame.read::<u32>(l3 - 4 + GROWTH)?;
         frame.write(0, ethernet)?;
         frame.write(l3 - 4, last)?;
         let mut at = 0;
@@ -114,7 +115,8 @@ pub(super) fn advertise<F: Frame>(frame: &mut F, own: Mac, l3: usize) -> Option<
     }
     let detecting = is_detecting(frame, l3)?;
     frame.update(0, |ethernet: &mut Ethernet| {
-        (ethernet.dst, ethernet.src) = (if detecting { ALL_NODES_MAC } else { ethernet.src }, own);
+        ethernet.dst = if detecting { ALL_NODES_MAC } else { ethernet.src };
+        ethernet.src = own;
     })?;
     frame.write(l3 + 4, (ADVERTISEMENT_LEN as u16).to_be())?;
     let to = if detecting { Address { words: ALL_NODES } } else { address(frame, l3 + SOURCE)? };

@@ -99,7 +99,8 @@ mod tests {
     #[test]
     fn only_recent_counts_of_this_cluster_are_used() {
         let counts = DrainFlowCounts([("web".to_owned(), [("b1".to_owned(), 7)].into())].into());
-        let (drain_counts, now) = (PeerDrainCounts::default(), Time::now());
+        let drain_counts = PeerDrainCounts::default();
+        let now = Time::now();
         drain_counts.receive(3, NodeId(2), &counts.seal(3), now);
         let of = |node, backend, now| drain_counts.of(node, "web", backend, now);
         assert_eq!(

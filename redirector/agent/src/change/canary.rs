@@ -20,7 +20,8 @@ impl Agent {
     /// On the leader: proposes to remove a canary that fails its checks.
     pub(crate) async fn check_canaries(&mut self) {
         let Some((service, failed)) = self.backends.policy.failed_canary() else { return };
-        let (service, version) = (service.to_owned(), self.config.saved.version);
+        let service = service.to_owned();
+        let version = self.config.saved.version;
         let status = self.cluster.consensus.as_ref().map(|consensus| consensus.overview().status);
         let is_pending = self.last_abort.is_some_and(|(tried, at)| tried == version && at.elapsed() < RETRY);
         if is_pending || !status.is_some_and(|status| status.role == Role::Leader && status.has_quorum) {

@@ -102,7 +102,9 @@ mod tests {
 
     #[test]
     fn leader_proposes_the_old_version_once() {
-        let (mut leader, mut follower, start) = (Confirmation::default(), Confirmation::default(), Time::now());
+        let mut leader = Confirmation::default();
+        let mut follower = Confirmation::default();
+        let start = Time::now();
         assert_eq!(leader.step(ConfigVersion(7), WITHIN, start, true, true), Step::Wait);
         assert_eq!(follower.step(ConfigVersion(7), WITHIN, start, true, false), Step::Wait);
         assert_eq!(leader.step(ConfigVersion(7), WITHIN, start + WITHIN, true, true), Step::Propose);
@@ -116,7 +118,8 @@ mod tests {
 
     #[test]
     fn node_without_quorum_returns_by_itself() {
-        let (mut node, start) = (Confirmation::default(), Time::now());
+        let mut node = Confirmation::default();
+        let start = Time::now();
         assert_eq!(node.step(ConfigVersion(7), WITHIN, start, false, false), Step::Wait);
         assert_eq!(node.step(ConfigVersion(7), WITHIN, start + WITHIN, false, false), Step::Return);
         let left = |within, after| node.time_left(ConfigVersion(7), within, start + after);
@@ -130,7 +133,8 @@ mod tests {
 
     #[test]
     fn each_version_has_its_full_time() {
-        let (mut node, start) = (Confirmation::default(), Time::now());
+        let mut node = Confirmation::default();
+        let start = Time::now();
         assert_eq!(node.step(ConfigVersion(7), WITHIN, start, false, false), Step::Wait);
         // No step has seen version 8, which confirmed version 7.
         let next = start + WITHIN * 3 / 4;

@@ -113,7 +113,8 @@ impl ConfigPeers {
     /// Asks all nodes whether they can run a configuration. Returns the first that cannot, and the names of those that
     /// do not respond.
     pub(super) async fn check(&mut self, request: &ConfigRequest) -> (Option<LaggingNode>, Vec<String>) {
-        let (mut incompatible, mut unreachable) = (None, Vec::new());
+        let mut incompatible = None;
+        let mut unreachable = Vec::new();
         for (id, response) in self.ask(self.nodes.keys().copied().collect(), request).await {
             match response {
                 Ok(response) => incompatible = incompatible.or_else(|| Some(self.lagging(id, response.problem?))),
@@ -199,7 +200,8 @@ impl ConfigPeers {
         self.dead.retain(|id| self.unreachable_agents.borrow().contains(id));
         let mut asked = JoinSet::new();
         for &node in nodes.difference(&self.dead) {
-            let (peers, request) = (self.clone(), request.clone());
+            let peers = self.clone();
+            let request = request.clone();
             asked.spawn(async move { (node, peers.ask_one(node, request).await) });
         }
         let mut responses = Vec::new();
@@ -258,7 +260,8 @@ impl PeerVersions {
     /// Asks all nodes for their versions.
     pub(crate) fn ask(&mut self, mut peers: ConfigPeers) {
         let (response, waiting) = oneshot::channel();
-        (self.asked_at, self.waiting) = (Some(Time::now()), Some(waiting));
+        self.asked_at = Some(Time::now());
+        self.waiting = Some(waiting);
         tokio::spawn(async move {
             let responses = peers.ask(peers.nodes.keys().copied().collect(), &ConfigRequest::Version).await.into_iter();
             // The agent may have stopped.

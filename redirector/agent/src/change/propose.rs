@@ -126,7 +126,8 @@ impl Agent {
         by: &str,
     ) -> Result<Change, ApplyError> {
         self.cluster.check_membership()?;
-        let (now, version) = (&self.config.running, self.config.saved.version);
+        let now = &self.config.running;
+        let version = self.config.saved.version;
         rules::check_members(now, next, self.cluster.state().as_deref())?;
         self.cluster.check_remaining_voters(next)?;
         rules::check_confirmation(now, next, self.config.before_unconfirmed().as_ref())?;
@@ -294,7 +295,8 @@ impl Agent {
         let sizes = committed::sizes(&self.data_plane.maps, desired)?;
         let name = |id: u16| desired.registry.name(kind::POOL, u32::from(id)).map(str::to_owned);
         let sizes = sizes.into_iter().filter_map(|(id, maglev_entries)| Some((name(id)?, maglev_entries))).collect();
-        let (consensus, peers) = (self.cluster.consensus()?, self.cluster.liveness.alive());
+        let consensus = self.cluster.consensus()?;
+        let peers = self.cluster.liveness.alive();
         let begun = self.cluster.liveness.begun_peers();
         let bootstrap =
             consensus.bootstrap(&self.config.running, &self.config.saved, sizes, &peers, &desired.slots, begun);

@@ -20,7 +20,8 @@ impl Agent {
         if leads && status.has_quorum {
             self.propose_returned();
         }
-        let (version, within) = (self.config.saved.version, self.config.running.confirm_within);
+        let version = self.config.saved.version;
+        let within = self.config.running.confirm_within;
         let step = self.config.confirmation.step(version, within, Time::now(), status.has_quorum, leads);
         if step == Step::Wait {
             return;
@@ -56,7 +57,8 @@ impl Agent {
             return;
         }
         let (saved, Ok(consensus)) = (&self.config.saved, self.cluster.consensus()) else { return };
-        let (config, change) = (&self.config.running, "- the unconfirmed version".to_owned());
+        let config = &self.config.running;
+        let change = "- the unconfirmed version".to_owned();
         let origin = commands::origin(config, NOT_CONFIRMED, change.clone());
         let change = PendingChange::of(consensus.propose(&saved.content, origin, Some(saved.version)), change);
         tokio::spawn(Change::Asked(Box::new(change)).log("the unconfirmed version is undone"));

@@ -203,7 +203,8 @@ mod tests {
             config.confirm_within = Duration::from_secs(seconds);
             config
         };
-        let (first, other) = ("[[vip]]\naddress = \"192.0.2.91\"\n", "[[vip]]\naddress = \"192.0.2.92\"\n");
+        let first = "[[vip]]\naddress = \"192.0.2.91\"\n";
+        let other = "[[vip]]\naddress = \"192.0.2.92\"\n";
         let unconfirmed = with(first, 60);
         let check = |next: Config| check_confirmation(&unconfirmed, &next, Some(&before));
         check(with(first, 0)).unwrap();

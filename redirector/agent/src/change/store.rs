@@ -404,7 +404,8 @@ mod tests {
                 assert_eq!(content(&flipped(&valid, bit)), None, "bit {bit} of {file}");
             }
         }
-        let (path, valid) = (data.join("key"), fs::read(data.join("key")).unwrap());
+        let path = data.join("key");
+        let valid = fs::read(data.join("key")).unwrap();
         fs::write(&path, flipped(&valid, 3)).unwrap();
         assert!(own_key(data).unwrap_err().to_string().contains("is damaged"));
         let path = data.join("incarnation");

@@ -102,7 +102,9 @@ impl ConfigFile {
 impl Writing {
     fn begin(data: &Path, disk: &Arc<Breaker>, what: &SavedConfig) -> io::Result<Self> {
         let (tell, written) = oneshot::channel();
-        let (data, disk, record) = (data.to_owned(), disk.clone(), what.clone());
+        let data = data.to_owned();
+        let disk = disk.clone();
+        let record = what.clone();
         std::thread::Builder::new().name("record".into()).spawn(move || {
             // The agent may have stopped.
             let _ = tell.send(disk.call(|| store::write(&data, &record)));

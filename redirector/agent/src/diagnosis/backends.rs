@@ -126,7 +126,8 @@ impl Case<'_> {
 
     /// Names the reason why the path does not serve.
     fn failure(&self) -> Option<ClusterProblem> {
-        let (interface, next_hop) = (self.interface, self.next_hop);
+        let interface = self.interface;
+        let next_hop = self.next_hop;
         let unreachable_vip = self.fault.unreachable_vip;
         let paths = "redirector get paths".to_owned();
         Some(match (&self.fault.failure, unreachable_vip) {

@@ -65,7 +65,8 @@ impl DropWatch {
             let count = |reason: &Reason| counts.get(*reason as usize).copied().unwrap_or(0);
             let sent = Reason::ALL.iter().filter(|reason| reason.action() == XdpAction::Transmit).map(count).sum();
             let served = [Reason::Served, Reason::Forwarded, Reason::ForwardedFinal].iter().map(count).sum();
-            let (wrong_heartbeats, not_linear) = (count(&Reason::HeartbeatBadAuth), count(&Reason::NotLinear));
+            let wrong_heartbeats = count(&Reason::HeartbeatBadAuth);
+            let not_linear = count(&Reason::NotLinear);
             self.compare(Sample { dropped, sent, served, wrong_heartbeats, not_linear }, Time::now());
         }
         if self.reading.is_none() && self.started_at.is_none_or(|at| at.elapsed() >= INTERVAL) {
@@ -124,7 +125,8 @@ mod tests {
 
     #[test]
     fn driver_loss_counts_until_frames_pass_again() {
-        let (mut watch, start) = (DropWatch::default(), Time::now());
+        let mut watch = DropWatch::default();
+        let start = Time::now();
         for (label, seconds, served, dropped, is_problem) in [
             ("old drops", 0, 100, 50, false),
             ("a burst", 2, 10_100, 60, false),

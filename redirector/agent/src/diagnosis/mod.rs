@@ -50,7 +50,8 @@ pub struct Findings {
 impl Agent {
     /// Returns what this node finds wrong now.
     pub(super) fn findings(&self) -> Findings {
-        let (me, liveness) = (&self.config.running.node.name, &self.cluster.liveness);
+        let me = &self.config.running.node.name;
+        let liveness = &self.cluster.liveness;
         let mut findings = match &self.cluster.messaging {
             Some(messaging) => {
                 Findings::of_transport(me, messaging.transport(), liveness.controller.detector().peers())
@@ -155,7 +156,8 @@ impl Agent {
         if health.slot_share < FULL_SHARE {
             let worse = health.metrics.iter().filter(|metric| metric.severity != Severity::Good);
             let worse: String = worse.map(|metric| format!("; {} is not good", metric.name)).collect();
-            let (score, share) = (health.score, health.slot_share);
+            let score = health.score;
+            let share = health.slot_share;
             let cause = format!("its health score is {score}, and it keeps {share}/{FULL_SHARE} of its slots{worse}");
             problems.push(self.own_problem(ProblemKind::NodeUnhealthy, cause, "redirector get health"));
         }

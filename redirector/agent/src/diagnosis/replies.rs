@@ -45,7 +45,8 @@ impl Counts {
         if replies > self.replies {
             self.replied_at = Some(now);
         }
-        (self.sent, self.replies) = (sent, replies);
+        self.sent = sent;
+        self.replies = replies;
     }
 
     fn has_replied(&self, now: Time) -> bool {
@@ -85,7 +86,8 @@ impl ReplyWatch {
         let Ok(traffic) = maps.backend_traffic.sums(packets) else { return };
         for id in watched {
             let Some([by_path @ .., replies]) = traffic.get(usize::from(id)) else { continue };
-            let (sent, replies) = (by_path.iter().map(|path| path.packets).sum(), replies.packets);
+            let sent = by_path.iter().map(|path| path.packets).sum();
+            let replies = replies.packets;
             let counts = self.backends.entry(id).or_insert(Counts { sent, replies, ..Counts::default() });
             counts.update(sent, replies, now);
         }
@@ -106,7 +108,8 @@ mod tests {
 
     #[test]
     fn only_lasting_traffic_owes_replies() {
-        let (mut counts, at) = (Counts::default(), Time::from_secs);
+        let mut counts = Counts::default();
+        let at = Time::from_secs;
         counts.update(2, 0, at(100));
         assert!(!counts.owes_replies(at(110)), "two stray packets");
         counts.update(2, 0, at(200));

@@ -98,7 +98,8 @@ async fn targets(resolver: &TokioResolver, name: &Name) -> Result<Vec<(DnsRecord
     if targets.len() > HOSTS_MAX {
         return Err(LookupError::TooLarge);
     }
-    let (mut hosts, srv_ttl) = (Vec::new(), least_ttl(&records));
+    let mut hosts = Vec::new();
+    let srv_ttl = least_ttl(&records);
     for some in targets.chunks(TARGETS_AT_ONCE) {
         let lookups: Vec<_> = some.iter().map(|srv| addresses(resolver, &srv.target, Some(srv))).collect();
         let found = try_join_all(lookups).await?;
@@ -115,7 +116,9 @@ async fn addresses(
 ) -> Result<Vec<(DnsRecord, u32)>, NetError> {
     let (v4, v6) = try_join(query(resolver, name, RecordType::A), query(resolver, name, RecordType::AAAA)).await?;
     let records = [v4, v6].concat();
-    let (port, weight, ttl) = (srv.map(|srv| srv.port), srv.map_or(1, |srv| srv.weight), least_ttl(&records));
+    let port = srv.map(|srv| srv.port);
+    let weight = srv.map_or(1, |srv| srv.weight);
+    let ttl = least_ttl(&records);
     let addresses = records.iter().filter_map(|record| record.data.ip_addr());
     Ok(addresses.map(|address| (DnsRecord { address, port, weight }, ttl)).collect())
 }

@@ -22,7 +22,8 @@ fn outage_log_and_history_keep_their_format() {
     let data = tempfile::tempdir().unwrap();
     store::write(data.path(), &outage_log).unwrap();
     assert_eq!(store::read(data.path(), &EventLog::none()), outage_log);
-    let (mut golden, file) = (Golden::default(), data.path().join(store::FILE));
+    let mut golden = Golden::default();
+    let file = data.path().join(store::FILE);
     let text = fs::read_to_string(&file).unwrap();
     golden.line(text.trim_end());
     fs::write(&file, text.replace("7000", "7001")).unwrap();

@@ -243,7 +243,8 @@ impl Agent {
     /// Returns the state of each object, as the event that leads to it.
     fn present_state(&self) -> Vec<(HookEvent, String)> {
         use HookEvent::*;
-        let (config, observer) = (&self.config.running, &self.observer);
+        let config = &self.config.running;
+        let observer = &self.observer;
         let mut state = vec![
             (VersionInstalled, self.config.saved.running_version().to_string()),
             (if observer.quorum == Some(true) { QuorumRestored } else { QuorumLost }, String::new()),

@@ -237,7 +237,8 @@ mod tests {
 
     #[test]
     fn dropped_outage_leaves_unknown_time() {
-        let (mut outage_log, name) = (OutageLog::default(), "a".to_owned());
+        let mut outage_log = OutageLog::default();
+        let name = "a".to_owned();
         outage_log.begin_span(at(0));
         outage_log.set_services([&name].into_iter(), at(0));
         for second in 0..=RECORDS_MAX as u64 {

@@ -53,7 +53,8 @@ pub(super) struct OutageLogWriter {
 
 impl OutageLogWriter {
     pub(super) fn start(data: PathBuf, breaker: Arc<Breaker>) -> io::Result<Self> {
-        let ((next, waiting), (running, ended)) = (bounded::<OutageLog>(1), bounded(0));
+        let (next, waiting) = bounded::<OutageLog>(1);
+        let (running, ended) = bounded(0);
         let outage_logs = waiting.clone();
         thread::Builder::new().name("availability".to_owned()).spawn(move || {
             let _running = running;

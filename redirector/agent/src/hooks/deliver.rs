@@ -71,7 +71,8 @@ async fn run(command: &[String], notice: &Notice, json: &str) -> Result<()> {
 
 async fn post(url: &Uri, ca: &Path, json: String) -> Result<()> {
     let authority = url.authority().context("the URL has no host")?;
-    let (host, is_tls) = (authority.host().trim_matches(['[', ']']), url.scheme_str() == Some("https"));
+    let host = authority.host().trim_matches(['[', ']']);
+    let is_tls = url.scheme_str() == Some("https");
     let request = Request::post(url.path_and_query().map_or("/", |path| path.as_str()))
         .header(HOST, authority.as_str())
         .header(CONTENT_TYPE, "application/json")
@@ -135,9 +136,11 @@ mod tests {
             stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
             (String::from_utf8(request).unwrap(), stream)
         });
-        let (event, subject, node) = (HookEvent::NodeDown, "n2".to_owned(), "n1".to_owned());
-        let (notice, ca) =
-            (Notice { event, subject, node, at_ms: 1, is_repeat: false }, tempfile::NamedTempFile::new().unwrap());
+        let event = HookEvent::NodeDown;
+        let subject = "n2".to_owned();
+        let node = "n1".to_owned();
+        let notice = Notice { event, subject, node, at_ms: 1, is_repeat: false };
+        let ca = tempfile::NamedTempFile::new().unwrap();
         let action = HookAction::Post { url, ca: ca.path().to_owned() };
         let hook =
             HookConfig { name: "a".to_owned(), on: vec![event], action, timeout: Duration::from_secs(30), retries: 0 };

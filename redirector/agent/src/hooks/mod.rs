@@ -77,7 +77,8 @@ impl Hooks {
         };
         let hooks: Vec<Arc<Hook>> = config.hooks.iter().map(hook).map(Arc::new).collect();
         if !hooks.is_empty() {
-            let (runtime, hooks) = (tokio::runtime::Builder::new_current_thread().enable_all().build()?, hooks.clone());
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            let hooks = hooks.clone();
             let run = async { hooks.into_iter().map(Hook::run).collect::<JoinSet<()>>().join_all().await };
             thread::Builder::new().name("hooks".to_owned()).spawn(move || runtime.block_on(run))?;
         }

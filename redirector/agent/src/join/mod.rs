@@ -253,7 +253,8 @@ impl Server {
             let certificate = authority.sign(&request.signing_request, name, self.lifetime)?;
             let member_keys = self.state().member_keys.clone();
             if edit.is_none() && member_keys.get(id) == Some(key) {
-                let (certificate_lifetime_s, slots) = (self.lifetime.as_secs(), config.cluster.slots);
+                let certificate_lifetime_s = self.lifetime.as_secs();
+                let slots = config.cluster.slots;
                 let ca = read(&self.ca)?;
                 return Ok(Welcome { id, ca, certificate, member_keys, certificate_lifetime_s, slots, shared, node });
             }

@@ -49,7 +49,8 @@ mod tests {
 
     #[test]
     fn flood_blocks_only_its_sources_and_only_for_a_window() {
-        let (mut refusals, now) = (Refusals::default(), Time::from_secs(1));
+        let mut refusals = Refusals::default();
+        let now = Time::from_secs(1);
         let source = |last| IpAddr::from([192, 0, 2, last]);
         let mut flood = |last, now| (0..100).filter(|_| refusals.record(source(last), now)).count();
         assert_eq!([1, 2, 3, 4].map(|last| flood(last, now)), [10, 10, 10, 0]);

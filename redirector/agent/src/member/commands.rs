@@ -147,8 +147,11 @@ pub fn genesis(
     sizes: BTreeMap<String, u32>,
     incarnation: u64,
 ) -> Genesis {
-    let (address, weight, content) = (address(config), weight(config), Content::of(config, text));
-    let (me, slots) = (config.node.id, config.cluster.slots);
+    let address = address(config);
+    let weight = weight(config);
+    let content = Content::of(config, text);
+    let me = config.node.id;
+    let slots = config.cluster.slots;
     Box::new(move |disk| {
         let membership = Some(RaftMembership { disk, votes: true });
         let member = Member {
@@ -183,7 +186,8 @@ pub fn genesis_of(
     let member = |&(id, incarnation): &(NodeId, u64)| {
         let (_, address) = config.voters().find(|(voter, _)| *voter == id)?;
         let address = SocketAddr::new(address, config.cluster.agent_port).to_string();
-        let (weight, serving_state) = (weights.get(&id).copied()?, ServingState::Up);
+        let weight = weights.get(&id).copied()?;
+        let serving_state = ServingState::Up;
         Some((
             id,
             Member { address, weight, membership: None, serving_state, draining: false, drained: false, incarnation },

@@ -115,7 +115,8 @@ impl PeerMessaging {
             }
         });
         let (drain_counts, requests) = PeerDrainCounts::start(config.cluster.id, inboxes.control);
-        let (sync_targets, consensus) = (SyncTargets::default(), Some(inboxes.consensus));
+        let sync_targets = SyncTargets::default();
+        let consensus = Some(inboxes.consensus);
         Ok(Some(Self { transport, replication, sync_targets, consensus, drain_counts, requests: Some(requests) }))
     }
 

@@ -288,7 +288,8 @@ impl Liveness {
     /// Lets the heartbeat thread send changes of the alive bits to the VIP thread directly. `base` has the other fields
     /// of the view.
     pub(crate) fn notify_vip_thread(&self, vips: vip::Handle, base: ClusterLiveness) {
-        let (links, timeout) = (self.controller.links().to_vec(), self.controller.timeout());
+        let links = self.controller.links().to_vec();
+        let timeout = self.controller.timeout();
         self.sender.set_watcher(Box::new(move |maps| {
             let seen = peers::voices(maps, &links, timeout, Time::now());
             let mut view = ClusterLiveness { members: base.members.clone(), eligibility: base.eligibility, ..seen };
@@ -304,7 +305,8 @@ impl Liveness {
 
     /// Returns the state of peers and links for `get nodes`.
     pub(crate) fn status(&self) -> LivenessStatus {
-        let (stats, time) = (self.sender.stats(), Time::now());
+        let stats = self.sender.stats();
+        let time = Time::now();
         let peers = self.controller.detector().peers().iter().map(|(&node, peer)| PeerStatus {
             node,
             state: serialized_name(&peer.state),

@@ -69,7 +69,8 @@ impl Cluster {
         host: &HostHealth,
         event_log: &EventLog,
     ) -> Result<Self> {
-        let (running, directory) = (&config.running, &data_plane.directory);
+        let running = &config.running;
+        let directory = &data_plane.directory;
         let keys = config.heartbeat_keys();
         let liveness = Liveness::start(directory, running, &keys, &data_plane.desired, &host.breakers, event_log)?;
         load::start_timer(&mut load::open(directory, running, 0)?)?;
@@ -149,7 +150,8 @@ impl Cluster {
             return Ok(());
         }
         let staying: Vec<NodeId> = state.voters().filter(|id| next.voters().any(|(next, _)| next == *id)).collect();
-        let (transport, alive) = (consensus.transport(), self.liveness.maps.alive());
+        let transport = consensus.transport();
+        let alive = self.liveness.maps.alive();
         let responds = |id: NodeId| {
             let is_connected = transport.peers.get(&id).is_some_and(|peer| peer.connected);
             id == next.node.id || is_connected && (alive.is_alive(id.0) || !state.is_node(id))
@@ -306,7 +308,8 @@ impl Cluster {
         };
         let decisions = self.decisions();
         let install_timeout = limit_wait(INSTALL_TIMEOUT, next.confirm_within);
-        let (unreachable_agents, dead) = (self.liveness.unreachable_agents.subscribe(), BTreeSet::new());
+        let unreachable_agents = self.liveness.unreachable_agents.subscribe();
+        let dead = BTreeSet::new();
         Some(ConfigPeers {
             transport,
             nodes,

@@ -110,7 +110,8 @@ impl ConsensusClient {
             .map_err(|error| anyhow::anyhow!("cannot get random bytes from the kernel: {error}"))?;
         let incarnation = liveness.incarnation()?;
         let machine = commands::machine(config, incarnation, u128::from_le_bytes(seed));
-        let (timeouts, planner) = (commands::timeouts(config), commands::planner(config, running_version));
+        let timeouts = commands::timeouts(config);
+        let planner = commands::planner(config, running_version);
         let file = config.node.data_dir.join("raft.redb");
         let settings = ConsensusSettings { machine, file, breaker: disk, timeouts, planner };
         std::fs::create_dir_all(&config.node.data_dir)?;
@@ -208,7 +209,8 @@ impl ConsensusClient {
 
     /// Responds to clients whose change this node has applied completely. `problem` says why it could not apply one.
     pub(crate) fn publish_progress(&self, problem: Option<&String>) {
-        let (done, running_version) = (self.reconciler.done(), self.reconciler.running_version());
+        let done = self.reconciler.done();
+        let running_version = self.reconciler.running_version();
         self.progress.send_modify(|progress| {
             progress.version = done.unwrap_or(progress.version);
             progress.running_version = running_version;
@@ -269,7 +271,8 @@ impl ConsensusClient {
 
     /// Proposes a command. Without one, it only waits for the running configuration.
     pub(crate) fn proposal(&self, command: Option<Command>) -> Proposal {
-        let (handle, version) = (self.handle.clone(), self.reconciler.running_version());
+        let handle = self.handle.clone();
+        let version = self.reconciler.running_version();
         Proposal { handle, command, version, progress: self.progress.subscribe(), apply_timeout: APPLY_TIMEOUT }
     }
 
@@ -340,7 +343,8 @@ impl ConsensusClient {
     ) -> ConsensusStatus {
         let transport = self.transport();
         let copied = self.are_flows_in_sync(&is_alive, delivered);
-        let (state, overview) = (self.state.borrow().clone(), self.handle.overview().borrow().clone());
+        let state = self.state.borrow().clone();
+        let overview = self.handle.overview().borrow().clone();
         let status = ConsensusStatus::of(overview, &state, &transport, is_alive, copied, can_vote);
         ConsensusStatus { applied: self.reconciler.installed(), ..status }
     }
@@ -351,7 +355,8 @@ impl ConsensusClient {
         is_alive: impl Fn(NodeId) -> bool,
         delivered: Option<&FlowSyncStatus>,
     ) -> bool {
-        let (state, me) = (self.state.borrow().clone(), self.handle.overview().borrow().me);
+        let state = self.state.borrow().clone();
+        let me = self.handle.overview().borrow().me;
         let has_flows = |id: NodeId| id == me || delivered.is_some_and(|delivered| delivered.to.contains(&id));
         // A node without slots does not receive flow copies.
         let needs_flows = |id: NodeId| state.is_up(id) && !state.owns_nothing(id) && is_alive(id);

@@ -215,7 +215,8 @@ impl ConsensusStatus {
         // The connection to a failed node can stay open for a while.
         let is_down = |id: NodeId| state.members.get(&id).is_some_and(|member| member.state() == MemberState::Down);
         let counts = |id: &NodeId| is_reached(*id) && !is_down(*id) && can_vote(*id);
-        let (voters, reachable) = (state.voters().count(), state.voters().filter(counts).count());
+        let voters = state.voters().count();
+        let reachable = state.voters().filter(counts).count();
         let refused_by = transport.peers.iter().filter(|(_, peer)| peer.refuses_this_node);
         let refused_by: Vec<String> = refused_by.map(|(node, _)| name(*node)).collect();
         let incompatible = transport.peers.iter().filter(|(_, peer)| peer.has_no_common_version);

@@ -125,7 +125,8 @@ impl Agent {
 
     async fn finish_committed(&mut self, prepared: Prepared, state: &ClusterState) -> Result<Installed, ApplyError> {
         let Prepared { saved, compiled, result, written_file } = prepared;
-        let (refreshed, version) = (result?, saved.version);
+        let refreshed = result?;
+        let version = saved.version;
         let Some(compiled) = compiled else {
             self.config.saved = saved;
             return Ok(Installed::Unchanged);
@@ -176,7 +177,9 @@ impl Agent {
         saved: SavedConfig,
         finished: fn(Box<Prepared>) -> Finished,
     ) -> Result<(), ApplyError> {
-        let (mut compiled, mut hops, mut file_update) = (None, Vec::new(), None);
+        let mut compiled = None;
+        let mut hops = Vec::new();
+        let mut file_update = None;
         if let Some(config) = next {
             if saved.returned_to.is_none() && !self.config.saved.differs_by_dns_only(&saved) {
                 file_update = self.config.file_update(&config, &saved);
@@ -305,7 +308,8 @@ impl Agent {
         self.data_plane.install(desired, refreshed).await?;
         self.host.load_shedder.was_written(shed_level);
         self.unchecked_since.get_or_insert(self.config.saved.running_version());
-        (self.config.running, self.config.saved) = (next, saved);
+        self.config.running = next;
+        self.config.saved = saved;
         Ok(())
     }
 }

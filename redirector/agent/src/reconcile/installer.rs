@@ -239,7 +239,8 @@ impl DataPlane {
     pub(crate) async fn check(&self, config: &Config, key: [u8; 16]) -> Result<(), ApplyError> {
         let interfaces = routes::interfaces(config, &self.desired).await?;
         let config = self.routes.complete(config, &interfaces, &self.desired).await?.config.into_owned();
-        let (links, registry) = (links(interfaces), self.desired.registry.changes());
+        let links = links(interfaces);
+        let registry = self.desired.registry.changes();
         let desired = compile(&config, key, &links, &self.desired)?;
         let checked = Checked { config, links, registry, desired };
         *self.checked.lock().unwrap_or_else(PoisonError::into_inner) = Some(checked);
@@ -296,7 +297,8 @@ impl DataPlane {
         self.refreshed_by_agent.extend(refreshed_by_agent);
         self.host_filter.keep(&self.directory, &desired.host_filter).await;
         // Until the maps have changed, packets for the earlier VIPs pass too.
-        let (local_vips, earlier) = (desired.local_vips(), self.desired.local_vips());
+        let local_vips = desired.local_vips();
+        let earlier = self.desired.local_vips();
         if !local_vips.is_subset(&earlier) {
             host_setup::keep_local_vips(&self.directory, &(&local_vips | &earlier))?;
         }
@@ -407,7 +409,9 @@ impl DataPlane {
     /// Handles a changed entry of the neighbour table.
     pub(crate) fn neighbour(&mut self, neighbour: &Neighbour) {
         next_hops::take_over(&mut self.maps, &self.desired, neighbour);
-        let (index, address, time) = (neighbour.index, neighbour.address, Time::now());
+        let index = neighbour.index;
+        let address = neighbour.address;
+        let time = Time::now();
         self.neighbours.observe(index, address, Some(neighbour.state), time);
     }
 

@@ -44,7 +44,8 @@ impl PathMtus {
             self.listener = opened.inspect_err(|error| tracing::debug!(%error, "cannot learn path MTUs")).ok();
         }
         let errors = self.listener.as_ref().map(TooBigListener::take).unwrap_or_default();
-        let (learnt, has_expired) = (self.learn(&errors, desired, Time::now()), self.expire(Time::now()));
+        let learnt = self.learn(&errors, desired, Time::now());
+        let has_expired = self.expire(Time::now());
         for TooBig { router, target, mtu, .. } in &learnt {
             let what = format!("the router {router} reports an MTU of {mtu} towards {target}");
             tracing::warn!("{what}");
@@ -136,7 +137,8 @@ mod tests {
     #[test]
     fn only_errors_about_a_tunnel_lower_its_mtu_for_some_time() {
         let [source, target, other] = [1, 2, 3].map(|last| IpAddr::from([10, 0, 0, last]));
-        let (local, remote) = (address(source), address(target));
+        let local = address(source);
+        let remote = address(target);
         let path = Path { kind: kind::HOP, mtu: 1500, local, remote, ..Path::default() };
         let error = TooBig { router: other, source, target, protocol: protocol::UDP, mtu: 1400 };
         for (error, expected) in [
@@ -148,7 +150,8 @@ mod tests {
             (TooBig { protocol: protocol::TCP, ..error }, 1500),
         ] {
             let mut desired = DesiredTables { peer_paths: [((NodeId(2), 0), path)].into(), ..DesiredTables::default() };
-            let (mut mtus, now) = (PathMtus::default(), Time::now());
+            let mut mtus = PathMtus::default();
+            let now = Time::now();
             mtus.learn(&[error], &desired, now);
             mtus.lower_peers(&mut desired);
             assert_eq!(desired.peer_paths[&(NodeId(2), 0)].mtu, expected, "{error:?}");

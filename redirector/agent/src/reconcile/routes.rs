@@ -66,7 +66,8 @@ impl RouteWatch {
         before: &DesiredTables,
     ) -> Result<Routed<'a>, netlink::Error> {
         let network = HostNetwork::new(config, interfaces);
-        let (mut routes, mut unknown) = (Routes::new(), Vec::new());
+        let mut routes = Routes::new();
+        let mut unknown = Vec::new();
         for destination in network.destinations() {
             match before.routes.get(&destination) {
                 Some(route) if !self.has_changed => drop(routes.insert(destination, *route)),

@@ -37,7 +37,8 @@ impl Node for Agent {
             self.form_cluster_of_one();
             return None;
         };
-        let (committed, here) = (state.slots.len(), self.config.running.cluster.slots);
+        let committed = state.slots.len();
+        let here = self.config.running.cluster.slots;
         if committed != here as usize {
             tracing::error!(
                 committed,
@@ -67,7 +68,8 @@ impl Node for Agent {
     }
 
     fn should_defer(&mut self, state: &Arc<ClusterState>) -> bool {
-        let (kept_before, alive) = (self.cluster.keeps_old_slots(), self.cluster.liveness.maps.alive());
+        let kept_before = self.cluster.keeps_old_slots();
+        let alive = self.cluster.liveness.maps.alive();
         let Some(consensus) = &mut self.cluster.consensus else { return false };
         let keeps = consensus.reconciler.should_defer(state, &self.data_plane.desired.slots, &alive, Time::now());
         if keeps && !kept_before {
@@ -98,7 +100,8 @@ impl Node for Agent {
     fn write_slots(&mut self, state: &Arc<ClusterState>, is_complete: bool) -> Result<()> {
         self.update_backends();
         let Some(consensus) = &mut self.cluster.consensus else { return Ok(()) };
-        let (DataPlane { maps, desired, .. }, liveness) = (&mut self.data_plane, &self.cluster.liveness.maps);
+        let DataPlane { maps, desired, .. } = &mut self.data_plane;
+        let liveness = &self.cluster.liveness.maps;
         let written = consensus.reconciler.apply_state(state, is_complete, desired, maps, liveness);
         written.context("cannot write slots and Maglev entries")?;
         consensus.publish_progress(self.parts.problem().filter(|_| !is_complete));

@@ -39,7 +39,8 @@ pub fn adopt(
 ) -> Result<(), MapsError> {
     let had_state = liveness.condition().applied.load() != 0;
     if committed && had_state && present.len() == desired.slots.len() {
-        (desired.slots, desired.committed_entries) = (present, Some(BTreeMap::new()));
+        desired.slots = present;
+        desired.committed_entries = Some(BTreeMap::new());
         return Ok(());
     }
     liveness.condition().applied.store(0);
@@ -127,7 +128,8 @@ impl Reconciler {
 
     /// Forgets all versions after the loss of the log. The node applies the next state that it receives.
     pub(crate) fn forget(&mut self) {
-        (self.installed, self.running_version) = (LogIndex::NONE, ConfigVersion::NONE);
+        self.installed = LogIndex::NONE;
+        self.running_version = ConfigVersion::NONE;
     }
 
     /// Returns the state from which the slots and Maglev entries in the maps were computed.
@@ -472,7 +474,8 @@ mod tests {
             assert_eq!(waited, should_wait, "{serving_state:?}, {alive:?} alive");
         }
         let no_nodes = sees(&[]);
-        let (down, returning) = (after(ServingState::Down), after(ServingState::Syncing));
+        let down = after(ServingState::Down);
+        let returning = after(ServingState::Syncing);
         assert!(
             reconciler.should_defer(&down, &slots, &no_nodes, Time::ZERO)
                 && reconciler.should_defer(&down, &slots, &no_nodes, Time::ZERO + 2 * SYNCING_TIMEOUT)

@@ -75,7 +75,8 @@ impl Handle {
 
     /// Measures on another thread. Without a measurement, the result is marked as incomplete.
     async fn served_rates(&self) -> ServedRates {
-        let (meter, scan) = (self.meter.clone(), self.last_scan.get());
+        let meter = self.meter.clone();
+        let scan = self.last_scan.get();
         let measured = tokio::task::spawn_blocking(move || meter.measure(&scan?.maps).ok());
         measured.await.ok().flatten().unwrap_or_default()
     }

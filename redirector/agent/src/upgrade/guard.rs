@@ -129,7 +129,8 @@ async fn watch(child: &mut Child, trial: &Trial, signals: &mut ProcessSignals) -
     let mut lines = BufReader::new(child.stdout.take().context("the new binary has no output")?).lines();
     // It validates itself in three steps, and is watched in two.
     let end = Time::now() + trial.timeout.saturating_mul(3) + trial.watch.saturating_mul(2) + COMMIT_TIME;
-    let (mut ticks, mut heard_at) = (interval(TICK), Time::now());
+    let mut ticks = interval(TICK);
+    let mut heard_at = Time::now();
     let reason = loop {
         tokio::select! {
             Ok(Some(line)) = lines.next_line() => match serde_json::from_str::<ToGuard>(&line) {

@@ -50,7 +50,8 @@ impl Agent {
     }
 
     fn upgrade_condition(&self, state: &ClusterState) -> Condition {
-        let (config, data_plane) = (&self.config.running, &self.data_plane);
+        let config = &self.config.running;
+        let data_plane = &self.data_plane;
         let can_drain = state.members.iter().any(|(id, member)| *id != config.node.id && member.weight > 0);
         let unrouted = config.vips.iter().find(|vip| vip.advertise == Advertise::None);
         let counts = data_plane.maps.all_reasons.sums(|cpus| cpus.iter().sum()).unwrap_or_default();
@@ -79,10 +80,12 @@ impl Agent {
 
     /// Returns why this node does not work fully.
     fn flaw(&self, state: &ClusterState) -> Option<String> {
-        let (config, own) = (&self.config.running, self.config_response());
+        let config = &self.config.running;
+        let own = self.config_response();
         let consensus = self.cluster.consensus.as_ref().filter(|consensus| consensus.overview().status.has_quorum);
         let Some(consensus) = consensus else { return Some(NO_QUORUM.to_owned()) };
-        let (view, unreached) = (self.view(), self.unreached_backends());
+        let view = self.view();
+        let unreached = self.unreached_backends();
         let suspecting = view.suspecting(config.node.id).next();
         let is_behind = state.turn().is_some_and(|turn| consensus.reconciler.installed() < turn.id);
         if own.problem.is_some() {
@@ -110,7 +113,8 @@ impl Agent {
 
     /// Returns why the other nodes cannot carry this node's load.
     fn shortage(&self, state: &ClusterState) -> Option<String> {
-        let (config, liveness) = (&self.config.running, &self.cluster.liveness);
+        let config = &self.config.running;
+        let liveness = &self.cluster.liveness;
         // The other nodes already carry the load of a drained node.
         if state.members.get(&config.node.id).is_some_and(|member| member.drained) {
             return None;
@@ -151,7 +155,8 @@ impl Agent {
     /// Proposes the next cluster version, if any member supports it. The cluster refuses it unless all do.
     pub(crate) fn finish_upgrade(&self) -> Result<PendingChange, ApplyError> {
         let state = self.cluster.state().ok_or(ApplyError::NoCluster)?;
-        let (present, next) = (state.cluster_version, ClusterVersion(state.cluster_version.0.saturating_add(1)));
+        let present = state.cluster_version;
+        let next = ClusterVersion(state.cluster_version.0.saturating_add(1));
         let (version, change) = match state.members.keys().any(|id| state.supported_by(*id).contains(next)) {
             true => (next, format!("the cluster version rises to {next}")),
             false => (present, format!("the cluster version stays {present}, since no member supports a newer one")),

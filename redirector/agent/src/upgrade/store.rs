@@ -164,7 +164,8 @@ pub(super) fn digest(path: &Path) -> io::Result<Digest> {
 }
 
 fn copy_with_digest(from: &mut impl Read, to: &mut impl Write) -> io::Result<Digest> {
-    let (mut context, mut buffer) = (Context::new(&SHA256), vec![0; 1 << 20]);
+    let mut context = Context::new(&SHA256);
+    let mut buffer = vec![0; 1 << 20];
     loop {
         let length = from.read(&mut buffer)?;
         if length == 0 {

@@ -80,8 +80,10 @@ fn node_drains_unless_that_breaks_connections() {
 
 #[test]
 fn agent_without_a_guard_acts_by_step_and_attempt() {
-    let (flawed, short) = (|| Condition { flaw: Some(why()), ..node() }, Condition { shortage: Some(why()), ..node() });
-    let (kept, rolled_back) = (Attempt::Ended(Verdict::Kept), Attempt::Ended(Verdict::RolledBack(why())));
+    let flawed = || Condition { flaw: Some(why()), ..node() };
+    let short = Condition { shortage: Some(why()), ..node() };
+    let kept = Attempt::Ended(Verdict::Kept);
+    let rolled_back = Attempt::Ended(Verdict::RolledBack(why()));
     for (step, attempt, condition, expected) in [
         (Checking, Attempt::NotBegun, node(), Action::Check),
         (Checking, Attempt::NotBegun, flawed(), Action::Report(Waiting(why()))),
@@ -184,12 +186,14 @@ fn others_must_stay_below_the_first_shed_level() {
 #[test]
 fn start_runs_the_winner_until_another_binary_is_installed() {
     let data = tempfile::tempdir().unwrap();
-    let (store, installed) = (Store::new(data.path()), data.path().join("redirector"));
+    let store = Store::new(data.path());
+    let installed = data.path().join("redirector");
     let install = |content: &str| {
         fs::write(&installed, content).unwrap();
         store.keep(&mut File::open(&installed).unwrap()).unwrap()
     };
-    let (old, new) = (install("old"), install("new"));
+    let old = install("old");
+    let new = install("new");
     assert_eq!(store.choose(trial(&old, &new), &old, &installed).unwrap(), store.binary(&old));
     store.end_turn().unwrap();
     assert_eq!(store.substitute(&installed).unwrap(), Some(store.binary(&old)));
@@ -229,7 +233,8 @@ fn named_binary_needs_its_name_and_safe_permissions() {
 
 #[test]
 fn what_two_releases_share_matches_its_golden_file() {
-    let (old, new) = (Digest("01".to_owned()), Digest("02".to_owned()));
+    let old = Digest("01".to_owned());
+    let new = Digest("02".to_owned());
     let record = Record { trial: Some(trial(&old, &new)), substitute: Some(Substitute { installed: new, copy: old }) };
     let build = Build { release: "1.2.3".to_owned(), cluster_versions: SupportedVersions::new(1, 2), map_layout: 3 };
     let mut golden = Golden::default();

@@ -150,7 +150,8 @@ impl OwnTurn {
             self.end_turn();
             return None;
         }
-        let (turn, options) = (turn?, &state.rollout.as_ref()?.options);
+        let turn = turn?;
+        let options = &state.rollout.as_ref()?.options;
         self.turn = Some(turn.id);
         match next_action(turn.step, &self.attempt, &now, options.force) {
             Action::Check => self.check(state, options, now),
@@ -197,8 +198,12 @@ impl OwnTurn {
     fn prepare(&mut self, state: &ClusterState, turn: Turn, options: &RolloutOptions, condition: &Condition) {
         let Attempt::Checked(Checked { digest: new, build, reaches }) = self.attempt.clone() else { return };
         self.event_log.note(Kind::Agent, None, format!("upgrade: the agent restarts with release {}", build.release));
-        let (store, asked_at, changes_layout) = (self.store.clone(), state.index, changes_layout(&build, condition));
-        let (turn, watch, timeout) = (turn.id, options.watch, options.timeout);
+        let store = self.store.clone();
+        let asked_at = state.index;
+        let changes_layout = changes_layout(&build, condition);
+        let turn = turn.id;
+        let watch = options.watch;
+        let timeout = options.timeout;
         let prepare = move || {
             let old = store.keep(&mut File::open(OWN_BINARY)?)?;
             let trial =

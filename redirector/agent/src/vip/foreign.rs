@@ -72,7 +72,8 @@ impl ForeignClaims {
 
     /// Returns the VIPs to probe for now, and forgets old claims.
     pub(super) fn take_probes(&self, now: Time) -> Vec<IpAddr> {
-        let (mut claims, mut probes) = (self.lock(), Vec::new());
+        let mut claims = self.lock();
+        let mut probes = Vec::new();
         claims.retain(|_, claim| now < claim.last + LIFETIME);
         for (vip, claim) in claims.iter_mut().filter(|(_, claim)| claim.probe_due <= now) {
             claim.probe_due = now + INTERVAL;

@@ -179,7 +179,8 @@ impl Vips {
     /// Applies a configuration, the committed plan and moves, and the state of the interfaces.
     pub(crate) async fn configure(&mut self, config: &Config, committed: Option<&ClusterState>, links: Option<&Links>) {
         self.floating = self.local_checks.configure(config, links.map_or(&[], |links| &links.without_carrier));
-        let (no_plan, moves) = (BTreeMap::new(), committed.map(|state| state.vip_moves.clone()));
+        let no_plan = BTreeMap::new();
+        let moves = committed.map(|state| state.vip_moves.clone());
         let settings = VipSettings::of(config, committed.map_or(&no_plan, |state| &state.vips));
         self.join_groups(&settings);
         self.handle.change(settings, FloatingSettings { groups: self.floating.clone(), moves });
@@ -190,7 +191,8 @@ impl Vips {
     /// Keeps this host in the multicast groups of all IPv6 VIPs with a holder. Without that, a switch with MLD snooping
     /// sends no solicitations to a holder whose agent is dead.
     fn join_groups(&mut self, settings: &VipSettings) {
-        let (mut indices, mut groups) = (BTreeMap::new(), BTreeSet::new());
+        let mut indices = BTreeMap::new();
+        let mut groups = BTreeSet::new();
         for (vip, name) in &settings.interfaces {
             if let IpAddr::V6(vip) = vip
                 && let Some(index) = *indices.entry(name).or_insert_with(|| net::interface::index(name).ok())

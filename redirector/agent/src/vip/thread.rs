@@ -178,7 +178,8 @@ pub(super) fn start(
     let mut worker = VipThread::new(settings, maps, event_log, changes)?;
     let actions = worker.floating.configure(floating, Time::now());
     worker.act(actions);
-    let (woken, claims) = (wake.clone(), worker.claims.clone());
+    let woken = wake.clone();
+    let claims = worker.claims.clone();
     let thread = std::thread::Builder::new().name("vip".into()).spawn(move || worker.run(inputs, &woken))?;
     Ok(Handle { inner: Arc::new(Inner { inputs: Some(sender), wake, thread: Some(thread) }), claims })
 }

@@ -118,7 +118,8 @@ impl Breaker {
     /// The state, the counters and the history.
     pub fn status(&self) -> BreakerStatus {
         self.look();
-        let (machine, now) = (self.lock(), Time::now());
+        let machine = self.lock();
+        let now = Time::now();
         let ago = |at: Time| (now - at).as_millis() as u64;
         let past = machine.history().map(|transition| PastTransition {
             ago_ms: ago(transition.at),
@@ -158,7 +159,8 @@ impl Breaker {
     }
 
     fn log(&self, Transition { from, to, why, .. }: &Transition) {
-        let (breaker, timeout) = (&self.name, self.policy.timeout);
+        let breaker = &self.name;
+        let timeout = self.policy.timeout;
         match (from, to) {
             // Only debug: the trials of a dependency that stays down would fill the log.
             (BreakerState::HalfOpen, BreakerState::Open) => {

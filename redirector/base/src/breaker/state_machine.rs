@@ -202,7 +202,8 @@ impl BreakerStateMachine {
         if matches!(self.position, Position::Open { until } if now >= until) {
             self.enter(Position::HalfOpen { trial: None }, now, "the timeout is over: one trial is allowed");
         }
-        let (number, due) = (self.next_call, now + self.policy.call_timeout);
+        let number = self.next_call;
+        let due = now + self.policy.call_timeout;
         match &mut self.position {
             Position::Closed { calls, .. } => {
                 if calls.len() < WATCHED {

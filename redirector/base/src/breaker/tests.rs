@@ -250,7 +250,9 @@ fn failed_trial_reopens_for_the_whole_timeout() {
     assert_eq!(machine.state(), BreakerState::Closed);
     let transitions: Vec<_> = machine.history().rev().take(5).collect();
     let transitions: Vec<_> = transitions.iter().rev().map(|transition| (transition.from, transition.to)).collect();
-    let (closed, open, half) = (BreakerState::Closed, BreakerState::Open, BreakerState::HalfOpen);
+    let closed = BreakerState::Closed;
+    let open = BreakerState::Open;
+    let half = BreakerState::HalfOpen;
     assert_eq!(transitions, [(closed, open), (open, half), (half, open), (open, half), (half, closed)]);
     assert!(machine.history().rev().nth(2).unwrap().why.contains("still no"));
 }
@@ -263,9 +265,12 @@ fn thousand_concurrent_callers_make_one_trial() {
     for round in 0..5 {
         breaker.acquire().unwrap().failed("no");
         thread::sleep(Duration::from_millis(2));
-        let (barrier, allowed) = (Arc::new(Barrier::new(1000)), Arc::new(AtomicUsize::new(0)));
+        let barrier = Arc::new(Barrier::new(1000));
+        let allowed = Arc::new(AtomicUsize::new(0));
         let ask = || {
-            let (breaker, barrier, allowed) = (breaker.clone(), barrier.clone(), allowed.clone());
+            let breaker = breaker.clone();
+            let barrier = barrier.clone();
+            let allowed = allowed.clone();
             let caller = move || {
                 barrier.wait();
                 let permit = breaker.acquire();
@@ -314,7 +319,8 @@ fn stalled_calls_fail_repeatedly_and_finished_calls_do_not() {
     let policy = Policy { failures: 1_000_000, ..POLICY };
     let mut machine = BreakerStateMachine::new(policy, Time::from_secs(0));
     for at in 0..100 {
-        let (one, other) = (machine.ask(Time::from_secs(at)).unwrap(), machine.ask(Time::from_secs(at)).unwrap());
+        let one = machine.ask(Time::from_secs(at)).unwrap();
+        let other = machine.ask(Time::from_secs(at)).unwrap();
         machine.succeeded(one, Time::from_secs(at + 1));
         machine.abandoned(other, Time::from_secs(at + 1));
     }
@@ -360,7 +366,8 @@ fn listing_breakers_detects_a_stall() {
 #[test]
 fn dropped_breaker_leaves_the_list() {
     let breakers = Breakers::default();
-    let (disk, peer) = (breakers.breaker("disk", POLICY), breakers.breaker("peer 2", POLICY));
+    let disk = breakers.breaker("disk", POLICY);
+    let peer = breakers.breaker("peer 2", POLICY);
     peer.acquire().unwrap().failed("no route to host");
     let statuses = breakers.statuses();
     assert_eq!(statuses.iter().map(|one| one.name.as_str()).collect::<Vec<_>>(), ["disk", "peer 2"]);

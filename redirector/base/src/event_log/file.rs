@@ -64,7 +64,8 @@ impl File {
     }
 
     fn write(&mut self, events: &[LoggedEvent]) -> io::Result<()> {
-        let (path, old) = (self.data.join(CURRENT_FILE), self.data.join(OLD_FILE));
+        let path = self.data.join(CURRENT_FILE);
+        let old = self.data.join(OLD_FILE);
         if self.open.as_ref().is_some_and(|file| file.metadata().is_ok_and(|about| about.len() >= MAX_FILE_BYTES)) {
             self.open = None;
             fs::rename(&path, old)?;

@@ -166,7 +166,8 @@ impl EventLog {
     pub fn start(data: &Path, breaker: Arc<Breaker>) -> Self {
         let (inputs, waiting) = bounded(QUEUE_LENGTH);
         let counts = Arc::<Counts>::default();
-        let (file, counted) = (File::new(data), counts.clone());
+        let file = File::new(data);
+        let counted = counts.clone();
         let thread = std::thread::Builder::new().name("event log".to_owned());
         match thread.spawn(move || write(file, &waiting, &counted, &breaker)) {
             Ok(_) => Self { inputs: Some(inputs), counts },
@@ -218,7 +219,8 @@ impl EventLog {
 /// Writes events in batches until all senders are gone.
 fn write(mut file: File, waiting: &Receiver<Input>, counts: &Arc<Counts>, breaker: &Breaker) {
     while let Ok(first) = waiting.recv() {
-        let (mut events, mut flushes) = (Vec::new(), Vec::new());
+        let mut events = Vec::new();
+        let mut flushes = Vec::new();
         for input in std::iter::once(first).chain(waiting.try_iter()).take(QUEUE_LENGTH) {
             match input {
                 Input::Event(event) => events.push(event),

@@ -78,9 +78,12 @@ pub fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<Arrival> {
     let ((length, control_length), source) = unsafe {
         SockAddr::try_init(|address, address_length| {
             let mut message: libc::msghdr = std::mem::zeroed();
-            (message.msg_name, message.msg_namelen) = (address.cast(), *address_length);
-            (message.msg_iov, message.msg_iovlen) = (&raw mut part, 1);
-            (message.msg_control, message.msg_controllen) = (control.as_mut_ptr().cast(), CONTROL_BYTES);
+            message.msg_name = address.cast();
+            message.msg_namelen = *address_length;
+            message.msg_iov = &raw mut part;
+            message.msg_iovlen = 1;
+            message.msg_control = control.as_mut_ptr().cast();
+            message.msg_controllen = CONTROL_BYTES;
             let length = checked(libc::recvmsg(socket.as_raw_fd(), &raw mut message, 0))?;
             *address_length = message.msg_namelen;
             Ok((length as usize, message.msg_controllen))
@@ -102,11 +105,13 @@ fn read_control_message<'a>(messages: &'a [u8], arrival: &mut Arrival) -> Option
     match (header.level, header.kind) {
         (libc::IPPROTO_IP, libc::IP_PKTINFO) => {
             let info = PacketInfo4::read_from_bytes(data).ok()?;
-            (arrival.destination, arrival.interface) = (info.destination.into(), info.interface);
+            arrival.destination = info.destination.into();
+            arrival.interface = info.interface;
         }
         (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO) => {
             let info = PacketInfo6::read_from_bytes(data).ok()?;
-            (arrival.destination, arrival.interface) = (info.address.into(), info.interface);
+            arrival.destination = info.address.into();
+            arrival.interface = info.interface;
         }
         (libc::IPPROTO_IP, libc::IP_TTL) | (libc::IPPROTO_IPV6, libc::IPV6_HOPLIMIT) => {
             arrival.ttl = i32::read_from_bytes(data).ok()? as u8;
@@ -124,7 +129,8 @@ pub fn send_from(socket: &UdpSocket, bytes: &[u8], source: Ipv6Addr, to: SocketA
     let length = size_of::<ControlHeader>() + size_of::<PacketInfo6>();
     let header = ControlHeader { length, level: libc::IPPROTO_IPV6, kind: libc::IPV6_PKTINFO };
     let control = [header.as_bytes(), PacketInfo6 { address: source.octets(), interface: 0 }.as_bytes()].concat();
-    let (to, parts) = (to.into(), [IoSlice::new(bytes)]);
+    let to = to.into();
+    let parts = [IoSlice::new(bytes)];
     let message = MsgHdr::new().with_addr(&to).with_buffers(&parts).with_control(&control);
     SockRef::from(socket).sendmsg(&message, 0).map(drop)
 }
@@ -146,14 +152,16 @@ mod tests {
     #[test]
     fn arrival_has_the_fields_of_the_ip_header() {
         for address in [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()] {
-            let (client, server) = (bind(address), bind(address));
+            let client = bind(address);
+            let server = bind(address);
             match address {
                 IpAddr::V4(_) => client.set_ttl(77).unwrap(),
                 IpAddr::V6(_) => SockRef::from(&client).set_unicast_hops_v6(77).unwrap(),
             }
             client.send_to(b"too long", server.local_addr().unwrap()).unwrap();
             let mut buffer = [0; 3];
-            let (source, interface) = (client.local_addr().unwrap(), interface::index("lo").unwrap());
+            let source = client.local_addr().unwrap();
+            let interface = interface::index("lo").unwrap();
             let expected = Arrival { length: 3, source, destination: address, interface, ttl: 77 };
             assert_eq!((receive(&server, &mut buffer).unwrap(), &buffer), (expected, b"too"));
         }
@@ -161,7 +169,8 @@ mod tests {
 
     #[test]
     fn reply_comes_from_the_address_that_was_asked() {
-        let (client, server) = (bind(Ipv4Addr::LOCALHOST.into()), bind(Ipv6Addr::UNSPECIFIED.into()));
+        let client = bind(Ipv4Addr::LOCALHOST.into());
+        let server = bind(Ipv6Addr::UNSPECIFIED.into());
         let asked = SocketAddr::from(([127, 0, 0, 9], server.local_addr().unwrap().port()));
         client.send_to(b"?", asked).unwrap();
         let arrival = receive(&server, &mut [0]).unwrap();

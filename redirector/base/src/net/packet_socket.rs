@@ -63,7 +63,9 @@ pub struct Capture {
 pub fn capture(socket: &Socket, buffer: &mut [u8], flags: i32) -> io::Result<Capture> {
     let mut from = link_address(0, 0);
     let mut size = size_of_val(&from) as u32;
-    let (data, room, address) = (buffer.as_mut_ptr().cast(), buffer.len(), (&raw mut from).cast());
+    let data = buffer.as_mut_ptr().cast();
+    let room = buffer.len();
+    let address = (&raw mut from).cast();
     // SAFETY: pointers and lengths describe the live `buffer` and `from`.
     let length = checked(unsafe { libc::recvfrom(socket.as_raw_fd(), data, room, flags, address, &raw mut size) })?;
     let is_outgoing = from.sll_pkttype == libc::PACKET_OUTGOING;
@@ -76,7 +78,8 @@ pub fn capture(socket: &Socket, buffer: &mut [u8], flags: i32) -> io::Result<Cap
 /// The socket is not a packet socket.
 pub fn take_drops(socket: &Socket) -> io::Result<u32> {
     let mut stats = libc::tpacket_stats { tp_packets: 0, tp_drops: 0 };
-    let (mut size, value) = (size_of_val(&stats) as u32, (&raw mut stats).cast());
+    let mut size = size_of_val(&stats) as u32;
+    let value = (&raw mut stats).cast();
     // SAFETY: pointer and size describe the live `stats`.
     checked(unsafe {
         libc::getsockopt(socket.as_raw_fd(), libc::SOL_PACKET, libc::PACKET_STATISTICS, value, &raw mut size)

@@ -13,7 +13,8 @@ use crate::checked;
 /// The socket does not support the option, or this process may not set it.
 pub fn enable(socket: impl AsFd, level: i32, option: i32) -> io::Result<()> {
     let on: libc::c_int = 1;
-    let (socket, size) = (socket.as_fd().as_raw_fd(), size_of_val(&on) as u32);
+    let socket = socket.as_fd().as_raw_fd();
+    let size = size_of_val(&on) as u32;
     // SAFETY: pointer and size describe the live integer `on`.
     checked(unsafe { libc::setsockopt(socket, level, option, (&raw const on).cast(), size) }).map(drop)
 }

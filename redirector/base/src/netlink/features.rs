@@ -42,7 +42,8 @@ impl XdpFeatures {
 pub async fn xdp_features(index: u32) -> Result<Option<XdpFeatures>, Error> {
     let mut connection = Connection::open(NETLINK_GENERIC, &[])?;
     let name = DefaultNla::new(libc::CTRL_ATTR_FAMILY_NAME as u16, b"netdev\0".to_vec());
-    let (controller, command) = (libc::GENL_ID_CTRL as u16, libc::CTRL_CMD_GETFAMILY as u8);
+    let controller = libc::GENL_ID_CTRL as u16;
+    let command = libc::CTRL_CMD_GETFAMILY as u8;
     let request = Request::generic("find the netlink family `netdev`", controller, command, &name);
     let family = connection.query(request, |message| {
         parse_u16(attribute(message.body.get(HEADER..)?, libc::CTRL_ATTR_FAMILY_ID as u16)?.value()).ok()

@@ -19,7 +19,8 @@ use super::wire::{self, Request};
 pub async fn start_interface(index: u32, mtu: u32) -> Result<(), Error> {
     let mut link = LinkMessage::default();
     link.header.index = index;
-    (link.header.flags, link.header.change_mask) = (LinkFlags::Up, LinkFlags::Up);
+    link.header.flags = LinkFlags::Up;
+    link.header.change_mask = LinkFlags::Up;
     link.attributes.push(LinkAttribute::Mtu(mtu));
     execute(Request::new("switch an interface on", RouteNetlinkMessage::NewLink(link))).await
 }

@@ -32,7 +32,8 @@ pub async fn received(indices: &[u32]) -> Result<Vec<(u32, Received)>, Error> {
     let mut all = Vec::with_capacity(indices.len());
     for index in indices {
         let mut stats = StatsMessage::default();
-        (stats.header.ifindex, stats.header.filter_mask) = (*index, StatsFilterMask::Link64);
+        stats.header.ifindex = *index;
+        stats.header.filter_mask = StatsFilterMask::Link64;
         match connection.query(Request::new("count packets", RouteNetlinkMessage::GetStats(stats)), counts).await {
             Ok(counts) => all.extend(counts.into_iter().map(|counts| (*index, counts))),
             Err(Error::Rejected { source, .. }) if source.raw_os_error() == Some(libc::ENODEV) => {}

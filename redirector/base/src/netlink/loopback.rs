@@ -115,7 +115,8 @@ pub fn addresses() -> Result<Vec<LocalPrefix>, Error> {
 pub fn routes() -> Result<Vec<LocalPrefix>, Error> {
     let local = |message: Message<'_>| {
         let (header, attributes) = message.split(RouteHeader::parse)?;
-        let (length, protocol) = (header.destination_prefix_length, header.protocol.into());
+        let length = header.destination_prefix_length;
+        let protocol = header.protocol.into();
         let route = LocalPrefix { address: destination(attributes)?, length, protocol };
         (header.kind == RouteType::Local && !route.is_single()).then_some(route)
     };

@@ -155,7 +155,8 @@ async fn find(connection: &mut Connection, index: u32, address: IpAddr) -> Resul
 /// Returns a message that names an entry.
 pub(super) fn entry(index: u32, address: IpAddr) -> NeighbourMessage {
     let mut entry = NeighbourMessage::default();
-    (entry.header.family, entry.header.ifindex) = (wire::family(address), index);
+    entry.header.family = wire::family(address);
+    entry.header.ifindex = index;
     entry.attributes.push(NeighbourAttribute::Destination(address.into()));
     entry
 }
@@ -163,7 +164,9 @@ pub(super) fn entry(index: u32, address: IpAddr) -> NeighbourMessage {
 /// Parses a neighbour message. Skips entries of bridges, which have no IP address.
 pub(super) fn neighbour(message: Message<'_>) -> Option<Neighbour> {
     let (header, attributes) = message.split(NeighbourHeader::parse)?;
-    let (mut address, mut mac, mut managed) = (None, None, false);
+    let mut address = None;
+    let mut mac = None;
+    let mut managed = false;
     for attribute in attributes {
         match NeighbourAttribute::parse_with_param(&attribute, header.family) {
             Ok(NeighbourAttribute::Destination(NeighbourAddress::Inet(v4))) => address = Some(v4.into()),

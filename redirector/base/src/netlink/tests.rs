@@ -289,8 +289,8 @@ fn received_and_dropped_packets_are_counted() {
         ip("link add here type veth peer name there");
         ip("link set here up");
         ip("link set there up");
-        let (here, there) =
-            (interface("here").await.expect("it is there").index, interface("there").await.expect("it is there").index);
+        let here = interface("here").await.expect("it is there").index;
+        let there = interface("there").await.expect("it is there").index;
         let before = received(&[there]).await.expect("counts");
         // An experimental EtherType (IEEE 802), which no kernel handles.
         let frame = [[0xff; 6], [2, 0, 0, 0, 0, 1], [0x88, 0xb5, 0, 0, 0, 0]].concat();

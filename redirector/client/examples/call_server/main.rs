@@ -40,7 +40,8 @@ fn main() -> Result<()> {
         [address, flag] if flag == "--no-checkpoints" => (address.clone(), false),
         _ => return Err("usage: call-server ADDRESS:PORT [--no-checkpoints]".into()),
     };
-    let (socket, server) = (UdpSocket::bind(address)?, Mutex::default());
+    let socket = UdpSocket::bind(address)?;
+    let server = Mutex::default();
     // The supervisor restarts a server that ends.
     let exit = |result: Result<()>| -> ! {
         result.unwrap_or_else(|error| eprintln!("call-server: {error}"));
@@ -56,7 +57,8 @@ fn main() -> Result<()> {
 fn follow_supervisor(server: &Mutex<Server>) -> Result<()> {
     let mut client = Client::from_environment()?;
     for event in client.watch()? {
-        let (event, mut server) = (event?, server.lock().unwrap_or_else(PoisonError::into_inner));
+        let event = event?;
+        let mut server = server.lock().unwrap_or_else(PoisonError::into_inner);
         match event {
             Event::Promote { token } => {
                 println!("active with token {token} and {} calls", server.calls.len());
@@ -80,7 +82,8 @@ fn follow_supervisor(server: &Mutex<Server>) -> Result<()> {
 }
 
 fn serve(socket: &UdpSocket, server: &Mutex<Server>, has_checkpoints: bool) -> Result<()> {
-    let (mut client, mut datagram) = (Client::from_environment()?, [0; 4096]);
+    let mut client = Client::from_environment()?;
+    let mut datagram = [0; 4096];
     loop {
         let (length, phone) = socket.recv_from(&mut datagram)?;
         let Some(request) = Request::parse(&datagram[..length]) else { continue };

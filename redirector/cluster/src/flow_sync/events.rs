@@ -70,7 +70,8 @@ impl Ring {
 
     /// Moves all waiting events into the queue. Returns whether there were any.
     pub(super) fn drain(&mut self, queue: &WakingSender<Changed>, heard: &Heard) -> bool {
-        let (mut events, mut lost) = (0, 0);
+        let mut events = 0;
+        let mut lost = 0;
         while let Some(bytes) = self.ring.next() {
             events += 1;
             // Another program version may emit events that we cannot read. A scan of the flow table finds these flows.

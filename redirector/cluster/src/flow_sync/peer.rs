@@ -150,14 +150,20 @@ impl Peer {
 
     /// Marks the peer connected and starts a full sync.
     pub(super) fn connect(&mut self) {
-        (self.connected, self.incarnation, self.last_status) = (true, 0, None);
-        (self.paused_until, self.failures) = (Time::ZERO, 0);
+        self.connected = true;
+        self.incarnation = 0;
+        self.last_status = None;
+        self.paused_until = Time::ZERO;
+        self.failures = 0;
         self.restart();
     }
 
     /// Marks the peer disconnected and clears its queue. The next full sync finds the flows again.
     pub(super) fn disconnect(&mut self) {
-        (self.connected, self.full_sync, self.sync_again, self.flight) = (false, None, false, None);
+        self.connected = false;
+        self.full_sync = None;
+        self.sync_again = false;
+        self.flight = None;
         self.queued -= self.pending.len() as u64;
         self.pending.clear();
     }
@@ -179,7 +185,9 @@ impl Peer {
     /// Starts a full sync now, from the beginning of the flow table.
     pub(super) fn restart(&mut self) {
         self.counters.full_syncs += 1;
-        (self.full_sync, self.sync_again, self.last_status) = (Some(FullSync::default()), false, None);
+        self.full_sync = Some(FullSync::default());
+        self.sync_again = false;
+        self.last_status = None;
     }
 
     /// Queues a flow. If too many flows wait already, starts a full sync instead.
@@ -246,7 +254,8 @@ impl Peer {
     /// Records that the batch reached the peer.
     pub(super) fn batch_delivered(&mut self, sync_status: (bool, u64), now: Time) {
         self.last_status = Some((now, sync_status));
-        (self.failures, self.paused_until) = (0, Time::ZERO);
+        self.failures = 0;
+        self.paused_until = Time::ZERO;
     }
 
     /// Records that the peer has stored a flow.

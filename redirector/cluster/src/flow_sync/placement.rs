@@ -266,7 +266,8 @@ mod tests {
     fn new_choice_of_the_same_node_replaces_its_earlier_one() {
         let over = |claim| FlowClaim { is_over: true, ..claim };
         let copy = |claim| FlowClaim { node: NodeId(3), ..claim };
-        let (old, new) = (claim(1, 0, 1, NodeId(2)), claim(2, 0, 1, NodeId(2)));
+        let old = claim(1, 0, 1, NodeId(2));
+        let new = claim(2, 0, 1, NodeId(2));
         for old in [copy(old), over(copy(old))] {
             assert_eq!(merge(&new, &old), MergeDecision::Keep, "{old:?}");
             assert_eq!(merge(&old, &new), MergeDecision::Update, "{old:?}");
@@ -276,7 +277,8 @@ mod tests {
     #[test]
     fn copy_yields_to_the_node_that_chose() {
         let copy = |claim| FlowClaim { is_copy: true, node: NodeId(7), ..claim };
-        let (mine, theirs) = (claim(1, 30, 10, NodeId(2)), claim(2, 30, 11, NodeId(9)));
+        let mine = claim(1, 30, 10, NodeId(2));
+        let theirs = claim(2, 30, 11, NodeId(9));
         for (mine, theirs, from, becomes) in [
             (mine, copy(theirs), 8, MergeDecision::Keep),
             (copy(mine), theirs, 9, MergeDecision::Keep),
@@ -302,7 +304,8 @@ mod tests {
             theirs in (0..20u64, 0..3u32, 1..=9u8),
         ) {
             prop_assume!(mine.2 != theirs.2);
-            let (mine, theirs) = (claim(1, mine.0, mine.1, NodeId(mine.2)), claim(2, theirs.0, theirs.1, NodeId(theirs.2)));
+            let mine = claim(1, mine.0, mine.1, NodeId(mine.2));
+            let theirs = claim(2, theirs.0, theirs.1, NodeId(theirs.2));
             let here = merge(&mine, &theirs) == MergeDecision::ConflictWon;
             let there = merge(&theirs, &mine) == MergeDecision::ConflictWon;
             prop_assert!(here != there);

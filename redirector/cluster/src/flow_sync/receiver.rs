@@ -127,7 +127,8 @@ impl FlowReceiver {
         let id = |kind, name: &String| names.id(kind, name).map(|id| id as u16);
         let services: Vec<_> = batch.services.iter().map(|name| id(kind::SERVICE, name)).collect();
         let backends: Vec<_> = batch.backends.iter().map(|name| id(kind::BACKEND, name)).collect();
-        let (mut missed, mut decided) = (Vec::new(), Vec::new());
+        let mut missed = Vec::new();
+        let mut decided = Vec::new();
         let refuses_extra_replicas = self.refuses_extra_replicas(&header, flows);
         for (place, copy) in batch.flows.iter().enumerate() {
             let names = (services[usize::from(copy.service)], backends[usize::from(copy.backend)]);

@@ -125,7 +125,8 @@ impl ReplicatedFlows {
     pub(crate) fn seen(&self, key: FlowKey, backend: u16) {
         let mut flow = self.part(&key).entry(key).or_insert_with(|| self.new_flow(backend, self.me));
         if flow.backend != backend {
-            (flow.backend, flow.origin) = (backend, self.me);
+            flow.backend = backend;
+            flow.origin = self.me;
         }
         flow.round = self.round.load(Ordering::Relaxed);
     }
@@ -133,7 +134,8 @@ impl ReplicatedFlows {
     /// Records that the flow was inserted into this node's flow table, with a backend that `origin` chose.
     pub(crate) fn learned(&self, key: FlowKey, backend: u16, origin: NodeId) {
         let mut flow = self.part(&key).entry(key).or_insert_with(|| self.new_flow(backend, origin));
-        (flow.backend, flow.origin) = (backend, origin);
+        flow.backend = backend;
+        flow.origin = origin;
         flow.round = self.round.load(Ordering::Relaxed);
     }
 

@@ -231,7 +231,10 @@ impl FlowSender {
     pub fn handle_tick(&mut self, flows: &impl Flows, now: Time) {
         self.restart_outdated_syncs();
         self.refresh_copies(flows, now);
-        let (own, pace, live, mask) = (self.own, self.resync_rate, &self.live, self.mask());
+        let own = self.own;
+        let pace = self.resync_rate;
+        let live = &self.live;
+        let mask = self.mask();
         for (&id, peer) in &mut self.peers {
             let Some(mut full_sync) = peer.full_sync.filter(|full_sync| full_sync.is_scanning()) else { continue };
             full_sync.add_credit(now);
@@ -276,7 +279,8 @@ impl FlowSender {
             self.place += 1;
             if self.place >= flows.places() {
                 self.collect_garbage_until(ReplicatedFlows::PARTS);
-                (self.place, self.cleaned_parts) = (0, 0);
+                self.place = 0;
+                self.cleaned_parts = 0;
                 self.live.end_round();
             }
         }
@@ -339,7 +343,8 @@ impl FlowSender {
         }
         // A peer that reports a wrong sequence harms only itself.
         peer.sequence = peer.sequence.saturating_add(1);
-        let (sequence, receiver) = (peer.sequence, peer.incarnation);
+        let sequence = peer.sequence;
+        let receiver = peer.incarnation;
         let Identity { cluster, node: sender, incarnation, .. } = self.own;
         let header = Header { cluster, sender, incarnation, sequence, receiver, complete: false, as_of: self.as_of };
         let mut writer = BatchWriter::new(header, self.resync_rate.batch_bytes);

@@ -100,7 +100,8 @@ impl Worker {
         let mut next = Time::now();
         self.waker.register();
         while !self.shared.is_stopping() {
-            let (event, answered) = (self.changed.try_recv(), self.answered.try_recv());
+            let event = self.changed.try_recv();
+            let answered = self.answered.try_recv();
             let is_idle = event.is_err() && answered.is_err();
             if let Ok(event) = event {
                 self.handle(event);
@@ -196,7 +197,8 @@ impl Worker {
         let known = self.shared.known();
         let flows = self.shared.flows(&known);
         for Outgoing { to, sequence, bytes } in self.machine.poll_batches(&flows, &known.names, Time::now()) {
-            let (transport, cluster) = (self.shared.transport.clone(), self.shared.own.cluster);
+            let transport = self.shared.transport.clone();
+            let cluster = self.shared.own.cluster;
             let responses = self.responses.clone();
             drop(self.runtime.spawn(async move {
                 let response = match transport.request(to, Channel::Flows, bytes, TIMEOUT).await {

@@ -88,7 +88,8 @@ pub fn start(
         directory: directory.to_owned(),
         stopping: AtomicBool::new(false),
     });
-    let ((events, changed), waker) = (bounded(EVENTS), ThreadWaker::default());
+    let (events, changed) = bounded(EVENTS);
+    let waker = ThreadWaker::default();
     let events = WakingSender::new(events, waker.clone());
     let (deciding, decided) = bounded(DECIDED);
     let (ending, ended) = oneshot::channel();

@@ -163,7 +163,8 @@ impl Batch {
         }
         let mut batch: Self = codec::open(Kind::Flows, cluster.into(), bytes)?;
         batch.header.cluster = cluster;
-        let (services, backends) = (batch.services.len(), batch.backends.len());
+        let services = batch.services.len();
+        let backends = batch.backends.len();
         let mut flows = batch.flows.iter();
         for (is_valid, what) in [
             (is_node(batch.header.sender), "node id"),

@@ -82,7 +82,8 @@ fn active_backends_keep_their_format() {
 }
 
 fn drill_commands() -> [Command; 2] {
-    let (node, index) = (NodeId(1), LogIndex::NONE);
+    let node = NodeId(1);
+    let index = LogIndex::NONE;
     let drill = Drill { node, index, started_at_ms: 1_800_000_000_000, duration_ms: 5000, result: None };
     let result = DrillResult { detect_ms: Some(300), gap_ms: Some(320), is_redundant_again: true };
     [Command::StartDrill(drill), Command::ReportDrill { node, result }]
@@ -90,7 +91,8 @@ fn drill_commands() -> [Command; 2] {
 
 #[test]
 fn drills_keep_their_format_and_exclude_each_other() {
-    let (mut state, mut golden) = (genesis(), Golden::default());
+    let mut state = genesis();
+    let mut golden = Golden::default();
     for command in drill_commands() {
         golden.frame("Command", &command.seal());
         assert_eq!(state.apply(state.index.next(), &command), Ok(()));
@@ -217,7 +219,8 @@ fn raft_messages_keep_their_format() {
         reject_hint: 9,
         context: vec![10],
     };
-    let (address, versions) = ("10.0.0.2:4201".to_owned(), SupportedVersions::new(1, 2));
+    let address = "10.0.0.2:4201".to_owned();
+    let versions = SupportedVersions::new(1, 2);
     let mut golden = Golden::default();
     for body in [
         Body::Raft(raft),

@@ -51,7 +51,9 @@ fn genesis() -> ClusterState {
 
 #[test]
 fn groups_keep_their_format_and_their_pools_follow() {
-    let (mut state, mut golden, mut served) = (genesis(), Golden::default(), Vec::new());
+    let mut state = genesis();
+    let mut golden = Golden::default();
+    let mut served = Vec::new();
     for command in commands() {
         golden.frame("Command", &command.seal());
         assert_eq!(state.apply(state.index.next(), &command), Ok(()), "{command:?}");

@@ -29,9 +29,12 @@ fn hash_key() -> HashKey {
 
 /// Returns the tuple of a TCP flow, and whether it is IPv6.
 fn tuple((client, service): (&str, &str)) -> (Tuple, bool) {
-    let (client, service): (SocketAddr, SocketAddr) = (client.parse().unwrap(), service.parse().unwrap());
-    let (src, dst) = (address(client.ip()), address(service.ip()));
-    let (sport, dport) = (client.port().to_be(), service.port().to_be());
+    let client: SocketAddr = client.parse().unwrap();
+    let service: SocketAddr = service.parse().unwrap();
+    let src = address(client.ip());
+    let dst = address(service.ip());
+    let sport = client.port().to_be();
+    let dport = service.port().to_be();
     (Tuple { src, dst, sport, dport, protocol: protocol::TCP }, client.is_ipv6())
 }
 
@@ -48,7 +51,8 @@ fn flow_batches_keep_their_format() {
     };
     let mut writer = BatchWriter::new(header, BATCH_BYTES_MAX);
     let flows = FLOWS.map(tuple).map(|(tuple, v6)| {
-        let (key, state) = (FlowKey::new(&tuple, v6), FlowState::Established);
+        let key = FlowKey::new(&tuple, v6);
+        let state = FlowState::Established;
         FlowCopy { key, state, service: 0, backend: 0, idle: 6, age: 700, version: 8, origin: NodeId(9) }
     });
     flows.iter().for_each(|flow| writer.push(flow, "www", "web/a").unwrap());
@@ -105,7 +109,8 @@ fn forward_header_keeps_its_format() {
 fn flow_hash_keeps_its_values() {
     let mut golden = Golden::default();
     for flow in FLOWS {
-        let (key, (tuple, v6)) = (hash_key(), tuple(flow));
+        let key = hash_key();
+        let (tuple, v6) = tuple(flow);
         for (by, hash) in [
             ("flow", FlowHash::of(&key, &tuple, v6)),
             ("fragment", FlowHash::of_fragment(&key, &tuple, v6)),
@@ -113,7 +118,9 @@ fn flow_hash_keeps_its_values() {
             ("client port", FlowHash::of_parts(&key, &tuple, v6, hash_by::CLIENT_PORT)),
             ("service port", FlowHash::of_parts(&key, &tuple, v6, hash_by::SERVICE_PORT)),
         ] {
-            let (bits, slot, entry) = (hash.position_bits(), hash.slot(16_383), hash.maglev_index(1024));
+            let bits = hash.position_bits();
+            let slot = hash.slot(16_383);
+            let entry = hash.maglev_index(1024);
             golden.line(format_args!("{} by {by}: {bits:016x}, slot {slot}, Maglev entry {entry}", flow.0));
         }
     }

@@ -8,13 +8,15 @@ use redirector_policy::state::{LogIndex, Step};
 
 #[test]
 fn rolling_upgrade_keeps_its_format() {
-    let (mut golden, mut state) = (Golden::default(), genesis());
+    let mut golden = Golden::default();
+    let mut state = genesis();
     for command in rollout_commands() {
         golden.frame("Command", &command.seal());
         assert_eq!(state.apply(state.index.next(), &command), Ok(()));
     }
     golden.message(Kind::Snapshot, &state.rollout);
-    let (why, release) = (|| "why".to_owned(), || "1.2.3".to_owned());
+    let why = || "why".to_owned();
+    let release = || "1.2.3".to_owned();
     for (step, outcome) in [
         (Step::Checking, TurnOutcome::Ready { release: release(), needs_drain: true }),
         (Step::Draining, TurnOutcome::Unchanged { release: release() }),

@@ -33,9 +33,12 @@ impl Groups {
     /// Starts to respond, on the transport's thread.
     pub fn start(transport: &Transport, consensus: Handle) -> Self {
         let voter = Mutex::new(GroupVoter::new(transport.own_id(), Time::now()));
-        let (mut decisions, mut supervisors) = (consensus.state(), transport.supervisors());
+        let mut decisions = consensus.state();
+        let mut supervisors = transport.supervisors();
         let shared = Arc::new(Shared { consensus, voter, proposing: Mutex::default() });
-        let (own, mut task, mut connections) = (shared.clone(), JoinSet::new(), JoinSet::new());
+        let own = shared.clone();
+        let mut task = JoinSet::new();
+        let mut connections = JoinSet::new();
         let serve = async move {
             let mut polls = interval(POLL_INTERVAL);
             polls.set_missed_tick_behavior(MissedTickBehavior::Delay);

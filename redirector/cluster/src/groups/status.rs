@@ -119,7 +119,8 @@ pub(super) fn copies(view: &View, requests: &BTreeMap<NodeId, LastRequest>, now:
 }
 
 fn role(view: &View, node: NodeId, request: &LastRequest, is_connected: bool) -> InstanceRole {
-    let (record, report) = (&view.record, &request.report);
+    let record = &view.record;
+    let report = &request.report;
     let is_in_sync = record.in_sync.get(&node) == Some(&report.copy);
     if is_in_sync && record.holder_node() == Some(node) {
         match (record.is_serving, request.renews) {
@@ -144,7 +145,8 @@ impl GroupStatus {
         let report = |node: NodeId| request(node).map(|request| &request.report);
         let of_holder = record.holder_node().and_then(report);
         let instances = hosts.iter().map(|(&node, host)| {
-            let (report, progress) = (report(node), of_holder.and_then(|holder| holder.standbys.get(&node)));
+            let report = report(node);
+            let progress = of_holder.and_then(|holder| holder.standbys.get(&node));
             let role = request(node).map_or(InstanceRole::Absent, |it| role(view, node, it, progress.is_some()));
             let syncing = progress.filter(|_| role == InstanceRole::Syncing);
             InstanceStatus {

@@ -74,14 +74,16 @@ impl GroupVoter {
     /// Takes the status of Raft, and a committed state that is at least as new.
     pub fn follow(&mut self, status: &RaftStatus, state: &Arc<ClusterState>, now: Time) {
         if !Arc::ptr_eq(&self.state, state) {
-            (self.state, self.views) = (state.clone(), state.group_views());
+            self.state = state.clone();
+            self.views = state.group_views();
             self.voter.set_voters(state.voters().collect(), now);
             self.requests.retain(|group, _| self.views.contains_key(group));
             self.forward_at.retain(|(group, _), _| self.views.contains_key(group));
         }
         let votes = matches!(status.role, Role::Follower | Role::Candidate | Role::Leader);
         self.is_current = votes && (self.is_current || status.has_quorum && status.applied >= status.last);
-        (self.role, self.leader) = (status.role, status.leader);
+        self.role = status.role;
+        self.leader = status.leader;
     }
 
     /// Responds to the supervisor on a node. Without a state that could have its group, there is no response.
@@ -90,7 +92,8 @@ impl GroupVoter {
         if from == self.me {
             self.missed_polls.remove(&group);
         }
-        let (index, is_current) = (self.state.index.0, self.is_current);
+        let index = self.state.index.0;
+        let is_current = self.is_current;
         let mut response = Response {
             index,
             view: None,

@@ -274,7 +274,8 @@ impl LivenessController {
 
     /// Returns the alive peers that serve and neither drain nor sync, with their health scores.
     pub fn serving(&self, maps: &impl LivenessTables) -> impl Iterator<Item = (NodeId, u8)> {
-        let (alive, node_status) = (maps.alive(), self.node_status.iter());
+        let alive = maps.alive();
+        let node_status = self.node_status.iter();
         let serve =
             node_status.filter(move |(node, node_status)| alive.is_alive(node.0) && node_status.state == state::ACTIVE);
         serve.map(|(&node, node_status)| (node, node_status.health))
@@ -295,7 +296,8 @@ impl LivenessController {
     /// Among the peers that reply and have several links, returns how many reply on the preferred link, and how many
     /// there are.
     pub fn heard_first(&self, maps: &impl LivenessTables, time: Time) -> (usize, usize) {
-        let (mut on_first, mut all) = (0, 0);
+        let mut on_first = 0;
+        let mut all = 0;
         for (&node, first) in &self.first {
             let interfaces: Vec<u8> =
                 self.links.iter().filter(|(peer, _)| *peer == node).map(|(_, interface)| *interface).collect();

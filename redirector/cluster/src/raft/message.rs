@@ -173,7 +173,8 @@ impl Snapshot {
     pub(crate) fn to_raft(&self, sealed: &[u8]) -> eraftpb::Snapshot {
         let mut snapshot = eraftpb::Snapshot { data: sealed.to_vec().into(), ..Default::default() };
         let metadata = snapshot.mut_metadata();
-        (metadata.index, metadata.term) = (self.index(), self.term);
+        metadata.index = self.index();
+        metadata.term = self.term;
         *metadata.mut_conf_state() = (self.voters.clone(), self.learners.clone()).into();
         snapshot
     }

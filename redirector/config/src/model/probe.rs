@@ -251,7 +251,8 @@ pub(crate) fn probe(mut r: Reader<'_>) -> Option<ProbeConfig> {
     let interval = r.duration("interval", INTERVAL).unwrap_or(Duration::from_secs(2));
     let timeout = r.duration("timeout", TIMEOUT).unwrap_or(interval.min(Duration::from_secs(1)));
     if timeout > interval {
-        let (timeout, interval) = (humantime::format_duration(timeout), humantime::format_duration(interval));
+        let timeout = humantime::format_duration(timeout);
+        let interval = humantime::format_duration(interval);
         let message = format!("the timeout of {timeout} is longer than the interval of {interval}");
         r.wrong(
             "timeout",
@@ -259,7 +260,8 @@ pub(crate) fn probe(mut r: Reader<'_>) -> Option<ProbeConfig> {
         );
     }
     let jitter = r.number("jitter", 0..=50).unwrap_or(10);
-    let (rise, fall) = (r.number("rise", 1..=100).unwrap_or(2), r.number("fall", 1..=100).unwrap_or(3));
+    let rise = r.number("rise", 1..=100).unwrap_or(2);
+    let fall = r.number("fall", 1..=100).unwrap_or(3);
     let target = r.choice("target").unwrap_or_default();
     let request = kind.map(|kind| request(&mut r, kind));
     if let Some(request) = request.as_ref().filter(|request| target == ProbeTarget::Vip && request.port().is_none()) {
@@ -306,7 +308,8 @@ fn request(r: &mut Reader<'_>, kind: Kind) -> ProbeKind {
         }
         Kind::Icmp => ProbeKind::Icmp,
         Kind::Udp => {
-            let (send, receive) = (r.parsed("send", bytes), r.parsed("receive", bytes));
+            let send = r.parsed("send", bytes);
+            let receive = r.parsed("receive", bytes);
             let send =
                 r.must("send", send, Bytes(Vec::new()), "add the datagram in hexadecimal, as in send = \"70696e67\"");
             ProbeKind::Udp { port: port(r, None), send, receive: receive.unwrap_or(Bytes(Vec::new())) }

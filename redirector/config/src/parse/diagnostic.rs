@@ -104,7 +104,8 @@ pub(crate) struct DiagnosticCollector<'a> {
 impl<'a> DiagnosticCollector<'a> {
     pub(crate) fn new(text: &str, root: &'a DeTable<'a>, errors: &[toml::de::Error]) -> Self {
         let lines = std::iter::once(0).chain(text.match_indices('\n').map(|(at, _)| at + 1)).collect();
-        let (text, mistakes) = (text.to_owned(), RefCell::default());
+        let text = text.to_owned();
+        let mistakes = RefCell::default();
         let mut notes = Self { root, lines, text, mistakes, syntax: Vec::new() };
         notes.syntax = errors.iter().map(|error| notes.syntax_mistake(error)).collect();
         notes
@@ -140,7 +141,8 @@ impl<'a> DiagnosticCollector<'a> {
 
     /// Returns the span of a field, or of the nearest table around it that is in the text.
     fn place(&self, field: &str) -> Range<usize> {
-        let (mut table, mut span) = (Some(self.root), 0..0);
+        let mut table = Some(self.root);
+        let mut span = 0..0;
         for part in field.split('.') {
             let (name, index) = part.split_once('[').unwrap_or((part, ""));
             let Some(mut value) = table.and_then(|table| table.get(name)) else { break };
@@ -148,7 +150,8 @@ impl<'a> DiagnosticCollector<'a> {
                 let Some(element) = value.get_ref().as_array().and_then(|array| array.get(index)) else { break };
                 value = element;
             }
-            (table, span) = (value.get_ref().as_table(), value.span());
+            table = value.get_ref().as_table();
+            span = value.span();
         }
         span
     }

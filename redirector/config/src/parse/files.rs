@@ -31,7 +31,8 @@ impl ConfigFiles {
     /// A file cannot be read.
     pub fn read(path: &Path) -> Result<Self, Diagnostics> {
         let read = |path: &Path| Ok(NamedText { name: path.display().to_string(), text: text_of(path)? });
-        let (node, beside) = (read(path)?, path.with_file_name(CLUSTER_FILE));
+        let node = read(path)?;
+        let beside = path.with_file_name(CLUSTER_FILE);
         let is_split = text::is_of_node(&node.text) && beside.exists();
         let cluster = if is_split { Some(read(&beside)?) } else { None };
         Ok(Self { node, cluster })
@@ -107,9 +108,10 @@ mod tests {
     #[test]
     fn cluster_file_counts_unless_the_node_file_has_its_tables() {
         let directory = tempfile::tempdir().unwrap();
-        let (node, cluster) = (directory.path().join("node.toml"), directory.path().join(CLUSTER_FILE));
-        let (own, vip) =
-            ("[[interface]]\nname = \"eth0\"\n", |last| format!("[[vip]]\naddress = \"192.0.2.{last}\"\n"));
+        let node = directory.path().join("node.toml");
+        let cluster = directory.path().join(CLUSTER_FILE);
+        let own = "[[interface]]\nname = \"eth0\"\n";
+        let vip = |last| format!("[[vip]]\naddress = \"192.0.2.{last}\"\n");
         let vips = || ConfigFiles::read(&node).unwrap().parse().unwrap().vips.len();
         fs::write(&node, own).unwrap();
         assert_eq!(vips(), 0);

@@ -26,7 +26,8 @@ pub(super) fn pool(mut r: Reader<'_>) -> PoolConfig {
     let mut health = r.table("health").map_or_else(PoolHealthConfig::default, checks::health);
     if group.is_some() {
         // The supervisor checks its application. A standby would fail these checks, and still do so when it is promoted.
-        (health.l4_check, health.passive_check) = (None, PassiveCheckMode::Off);
+        health.l4_check = None;
+        health.passive_check = PassiveCheckMode::Off;
     }
     let probe = r.table("probe").and_then(probe::probe);
     let backup = r.parsed("backup", values::name);

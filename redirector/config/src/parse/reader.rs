@@ -301,7 +301,8 @@ fn tables_for(name: &str, here: &str) -> BTreeSet<&'static str> {
 /// Returns the headers of the tables that have a field or table of this name. The full example shows every field of each
 /// table, some of them as comments.
 fn tables_with(name: &str) -> BTreeSet<&'static str> {
-    let (mut header, mut headers) = ("", BTreeSet::new());
+    let mut header = "";
+    let mut headers = BTreeSet::new();
     for line in include_str!("../../../example.toml").lines().map(|line| line.trim_start_matches("# ")) {
         if line.starts_with('[') {
             header = line.split(' ').next().unwrap_or(line);

@@ -33,7 +33,8 @@ pub(crate) enum ValueKind {
 
 impl ValueKind {
     pub(super) fn range(what: &str, range: &RangeInclusive<impl Display>) -> Self {
-        let (first, last) = (range.start(), range.end().to_string());
+        let first = range.start();
+        let last = range.end().to_string();
         Self::Plain(if last == u32::MAX.to_string() { what.to_owned() } else { format!("{what}, {first} to {last}") })
     }
 

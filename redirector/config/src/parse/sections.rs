@@ -184,7 +184,8 @@ fn cluster(mut r: Reader<'_>, beside: Option<&Path>) -> ClusterConfig {
     }
     let slots = r.number("slots", 256..=65_536).unwrap_or(default.slots);
     if !slots.is_power_of_two() {
-        let (below, above) = (slots.next_power_of_two() / 2, slots.next_power_of_two());
+        let below = slots.next_power_of_two() / 2;
+        let above = slots.next_power_of_two();
         r.wrong(
             "slots",
             InvalidValue::new(format!("{slots} is not a power of two"), format!("write {below} or {above}")),
@@ -239,7 +240,9 @@ fn liveness(mut r: Reader<'_>) -> LivenessConfig {
 fn identity(r: &mut Reader<'_>, beside: Option<&Path>) -> Option<IdentityFiles> {
     let beside = beside.unwrap_or(Path::new(""));
     let mut file = |name| r.parsed(name, |path| values::file(path).map(|path| beside.join(path)));
-    let (ca, certificate, private_key) = (file("ca"), file("certificate"), file("private_key"));
+    let ca = file("ca");
+    let certificate = file("certificate");
+    let private_key = file("private_key");
     if !["ca", "certificate", "private_key"].iter().any(|name| r.has(name)) {
         return None;
     }

@@ -10,7 +10,8 @@ use crate::model::probe;
 use crate::{Advertise, DefaultAction, Echo, VipConfig};
 
 pub(super) fn vip(mut r: Reader<'_>) -> VipConfig {
-    let (address, unread) = (r.parsed("address", values::vip), IpAddr::from([0; 4]).into());
+    let address = r.parsed("address", values::vip);
+    let unread = IpAddr::from([0; 4]).into();
     let fix = "write the ids of members, the preferred one first, as in nodes = [1, 2]";
     let mut vip = VipConfig {
         address: r.must("address", address, unread, "add address = \"192.0.2.1\" or a prefix"),
@@ -30,7 +31,8 @@ pub(super) fn vip(mut r: Reader<'_>) -> VipConfig {
         }
     };
     if vip.advertise == Advertise::Floating {
-        (vip.default_action, vip.icmp_echo) = (DefaultAction::Pass, Echo::Pass);
+        vip.default_action = DefaultAction::Pass;
+        vip.icmp_echo = Echo::Pass;
         reject(&["default_action", "icmp_echo"], "has no effect: the holder's own stack gets all packets", "remove it");
         if vip.follows.is_some() {
             reject(&["nodes", "preempt"], "belongs to the first VIP of the group", "move it to that [[vip]]");

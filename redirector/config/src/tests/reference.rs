@@ -146,7 +146,8 @@ impl Reference {
 
     /// Returns the tables and keys that lack a text, or that have only a text.
     fn gaps(&self) -> Vec<String> {
-        let (known, mut gaps) = (headers(&self.tables), Vec::new());
+        let known = headers(&self.tables);
+        let mut gaps = Vec::new();
         for header in &known {
             if !self.texts.contains_key(header) {
                 gaps.push(format!("add [{header:?}] to keys.toml"));

@@ -23,7 +23,8 @@ fn problem(
     canary: &CanaryConfig,
 ) -> Option<(&'static str, String, &'static str)> {
     let find = |name: &str| config.pools.iter().find(|pool| pool.name == name);
-    let (own, name) = (find(&service.pool)?, &canary.pool);
+    let own = find(&service.pool)?;
+    let name = &canary.pool;
     let Some(pool) = find(name) else {
         return Some(("pool", format!("there is no pool {name:?}"), "add the [[pool]], or abort the canary first"));
     };

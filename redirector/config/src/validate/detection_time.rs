@@ -48,7 +48,8 @@ impl ProbeConfig {
     /// Returns the shortest and the longest time after which an unreachable backend is noticed.
     fn detection_time(&self) -> (Duration, Duration) {
         let shift = self.interval * u32::from(self.jitter) / 100;
-        let (shortest, longest) = (self.interval - shift, self.interval + shift);
+        let shortest = self.interval - shift;
+        let longest = self.interval + shift;
         // At best the backend dies just before a probe. At worst it dies just after one, which adds an interval.
         (shortest * (self.fall - 1) + self.timeout, longest * self.fall + self.timeout)
     }

@@ -31,7 +31,8 @@ pub(super) fn check(config: &Config, notes: &DiagnosticCollector) {
 }
 
 fn nodes(config: &Config, vip: &VipConfig, field: &str, notes: &DiagnosticCollector) {
-    let (members, mut listed) = (config.node_ids(), HashSet::new());
+    let members = config.node_ids();
+    let mut listed = HashSet::new();
     for id in &vip.nodes {
         if !members.contains(id) {
             return notes.report(field, format!("there is no [[member]] with id {id}"), "remove it from this list");

@@ -217,7 +217,9 @@ fn one_family_across_routers(members: &[MemberConfig], own: usize, notes: &Diagn
         if notes.is_wrong(&field(own)) || notes.is_wrong(&field(index)) {
             continue;
         }
-        let (id, theirs, family) = (member.id, member.address, if address.is_ipv4() { "IPv4" } else { "IPv6" });
+        let id = member.id;
+        let theirs = member.address;
+        let family = if address.is_ipv4() { "IPv4" } else { "IPv6" };
         let message = format!(
             "different address families: forward = \"udp\" from this node at {address} to node {id} at {theirs}"
         );
@@ -298,10 +300,12 @@ fn overlaps(services: &[ServiceConfig], notes: &DiagnosticCollector) {
         let Some(mut farthest) = group.first().copied() else { continue };
         for &(ports, index) in &group[1..] {
             if ports.first <= farthest.0.last && index != farthest.1 {
-                let (earlier, later) = (index.min(farthest.1), index.max(farthest.1));
+                let earlier = index.min(farthest.1);
+                let later = index.max(farthest.1);
                 // An ICMP service has no ports: the error then points to its header.
                 let field = format!("service[{later}].ports");
-                let (protocol, vip) = (services[later].protocol, services[later].vip);
+                let protocol = services[later].protocol;
+                let vip = services[later].vip;
                 let message = match protocol {
                     Protocol::Icmp => format!("ICMP of {vip} is already served by {:?}", services[earlier].name),
                     _ => format!(

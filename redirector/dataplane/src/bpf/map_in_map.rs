@@ -35,7 +35,9 @@ pub(crate) fn create(object: &[u8], directory: &Path, size: impl Fn(&str) -> Opt
     for (name, outer) in &object.maps {
         let path = directory.join(name);
         let Some(inner) = outer.inner().filter(|_| !path.exists()) else { continue };
-        let (kind, key, value) = (inner.map_type(), inner.key_size(), inner.value_size());
+        let kind = inner.map_type();
+        let key = inner.key_size();
+        let value = inner.value_size();
         let template = aya_obj::Map::new_from_params(kind, key, value, inner.max_entries(), inner.map_flags());
         let error = |source| LoadError::Pinned { path: path.clone(), source };
         let template = MapData::create(template, name, None).map_err(error)?;

@@ -94,7 +94,8 @@ impl Target {
     /// Returns the target of a probe that goes to this host's loopback address.
     pub fn local(probe: ProbeConfig, is_v6: bool, check_user: &str) -> Self {
         let address = if is_v6 { Ipv6Addr::LOCALHOST.into() } else { Ipv4Addr::LOCALHOST.into() };
-        let (interface, check_user) = ("lo".to_owned(), check_user.to_owned());
+        let interface = "lo".to_owned();
+        let check_user = check_user.to_owned();
         Self {
             probe,
             address,

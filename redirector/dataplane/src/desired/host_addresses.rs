@@ -52,7 +52,8 @@ pub fn check_ports(config: &Config, interfaces: &[Interface]) -> Result<(), Comp
         if let Some(above) = interfaces.iter().find(|above| port.controller == Some(above.index))
             && let Some(kind @ ("bridge" | "bond" | "team")) = above.kind.as_deref()
         {
-            let (interface, controller) = (port.name.clone(), above.name.clone());
+            let interface = port.name.clone();
+            let controller = above.name.clone();
             return Err(CompileError::Port { interface, kind: kind.to_owned(), controller });
         }
     }

@@ -346,7 +346,8 @@ pub fn compile_after(
     links: &Links,
     before: &DesiredTables,
 ) -> Result<DesiredTables, CompileError> {
-    let (registry, maglev_tables) = (before.registry.clone(), before.maglev_tables.clone());
+    let registry = before.registry.clone();
+    let maglev_tables = before.maglev_tables.clone();
     let mut desired = DesiredTables { registry, maglev_tables, ..DesiredTables::default() };
     desired.registry.rename(&before.pool_inputs.renames_in(config));
     host_addresses::check_local_commands(config)?;

@@ -62,7 +62,8 @@ pub(super) fn checked_services(services: &[&ServiceConfig], registry: &Registry)
     const DISCARD: u16 = 9;
     let mut checked = Vec::new();
     for service in services {
-        let (id, vip) = (registry.id(named::SERVICE, &service.name).unwrap_or(0) as u16, service.vip.address());
+        let id = registry.id(named::SERVICE, &service.name).unwrap_or(0) as u16;
+        let vip = service.vip.address();
         for range in &service.ports {
             let (port, expected) = match service.protocol {
                 Protocol::Icmp => (DISCARD, Expected::Response),
@@ -167,8 +168,9 @@ impl DesiredTables {
         });
         let known = Some(before).filter(|before| before.pool_inputs.shared == shared);
         if let Some(known) = known {
-            (self.backends, self.paths, self.watched) =
-                (known.backends.clone(), known.paths.clone(), known.watched.clone());
+            self.backends = known.backends.clone();
+            self.paths = known.paths.clone();
+            self.watched = known.watched.clone();
         }
         self.pool_inputs.shared = shared;
         self.pool_inputs.services = config.services.as_slice().into();
@@ -182,7 +184,8 @@ impl DesiredTables {
                 services.entry(pool).or_insert_with(|| vec![service]);
             }
         }
-        let (mut pools, mut computed) = (BTreeMap::new(), HashMap::new());
+        let mut pools = BTreeMap::new();
+        let mut computed = HashMap::new();
         for pool in &config.pools {
             let services = services.get(pool.name.as_str()).map_or(&[][..], Vec::as_slice);
             let input = PoolInput {
@@ -226,7 +229,9 @@ impl DesiredTables {
         let pool = &*input.config;
         check_command(config, pool)?;
         check_vip_sources(config, pool, input.checks.vips.as_deref().unwrap_or_default(), links)?;
-        let (mut members, mut out, mut backends) = (Vec::new(), BTreeSet::new(), HashSet::new());
+        let mut members = Vec::new();
+        let mut out = BTreeSet::new();
+        let mut backends = HashSet::new();
         for backend in &pool.backends {
             let name = format!("{}/{}", pool.name, backend.name);
             let number = self.registry.assign(named::BACKEND, &name, config.map_sizes.backends)? as u16;
@@ -388,7 +393,8 @@ impl DesiredTables {
         let kind = match pool.mode {
             Mode::L2 => return Ok(Path { kind: carried::L2, ..plain }),
             Mode::Nat => {
-                let (remote, outer_v6) = (address(path.remote), path.remote.is_ipv6().into());
+                let remote = address(path.remote);
+                let outer_v6 = path.remote.is_ipv6().into();
                 return Ok(Path {
                     kind: carried::NAT,
                     remote,

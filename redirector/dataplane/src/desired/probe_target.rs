@@ -94,7 +94,8 @@ impl DesiredTables {
         links: &Links,
     ) -> Option<Target> {
         let probe = pool.probe.as_ref()?;
-        let (is_local, mut address) = (path_entry.kind == carried::LOCAL, far_end(path_entry, next_hop));
+        let is_local = path_entry.kind == carried::LOCAL;
+        let mut address = far_end(path_entry, next_hop);
         let vips = match vips {
             None => None,
             // This host has the VIP itself.

@@ -38,7 +38,8 @@ impl DesiredTables {
     /// The normal lookup finds the others, and those whose set is full. Services are also left out if the slow path
     /// must check their packets: for an allowed client, or for the sender of a packet to a backend on this node.
     pub fn service_cache(&self) -> ServiceCache {
-        let (mut cells, mut vip_filter) = (vec![ServiceCacheSet::default(); SETS], vec![0; LISTED_WORDS]);
+        let mut cells = vec![ServiceCacheSet::default(); SETS];
+        let mut vip_filter = vec![0; LISTED_WORDS];
         let key = &self.node.hash_key;
         let single = || self.vips.iter().filter(|(prefix, vip)| prefix.is_single() && vip.id != 0);
         for (prefix, _) in single() {

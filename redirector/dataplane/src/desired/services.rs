@@ -153,7 +153,8 @@ fn options(service: &ServiceConfig) -> u8 {
 
 /// Returns the smallest set of 16-bit port prefixes that covers a range, as (port, prefix length).
 fn port_prefixes(range: PortRange) -> Vec<(u16, u32)> {
-    let (mut first, last) = (u32::from(range.first), u32::from(range.last));
+    let mut first = u32::from(range.first);
+    let last = u32::from(range.last);
     let mut prefixes = Vec::new();
     while first <= last {
         let aligned = if first == 0 { 16 } else { first.trailing_zeros() };

@@ -46,7 +46,8 @@ impl<R: CompactRecord> Table<R> {
     /// Selects the way for a new entry by the same rules as the flow stage. Also returns whether another entry of the
     /// bucket has the same tag.
     fn find_free_way(&self, bucket: usize, tag: u32, idle: &[u16; 8], now: u64) -> Option<(usize, FlowEntry, bool)> {
-        let (mut best, mut ambiguous) = (None, false);
+        let mut best = None;
+        let mut ambiguous = false;
         for way in 0..WAYS {
             let word = self.word(bucket, way)?;
             let entry = FlowEntry(word.load());

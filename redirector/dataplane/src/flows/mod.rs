@@ -296,7 +296,8 @@ impl FlowTables {
             (assured.min(places), places)
         }
         // One family's table may be full while the other is empty.
-        let (v4, v6) = (count(&self.v4, part, parts, idle, now), count(&self.v6, part, parts, idle, now));
+        let v4 = count(&self.v4, part, parts, idle, now);
+        let v6 = count(&self.v6, part, parts, idle, now);
         if v4.0 * v6.1 >= v6.0 * v4.1 { v4 } else { v6 }
     }
 
@@ -321,7 +322,8 @@ impl FlowTables {
         is_over: impl Fn(FlowEntry, Option<&Flow>) -> bool,
         mut on_kept: impl FnMut(bool, FlowEntry, Option<Flow>),
     ) -> usize {
-        let (v4, v6) = (self.v4.part(part, parts), self.v6.part(part, parts));
+        let v4 = self.v4.part(part, parts);
+        let v6 = self.v6.part(part, parts);
         self.v4.sweep(v4, key, &needs_record, &is_over, &mut on_kept)
             + self.v6.sweep(v6, key, &needs_record, &is_over, &mut on_kept)
     }

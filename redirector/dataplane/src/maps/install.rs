@@ -224,8 +224,10 @@ pub fn vips_and_services(maps: &mut Maps, desired: &DesiredTables) -> Result<(),
     let ranges: Table<_, _> =
         desired.ranges.iter().map(|((key, bits), service)| ((*bits, key.words()), *service)).collect();
     update_trie(&mut maps.ranges, &ranges, "PORT_RANGES")?;
-    let (mut vips4, mut vips6) = (Table::new(), Table::new());
-    let (mut prefixes4, mut prefixes6) = (Table::new(), Table::new());
+    let mut vips4 = Table::new();
+    let mut vips6 = Table::new();
+    let mut prefixes4 = Table::new();
+    let mut prefixes6 = Table::new();
     for (prefix, vip) in &desired.vips {
         let words = address(prefix.address());
         let bits = u32::from(prefix.length());
@@ -431,7 +433,8 @@ pub fn set_neighbour(maps: &mut Maps, id: u32, word: u64, peer: Option<NodeId>) 
         maps.neighbours.set(id, word | RESOLVED, 0).map_err(written("NEIGHBOURS"))?;
     }
     let Some(node) = peer else { return Ok(()) };
-    let (old, mac) = (before & !(RESOLVED | PERMANENT), word & !PERMANENT);
+    let old = before & !(RESOLVED | PERMANENT);
+    let mac = word & !PERMANENT;
     if old != 0 && old != mac {
         maps.peer_macs.remove(&old).or_else(ignore_missing).map_err(written("PEER_MACS"))?;
     }

@@ -113,8 +113,10 @@ impl PathMaps {
     /// Returns how many heartbeats in a row got a reply, up to the last one whose reply is due. `None` if there never
     /// was a reply.
     pub fn streak(&self, monitor: u16, now: u64) -> Option<u32> {
-        let (sent, heard) = (self.sent(monitor), self.heard(monitor));
-        let (last, answered) = (sent.sequence.load(), heard.answered.load());
+        let sent = self.sent(monitor);
+        let heard = self.heard(monitor);
+        let last = sent.sequence.load();
+        let answered = heard.answered.load();
         if answered == 0 {
             return None;
         }

@@ -70,7 +70,9 @@ fn is_link(pin: &Path) -> bool {
 /// Fails if the interfaces would have different XDP modes, a pinned BPF link cannot be opened, or a program cannot be
 /// loaded or attached, for example because another one is attached. Attached programs are unchanged then.
 pub fn claim(directory: &Path, wanted: &[(&netlink::Interface, XdpMode)]) -> Result<Claim, LoadError> {
-    let (mut interfaces, mut running, mut missing) = (Vec::new(), Vec::new(), Vec::new());
+    let mut interfaces = Vec::new();
+    let mut running = Vec::new();
+    let mut missing = Vec::new();
     for (interface, _) in wanted {
         let pin = link_pin(directory, &interface.name);
         match attached_link(&pin)? {
@@ -223,7 +225,8 @@ impl Claimed {
             .map_err(|reason| AttachFailure { interface, reason })?;
         let offloads = before & !offloads::active(&interface.name);
         let mut claimed = Self::existing(interface, pin.to_owned(), link);
-        (claimed.is_provisional, claimed.offloads) = (true, offloads);
+        claimed.is_provisional = true;
+        claimed.offloads = offloads;
         Ok(claimed)
     }
 }

@@ -217,7 +217,8 @@ pub(super) fn undo(directory: &Path) -> Result<(), HostSetupError> {
     if !directory.join(PIN).exists() {
         return Ok(());
     }
-    let (former, namespace) = (record(directory)?, namespace());
+    let former = record(directory)?;
+    let namespace = namespace();
     if former.get(&[IS_CHANGED, namespace], 0).is_err() {
         return Ok(());
     }
@@ -233,7 +234,8 @@ pub(super) fn undo(directory: &Path) -> Result<(), HostSetupError> {
 
 /// Changes the settings that these VIPs need. That comes before the addresses, or the kernel would answer for them.
 fn prepare(directory: &Path, vips: &BTreeSet<Prefix>, settings: &[Setting]) -> Result<(), HostSetupError> {
-    let (mut former, namespace) = (record(directory)?, namespace());
+    let mut former = record(directory)?;
+    let namespace = namespace();
     former.insert([IS_CHANGED, namespace], 1, 0)?;
     if !has_ipv4(vips) {
         return Ok(());
@@ -315,7 +317,8 @@ fn record(directory: &Path) -> Result<HashMap<MapData, Key, u32>, MapError> {
     if path.exists() {
         return HashMap::try_from(Map::HashMap(MapData::from_pin(&path)?));
     }
-    let (key, value) = (size_of::<Key>() as u32, size_of::<u32>() as u32);
+    let key = size_of::<Key>() as u32;
+    let value = size_of::<u32>() as u32;
     let map = MapData::create(aya_obj::Map::new_from_params(BPF_MAP_TYPE_HASH as u32, key, value, 16, 0), PIN, None)?;
     map.pin(&path).map_err(|error| MapError::PinError { name: Some(PIN.to_owned()), error })?;
     HashMap::try_from(Map::HashMap(map))

@@ -137,7 +137,8 @@ const OTHER_NAMES: u32 = 8192;
 fn sizes(config: &Config) -> Vec<(&'static str, u32)> {
     let tables = &config.map_sizes;
     let flows = |entries: u32| all_buckets((entries / WAYS as u32).next_power_of_two()) * WAYS as u32;
-    let (flows4, flows6) = (flows(tables.flows4), flows(tables.flows6));
+    let flows4 = flows(tables.flows4);
+    let flows6 = flows(tables.flows6);
     vec![
         ("VIPS4", tables.vips),
         ("VIPS6", tables.vips),
@@ -237,7 +238,8 @@ pub(crate) fn open_object(object: &[u8], directory: &Path, config: &Config, inte
         }
     }
     let mask = |name: &str| sizes.iter().find(|(map, _)| *map == name).map_or(0, |(_, size)| main_buckets(*size) - 1);
-    let (mask4, mask6) = (mask("FLOWS4"), mask("FLOWS6"));
+    let mask4 = mask("FLOWS4");
+    let mask6 = mask("FLOWS6");
     let configured = |name: &str| sizes.iter().find(|(map, _)| *map == name).map(|(_, size)| *size);
     map_in_map::create(object, directory, configured)?;
     let mut loader = loader();
@@ -389,7 +391,8 @@ pub fn verify(config: &Config) -> Result<(), LoadError> {
     /// Flow tables of the configured size could take as much memory as the running ones.
     const FLOWS: u32 = 1 << 12;
     let mut config = config.clone();
-    (config.map_sizes.flows4, config.map_sizes.flows6) = (FLOWS, FLOWS);
+    config.map_sizes.flows4 = FLOWS;
+    config.map_sizes.flows6 = FLOWS;
     let mut pins = config.node.pin_dir.components().collect::<PathBuf>().into_os_string();
     pins.push("-check");
     // A killed check may have left its pins.

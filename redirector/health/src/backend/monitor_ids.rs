@@ -26,7 +26,8 @@ pub(super) fn numbers<'a>(
     used: impl Iterator<Item = &'a PathMonitor> + Clone,
 ) -> MonitorIds {
     let mut numbers = MonitorIds::default();
-    let (mut taken, mut before) = (vec![false; MONITORS], vec![false; MONITORS]);
+    let mut taken = vec![false; MONITORS];
+    let mut before = vec![false; MONITORS];
     known.values().for_each(|number| before[usize::from(*number)] = true);
     for monitor in used.clone() {
         if let Some(number) = known.get(monitor) {

@@ -116,9 +116,12 @@ impl PacketTest {
         let names = names().chain(names().map(|name| nic(links, name)));
         let interfaces: Vec<HostInterface> = names.filter_map(|name| links.get(name)).cloned().collect();
         let modes: BTreeMap<&String, u8> = config.pools.iter().map(|pool| (&pool.name, pool.mode as u8)).collect();
-        let (mut counts, mut services, local_vips) = (BTreeMap::new(), Vec::new(), desired.local_vips());
+        let mut counts = BTreeMap::new();
+        let mut services = Vec::new();
+        let local_vips = desired.local_vips();
         for service in config.services.iter().filter(|service| service.protocol != Protocol::Icmp) {
-            let (vip, is_tcp) = (service.vip.address(), service.protocol == Protocol::Tcp);
+            let vip = service.vip.address();
+            let is_tcp = service.protocol == Protocol::Tcp;
             let kind = (is_tcp, vip.is_ipv6(), service.stateful, modes.get(&service.pool).copied());
             let count: &mut usize = counts.entry(kind).or_default();
             *count += 1;
@@ -146,7 +149,8 @@ impl PacketTest {
         let program = attach::attached_program(&self.directory, &self.ingress.0)?;
         let ports = ReservedPorts::reserve()?;
         let sockets = responses::sockets(Ports { value: ports.first, mask: !(BLOCK - 1) }, FRAME_MAX as u32)?;
-        let (mut packets, mut sequence) = (Vec::new(), getrandom::u32()?);
+        let mut packets = Vec::new();
+        let mut sequence = getrandom::u32()?;
         for service in &self.services {
             for offset in 0..count.min(BLOCK) {
                 sequence = sequence.wrapping_add(1 << 16);
@@ -173,7 +177,8 @@ impl PacketTest {
 
     /// Runs the program for a packet with this transport header, and sends the resulting frame.
     fn send(&self, program: &Xdp, packet: &Packet<'_>, header: &[u8]) -> io::Result<Reach> {
-        let (frame, mut output) = (self.frame(packet.service, header), [0; FRAME_MAX]);
+        let frame = self.frame(packet.service, header);
+        let mut output = [0; FRAME_MAX];
         let options = TestRunOptions { data_in: Some(&frame), data_out: Some(&mut output), ..Default::default() };
         let result = program.test_run(options).map_err(io::Error::other)?;
         let sent = &output[..FRAME_MAX.min(result.data_size_out as usize)];
@@ -230,13 +235,15 @@ fn request(packet: &Packet<'_>) -> Vec<u8> {
     if packet.service.is_tcp {
         return TcpHeader { syn: true, ..tcp_header(packet, packet.sequence) }.to_bytes().to_vec();
     }
-    let (source_port, destination_port) = (packet.port, packet.service.target.port());
+    let source_port = packet.port;
+    let destination_port = packet.service.target.port();
     UdpHeader { source_port, destination_port, length: UdpHeader::LEN_U16, checksum: 0 }.to_bytes().to_vec()
 }
 
 /// Waits until all SYNs on the wire have a SYN-ACK, or the time is over.
 fn read_responses(sockets: &[Socket], packets: &mut [Packet<'_>]) {
-    let (deadline, mut buffer) = (Time::now() + RESPONSE_TIMEOUT, [0; FRAME_MAX]);
+    let deadline = Time::now() + RESPONSE_TIMEOUT;
+    let mut buffer = [0; FRAME_MAX];
     while packets.iter().any(|one| one.reach == Reach::Sent && one.expects_response()) && Time::now() < deadline {
         thread::sleep(POLL);
         for mut socket in sockets {

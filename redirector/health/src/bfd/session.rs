@@ -303,7 +303,9 @@ impl Session {
         // The send interval depends on the state, and the peer must confirm the new one.
         self.is_polling = state == BfdState::Up && micros(self.timers.min_tx) < SLOW;
         self.was_up |= state == BfdState::Up;
-        (self.state, self.since, self.has_changed) = (state, now, true);
+        self.state = state;
+        self.since = now;
+        self.has_changed = true;
     }
 
     /// Returns by how many thousandths to shorten the next interval: at most a quarter. With a multiplier of 1, it is

@@ -248,7 +248,8 @@ impl Peer {
     }
 
     fn status(&self, at: Time, receive_error: Option<&String>) -> BfdStatus {
-        let (session, counts) = (&self.session, &self.counts);
+        let session = &self.session;
+        let counts = &self.counts;
         let remote = session.remote();
         BfdStatus {
             peer: self.settings.peer,
@@ -394,7 +395,8 @@ impl Work {
                 any = true;
                 peer.counts.ups += u64::from(change.to == BfdState::Up);
                 peer.counts.downs += u64::from(change.from == BfdState::Up);
-                let (who, why) = (peer.settings.peer, diagnostic::name(change.diagnostic));
+                let who = peer.settings.peer;
+                let why = diagnostic::name(change.diagnostic);
                 tracing::info!(peer = %who, from = ?change.from, to = ?change.to, why, "BFD session changed");
                 if BfdState::Up == change.to {
                     self.event_log.note(Kind::Bfd, None, format!("BFD session with {who} is up"));

@@ -239,7 +239,8 @@ fn check_result_follows_the_session() {
 
 /// Runs two sessions over a network with a delay of 1 ms. `lost` returns whether a packet is lost.
 fn run_both(a: &mut Session, b: &mut Session, from: u64, until: u64, lost: impl Fn(u64) -> bool) -> u64 {
-    let (mut flying, mut count) = (Vec::<(u64, bool, Packet)>::new(), 0);
+    let mut flying = Vec::<(u64, bool, Packet)>::new();
+    let mut count = 0;
     for ms in from..until {
         let now = T + Duration::from_millis(ms);
         for (_, to_b, packet) in flying.extract_if(.., |(at, ..)| *at <= ms) {
@@ -262,7 +263,8 @@ fn run_both(a: &mut Session, b: &mut Session, from: u64, until: u64, lost: impl 
 #[test]
 fn two_sessions_come_up_and_detect_packet_loss_in_time() {
     let fast = Timers { min_tx: Duration::from_millis(20), min_rx: Duration::from_millis(30), multiplier: 3 };
-    let (mut a, mut b) = (Session::new(TIMERS, 1, 5, T), Session::new(fast, 2, 6, T));
+    let mut a = Session::new(TIMERS, 1, 5, T);
+    let mut b = Session::new(fast, 2, 6, T);
     let states = |a: &Session, b: &Session| [a.state(), b.state()];
     run_both(&mut a, &mut b, 0, 3000, |_| false);
     assert_eq!(states(&a, &b), [BfdState::Up; 2]);
@@ -329,7 +331,8 @@ fn sequence_number_is_kept_for_twice_the_detection_time() {
     let admitted = |number, mut numbers: Numbers| {
         auth::admits(&key(BfdAuthKind::MeticulousSha1), &packet(number), 3, &mut numbers)
     };
-    let (heard, detection) = (Time::from_secs(100), Duration::from_millis(300));
+    let heard = Time::from_secs(100);
+    let detection = Duration::from_millis(300);
     let mut numbers = Numbers::default();
     assert!(auth::admits(&key(BfdAuthKind::MeticulousSha1), &packet(1000), 3, &mut numbers));
     numbers.heard(heard, detection);

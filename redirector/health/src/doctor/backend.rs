@@ -53,7 +53,8 @@ pub fn gather(name: &str) -> Result<Facts, Error> {
         Err(message) => (Err(message), Vec::new()),
     };
     let arp = |setting| interface::effective(name, setting);
-    let (arp_ignore, arp_announce) = (arp("arp_ignore"), arp("arp_announce"));
+    let arp_ignore = arp("arp_ignore");
+    let arp_announce = arp("arp_announce");
     Ok(Facts { name: name.to_owned(), interface, addresses, routes, arp_ignore, arp_announce })
 }
 

@@ -108,7 +108,8 @@ fn each_host_fault_is_found() {
 }
 
 fn virtio_without_guest_offloads(interface: &mut Interface) {
-    (interface.driver, interface.gro_hw_is_fixed) = (Some("virtio_net".into()), Some(true));
+    interface.driver = Some("virtio_net".into());
+    interface.gro_hw_is_fixed = Some(true);
 }
 
 #[test]
@@ -130,7 +131,8 @@ fn each_interface_fault_is_found() {
         ),
         (
             |it| {
-                (it.features, it.kind) = (Some(NO_TRANSMIT), Some("veth".into()));
+                it.features = Some(NO_TRANSMIT);
+                it.kind = Some("veth".into());
                 it.programs = vec![program("redirector", AttachedMode::Native)];
             },
             Error,
@@ -292,7 +294,8 @@ fn each_backend_fault_is_found() {
         (|_, facts| (facts.arp_ignore, facts.addresses) = (Some(0), Vec::new()), Note, "answers ARP"),
     ];
     for (break_it, level, words) in cases {
-        let (mut decap, mut facts) = (decap(), good_backend());
+        let mut decap = decap();
+        let mut facts = good_backend();
         break_it(&mut decap, &mut facts);
         expect(&backend::evaluate(&decap, &facts), level, words);
     }

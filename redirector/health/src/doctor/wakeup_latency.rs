@@ -56,7 +56,8 @@ impl WakeupLatency {
             (Ok(before), Ok(after)) => after.stolen_since(before),
             _ => 0.0,
         };
-        let (p50_us, p99_us) = (late.value_at_quantile(0.5), late.value_at_quantile(0.99));
+        let p50_us = late.value_at_quantile(0.5);
+        let p99_us = late.value_at_quantile(0.99);
         Some(Self { p50_us, p99_us, max_us: late.max(), realtime, steal_percent })
     }
 }

@@ -159,13 +159,16 @@ impl Peer {
     /// Restores the state after a restart of the agent: the peer was marked alive as this incarnation, and may be
     /// suspect by now.
     pub fn adopt(&mut self, incarnation: u32, fallen: bool) {
-        (self.admitted, self.fallen) = (!fallen, fallen);
+        self.admitted = !fallen;
+        self.fallen = fallen;
         self.incarnation = incarnation;
         self.state = if fallen { PeerState::Suspect } else { PeerState::Alive };
     }
 
     fn suspected(&mut self, now: Time) {
-        (self.admitted, self.fallen, self.responds_since) = (false, true, None);
+        self.admitted = false;
+        self.fallen = true;
+        self.responds_since = None;
         self.suspicions += 1;
         self.damping.record_failure(now, DAMPING, DAMPING_MAX);
         self.enter(PeerState::Suspect, now);

@@ -105,7 +105,8 @@ impl PathMonitors {
             .iter()
             .enumerate()
             .map(|(at, end)| {
-                let (sent, heard) = (self.maps.sent(end.number), self.maps.heard(end.number));
+                let sent = self.maps.sent(end.number);
+                let heard = self.maps.heard(end.number);
                 // Replies to requests under the previous plan no longer count.
                 sent.nonce_base.store(self.nonce_base);
                 let due = now + end.interval * at as u64 / count;
@@ -171,7 +172,8 @@ impl PathMonitors {
     pub(super) fn record(&mut self, stats: &mut BTreeMap<u16, PathMonitorStats>) {
         for target in &mut self.targets {
             let number = target.end.number;
-            let (sent, heard) = (self.maps.sent(number), self.maps.heard(number));
+            let sent = self.maps.sent(number);
+            let heard = self.maps.heard(number);
             let answered = heard.answered.load();
             if answered <= target.recorded && target.sent == 0 {
                 continue;

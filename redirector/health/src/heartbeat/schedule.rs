@@ -119,7 +119,8 @@ impl HeartbeatScheduler {
         let tables = [condition.applied.load(), condition.slots.load(), condition.pools.load()];
         let view = maps.alive();
         for (at, link) in plan.links.iter().enumerate() {
-            let (node, interface) = (link.node, link.path.interface);
+            let node = link.node;
+            let interface = link.path.interface;
             let sent = maps.sent(node, interface);
             let last = sent.sequence.load();
             let heard = maps.heard(node, interface);
@@ -154,7 +155,8 @@ impl HeartbeatScheduler {
         }
         let alive = maps.alive();
         let changes = Changes { alive: alive != self.alive, any: alive != self.alive || views != self.views };
-        (self.alive, self.views) = (alive, views);
+        self.alive = alive;
+        self.views = views;
         changes
     }
 }

@@ -189,7 +189,8 @@ impl Work {
             sleep_until(due);
             let time = now();
             let lateness = (time.saturating_sub(due) / 1000).max(1);
-            let (missed, monitors_due) = (self.asker.round(time), time >= self.monitors.due());
+            let missed = self.asker.round(time);
+            let monitors_due = time >= self.monitors.due();
             if let Some(missed) = missed {
                 self.take_plan();
                 self.take_path_plan();
@@ -216,7 +217,8 @@ impl Work {
         drop(place);
         let link = |plan: &LinkPlan| {
             let heard = self.maps.heard(plan.node, plan.path.interface);
-            let (recorded, round_trip) = (heard.last_reply.load(), heard.round_trip.load());
+            let recorded = heard.last_reply.load();
+            let round_trip = heard.round_trip.load();
             Link { plan: plan.clone(), target_mac: None, sent: 0, recorded, answered_at: 0, round_trip }
         };
         self.links = plan.links.iter().map(link).collect();
@@ -277,7 +279,8 @@ impl Work {
             self.reread = time + REREAD;
         }
         for link in &mut self.links {
-            let (node, interface) = (link.plan.node, link.plan.path.interface);
+            let node = link.plan.node;
+            let interface = link.plan.path.interface;
             let is_timed_out =
                 || self.maps.heard(node, interface).last_reply.load() < self.maps.sent(node, interface).sequence.load();
             if is_due || is_timed_out() {
@@ -345,7 +348,8 @@ impl Work {
             self.monitors.forget_old(&mut stats.monitors);
         }
         stats.sender.lateness.saturating_record(lateness);
-        (stats.sender.skipped, stats.sender.unsent) = (self.skipped, self.unsent);
+        stats.sender.skipped = self.skipped;
+        stats.sender.unsent = self.unsent;
         stats.sender.real_time = self.is_real_time;
         self.monitors.record(&mut stats.monitors);
         for link in &mut self.links {
@@ -367,7 +371,8 @@ impl Link {
     /// Adds new responses to the statistics.
     fn record(&mut self, maps: &LivenessMaps, stats: &mut BTreeMap<(NodeId, u8), LinkStats>) {
         let (node, interface) = self.key();
-        let (sent, heard) = (maps.sent(node, interface), maps.heard(node, interface));
+        let sent = maps.sent(node, interface);
+        let heard = maps.heard(node, interface);
         let answered = heard.last_reply.load();
         if slot(&heard.times, answered).load() == self.answered_at && self.sent == 0 {
             return;

@@ -135,7 +135,8 @@ impl LatencyBuckets {
     pub fn of(histogram: &Histogram<u64>) -> Self {
         let mut buckets = Self::default();
         for step in histogram.iter_recorded() {
-            let (time_us, count) = (histogram.median_equivalent(step.value_iterated_to()), step.count_at_value());
+            let time_us = histogram.median_equivalent(step.value_iterated_to());
+            let count = step.count_at_value();
             buckets.counts[Self::BOUNDS_US.partition_point(|bound| *bound < time_us)] += count;
             buckets.sum_us += time_us * count;
         }

@@ -93,7 +93,8 @@ impl Metrics {
         let mut changed = Vec::new();
         let mut before = std::mem::take(&mut self.readings);
         for reading in readings {
-            let (metric, verdict) = (reading.metric, reading.verdict());
+            let metric = reading.metric;
+            let verdict = reading.verdict();
             let key = (metric.area, metric.name);
             let since = match before.remove(&key) {
                 Some((_, was, since)) if was == verdict => since,

@@ -169,8 +169,11 @@ mod tests {
     fn only_interfaces_without_any_response_count() {
         use NeighbourState::{Failed, Incomplete, Reachable, Stale};
         // Backends, gateways and peers on interfaces 1 and 2; how many count against the node, and of how many.
-        let (b1, b2, c1, peer1, peer2) =
-            (hop(1, 1, false), hop(1, 2, false), hop(2, 1, false), hop(1, 9, true), hop(2, 9, true));
+        let b1 = hop(1, 1, false);
+        let b2 = hop(1, 2, false);
+        let c1 = hop(2, 1, false);
+        let peer1 = hop(1, 9, true);
+        let peer2 = hop(2, 9, true);
         for (hops, own, of) in [
             (vec![], 0, 0),
             (vec![(&b1, Reachable), (&b2, Stale)], 0, 2),
@@ -214,7 +217,8 @@ mod tests {
             (vec![Some(Permanent)], None),
         ] {
             let one = hop(1, 1, false);
-            let (mut neighbours, mut now) = (Neighbours::default(), T0);
+            let mut neighbours = Neighbours::default();
+            let mut now = T0;
             neighbours.read([(one.interface, one.address)].into_iter(), [].iter(), now);
             for (number, state) in states.iter().enumerate() {
                 now = T0 + 500 * MS * number as u32;
@@ -234,7 +238,8 @@ mod tests {
 
     #[test]
     fn read_removes_old_next_hops_and_keeps_timestamps() {
-        let (one, other) = (hop(1, 1, false), hop(1, 2, false));
+        let one = hop(1, 1, false);
+        let other = hop(1, 2, false);
         let key = |hop: &Hop| (hop.interface, hop.address);
         let entry = |hop: &Hop, state| Neighbour {
             index: hop.interface,

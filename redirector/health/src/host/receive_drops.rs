@@ -44,7 +44,9 @@ impl ReceiveDrops {
         if both.is_empty() {
             return None;
         }
-        let (mut received, mut missed, mut dropped) = (0, 0, 0);
+        let mut received = 0;
+        let mut missed = 0;
+        let mut dropped = 0;
         for (before, after) in both {
             received += after.packets.saturating_sub(before.packets);
             // Drivers count a full ring in one of these counters or in both.

@@ -49,7 +49,8 @@ impl SlotShare {
             _ => Range::Between,
         };
         if range != self.range {
-            (self.range, self.since) = (range, now);
+            self.range = range;
+            self.since = now;
         }
         let held = now - self.since;
         let next = match (range, self.share) {
@@ -61,7 +62,8 @@ impl SlotShare {
         };
         let has_changed = next != self.share;
         if has_changed {
-            (self.share, self.since) = (next, now);
+            self.share = next;
+            self.since = now;
         }
         has_changed
     }
@@ -121,7 +123,9 @@ mod tests {
             let reading = |metric: Metric, value| MetricValue { metric, value, details: String::new() };
             let healthy: Vec<MetricValue> =
                 Metric::ALL.into_iter().map(|metric| reading(metric, metric.good)).collect();
-            let (mut metrics, mut slot_share, mut now) = (Metrics::default(), SlotShare::default(), T0);
+            let mut metrics = Metrics::default();
+            let mut slot_share = SlotShare::default();
+            let mut now = T0;
             let mut shares = |readings: &[MetricValue]| {
                 let mut seen = vec![slot_share.share()];
                 for _ in 0..100 {
@@ -144,7 +148,9 @@ mod tests {
 
     #[test]
     fn share_falls_step_by_step_and_rises_more_slowly() {
-        let (settings, mut slot_share, mut now) = (HealthConfig::default(), SlotShare::default(), T0);
+        let settings = HealthConfig::default();
+        let mut slot_share = SlotShare::default();
+        let mut now = T0;
         let mut shares = |score: u8, steps: u32| {
             let mut seen = vec![slot_share.share()];
             for _ in 0..steps {

@@ -47,7 +47,8 @@ impl Storage {
     pub(super) fn start(data: &Path, breakers: &Breakers) -> io::Result<Self> {
         let last_check =
             Arc::new(Mutex::new(LastCheck { duration: Some(Duration::ZERO), free: 100.0, ..LastCheck::default() }));
-        let (weak, data) = (Arc::downgrade(&last_check), data.to_owned());
+        let weak = Arc::downgrade(&last_check);
+        let data = data.to_owned();
         let breaker = breakers.breaker("storage probe", POLICY);
         std::thread::Builder::new().name("storage".into()).spawn(move || {
             while let Some(last_check) = weak.upgrade() {
@@ -87,7 +88,8 @@ fn lock(last_check: &Mutex<LastCheck>) -> std::sync::MutexGuard<'_, LastCheck> {
 /// Writes a small file durably and returns the free space in per cent. It writes a new file before it replaces the old
 /// one: overwriting would succeed even on a full file system.
 fn check(data: &Path) -> io::Result<f64> {
-    let (last, next) = (data.join("health-probe"), data.join("health-probe.next"));
+    let last = data.join("health-probe");
+    let next = data.join("health-probe.next");
     let free = free(data)?;
     let written = File::create(&next).and_then(|mut file| {
         file.write_all(&[0x5a; 4096])?;

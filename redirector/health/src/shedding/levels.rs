@@ -99,9 +99,11 @@ mod tests {
         #[test]
         fn up_at_once_and_down_slowly(loads in proptest::collection::vec((0u8..=100, 1u64..3000), 1..200)) {
             let settings = SheddingConfig::default();
-            let (mut levels, mut now) = (Levels::default(), T0);
+            let mut levels = Levels::default();
+            let mut now = T0;
             for (load, wait) in loads {
-                let (before, since) = (levels.level(), levels.since());
+                let before = levels.level();
+                let since = levels.since();
                 now += Duration::from_millis(wait);
                 levels.observe(load, &settings, now);
                 let reached = settings.levels.iter().filter(|&&level| load >= level).count() as u8;

@@ -49,13 +49,15 @@ impl DrainEstimator {
     fn rate(&self) -> Option<f64> {
         // Counts rise at first, since a flow counts only after its next packet. So start at the first highest count.
         let highest = (0..self.counts.len()).max_by_key(|&at| (self.counts[at].1, Reverse(at)))?;
-        let ((began, first), (now, last)) = (self.counts[highest], *self.counts.back()?);
+        let (began, first) = self.counts[highest];
+        let (now, last) = *self.counts.back()?;
         if first == last || now - began < MIN_OBSERVED {
             return None;
         }
         let mut flow_seconds = 0.0;
         for at in highest + 1..self.counts.len() {
-            let ((from, before), (to, after)) = (self.counts[at - 1], self.counts[at]);
+            let (from, before) = self.counts[at - 1];
+            let (to, after) = self.counts[at];
             flow_seconds += (to - from).as_secs_f64() * (before as f64 + after as f64) / 2.0;
         }
         Some((first - last) as f64 / flow_seconds)
@@ -93,7 +95,8 @@ mod tests {
 
     #[test]
     fn counts_before_the_highest_are_ignored() {
-        let (counts, mut estimator) = ([2, 7, 12, 12, 9, 8, 6, 6, 6], DrainEstimator::default());
+        let counts = [2, 7, 12, 12, 9, 8, 6, 6, 6];
+        let mut estimator = DrainEstimator::default();
         let times = |count: usize| SECOND * count as u32 * 5;
         counts.iter().enumerate().for_each(|(at, flows)| estimator.note(*flows, Time::ZERO + times(at)));
         assert!(
@@ -126,7 +129,8 @@ mod tests {
     #[test]
     fn exponential_lifetimes_give_accurate_estimate() {
         for (mean, flows) in [(60.0, 1_000), (600.0, 10_000), (20.0, 200)] {
-            let (mut estimated, mut actual) = (0.0, 0.0);
+            let mut estimated = 0.0;
+            let mut actual = 0.0;
             for seed in 0..40 {
                 let ends = exponential(mean, flows, seed);
                 let (estimator, last) = watch(&ends, 60);

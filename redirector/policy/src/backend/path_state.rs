@@ -124,7 +124,8 @@ impl PathStateMachine {
 
     /// Restores a path that was not alive when the agent started. `why` is the reason, if known.
     pub fn adopt_fallen(&mut self, now: Time, rules: &RecoveryPolicy, why: Option<PathFault>) {
-        (self.admitted, self.state) = (false, PathState::Suspect);
+        self.admitted = false;
+        self.state = PathState::Suspect;
         self.why = why.or(Some(PathFault::DownBefore));
         self.damping.record_failure(now, rules.hold_down, rules.hold_down.saturating_mul(HELD_DOWN_MAX));
     }
@@ -206,7 +207,8 @@ impl PathStateMachine {
     }
 
     fn fall(&mut self, now: Time, rules: &RecoveryPolicy, why: PathFault) {
-        (self.admitted, self.why) = (false, Some(why));
+        self.admitted = false;
+        self.why = Some(why);
         self.falls += 1;
         self.damping.record_failure(now, rules.hold_down, rules.hold_down.saturating_mul(HELD_DOWN_MAX));
         self.enter(PathState::Suspect, now);
@@ -394,7 +396,8 @@ mod tests {
     #[test]
     fn hold_down_is_not_doubled_if_all_paths_are_suspect() {
         let needed = Observation { is_needed: true, ..GOOD };
-        let (soon, after_hold_down) = (T + RULES.hold_down / 2, T + RULES.hold_down);
+        let soon = T + RULES.hold_down / 2;
+        let after_hold_down = T + RULES.hold_down;
         for (name, now, seen, action) in [
             ("it replies", after_hold_down, needed, Some(PathAction::MarkAlive)),
             ("it has just failed", soon, needed, None),

@@ -33,8 +33,11 @@ pub enum PoolDecision {
 pub fn evaluate<'a>(backends: impl IntoIterator<Item = Backend<'a>>, panic: u8) -> PoolDecision {
     let backends: Vec<Backend<'a>> = backends.into_iter().collect();
     let best = backends.iter().filter(|backend| backend.weight > 0).map(|backend| backend.down).min().flatten();
-    let (mut total, mut healthy, mut usable) = (0u64, 0u64, 0u64);
-    let (mut out, mut useless) = (BTreeSet::new(), BTreeSet::new());
+    let mut total = 0u64;
+    let mut healthy = 0u64;
+    let mut usable = 0u64;
+    let mut out = BTreeSet::new();
+    let mut useless = BTreeSet::new();
     for Backend { name, weight, down } in backends {
         total += u64::from(weight);
         match down {

@@ -86,11 +86,13 @@ impl ProbeStateMachine {
         let is_good = result.is_ok();
         match result {
             Ok(took) => {
-                (self.took, self.succeeded_at) = (took, now);
+                self.took = took;
+                self.succeeded_at = now;
                 self.succeeded += 1;
             }
             Err(failure) => {
-                (self.failure, self.failed_at) = (Some(failure), now);
+                self.failure = Some(failure);
+                self.failed_at = now;
                 self.failed += 1;
             }
         }
@@ -99,7 +101,8 @@ impl ProbeStateMachine {
         let (check_result, needed) =
             if is_good { (CheckResult::Healthy, self.rules.rise) } else { (CheckResult::Unhealthy, self.rules.fall) };
         if (self.streak >= needed || self.failure.is_none()) && self.check_result != check_result {
-            (self.check_result, self.since) = (check_result, now);
+            self.check_result = check_result;
+            self.since = now;
         }
     }
 
@@ -112,9 +115,11 @@ impl ProbeStateMachine {
 
     /// Makes the result unhealthy without a probe.
     pub fn fail(&mut self, now: Time, failure: CheckFailure) {
-        (self.failure, self.last) = (Some(failure), None);
+        self.failure = Some(failure);
+        self.last = None;
         if self.check_result != CheckResult::Unhealthy {
-            (self.check_result, self.since) = (CheckResult::Unhealthy, now);
+            self.check_result = CheckResult::Unhealthy;
+            self.since = now;
         }
     }
 }

@@ -249,7 +249,8 @@ impl Instance {
         let voters = view.as_ref().map(|view| view.voters.clone());
         // A voter that lags must not roll the view back. Only a standby accepts that, as after a restore from a backup.
         if index >= self.seen.0 || matches!(self.phase, Phase::Standby(_)) && now - self.seen.1 >= FORGET_AFTER {
-            (self.view, self.seen) = (view, (index, now));
+            self.view = view;
+            self.seen = (index, now);
         }
         self.note_copies(reported_at, copies);
         let Some((grant, view)) = grant.zip(self.held_view()) else { return };
@@ -334,7 +335,8 @@ impl Instance {
         // Without a fence, a host that is not demoted keeps renewing: promoting another one would cause split brain.
         let renewed = if self.blocks_promotions(local) { self.view.as_ref() } else { self.held_view() };
         let renewal = renewed.map(|view| {
-            let (token, lease) = (view.record.token, view.lease);
+            let token = view.record.token;
+            let lease = view.lease;
             Renewal { token, lease, sent_at_ns: now.as_nanos(), is_established }
         });
         Some((renewal, change))
@@ -439,14 +441,17 @@ impl Instance {
 
     /// Returns the step that makes it the holder. `None` if its copy must not be promoted.
     fn claim(&self, view: &View, local: &Local) -> Option<Step> {
-        let (record, Holder { node: me, claim }, copy) = (&view.record, self.me, local.copy);
+        let record = &view.record;
+        let Holder { node: me, claim } = self.me;
+        let copy = local.copy;
         let Some(files) = local.files else {
             let is_unknown = record.in_sync.is_empty() && local.is_used && copy != CopyId::NONE;
             let has_data = record.is_in_sync(me, copy) && !is_unknown || record.force(me) != Force::None;
             return has_data.then_some(Step::Claim { claim, copy });
         };
 
-        let (is_in_sync, force) = (record.in_sync.get(&me) == Some(&copy), record.force(me));
+        let is_in_sync = record.in_sync.get(&me) == Some(&copy);
+        let force = record.force(me);
         let may_claim = match files.condition {
             Condition::Consistent => is_in_sync || force != Force::None,
             // One bad block must not stop a group that has no better copy.
@@ -464,7 +469,8 @@ impl Instance {
 
     /// Returns how long a free lease is left to better instances. `None` if this one cannot serve.
     fn claim_delay(&self, view: &View, local: &Local) -> Option<Duration> {
-        let (View { record, hosts, lease, .. }, me) = (view, self.me.node);
+        let View { record, hosts, lease, .. } = view;
+        let me = self.me.node;
         let host = hosts.get(&me).filter(|_| local.is_eligible && !local.is_ending)?;
         if record.successor.is_some_and(|successor| successor.node == me) {
             return Some(Duration::ZERO);

@@ -194,8 +194,10 @@ impl GroupRecord {
             }
             _ if self.holder_node() != Some(node) => return Err(Refusal::Outdated),
             Step::Update { is_serving, in_sync, floor } => {
-                (self.floor, self.origin) = (*floor, Origin::InSync);
-                (self.is_serving, self.in_sync) = (*is_serving, in_sync.clone());
+                self.floor = *floor;
+                self.origin = Origin::InSync;
+                self.is_serving = *is_serving;
+                self.in_sync = in_sync.clone();
                 self.unfenced.retain(|_| !is_serving);
             }
             Step::Decline => self.successor = None,
@@ -205,7 +207,9 @@ impl GroupRecord {
                 if self.is_serving {
                     self.longest_lease_ms = 0;
                 }
-                (self.holder, self.is_serving, self.released) = (None, false, self.token);
+                self.holder = None;
+                self.is_serving = false;
+                self.released = self.token;
                 self.successor = self.successor.or(successor.map(|node| Successor { node, force: Force::None }));
             }
         }
@@ -221,7 +225,8 @@ impl GroupRecord {
             Force::Stale if is_listed => {}
             Force::Stale | Force::Damaged => {
                 self.in_sync.clear();
-                (self.floor, self.origin) = (None, Origin::Forced);
+                self.floor = None;
+                self.origin = Origin::Forced;
             }
         }
         self.set_holder(index, holder, copy);
@@ -232,12 +237,15 @@ impl GroupRecord {
         self.in_sync.insert(holder.node, copy);
         self.unfenced.extend(self.holder_node());
         self.token = Token(index.max(self.token.0 + 1));
-        (self.holder, self.is_serving, self.successor) = (Some(holder), false, None);
+        self.holder = Some(holder);
+        self.is_serving = false;
+        self.successor = None;
     }
 
     /// Asks the holder to hand over, at a log index.
     pub(crate) fn switch_over(&mut self, index: u64, successor: Successor) -> Result<(), Refusal> {
-        let (node, is_forced) = (successor.node, successor.force != Force::None);
+        let node = successor.node;
+        let is_forced = successor.force != Force::None;
         // The holder's supervisor may have been restarted, and have lost its copy.
         if self.holder_node() == Some(node) && !is_forced {
             return Err(Refusal::IsHolder(node));
@@ -245,7 +253,8 @@ impl GroupRecord {
         if !self.in_sync.contains_key(&node) && !is_forced {
             return Err(Refusal::Stale(node));
         }
-        (self.successor, self.revision) = (Some(successor), index);
+        self.successor = Some(successor);
+        self.revision = index;
         Ok(())
     }
 }

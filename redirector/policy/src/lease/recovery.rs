@@ -201,7 +201,8 @@ mod tests {
 
     #[test]
     fn first_start_serves_the_only_data() {
-        let (first, data) = (|hosts| decide(&[], None, hosts), Some(FileState::default()));
+        let first = |hosts| decide(&[], None, hosts);
+        let data = Some(FileState::default());
         assert_eq!(first([EMPTY, None]), Err(NoRecovery::WaitsFor(NodeId(2))));
         assert_eq!(first([EMPTY, EMPTY]), Ok(vec![1, 2]));
         assert_eq!(first([EMPTY, data]), Ok(vec![2]));

@@ -56,7 +56,8 @@ fn instances_without_state_are_never_stale() {
 
 #[test]
 fn voter_grants_a_new_token_only_after_the_last_grant() {
-    let (mut record, mut voter) = (GroupRecord::default(), Voter::new(Time::ZERO));
+    let mut record = GroupRecord::default();
+    let mut voter = Voter::new(Time::ZERO);
     let mut grants = |record: &GroupRecord, node, token, is_established, at_ms| {
         let renewal = Renewal { token: Token(token), lease: LEASE, sent_at_ns: 0, is_established };
         voter.grants("g", &view(record), node, renewal, Time::from_millis(at_ms))
@@ -75,8 +76,8 @@ fn voter_grants_a_new_token_only_after_the_last_grant() {
 
 #[test]
 fn restarted_voter_waits_for_a_long_lease_that_may_still_run() {
-    let (mut record, mut voter) =
-        (GroupRecord { longest_lease_ms: 30_000, ..Default::default() }, Voter::new(Time::ZERO));
+    let mut record = GroupRecord { longest_lease_ms: 30_000, ..Default::default() };
+    let mut voter = Voter::new(Time::ZERO);
     let mut grants = |record: &GroupRecord, lease, at_ms| {
         let renewal = Renewal { token: record.token, lease, sent_at_ns: 0, is_established: false };
         voter.grants("g", &view(record), N1, renewal, Time::from_millis(at_ms))
@@ -97,7 +98,8 @@ fn restarted_voter_waits_for_a_long_lease_that_may_still_run() {
 /// Returns the step of the instance on node 1, whose own agent has the record `own`. The third voter leads, and does not
 /// reach this node.
 fn step_in_a_cut(instance: &mut Instance, own: (&GroupRecord, bool), newest: &GroupRecord, at_ms: u64) -> Option<Step> {
-    let (address, now) = (Ipv6Addr::LOCALHOST, Time::from_millis(at_ms));
+    let address = Ipv6Addr::LOCALHOST;
+    let now = Time::from_millis(at_ms);
     for (voter, (record, is_current)) in [(N1, own), (N2, (newest, true))] {
         let view = Some(View {
             voters: NodeId::up_to(3).map(|node| (node, SocketAddr::from((address, 1)))).collect(),
@@ -125,7 +127,9 @@ fn step_in_a_cut(instance: &mut Instance, own: (&GroupRecord, bool), newest: &Gr
 
 #[test]
 fn instance_leaves_the_lease_to_others_if_no_quorum_could_grant_it() {
-    let (old, mut newest, mut instance) = (GroupRecord::default(), GroupRecord::default(), Instance::new(N1, 0));
+    let old = GroupRecord::default();
+    let mut newest = GroupRecord::default();
+    let mut instance = Instance::new(N1, 0);
     assert_eq!(step_in_a_cut(&mut instance, (&old, false), &newest, 0), None, "its agent has just started");
     assert_eq!(step_in_a_cut(&mut instance, (&old, true), &newest, 100), Some(claim(0)));
     take(&mut newest, N1, claim(0)).unwrap();
@@ -181,7 +185,8 @@ fn holder_on_a_node_that_has_just_booted_stays_active() {
 fn largest_messages_fit_into_a_datagram() {
     /// What QUIC leaves of its smallest packet.
     const DATAGRAM_MAX: usize = 1_150;
-    let (nodes, address) = ((250..255).map(NodeId), Ipv6Addr::from_bits(u128::MAX));
+    let nodes = (250..255).map(NodeId);
+    let address = Ipv6Addr::from_bits(u128::MAX);
     let in_sync: BTreeMap<_, _> = nodes.clone().map(|node| (node, CopyId(u64::MAX))).collect();
     let renewal =
         Some(Renewal { token: Token(u64::MAX), lease: LEASE_MAX, sent_at_ns: u64::MAX, is_established: true });

@@ -35,7 +35,8 @@ impl Voter {
     /// Takes the voters of the committed state.
     pub fn set_voters(&mut self, voters: BTreeSet<NodeId>, now: Time) {
         if voters != self.voters {
-            (self.voters, self.changed_at) = (voters, now);
+            self.voters = voters;
+            self.changed_at = now;
         }
     }
 

@@ -328,11 +328,13 @@ impl Lifecycle {
     }
 
     fn enter(&mut self, phase: Phase, now: Time) {
-        (self.phase, self.phase_since) = (phase, now);
+        self.phase = phase;
+        self.phase_since = now;
     }
 
     fn start(&mut self, runner: &mut impl Runner, token: Option<Token>, now: Time) -> Result<(), String> {
-        (self.started_at, self.is_promoted) = (now, token.is_some());
+        self.started_at = now;
+        self.is_promoted = token.is_some();
         self.enter(if token.is_some() { Phase::Promoting } else { Phase::Standby }, now);
         runner.start(token)
     }
@@ -349,7 +351,8 @@ impl Lifecycle {
 
     fn finish_demotion(&mut self, runner: &mut impl Runner, now: Time) -> Result<(), String> {
         if runner.has_changed()? {
-            (self.is_promoted, self.is_stuck) = (false, false);
+            self.is_promoted = false;
+            self.is_stuck = false;
             match self.phase {
                 Phase::Undoing => self.kill(runner, now),
                 _ => self.enter(Phase::Standby, now),
@@ -379,7 +382,8 @@ impl Lifecycle {
         }
         self.kill(runner, now);
         let pause = FIRST_PAUSE.saturating_mul(1 << self.failures.min(16)).min(LONGEST_PAUSE);
-        (self.failure, self.not_before) = (Some(why), now + pause);
+        self.failure = Some(why);
+        self.not_before = now + pause;
         self.failures = self.failures.saturating_add(1);
     }
 }

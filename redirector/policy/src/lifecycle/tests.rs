@@ -79,8 +79,8 @@ impl Runner for Script {
 
 /// Returns an application that serves, in second 5.
 fn serving(promotion: Promotion) -> (Lifecycle, Script) {
-    let (mut lifecycle, mut script) =
-        (Lifecycle::new(promotion, TIMEOUTS), Script { is_alive: true, ..Script::default() });
+    let mut lifecycle = Lifecycle::new(promotion, TIMEOUTS);
+    let mut script = Script { is_alive: true, ..Script::default() };
     script.run(&mut lifecycle, ACTIVE, 5);
     assert_eq!(lifecycle.activity(), Activity::Serving);
     (lifecycle, script)
@@ -123,7 +123,8 @@ fn each_event_of_a_serving_application_has_its_response() {
 
 #[test]
 fn first_keepalive_may_take_the_start_timeout() {
-    let (mut lifecycle, mut script) = (Lifecycle::new(Promotion::Start, TIMEOUTS), Script::default());
+    let mut lifecycle = Lifecycle::new(Promotion::Start, TIMEOUTS);
+    let mut script = Script::default();
     assert_eq!(script.run(&mut lifecycle, ACTIVE, 47), "start 0, kill 26, start 27");
     script.is_alive = true;
     assert_eq!((&*script.run(&mut lifecycle, ACTIVE, 99), lifecycle.activity()), ("", Activity::Serving));
@@ -141,7 +142,8 @@ fn demote_follows_every_promote_until_it_succeeds() {
     assert_eq!(script.calls, ["kill 5", "demote 5"], "the lease has ended");
     assert!(!lifecycle.may_act() && lifecycle.activity() == Activity::Demoting);
 
-    let (mut lifecycle, mut script) = (Lifecycle::new(Promotion::Hook, TIMEOUTS), Script::default());
+    let mut lifecycle = Lifecycle::new(Promotion::Hook, TIMEOUTS);
+    let mut script = Script::default();
     lifecycle.inherit_promotion();
     script.failing = "demote";
     assert_eq!(script.run(&mut lifecycle, ACTIVE, 4), "demote 0, kill 0, demote 1, kill 1, demote 3, kill 3");
@@ -155,7 +157,8 @@ fn demote_follows_every_promote_until_it_succeeds() {
 
 /// Runs until a second, and returns the seconds of the starts and of the changes of the service.
 fn supervise(lifecycle: &mut Lifecycle, script: &mut Script, is_out: &mut bool, until: u64) -> (Vec<u64>, Vec<u64>) {
-    let (mut starts, mut changes) = (Vec::new(), Vec::new());
+    let mut starts = Vec::new();
+    let mut changes = Vec::new();
     for second in script.second..until {
         if script.run(lifecycle, ACTIVE, second + 1).contains("start") {
             starts.push(second);
@@ -171,7 +174,8 @@ fn supervise(lifecycle: &mut Lifecycle, script: &mut Script, is_out: &mut bool, 
 #[test]
 fn restarts_are_delayed_and_failures_take_out_once() {
     let mut lifecycle = Lifecycle::new(Promotion::Start, TIMEOUTS);
-    let (mut script, mut is_out) = (Script { has_exited: true, is_alive: true, ..Script::default() }, false);
+    let mut script = Script { has_exited: true, is_alive: true, ..Script::default() };
+    let mut is_out = false;
     assert_eq!(supervise(&mut lifecycle, &mut script, &mut is_out, 99), (vec![0, 1, 3, 7, 15, 31, 61, 91], vec![3]));
     script.has_exited = false;
     assert_eq!(supervise(&mut lifecycle, &mut script, &mut is_out, 200), (vec![121], vec![128]));
@@ -182,8 +186,10 @@ fn restarts_are_delayed_and_failures_take_out_once() {
 #[test]
 fn out_of_service_at_start_is_put_back_once_healthy() {
     let mut lifecycle = Lifecycle::new(Promotion::Start, TIMEOUTS);
-    let (mut script, mut is_out) = (Script { has_exited: true, ..Script::default() }, true);
+    let mut script = Script { has_exited: true, ..Script::default() };
+    let mut is_out = true;
     assert_eq!(supervise(&mut lifecycle, &mut script, &mut is_out, 10).1, [0; 0], "it is already out of service");
-    (script.has_exited, script.is_alive) = (false, true);
+    script.has_exited = false;
+    script.is_alive = true;
     assert_eq!(supervise(&mut lifecycle, &mut script, &mut is_out, 99), (vec![15], vec![22]));
 }

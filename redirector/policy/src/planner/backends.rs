@@ -168,7 +168,8 @@ impl Planner {
     /// Returns whether a backend should be out: as soon as a majority of the nodes has found it down, and until it has been
     /// alive for a while.
     fn should_be_out(&mut self, view: &PlannerInput<'_>, name: &str, backend: &str, is_down: bool, now: Time) -> bool {
-        let (state, pool) = (view.state, &view.state.pools[name]);
+        let state = view.state;
+        let pool = &view.state.pools[name];
         let key = (name.to_owned(), backend.to_owned());
         note(&mut self.alive_since, key.clone(), !is_down, now);
         let for_long = |since: Option<&Time>, long| since.is_some_and(|&at| now - at >= long);
@@ -243,7 +244,8 @@ impl Planner {
             view.times.drains.contains_key(pool) && state.pools.get(pool).is_some_and(|pool| pool.drains(backend))
         };
         self.drained_since.retain(|key, _| drains(key));
-        let (timed, out) = (&view.times.drains, &view.times.out);
+        let timed = &view.times.drains;
+        let out = &view.times.out;
         let may_drain = |name: &String| [timed.contains_key(name), out.contains_key(name)].contains(&true);
         for (name, pool) in state.pools.iter().filter(|(name, _)| may_drain(name) || state.drains.contains_key(*name)) {
             let before = state.drains.get(name).cloned().unwrap_or_default();

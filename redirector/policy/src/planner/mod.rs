@@ -375,7 +375,8 @@ impl Planner {
         says: impl Fn(&NodeReport) -> &BTreeSet<NodeId>,
     ) -> bool {
         let others = state.members.iter().filter(|&(&other, member)| other != id && member.is_present());
-        let (mut all, mut those) = (0, 0);
+        let mut all = 0;
+        let mut those = 0;
         for (&other, _) in others {
             all += 1;
             those += usize::from(self.report(other, now).is_some_and(|report| says(report).contains(&id)));

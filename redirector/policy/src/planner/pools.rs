@@ -38,7 +38,8 @@ impl Planner {
                 *step = (pool.since, now);
             }
             let waited = now - step.1;
-            let (mut reports, mut late) = (Vec::new(), Vec::new());
+            let mut reports = Vec::new();
+            let mut late = Vec::new();
             for (&id, _) in state.members.iter().filter(|(_, member)| member.is_present()) {
                 match self.report(id, now).filter(|report| report.installed >= pool.since) {
                     Some(report) => reports.push(report),

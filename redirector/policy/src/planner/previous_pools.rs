@@ -17,7 +17,8 @@ use crate::state::{ClusterState, Command, PreviousPool, PreviousPoolUpdate};
 impl Planner {
     /// Plans the next step of each service.
     pub(super) fn previous_pools(&mut self, view: &PlannerInput<'_>, now: Time) -> Option<Command> {
-        let (state, pools) = (view.state, view.service_pools?);
+        let state = view.state;
+        let pools = view.service_pools?;
         let version = state.config.version;
         if self.previous_pools_version == version
             && self.reports.values().all(|(_, report)| report.overridden.is_empty())

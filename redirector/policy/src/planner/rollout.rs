@@ -102,7 +102,8 @@ fn begin_turn(progress: &mut RolloutProgress, state: &ClusterState, leader: Opti
 fn advance(progress: &mut RolloutProgress, turn: Turn, seen: &Situation<'_>) {
     use Step::{Checking, Draining, Keeping, Restarting, RollingBack, Serving, Watching};
     use TurnOutcome::{Done, Failed, Ready, RolledBack, Unchanged, Waiting};
-    let (is_running, node) = (progress.state == RolloutState::Running, turn.node);
+    let is_running = progress.state == RolloutState::Running;
+    let node = turn.node;
     let to = |step| Some(Turn { step, ..turn });
     progress.turn = match (turn.step, seen.outcome) {
         (_, Some(RolledBack(reason))) | (Checking | Draining, Some(Failed(reason))) => {

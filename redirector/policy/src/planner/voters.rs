@@ -84,7 +84,8 @@ impl Voters {
         let matched = peer.matched.unwrap_or(LogIndex::NONE);
         let (before, worked_at) = self.0.entry(peer.id).or_insert((matched, now));
         if peer.is_heard && (matched >= commit || matched > *before) {
-            (*before, *worked_at) = (matched, now);
+            *before = matched;
+            *worked_at = now;
             return Health::Working;
         }
         if now - *worked_at >= timeout { Health::Failed } else { Health::Unreachable }
@@ -144,11 +145,13 @@ fn add_candidate(view: &PlannerInput<'_>, id: NodeId, candidate: &JoinCandidate)
     if let Some(membership) = member.and_then(|member| member.membership) {
         return Some(Command::Retire { id, disk: membership.disk });
     }
-    let (disk, address) = (candidate.disk, candidate.address.clone());
+    let disk = candidate.disk;
+    let address = candidate.address.clone();
     if candidate.witness {
         return Some(Command::Witness { id, disk, address });
     }
-    let (weight, incarnation) = (candidate.weight, candidate.incarnation);
+    let weight = candidate.weight;
+    let incarnation = candidate.incarnation;
     Some(Command::Join { id, disk, address, weight, incarnation })
 }
 

@@ -136,7 +136,9 @@ fn change(state: &mut ClusterState, index: LogIndex, command: &Command) -> Resul
         }
         Command::Join { id, disk, address, weight, incarnation } => {
             let membership = Some(RaftMembership { disk: *disk, votes: false });
-            let (address, weight, incarnation) = (address.clone(), *weight, *incarnation);
+            let address = address.clone();
+            let weight = *weight;
+            let incarnation = *incarnation;
             let serving_state = ServingState::Syncing;
             join(
                 state,
@@ -154,7 +156,8 @@ fn change(state: &mut ClusterState, index: LogIndex, command: &Command) -> Resul
         Command::CompleteDrain(id) => complete_drain(state, index, *id),
         Command::Witness { id, disk, address } => {
             let membership = Some(RaftMembership { disk: *disk, votes: false });
-            let (address, serving_state) = (address.clone(), ServingState::Witness);
+            let address = address.clone();
+            let serving_state = ServingState::Witness;
             let new = Member {
                 address,
                 weight: 0,

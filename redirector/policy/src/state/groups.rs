@@ -33,7 +33,8 @@ impl ClusterState {
     }
 
     fn group_view(&self, name: &str, record: &GroupRecord) -> Option<View> {
-        let (pool, objects) = (self.group_config(name)?, &self.config.content.objects);
+        let pool = self.group_config(name)?;
+        let objects = &self.config.content.objects;
         let host = |(node, backend): (NodeId, &BackendConfig)| {
             let is_draining =
                 self.members.get(&node).is_none_or(|member| member.draining) || backend.state != BackendState::Active;
@@ -98,7 +99,8 @@ impl ClusterState {
 
     /// Gives each configured group a record, and sends its traffic to the instance that serves.
     pub(super) fn follow_groups(&mut self, index: LogIndex) {
-        let (objects, mut before) = (self.config.content.objects.clone(), std::mem::take(&mut self.groups));
+        let objects = self.config.content.objects.clone();
+        let mut before = std::mem::take(&mut self.groups);
         for config in objects.pools().iter().filter(|pool| pool.group.is_some()) {
             let mut record =
                 before.remove(&config.name).unwrap_or(GroupRecord { revision: index.0, ..GroupRecord::default() });

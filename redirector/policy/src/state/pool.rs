@@ -197,7 +197,9 @@ impl FromIterator<usize> for EntrySet {
 impl Pool {
     /// Creates a pool without migrating entries.
     pub fn settled(definition: PoolWeights, since: LogIndex) -> Self {
-        let (configured, out, joining) = (definition.clone(), BTreeSet::new(), BTreeSet::new());
+        let configured = definition.clone();
+        let out = BTreeSet::new();
+        let joining = BTreeSet::new();
         let size = definition.size() as u32;
         Self {
             configured,
@@ -227,7 +229,8 @@ impl Pool {
         slow_start: &BTreeMap<String, u8>,
         index: LogIndex,
     ) {
-        (self.one_active, self.since) = (next, index);
+        self.one_active = next;
+        self.since = index;
         self.lead(slow_start, index);
     }
 
@@ -237,7 +240,8 @@ impl Pool {
         self.out.clear();
         self.joining.clear();
         if let Some(drained) = self.active().filter(|backend| self.weight(backend) == 0).cloned() {
-            (self.one_active, self.since) = (Some(OneActive::Stopped(drained)), index);
+            self.one_active = Some(OneActive::Stopped(drained));
+            self.since = index;
         }
         let mut target = self.configured.clone();
         if let Some(active) = self.active() {
@@ -245,7 +249,9 @@ impl Pool {
         }
         if self.base != target || !self.steps.is_empty() {
             self.size = migration::size(self.size as usize, target.size()) as u32;
-            (self.base, self.steps, self.since) = (target, Vec::new(), index);
+            self.base = target;
+            self.steps = Vec::new();
+            self.since = index;
         }
     }
 
@@ -271,7 +277,8 @@ impl Pool {
 
     /// Filters `backends`: returns those that no entry uses for new flows, now or after the present change.
     pub fn unnamed<'a>(&'a self, backends: impl Iterator<Item = &'a String>) -> impl Iterator<Item = &'a String> {
-        let (mut current, mut next) = (&self.base, &self.base);
+        let mut current = &self.base;
+        let mut next = &self.base;
         for step in &self.steps {
             match step {
                 PoolChange::Announce(definition) => next = definition,
@@ -443,7 +450,8 @@ impl Pool {
             previous.entry(names[usize::from(entry.previous_backend())]).or_default().push(index);
         }
         let previous = previous.into_iter().map(|(name, indexes)| (name.to_owned(), indexes)).collect();
-        (self.base, self.size) = (self.latest().clone(), entries.len() as u32);
+        self.base = self.latest().clone();
+        self.size = entries.len() as u32;
         self.steps = vec![PoolChange::Folded(previous)];
     }
 

@@ -163,7 +163,8 @@ impl ClusterState {
     pub(super) fn request_rollout(&mut self, index: LogIndex, request: &RolloutRequest) -> Result<(), CommandError> {
         let options = match (request, &mut self.rollout) {
             (RolloutRequest::Abort, Some(rollout)) if rollout.progress.state != RolloutState::Complete => {
-                (rollout.progress.state, rollout.since) = (RolloutState::Aborted, index);
+                rollout.progress.state = RolloutState::Aborted;
+                rollout.since = index;
                 return Ok(());
             }
             (_, Some(rollout)) if rollout.is_active() => return Err(CommandError::Upgrading),
@@ -194,7 +195,8 @@ impl ClusterState {
             member.draining = true;
             member.drained &= turn.step != Step::Watching;
         } else if let Some(member) = before.and_then(|turn| self.members.get_mut(&turn.node)) {
-            (member.draining, member.drained) = (false, false);
+            member.draining = false;
+            member.drained = false;
         }
         Ok(())
     }

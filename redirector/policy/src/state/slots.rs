@@ -35,7 +35,8 @@ impl Slot {
         if self.previous == ranks[0] || !is_alive(self.previous) {
             self.previous = NodeId::NONE;
         }
-        (self.ranks, self.since) = (ranks, index);
+        self.ranks = ranks;
+        self.since = index;
     }
 }
 
@@ -68,7 +69,8 @@ pub(super) fn rank(state: &mut ClusterState, first: usize, ranks: &[Ranks], inde
 /// Clears the previous owner of the slots for which `matches` returns true.
 pub(super) fn forget(state: &mut ClusterState, matches: impl Fn(&Slot) -> bool, index: LogIndex) {
     for slot in state.slots.iter_mut().filter(|slot| slot.previous != NodeId::NONE && matches(slot)) {
-        (slot.previous, slot.since) = (NodeId::NONE, index);
+        slot.previous = NodeId::NONE;
+        slot.since = index;
     }
 }
 

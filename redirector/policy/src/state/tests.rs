@@ -440,7 +440,8 @@ proptest! {
 
     #[test]
     fn same_log_gives_same_state(log in prop::collection::vec(commands(), 0..60)) {
-        let (mut one, mut other) = (cluster(4), cluster(4));
+        let mut one = cluster(4);
+        let mut other = cluster(4);
         for (index, command) in (3..).map(LogIndex).zip(&log) {
             prop_assert_eq!(one.apply(index, command), other.apply(index, command));
             prop_assert_eq!(one.digest(), other.digest());

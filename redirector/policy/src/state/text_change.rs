@@ -32,11 +32,13 @@ impl TextChange {
         let starts: HashMap<&str, usize, RandomState> = tables(old).into_iter().collect();
         let mut splices = Vec::new();
         // Both texts are handled up to here.
-        let (mut old_end, mut new_end) = (0, 0);
+        let mut old_end = 0;
+        let mut new_end = 0;
         for (table, new_start) in tables(new) {
             let Some(&old_start) = starts.get(table).filter(|start| **start >= old_end) else { continue };
             splices.extend(Splice::between(old_end, &old[old_end..old_start], &new[new_end..new_start]));
-            (old_end, new_end) = (old_start + table.len(), new_start + table.len());
+            old_end = old_start + table.len();
+            new_end = new_start + table.len();
         }
         splices.extend(Splice::between(old_end, &old[old_end..], &new[new_end..]));
         Self::Splices(splices)
@@ -81,7 +83,8 @@ impl Splice {
             return None;
         }
         let start = common_bytes(old.chars(), new.chars());
-        let (old, new) = (&old[start..], &new[start..]);
+        let old = &old[start..];
+        let new = &new[start..];
         let end = common_bytes(old.chars().rev(), new.chars().rev());
         Some(Self { at: at + start, remove: old.len() - end, insert: new[..new.len() - end].to_owned() })
     }

@@ -29,7 +29,9 @@ impl ClusterState {
         // The lost nodes may have committed claims. So the fencing token jumps ahead, and the holder claims again.
         for record in self.groups.values_mut() {
             record.unfenced.extend(record.holder.take().map(|holder| holder.node));
-            (record.revision, record.token.0, record.is_serving) = (index.0, index.0.max(record.token.0) + GAP, false);
+            record.revision = index.0;
+            record.token.0 = index.0.max(record.token.0) + GAP;
+            record.is_serving = false;
         }
         self.follow_groups(index);
         let memberships = self.members.values().filter_map(|member| member.membership);

@@ -99,7 +99,8 @@ mod tests {
             let plan = plan(vips(numbers.iter().copied()), &equal(&nodes));
             let holders = counted(plan.values().map(|ranks| ranks[0]));
             let of = |node: &NodeId| holders.get(node).copied().unwrap_or(0);
-            let (least, most) = (nodes.iter().map(of).min().unwrap(), nodes.iter().map(of).max().unwrap());
+            let least = nodes.iter().map(of).min().unwrap();
+            let most = nodes.iter().map(of).max().unwrap();
             prop_assert!(most - least <= 1, "{holders:?}");
             for dead in &nodes {
                 let successors = counted(plan.values().filter(|ranks| ranks[0] == *dead).map(|ranks| ranks[1]));
@@ -112,7 +113,8 @@ mod tests {
         fn plan_does_not_depend_on_argument_order(
             numbers in prop::collection::vec(any::<u32>(), 0..50), nodes in prop::collection::btree_set((1u8..=254).prop_map(NodeId), 1..9)
         ) {
-            let (forth, mut back) = (vips(numbers.iter().copied()), vips(numbers.iter().rev().copied()));
+            let forth = vips(numbers.iter().copied());
+            let mut back = vips(numbers.iter().rev().copied());
             back.extend(forth.first().copied());
             let mut members = equal(&nodes);
             let one = plan(forth, &members);
@@ -139,7 +141,8 @@ mod tests {
     fn removed_node_moves_few_vips_of_other_nodes() {
         for nodes in [3u8, 5, 8] {
             let members: Vec<(NodeId, u32)> = NodeId::up_to(nodes).map(|id| (id, 1)).collect();
-            let (old, new) = (plan(vips(0..1_000), &members), plan(vips(0..1_000), &members[1..]));
+            let old = plan(vips(0..1_000), &members);
+            let new = plan(vips(0..1_000), &members[1..]);
             let moved = old.iter().filter(|(vip, ranks)| ranks[0] != NodeId(1) && new[*vip][0] != ranks[0]).count();
             assert!(
                 moved <= 100,

@@ -79,7 +79,9 @@ mod tests {
     /// Runs 20 rounds over 100 VIPs. Returns the number of probes, and the last bytes of the unreachable VIPs.
     fn watch(responds: impl Fn(u32, u8) -> bool) -> (usize, BTreeSet<u8>) {
         let mut vips: BTreeMap<IpAddr, u8> = (0..100).map(|last| (IpAddr::from([192, 0, 2, last]), last)).collect();
-        let (mut watch, mut probes, mut unreachable) = (HolderWatch::new(Time::now()), 0, BTreeSet::new());
+        let mut watch = HolderWatch::new(Time::now());
+        let mut probes = 0;
+        let mut unreachable = BTreeSet::new();
         for number in 0..20 {
             let round = watch.run_round(&vips.keys().copied().collect(), watch.due());
             probes += round.probes.len();

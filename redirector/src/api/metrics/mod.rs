@@ -92,7 +92,8 @@ impl Views {
 
     /// Returns the metrics in Prometheus's text format.
     pub(super) fn encode(self) -> Result<String, Problem> {
-        let (mut registry, mut text) = (Registry::with_prefix("redirector"), String::new());
+        let mut registry = Registry::with_prefix("redirector");
+        let mut text = String::new();
         registry.register_collector(Box::new(self));
         prometheus_text::encode(&mut text, &registry).context("cannot encode the metrics")?;
         Ok(text)

@@ -117,7 +117,8 @@ async fn replace(node: Node, user: User, JsonBody(body): JsonBody<Replacement>) 
 
 fn confirmation_time(text: &str) -> Result<Duration, Problem> {
     redirector_config::parse_duration(text).ok().filter(|time| CONFIRMATION.contains(time)).ok_or_else(|| {
-        let (least, most) = (CONFIRMATION.start(), CONFIRMATION.end());
+        let least = CONFIRMATION.start();
+        let most = CONFIRMATION.end();
         Problem::bad_request(format!("`confirm` is {text:?}: write a time from {least:?} to {most:?}"))
     })
 }
@@ -204,7 +205,8 @@ async fn backup(node: Node, user: User) -> Result<Vec<u8>, Problem> {
 )]
 async fn restore(node: Node, user: User, request: extract::Request) -> Outcome {
     let backup = Backup::open(&read_body(request).await?).map_err(|error| Problem::bad_request(error.to_string()))?;
-    let (own, other) = (node.cluster, backup.cluster);
+    let own = node.cluster;
+    let other = backup.cluster;
     if own != other {
         let error = format!("nothing was changed: the backup is of cluster {other}, but this node is of cluster {own}");
         return Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, error));

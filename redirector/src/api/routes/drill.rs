@@ -52,7 +52,8 @@ async fn run(node: Node, user: String, id: NodeId, options: DrillOptions) -> Res
         return Ok(report);
     }
     sleep(LEAD_TIME + Duration::from_millis(options.duration_ms)).await;
-    let (deadline, mut is_redundant_again) = (Time::now() + DrillReport::RETURN_TIMEOUT, false);
+    let deadline = Time::now() + DrillReport::RETURN_TIMEOUT;
+    let mut is_redundant_again = false;
     let mut is_complete = false;
     while !is_complete {
         sleep(POLL_INTERVAL).await;

@@ -108,7 +108,8 @@ pub(super) async fn on_worker<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Problem> + Send + 'static,
 ) -> Result<T, Problem> {
     let worker = node.workers.clone().acquire_owned().await.map_err(anyhow::Error::new)?;
-    let (must_rest, (result, done)) = (node.is_public, oneshot::channel());
+    let must_rest = node.is_public;
+    let (result, done) = oneshot::channel();
     tokio::task::spawn_blocking(move || {
         // The work continues if its client disconnects, so it keeps the permit.
         let _worker = worker;

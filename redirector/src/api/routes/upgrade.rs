@@ -49,7 +49,8 @@ async fn upgrade_status(node: Node) -> Result<Json<UpgradeStatus>, Problem> {
     request_body = UpgradeOptions, responses((status = OK, body = Changed))
 )]
 async fn start_upgrade(node: Node, user: User, JsonBody(body): JsonBody<UpgradeOptions>) -> Outcome {
-    let (UpgradeOptions { binary, watch, timeout, force }, usual) = (body, RolloutOptions::default());
+    let UpgradeOptions { binary, watch, timeout, force } = body;
+    let usual = RolloutOptions::default();
     if let Some(path) = binary.as_ref().filter(|path| !path.starts_with('/')) {
         return Err(Problem::bad_request(format!("`binary` is {path:?}: write an absolute path")));
     }

@@ -69,7 +69,8 @@ fn ask_agent(source: &dyn Source) -> (HashMap<u16, BackendStatus>, HashMap<u16, 
 
 /// Returns the backends with their ids, without the agent's part.
 fn list(source: &dyn Source, local: &LocalMaps) -> Result<Vec<(u16, Backend)>, MapsError> {
-    let (shares, flows) = (source.known_shares().read(local)?, local.flow_counts(source));
+    let shares = source.known_shares().read(local)?;
+    let flows = local.flow_counts(source);
     let path_words = local.maps.alive_paths()?;
     let is_alive = |path: &&u16| path_words.get(usize::from(**path)) == Some(&alive::ON);
     let traffic = local.backend_traffic()?;

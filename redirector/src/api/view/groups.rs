@@ -49,7 +49,9 @@ pub(super) fn problem(group: &GroupStatus) -> Option<ClusterProblem> {
     for InstanceStatus { node, .. } in group.instances.iter().filter(|instance| instance.has_set_aside) {
         reasons.push(format!("{node} has set aside files that a resync replaced: review `set-aside` in its storage"));
     }
-    let (name, reasons, next) = (&group.name, reasons.join("; "), "redirector get groups");
+    let name = &group.name;
+    let reasons = reasons.join("; ");
+    let next = "redirector get groups";
     if group.active().is_some() {
         return (!reasons.is_empty()).then(|| ClusterProblem::new(ProblemKind::GroupDegraded, name, reasons, next));
     }

@@ -140,7 +140,8 @@ pub(crate) fn nodes(source: &dyn Source) -> Result<Vec<Node>, Problem> {
     nodes.extend(members.filter(|one| !known.contains(&one.node)).map(|one| Node::of(one, me)));
     // A witness that has not joined is no member, but its row carries the state of consensus.
     if !nodes.iter().any(|node| node.is_self) {
-        let (name, state) = (format!("n{me}"), "unknown".to_owned());
+        let name = format!("n{me}");
+        let state = "unknown".to_owned();
         nodes.push(Node { id: me, name, is_self: true, state, ..Node::default() });
     }
     nodes.sort_by_key(|node| node.id);
@@ -244,13 +245,15 @@ struct Seen {
 }
 
 fn seen(local: &LocalMaps, id: NodeId) -> Seen {
-    let (maps, time) = (&local.maps.liveness, now());
+    let maps = &local.maps.liveness;
+    let time = now();
     let watch = maps.watch().unwrap_or_default();
     let timeout = u64::from(watch.multiplier) * watch.interval + watch.reply_timeout_ns;
     let mut seen = Seen::default();
     let mut latest = 0;
     for interface in (0..INTERFACES_MAX as u8).filter(|interface| maps.sent(id, *interface).sequence.load() != 0) {
-        let (sent, heard) = (maps.sent(id, interface), maps.heard(id, interface));
+        let sent = maps.sent(id, interface);
+        let heard = maps.heard(id, interface);
         let answered = heard.last_reply.load();
         let replied_at = (answered != 0).then(|| slot(&heard.times, answered).load());
         let round_trip = heard.round_trip.load();

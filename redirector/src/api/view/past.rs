@@ -77,7 +77,9 @@ pub(super) mod tests {
     pub(in crate::api::view) fn cluster(nodes: usize, now_ms: u64) -> ClusterHistory {
         let now = at(now_ms);
         let node = |number| {
-            let (node, failing, outage_log) = (format!("n{number}"), BTreeSet::new(), OutageLog::default());
+            let node = format!("n{number}");
+            let failing = BTreeSet::new();
+            let outage_log = OutageLog::default();
             let history = NodeHistory { node, now, events: Vec::new(), failing, has_quorum: true, outage_log };
             PlacedHistory { history, there: now, here_ms: now.at_ms }
         };

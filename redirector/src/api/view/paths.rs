@@ -56,7 +56,8 @@ pub(in crate::api) fn path_statuses(source: &dyn Source) -> HashMap<u16, PathSta
 /// Returns the paths with their ids, without the agent's part.
 fn list(local: &LocalMaps) -> Result<Vec<(u16, Path)>, MapsError> {
     let registry = &local.names.registry;
-    let (alive_words, traffic) = (local.maps.alive_paths()?, local.backend_traffic()?);
+    let alive_words = local.maps.alive_paths()?;
+    let traffic = local.backend_traffic()?;
     let mut next_hops = HashMap::new();
     let mut paths = Vec::new();
     for (&id, row) in registry.backends.iter() {

@@ -136,7 +136,8 @@ fn canary_rule(local: &LocalMaps, service: &MapService) -> Result<Option<CanaryR
         return Ok(None);
     }
     let listed = all(local.maps.clients.iter(), "CLIENTS")?.into_iter().filter_map(|(key, v6)| {
-        let ([list, words @ ..], length) = (key.data(), key.prefix_len().saturating_sub(u32::BITS));
+        let [list, words @ ..] = key.data();
+        let length = key.prefix_len().saturating_sub(u32::BITS);
         let is_listed = list == u32::from(service.id) | CANARY_CLIENTS;
         is_listed.then(|| Prefix::around(ip(&Address { words }, v6 != 0), length as u8))
     });

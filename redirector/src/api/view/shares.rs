@@ -31,7 +31,8 @@ impl KnownShares {
     /// Returns the shares of all backends, by id.
     pub(super) fn read(&self, local: &LocalMaps) -> Result<HashMap<u16, Share>, MapsError> {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let (mut tables, mut scratch) = (HashMap::new(), Vec::new());
+        let mut tables = HashMap::new();
+        let mut scratch = Vec::new();
         for (id, _) in local.names.registry.of(kind::POOL) {
             let pool = local.maps.pools.get(&id, 0).map_err(read("POOLS"))?;
             let Some(table) = local.maps.maglev_table_id(&pool)? else { continue };
@@ -74,7 +75,8 @@ mod tests {
     #[test]
     fn tables_are_counted_apart() {
         let entries = [(1, 1), (1, 2), (3, 3)].map(|(current, previous)| MaglevEntry::new(current, previous, false));
-        let (share, mut scratch) = (|current, leaving, whole| Share { current, leaving, whole }, Vec::new());
+        let share = |current, leaving, whole| Share { current, leaving, whole };
+        let mut scratch = Vec::new();
         assert_eq!(count(&entries, &mut scratch), [(1, share(2, 0, 3)), (2, share(0, 1, 3)), (3, share(1, 0, 3))]);
         assert_eq!(count(&entries[..1], &mut scratch), [(1, share(1, 0, 1))]);
     }

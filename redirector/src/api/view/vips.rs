@@ -40,7 +40,8 @@ pub struct Vip {
 /// Returns all VIPs.
 pub(crate) fn vips(source: &dyn Source) -> Result<Vec<Vip>, Problem> {
     let local = LocalMaps::open(source)?;
-    let (held, plan) = (vip::held(&local.maps)?, holders(source)?);
+    let held = vip::held(&local.maps)?;
+    let plan = holders(source)?;
     let ranks =
         |address: IpAddr| plan.get(&address).into_iter().flatten().map(|node| local.names.node(*node)).collect();
     let mut services: HashMap<u32, BTreeSet<String>> = HashMap::new();

@@ -275,7 +275,8 @@ impl Explanation {
 fn canary_note(tables: &MemoryTables, names: &Names, context: &PacketContext, pool: u16) -> Option<String> {
     let service = context.service.filter(|service| service.has_override())?;
     let pool_override = tables.pool_override(service.id)?;
-    let (canary, share) = (names.pool(pool_override.canary_pool), CanaryShare(pool_override.canary_share));
+    let canary = names.pool(pool_override.canary_pool);
+    let share = CanaryShare(pool_override.canary_share);
     if pool == service.pool {
         return (share.0 != 0).then(|| format!("the canary {canary} gets {share} of the new flows, but not this one"));
     }
@@ -293,7 +294,8 @@ fn resets_old_flows(tables: &MemoryTables, lookup: &maglev::MaglevLookup) -> boo
 }
 
 fn owner_why(tables: &MemoryTables, slot: &Slot, context: &PacketContext, lookup: &maglev::MaglevLookup) -> String {
-    let (me, alive) = (tables.desired.node.id, &tables.desired.alive);
+    let me = tables.desired.node.id;
+    let alive = &tables.desired.alive;
     let first = owner::first_alive(slot, alive);
     let needed = match context.service {
         Some(service) if service.has_override() => "the service has a pool override",

@@ -167,7 +167,11 @@ impl Query {
         match self.protocol {
             protocol::TCP => {
                 let flags = if self.opens { tcp::SYN } else { tcp::ACK };
-                let (seq, ack, window, checksum, urgent) = (0, 0, u16::MAX, 0, 0);
+                let seq = 0;
+                let ack = 0;
+                let window = u16::MAX;
+                let checksum = 0;
+                let urgent = 0;
                 put(&mut frame, at, Tcp { ports, seq, ack, data_offset: 5 << 4, flags, window, checksum, urgent });
             }
             protocol::UDP => put(&mut frame, at, Udp { ports, len: 8u16.to_be(), checksum: 0 }),

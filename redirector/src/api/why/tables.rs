@@ -61,7 +61,8 @@ pub(super) fn read(maps: &Maps, names: &Names, query: &Query) -> Result<MemoryTa
 /// Copies the flow's two buckets, and returns the backends in them. The copy has no other bucket. Flow tags do not
 /// depend on the number of buckets.
 fn copy_flow(maps: &Maps, key: &HashKey, query: &Query, tables: &mut MemoryTables) -> Vec<u16> {
-    let (v6, mut backends) = (query.v6(), Vec::new());
+    let v6 = query.v6();
+    let mut backends = Vec::new();
     for (index, flows) in (0..).zip(maps.flows.buckets(key, &query.tuple(), v6)) {
         tables.set_bucket(v6, index, flows.map(|flow| flow.map_or(0, |flow| flow.entry.0)));
         for flow in flows.into_iter().flatten() {

@@ -51,8 +51,10 @@ impl Flows {
             eprintln!("there are more flows: continue with --after {last}");
         }
         if !untracked.is_empty() {
-            let (count, plural) = (untracked.len(), if untracked.len() == 1 { "" } else { "s" });
-            let (names, more) = (untracked[..count.min(5)].join(", "), if count > 5 { ", …" } else { "" });
+            let count = untracked.len();
+            let plural = if untracked.len() == 1 { "" } else { "s" };
+            let names = untracked[..count.min(5)].join(", ");
+            let more = if count > 5 { ", …" } else { "" };
             eprintln!(
                 "not listed: flows of {count} stateless service{plural} ({names}{more}). They are tracked only while \
                  their Maglev entry is migrating."
@@ -64,7 +66,8 @@ impl Flows {
     /// Prints the flows while it reads them. Returns `next` and `untracked`, as in a [`FlowPage`].
     fn print_from_maps(&self) -> Result<(Option<u64>, Vec<String>)> {
         let reader = FlowReader::open(&self.target)?;
-        let (mut flows, mut last) = (reader.flows(&self.filter)?, 0);
+        let mut flows = reader.flows(&self.filter)?;
+        let mut last = 0;
         let page = flows.by_ref().take(self.filter.limit.unwrap_or(usize::MAX)).map(|(position, flow)| {
             last = position;
             flow
@@ -76,7 +79,8 @@ impl Flows {
     /// As [`Flows::print_from_maps`], from as many pages as the limit needs.
     fn print_from_api(&self, client: &Client) -> Result<(Option<u64>, Vec<String>)> {
         let limit = self.filter.limit.unwrap_or(usize::MAX);
-        let (mut filter, mut flows) = (self.filter.clone(), Vec::new());
+        let mut filter = self.filter.clone();
+        let mut flows = Vec::new();
         loop {
             filter.limit = Some((limit - flows.len()).min(PAGE_MAX));
             let page: FlowPage = client.get(&format!("/v1/flows?{}", serde_urlencoded::to_string(&filter)?))?;

@@ -15,7 +15,8 @@ impl Row for Vip {
         let ineligible_reasons = self.floating.iter().flat_map(|floating| &floating.ineligible_reasons);
         let ineligible_reasons =
             list(&ineligible_reasons.map(|(node, why)| format!("{node}: {why}")).collect::<Vec<_>>());
-        let (action, echo) = (self.default_action.clone(), self.icmp_echo.clone());
+        let action = self.default_action.clone();
+        let echo = self.icmp_echo.clone();
         vec![self.address.clone(), action, echo, held.to_owned(), list(&self.holders), services, ineligible_reasons]
     }
 }

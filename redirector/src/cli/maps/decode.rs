@@ -50,7 +50,8 @@ pub(super) struct Decoder {
 
 impl Decoder {
     pub(super) fn open(target: &Target) -> Result<Self> {
-        let (directory, maps) = (load::directory(&target.pins()?), target.maps()?);
+        let directory = load::directory(&target.pins()?);
+        let maps = target.maps()?;
         let names = Names::read(&maps)?;
         let node = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
         Ok(Self { directory, maps, node, names })
@@ -83,7 +84,8 @@ impl Decoder {
                 Box::new(devices.map(|(index, device)| entry(index, json!({"ifindex": device.if_index}))))
             }
             "IFINDEX_TO_ID" => hash("IFINDEX_TO_ID", maps.ifindex_to_id.iter(), |ifindex, segment| {
-                let (interface, vlan) = (segment.interface(), segment.vlan());
+                let interface = segment.interface();
+                let vlan = segment.vlan();
                 entry(ifindex, json!({"interface": interface, "name": names.interface(interface), "vlan": vlan}))
             })?,
             "VLANS" => hash("VLANS", maps.vlans.iter(), |segment, XdpInterface { ifindex, mtu, .. }| {
@@ -92,7 +94,8 @@ impl Decoder {
             })?,
             "VIPS4" | "VIPS6" | "VIP_PREFIXES4" | "VIP_PREFIXES6" => {
                 let lines = vip_lines(maps)?.into_iter();
-                let (v4, single) = (name.ends_with('4'), name.starts_with("VIPS"));
+                let v4 = name.ends_with('4');
+                let single = name.starts_with("VIPS");
                 let here = lines.filter(move |(vip, _)| vip.address().is_ipv4() == v4 && vip.is_single() == single);
                 Box::new(here.map(|(prefix, line)| entry(prefix, vip(&line))))
             }
@@ -113,7 +116,8 @@ impl Decoder {
                     .map(|(key, bits, line)| entry(self.service_key(&key, bits), self.service(&line))),
             ),
             "CLIENTS" => hash("CLIENTS", maps.clients.iter(), |key, v6| {
-                let ([list, words @ ..], length) = (key.data(), key.prefix_len().saturating_sub(u32::BITS));
+                let [list, words @ ..] = key.data();
+                let length = key.prefix_len().saturating_sub(u32::BITS);
                 let prefix = format!("{}/{length}", ip(&Address { words }, v6 != 0));
                 let field = if list & CANARY_CLIENTS == 0 { "service" } else { "canary_of" };
                 entry(prefix, json!({field: names.service(list as u16)}))
@@ -129,7 +133,8 @@ impl Decoder {
             })?,
             "POOL_OVERRIDES" => array("POOL_OVERRIDES", maps.pool_overrides.iter(), |index, row: PoolOverride| {
                 let substitutes: Vec<_> = row.substitutes.into_iter().filter_map(|id| names.backend_if(id)).collect();
-                let (service, previous) = (names.service(index as u16), names.pool(row.previous_pool));
+                let service = names.service(index as u16);
+                let previous = names.pool(row.previous_pool);
                 let canary = (row.canary_pool != 0).then(|| names.pool(row.canary_pool));
                 let row_json = json!({
                     "service": service, "previous_pool": previous, "substitutes": substitutes,
@@ -142,7 +147,8 @@ impl Decoder {
                 let left = pool.migrating_until.saturating_sub(now()) / 1_000_000_000;
                 let panics = pool.is_panic_mode != 0;
                 (pool.maglev_entries != 0).then(|| {
-                    let (table, entries) = (pool.table, pool.maglev_entries);
+                    let table = pool.table;
+                    let entries = pool.maglev_entries;
                     json!({"name": name, "table": table, "rows": entries, "old_for_s": left, "panics": panics})
                 })
             })?,
@@ -192,7 +198,8 @@ impl Decoder {
             })?,
             "PATH_ALIVE" => array("PATH_ALIVE", maps.path_alive.iter(), |index, word: u64| {
                 let is_path = word != 0 || names.registry.name(kind::PATH, index).is_some();
-                let (is_on, carrier) = (word == alive::ON, word != alive::UNPLUGGED);
+                let is_on = word == alive::ON;
+                let carrier = word != alive::UNPLUGGED;
                 is_path.then(|| json!({"name": names.path(index as u16), "alive": is_on, "carrier": carrier}))
             })?,
             "NEIGHBOURS" => array("NEIGHBOURS", maps.neighbours.iter(), |index, word: u64| {
@@ -236,7 +243,8 @@ impl Decoder {
                 let by_rank = |count: fn(&Traffic) -> u64| -> Vec<u64> {
                     (0..3).map(|rank| values.iter().map(|cpu| count(&cpu[rank])).sum()).collect()
                 };
-                let (packets, bytes) = (by_rank(|traffic| traffic.packets), by_rank(|traffic| traffic.bytes));
+                let packets = by_rank(|traffic| traffic.packets);
+                let bytes = by_rank(|traffic| traffic.bytes);
                 let name = names.backend_if(index as u16);
                 let is_used = packets.iter().any(|packets| *packets != 0);
                 is_used.then(|| json!({"name": name, "packets_by_rank": packets, "bytes_by_rank": bytes}))
@@ -364,7 +372,7 @@ impl Decoder {
         let idle = if held.is_assured() { json!({"idle_s": idle}) } else { json!({"idle_ms_mod_8192": idle}) };
         let mut value = json!({
             "tag": format!("{:08x}", held.tag()), "backend": self.names.backend_if(held.backend()),
-            "state": state(held), "assured": held.is_assured(), "ambiguous": held.ambiguous(),
+            "state": state(*held), "assured": held.is_assured(), "ambiguous": held.ambiguous(),
         });
         if let (Value::Object(fields), Value::Object(idle)) = (&mut value, idle) {
             fields.extend(idle);

@@ -44,7 +44,8 @@ pub(super) fn entries(maps: &PathMaps, names: &Names, name: &str) -> Result<Vec<
             .filter(|(_, tracked)| tracked.path != 0)
             .map(|(row, tracked)| {
                 let monitor = (tracked.monitor != NO_MONITOR).then_some(tracked.monitor);
-                let (path, carrier) = (names.path(tracked.path), !tracked.has_no_carrier);
+                let path = names.path(tracked.path);
+                let carrier = !tracked.has_no_carrier;
                 entry(
                     row,
                     json!({"path": path, "monitor": monitor, "carrier": carrier, "alive_epoch": tracked.alive_epoch}),

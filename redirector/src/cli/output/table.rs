@@ -32,7 +32,8 @@ impl<'a> Layout<'a> {
     /// Creates a layout with all columns, and without a limit. Headings are separated by spaces.
     pub(super) fn wide(header: &'a str) -> Self {
         let headings: Vec<&str> = header.split(' ').collect();
-        let (widths, shown) = (headings.iter().map(|heading| heading.len()).collect(), (0..headings.len()).collect());
+        let widths = headings.iter().map(|heading| heading.len()).collect();
+        let shown = (0..headings.len()).collect();
         Self { headings, widths, shown, is_limited: false, is_first_page: true }
     }
 
@@ -116,7 +117,9 @@ pub(super) fn columns(rows: Vec<Vec<String>>, widths: &[usize]) -> Vec<String> {
 /// Breaks a text into lines within [`LINE_MAX`], after spaces and commas. The first line starts with `first`, and the
 /// others with `indent`.
 pub(in crate::cli) fn wrap(first: &str, indent: &str, text: &str) -> String {
-    let (mut lines, mut line, mut has_word) = (String::new(), first.to_owned(), false);
+    let mut lines = String::new();
+    let mut line = first.to_owned();
+    let mut has_word = false;
     let words = text.split_inclusive(' ').flat_map(|word| match word.len() > LINE_MAX / 2 {
         true => word.split_inclusive(',').collect(),
         false => vec![word],

@@ -80,7 +80,8 @@ fn laid_out(format: Format, cells: [&str; 5]) -> String {
 
 #[test]
 fn table_fits_100_columns_and_wide_has_the_rest() {
-    let (name, reason) = ("n".repeat(80), "no answer, ".repeat(20));
+    let name = "n".repeat(80);
+    let reason = "no answer, ".repeat(20);
     assert_eq!(
         laid_out(Format::Table, ["a", "9", "::1", "7", "-"]),
         "NAME   ADDRESS   FLOWS   REASON\na      ::1       7       -\n"

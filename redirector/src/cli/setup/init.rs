@@ -118,7 +118,8 @@ impl Init {
             bootstrap(&agent)?;
         }
         service::wait("the cluster cannot commit changes", || {
-            let (running_version, consensus) = (agent.configuration().ok()?.0, agent.consensus().ok()?);
+            let running_version = agent.configuration().ok()?.0;
+            let consensus = agent.consensus().ok()?;
             (consensus.quorum && consensus.version >= running_version).then_some(())
         })?;
         println!("{} is ready", config.node.name);
@@ -163,7 +164,9 @@ fn listed_member(shared: &str, interfaces: &[Interface]) -> Result<Option<(i64, 
 
 /// Creates the CA unless its files exist, and this node's key and certificate.
 fn create_certificates(files: &NodeFiles, config: &Config) -> Result<()> {
-    let (ca, ca_key, key) = (files.beside(CA), files.beside(CA_KEY), files.beside(PRIVATE_KEY));
+    let ca = files.beside(CA);
+    let ca_key = files.beside(CA_KEY);
+    let key = files.beside(PRIVATE_KEY);
     match (ca.exists(), ca_key.exists()) {
         (false, false) => drop(pki::init(&files.beside("."), config.cluster.id, false)?),
         (true, true) => println!("using the CA in {}", ca.display()),

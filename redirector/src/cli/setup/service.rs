@@ -29,7 +29,8 @@ pub(super) fn start(node: &Node, role: MemberRole) -> Result<bool> {
         MemberRole::Node => ("redirector.service", "run"),
         MemberRole::Witness => ("redirector-witness.service", "witness"),
     };
-    let (was_running, is_default) = (is_running(&node.agent()?), node.path() == Path::new(CONFIG));
+    let was_running = is_running(&node.agent()?);
+    let is_default = node.path() == Path::new(CONFIG);
     // sd_booted(3) looks for this directory too.
     let has_unit = is_default && Path::new("/run/systemd/system").is_dir() && systemctl("cat", unit).is_ok();
     if has_unit {

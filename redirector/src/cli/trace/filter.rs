@@ -103,7 +103,8 @@ mod tests {
     use super::*;
 
     fn packet(src: &str, sport: u16, dst: &str, dport: u16) -> Packet {
-        let (src, dst): (IpAddr, IpAddr) = (src.parse().unwrap(), dst.parse().unwrap());
+        let src: IpAddr = src.parse().unwrap();
+        let dst: IpAddr = dst.parse().unwrap();
         let tuple = Tuple {
             src: address(src),
             dst: address(dst),

@@ -164,7 +164,9 @@ mod tests {
     #[test]
     fn missing_fields_are_not_printed() {
         let mut context = context();
-        (context.service, context.owner, context.backend) = (None, 0, 0);
+        context.service = None;
+        context.owner = 0;
+        context.backend = 0;
         context.forwarded_by = ForwardedBy::NONE;
         context.verdict = Verdict { reason: Reason::NoServiceDrop, interface: 0 };
         let record = TraceRecord::new(&PackedTrace::of(&context), &names(), SystemTime::UNIX_EPOCH);

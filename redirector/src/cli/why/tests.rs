@@ -217,7 +217,8 @@ fn packets_are_shed_by_service_priority_or_dscp() {
     let mut tables = tables(slot([1, 2, 0, 0]), MaglevEntry::new(1, 1, false));
     let service = |tables: &mut MemoryTables, class, dscp| {
         for service in tables.desired.services.values_mut() {
-            (service.class, service.options) = (class, dscp);
+            service.class = class;
+            service.options = dscp;
         }
         tables.service_cache = tables.desired.service_cache();
         tables.set_bucket(false, 0, [0; 8]);

@@ -48,7 +48,8 @@ impl Explanation {
                 (true, false) => ", migrating",
                 (false, false) => "",
             };
-            let (current, previous) = (or_none(current), or_none(previous));
+            let current = or_none(current);
+            let previous = or_none(previous);
             lines.push(("maglev", format!("{index}: current {current}, previous {previous}{migration}")));
         }
         if self.service.is_some() {

@@ -85,7 +85,8 @@ impl KeepaliveListener {
         let by_datagram = self.read_datagrams();
         self.accept();
         let mut idle = Vec::with_capacity(self.talkers.len());
-        let (mut heard, mut talked) = (by_datagram, Vec::new());
+        let mut heard = by_datagram;
+        let mut talked = Vec::new();
         for mut client in self.talkers.drain(..) {
             match client.listen() {
                 ReadResult::Nothing => idle.push(client),
@@ -102,7 +103,8 @@ impl KeepaliveListener {
     }
 
     fn read_datagrams(&self) -> bool {
-        let (mut datagram, mut heard) = ([0; LINE], false);
+        let mut datagram = [0; LINE];
+        let mut heard = false;
         for _ in 0..DATAGRAMS {
             match self.datagrams.0.recv(&mut datagram) {
                 Ok(_) => heard = true,
@@ -150,7 +152,8 @@ impl KeepaliveConnection {
             }
             Err(_) => return ReadResult::Last(false),
         };
-        let (mut is_line, mut parts) = (false, read.split(|byte| *byte == b'\n').peekable());
+        let mut is_line = false;
+        let mut parts = read.split(|byte| *byte == b'\n').peekable();
         while let Some(part) = parts.next() {
             self.part += part.len();
             if self.part > LINE {
@@ -158,7 +161,8 @@ impl KeepaliveConnection {
                 return ReadResult::Last(is_line);
             }
             if parts.peek().is_some() {
-                (is_line, self.part) = (true, 0);
+                is_line = true;
+                self.part = 0;
             }
         }
         if is_line { ReadResult::Something } else { ReadResult::Nothing }
@@ -227,7 +231,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (sock, lines) = places(&directory);
         let mut keepalives = KeepaliveListener::listen(&sock, &lines).unwrap();
-        let (mut well, mut endless) = (UnixStream::connect(&lines).unwrap(), UnixStream::connect(&lines).unwrap());
+        let mut well = UnixStream::connect(&lines).unwrap();
+        let mut endless = UnixStream::connect(&lines).unwrap();
         endless.write_all(&[b'x'; LINE]).unwrap();
         assert!(!keepalives.heard());
         assert_eq!(keepalives.talkers.len(), 2, "it may still end");
@@ -269,7 +274,8 @@ mod tests {
         let mut keepalives = KeepaliveListener::listen(&sock, &lines).unwrap();
         let stop = std::sync::atomic::AtomicBool::new(false);
         std::thread::scope(|scope| {
-            let (stop, lines) = (&stop, &lines);
+            let stop = &stop;
+            let lines = &lines;
             scope.spawn(move || {
                 let mut flood = UnixStream::connect(lines).unwrap();
                 // Fails at the end, when the connection is closed.

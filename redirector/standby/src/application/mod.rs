@@ -158,7 +158,8 @@ impl HostRunner {
 
 impl Runner for HostRunner {
     fn start(&mut self, token: Option<Token>) -> Result<(), String> {
-        let (command, processes) = (self.program.application(token)?, self.new_processes()?);
+        let command = self.program.application(token)?;
+        let processes = self.new_processes()?;
         self.processes.insert(processes).start(command)
     }
 

@@ -72,7 +72,8 @@ impl Processes {
 
     /// Returns how the application has ended, if it has, and what the user can do about it.
     pub(super) fn describe_exit(&mut self) -> Option<String> {
-        let (status, lived) = (self.main.as_mut()?.try_wait().ok()??, self.started_at.elapsed());
+        let status = self.main.as_mut()?.try_wait().ok()??;
+        let lived = self.started_at.elapsed();
         let how = match (status.code(), status.signal()) {
             (Some(code), _) => format!("exited with status {code}"),
             (None, Some(signal)) => format!("was ended by signal {signal}"),

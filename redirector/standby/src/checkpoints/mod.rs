@@ -220,7 +220,8 @@ impl Checkpoints {
     pub(crate) fn announce(&self, token: Option<Token>) {
         let mut state = self.state.lock();
         // A confirmation counts only after its announcement.
-        (state.confirmed, state.announced) = (state.announced, token);
+        state.confirmed = state.announced;
+        state.announced = token;
         self.changed.notify_waiters();
     }
 
@@ -235,7 +236,8 @@ impl Checkpoints {
     }
 
     pub(crate) fn watch(&self) -> Watcher {
-        let (unseen, mut state) = (Arc::default(), self.state.lock());
+        let unseen = Arc::default();
+        let mut state = self.state.lock();
         state.watchers.retain(|watcher| watcher.strong_count() > 0);
         state.watchers.push(Arc::downgrade(&unseen));
         Watcher { unseen, token: None }

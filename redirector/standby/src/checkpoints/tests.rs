@@ -6,10 +6,8 @@ use super::*;
 use crate::stream::source::Link;
 
 fn active() -> (Checkpoints, Arc<Source>) {
-    let (writer, source) = (
-        Arc::<Writer>::default(),
-        Source::new(Token(1), Default::default(), Time::now() + Duration::from_secs(3600), []),
-    );
+    let writer = Arc::<Writer>::default();
+    let source = Source::new(Token(1), Default::default(), Time::now() + Duration::from_secs(3600), []);
     writer.replace(Some(source.clone()));
     (Checkpoints::new(true, writer), source)
 }
@@ -67,7 +65,8 @@ async fn flipped_bit_reaches_neither_standby_nor_application() {
 #[test]
 fn watcher_gets_all_changes_before_its_promotion_and_none_of_the_old_holder_after_it() {
     let standby = Checkpoints::new(true, Arc::default());
-    let (mut watcher, changes) = (standby.watch(), vec![accept(Change::put("call", b"x")).unwrap()]);
+    let mut watcher = standby.watch();
+    let changes = vec![accept(Change::put("call", b"x")).unwrap()];
     assert_eq!(standby.event(&mut watcher), Some(Event::State { sections: Vec::new() }));
     standby.follow(Epoch::default(), &changes).unwrap();
     standby.writer.replace(None);

@@ -181,7 +181,8 @@ impl Files {
     pub(super) fn write(&self, number: u64, handle: u64, offset: u64, data: &[u8]) -> io::Result<Pending<usize>> {
         let (written, source) = self.with_repair(|| {
             let (mut state, source) = self.lock_active()?;
-            let (file, modified) = (state.file(handle)?, now());
+            let file = state.file(handle)?;
+            let modified = now();
             let Some(path) = state.tree.path(number) else {
                 state.store.check_room(data.len() as u64)?;
                 return Ok((file.write_at(data, offset)?, source));

@@ -54,7 +54,8 @@ impl DiskCheck {
 
     /// Returns why the disk is dead, if it is.
     pub(crate) fn failure(&self) -> Option<String> {
-        let (last, directory) = (self.last.lock(), self.directory.display());
+        let last = self.last.lock();
+        let directory = self.directory.display();
         if last.started_at.is_some_and(|at| at.elapsed() >= TIMEOUT) {
             return Some(format!("the disk of {directory} has not responded for {TIMEOUT:?}"));
         }

@@ -50,7 +50,8 @@ impl Mount {
         let mut config = Config::default();
         let names = [MountOption::FSName(NAME.to_owned()), MountOption::Subtype(NAME.to_owned())];
         config.mount_options = [&names[..], &[MountOption::DefaultPermissions, MountOption::NoAtime]].concat();
-        (config.acl, config.n_threads) = (SessionACL::All, Some(THREADS));
+        config.acl = SessionACL::All;
+        config.n_threads = Some(THREADS);
         let directory = Directory { files, listings: Mutex::default(), last_listing: AtomicU64::new(0) };
         let session = Session::new(directory, path, &config)?;
         thread::Builder::new().name("fuse".to_owned()).spawn(move || {
@@ -160,7 +161,8 @@ impl Directory {
         let above = self.files.inode(parent.0)?.metadata;
         let setgid = above.mode() & Mode::SGID.bits();
         let mode = mode.map(|mode| mode & 0o7777 | if kind == EntryKind::Directory { setgid } else { 0 });
-        let (user, group) = (Some(owner.uid), Some(if setgid == 0 { owner.gid } else { above.gid() }));
+        let user = Some(owner.uid);
+        let group = Some(if setgid == 0 { owner.gid } else { above.gid() });
         self.files.create((parent.0, name.to_owned()), kind, Attributes { mode, user, group, ..Attributes::default() })
     }
 
@@ -203,7 +205,8 @@ impl Filesystem for Directory {
         _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
-        let (mode, modified) = (mode.map(|mode| mode & 0o7777), modified.map(timestamp));
+        let mode = mode.map(|mode| mode & 0o7777);
+        let modified = modified.map(timestamp);
         attributes(reply, self.files.set(inode.0, Attributes { size, mode, user, group, modified }));
     }
 

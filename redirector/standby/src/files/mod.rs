@@ -99,7 +99,8 @@ impl State {
 impl Files {
     /// Opens the copy in a storage directory. Its threads end after it is dropped.
     pub(crate) fn open(storage: &Path, writer: Arc<Writer>, runtime: Handle) -> io::Result<Arc<Self>> {
-        let (store, (syncs, requests)) = (Store::load(storage)?, mpsc::channel());
+        let store = Store::load(storage)?;
+        let (syncs, requests) = mpsc::channel();
         let status = store.status();
         let state = State {
             store,
@@ -121,7 +122,8 @@ impl Files {
             needs_scan: AtomicBool::new(false),
         });
 
-        let (weak, upkeep) = (Arc::downgrade(&files), Upkeep::new(&files, storage));
+        let weak = Arc::downgrade(&files);
+        let upkeep = Upkeep::new(&files, storage);
         thread::Builder::new().name("sync".to_owned()).spawn(move || sync::serve(&weak, &requests))?;
         thread::Builder::new().name("upkeep".to_owned()).spawn(move || upkeep.run())?;
         Ok(files)
@@ -149,9 +151,11 @@ impl Files {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        let (mut state, epoch) = (self.state.lock(), self.writer.epoch());
+        let mut state = self.state.lock();
+        let epoch = self.writer.epoch();
         if state.epoch != epoch {
-            (state.epoch, state.has_begun) = (epoch, false);
+            state.epoch = epoch;
+            state.has_begun = false;
             state.tree.clear();
             state.handles.clear();
         }

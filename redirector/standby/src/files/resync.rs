@@ -81,7 +81,8 @@ impl Files {
         let (mut state, _) = self.lock_active()?;
         let Some(path) = state.tree.path(number) else { return Ok(None) };
         let item = state.store.manifest().get(&path)?;
-        let (ours, modified) = (item.checksums(), item.attributes().modified.unwrap_or_default());
+        let ours = item.checksums();
+        let modified = item.attributes().modified.unwrap_or_default();
         let Some(first) = ours.next_block(from).into_iter().chain(theirs.next_block(from)).min() else {
             return Ok(None);
         };

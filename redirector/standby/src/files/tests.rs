@@ -43,7 +43,8 @@ fn resync_under_changes_gives_equal_copies() {
         fs::write(there.join((number + 4).to_string()), vec![number + 5; 100_000 * usize::from(number)]).unwrap();
     }
     let valid_until = Time::now() + Duration::from_secs(3600);
-    let (writer, source) = (Arc::<Writer>::default(), Source::new(Token(1), Origin::Recovered, valid_until, []));
+    let writer = Arc::<Writer>::default();
+    let source = Source::new(Token(1), Origin::Recovered, valid_until, []);
     writer.replace(Some(source.clone()));
     let active = Files::open(storages[0].path(), writer, runtime.handle().clone()).unwrap();
     let standby = Files::open(storages[1].path(), Arc::default(), runtime.handle().clone()).unwrap();

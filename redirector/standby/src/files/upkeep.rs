@@ -95,7 +95,8 @@ impl Upkeep {
 
     fn scan(&mut self, files: &Files) {
         if self.scanning.is_none() && (files.needs_scan.swap(false, Relaxed) || Time::now() >= self.scan_at) {
-            (self.scanning, self.scan_at) = (Some(PathBuf::new()), Time::now() + SCAN_INTERVAL);
+            self.scanning = Some(PathBuf::new());
+            self.scan_at = Time::now() + SCAN_INTERVAL;
         }
         if let Some(from) = self.scanning.take() {
             self.scanning = files.lock().store.scan(&from, SCANNED_PER_TICK);
@@ -104,7 +105,8 @@ impl Upkeep {
 
     fn scrub(&mut self, files: &Files) {
         if self.scrubbing.is_none() && Time::now() >= self.scrub_at {
-            (self.scrubbing, self.scrub_at) = (Some(Default::default()), Time::now() + SCRUB_INTERVAL);
+            self.scrubbing = Some(Default::default());
+            self.scrub_at = Time::now() + SCRUB_INTERVAL;
         }
         let mut bytes = 0;
         while bytes < SCRUBBED_BYTES_PER_TICK {

@@ -57,7 +57,8 @@ pub(crate) async fn follow(replica: Arc<Replica>, upstream: Upstream, epoch: Epo
 }
 
 async fn connect_and_apply(replica: &Arc<Replica>, upstream: Upstream, epoch: Epoch) -> io::Result<Infallible> {
-    let (credentials, Upstream { token, node, address }) = (&*replica.credentials, upstream);
+    let credentials = &*replica.credentials;
+    let Upstream { token, node, address } = upstream;
     let endpoint = network::endpoint(credentials, 0)?;
     let connection = network::dial(&endpoint, credentials, (node, address), transport()).await?;
     let (mut send, mut receive) = connection.open_bi().await?;
@@ -67,7 +68,8 @@ async fn connect_and_apply(replica: &Arc<Replica>, upstream: Upstream, epoch: Ep
     let summary = spawn_blocking(move || accept(&shared, &welcome)).await??;
     Frame::encode(&summary).write(0, &mut send).await?;
 
-    let ((frames, waiting), (results, applied)) = (mpsc::channel(QUEUE_LENGTH), mpsc::unbounded_channel());
+    let (frames, waiting) = mpsc::channel(QUEUE_LENGTH);
+    let (results, applied) = mpsc::unbounded_channel();
     let shared = replica.clone();
     let applier = spawn_blocking(move || apply_all(&shared, epoch, waiting, &results));
     let Err(ended) = tokio::select! {
@@ -108,7 +110,9 @@ async fn reply(
     mut applied: mpsc::UnboundedReceiver<Applied>,
     replica: &Replica,
 ) -> io::Result<Infallible> {
-    let (mut last, mut batch, mut is_synced) = (0, Vec::new(), false);
+    let mut last = 0;
+    let mut batch = Vec::new();
+    let mut is_synced = false;
     loop {
         Frame::encode(&Reply::Acknowledge { is_eligible: replica.is_eligible.load(Relaxed) })
             .write(last, stream)
@@ -117,7 +121,8 @@ async fn reply(
             return Err(io::Error::other("a change has failed"));
         }
         for Applied { number, response, ends_resync } in batch.drain(..) {
-            (last, is_synced) = (number, is_synced || ends_resync);
+            last = number;
+            is_synced = is_synced || ends_resync;
             let reply = match response {
                 Some(Response::Differences(differences)) => Reply::Differences(differences),
                 Some(Response::Block(data)) => Reply::Block(data),

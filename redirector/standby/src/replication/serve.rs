@@ -122,7 +122,8 @@ async fn replicate(standby: Standby, replica: &Arc<Replica>) -> io::Result<Infal
     let begun = spawn_blocking(move || begin(&shared, &source, node, copy, &summary)).await?;
     *replica.problem.lock() = begun.as_ref().err().map(|error| format!("cannot replicate: {error}"));
     let (open, mut queue, listed) = begun?;
-    let (link, (responses, mut differences)) = (&open.0, mpsc::channel(1));
+    let link = &open.0;
+    let (responses, mut differences) = mpsc::channel(1);
     let write = async {
         while let Some((number, frame)) = queue.recv().await {
             frame.write(number, &mut send).await?;
@@ -145,7 +146,8 @@ async fn replicate(standby: Standby, replica: &Arc<Replica>) -> io::Result<Infal
     };
     let sync = async {
         if let Some(files) = replica.files.clone() {
-            let (link, differences) = (link.clone(), differences.recv().await.ok_or(io::ErrorKind::BrokenPipe)?);
+            let link = link.clone();
+            let differences = differences.recv().await.ok_or(io::ErrorKind::BrokenPipe)?;
             spawn_blocking(move || files.resync(&link, &listed, &differences)).await??;
         }
         // The first sync of the disk may take long, so the application does not wait for it.

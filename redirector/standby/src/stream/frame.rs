@@ -51,7 +51,8 @@ impl Frame {
 
     pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<(u64, Self)> {
         let number = stream.read_u64_le().await?;
-        let (length, checksum) = (stream.read_u32_le().await? as usize, stream.read_u32_le().await?);
+        let length = stream.read_u32_le().await? as usize;
+        let checksum = stream.read_u32_le().await?;
         check_length(length)?;
         let mut payload = vec![0; length];
         stream.read_exact(&mut payload).await?;

@@ -117,7 +117,8 @@ impl Source {
 
     /// Queues a change that this host has made for all standbys, and returns its number.
     pub(crate) fn send(&self, operation: &Operation) -> u64 {
-        let (frame, now) = (Arc::new(Frame::encode(operation)), Time::now());
+        let frame = Arc::new(Frame::encode(operation));
+        let now = Time::now();
         let state = &mut *self.state.lock();
         state.last += 1;
         state.links.values_mut().for_each(|link| link.push(state.last, &frame, now));
@@ -126,7 +127,8 @@ impl Source {
 
     /// Sends [`Operation::Fetch`] to all standbys. The channel closes when all have responded or are gone.
     pub(crate) fn fetch(&self, request: &Operation) -> Receiver<Vec<u8>> {
-        let (frame, (sender, blocks)) = (Arc::new(Frame::encode(request)), channel());
+        let frame = Arc::new(Frame::encode(request));
+        let (sender, blocks) = channel();
         let state = &mut *self.state.lock();
         state.last += 1;
         for link in state.links.values_mut() {
@@ -213,7 +215,8 @@ impl Link {
             return Err(io::Error::other("it has another connection"));
         }
         state.last_link += 1;
-        let (id, (queue, waiting)) = (state.last_link, mpsc::unbounded_channel());
+        let id = state.last_link;
+        let (queue, waiting) = mpsc::unbounded_channel();
         let link = LinkState {
             id,
             queue,

@@ -89,7 +89,8 @@ impl Host {
         let disk = DiskCheck::start(storage, lock(storage)?).map_err(Error::system("start a thread"))?;
         let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("replication").enable_all().build();
         let runtime = runtime.map_err(Error::system("start a thread"))?;
-        let (data, runtime) = (runtime.handle().clone(), Background(Some(runtime)));
+        let data = runtime.handle().clone();
+        let runtime = Background(Some(runtime));
         let writer = Arc::<Writer>::default();
         let mounted = settings.directory.as_ref().map(|path| mount(settings, path, &writer, &data)).transpose()?;
         let (files, mount) = mounted.unzip();
@@ -103,7 +104,9 @@ impl Host {
             data.spawn(ship_timed(checkpoints.clone()));
             data.spawn(scrub(checkpoints.clone(), damage.clone()));
         }
-        let (is_eligible, problem, news) = (AtomicBool::new(false), Mutex::default(), Notify::new());
+        let is_eligible = AtomicBool::new(false);
+        let problem = Mutex::default();
+        let news = Notify::new();
         let replica = Arc::new(Replica { copy, writer, checkpoints, files, credentials, is_eligible, problem, news });
         Ok(Self { replica, disk, damage, data, _mount: mount, _runtime: runtime })
     }
@@ -130,7 +133,8 @@ fn mount(settings: &Settings, path: &Path, writer: &Arc<Writer>, data: &Handle) 
     if path.starts_with(&storage) || storage.starts_with(&path) {
         return Err(Error::Nested { mount: path, storage });
     }
-    let (plain, is_new) = (files_in(&storage), !files_in(&storage).exists());
+    let plain = files_in(&storage);
+    let is_new = !files_in(&storage).exists();
     fs::create_dir_all(&plain).map_err(Error::file(&plain))?;
     if is_new {
         take_over_mode(&path, &plain, settings.program.user.as_ref()).map_err(Error::file(&plain))?;

@@ -128,7 +128,8 @@ impl Supervisor {
     }
 
     fn handle_response(&mut self, voter: NodeId, response: Response) -> Result<(), Error> {
-        let (Settings { group, node: me, agents, .. }, now) = (&self.settings, Time::now());
+        let Settings { group, node: me, agents, .. } = &self.settings;
+        let now = Time::now();
         self.instance.handle_response(voter, response, now);
         let Some(view) = self.instance.view().filter(|view| view.hosts.contains_key(me)) else {
             // The first voter that responds may lack the last change.
@@ -149,7 +150,8 @@ impl Supervisor {
     fn step(&mut self, now: Time) -> Result<(), Error> {
         let local = self.local(now);
         self.instance.update(&local, now);
-        let (duty, deadlines) = (self.instance.duty(), self.instance.deadlines());
+        let duty = self.instance.duty();
+        let deadlines = self.instance.deadlines();
         let may_follow = self.host.disk.failure().is_none() && local.activity == Activity::Idle && !self.is_ending;
         self.role.update(&self.host, &self.instance, self.settings.node, may_follow);
         let goal = self.goal(duty, &local, now);
@@ -253,7 +255,8 @@ impl Supervisor {
 
     /// Returns how long the loop may sleep.
     fn pause(&self, now: Time) -> Duration {
-        let (activity, duty) = (self.application.state().activity(), self.instance.duty());
+        let activity = self.application.state().activity();
+        let duty = self.instance.duty();
         let mut pause = self.instance.next_request_at() - now;
         if duty != Duty::StandBy {
             pause = pause.min(self.instance.deadlines().stop - now);

@@ -63,7 +63,8 @@ impl Role {
             source
         });
         source.renew(valid_until, |node| instance.may_be_in_sync(node));
-        (self.following, self.is_used) = (None, true);
+        self.following = None;
+        self.is_used = true;
     }
 
     fn follow(&mut self, host: &Host, upstream: Option<Upstream>) {
@@ -100,7 +101,8 @@ impl Role {
             Ok(endpoint) => {
                 let mut task = JoinSet::new();
                 task.spawn(listen(endpoint, host.replica.clone(), self.view.subscribe()));
-                (self.listener, self.failure) = (Some((port, task)), None);
+                self.listener = Some((port, task));
+                self.failure = None;
             }
             Err(error) => self.failure = Some(format!("cannot listen on UDP port {port}: {error}")),
         }

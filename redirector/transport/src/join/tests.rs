@@ -30,7 +30,8 @@ fn authority(directory: &Path) -> Authority {
 /// Returns whether a server with this chain and key gets the join token.
 async fn gets_token(token: &Token, chain: Vec<CertificateDer<'static>>, key: PrivateKeyDer<'static>) -> bool {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-    let (address, request) = (listener.local_addr().unwrap(), request(token));
+    let address = listener.local_addr().unwrap();
+    let request = request(token);
     let serve = async {
         let mut stream = acceptor(chain, key).unwrap().accept(listener.accept().await?.0).await?;
         receive::<JoinRequest>(&mut stream, REQUEST_BYTES_MAX).await
@@ -40,8 +41,10 @@ async fn gets_token(token: &Token, chain: Vec<CertificateDer<'static>>, key: Pri
 
 #[tokio::test]
 async fn only_a_holder_of_the_cas_key_gets_the_token() {
-    let (own, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (ca, foreign) = (authority(own.path()), authority(other.path()));
+    let own = tempfile::tempdir().unwrap();
+    let other = tempfile::tempdir().unwrap();
+    let ca = authority(own.path());
+    let foreign = authority(other.path());
     let token = Token::new(own.path(), MemberRole::Node, 7, ca.fingerprint(), Duration::from_secs(60)).unwrap();
     let (chain, key) = ca.join_server(7).unwrap();
     let public_ca = chain[1].clone();

@@ -179,10 +179,12 @@ mod tests {
         let scratch = tempfile::tempdir().unwrap();
         let files = crate::pki::init(scratch.path(), 7, false).unwrap();
         let authority = Authority::read(&files.certificate, &files.key).unwrap();
-        let (key, mut greedy) = (new_key().unwrap(), CertificateParams::new([join_server_name(7)]).unwrap());
+        let key = new_key().unwrap();
+        let mut greedy = CertificateParams::new([join_server_name(7)]).unwrap();
         greedy.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let request = greedy.serialize_request(&key).unwrap().pem().unwrap();
-        let (name, path) = (NodeName { node: NodeId(254), cluster: 7 }, scratch.path().join("node.crt"));
+        let name = NodeName { node: NodeId(254), cluster: 7 };
+        let path = scratch.path().join("node.crt");
         fs::write(&path, authority.sign(&request, name, HOUR).unwrap()).unwrap();
         let signed = Certificate::read(&path).unwrap().remove(0);
         assert_eq!((signed.node, signed.authority), (Some(name), false));

@@ -82,7 +82,8 @@ fn authority_is_replaced_only_with_force() {
 #[test]
 fn errors_say_what_to_do() {
     let scratch = tempfile::tempdir().unwrap();
-    let (dir, nowhere) = (scratch.path().to_owned(), scratch.path().join("nowhere"));
+    let dir = scratch.path().to_owned();
+    let nowhere = scratch.path().join("nowhere");
     let message = |error: Error| error.to_string();
     assert!(message(init(&nowhere, 7, false).unwrap_err()).contains("mkdir -m 700"));
     assert!(message(issue(&dir, 1, &dir, 365).unwrap_err()).contains("pki init"));
@@ -156,7 +157,8 @@ fn only_canonical_names_are_accepted() {
 fn all_years_can_be_displayed() {
     for (from, to) in [(1, 1960), (1969, 9999)] {
         let mut wanted = rcgen::CertificateParams::new([]).unwrap();
-        (wanted.not_before, wanted.not_after) = (rcgen::date_time_ymd(from, 1, 1), rcgen::date_time_ymd(to, 12, 31));
+        wanted.not_before = rcgen::date_time_ymd(from, 1, 1);
+        wanted.not_after = rcgen::date_time_ymd(to, 12, 31);
         let made = wanted.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
         let certificate = Certificate::from_der(made.der()).unwrap();
         for time in [certificate.not_before, certificate.not_after] {

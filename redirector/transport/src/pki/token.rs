@@ -181,7 +181,8 @@ fn read_key(data: &Path) -> Option<hmac::Key> {
 }
 
 fn create_key(data: &Path) -> Result<hmac::Key, Error> {
-    let (mut bytes, path) = ([0; KEY_BYTES], key_file(data));
+    let mut bytes = [0; KEY_BYTES];
+    let path = key_file(data);
     getrandom::fill(&mut bytes)?;
     let written = fs::create_dir_all(data).and_then(|()| file::replace(&path, &bytes, SECRET));
     written.map_err(|source| Error::File { path, source })?;
@@ -194,12 +195,14 @@ mod tests {
 
     #[test]
     fn only_the_unchanged_token_of_this_node_is_accepted() {
-        let (own, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let own = tempfile::tempdir().unwrap();
+        let other = tempfile::tempdir().unwrap();
         let make = |data: &Path, seconds| {
             Token::new(data, MemberRole::Witness, 7, [1; 32], Duration::from_secs(seconds)).unwrap()
         };
         let check = |text: &str| text.parse::<Token>()?.verify(own.path());
-        let (token, expired) = (make(own.path(), 3600), make(own.path(), 0));
+        let token = make(own.path(), 3600);
+        let expired = make(own.path(), 0);
         assert_eq!(check(&format!("{token}\n")), Ok(()));
         assert_eq!(check(&expired.to_string()), Err(TokenError::Expired(expired.expires_at())));
         for changed in [

@@ -96,7 +96,9 @@ pub fn start(
     let endpoint =
         Endpoint::new_with_abstract_socket(quic, Some(configs.server), socket.clone(), Arc::new(TokioRuntime))
             .map_err(failed)?;
-    let (consensus, flows, control) = (mpsc::channel(INBOX), mpsc::channel(INBOX), mpsc::channel(INBOX));
+    let consensus = mpsc::channel(INBOX);
+    let flows = mpsc::channel(INBOX);
+    let control = mpsc::channel(INBOX);
     let shared = Arc::new(Shared {
         own: identity.name,
         own_key: Mutex::new(identity.key_hash),
@@ -266,7 +268,8 @@ impl Transport {
     fn add_peer(&self, member: Member) -> Arc<Peer> {
         let shared = &self.shared;
         let [consensus, flows, control] = Channel::ALL.map(|_| SendQueue::new());
-        let (queues, changes) = ([consensus.0, flows.0, control.0], shared.connection_changes.clone());
+        let queues = [consensus.0, flows.0, control.0];
+        let changes = shared.connection_changes.clone();
         let peer = Peer::new(shared.own.node, member, queues, changes);
         let mut tasks = Vec::new();
         for (channel, waiting) in Channel::ALL.into_iter().zip([consensus.1, flows.1, control.1]) {

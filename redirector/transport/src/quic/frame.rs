@@ -95,7 +95,8 @@ impl Header {
 
     pub(super) fn check(&self, payload: &[u8]) -> Result<(), FrameError> {
         if payload.len() < self.length {
-            let (present, promised) = (HEADER + payload.len(), HEADER + self.length);
+            let present = HEADER + payload.len();
+            let promised = HEADER + self.length;
             return Err(FrameError::Truncated { present, promised });
         }
         if payload.len() > self.length {

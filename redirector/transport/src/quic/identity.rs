@@ -94,7 +94,8 @@ impl Identity {
         let Some(files) = &cluster.identity else { return Ok(None) };
         let identity = Self::read(files)?;
         if identity.name.cluster != cluster.id {
-            let (path, theirs) = (files.certificate.clone(), identity.name.cluster);
+            let path = files.certificate.clone();
+            let theirs = identity.name.cluster;
             return Err(IdentityError::Cluster { path, theirs, ours: cluster.id });
         }
         Ok(Some(Self { lifetime: cluster.certificate_lifetime, ..identity }))
@@ -116,7 +117,8 @@ impl Identity {
         })?;
         let foreign = |source| IdentityError::Foreign { certificate: certificate.clone(), ca: ca.clone(), source };
         verify_issuer(&roots, &key.cert, name, &leaf).map_err(foreign)?;
-        let (not_before, not_after) = (leaf.not_before, leaf.not_after);
+        let not_before = leaf.not_before;
+        let not_after = leaf.not_after;
         let member_keys = read_member_keys(&member_keys_file(certificate))?;
         Ok(Self {
             name,

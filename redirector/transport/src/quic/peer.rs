@@ -206,7 +206,8 @@ impl Peer {
     pub(super) fn counters(&self) -> PeerCounters {
         let rtt = self.connection().map(|connection| connection.rtt());
         let counters = self.counters.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let (connections, rtt_us) = (self.connections_made(), rtt.map(|rtt| rtt.as_micros() as u64));
+        let connections = self.connections_made();
+        let rtt_us = rtt.map(|rtt| rtt.as_micros() as u64);
         let version = self.connection().as_ref().and_then(negotiated_version);
         let has_no_common_version = counters.has_no_common_version && version.is_none();
         PeerCounters { connected: rtt.is_some(), version, has_no_common_version, connections, rtt_us, ..counters }

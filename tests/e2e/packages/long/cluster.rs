@@ -12,7 +12,9 @@ const IS_REDUNDANT: &str = "redirector status -o json | grep '\"is_redundant\": 
 
 /// Returns the tables that the operator adds to those of `init`.
 fn services() -> String {
-    let (vip4, vip6, backend) = (vip4(1), vip6(1), Role::Backend(1).v4());
+    let vip4 = vip4(1);
+    let vip6 = vip6(1);
+    let backend = Role::Backend(1).v4();
     let service = |name, vip: String| {
         format!("[[service]]\nname = \"{name}\"\nvip = \"{vip}\"\nprotocol = \"tcp\"\nports = 80\npool = \"web\"\n")
     };
@@ -26,7 +28,8 @@ fn services() -> String {
 fn three_clean_roots_become_a_redundant_cluster() -> Result<()> {
     let site = Site::up(&Topology { nodes: 3, backends: 2, ..Topology::for_test("roots") })?;
     let nodes = [&site.boot("n1")?, &site.boot("n2")?, &site.boot("n3")?];
-    let (backend, witness) = (site.boot("b1")?, site.boot("b2")?);
+    let backend = site.boot("b1")?;
+    let witness = site.boot("b2")?;
     let live = || {
         let printed = create_cluster(&site, nodes, &backend)?;
         site.without_loss(|| {

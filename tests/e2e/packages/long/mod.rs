@@ -64,7 +64,8 @@ impl Site {
     fn without_loss(&self, work: impl FnOnce() -> Result<()>) -> Result<()> {
         let client = self.lab.client();
         let long = client.run(|| LongConnections::open(&vips(), 32, Duration::from_millis(150), WAIT_TIMEOUT))??;
-        let (load, stop) = (Load::new(vips().into(), 50, 20 * WAIT_TIMEOUT), AtomicBool::new(false));
+        let load = Load::new(vips().into(), 50, 20 * WAIT_TIMEOUT);
+        let stop = AtomicBool::new(false);
         let requests = thread::scope(|scope| {
             let requests = scope.spawn(|| client.run(|| load.run_until(&stop, |_, _| ())));
             let done = work();

@@ -15,7 +15,9 @@ const IDENTIFY: &str = "#!/bin/sh\ngrep CapEff /proc/self/status > /tmp/ran-as-$
 
 /// Returns a configuration that needs every capability of the unit.
 fn node_file() -> String {
-    let (vip4, vip6, backend) = (vip4(1), vip6(1), Role::Backend(1).v4());
+    let vip4 = vip4(1);
+    let vip6 = vip6(1);
+    let backend = Role::Backend(1).v4();
     format!(
         r#"[node]
 check_commands = [["/usr/local/bin/identify"]]
@@ -61,7 +63,8 @@ address = "{backend}"
 #[test]
 fn package_serves_from_its_installation_to_its_removal() -> Result<()> {
     let site = Site::up(&Topology { nodes: 1, backends: 1, ..Topology::for_test("units") })?;
-    let (mut node, mut backend) = (site.boot("n1")?, site.boot("b1")?);
+    let mut node = site.boot("n1")?;
+    let mut backend = site.boot("b1")?;
     let mut live = || {
         install(&site, &node, &backend)?;
         programs_have_only_their_rights(&node)?;
@@ -90,7 +93,8 @@ fn install(site: &Site, node: &Container, backend: &Container) -> Result<()> {
     }
     let mistakes = node.run("systemd-analyze verify --man=no /usr/lib/systemd/system/redirector* 2>&1")?;
     ensure!(mistakes.is_empty(), "{mistakes}");
-    let (source, vip) = (Role::Node(1).v4(), vip6(1));
+    let source = Role::Node(1).v4();
+    let vip = vip6(1);
     site.share("b1.toml", &format!("[decap]\ninterface = \"eth0\"\nsources = [\"{source}\"]\nvips = [\"{vip}\"]\n"))?;
     println!("{}", backend.run(&prepare_backend())?);
     backend.run(&format!("install -m 600 /mnt/b1.toml {FILE}; systemctl enable --now redirector-decap; {HAS_XDP}"))?;
@@ -152,7 +156,8 @@ fn watchdog_replaces_only_a_hanging_agent(node: &Container) -> Result<()> {
     node.run(&format!("mkdir {folder}; printf '[Service]\\nWatchdogSec={TIMEOUT_S}\\n' > {folder}/short.conf"))?;
     node.run(&format!("systemctl daemon-reload; systemctl restart {UNIT}"))?;
     let fed_at_s = || anyhow::Ok(property(node, UNIT, "WatchdogTimestampMonotonic")?.parse::<u64>()? / 1_000_000);
-    let (pid, first) = (property(node, UNIT, "MainPID")?, fed_at_s()?);
+    let pid = property(node, UNIT, "MainPID")?;
+    let first = fed_at_s()?;
     wait_until("the agent has outlived the timeout", || Ok(fed_at_s()? > first + TIMEOUT_S))?;
     ensure!(property(node, UNIT, "MainPID")? == pid, "the watchdog has ended a healthy agent");
     node.run(&format!("kill -STOP {pid}"))?;

@@ -33,7 +33,8 @@ fn ensure_layout(site: &Site, layout: u32) -> Result<()> {
 
 #[test]
 fn cluster_goes_to_the_next_release_and_back() -> Result<()> {
-    let (next, site) = (next_release::build()?, three_nodes("upback")?);
+    let next = next_release::build()?;
+    let site = three_nodes("upback")?;
     let run = || {
         let clients = start_clients(&site.cluster)?;
         site.install(&next)?;
@@ -53,9 +54,11 @@ fn cluster_goes_to_the_next_release_and_back() -> Result<()> {
 
 #[test]
 fn upgrade_outlives_the_leader_on_which_it_was_started_and_is_finished() -> Result<()> {
-    let (next, site) = (next_release::build()?, three_nodes("updeath")?);
+    let next = next_release::build()?;
+    let site = three_nodes("updeath")?;
     let run = || {
-        let (lab, clients) = (&site.cluster.lab, start_clients(&site.cluster)?);
+        let lab = &site.cluster.lab;
+        let clients = start_clients(&site.cluster)?;
         let leader = lab.leader()?;
         site.install(&next)?;
         site.start(&leader, &upgrade_with(&["--watch", "3s"]))?;
@@ -85,9 +88,11 @@ fn upgrade_outlives_the_leader_on_which_it_was_started_and_is_finished() -> Resu
 
 #[test]
 fn each_bad_binary_is_caught_at_the_first_node() -> Result<()> {
-    let (next, site) = (next_release::build()?, three_nodes("upbad")?);
+    let next = next_release::build()?;
+    let site = three_nodes("upbad")?;
     let run = || {
-        let (lab, clients) = (&site.cluster.lab, start_clients(&site.cluster)?);
+        let lab = &site.cluster.lab;
+        let clients = start_clients(&site.cluster)?;
         site.ensure_caught(&site.script("crashes", &next, CRASH)?, &[], "has crashed")?;
         site.ensure_caught(&site.script("hangs", &next, HANG)?, &["--timeout", "5s"], "hangs")?;
         site.ensure_caught(&next_release::dropping(&next, lab.directory())?, &[], "test packets")?;
@@ -111,7 +116,8 @@ fn each_bad_binary_is_caught_at_the_first_node() -> Result<()> {
 
 #[test]
 fn single_node_changes_its_map_layout_only_by_force() -> Result<()> {
-    let (next, topology) = (next_release::build()?, Topology { nodes: 1, ..Topology::for_test("upalone") });
+    let next = next_release::build()?;
+    let topology = Topology { nodes: 1, ..Topology::for_test("upalone") };
     let site = Site::up(&topology, all_service_kinds(&topology, &["l2"]))?;
     let run = || {
         site.ensure_caught(&next, &[], "this is the only node")?;
@@ -135,9 +141,11 @@ fn holder_of_a_floating_vip_keeps_its_connections() -> Result<()> {
     ["n1", "n2"].into_iter().try_for_each(|node| start_nginx(&cluster.lab, node, HTTP_PORT))?;
     let site = Site::of(cluster)?;
     let run = || {
-        let (lab, target) = (&site.cluster.lab, SocketAddr::from((vip4(10), HTTP_PORT)));
+        let lab = &site.cluster.lab;
+        let target = SocketAddr::from((vip4(10), HTTP_PORT));
         wait_until("the VIP has a holder", || Ok(lab.holder(target.ip()).is_ok()))?;
-        let (holder, copy) = (lab.holder(target.ip())?, site.copy_of_old()?);
+        let holder = lab.holder(target.ip())?;
+        let copy = site.copy_of_old()?;
         let mut connections = Idle::open(&site.cluster, &[target], 8)?;
         site.install(&copy)?;
         site.upgrade("n1", &[])?;

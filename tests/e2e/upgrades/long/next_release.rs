@@ -24,7 +24,8 @@ type Edit = (&'static str, String, String);
 fn edits() -> Vec<Edit> {
     let version =
         |prefix: &str| ["", "-next"].map(|next| format!("{prefix}version = \"{}{next}\"", env!("CARGO_PKG_VERSION")));
-    let (oldest, newest) = (SupportedVersions::OWN.oldest.0, SupportedVersions::OWN.newest.0);
+    let oldest = SupportedVersions::OWN.oldest.0;
+    let newest = SupportedVersions::OWN.newest.0;
     let fast_path = "match pipeline::fast_path::run(&mut XdpFrame::new(&ctx), &MapTables::new(&ctx)) {";
     let drops = "Some(verdict) if verdict.reason == Reason::Served && SWITCH.load() as u8 == b'1' => XDP_DROP,";
     let switch =
@@ -50,7 +51,8 @@ fn edits() -> Vec<Edit> {
 
 /// Builds the next release, and returns the path of its binary.
 pub(super) fn build() -> Result<PathBuf> {
-    let (target, edits) = (step::target(), edits());
+    let target = step::target();
+    let edits = edits();
     let sources = target.join("next-release");
     let _lock = user::with_file_rights(|| {
         fs::create_dir_all(&sources)?;
@@ -67,7 +69,8 @@ pub(super) fn build() -> Result<PathBuf> {
 
 /// Copies a file or folder of the workspace, with its edits. Files that are the same keep their time, for cargo's sake.
 fn copy(path: &Path, sources: &Path, edits: &[Edit]) -> Result<()> {
-    let (from, to) = (step::workspace().join(path), sources.join(path));
+    let from = step::workspace().join(path);
+    let to = sources.join(path);
     if !from.exists() {
         return Ok(if to.is_dir() { fs::remove_dir_all(to) } else { fs::remove_file(to) }?);
     }

@@ -182,7 +182,9 @@ pub fn command(args: Args) -> Result<()> {
     testbed::BUILT_BINARY.get_or_init(|| suite.redirector.clone());
 
     let directory = tempfile::tempdir().context("cannot make a temporary directory")?;
-    let (mut results, mut report, started) = (Results::default(), Report::default(), Instant::now());
+    let mut results = Results::default();
+    let mut report = Report::default();
+    let started = Instant::now();
     results.describe(&format!("On {machine}, by {}", describe_run(short)));
     for (at, measurement) in names.iter().enumerate() {
         let name = &name_of(*measurement);

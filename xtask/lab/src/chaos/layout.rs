@@ -79,10 +79,12 @@ impl Layout {
                 config.pool[0].backend = (1..=topology.nodes).map(on_node).collect();
             }
             Self::Floating => {
-                (config.service, config.pool) = (Vec::new(), Vec::new());
+                config.service = Vec::new();
+                config.pool = Vec::new();
                 for vip in &mut config.vip {
-                    (vip.advertise, vip.default_action, vip.icmp_echo) =
-                        ("floating".into(), String::new(), String::new());
+                    vip.advertise = "floating".into();
+                    vip.default_action = String::new();
+                    vip.icmp_echo = String::new();
                 }
             }
         }

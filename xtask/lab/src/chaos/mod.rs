@@ -92,7 +92,8 @@ impl ValueEnum for SiteKind {
 /// # Errors
 /// An episode fails, or the lab does not start.
 pub fn command(args: &Args) -> Result<()> {
-    let (started, mut failures) = (Instant::now(), Vec::new());
+    let started = Instant::now();
+    let mut failures = Vec::new();
     for round in args.round.unwrap_or(1).. {
         failures.extend(match args.site {
             SiteKind::Balancer(layout) => run_round(layout, args.seed, round)?,
@@ -137,7 +138,8 @@ pub fn run_round(layout: Layout, seed: u64, round: u64) -> Result<Vec<String>> {
         if !failures.is_empty() {
             println!("  FAILED: {}", failures.join("; "));
             let replay = format!("cargo xtask chaos --site {layout} --seed {seed} --round {round}");
-            let (failures, logs) = (failures.join("\n  "), logs.display());
+            let failures = failures.join("\n  ");
+            let logs = logs.display();
             reports.push(format!("{shape}: {names}\n  {failures}\n  logs: {logs}\n  replay: {replay}"));
         }
         if !can_go_on {
@@ -170,7 +172,8 @@ fn run_episode(site: &Site, workload: &mut Workload, faults: Vec<Fault>, random:
     // Their copies are on the way for some milliseconds.
     thread::sleep(Duration::from_millis(100));
     site.wait_until_whole()?;
-    let (began, mut disturbances) = (Instant::now(), Vec::new());
+    let began = Instant::now();
+    let mut disturbances = Vec::new();
     for (number, fault) in faults.iter().enumerate() {
         thread::sleep(pause * number as u32);
         let start = Instant::now();

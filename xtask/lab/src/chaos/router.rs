@@ -24,7 +24,8 @@ pub(super) struct Router(Option<(Sender<()>, JoinHandle<()>)>);
 
 impl Router {
     pub(super) fn start(lab: &Lab) -> Result<Self> {
-        let (own, (stop, stopped)) = (Lab::open(&lab.topology().name)?, mpsc::channel());
+        let own = Lab::open(&lab.topology().name)?;
+        let (stop, stopped) = mpsc::channel();
         let run = move || {
             let mut used = Vec::new();
             while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {

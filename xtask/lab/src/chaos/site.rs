@@ -129,7 +129,8 @@ impl Site {
 
     fn ensure_whole_at(&self, node: &str) -> Result<()> {
         for one in self.lab.ask::<Vec<Json>>(node, &["get", "nodes"])? {
-            let (name, state) = (&one["name"], &one["cluster_state"]["state"]);
+            let name = &one["name"];
+            let state = &one["cluster_state"]["state"];
             ensure!(*state == "up" && one["alive"] == true || *state == "witness", "{name} does not serve for {node}");
             if one["self"] == true {
                 ensure!(one["consensus"]["redundant"] == true, "{node} is not redundant: {}", one["consensus"]);

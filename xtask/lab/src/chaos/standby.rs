@@ -118,7 +118,8 @@ fn run_episode(site: &GroupSite, workload: &Workload, faults: &[Fault], random: 
 
     wait_for_writes(workload)?;
     let report = retry(|| workload.check_writes())?;
-    let (lost, all) = (report.lost.len(), report.acknowledged);
+    let lost = report.lost.len();
+    let all = report.acknowledged;
     ensure!(lost == 0, "{lost} of {all} acknowledged writes are lost; the first has the id {}", report.lost[0]);
     Ok(format!(
         "all {all} writes kept, longest gap {:.1} s, redundant {:.0} s after healing",
@@ -138,7 +139,8 @@ fn wait_for_writes(workload: &Workload) -> Result<()> {
 /// Puts a new database among the plain files of a node, as an operator does with existing data.
 fn create_database(site: &GroupSite, node: &str) -> Result<()> {
     // The user may not enter the storage.
-    let (new, files) = (site.lab.directory().join("db"), site.storage(node).join("files"));
+    let new = site.lab.directory().join("db");
+    let files = site.storage(node).join("files");
     step::run(Command::new("install").args(["-d", "-o", "postgres"]).arg(&new))?;
     let mut initdb = Command::new(AS_POSTGRES[0]);
     initdb.args(&AS_POSTGRES[1..]).arg(program("initdb")?).current_dir(&new);

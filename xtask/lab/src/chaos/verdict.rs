@@ -129,7 +129,8 @@ impl Episode {
         let at = |time: Instant| time.saturating_duration_since(self.began).as_secs_f64();
         let times: Vec<String> = self.disturbances.iter().map(|time| format!("{:.1}", at(time.start))).collect();
         let line = |(pattern, failed): (Pattern, Vec<&Observation>)| {
-            let (first, last) = (failed[0], failed[failed.len() - 1]);
+            let first = failed[0];
+            let last = failed[failed.len() - 1];
             let backend = first.flow.as_ref().map(|(backend, _)| format!(" on {backend}")).unwrap_or_default();
             let what = first.result.clone().map_or_else(|error| error, |other| format!("moved to {other}"));
             format!(

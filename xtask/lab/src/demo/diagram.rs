@@ -58,7 +58,8 @@ pub(super) fn checks(checks: &[Check]) {
 pub(super) fn examples(lab: &Lab) -> Result<()> {
     let name = &lab.topology().name;
     let exec = format!("cargo xtask lab exec --name {name}");
-    let (program, config) = (binary()?, lab.config_file("n1"));
+    let program = binary()?;
+    let config = lab.config_file("n1");
     println!("\nthe lab `{name}` stays up, and its console is at http://{}/", lab.start_console()?);
     println!("watch it while you try:");
     println!("    {exec} c1 -- curl http://{}/", vip4(1));

@@ -65,7 +65,8 @@ impl FailoverReport {
         lab.route_vips_on_link()?;
         let web = config.targets(HTTP_PORT);
         let load = Load::new(web.clone(), REQUESTS_PER_SECOND, REQUESTS_TIMEOUT);
-        let (client, stop) = (lab.client(), AtomicBool::new(false));
+        let client = lab.client();
+        let stop = AtomicBool::new(false);
         thread::scope(|scope| {
             let requests = scope.spawn(|| client.run(|| load.run_until(&stop, |_, _| {})));
             let report = Self::kill_and_revive(lab, &web);
@@ -86,7 +87,8 @@ impl FailoverReport {
         let source = lab.source_of(&victim, sources, target)?;
         let mut report = Self { vip: vip.to_string(), slots_before: slots(lab, observer)?, ..Self::default() };
         report.owner_before = lab.owner(observer, source, target)?;
-        let (all, own) = (report.slots_before.values().sum::<u64>(), report.slots_before.get(&victim).unwrap_or(&0));
+        let all = report.slots_before.values().sum::<u64>();
+        let own = report.slots_before.get(&victim).unwrap_or(&0);
         println!(
             "   {victim} holds {vip} and serves {own} of {all} slots, under {REQUESTS_PER_SECOND} requests a second,"
         );
@@ -100,7 +102,8 @@ impl FailoverReport {
         let during = workload.measure_outage()?;
         workload.start_stream(&stream)?;
         report.gap_ms = during.gap_max_us as f64 / 1000.0;
-        (report.datagrams_sent, report.datagrams_lost) = (during.sent, during.lost);
+        report.datagrams_sent = during.sent;
+        report.datagrams_lost = during.lost;
         println!("   ► no reply for {:.1} ms; {} of {} datagrams lost", report.gap_ms, during.lost, during.sent);
         report.holders_after = lab.holders(vip)?;
         println!("   ► {vip} moved to {}", report.holders_after.join(", "));
@@ -121,10 +124,12 @@ impl FailoverReport {
         report.served_again = counters(lab, &victim)?.get("served").copied().unwrap_or(0);
         report.return_gap_ms = returned.gap_max_us as f64 / 1000.0;
         report.return_datagrams_lost = returned.lost;
-        let (seconds, served) = (report.back_after_ms / 1000.0, report.served_again);
+        let seconds = report.back_after_ms / 1000.0;
+        let served = report.served_again;
         println!("   ► {victim} holds the VIP and serves again after {seconds:.1} s, {served} packets so far;");
         println!("     {} datagrams lost on its return, no reply for {:.1} ms", returned.lost, report.return_gap_ms);
-        (report.connections, report.broken_connections) = (long.opened, long.broken);
+        report.connections = long.opened;
+        report.broken_connections = long.broken;
         report.errors.extend(long.errors);
         report.holder_before = victim;
         Ok(report)
@@ -133,7 +138,8 @@ impl FailoverReport {
     fn with_requests(mut self, requests: LoadReport) -> Self {
         println!("   {} of {} requests answered, slowest {} ms;", requests.ok, requests.sent, requests.max_us / 1000);
         println!("   {} of {} connections broken", self.broken_connections, self.connections);
-        (self.requests_sent, self.requests_ok) = (requests.sent, requests.ok);
+        self.requests_sent = requests.sent;
+        self.requests_ok = requests.ok;
         self.errors.extend(requests.errors);
         self
     }

@@ -47,7 +47,8 @@ struct Stats {
 
 impl Maps {
     pub(super) fn read(lab: &Lab, routes: &FlowRoutes) -> Result<Self> {
-        let (mut listed, mut by_reason) = (BTreeMap::new(), BTreeMap::new());
+        let mut listed = BTreeMap::new();
+        let mut by_reason = BTreeMap::new();
         for node in lab.nodes() {
             let flows: Vec<ListedFlow> = lab.ask(&node, &["get", "flows"])?;
             listed.insert(

@@ -107,7 +107,8 @@ pub fn command(args: Args) -> Result<()> {
 
     if let Some(path) = &args.json {
         let seconds = started.elapsed().as_secs_f32();
-        let (requests_sent, requests_ok) = (load.sent, load.ok);
+        let requests_sent = load.sent;
+        let requests_ok = load.ok;
         let outcome = Outcome {
             requests_sent,
             requests_ok,
@@ -146,7 +147,8 @@ fn send(lab: &Lab, config: &Config) -> Result<(LoadReport, Vec<Response>)> {
     let total = REQUESTS_EACH * targets.len() as u32;
     let duration = Duration::from_secs_f64(f64::from(total) / f64::from(PER_SECOND));
     let load = Load::new(targets, PER_SECOND, duration);
-    let (replies, received) = (Mutex::new(Vec::new()), AtomicU64::new(0));
+    let replies = Mutex::new(Vec::new());
+    let received = AtomicU64::new(0);
     let record_reply = |_, response: &Response| {
         replies.lock().expect("no thread panics while it records a reply").push(response.clone());
         progress(received.fetch_add(1, Ordering::Relaxed) + 1, u64::from(total));

@@ -51,7 +51,8 @@ fn kill_under_calls(site: &GroupSite, arguments: &[&str]) -> Result<Outcome> {
     let (active, token) = restart_servers(site, arguments)?;
     let standby = GroupSite::other(&active);
     let count = |node: &str, state: &str| anyhow::Ok(site.output(node)?.matches(&format!(" is {state}\n")).count());
-    let (begun, ended) = (count(&active, "talking")?, count(standby, "ended")?);
+    let begun = count(&active, "talking")?;
+    let ended = count(standby, "ended")?;
     println!("   {active} is active with token {token}, and {standby} stands by");
 
     let statistics = site.lab.directory().join(format!("sipp-{token}.csv"));
@@ -76,7 +77,8 @@ fn kill_under_calls(site: &GroupSite, arguments: &[&str]) -> Result<Outcome> {
     site.supervisor(standby)?.wait_until("all calls have ended", || Ok(!sipp.alive()))?;
 
     let statistics = std::fs::read_to_string(statistics).context("sipp has written no statistics")?;
-    let (successful, failed) = (total(&statistics, "SuccessfulCall(C)")?, total(&statistics, "FailedCall(C)")?);
+    let successful = total(&statistics, "SuccessfulCall(C)")?;
+    let failed = total(&statistics, "FailedCall(C)")?;
     let ended_on_standby = count(standby, "ended")? - ended;
     println!("   sipp: {successful} calls successful, {failed} failed; {ended_on_standby} have ended on {standby}");
     Ok(Outcome { successful, failed, ended_on_standby })

@@ -171,7 +171,8 @@ fn connect_hosts(lab: &Lab) -> Result<()> {
     let lines: Vec<_> = ends.iter().map(|end| format!("link set {end} mtu {BRIDGE_MTU}")).collect();
     lab.host("bridge")?.ip(&lines)?;
 
-    let (machine, mac) = (Role::Node(1).v4(), Role::Node(1).mac());
+    let machine = Role::Node(1).v4();
+    let mac = Role::Node(1).mac();
     lab.client().ip(&["link set eth0 mtu 1500".to_owned(), format!("route add {VIPS4} via {machine}")])?;
     lab.host("b1")?
         .ip(&["route replace 10.77.3.0/24 dev eth0".to_owned(), format!("route add local {VIPS4} dev lo")])?;
@@ -202,14 +203,16 @@ fn nic_device(lab: &Lab, number: usize, nic: &Nic) -> Result<[String; 4]> {
         _ => ("bra", Role::Node(1).mac_on(Between::A)),
     };
     let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
-    let (tap, queues) = (format!("nic{number}"), nic.queues);
+    let tap = format!("nic{number}");
+    let queues = nic.queues;
     let (tap_flag, nic_options) = if queues > 1 { (" multi_queue", ",mq=on") } else { ("", "") };
     lab.host("bridge")?.ip(&[
         format!("tuntap add dev {tap} mode tap vnet_hdr{tap_flag}"),
         format!("link set {tap} mtu {BRIDGE_MTU} master {bridge} up"),
     ])?;
     // The virtual functions of an `igb` take the slots from 16 behind its own.
-    let (device, slot) = (nic.device, 4 * (number + 1));
+    let device = nic.device;
+    let slot = 4 * (number + 1);
     Ok([
         "-netdev".to_owned(),
         format!("tap,id={tap},ifname={tap},script=no,downscript=no,queues={queues}"),
@@ -252,7 +255,9 @@ fn config() -> String {
          [[interface]]\nname = \"eth0\"\n[[interface]]\nname = \"eth1\"\n",
     );
     for Way { name, vip, mode, backend, path } in WAYS.iter().chain([&TAGGED]) {
-        let (name, vip, address) = (name.replace(' ', "-"), vip4(*vip), Role::Backend(*backend).v4());
+        let name = name.replace(' ', "-");
+        let vip = vip4(*vip);
+        let address = Role::Backend(*backend).v4();
         let _ = writeln!(
             text,
             r#"

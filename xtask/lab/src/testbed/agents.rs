@@ -74,7 +74,8 @@ impl Lab {
             let mut text: toml::Table = fs::read_to_string(&file)?.parse()?;
             for (member, number) in text["member"].as_array_mut().context("no members")?.iter_mut().zip(1..) {
                 let address = Role::Node(number).addresses_on(Between::A)[0].to_string();
-                (member["address"], member["next_hop"]) = (address.clone().into(), address.into());
+                member["address"] = address.clone().into();
+                member["next_hop"] = address.into();
                 member["interface"] = Between::A.interface().into();
             }
             fs::write(&file, toml::to_string(&text)?)?;
@@ -119,7 +120,8 @@ impl Lab {
     /// # Errors
     /// The symbolic link to the program cannot be created.
     pub fn install(&self, host: &str, program: &Path) -> Result<()> {
-        let (link, next) = (self.installed(host), self.installed(host).with_extension("next"));
+        let link = self.installed(host);
+        let next = self.installed(host).with_extension("next");
         std::os::unix::fs::symlink(program, &next)
             .and_then(|()| fs::rename(&next, &link))
             .with_context(|| format!("cannot make {}", link.display()))
@@ -212,7 +214,8 @@ impl Lab {
             let is_settled = serves && nodes.iter().all(is_up) && voters == nodes.len().min(VOTERS_MAX);
             let owners = || nodes.iter().filter(|one| !is_witness(one));
             let shares = || owners().filter_map(|one| one["primary_slots"].as_u64());
-            let (least, most) = (shares().min().unwrap_or(0), shares().max().unwrap_or(0));
+            let least = shares().min().unwrap_or(0);
+            let most = shares().max().unwrap_or(0);
             if nodes.len() < 2 || !is_settled || most - least > nodes.len() as u64 {
                 return Ok(Some(format!("not all nodes vote and serve their share: {nodes:?}")));
             }

@@ -50,7 +50,8 @@ impl Lab {
     /// # Errors
     /// The lab has no such node, or `ip` fails.
     pub fn leave_bridge(&self, node: &str) -> Result<()> {
-        let (role, topology) = (self.node(node)?, Topology { between: false, ..self.topology.clone() });
+        let role = self.node(node)?;
+        let topology = Topology { between: false, ..self.topology.clone() };
         self.role(role).ip(&[vec!["link delete br0".to_owned()], network::host_end(&topology, role)].concat())
     }
 
@@ -60,8 +61,12 @@ impl Lab {
     /// # Errors
     /// The lab has no such node, or the interfaces cannot be set up, for example since the kernel lacks bonding.
     pub fn create_bond(&self, node: &str, mode: &str) -> Result<[String; 2]> {
-        let (role, mtu, switch) = (self.node(node)?, self.topology.mtu, self.role(Role::Fabric));
-        let (host, stub, ports) = (self.role(role), Stub::pass()?, [0, 1].map(|number| format!("{node}m{number}")));
+        let role = self.node(node)?;
+        let mtu = self.topology.mtu;
+        let switch = self.role(Role::Fabric);
+        let host = self.role(role);
+        let stub = Stub::pass()?;
+        let ports = [0, 1].map(|number| format!("{node}m{number}"));
         host.ip(&["link delete eth0"])?;
         for port in &ports {
             // Fails for the first bond.

@@ -202,7 +202,9 @@ impl Config {
     /// Adds a UDP echo service on every VIP.
     pub fn with_echo(mut self) -> Self {
         let echo = |web: &Service| {
-            let (name, protocol, ports) = (format!("{}-echo", web.name), "udp".into(), Ports::One(ECHO_PORT));
+            let name = format!("{}-echo", web.name);
+            let protocol = "udp".into();
+            let ports = Ports::One(ECHO_PORT);
             Service { name, protocol, ports, ..web.clone() }
         };
         let echo: Vec<Service> = self.service.iter().map(echo).collect();
@@ -313,14 +315,16 @@ private_key = "{lab}/{PKI}/node-{node}.key"
             text += &format!("\n[[interface]]\nname = \"{interface}\"\nmode = \"native\"\n");
         }
         for (id, weight) in self.weights(topology) {
-            let (address, next_hop) = (Role::Node(id).v4(), if routed { Role::Fabric } else { Role::Node(id) }.v4());
+            let address = Role::Node(id).v4();
+            let next_hop = if routed { Role::Fabric } else { Role::Node(id) }.v4();
             let forward = if routed { "udp" } else { "l2" };
             text += &format!(
                 "\n[[member]]\nid = {id}\nweight = {weight}\naddress = \"{address}\"\ninterface = \"eth0\"\n\
                  next_hop = \"{next_hop}\"\nforward = \"{forward}\"\n"
             );
             for between in &self.links {
-                let (address, interface) = (Role::Node(id).addresses_on(*between)[0], between.interface());
+                let address = Role::Node(id).addresses_on(*between)[0];
+                let interface = between.interface();
                 text += &format!("\n[[member.link]]\naddress = \"{address}\"\ninterface = \"{interface}\"\n");
             }
         }

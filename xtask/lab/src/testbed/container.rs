@@ -122,7 +122,8 @@ impl Container {
     /// `nsenter` cannot be started, or the exit status is not 0. The error then contains the output.
     pub fn run(&self, line: &str) -> Result<String> {
         let Output { status, stdout, stderr } = self.try_run(line)?;
-        let (stdout, stderr) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
+        let stdout = String::from_utf8_lossy(&stdout);
+        let stderr = String::from_utf8_lossy(&stderr);
         ensure!(status.success(), "`{line}` on {} failed: {status}\n{stdout}{stderr}", self.name);
         Ok(stdout.trim().to_owned())
     }
@@ -142,7 +143,8 @@ fn clean_root() -> Result<PathBuf> {
     let release = fs::read_to_string("/etc/os-release")?;
     let release = release.lines().find_map(|line| line.strip_prefix("VERSION_CODENAME="));
     let release = release.context("inconclusive: this machine is no release of Debian or Ubuntu")?;
-    let (root, partial) = (Path::new(CACHE).join(release), Path::new(CACHE).join("partial"));
+    let root = Path::new(CACHE).join(release);
+    let partial = Path::new(CACHE).join("partial");
     fs::create_dir_all(CACHE).with_context(|| format!("create {CACHE}"))?;
     let lock = File::create(Path::new(CACHE).join("lock"))?;
     lock.lock()?;

@@ -122,8 +122,8 @@ impl GroupSite {
     /// # Errors
     /// The program is not built, or cannot be started on that host.
     pub fn supervise_calls(&self, node: &str, flags: &[&str], arguments: &[&str]) -> Result<Process> {
-        let (program, address) =
-            (binary()?.with_file_name("call-server").display().to_string(), self.target.to_string());
+        let program = binary()?.with_file_name("call-server").display().to_string();
+        let address = self.target.to_string();
         self.supervise(
             node,
             &[&["--hot", "--checkpoints"], flags].concat(),

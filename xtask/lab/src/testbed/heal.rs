@@ -29,7 +29,8 @@ impl Lab {
         for node in nodes.iter().filter(|node| self.is_dead(node)) {
             self.revive(node).with_context(|| format!("cannot revive {node}"))?;
         }
-        let (mut started, mut agents) = (Vec::new(), Vec::new());
+        let mut started = Vec::new();
+        let mut agents = Vec::new();
         for node in &nodes {
             // A lab may have no agents.
             let Ok(agent) = self.process(&format!("{node}-agent")) else { continue };

@@ -89,7 +89,8 @@ impl Lab {
         let mut pipe = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open(&path)?;
         while pipe.write(&[b'\n'; 4096]).is_ok() {}
         self.process(&format!("{node}-agent"))?.stop()?;
-        let (agent, mut shell) = (self.redirector(node, &["run"])?, Command::new("sh"));
+        let agent = self.redirector(node, &["run"])?;
+        let mut shell = Command::new("sh");
         // The agent opens the pipe for reading too, so that it stays full after this process has closed it.
         shell.args(["-c", r#"exec "$@" 2<>"$0""#]).arg(&path).arg(agent.get_program()).args(agent.get_args());
         self.wait_until_ready(node, &self.spawn(node, "agent", shell)?, &[])

@@ -46,7 +46,8 @@ impl Host {
 /// Reads to the end. `read_to_end` would ask for megabytes at once, and a kernel without preemption would let the
 /// heartbeats of all nodes wait for that call.
 fn read_in_pieces(mut stream: TcpStream) -> io::Result<Vec<u8>> {
-    let (mut all, mut piece) = (Vec::new(), vec![0; 64 << 10]);
+    let mut all = Vec::new();
+    let mut piece = vec![0; 64 << 10];
     loop {
         match stream.read(&mut piece) {
             Ok(0) => return Ok(all),

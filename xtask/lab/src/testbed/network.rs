@@ -131,7 +131,8 @@ fn wait_for_links(host: &Host) -> Result<()> {
 /// Creates a host's link to the shared segment again, after it was deleted.
 pub(super) fn rebuild_link(topology: &Topology, role: Role, fabric: &Host, host: &Host) -> Result<()> {
     let topology = &Topology { between: false, ..topology.clone() };
-    let (end, stub) = (role.name(topology.fabric), Stub::pass()?);
+    let end = role.name(topology.fabric);
+    let stub = Stub::pass()?;
     fabric.ip(&fabric_end(topology, role))?;
     fabric.run(|| stub.attach(&end).and_then(|()| offload::disable(&end)))??;
     host.run(|| offload::disable("eth0"))??;
@@ -150,7 +151,9 @@ fn fabric_end(topology: &Topology, role: Role) -> Vec<String> {
         lines.push(format!("link set {name} master br0"));
     }
     for &between in topology.fabrics_of(role) {
-        let (end, mac, interface) = (role.end(topology.fabric, between), role.mac_on(between), between.interface());
+        let end = role.end(topology.fabric, between);
+        let mac = role.mac_on(between);
+        let interface = between.interface();
         let peer = format!("name {interface} address {} mtu {mtu} netns {namespace}", mac_text(mac));
         lines.push(format!("link add {end} mtu {mtu} type veth peer {peer}"));
         lines.push(format!("link set {end} master {}", between.bridge()));

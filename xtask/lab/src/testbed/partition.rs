@@ -37,7 +37,8 @@ impl Lab {
         }
         let mut lines = table(self, CUTS);
         for (from, to) in from.iter().flat_map(|from| to.iter().map(move |to| (from, to))) {
-            let (forth, back) = (format!("iifname {from} oifname {to}"), format!("iifname {to} oifname {from}"));
+            let forth = format!("iifname {from} oifname {to}");
+            let back = format!("iifname {to} oifname {from}");
             let port = match cut {
                 Cut::BothWays | Cut::OneWay => None,
                 Cut::Heartbeats => Some(HEARTBEAT_PORT),

@@ -69,11 +69,13 @@ impl Sniffer {
                 .chain(Between::ALL.into_iter().flat_map(move |between| node.addresses_on(between)))
         });
         let nodes: BTreeSet<IpAddr> = nodes.collect();
-        let (stop, routes) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::default()));
+        let stop = Arc::new(AtomicBool::new(false));
+        let routes = Arc::new(Mutex::default());
         let thread = lab.role(Role::Fabric).run(|| -> Result<_> {
             let socket = open().context("cannot open the packet socket")?;
             let macs = macs.into_iter().map(|(end, host)| Ok((index(&end)?, host))).collect::<Result<Ends>>()?;
-            let (stop, routes) = (stop.clone(), routes.clone());
+            let stop = stop.clone();
+            let routes = routes.clone();
             Ok(thread::spawn(move || record_routes(&socket, &macs, &nodes, &stop, &routes)))
         })??;
         Ok(Self { stop, routes, thread })

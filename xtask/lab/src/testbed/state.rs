@@ -139,12 +139,14 @@ impl Lab {
         sources: impl IntoIterator<Item = SocketAddr>,
         target: SocketAddr,
     ) -> Result<SocketAddr> {
-        let (mut tried, mut last) = (0, None);
+        let mut tried = 0;
+        let mut last = None;
         for source in sources {
             if self.owner(owner, source, target)?.as_deref() == Some(owner) {
                 return Ok(source);
             }
-            (tried, last) = (tried + 1, Some(source));
+            tried += 1;
+            last = Some(source);
         }
         let Some(last) = last else { bail!("no source for a flow to {target} was given") };
         let mut why = self.redirector(owner, &["why", "udp", &last.to_string(), &target.to_string()])?;

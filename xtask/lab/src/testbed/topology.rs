@@ -266,7 +266,8 @@ mod tests {
     #[test]
     fn every_host_has_unique_name_and_addresses() {
         let mut topology = Topology::new("lab");
-        (topology.nodes, topology.backends) = (32, 32);
+        topology.nodes = 32;
+        topology.backends = 32;
         let mut seen = std::collections::HashSet::new();
         for role in topology.hosts() {
             assert!(

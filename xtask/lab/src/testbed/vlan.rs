@@ -20,7 +20,8 @@ impl Lab {
     /// # Errors
     /// The lab has no such host, or the XDP programs that add and remove the tag cannot be loaded or attached.
     pub fn join_vlan(&self, host: &str, vlan: u16) -> Result<()> {
-        let (tagging, untagging) = (Stub::load(&tagging(vlan))?, Stub::load(&untagging())?);
+        let tagging = Stub::load(&tagging(vlan))?;
+        let untagging = Stub::load(&untagging())?;
         self.role(Role::Fabric).run(|| tagging.attach(host))??;
         self.host(host)?.run(|| untagging.attach("eth0"))?
     }
@@ -28,7 +29,8 @@ impl Lab {
 
 /// Returns a program that inserts a VLAN tag behind the MAC addresses of every frame.
 fn tagging(vlan: u16) -> Vec<u64> {
-    let ([a, b], [high, low]) = (TAG_TYPE, vlan.to_be_bytes());
+    let [a, b] = TAG_TYPE;
+    let [high, low] = vlan.to_be_bytes();
     [
         &[
             SAVE_CONTEXT,

@@ -85,7 +85,8 @@ impl FlowStats {
         if let Some(last) = self.last
             && at.saturating_sub(last) > self.gap
         {
-            (self.gap, self.gap_at) = (at - last, last);
+            self.gap = at - last;
+            self.gap_at = last;
         }
     }
 

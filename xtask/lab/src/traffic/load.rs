@@ -89,7 +89,8 @@ impl Load {
         let (mut report, mut times) = outcome.into_inner().expect("no thread panics while it counts");
         times.sort_unstable();
         let at = |share: f64| times.get((times.len() as f64 * share) as usize).copied().unwrap_or_default();
-        (report.median_us, report.p99_us) = (at(0.5), at(0.99));
+        report.median_us = at(0.5);
+        report.p99_us = at(0.99);
         report.max_us = times.last().copied().unwrap_or_default();
         report
     }

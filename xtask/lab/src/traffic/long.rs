@@ -71,7 +71,8 @@ impl LongConnections {
             input.get_ref().set_read_timeout(Some(timeout))?;
             input.get_ref().set_write_timeout(Some(timeout))?;
             let connection = Connection { number, ends, input, backend: String::new() };
-            let (stop, lines) = (open.stop.clone(), open.lines.clone());
+            let stop = open.stop.clone();
+            let lines = open.lines.clone();
             let thread = thread::Builder::new().stack_size(STACK_BYTES);
             open.threads.push(thread.spawn(move || connection.exchange(interval, &stop, &lines))?);
         }

@@ -53,7 +53,9 @@ impl Server {
         let stop = Arc::new(AtomicBool::new(false));
         let name: Arc<str> = name.into();
         let accepting = {
-            let (listener, stop, name) = (listener.clone(), stop.clone(), name.clone());
+            let listener = listener.clone();
+            let stop = stop.clone();
+            let name = name.clone();
             thread::spawn(move || accept(&listener, &name, &stop))
         };
         let echoing = {
@@ -104,7 +106,8 @@ fn accept(listener: &TcpListener, name: &Arc<str>, stop: &AtomicBool) {
         if connections.len() >= CONNECTIONS_MAX {
             continue;
         }
-        let (stream, name) = (Arc::new(stream), name.clone());
+        let stream = Arc::new(stream);
+        let name = name.clone();
         connections.push(Arc::downgrade(&stream));
         // Clients report failed connections.
         let _ = thread::Builder::new().stack_size(STACK_BYTES).spawn(move || serve(&stream, &name));
@@ -122,7 +125,8 @@ fn serve(stream: &TcpStream, name: &str) -> Result<()> {
     let mut input = BufReader::new(stream);
     while let Some(head) = Head::read(&mut input)? {
         let mut words = head.first.split(' ');
-        let (method, path) = (words.next().unwrap_or_default(), words.next().unwrap_or_default().to_owned());
+        let method = words.next().unwrap_or_default();
+        let path = words.next().unwrap_or_default().to_owned();
         if method == "POST" {
             let body = head.read_body(&mut input)?;
             respond(stream, "200 OK", &format!("{name} {}\n", digest(&body)), false)?;
@@ -135,7 +139,8 @@ fn serve(stream: &TcpStream, name: &str) -> Result<()> {
         if head.field("upgrade") == Some(ECHO_LINES) {
             return echo_lines(stream, input, name);
         }
-        let (client, server) = (stream.peer_addr()?, stream.local_addr()?);
+        let client = stream.peer_addr()?;
+        let server = stream.local_addr()?;
         let body = format!("backend: {name}\npath: {path}\nclient: {client}\nserver: {server}\n");
         let close = head.field("connection").is_some_and(|value| value.eq_ignore_ascii_case("close"));
         respond(stream, "200 OK", &body, close)?;

@@ -275,7 +275,8 @@ impl Shared {
         loop {
             match self.sockets[flow].recv(&mut buffer) {
                 Ok(length) => {
-                    let (at, sent) = (now(), self.sent[flow].load(Ordering::Relaxed));
+                    let at = now();
+                    let sent = self.sent[flow].load(Ordering::Relaxed);
                     if stats.count(&buffer[..length], at, sent) {
                         self.last_reply_ns[flow].store(at.as_nanos() as u64, Ordering::Relaxed);
                     }

@@ -99,7 +99,8 @@ impl AuditLoop {
     }
 
     fn compare_digests(&mut self, consensus: &ConsensusClient, liveness: &Liveness, me: NodeId, event_log: &EventLog) {
-        let (maps, status) = (&liveness.maps, consensus.overview().status);
+        let maps = &liveness.maps;
+        let status = consensus.overview().status;
         let condition = maps.condition();
         let own = TableDigests {
             applied: LogIndex(condition.applied.load()),

@@ -124,7 +124,8 @@ impl Audit {
         desired: &DesiredTables,
         tables: &impl ClusterTables,
     ) -> Result<AuditResult, MapsError> {
-        let (slots, mut wrong) = (tables.slots()?, Vec::new());
+        let slots = tables.slots()?;
+        let mut wrong = Vec::new();
         let count = self.digests.len();
         self.digests.retain(|id, _| desired.pools.contains_key(id));
         // A removed pool is never read again, so it would stay in the combined digest.
@@ -166,7 +167,8 @@ impl Audit {
 
     /// Adds unchanged pools in turn, with at most [`ENTRIES_AT_ONCE`].
     fn add_next(&mut self, due: &mut BTreeSet<u16>, desired: &DesiredTables) {
-        let (before, after) = (desired.pools.range(..self.next), desired.pools.range(self.next..));
+        let before = desired.pools.range(..self.next);
+        let after = desired.pools.range(self.next..);
         let mut count = 0;
         for (&id, pool) in after.chain(before) {
             if count >= ENTRIES_AT_ONCE {
@@ -201,7 +203,9 @@ impl Audit {
         for (id, maglev_entries) in changed {
             let name = desired.registry.name(kind::POOL, u32::from(id)).unwrap_or_default();
             if let (Some(pool), Some(target)) = (state.pools.get(name), desired.pools.get(&id)) {
-                let (pool, target, drained) = (pool.clone(), target.clone(), state.drained(name).cloned().collect());
+                let pool = pool.clone();
+                let target = target.clone();
+                let drained = state.drained(name).cloned().collect();
                 self.expected.insert(id, Expected { pool, target, drained, maglev_entries });
             }
         }
@@ -358,10 +362,8 @@ mod tests {
     #[test]
     fn nothing_is_compared_without_committed_state() {
         let mut audit = Audit::default();
-        let (own, others) = (
-            TableDigests { applied: LogIndex::NONE, ..RIGHT },
-            peers(&[(NodeId(2), TableDigests { applied: LogIndex::NONE, ..WRONG })]),
-        );
+        let own = TableDigests { applied: LogIndex::NONE, ..RIGHT };
+        let others = peers(&[(NodeId(2), TableDigests { applied: LogIndex::NONE, ..WRONG })]);
         assert!(
             (0..9).all(|at| audit.compare(own, None, NodeId(1), &others, Time::ZERO + at * MIN_DIFFERING).is_empty())
         );

@@ -179,7 +179,8 @@ mod tests {
     #[test]
     fn new_vip_does_not_wait_for_repetitions() {
         let begin = Time::now();
-        let (old, new) = (vips4(1_000), "192.0.2.1".parse().unwrap());
+        let old = vips4(1_000);
+        let new = "192.0.2.1".parse().unwrap();
         let mut schedule = AnnouncementSchedule::new(begin);
         start(&mut schedule, &old, begin);
         run(&mut schedule, begin, Duration::from_secs(3));

@@ -45,7 +45,8 @@ impl OwnAddresses {
                 continue;
             }
             has_changed |= (known.index, known.mac) != (*index, *mac);
-            (known.index, known.mac) = (*index, *mac);
+            known.index = *index;
+            known.mac = *mac;
             let has_moved = addresses.iter().any(|address| known.addresses.get(address).is_some_and(|old| old != mac));
             known.addresses.extend(addresses.iter().map(|address| (*address, *mac)));
             if has_moved {

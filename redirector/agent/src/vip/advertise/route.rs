@@ -55,7 +55,9 @@ pub(crate) async fn hold(wanted: &BTreeSet<Prefix>) -> Result<(usize, usize), ne
         .map(|(address, length)| Prefix::around(address, length))
         .collect();
     let pair = |prefix: &Prefix| (prefix.address(), prefix.length());
-    let (mut added, mut removed, mut result) = (0, 0, Ok(()));
+    let mut added = 0;
+    let mut removed = 0;
+    let mut result = Ok(());
     for prefix in present.difference(wanted) {
         match netlink::drop_route(pair(prefix), TABLE, PROTOCOL).await {
             Ok(()) => removed += 1,

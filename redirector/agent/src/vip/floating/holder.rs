@@ -122,7 +122,8 @@ impl FloatingHolder {
     /// Runs the rounds that are due. The caller must have passed on all replies that arrived before `now`.
     pub(in crate::vip) fn handle_time(&mut self, now: Time) -> Vec<VipAction> {
         let Some(view) = &self.view else { return Vec::new() };
-        let (mut sends, mut has_changed) = (Vec::new(), false);
+        let mut sends = Vec::new();
+        let mut has_changed = false;
         for (first, (local, machine)) in self.groups.iter_mut().filter(|(_, (_, machine))| machine.due() <= now) {
             // A host that could not be set up may lack the address on `lo`. As a holder, it would attract clients in
             // vain.

@@ -109,7 +109,8 @@ fn arp(operation: ArpOperation, sender: (Mac, Ipv4Addr), target: (Mac, Ipv4Addr)
 
 fn icmp6(from: Mac, source: Ipv6Addr, group: Ipv6Addr, kind: Icmpv6Type, body: &[u8]) -> Vec<u8> {
     let ethernet = Ethernet2Header { source: from, destination: group_mac(group), ether_type: EtherType::IPV6 };
-    let (source, destination) = (source.octets(), group.octets());
+    let source = source.octets();
+    let destination = group.octets();
     let icmp = Icmpv6Header::with_checksum(kind, source, destination, body).expect("the body has a few bytes");
     let ip = Ipv6Header {
         payload_length: (icmp.header_len() + body.len()) as u16,
@@ -165,7 +166,8 @@ mod tests {
         assert_eq!(reply, hex(&format!("{head} 0002 020000000001 c0000201 020000000001 c0000201")));
         let request = probe(VIPS[0], OWN, 0);
         assert_eq!(request, hex(&format!("{head} 0001 020000000001 00000000 000000000000 c0000201")));
-        let (head, vip) = ("020000000001 86dd 60000000 0020 3a ff", "20010db8000000000000000000123456");
+        let head = "020000000001 86dd 60000000 0020 3a ff";
+        let vip = "20010db8000000000000000000123456";
         let addresses = "00000000000000000000000000000000 ff0200000000000000000001ff123456";
         let solicitation = format!("3333ff123456 {head} {addresses} 8700 d60e 00000000 {vip} 0e01 000000000007");
         assert_eq!(probe(VIPS[1], OWN, 7), hex(&solicitation));

@@ -287,7 +287,8 @@ enum Fault {
 }
 
 fn fault() -> impl Strategy<Value = Fault> {
-    let (node, port) = ((1..=3u8).prop_map(NodeId), 0..400u16);
+    let node = (1..=3u8).prop_map(NodeId);
+    let port = 0..400u16;
     prop_oneof![
         30 => (node.clone(), port.clone(), 1..=3u8).prop_map(|(n, p, b)| Fault::Record(n, p, b)),
         10 => (node.clone(), port.clone()).prop_map(|(n, p)| Fault::Close(n, p)),

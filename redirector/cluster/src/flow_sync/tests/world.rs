@@ -117,8 +117,8 @@ impl Node {
         let own = Identity { node: id, cluster: CLUSTER, incarnation, hash_key: HASH_KEY };
         let flush_interval = Duration::from_millis(50);
         let pace = SendLimits { flush_interval, flows_per_second: 1_000, pending: PENDING, batch_bytes: 2_000 };
-        let (mut machine, mut receiver) =
-            (FlowSender::new(own, pace, live.clone()), FlowReceiver::new(own, live.clone()));
+        let mut machine = FlowSender::new(own, pace, live.clone());
+        let mut receiver = FlowReceiver::new(own, live.clone());
         machine.handle_view(view.clone());
         receiver.handle_view(view);
         Self {
@@ -247,7 +247,9 @@ impl World {
     }
 
     fn deliver_batch(&mut self, from: NodeId, batch: Outgoing) {
-        let (now, sequence, connected) = (self.now, batch.sequence, self.connected(from, batch.to));
+        let now = self.now;
+        let sequence = batch.sequence;
+        let connected = self.connected(from, batch.to);
         let node = self.node_mut(batch.to);
         let response = if connected && !node.deaf {
             let outcome =
@@ -272,7 +274,8 @@ impl World {
 
     /// Records an assured flow, but loses the event.
     pub(super) fn record_unheard(&mut self, id: NodeId, port: u16, backend: u8) {
-        let (now, state) = (self.now, FlowState::Established);
+        let now = self.now;
+        let state = FlowState::Established;
         let backend = u16::from(10 * id.0 + backend);
         let entry = FlowEntry::first(1, backend, state, false, now).refreshed(state, true, now);
         let record = FlowRecord { tuple: tuple(port), service: 100 + u16::from(id.0), since: now, version: 1 };

@@ -70,7 +70,8 @@ proptest! {
         prop_assert_eq!(batch.header, header);
         prop_assert_eq!(batch.flows.len(), flows.len());
         for (read, flow) in batch.flows.iter().zip(&flows) {
-            let (service, backend) = (usize::from(read.service), usize::from(read.backend));
+            let service = usize::from(read.service);
+            let backend = usize::from(read.backend);
             prop_assert_eq!(&batch.services[service], &format!("service-{}", flow.service));
             prop_assert_eq!(&batch.backends[backend], &format!("pool/{}", flow.backend));
             prop_assert_eq!(FlowCopy { service: flow.service, backend: flow.backend, ..*read }, *flow);
@@ -125,7 +126,8 @@ proptest! {
         if let Ok(batch) = Batch::read(&changed, CLUSTER) {
             let mut writer = BatchWriter::new(batch.header, BATCH_BYTES_MAX);
             for flow in &batch.flows {
-                let (service, backend) = (usize::from(flow.service), usize::from(flow.backend));
+                let service = usize::from(flow.service);
+                let backend = usize::from(flow.backend);
                 prop_assert!(flow.origin.is_valid() && flow.idle <= 8191);
                 writer.push(flow, &batch.services[service], &batch.backends[backend]).unwrap();
             }

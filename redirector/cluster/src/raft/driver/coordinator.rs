@@ -80,8 +80,10 @@ pub struct Coordinator<D: Disk, A> {
 impl<D: Disk, A> Coordinator<D, A> {
     /// Creates a coordinator. All its times are in ms of any monotonic clock.
     pub fn new(machine: RaftNode<D>, timeouts: PlannerTimeouts, config: PlannerConfig) -> Self {
-        let (node, cluster) = (machine.config().node, machine.config().cluster);
-        let (incarnation, name) = (machine.config().incarnation, machine.config().name.clone());
+        let node = machine.config().node;
+        let cluster = machine.config().cluster;
+        let incarnation = machine.config().incarnation;
+        let name = machine.config().name.clone();
         let report = NodeReport { incarnation, name, versions: machine.config().versions, ..NodeReport::default() };
         let mut coordinator = Self {
             machine,

@@ -120,10 +120,12 @@ pub fn start(
     peers: Option<(Transport, mpsc::Receiver<Incoming>)>,
 ) -> Result<Handle, OpenError> {
     let ConsensusSettings { machine: config, file, breaker, timeouts, planner } = settings;
-    let (me, cluster) = (config.node, config.cluster);
+    let me = config.node;
+    let cluster = config.cluster;
     let machine = RaftNode::new(config, BreakerDisk::new(File::new(file), breaker, peers.is_some()))?;
     let (transport, inbox) = peers.unzip();
-    let ((calls, waiting), waker) = (bounded(QUEUE_LENGTH), ThreadWaker::default());
+    let (calls, waiting) = bounded(QUEUE_LENGTH);
+    let waker = ThreadWaker::default();
     let (publish_state, state) = watch::channel(Arc::clone(machine.state()));
     let overview = ConsensusOverview { me, status: machine.status(), counters: machine.counters().clone() };
     let (publish_overview, overview) = watch::channel(overview);

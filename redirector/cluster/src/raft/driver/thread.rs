@@ -39,7 +39,8 @@ impl Thread {
     /// Runs until [`Self::ended`] is set, or until all handles are dropped.
     pub(super) fn run(mut self, calls: &Receiver<Call>, waker: &ThreadWaker) {
         waker.register();
-        let (mut next_tick, mut next_round) = (Time::now() + TICK, Time::now());
+        let mut next_tick = Time::now() + TICK;
+        let mut next_round = Time::now();
         self.act();
         loop {
             match calls.try_recv() {

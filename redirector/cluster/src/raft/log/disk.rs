@@ -179,7 +179,8 @@ mod tests {
 
     #[test]
     fn hanging_disk_opens_breaker_until_it_answers() {
-        let (minute, call_timeout) = (Duration::from_secs(60), Duration::from_millis(50));
+        let minute = Duration::from_secs(60);
+        let call_timeout = Duration::from_millis(50);
         let policy = Policy { failures: 3, window: minute, timeout: Duration::ZERO, call_timeout };
         let breaker = Arc::new(Breaker::new("disk", policy));
         let (response, responses) = channel();

@@ -158,7 +158,9 @@ impl<D: Disk> Log<D> {
         let mut position = self.position;
         let mut batch = Batch::default();
         if let Some(hard_state) = hard_state {
-            (position.term, position.vote, position.commit) = (hard_state.term, hard_state.vote, hard_state.commit);
+            position.term = hard_state.term;
+            position.vote = hard_state.vote;
+            position.commit = hard_state.commit;
         }
         if let Some(snapshot) = &snapshot {
             position = replaced_by(snapshot, position, &mut batch);
@@ -200,7 +202,8 @@ impl<D: Disk> Log<D> {
         batch.puts.push((key(Kind::Snapshot, snapshot.index()), sealed.clone()));
         self.write(batch, position)?;
         self.entries = self.entries.split_off(&(base + 1));
-        (self.sealed, self.snapshot) = (sealed, Some(snapshot));
+        self.sealed = sealed;
+        self.snapshot = Some(snapshot);
         self.needs_newer.set(false);
         Ok(())
     }
@@ -238,7 +241,9 @@ impl<D: Disk> Log<D> {
         self.write(batch, Position { last, ..position })?;
         self.entries.retain(|at, _| is_kept(at));
         damage.entries.retain(|at, _| is_kept(at));
-        (self.sealed, self.snapshot, damage.snapshot) = (snapshot.seal(), Some(snapshot), None);
+        self.sealed = snapshot.seal();
+        self.snapshot = Some(snapshot);
+        damage.snapshot = None;
         Ok(())
     }
 
@@ -251,7 +256,8 @@ impl<D: Disk> Log<D> {
         self.write(batch, position)?;
         self.identity = identity;
         self.entries.clear();
-        (self.sealed, self.snapshot) = (snapshot.seal(), Some(snapshot));
+        self.sealed = snapshot.seal();
+        self.snapshot = Some(snapshot);
         Ok(())
     }
 
@@ -269,7 +275,8 @@ fn replaced_by(snapshot: &Snapshot, position: Position, batch: &mut Batch) -> Po
     drop_entries(batch, 0, u64::MAX);
     batch.drops.push(key(Kind::Snapshot, 0)..=key(Kind::Snapshot, u64::MAX));
     batch.puts.push((key(Kind::Snapshot, at.0), snapshot.seal()));
-    let (term, commit) = (position.term.max(at.1), position.commit.max(at.0));
+    let term = position.term.max(at.1);
+    let commit = position.commit.max(at.0);
     let vote = if term == position.term { position.vote } else { 0 };
     Position { term, vote, commit, base: at, snapshot: at, last: at.0 }
 }
@@ -295,7 +302,9 @@ impl<D: Disk> raft::Storage for Log<D> {
     fn initial_state(&self) -> raft::Result<RaftState> {
         let mut hard_state = HardState::default();
         let Position { term, vote, commit, .. } = self.position;
-        (hard_state.term, hard_state.vote, hard_state.commit) = (term, vote, commit);
+        hard_state.term = term;
+        hard_state.vote = vote;
+        hard_state.commit = commit;
         let conf_state = |snapshot: &Snapshot| ConfState::from((snapshot.voters.clone(), snapshot.learners.clone()));
         Ok(RaftState::new(hard_state, self.snapshot.as_ref().map(conf_state).unwrap_or_default()))
     }

@@ -195,13 +195,16 @@ fn file_holds_the_same_records_as_memory() {
 #[test]
 fn damaged_file_never_gives_wrong_records() {
     let scratch = tempfile::tempdir().unwrap();
-    let (path, copy) = (scratch.path().join("consensus.redb"), scratch.path().join("copy.redb"));
+    let path = scratch.path().join("consensus.redb");
+    let copy = scratch.path().join("copy.redb");
     let good = written(Memory::default());
     let log = written(File::new(path.clone()));
     let crashed = std::fs::read(&path).unwrap();
     drop(log);
     let ended = std::fs::read(&path).unwrap();
-    let (mut intact, mut detected, mut wrong) = (0, 0, Vec::new());
+    let mut intact = 0;
+    let mut detected = 0;
+    let mut wrong = Vec::new();
     for bytes in [&ended, &crashed] {
         let used: Vec<usize> = (0..bytes.len()).filter(|&at| bytes[at] != 0).collect();
         let anywhere = used.iter().step_by(used.len() / 100 + 1).copied();

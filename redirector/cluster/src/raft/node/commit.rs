@@ -59,7 +59,8 @@ impl<D: Disk> Running<D> {
         if let (Ok(()), Some(change)) = (&outcome, change) {
             match self.raw.apply_conf_change(&change) {
                 Ok(conf_state) => {
-                    (self.voters, self.learners) = (conf_state.voters, conf_state.learners);
+                    self.voters = conf_state.voters;
+                    self.learners = conf_state.learners;
                     self.voters.sort_unstable();
                     self.learners.sort_unstable();
                     // The commit index must not wait for the next write. After a restart of all nodes, they would
@@ -121,7 +122,8 @@ impl<D: Disk> Running<D> {
 
     pub(super) fn snapshot(&self, state: &Arc<ClusterState>) -> Option<Snapshot> {
         let term = self.log().term(state.index.0).ok().filter(|&term| term > 0)?;
-        let (voters, learners) = (self.voters.clone(), self.learners.clone());
+        let voters = self.voters.clone();
+        let learners = self.learners.clone();
         (!voters.is_empty()).then(|| Snapshot { term, voters, learners, state: ClusterState::clone(state) })
     }
 

@@ -99,7 +99,8 @@ impl NodeCommon {
                 }
             };
         }
-        let (entries, snapshots) = (damage.entries.len(), usize::from(damage.snapshot.is_some()));
+        let entries = damage.entries.len();
+        let snapshots = usize::from(damage.snapshot.is_some());
         self.counters.damaged += entries + snapshots;
         self.out.push(Action::Event(Event::Damaged { entries, snapshots }));
         if self.peers().is_empty() {

@@ -228,7 +228,8 @@ impl<D: Disk> RaftNode<D> {
                 );
             }
             (Body::Survey, Phase::Running(running)) => {
-                let (disk, (term, last)) = (running.log().identity.disk, running.end_of_log());
+                let disk = running.log().identity.disk;
+                let (term, last) = running.end_of_log();
                 self.own.send(from, disk, Body::Surveyed { term, last });
             }
             (Body::Surveyed { term, last }, _) => {

@@ -224,7 +224,8 @@ impl<D: Disk> Running<D> {
         if !self.has_quorum(own) {
             return Err(ProposalError::NoQuorum);
         }
-        let (needed, present) = (command.needed_version(), own.state.cluster_version);
+        let needed = command.needed_version();
+        let present = own.state.cluster_version;
         // During an upgrade, members with the older version could not apply the command.
         if needed > present {
             return Err(ProposalError::TooNew { needed, present });
@@ -244,7 +245,8 @@ impl<D: Disk> Running<D> {
             None => self.raw.propose(Vec::new(), sealed),
         };
         proposed.map_err(|_| ProposalError::Dropped)?;
-        let (index, term) = (self.raft().raft_log.last_index(), self.raft().term);
+        let index = self.raft().raft_log.last_index();
+        let term = self.raft().term;
         self.pending.insert(index, Pending { term, proposal, since: own.tick });
         self.pump(own);
         Ok(())
@@ -286,9 +288,13 @@ impl<D: Disk> Running<D> {
         if self.role() != Role::Follower || raft.leader_id == 0 || self.held.is_some() {
             return;
         }
-        let mut message = eraftpb::Message::default();
-        (message.msg_type, message.from, message.to, message.term) =
-            (MessageType::MsgTimeoutNow, raft.leader_id, raft.id, raft.term);
+        let message = eraftpb::Message {
+            msg_type: MessageType::MsgTimeoutNow,
+            from: raft.leader_id,
+            to: raft.id,
+            term: raft.term,
+            ..eraftpb::Message::default()
+        };
         // If this fails, the election timeout still runs.
         let _ = self.raw.step(message);
         self.set_election_timeout(own);
@@ -299,7 +305,9 @@ impl<D: Disk> Running<D> {
     /// depend on the seed.
     fn set_election_timeout(&mut self, own: &mut NodeCommon) {
         let raft = &mut self.raw.raft;
-        let (term, role, elapsed) = (raft.term, raft.state, raft.election_elapsed);
+        let term = raft.term;
+        let role = raft.state;
+        let elapsed = raft.election_elapsed;
         let (old_term, old_role, old_elapsed) = self.timeout_drawn_for;
         if (term, role) != (old_term, old_role) || elapsed < old_elapsed {
             self.timeout = ELECTION + own.draws.below(ELECTION);
@@ -360,7 +368,8 @@ impl<D: Disk> Running<D> {
             self.raw.mut_store().set_commit(hard_state.commit);
         }
         if let Some(snapshot) = snapshot {
-            (self.voters, self.learners) = (snapshot.voters, snapshot.learners);
+            self.voters = snapshot.voters;
+            self.learners = snapshot.learners;
             own.state = Arc::new(snapshot.state);
             own.out.push(Action::StateChanged);
         }
@@ -440,7 +449,9 @@ impl<D: Disk> Running<D> {
         if self.voters.contains(&id) || self.learners.contains(&id) {
             return;
         }
-        let (incarnation, weight, versions) = (own.config.incarnation, own.config.weight, own.config.versions);
+        let incarnation = own.config.incarnation;
+        let weight = own.config.weight;
+        let versions = own.config.versions;
         for peer in own.peers() {
             let address = own.config.address.clone();
             let body = match own.config.witness {

@@ -73,7 +73,8 @@ impl<D: Disk> RaftNode<D> {
     /// Checks the conditions, and returns the state after all entries of the log.
     fn state_to_recover(&self, lost: &BTreeSet<NodeId>) -> Result<ClusterState, RecoverError> {
         let Phase::Running(running) = &self.phase else { return Err(RecoverError::NotReady) };
-        let (me, state) = (self.own.config.node, &self.own.state);
+        let me = self.own.config.node;
+        let state = &self.own.state;
         if state.index == LogIndex::NONE || !state.members.contains_key(&me) {
             return Err(RecoverError::NotBegun);
         }

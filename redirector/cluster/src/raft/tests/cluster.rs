@@ -252,7 +252,8 @@ fn invalid_messages_are_rejected_and_counted() {
     let membership = |id: NodeId| {
         (machine.state().members[&id].membership.unwrap().disk, machine.state().members[&id].membership.unwrap())
     };
-    let ((disk, _), (own, _)) = (membership(leader), membership(follower));
+    let (disk, _) = membership(leader);
+    let (own, _) = membership(follower);
     let status = machine.status();
     let step = RaftMessage {
         to: number(follower, own),

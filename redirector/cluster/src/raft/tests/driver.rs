@@ -224,7 +224,8 @@ async fn witness_gives_quorum_and_lost_quorum_is_recovered() {
 async fn cluster_version_rises_after_node_and_witness_are_upgraded() {
     let mut cluster = Cluster::of(2, Some(NodeId(2))).await;
     cluster.wait_until("both are members", |handle| handle.state().borrow().members.len() == 2).await;
-    let (raise, upgraded) = (Command::RaiseClusterVersion(ClusterVersion(2)), SupportedVersions::new(1, 2));
+    let raise = Command::RaiseClusterVersion(ClusterVersion(2));
+    let upgraded = SupportedVersions::new(1, 2);
     for id in [1, 2].map(NodeId) {
         let refusal = cluster.nodes[&NodeId(1)].0.propose(raise.clone()).await.unwrap_err().to_string();
         assert_eq!(refusal, format!("n{id} supports only version 1, not cluster version 2: upgrade it first"));

@@ -188,13 +188,18 @@ impl Net {
 
     /// Proposes what the leaders' planners want to change about voters and learners.
     fn plan_voters(&mut self) {
-        let (allowed_members, vips, times) =
-            (NodeId::up_to(self.nodes).collect(), BTreeMap::new(), PoolTimers::default());
+        let allowed_members = NodeId::up_to(self.nodes).collect();
+        let vips = BTreeMap::new();
+        let times = PoolTimers::default();
         for (id, planner) in &mut self.planners {
             let Some(machine) = self.machines.get_mut(id) else { continue };
-            let (state, status, strangers) = (machine.state(), &machine.status(), machine.strangers().collect());
-            let (allowed_members, removed_members) = (&allowed_members, BTreeSet::new());
-            let (vips, times) = (&vips, &times);
+            let state = machine.state();
+            let status = &machine.status();
+            let strangers = machine.strangers().collect();
+            let allowed_members = &allowed_members;
+            let removed_members = BTreeSet::new();
+            let vips = &vips;
+            let times = &times;
             let input = PlannerInput {
                 state,
                 status,
@@ -339,7 +344,9 @@ impl Net {
         {
             self.commit(&Command::Retire { id, disk });
         }
-        let (disk, incarnation, address) = (stranger.disk, stranger.incarnation, stranger.address);
+        let disk = stranger.disk;
+        let incarnation = stranger.incarnation;
+        let address = stranger.address;
         self.commit(&match stranger.witness {
             true => Command::Witness { id, disk, address },
             false => Command::Join { id, disk, address, weight: stranger.weight, incarnation },

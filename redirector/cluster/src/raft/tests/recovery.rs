@@ -270,14 +270,16 @@ fn unreadable_disk_is_retried_until_readable() {
     net.until_agreed();
     let membership = net.state(NodeId(1)).members[&NodeId(3)].membership;
     let disk = net.kill(NodeId(3));
-    (disk.is_full, disk.is_unreadable) = (true, true);
+    disk.is_full = true;
+    disk.is_unreadable = true;
     net.start(NodeId(3));
     net.run(300);
     assert_eq!((net.machines[&NodeId(3)].status().role, net.state(NodeId(3)).index), (Role::Unread, LogIndex::NONE));
     assert!(net.events.iter().any(|(id, event)| *id == NodeId(3) && matches!(event, Event::DiskFails(_))));
     net.commit(&text("later"));
     let disk = net.machines.get_mut(&NodeId(3)).unwrap().disk_mut().unwrap();
-    (disk.is_full, disk.is_unreadable) = (false, false);
+    disk.is_full = false;
+    disk.is_unreadable = false;
     net.until("the node to follow the leader", |net| net.machines[&NodeId(3)].status().role == Role::Follower);
     net.until_agreed();
     assert_eq!(net.state(NodeId(1)).members[&NodeId(3)].membership, membership, "the node keeps its Raft id");

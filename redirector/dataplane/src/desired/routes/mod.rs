@@ -123,7 +123,8 @@ impl<'a> HostNetwork<'a> {
     /// Returns the configuration with complete paths, and the paths without a usable route. Those stay as they are.
     /// `registry` has the paths that are in use.
     pub fn complete(&self, routes: &Routes, registry: &Registry) -> (Cow<'a, Config>, Vec<RouteError>) {
-        let (mut config, mut errors) = (Cow::Borrowed(self.config), Vec::new());
+        let mut config = Cow::Borrowed(self.config);
+        let mut errors = Vec::new();
         for (pool_index, pool) in self.config.pools.iter().enumerate() {
             for (index, backend) in pool.backends.iter().enumerate() {
                 for (rank, path) in backend.paths.iter().enumerate() {
@@ -134,7 +135,8 @@ impl<'a> HostNetwork<'a> {
                                 complete;
                         }
                         Err(reason) => {
-                            let (pool, backend) = (pool.name.clone(), backend.name.clone());
+                            let pool = pool.name.clone();
+                            let backend = backend.name.clone();
                             errors.push(RouteError { pool, backend, address: path.remote, reason });
                         }
                     }
@@ -204,7 +206,8 @@ impl<'a> HostNetwork<'a> {
         let route = routes.get(&self.destination(path)).copied().flatten().ok_or(UnusableReason::NoRoute)?;
         let interface = self.interfaces.iter().find(|interface| interface.index == route.interface);
         let interface = interface.ok_or(UnusableReason::NoRoute)?;
-        let (member, interface) = (self.member_source(interface, path), interface.name.as_str());
+        let member = self.member_source(interface, path);
+        let interface = interface.name.as_str();
         match route.gateway {
             _ if self.configured(interface).is_none() => Err(UnusableReason::OtherInterface(interface.to_owned())),
             Some(router) if mode == Mode::L2 => Err(UnusableReason::Router(router)),

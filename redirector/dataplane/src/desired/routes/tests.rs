@@ -99,7 +99,8 @@ fn tunnel_keeps_its_source_while_the_host_has_it() {
         let tables = tables(&network.complete(&routes, &before.registry).0, interfaces.clone());
         (ip(&tables.paths.values().next().unwrap().local, false).to_string(), tables)
     };
-    let (old, new) = (("10.0.0.1", 24), ("10.0.0.9", 28));
+    let old = ("10.0.0.1", 24);
+    let new = ("10.0.0.9", 28);
     let by_hand = format!("{FAR}, path = [{{ interface = \"eth0\", next_hop = \"10.0.0.7\" }}]");
     for backend in ["address = \"10.0.0.7\"", FAR, &by_hand] {
         let config = site("gue", backend);

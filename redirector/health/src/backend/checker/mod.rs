@@ -104,6 +104,9 @@ impl Paths {
     }
 
     /// Applies a configuration. Returns the plan for the heartbeats to path ends. `None`: nothing about paths has changed.
+    ///
+    /// # Errors
+    /// A thread for checks cannot start, the timer has no room for a path, or a map cannot be written.
     pub fn configure(&mut self, config: &Config, desired: &DesiredTables) -> Result<Option<PathMonitorPlan>> {
         let input = PathsInput::of(config, desired);
         if self.input.as_ref().is_some_and(|last| last.is_same(&input)) {
@@ -152,7 +155,8 @@ impl Paths {
             }
             let mut watch = match self.paths.remove(&id) {
                 Some(mut watch) => {
-                    (watch.monitor, watch.rules) = (monitor, rules);
+                    watch.monitor = monitor;
+                    watch.rules = rules;
                     watch.flows.configure(flows);
                     watch
                 }
@@ -332,7 +336,8 @@ impl Paths {
             };
             let Some(watch) = self.paths.get_mut(&id) else { continue };
             watch.seen_results = results;
-            let (before, why) = (watch.health.state, watch.health.why);
+            let before = watch.health.state;
+            let why = watch.health.why;
             let action = watch.health.observe(clock, &watch.rules, &seen);
             match action {
                 Some(PathAction::MarkAlive) => {
@@ -364,7 +369,8 @@ impl Paths {
             return;
         }
         self.checked_at = clock;
-        let (active, mut pools) = (self.checked.take_active(&self.maps), BTreeMap::new());
+        let active = self.checked.take_active(&self.maps);
+        let mut pools = BTreeMap::new();
         for id in &active {
             if let Some(watch) = self.paths.get_mut(id) {
                 watch.flows.tick(&self.maps, &mut pools);

@@ -46,7 +46,8 @@ pub(super) struct Watch {
 /// Returns a path's name, such as `web/b1 by eth0`.
 pub(super) fn name(desired: &DesiredTables, backend: u16, interface: u8) -> String {
     let name = |kind, id| desired.registry.name(kind, id).unwrap_or("?");
-    let (backend, interface) = (name(kind::BACKEND, backend.into()), name(kind::INTERFACE, u32::from(interface) + 1));
+    let backend = name(kind::BACKEND, backend.into());
+    let interface = name(kind::INTERFACE, u32::from(interface) + 1);
     format!("{backend} by {interface}")
 }
 

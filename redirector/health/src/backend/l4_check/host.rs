@@ -161,7 +161,8 @@ impl Host {
     pub(super) fn queue_directly(&self, request: Request, sockets: &mut Sockets) {
         let Some((service, _)) = self.asked_directly else { return };
         let Some((_, frames)) = sockets.interfaces.get_mut(&self.checks.ifindex) else { return };
-        let (path, target) = (&self.checks.path, own_address(&self.checks));
+        let path = &self.checks.path;
+        let target = own_address(&self.checks);
         let source = match service.source {
             source if source.is_ipv6() == target.is_ipv6() => source,
             _ if !path.is_tunnel() => return,

@@ -180,7 +180,8 @@ impl HostCheck {
                 self.end(index, self.result_at_timeout(index, now), now);
                 continue;
             }
-            (service.is_open, service.sent) = (true, now);
+            service.is_open = true;
+            service.sent = now;
             service.unanswered = service.unanswered.saturating_add(1);
             let asks_neighbour = self.is_neighbour && service.may_drop_requests();
             let due_check = DueCheck { service: service.checked, asks_neighbour };
@@ -193,7 +194,8 @@ impl HostCheck {
     pub(super) fn postpone(&mut self, due_check: &DueCheck, due: Time) {
         if let Ok(index) = self.services.binary_search_by_key(&due_check.service, |service| service.checked) {
             let service = &mut self.services[index];
-            (service.is_open, service.unanswered) = (false, service.unanswered.saturating_sub(1));
+            service.is_open = false;
+            service.unanswered = service.unanswered.saturating_sub(1);
             self.set_due(index, due);
         }
     }
@@ -227,7 +229,8 @@ impl HostCheck {
 
     /// Processes a response. Returns a service that it is about.
     pub(super) fn answered(&mut self, now: Time, response: &Response) -> Option<CheckedService> {
-        (self.answered_at, self.unreachable_services) = (now, 0);
+        self.answered_at = now;
+        self.unreachable_services = 0;
         let address = |service: &Service| (service.checked.vip, service.checked.port);
         let first = self.services.partition_point(|service| address(service) < (response.vip, response.port));
         let end = self.services.partition_point(|service| address(service) <= (response.vip, response.port));
@@ -275,7 +278,8 @@ impl HostCheck {
     fn end(&mut self, index: usize, result: Option<Result<(), Failure>>, now: Time) {
         let service = &mut self.services[index];
         service.is_open = false;
-        let (before, sent) = (service.results.check_result(), service.sent);
+        let before = service.results.check_result();
+        let sent = service.sent;
         let Some(result) = result else {
             service.results.machine().give_up();
             return self.set_due(index, sent + self.interval);

@@ -111,7 +111,8 @@ fn dead_process_and_dead_host_are_noticed_within_a_second() {
                 "{name}"
             );
             let seen = seen.get_or_insert(took..took);
-            (seen.start, seen.end) = (seen.start.min(took), seen.end.max(took));
+            seen.start = seen.start.min(took);
+            seen.end = seen.end.max(took);
         }
         let seen = seen.unwrap();
         assert!(noticed.start <= seen.start && seen.end <= noticed.end + 2 * STEP, "{name}: {seen:?}");
@@ -218,7 +219,8 @@ fn responses_are_recognised() {
     const SECRET: Secret = Secret { first_port: 40_000, number: 0xfedc_ba98 };
     for (source, vip) in [("10.0.0.1", "192.0.2.10"), ("2001:db8::1", "2001:db8::10")] {
         let address = |text: &str| text.parse::<IpAddr>().expect("an address");
-        let (source, vip) = (address(source), address(vip));
+        let source = address(source);
+        let vip = address(vip);
         let service = CheckedService { source, vip, port: 80, expected: Expected::Connection };
         let addresses = FrameAddresses::over(&Path::default(), 1, source, vip);
         let (header, icmp) = if source.is_ipv4() { (20, protocol::ICMP) } else { (40, protocol::ICMPV6) };
@@ -245,7 +247,8 @@ fn responses_are_recognised() {
             tcp[2..4].copy_from_slice(&SECRET.port(4711).to_be_bytes());
             tcp[8..12].copy_from_slice(&acknowledged.to_be_bytes());
             // The header has five words.
-            (tcp[12], tcp[13]) = (5 << 4, flags);
+            tcp[12] = 5 << 4;
+            tcp[13] = flags;
             back(&syn, protocol::TCP, &tcp)
         };
         let response = |kind| Some(Response { host: 4711, vip, port: 80, kind });

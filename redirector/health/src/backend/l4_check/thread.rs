@@ -86,9 +86,12 @@ impl L4Checker {
         &mut self,
         checks: impl Iterator<Item = (u16, &'a L4Checks)>,
     ) -> Result<BTreeMap<u16, ServiceResults>, StartError> {
-        let (before, now, mut paths) = (std::mem::take(&mut self.checks), Time::now(), BTreeMap::new());
+        let before = std::mem::take(&mut self.checks);
+        let now = Time::now();
+        let mut paths = BTreeMap::new();
         for (path, L4Checks { host, services }) in checks {
-            let (known, shared) = (before.get(host), self.checks.entry(host.clone()).or_default());
+            let known = before.get(host);
+            let shared = self.checks.entry(host.clone()).or_default();
             let mut results = Vec::new();
             for (id, service) in services {
                 let kept = known.and_then(|known| known.get(service)).cloned();
@@ -180,7 +183,8 @@ impl Work {
 
     fn take_plan(&mut self) {
         let Some(mut plan) = self.shared.plan.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
-        let (now, count) = (Time::now(), plan.len() as f64);
+        let now = Time::now();
+        let count = plan.len() as f64;
         let least = L4CheckTiming::least_interval(plan.values().map(HostResults::len).sum());
         let services = self.hosts.values().flat_map(|host| host.state.services());
         self.vips = services.chain(plan.values().flat_map(HostResults::keys)).map(|service| service.vip).collect();

@@ -167,7 +167,8 @@ fn complaint(own: Counts, others: Counts) -> Option<PassiveFault> {
         return None;
     }
     let rate = |counts: Counts| counts.resets * 100 / counts.syns.max(1);
-    let (own_rate, other_rate) = (rate(own), rate(others));
+    let own_rate = rate(own);
+    let other_rate = rate(others);
     (own_rate >= MIN_RESETS_PER_100 && own_rate >= other_rate * RESET_FACTOR)
         .then_some(PassiveFault::Reset(own_rate, other_rate))
 }

@@ -112,7 +112,8 @@ fn check_reply(id: u16, query_type: QueryType, accepted: &[ResponseCode], reply:
         return Err(CheckFailure::unhealthy(format!("server returned {known}")));
     }
     // Records that do not fit are left out, but the header says so.
-    let (is_truncated, records) = (head[2] & 2 != 0, u16::from_be_bytes([head[6], head[7]]));
+    let is_truncated = head[2] & 2 != 0;
+    let records = u16::from_be_bytes([head[6], head[7]]);
     match (known, query_type) {
         (ResponseCode::NoError, _) if is_truncated || records > 0 => Ok(()),
         (ResponseCode::NoError, QueryType::A | QueryType::Aaaa) => {

@@ -194,7 +194,8 @@ async fn drive<T>(
     connection: impl Future<Output = Result<(), hyper::Error>>,
     talk: impl Future<Output = Result<T, CheckFailure>>,
 ) -> Result<T, CheckFailure> {
-    let (mut connection, mut talk) = (pin!(connection), pin!(talk));
+    let mut connection = pin!(connection);
+    let mut talk = pin!(talk);
     tokio::select! {
         biased;
         result = &mut talk => result,

@@ -57,7 +57,8 @@ async fn run(
         };
         let begins = Time::now();
         results.machine().begins(begins, random());
-        let (deadline, mut open) = (Deadline::after(target.probe.timeout), None);
+        let deadline = Deadline::after(target.probe.timeout);
+        let mut open = None;
         let vip = vips.map(|vips| vips.reserve(turn, &target.probe.request)).transpose();
         let result = match &vip {
             Ok(vip) => ask(target, &Route::new(target, vip.as_ref()), neighbours, deadline, &mut open).await,
@@ -172,7 +173,9 @@ impl Prober {
         let rise = probe.rise.max(target.vips.as_ref().map_or(0, |path| path.vips.len() as u32));
         let rules = Rules { interval: probe.interval, jitter: probe.jitter, rise, fall: probe.fall };
         let results = Arc::new(ProbeResults::new(kind, ProbeStateMachine::new(rules, Time::now(), random())));
-        let (own, target, tries) = (results.clone(), target.clone(), self.tries.clone());
+        let own = results.clone();
+        let target = target.clone();
+        let tries = self.tries.clone();
         let neighbours = self.neighbours.clone();
         let task = runtime.spawn(async move { run(&own, &breaker, &target, vips.as_ref(), &neighbours, &tries).await });
         Ok((results, task.abort_handle()))

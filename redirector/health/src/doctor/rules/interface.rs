@@ -167,7 +167,8 @@ pub(crate) fn foreign_programs(interface: &Interface) -> impl Iterator<Item = Fi
 fn controller(interface: &Interface) -> Option<Finding> {
     let name = &interface.name;
     if let Some(controller) = &interface.controller {
-        let (above, kind) = (&controller.name, controller.kind.as_deref().unwrap_or("controller"));
+        let above = &controller.name;
+        let kind = controller.kind.as_deref().unwrap_or("controller");
         return Some(match kind {
             "bridge" => Finding::error(
                 name,
@@ -234,7 +235,8 @@ fn mtu(interface: &Interface) -> Option<Finding> {
 }
 
 fn queues(interface: &Interface, cpus: usize) -> Option<Finding> {
-    let (name, queues) = (&interface.name, interface.queues?);
+    let name = &interface.name;
+    let queues = interface.queues?;
     if queues as usize >= cpus {
         return None;
     }

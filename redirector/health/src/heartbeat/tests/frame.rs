@@ -59,7 +59,8 @@ fn request_is_a_valid_frame() {
     {
         for vlan in [0, 1, 4_094] {
             // `write` must replace the old contents.
-            let (mut frame, expected) = (vec![0xff; 300], frame_addresses(source, target, vlan));
+            let mut frame = vec![0xff; 300];
+            let expected = frame_addresses(source, target, vlan);
             for seed in 0..200 {
                 assert!(write(&mut frame, &expected, &heartbeat(seed)));
                 assert_valid(&frame, &expected, &heartbeat(seed));
@@ -75,7 +76,8 @@ fn assert_valid(frame: &[u8], expected: &FrameAddresses, heartbeat: &Heartbeat) 
         assert_eq!((be(frame, 12), be(frame, 14)), (0x8100, expected.vlan));
         at = 16;
     }
-    let (kind, l3) = (be(frame, at), at + 2);
+    let kind = be(frame, at);
+    let l3 = at + 2;
     let ip = &frame[l3..];
     let (l4, addresses) = match expected.source {
         IpAddr::V4(_) => {

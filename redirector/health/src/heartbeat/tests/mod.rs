@@ -154,7 +154,8 @@ fn every_event_in_every_situation() {
     for (past, row) in TABLE {
         for (event, (state, action)) in EVENTS.into_iter().zip(row) {
             let (mut detector, now) = detector_after(past);
-            let (before, since) = (peer(&mut detector).state, peer(&mut detector).since);
+            let before = peer(&mut detector).state;
+            let since = peer(&mut detector).since;
             assert_eq!(observe(&mut detector, now, event), action, "{past:?} on {event:?}");
             let peer = peer(&mut detector);
             assert_eq!(peer.state, state, "{past:?} on {event:?}");

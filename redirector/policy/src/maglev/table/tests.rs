@@ -54,7 +54,8 @@ fn stable_hash_does_not_change() {
 fn equal_weights_differ_by_at_most_one_entry() {
     for backends in [1, 2, 3, 10, 100, 655] {
         let counts = counts(&build(&members(&vec![7; backends]), maglev_entries(backends)));
-        let (least, most) = (counts.values().min().unwrap(), counts.values().max().unwrap());
+        let least = counts.values().min().unwrap();
+        let most = counts.values().max().unwrap();
         assert!(most - least <= 1, "{backends}: {least} to {most}");
     }
 }

@@ -90,7 +90,9 @@ fn slow_start_moves_entries_only_to_the_returning_backend() {
     (0..50).for_each(|_| live(&mut world));
     assert_eq!(share(&current(&world)), 0);
     find(&mut world, &[]);
-    let (mut last, mut levels, mut began) = (current(&world), Vec::new(), Time::ZERO);
+    let mut last = current(&world);
+    let mut levels = Vec::new();
+    let mut began = Time::ZERO;
     for _ in 0..200 {
         live(&mut world);
         let now = current(&world);
@@ -309,8 +311,11 @@ fn follower_does_not_count_drain_time() {
     world.times.drains = BTreeMap::from([("web".to_owned(), Duration::from_secs(64))]);
     set_weight_of_one(&mut world, "b", 0);
     assert_eq!(drain_for(&mut world, 4_200), Some(1));
-    let (vips, times, status) = (BTreeMap::new(), world.times.clone(), world.status());
-    let (welcome, strangers) = (BTreeSet::new(), BTreeMap::new());
+    let vips = BTreeMap::new();
+    let times = world.times.clone();
+    let status = world.status();
+    let welcome = BTreeSet::new();
+    let strangers = BTreeMap::new();
     let status = RaftStatus { role: Role::Follower, ..status };
     let view = PlannerInput {
         state: &world.state,
@@ -377,7 +382,8 @@ fn panic_threshold_counts_backends_down_on_quorum() {
         let mut world = with_slow_start(3, &["one", "two", "three", "four"], 1, 0);
         world.times = PoolTimers { panics: BTreeMap::from([("web".to_owned(), panic)]), ..PoolTimers::default() };
         find(&mut world, 50, &views);
-        let (found, committed) = (world.state.pools["web"].out.len(), world.state.panicking.get("web").copied());
+        let found = world.state.pools["web"].out.len();
+        let committed = world.state.panicking.get("web").copied();
         assert_eq!((found, committed), (out, panicking), "at {panic} %");
         // A new leader continues with the same reports. Panic mode does not end before it knows which backends are
         // healthy.

@@ -80,8 +80,12 @@ impl World {
             self.planner.handle_report(id, report.clone(), self.now);
         }
         let status = self.status();
-        let (welcome, vips, times) = (BTreeSet::new(), &self.vips, &self.times);
-        let (state, strangers, removed_members) = (&self.state, BTreeMap::new(), self.removed.clone());
+        let welcome = BTreeSet::new();
+        let vips = &self.vips;
+        let times = &self.times;
+        let state = &self.state;
+        let strangers = BTreeMap::new();
+        let removed_members = self.removed.clone();
         let view = PlannerInput {
             state,
             status: &status,
@@ -103,7 +107,8 @@ impl World {
     /// All reporting nodes have installed the state and have all flows.
     fn catch_up(&mut self) {
         for report in self.reports.values_mut() {
-            (report.installed, report.resynced) = (self.state.index, self.state.index);
+            report.installed = self.state.index;
+            report.resynced = self.state.index;
         }
     }
 
@@ -179,7 +184,8 @@ fn returning_node_gets_slots_only_with_their_flows() {
         let others = world.state.index;
         for id in [1, 2].map(NodeId) {
             let report = world.reports.get_mut(&id).unwrap();
-            (report.installed, report.resynced) = (others, others);
+            report.installed = others;
+            report.resynced = others;
         }
         world.pass();
         assert!(
@@ -327,9 +333,12 @@ fn lost_disk_is_replaced_and_unknown_node_is_not_added() {
     let address = "192.0.2.2:4201".to_owned();
     let stranger = JoinCandidate { disk: 77, incarnation: 1, address, weight: 1, witness: false, tick: 0 };
     let next_command = |state: &ClusterState, id: NodeId, welcome: &[NodeId]| {
-        let (mut status, welcome) = (world.status(), welcome.iter().copied().collect());
+        let mut status = world.status();
+        let welcome = welcome.iter().copied().collect();
         status.peers = vec![crate::raft_status::Peer { id, votes: false, matched: Some(status.last), is_heard: true }];
-        let (strangers, vips, times) = (BTreeMap::from([(id, &stranger)]), &BTreeMap::new(), &PoolTimers::default());
+        let strangers = BTreeMap::from([(id, &stranger)]);
+        let vips = &BTreeMap::new();
+        let times = &PoolTimers::default();
         let removed_members = BTreeSet::new();
         let view = PlannerInput {
             state,
@@ -418,7 +427,8 @@ fn slot_share_follows_health_unless_all_are_unhealthy() {
     for share in [3, 2, 1] {
         world.reports.get_mut(&NodeId(3)).unwrap().share = share;
         world.settle();
-        let (now, of) = (shares(&world), world.state.slots.len());
+        let now = shares(&world);
+        let of = world.state.slots.len();
         let expected = of * usize::from(share) / (8 + usize::from(share));
         assert!(now[2].abs_diff(expected) <= of / 50 && now[0].abs_diff(now[1]) <= of / 50, "{share}: {now:?}");
     }

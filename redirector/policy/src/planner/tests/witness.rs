@@ -8,7 +8,8 @@ use crate::state::LogIndex;
 /// Two nodes and a witness, node 9, which never reports on other nodes.
 fn with_witness() -> World {
     let mut world = World::of(2);
-    let (disk, address) = (9, String::new());
+    let disk = 9;
+    let address = String::new();
     world.state.apply(LogIndex(3), &Command::Witness { id: NodeId(9), disk, address }).unwrap();
     world.state.apply(LogIndex(4), &Command::Promote { id: NodeId(9), disk }).unwrap();
     world.reports.insert(NodeId(9), NodeReport::default());

@@ -23,7 +23,8 @@ pub fn should_hold(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> Shou
     let Some(rank) = ranks.iter().position(|node| *node == me) else { return ShouldHold::Other };
     let Some(better) = ranks.get(..rank) else { return ShouldHold::Other };
     let quorum = has_quorum(view);
-    let (mut all_are_out, mut one_has_failed) = (true, false);
+    let mut all_are_out = true;
+    let mut one_has_failed = false;
     for &node in better.iter().filter(|node| view.members.contains(node)) {
         let has_failed = match quorum {
             true => is_quorum(view, |member| suspects(view, me, member, node)),

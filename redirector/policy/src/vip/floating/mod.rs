@@ -205,7 +205,8 @@ impl GroupStateMachine {
 
     /// Notes that another host has answered for the group, or has announced it.
     pub fn handle_response(&mut self) {
-        (self.is_answered, self.has_seen_holder) = (true, true);
+        self.is_answered = true;
+        self.has_seen_holder = true;
     }
 
     /// Notes that the probe of this round was not sent. So the missing response means nothing.
@@ -228,7 +229,8 @@ impl GroupStateMachine {
 
     /// Follows an operator's move: the holder releases, and the target takes the group as soon as no node answers.
     pub fn handle_move(&mut self, me: NodeId, target: NodeId, now: Time) {
-        (self.moving_to, self.has_preempted) = (Some((target, now + MOVE_TIME)), true);
+        self.moving_to = Some((target, now + MOVE_TIME));
+        self.has_preempted = true;
         if target != me {
             self.release();
         } else if !self.is_held {
@@ -246,7 +248,8 @@ impl GroupStateMachine {
         let needs_announcement = self.is_held && is_unclaimed && self.conflicts > 0;
         self.conflicts = if self.is_held && is_answered { self.conflicts + 1 } else { 0 };
         self.misses = if !self.is_held && is_unclaimed && situation.may_take() { self.misses + 1 } else { 0 };
-        let (must_yield, may_preempt) = (self.must_yield(situation), self.may_preempt(situation, now));
+        let must_yield = self.must_yield(situation);
+        let may_preempt = self.may_preempt(situation, now);
         if self.is_held {
             if situation.is_barred() || must_yield || self.conflicts >= self.patience(situation, now) {
                 self.release();
@@ -263,12 +266,16 @@ impl GroupStateMachine {
     }
 
     fn take(&mut self) {
-        (self.is_held, self.has_seen_holder, self.hurry_until) = (true, true, Time::ZERO);
+        self.is_held = true;
+        self.has_seen_holder = true;
+        self.hurry_until = Time::ZERO;
     }
 
     fn release(&mut self) {
         // The last probe went out while this node was the holder.
-        (self.is_held, self.is_probing, self.conflicts) = (false, false, 0);
+        self.is_held = false;
+        self.is_probing = false;
+        self.conflicts = 0;
     }
 
     fn hurry(&mut self, now: Time, time: Duration) {
@@ -313,7 +320,8 @@ impl GroupStateMachine {
     fn may_preempt(&mut self, situation: Situation<'_>, now: Time) -> bool {
         let view = situation.view;
         if !situation.may_take() || view.eligibility != Eligibility::Ready {
-            (self.ready_since, self.has_preempted) = (None, false);
+            self.ready_since = None;
+            self.has_preempted = false;
             return false;
         }
         let is_steady = now - *self.ready_since.get_or_insert(now) >= PREEMPT_DELAY;

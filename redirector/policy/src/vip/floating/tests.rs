@@ -60,7 +60,8 @@ impl Segment {
     }
 
     fn step(&mut self, at: usize) {
-        let (view, side) = (self.view(at), self.nodes[at].side);
+        let view = self.view(at);
+        let side = self.nodes[at].side;
         let node = &mut self.nodes[at];
         let situation = Situation {
             me: self.group.nodes[at],
@@ -72,7 +73,8 @@ impl Segment {
         if self.now < node.machine.due() {
             return;
         }
-        let (was_held, frames) = (node.machine.is_held(), node.machine.run_round(situation, self.now));
+        let was_held = node.machine.is_held();
+        let frames = node.machine.run_round(situation, self.now);
         let announces = frames.needs_announcement || !was_held && node.machine.is_held();
         let others: Vec<usize> =
             (0..self.nodes.len()).filter(|one| *one != at && self.nodes[*one].side == side).collect();
@@ -138,7 +140,8 @@ fn one_holder_remains_after_a_partition_and_announces() {
         let mut segment = Segment::new(nodes, false);
         segment.nodes[0].side = 1;
         assert_eq!(segment.run(5000), [1, 2]);
-        (segment.nodes[0].side, segment.announced_by) = (0, None);
+        segment.nodes[0].side = 0;
+        segment.announced_by = None;
         assert_eq!(segment.run(1200), [expected]);
         assert_eq!(segment.announced_by, Some(usize::from(expected) - 1));
     }
@@ -147,8 +150,8 @@ fn one_holder_remains_after_a_partition_and_announces() {
 #[test]
 fn pending_check_and_flow_sync_release_nothing() {
     let mut segment = Segment::new(2, false);
-    (segment.nodes[0].host_eligibility, segment.nodes[0].eligibility) =
-        (HostEligibility::Pending, Eligibility::Ineligible);
+    segment.nodes[0].host_eligibility = HostEligibility::Pending;
+    segment.nodes[0].eligibility = Eligibility::Ineligible;
     assert_eq!(segment.run(5000), [1]);
 }
 
@@ -183,7 +186,8 @@ fn move_to_a_failing_node_ends_at_the_best_one() {
 #[test]
 fn unlisted_node_releases() {
     let mut segment = Segment::new(2, false);
-    let (view, group) = (segment.view(0), FloatingGroup { nodes: vec![NodeId(2)], ..segment.group.clone() });
+    let view = segment.view(0);
+    let group = FloatingGroup { nodes: vec![NodeId(2)], ..segment.group.clone() };
     let machine = &mut segment.nodes[0].machine;
     machine.run_round(
         Situation { me: NodeId(1), group: &group, view: &view, host_eligibility: HostEligibility::Eligible },

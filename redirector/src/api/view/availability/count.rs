@@ -95,7 +95,9 @@ pub(super) fn count(
 
 /// Returns the times in which a service was up, and those in which it was down.
 fn up_and_down(service: &str, records: &[NodeRecords<'_>], now_ms: u64) -> (Intervals, Intervals) {
-    let (mut observed, mut served, mut without_holder) = (Vec::new(), Vec::new(), Vec::new());
+    let mut observed = Vec::new();
+    let mut served = Vec::new();
+    let mut without_holder = Vec::new();
     for node in records {
         let Some(since) = node.node.history.outage_log.services.get(service) else { continue };
         let times = |cause| {
@@ -143,7 +145,8 @@ fn outage(service: &str, time: Range<u64>, records: &[NodeRecords<'_>], incident
             && incident.ended_at_ms.is_none_or(|end| time.start <= end + SLACK_MS)
             && incident.services.iter().any(|touched| touched == service)
     };
-    let (down_ms, incident) = (time.end - time.start, incidents.iter().rfind(is_its_incident));
+    let down_ms = time.end - time.start;
+    let incident = incidents.iter().rfind(is_its_incident);
     Outage {
         started_at_ms: time.start,
         down_ms,
@@ -167,7 +170,8 @@ fn sum_up(
     now_ms: u64,
     target: f64,
 ) -> Period {
-    let (up_ms, down_ms) = (up.length_within(time.clone()), down.length_within(time.clone()));
+    let up_ms = up.length_within(time.clone());
+    let down_ms = down.length_within(time.clone());
     let overlaps =
         |outage: &&Outage| outage.started_at_ms < time.end && outage.started_at_ms + outage.down_ms > time.start;
     let outages = || outages.iter().filter(overlaps);
@@ -197,7 +201,8 @@ fn calendar(date: &str) -> Option<[CalendarPeriod; 3]> {
         Some(time.duration_since(UNIX_EPOCH).ok()?.as_millis() as u64)
     };
     let day = start(date)?;
-    let (year, month): (u32, u32) = (date.get(..4)?.parse().ok()?, date.get(5..7)?.parse().ok()?);
+    let year: u32 = date.get(..4)?.parse().ok()?;
+    let month: u32 = date.get(5..7)?.parse().ok()?;
     let first = |year: u32, month: u32| start(&format!("{year}-{month:02}-01"));
     Some([
         (date.to_owned(), day..day + DAY_MS),
@@ -277,10 +282,12 @@ mod tests {
     #[test]
     fn stalled_agents_do_not_change_an_outage() {
         use OutageCause::{NoBackend, NoHolder};
-        let (steady, stalled) = (&[(0, 100_000)][..], &[(0, 20_300), (22_600, 100_000)][..]);
+        let steady = &[(0, 100_000)][..];
+        let stalled = &[(0, 20_300), (22_600, 100_000)][..];
         let backends = &[(20_000, 26_000, NoBackend)][..];
         assert_eq!(outages_of([stalled, stalled], [backends, backends]), [(20_000, 26_000)]);
-        let (first, late) = ((20_050, 20_700, NoHolder), (20_000, 22_600, NoHolder));
+        let first = (20_050, 20_700, NoHolder);
+        let late = (20_000, 22_600, NoHolder);
         assert_eq!(outages_of([steady, stalled], [&[first], &[late]]), [(20_000, 20_700)]);
         let next = (21_000, 21_600, NoHolder);
         assert_eq!(outages_of([steady, steady], [&[first], &[next]]), [(20_050, 20_700), (21_000, 21_600)]);

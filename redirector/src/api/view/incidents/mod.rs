@@ -108,7 +108,8 @@ pub(crate) fn incidents(source: &dyn Source) -> Result<Incidents, Problem> {
 
 /// Puts the events of all nodes together.
 pub(super) fn find(history: &ClusterHistory) -> Vec<Incident> {
-    let (mut facts, mut others) = (Vec::new(), Vec::new());
+    let mut facts = Vec::new();
+    let mut others = Vec::new();
     for node in &history.nodes {
         for event in &node.history.events {
             let delay_ms = event.fact.as_ref().map_or(0, |fact| fact.delay_ms);

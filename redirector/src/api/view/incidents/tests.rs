@@ -19,7 +19,8 @@ fn history_of(lines: &[Line<'_>], failing: &str) -> ClusterHistory {
         for (later_ms, node) in (0..).zip(*nodes) {
             let mut fact = Fact::new(*kind, subjects.split_whitespace().map(str::to_owned));
             if matches!(kind, NodeSuspected | BackendSuspected) {
-                (fact.unseen_ms, fact.services) = (300, vec!["web".to_owned()]);
+                fact.unseen_ms = 300;
+                fact.services = vec!["web".to_owned()];
             }
             let event = PastEvent { at: at(ms + later_ms), kind: Kind::Peer, message: String::new(), fact: Some(fact) };
             history.nodes[node - 1].history.events.push(event);

@@ -32,7 +32,8 @@ struct Step<'a> {
 
 /// Returns the incident of a fault, without its number. `others` are all events without a fact, sorted by time.
 pub(super) fn incident(fault: &Fault<'_>, others: &[Seen<'_>]) -> Incident {
-    let (kind, names): (_, BTreeSet<&str>) = (fault.kind(), fault.names().collect());
+    let kind = fault.kind();
+    let names: BTreeSet<&str> = fault.names().collect();
     // If two nodes suspect each other, nobody has a better view.
     let is_failed = |seen: &Seen<'_>| kind == FaultKind::Node && names.contains(seen.node);
     let has_outside = fault.facts.iter().any(|(seen, fact)| !is_failed(seen) && fact.kind == FactKind::NodeSuspected);
@@ -125,7 +126,8 @@ fn recovered_at_ms(fault: &Fault<'_>, steps: &[Step<'_>]) -> Option<u64> {
 fn steps<'a>(facts: &[SeenFact<'a>], is_inside: impl Fn(&Seen<'a>) -> bool) -> Vec<Step<'a>> {
     let mut steps: Vec<Step<'a>> = Vec::new();
     for (seen, fact) in facts {
-        let (kind, is_inside) = (fact.kind, is_inside(seen));
+        let kind = fact.kind;
+        let is_inside = is_inside(seen);
         let is_same = |step: &Step<'a>| (step.kind, step.is_inside) == (kind, is_inside);
         // A node that stalls suspects a peer later than the others, but for the same loss of contact.
         let at_ms = if kind == FactKind::NodeSuspected { last_seen_ms((*seen, fact)) } else { seen.at_ms };

@@ -180,7 +180,8 @@ pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
 
 /// Returns the findings of the peers that have responded, and a problem for each other one.
 fn sort_responses(responses: Vec<PeerResponse>) -> (Reports, Vec<ClusterProblem>) {
-    let (mut reports, mut unanswered) = (Reports::new(), Vec::new());
+    let mut reports = Reports::new();
+    let mut unanswered = Vec::new();
     for PeerResponse { name, response, .. } in responses {
         match response {
             Ok(AgentResponse::Findings { findings }) => drop(reports.insert(name, *findings)),

@@ -82,7 +82,8 @@ fn most_blamed<'a>(kind: ProblemKind, pairs: &[Pair<'a>]) -> Option<&'a str> {
     let mut counts: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
     for (node, peer) in pairs {
         let (all, as_peer) = counts.entry(&peer.name).or_default();
-        (*all, *as_peer) = (*all + 1, *as_peer + 1);
+        *all = *all + 1;
+        *as_peer = *as_peer + 1;
         if is_mutual(kind) {
             counts.entry(node).or_default().0 += 1;
         }
@@ -159,7 +160,8 @@ mod tests {
         let majority: &[(&str, &[&str])] = &[("n2", &["n1"]), ("n3", &["n1"])];
         let odd: &[(&str, &[&str])] = &[("n1", &["n2", "n3"])];
         let all = [majority, odd].concat();
-        let (unreachable, untrusted) = (Some(DialFailure::NoResponse), Some(DialFailure::Untrusted));
+        let unreachable = Some(DialFailure::NoResponse);
+        let untrusted = Some(DialFailure::Untrusted);
         for side in [majority, odd] {
             assert_eq!(named(side, Heard::Agent, unreachable, false), "agent-port-blocked n1");
             assert_eq!(named(side, Heard::Agent, untrusted, false), "ca-mismatch n1");

@@ -51,7 +51,8 @@ impl Checksums {
     }
 
     pub(super) fn set(&mut self, block: u64, checksum: u64) {
-        let (extent, index) = (block / BLOCKS_PER_EXTENT, (block % BLOCKS_PER_EXTENT) as usize);
+        let extent = block / BLOCKS_PER_EXTENT;
+        let index = (block % BLOCKS_PER_EXTENT) as usize;
         let mut checksums = self.0.remove(&extent).unwrap_or_default();
         if checksums.len() <= index {
             checksums.resize(index + 1, ZEROS);
@@ -103,7 +104,8 @@ impl Checksums {
     /// Reads these extents of a file again, except for holes. Returns those that have data.
     pub(super) fn read(&mut self, file: &File, extents: Range<u64>) -> io::Result<Vec<u64>> {
         self.0.extract_if(extents.clone(), |_, _| true).for_each(drop);
-        let (mut found, mut next) = (Vec::new(), extents.start);
+        let mut found = Vec::new();
+        let mut next = extents.start;
         while next < extents.end {
             let extent = match seek(file, SeekFrom::Data(next * EXTENT)) {
                 Ok(offset) if offset / EXTENT < extents.end => offset / EXTENT,

@@ -80,7 +80,8 @@ impl Store {
     /// Writes, and returns how many bytes. A full disk may take only the first ones.
     pub(crate) fn write(&mut self, path: &Path, offset: u64, data: &[u8], modified: Timestamp) -> io::Result<usize> {
         let file = self.open(path, OFlags::RDWR)?;
-        let (size, end) = (self.manifest.get(path)?.size(), offset.checked_add(data.len() as u64).ok_or(Errno::FBIG)?);
+        let size = self.manifest.get(path)?.size();
+        let end = offset.checked_add(data.len() as u64).ok_or(Errno::FBIG)?;
         // No file is larger, and the end of the last block must not overflow.
         if i64::try_from(end).is_err() {
             return Err(Errno::FBIG.into());
@@ -147,7 +148,8 @@ impl Store {
 
         let now = self.manifest.tick();
         let item = self.manifest.edit(path)?;
-        (item.attributes.size, item.placed_at) = (Some(size), now);
+        item.attributes.size = Some(size);
+        item.placed_at = now;
         item.checksums.truncate(size / BLOCK);
         item.checksums.set(size / BLOCK, checksum(&last_block));
         item.dirty.split_off(&size.div_ceil(EXTENT));

@@ -127,7 +127,8 @@ impl Store {
     /// Replaces a bad block, if `data` has the right checksum. Returns whether it has.
     pub(crate) fn repair(&mut self, path: &Path, block: u64, data: &[u8]) -> io::Result<bool> {
         let item = self.manifest.get(path)?;
-        let (attributes, length) = (item.attributes, item.size().saturating_sub(block * BLOCK).min(BLOCK));
+        let attributes = item.attributes;
+        let length = item.size().saturating_sub(block * BLOCK).min(BLOCK);
         if checksum(data) != item.checksums.get(block) || data.len() as u64 != length {
             return Ok(false);
         }

@@ -86,7 +86,8 @@ impl Journal {
             file.write_all_at(&vec![0; rest.len()], end)?;
             file.sync_data()?;
         }
-        let (path, capacity) = (path.to_owned(), bytes.len() as u64);
+        let path = path.to_owned();
+        let capacity = bytes.len() as u64;
         Ok((Self { path, file: Arc::new(file), end, capacity, rewritten_end: 0 }, records))
     }
 
@@ -125,7 +126,10 @@ impl Journal {
         let file = File::create(&next)?;
         let written = file.write_all_at(&bytes, 0).and_then(|()| file.sync_all());
         written.and_then(|()| fs::rename(&next, &self.path)).inspect_err(|_| drop(fs::remove_file(&next)))?;
-        (self.file, self.end, self.capacity, self.rewritten_end) = (Arc::new(file), end, end + SPARE, end);
+        self.file = Arc::new(file);
+        self.end = end;
+        self.capacity = end + SPARE;
+        self.rewritten_end = end;
         File::open(self.path.parent().unwrap_or(&self.path))?.sync_all()
     }
 }

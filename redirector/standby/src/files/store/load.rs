@@ -75,7 +75,8 @@ impl Store {
 
     /// Adds an entry that is on the disk. What its promise does not cover is taken as it is.
     fn add_found(&mut self, entry: Entry, promise: Option<Promise>) -> io::Result<()> {
-        let (path, now) = (PathBuf::from(entry.path), self.manifest.tick());
+        let path = PathBuf::from(entry.path);
+        let now = self.manifest.tick();
         let mut item = match promise {
             Some(promise) => promised_item(promise, entry.attributes),
             None => Item::new(entry.kind, entry.attributes, now),

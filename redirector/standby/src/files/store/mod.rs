@@ -119,7 +119,8 @@ impl Store {
             (false, Some(_)) => Condition::Damaged,
             (false, None) => Condition::Consistent,
         };
-        let (position, is_empty) = (self.history.position, self.manifest.is_empty());
+        let position = self.history.position;
+        let is_empty = self.manifest.is_empty();
         let files = FileState { position, condition, is_empty, has_checkpoints: false };
         *self.status.lock() = Status { files, damage, repairs: self.damage.repairs };
     }
@@ -200,7 +201,8 @@ impl Store {
             }
             result => result?,
         }
-        let (attributes, now) = (self.plain.entry(path)?.attributes, self.manifest.tick());
+        let attributes = self.plain.entry(path)?.attributes;
+        let now = self.manifest.tick();
         self.manifest.insert(path.to_owned(), Item::new(entry.kind.clone(), attributes, now));
         Ok(())
     }

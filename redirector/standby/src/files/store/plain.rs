@@ -67,7 +67,8 @@ impl Plain {
     }
 
     pub(super) fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let ((old_parent, old), (new_parent, new)) = (self.parent(from)?, self.parent(to)?);
+        let (old_parent, old) = self.parent(from)?;
+        let (new_parent, new) = self.parent(to)?;
         Ok(at::renameat(old_parent, old, new_parent, new)?)
     }
 
@@ -79,7 +80,8 @@ impl Plain {
 
     pub(super) fn create(&self, entry: &Entry) -> io::Result<()> {
         let path = Path::new(&entry.path);
-        let ((parent, name), private) = (self.parent(path)?, Mode::RWXU);
+        let (parent, name) = self.parent(path)?;
+        let private = Mode::RWXU;
         match &entry.kind {
             EntryKind::File => {
                 at::mknodat(parent, name, at::FileType::RegularFile, private, 0)?;
@@ -117,12 +119,14 @@ impl Plain {
     }
 
     pub(super) fn set(&self, path: &Path, attributes: &Attributes) -> io::Result<()> {
-        let (&Attributes { size, mode, user, group, modified }, (parent, name)) = (attributes, self.parent(path)?);
+        let &Attributes { size, mode, user, group, modified } = attributes;
+        let (parent, name) = self.parent(path)?;
         if let Some(size) = size {
             self.file(path, OFlags::WRONLY)?.set_len(size)?;
         }
         if user.is_some() || group.is_some() {
-            let (user, group) = (user.map(Uid::from_raw_unchecked), group.map(Gid::from_raw_unchecked));
+            let user = user.map(Uid::from_raw_unchecked);
+            let group = group.map(Gid::from_raw_unchecked);
             at::chownat(&parent, name, user, group, AtFlags::SYMLINK_NOFOLLOW)?;
         }
         if let Some(mode) = mode {
@@ -136,7 +140,8 @@ impl Plain {
 
     /// Returns an entry and everything below it, each after its parent.
     pub(super) fn list(&self, top: &Path) -> io::Result<Vec<Entry>> {
-        let (mut entries, mut next) = (vec![self.entry(top)?], 0);
+        let mut entries = vec![self.entry(top)?];
+        let mut next = 0;
         while let Some(entry) = entries.get(next) {
             if entry.kind == EntryKind::Directory {
                 let directory = PathBuf::from(&entry.path);
@@ -204,7 +209,8 @@ pub(super) fn sync(file: &File, is_data_only: bool) -> io::Result<()> {
 
 /// Reads up to `length` bytes. There are fewer only at the end of the file.
 pub(crate) fn read(file: &File, offset: u64, length: usize) -> io::Result<Vec<u8>> {
-    let (mut data, mut filled) = (vec![0; length], 0);
+    let mut data = vec![0; length];
+    let mut filled = 0;
     while filled < length {
         match file.read_at(&mut data[filled..], offset + filled as u64)? {
             0 => break,

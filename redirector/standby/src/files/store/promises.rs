@@ -55,7 +55,8 @@ impl Flush {
 impl Store {
     /// Prepares the sync of some entries, and of the directories that make them reachable.
     pub(crate) fn flush(&mut self, targets: &[SyncTarget]) -> io::Result<Flush> {
-        let (mut paths, mut covers) = (BTreeMap::new(), BTreeMap::new());
+        let mut paths = BTreeMap::new();
+        let mut covers = BTreeMap::new();
         for target in targets {
             let mut path = Path::new(&target.path);
             *paths.entry(path).or_insert(true) &= target.is_data_only;
@@ -101,7 +102,8 @@ impl Store {
 
     /// Records what a flush has made durable, and the position that it has reached. Returns the journal, for a sync.
     pub(crate) fn promise(&mut self, flush: &Flush, position: Option<Position>) -> io::Result<Arc<File>> {
-        let (mut records, mut promised) = (Vec::new(), Vec::new());
+        let mut records = Vec::new();
+        let mut promised = Vec::new();
         for (path, &size) in &flush.covers {
             let Ok(item) = self.manifest.get(path) else { continue };
             // A flush that began later may have finished earlier.
@@ -128,7 +130,8 @@ impl Store {
 
         for (path, size, clean) in promised {
             let item = self.manifest.edit(path)?;
-            (item.promised, item.synced_at) = (Some(size), flush.began_at);
+            item.promised = Some(size);
+            item.synced_at = flush.began_at;
             item.dirty.retain(|extent, _| clean.binary_search(extent).is_err());
             if item.is_settled() {
                 self.manifest.unsettled.remove(path);
@@ -157,7 +160,8 @@ impl Store {
 
     /// Withdraws the promises for these entries and everything below them.
     pub(super) fn withdraw(&mut self, tops: &[&Path]) -> io::Result<()> {
-        let (mut records, mut promised) = (Vec::new(), Vec::new());
+        let mut records = Vec::new();
+        let mut promised = Vec::new();
         for top in tops {
             let known = promised.len();
             let below = self.manifest.subtree(top).filter(|(_, item)| item.promised.is_some());
@@ -173,7 +177,8 @@ impl Store {
         let now = self.manifest.tick();
         for path in promised {
             let item = self.manifest.edit(&path)?;
-            (item.promised, item.placed_at) = (None, now);
+            item.promised = None;
+            item.placed_at = now;
         }
         Ok(())
     }

@@ -67,8 +67,10 @@ fn random_change(random: &mut Rng) -> FileChange {
 #[test]
 fn unsynced_changes_are_never_taken_for_damage() {
     for seed in 0..12 {
-        let (mut random, (storage, mut store)) = (Rng::with_seed(seed), begun());
-        let (files, image) = (files_in(storage.path()), storage.path().join("image"));
+        let mut random = Rng::with_seed(seed);
+        let (storage, mut store) = begun();
+        let files = files_in(storage.path());
+        let image = storage.path().join("image");
         for round in 0..4 {
             for _ in 0..25 {
                 drop(store.apply(&random_change(&mut random)));
@@ -114,7 +116,8 @@ fn synced_file_that_is_missing_or_shorter_is_damage() {
 #[test]
 fn flipped_bit_is_neither_read_nor_hidden_by_a_write() {
     let (storage, mut store) = begun();
-    let (file, data) = (Path::new("file"), vec![7; 3 * BLOCK as usize]);
+    let file = Path::new("file");
+    let data = vec![7; 3 * BLOCK as usize];
     put(&mut store, "file", &data);
     let plain = File::options().write(true).open(files_in(storage.path()).join(file)).unwrap();
     plain.write_all_at(&[6], BLOCK + 100).unwrap();
@@ -150,7 +153,8 @@ fn rewritten_journal_keeps_history_and_promises() {
 #[test]
 fn only_a_diverged_copy_sets_its_files_aside() {
     for (origin, is_kept) in [(Origin::InSync, false), (Origin::Forced, true)] {
-        let ((_here, mut active), there) = (begun(), tempfile::tempdir().unwrap());
+        let (_here, mut active) = begun();
+        let there = tempfile::tempdir().unwrap();
         let mut standby = Store::load(there.path()).unwrap();
         let listing = active.listing(&standby.summary());
         standby.adopt(&listing).unwrap();
@@ -256,7 +260,8 @@ fn unverified_content_of_a_recovered_copy_does_not_destroy_the_other_version() {
 
 #[test]
 fn without_room_to_set_aside_nothing_is_changed() {
-    let ((_here, mut active), (there, mut standby)) = (begun(), begun());
+    let (_here, mut active) = begun();
+    let (there, mut standby) = begun();
     put(&mut active, "file", b"new");
     put(&mut standby, "file", b"old");
     let mut listing = active.listing(&standby.summary());
@@ -270,7 +275,8 @@ fn without_room_to_set_aside_nothing_is_changed() {
 #[test]
 fn peer_cannot_write_outside_of_the_directory() {
     let outside = tempfile::tempdir().unwrap();
-    let (inside, victim) = (files_in(outside.path()), outside.path().join("victim"));
+    let inside = files_in(outside.path());
+    let victim = outside.path().join("victim");
     fs::create_dir(&inside).unwrap();
     fs::write(&victim, "intact").unwrap();
     symlink(outside.path(), inside.join("up")).unwrap();

@@ -83,7 +83,8 @@ async fn request_is_answered_declined_or_fails() {
             async move { transport.request(NodeId(2), Channel::Control, b"never".to_vec(), 2 * TIMEOUT).await },
         )
     });
-    let (mut rejected, mut waiting) = (0, many.collect::<Vec<_>>());
+    let mut rejected = 0;
+    let mut waiting = many.collect::<Vec<_>>();
     until("the refusals", || {
         let ended = waiting.extract_if(.., |request| request.is_finished()).count();
         rejected += ended;
@@ -201,7 +202,8 @@ async fn restarted_peer_is_connected_again() {
 async fn returning_peer_is_connected_before_the_old_connection_times_out() {
     for (stays, returns) in [(NodeId(1), NodeId(2)), (NodeId(2), NodeId(1))] {
         let authority = Authority::of(7);
-        let (one, two) = (authority.node(stays), authority.node(returns));
+        let one = authority.node(stays);
+        let two = authority.node(returns);
         connect_all(&[&one, &two]).await;
         let mut again = authority.node(returns);
         // For node `stays`, the old connection is open and idle. The new one comes from another address.
@@ -216,10 +218,13 @@ async fn returning_peer_is_connected_before_the_old_connection_times_out() {
 
 /// Forwards datagrams between a node and the client that dials the returned address, while `forwards` is true.
 async fn relay(to: SocketAddr, forwards: Arc<AtomicBool>) -> SocketAddr {
-    let (outer, inner) = (UdpSocket::bind(ANY).await.unwrap(), UdpSocket::bind(ANY).await.unwrap());
+    let outer = UdpSocket::bind(ANY).await.unwrap();
+    let inner = UdpSocket::bind(ANY).await.unwrap();
     let address = outer.local_addr().unwrap();
     tokio::spawn(async move {
-        let (mut there, mut back, mut dialler) = ([0; 65_535], [0; 65_535], None);
+        let mut there = [0; 65_535];
+        let mut back = [0; 65_535];
+        let mut dialler = None;
         loop {
             // Errors about closed ports do not matter here.
             tokio::select! {
@@ -243,7 +248,8 @@ async fn relay(to: SocketAddr, forwards: Arc<AtomicBool>) -> SocketAddr {
 #[tokio::test(flavor = "multi_thread")]
 async fn unreachable_connection_times_out_and_is_replaced() {
     let authority = Authority::of(7);
-    let (one, mut two) = (authority.node(NodeId(1)), authority.node(NodeId(2)));
+    let one = authority.node(NodeId(1));
+    let mut two = authority.node(NodeId(2));
     let forwards = Arc::new(AtomicBool::new(true));
     let between = relay(two.address(), forwards.clone()).await;
     one.transport.set_members(vec![Member::node(NodeId(2), between)]);
@@ -323,7 +329,9 @@ async fn connected_peer_is_dialled_at_its_new_address() {
 #[tokio::test(flavor = "multi_thread")]
 async fn node_is_reached_at_all_addresses_of_its_host() {
     let authority = Authority::of(7);
-    let (one, two, three) = (authority.node(NodeId(1)), authority.node(NodeId(2)), authority.node(NodeId(3)));
+    let one = authority.node(NodeId(1));
+    let two = authority.node(NodeId(2));
+    let three = authority.node(NodeId(3));
     // The host has all addresses of 127.0.0.0/8. Node 3 knows no address of its peers.
     one.transport
         .set_members(vec![Member::node(NodeId(3), SocketAddr::from(([127, 0, 0, 3], three.transport.port())))]);

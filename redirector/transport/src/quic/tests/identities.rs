@@ -11,8 +11,10 @@ fn point(from: &TestNode, id: NodeId, at: &TestNode) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn certificate_of_foreign_authority_is_rejected_in_both_directions() {
-    let (ours, theirs) = (Authority::of(7), Authority::of(7));
-    let (own, foreign) = (ours.node(NodeId(1)), theirs.node(NodeId(2)));
+    let ours = Authority::of(7);
+    let theirs = Authority::of(7);
+    let own = ours.node(NodeId(1));
+    let foreign = theirs.node(NodeId(2));
     // Our node dials.
     point(&own, NodeId(2), &foreign);
     until("our refusal", || own.counts(NodeId(2)).rejected_certificates > 0).await;
@@ -34,7 +36,8 @@ async fn certificate_of_foreign_authority_is_rejected_in_both_directions() {
 #[tokio::test(flavor = "multi_thread")]
 async fn valid_certificate_of_another_node_is_rejected() {
     let authority = Authority::of(7);
-    let (one, two) = (authority.node(NodeId(1)), authority.node(NodeId(2)));
+    let one = authority.node(NodeId(1));
+    let two = authority.node(NodeId(2));
     // Node 2 responds at the address of node 3.
     point(&one, NodeId(3), &two);
     until("the refusal of the wrong id", || one.counts(NodeId(3)).rejected_certificates > 0).await;
@@ -50,7 +53,8 @@ async fn valid_certificate_of_another_node_is_rejected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn certificate_of_another_cluster_is_rejected() {
     // An authority can only issue certificates for one cluster, so this test trusts two authorities.
-    let (ours, theirs) = (Authority::of(7), Authority::of(8));
+    let ours = Authority::of(7);
+    let theirs = Authority::of(8);
     let both = ours.scratch.0.path().join("both.crt");
     let pem = |authority: &Authority| fs::read_to_string(authority.ca.join("ca.crt")).unwrap();
     fs::write(&both, pem(&ours) + &pem(&theirs)).unwrap();
@@ -67,11 +71,13 @@ async fn certificate_of_another_cluster_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn identity_is_replaced_without_closing_connections() {
-    let (old, new) = (Authority::of(7), Authority::of(7));
+    let old = Authority::of(7);
+    let new = Authority::of(7);
     let both = old.scratch.0.path().join("both.crt");
     let pem = |authority: &Authority| fs::read_to_string(authority.ca.join("ca.crt")).unwrap();
     fs::write(&both, pem(&old) + &pem(&new)).unwrap();
-    let (one, mut two) = (old.node(NodeId(1)), old.node(NodeId(2)));
+    let one = old.node(NodeId(1));
+    let mut two = old.node(NodeId(2));
     connect_all(&[&one, &two]).await;
     let connections = (one.counts(NodeId(2)).connections, two.counts(NodeId(1)).connections);
     // First trust both authorities, then switch to certificates of the new one, then drop the old one.
@@ -85,7 +91,8 @@ async fn identity_is_replaced_without_closing_connections() {
     assert_eq!(next(&mut two.inboxes.control).await.payload, b"as before");
     assert_eq!((one.counts(NodeId(2)).connections, two.counts(NodeId(1)).connections), connections);
     // A node that trusts only the new authority is accepted. A node of the old authority is not.
-    let (three, four) = (new.node(NodeId(3)), old.node(NodeId(4)));
+    let three = new.node(NodeId(3));
+    let four = old.node(NodeId(4));
     one.transport.set_members(vec![two.address_entry(), three.address_entry(), four.address_entry()]);
     point(&three, NodeId(1), &one);
     point(&four, NodeId(1), &one);
@@ -105,7 +112,8 @@ async fn identity_is_replaced_without_closing_connections() {
 #[test]
 fn each_invalid_identity_file_has_its_own_error() {
     type Change<'a> = &'a dyn Fn(&mut IdentityFiles);
-    let (ours, theirs) = (Authority::of(7), Authority::of(7));
+    let ours = Authority::of(7);
+    let theirs = Authority::of(7);
     let ca = ours.ca.join("ca.crt");
     let good = ours.files(NodeId(1), &ca);
     let other = ours.files(NodeId(2), &ca);

@@ -120,7 +120,8 @@ async fn connect_all(nodes: &[&TestNode]) {
 /// Creates two connected nodes of a new cluster.
 async fn pair() -> (Authority, TestNode, TestNode) {
     let authority = Authority::of(7);
-    let (one, two) = (authority.node(NodeId(1)), authority.node(NodeId(2)));
+    let one = authority.node(NodeId(1));
+    let two = authority.node(NodeId(2));
     connect_all(&[&one, &two]).await;
     (authority, one, two)
 }

@@ -87,7 +87,8 @@ fn certified(authority: &Authority, names: &[&str]) -> Identity {
 /// Creates an identity for node 2, signed by the authority, that is valid between two years.
 fn certified_for(authority: &Authority, from: i32, to: i32) -> Identity {
     let mut wanted = rcgen::CertificateParams::new(["node-2.cluster-7.redirector".to_owned()]).unwrap();
-    (wanted.not_before, wanted.not_after) = (rcgen::date_time_ymd(from, 1, 1), rcgen::date_time_ymd(to, 1, 1));
+    wanted.not_before = rcgen::date_time_ymd(from, 1, 1);
+    wanted.not_after = rcgen::date_time_ymd(to, 1, 1);
     signed(authority, wanted)
 }
 

@@ -76,7 +76,8 @@ impl Balancer {
 
     /// Starts it, and returns when it serves.
     pub(super) fn start(self, lab: &Lab) -> Result<()> {
-        let (name, vip) = (self.host(), self.address());
+        let name = self.host();
+        let vip = self.address();
         if !matches!(self, Self::Direct | Self::Redirector | Self::Nat | Self::Local) {
             let host = lab.host(&name)?;
             host.ip(&[format!("address add {vip}/32 dev eth0")])?;
@@ -104,7 +105,8 @@ impl Balancer {
 
     /// Starts a single node with the default kind of service: stateless, with L4 checks.
     fn start_redirector(self, lab: &Lab, mode: &str, backend: Ipv4Addr) -> Result<()> {
-        let (host, vip) = (&self.host(), self.address());
+        let host = &self.host();
+        let vip = self.address();
         let service = |(protocol, port): (&str, u16)| Service {
             name: format!("{protocol}{port}"),
             vip: vip.to_string(),
@@ -118,7 +120,8 @@ impl Balancer {
         let mut pool: Vec<Pool> =
             service.iter().map(|one| Pool::of_all(lab.topology(), &one.pool, mode, false)).collect();
         for one in pool.iter_mut().flat_map(|pool| &mut pool.backend) {
-            (one.address, one.path) = (backend.into(), Vec::new());
+            one.address = backend.into();
+            one.path = Vec::new();
         }
         // iperf3 closes its port between two runs.
         for pool in pool.iter_mut().filter(|pool| pool.name == format!("tcp{IPERF_PORT}")) {
@@ -140,7 +143,8 @@ pub(in crate::bench) fn start_haproxy(lab: &Lab, host: &str) -> Result<()> {
         (1..=lab.topology().backends).map(server).collect()
     };
     // A check would occupy iperf3, which serves one client at a time.
-    let (web, iperf) = (servers(&format!(":{HTTP_PORT} check")), servers(&format!(":{IPERF_PORT}")));
+    let web = servers(&format!(":{HTTP_PORT} check"));
+    let iperf = servers(&format!(":{IPERF_PORT}"));
     let config = format!(
         "global
             maxconn 1500
@@ -197,7 +201,8 @@ fn dnat(vip: Ipv4Addr) -> String {
 /// Returns the rules of IPVS for direct routing, its default and fastest method.
 fn direct_routing(vip: Ipv4Addr) -> String {
     let rules = |(protocol, port)| {
-        let (service, backend) = (format!("--{protocol}-service {vip}:{port}"), BACKEND.v4());
+        let service = format!("--{protocol}-service {vip}:{port}");
+        let backend = BACKEND.v4();
         format!("-A {service} --scheduler rr\n-a {service} --real-server {backend}:{port} --gatewaying\n")
     };
     SERVICES.map(rules).concat()

@@ -101,7 +101,8 @@ impl fmt::Display for Kill {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { node, gap_ms, lost, connections, broken_connections, lateness_ms, steal_pct, .. } = self;
         let wait_max_ms = self.wait_max_ms;
-        let (return_gap_ms, return_lost) = (self.return_gap_ms, self.return_lost);
+        let return_gap_ms = self.return_gap_ms;
+        let return_lost = self.return_lost;
         write!(
             f,
             "{node}: gap {gap_ms:.1} ms, {lost} lost, {broken_connections} of {connections} connections broken, \

@@ -152,7 +152,9 @@ impl TestSystem for Keepalived {
 fn balance(topology: &Topology, node: u8, tcp: TcpBalancer) -> String {
     let backends = (0..topology.backends).map(|index| format!("{index} : {}", Role::Backend(index + 1).mac()));
     let backends = backends.collect::<Vec<_>>().join(", ");
-    let (vip, number, own) = (vip4(1), topology.backends, Role::Node(node).mac());
+    let vip = vip4(1);
+    let number = topology.backends;
+    let own = Role::Node(node).mac();
     let protocols: &[&str] = if tcp == TcpBalancer::Nftables { &["udp", "tcp"] } else { &["udp"] };
     let rules = protocols.iter().map(|protocol| {
         format!(

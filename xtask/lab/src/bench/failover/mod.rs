@@ -73,7 +73,9 @@ pub(super) fn run(args: &Args, short: bool, rows: &mut Rows) -> Result<()> {
     println!("failover: profile {}, {kills} kills each, seed {seed}", name_of(args.profile));
     let scenarios =
         if args.scenarios.is_empty() { Scenario::value_variants().to_vec() } else { args.scenarios.clone() };
-    let (mut outcomes, mut failed, mut up) = (Vec::new(), Vec::new(), None);
+    let mut outcomes = Vec::new();
+    let mut failed = Vec::new();
+    let mut up = None;
     for scenario in scenarios {
         let name = name_of(scenario);
         let description = scenario.to_possible_value().and_then(|value| value.get_help().map(ToString::to_string));

@@ -36,7 +36,8 @@ pub(super) fn changes(now: &Results, before: &Results) -> Vec<Change> {
         for row in now.rows(shape.name) {
             let Some(old) = before.rows(shape.name).iter().find(|old| shape.is_same(row, old)) else { continue };
             changes.extend(shape.figures.iter().filter_map(|figure| {
-                let (now, before) = (shape::figure(row, figure.path)?, shape::figure(old, figure.path)?);
+                let now = shape::figure(row, figure.path)?;
+                let before = shape::figure(old, figure.path)?;
                 let target = super::targets(shape, row).into_iter().find(|(_, target)| target.figure == figure.label);
                 let meets =
                     |value| target.as_ref().is_none_or(|(_, target)| target.is_met_by(value, figure.more_is_better));
@@ -86,7 +87,8 @@ pub(super) fn show(changes: &[Change]) {
     for (verdict, word) in [(Verdict::Worse, "worse"), (Verdict::Better, "better")] {
         for Change { measurement, row, figure, before, now, .. } in changes.iter().filter(|one| one.verdict == verdict)
         {
-            let (from, to) = (shape::number(*before), shape::number(*now));
+            let from = shape::number(*before);
+            let to = shape::number(*now);
             println!("  {word:<6} {measurement}, {row}: {figure} from {from} to {to}");
         }
     }

@@ -175,7 +175,8 @@ fn targets(shape: &'static Shape, row: &Value) -> Vec<(&'static str, Target)> {
     let target = |(at, figure): (usize, &'static shape::Figure)| {
         let by_name = || row.get("targets")?.get(figure.path)?.as_f64();
         let only = || if at == shape.target { row.get("target")?.as_f64() } else { None };
-        let (value, target) = (shape::figure(row, figure.path)?, by_name().or_else(only)?);
+        let value = shape::figure(row, figure.path)?;
+        let target = by_name().or_else(only)?;
         let count = row.get("kills").or_else(|| row.get("samples")).and_then(Value::as_u64);
         let least = if figure.path.ends_with(".p99") { MIN_VALUES } else { ROUNDS_MIN as u64 };
         let few = count.filter(|count| *count < least);

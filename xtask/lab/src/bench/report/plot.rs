@@ -164,7 +164,8 @@ pub(super) fn bars(unit: &str, bars: &[Bar]) -> Result<String> {
             .label_style(font(13))
             .axis_desc_style(font(13))
             .draw()?;
-        let (low, high) = (SegmentValue::Exact, |at: usize| SegmentValue::Exact(at + 1));
+        let low = SegmentValue::Exact;
+        let high = |at: usize| SegmentValue::Exact(at + 1);
         for (bar, at) in bars.iter().zip((0..count).rev()) {
             let mut body = Rectangle::new([(0.0, low(at)), (bar.value, high(at))], bar.colour.mix(0.85).filled());
             body.set_margin(4, 4, 0, 0);

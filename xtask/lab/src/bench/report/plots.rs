@@ -108,7 +108,9 @@ fn compare(rows: &[Value]) -> Result<Option<String>> {
 
 fn forward(rows: &[Value]) -> Result<Option<String>> {
     let bar = |row: &Value| {
-        let (way, cores, flows) = (text(row, "way"), figure(row, "cores")?, figure(row, "flows")?);
+        let way = text(row, "way");
+        let cores = figure(row, "cores")?;
+        let flows = figure(row, "flows")?;
         let colour = match way.as_str() {
             way if !way.starts_with("redirector") => OTHERS,
             way if way.ends_with("stateful") => STATEFUL,

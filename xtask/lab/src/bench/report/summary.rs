@@ -21,7 +21,9 @@ impl Display for Summary<'_> {
         for (name, target) in targets.iter().filter(|(_, target)| target.verdict() != Verdict::Met) {
             let Target { row, figure, value, target: wanted, few, .. } = target;
             let count = few.map_or_else(String::new, |few| format!(" (values: {few})"));
-            let (verdict, value, wanted) = (target.verdict().word(), number(*value), number(*wanted));
+            let verdict = target.verdict().word();
+            let value = number(*value);
+            let wanted = number(*wanted);
             writeln!(f, "{verdict}: {name}, {row}: {figure} {value}, target {wanted}{count}")?;
         }
         writeln!(f, "{}", "═".repeat(100))?;
@@ -39,12 +41,15 @@ impl Summary<'_> {
         let mut lines = Vec::new();
         for (cell, what) in [("stateless-l2", "stateless"), ("stateful-l2", "stateful"), ("stateful-new", "new flow")] {
             if let Some(row) = self.0.rows("packet").iter().find(|row| row["cell"] == cell && row["flows"] == FLOWS) {
-                let (ns, ratio) = (shown(row, "net_ns_median"), shown(row, "ratio_median"));
+                let ns = shown(row, "net_ns_median");
+                let ratio = shown(row, "ratio_median");
                 lines.push(format!("{what:<23}{ns:>10} ns per packet in XDP; ratio to a minimal program {ratio}"));
             }
         }
         for row in self.0.rows("forward").iter().filter(|row| row["cores"] == 1 && row["flows"] == FLOWS) {
-            let (way, rate, ratio) = (text(row, "way"), shown(row, "packets_per_second"), shown(row, "ratio_median"));
+            let way = text(row, "way");
+            let rate = shown(row, "packets_per_second");
+            let ratio = shown(row, "ratio_median");
             lines.push(format!("{way:<23}{rate:>10} packets/s over veth;  ratio to a minimal program {ratio}"));
         }
         section(f, "How fast? One core, 10,000 flows", &lines)
@@ -111,7 +116,8 @@ fn count_targets(f: &mut Formatter<'_>, targets: &[(&str, Target)]) -> fmt::Resu
         return Ok(());
     }
     let with = |verdict| targets.iter().filter(move |(_, target)| target.verdict() == verdict);
-    let (met, too_few) = (with(Verdict::Met).count(), with(Verdict::TooFew).count());
+    let met = with(Verdict::Met).count();
+    let too_few = with(Verdict::TooFew).count();
     write!(f, "Targets: {met} of {} met", targets.len() - too_few)?;
     let mut missed = BTreeMap::new();
     with(Verdict::Missed).for_each(|(name, _)| *missed.entry(name).or_insert(0) += 1);

@@ -40,7 +40,8 @@ fn rows_are_compared_by_their_keys() {
 fn single_node_is_not_compared_with_a_cluster() {
     let row =
         |nodes: u8, time: f64| json!({"nodes": nodes, "services": 500, "backends_each": 20, "many_weights_s": time});
-    let (before, now) = (json!([row(1, 0.5), row(3, 2.0)]), json!([row(3, 2.0), row(1, 0.5)]));
+    let before = json!([row(1, 0.5), row(3, 2.0)]);
+    let now = json!([row(3, 2.0), row(1, 0.5)]);
     assert_eq!(verdicts("sites", before, now), [("500 weights s", Verdict::Noise); 2]);
 }
 
@@ -84,7 +85,8 @@ fn skipped_runs_are_not_compared() {
     let ran = json!([{"fault": "leader", "profile": "fast", "gap_ms": {"p50": 20.0, "p99": 30.0, "max": 30.0}}]);
     let not_measured = json!([{"fault": "leader", "profile": "fast", "kills": 0, "not_measured": "no leader"}]);
     assert!(verdicts("failover", ran.clone(), not_measured.clone()).is_empty());
-    let (ran, not_measured) = (results("failover", ran), results("failover", not_measured));
+    let ran = results("failover", ran);
+    let not_measured = results("failover", not_measured);
     assert_eq!(missing(&not_measured, &ran), [("failover", "leader, fast".to_owned())]);
     assert!(missing(&ran, &not_measured).is_empty() && missing(&ran, &ran).is_empty());
 }

@@ -55,13 +55,15 @@ fn kill(site: &GroupSite, has_all: bool) -> Result<f64> {
     let victim = if has_all { &holder } else { GroupSite::other(&holder) };
     step::read(&mut lab.redirector(victim, &["switchover", GROUP, "--to", victim])?)?;
     let (_, token) = site.wait_until_redundant()?;
-    let (socket, stop) = (lab.client().run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??, AtomicBool::new(false));
+    let socket = lab.client().run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
+    let stop = AtomicBool::new(false);
     let (died, answered) = thread::scope(|scope| {
         scope.spawn(|| ask_until(&socket, site.target, &stop));
         let response = scope.spawn(|| first_response_after(&socket, token));
         // The moment is random within the renewals and the heartbeats.
         thread::sleep(Duration::from_millis(fastrand::u64(500..700)));
-        let (died, answered) = (lab.kill(victim), response.join());
+        let died = lab.kill(victim);
+        let answered = response.join();
         stop.store(true, Ordering::Relaxed);
         (died, answered)
     });
@@ -76,7 +78,8 @@ fn kill(site: &GroupSite, has_all: bool) -> Result<f64> {
 /// Makes the VIP holder the leader, and returns its name.
 fn let_holder_lead(GroupSite { lab, target }: &GroupSite) -> Result<String> {
     for _ in 0..10 {
-        let (holder, leader) = (lab.holder(target.ip())?, lab.leader()?);
+        let holder = lab.holder(target.ip())?;
+        let leader = lab.leader()?;
         if leader == holder {
             return Ok(holder);
         }
@@ -101,7 +104,8 @@ fn ask_until(socket: &UdpSocket, target: SocketAddr, stop: &AtomicBool) {
 /// Returns when the first response with a greater fencing token arrives.
 fn first_response_after(socket: &UdpSocket, token: u64) -> Result<Instant> {
     socket.set_read_timeout(Some(TIMEOUT))?;
-    let (mut datagram, until) = ([0; 1500], Instant::now() + TIMEOUT);
+    let mut datagram = [0; 1500];
+    let until = Instant::now() + TIMEOUT;
     while Instant::now() < until {
         let length = socket.recv(&mut datagram).context("the call server does not respond")?;
         let text = String::from_utf8_lossy(&datagram[..length]);

@@ -58,7 +58,8 @@ pub(super) fn run(short: bool, rows: &mut Rows) -> Result<()> {
         let pairs = (0..rounds)
             .map(|_| Ok((writes(&site.path(&active, "mount"), size, each)?, writes(disk.path(), size, each)?)));
         let pairs: Vec<(f64, f64)> = pairs.collect::<Result<_>>()?;
-        let (per_second, floor) = (median(pairs.iter().map(|pair| pair.0))?, median(pairs.iter().map(|pair| pair.1))?);
+        let per_second = median(pairs.iter().map(|pair| pair.0))?;
+        let floor = median(pairs.iter().map(|pair| pair.1))?;
         let ratio = median(pairs.iter().map(|(rate, floor)| rate / floor))?;
         println!("  writes of {cell}: {per_second:.0} a second, {ratio:.2} of the local disk's {floor:.0}");
         rows.push(&json!({
@@ -74,7 +75,8 @@ pub(super) fn run(short: bool, rows: &mut Rows) -> Result<()> {
 
 /// Returns how often a second `work` can be done.
 fn rate(mut work: impl FnMut() -> Result<()>) -> Result<f64> {
-    let (started, mut count) = (Instant::now(), 0.0);
+    let started = Instant::now();
+    let mut count = 0.0;
     while started.elapsed() < SLICE {
         work()?;
         count += 1.0;
@@ -84,7 +86,8 @@ fn rate(mut work: impl FnMut() -> Result<()>) -> Result<f64> {
 
 fn commits(socket: &Path, clients: usize, mode: Mode) -> Result<f64> {
     let commit = |number: usize| {
-        let (mut client, name) = (Client::new(socket), format!("section-{number}"));
+        let mut client = Client::new(socket);
+        let name = format!("section-{number}");
         rate(|| Ok(client.put(&name, &[7; 256], mode)?))
     };
     thread::scope(|scope| {
@@ -97,7 +100,8 @@ fn commits(socket: &Path, clients: usize, mode: Mode) -> Result<f64> {
 fn round_trips(site: &GroupSite) -> Result<f64> {
     let bind =
         |id: u8| anyhow::Ok(site.lab.host(&format!("n{id}"))?.run(|| UdpSocket::bind((Role::Node(id).v4(), 0)))??);
-    let (one, other) = (bind(1)?, bind(2)?);
+    let one = bind(1)?;
+    let other = bind(2)?;
     for (socket, peer) in [(&one, &other), (&other, &one)] {
         socket.connect(peer.local_addr()?)?;
         socket.set_read_timeout(Some(SLICE))?;
@@ -114,7 +118,8 @@ fn round_trips(site: &GroupSite) -> Result<f64> {
 
 /// Returns the appends a second to a new file.
 fn writes(directory: &Path, size: usize, each: usize) -> Result<f64> {
-    let (path, data) = (directory.join("bench"), vec![7; size]);
+    let path = directory.join("bench");
+    let data = vec![7; size];
     let mut file = File::create(&path)?;
     let syncs = rate(|| {
         (0..each).try_for_each(|_| file.write_all(&data))?;

@@ -16,7 +16,8 @@ async fn failure_has_a_cause() {
         let port = socket.local_addr().unwrap().as_socket().unwrap().port();
         (socket, port)
     };
-    let ((_tcp, unresponsive_tcp), (_udp, unresponsive_udp)) = (unresponsive(Type::STREAM), unresponsive(Type::DGRAM));
+    let (_tcp, unresponsive_tcp) = unresponsive(Type::STREAM);
+    let (_udp, unresponsive_udp) = unresponsive(Type::DGRAM);
     let closed = listen().await.1;
     let failing = server(b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n", b"", NOW, true).await;
     let hanging = server(b"", b"", NOW, true).await;

@@ -28,7 +28,8 @@ async fn tcp_probe_ends_without_a_reset() {
             tokio::spawn(async move { sender.send(greet(stream).await) });
         }
     });
-    let (breakers, mut prober) = (Breakers::default(), Prober::new(Path::new("/")));
+    let breakers = Breakers::default();
+    let mut prober = Prober::new(Path::new("/"));
     let target = target(tcp(port), Duration::from_secs(10));
     prober.configure(BTreeMap::from([(1, target)]), &breakers).unwrap();
     for _ in 0..5 {
@@ -93,7 +94,8 @@ fn open_sockets(port: u16) -> usize {
 async fn closed_connections_leave_no_sockets() {
     // This server neither responds nor closes.
     let port = server(b"", b"", NOW, true).await;
-    let (breakers, mut prober) = (Breakers::default(), Prober::new(Path::new("/")));
+    let breakers = Breakers::default();
+    let mut prober = Prober::new(Path::new("/"));
     let kinds = [tcp(port), http(port, None), ProbeKind::Grpc { port, service: String::new() }];
     let targets = kinds.map(|request| target(request, Duration::from_millis(40)));
     let probed = prober.configure((0..).zip(targets).collect(), &breakers).unwrap();

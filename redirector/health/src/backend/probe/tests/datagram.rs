@@ -21,7 +21,9 @@ async fn authoritative() -> u16 {
             Some(_) => (0, 0),
             None => (5, 0),
         };
-        (response[2], response[3], response[7]) = (0x84, code, records);
+        response[2] = 0x84;
+        response[3] = code;
+        response[7] = records;
         if records > 0 {
             // A pointer to the name in the query, type, class, time to live, and the address.
             response.extend([0xc0, 12].into_iter().chain(AAAA).chain([0, 0, 0, 60, 0, 16]));

@@ -9,7 +9,8 @@ async fn probes_survive_a_failed_change_and_end_with_the_next() {
     // Circuit breakers are listed by name, which has the port.
     let listeners = [listen().await, listen().await];
     // This directory has no maps, which a probe of a VIP needs.
-    let (breakers, mut prober) = (Breakers::default(), Prober::new(Path::new("/")));
+    let breakers = Breakers::default();
+    let mut prober = Prober::new(Path::new("/"));
     let [old, new] = listeners.each_ref().map(|(_, port)| target(tcp(*port), Duration::from_millis(40)));
     let vips = Some(VipPath { path: Default::default(), ifindex: 1, mac: 0, vips: Vec::new() });
     let unusable = Target { vips, ..old.clone() };

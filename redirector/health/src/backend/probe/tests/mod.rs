@@ -43,7 +43,9 @@ fn target(request: ProbeKind, timeout: Duration) -> Target {
     let probe = ProbeConfig { request, target: ProbeTarget::Backend, interval, timeout, jitter: 10, rise: 2, fall: 3 };
     let check_user = "nobody".to_owned();
     let interface = "lo".to_owned();
-    let (follows_routes, mac, vips) = (false, [0; 6], None);
+    let follows_routes = false;
+    let mac = [0; 6];
+    let vips = None;
     Target { probe, address: LOCAL, next_hop: LOCAL, interface, follows_routes, mac, check_user, vips }
 }
 
@@ -139,7 +141,8 @@ async fn hanging_targets_do_not_delay_others() {
         Target { address, next_hop: address, ..target(http(port, None), Duration::from_secs(60)) }
     };
     let hanging = (1..=HANG).map(|number| (number as u16, hang(number))).collect();
-    let (breakers, mut prober) = (Breakers::default(), Prober::new(Path::new("/")));
+    let breakers = Breakers::default();
+    let mut prober = Prober::new(Path::new("/"));
     let hanging = prober.configure(hanging, &breakers).unwrap();
     // Let all of them hang before another target is added.
     tokio::time::sleep(Duration::from_millis(500)).await;
@@ -332,7 +335,10 @@ async fn dns_probe_needs_an_address_in_the_reply() {
     let dns = |code: u8, responses: u8, id: u8, len: usize| async move {
         let port = datagrams(move |request| {
             let mut answer = request.to_vec();
-            (answer[0], answer[2], answer[3], answer[7]) = (answer[0] ^ id, 0x80, code, responses);
+            answer[0] ^= id;
+            answer[2] = 0x80;
+            answer[3] = code;
+            answer[7] = responses;
             answer.resize(if len < HUGE.len() { answer.len().min(len) } else { len }, b'x');
             vec![answer]
         });
@@ -427,7 +433,8 @@ async fn wait_for(probed: &ProbeResults, check_result: CheckResult) {
 #[tokio::test]
 async fn prober_and_breaker_follow_the_server() {
     let (listener, port) = listen().await;
-    let (breakers, mut prober) = (Breakers::default(), Prober::new(Path::new("/")));
+    let breakers = Breakers::default();
+    let mut prober = Prober::new(Path::new("/"));
     let target = target(tcp(port), Duration::from_millis(40));
     let targets = BTreeMap::from([(1, target.clone()), (2, target)]);
     let probed = prober.configure(targets.clone(), &breakers).unwrap();

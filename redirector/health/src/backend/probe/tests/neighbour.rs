@@ -52,7 +52,8 @@ fn neighbour_probes_share_the_sockets_of_their_interface() {
     with_veth(async || {
         let answering = (1..=100).map(|host| IpAddr::from([10, 9, 0, host])).chain([FAR6.into()]);
         let addresses = [IpAddr::from([10, 8, 0, 1])].into_iter().chain(answering);
-        let (breakers, mut prober) = (Breakers::default(), Prober::new(Path::new("/")));
+        let breakers = Breakers::default();
+        let mut prober = Prober::new(Path::new("/"));
         let results = prober.configure((0..).zip(addresses.map(next_hop)).collect(), &breakers).unwrap();
         for answering in results.values().skip(1) {
             wait_for(answering, CheckResult::Healthy).await;
@@ -75,7 +76,8 @@ fn neighbour_probes_share_the_sockets_of_their_interface() {
 #[test]
 fn neighbour_probes_continue_when_their_interface_returns() {
     with_veth(async || {
-        let (breakers, mut prober) = (Breakers::default(), Prober::new(Path::new("/")));
+        let breakers = Breakers::default();
+        let mut prober = Prober::new(Path::new("/"));
         let results = prober.configure([(0, next_hop([10, 9, 0, 1].into()))].into(), &breakers).unwrap();
         wait_for(&results[&0], CheckResult::Healthy).await;
         ip("link set near down");

@@ -75,7 +75,8 @@ async fn https_probe_without_ca_accepts_version_1_and_short_keys() {
     for (version, bits) in [(X509Version::V1, 2048), (X509Version::V3, 1024)] {
         let server = Server::start(version, bits).await;
         let https = |ca: Option<PathBuf>| {
-            let (port, path) = (server.port, "/".to_owned());
+            let port = server.port;
+            let path = "/".to_owned();
             ProbeKind::Https { port, path, host: None, status: ok(), body: None, ca }
         };
         assert_eq!(probe(https(None)).await, Ok(()), "{version}, {bits} bits");

@@ -89,7 +89,8 @@ impl Cluster {
     /// Runs the cluster for some time. Returns the longest time in which a part with a ready node had no holder for a
     /// VIP.
     fn run(&mut self, time: Duration) -> Duration {
-        let (end, mut longest) = (self.now + time, Duration::ZERO);
+        let end = self.now + time;
+        let mut longest = Duration::ZERO;
         let mut since: BTreeMap<(u8, IpAddr), Time> = BTreeMap::new();
         while self.now < end {
             self.step();
