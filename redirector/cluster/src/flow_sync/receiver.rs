@@ -218,11 +218,17 @@ impl FlowReceiver {
             is_over: copy.state == FlowState::Closing,
         };
         let my_origin = self.live.origin(&copy.key);
-        let is_my_copy = self.is_copy_of_present_origin(my_origin, self.own.node, from, copy);
+        let is_my_copy = self.is_copy_of_present_origin(my_origin.node, self.own.node, from, copy);
         // The flow table calls `takes` only if it has the flow already.
         let merged = Cell::new(MergeDecision::Update);
         let takes = |flow: &Flow| {
-            let mine = FlowClaim { node: self.own.node, origin: my_origin, is_copy: is_my_copy, ..claim_of(flow, now) };
+            let mine = FlowClaim {
+                node: self.own.node,
+                origin: my_origin.node,
+                version: my_origin.version(flow.record.version),
+                is_copy: is_my_copy,
+                ..claim_of(flow, now)
+            };
             merged.set(weigh(&mine, flow, &theirs));
             matches!(merged.get(), MergeDecision::Update | MergeDecision::ConflictLost)
         };
@@ -291,7 +297,9 @@ fn claim_of(flow: &Flow, now: Time) -> FlowClaim {
     }
 }
 
-/// Compares a peer's claim with this node's flow. An unassured flow with the same backend is always updated.
+/// Compares a peer's claim with this node's flow. An unassured flow yields if it has the same backend, or is only the
+/// last packet of an earlier connection.
 fn weigh(mine: &FlowClaim, flow: &Flow, theirs: &FlowClaim) -> MergeDecision {
-    if !flow.entry.is_assured() && mine.backend == theirs.backend { MergeDecision::Update } else { merge(mine, theirs) }
+    let yields = !flow.entry.is_assured() && (mine.backend == theirs.backend || mine.is_over);
+    if yields { MergeDecision::Update } else { merge(mine, theirs) }
 }

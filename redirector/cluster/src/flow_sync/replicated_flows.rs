@@ -56,14 +56,34 @@ struct NodeCopy {
     epoch: u16,
 }
 
+/// Who chose the backend of a flow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Origin {
+    /// The node.
+    pub node: NodeId,
+    /// Whether it is this node, which knew a peer's choice and replaced it: for a new connection from the same port.
+    supersedes_peer: bool,
+}
+
+impl Origin {
+    fn new(node: NodeId) -> Self {
+        Self { node, supersedes_peer: false }
+    }
+
+    /// Returns the version of the choice. The packet path keeps the `recorded` version when it reopens a flow. With
+    /// that one, the peer's outdated choice could win the conflict, and break the new connection.
+    pub(crate) fn version(self, recorded: u32) -> u32 {
+        recorded.saturating_add(u32::from(self.supersedes_peer))
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Flow {
     /// The oldest record first.
     copies: [NodeCopy; MAX_COPIES],
     /// Backend that `origin` chose.
     backend: u16,
-    /// Node that chose the backend.
-    origin: NodeId,
+    origin: Origin,
     /// Round in which the flow was last seen in the flow table.
     round: u8,
 }
@@ -117,6 +137,7 @@ impl ReplicatedFlows {
     }
 
     fn new_flow(&self, backend: u16, origin: NodeId) -> Flow {
+        let origin = Origin::new(origin);
         Flow { copies: [NodeCopy::default(); MAX_COPIES], backend, origin, round: self.round.load(Ordering::Relaxed) }
     }
 
@@ -126,7 +147,8 @@ impl ReplicatedFlows {
         let mut flow = self.part(&key).entry(key).or_insert_with(|| self.new_flow(backend, self.me));
         if flow.backend != backend {
             flow.backend = backend;
-            flow.origin = self.me;
+            flow.origin.supersedes_peer |= flow.origin.node != self.me;
+            flow.origin.node = self.me;
         }
         flow.round = self.round.load(Ordering::Relaxed);
     }
@@ -135,13 +157,13 @@ impl ReplicatedFlows {
     pub(crate) fn learned(&self, key: FlowKey, backend: u16, origin: NodeId) {
         let mut flow = self.part(&key).entry(key).or_insert_with(|| self.new_flow(backend, origin));
         flow.backend = backend;
-        flow.origin = origin;
+        flow.origin = Origin::new(origin);
         flow.round = self.round.load(Ordering::Relaxed);
     }
 
-    /// Returns the node that chose the flow's backend. This node, unless a peer sent the flow.
-    pub(crate) fn origin(&self, key: &FlowKey) -> NodeId {
-        self.part(key).get(key).map_or(self.me, |flow| flow.origin)
+    /// Returns who chose the flow's backend. This node, unless a peer sent the flow.
+    pub(crate) fn origin(&self, key: &FlowKey) -> Origin {
+        self.part(key).get(key).map_or(Origin::new(self.me), |flow| flow.origin)
     }
 
     /// Returns the copy that `node` has, if it is known.
@@ -150,9 +172,9 @@ impl ReplicatedFlows {
     }
 
     /// Returns the results of [`ReplicatedFlows::held`] and [`ReplicatedFlows::origin`] with one lookup.
-    pub(crate) fn known(&self, key: &FlowKey, node: NodeId) -> (Option<PeerCopy>, NodeId) {
+    pub(crate) fn known(&self, key: &FlowKey, node: NodeId) -> (Option<PeerCopy>, Origin) {
         let epoch = self.generation(node);
-        let Some(flow) = self.part(key).get(key) else { return (None, self.me) };
+        let Some(flow) = self.part(key).get(key) else { return (None, Origin::new(self.me)) };
         let copy = flow.copies.iter().find(|copy| copy.node == node && copy.epoch == epoch);
         let held = copy.map(|copy| PeerCopy { backend: copy.backend, state: copy.state, stamp: copy.stamp });
         (held, flow.origin)
@@ -265,11 +287,12 @@ mod tests {
         live.learned(key(20), 7, NodeId(3));
         round();
         assert_eq!(live.len(), 6);
-        assert_eq!((live.origin(&key(0)), live.origin(&key(20))), (NodeId(1), NodeId(3)));
+        assert_eq!((live.origin(&key(0)).node, live.origin(&key(20)).node), (NodeId(1), NodeId(3)));
         live.seen(key(20), 7);
-        assert_eq!(live.origin(&key(20)), NodeId(3));
+        assert_eq!(live.origin(&key(20)).node, NodeId(3));
         live.seen(key(20), 8);
-        assert_eq!(live.origin(&key(20)), NodeId(1));
+        assert_eq!(live.origin(&key(20)).node, NodeId(1));
+        assert_eq!([0, 20].map(|port| live.origin(&key(port)).version(7)), [7, 8]);
     }
 
     #[test]

@@ -21,7 +21,7 @@ use super::key::FlowKey;
 use super::peer::{InFlightBatch, Peer, Pending, keepalive_interval};
 use super::placement::{SlotSet, View};
 use super::receiver::ResolvedConflict;
-use super::replicated_flows::{PeerCopy, ReplicatedFlows};
+use super::replicated_flows::{Origin, PeerCopy, ReplicatedFlows};
 use super::store::Flows;
 use super::wire::{BatchStatus, BatchWriter, FlowCopy, Header, NotWritten, Response};
 
@@ -298,7 +298,7 @@ impl FlowSender {
         }
         self.live.seen(key, flow.entry.backend());
         let is_outside = self.view.is_outside(slot, self.own.node);
-        if is_outside && self.live.origin(&key) != self.own.node {
+        if is_outside && self.live.origin(&key).node != self.own.node {
             return;
         }
         // A flow's record has room for three copies. So a node outside the ranks leaves the other owners to the first.
@@ -433,7 +433,7 @@ fn needs_update(flows: &impl Flows, flow: &Flow, held: Option<PeerCopy>, now: Ti
         || behind >= (limit / REFRESH_PART).max(1)
 }
 
-fn copy_of(key: FlowKey, flow: &Flow, origin: NodeId, now: Time) -> FlowCopy {
+fn copy_of(key: FlowKey, flow: &Flow, origin: Origin, now: Time) -> FlowCopy {
     FlowCopy {
         key,
         state: flow.state(),
@@ -441,7 +441,7 @@ fn copy_of(key: FlowKey, flow: &Flow, origin: NodeId, now: Time) -> FlowCopy {
         backend: flow.entry.backend(),
         idle: flow.entry.idle(now.as_nanos()) as u16,
         age: (now - Time::from_nanos(flow.record.since)).as_secs().min(u64::from(u32::MAX)) as u32,
-        version: flow.record.version,
-        origin,
+        version: origin.version(flow.record.version),
+        origin: origin.node,
     }
 }
