@@ -147,7 +147,7 @@ fn backend_is_not_drained_while_idle_connections_may_be_open() -> Result {
     for connection in std::mem::take(&mut site.connections) {
         assert_eq!(site.send(connection.flow, Segment::Fin), Outcome::Reached(connection.server));
     }
-    site.run_for(20)?;
+    site.wait(3 * HOUR)?;
     assert_eq!(site.phase(0, 1), Some(BackendPhase::Drained));
     Ok(())
 }

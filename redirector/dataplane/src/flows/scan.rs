@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use redirector_ebpf::flow_hash::{FlowHash, HashKey};
+use redirector_ebpf::tables::flow::{FlowEntry, FlowState};
 use redirector_ebpf::tables::{Backend, MaglevEntry, Pool};
 use redirector_policy::backend::catalog::{BackendId, Catalog, PoolId, PoolSpec, ServiceId};
 use redirector_policy::backend::drain::DrainScan;
@@ -89,6 +90,10 @@ impl ScanTask {
             }
             _ => EntryNeed::Redundant,
         }
+    }
+
+    fn is_pickup_on_draining_backend(&self, entry: FlowEntry) -> bool {
+        !entry.is_assured() && entry.state() == FlowState::Midstream && self.draining.contains(&entry.backend())
     }
 
     /// Counts a flow of a migrating pool, a service with a pool override, or a draining backend.
@@ -238,6 +243,7 @@ impl FlowScan {
             FlowExpiry::is_in_doubt(entry) && entry.idle(time) > expiry.idle_limit_s(entry, EntryNeed::Redundant)
         };
         let has_dropped_open_flow = Cell::new(false);
+        let has_expired_pickups = Cell::new(false);
         let deleted = flows.sweep(
             (*part, Self::PARTS),
             &task.hash_key,
@@ -248,7 +254,13 @@ impl FlowScan {
                     has_dropped_open_flow.update(|before| before || !entry.expired(&task.idle, time));
                     entry.idle(time) > expiry.idle_limit_s(entry, task.need(flow, tables))
                 }
-                _ => is_over(entry, flow.map(|flow| &flow.record), &task.idle, time),
+                _ => {
+                    let is_over = is_over(entry, flow.map(|flow| &flow.record), &task.idle, time);
+                    if is_over && task.is_pickup_on_draining_backend(entry) {
+                        has_expired_pickups.set(true);
+                    }
+                    is_over
+                }
             },
             |v6, entry, flow| {
                 result.kept.add(v6, entry);
@@ -260,6 +272,7 @@ impl FlowScan {
         );
         result.deleted += deleted;
         result.is_incomplete |= has_dropped_open_flow.get();
+        result.drains.has_expired_pickups |= has_expired_pickups.get();
         *part += 1;
         if *part < Self::PARTS {
             return None;

@@ -99,6 +99,9 @@ pub struct DrainScan {
     pub served: BTreeMap<BackendId, u64>,
     /// Those of them that are the previous backend of a Maglev entry. They get the packets of unknown connections.
     pub in_maglev_tables: BTreeSet<BackendId>,
+    /// Whether a midstream pickup on one of them has expired. Keepalives do not refresh such an entry, so its connection
+    /// may still be open.
+    pub has_expired_pickups: bool,
 }
 
 /// Input of [`BackendDrains::step`].
@@ -326,10 +329,10 @@ impl BackendDrains {
 
     /// Records a scan of the flow tables. `is_incomplete`: they have lost open flows since the last one.
     pub fn handle_scan(&mut self, scan: DrainScan, is_incomplete: bool, now: Time) {
-        self.scan = scan;
-        if is_incomplete {
+        if is_incomplete || scan.has_expired_pickups {
             self.lost_flows_at = Some(now);
         }
+        self.scan = scan;
     }
 
     /// Returns the progress of a backend, or `None` if it does not drain.
