@@ -94,8 +94,8 @@ struct SliceResult {
 
 impl SliceResult {
     fn add(&mut self, other: Self) {
-        self.made = self.made + other.made;
-        self.ended = self.ended + other.ended;
+        self.made += other.made;
+        self.ended += other.ended;
     }
 
     fn lost_pct(self) -> f64 {

@@ -15,7 +15,7 @@
 //! Peers whose interfaces have no carrier do not count for the last case. They become suspect at once.
 //!
 //! Without an agent, a timeout alone proves nothing: the peer's agent may have stopped too. An unreachable peer then
-//! becomes suspect if all reachable peers suspect it.
+//! becomes suspect if all reachable peers suspect it. A node that hears no peer at all serves every slot after 2 s.
 //!
 //! Packets to a peer leave through its preferred interface. If the peer is unreachable there, they leave through
 //! another one on which it replies.

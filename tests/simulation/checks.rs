@@ -186,13 +186,12 @@ impl World {
             }
         }
         if agent.reconciler.installed() == state.index {
-            let since: Vec<u64> = state.pools.values().map(|pool| pool.since.0).collect();
+            let since: Vec<u64> =
+                state.pools.values().map(|pool| pool.since.0).chain([state.config.version.0]).collect();
             let rows = std::hash::BuildHasher::hash_one(
                 &std::hash::BuildHasherDefault::<std::hash::DefaultHasher>::default(),
                 format!("{:?}", plane.maglev_entries()),
             );
-            // This compares backend names. A previous backend that a node never had is empty there, so only nodes that
-            // ran all the time agree.
             if *checks.rows.entry(since).or_insert(rows) != rows {
                 checks.fail(format_args!("n{id} applied {applied}, but its Maglev tables differ"));
             }

@@ -213,7 +213,9 @@ impl Plane {
         let memory = &mut self.tables.memory;
         let slots = std::mem::take(&mut memory.desired.slots);
         let alive = memory.desired.alive;
-        memory.desired = DesiredTables { slots, alive, ..desired.clone() };
+        // The maps keep the paths of removed backends.
+        let paths = Arc::new(desired.registry.paths.iter().map(|(id, path)| (*id, *path)).collect());
+        memory.desired = DesiredTables { slots, alive, paths, ..desired.clone() };
         committed::follow(&mut self.tables, desired).expect("writes to memory do not fail");
         self.write_overlay(desired);
         for (&id, hop) in &desired.neighbours {
@@ -244,8 +246,12 @@ impl Plane {
     pub fn maglev_entries(&self) -> BTreeMap<&str, Vec<(&str, &str, bool)>> {
         let memory = &self.tables.memory;
         let name = |id| self.backend(id).unwrap_or_default();
-        let named = |maglev_entry: &MaglevEntry| {
-            (name(maglev_entry.backend()), name(maglev_entry.previous_backend()), maglev_entry.is_migrating())
+        let removed: Vec<u16> = memory.desired.removed_backends().map(|(id, _)| id).collect();
+        let named = |entry: &MaglevEntry| {
+            // A node that has rebooted knows only the backends of the running configuration.
+            let is_removed = removed.contains(&entry.previous_backend());
+            let previous = if is_removed { entry.backend() } else { entry.previous_backend() };
+            (name(entry.backend()), name(previous), entry.is_migrating())
         };
         let pool = |(&id, pool): (&u16, &Pool)| {
             let maglev_entries = memory.tables.get(&pool.table)?.iter().map(named).collect();

@@ -137,7 +137,7 @@ fn single_node_sends_no_new_flows_to_failed_backend() -> Result<()> {
 /// Returns a backend's average share in its pools, and its states there.
 fn share_and_states(cluster: &Cluster, node: &str, name: &str) -> Result<(f64, BTreeSet<String>)> {
     let those: Vec<Backend> = backends(cluster, node)?.into_iter().filter(|backend| backend.name == name).collect();
-    let states = those.iter().filter_map(|backend| Some(backend.health.as_ref()?.state.clone())).collect();
+    let states = those.iter().filter_map(|backend| Some(backend.health.as_ref()?.state.to_string())).collect();
     Ok((those.iter().map(|backend| backend.share).sum::<f64>() / those.len() as f64, states))
 }
 
@@ -172,7 +172,10 @@ fn check_panic_mode(cluster: &Cluster) -> Result<()> {
     for backend in backends(cluster, "n1")? {
         let health = backend.health.as_ref().context("the agent reports health")?;
         let expected = if backend.name == "b3" { "alive" } else { "panic" };
-        ensure!(health.state == expected && health.reason.is_some() == (expected == "panic"), "{backend:?}");
+        ensure!(
+            health.state.to_string() == expected && health.reason.is_some() == (expected == "panic"),
+            "{backend:?}"
+        );
     }
     endpoints.iter().for_each(|endpoint| endpoint.is_unhealthy.store(false, Ordering::Relaxed));
     wait_until("panic mode ends", || Ok(!cluster.run_ok("n1", &["get", "services"])?.contains("(PANIC)")))?;

@@ -43,7 +43,9 @@ fn flows_leave_a_removed_backend_when_it_dies() -> Result<()> {
         let is_removed = |backend: &Backend| {
             let health = backend.health.as_ref();
             let reason = health.and_then(|health| health.reason.as_deref()).unwrap_or_default();
-            health.is_some_and(|health| health.state == "removed") && backend.flows > 0 && reason.contains("left")
+            health.is_some_and(|health| health.state.to_string() == "removed")
+                && backend.flows > 0
+                && reason.contains("left")
         };
         Ok(pools.len() == cluster.config.pool.len() && pools.iter().all(is_removed))
     })?;

@@ -27,9 +27,9 @@ fn wait_for_b1(cluster: &Cluster, what: &str, is_down: impl Fn(&str) -> bool, wh
             match backend.name == "b1" && is_down(&backend.pool) {
                 true => {
                     let reason = health.reason.as_deref().unwrap_or_default();
-                    health.state == "down" && backend.entries == 0 && reason.contains(why)
+                    health.state.to_string() == "down" && backend.entries == 0 && reason.contains(why)
                 }
-                false => health.state == "alive" && backend.entries > 0,
+                false => health.state.to_string() == "alive" && backend.entries > 0,
             }
         };
         Ok(backends(cluster)?.values().all(is_expected))
@@ -115,7 +115,8 @@ fn many_paths_to_one_host_are_alive() -> Result<()> {
     cluster.lab.host("b1")?.ip(&lines.collect::<Vec<_>>())?;
     cluster.lab.start_agents()?;
     let count = |state: &str| -> Result<usize> {
-        let is_so = |backend: &view::Backend| backend.health.as_ref().is_some_and(|health| health.state == state);
+        let is_so =
+            |backend: &view::Backend| backend.health.as_ref().is_some_and(|health| health.state.to_string() == state);
         Ok(backends(&cluster)?.values().filter(|backend| is_so(backend)).count())
     };
     let all = cluster.config.pool.len() * usize::from(PATHS);
@@ -156,7 +157,7 @@ fn firewalled_udp_servers_are_watched_by_arp_and_nd() -> Result<()> {
                     "b1" => b1,
                     _ => "alive",
                 };
-                backend.health.as_ref().is_some_and(|health| health.state == expected)
+                backend.health.as_ref().is_some_and(|health| health.state.to_string() == expected)
             }))
         })
     };

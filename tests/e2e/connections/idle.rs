@@ -5,16 +5,15 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use lab::testbed::{Config, Cut, Json, Role, Topology, VIPS4, VIPS6, vip4};
+use lab::testbed::{Config, Cut, Role, Topology, VIPS4, VIPS6, vip4};
 use lab::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream};
 use redirector_ebpf::reason::Reason;
-use redirector_ebpf::tables::names::kind;
 
 use crate::harness::agents::restart_all_agents;
 use crate::harness::backends::{wait_for_backends, wait_for_state};
 use crate::harness::consensus::wait_until_redundant;
 use crate::harness::traffic::{Idle, ensure_unbroken};
-use crate::harness::{Cluster, WAIT_TIMEOUT, add_backups, all_service_kinds, wait_at_most, wait_until};
+use crate::harness::{Cluster, WAIT_TIMEOUT, add_backups, all_service_kinds, wait_until};
 
 /// Longer than the migration of an entry without idle connections.
 const IDLE_TIME: Duration = Duration::from_secs(80);

@@ -163,7 +163,8 @@ fn only_one_server_takes_writes() -> Result<()> {
 fn replicas_get_nothing(cluster: &Cluster) -> Result<()> {
     for node in cluster.lab.nodes() {
         wait_until(&format!("{node} has the roles"), || {
-            let states = backends(cluster, &node)?.into_iter().filter_map(|backend| Some(backend.health?.state));
+            let states =
+                backends(cluster, &node)?.into_iter().filter_map(|backend| Some(backend.health?.state.to_string()));
             Ok(states.eq(["standby", "active", "standby"]))
         })?;
     }

@@ -10,6 +10,7 @@ use redirector_ebpf::reason::Reason;
 
 use super::Site;
 use super::layout::{Kind, ServerId, port, server_of};
+use crate::host::Host;
 use crate::{SECOND, VIP};
 
 /// A packet is forwarded twice at most, and once more for a reroute.
@@ -176,7 +177,8 @@ impl Site {
         let outcome = self.follow(frame, &mut route);
         self.world.summary.packets += 1;
         if self.traced == Some(flow.client) {
-            self.world.log(format_args!("{flow:?}: {segment:?} by {route:?}: {outcome:?}"));
+            let entries: Vec<String> = self.world.hosts.iter().filter_map(|host| describe_entry(host, flow)).collect();
+            self.world.log(format_args!("{segment:?} by {route:?}: {outcome:?}; {}", entries.join("; ")));
         }
         outcome
     }
@@ -218,4 +220,17 @@ impl Site {
             Segment::Rst => packet.flags(|tcp| tcp.rst = true),
         }
     }
+}
+
+/// Describes the entry of a flow on a node.
+fn describe_entry(host: &Host, flow: Flow) -> Option<String> {
+    let plane = host.plane.as_ref()?;
+    let found = plane.tables.memory.flows.iter(&plane.hash_key()).find(|found| found.source() == flow.client)?;
+    Some(format!(
+        "n{}: {} {:?} v{}",
+        host.id,
+        plane.backend(found.entry.backend())?,
+        found.state(),
+        found.record.version
+    ))
 }

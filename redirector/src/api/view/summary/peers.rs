@@ -82,8 +82,8 @@ fn most_blamed<'a>(kind: ProblemKind, pairs: &[Pair<'a>]) -> Option<&'a str> {
     let mut counts: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
     for (node, peer) in pairs {
         let (all, as_peer) = counts.entry(&peer.name).or_default();
-        *all = *all + 1;
-        *as_peer = *as_peer + 1;
+        *all += 1;
+        *as_peer += 1;
         if is_mutual(kind) {
             counts.entry(node).or_default().0 += 1;
         }
