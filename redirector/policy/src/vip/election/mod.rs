@@ -86,26 +86,40 @@ pub enum VipState {
     Off,
     /// A better node is not out.
     Standby,
-    /// This node may have to hold the VIP: number of probes left to send, and when the last one times out.
-    Probing(u8, Time),
-    /// This node should hold the VIP (how sure that is, [`ShouldHold`] says), but another node still answers. The
-    /// instant says when to check again.
-    Contested(ShouldHold, Time),
+    /// This node may have to hold the VIP.
+    Probing {
+        /// Number of probes left to send.
+        left: u8,
+        /// When the last one times out.
+        due: Time,
+    },
+    /// This node should hold the VIP, but another node still answers.
+    Contested {
+        /// How sure it is that this node should.
+        turn: ShouldHold,
+        /// When to check again.
+        due: Time,
+    },
     /// This node holds the VIP.
     Held,
-    /// This node holds the VIP, but another one should: number of probes left to send, and when the next step is due.
-    Releasing(u8, Time),
+    /// This node holds the VIP, but another one should.
+    Releasing {
+        /// Number of probes left to send.
+        left: u8,
+        /// When the next step is due.
+        due: Time,
+    },
 }
 
 impl VipState {
     /// Returns whether this node answers for the VIP.
     pub fn holds(self) -> bool {
-        matches!(self, Self::Held | Self::Releasing(..))
+        matches!(self, Self::Held | Self::Releasing { .. })
     }
 
     fn due(self) -> Option<Time> {
         match self {
-            Self::Probing(_, at) | Self::Contested(_, at) | Self::Releasing(_, at) => Some(at),
+            Self::Probing { due, .. } | Self::Contested { due, .. } | Self::Releasing { due, .. } => Some(due),
             _ => None,
         }
     }
@@ -174,7 +188,7 @@ impl VipStateMachine {
             let must_announce = match (state, next) {
                 (VipState::Held, VipState::Held) => gained || lost || was_suspected,
                 // This node still answers probes, so the successor of a failed holder may not take over.
-                (VipState::Releasing(..), VipState::Releasing(..)) => lost && !draining,
+                (VipState::Releasing { .. }, VipState::Releasing { .. }) => lost && !draining,
                 _ => false,
             };
             if must_announce {
@@ -208,17 +222,17 @@ impl VipStateMachine {
         self.taken.insert(vip);
         self.foreign.remove(&vip);
         let next = match *state {
-            VipState::Probing(..) => match self.should_hold(ranks) {
-                ShouldHold::Mine => VipState::Contested(ShouldHold::Mine, now + self.timing.damping),
+            VipState::Probing { .. } => match self.should_hold(ranks) {
+                ShouldHold::Mine => VipState::Contested { turn: ShouldHold::Mine, due: now + self.timing.damping },
                 // Without a quorum, this node cannot know whether the other one is about to release the VIP.
-                turn => VipState::Contested(turn, now + CONTESTED_RETRY * self.timing.response),
+                turn => VipState::Contested { turn, due: now + CONTESTED_RETRY * self.timing.response },
             },
-            VipState::Releasing(left, _) if left < self.timing.probes => {
+            VipState::Releasing { left, .. } if left < self.timing.probes => {
                 // The holder's interface may have begun to work after the last announcement. It must hear one, so that it
                 // calls the clients back.
                 if self.give_up.is_none() && self.held_temporarily.remove(&vip) {
                     actions.push(VipAction::Announce(vip));
-                    VipState::Releasing(self.timing.probes, now + CONTESTED_RETRY * self.timing.response)
+                    VipState::Releasing { left: self.timing.probes, due: now + CONTESTED_RETRY * self.timing.response }
                 } else {
                     actions.push(VipAction::Release(vip));
                     self.idle_state()
@@ -249,10 +263,12 @@ impl VipStateMachine {
         }
         if let Some((_, state)) = self.vips.get_mut(&vip) {
             self.foreign.insert(vip);
-            if matches!(state, VipState::Probing(..)) {
+            if matches!(state, VipState::Probing { .. }) {
                 let for_all = FOREIGN_PROBE_INTERVAL * self.foreign.len() as u32;
-                *state =
-                    VipState::Contested(ShouldHold::Perhaps, now + for_all.max(CONTESTED_RETRY * self.timing.response));
+                *state = VipState::Contested {
+                    turn: ShouldHold::Perhaps,
+                    due: now + for_all.max(CONTESTED_RETRY * self.timing.response),
+                };
             }
         }
         Vec::new()
@@ -271,7 +287,7 @@ impl VipStateMachine {
     /// Handles a watched VIP for which no node answers. This node holds it until another one answers.
     pub fn handle_unreachable_vip(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
         let Some((_, state @ VipState::Standby)) = self.vips.get_mut(&vip) else { return Vec::new() };
-        *state = VipState::Releasing(self.timing.probes, now + self.timing.damping);
+        *state = VipState::Releasing { left: self.timing.probes, due: now + self.timing.damping };
         self.held_temporarily.insert(vip);
         self.taken.insert(vip);
         self.foreign.remove(&vip);
@@ -288,7 +304,9 @@ impl VipStateMachine {
         let mut actions = Vec::new();
         for (vip, (_, state)) in self.vips.iter().filter(|_| self.give_up.is_none()) {
             // The node that should take over does not answer, and clients may have its address.
-            if matches!(state, VipState::Releasing(0, at) if *at <= now) && self.held_temporarily.insert(*vip) {
+            if matches!(state, VipState::Releasing { left: 0, due } if *due <= now)
+                && self.held_temporarily.insert(*vip)
+            {
                 actions.push(VipAction::Announce(*vip));
             }
         }
@@ -314,7 +332,7 @@ impl VipStateMachine {
                 self.foreign.remove(vip);
             }
         }
-        self.held_temporarily.retain(|vip| matches!(vips.get(vip), Some((_, VipState::Releasing(..)))));
+        self.held_temporarily.retain(|vip| matches!(vips.get(vip), Some((_, VipState::Releasing { .. }))));
         self.vips = vips;
     }
 
@@ -347,29 +365,31 @@ impl VipStateMachine {
                 return VipState::Off;
             }
             (Eligibility::Draining, VipState::Held) => return self.probe_before_releasing(vip, all, now, actions),
-            (Eligibility::Draining, VipState::Releasing(left, _)) if left == all => {
+            (Eligibility::Draining, VipState::Releasing { left, .. }) if left == all => {
                 return self.probe_before_releasing(vip, all, now, actions);
             }
-            (Eligibility::Draining, VipState::Releasing(..)) => return state,
+            (Eligibility::Draining, VipState::Releasing { .. }) => return state,
             (Eligibility::Draining, _) => return VipState::Off,
             (Eligibility::Ready | Eligibility::LastResort, _) => {}
         }
         match (state, self.should_hold(ranks)) {
-            (VipState::Held, ShouldHold::Other) => VipState::Releasing(all, now + 2 * self.timing.damping),
-            (VipState::Releasing(..), ShouldHold::Perhaps | ShouldHold::Mine) => {
+            (VipState::Held, ShouldHold::Other) => {
+                VipState::Releasing { left: all, due: now + 2 * self.timing.damping }
+            }
+            (VipState::Releasing { .. }, ShouldHold::Perhaps | ShouldHold::Mine) => {
                 // Clients may have the address of the node that was about to take over.
                 actions.push(VipAction::Announce(vip));
                 VipState::Held
             }
-            (VipState::Held | VipState::Releasing(..), _) => state,
+            (VipState::Held | VipState::Releasing { .. }, _) => state,
             (_, ShouldHold::Other) => VipState::Standby,
             // This node saw the holder before, and knows that it is out now.
             (VipState::Standby, ShouldHold::Mine) if !self.foreign.contains(&vip) => hold(vip, actions),
-            (VipState::Contested(..), _) if !lost => state,
+            (VipState::Contested { .. }, _) if !lost => state,
             // The lost node may be the holder. It could answer one last probe, and start another hold-down.
-            (VipState::Contested(..), ShouldHold::Mine) if !self.foreign.contains(&vip) => hold(vip, actions),
-            (VipState::Probing(..), _) => state,
-            (VipState::Off | VipState::Standby | VipState::Contested(..), _) => {
+            (VipState::Contested { .. }, ShouldHold::Mine) if !self.foreign.contains(&vip) => hold(vip, actions),
+            (VipState::Probing { .. }, _) => state,
+            (VipState::Off | VipState::Standby | VipState::Contested { .. }, _) => {
                 self.probe_before_holding(vip, all, now, actions)
             }
         }
@@ -386,21 +406,23 @@ impl VipStateMachine {
     ) -> VipState {
         let all = self.timing.probes;
         match state {
-            VipState::Probing(0, _) => hold(vip, actions),
-            VipState::Probing(left, _) => self.probe_before_holding(vip, left, now, actions),
+            VipState::Probing { left: 0, .. } => hold(vip, actions),
+            VipState::Probing { left, .. } => self.probe_before_holding(vip, left, now, actions),
             // Only a hold-down that started with a quorum counts. Otherwise, probe again.
-            VipState::Contested(ShouldHold::Mine, _) if self.should_hold(ranks) == ShouldHold::Mine => {
+            VipState::Contested { turn: ShouldHold::Mine, .. } if self.should_hold(ranks) == ShouldHold::Mine => {
                 hold(vip, actions)
             }
-            VipState::Contested(..) => self.probe_before_holding(vip, all, now, actions),
-            VipState::Releasing(0, _) if self.give_up.is_some_and(|at| at <= now) => {
+            VipState::Contested { .. } => self.probe_before_holding(vip, all, now, actions),
+            VipState::Releasing { left: 0, .. } if self.give_up.is_some_and(|at| at <= now) => {
                 actions.push(VipAction::Release(vip));
                 VipState::Off
             }
             // No successor has answered yet.
-            VipState::Releasing(0, _) if self.give_up.is_some() => self.probe_before_releasing(vip, all, now, actions),
-            VipState::Releasing(0, _) => VipState::Releasing(all, now + self.timing.damping),
-            VipState::Releasing(left, _) => {
+            VipState::Releasing { left: 0, .. } if self.give_up.is_some() => {
+                self.probe_before_releasing(vip, all, now, actions)
+            }
+            VipState::Releasing { left: 0, .. } => VipState::Releasing { left: all, due: now + self.timing.damping },
+            VipState::Releasing { left, .. } => {
                 // A holder whose interface works again must learn that clients have this node's address.
                 if left == all && self.held_temporarily.contains(&vip) {
                     actions.push(VipAction::Announce(vip));
@@ -415,12 +437,12 @@ impl VipStateMachine {
         actions.push(VipAction::Probe(vip));
         // A foreign host does not answer in XDP, so it may be late.
         let responses = if self.foreign.contains(&vip) { CONTESTED_RETRY } else { 1 };
-        VipState::Probing(left.saturating_sub(1), now + responses * self.timing.response)
+        VipState::Probing { left: left.saturating_sub(1), due: now + responses * self.timing.response }
     }
 
     fn probe_before_releasing(&self, vip: IpAddr, left: u8, now: Time, actions: &mut Vec<VipAction>) -> VipState {
         actions.push(VipAction::Probe(vip));
-        VipState::Releasing(left.saturating_sub(1), now + self.timing.response)
+        VipState::Releasing { left: left.saturating_sub(1), due: now + self.timing.response }
     }
 
     fn should_hold(&self, ranks: &[NodeId]) -> ShouldHold {

@@ -85,12 +85,12 @@ fn named(state: VipState) -> Named {
     match state {
         VipState::Off => Off,
         VipState::Standby => Standby,
-        VipState::Probing(0, _) => Asked,
-        VipState::Probing(..) => Probing,
-        VipState::Contested(..) => Contested,
+        VipState::Probing { left: 0, .. } => Asked,
+        VipState::Probing { .. } => Probing,
+        VipState::Contested { .. } => Contested,
         VipState::Held => Held,
-        VipState::Releasing(3, _) => Releasing,
-        VipState::Releasing(..) => YieldAsked,
+        VipState::Releasing { left: 3, .. } => Releasing,
+        VipState::Releasing { .. } => YieldAsked,
     }
 }
 
@@ -98,12 +98,12 @@ fn state(name: Named, at: Time) -> VipState {
     match name {
         Off => VipState::Off,
         Standby => VipState::Standby,
-        Probing => VipState::Probing(2, at),
-        Asked => VipState::Probing(0, at),
-        Contested => VipState::Contested(ShouldHold::Mine, at),
+        Probing => VipState::Probing { left: 2, due: at },
+        Asked => VipState::Probing { left: 0, due: at },
+        Contested => VipState::Contested { turn: ShouldHold::Mine, due: at },
         Held => VipState::Held,
-        Releasing => VipState::Releasing(3, at),
-        YieldAsked => VipState::Releasing(0, at),
+        Releasing => VipState::Releasing { left: 3, due: at },
+        YieldAsked => VipState::Releasing { left: 0, due: at },
     }
 }
 
