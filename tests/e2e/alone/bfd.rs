@@ -265,7 +265,7 @@ fn bfd_flood_of_a_peer_takes_no_other_session_down() -> Result<()> {
             while (sent as f64) < started.elapsed().as_secs_f64() * f64::from(FLOOD) {
                 packet[1] = 0x40 | (sent as u8 & 3) << 6;
                 packet[7] = sent as u8;
-                let length = if sent % 3 == 0 { 23 } else { 24 };
+                let length = if sent.is_multiple_of(3) { 23 } else { 24 };
                 malformed += u64::from(length < 24);
                 // Ignore packets that do not fit into the device's queue.
                 let _ = socket.send_to(&packet[..length], (peers[0], 3784));
