@@ -185,7 +185,8 @@ impl World {
                 checks.fail(format_args!("n{id} applied {applied}, but its slot table differs"));
             }
         }
-        if agent.reconciler.installed() == state.index {
+        // After a reboot, the configuration may be ahead of the log for a moment.
+        if agent.reconciler.installed() == state.index && agent.reconciler.running_version() == state.config.version {
             let since: Vec<u64> =
                 state.pools.values().map(|pool| pool.since.0).chain([state.config.version.0]).collect();
             let rows = std::hash::BuildHasher::hash_one(
@@ -339,7 +340,9 @@ impl World {
             let copy = theirs.tables.memory.flows.find(&hash, &flow.record.tuple, flow.v6);
             let copied = copy.and_then(|copy| theirs.backend(copy.entry.backend()));
             let own = plane.backend(flow.entry.backend());
-            (copied.is_none()).then(|| format!("{} on {own:?}, of slot {slot}", flow.source()))
+            // A node that has rebooted cannot store flows of a backend that the configuration no longer has.
+            let is_removed = !memory.desired.backends.contains_key(&flow.entry.backend());
+            (copied.is_none() && !is_removed).then(|| format!("{} on {own:?}, of slot {slot}", flow.source()))
         })
     }
 

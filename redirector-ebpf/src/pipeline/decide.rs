@@ -72,9 +72,13 @@ pub(super) fn decide<'a, T: Tables>(
     let location = flow::locate(tables, packet, hash).ok()?;
     if let Some(found) = flow::find(tables, &location, packet)
         && is_valid(&location, found)
-        // The client may have reused its port since, and only the owner has seen that connection.
-        && !(found.entry.is_closed() && matches!(route, OwnerDecision::Forward(_)))
     {
+        // The client may have reused its port since, and only the owner has seen that connection.
+        if found.entry.is_closed()
+            && let Some(forward) = forward(route)
+        {
+            return Some(forward);
+        }
         return Some(if found.is_reopened_by(packet) {
             Decision::Reopened(location, found, lookup.maglev_entry.backend())
         } else {

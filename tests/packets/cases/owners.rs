@@ -321,6 +321,8 @@ fn second_packet_assures_flow_and_fin_closes_it() {
     send(&tables, &https(1).syn().bytes());
     assert_eq!(state(), (FlowState::SynSent, false), "a retransmitted SYN does not assure the flow");
     send(&tables, &https(1).bytes());
+    assert_eq!(state(), (FlowState::Midstream, true), "only the handshake");
+    send(&tables, &https(1).bytes());
     assert_eq!(state(), (FlowState::Established, true));
     send(&tables, &https(1).flags(|tcp| tcp.fin = true).bytes());
     assert_eq!(state(), (FlowState::Closing, true));

@@ -148,7 +148,7 @@ impl Reconciler {
     }
 
     /// Returns the version of the running configuration; 0 if it was not committed.
-    pub(crate) fn running_version(&self) -> ConfigVersion {
+    pub fn running_version(&self) -> ConfigVersion {
         self.running_version
     }
 

@@ -83,7 +83,8 @@ struct Flow {
     copies: [NodeCopy; MAX_COPIES],
     /// Backend that `origin` chose.
     backend: u16,
-    origin: Origin,
+    /// Node that chose the backend. `NONE`: this node, in place of a peer. A flag would cost nine bytes for each flow.
+    origin: NodeId,
     /// Round in which the flow was last seen in the flow table.
     round: u8,
 }
@@ -137,7 +138,6 @@ impl ReplicatedFlows {
     }
 
     fn new_flow(&self, backend: u16, origin: NodeId) -> Flow {
-        let origin = Origin::new(origin);
         Flow { copies: [NodeCopy::default(); MAX_COPIES], backend, origin, round: self.round.load(Ordering::Relaxed) }
     }
 
@@ -147,8 +147,9 @@ impl ReplicatedFlows {
         let mut flow = self.part(&key).entry(key).or_insert_with(|| self.new_flow(backend, self.me));
         if flow.backend != backend {
             flow.backend = backend;
-            flow.origin.supersedes_peer |= flow.origin.node != self.me;
-            flow.origin.node = self.me;
+            if flow.origin != self.me {
+                flow.origin = NodeId::NONE;
+            }
         }
         flow.round = self.round.load(Ordering::Relaxed);
     }
@@ -157,13 +158,20 @@ impl ReplicatedFlows {
     pub(crate) fn learned(&self, key: FlowKey, backend: u16, origin: NodeId) {
         let mut flow = self.part(&key).entry(key).or_insert_with(|| self.new_flow(backend, origin));
         flow.backend = backend;
-        flow.origin = Origin::new(origin);
+        flow.origin = origin;
         flow.round = self.round.load(Ordering::Relaxed);
     }
 
     /// Returns who chose the flow's backend. This node, unless a peer sent the flow.
     pub(crate) fn origin(&self, key: &FlowKey) -> Origin {
-        self.part(key).get(key).map_or(Origin::new(self.me), |flow| flow.origin)
+        self.part(key).get(key).map_or(Origin::new(self.me), |flow| self.origin_of(&flow))
+    }
+
+    fn origin_of(&self, flow: &Flow) -> Origin {
+        match flow.origin {
+            NodeId::NONE => Origin { node: self.me, supersedes_peer: true },
+            node => Origin::new(node),
+        }
     }
 
     /// Returns the copy that `node` has, if it is known.
@@ -177,7 +185,7 @@ impl ReplicatedFlows {
         let Some(flow) = self.part(key).get(key) else { return (None, Origin::new(self.me)) };
         let copy = flow.copies.iter().find(|copy| copy.node == node && copy.epoch == epoch);
         let held = copy.map(|copy| PeerCopy { backend: copy.backend, state: copy.state, stamp: copy.stamp });
-        (held, flow.origin)
+        (held, self.origin_of(&flow))
     }
 
     /// Records the copy that `node` has. If too many nodes have copies, the oldest record is dropped, and that node may

@@ -265,7 +265,7 @@ pub(super) const CASES: &[(&str, &str, &str, &str)] = &[
     ),
     (
         "min_migration_time = \"10s\"",
-        "min_migration_time = \"10s\"\n[pool.health]\nservice_check = \"50ms x 3\"",
+        "min_migration_time = \"10s\"\n[pool.health]\nl4_check = \"50ms x 3\"",
         "pool[1].health.l4_check",
         "write \"off\", or 100ms to 1m and 1 to 10 failures",
     ),

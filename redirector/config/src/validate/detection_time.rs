@@ -74,11 +74,11 @@ mod tests {
         let text = [
             "[[interface]]\nname = \"eth0\"\n".to_owned(),
             pool("web", ""),
-            pool("slow", "[pool.health]\nservice_check = \"2s x 2\"\n"),
+            pool("slow", "[pool.health]\nl4_check = \"2s x 2\"\n"),
             pool("mail", ""),
             pool("app", "[pool.probe]\nkind = \"http\"\n"),
-            pool("old", "[pool.health]\nservice_check = \"off\"\n[pool.probe]\nkind = \"icmp\"\njitter = 0\n"),
-            pool("dark", "[pool.health]\nservice_check = \"off\"\n"),
+            pool("old", "[pool.health]\nl4_check = \"off\"\n[pool.probe]\nkind = \"icmp\"\njitter = 0\n"),
+            pool("dark", "[pool.health]\nl4_check = \"off\"\n"),
         ];
         let config = crate::parse("test", &text.concat()).unwrap();
         assert_eq!(

@@ -72,7 +72,7 @@ mod tests {
         let pool = "[[pool]]\nname = \"web\"\nmode = \"ipip\"\n";
         let backend = "[[pool.backend]]\nname = \"b1\"\naddress = \"10.0.0.1\"\n";
         assert_eq!(warnings_of(&format!("{pool}{backend}")), Vec::<String>::new());
-        let pool = &format!("{pool}[pool.health]\nservice_check = \"off\"\n{backend}");
+        let pool = &format!("{pool}[pool.health]\nl4_check = \"off\"\n{backend}");
         assert!(warnings_of(pool)[0].contains("the backends of web"), "{:?}", warnings_of(pool));
         let key = "[cluster]\npath_heartbeat_key = \"000102030405060708090a0b0c0d0e0f\"\n";
         assert_eq!(warnings_of(&format!("{key}{pool}")), Vec::<String>::new());

@@ -64,7 +64,7 @@ pub struct Explanation {
     /// This node's flow entry.
     pub flow: Option<KnownFlow>,
     pub backend: Option<String>,
-    /// Source of the backend: `flow` for the flow table, `row` for the Maglev entry, `other` for another Maglev entry
+    /// Source of the backend: `flow` for the flow table, `maglev` for the Maglev entry, `other` for another Maglev entry
     /// after a redispatch.
     pub backend_from: Option<String>,
     pub redispatched_from: Option<String>,
@@ -201,7 +201,7 @@ impl Explanation {
                 match context {
                     PacketContext { redispatched_from: 1.., .. } => "other",
                     PacketContext { has_flow_entry: true, .. } => "flow",
-                    _ => "row",
+                    _ => "maglev",
                 }
                 .to_owned()
             }),
@@ -376,7 +376,7 @@ fn notes(tables: &MemoryTables, explanation: &Explanation, is_forwarded: bool) -
         notes
             .push(format!("{owner} decides by its flow table: run `why` there. The Maglev entry names {backend}{old}"));
     }
-    if let (Some(known), "row") = (&explanation.flow, explanation.backend_from.as_deref().unwrap_or_default()) {
+    if let (Some(known), "maglev") = (&explanation.flow, explanation.backend_from.as_deref().unwrap_or_default()) {
         let backend = known.backend.as_deref().unwrap_or("none");
         notes.push(format!("this node tracks the flow on {backend}, but has not used that entry"));
     }

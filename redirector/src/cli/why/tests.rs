@@ -101,7 +101,7 @@ fn stateful_flow_is_served_by_its_owner() {
     for (field, value) in [
         ("owner", "n1"),
         ("backend", "b1"),
-        ("backend_from", "row"),
+        ("backend_from", "maglev"),
         ("service", "web"),
         ("pool", "l2"),
         ("verdict", "served"),
@@ -119,7 +119,7 @@ fn new_flow_of_a_suspect_backend_is_redispatched() {
     let kept = ask(&tables, &web(true));
     assert_eq!(
         (kept.backend.as_deref(), kept.backend_from.as_deref(), kept.redispatched_from),
-        (Some("b1"), Some("row"), None)
+        (Some("b1"), Some("maglev"), None)
     );
     tables.pools.get_mut(&1).unwrap().maglev_entries = 2;
     tables.tables.insert(2, vec![MaglevEntry::new(1, 1, false), MaglevEntry::new(2, 2, false)]);
@@ -138,7 +138,7 @@ fn new_flow_of_a_suspect_backend_is_redispatched() {
     tables.pools.get_mut(&1).unwrap().is_panic_mode = 1;
     tables.set_bucket(false, 0, [0; 8]);
     let in_panic_mode = flow_of_entry(&tables);
-    assert_eq!((in_panic_mode.backend.as_deref(), in_panic_mode.backend_from.as_deref()), (Some("b1"), Some("row")));
+    assert_eq!((in_panic_mode.backend.as_deref(), in_panic_mode.backend_from.as_deref()), (Some("b1"), Some("maglev")));
 }
 
 #[test]
@@ -147,7 +147,7 @@ fn other_node_names_owner_and_backend() {
     assert_eq!((response.owner.as_deref(), response.backend.as_deref()), (Some("n2"), Some("b1")));
     assert_eq!(
         (response.verdict.as_str(), response.backend_from.as_deref(), response.path),
-        ("forwarded", Some("row"), Some(1))
+        ("forwarded", Some("maglev"), Some(1))
     );
     assert!(response.notes.iter().any(|note| note.starts_with("n2 decides by its flow table")), "{:?}", response.notes);
 }

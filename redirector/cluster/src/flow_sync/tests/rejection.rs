@@ -103,7 +103,7 @@ fn expired_flows_and_unknown_names_are_not_stored() {
     let mut world = World::new(2);
     let unknown = receive(&mut world, NodeId(1), &batch(HEADER, &[flow(1), flow(2)], "pool/nobody"));
     assert_eq!(Response::read(&unknown.response, CLUSTER).unwrap().missed, [0, 1]);
-    let over = FlowCopy { state: FlowState::Closing, idle: 40, ..flow(3) };
+    let over = FlowCopy { state: FlowState::Closing, idle: 8000, ..flow(3) };
     let outcome = receive(&mut world, NodeId(1), &batch(Header { sequence: 6, ..HEADER }, &[over], "pool/b1"));
     assert!(Response::read(&outcome.response, CLUSTER).unwrap().missed.is_empty());
     assert!(world.node(NodeId(2)).flows.is_empty());

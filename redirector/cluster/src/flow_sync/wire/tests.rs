@@ -215,7 +215,7 @@ fn other_versions_clusters_and_invalid_fields_are_rejected() {
         ("name", |batch, _| batch.backends[0] = "a\0b".to_owned()),
         ("state", |batch, _| batch.flows[0].state = FlowState::SynSent),
         ("state", |batch, _| batch.flows[0].state = FlowState::UdpStream),
-        ("state", |batch, _| batch.flows[0].state = FlowState::Midstream),
+        ("state", |batch, _| batch.flows[0].state = FlowState::UdpNew),
         ("state", |batch, _| batch.flows[0].state = FlowState::Other),
         ("state", |batch, udp| batch.flows[0].key = udp),
         ("service", |batch, _| batch.flows[0].service = 1),
