@@ -71,7 +71,7 @@ pub trait Tables {
     fn nat_source(&self, key: &NatKey) -> Option<&NatSource>;
     /// Whether a service is closed on a backend. [`Backend::is_closed_for`] spares most packets this lookup.
     fn lists_closed(&self, key: ClosedService) -> bool;
-    /// The diversion of a service. It is valid if [`Service::has_override`].
+    /// The pool override of a service. It is valid if [`Service::has_override`].
     fn pool_override(&self, service: u16) -> Option<&PoolOverride>;
     /// A pool.
     fn pool(&self, id: u16) -> Option<&Pool>;

@@ -328,12 +328,23 @@ fn members_cannot_lock_root_out(root: &Curl, member: &Curl) -> Result<()> {
     let connect = || -> Result<Vec<UnixStream>> {
         rustix::thread::set_thread_gid(rustix::thread::Gid::from_raw(GROUP))?;
         rustix::thread::set_thread_uid(rustix::thread::Uid::from_raw(NOBODY))?;
-        let follow = |_| {
-            let mut stream = UnixStream::connect(&member.socket)?;
-            stream.write_all(b"GET /v1/events?follow=true&last=0 HTTP/1.1\r\nHost: localhost\r\n\r\n")?;
-            Ok(stream)
-        };
-        (0..64).map(follow).collect()
+        let mut followers = Vec::new();
+        // An earlier client may still have its place, so only admitted followers count.
+        wait_until("all places are taken", || {
+            while followers.len() < 64 {
+                let mut stream = UnixStream::connect(&member.socket)?;
+                stream.set_read_timeout(Some(crate::harness::WAIT_TIMEOUT))?;
+                stream.write_all(b"GET /v1/events?follow=true&last=0 HTTP/1.1\r\nHost: localhost\r\n\r\n")?;
+                let mut status = String::new();
+                BufReader::new(&stream).read_line(&mut status)?;
+                if !status.starts_with("HTTP/1.1 200") {
+                    return Ok(false);
+                }
+                followers.push(stream);
+            }
+            Ok(true)
+        })?;
+        Ok(followers)
     };
     let followers =
         std::thread::scope(|scope| scope.spawn(connect).join()).ok().context("the thread has panicked")??;
