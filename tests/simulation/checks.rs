@@ -340,9 +340,7 @@ impl World {
             let copy = theirs.tables.memory.flows.find(&hash, &flow.record.tuple, flow.v6);
             let copied = copy.and_then(|copy| theirs.backend(copy.entry.backend()));
             let own = plane.backend(flow.entry.backend());
-            // A node that has rebooted cannot store flows of a backend that the configuration no longer has.
-            let is_removed = !memory.desired.backends.contains_key(&flow.entry.backend());
-            (copied.is_none() && !is_removed).then(|| format!("{} on {own:?}, of slot {slot}", flow.source()))
+            copied.is_none().then(|| format!("{} on {own:?}, of slot {slot}", flow.source()))
         })
     }
 

@@ -246,13 +246,7 @@ impl Plane {
     pub fn maglev_entries(&self) -> BTreeMap<&str, Vec<(&str, &str, bool)>> {
         let memory = &self.tables.memory;
         let name = |id| self.backend(id).unwrap_or_default();
-        let removed: Vec<u16> = memory.desired.removed_backends().map(|(id, _)| id).collect();
-        let named = |entry: &MaglevEntry| {
-            // A node that has rebooted knows only the backends of the running configuration.
-            let is_removed = removed.contains(&entry.previous_backend());
-            let previous = if is_removed { entry.backend() } else { entry.previous_backend() };
-            (name(entry.backend()), name(previous), entry.is_migrating())
-        };
+        let named = |entry: &MaglevEntry| (name(entry.backend()), name(entry.previous_backend()), entry.is_migrating());
         let pool = |(&id, pool): (&u16, &Pool)| {
             let maglev_entries = memory.tables.get(&pool.table)?.iter().map(named).collect();
             Some((memory.desired.registry.name(kind::POOL, u32::from(id))?, maglev_entries))

@@ -259,3 +259,15 @@ fn moved_service_is_stateless_again_after_its_last_old_connection() -> Result {
     assert_eq!(site.overridden_services(), 0);
     finish(site)
 }
+
+#[test]
+fn rebooted_node_serves_the_connections_of_a_removed_backend() -> Result {
+    let mut site = tier()?;
+    site.connect(0, 100, Habit::Idle);
+    site.connect(0, 100, Habit::Busy);
+    site.change(|layout| layout.pools[0].servers.truncate(2))?;
+    site.kill_node(1);
+    site.settle()?;
+    site.repair_nodes()?;
+    finish(site)
+}

@@ -9,6 +9,7 @@ use lab::testbed::Topology;
 use lab::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream};
 use redirector::api::view::Backend;
 
+use crate::harness::traffic::Idle;
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, targets, wait_until};
 
 /// What may pass until flows have left a dead backend. Two seconds on an idle machine, see `backends.md`.
@@ -109,5 +110,24 @@ fn flows_leave_a_dead_removed_backend_while_an_agent_is_away() -> Result<()> {
     println!("longest pause of a flow: {} ms", flows.gap_max_us / 1000);
     ensure!(flows.moved > 0 && flows.wrong == 0, "{flows:#?}");
     ensure!(Duration::from_micros(flows.gap_max_us) < LIMIT, "a flow paused for {} ms", flows.gap_max_us / 1000);
+    Ok(())
+}
+
+/// After the reboots, no node has ever had b3 in its configuration.
+#[test]
+fn connections_stay_on_a_removed_backend_while_all_nodes_reboot_in_turn() -> Result<()> {
+    let topology = Topology { nodes: 3, backends: 3, ..Topology::for_test("removedboot") };
+    let mut cluster = Cluster::up(&topology, all_service_kinds(&topology, &["l2"]))?;
+    let mut connections = Idle::open(&cluster, &targets(&cluster.config, HTTP_PORT), 100)?;
+    connections.ensure_on(&["b1", "b2", "b3"])?;
+    cluster.config.pool.iter_mut().for_each(|pool| pool.backend.truncate(2));
+    cluster.apply()?;
+
+    for node in cluster.lab.nodes() {
+        cluster.lab.kill(&node)?;
+        cluster.lab.heal()?;
+        cluster.lab.wait_for_voters()?;
+        connections.ensure_on(&["b1", "b2", "b3"])?;
+    }
     Ok(())
 }

@@ -71,6 +71,19 @@ fn read_committed(state: &ClusterState, own: &Config) -> (Config, Committed) {
     (next, Committed { version: shared.version, content: shared.content.clone() })
 }
 
+impl Steps<'_> {
+    fn write_tables(&mut self, config: &Config, state: &ClusterState) {
+        let Self { agent, plane, now } = self;
+        let mut desired = compile(config, plane);
+        agent.reconciler.add_committed(state, &agent.desired, &mut desired);
+        desired.inherit_overlay(&agent.desired, Time::from_nanos(*now));
+        agent.backends.step(&mut desired, Some(state), Time::from_nanos(*now));
+        plane.tables.memory.now.set(*now);
+        plane.install(&desired);
+        agent.desired = desired;
+    }
+}
+
 impl Node for Steps<'_> {
     fn parts(&mut self) -> &mut Parts {
         &mut self.agent.parts
@@ -104,7 +117,7 @@ impl Node for Steps<'_> {
     }
 
     async fn install(&mut self, state: &ClusterState) -> Result<Installed> {
-        let Self { agent, plane, now } = self;
+        let Self { agent, now, .. } = self;
         let (next, what) = read_committed(state, &agent.config);
         match agent.write.take() {
             Some(DiskWrite::Ended { version, is_saved }) if version == what.version => {
@@ -115,15 +128,18 @@ impl Node for Steps<'_> {
                 return Ok(Installed::Later);
             }
         }
-        let mut desired = compile(&next, plane);
-        agent.reconciler.add_committed(state, &agent.desired, &mut desired);
-        desired.inherit_overlay(&agent.desired, Time::from_nanos(*now));
-        agent.backends.step(&mut desired, Some(state), Time::from_nanos(*now));
-        plane.tables.memory.now.set(*now);
-        plane.install(&desired);
-        agent.config = next;
-        agent.desired = desired;
+        self.write_tables(&next, state);
+        self.agent.config = next;
         Ok(Installed::Changed)
+    }
+
+    async fn restore_removed_backends(&mut self, state: &ClusterState) -> bool {
+        let Agent { reconciler, config, desired, .. } = &*self.agent;
+        let Some(complete) = reconciler.with_removed_backends(state, config, desired) else { return false };
+        for config in [complete, config.clone()] {
+            self.write_tables(&config, state);
+        }
+        true
     }
 
     fn configure_checks(&mut self) -> Result<()> {

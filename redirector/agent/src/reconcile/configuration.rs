@@ -151,6 +151,17 @@ impl Agent {
         Ok(Installed::Changed)
     }
 
+    /// Writes the tables of a variant of the running configuration to the maps, and nothing to disk.
+    pub(super) async fn install_variant(&mut self, config: &Config, state: &ClusterState) -> Result<(), ApplyError> {
+        let mut desired = self.data_plane.compile(config, self.config.key).await?;
+        if let Some(consensus) = &self.cluster.consensus {
+            consensus.reconciler.add_committed(state, &self.data_plane.desired, &mut desired);
+        }
+        let hops = next_hops::added(&self.data_plane.desired.neighbours, &desired.neighbours);
+        let refreshed = next_hops::keep(hops.iter()).await;
+        self.make_running(self.config.running.clone(), desired, self.config.saved.clone(), refreshed).await
+    }
+
     /// Starts to apply an earlier configuration on this node alone.
     pub(crate) async fn begin_return(&mut self, next: Config, saved: SavedConfig) -> Result<(), ApplyError> {
         self.prepare(Some(next), saved, Finished::Returned).await

@@ -74,6 +74,12 @@ pub trait Node {
     /// or the maps.
     fn install(&mut self, state: &ClusterState) -> impl Future<Output = Result<Installed>>;
 
+    /// Writes the removed backends that the maps lack, see [`Reconciler::with_removed_backends`]. Returns whether there
+    /// were any.
+    fn restore_removed_backends(&mut self, _state: &ClusterState) -> impl Future<Output = bool> {
+        async { false }
+    }
+
     /// Applies the running configuration and the current keys to heartbeats, checks of backends and flow sync.
     ///
     /// # Errors
@@ -150,6 +156,9 @@ async fn update_configuration(node: &mut impl Node) {
     let keeps_file = node.keeps_own_file(&state);
     if !keeps_file {
         install(node, &state).await;
+        if !node.is_waiting() && node.restore_removed_backends(&state).await {
+            node.parts().mark(Part::Checks);
+        }
     }
     if !keeps_slots {
         node.parts().next_slots = Some((state, !keeps_file));

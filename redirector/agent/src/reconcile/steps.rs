@@ -91,6 +91,25 @@ impl Node for Agent {
         self.install_committed(state).await
     }
 
+    async fn restore_removed_backends(&mut self, state: &ClusterState) -> bool {
+        let Some(consensus) = &self.cluster.consensus else { return false };
+        if state.pools.values().all(|pool| pool.removed_backends().next().is_none()) {
+            return false;
+        }
+        let running = self.config.with_resolved();
+        let Some(complete) = consensus.reconciler.with_removed_backends(state, &running, &self.data_plane.desired)
+        else {
+            return false;
+        };
+        // The maps keep a backend that a configuration loses, so this repeats what the other nodes went through.
+        for config in [complete, running.into_owned()] {
+            if let Err(error) = self.install_variant(&config, state).await {
+                tracing::error!("cannot serve the flows of removed backends: {:#}", anyhow::Error::new(error));
+            }
+        }
+        true
+    }
+
     fn configure_checks(&mut self) -> Result<()> {
         self.cluster.configure(&self.config, &self.data_plane.desired)?;
         self.unchecked_since = None;

@@ -9,7 +9,7 @@ use redirector_base::node::NodeId;
 use redirector_cluster::flow_sync::targets::{CommittedView, FlowSyncStatus};
 use redirector_cluster::peers;
 use redirector_cluster::peers::LivenessController;
-use redirector_config::ConfigVersion;
+use redirector_config::{BackendConfig, BackendState, Config, ConfigVersion};
 use redirector_dataplane::desired::DesiredTables;
 use redirector_dataplane::flows::scan::ScanResult;
 use redirector_dataplane::maps::committed::ClusterTables;
@@ -189,10 +189,7 @@ impl Reconciler {
 
     /// Returns whether this node was isolated, and other nodes cannot serve all its slots yet.
     fn needs_current_slots(&self, state: &ClusterState, slots: &[Slot], alive: &AliveNodes) -> bool {
-        let served = self
-            .followed()
-            .and_then(|followed| followed.members.get(&self.me))
-            .is_some_and(|member| member.serving_state == ServingState::Up && member.incarnation == self.incarnation);
+        let served = self.has_served();
         let has_owner =
             |ranks: Ranks| ranks.iter().any(|&id| id != NodeId::NONE && (id == self.me || alive.is_alive(id.0)));
         let loses_owner =
@@ -238,6 +235,37 @@ impl Reconciler {
         self.running_version = version;
     }
 
+    /// Returns the `running` configuration plus the removed backends that may have flows and are not in the maps: this
+    /// node has rebooted or joined since. `None` if there is none.
+    pub fn with_removed_backends(
+        &self,
+        state: &ClusterState,
+        running: &Config,
+        desired: &DesiredTables,
+    ) -> Option<Config> {
+        // A node that serves has had them, and has released those that nothing uses.
+        if self.has_served() || self.running_version != state.config.version {
+            return None;
+        }
+        let mut complete = None;
+        for (index, pool) in running.pools.iter().enumerate() {
+            let removed = state.pools.get(&pool.name).into_iter().flat_map(|pool| pool.removed_backends());
+            for backend in removed.filter(|backend| desired.backend_id(&pool.name, &backend.name).is_none()) {
+                let complete = complete.get_or_insert_with(|| running.clone());
+                let draining = BackendConfig { state: BackendState::Draining, ..backend.clone() };
+                Arc::make_mut(&mut complete.pools[index]).backends.push(draining);
+            }
+        }
+        complete
+    }
+
+    /// Returns whether the last applied state lists this incarnation of the node as up.
+    fn has_served(&self) -> bool {
+        self.followed()
+            .and_then(|followed| followed.members.get(&self.me))
+            .is_some_and(|member| member.serving_state == ServingState::Up && member.incarnation == self.incarnation)
+    }
+
     /// Adds the slots and Maglev entries of a state to the tables of its configuration. `before` are the tables in the
     /// maps. Their slots stay while the state is deferred.
     pub fn add_committed(&self, state: &ClusterState, before: &DesiredTables, next: &mut DesiredTables) {
@@ -245,7 +273,11 @@ impl Reconciler {
             Some(_) => before.slots.clone(),
             None => state.slots.iter().map(|slot| (*slot).into()).collect(),
         };
-        let is_needed = |name: &str, id| before.pools.get(&id) != next.pools.get(&id) || self.has_changed(state, name);
+        // A removed backend may just have got its id.
+        let has_removed = |name: &str| state.pools[name].removed_backends().next().is_some();
+        let is_needed = |name: &str, id| {
+            before.pools.get(&id) != next.pools.get(&id) || self.has_changed(state, name) || has_removed(name)
+        };
         next.committed_entries = Some(self.maglev_entries(state, next, is_needed));
     }
 

@@ -223,8 +223,21 @@ fn set_backends(
 ) -> Result<(), CommandError> {
     let resolved = state.resolved.updated(answers, objects.pools());
     set_pools(state, index, &PoolWeights::of_all(objects, &resolved))?;
+    record_removed_backends(state);
     state.resolved = resolved;
     Ok(())
+}
+
+/// Keeps the definitions of backends that their pools have just lost. A node that reboots needs them for old flows.
+fn record_removed_backends(state: &mut ClusterState) {
+    for config in state.config.content.objects.pools() {
+        let Some(pool) = state.pools.get_mut(&config.name) else { continue };
+        let known = pool.removed.iter().chain(&config.backends).chain(state.resolved.added_to(config));
+        let removed: Vec<BackendConfig> = known.filter(|backend| pool.is_removed(&backend.name)).cloned().collect();
+        if removed != pool.removed {
+            Arc::make_mut(pool).removed = removed;
+        }
+    }
 }
 
 /// Starts or ends `one_active` in the pools whose configuration says so.

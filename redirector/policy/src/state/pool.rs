@@ -51,6 +51,9 @@ pub struct Pool {
     /// Backends on nodes that drain. They get new flows only if no other backend can.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub last_resort: BTreeSet<String>,
+    /// Backends that the configuration no longer has. Read it by [`Pool::removed_backends`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) removed: Vec<BackendConfig>,
     /// The table before the first unfinished change.
     pub base: PoolWeights,
     /// Size of that table in entries. It never shrinks.
@@ -206,12 +209,28 @@ impl Pool {
             out,
             joining,
             last_resort: BTreeSet::new(),
+            removed: Vec::new(),
             size,
             base: definition,
             steps: Vec::new(),
             since,
             one_active: None,
         }
+    }
+
+    /// Returns the backends that the configuration no longer has, but its migration still names. They may have flows.
+    pub fn removed_backends(&self) -> impl Iterator<Item = &BackendConfig> {
+        self.removed.iter().filter(|backend| self.is_removed(&backend.name))
+    }
+
+    pub(super) fn is_removed(&self, backend: &str) -> bool {
+        let names_it = |step: &PoolChange| match step {
+            PoolChange::Folded(previous) => previous.contains_key(backend),
+            PoolChange::Announce(definition) => definition.0.contains_key(backend),
+            PoolChange::Switch | PoolChange::Agree(_) | PoolChange::Settle(_) => false,
+        };
+        !self.configured.0.contains_key(backend)
+            && (self.base.0.contains_key(backend) || self.steps.iter().any(names_it))
     }
 
     /// Returns its active backend, if it has `one_active` and serves.
