@@ -85,7 +85,7 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<Redispatch> {
     let first = entry_hash.maglev_index(maglev_entries);
     let mut tries = 0;
     while tries < TRIES {
-        let maglev_entry = (first + tries * (maglev_entries / STRIDE_DIVISOR + 1)).checked_rem(maglev_entries)?;
+        let maglev_entry = (first + tries * (maglev_entries / STRIDE_DIVISOR).max(1)).checked_rem(maglev_entries)?;
         let id = tables.maglev_entry(table.into(), maglev_entry)?.backend();
         let gets_new_flows = |backend: &Backend| {
             backend.pool == service.pool && backend.state == 0 && !backend.is_closed_for(id, &service, tables)

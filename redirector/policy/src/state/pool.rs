@@ -487,6 +487,7 @@ impl Pool {
                 self.size = size as u32;
                 self.base = self.latest().clone();
                 self.steps.clear();
+                self.removed.clear();
             }
         }
     }
