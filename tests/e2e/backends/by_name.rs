@@ -131,7 +131,9 @@ fn follow_dns(cluster: &Cluster) -> Result<()> {
     cluster.lab.kill_agent("n1")?;
     cluster.run_ok("n1", &["unload"])?;
     cluster.lab.start_agent("n1")?;
-    let backends: Vec<Backend> = cluster.lab.ask("n1", &["get", "backends"])?;
+    let mut backends: Vec<Backend> = cluster.lab.ask("n1", &["get", "backends"])?;
+    // The idle connections are still on b1, so the node may list it as removed, without a weight.
+    backends.retain(|backend| backend.name != "10.77.2.1" || backend.weight.is_some());
     ensure!(backends.len() == 4 && backends.iter().all(|backend| backend.name == "fd77--2-2"), "{backends:#?}");
     cluster.lab.start_agent("n2")?;
     wait_for_failures(cluster, 4, "")?;
