@@ -17,6 +17,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use super::member::connections::PeerMessaging;
+use super::reconcile::host_repair::HostRepair;
 use super::reconcile::{Node as _, Part, reconcile};
 use super::request::peer::Gate;
 use super::request::{Handle, Snapshot, StatusPeers};
@@ -71,6 +72,7 @@ pub async fn run<S>(
     node.parts.mark(Part::Vips);
     settle(&mut node).await;
     let snapshot = Snapshot::default();
+    let mut host_repair = HostRepair::default();
     let mut publish_at = Time::now();
     let (mut requests, mut requested) = Handle::new(snapshot.clone());
     requests.last_scan = node.data_plane.last_scan.clone();
@@ -93,7 +95,12 @@ pub async fn run<S>(
         let is_settled = !node.is_waiting();
         tokio::select! {
             event = watch.next() => match event {
-                Some(event) => handle_netlink_event(&mut node, event).await,
+                Some(event) => {
+                    if matches!(event, Event::AddressesChanged | Event::Missed) {
+                        host_repair.hurry();
+                    }
+                    handle_netlink_event(&mut node, event).await;
+                }
                 None => {
                     tracing::warn!("the netlink socket failed, opening it again");
                     watch = netlink::watch()?;
@@ -125,6 +132,7 @@ pub async fn run<S>(
                     true => node.run_quiet_tick(),
                     false => node.parts.mark(Part::Peers),
                 }
+                host_repair.run(&mut node).await;
             }
             _ = repair.tick(), if is_settled => {
                 node.parts.mark_for_repair();
@@ -225,7 +233,10 @@ async fn handle_netlink_event(node: &mut Agent, event: Event) {
         // restore them.
         Event::Link { .. } | Event::AddressesChanged | Event::Missed => {
             match event {
-                Event::Link { index, .. } => node.interface_changed(index, true),
+                Event::Link { index, .. } => {
+                    node.interface_changed(index, true);
+                    node.data_plane.restore_offloads(index).await;
+                }
                 Event::AddressesChanged => {}
                 _ => node.read_interfaces().await,
             }

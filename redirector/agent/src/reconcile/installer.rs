@@ -354,6 +354,26 @@ impl DataPlane {
         self.host_filter.keep(&self.directory, &self.desired.host_filter).await;
     }
 
+    /// Adds the VIPs of backends on this node again if the kernel has lost them, and their settings.
+    ///
+    /// # Errors
+    /// The kernel rejects a change.
+    pub(super) fn restore_local_vips(&self) -> Result<(), host_setup::HostSetupError> {
+        let local_vips = self.desired.local_vips();
+        // After a failed change, the maps may need more VIPs than these.
+        if local_vips.is_empty() || self.is_incomplete {
+            return Ok(());
+        }
+        host_setup::keep_local_vips(&self.directory, &local_vips)
+    }
+
+    /// Switches VLAN stripping off again after an interface has changed, as by `ethtool -K`.
+    pub(crate) async fn restore_offloads(&self, index: u32) {
+        if self.interface(index).is_some() {
+            self.keep_vlan_tags().await;
+        }
+    }
+
     /// Switches off VLAN stripping on interfaces where a path uses a VLAN, or the host has a VLAN interface.
     async fn keep_vlan_tags(&self) {
         let all = match netlink::interfaces().await {

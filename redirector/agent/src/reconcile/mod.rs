@@ -10,6 +10,7 @@
 mod audit;
 pub(super) mod configuration;
 mod host_filter;
+pub(crate) mod host_repair;
 pub(crate) mod installer;
 pub(crate) mod next_hops;
 mod parts;

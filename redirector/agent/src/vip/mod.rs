@@ -188,6 +188,16 @@ impl Vips {
         self.update_routes().await;
     }
 
+    /// Adds the floating VIPs and the routes again that another program has removed.
+    pub(crate) async fn restore(&mut self) {
+        if !self.floating.is_empty() {
+            self.handle.restore_host();
+        }
+        if self.announces {
+            self.update_routes().await;
+        }
+    }
+
     /// Keeps this host in the multicast groups of all IPv6 VIPs with a holder. Without that, a switch with MLD snooping
     /// sends no solicitations to a holder whose agent is dead.
     fn join_groups(&mut self, settings: &VipSettings) {

@@ -98,6 +98,7 @@ enum Input {
     Settings(VipSettings, FloatingSettings),
     Unserved(BTreeSet<IpAddr>),
     ReopenInterfaces,
+    RestoreHost,
 }
 
 /// Handle to the thread. When the last clone is dropped, the thread ends. The node keeps its VIPs, because XDP still
@@ -128,6 +129,11 @@ impl Handle {
     /// Sets the VIPs of the plan that this node must not hold. Returns at once.
     pub(super) fn set_unserved(&self, vips: BTreeSet<IpAddr>) {
         self.inner.send(Input::Unserved(vips));
+    }
+
+    /// Sets up the host for the floating VIPs again. Returns at once.
+    pub(super) fn restore_host(&self) {
+        self.inner.send(Input::RestoreHost);
     }
 
     /// Takes over new indices and MAC addresses of the interfaces, and announces the held VIPs. Returns at once.
@@ -267,6 +273,7 @@ impl VipThread {
                         self.open_segments();
                         self.hold_again().into_iter().for_each(|vip| self.announcements.start(vip, now));
                     }
+                    Ok(Input::RestoreHost) => self.floating.set_up_host(now),
                     Err(TryRecvError::Empty) => break,
                     Err(TryRecvError::Disconnected) => return,
                 }

@@ -1,4 +1,4 @@
-//! Makes prefixes local to this host: a single address by an address on `lo`, any other prefix by a local route.
+//! Makes prefixes local to this host: by an address on `lo`, or by a local route.
 //!
 //! Each entry carries a protocol number, so the kernel remembers who added it. These functions block, but not for long:
 //! the kernel handles a request while it is sent.
@@ -19,6 +19,8 @@ use super::{Error, interface};
 pub(super) const LOOPBACK: u32 = 1;
 /// The attribute with an address's protocol number, since Linux 5.18.
 const IFA_PROTO: u16 = 11;
+/// Metric of a local route to a single address. With the default, it would replace the kernel's route for that address.
+const SINGLE_METRIC: u32 = 4200;
 
 /// A prefix whose packets the kernel accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,6 +31,8 @@ pub struct LocalPrefix {
     pub length: u8,
     /// The protocol number of the program that added it; 0 if it set none.
     pub protocol: u8,
+    /// Whether it is a local route. Otherwise it is a single address on `lo`.
+    pub is_route: bool,
 }
 
 impl LocalPrefix {
@@ -42,9 +46,9 @@ impl LocalPrefix {
     /// The netlink socket fails, or the kernel rejects the change, for example since this process lacks
     /// `CAP_NET_ADMIN`.
     pub fn add(&self) -> Result<(), Error> {
-        let request = match self.is_single() {
-            true => Request::put("add an address to lo", RouteNetlinkMessage::NewAddress(self.as_address())),
-            false => Request::put("add a local route", RouteNetlinkMessage::NewRoute(self.as_route())),
+        let request = match self.is_route {
+            false => Request::put("add an address to lo", RouteNetlinkMessage::NewAddress(self.as_address())),
+            true => Request::put("add a local route", RouteNetlinkMessage::NewRoute(self.as_route())),
         };
         query_blocking(&request, |_| None::<()>).map(drop)
     }
@@ -52,14 +56,13 @@ impl LocalPrefix {
     /// Removes the address or route.
     ///
     /// # Errors
-    /// The netlink socket fails, or the kernel rejects the change, for example since the address or route does not
-    /// exist.
+    /// The netlink socket fails, or the kernel rejects the change.
     pub fn remove(&self) -> Result<(), Error> {
-        let request = match self.is_single() {
-            true => Request::new("remove an address from lo", RouteNetlinkMessage::DelAddress(self.as_address())),
-            false => Request::new("remove a local route", RouteNetlinkMessage::DelRoute(self.as_route())),
+        let request = match self.is_route {
+            false => Request::new("remove an address from lo", RouteNetlinkMessage::DelAddress(self.as_address())),
+            true => Request::new("remove a local route", RouteNetlinkMessage::DelRoute(self.as_route())),
         };
-        query_blocking(&request, |_| None::<()>).map(drop)
+        remove(&request)
     }
 
     fn as_address(&self) -> AddressMessage {
@@ -85,7 +88,22 @@ impl LocalPrefix {
             ..RouteHeader::default()
         };
         route.attributes.extend([RouteAttribute::Destination(self.address.into()), RouteAttribute::Oif(LOOPBACK)]);
+        if self.is_single() {
+            route.attributes.push(RouteAttribute::Priority(SINGLE_METRIC));
+        }
         route
+    }
+}
+
+/// Removes an address or a route. Another program may have been faster, which is no error.
+fn remove(request: &Request) -> Result<(), Error> {
+    match query_blocking(request, |_| None::<()>) {
+        Err(Error::Rejected { source, .. })
+            if matches!(source.raw_os_error(), Some(libc::EADDRNOTAVAIL | libc::ESRCH | libc::ENODEV)) =>
+        {
+            Ok(())
+        }
+        result => result.map(drop),
     }
 }
 
@@ -104,11 +122,11 @@ pub fn addresses() -> Result<Vec<LocalPrefix>, Error> {
         let (_, mut attributes) = message.split(AddressHeader::parse)?;
         let protocol = attributes.find(|attribute| attribute.kind() == IFA_PROTO);
         let protocol = protocol.and_then(|attribute| attribute.value().first().copied()).unwrap_or(0);
-        Some(LocalPrefix { address, length: full_length(address), protocol })
+        Some(LocalPrefix { address, length: full_length(address), protocol, is_route: false })
     })
 }
 
-/// Returns the local routes of more than one address.
+/// Returns the local routes of more than one address, and the others that this module has added.
 ///
 /// # Errors
 /// The netlink socket fails, the kernel rejects the dump, or its tables change during every attempt to read them.
@@ -117,8 +135,11 @@ pub fn routes() -> Result<Vec<LocalPrefix>, Error> {
         let (header, attributes) = message.split(RouteHeader::parse)?;
         let length = header.destination_prefix_length;
         let protocol = header.protocol.into();
-        let route = LocalPrefix { address: destination(attributes)?, length, protocol };
-        (header.kind == RouteType::Local && !route.is_single()).then_some(route)
+        let route = LocalPrefix { address: destination(attributes)?, length, protocol, is_route: true };
+        let (_, mut attributes) = message.split(RouteHeader::parse)?;
+        let has_metric =
+            attributes.any(|it| it.kind() == libc::RTA_PRIORITY && it.value() == SINGLE_METRIC.to_ne_bytes());
+        (header.kind == RouteType::Local && (has_metric || !route.is_single())).then_some(route)
     };
     let [v4, v6] = list_table(libc::RT_TABLE_LOCAL).map(|request| or_empty(query_blocking(&request, local)));
     Ok([v4?, v6?].concat())

@@ -341,7 +341,12 @@ fn addresses_and_prefixes_on_loopback_keep_their_protocol() {
             all.into_iter().filter(|prefix| prefix.protocol == 202).collect::<Vec<_>>()
         };
         for (text, length) in [("192.0.2.1", 32), ("192.0.2.0", 24), ("2001:db8::1", 128), ("2001:db8::", 64)] {
-            let prefix = loopback::LocalPrefix { address: address(text), length, protocol: 202 };
+            let prefix = loopback::LocalPrefix {
+                address: address(text),
+                length,
+                protocol: 202,
+                is_route: ![32, 128].contains(&length),
+            };
             prefix.add().unwrap();
             assert_eq!(ours(), [prefix]);
             prefix.remove().unwrap();

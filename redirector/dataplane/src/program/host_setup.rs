@@ -112,7 +112,7 @@ pub fn keep_floating_vips(
     }
     let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
     prepare(directory, all, &SETTINGS[..2])?;
-    keep(FLOATING, held, loopback::addresses()?)
+    keep(FLOATING, held, present()?)
 }
 
 /// Keeps interfaces, by their indices, in the multicast groups of exactly these VIPs, also without an agent.
@@ -298,11 +298,18 @@ fn keep(protocol: u8, wanted: &BTreeSet<Prefix>, present: Vec<LocalPrefix>) -> R
         if is_unwanted {
             entry.remove()?;
         } else {
-            kept.insert(prefix);
+            kept.insert((prefix, entry.is_route));
         }
     }
-    for vip in wanted.difference(&kept) {
-        LocalPrefix { address: vip.address(), length: vip.length(), protocol }.add()?;
+    for vip in wanted {
+        let route = LocalPrefix { address: vip.address(), length: vip.length(), protocol, is_route: true };
+        // If a network manager removes the address, the route serves clients until the agent has added it again.
+        if (is_ours(&route) || !vip.is_single()) && !kept.contains(&(*vip, true)) {
+            route.add()?;
+        }
+        if vip.is_single() && !kept.contains(&(*vip, false)) {
+            LocalPrefix { is_route: false, ..route }.add()?;
+        }
     }
     Ok(())
 }

@@ -158,7 +158,8 @@ impl FloatingHolder {
         actions
     }
 
-    fn set_up_host(&mut self, now: Time) {
+    /// Lets the kernel accept the held VIPs, and no other floating ones.
+    pub(in crate::vip) fn set_up_host(&mut self, now: Time) {
         let all = self.groups.values().flat_map(|(local, _)| &local.group.vips).copied().map(Prefix::from).collect();
         let held = self.held.iter().copied().map(Prefix::from).collect();
         let result = host_setup::keep_floating_vips(&self.pins, &all, &held);
