@@ -265,11 +265,11 @@ pub(crate) static NEIGHBOURS: Array<u64, 4096> = Array::new();
 #[btf_map]
 pub(crate) static NEIGHBOUR_IDS: HashMap<NeighbourKey, u32, 4096, NO_PREALLOC> = HashMap::new();
 
-/// Held IPv4 VIPs, with the index of the interface on which this node replies to ARP. Written by the agent.
+/// Held IPv4 VIPs, each with a `HeldVip`. Written by the agent, and by XDP for an eviction.
 #[btf_map]
 pub(crate) static HELD_VIPS4: HashMap<u32, u32, 4096, NO_PREALLOC> = HashMap::new();
 
-/// Held IPv6 VIPs, likewise for neighbour discovery. Written by the agent.
+/// Held IPv6 VIPs, likewise.
 #[btf_map]
 pub(crate) static HELD_VIPS6: HashMap<Address, u32, 4096, NO_PREALLOC> = HashMap::new();
 

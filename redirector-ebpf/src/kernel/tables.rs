@@ -12,10 +12,10 @@ use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowRecord4, FlowReco
 use redirector_ebpf::tables::liveness::{TimerState, link};
 use redirector_ebpf::tables::path::alive;
 use redirector_ebpf::tables::{
-    AliveNodes, Backend, Bucket, ClosedService, DeniedKey, ForwardedBy, FragmentKey, HeartbeatConfig, LinkRx, LinkTx,
-    LocalNode, LocalStatus, MaglevEntry, NatKey, NatSource, NeighbourKey, Path, PathMonitorConfig, PathMonitorRx,
-    PathMonitorTx, PathTcpStats, Pool, PoolOverride, RateLimit, Route, SegmentId, Service, ServiceCacheSet, ServiceKey,
-    Slot, Tables, Traffic, Vip, XdpInterface,
+    AliveNodes, Backend, Bucket, ClosedService, DeniedKey, ForwardedBy, FragmentKey, HeartbeatConfig, HeldVip, LinkRx,
+    LinkTx, LocalNode, LocalStatus, MaglevEntry, NatKey, NatSource, NeighbourKey, Path, PathMonitorConfig,
+    PathMonitorRx, PathMonitorTx, PathTcpStats, Pool, PoolOverride, RateLimit, Route, SegmentId, Service,
+    ServiceCacheSet, ServiceKey, Slot, Tables, Traffic, Vip, XdpInterface,
 };
 
 use super::log::{self, ErrorKind};
@@ -210,12 +210,21 @@ impl Tables for MapTables<'_> {
     }
 
     #[inline(always)]
-    fn holds(&self, vip: &Address, v6: bool, ifindex: u32) -> bool {
+    fn held_vip(&self, vip: &Address, v6: bool) -> Option<HeldVip> {
         // SAFETY: as in `vip`.
         let held = unsafe {
             if v6 { maps::HELD_VIPS6.get(vip).copied() } else { maps::HELD_VIPS4.get(&vip.words[0]).copied() }
         };
-        held == Some(ifindex)
+        held.map(HeldVip)
+    }
+
+    #[inline(always)]
+    fn evict(&self, vip: &Address, v6: bool) {
+        let held = if v6 { maps::HELD_VIPS6.get_ptr_mut(vip) } else { maps::HELD_VIPS4.get_ptr_mut(&vip.words[0]) };
+        if let Some(held) = held {
+            // SAFETY: the kernel keeps a map's value until the program ends.
+            unsafe { held.write_volatile(HeldVip::EVICTED.0) };
+        }
     }
 
     #[inline(always)]

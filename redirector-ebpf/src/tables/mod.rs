@@ -11,6 +11,7 @@
 pub mod flow;
 pub mod flow_event;
 mod fragment;
+pub mod held_vip;
 pub mod liveness;
 pub mod names;
 pub mod nat;
@@ -24,6 +25,7 @@ pub mod trace;
 
 pub use flow::{Bucket, FlowRecord4, FlowRecord6};
 pub use fragment::FragmentKey;
+pub use held_vip::HeldVip;
 pub use liveness::{HeartbeatConfig, LinkRx, LinkTx, LocalStatus};
 pub use nat::{NatKey, NatSource};
 pub use passive_check::PathTcpStats;
@@ -97,8 +99,10 @@ pub trait Tables {
     fn neighbour_id(&self, key: &NeighbourKey) -> Option<u32>;
     /// Stores a neighbour's MAC address.
     fn set_neighbour_mac(&self, id: u32, mac: u64);
-    /// Whether this node holds the VIP on the interface with this index, and replies to ARP and ND for it there.
-    fn holds(&self, vip: &Address, v6: bool, ifindex: u32) -> bool;
+    /// Where this node replies to ARP and ND for a VIP.
+    fn held_vip(&self, vip: &Address, v6: bool) -> Option<HeldVip>;
+    /// Sets the entry of a held VIP to [`HeldVip::EVICTED`].
+    fn evict(&self, vip: &Address, v6: bool);
     /// The kernel's route for a reply to a packet with this tuple.
     fn route_back(&self, tuple: &crate::packet::Tuple, v6: bool) -> Route;
     /// The kernel's route for translated replies to a client. It may be some milliseconds old.

@@ -8,7 +8,9 @@ use fixtures::decode::{Body, Seen};
 use fixtures::neighbour::{BROADCAST, arp, group_mac, solicitation, solicited_node, source_option, who_has};
 use fixtures::node::{mac, send};
 use fixtures::packet::{Mac, Packet};
+use redirector_base::net::arp_nd::packet::{marked_probe, probe};
 use redirector_ebpf::reason::Reason;
+use redirector_ebpf::tables::held_vip::{EVICTION_MARK, HeldVip};
 
 use crate::{Case, case_of};
 
@@ -166,4 +168,21 @@ fn other_solicitations_pass_to_kernel() {
     let unicast = Packet { dst: VIP6.into(), ..request.to(mac(1, 0)) };
     case_of("unicast solicitation, VIP not held", unicast.bytes()).ends(Reason::NdPass, &[]);
     held("unicast solicitation with hop limit 64", unicast.ttl(64).bytes()).ends(Reason::IcmpUnsupported, &[]);
+}
+
+#[test]
+fn eviction_ends_the_replies_only_of_a_node_without_agent() {
+    let cases = [(4, 0, true), (6, 0, false), (29, HeldVip::RESTARTING, true), (31, HeldVip::RESTARTING, false)];
+    for vip in [VIP4.into(), VIP6.into()] {
+        for (agent_age_s, flags, keeps) in cases {
+            let case = held("probe", probe(vip, NEIGHBOUR, 1)).with(|tables| {
+                tables.held.values_mut().for_each(|held| *held |= flags);
+                tables.condition.agent.store(tables.now.get() - agent_age_s * 1_000_000_000);
+            });
+            let is_answered = |frame: &[u8]| send(&case.tables, frame).verdict.reason != Reason::OtherHost;
+            assert!(is_answered(&case.input), "a plain probe evicts no holder");
+            assert_eq!(is_answered(&marked_probe(vip, NEIGHBOUR, EVICTION_MARK)), keeps, "{vip}, {agent_age_s} s");
+            assert_eq!(is_answered(&case.input), keeps, "{vip}, {agent_age_s} s");
+        }
+    }
 }

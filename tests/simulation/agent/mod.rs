@@ -379,7 +379,7 @@ impl Agent {
             match action {
                 vip::VipAction::Hold(vip) => drop(held.insert(vip, 2)),
                 vip::VipAction::Release(vip) => drop(held.remove(&vip)),
-                vip::VipAction::Probe(vip) => self.outputs.push(AgentOutput::Probe(vip)),
+                vip::VipAction::Probe(vip) | vip::VipAction::Evict(vip) => self.outputs.push(AgentOutput::Probe(vip)),
                 vip::VipAction::Announce(vip) => self.outputs.push(AgentOutput::Announce(vip)),
             }
         }

@@ -7,7 +7,8 @@ use crate::packet::checksum::{fold, halves};
 use crate::packet::headers::icmpv6::{ADVERTISEMENT, SOLICITATION};
 use crate::packet::headers::{Ethernet, Ipv6, Mac, ethertype};
 use crate::packet::{Address, Frame, protocol};
-use crate::tables::{Tables, XdpInterface};
+use crate::tables::held_vip::EVICTION_MARK;
+use crate::tables::{HeldVip, Tables, XdpInterface};
 
 const SOURCE_ADDRESS: u8 = 1;
 /// Offsets of the addresses in the IPv6 header.
@@ -18,6 +19,10 @@ const MESSAGE: usize = 40;
 const TARGET: usize = MESSAGE + 8;
 /// Length of a solicitation without options.
 const SOLICITATION_LEN: usize = 24;
+/// Offset of the nonce in a probe, whose only option it is.
+const NONCE: usize = MESSAGE + SOLICITATION_LEN + 2;
+/// Offset of the target's MAC address in an ARP packet.
+const TARGET_MAC: usize = core::mem::offset_of!(Arp, target_mac);
 /// Maximum length of the options. Hosts send at most a source address and a nonce (RFC 7527), eight bytes each.
 const OPTIONS_MAX: usize = 16;
 /// Length of an advertisement with a target address option, and its difference to a solicitation without options.
@@ -36,6 +41,42 @@ const ALL_NODES: [u32; 4] = [0xff02_0000u32.to_be(), 0, 0, 1u32.to_be()];
 const ALL_NODES_MAC: Mac =
     Mac([u16::from_ne_bytes([0x33, 0x33]), u16::from_ne_bytes([0, 0]), u16::from_ne_bytes([0, 1])]);
 
+/// Returns whether this node answers a request for a VIP, and follows an eviction. `mark_at` is the offset of its mark.
+#[inline(always)]
+fn answers<F: Frame, T: Tables>(
+    frame: &mut F,
+    tables: &T,
+    interface: &XdpInterface,
+    vip: &Address,
+    v6: bool,
+    mark_at: usize,
+) -> Option<bool> {
+    let held = tables.held_vip(vip, v6)?;
+    if held != HeldVip::EVICTED {
+        if held.ifindex() != interface.ifindex {
+            return Some(false);
+        }
+        if !has_eviction_mark(frame, mark_at) {
+            return Some(true);
+        }
+        let active_at = tables.local_status()?.agent.load();
+        if !held.can_be_evicted(tables.now().saturating_sub(active_at)) {
+            return Some(true);
+        }
+        tables.evict(vip, v6);
+    }
+    // The interface may still have the VIP, so the kernel would answer. It ignores a frame to another MAC address.
+    frame.write(0, Mac([0; 3]))?;
+    Some(false)
+}
+
+#[inline(always)]
+fn has_eviction_mark<F: Frame>(frame: &F, at: usize) -> bool {
+    let [a, b, c, d, e, f] = EVICTION_MARK;
+    let mark = Mac([u16::from_ne_bytes([a, b]), u16::from_ne_bytes([c, d]), u16::from_ne_bytes([e, f])]);
+    frame.read::<Mac>(at).is_some_and(|found| found.word() == mark.word())
+}
+
 /// Replies to an ARP request for a held VIP. A probe, with sender 0.0.0.0, also gets a reply: it shows that the address
 /// is in use. An announcement, which asks for its sender's own address, gets none.
 #[inline(always)]
@@ -48,7 +89,10 @@ pub(super) fn request<F: Frame, T: Tables>(
 ) -> Option<()> {
     let vip = join(arp.target);
     let is_supported = arp.hardware == ETHERNET && arp.protocol == ethertype::IPV4.to_be() && arp.lengths == LENGTHS;
-    if !is_supported || join(arp.sender) == vip || !tables.holds(&Address::v4(vip), false, interface.ifindex) {
+    if !is_supported
+        || join(arp.sender) == vip
+        || !answers(frame, tables, interface, &Address::v4(vip), false, l3 + TARGET_MAC)?
+    {
         return None;
     }
     let own = Mac::from_word(interface.mac);
@@ -68,7 +112,7 @@ pub(super) fn request<F: Frame, T: Tables>(
 /// else.
 #[inline(always)]
 pub(super) fn is_solicitation<F: Frame, T: Tables>(
-    frame: &F,
+    frame: &mut F,
     tables: &T,
     interface: &XdpInterface,
     l3: usize,
@@ -82,7 +126,7 @@ pub(super) fn is_solicitation<F: Frame, T: Tables>(
     }
     let [kind, code] = frame.read::<u16>(l3 + MESSAGE)?.to_ne_bytes();
     let vip = address(frame, l3 + TARGET)?;
-    if kind != SOLICITATION || code != 0 || !tables.holds(&vip, true, interface.ifindex) {
+    if kind != SOLICITATION || code != 0 || !answers(frame, tables, interface, &vip, true, l3 + NONCE)? {
         return None;
     }
     let detecting = is_detecting(frame, l3)?;

@@ -42,6 +42,7 @@ use crate::change::outcome::ApplyError;
 use crate::events::EventRecorder;
 use crate::member::heartbeats::Liveness;
 use crate::member::raft_client::ConsensusClient;
+use crate::vip;
 
 /// The data plane of this host. It continues without this value.
 pub(crate) struct DataPlane {
@@ -148,6 +149,7 @@ impl DataPlane {
         directory: PathBuf,
         lock: File,
     ) -> Result<Self> {
+        vip::note_restart(&directory, config)?;
         // Creates or opens the maps. The programs are loaded below.
         let log =
             BpfLog::open(load::open(&directory, config, 0)?).context("cannot open the log of the BPF programs")?;

@@ -27,6 +27,7 @@
 pub mod advertise;
 pub mod floating;
 mod foreign;
+mod held_vips;
 mod paused;
 mod thread;
 
@@ -40,6 +41,8 @@ use advertise::route;
 use anyhow::{Context as _, Result};
 use crossbeam::channel::{Receiver, unbounded};
 use floating::{FloatingSettings, LocalChecks, LocalGroup};
+pub use held_vips::held;
+pub(crate) use held_vips::note_restart;
 use redirector_base::breaker::{Breaker, Breakers, Policy};
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::net::arp_nd::packet::Mac;
@@ -50,7 +53,7 @@ use redirector_dataplane::desired;
 use redirector_dataplane::program::host_setup;
 use redirector_policy::state::ClusterState;
 use redirector_policy::vip::liveness::{ClusterLiveness, Eligibility};
-pub use thread::{Handle, HolderChange, VipSettings, held};
+pub use thread::{Handle, HolderChange, VipSettings};
 
 /// Circuit breaker for the kernel's routing table. It is checked every few seconds, and when the alive nodes change.
 const ROUTING: Policy = Policy {

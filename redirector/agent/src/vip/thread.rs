@@ -19,12 +19,12 @@ use redirector_base::net::arp_nd::socket::Segment;
 use redirector_base::node::NodeId;
 use redirector_base::real_time::be_real_time;
 use redirector_config::Config;
-use redirector_dataplane::maps::address::{address, ip, mac_bytes};
+use redirector_dataplane::maps::address::{address, mac_bytes};
 use redirector_dataplane::maps::peers::LivenessTables as _;
-use redirector_dataplane::maps::{Maps, MapsError, read, written};
+use redirector_dataplane::maps::{Maps, MapsError, written};
 use redirector_dataplane::program::load;
-use redirector_ebpf::packet::Address;
 use redirector_ebpf::tables::AliveNodes;
+use redirector_ebpf::tables::held_vip::{EVICTION_MARK, HeldVip};
 use redirector_policy::event::Event;
 use redirector_policy::vip::election::{Timing, VipAction, VipStateMachine};
 use redirector_policy::vip::liveness::{ClusterLiveness, Eligibility};
@@ -38,6 +38,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use super::advertise::arp_nd::AnnouncementSchedule;
 use super::floating::{FloatingHolder, FloatingSettings};
 use super::foreign::{self, ForeignClaims};
+use super::held_vips;
 use crate::history::log;
 
 /// Least time between two new sockets of a failing interface. Closing a packet socket takes many milliseconds.
@@ -217,7 +218,7 @@ impl VipThread {
         event_log: EventLog,
         changes: crossbeam::channel::Sender<HolderChange>,
     ) -> Result<Self, MapsError> {
-        let held = held(&maps)?;
+        let held = held_vips::held_or_evicted(&maps)?;
         let machine = VipStateMachine::new(settings.me, settings.timing, &settings.plan, &held);
         let is_floating = |vip: &IpAddr| settings.interfaces.contains_key(vip) && !settings.plan.contains_key(vip);
         let floating = held.iter().copied().filter(is_floating).collect();
@@ -261,7 +262,10 @@ impl VipThread {
                 let now = Time::now();
                 match inputs.try_recv() {
                     Ok(Input::View(view)) => {
-                        self.view = Some(view);
+                        if self.view.replace(view).is_none() {
+                            // The agent has started. This ends the longer time that its floating VIPs have for that.
+                            self.hold_again();
+                        }
                         self.follow_view(now);
                     }
                     Ok(Input::Settings(settings, floating)) => self.change(settings, floating, now),
@@ -281,6 +285,9 @@ impl VipThread {
             // This thread may stall. A reply that it has not read yet must not count as missing.
             let listened_at = Time::now();
             self.listen();
+            if self.floating.due().is_some_and(|due| due <= listened_at) {
+                self.follow_evictions();
+            }
             let actions = self.floating.handle_time(listened_at);
             self.act(actions);
             let actions = self.machine.handle_time(Time::now());
@@ -326,8 +333,15 @@ impl VipThread {
         self.hold_again();
     }
 
+    fn follow_evictions(&mut self) {
+        let actions = self.floating.follow_evictions(|vip| held_vips::is_evicted(&self.maps, vip), Time::now());
+        self.act(actions);
+    }
+
     /// Writes the interfaces of all held VIPs to the maps, and returns these VIPs.
     fn hold_again(&mut self) -> Vec<IpAddr> {
+        // A peer may hold an evicted VIP by now.
+        self.follow_evictions();
         let planned = self.machine.states().filter(|(_, state)| state.holds()).map(|(vip, _)| vip);
         let held: Vec<IpAddr> = planned.chain(self.floating.held().iter().copied()).collect();
         held.iter().for_each(|vip| self.apply("hold", *vip, Self::hold));
@@ -351,6 +365,9 @@ impl VipThread {
                     self.report(vip, false);
                 }
                 VipAction::Probe(vip) => self.on_segment("probe for", vip, |segment| segment.probe(vip)),
+                VipAction::Evict(vip) => {
+                    self.on_segment("probe for", vip, |segment| segment.send_marked_probe(vip, EVICTION_MARK))
+                }
                 VipAction::Announce(vip) => self.announcements.start(vip, Time::now()),
             }
         }
@@ -377,10 +394,7 @@ impl VipThread {
             doing: "written",
             source,
         })?;
-        match vip {
-            IpAddr::V4(_) => self.maps.held4.insert(address(vip).words[0], index, 0).map_err(written("HELD_VIPS4")),
-            IpAddr::V6(_) => self.maps.held6.insert(address(vip), index, 0).map_err(written("HELD_VIPS6")),
-        }
+        held_vips::write(&mut self.maps, vip, HeldVip(index))
     }
 
     fn release(&mut self, vip: IpAddr) -> Result<(), MapsError> {
@@ -502,14 +516,4 @@ impl VipThread {
         let _ = poll(&mut all, left.map(timespec).as_ref());
         let _ = rustix::io::read(wake, &mut [0u8; 8]);
     }
-}
-
-/// Returns the VIPs for which XDP answers on this node.
-///
-/// # Errors
-/// [`MapsError::Use`] if the keys of a map of held VIPs cannot be read.
-pub fn held(maps: &Maps) -> Result<BTreeSet<IpAddr>, MapsError> {
-    let v4 = maps.held4.keys().map(|key| key.map(|word| ip(&Address::v4(word), false)).map_err(read("HELD_VIPS4")));
-    let v6 = maps.held6.keys().map(|key| key.map(|words| ip(&words, true)).map_err(read("HELD_VIPS6")));
-    v4.chain(v6).collect()
 }

@@ -21,6 +21,7 @@ use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::flow::WAYS;
+use redirector_ebpf::tables::held_vip::HeldVip;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::alive;
 use redirector_ebpf::tables::service::CANARY_CLIENTS;
@@ -354,7 +355,8 @@ impl Decoder {
         })
     }
 
-    fn held(&self, vip: IpAddr, ifindex: u32) -> Entry {
+    fn held(&self, vip: IpAddr, word: u32) -> Entry {
+        let ifindex = HeldVip(word).ifindex();
         let interface = self.maps.ifindex_to_id.get(&ifindex, 0).ok();
         entry(
             vip,

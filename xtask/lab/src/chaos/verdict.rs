@@ -102,9 +102,17 @@ impl Episode {
             Layout::TwoServers => {
                 &[Kind::Kill, Kind::Unplug, Kind::Cut, Kind::ShortCut, Kind::NewInterface, Kind::NewMac]
             }
-            Layout::Floating => {
-                &[Kind::Kill, Kind::Unplug, Kind::Cut, Kind::ShortCut, Kind::NewInterface, Kind::NewMac, Kind::Drain]
-            }
+            Layout::Floating => &[
+                Kind::Kill,
+                Kind::Unplug,
+                Kind::Cut,
+                Kind::ShortCut,
+                Kind::NewInterface,
+                Kind::NewMac,
+                Kind::Drain,
+                Kind::KillAgent,
+                Kind::Pause,
+            ],
         }
     }
 

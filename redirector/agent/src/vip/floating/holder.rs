@@ -119,6 +119,25 @@ impl FloatingHolder {
         }
     }
 
+    /// Releases the groups with a VIP that XDP has given up while the agent was inactive.
+    pub(in crate::vip) fn follow_evictions(
+        &mut self,
+        is_evicted: impl Fn(IpAddr) -> bool,
+        now: Time,
+    ) -> Vec<VipAction> {
+        for (first, (local, machine)) in &mut self.groups {
+            if machine.is_held() && local.group.vips.iter().copied().any(&is_evicted) {
+                tracing::warn!(vip = %first, "floating VIP was left to a peer while the agent was inactive");
+                machine.handle_eviction(now);
+            }
+        }
+        let actions = self.update_held();
+        if !actions.is_empty() {
+            self.set_up_host(now);
+        }
+        actions
+    }
+
     /// Runs the rounds that are due. The caller must have passed on all replies that arrived before `now`.
     pub(in crate::vip) fn handle_time(&mut self, now: Time) -> Vec<VipAction> {
         let Some(view) = &self.view else { return Vec::new() };
@@ -132,6 +151,9 @@ impl FloatingHolder {
             let was_held = machine.is_held();
             let frames = machine.run_round(Situation { me: self.me, group: &local.group, view, host_eligibility }, now);
             has_changed |= machine.is_held() != was_held;
+            if frames.needs_eviction {
+                sends.extend(local.group.vips.iter().copied().map(VipAction::Evict));
+            }
             if frames.needs_probe {
                 sends.push(VipAction::Probe(*first));
             }

@@ -48,11 +48,17 @@ pub fn announcement_len(vip: IpAddr) -> usize {
 /// Returns a frame that asks whether another node answers for a VIP: an ARP probe (RFC 5227, section 2.1.1), or a
 /// neighbour solicitation from the unspecified address (RFC 4862, section 5.4.2). Neither changes a neighbour cache.
 pub fn probe(vip: IpAddr, mac: Mac, nonce: u32) -> Vec<u8> {
+    // The nonce distinguishes an echo of this probe from another node's probe (RFC 7527).
+    let [a, b, c, d] = nonce.to_be_bytes();
+    marked_probe(vip, mac, if vip.is_ipv4() { NO_MAC } else { [0, 0, a, b, c, d] })
+}
+
+/// Returns a [`probe`] with a mark in a field that other hosts ignore.
+pub fn marked_probe(vip: IpAddr, mac: Mac, mark: [u8; 6]) -> Vec<u8> {
     match vip {
-        IpAddr::V4(vip) => arp(ArpOperation::REQUEST, (mac, Ipv4Addr::UNSPECIFIED), (NO_MAC, vip)),
+        IpAddr::V4(vip) => arp(ArpOperation::REQUEST, (mac, Ipv4Addr::UNSPECIFIED), (mark, vip)),
         IpAddr::V6(vip) => {
-            // The nonce distinguishes an echo of this probe from another node's probe (RFC 7527).
-            let body = [&vip.octets()[..], &[OPTION_NONCE, 1, 0, 0], &nonce.to_be_bytes()].concat();
+            let body = [&vip.octets()[..], &[OPTION_NONCE, 1], &mark].concat();
             icmp6(mac, Ipv6Addr::UNSPECIFIED, solicited_node(vip), Icmpv6Type::NeighborSolicitation, &body)
         }
     }

@@ -77,6 +77,14 @@ impl Segment {
         self.send(&packet::probe(vip, self.mac, self.probes))
     }
 
+    /// Sends a probe with a mark.
+    ///
+    /// # Errors
+    /// As [`Segment::probe`].
+    pub fn send_marked_probe(&self, vip: IpAddr, mark: [u8; 6]) -> io::Result<()> {
+        self.send(&packet::marked_probe(vip, self.mac, mark))
+    }
+
     fn send(&self, frame: &[u8]) -> io::Result<()> {
         self.arp.send(frame).map(drop)
     }

@@ -4,7 +4,7 @@
 mod frame;
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -25,9 +25,9 @@ use redirector_ebpf::tables::passive_check::SYN_RECORDS;
 use redirector_ebpf::tables::path::{RESOLVED, alive};
 use redirector_ebpf::tables::path_monitor::{PathMonitorConfig, PathMonitorRx, PathMonitorTx};
 use redirector_ebpf::tables::{
-    AliveNodes, BUDGETS, Backend, Bucket, ClosedService, DeniedKey, ForwardedBy, FragmentKey, LocalNode, MaglevEntry,
-    NatKey, NatSource, NeighbourKey, Path, PathTcpStats, Pool, PoolOverride, RateLimit, Route, SegmentId, Service,
-    ServiceCacheSet, ServiceKey, Slot, Tables, Vip, XdpInterface,
+    AliveNodes, BUDGETS, Backend, Bucket, ClosedService, DeniedKey, ForwardedBy, FragmentKey, HeldVip, LocalNode,
+    MaglevEntry, NatKey, NatSource, NeighbourKey, Path, PathTcpStats, Pool, PoolOverride, RateLimit, Route, SegmentId,
+    Service, ServiceCacheSet, ServiceKey, Slot, Tables, Vip, XdpInterface,
 };
 use redirector_policy::backend::{BackendId, ServiceId};
 
@@ -60,7 +60,7 @@ pub struct MemoryTables {
     pub paths_off: BTreeMap<u16, u64>,
     /// Sending node by source MAC address.
     pub peer_macs: HashMap<u64, ForwardedBy>,
-    /// VIPs that this node holds, with the index of their interface.
+    /// VIPs that this node holds, each with a [`HeldVip`].
     pub held: HashMap<IpAddr, u32>,
     /// Results of the kernel's route lookup for replies.
     pub routes: HashMap<Address, Route>,
@@ -92,6 +92,7 @@ pub struct MemoryTables {
     pub monitor_heard: Vec<PathMonitorRx>,
     /// TCP statistics for the passive check, by backend and path rank.
     pub signals: Vec<[PathTcpStats; 4]>,
+    evicted: RefCell<HashSet<IpAddr>>,
     syn_records: Vec<SharedU64>,
     fragments: RefCell<HashMap<FragmentKey, u64>>,
     budgets: [SharedU64; BUDGETS as usize],
@@ -111,6 +112,7 @@ impl MemoryTables {
             paths_off: BTreeMap::new(),
             peer_macs: HashMap::new(),
             held: HashMap::new(),
+            evicted: RefCell::default(),
             routes: HashMap::new(),
             now: Cell::new(1_000_000_000_000),
             flow_events: RefCell::default(),
@@ -280,8 +282,14 @@ impl Tables for MemoryTables {
         self.neighbours.borrow_mut().insert(id, mac | RESOLVED);
     }
 
-    fn holds(&self, vip: &Address, v6: bool, ifindex: u32) -> bool {
-        self.held.get(&ip(vip, v6)) == Some(&ifindex)
+    fn held_vip(&self, vip: &Address, v6: bool) -> Option<HeldVip> {
+        let vip = ip(vip, v6);
+        let held = HeldVip(*self.held.get(&vip)?);
+        Some(if self.evicted.borrow().contains(&vip) { HeldVip::EVICTED } else { held })
+    }
+
+    fn evict(&self, vip: &Address, v6: bool) {
+        self.evicted.borrow_mut().insert(ip(vip, v6));
     }
 
     fn route_back(&self, tuple: &Tuple, v6: bool) -> Route {

@@ -75,6 +75,8 @@ pub enum VipAction {
     Release(IpAddr),
     /// Ask the network segment whether another node answers for the VIP.
     Probe(IpAddr),
+    /// Ask a holder without an agent to stop answering for the floating VIP.
+    Evict(IpAddr),
     /// Announce the VIP now, and repeat it.
     Announce(IpAddr),
 }

@@ -9,7 +9,8 @@
 //! | does not hold it | without a response | takes it; each better node that is alive adds two rounds |
 //! | holds it | in which another host answers | releases it; each worse node adds two rounds |
 //!
-//! So a node takes nothing while another one answers, unless the group has `preempt`.
+//! So a node takes nothing while another one answers, unless the group has `preempt`. A holder without an agent is
+//! [evicted](redirector_ebpf::tables::held_vip) first.
 
 #[cfg(test)]
 mod tests;
@@ -72,6 +73,8 @@ const MOVE_TIME: Duration = Duration::from_secs(3);
 const PREEMPT_DELAY: Duration = Duration::from_secs(1);
 /// How long a node yields first after it has seen no quorum. It was probably the one that was isolated.
 const DOUBT_TIME: Duration = Duration::from_secs(3);
+/// Time between two evictions. The holder's XDP ignores those that come too early.
+const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Whether this host can serve a group, by its local checks and its interfaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -142,6 +145,8 @@ pub struct Frames {
     pub needs_probe: bool,
     /// Whether another host has stopped answering. Clients may still have its address.
     pub needs_announcement: bool,
+    /// Whether to ask nodes without an agent to stop answering for the group.
+    pub needs_eviction: bool,
 }
 
 /// The state of one group on this node.
@@ -163,6 +168,7 @@ pub struct GroupStateMachine {
     alive: usize,
     hurry_until: Time,
     doubt_until: Time,
+    eviction_due: Time,
     /// The target of a move, and until when it counts.
     moving_to: Option<(NodeId, Time)>,
     /// Whether this node has left the group to the others during its present drain.
@@ -186,6 +192,7 @@ impl GroupStateMachine {
             alive: 0,
             hurry_until: Time::ZERO,
             doubt_until: Time::ZERO,
+            eviction_due: Time::ZERO,
             moving_to: None,
             has_yielded: false,
             ready_since: None,
@@ -238,6 +245,14 @@ impl GroupStateMachine {
         }
     }
 
+    /// Notes that XDP no longer answers for the group, since the agent was inactive. The other nodes come first.
+    pub fn handle_eviction(&mut self, now: Time) {
+        self.release();
+        self.moving_to = Some((NodeId::NONE, now + MOVE_TIME));
+        self.ready_since = None;
+        self.has_preempted = false;
+    }
+
     /// Runs a round. The caller must have passed on all responses that arrived before `now`.
     pub fn run_round(&mut self, situation: Situation<'_>, now: Time) -> Frames {
         let is_answered = std::mem::take(&mut self.is_answered);
@@ -262,7 +277,23 @@ impl GroupStateMachine {
         }
         self.is_probing = self.is_held || situation.may_take();
         self.due = now + if now < self.hurry_until { SHORT_INTERVAL } else { INTERVAL };
-        Frames { needs_probe: self.is_probing, needs_announcement: needs_announcement && self.is_held }
+        let needs_eviction = self.must_evict(situation, now);
+        // The kernel of an evicted holder still has the VIPs. Its own ARP requests may draw clients back.
+        let needs_announcement = self.is_held && (needs_announcement || needs_eviction);
+        Frames { needs_probe: self.is_probing, needs_announcement, needs_eviction }
+    }
+
+    /// Returns true once per interval while a peer has no agent, if this node can serve in its place.
+    fn must_evict(&mut self, situation: Situation<'_>, now: Time) -> bool {
+        let view = situation.view;
+        let can_serve = self.is_held || situation.may_take() && view.eligibility == Eligibility::Ready;
+        // A holder may have left the group's list since its agent has ended.
+        let lacks_agent = view.members.iter().any(|node| view.without_agent.is_alive(node.0));
+        if !can_serve || !lacks_agent || now < self.eviction_due {
+            return false;
+        }
+        self.eviction_due = now + EVICTION_INTERVAL;
+        true
     }
 
     fn take(&mut self) {
@@ -325,7 +356,7 @@ impl GroupStateMachine {
             return false;
         }
         let is_steady = now - *self.ready_since.get_or_insert(now) >= PREEMPT_DELAY;
-        // A holder without an agent would never release.
+        // A holder without an agent would not notice the conflict.
         let all_can_yield = !situation.others().any(|node| view.without_agent.is_alive(node.0));
         if !situation.group.preempt || !is_steady || !all_can_yield || !situation.hears_quorum() {
             return false;

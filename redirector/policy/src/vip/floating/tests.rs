@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
-use redirector_ebpf::tables::AliveNodes;
+use redirector_ebpf::tables::{AliveNodes, HeldVip};
 
 use super::FloatingGroup;
 use crate::vip::floating::{GroupStateMachine, HostEligibility, Situation};
@@ -16,6 +16,7 @@ struct Node {
     eligibility: Eligibility,
     /// Nodes with the same number reach each other.
     side: u8,
+    agent_stopped_at: Option<Time>,
 }
 
 struct Segment {
@@ -42,6 +43,7 @@ impl Segment {
             host_eligibility: HostEligibility::Eligible,
             eligibility: Eligibility::Ready,
             side: 0,
+            agent_stopped_at: None,
         };
         let group = FloatingGroup { vips: Vec::new(), nodes: NodeId::up_to(nodes).collect(), preempt };
         Self { group, nodes: (1..=nodes).map(node).collect(), now, announced_by: None }
@@ -53,6 +55,7 @@ impl Segment {
         for (id, node) in self.group.nodes.iter().zip(&self.nodes).filter(|(_, node)| node.side == self.nodes[of].side)
         {
             view.alive.set(id.0, true);
+            view.without_agent.set(id.0, node.agent_stopped_at.is_some());
             view.ineligible.set(id.0, node.eligibility == Eligibility::LastResort);
             view.peers.insert(*id, AliveNodes::default());
         }
@@ -70,7 +73,7 @@ impl Segment {
             host_eligibility: node.host_eligibility,
         };
         node.machine.handle_view(situation, self.now);
-        if self.now < node.machine.due() {
+        if self.now < node.machine.due() || node.agent_stopped_at.is_some() {
             return;
         }
         let was_held = node.machine.is_held();
@@ -78,6 +81,13 @@ impl Segment {
         let announces = frames.needs_announcement || !was_held && node.machine.is_held();
         let others: Vec<usize> =
             (0..self.nodes.len()).filter(|one| *one != at && self.nodes[*one].side == side).collect();
+        for other in others.iter().filter(|_| frames.needs_eviction) {
+            let other = &mut self.nodes[*other];
+            let agent_age = self.now - other.agent_stopped_at.unwrap_or(self.now);
+            if other.machine.is_held() && HeldVip(1).can_be_evicted(agent_age.as_nanos() as u64) {
+                other.machine.handle_eviction(self.now);
+            }
+        }
         if announces {
             self.announced_by = Some(at);
             others.iter().for_each(|other| self.nodes[*other].machine.handle_response());
@@ -145,6 +155,30 @@ fn one_holder_remains_after_a_partition_and_announces() {
         assert_eq!(segment.run(1200), [expected]);
         assert_eq!(segment.announced_by, Some(usize::from(expected) - 1));
     }
+}
+
+#[test]
+fn holder_without_agent_yields_before_the_next_node_takes_over() {
+    for (nodes, preempt, at_last) in [(2, false, 2), (3, false, 2), (2, true, 1)] {
+        let mut segment = Segment::new(nodes, preempt);
+        segment.nodes[0].agent_stopped_at = Some(segment.now);
+        assert_eq!(segment.run(5000), [1], "a restart has time");
+        (0..150).for_each(|_| assert!(segment.run(10).len() <= 1));
+        assert_eq!(segment.run(10), [2]);
+        segment.nodes[0].agent_stopped_at = None;
+        assert_eq!(segment.run(10_000), [at_last]);
+    }
+}
+
+#[test]
+fn holder_without_agent_stays_while_no_other_node_can_serve() {
+    let mut segment = Segment::new(3, false);
+    segment.nodes[0].agent_stopped_at = Some(segment.now);
+    segment.nodes[1].host_eligibility = HostEligibility::Ineligible;
+    segment.nodes[2].eligibility = Eligibility::LastResort;
+    assert_eq!(segment.run(60_000), [1]);
+    segment.nodes[1].host_eligibility = HostEligibility::Eligible;
+    assert_eq!(segment.run(1000), [2]);
 }
 
 #[test]

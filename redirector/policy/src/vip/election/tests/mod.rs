@@ -196,6 +196,7 @@ fn initials(actions: &[VipAction]) -> String {
         VipAction::Release(_) => 'R',
         VipAction::Probe(_) => 'P',
         VipAction::Announce(_) => 'A',
+        VipAction::Evict(_) => 'E',
     };
     actions.iter().map(initial).collect()
 }

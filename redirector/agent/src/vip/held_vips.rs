@@ -1,0 +1,64 @@
+//! Reads and writes the maps of held VIPs.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::Path;
+
+use redirector_config::Config;
+use redirector_dataplane::maps::address::{address, ip};
+use redirector_dataplane::maps::{Maps, MapsError, read, written};
+use redirector_ebpf::packet::Address;
+use redirector_ebpf::tables::HeldVip;
+use redirector_policy::vip::floating::floating_vips;
+
+/// Returns the VIPs for which XDP answers on this node.
+///
+/// # Errors
+/// [`MapsError::Use`] if the keys of a map of held VIPs cannot be read.
+pub fn held(maps: &Maps) -> Result<BTreeSet<IpAddr>, MapsError> {
+    let mut vips = held_or_evicted(maps)?;
+    vips.retain(|vip| !is_evicted(maps, *vip));
+    Ok(vips)
+}
+
+pub(super) fn held_or_evicted(maps: &Maps) -> Result<BTreeSet<IpAddr>, MapsError> {
+    let v4 = maps.held4.keys().map(|key| key.map(|word| ip(&Address::v4(word), false)).map_err(read("HELD_VIPS4")));
+    let v6 = maps.held6.keys().map(|key| key.map(|words| ip(&words, true)).map_err(read("HELD_VIPS6")));
+    v4.chain(v6).collect()
+}
+
+pub(super) fn is_evicted(maps: &Maps, vip: IpAddr) -> bool {
+    entry(maps, vip) == Some(HeldVip::EVICTED)
+}
+
+fn entry(maps: &Maps, vip: IpAddr) -> Option<HeldVip> {
+    let word = match vip {
+        IpAddr::V4(_) => maps.held4.get(&address(vip).words[0], 0),
+        IpAddr::V6(_) => maps.held6.get(&address(vip), 0),
+    };
+    word.ok().map(HeldVip)
+}
+
+pub(super) fn write(maps: &mut Maps, vip: IpAddr, held: HeldVip) -> Result<(), MapsError> {
+    match vip {
+        IpAddr::V4(_) => maps.held4.insert(address(vip).words[0], held.0, 0).map_err(written("HELD_VIPS4")),
+        IpAddr::V6(_) => maps.held6.insert(address(vip), held.0, 0).map_err(written("HELD_VIPS6")),
+    }
+}
+
+/// Delays the eviction from floating VIPs, so that a slow start of this agent moves none. `pins` may have no maps yet.
+///
+/// # Errors
+/// A map of held VIPs cannot be written.
+pub(crate) fn note_restart(pins: &Path, config: &Config) -> Result<(), MapsError> {
+    if floating_vips(config).next().is_none() {
+        return Ok(());
+    }
+    let Ok(mut maps) = Maps::open(pins) else { return Ok(()) };
+    for vip in floating_vips(config).map(|vip| vip.address.address()) {
+        if let Some(held) = entry(&maps, vip).filter(|held| *held != HeldVip::EVICTED) {
+            write(&mut maps, vip, HeldVip(held.0 | HeldVip::RESTARTING))?;
+        }
+    }
+    Ok(())
+}
