@@ -117,7 +117,10 @@ fn handle_neighbour_frame(ctx: &XdpContext) -> u32 {
 #[inline(never)]
 fn advertise(ctx: &XdpContext) -> bool {
     let tables = MapTables::new(ctx);
-    tables.ingress().and_then(|(_, interface)| neighbour::advertise(&mut XdpFrame::new(ctx), interface)).is_some()
+    tables
+        .ingress()
+        .and_then(|(_, interface)| neighbour::advertise(&mut XdpFrame::new(ctx), &tables, interface))
+        .is_some()
 }
 
 impl Subprograms for MapTables<'_> {

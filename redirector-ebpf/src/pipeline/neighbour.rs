@@ -84,9 +84,9 @@ fn find_request<F: Frame, T: Tables>(frame: &mut F, tables: &T) -> Option<Neighb
 
 /// Turns a [`NeighbourRequest::Solicitation`] into the advertisement. None if the frame cannot be resized.
 #[inline(always)]
-pub fn advertise<F: Frame>(frame: &mut F, interface: &XdpInterface) -> Option<()> {
+pub fn advertise<F: Frame, T: Tables>(frame: &mut F, tables: &T, interface: &XdpInterface) -> Option<()> {
     let l3 = Link::read(frame)?.l3;
-    vip_reply::advertise(frame, Mac::from_word(interface.mac), l3)
+    vip_reply::advertise(frame, tables, Mac::from_word(interface.mac), l3)
 }
 
 /// Replies to a neighbour's frame if possible. Otherwise returns `reason`, and the kernel gets the frame.

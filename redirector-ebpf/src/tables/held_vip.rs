@@ -20,11 +20,13 @@ impl HeldVip {
     pub const EVICTED: Self = Self(0);
     /// Flag: a new agent is starting.
     pub const RESTARTING: u32 = 1 << 31;
+    /// Flag: the interface forwards IPv6, so advertisements have the router flag.
+    pub const ROUTER: u32 = 1 << 30;
 
     /// The index of the interface.
     #[inline(always)]
     pub fn ifindex(self) -> u32 {
-        self.0 & !Self::RESTARTING
+        self.0 & !(Self::RESTARTING | Self::ROUTER)
     }
 
     /// Whether an eviction succeeds when the agent has been inactive for this long.

@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use redirector_base::net::arp_nd::packet::{Mac, announcement, claimed_address};
+use redirector_base::net::interface::is_ipv6_router;
 use toml::{Table, Value};
 
 use crate::harness::raw_frames::Tap;
@@ -88,7 +89,8 @@ pub(crate) fn wait_for_announcements(cluster: &Cluster, tap: &Tap, vips: &[IpAdd
     for &vip in vips {
         let holder = cluster.lab.holder(vip)?;
         let role = cluster.lab.topology().find(&holder).with_context(|| format!("{holder} is not a host"))?;
-        let expected = announcement(vip, role.mac_bytes());
+        let is_router = cluster.lab.host(&holder)?.run(|| is_ipv6_router("eth0"))?;
+        let expected = announcement(vip, role.mac_bytes(), is_router);
         wait_until(&format!("{holder} announces {vip} in a burst and repeats it"), || {
             let announcements = announcements(tap, vip, killed_at);
             Ok(expected

@@ -133,7 +133,7 @@ fn next_hop_is_learnt_only_in_its_vlan() {
     const NEW: [u8; 6] = [2, 0xaa, 0, 0, 0, 9];
     let hop4 = Ipv4Addr::new(10, 12, 0, 9);
     let hop6 = "2001:db8:12::9".parse().unwrap();
-    let mut advertisement = announcement(hop6, NEW).remove(0);
+    let mut advertisement = announcement(hop6, NEW, false).remove(0);
     advertisement[..6].copy_from_slice(&mac(1, 0));
     let arp_reply = arp(ArpOperation::REPLY, mac(1, 0), (NEW, hop4), (mac(1, 0), [10, 12, 0, 1].into()));
     for (hop, reply) in [(hop4.into(), arp_reply), (hop6, advertisement)] {

@@ -29,7 +29,8 @@ const OPTIONS_MAX: usize = 16;
 const ADVERTISEMENT_LEN: usize = 32;
 const GROWTH: usize = ADVERTISEMENT_LEN - SOLICITATION_LEN;
 
-/// Flags of an advertisement: reply to a solicitation; replace the known address.
+/// Flags of an advertisement: the sender is a router; reply to a solicitation; replace the known address.
+const ROUTER: u32 = (1u32 << 31).to_be();
 const SOLICITED: u32 = (1u32 << 30).to_be();
 const OVERRIDE: u32 = (1u32 << 29).to_be();
 
@@ -138,7 +139,7 @@ pub(super) fn is_solicitation<F: Frame, T: Tables>(
 
 /// Turns a valid solicitation into the advertisement.
 #[inline(always)]
-pub(super) fn advertise<F: Frame>(frame: &mut F, own: Mac, l3: usize) -> Option<()> {
+pub(super) fn advertise<F: Frame, T: Tables>(frame: &mut F, tables: &T, own: Mac, l3: usize) -> Option<()> {
     // Resize first: if that fails, the frame is still the request.
     if frame.read::<u16>(l3 + 4)? == (SOLICITATION_LEN as u16).to_be() {
         frame.truncate(l3 + MESSAGE + SOLICITATION_LEN)?;
@@ -167,7 +168,11 @@ pub(super) fn advertise<F: Frame>(frame: &mut F, own: Mac, l3: usize) -> Option<
     frame.write(l3 + DESTINATION, to.words)?;
     let vip = address(frame, l3 + TARGET)?;
     frame.write(l3 + SOURCE, vip.words)?;
-    let flags = if detecting { OVERRIDE } else { SOLICITED | OVERRIDE };
+    let mut flags = if detecting { OVERRIDE } else { SOLICITED | OVERRIDE };
+    // Without this flag, hosts drop the VIP from their default routers (RFC 4861, section 7.2.5).
+    if tables.held_vip(&vip, true).is_some_and(|held| held.0 & HeldVip::ROUTER != 0) {
+        flags |= ROUTER;
+    }
     frame.write(l3 + MESSAGE, u16::from_ne_bytes([ADVERTISEMENT, 0]))?;
     frame.write(l3 + MESSAGE + 2, 0u16)?;
     frame.write(l3 + MESSAGE + 4, flags)?;

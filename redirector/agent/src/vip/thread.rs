@@ -57,6 +57,8 @@ pub struct VipSettings {
     pub interfaces: BTreeMap<IpAddr, String>,
     /// Interfaces on which foreign hosts can be told from members.
     pub known_interfaces: BTreeSet<String>,
+    /// Interfaces that forward IPv6.
+    pub routers: BTreeSet<String>,
     /// VIPs that the cluster takes although a foreign host answers.
     pub preempting: BTreeSet<IpAddr>,
     /// Timing of the state machine.
@@ -67,12 +69,14 @@ impl VipSettings {
     /// Creates the settings from a configuration and the committed plan.
     pub(crate) fn of(config: &Config, committed: &BTreeMap<String, Vec<NodeId>>) -> Self {
         let held = config.vips.iter().filter(|vip| vip.has_holder());
+        let names = config.interfaces.iter().map(|interface| &interface.name);
         Self {
             me: config.node.id,
             pins: load::directory(&config.node.pin_dir),
             plan: plan::committed(config, committed),
             interfaces: held.map(|vip| (vip.address.address(), vip.interface_on(config).to_owned())).collect(),
             known_interfaces: foreign::known_interfaces(config),
+            routers: names.filter(|name| net::interface::is_ipv6_router(name)).cloned().collect(),
             preempting: config.vips.iter().filter(|vip| vip.preempt).map(|vip| vip.address.address()).collect(),
             timing: Timing::default(),
         }
@@ -394,7 +398,8 @@ impl VipThread {
             doing: "written",
             source,
         })?;
-        held_vips::write(&mut self.maps, vip, HeldVip(index))
+        let flags = if vip.is_ipv6() && self.settings.routers.contains(interface) { HeldVip::ROUTER } else { 0 };
+        held_vips::write(&mut self.maps, vip, HeldVip(index | flags))
     }
 
     fn release(&mut self, vip: IpAddr) -> Result<(), MapsError> {

@@ -1,6 +1,6 @@
 //! Names, indices and ioctls of the interfaces in this thread's network namespace.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -21,6 +21,11 @@ pub fn index(name: &str) -> io::Result<u32> {
 /// Returns the name of an interface, or `None` if there is no such interface.
 pub fn name(index: u32) -> Option<String> {
     netdevice::index_to_name(any_socket().ok()?, index).ok()
+}
+
+/// Returns whether an interface forwards IPv6. The kernel's neighbour advertisements have the router flag then.
+pub fn is_ipv6_router(name: &str) -> bool {
+    fs::read_to_string(format!("/proc/sys/net/ipv6/conf/{name}/forwarding")).is_ok_and(|value| value.trim() != "0")
 }
 
 /// Opens a socket for ioctls. It only selects the network namespace.

@@ -96,7 +96,7 @@ impl Lab {
     /// # Errors
     /// The lab has no such node, or the client cannot send the frame.
     pub fn forge_arp_reply(&self, node: &str, backend: Role) -> Result<()> {
-        let mut frames = announcement(IpAddr::V4(backend.v4()), Role::Client.mac_bytes()).split_off(1);
+        let mut frames = announcement(IpAddr::V4(backend.v4()), Role::Client.mac_bytes(), false).split_off(1);
         frames[0][..6].copy_from_slice(&self.node(node)?.mac_bytes());
         self.client().run(|| {
             ensure!(PacketSocket::open(interface::index("eth0")?)?.send(&mut frames) == 1, "cannot send the reply");
@@ -109,7 +109,7 @@ impl Lab {
     /// # Errors
     /// The host cannot send the frames on its `eth0`.
     pub fn announce_from(&self, host: Role, address: IpAddr) -> Result<()> {
-        let mut frames = announcement(address, [0x02, 0, 0, 0x77, 0x99, 0x98]);
+        let mut frames = announcement(address, [0x02, 0, 0, 0x77, 0x99, 0x98], false);
         self.role(host).run(|| {
             let sent = PacketSocket::open(interface::index("eth0")?)?.send(&mut frames);
             ensure!(sent > 0, "cannot announce {address}");

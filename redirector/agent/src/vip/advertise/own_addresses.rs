@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use redirector_base::net::arp_nd::packet::{Mac, announcement};
+use redirector_base::net::interface::is_ipv6_router;
 use redirector_base::net::packet_socket::PacketSocket;
 use redirector_dataplane::desired::{HostInterface, Links};
 use tokio::task::AbortHandle;
@@ -51,7 +52,7 @@ impl OwnAddresses {
             known.addresses.extend(addresses.iter().map(|address| (*address, *mac)));
             if has_moved {
                 tracing::info!(interface = name, "MAC address changed: announcing this host's addresses");
-                let task = tokio::spawn(announce(interface.clone())).abort_handle();
+                let task = tokio::spawn(announce(interface.clone(), is_ipv6_router(name))).abort_handle();
                 if let Some(outdated) = known.announcements.replace(task) {
                     outdated.abort();
                 }
@@ -61,12 +62,13 @@ impl OwnAddresses {
     }
 }
 
-async fn announce(HostInterface { index, mac, addresses, .. }: HostInterface) {
+async fn announce(HostInterface { index, mac, addresses, .. }: HostInterface, is_router: bool) {
     let socket = match PacketSocket::open(index) {
         Ok(socket) => socket,
         Err(error) => return tracing::warn!(%error, "cannot announce this host's addresses"),
     };
-    let mut frames: Vec<Vec<u8>> = addresses.iter().flat_map(|address| announcement(*address, mac)).collect();
+    let mut frames: Vec<Vec<u8>> =
+        addresses.iter().flat_map(|address| announcement(*address, mac, is_router)).collect();
     for pause in PAUSES_MS {
         tokio::time::sleep(Duration::from_millis(pause)).await;
         socket.send(&mut frames);

@@ -25,7 +25,7 @@ const OPTION_NONCE: u8 = 14;
 /// Returns the frames that announce a VIP at this MAC address. For IPv4, that is gratuitous ARP as a request and as a
 /// reply, because some hosts update their cache only on one of them (RFC 5227, section 3). For IPv6, it is an
 /// unsolicited neighbour advertisement (RFC 4861, section 7.2.6).
-pub fn announcement(vip: IpAddr, mac: Mac) -> Vec<Vec<u8>> {
+pub fn announcement(vip: IpAddr, mac: Mac, is_router: bool) -> Vec<Vec<u8>> {
     match vip {
         IpAddr::V4(vip) => vec![
             arp(ArpOperation::REQUEST, (mac, vip), (NO_MAC, vip)),
@@ -33,7 +33,7 @@ pub fn announcement(vip: IpAddr, mac: Mac) -> Vec<Vec<u8>> {
         ],
         IpAddr::V6(vip) => {
             // With the override flag, the advertisement replaces the cached address (RFC 4861, section 4.4).
-            let flags = NeighborAdvertisementHeader { router: false, solicited: false, r#override: true };
+            let flags = NeighborAdvertisementHeader { router: is_router, solicited: false, r#override: true };
             let body = [&vip.octets()[..], &[OPTION_TARGET_MAC, 1], &mac].concat();
             vec![icmp6(mac, vip, ALL_NODES, Icmpv6Type::NeighborAdvertisement(flags), &body)]
         }
@@ -141,8 +141,8 @@ mod tests {
     #[test]
     fn announcement_claims_the_vip_for_other_nodes() {
         for vip in VIPS {
-            assert_eq!(announcement(vip, OTHER).len(), announcement_len(vip));
-            for frame in announcement(vip, OTHER) {
+            assert_eq!(announcement(vip, OTHER, false).len(), announcement_len(vip));
+            for frame in announcement(vip, OTHER, false) {
                 assert_eq!(
                     (claimed_address(&frame, OWN), claimed_address(&frame, OTHER)),
                     (Some(vip), None),
@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn frames_match_the_rfcs() {
-        let [request, reply] = <[Vec<u8>; 2]>::try_from(announcement(VIPS[0], OWN)).unwrap();
+        let [request, reply] = <[Vec<u8>; 2]>::try_from(announcement(VIPS[0], OWN, false)).unwrap();
         let head = "ffffffffffff 020000000001 0806 0001 0800 06 04";
         let hex = |text: &str| -> Vec<u8> {
             let digits: Vec<u8> = text.bytes().filter(|byte| *byte != b' ').collect();
@@ -179,17 +179,17 @@ mod tests {
         assert_eq!(probe(VIPS[1], OWN, 7), hex(&solicitation));
         let addresses = format!("{vip} ff020000000000000000000000000001");
         let advertisement = format!("333300000001 {head} {addresses} 8800 905c 20000000 {vip} 0201 020000000001");
-        assert_eq!(announcement(VIPS[1], OWN), [hex(&advertisement)]);
+        assert_eq!(announcement(VIPS[1], OWN, false), [hex(&advertisement)]);
     }
 
     #[test]
     fn damaged_frames_are_ignored() {
         for vip in VIPS {
-            for frame in announcement(vip, OTHER) {
+            for frame in announcement(vip, OTHER, false) {
                 (0..frame.len()).for_each(|len| assert_eq!(claimed_address(&frame[..len], OWN), None));
             }
         }
-        let frame = announcement(VIPS[1], OTHER).remove(0);
+        let frame = announcement(VIPS[1], OTHER, false).remove(0);
         for at in 54..frame.len() {
             let mut damaged = frame.clone();
             damaged[at] ^= 4;

@@ -39,6 +39,7 @@ pub struct Segment {
     ip6: Socket,
     groups: Option<UdpSocket>,
     probes: u32,
+    is_router: bool,
 }
 
 impl Segment {
@@ -52,7 +53,16 @@ impl Segment {
         let ip6 = packet_socket::open_bound(index, libc::ETH_P_IPV6, &ADVERTISEMENTS)?;
         // Without IPv6 on this host, there are no IPv6 VIPs.
         let groups = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).ok();
-        Ok(Self { name: name.to_owned(), index, mac, arp, ip6, groups, probes: 0 })
+        Ok(Self {
+            name: name.to_owned(),
+            index,
+            mac,
+            arp,
+            ip6,
+            groups,
+            probes: 0,
+            is_router: interface::is_ipv6_router(name),
+        })
     }
 
     /// Returns the sockets to poll for reading.
@@ -65,7 +75,7 @@ impl Segment {
     /// # Errors
     /// The frame cannot be sent, for example since the interface is down or gone.
     pub fn announce(&self, vip: IpAddr, frame: usize) -> io::Result<()> {
-        packet::announcement(vip, self.mac).get(frame).map_or(Ok(()), |frame| self.send(frame))
+        packet::announcement(vip, self.mac, self.is_router).get(frame).map_or(Ok(()), |frame| self.send(frame))
     }
 
     /// Asks whether another node answers for a VIP.

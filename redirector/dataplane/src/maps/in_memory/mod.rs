@@ -431,7 +431,7 @@ impl Subprograms for MemoryTables {
     }
 
     fn advertise<F: Frame>(&self, frame: &mut F, interface: &XdpInterface) -> bool {
-        neighbour::advertise(frame, interface).is_some()
+        neighbour::advertise(frame, self, interface).is_some()
     }
 
     fn record_tcp_packet(&self, bits: u64, backend: u16, rank: u8, tcp_flags: u8) {
