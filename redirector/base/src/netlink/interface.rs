@@ -9,9 +9,9 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::protocols::NETLINK_ROUTE;
 use serde::Serialize;
 
-use super::Error;
 use super::connection::Connection;
 use super::wire::{self, Message, Request};
+use super::{Error, loopback, subnet};
 
 /// A network interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -89,7 +89,7 @@ pub async fn interfaces() -> Result<Vec<Interface>, Error> {
     let links = Request::dump("list interfaces", RouteNetlinkMessage::GetLink(links));
     let mut interfaces = connection.query(links, link).await?;
     let addresses = Request::dump("list addresses", RouteNetlinkMessage::GetAddress(AddressMessage::default()));
-    for (index, address, length) in connection.query(addresses, address).await? {
+    for (index, address, length) in connection.query(addresses, own_address).await? {
         if let Some(interface) = interfaces.iter_mut().find(|interface| interface.index == index) {
             interface.addresses.push((address, length));
         }
@@ -168,6 +168,11 @@ fn attached(attribute: wire::Attribute<'_>) -> Option<Attached> {
         LinkXdp::HwProgId(program) => Some(Attached { mode: AttachedMode::Hardware, program }),
         _ => None,
     }
+}
+
+/// Skips floating VIPs: they leave this host at any time, so nothing may use them as its address.
+fn own_address(message: Message<'_>) -> Option<(u32, IpAddr, u8)> {
+    address(message).filter(|_| loopback::protocol(message) != Some(subnet::PROTOCOL))
 }
 
 pub(super) fn address(message: Message<'_>) -> Option<(u32, IpAddr, u8)> {

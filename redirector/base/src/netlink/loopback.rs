@@ -65,7 +65,7 @@ impl LocalPrefix {
         remove(&request)
     }
 
-    fn as_address(&self) -> AddressMessage {
+    pub(super) fn as_address(&self) -> AddressMessage {
         let mut message = AddressMessage::default();
         message.header.family = wire::family(self.address);
         message.header.prefix_len = self.length;
@@ -96,7 +96,7 @@ impl LocalPrefix {
 }
 
 /// Removes an address or a route. Another program may have been faster, which is no error.
-fn remove(request: &Request) -> Result<(), Error> {
+pub(super) fn remove(request: &Request) -> Result<(), Error> {
     match query_blocking(request, |_| None::<()>) {
         Err(Error::Rejected { source, .. })
             if matches!(source.raw_os_error(), Some(libc::EADDRNOTAVAIL | libc::ESRCH | libc::ENODEV)) =>
@@ -105,6 +105,12 @@ fn remove(request: &Request) -> Result<(), Error> {
         }
         result => result.map(drop),
     }
+}
+
+/// Returns the protocol number in the message of an address.
+pub(super) fn protocol(message: Message<'_>) -> Option<u8> {
+    let (_, mut attributes) = message.split(AddressHeader::parse)?;
+    attributes.find(|attribute| attribute.kind() == IFA_PROTO)?.value().first().copied()
 }
 
 fn full_length(address: IpAddr) -> u8 {
@@ -119,9 +125,7 @@ pub fn addresses() -> Result<Vec<LocalPrefix>, Error> {
     let request = Request::dump("list addresses", RouteNetlinkMessage::GetAddress(AddressMessage::default()));
     query_blocking(&request, |message| {
         let (_, address, _) = interface::address(message).filter(|(index, ..)| *index == LOOPBACK)?;
-        let (_, mut attributes) = message.split(AddressHeader::parse)?;
-        let protocol = attributes.find(|attribute| attribute.kind() == IFA_PROTO);
-        let protocol = protocol.and_then(|attribute| attribute.value().first().copied()).unwrap_or(0);
+        let protocol = protocol(message).unwrap_or(0);
         Some(LocalPrefix { address, length: full_length(address), protocol, is_route: false })
     })
 }

@@ -1,8 +1,9 @@
 //! Netlink access to the kernel's interfaces, neighbours, routes and XDP features.
 //!
 //! This module reads and watches them, maintains neighbour entries, and adds routes with its own protocol number to its
-//! own table. [`loopback`] adds and removes VIPs on `lo`. Interfaces, other addresses and other routes of the host never
-//! change. `link_setup` sets up a namespace of this process. [`nftables`] maintains one table of the firewall.
+//! own table. [`loopback`] adds and removes VIPs on `lo`, and [`subnet`] on other interfaces. Interfaces, other addresses
+//! and other routes of the host never change.
+//! `link_setup` sets up a namespace of this process. [`nftables`] maintains one table of the firewall.
 //!
 //! ```text
 //! interfaces, neighbours, routes, features ─► Request ─► Connection ─► kernel
@@ -28,6 +29,7 @@ pub mod nftables;
 mod own_route;
 mod route;
 mod route_lookup;
+pub mod subnet;
 #[cfg(test)]
 mod tests;
 pub mod veth_peer;

@@ -38,6 +38,9 @@ pub struct VipConfig {
     /// The floating VIP with which this one moves.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub follows: Option<Prefix>,
+    /// Prefix length of a floating VIP's subnet, for a holder without an address of its own there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prefix_length: Option<u8>,
     /// The check that a node must pass to hold a floating VIP. It goes to the node itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub probe: Option<ProbeConfig>,

@@ -23,6 +23,7 @@ pub(super) fn vip(mut r: Reader<'_>) -> VipConfig {
         preempt: r.flag("preempt").unwrap_or(false),
         withdraw_when_down: r.flag("withdraw_when_down").unwrap_or(false),
         follows: r.parsed("follows", values::vip),
+        prefix_length: r.number("prefix_length", 1..=128),
         probe: probe::local(&mut r),
     };
     let reject = |names: &[&str], why: &str, fix: &str| {
@@ -34,12 +35,15 @@ pub(super) fn vip(mut r: Reader<'_>) -> VipConfig {
         vip.default_action = DefaultAction::Pass;
         vip.icmp_echo = Echo::Pass;
         reject(&["default_action", "icmp_echo"], "has no effect: the holder's own stack gets all packets", "remove it");
+        if vip.address.is_single() && vip.prefix_length > Some(vip.address.length()) {
+            reject(&["prefix_length"], "is longer than the address", "write that of the subnet, such as 24");
+        }
         if vip.follows.is_some() {
             reject(&["nodes", "preempt"], "belongs to the first VIP of the group", "move it to that [[vip]]");
         }
     } else {
         let fix = "write advertise = \"floating\", or remove it";
-        reject(&["nodes", "follows", "probe"], "is for floating VIPs only", fix);
+        reject(&["nodes", "follows", "prefix_length", "probe"], "is for floating VIPs only", fix);
     }
     if !vip.has_holder() {
         reject(&["preempt"], "is for VIPs that one node holds", "write advertise = \"arp\", or remove it");

@@ -67,6 +67,8 @@ mod tests {
             (format!("{floating}\n[vip.probe]\nkind = \"http\"\ntarget = \"vip\""), Some("vip[1].probe")),
             ("advertise = \"arp\"\npreempt = true".to_owned(), None),
             ("advertise = \"route\"\npreempt = true".to_owned(), Some("vip[1].preempt")),
+            (format!("{floating}\nprefix_length = 24"), None),
+            (format!("{floating}\nprefix_length = 64"), Some("vip[1].prefix_length")),
             (service.to_owned(), Some("service[0].vip")),
         ] {
             let text = format!("[[interface]]\nname = \"eth0\"\n{first}[[vip]]\naddress = \"192.0.2.2\"\n{second}\n");

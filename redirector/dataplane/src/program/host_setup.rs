@@ -17,6 +17,7 @@ use aya_obj::generated::bpf_map_type::BPF_MAP_TYPE_HASH;
 use redirector_base::netlink;
 use redirector_base::netlink::loopback::{self, LocalPrefix};
 use redirector_base::netlink::nftables::{self, Rule};
+use redirector_base::netlink::subnet::{self, SubnetAddress};
 use redirector_config::Prefix;
 
 use super::offloads::namespace;
@@ -113,6 +114,32 @@ pub fn keep_floating_vips(
     let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
     prepare(directory, all, &SETTINGS[..2])?;
     keep(FLOATING, held, present()?)
+}
+
+/// Keeps those of these floating VIPs on their interfaces that are the only address in their subnet, and no others.
+///
+/// # Errors
+/// Fails if netlink cannot list, add or remove an address.
+pub fn keep_subnets(directory: &Path, held: &[SubnetAddress]) -> Result<(), HostSetupError> {
+    if !directory.join(PIN).exists() {
+        return Ok(());
+    }
+    let present = subnet::addresses()?;
+    let mut has_removed = false;
+    for vip in present.vips.iter().filter(|vip| !held.contains(vip)) {
+        vip.remove()?;
+        has_removed = true;
+    }
+    for vip in held {
+        let covers = |own: &SubnetAddress| {
+            own.index == vip.index && Prefix::around(own.address, own.length).contains(vip.address)
+        };
+        // With the first IPv4 address of a subnet, the kernel may remove the others.
+        if (has_removed || !present.vips.contains(vip)) && !present.others.iter().any(covers) {
+            vip.add()?;
+        }
+    }
+    Ok(())
 }
 
 /// Keeps interfaces, by their indices, in the multicast groups of exactly these VIPs, also without an agent.
@@ -229,6 +256,7 @@ pub(super) fn undo(directory: &Path) -> Result<(), HostSetupError> {
         }
     }
     netlink::multicast::keep_groups(&BTreeSet::new())?;
+    keep_subnets(directory, &[])?;
     Ok(remove_filter()?)
 }
 

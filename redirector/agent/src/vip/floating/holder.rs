@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use redirector_base::clock::Time;
+use redirector_base::netlink::subnet::SubnetAddress;
 use redirector_base::node::NodeId;
 use redirector_config::Prefix;
 use redirector_dataplane::program::host_setup;
@@ -14,7 +15,7 @@ use redirector_policy::vip::election::VipAction;
 use redirector_policy::vip::floating::{GroupStateMachine, HostEligibility, Situation};
 use redirector_policy::vip::liveness::ClusterLiveness;
 
-use super::{FloatingSettings, LocalGroup};
+use super::{FloatingSettings, LocalGroup, VipSubnet};
 
 /// How long a node holds nothing after it could not set up its host. Another node takes over in this time.
 const HOST_RETRY: Duration = Duration::from_secs(5);
@@ -180,11 +181,17 @@ impl FloatingHolder {
         actions
     }
 
+    fn held_subnets(&self) -> Vec<SubnetAddress> {
+        let held = self.groups.values().filter(|(_, machine)| machine.is_held());
+        held.flat_map(|(local, _)| &local.subnets).filter_map(VipSubnet::on_host).collect()
+    }
+
     /// Lets the kernel accept the held VIPs, and no other floating ones.
     pub(in crate::vip) fn set_up_host(&mut self, now: Time) {
         let all = self.groups.values().flat_map(|(local, _)| &local.group.vips).copied().map(Prefix::from).collect();
         let held = self.held.iter().copied().map(Prefix::from).collect();
         let result = host_setup::keep_floating_vips(&self.pins, &all, &held);
+        let result = result.and(host_setup::keep_subnets(&self.pins, &self.held_subnets()));
         // A success must not end the pause early: this node could take the VIPs back before another node has them.
         if self.retry_at.is_some_and(|at| now < at) {
             return;

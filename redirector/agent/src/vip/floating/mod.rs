@@ -18,7 +18,9 @@ use std::sync::Arc;
 
 pub(super) use holder::FloatingHolder;
 use redirector_base::breaker::Breakers;
-use redirector_config::{Config, VipConfig};
+use redirector_base::net;
+use redirector_base::netlink::subnet::SubnetAddress;
+use redirector_config::{Config, Prefix, VipConfig};
 use redirector_dataplane::desired::checks::Target;
 use redirector_health::backend::probe::{ProbeResults, Prober};
 use redirector_policy::backend::path_state::CheckResult;
@@ -45,6 +47,35 @@ pub(crate) struct LocalGroup {
     checks: Vec<Option<Arc<ProbeResults>>>,
     /// An interface of the group without a carrier.
     pub(crate) without_carrier: Option<String>,
+    subnets: Vec<VipSubnet>,
+}
+
+/// A VIP that may be its holder's only address in a subnet.
+#[derive(Clone, Debug)]
+struct VipSubnet {
+    interface: String,
+    address: IpAddr,
+    length: u8,
+}
+
+impl VipSubnet {
+    fn of(vip: &VipConfig, config: &Config) -> Option<Self> {
+        let address = vip.address.address();
+        let length = vip.prefix_length?;
+        // While a network manager renews this node's address, the VIP would become the primary one of the subnet. The
+        // kernel would later remove both together.
+        let own = config.members.iter().find(|member| member.id == config.node.id);
+        if own.is_some_and(|own| Prefix::around(address, length).contains(own.address)) {
+            return None;
+        }
+        Some(Self { interface: vip.interface_on(config).to_owned(), address, length })
+    }
+
+    /// Returns `None` while the interface does not exist.
+    fn on_host(&self) -> Option<SubnetAddress> {
+        let index = net::interface::index(&self.interface).ok()?;
+        Some(SubnetAddress { index, address: self.address, length: self.length })
+    }
 }
 
 impl LocalGroup {
@@ -117,7 +148,8 @@ impl LocalChecks {
             let mut interfaces = members.iter().map(|(_, vip)| vip.interface_on(config));
             let down = interfaces.find(|name| without_carrier.iter().any(|other| other == name));
             let checks = checked.map(|(id, _)| results.get(id).cloned()).collect();
-            LocalGroup { group, checks, without_carrier: down.map(str::to_owned) }
+            let subnets = members.iter().filter_map(|(_, vip)| VipSubnet::of(vip, config)).collect();
+            LocalGroup { group, checks, subnets, without_carrier: down.map(str::to_owned) }
         };
         FloatingGroup::of(config).into_iter().map(local).collect()
     }

@@ -1,0 +1,77 @@
+//! Puts floating VIPs on interfaces, with a prefix length. The kernel then has a route to their subnet, and names them as
+//! the sender of its ARP requests there. All functions block.
+
+use std::net::IpAddr;
+
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::address::AddressMessage;
+
+use super::connection::query_blocking;
+use super::loopback::{self, LocalPrefix};
+use super::wire::Request;
+use super::{Error, interface};
+
+/// Protocol number of such addresses.
+pub(super) const PROTOCOL: u8 = 205;
+
+/// An address of an interface.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SubnetAddress {
+    /// Index of the interface.
+    pub index: u32,
+    /// The address.
+    pub address: IpAddr,
+    /// Prefix length of its subnet.
+    pub length: u8,
+}
+
+impl SubnetAddress {
+    /// Adds it as a VIP.
+    ///
+    /// # Errors
+    /// The netlink socket fails, or the kernel rejects the change.
+    pub fn add(&self) -> Result<(), Error> {
+        let request = Request::put("add a VIP to its interface", RouteNetlinkMessage::NewAddress(self.message()));
+        query_blocking(&request, |_| None::<()>).map(drop)
+    }
+
+    /// Removes it, if it exists.
+    ///
+    /// # Errors
+    /// The netlink socket fails, or the kernel rejects the change.
+    pub fn remove(&self) -> Result<(), Error> {
+        let message = RouteNetlinkMessage::DelAddress(self.message());
+        loopback::remove(&Request::new("remove a VIP from its interface", message))
+    }
+
+    fn message(&self) -> AddressMessage {
+        let Self { index, address, length } = *self;
+        let mut message = LocalPrefix { address, length, protocol: PROTOCOL, is_route: false }.as_address();
+        message.header.index = index;
+        message
+    }
+}
+
+/// The addresses of all interfaces.
+#[derive(Debug, Default)]
+pub struct Addresses {
+    /// Those that this module has added.
+    pub vips: Vec<SubnetAddress>,
+    /// The others.
+    pub others: Vec<SubnetAddress>,
+}
+
+/// Returns the addresses of all interfaces.
+///
+/// # Errors
+/// The netlink socket fails, the kernel rejects the dump, or its tables change during every attempt to read them.
+pub fn addresses() -> Result<Addresses, Error> {
+    let request = Request::dump("list addresses", RouteNetlinkMessage::GetAddress(AddressMessage::default()));
+    let all = query_blocking(&request, |message| Some((interface::address(message)?, loopback::protocol(message))))?;
+    let mut addresses = Addresses::default();
+    for ((index, address, length), protocol) in all {
+        let list = if protocol == Some(PROTOCOL) { &mut addresses.vips } else { &mut addresses.others };
+        list.push(SubnetAddress { index, address, length });
+    }
+    Ok(addresses)
+}
