@@ -45,7 +45,7 @@ impl Agent {
 
     /// Returns the first local check that fails. A node has each kind of problem once.
     pub(super) fn local_check_problem(&self) -> Option<ClusterProblem> {
-        let (vip, why) = self.own_floating_groups().find_map(|one| Some((one.group.vips[0], one.check_failure()?)))?;
+        let (vip, why) = self.own_floating_groups().find_map(|one| Some((one.group.vips[0], one.check_fault()?)))?;
         let me = &self.config.running.node.name;
         let cause = format!("it cannot hold {vip}: {why}");
         Some(ClusterProblem::new(ProblemKind::LocalCheckFails, me, cause, "redirector get vips -o wide"))
@@ -58,7 +58,7 @@ impl Agent {
             let vip = local.group.vips[0];
             let view = self.view();
             let has_successor = local.group.nodes.iter().any(|node| *node != me && view.has_vote(*node));
-            match local.ineligible_reason() {
+            match local.ineligible_reason().filter(|_| !local.has_healthy_replica()) {
                 Some(why) => Some(format!("cannot hold {vip}: {why}")),
                 None if has_successor || view.members.len() < 2 => None,
                 None => Some(format!("is the only node that can hold {vip}")),

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::text_form;
 use crate::parse::values;
-use crate::{CanaryConfig, Config, GroupConfig, PoolHealthConfig, Prefix, ProbeConfig};
+use crate::{CanaryConfig, Config, GroupConfig, PoolHealthConfig, Prefix, ProbeConfig, ProbeKind};
 
 /// A virtual address, or a prefix of virtual addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +41,9 @@ pub struct VipConfig {
     /// Prefix length of a floating VIP's subnet, for a holder without an address of its own there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prefix_length: Option<u8>,
+    /// Whether only the primary passes the check of a floating VIP. See [`Self::has_one_active`] for the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub one_active: Option<bool>,
     /// The check that a node must pass to hold a floating VIP. It goes to the node itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub probe: Option<ProbeConfig>,
@@ -50,6 +53,13 @@ impl VipConfig {
     /// Returns whether one node holds it, and answers ARP or neighbour discovery.
     pub fn has_holder(&self) -> bool {
         matches!(self.advertise, Advertise::Arp | Advertise::Floating)
+    }
+
+    /// Returns whether an application that responds to the check, but does not pass it, is a healthy replica. A command
+    /// fails in the same way if the application is dead, so by default it shows no replica.
+    pub fn has_one_active(&self) -> bool {
+        let is_request = |probe: &ProbeConfig| !matches!(probe.request, ProbeKind::Command { .. });
+        self.one_active.unwrap_or_else(|| self.probe.as_ref().is_some_and(is_request))
     }
 
     /// Returns the interface on which its holder answers.

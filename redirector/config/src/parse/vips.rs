@@ -24,6 +24,7 @@ pub(super) fn vip(mut r: Reader<'_>) -> VipConfig {
         withdraw_when_down: r.flag("withdraw_when_down").unwrap_or(false),
         follows: r.parsed("follows", values::vip),
         prefix_length: r.number("prefix_length", 1..=128),
+        one_active: r.flag("one_active"),
         probe: probe::local(&mut r),
     };
     let reject = |names: &[&str], why: &str, fix: &str| {
@@ -43,7 +44,7 @@ pub(super) fn vip(mut r: Reader<'_>) -> VipConfig {
         }
     } else {
         let fix = "write advertise = \"floating\", or remove it";
-        reject(&["nodes", "follows", "prefix_length", "probe"], "is for floating VIPs only", fix);
+        reject(&["nodes", "follows", "prefix_length", "one_active", "probe"], "is for floating VIPs only", fix);
     }
     if !vip.has_holder() {
         reject(&["preempt"], "is for VIPs that one node holds", "write advertise = \"arp\", or remove it");

@@ -23,6 +23,7 @@ use redirector_base::netlink::subnet::SubnetAddress;
 use redirector_config::{Config, Prefix, VipConfig};
 use redirector_dataplane::desired::checks::Target;
 use redirector_health::backend::probe::{ProbeResults, Prober};
+use redirector_policy::backend::down_cause::{CheckFailure, DownCause};
 use redirector_policy::backend::path_state::CheckResult;
 use redirector_policy::state::VipMove;
 use redirector_policy::vip::floating::{FloatingGroup, HostEligibility, floating_vips};
@@ -43,11 +44,33 @@ pub struct FloatingStatus {
 #[derive(Clone, Debug)]
 pub(crate) struct LocalGroup {
     pub(crate) group: FloatingGroup,
-    /// The local checks. `None` for one that could not start.
-    checks: Vec<Option<Arc<ProbeResults>>>,
+    checks: Vec<LocalCheck>,
     /// An interface of the group without a carrier.
     pub(crate) without_carrier: Option<String>,
     subnets: Vec<VipSubnet>,
+}
+
+/// The check of one VIP.
+#[derive(Clone, Debug)]
+struct LocalCheck {
+    /// `None` if it could not start.
+    results: Option<Arc<ProbeResults>>,
+    has_one_active: bool,
+}
+
+impl LocalCheck {
+    fn result(&self) -> CheckResult {
+        self.results.as_ref().map_or(CheckResult::Pending, |results| results.check_result())
+    }
+
+    fn failure(&self) -> Option<CheckFailure> {
+        self.results.as_ref()?.failure().filter(|_| self.result() == CheckResult::Unhealthy)
+    }
+
+    /// A replica fails the probe that asks for the primary. That is no fault.
+    fn fault(&self) -> Option<CheckFailure> {
+        self.failure().filter(|failure| !self.has_one_active || failure.cause != DownCause::Unhealthy)
+    }
 }
 
 /// A VIP that may be its holder's only address in a subnet.
@@ -80,9 +103,7 @@ impl VipSubnet {
 
 impl LocalGroup {
     fn host_eligibility(&self) -> HostEligibility {
-        let result =
-            |check: &Option<Arc<ProbeResults>>| check.as_ref().map_or(CheckResult::Pending, |one| one.check_result());
-        let any_is = |wanted| self.checks.iter().any(|check| result(check) == wanted);
+        let any_is = |wanted| self.checks.iter().any(|check| check.result() == wanted);
         if self.without_carrier.is_some() || any_is(CheckResult::Unhealthy) {
             HostEligibility::Ineligible
         } else if any_is(CheckResult::Pending) {
@@ -92,10 +113,15 @@ impl LocalGroup {
         }
     }
 
-    /// Returns why a local check fails, if one does.
-    pub(crate) fn check_failure(&self) -> Option<String> {
-        let failed = self.checks.iter().flatten().find(|check| check.check_result() == CheckResult::Unhealthy)?;
-        failed.failure().map(|failure| failure.to_string())
+    /// Returns why a local check fails, unless it only shows a replica.
+    pub(crate) fn check_fault(&self) -> Option<CheckFailure> {
+        self.checks.iter().find_map(LocalCheck::fault)
+    }
+
+    /// Returns whether this host could hold the group as soon as its replica is promoted.
+    pub(crate) fn has_healthy_replica(&self) -> bool {
+        let fails = self.checks.iter().any(|check| check.failure().is_some());
+        fails && self.check_fault().is_none() && self.without_carrier.is_none()
     }
 
     /// Returns why this host cannot serve the group now.
@@ -103,7 +129,7 @@ impl LocalGroup {
         if let Some(interface) = &self.without_carrier {
             return Some(format!("{interface} has no carrier"));
         }
-        match self.check_failure() {
+        match self.checks.iter().find_map(LocalCheck::failure) {
             Some(why) => Some(format!("its local check fails: {why}")),
             None => (self.host_eligibility() != HostEligibility::Eligible)
                 .then(|| "its local check has no result yet".to_owned()),
@@ -147,7 +173,9 @@ impl LocalChecks {
             let checked = members.iter().filter(|(_, vip)| vip.probe.is_some());
             let mut interfaces = members.iter().map(|(_, vip)| vip.interface_on(config));
             let down = interfaces.find(|name| without_carrier.iter().any(|other| other == name));
-            let checks = checked.map(|(id, _)| results.get(id).cloned()).collect();
+            let checks = checked
+                .map(|(id, vip)| LocalCheck { results: results.get(id).cloned(), has_one_active: vip.has_one_active() })
+                .collect();
             let subnets = members.iter().filter_map(|(_, vip)| VipSubnet::of(vip, config)).collect();
             LocalGroup { group, checks, subnets, without_carrier: down.map(str::to_owned) }
         };
