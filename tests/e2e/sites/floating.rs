@@ -147,7 +147,7 @@ fn preferred_node_preempts(cluster: &Cluster) -> Result<()> {
 fn unload_undoes_the_setup(cluster: &Cluster) -> Result<()> {
     let host = cluster.lab.host("n2")?;
     let setup = || -> Result<(String, String)> {
-        let read = |name| fs::read_to_string(format!("/proc/sys/net/ipv4/conf/all/{name}"));
+        let read = |name| fs::read_to_string(format!("/proc/sys/net/ipv4/conf/eth0/{name}"));
         let settings = host.run(|| anyhow::Ok(read("arp_ignore")? + &read("arp_announce")?))??;
         Ok((output_text(&host.command("ip").args(["address", "show", "lo"]).output()?), settings))
     };
@@ -159,7 +159,7 @@ fn unload_undoes_the_setup(cluster: &Cluster) -> Result<()> {
     let (addresses, settings) = setup()?;
     ensure!(has(&addresses) == [false; 2] && addresses.contains("198.51.100.7"), "{addresses}");
     // A new namespace inherits these settings from the machine.
-    let read = |name| fs::read_to_string(format!("/proc/sys/net/ipv4/conf/all/{name}"));
+    let read = |name| fs::read_to_string(format!("/proc/sys/net/ipv4/conf/eth0/{name}"));
     let untouched = cluster.lab.client().run(|| anyhow::Ok(read("arp_ignore")? + &read("arp_announce")?))??;
     ensure!(settings == untouched, "{settings}");
     Ok(())

@@ -7,7 +7,9 @@ use std::net::IpAddr;
 
 use netlink_packet_core::DefaultNla;
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::address::{AddressAttribute, AddressHeader, AddressHeaderFlags, AddressMessage};
+use netlink_packet_route::address::{
+    AddressAttribute, AddressHeader, AddressHeaderFlags, AddressMessage, AddressScope,
+};
 use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteScope, RouteType};
 
 use super::connection::query_blocking;
@@ -50,6 +52,17 @@ impl LocalPrefix {
             false => Request::put("add an address to lo", RouteNetlinkMessage::NewAddress(self.as_address())),
             true => Request::put("add a local route", RouteNetlinkMessage::NewRoute(self.as_route())),
         };
+        query_blocking(&request, |_| None::<()>).map(drop)
+    }
+
+    /// Adds the address with the scope `host`. IPv6 ignores the scope.
+    ///
+    /// # Errors
+    /// As [`Self::add`].
+    pub fn add_with_host_scope(&self) -> Result<(), Error> {
+        let mut address = self.as_address();
+        address.header.scope = AddressScope::Host;
+        let request = Request::put("add an address to lo", RouteNetlinkMessage::NewAddress(address));
         query_blocking(&request, |_| None::<()>).map(drop)
     }
 

@@ -153,6 +153,8 @@ pub struct DesiredTables {
     pub clients: HashMap<(u32, [u32; 5]), u8>,
     /// The rules for the VIPs that the kernel accepts.
     pub host_filter: Arc<HostFilter>,
+    /// The interfaces on which the kernel must not answer ARP for the VIPs on `lo`.
+    pub arp_interfaces: Vec<String>,
     pub nat_sources: HashMap<NatKey, NatSource>,
     pub pools: DesiredPools,
     /// From what the entries of the pools were computed.
@@ -357,6 +359,7 @@ pub fn compile_after(
     desired.pools(config, links, before)?;
     desired.services(config, links)?;
     let local_services = desired.mark_local_vips(config, before);
+    desired.set_arp_interfaces(config);
     desired.host_filter = Arc::new(HostFilter::of(config, links, &desired, &local_services));
     desired.add_nat_sources(config, before);
     desired.add_next_hops();

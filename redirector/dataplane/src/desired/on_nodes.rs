@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
 
-use redirector_config::{Config, Mode, PoolConfig, Prefix};
+use redirector_config::{Advertise, Config, Mode, PoolConfig, Prefix};
 use redirector_ebpf::tables::names::kind as named;
 use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::{Backend, Path};
@@ -11,6 +11,14 @@ use redirector_ebpf::tables::{Backend, Path};
 use super::{CompileError, DesiredTables};
 
 impl DesiredTables {
+    /// Lists the attached interfaces and their VLANs, if the agent may put an IPv4 VIP on `lo`.
+    pub(super) fn set_arp_interfaces(&mut self, config: &Config) {
+        let floating = config.vips.iter().filter(|vip| vip.advertise == Advertise::Floating).map(|vip| vip.address);
+        if floating.chain(self.local_vips()).any(|vip| vip.address().is_ipv4()) {
+            self.arp_interfaces = self.host_interfaces.keys().cloned().collect();
+        }
+    }
+
     /// Returns the path to the backend with this address, and the name of its interface, if it runs on a node.
     pub(super) fn path_to_node<'a>(
         &self,

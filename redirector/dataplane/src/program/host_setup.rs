@@ -13,7 +13,9 @@ use std::sync::{Mutex, PoisonError};
 use std::{fs, io};
 
 use aya::maps::{HashMap, Map, MapData, MapError};
+use aya_obj::generated::BPF_F_NO_PREALLOC;
 use aya_obj::generated::bpf_map_type::BPF_MAP_TYPE_HASH;
+use redirector_base::net::interface;
 use redirector_base::netlink;
 use redirector_base::netlink::loopback::{self, LocalPrefix};
 use redirector_base::netlink::nftables::{self, Rule};
@@ -29,28 +31,38 @@ const FLOATING: u8 = 203;
 /// Protocol number of VIPs of `prepare-backend`. They outlive `unload`.
 const BACKEND: u8 = 204;
 
-/// A setting below `/proc/sys/net/ipv4/conf`. IPv6 needs none: it answers only for the addresses of an interface.
-struct Setting {
+/// The directory with the IPv4 settings of each interface, and of `all`.
+const CONF: &str = "/proc/sys/net/ipv4/conf";
+
+/// A setting below [`CONF`]. IPv6 needs none: it answers only for the addresses of an interface.
+#[derive(Clone, Copy)]
+struct Setting<'a> {
+    interface: &'a str,
     name: &'static str,
+    /// Its part of a [`Key`].
+    id: u32,
     /// The values that work. The agent writes the first one.
     values: &'static [u32],
 }
 
-/// A setting's position is its key in the map, so new ones are appended.
-const SETTINGS: [Setting; 3] = [
-    // The kernel answers ARP only for addresses of the interface that got the request.
-    Setting { name: "all/arp_ignore", values: &[1, 2, 8] },
-    // Its own ARP requests never name a VIP as their sender.
-    Setting { name: "all/arp_announce", values: &[2] },
-    // Only for backends on this node: their checks come from an address of this host.
-    Setting { name: "lo/accept_local", values: &[1] },
-];
+/// The kernel answers ARP only for addresses of the interface that got the request. On `all`, that cuts off a container
+/// whose veth has no address.
+const ARP_IGNORE: Setting<'_> = Setting { interface: "all", name: "arp_ignore", id: 0, values: &[1, 2, 8] };
+/// The kernel answers ARP as usual, except for addresses with the scope `host`.
+const ARP_IGNORE_HOST_SCOPE: Setting<'_> = Setting { values: &[3], ..ARP_IGNORE };
+/// The kernel's own ARP requests never name a VIP as their sender.
+const ARP_ANNOUNCE: Setting<'_> = Setting { interface: "all", name: "arp_announce", id: 1, values: &[2] };
+/// Only for backends on this node: their checks come from an address of this host.
+const ACCEPT_LOCAL: Setting<'_> = Setting { interface: "lo", name: "accept_local", id: 2, values: &[1] };
 
 /// The pin of the map. It exists from the first change of the host.
 const PIN: &str = "HOST_SETTINGS";
 
-/// A setting's position, and the inode of its network namespace.
-type Key = [u32; 2];
+/// A setting's id, the index of its interface or 0 for `all`, and the inode of its network namespace.
+type Key = [u32; 3];
+
+/// Room for the settings of all interfaces and VLANs.
+const RECORDS_MAX: u32 = 1 << 14;
 
 /// The key whose entry only says that the agent has changed this namespace.
 const IS_CHANGED: u32 = u32::MAX;
@@ -86,6 +98,29 @@ pub enum HostSetupError {
     Record(#[from] MapError),
 }
 
+/// Keeps the kernel from answering ARP for the VIPs on `lo`, on these interfaces only. Call it before VIPs are added.
+///
+/// # Errors
+/// Fails if a sysctl cannot be changed or its former value recorded.
+pub fn keep_arp_settings(directory: &Path, interfaces: &[String]) -> Result<(), HostSetupError> {
+    if interfaces.is_empty() {
+        return Ok(());
+    }
+    let mut settings = Vec::new();
+    // The kernel takes the greater of two values, so this one would override those of the interfaces.
+    if ARP_IGNORE_HOST_SCOPE.is_right()? {
+        settings.push(ARP_IGNORE);
+    }
+    for of_all in [ARP_IGNORE, ARP_ANNOUNCE] {
+        if !of_all.is_right()? {
+            // A deleted interface gets its settings when it is back.
+            settings.extend(interfaces.iter().map(|name| of_all.on(name)).filter(|setting| setting.path().exists()));
+        }
+    }
+    let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
+    prepare(directory, &settings)
+}
+
 /// Lets the kernel accept exactly these VIPs for backends on this node. `directory` has the pins.
 ///
 /// # Errors
@@ -95,7 +130,7 @@ pub fn keep_local_vips(directory: &Path, vips: &BTreeSet<Prefix>) -> Result<(), 
         return Ok(());
     }
     let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
-    prepare(directory, vips, &SETTINGS)?;
+    prepare(directory, if has_ipv4(vips) { &[ACCEPT_LOCAL] } else { &[] })?;
     keep(LOCAL, vips, present()?)
 }
 
@@ -112,7 +147,7 @@ pub fn keep_floating_vips(
         return Ok(());
     }
     let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
-    prepare(directory, all, &SETTINGS[..2])?;
+    prepare(directory, &[])?;
     keep(FLOATING, held, present()?)
 }
 
@@ -151,7 +186,7 @@ pub fn keep_multicast_groups(directory: &Path, vips: &BTreeSet<(u32, Ipv6Addr)>)
         return Ok(());
     }
     let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
-    prepare(directory, &BTreeSet::new(), &[])?;
+    prepare(directory, &[])?;
     Ok(netlink::multicast::keep_groups(vips)?)
 }
 
@@ -175,7 +210,7 @@ pub fn keep_filter(directory: &Path, rules: &[Rule], written: Option<u64>) -> Re
     }
 
     let changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
-    prepare(directory, &BTreeSet::new(), &[])?;
+    prepare(directory, &[])?;
     // The takeover of a floating VIP must not wait for nftables.
     drop(changing);
     nftables::replace(rules)?;
@@ -199,8 +234,8 @@ pub fn note_backend_settings(vips: &BTreeSet<Prefix>, former: &mut FormerSetting
     if let Some(vip) = of_agent {
         return Err(HostSetupError::OfAgent(vip));
     }
-    for (setting, value) in wrong_settings(vips, &SETTINGS[..2])? {
-        former.insert(setting.name.to_owned(), value);
+    for setting in wrong_backend_settings(vips)? {
+        former.entry(setting.full_name()).or_insert(setting.read()?);
     }
     Ok(())
 }
@@ -210,7 +245,7 @@ pub fn note_backend_settings(vips: &BTreeSet<Prefix>, former: &mut FormerSetting
 /// # Errors
 /// Fails if a sysctl cannot be read or written, or if netlink cannot list, add or remove a VIP.
 pub fn add_backend_vips(vips: &BTreeSet<Prefix>) -> Result<(), HostSetupError> {
-    for (setting, _) in wrong_settings(vips, &SETTINGS[..2])? {
+    for setting in wrong_backend_settings(vips)? {
         setting.write(setting.values[0])?;
     }
     keep(BACKEND, vips, present()?)
@@ -231,11 +266,12 @@ pub fn remove_backend_vips(
     if has_ipv4(remaining) || !of_agent.is_empty() {
         return Ok(());
     }
-    for setting in &SETTINGS {
-        if let Some(value) = former.remove(setting.name) {
-            setting.restore(value)?;
+    for setting in [ARP_IGNORE_HOST_SCOPE, ARP_IGNORE, ARP_ANNOUNCE] {
+        if let Some(value) = former.get(&setting.full_name()) {
+            setting.restore(*value)?;
         }
     }
+    former.clear();
     Ok(())
 }
 
@@ -246,13 +282,15 @@ pub(super) fn undo(directory: &Path) -> Result<(), HostSetupError> {
     }
     let former = record(directory)?;
     let namespace = namespace();
-    if former.get(&[IS_CHANGED, namespace], 0).is_err() {
+    if former.get(&[IS_CHANGED, 0, namespace], 0).is_err() {
         return Ok(());
     }
     present()?.iter().filter(|prefix| is_ours(prefix)).try_for_each(LocalPrefix::remove)?;
-    for (position, setting) in (0..).zip(&SETTINGS) {
-        if let Ok(value) = former.get(&[position, namespace], 0) {
-            setting.restore(value)?;
+    for interface in interface_names() {
+        for setting in [ARP_IGNORE, ARP_ANNOUNCE, ACCEPT_LOCAL].map(|setting| setting.on(&interface)) {
+            if let Some(value) = setting.key().and_then(|key| former.get(&key, 0).ok()) {
+                setting.restore(value)?;
+            }
         }
     }
     netlink::multicast::keep_groups(&BTreeSet::new())?;
@@ -260,21 +298,18 @@ pub(super) fn undo(directory: &Path) -> Result<(), HostSetupError> {
     Ok(remove_filter()?)
 }
 
-/// Changes the settings that these VIPs need. That comes before the addresses, or the kernel would answer for them.
-fn prepare(directory: &Path, vips: &BTreeSet<Prefix>, settings: &[Setting]) -> Result<(), HostSetupError> {
+/// Records that the agent has changed this host, and changes these settings.
+fn prepare(directory: &Path, settings: &[Setting<'_>]) -> Result<(), HostSetupError> {
     let mut former = record(directory)?;
-    let namespace = namespace();
-    former.insert([IS_CHANGED, namespace], 1, 0)?;
-    if !has_ipv4(vips) {
-        return Ok(());
-    }
-    for (position, setting) in (0..).zip(settings) {
-        let value = setting.read()?;
-        if !setting.values.contains(&value) {
-            former.insert([position, namespace], value, 0)?;
+    former.insert([IS_CHANGED, 0, namespace()], 1, 0)?;
+    for setting in settings {
+        if !setting.is_right()?
+            && let Some(key) = setting.key()
+        {
+            former.insert(key, setting.read()?, 0)?;
             setting.write(setting.values[0])?;
             tracing::info!(
-                setting = setting.name,
+                setting = setting.full_name(),
                 value = setting.values[0],
                 "host set up for VIPs; `unload` undoes it"
             );
@@ -283,21 +318,31 @@ fn prepare(directory: &Path, vips: &BTreeSet<Prefix>, settings: &[Setting]) -> R
     Ok(())
 }
 
-/// Returns the settings that must change for these VIPs, with their present values.
-fn wrong_settings<'a>(
-    vips: &BTreeSet<Prefix>,
-    settings: &'a [Setting],
-) -> Result<Vec<(&'a Setting, u32)>, HostSetupError> {
+/// Returns the settings that must change for the VIPs of a backend. They are those of `all`, since a backend is prepared
+/// before its interfaces exist.
+fn wrong_backend_settings(vips: &BTreeSet<Prefix>) -> Result<Vec<Setting<'static>>, HostSetupError> {
+    if !has_ipv4(vips) {
+        return Ok(Vec::new());
+    }
+    // The scope does not hide a VIP that the operator has added, and its value would override the operator's settings.
+    let is_foreign = |entry: &LocalPrefix| entry.protocol != BACKEND && vips.contains(&prefix_of(entry));
+    let has_foreign = loopback::addresses()?.iter().any(is_foreign);
+    let is_set = interface_names().iter().any(|name| ARP_IGNORE.on(name).is_right().unwrap_or(false));
+    let ignore = if has_foreign || is_set { ARP_IGNORE } else { ARP_IGNORE_HOST_SCOPE };
+
     let mut wrong = Vec::new();
-    if has_ipv4(vips) {
-        for setting in settings {
-            let value = setting.read()?;
-            if !setting.values.contains(&value) {
-                wrong.push((setting, value));
-            }
+    for setting in [ignore, ARP_ANNOUNCE] {
+        if !setting.is_right()? {
+            wrong.push(setting);
         }
     }
     Ok(wrong)
+}
+
+/// Returns the names in [`CONF`].
+fn interface_names() -> Vec<String> {
+    let entries = fs::read_dir(CONF).into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }
 
 fn has_ipv4(vips: &BTreeSet<Prefix>) -> bool {
@@ -336,7 +381,11 @@ fn keep(protocol: u8, wanted: &BTreeSet<Prefix>, present: Vec<LocalPrefix>) -> R
             route.add()?;
         }
         if vip.is_single() && !kept.contains(&(*vip, false)) {
-            LocalPrefix { is_route: false, ..route }.add()?;
+            let address = LocalPrefix { is_route: false, ..route };
+            match protocol {
+                BACKEND => address.add_with_host_scope()?,
+                _ => address.add()?,
+            }
         }
     }
     Ok(())
@@ -354,14 +403,36 @@ fn record(directory: &Path) -> Result<HashMap<MapData, Key, u32>, MapError> {
     }
     let key = size_of::<Key>() as u32;
     let value = size_of::<u32>() as u32;
-    let map = MapData::create(aya_obj::Map::new_from_params(BPF_MAP_TYPE_HASH as u32, key, value, 16, 0), PIN, None)?;
+    let map = MapData::create(
+        aya_obj::Map::new_from_params(BPF_MAP_TYPE_HASH as u32, key, value, RECORDS_MAX, BPF_F_NO_PREALLOC),
+        PIN,
+        None,
+    )?;
     map.pin(&path).map_err(|error| MapError::PinError { name: Some(PIN.to_owned()), error })?;
     HashMap::try_from(Map::HashMap(map))
 }
 
-impl Setting {
+impl Setting<'_> {
+    fn on<'a>(&self, interface: &'a str) -> Setting<'a> {
+        Setting { interface, name: self.name, id: self.id, values: self.values }
+    }
+
+    /// Returns `None` if there is no such interface.
+    fn key(&self) -> Option<Key> {
+        let index = if self.interface == "all" { 0 } else { interface::index(self.interface).ok()? };
+        Some([self.id, index, namespace()])
+    }
+
+    fn full_name(&self) -> String {
+        format!("{}/{}", self.interface, self.name)
+    }
+
+    fn is_right(&self) -> Result<bool, HostSetupError> {
+        Ok(self.values.contains(&self.read()?))
+    }
+
     fn path(&self) -> PathBuf {
-        Path::new("/proc/sys/net/ipv4/conf").join(self.name)
+        Path::new(CONF).join(self.full_name())
     }
 
     fn read(&self) -> Result<u32, HostSetupError> {

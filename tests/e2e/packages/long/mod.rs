@@ -42,7 +42,7 @@ impl Site {
     /// Gives a host the `lo` and the ARP settings that it has after a boot.
     fn reset_network(&self, host: &str) -> Result<()> {
         let host = self.lab.host(host)?;
-        host.ip(&["address flush dev lo scope global"])?;
+        host.ip(&["address flush dev lo scope global", "address flush dev lo to 10.0.0.0/8"])?;
         let reset = |name: &str| fs::write(format!("/proc/sys/net/ipv4/conf/all/{name}"), "0");
         Ok(host.run(|| reset("arp_ignore").and(reset("arp_announce")))??)
     }

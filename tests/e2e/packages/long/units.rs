@@ -182,7 +182,7 @@ fn reboot(site: &Site, host: &mut Container) -> Result<()> {
     host.power_on(&site.lab)?;
     site.wait_until_it_serves()?;
     if host.name() == "b1" {
-        ensure!(arp_settings(host)? == "1\n2", "the ARP settings have not lasted");
+        ensure!(arp_settings(host)? == "3\n2", "the ARP settings have not lasted");
     }
     Ok(())
 }
@@ -195,7 +195,7 @@ fn removal_leaves_nothing(host: &Container) -> Result<()> {
     host.run(&format!("{HAS_XDP}; apt-get remove -y redirector; test -e {FILE}"))?;
     ensure!(!host.try_run(HAS_XDP)?.status.success(), "a program is still attached on {}", host.name());
     let left = host.run(
-        "find /sys/fs/bpf /etc/systemd -name 'redirector*'; ip address show dev lo scope global; \
+        "find /sys/fs/bpf /etc/systemd -name 'redirector*'; ip address show dev lo scope global; ip address show dev lo to 10.0.0.0/8; \
          systemctl list-units --no-legend --state=active 'redirector*'",
     )?;
     ensure!(left.is_empty(), "{} still has {left}", host.name());
