@@ -128,8 +128,8 @@ fn address<'a>(entry: &'a Statement, default_interface: Option<&String>) -> Opti
     let mut options = entry.words[1..].chunks(2).map(|pair| pair[0].as_str());
     if options.any(|option| !["dev", "label", "brd", "broadcast", "scope"].contains(&option)) {
         entry.mark(Fate::Changed, "only the address and its `dev` are carried over");
-    } else if prefix_length.is_some() || entry.words.len() > 1 + 2 * usize::from(device.is_some()) {
-        entry.mark(Fate::Changed, "the VIP has no label and no subnet: the node's own address must provide the route");
+    } else if entry.words.len() > 1 + 2 * usize::from(device.is_some()) {
+        entry.mark(Fate::Changed, "the VIP has no label, scope or broadcast address");
     }
     entry.mark_used();
     Some(Address { entry, address, prefix_length, interface: device.or_else(|| default_interface.cloned()) })

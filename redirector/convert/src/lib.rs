@@ -127,7 +127,7 @@ fn read_site(parsed: &Parsed, addresses: &[IpAddr]) -> (Site, Vec<Vec<Hook>>) {
     vrrp::add_vips(&mut site, &groups);
     for address in site.services.iter().map(|service| service.vip) {
         if !site.vips.iter().any(|vip| vip.address == address) {
-            site.vips.push(Vip { address, interface: None, role: Role::Routed });
+            site.vips.push(Vip { address, interface: None, prefix_length: None, role: Role::Routed });
         }
     }
     for group in &groups {

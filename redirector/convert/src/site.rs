@@ -27,6 +27,8 @@ pub(super) struct Site {
 pub(super) struct Vip {
     pub(super) address: IpAddr,
     pub(super) interface: Option<String>,
+    /// Only a floating VIP has one.
+    pub(super) prefix_length: Option<u32>,
     pub(super) role: Role,
 }
 
@@ -172,6 +174,7 @@ fn vip_table(vip: &Vip, default_interface: &str) -> String {
     if let Some(interface) = vip.interface.as_ref().filter(|interface| *interface != default_interface) {
         text += &format!("interface = {}\n", string(interface));
     }
+    text.extend(vip.prefix_length.map(|length| format!("prefix_length = {length}\n")));
     text + &match &vip.role {
         Role::Routed => "advertise = \"none\"\n".to_owned(),
         Role::Balanced => "advertise = \"arp\"\n".to_owned(),

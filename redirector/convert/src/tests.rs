@@ -167,6 +167,12 @@ fn vrrp_becomes_floating_vips() {
 }
 
 #[test]
+fn floating_vips_keep_their_subnets() {
+    let site = valid(&["vrrp_instance a {\nvirtual_ipaddress {\n192.0.2.10/24\n2001:db8::10/64\n}\n}\n"]);
+    assert_has(&site.cluster, &["\"192.0.2.10\"\nprefix_length = 24", "\"2001:db8::10\"\nprefix_length = 64"]);
+}
+
+#[test]
 fn virtual_servers_become_services() {
     let site = valid(&[BALANCED]);
     assert_has(

@@ -53,7 +53,12 @@ fn add_router(site: &mut Site, peers: &[&Group<'_>]) {
             floating(site, peers)
         };
         site.interfaces.extend(interface.clone().filter(|name| !site.interfaces.contains(name)));
-        site.vips.push(Vip { address: *address, interface: interface.clone(), role });
+        site.vips.push(Vip {
+            address: *address,
+            interface: interface.clone(),
+            prefix_length: prefix_length(own, &role),
+            role,
+        });
     }
     for block in peers.iter().flat_map(|group| group.blocks()) {
         if leader.is_none() {
@@ -115,4 +120,14 @@ fn shared_probe(site: &mut Site, peers: &[&Group<'_>]) -> Option<Probe> {
         }
     }
     Some(shared.clone())
+}
+
+/// Returns the prefix length of an address, if a VIP in this role can have one.
+fn prefix_length(own: &Address<'_>, role: &Role) -> Option<u32> {
+    let length = own.prefix_length?;
+    if length > 0 && matches!(role, Role::Floating { .. } | Role::Follows(_)) {
+        return Some(length);
+    }
+    own.entry.mark(Fate::Changed, "the VIP has no subnet: the node's own address must provide the route");
+    None
 }
