@@ -49,7 +49,15 @@ impl FilterWatch {
         let directory = directory.to_owned();
         let filter = self.wanted.clone();
         let written = self.fingerprint.take();
-        let keep = move || host_setup::keep_filter(&directory, &filter.rules, written);
+        let keep = move || {
+            let fingerprint = host_setup::keep_filter(&directory, &filter.rules, written);
+            let guarded: &[String] = if fingerprint.is_ok() { &filter.self_checked_interfaces } else { &[] };
+            // Without the setting, the checks go through `lo`, and log that.
+            if let Err(error) = host_setup::keep_accept_local(&directory, guarded) {
+                tracing::debug!(%error, "cannot change accept_local");
+            }
+            fingerprint
+        };
         self.fingerprint = tokio::task::spawn_blocking(keep).await??;
         Ok(())
     }

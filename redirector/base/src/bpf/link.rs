@@ -10,7 +10,7 @@ use std::path::Path;
 
 use super::{bpf, bpf_fd};
 
-const PROG_LOAD: libc::c_long = 5;
+pub(super) const PROG_LOAD: libc::c_long = 5;
 const OBJ_PIN: libc::c_long = 6;
 const OBJ_GET: libc::c_long = 7;
 const OBJ_GET_INFO_BY_FD: libc::c_long = 15;

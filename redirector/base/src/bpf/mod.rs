@@ -1,5 +1,6 @@
 //! Commands of `bpf(2)` that the BPF library does not offer.
 
+pub mod inject;
 pub mod link;
 
 use std::io;

@@ -28,6 +28,8 @@ pub struct HostFilter {
     pub rules: Vec<Rule>,
     /// Closed ports that it must leave open to all neighbours, since other nodes probe them from unknown addresses.
     pub open_ports: BTreeSet<SocketAddr>,
+    /// Interfaces that need `accept_local`. Only the rules keep spoofed packets out there.
+    pub self_checked_interfaces: Vec<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -84,6 +86,8 @@ impl HostFilter {
             services.entry(service.vip).or_default().push(service);
         }
         let inputs = Inputs { config, links, desired, local_services, services, probes: probes(config, desired) };
+        filter.self_checked_interfaces = desired.self_checked_interfaces().into_keys().map(str::to_owned).collect();
+        filter.rules = inputs.spoofing_rules(&vips);
         for family in [Family::V4, Family::V6] {
             let vips: Vec<_> = vips.iter().copied().filter(|vip| Family::of(vip.address.address()) == family).collect();
             if !vips.is_empty() {
@@ -130,6 +134,30 @@ impl Inputs<'_> {
         })
     }
 
+    /// Drops IPv4 packets that claim to come from this host, except for its L4 checks. The kernel would drop them all, but
+    /// the checks need `accept_local`.
+    fn spoofing_rules(&self, vips: &[&VipConfig]) -> Vec<Rule> {
+        let mut checks = Chain { family: Family::V4, rules: Vec::new() };
+        let vips = pairs(vips.iter().map(|vip| vip.address));
+        for flags in [TCP_SYN, TCP_RST] {
+            checks.accept(&[Match::Protocol(protocol::TCP), Match::TcpFlags(flags)], &[Match::TtlUpTo(CHECK_TTL)]);
+        }
+        checks.accept(
+            &[Match::Protocol(protocol::UDP), Match::UdpLength(UDP_HEADER_BYTES)],
+            &[Match::TtlUpTo(CHECK_TTL)],
+        );
+        checks.add(Vec::new(), Action::Drop);
+
+        let addresses = self.links.values().filter(|link| link.is_reachable).flat_map(|link| &link.addresses);
+        let own = [pairs(addresses.copied().map(Prefix::from)), vips].concat();
+        let mut chain = Chain { family: Family::V4, rules: Vec::new() };
+        for index in self.desired.self_checked_interfaces().into_values() {
+            let matches = vec![Match::Interface(index), Match::Source(own.clone()), Match::Destination(own.clone())];
+            chain.add(matches, Action::Goto(checks.rules.clone()));
+        }
+        chain.rules
+    }
+
     fn family_rules(&self, family: Family, vips: &[&VipConfig], open_ports: &mut BTreeSet<SocketAddr>) -> Vec<Rule> {
         let mut chain = Chain { family, rules: Vec::new() };
         chain.add(vec![Match::Loopback], Action::Accept);
@@ -158,8 +186,8 @@ impl Inputs<'_> {
         }
         for vip in restricted {
             let mut of_vip = Chain { family, rules: Vec::new() };
+            self.accept_l4_checks(&mut of_vip, vip);
             if self.config.members.len() > 1 {
-                self.accept_l4_checks(&mut of_vip, vip);
                 self.accept_probes(&mut of_vip, vip, open_ports);
             }
             self.add_services(&mut of_vip, vip);
@@ -170,8 +198,18 @@ impl Inputs<'_> {
     }
 
     /// Accepts what looks like an L4 check, from any source: the configuration need not have the other nodes'
-    /// addresses of this family. Such packets complete no connection.
+    /// addresses of this family. Such packets complete no connection. A single node accepts only its own.
     fn accept_l4_checks(&self, chain: &mut Chain, vip: &VipConfig) {
+        let mut sender = vec![Match::TtlUpTo(CHECK_TTL)];
+        if self.config.members.len() < 2 {
+            let own =
+                self.config.interfaces.iter().filter_map(|it| source(self.links, &it.name, vip.address.address()).ok());
+            let own = pairs(own.map(Prefix::from));
+            if own.is_empty() {
+                return;
+            }
+            sender.push(Match::Source(own));
+        }
         for service in self.services_of(vip).iter().filter(|service| self.is_local(service)) {
             for (_, check) in checked_services(&[service], &self.desired.registry) {
                 if check.expected == Expected::Connection && service.clients.is_empty() {
@@ -179,11 +217,11 @@ impl Inputs<'_> {
                 }
                 let tcp = Port { protocol: Protocol::Tcp, number: check.port };
                 for flags in [TCP_SYN, TCP_RST] {
-                    chain.accept(&tcp.matches(), &[Match::TtlUpTo(CHECK_TTL), Match::TcpFlags(flags)]);
+                    chain.accept(&[tcp.matches(), vec![Match::TcpFlags(flags)]].concat(), &sender);
                 }
                 if check.expected == Expected::OpenUdpPort {
                     let udp = Port { protocol: Protocol::Udp, number: check.port };
-                    chain.accept(&udp.matches(), &[Match::TtlUpTo(CHECK_TTL), Match::UdpLength(UDP_HEADER_BYTES)]);
+                    chain.accept(&[udp.matches(), vec![Match::UdpLength(UDP_HEADER_BYTES)]].concat(), &sender);
                 }
             }
         }

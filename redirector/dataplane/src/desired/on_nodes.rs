@@ -1,6 +1,6 @@
 //! Backends that run on nodes.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 
 use redirector_config::{Advertise, Config, Mode, PoolConfig, Prefix};
@@ -82,6 +82,15 @@ impl DesiredTables {
             |backend: &&Backend| self.registry.paths.get(&backend.paths[0]).is_some_and(|it| it.kind == kind::LOCAL);
         let local = self.registry.backends.values().filter(is_local);
         local.map(|backend| self.registry.name(named::POOL, backend.pool.into()).unwrap_or_default())
+    }
+
+    /// Returns the interfaces at which this node's checks of its own backends arrive from its own IPv4 address, with their
+    /// indices.
+    pub(super) fn self_checked_interfaces(&self) -> BTreeMap<&str, u32> {
+        let checks = self.watched.values().filter_map(|checks| checks.services.as_ref());
+        let own = checks.filter(|checks| checks.host.path.kind == kind::LOCAL);
+        let with_ipv4 = own.filter(|checks| checks.services.iter().any(|(_, service)| service.vip.is_ipv4()));
+        with_ipv4.map(|checks| (checks.host.interface.as_str(), checks.host.ifindex)).collect()
     }
 
     /// Returns the VIPs whose packets the kernel must accept.

@@ -22,13 +22,10 @@ use super::probe_target::{check_vip_sources, far_end, services_by_pool, vips};
 use super::{CompileError, DesiredPool, DesiredTables, Links, PathChecks, PathMonitor, paths_size, source};
 use crate::desired::checks::{CheckedHost, CheckedService, Expected, L4Checks, SERVICES_MAX};
 use crate::desired::ids::Registry;
-use crate::maps::address::{address, ip};
+use crate::maps::address::{address, ip, mac_word};
 
 /// All flows that are not idle show up within this time after a change.
 const SETTLE_TIME: Duration = Duration::from_secs(60);
-
-/// The interface `lo`. It has this index in every network namespace.
-const LOOPBACK: XdpInterface = XdpInterface { mac: 0, ifindex: 1, mtu: 0 };
 
 /// Rejects a probe that runs a command which only another node allows.
 fn check_command(config: &Config, pool: &PoolConfig) -> Result<(), CompileError> {
@@ -364,7 +361,11 @@ impl DesiredTables {
         let services: Vec<_> = services.iter().filter_map(with_source).collect();
         let in_kernel = self.vlans.get(&SegmentId::new(path_entry.interface, path_entry.vlan));
         let (XdpInterface { ifindex, mac, .. }, vlan) = match (path_entry.kind, in_kernel) {
-            (carried::LOCAL, _) => (LOOPBACK, 0),
+            // The path has no VLAN, but clients' packets may arrive at a VLAN interface.
+            (carried::LOCAL, _) => {
+                let link = links.get(interface)?;
+                (XdpInterface { ifindex: link.index, mac: mac_word(link.mac), mtu: 0 }, 0)
+            }
             // It adds the tag, and receives the responses to ARP and ND.
             (_, Some(vlan_interface)) => (*vlan_interface, 0),
             (_, None) => (self.interfaces[usize::from(path_entry.interface)], path_entry.vlan),

@@ -121,6 +121,31 @@ pub fn keep_arp_settings(directory: &Path, interfaces: &[String]) -> Result<(), 
     prepare(directory, &settings)
 }
 
+/// Lets exactly these interfaces accept packets from this host's own addresses, for the checks of its backends.
+///
+/// # Errors
+/// Fails if a sysctl cannot be changed or its former value recorded.
+pub fn keep_accept_local(directory: &Path, interfaces: &[String]) -> Result<(), HostSetupError> {
+    if interfaces.is_empty() && !directory.join(PIN).exists() {
+        return Ok(());
+    }
+    let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut former = record(directory)?;
+    for (key @ [id, index, inode], value) in former.iter().collect::<Result<Vec<_>, _>>()? {
+        if id == ACCEPT_LOCAL.id
+            && inode == namespace()
+            && let Some(name) = interface::name(index)
+            && name != ACCEPT_LOCAL.interface
+            && !interfaces.contains(&name)
+        {
+            ACCEPT_LOCAL.on(&name).restore(value)?;
+            former.remove(&key)?;
+        }
+    }
+    let settings = interfaces.iter().map(|name| ACCEPT_LOCAL.on(name));
+    prepare(directory, &settings.filter(|setting| setting.path().exists()).collect::<Vec<_>>())
+}
+
 /// Lets the kernel accept exactly these VIPs for backends on this node. `directory` has the pins.
 ///
 /// # Errors

@@ -2,11 +2,12 @@
 //! filter do, which may drop packets from a VIP.
 
 use std::io;
+use std::net::{IpAddr, SocketAddr};
 
 use redirector_base::net::packet_socket;
 use redirector_ebpf::packet::protocol;
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
-use socket2::{SockFilter, Socket, Type};
+use socket2::{Domain, SockFilter, Socket, Type};
 
 /// The ports that responses go to: those that are equal to `value` in the bits of `mask`.
 #[derive(Clone, Copy, Debug)]
@@ -28,6 +29,17 @@ pub(super) fn sockets(ports: Ports, length: u32) -> io::Result<[Socket; 2]> {
     let v4 = filter(&V4, ports, length);
     let v6 = filter(&V6, ports, length);
     Ok([open(libc::ETH_P_IP, &v4)?, open(libc::ETH_P_IPV6, &v6)?])
+}
+
+/// Opens a raw socket for the responses of one protocol to an address of this host. Unlike a packet socket, it sees them
+/// after this host has undone its NAT. IPv6 packets come without their IP header.
+pub(super) fn raw_socket(address: IpAddr, protocol: u8, ports: Ports) -> io::Result<Socket> {
+    let address = SocketAddr::new(address, 0);
+    let socket = Socket::new(Domain::for_address(address), Type::RAW.nonblocking(), Some(i32::from(protocol).into()))?;
+    socket.attach_filter(&filter(if address.is_ipv4() { &V4 } else { &RAW_V6 }, ports, u32::MAX))?;
+    socket.bind(&address.into())?;
+    enlarge(&socket);
+    Ok(socket)
 }
 
 /// Makes room for some thousand responses. A packet that has passed XDP counts as a page, so the default holds fifty.
@@ -56,6 +68,7 @@ const V4: Fields =
     Fields { protocol_at: 9, mode: libc::BPF_IND, transport_at: 0, icmp: protocol::ICMP, unreachable: 3 };
 const V6: Fields =
     Fields { protocol_at: 6, mode: libc::BPF_ABS, transport_at: 40, icmp: protocol::ICMPV6, unreachable: 1 };
+const RAW_V6: Fields = Fields { protocol_at: libc::SKF_NET_OFF as u32 + V6.protocol_at, transport_at: 0, ..V6 };
 
 /// Accepts TCP and UDP to these ports, and ICMP "unreachable"; see `linux/filter.h`.
 fn filter(fields: &Fields, ports: Ports, length: u32) -> Vec<SockFilter> {

@@ -125,6 +125,7 @@ impl Batch {
         let transport = |offset, length| payload(libc::NFT_PAYLOAD_TRANSPORT_HEADER, offset, length);
         match (condition, family) {
             (Match::Loopback, _) => equals(meta(libc::NFT_META_IIF), &LOOPBACK.to_ne_bytes()),
+            (Match::Interface(index), _) => equals(meta(libc::NFT_META_IIF), &index.to_ne_bytes()),
             (Match::Source(prefixes), Family::V4) => self.in_prefixes(network(12, 4), family, prefixes),
             (Match::Source(prefixes), Family::V6) => self.in_prefixes(network(8, 16), family, prefixes),
             (Match::Destination(prefixes), Family::V4) => self.in_prefixes(network(16, 4), family, prefixes),

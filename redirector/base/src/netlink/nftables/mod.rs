@@ -35,6 +35,8 @@ impl Family {
 pub enum Match {
     /// This host has sent the packet.
     Loopback,
+    /// The packet has arrived at the interface with this index.
+    Interface(u32),
     /// One of these prefixes has the source address. Those of another family than the rule's are ignored.
     Source(Vec<(IpAddr, u8)>),
     /// The same for the destination address.

@@ -14,6 +14,7 @@ use redirector_dataplane::maps::address::ip;
 use redirector_ebpf::tables::path::kind;
 
 use super::host_check::{DueCheck, HostCheck};
+use super::own_host::LOOPBACK;
 use super::packet::{self, Request, Secret};
 use crate::path_frame::{FrameAddresses, octets};
 
@@ -85,6 +86,16 @@ impl Host {
         Self { id, secret, checks, state, mac: [0; 6], asked_directly: None, claim_probe_due: Time::ZERO }
     }
 
+    /// Returns whether it is this node.
+    pub(super) fn is_local(&self) -> bool {
+        self.checks.path.kind == kind::LOCAL
+    }
+
+    /// Returns the index of the interface under which its frames are queued.
+    pub(super) fn queue_index(&self) -> u32 {
+        if self.is_local() { LOOPBACK } else { self.checks.ifindex }
+    }
+
     fn symptom_interval(&self) -> Duration {
         self.state.interval().max(SYMPTOM_INTERVAL)
     }
@@ -148,7 +159,7 @@ impl Host {
 
     /// Queues a request to a service, through the path.
     pub(super) fn queue(&self, request: Request, service: &CheckedService, sockets: &mut Sockets) {
-        let Some((_, frames)) = sockets.interfaces.get_mut(&self.checks.ifindex) else { return };
+        let Some((_, frames)) = sockets.interfaces.get_mut(&self.queue_index()) else { return };
         let addresses = self.addresses(service.source, service.vip);
         match self.checks.path.kind {
             kind::NAT => packet::write_routed(frames.add(), request, self.secret, self.id, service.port, &addresses),
@@ -160,7 +171,7 @@ impl Host {
     /// firewall is most likely open at that port.
     pub(super) fn queue_directly(&self, request: Request, sockets: &mut Sockets) {
         let Some((service, _)) = self.asked_directly else { return };
-        let Some((_, frames)) = sockets.interfaces.get_mut(&self.checks.ifindex) else { return };
+        let Some((_, frames)) = sockets.interfaces.get_mut(&self.queue_index()) else { return };
         let path = &self.checks.path;
         let target = own_address(&self.checks);
         let source = match service.source {

@@ -16,7 +16,8 @@
 //! closed. A SYN beside it tells whether host and VIP are there: then even a RST is a good sign. If a firewall drops such
 //! SYNs, the host is asked by ARP or neighbour discovery, unless it is behind a router.
 //!
-//! A backend on this node gets its frames through `lo`. One in mode `nat` is asked at its own address and port.
+//! A backend on this node gets its frames at the node's interface: see [`own_host`]. One in mode `nat` is asked at its own
+//! address and port.
 //!
 //! Each service has its own result. Pools with the same host share the checks of that host.
 //!
@@ -25,6 +26,7 @@
 
 mod host;
 mod host_check;
+mod own_host;
 mod packet;
 mod results;
 mod symptoms;

@@ -8,6 +8,7 @@ use redirector_base::net::reserved_port::BLOCK;
 use redirector_dataplane::desired::checks::{CHECK_TTL, CheckedService};
 use redirector_ebpf::packet::protocol;
 
+use crate::backend::responses::Ports;
 use crate::path_frame::{FrameAddresses, Payload, write_payload};
 
 /// Identifies responses: the ports that requests come from, and a random number. Together with a host's id, it
@@ -19,6 +20,11 @@ pub(super) struct Secret {
 }
 
 impl Secret {
+    /// Returns the ports that responses go to.
+    pub(super) fn ports(self) -> Ports {
+        Ports { value: self.first_port, mask: !(BLOCK - 1) }
+    }
+
     /// Returns the port that a host's requests come from. A host that several paths reach gets them from different ports, since
     /// it takes two SYNs from one port for the same connection.
     pub(super) fn port(self, host: u16) -> u16 {
@@ -96,7 +102,7 @@ fn write_with_ttl(
 }
 
 /// Returns the TCP or UDP header of a request, without its checksum.
-fn header(request: Request, source_port: u16, destination_port: u16, sequence: u32) -> Vec<u8> {
+pub(super) fn header(request: Request, source_port: u16, destination_port: u16, sequence: u32) -> Vec<u8> {
     /// The maximum segment size and the window of an ordinary client, in bytes.
     const MSS: u16 = 1460;
     const WINDOW: u16 = 44 * MSS;
@@ -114,7 +120,7 @@ fn header(request: Request, source_port: u16, destination_port: u16, sequence: u
 }
 
 /// A response to a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Response {
     pub(super) host: u16,
     pub(super) vip: IpAddr,
@@ -123,7 +129,7 @@ pub(super) struct Response {
 }
 
 /// What a response says.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum ResponseKind {
     /// The port accepts the connection.
     Accepted,
@@ -137,7 +143,11 @@ const ICMPV6: u8 = protocol::ICMPV6;
 
 /// Reads a packet from its IP header on. `None` if it is no response.
 pub(super) fn read(packet: &[u8], secret: Secret) -> Option<Response> {
-    let packet = IpPacket::read(packet)?;
+    response(&IpPacket::read(packet)?, secret)
+}
+
+/// Returns the response in a packet, if it is one.
+pub(super) fn response(packet: &IpPacket<'_>, secret: Secret) -> Option<Response> {
     match packet.protocol {
         protocol::TCP => {
             let tcp = TcpHeaderSlice::from_slice(packet.bytes).ok()?;
@@ -150,7 +160,7 @@ pub(super) fn read(packet: &[u8], secret: Secret) -> Option<Response> {
             let response = Response { host, vip: packet.source, port: tcp.source_port(), kind };
             (tcp.destination_port() == secret.port(host)).then_some(response)
         }
-        protocol::ICMP | ICMPV6 => unreachable(&packet, secret),
+        protocol::ICMP | ICMPV6 => unreachable(packet, secret),
         _ => None,
     }
 }

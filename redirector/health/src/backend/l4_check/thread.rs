@@ -12,21 +12,21 @@ use std::time::Duration;
 use aya::maps::{Array, MapData};
 use redirector_base::clock::{Time, sleep_until};
 use redirector_base::net::packet_socket::PacketSocket;
-use redirector_base::net::reserved_port::{BLOCK, ReservedPorts};
+use redirector_base::net::reserved_port::ReservedPorts;
 use redirector_config::L4CheckTiming;
 use redirector_dataplane::desired::checks::{CheckedHost, CheckedService, L4Checks};
 use redirector_dataplane::maps;
 use redirector_dataplane::maps::MapsError;
-use redirector_ebpf::tables::path::{RESOLVED, kind};
+use redirector_ebpf::tables::path::RESOLVED;
 use socket2::Socket;
 
 use super::ServiceResults;
 use super::host::{Frames, Host, Sockets, is_neighbour, own_address};
 use super::host_check::{HostCheck, HostResults, new_results};
+use super::own_host::{LOOPBACK, OwnHost};
 use super::packet::{self, Request, Response, ResponseKind, Secret};
 use super::symptoms::{Symptom, Symptoms};
 use crate::backend::responses;
-use crate::backend::responses::Ports;
 use crate::path_frame::octets;
 
 /// How often the thread sends and reads. A fixed pace costs less than waking up for each response.
@@ -37,7 +37,7 @@ const ROUND_CHECKS_MAX: usize = 400;
 const HOST_CHECKS_MAX: usize = 64;
 
 /// Greatest length of a response that is read: an ICMP error quotes the headers of the request.
-const RESPONSE_MAX: usize = 160;
+pub(super) const RESPONSE_MAX: usize = 160;
 
 /// The checks cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -127,8 +127,9 @@ impl Running {
             secret,
             _ports: ports,
             neighbours: maps::open_array(directory, "NEIGHBOURS")?,
-            responses: responses::sockets(Ports { value: secret.first_port, mask: !(BLOCK - 1) }, RESPONSE_MAX as u32)?,
+            responses: responses::sockets(secret.ports(), RESPONSE_MAX as u32)?,
             sockets: Sockets::default(),
+            own_host: OwnHost::default(),
             vips: HashSet::new(),
             hosts: BTreeMap::new(),
             first_host: 0,
@@ -156,6 +157,7 @@ struct Work {
     neighbours: Array<MapData, u64>,
     responses: [Socket; 2],
     sockets: Sockets,
+    own_host: OwnHost,
     /// The VIPs of this plan, and of the one before: their responses may still arrive.
     vips: HashSet<IpAddr>,
     /// By the id in their packets.
@@ -196,9 +198,16 @@ impl Work {
         for (position, (id, (checks, services))) in free.into_iter().zip(plan).enumerate() {
             let mut state = HostCheck::new(checks.timing, is_neighbour(&checks));
             state.configure(services, least, position as f64 / count, now);
-            self.open_socket(checks.ifindex);
-            self.hosts.insert(id, Host::new(id, self.secret, checks, state));
+            let host = Host::new(id, self.secret, checks, state);
+            self.open_socket(host.queue_index());
+            self.hosts.insert(id, host);
         }
+
+        let mut sources = BTreeMap::new();
+        for host in self.hosts.values().filter(|host| host.is_local()) {
+            sources.extend(host.state.services().map(|service| (service.source, &host.checks)));
+        }
+        self.own_host.configure(&sources);
     }
 
     /// Opens a missing socket. They are never closed, since the interfaces are fixed at start and few.
@@ -214,16 +223,24 @@ impl Work {
 
     fn read_responses(&mut self, now: Time) {
         let mut packet = [0; RESPONSE_MAX];
+        let mut seen = HashSet::new();
         for family in 0..self.responses.len() {
             while let Ok(length) = (&self.responses[family]).read(&mut packet) {
                 if let Some(response) = packet::read(&packet[..length], self.secret) {
                     self.handle_response(&response, now);
+                    seen.insert(response);
                 } else if let Some((sender, port)) = packet::read_reply(&packet[..length]) {
                     self.handle_reply(sender, port, now);
                 }
             }
             if responses::has_dropped(&self.responses[family]) {
                 self.dropped_at = Some(now);
+            }
+        }
+        // The packet sockets have seen the responses of a container with its own address and port.
+        for response in self.own_host.responses(self.secret).iter().filter(|response| !seen.contains(response)) {
+            if self.hosts.get(&response.host).is_some_and(Host::is_local) {
+                self.handle_response(response, now);
             }
         }
         self.read_claims(now);
@@ -253,6 +270,8 @@ impl Work {
         let hosts = self.hosts.iter().filter(|(id, _)| self.secret.port(**id) == port).map(|(_, host)| host);
         let mut asked: Vec<&Host> =
             hosts.filter(|host| host.state.services().any(|one| one.is_udp_at(sender))).collect();
+        // This host has yet to translate the reply of a container.
+        asked.retain(|host| !host.is_local() || host.state.services().any(|one| one.source == sender.ip()));
         // A host with several addresses may reply from any of them.
         if asked.len() > 1 {
             asked.retain(|host| own_address(&host.checks) == sender.ip());
@@ -303,7 +322,7 @@ impl Work {
                 let word = *next_hop.get_or_insert_with(read);
                 host.mac = octets(word);
                 // An unresolved next hop gets no frame. Then the check fails, since clients' packets would be lost, too.
-                if word & RESOLVED == 0 && host.checks.path.kind != kind::LOCAL {
+                if word & RESOLVED == 0 && !host.is_local() {
                     continue;
                 }
                 // A machine with several addresses would take two SYNs from one port for the same connection.
@@ -320,6 +339,10 @@ impl Work {
     }
 
     fn send_frames(&mut self, now: Time) {
+        if let Some((_, frames)) = self.sockets.interfaces.get_mut(&LOOPBACK) {
+            frames.buffers = self.own_host.deliver(&frames.buffers[..frames.count], self.secret);
+            frames.count = frames.buffers.len();
+        }
         for (socket, frames) in self.sockets.interfaces.values_mut().filter(|(_, frames)| frames.count > 0) {
             // If the interface accepts no frame at all, clients' packets would be lost, too.
             if (1..frames.count).contains(&socket.send(&mut frames.buffers[..frames.count])) {
