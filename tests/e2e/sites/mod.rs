@@ -1,9 +1,11 @@
 //! The kinds of sites in `redirector/examples/`, with real servers.
 
 mod closed;
+mod containers;
 mod convert;
 mod database;
 mod floating;
+mod floating_subnet;
 mod getting_started;
 mod nat;
 mod two_servers;
