@@ -62,9 +62,8 @@ fn wrong_settings_of_a_node_are_found() -> Result<()> {
         Ok(())
     })??;
     let findings = doctor::evaluate(&gather_facts(&lab, "n1", TestMode::Look)?);
-    for text in ["IPv4 forwarding is off", "rp_filter is strict"] {
-        ensure!(has_finding(&findings, Level::Warning, text), "not found: {text}: {findings:#?}");
-    }
+    ensure!(has_finding(&findings, Level::Warning, "rp_filter is strict"), "{findings:#?}");
+    ensure!(has_finding(&findings, Level::Note, "IPv4 forwarding is off"), "{findings:#?}");
     ensure!(has_finding(&findings, Level::Note, "MTU 1400"), "{findings:#?}");
     let error =
         node.run(|| doctor::gather(Some("eth1"), TestMode::Look))?.err().context("found an interface `eth1`")?;

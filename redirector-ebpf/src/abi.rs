@@ -60,3 +60,6 @@ pub const GUE_PORT: u16 = 6080;
 
 /// Maximum number of IPv6 extension headers. Packets with more are dropped.
 pub const EXTENSION_HEADERS_MAX: usize = 6;
+
+/// Maximum length of a frame in `UNSENT_REPLIES`. Each record there is the monotonic time as a `u64`, and a frame.
+pub const UNSENT_REPLY_BYTES: usize = 1 << 14;

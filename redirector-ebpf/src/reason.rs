@@ -58,6 +58,7 @@ reasons! {
     Delivered "delivered" Pass "Passed to its backend on this node.";
     NatReply "nat-reply" Transmit "A reply of a backend, translated and sent to its client.";
     NatReplyViaKernel "nat-reply-via-kernel" Pass "A reply of a backend, translated and passed to the kernel for routing.";
+    NatReplyUnresolved "nat-reply-unresolved" Pass "A translated reply whose next hop is not resolved yet; the agent sends it.";
     Forwarded "forwarded" Transmit "Forwarded to the slot's owner.";
     ForwardedFinal "forwarded-final" Transmit "Forwarded to the slot's previous owner, or rerouted through a peer.";
     ArpReplySent "arp-reply-sent" Transmit "Replied to an ARP request for a VIP that this node holds.";
@@ -91,7 +92,7 @@ reasons! {
     TtlExceeded "ttl-exceeded" Drop "The TTL or hop limit expired; not reported, because of the reply limit.";
     MtuExceeded "mtu-exceeded" Drop "Longer than the path's MTU; not reported, because of the reply limit.";
     ReplyLimit "reply-limit" Drop "Not replied to, because of the reply limit.";
-    ReplyViaKernel "reply-via-kernel" Pass "A reply to a packet from another node, passed to the kernel for routing.";
+    ReplyViaKernel "reply-via-kernel" Pass "A reply to a packet from another node; the agent sends it by the kernel's routes.";
     ResizeFailed "resize-failed" Drop "The frame could not be resized.";
     ForwardUnknownNode "forward-unknown-node" Drop "A forward header from an unknown node.";
     ForwardMalformed "forward-malformed" Drop "A forward header that is truncated, or of another version or cluster.";

@@ -6,7 +6,9 @@ use aya_ebpf::btf_maps::{
     Array, ArrayOfMaps, DevMap, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerCpuHashMap, ProgramArray, RingBuf,
 };
 use aya_ebpf::macros::btf_map;
-use redirector_ebpf::abi::{CLIENT_PREFIXES, EVERY_INTERFACE, INTERFACES_MAX, NODES, SOURCE_CELLS, VLANS_MAX, program};
+use redirector_ebpf::abi::{
+    CLIENT_PREFIXES, EVERY_INTERFACE, INTERFACES_MAX, NODES, SOURCE_CELLS, UNSENT_REPLY_BYTES, VLANS_MAX, program,
+};
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::decap::DecapParams;
 use redirector_ebpf::packet::Address;
@@ -317,6 +319,21 @@ pub(crate) static TRACE_RECORD: RingBuf<PackedTrace, { 1 << 17 }> = RingBuf::new
 /// Captured packets for `trace --pcap`. Written by XDP.
 #[btf_map]
 pub(crate) static CAPTURED: RingBuf<CapturedPacket, { 1 << 20 }> = RingBuf::new();
+
+/// A record of `UNSENT_REPLIES`, at its greatest length.
+#[repr(C)]
+pub(crate) struct UnsentReply {
+    pub(crate) time_ns: u64,
+    pub(crate) frame: [u8; UNSENT_REPLY_BYTES],
+}
+
+/// Replies that the agent must send. It has room for 6,000 resets. Written by XDP.
+#[btf_map]
+pub(crate) static UNSENT_REPLIES: RingBuf<UnsentReply, { 1 << 19 }> = RingBuf::new();
+
+/// The next record of `UNSENT_REPLIES`. Invalid between packets. Written by XDP.
+#[btf_map]
+pub(crate) static UNSENT_SCRATCH: PerCpuArray<UnsentReply, 1> = PerCpuArray::new();
 
 /// Parameters of a route lookup in the kernel. Invalid between packets. Written by XDP.
 #[btf_map]

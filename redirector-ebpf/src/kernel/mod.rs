@@ -9,6 +9,7 @@ mod subprograms;
 mod tables;
 mod timer;
 mod trace;
+mod unsent_reply;
 
 use aya_ebpf::bindings::xdp_action::{XDP_ABORTED, XDP_DROP, XDP_PASS, XDP_TX};
 use aya_ebpf::macros::xdp;
@@ -79,7 +80,11 @@ pub(crate) fn redirector_transmit(ctx: XdpContext) -> u32 {
     let Some(context) = maps::PACKET_CONTEXT.get_ptr_mut(0) else { return XDP_ABORTED };
     // SAFETY: as above.
     let context = unsafe { &mut *context };
-    xdp_action(pipeline::transmit_packet(&mut XdpFrame::new(&ctx), &MapTables::new(&ctx), context))
+    let verdict = pipeline::transmit_packet(&mut XdpFrame::new(&ctx), &MapTables::new(&ctx), context);
+    if verdict.reason == Reason::ReplyViaKernel {
+        return unsent_reply::hand_over(&ctx);
+    }
+    xdp_action(verdict)
 }
 
 /// Translates a packet for its backend, after `redirector_transmit`.
@@ -100,6 +105,7 @@ pub(crate) fn redirector_nat_reply(ctx: XdpContext) -> u32 {
     // SAFETY: as above.
     let context = unsafe { &mut *context };
     match pipeline::nat::reply::run(&mut XdpFrame::new(&ctx), &MapTables::new(&ctx), context) {
+        Some(Verdict { reason: Reason::NatReplyUnresolved, .. }) => unsent_reply::hand_over(&ctx),
         Some(verdict) => xdp_action(verdict),
         None => xdp_action(tail_call(&ctx, program::SLOW_PATH)),
     }

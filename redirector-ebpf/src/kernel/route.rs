@@ -35,7 +35,8 @@ pub(super) fn look_up(ctx: &XdpContext, source: Option<&Address>, address: &Addr
     // SAFETY: the context is this program's own, and the parameters have the given size.
     match unsafe { fib_lookup(ctx.ctx.cast(), &raw mut *params, size, 0) } as u32 {
         BPF_FIB_LKUP_RET_SUCCESS => {}
-        BPF_FIB_LKUP_RET_NO_NEIGH | BPF_FIB_LKUP_RET_UNSUPP_LWT => return Route::BY_KERNEL,
+        BPF_FIB_LKUP_RET_NO_NEIGH => params.dmac = [0; 6],
+        BPF_FIB_LKUP_RET_UNSUPP_LWT => return Route::BY_KERNEL,
         _ => return Route::NONE,
     }
     let d = params.dmac;

@@ -2,7 +2,7 @@
 //!
 //! A reply follows the kernel's route: a router with HSRP or VRRP may accept only its virtual MAC address, and send from
 //! another one. If XDP cannot send on that route, the reply goes back to the frame's source. If that is another node,
-//! the kernel gets the reply: it resolves the next hop, and forwards if forwarding is enabled.
+//! the agent sends the reply. XDP gets no routes while forwarding is off, so that is the usual case.
 //!
 //! Replies are rate limited, except those that a backend would send too.
 

@@ -14,16 +14,22 @@ impl Route {
     /// Only the kernel can send there.
     pub const BY_KERNEL: Self = Self(u64::MAX - 1);
 
-    /// Creates a route on which XDP can send. `vlan` is 0 for untagged frames.
+    /// Creates a route over an attached interface. `vlan` is 0 for untagged frames, and `mac` for an unresolved next hop.
     #[inline(always)]
     pub const fn new(interface: u8, vlan: u16, mac: u64) -> Self {
         Self(mac | (interface as u64) << 48 | (vlan as u64) << 52)
     }
 
+    /// Whether it leaves through an attached interface.
+    #[inline(always)]
+    pub const fn has_interface(self) -> bool {
+        self.0 < Self::BY_KERNEL.0
+    }
+
     /// Whether XDP can send on it.
     #[inline(always)]
     pub const fn is_direct(self) -> bool {
-        self.0 < Self::BY_KERNEL.0
+        self.has_interface() && self.mac() != 0
     }
 
     /// The next hop, as [`crate::packet::headers::Mac::word`].

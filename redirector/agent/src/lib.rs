@@ -30,6 +30,7 @@ pub mod rates;
 pub mod reconcile;
 pub mod request;
 mod start;
+mod unsent_replies;
 pub mod upgrade;
 pub mod vip;
 pub mod witness;
@@ -76,6 +77,7 @@ use redirector_policy::vip::liveness::ClusterLiveness;
 pub use request::{AgentResponse, Handle, PeerResponse, Request, Status};
 pub use start::load_alone;
 use tokio::task::JoinSet;
+use unsent_replies::ReplySender;
 use upgrade::Upgrade;
 
 /// How often to check the peers while all nodes serve. Changes of alive bits and of the peers' states wake the agent at
@@ -94,6 +96,7 @@ struct Agent {
     drops: DropWatch,
     dns: DnsWatch,
     replies: ReplyWatch,
+    reply_sender: ReplySender,
     veths: VethWatch,
     events: EventRecorder,
     observer: Observer,

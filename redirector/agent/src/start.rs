@@ -26,6 +26,7 @@ use super::host::HostHealth;
 use super::member::{Cluster, connections};
 use super::reconcile::installer::DataPlane;
 use super::reconcile::{Part, Parts};
+use super::unsent_replies::ReplySender;
 use super::upgrade::Upgrade;
 use super::{Agent, Handle, credentials, join};
 
@@ -39,6 +40,7 @@ impl Agent {
         let breakers = Breakers::default();
         let disk = breakers.breaker("data directory", DISK);
         let (config, data_plane, event_log) = load(files, mode, &breakers, &disk).await?;
+        let reply_sender = ReplySender::start(&data_plane.directory)?;
         let host = HostHealth::start(&config.running, breakers, disk)?;
         let mut cluster = Cluster::start(&config, &data_plane, &host, &event_log)?;
         let mut parts = Parts::default();
@@ -57,6 +59,7 @@ impl Agent {
             drops: DropWatch::default(),
             dns: DnsWatch::default(),
             replies: ReplyWatch::default(),
+            reply_sender,
             veths: VethWatch::default(),
             events: EventRecorder::new(event_log),
             observer,

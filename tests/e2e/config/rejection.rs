@@ -25,6 +25,7 @@ const VOLATILE: &[&str] = &[
     "BACKEND_TRAFFIC",
     "TRACE_RECORD",
     "CAPTURED",
+    "UNSENT_REPLIES",
     "AYA_LOGS",
     "FLOW_EVENTS",
     "LOCAL_STATUS",

@@ -36,6 +36,7 @@ impl Site {
         for [client, ..] in ENDS {
             host.routes.insert(address(socket(client).ip()), Route::new(0, 0, mac_word(GATEWAY)));
         }
+        host.routes.insert(address([10, 0, 0, 99].into()), Route::new(0, 0, 0));
         add_vlan(&mut host);
         let kernel = Kernel::load(&config, &host);
         routes();
@@ -174,11 +175,11 @@ fn other_packets_of_a_nat_backend_go_to_the_kernel_unchanged() {
     ] {
         assert_eq!(site.send(&packet.bytes(), Reason::NotVip), packet.bytes());
     }
-    // The kernel has not resolved this client. It also finishes the checksum.
+    // The kernel has not resolved this client. The agent also finishes the checksum.
     let reply = udp("10.0.0.11:8080", "10.0.0.99:9");
     let translated = udp("198.51.100.1:80", "10.0.0.99:9");
-    assert_eq!(site.send(&reply.bytes(), Reason::NatReplyViaKernel), translated.bytes());
-    assert_eq!(site.send(&unfinished(&reply), Reason::NatReplyViaKernel), unfinished(&translated));
+    assert_eq!(site.send(&reply.bytes(), Reason::NatReplyUnresolved), translated.bytes());
+    assert_eq!(site.send(&unfinished(&reply), Reason::NatReplyUnresolved), unfinished(&translated));
 }
 
 #[test]

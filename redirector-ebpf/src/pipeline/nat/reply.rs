@@ -65,7 +65,7 @@ fn route<F: Frame, T: Tables>(frame: &F, tables: &T, packet: &Packet) -> Option<
     if route == Route::NONE || packet.ttl <= 1 {
         return None;
     }
-    if !route.is_direct() || u32::from(packet.l3_len) <= tables.segment(route.interface(), route.vlan())?.mtu {
+    if !route.has_interface() || u32::from(packet.l3_len) <= tables.segment(route.interface(), route.vlan())?.mtu {
         return Some(route);
     }
     let may_fragment = !packet.v6 && frame.read::<u16>(usize::from(packet.l3) + 6)? & DONT_FRAGMENT == 0;
@@ -83,7 +83,7 @@ fn send<F: Frame, T: Tables>(
         if !Route(context.destination).is_direct() {
             rewrite::packet(frame, &context.packet, Side::Source, &source.vip, source.port)?;
             unfinished::restart(frame, &context.packet, &source.vip)?;
-            return Some(Verdict { reason: Reason::NatReplyViaKernel, interface: 0 });
+            return Some(leave_to_host(Route(context.destination)));
         }
         unfinished::finish(frame, context)?;
     }
@@ -91,10 +91,17 @@ fn send<F: Frame, T: Tables>(
     let PacketContext { packet, destination, .. } = &*barrier_ref(context);
     let route = Route(*destination);
     if !route.is_direct() {
-        return Some(Verdict { reason: Reason::NatReplyViaKernel, interface: 0 });
+        return Some(leave_to_host(route));
     }
     let interface = route.interface();
     let link = Link::new(route.mac(), tables.interface(interface)?.mac);
     transmit::send_without_tunnel(frame, packet, &link, route.vlan(), packet.v6)?;
     Some(Verdict { reason: Reason::NatReply, interface })
+}
+
+/// Returns the verdict for a translated reply that XDP cannot send.
+#[inline(always)]
+fn leave_to_host(route: Route) -> Verdict {
+    let reason = if route.has_interface() { Reason::NatReplyUnresolved } else { Reason::NatReplyViaKernel };
+    Verdict { reason, interface: 0 }
 }

@@ -87,6 +87,7 @@ pub const PINNED: &[&str] = &[
     "TRACE_FILTER",
     "TRACE_RECORD",
     "CAPTURED",
+    "UNSENT_REPLIES",
     "ERRORS",
     "AYA_LOGS",
 ];
@@ -292,7 +293,10 @@ pub fn open_decap(directory: &Path) -> Result<Ebpf, LoadError> {
         loader.map_max_entries(name, 1);
     }
     // A ring buffer needs at least one page.
-    loader.map_max_entries("FLOW_EVENTS", 4096).map_max_entries("AYA_LOGS", 4096);
+    loader
+        .map_max_entries("FLOW_EVENTS", 4096)
+        .map_max_entries("UNSENT_REPLIES", 4096)
+        .map_max_entries("AYA_LOGS", 4096);
     for name in PINNED_DECAP {
         loader.map_pin_path(name, directory.join(name));
     }

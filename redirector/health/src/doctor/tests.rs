@@ -185,8 +185,8 @@ fn each_interface_fault_is_found() {
         (|it| it.vlan_stripping = Some(true), Warning, "removes VLAN tags"),
         (|it| it.rp_filter = Some(1), Warning, "rp_filter is strict"),
         (|it| it.rp_filter = Some(0), Ok, "native XDP"),
-        (|it| it.forwarding4 = Some(false), Warning, "IPv4 forwarding is off"),
-        (|it| it.forwarding6 = Some(false), Warning, "IPv6 forwarding is off"),
+        (|it| it.forwarding4 = Some(false), Note, "IPv4 forwarding is off"),
+        (|it| it.forwarding6 = Some(false), Note, "IPv6 forwarding is off"),
         (|it| it.forwarding6 = None, Ok, "native XDP"),
         (|it| it.driver = None, Ok, "driver `unknown`"),
         (

@@ -263,7 +263,7 @@ impl Decoder {
                 }))
             })?,
             // A ring buffer gives each record to one reader: reading here would take it from the agent or a trace.
-            "TRACE_RECORD" | "CAPTURED" | "FLOW_EVENTS" | "AYA_LOGS" => Box::new(std::iter::empty()),
+            "TRACE_RECORD" | "CAPTURED" | "UNSENT_REPLIES" | "FLOW_EVENTS" | "AYA_LOGS" => Box::new(std::iter::empty()),
             // The timer moves these to the agent's log.
             "ERRORS" => Box::new(std::iter::empty()),
             // The packet that a CPU handles just now.

@@ -302,19 +302,18 @@ fn stack(interface: &Interface) -> Vec<Finding> {
     }
     // XDP asks the kernel for the route of such a reply. The kernel returns one only if it would forward packets
     // itself.
-    let dropped = "off: packets forwarded here by another node get no reply (packet too big, \
-                   unreachable, reset): the kernel drops those counted as `reply-via-kernel`; \
-                   other replies go to the sender's MAC address, which a router with VRRP may not accept";
+    let effect = "off: resets and ICMP errors go to the sender's MAC address, which a router with VRRP may not accept; \
+                  those counted as `reply-via-kernel` need a running agent";
     if interface.forwarding4 == Some(false) {
         findings.push(
-            Finding::warning(name, format!("IPv4 forwarding is {dropped}"))
+            Finding::note(name, format!("IPv4 forwarding is {effect}"))
                 .fix(format!("sysctl -w net.ipv4.conf.{key}.forwarding=1")),
         );
     }
     if interface.forwarding6 == Some(false) {
         let keep = format!("if it learns routes from router advertisements, also net.ipv6.conf.{key}.accept_ra=2");
         findings.push(
-            Finding::warning(name, format!("IPv6 forwarding is {dropped}"))
+            Finding::note(name, format!("IPv6 forwarding is {effect}"))
                 .fix(format!("sysctl -w net.ipv6.conf.all.forwarding=1 ({keep})")),
         );
     }
