@@ -209,6 +209,7 @@ async fn run_checks(node: &mut Agent) {
     node.update_drains();
     node.sample_traffic();
     node.drops.update(&node.data_plane.desired, &node.data_plane.maps);
+    node.host_policy.update(&node.data_plane.desired, &node.data_plane.maps);
     node.replies.update(&node.data_plane.desired, &node.data_plane.maps);
     node.veths.update(&node.config.running, &node.data_plane.desired.host_interfaces, node.data_plane.mode()).await;
     node.data_plane.check_host_filter().await;

@@ -45,7 +45,7 @@ pub(crate) use change::outcome::summary;
 pub use change::outcome::{Applied, ApplyError};
 use change::preflight::ConfigResponse;
 pub use change::preflight::LaggingNode;
-use diagnosis::{DropWatch, ReplyWatch, VethWatch};
+use diagnosis::{DropWatch, PolicyWatch, ReplyWatch, VethWatch};
 use dns::DnsWatch;
 pub use drill::DrillOptions;
 use drill::Drills;
@@ -94,6 +94,7 @@ struct Agent {
     last_abort: LastAbort,
     drills: Drills,
     drops: DropWatch,
+    host_policy: PolicyWatch,
     dns: DnsWatch,
     replies: ReplyWatch,
     reply_sender: ReplySender,

@@ -17,7 +17,7 @@ use super::backends::Backends;
 use super::change::active::ActiveConfig;
 use super::change::store;
 use super::data_dir::{self, DISK};
-use super::diagnosis::{DropWatch, ReplyWatch, VethWatch};
+use super::diagnosis::{DropWatch, PolicyWatch, ReplyWatch, VethWatch};
 use super::dns::DnsWatch;
 use super::drill::Drills;
 use super::events::EventRecorder;
@@ -57,6 +57,7 @@ impl Agent {
             last_abort: None,
             drills: Drills::default(),
             drops: DropWatch::default(),
+            host_policy: PolicyWatch::default(),
             dns: DnsWatch::default(),
             replies: ReplyWatch::default(),
             reply_sender,

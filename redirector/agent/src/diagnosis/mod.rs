@@ -4,6 +4,7 @@
 mod backends;
 mod cluster;
 mod drops;
+mod host_policy;
 mod problem;
 mod replies;
 mod veths;
@@ -13,6 +14,7 @@ use std::net::IpAddr;
 
 pub use cluster::{Heard, PeerFault};
 pub(super) use drops::DropWatch;
+pub(super) use host_policy::PolicyWatch;
 pub use problem::{ClusterProblem, PROBLEMS_PER_KIND, ProblemKind, keep_first};
 use redirector_cluster::groups::{GroupStatus, Groups};
 use redirector_health::bfd::BfdState;
@@ -67,6 +69,7 @@ impl Agent {
         problems.extend(self.consensus_problems());
         problems.extend(self.interface_problems());
         problems.extend(self.veths.problem(me));
+        problems.extend(self.host_policy_problems());
         problems.extend(self.drops.problems(me));
         problems.extend(self.health_problems());
         problems.extend(self.local_check_problem());

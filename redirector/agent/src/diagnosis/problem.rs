@@ -35,6 +35,7 @@ kinds! {
     InterfaceDown "interface-down" "An interface of a node has no carrier.";
     ChecksumsUnfinished "checksums-unfinished" "Packets arrive at a veth with unfinished checksums.";
     DriverDrops "driver-drops" "A driver drops frames that XDP has sent.";
+    HostPolicy "host-policy" "A setting or the firewall of a node drops packets of clients, or replies to them.";
     BackendAnswersArp "backend-answers-arp" "A backend answers ARP or ND for a VIP, so clients bypass the nodes.";
     BackendAddressUnused "backend-address-unused" "No host answers ARP or ND for a backend's next hop.";
     BackendBehindRouter "backend-behind-router" "A backend is behind a router, and its path does not cross routers.";

@@ -75,7 +75,10 @@ fn check_own(config: &Config, interfaces: &[Interface]) -> Result<(), CompileErr
 
 /// Rejects mode `nat` on a host that does not forward. The agent does not switch that on: it opens the host's other
 /// networks too, and an IPv6 router ignores router advertisements.
-fn check_forwarding(config: &Config) -> Result<(), CompileError> {
+///
+/// # Errors
+/// [`CompileError::NoForwarding`].
+pub fn check_forwarding(config: &Config) -> Result<(), CompileError> {
     for (v6, family, setting) in
         [(false, "ipv4", "net.ipv4.ip_forward"), (true, "ipv6", "net.ipv6.conf.all.forwarding")]
     {

@@ -3,6 +3,7 @@
 //! The table can only drop packets: those that it accepts still pass the host's other tables.
 
 mod batch;
+mod policies;
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::IpAddr;
@@ -10,6 +11,7 @@ use std::ops::RangeInclusive;
 
 use batch::Batch;
 use netlink_sys::protocols::NETLINK_NETFILTER;
+pub use policies::dropping_forward_chain;
 
 use super::Error;
 use super::connection::{execute_batch, query_blocking_in};

@@ -1,0 +1,182 @@
+//! Names the settings of this host that drop clients' packets, or the replies to them. The agent never changes these.
+//!
+//! A strict setting alone is no problem, since most packets never reach the kernel. It counts once XDP passes packets that
+//! the setting applies to.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use redirector_base::clock::Time;
+use redirector_base::netlink::nftables;
+use redirector_dataplane::desired::{CompileError, DesiredTables, host_addresses};
+use redirector_dataplane::maps::Maps;
+use redirector_dataplane::maps::address::ip;
+use redirector_ebpf::reason::Reason;
+use tokio::task::{JoinHandle, spawn_blocking};
+
+use super::{ClusterProblem, ProblemKind};
+use crate::Agent;
+use crate::unsent_replies::{Rejection, RejectionCause};
+
+/// Time between two samples.
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long a loss counts. An operator looks only after a request has timed out.
+const LIFETIME: Duration = Duration::from_secs(60);
+
+/// The kernel counts the drops of `rp_filter` for the whole host. Fewer drops in a sample, or a smaller share of the passed
+/// packets, may be stray packets of other hosts.
+const DROPS_MIN: u64 = 3;
+const DROPS_PERCENT_MIN: u64 = 5;
+
+/// The counters at one time.
+#[derive(Clone, Copy, Debug)]
+struct Sample {
+    at: Time,
+    /// Translated replies that the kernel must forward.
+    forwarded: u64,
+    /// These, and the packets for applications on this host.
+    passed: u64,
+    reverse_path_drops: u64,
+}
+
+/// A chain of the firewall that drops the forwarded packets of a VIP.
+#[derive(Debug)]
+struct DroppingChain {
+    name: String,
+    vip: IpAddr,
+}
+
+/// What has happened to the packets that XDP has passed to the kernel.
+#[derive(Debug, Default)]
+pub(crate) struct PolicyWatch {
+    last: Option<Sample>,
+    reverse_path_dropped_at: Option<Time>,
+    forwarded_at: Option<Time>,
+    /// Another thread reads the firewall, which may have many rules.
+    reading: Option<JoinHandle<Option<DroppingChain>>>,
+    chain: Option<DroppingChain>,
+}
+
+impl PolicyWatch {
+    /// Takes a sample if one is due.
+    pub(crate) fn update(&mut self, desired: &DesiredTables, maps: &Maps) {
+        if let Some(reading) = self.reading.take_if(|reading| reading.is_finished())
+            && let Some(Ok(chain)) = reading.now_or_never()
+        {
+            self.chain = chain;
+        }
+        if self.last.is_some_and(|last| last.at.elapsed() < INTERVAL) {
+            return;
+        }
+        let Some(sample) = Sample::take(maps) else { return };
+        let Some(last) = self.last.replace(sample) else { return };
+
+        let passed = sample.passed.saturating_sub(last.passed);
+        let drops = sample.reverse_path_drops.saturating_sub(last.reverse_path_drops);
+        if drops.min(passed) >= DROPS_MIN && drops * 100 >= passed * DROPS_PERCENT_MIN {
+            self.reverse_path_dropped_at = Some(sample.at);
+        }
+        if sample.forwarded > last.forwarded {
+            self.forwarded_at = Some(sample.at);
+        }
+        if !self.forwarded_at.is_some_and(is_recent) {
+            self.chain = None;
+        } else if self.reading.is_none() {
+            let vips = desired.nat_sources.iter().map(|(key, source)| ip(&source.vip, key.v6 != 0)).collect();
+            self.reading = Some(spawn_blocking(move || dropping_chain(vips)));
+        }
+    }
+}
+
+impl Sample {
+    fn take(maps: &Maps) -> Option<Self> {
+        let count = |reason: Reason| maps.reasons.get(&(reason as u32), 0).ok().map(|cpus| cpus.iter().sum::<u64>());
+        let forwarded = count(Reason::NatReplyViaKernel)?;
+        let passed = forwarded + count(Reason::Delivered)? + count(Reason::NoServicePass)?;
+        Some(Self { at: Time::now(), forwarded, passed, reverse_path_drops: reverse_path_drops().unwrap_or(0) })
+    }
+}
+
+impl Agent {
+    pub(super) fn host_policy_problems(&self) -> Vec<ClusterProblem> {
+        let problems =
+            [self.forwarding_problem(), self.reverse_path_problem(), self.chain_problem(), self.reply_problem()];
+        problems.into_iter().flatten().collect()
+    }
+
+    /// Forwarding was on when the configuration was accepted, but such a setting may not outlast a boot.
+    fn forwarding_problem(&self) -> Option<ClusterProblem> {
+        let Err(CompileError::NoForwarding { pool, setting }) = host_addresses::check_forwarding(&self.config.running)
+        else {
+            return None;
+        };
+        let cause = format!("{setting} is 0, so it drops the replies of the pool {pool} in mode `nat`");
+        Some(self.own_problem(ProblemKind::HostPolicy, cause, &format!("sysctl -w {setting}=1")))
+    }
+
+    fn reverse_path_problem(&self) -> Option<ClusterProblem> {
+        self.host_policy.reverse_path_dropped_at.filter(|at| is_recent(*at))?;
+        let interfaces = self.config.running.interfaces.iter().map(|interface| &interface.name);
+        let strict = interfaces.filter(|name| rp_filter(name).max(rp_filter("all")) == Some(1));
+        let settings: String =
+            strict.map(|name| format!(" net.ipv4.conf.{}.rp_filter=2", name.replace('.', "/"))).collect();
+        if settings.is_empty() {
+            return None;
+        }
+        let cause = "rp_filter is 1, and drops packets whose source has its route over another interface";
+        Some(self.own_problem(ProblemKind::HostPolicy, cause, &format!("sysctl -w{settings}")))
+    }
+
+    fn chain_problem(&self) -> Option<ClusterProblem> {
+        let DroppingChain { name, vip } = self.host_policy.chain.as_ref()?;
+        let cause = format!(
+            "its kernel must forward translated replies, but the firewall's chain `{name}` has the policy drop, and no rule \
+             for {vip}"
+        );
+        let family = if vip.is_ipv4() { "ip" } else { "ip6" };
+        Some(self.own_problem(
+            ProblemKind::HostPolicy,
+            cause,
+            &format!("nft insert rule {name} {family} saddr {vip} accept"),
+        ))
+    }
+
+    fn reply_problem(&self) -> Option<ClusterProblem> {
+        let Rejection { vip, client, cause, .. } = self.reply_sender.rejection().filter(|last| is_recent(last.at))?;
+        let (cause, command) = match cause {
+            RejectionCause::Firewall => (
+                format!("its firewall drops replies to clients: accept the source {vip} in the output chain"),
+                "nft list ruleset".to_owned(),
+            ),
+            RejectionCause::NoRoute => (
+                format!("it has no route for replies from {vip} to the client {client}: add a default route"),
+                format!("ip route get {client}"),
+            ),
+        };
+        Some(self.own_problem(ProblemKind::HostPolicy, cause, &command))
+    }
+}
+
+fn is_recent(at: Time) -> bool {
+    at.elapsed() < LIFETIME
+}
+
+fn dropping_chain(vips: BTreeSet<IpAddr>) -> Option<DroppingChain> {
+    // A kernel without nftables has no such chain.
+    vips.into_iter().find_map(|vip| Some(DroppingChain { name: nftables::dropping_forward_chain(vip).ok()??, vip }))
+}
+
+fn rp_filter(interface: &str) -> Option<u8> {
+    fs::read_to_string(format!("/proc/sys/net/ipv4/conf/{interface}/rp_filter")).ok()?.trim().parse().ok()
+}
+
+fn reverse_path_drops() -> Option<u64> {
+    let text = fs::read_to_string("/proc/thread-self/net/netstat").ok()?;
+    let mut lines = text.lines().filter(|line| line.starts_with("TcpExt:"));
+    let column = lines.next()?.split(' ').position(|name| name == "IPReversePathFilter")?;
+    lines.next()?.split(' ').nth(column)?.parse().ok()
+}

@@ -1,0 +1,66 @@
+//! Reads the policies of the host's own firewall. `iptables` keeps its rules in nftables too, unless it is the legacy one.
+
+use std::net::IpAddr;
+
+use netlink_packet_core::{NLM_F_DUMP, parse_u32_be};
+use netlink_sys::protocols::NETLINK_NETFILTER;
+
+use crate::netlink::Error;
+use crate::netlink::connection::query_blocking_in;
+use crate::netlink::wire::{self, Message, Request};
+
+const NFTA_TABLE: u16 = 1;
+const NFTA_CHAIN_NAME: u16 = 3;
+const NFTA_CHAIN_HOOK: u16 = 4;
+const NFTA_CHAIN_POLICY: u16 = 5;
+const NFTA_HOOK_HOOKNUM: u16 = 1;
+/// Length of `struct nfgenmsg`.
+const HEADER_BYTES: usize = 4;
+
+/// Returns a forward chain with the policy `drop` whose table has no rule with this address. It is named as `nft` takes it:
+/// `ip filter FORWARD`.
+///
+/// # Errors
+/// The kernel has no nftables.
+pub fn dropping_forward_chain(address: IpAddr) -> Result<Option<String>, Error> {
+    let (own_family, octets) = match address {
+        IpAddr::V4(address) => ((libc::NFPROTO_IPV4, "ip"), address.octets().to_vec()),
+        IpAddr::V6(address) => ((libc::NFPROTO_IPV6, "ip6"), address.octets().to_vec()),
+    };
+    let table_with_address = |rule: Message<'_>| {
+        let has_address = rule.body.windows(octets.len()).any(|bytes| bytes == octets);
+        text(rule, NFTA_TABLE).filter(|_| has_address)
+    };
+    for (family, family_name) in [own_family, (libc::NFPROTO_INET, "inet")] {
+        for (table, chain) in list(libc::NFT_MSG_GETCHAIN, family, dropping_chain)? {
+            if !list(libc::NFT_MSG_GETRULE, family, table_with_address)?.contains(&table) {
+                return Ok(Some(format!("{family_name} {table} {chain}")));
+            }
+        }
+    }
+    Ok(None)
+}
+
+fn list<T>(command: i32, family: i32, parse: impl Fn(Message<'_>) -> Option<T>) -> Result<Vec<T>, Error> {
+    let kind = (libc::NFNL_SUBSYS_NFTABLES << 8 | command) as u16;
+    let request = Request::raw("read the firewall", kind, NLM_F_DUMP, vec![family as u8, 0, 0, 0]);
+    query_blocking_in(NETLINK_NETFILTER, &request, parse)
+}
+
+/// Returns the table and the name of a chain that drops forwarded packets by default.
+fn dropping_chain(chain: Message<'_>) -> Option<(String, String)> {
+    let attributes = chain.body.get(HEADER_BYTES..)?;
+    let hook = number(wire::attribute(attributes, NFTA_CHAIN_HOOK)?.value(), NFTA_HOOK_HOOKNUM)?;
+    if hook != libc::NF_INET_FORWARD || number(attributes, NFTA_CHAIN_POLICY)? != libc::NF_DROP {
+        return None;
+    }
+    Some((text(chain, NFTA_TABLE)?, text(chain, NFTA_CHAIN_NAME)?))
+}
+
+fn number(attributes: &[u8], kind: u16) -> Option<i32> {
+    parse_u32_be(wire::attribute(attributes, kind)?.value()).ok().map(u32::cast_signed)
+}
+
+fn text(message: Message<'_>, kind: u16) -> Option<String> {
+    Some(wire::text(&wire::attribute(message.body.get(HEADER_BYTES..)?, kind)?))
+}
