@@ -52,7 +52,8 @@ fn tunnels_keep_their_source(cluster: &mut Cluster) -> Result<()> {
         cluster.lab.host("n1")?.ip(&[format!("link set eth0 mtu {mtu}")])?;
         wait_until("the paths have the new MTU", || Ok(paths(cluster, "n1")?.iter().all(|path| path.mtu == mtu)))?;
         let registry = cluster.maps("n1")?.registry()?;
-        let tunnels = registry.paths.values().filter(|path| path.is_tunnel());
+        // Replaced paths stay in the maps for a while.
+        let tunnels = registry.paths.values().filter(|path| path.is_tunnel() && path.mtu == mtu);
         let sources: BTreeSet<IpAddr> = tunnels.map(|path| ip(&path.local, path.outer_v6 != 0)).collect();
         ensure!(sources == NODE.addresses().into(), "the tunnels come from {sources:?}");
         wait_until_served(cluster)
@@ -62,6 +63,15 @@ fn tunnels_keep_their_source(cluster: &mut Cluster) -> Result<()> {
     ensure_kept(1590)?;
     cluster.lab.kill_agent("n1")?;
     cluster.lab.start_agent("n1")?;
+    ensure_kept(1580)?;
+
+    let saved = cluster.lab.directory().join("n1/data/tunnel-sources.json");
+    wait_until("the sources are saved", || Ok(saved.exists()))?;
+    cluster.lab.kill("n1")?;
+    // After this boot, the IPv6 source is the last address to arrive.
+    cluster.lab.host("n1")?.ip(&[format!("address delete {}/64 dev eth0", NODE.v6())])?;
+    cluster.lab.boot("n1")?;
+    cluster.lab.host("n1")?.ip(&[format!("address add {}/64 dev eth0", NODE.v6())])?;
     ensure_kept(1600)?;
     cluster.lab.host("n1")?.ip(&added.map(|address| format!("address delete {address} dev eth0")))
 }

@@ -37,6 +37,7 @@ use super::audit::AuditLoop;
 use super::host_filter::FilterWatch;
 use super::reattach::{Attachments, Programs};
 use super::routes::{RouteWatch, Routed};
+use super::saved_sources::SavedSources;
 use super::{next_hops, routes, tables};
 use crate::change::outcome::ApplyError;
 use crate::events::EventRecorder;
@@ -157,7 +158,8 @@ impl DataPlane {
         let present = overlay::read_present(&maps)?;
         let all = routes::interfaces(config, &present).await?;
         host_addresses::check_ports(config, &all)?;
-        let routed = RouteWatch::default().complete(config, &all, &present).await?;
+        let mut route_watch = RouteWatch::new(SavedSources::read(&config.node.data_dir, &present));
+        let routed = route_watch.complete(config, &all, &present).await?;
         // A route may have changed since the configuration was committed. That must not stop this node.
         if !committed {
             routes::check(&routed.errors)?;
@@ -192,6 +194,7 @@ impl DataPlane {
         let interfaces: Vec<&str> = config.interfaces.iter().map(|interface| interface.name.as_str()).collect();
         tracing::info!(interfaces = interfaces.join(", "), %mode, "attached");
         attach::detach_others(&directory, &wanted.iter().map(|(interface, _)| *interface).collect::<Vec<_>>())?;
+        route_watch.sources.note(&desired);
         let data_plane = Self {
             maps,
             desired,
@@ -202,7 +205,7 @@ impl DataPlane {
             neighbours: Neighbours::default(),
             refreshed_by_agent,
             may_lack_next_hops: false,
-            routes: RouteWatch::default(),
+            routes: route_watch,
             host_filter,
             programs: Programs::default(),
             attachments: Attachments::new(mode, wanted.iter().map(|(interface, _)| *interface)),
@@ -262,6 +265,7 @@ impl DataPlane {
     /// Compares some routes to backends with the kernel's, and learns their MTUs. Returns whether the tables must be
     /// computed again.
     pub(crate) async fn check_routes(&mut self, event_log: &EventLog) -> bool {
+        self.routes.sources.save();
         let has_new_mtu = self.routes.mtus.update(&self.desired, event_log);
         self.routes.has_changed |= has_new_mtu;
         has_new_mtu || self.routes.check(&self.desired.routes).await
@@ -322,6 +326,7 @@ impl DataPlane {
         let before = std::mem::replace(&mut self.desired, desired);
         self.end_fenced_connections(&before.overlay);
         self.routes.has_changed = false;
+        self.routes.sources.note(&self.desired);
         self.keep_vlan_tags().await;
         self.read_next_hops().await;
         Ok(())

@@ -17,6 +17,7 @@ mod parts;
 mod path_mtus;
 mod reattach;
 pub(crate) mod routes;
+mod saved_sources;
 mod steps;
 pub mod tables;
 #[cfg(test)]

@@ -12,6 +12,7 @@ use redirector_dataplane::desired::routes::{HostNetwork, RouteError, Routes, Unu
 use redirector_dataplane::desired::{CompileError, DesiredTables};
 
 use super::path_mtus::PathMtus;
+use super::saved_sources::SavedSources;
 use crate::change::outcome::ApplyError;
 
 /// Most routes that one check asks for. So a large site does not delay the agent's loop.
@@ -33,9 +34,14 @@ pub(crate) struct RouteWatch {
     /// Whether the tables lack a change of the routes or of their MTUs.
     pub(super) has_changed: bool,
     pub(super) mtus: PathMtus,
+    pub(super) sources: SavedSources,
 }
 
 impl RouteWatch {
+    pub(super) fn new(sources: SavedSources) -> Self {
+        Self { sources, ..Self::default() }
+    }
+
     /// Compares the next routes. Returns whether this finds the first change since the tables were written.
     ///
     /// # Errors
@@ -60,12 +66,12 @@ impl RouteWatch {
     /// # Errors
     /// The kernel cannot be asked.
     pub(super) async fn complete<'a>(
-        &self,
+        &'a self,
         config: &'a Config,
         interfaces: &'a [Interface],
         before: &DesiredTables,
     ) -> Result<Routed<'a>, netlink::Error> {
-        let network = HostNetwork::new(config, interfaces);
+        let network = HostNetwork::new(config, interfaces).with_saved_sources(&self.sources.before_boot);
         let mut routes = Routes::new();
         let mut unknown = Vec::new();
         for destination in network.destinations() {

@@ -23,7 +23,7 @@ use redirector_config::{BackendConfig, Config, Mode, PathConfig, PoolConfig, Pre
 use redirector_ebpf::tables::Path;
 use redirector_ebpf::tables::names::kind as named;
 use redirector_ebpf::tables::path::kind as carried;
-pub use sources::order_addresses;
+pub use sources::{TunnelSources, order_addresses, tunnel_sources};
 
 use super::ids::Registry;
 use super::probe_target::far_end;
@@ -90,6 +90,7 @@ pub struct HostNetwork<'a> {
     subnets: Vec<Subnet<'a>>,
     /// This host's addresses that are no VIPs.
     sources: BTreeSet<IpAddr>,
+    saved: Option<&'a TunnelSources>,
 }
 
 impl<'a> HostNetwork<'a> {
@@ -97,7 +98,7 @@ impl<'a> HostNetwork<'a> {
     pub fn new(config: &'a Config, interfaces: &'a [Interface]) -> Self {
         let addresses = interfaces.iter().flat_map(|interface| &interface.addresses).map(|(address, _)| *address);
         let sources = addresses.filter(|own| !config.vips.iter().any(|vip| vip.address.contains(*own))).collect();
-        let mut network = Self { config, interfaces, subnets: Vec::new(), sources };
+        let mut network = Self { config, interfaces, subnets: Vec::new(), sources, saved: None };
         for configured in &config.interfaces {
             let Some(interface) = network.interface(&configured.name) else { continue };
             for &(address, length) in &interface.addresses {
@@ -110,6 +111,11 @@ impl<'a> HostNetwork<'a> {
         }
         network.subnets.sort_by_key(|subnet| std::cmp::Reverse(subnet.prefix.length()));
         network
+    }
+
+    /// Lets tunnels take the sources that they had before the last boot.
+    pub fn with_saved_sources(self, saved: &'a TunnelSources) -> Self {
+        Self { saved: Some(saved), ..self }
     }
 
     /// Returns the far ends whose routes [`Self::complete`] needs.
@@ -166,12 +172,19 @@ impl<'a> HostNetwork<'a> {
         };
         if matches!(pool.mode, Mode::Ipip | Mode::Gue)
             && path.source.is_none()
-            && let Some(kept) = entry().and_then(|entry| self.kept_source(path, route.interface, entry, registry))
+            && let Some(kept) = self
+                .saved_source(path, route.interface)
+                .or_else(|| self.kept_source(path, route.interface, entry()?, registry))
         {
             let first = self.interface(route.interface).and_then(|interface| first_address(interface, kept));
             route.source = Some(kept).filter(|_| first != Some(kept));
         }
         Ok((!self.is_default(path, &route)).then(|| route.complete(path)))
+    }
+
+    /// Returns the saved source of a tunnel, if the host has that address.
+    fn saved_source(&self, path: &PathConfig, interface: &str) -> Option<IpAddr> {
+        self.saved?.get(interface)?.get(&path.remote).copied().filter(|source| self.sources.contains(source))
     }
 
     /// Returns the source that a tunnel has in the maps, if it can stay.

@@ -1,6 +1,7 @@
 //! Keeps the source addresses of this host's packets. Backends accept tunnels only from the sources that they know, and
 //! the kernel lists a new IPv6 address first.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use redirector_base::netlink::Interface;
@@ -9,10 +10,24 @@ use redirector_config::Config;
 use crate::desired::DesiredTables;
 use crate::maps::address::ip;
 
+/// The source of each tunnel, by its interface and its far end.
+pub type TunnelSources = BTreeMap<String, BTreeMap<IpAddr, IpAddr>>;
+
+/// Returns the sources of the tunnels to backends, except those that vary by flow.
+pub fn tunnel_sources(desired: &DesiredTables) -> TunnelSources {
+    let mut sources = TunnelSources::new();
+    for path in desired.paths.values().filter(|path| path.is_tunnel() && path.source_bits == 0) {
+        let Some((_, interface)) = desired.registry.next_hop(path.neighbour) else { continue };
+        let v6 = path.outer_v6 != 0;
+        sources.entry(interface.to_owned()).or_default().insert(ip(&path.remote, v6), ip(&path.local, v6));
+    }
+    sources
+}
+
 /// Sorts the addresses of the configured interfaces. The first one of a family is the interface's default source.
 ///
 /// The order of the tables `before` stays. Then come the sources of tunnels in the maps, which outlive the agent, and the
-/// member's address.
+/// member's address. Of the others, the oldest comes first.
 pub fn order_addresses(interfaces: &mut [Interface], config: &Config, before: &DesiredTables) {
     let member = config.members.iter().find(|member| member.id == config.node.id).map(|member| member.address);
     let is_source = |address: IpAddr| {
@@ -24,6 +39,9 @@ pub fn order_addresses(interfaces: &mut [Interface], config: &Config, before: &D
     };
     for interface in interfaces.iter_mut().filter(|interface| is_used(&interface.name)) {
         let known = before.host_interfaces.get(&interface.name).map_or(&[][..], |known| &known.addresses);
+        interface.addresses.sort_by_key(|(address, _)| address.is_ipv6());
+        let first_v6 = interface.addresses.partition_point(|(address, _)| address.is_ipv4());
+        interface.addresses[first_v6..].reverse();
         interface.addresses.sort_by_cached_key(|&(address, _)| match known.iter().position(|it| *it == address) {
             Some(position) => (position, false, false),
             None => (usize::MAX, !is_source(address), member != Some(address)),
