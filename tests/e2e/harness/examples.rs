@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use lab::testbed::{Config, Lab, Topology, Vip};
+use lab::testbed::{Config, HostProfile, Lab, Topology, Vip};
 use lab::traffic::KeptConnection;
 use redirector_config::CLUSTER_FILE;
 use toml::{Table, Value};
@@ -71,6 +71,16 @@ impl SiteFiles {
         }
         Ok(())
     }
+}
+
+/// Gives the nodes of an example their host profiles: all at once, or those that `REDIRECTOR_HOST_SEED` draws. `ports` are
+/// those of other software on the nodes.
+pub(crate) fn apply_host_profiles(lab: &Lab, ports: &[u16]) -> Result<()> {
+    let profiles = match std::env::var("REDIRECTOR_HOST_SEED") {
+        Ok(seed) => HostProfile::draw(seed.parse().context("REDIRECTOR_HOST_SEED is no number")?),
+        Err(_) => HostProfile::ALL.to_vec(),
+    };
+    lab.apply_profiles(&profiles, ports)
 }
 
 /// Replaces whole addresses in a text.

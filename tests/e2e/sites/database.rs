@@ -15,7 +15,7 @@ use redirector_agent::vip;
 use xtask::step;
 
 use crate::harness::backends::{TRY, wait_for_backends, wait_for_state};
-use crate::harness::examples::{SiteFiles, wait_for_hosts, with_logs};
+use crate::harness::examples::{SiteFiles, apply_host_profiles, wait_for_hosts, with_logs};
 use crate::harness::servers::HealthEndpoint;
 use crate::harness::{Cluster, REPLY_TIMEOUT, all_service_kinds, output_text, wait_until};
 
@@ -93,6 +93,7 @@ fn start(name: &str) -> Result<Cluster> {
         ("2001:db8::10", v6),
     ]);
     let cluster = files.lab(&Topology::for_test(name), &[v4, v6])?;
+    apply_host_profiles(&cluster.lab, &[])?;
     for (number, replica_of) in [(2, None), (1, Some(2)), (3, Some(2))] {
         start_redis(&cluster, number, replica_of)?;
     }

@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use lab::testbed::{Role, Topology, vip4, vip6};
 use lab::traffic::{HTTP_PORT, KeptConnection, fetch};
 
-use crate::harness::examples::{SiteFiles, answering_host, kill_nginx, start_nginx, with_logs};
+use crate::harness::examples::{SiteFiles, answering_host, apply_host_profiles, kill_nginx, start_nginx, with_logs};
 use crate::harness::{Cluster, REPLY_TIMEOUT, output_text, wait_until};
 
 /// Time limit of one request while the addresses may have no holder.
@@ -27,6 +27,7 @@ fn floating_addresses_follow_the_application_and_do_not_move_back() -> Result<()
         ("2001:db8::10", vip6(10).into()),
     ]);
     let cluster = files.lab(&Topology { nodes: 2, backends: 0, ..Topology::for_test("floating") }, &[])?;
+    apply_host_profiles(&cluster.lab, &[HTTP_PORT, 5060])?;
     let run = || {
         // The operator's own address must outlive `unload`.
         cluster.lab.host("n2")?.ip(&["address add 198.51.100.7/32 dev lo"])?;
@@ -34,6 +35,7 @@ fn floating_addresses_follow_the_application_and_do_not_move_back() -> Result<()
         cluster.lab.start_agents()?;
         // The agents start at different times, so either node may have the addresses.
         move_to(&cluster, "n1")?;
+        cluster.lab.reload_network_managers()?;
         holder_gets_all_traffic(&cluster)?;
         application_dies_and_returns(&cluster)?;
         host_dies_and_returns(&cluster)?;

@@ -26,12 +26,12 @@ const HOSTS: [(&str, &str, &str); 6] = [
 ];
 
 /// Makes a clean host of a namespace, and keeps it. Its arguments are the name, the address and the binary. It undoes the
-/// settings that the lab makes for nodes and backends: the guide must not depend on them.
+/// settings that the lab makes for backends: the guide must not depend on them.
 const BOOT: &str = r#"
 echo "$1" > /proc/sys/kernel/hostname
 ip address flush dev eth0 scope global
 ip address add "$2/24" dev eth0
-for setting in ipv4/conf/all/arp_ignore ipv4/conf/all/arp_announce ipv4/conf/eth0/forwarding ipv6/conf/all/forwarding; do
+for setting in ipv4/conf/all/arp_ignore ipv4/conf/all/arp_announce; do
     echo 0 > /proc/sys/net/$setting
 done
 mount -t tmpfs tmpfs /run

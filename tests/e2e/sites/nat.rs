@@ -12,7 +12,9 @@ use xtask::step;
 
 use crate::harness::backends::TRY;
 use crate::harness::consensus::wait_until_redundant;
-use crate::harness::examples::{SiteFiles, answering_host, kill_nginx, start_nginx, wait_for_hosts, with_logs};
+use crate::harness::examples::{
+    SiteFiles, answering_host, apply_host_profiles, kill_nginx, start_nginx, wait_for_hosts, with_logs,
+};
 use crate::harness::traffic::Idle;
 use crate::harness::{Cluster, REPLY_TIMEOUT, wait_until};
 
@@ -81,6 +83,8 @@ fn translated_connections_survive_a_node() -> Result<()> {
     ]);
     files.cluster += &further_tables();
     let mut cluster = files.lab(&Topology { nodes: 2, backends: 2, ..Topology::for_test("nat") }, &[])?;
+    apply_host_profiles(&cluster.lab, &[])?;
+    cluster.lab.enable_forwarding()?;
     cluster.lab.serve()?;
     with_logs(&cluster.lab, run(&cluster))
 }
@@ -136,7 +140,12 @@ fn large_messages_arrive(cluster: &Cluster) -> Result<()> {
     for (vip, client) in vips().into_iter().zip(Role::Client.addresses()) {
         // The only allowed client must be the source.
         cluster.lab.client().ip(&[format!("route replace {vip} dev eth0 src {client}")])?;
+        // The agent sends the first reply to a client that its node has not resolved.
+        for node in cluster.lab.nodes() {
+            cluster.lab.host(&node)?.ip(&[format!("neighbour flush to {client}")])?;
+        }
         cluster.lab.client().run(|| {
+            ask((vip, DATAGRAM_PORT).into(), None, b"odd", REPLY_TIMEOUT)?;
             upload((vip, UPLOAD_PORT).into(), &"0123456789".repeat(100_000), REPLY_TIMEOUT)?;
             let echo = |len| ask((vip, DATAGRAM_PORT).into(), None, &vec![7; len], REPLY_TIMEOUT).map(drop);
             [1, 1_001, 4_000].into_iter().try_for_each(echo)

@@ -11,7 +11,7 @@ use xtask::step;
 
 use crate::harness::backends::{TRY, wait_for_state};
 use crate::harness::consensus::wait_until_redundant;
-use crate::harness::examples::{SiteFiles, kill_nginx, start_nginx, wait_for_hosts, with_logs};
+use crate::harness::examples::{SiteFiles, apply_host_profiles, kill_nginx, start_nginx, wait_for_hosts, with_logs};
 use crate::harness::traffic::Idle;
 use crate::harness::{Cluster, wait_until};
 
@@ -30,6 +30,7 @@ fn two_servers_share_the_load_and_survive_each_other() -> Result<()> {
         ("2001:db8::10", vip6(1).into()),
     ]);
     let cluster = files.lab(&Topology { nodes: 2, backends: 0, ..Topology::for_test("twoservers") }, &[])?;
+    apply_host_profiles(&cluster.lab, &[HTTP_PORT, ECHO_PORT])?;
     with_logs(&cluster.lab, run(&cluster, files))
 }
 
@@ -42,6 +43,7 @@ fn run(cluster: &Cluster, files: SiteFiles) -> Result<()> {
     wait_for_hosts(lab, &web, &BOTH, Instant::now())?;
 
     let mut open = Idle::open(cluster, &web, 60)?;
+    lab.reload_network_managers()?;
     open.ensure_on(&BOTH)?;
     lab.drain("n1")?;
     wait_for_state(cluster, "n1", "draining")?;

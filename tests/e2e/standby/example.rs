@@ -15,7 +15,7 @@ use xtask::step;
 use super::BOTH;
 use super::files::{mount, plain};
 use crate::harness::backends::TRY;
-use crate::harness::examples::{SiteFiles, with_logs};
+use crate::harness::examples::{SiteFiles, apply_host_profiles, with_logs};
 use crate::harness::wait_until;
 
 const NOBODY: u32 = 65534;
@@ -31,6 +31,7 @@ fn example_site() -> Result<GroupSite> {
     let lab = Lab::up(&Topology { nodes: 2, backends: 0, ..Topology::for_test("example") })?;
     BOTH.iter().try_for_each(|node| lab.give_disk(node))?;
     lab.configure(&Config { has_witness: true, ..Config::default() })?;
+    apply_host_profiles(&lab, &[SIP_PORT])?;
     files.write(&lab)?;
     let witness = lab.config_file(Lab::WITNESS_HOST);
     let mut own: Table = fs::read_to_string(&witness)?.parse()?;

@@ -2,6 +2,7 @@
 
 mod driver_drops;
 mod host_network;
+mod host_policy;
 mod interfaces;
 mod pmtu;
 mod routed;

@@ -3,7 +3,7 @@
 use std::net::UdpSocket;
 
 use anyhow::{Result, ensure};
-use lab::testbed::{Config, Fabric, Topology};
+use lab::testbed::{Config, Fabric, HostProfile, Topology};
 use lab::traffic::{ECHO_PORT, HTTP_PORT, upload};
 use redirector_ebpf::reason::Reason;
 
@@ -15,7 +15,12 @@ use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, pool_of, targets,
 fn clients_learn_the_mtu_of_tunnels() -> Result<()> {
     let topology = Topology { mtu: 1500, ..Topology::for_test("pmtu") };
     let config = all_service_kinds(&topology, &["ipip", "gue"]);
-    let cluster = Cluster::up(&topology, config)?;
+    let cluster = Cluster::without_agents(&topology, config)?;
+    // Without Docker, forwarding is off.
+    cluster
+        .lab
+        .apply_profiles(&[HostProfile::StrictRpFilter, HostProfile::Firewall, HostProfile::ExtraAddresses], &[])?;
+    cluster.lab.start_agents()?;
     let body: String =
         (0_u32..).flat_map(|number| format!("{number:08x}").into_bytes()).take(1 << 20).map(char::from).collect();
     cluster.lab.client().run(|| -> Result<()> {

@@ -12,10 +12,14 @@ use lab::traffic::{HTTP_PORT, Load};
 use redirector_agent::vip::advertise::route::TABLE;
 
 use crate::harness::bird::{ROUTER, router_bird_config, routes, start_bird, start_bird_with_file, wait_for_next_hops};
-use crate::harness::examples::{SiteFiles, answering_host, kill_nginx, replace_addresses, start_nginx, with_logs};
+use crate::harness::examples::{
+    SiteFiles, answering_host, apply_host_profiles, kill_nginx, replace_addresses, start_nginx, with_logs,
+};
 use crate::harness::traffic::Idle;
 use crate::harness::vips::configure;
 use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, ensure_all_ok, targets, wait_until};
+
+const BGP_PORT: u16 = 179;
 
 /// Runs the files of `redirector/examples/bgp`.
 #[test]
@@ -24,6 +28,7 @@ fn router_sends_only_to_nodes_that_announce_routes() -> Result<()> {
     let mut files = SiteFiles::example("bgp")?.with_addresses(&lab_addresses());
     files.cluster += "[health]\ndwell = \"500ms\"\n";
     let cluster = files.lab(&topology, &[vip4(1).into(), vip6(1).into()])?;
+    apply_host_profiles(&cluster.lab, &[BGP_PORT])?;
     let result = start_example(&cluster)
         .and_then(|()| nodes_out_of_service_withdraw_their_routes(&cluster))
         .and_then(|()| unhealthy_node_withdraws_its_routes(&cluster))

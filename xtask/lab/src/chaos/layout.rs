@@ -91,11 +91,12 @@ impl Layout {
         config
     }
 
-    /// Does on the backends what the layout asks of an operator.
+    /// Does on the hosts what the layout asks of an operator.
     pub(super) fn prepare(self, lab: &Lab) -> Result<()> {
         if self != Self::Nat {
             return Ok(());
         }
+        lab.enable_forwarding()?;
         let [v4, v6] = gateways();
         let lines = [
             "address flush dev lo scope global".to_owned(),

@@ -28,7 +28,7 @@ pub use standby::run_standby_round;
 use verdict::Episode;
 use xtask::step;
 
-use crate::testbed::Fault;
+use crate::testbed::{Fault, HostProfile};
 use crate::traffic::{CONNECTION_TIMEOUT, ECHO_PORT, HTTP_PORT, Pattern, RESPONSE_TIMEOUT, Workload};
 
 /// Episodes in each round. Later ones meet the migrations and idle connections of earlier ones.
@@ -117,7 +117,7 @@ pub fn run_round(layout: Layout, seed: u64, round: u64) -> Result<Vec<String>> {
     let mut random = Rng::with_seed(seed << 32 ^ round);
     let shape = Shape::nth(layout, seed.wrapping_add(round));
     println!("round {round}: {shape}");
-    let site = Site::up(shape)?;
+    let site = Site::up(shape, &HostProfile::draw(!random.get_seed()))?;
     let mut workload = start_workload(&site)?;
     let logs = step::target().join(format!("chaos/{layout}-{seed}-{round}"));
     let mut reports = Vec::new();

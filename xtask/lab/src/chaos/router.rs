@@ -16,6 +16,9 @@ const INTERVAL: Duration = Duration::from_millis(200);
 const TRIES: u32 = 3;
 const TRY: Duration = Duration::from_millis(70);
 
+/// The port at which the router asks whether a node is alive.
+pub(super) const BGP_PORT: u16 = 179;
+
 /// The kernel's table in which agents put their routes.
 pub(super) const TABLE: &str = "201";
 
@@ -51,7 +54,7 @@ fn update(lab: &Lab, used: &mut Vec<String>) -> Result<()> {
     let mut ready = Vec::new();
     for (number, node) in (1..).zip(lab.nodes()) {
         // A live host refuses the connection.
-        let ask = |_| TcpStream::connect_timeout(&(Role::Node(number).v4(), 179).into(), TRY).err();
+        let ask = |_| TcpStream::connect_timeout(&(Role::Node(number).v4(), BGP_PORT).into(), TRY).err();
         let responds = (0..TRIES).filter_map(ask).any(|error| error.kind() == ErrorKind::ConnectionRefused);
         if responds && announces(lab, &node)? {
             ready.push(node);

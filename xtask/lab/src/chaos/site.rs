@@ -7,8 +7,8 @@ use xtask::step;
 
 use super::layout::Layout;
 use super::router::{self, Router};
-use crate::testbed::{Config, Fabric, Fault, FaultKind, Json, Lab, Topology, retry};
-use crate::traffic::Server;
+use crate::testbed::{Config, Fabric, Fault, FaultKind, HostProfile, Json, Lab, Topology, retry};
+use crate::traffic::{ECHO_PORT, HTTP_PORT, Server};
 
 /// Number of backends. Each pool begins with three of them.
 pub(super) const BACKENDS: u8 = 4;
@@ -60,7 +60,7 @@ pub(super) struct Site {
 
 impl Site {
     /// Starts the site, and waits until it is whole.
-    pub(super) fn up(shape: Shape) -> Result<Self> {
+    pub(super) fn up(shape: Shape, profiles: &[HostProfile]) -> Result<Self> {
         let topology = Topology {
             nodes: shape.nodes,
             backends: if shape.layout.is_on_nodes() { 0 } else { BACKENDS },
@@ -70,6 +70,8 @@ impl Site {
         };
         let config = Config { has_witness: shape.has_witness, ..shape.layout.config(&topology, shape.is_routed) };
         let mut lab = Lab::up(&topology)?;
+        let ports: &[u16] = if shape.layout.is_on_nodes() { &[HTTP_PORT, ECHO_PORT] } else { &[router::BGP_PORT] };
+        lab.apply_profiles(profiles, ports)?;
         lab.serve()?;
         lab.nodes().iter().try_for_each(|node| lab.give_disk(node))?;
         lab.configure(&config)?;
@@ -92,6 +94,7 @@ impl Site {
         let router = shape.is_routed.then(|| Router::start(&lab)).transpose()?;
         let site = Self { shape, _router: router, _servers: servers, lab, config };
         site.wait_until_whole()?;
+        site.lab.reload_network_managers()?;
         Ok(site)
     }
 

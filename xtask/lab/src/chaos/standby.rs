@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use fastrand::Rng;
 use xtask::{setup, step};
 
-use crate::testbed::{Fault, FaultKind, GROUP, GroupOptions, GroupSite, Lab, retry};
+use crate::testbed::{Fault, FaultKind, GROUP, GroupOptions, GroupSite, HostProfile, Lab, retry};
 use crate::traffic::postgres::Session;
 use crate::traffic::{POSTGRES_PORT, Workload};
 
@@ -43,6 +43,8 @@ pub fn run_standby_round(seed: u64, round: u64) -> Result<Vec<String>> {
     let mut random = Rng::with_seed(seed << 32 ^ round);
     println!("round {round}: PostgreSQL on 2 nodes and a witness");
     let site = GroupSite::up("chaos", GroupOptions { tcp_port: Some(POSTGRES_PORT), ..GroupOptions::default() })?;
+    site.lab.apply_profiles(&HostProfile::draw(!random.get_seed()), &[POSTGRES_PORT])?;
+    site.lab.reload_network_managers()?;
     create_database(&site, "n1")?;
     start_supervisors(&site)?;
     site.wait_until_redundant()?;

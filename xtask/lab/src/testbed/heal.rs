@@ -52,7 +52,7 @@ impl Lab {
     }
 
     /// Reconnects a killed node and starts its agent. The fabric blocks packets to VIPs until the agent has attached
-    /// its program, as a router with BGP would. Without that, the node's kernel replies "host unreachable".
+    /// its program, as a router with BGP would. Without that, a kernel that forwards replies "host unreachable".
     fn revive(&self, node: &str) -> Result<()> {
         partition::block_delivery(self, node, &[VIPS4, VIPS6])?;
         host_faults::reattach(self, node)?;

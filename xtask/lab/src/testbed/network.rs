@@ -19,18 +19,22 @@ const CLIENT_MTU: u16 = 1500;
 /// Time limit for new links to come up, on an emulated CPU too.
 const LINKS_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Settings of every host. No duplicate address detection, which takes time. No reverse path filter, since replies take
-/// another path. No ICMP redirects, since the client would bypass the nodes. Multipath by ports, so that flows of one
-/// client enter at different nodes.
+/// Settings of every host. A new namespace inherits those of IPv4 from the machine, so the kernel's defaults are written.
+/// There is no duplicate address detection: a real host has finished it long before the first packet.
 const EVERYWHERE: &[(&str, &str)] = &[
+    ("ipv4/ip_forward", "0"),
     ("ipv4/conf/all/rp_filter", "0"),
     ("ipv4/conf/default/rp_filter", "0"),
+    ("ipv6/conf/all/accept_dad", "0"),
+    ("ipv6/conf/default/accept_dad", "0"),
+];
+/// Settings of all hosts but the nodes. No ICMP redirects, since the client would bypass the nodes. Multipath by ports, so
+/// that flows of one client enter at different nodes.
+const AROUND_NODES: &[(&str, &str)] = &[
     ("ipv4/conf/all/accept_redirects", "0"),
     ("ipv4/conf/default/accept_redirects", "0"),
     ("ipv4/conf/all/send_redirects", "0"),
     ("ipv4/conf/default/send_redirects", "0"),
-    ("ipv6/conf/all/accept_dad", "0"),
-    ("ipv6/conf/default/accept_dad", "0"),
     ("ipv6/conf/default/accept_ra", "0"),
     ("ipv6/conf/default/accept_redirects", "0"),
     ("ipv4/fib_multipath_hash_policy", "1"),
@@ -39,8 +43,6 @@ const EVERYWHERE: &[(&str, &str)] = &[
 ];
 /// A backend has the VIPs on `lo`. It must not answer ARP for them, nor use them as source of ARP requests.
 const BACKEND: &[(&str, &str)] = &[("ipv4/conf/all/arp_ignore", "1"), ("ipv4/conf/all/arp_announce", "2")];
-/// Nodes look up routes for replies to clients in the kernel, which needs forwarding to be on.
-const NODE: &[(&str, &str)] = &[("ipv4/conf/default/forwarding", "1"), ("ipv6/conf/all/forwarding", "1")];
 /// A bridge passes frames on as a switch does, without the packet filters of the IP layer.
 const SWITCH: &[(&str, &str)] = &[("bridge/bridge-nf-call-iptables", "0"), ("bridge/bridge-nf-call-ip6tables", "0")];
 const ROUTER: &[(&str, &str)] = &[("ipv4/ip_forward", "1"), ("ipv6/conf/all/forwarding", "1")];
@@ -59,9 +61,11 @@ pub(super) fn build(topology: &Topology) -> Result<()> {
 
     for (host, role) in all.iter().zip(std::iter::once(&Role::Fabric).chain(&roles)) {
         host.sysctl(EVERYWHERE)?;
+        if !matches!(role, Role::Node(_)) {
+            host.sysctl(AROUND_NODES)?;
+        }
         match role {
             Role::Backend(_) => host.sysctl(BACKEND)?,
-            Role::Node(_) => host.sysctl(NODE)?,
             Role::Fabric if topology.fabric == Fabric::Routed => host.sysctl(ROUTER)?,
             // Without the kernel module, the settings are missing and no bridge filters.
             Role::Fabric if fs::exists("/proc/sys/net/bridge")? => host.sysctl(SWITCH)?,

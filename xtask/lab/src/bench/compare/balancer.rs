@@ -82,7 +82,18 @@ impl Balancer {
             let host = lab.host(&name)?;
             host.ip(&[format!("address add {vip}/32 dev eth0")])?;
             // A proxy would run out of source ports within seconds. The backend ignores ARP requests from a VIP.
-            host.sysctl(&[("ipv4/tcp_tw_reuse", "1"), ("ipv4/conf/all/arp_announce", "2")])?;
+            host.sysctl(&[
+                ("ipv4/tcp_tw_reuse", "1"),
+                ("ipv4/ip_local_port_range", "10000 65000"),
+                ("ipv4/conf/all/arp_announce", "2"),
+            ])?;
+        }
+        if matches!(self, Self::Nat | Self::Nftables | Self::Ipvs) {
+            lab.host(&name)?.sysctl(&[
+                ("ipv4/ip_forward", "1"),
+                ("ipv4/conf/all/send_redirects", "0"),
+                ("ipv4/conf/eth0/send_redirects", "0"),
+            ])?;
         }
         match self {
             Self::Direct => Ok(()),
