@@ -62,7 +62,7 @@ fn wrong_settings_of_a_node_are_found() -> Result<()> {
         Ok(())
     })??;
     let findings = doctor::evaluate(&gather_facts(&lab, "n1", TestMode::Look)?);
-    ensure!(has_finding(&findings, Level::Warning, "rp_filter is strict"), "{findings:#?}");
+    ensure!(has_finding(&findings, Level::Note, "rp_filter is strict"), "{findings:#?}");
     ensure!(has_finding(&findings, Level::Note, "IPv4 forwarding is off"), "{findings:#?}");
     ensure!(has_finding(&findings, Level::Note, "MTU 1400"), "{findings:#?}");
     let error =

@@ -183,7 +183,7 @@ fn each_interface_fault_is_found() {
         (|it| it.rx_checksum = Some(false), Note, "the CPU verifies the checksums"),
         (|it| it.kind = Some("veth".into()), Warning, "checksums stay incomplete"),
         (|it| it.vlan_stripping = Some(true), Warning, "removes VLAN tags"),
-        (|it| it.rp_filter = Some(1), Warning, "rp_filter is strict"),
+        (|it| it.rp_filter = Some(1), Note, "rp_filter is strict"),
         (|it| it.rp_filter = Some(0), Ok, "native XDP"),
         (|it| it.forwarding4 = Some(false), Note, "IPv4 forwarding is off"),
         (|it| it.forwarding6 = Some(false), Note, "IPv6 forwarding is off"),

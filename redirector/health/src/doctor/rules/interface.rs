@@ -296,7 +296,7 @@ fn stack(interface: &Interface) -> Vec<Finding> {
     if interface.rp_filter == Some(RP_FILTER_STRICT) {
         let message = "rp_filter is strict: packets whose replies would leave through another interface are dropped";
         findings.push(
-            Finding::warning(name, message)
+            Finding::note(name, message)
                 .fix(format!("sysctl -w net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.{key}.rp_filter=2")),
         );
     }
