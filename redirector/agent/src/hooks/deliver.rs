@@ -120,10 +120,15 @@ mod tests {
 
     #[tokio::test]
     async fn https_needs_a_certificate_of_the_configured_authority() {
+        post_with_both_authorities(&rustls::version::TLS13).await;
+        post_with_both_authorities(&rustls::version::TLS12).await;
+    }
+
+    async fn post_with_both_authorities(version: &'static rustls::SupportedProtocolVersion) {
         let [own, other] = [(); 2].map(|()| rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap());
         let key = PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());
         let server = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let server = server.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+        let server = server.with_protocol_versions(&[version]).unwrap().with_no_client_auth();
         let acceptor =
             TlsAcceptor::from(Arc::new(server.with_single_cert(vec![own.cert.der().clone()], key.into()).unwrap()));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -20,13 +20,14 @@ struct Server {
 }
 
 impl Server {
-    /// Starts a server whose certificate has this X.509 version, and an RSA key with this many bits.
-    async fn start(version: X509Version, bits: usize) -> Self {
+    /// Starts a server whose certificate has this X.509 version, and an RSA key with this many bits. `protocol` is
+    /// the option for its only version of TLS.
+    async fn start(version: X509Version, bits: usize, protocol: &str) -> Self {
         let directory = tempfile::tempdir().unwrap();
         make_certificate(directory.path(), version, bits).await;
         let mut server = Command::new("openssl");
         server.args(["s_server", "-www", "-accept", "127.0.0.1:0", "-cipher", "DEFAULT@SECLEVEL=0"]);
-        server.args(["-cert", "certificate", "-key", "key"]).current_dir(&directory);
+        server.args([protocol, "-cert", "certificate", "-key", "key"]).current_dir(&directory);
         server.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).kill_on_drop(true);
         let mut process = server.spawn().unwrap();
         let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
@@ -71,16 +72,26 @@ async fn make_certificate(directory: &Path, version: X509Version, bits: usize) {
 }
 
 #[tokio::test]
-async fn https_probe_without_ca_accepts_version_1_and_short_keys() {
-    for (version, bits) in [(X509Version::V1, 2048), (X509Version::V3, 1024)] {
-        let server = Server::start(version, bits).await;
+async fn https_probe_without_ca_accepts_version_1_short_keys_and_tls_1_2() {
+    for (version, bits, protocol) in
+        [(X509Version::V1, 2048, "-tls1_3"), (X509Version::V3, 1024, "-tls1_3"), (X509Version::V3, 1024, "-tls1_2")]
+    {
+        let server = Server::start(version, bits, protocol).await;
         let https = |ca: Option<PathBuf>| {
             let port = server.port;
             let path = "/".to_owned();
             ProbeKind::Https { port, path, host: None, status: ok(), body: None, ca }
         };
-        assert_eq!(probe(https(None)).await, Ok(()), "{version}, {bits} bits");
+        assert_eq!(probe(https(None)).await, Ok(()), "{version}, {bits} bits, {protocol}");
         let why = probe(https(Some(server.certificate()))).await.expect_err("`ca` asks for a valid certificate");
         assert!(why.contains("certificate"), "{why}");
     }
+}
+
+#[tokio::test]
+async fn https_probe_with_ca_accepts_tls_1_2() {
+    let server = Server::start(X509Version::V3, 2048, "-tls1_2").await;
+    let ca = Some(server.certificate());
+    let https = ProbeKind::Https { port: server.port, path: "/".to_owned(), host: None, status: ok(), body: None, ca };
+    assert_eq!(probe(https).await, Ok(()));
 }
