@@ -46,6 +46,7 @@ pub use model::decap::DecapConfig;
 pub use model::group::{GroupConfig, LEASE_MAX};
 pub use model::hook::{HookAction, HookConfig, HookEvent};
 pub use model::host::{DenyAction, HealthConfig, SheddingConfig};
+pub use model::interface_name::InterfaceName;
 pub use model::node::*;
 pub use model::prefix::Prefix;
 pub use model::probe::{

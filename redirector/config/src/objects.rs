@@ -131,6 +131,7 @@ impl Objects {
             confirm_within: std::time::Duration::ZERO,
             ..own.clone()
         }
+        .with_local_names()
     }
 
     /// As [`Objects::with_own`], and checks the result. `text` is the source of the objects, and `name` its name. Only

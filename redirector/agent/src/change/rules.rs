@@ -69,7 +69,7 @@ pub(super) fn new_next_hops(now: &Config, next: &Config, interfaces: &[Interface
     let is_new =
         |member: &&MemberConfig| member.id != next.node.id && member.vlan == 0 && !known.contains(&hop(member));
     let of_interface = |member: &MemberConfig| {
-        let interface = interfaces.iter().find(|interface| interface.name == member.interface)?;
+        let interface = interfaces.iter().find(|interface| interface.name == member.interface.as_str())?;
         Some(((interface.index, member.next_hop), name(member.id)))
     };
     next.members.iter().filter(is_new).filter_map(of_interface).collect()

@@ -246,7 +246,7 @@ impl Server {
             let Place { id, edit } = place::find(&config, &self.ids_in_use(), source, request)?;
             // All that can fail comes before the change.
             let node = match request.role {
-                MemberRole::Node => Some(self.node_welcome(&shared, request)?),
+                MemberRole::Node => Some(self.node_welcome(&config, &shared, request)?),
                 MemberRole::Witness => None,
             };
             let name = NodeName { node: id, cluster: config.cluster.id };
@@ -313,18 +313,22 @@ impl Server {
     }
 
     /// Checks that the host has the interfaces that the configuration names, and returns the keys.
-    fn node_welcome(&self, shared: &str, request: &JoinRequest) -> Result<NodeWelcome> {
+    fn node_welcome(&self, config: &Config, shared: &str, request: &JoinRequest) -> Result<NodeWelcome> {
         let mut host = self.own.clone();
-        host.interfaces.retain(|interface| request.interfaces.contains(&interface.name));
+        let alias = place::alias(config, request);
+        let as_shared = |name| alias.as_ref().filter(|_| name == &request.interface).unwrap_or(name).as_str();
+        let names: Vec<&str> = request.interfaces.iter().map(as_shared).collect();
+        host.interfaces.retain(|interface| names.contains(&interface.shared_name()));
         if host.interfaces != self.own.interfaces {
             redirector_config::merge(NAME, shared, &host)
-                .context("it lacks an interface that the configuration names")?;
+                .context("it lacks an interface that the configuration names: list its interfaces in its node file")?;
         }
         Ok(NodeWelcome {
             ca_key: read(&self.ca_key)?,
             key: host.cluster.key.context("[cluster] has no key")?.0,
             path_heartbeat_key: host.cluster.path_heartbeat_key.map(|key| key.0),
-            interfaces: host.interfaces.into_iter().map(|interface| interface.name).collect(),
+            interfaces: host.interfaces.iter().map(|interface| interface.shared_name().to_owned()).collect(),
+            alias,
         })
     }
 

@@ -31,10 +31,8 @@ pub(super) enum PlaceError {
          remove its data directory, and join again"
     )]
     FormerMember(NodeId),
-    #[error(
-        "its address is on {theirs}, but the nodes reach each other by {ours}: interfaces need the same names on all nodes"
-    )]
-    OtherInterface { theirs: String, ours: String },
+    #[error("its address is on {0}, which is no [[interface]] of its node file: add it there")]
+    UnlistedInterface(String),
     #[error(
         "routers or VLANs between nodes need a [[member]] first: run `redirector add member {id} address={address} \
          interface=NAME next_hop=ROUTER forward=udp` on a node, or the same with `vlan=ID`, and join again"
@@ -69,6 +67,14 @@ pub(super) fn find(
     Ok(Place { id, edit: None })
 }
 
+/// Returns the name that the host's interface has in the shared tables, if that is another one.
+pub(super) fn alias(config: &Config, request: &JoinRequest) -> Option<String> {
+    // With a tag, a member names the interface below the one that has its address.
+    let own = config.members.iter().find(|member| member.id == config.node.id && member.vlan == 0)?;
+    let interface = config.interfaces.iter().find(|interface| interface.name == own.interface.as_str())?;
+    (interface.shared_name() != request.interface).then(|| interface.shared_name().to_owned())
+}
+
 /// Nodes count up, and witnesses count down. Gaps are used last, since events and history name members by their ids.
 fn free_id(config: &Config, in_use: &BTreeSet<NodeId>, role: MemberRole) -> Option<NodeId> {
     let mut ids: Vec<NodeId> = NodeId::all().collect();
@@ -96,10 +102,10 @@ fn addition(config: &Config, id: NodeId, address: IpAddr, request: &JoinRequest)
     let Some(own) = own.filter(|own| !request.is_routed && own.forward == Forward::L2 && own.vlan == 0) else {
         return Err(PlaceError::NeedsMember { id, address });
     };
-    if own.interface != request.interface {
-        return Err(PlaceError::OtherInterface { theirs: request.interface.clone(), ours: own.interface.clone() });
+    if !request.interfaces.contains(&request.interface) {
+        return Err(PlaceError::UnlistedInterface(request.interface.clone()));
     }
-    Ok(edit(ObjectKind::Member, vec![address_field, format!("interface={:?}", own.interface)]))
+    Ok(edit(ObjectKind::Member, vec![address_field, format!("interface={:?}", own.interface.shared())]))
 }
 
 #[cfg(test)]
@@ -121,6 +127,7 @@ mod tests {
         // Last byte of the address, role, id of its data directory, interface, whether it is routed. Then the result.
         for (last, role, id, interface, is_routed, expected) in [
             (5, Node, None, "eth0", false, "new 5"),
+            (5, Node, None, "ens5", false, "new 5"),
             (5, Witness, None, "ens3", true, "new 253"),
             (3, Node, None, "eth0", true, "same 3"),
             (3, Node, Some(3), "eth0", false, "same 3"),
@@ -139,7 +146,7 @@ mod tests {
                 signing_request: String::new(),
                 id: id.map(NodeId),
                 interface: interface.to_owned(),
-                interfaces: Vec::new(),
+                interfaces: vec!["eth0".to_owned(), "ens5".to_owned()],
                 is_routed,
             };
             let found = match find(&config, &[NodeId(4)].into(), [192, 0, 2, last].into(), &request) {

@@ -29,8 +29,8 @@ const CLAIMS_MAX: usize = 100;
 /// Returns the interfaces on which this node knows the MAC addresses of all members.
 pub(super) fn known_interfaces(config: &Config) -> BTreeSet<String> {
     let is_neighbour = |member: &MemberConfig, name: &str| {
-        let has_link = member.links.iter().any(|link| link.interface == name && link.next_hop == link.address);
-        member.id == config.node.id || member.forward == Forward::L2 && (member.interface == name || has_link)
+        let has_link = member.links.iter().any(|link| link.interface.as_str() == name && link.next_hop == link.address);
+        member.id == config.node.id || member.forward == Forward::L2 && (member.interface.as_str() == name || has_link)
     };
     let names = config.interfaces.iter().map(|interface| &interface.name);
     names.filter(|name| config.members.iter().all(|member| is_neighbour(member, name))).cloned().collect()

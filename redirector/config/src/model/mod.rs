@@ -7,6 +7,7 @@ pub(crate) mod decap;
 pub(crate) mod group;
 pub(crate) mod hook;
 pub(crate) mod host;
+pub(crate) mod interface_name;
 pub(crate) mod node;
 pub(crate) mod prefix;
 pub(crate) mod probe;

@@ -13,7 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use super::text_form;
 use crate::parse::values;
-use crate::{BfdConfig, DecapConfig, HealthConfig, HookConfig, PoolConfig, ServiceConfig, SheddingConfig, VipConfig};
+use crate::{
+    BfdConfig, DecapConfig, HealthConfig, HookConfig, InterfaceName, PoolConfig, ServiceConfig, SheddingConfig,
+    VipConfig,
+};
 
 /// Time limit for the confirmation of a version. An operator needs some seconds to look at the result.
 pub const CONFIRMATION: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(3600);
@@ -358,6 +361,8 @@ impl Default for ReplicationConfig {
 pub struct InterfaceConfig {
     /// Name in the kernel.
     pub name: String,
+    /// Name in the shared tables, if that is another one.
+    pub alias: Option<String>,
     /// How the XDP program is attached.
     pub mode: XdpMode,
 }
@@ -383,7 +388,7 @@ pub struct MemberConfig {
     /// Address at which peers reach it.
     pub address: IpAddr,
     /// Interface through which this node reaches it.
-    pub interface: String,
+    pub interface: InterfaceName,
     /// Next hop: frames to the node carry its MAC address.
     pub next_hop: IpAddr,
     /// VLAN on that interface; 0 is untagged.
@@ -444,7 +449,7 @@ pub struct MemberLinkConfig {
     /// Address of the node on this link.
     pub address: IpAddr,
     /// Interface through which this node reaches it.
-    pub interface: String,
+    pub interface: InterfaceName,
     /// Next hop: frames to the node carry its MAC address.
     pub next_hop: IpAddr,
     /// VLAN on that interface; 0 is untagged.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::text_form;
 use crate::parse::values;
-use crate::{CanaryConfig, Config, GroupConfig, PoolHealthConfig, Prefix, ProbeConfig};
+use crate::{CanaryConfig, Config, GroupConfig, InterfaceName, PoolHealthConfig, Prefix, ProbeConfig};
 
 /// A virtual address, or a prefix of virtual addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,7 +25,7 @@ pub struct VipConfig {
     /// How the network sends its packets to the nodes.
     pub advertise: Advertise,
     /// Interface on which the VIP holder answers ARP or neighbour discovery. `None`: the node's first one.
-    pub interface: Option<String>,
+    pub interface: Option<InterfaceName>,
     /// The nodes that may hold a floating VIP, the preferred one first. Empty: all members, in their order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<NodeId>,
@@ -284,7 +284,7 @@ pub enum BackendState {
 #[serde(deny_unknown_fields)]
 pub struct PathConfig {
     /// Interface that packets leave by. `None`: that of each node's route, or else its first one.
-    pub interface: Option<String>,
+    pub interface: Option<InterfaceName>,
     /// Next hop: frames carry its MAC address. `None`: that of each node's route, or else `remote`.
     pub next_hop: Option<IpAddr>,
     /// VLAN on that interface; 0 is untagged.

@@ -87,7 +87,7 @@ pub(super) fn weight(r: &mut Reader<'_>, fix: &str) -> u32 {
 fn path(mut r: Reader<'_>, mode: Mode, backend: IpAddr) -> PathConfig {
     let remote = r.parsed("remote", values::address).unwrap_or(backend);
     let path = PathConfig {
-        interface: r.parsed("interface", values::interface),
+        interface: r.parsed("interface", values::interface).map(Into::into),
         next_hop: r.parsed("next_hop", values::address),
         vlan: r.number("vlan", VLANS).unwrap_or(0),
         remote,

@@ -64,6 +64,7 @@ pub(crate) fn config(root: &mut Reader<'_>, beside: Option<&Path>) -> Config {
         confirm_within: Duration::ZERO,
         decap: root.table("decap").map(decap::decap),
     }
+    .with_local_names()
 }
 
 /// Reads the settings that all nodes share, and takes the rest from a node's own configuration.
@@ -86,6 +87,7 @@ pub(crate) fn shared(root: &mut Reader<'_>, own: &Config) -> Config {
         confirm_within: Duration::ZERO,
         ..own.clone()
     }
+    .with_local_names()
 }
 
 /// This node's id if the file has no [[member]] and sets no id.
@@ -313,6 +315,7 @@ fn interface(mut r: Reader<'_>) -> InterfaceConfig {
     let name = r.parsed("name", values::interface);
     let interface = InterfaceConfig {
         name: r.must("name", name, String::new(), "add name = \"eth0\""),
+        alias: r.parsed("alias", values::interface),
         mode: r.choice("mode").unwrap_or(XdpMode::Auto),
     };
     r.done();
@@ -327,7 +330,9 @@ fn member(mut r: Reader<'_>) -> MemberConfig {
     let member = MemberConfig {
         id: r.must("id", id, NodeId::NONE, "add the id that this member has in its own [node]"),
         address,
-        interface: r.must("interface", interface, String::new(), "add the interface that this node reaches it by"),
+        interface: r
+            .must("interface", interface, String::new(), "add the interface that this node reaches it by")
+            .into(),
         next_hop: r.parsed("next_hop", values::address).unwrap_or(address),
         vlan: r.number("vlan", VLANS).unwrap_or(0),
         forward: r.choice("forward").unwrap_or(Forward::L2),
@@ -356,7 +361,9 @@ fn member_link(mut r: Reader<'_>) -> MemberLinkConfig {
     let address = r.must("address", address, NOWHERE, "add the node's address on that interface's network");
     let link = MemberLinkConfig {
         address,
-        interface: r.must("interface", interface, String::new(), "add the interface that this node reaches it by"),
+        interface: r
+            .must("interface", interface, String::new(), "add the interface that this node reaches it by")
+            .into(),
         next_hop: r.parsed("next_hop", values::address).unwrap_or(address),
         vlan: r.number("vlan", VLANS).unwrap_or(0),
     };

@@ -18,7 +18,7 @@ pub(super) fn vip(mut r: Reader<'_>) -> VipConfig {
         default_action: r.choice("default_action").unwrap_or(DefaultAction::Drop),
         icmp_echo: r.choice("icmp_echo").unwrap_or(Echo::Answer),
         advertise: r.choice("advertise").unwrap_or(Advertise::None),
-        interface: r.parsed("interface", values::interface),
+        interface: r.parsed("interface", values::interface).map(Into::into),
         nodes: r.item("nodes").and_then(|ids| ids.list(fix, |id| id.number(1..=254).map(NodeId))).unwrap_or_default(),
         preempt: r.flag("preempt").unwrap_or(false),
         withdraw_when_down: r.flag("withdraw_when_down").unwrap_or(false),

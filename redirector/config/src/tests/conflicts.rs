@@ -107,8 +107,8 @@ pub(super) const CASES: &[(&str, &str, &str, &str)] = &[
     ),
     (
         "address = \"10.0.0.2\"\ninterface = \"eth0\"",
-        "address = \"10.0.0.2\"\ninterface = \"eth1\"",
-        "member[1].interface",
+        "address = \"10.0.0.2\"\ninterface = \"eth0\"\n[[member.link]]\naddress = \"10.9.0.2\"\ninterface = \"eth1\"",
+        "member[1].link[0].interface",
         "write one of eth0",
     ),
     (

@@ -116,7 +116,7 @@ fn merge_changes_only_shared_settings() {
     let merged = merge("other.toml", &other, &own).unwrap_or_else(|mistakes| panic!("{mistakes}"));
     assert_eq!((&merged.node, &merged.cluster, &merged.interfaces), (&own.node, &own.cluster, &own.interfaces));
     assert_eq!(merged.pools[0].backends[0].name, "b9");
-    let unknown = other.replacen("interface = \"eth0\"", "interface = \"eth7\"", 1);
+    let unknown = other.replacen("interface = \"eth0\"\nsource", "interface = \"eth7\"\nsource", 1);
     let mistakes = merge("other.toml", &unknown, &own).expect_err("this node has no such interface");
     assert_eq!(mistakes.list().len(), 1, "{mistakes}");
     assert!(merge("other.toml", &format!("{other}\n[[servise]]"), &own).is_err());

@@ -18,6 +18,7 @@ use foldhash::fast::RandomState;
 
 use super::parse::diagnostic::DiagnosticCollector;
 use super::*;
+use crate::model::interface_name::LocalNames;
 
 /// Reports what is wrong with the configuration as a whole.
 pub(super) fn check(config: &Config, notes: &DiagnosticCollector) {
@@ -102,10 +103,13 @@ fn interfaces(config: &Config, notes: &DiagnosticCollector) {
     if notes.has_mistakes() && (0..config.interfaces.len()).any(|i| notes.is_wrong(&format!("interface[{i}].name"))) {
         return;
     }
-    let known: Vec<&str> = config.interfaces.iter().map(|interface| interface.name.as_str()).collect();
-    let check = |field: fmt::Arguments<'_>, name: &str| {
-        if !known.contains(&name) {
-            let fix = format!("write one of {}, or add an [[interface]]", known.join(", "));
+    let known: Vec<&str> = config.interfaces.iter().map(InterfaceConfig::shared_name).collect();
+    unique(notes, known.iter(), |i| format!("interface[{i}].alias"), "give each interface an alias of its own");
+    let local_names = LocalNames::of(config);
+    let check = |field: fmt::Arguments<'_>, name: &InterfaceName| {
+        if local_names.get(name).is_none() {
+            let name = name.shared();
+            let fix = format!("write one of {}, or give an [[interface]] this `name` or `alias`", known.join(", "));
             notes.report(&field.to_string(), format!("there is no [[interface]] {name:?}"), fix);
         }
     };
@@ -174,7 +178,7 @@ fn members(config: &Config, notes: &DiagnosticCollector) {
         };
         unique(
             notes,
-            interfaces,
+            interfaces.map(InterfaceName::as_str),
             field,
             "use another interface, or remove the link: heartbeats know links by interface",
         );

@@ -94,7 +94,10 @@ impl DesiredTables {
                 let is_marked = peer.is_some() && link_config.next_hop == link_config.address;
                 let link = self.member_link(link_config, links, peer.filter(|_| is_marked))?;
                 if self.links.insert((member.id, link.interface), link).is_some() {
-                    return Err(CompileError::SharedNic { node: member.id, interface: link_config.interface.clone() });
+                    return Err(CompileError::SharedNic {
+                        node: member.id,
+                        interface: link_config.interface.to_string(),
+                    });
                 }
                 // Routed packets go to the node's one address, whichever interface they use.
                 let kind = if is_marked { carried::L2 } else { carried::HOP };

@@ -31,7 +31,7 @@ impl DesiredTables {
         let has_address =
             |name: &&String| self.host_interfaces.get(*name).is_some_and(|it| it.addresses.contains(&backend));
         let name = match (own, config.interfaces.iter().map(|interface| &interface.name).find(has_address)) {
-            (Some(own), _) if own.address == backend => &own.interface,
+            (Some(own), _) if own.address == backend => own.interface.as_str(),
             (Some(own), Some(_)) => return Err(CompileError::NotMemberAddress { backend, member: own.address }),
             (None, Some(name)) => name,
             (_, None) => return Ok(None),

@@ -73,6 +73,20 @@ impl NodeFiles {
         (0..).map_while(|index: usize| Some(list?.get(index)?.get("name")?.as_str()?.to_owned())).collect()
     }
 
+    /// Returns the name of an interface in the shared tables.
+    pub(super) fn shared_name(&self, name: &str) -> String {
+        let index = self.interfaces().iter().position(|listed| listed == name);
+        let alias = index.and_then(|index| self.own.get("interface")?.get(index)?.get("alias")?.as_str());
+        alias.unwrap_or(name).to_owned()
+    }
+
+    /// Sets the `alias` of an interface, if the file lists it.
+    pub(super) fn set_alias(&mut self, name: &str, alias: &str) {
+        if let Some(index) = self.interfaces().iter().position(|listed| listed == name) {
+            self.own["interface"][index]["alias"] = toml_edit::value(alias);
+        }
+    }
+
     /// Adds these interfaces, unless the file has some.
     pub(super) fn default_interfaces(&mut self, names: &[String]) {
         let tables: ArrayOfTables = names.iter().map(|name| Table::from_iter([("name", name.as_str())])).collect();

@@ -90,6 +90,7 @@ impl Init {
         if listed.is_some() {
             return Ok(shared);
         }
+        let interface = files.shared_name(&interface);
         let action = EditAction::Add(vec![format!("address=\"{address}\""), format!("interface={interface:?}")]);
         Ok(ObjectEdit { kind: ObjectKind::Member, name: node.id.to_string(), action }.apply(&shared)?)
     }

@@ -51,13 +51,13 @@ impl Join {
         let id = own_id(&files, &token)?;
         files.create_directory()?;
         pki::create_key(&files.beside(PRIVATE_KEY))?;
-        let welcome = runtime()?.block_on(self.ask(server, &token, &files, id))?;
+        let (welcome, interface) = runtime()?.block_on(self.ask(server, &token, &files, id))?;
         println!("this host is {} {} of the cluster", self.role(), welcome.id);
         files.write_member_keys(&welcome.member_keys)?;
         match id {
             // Its other files are complete, and the operator may have changed them.
             Some(_) => files.write_certificate(&welcome.certificate)?,
-            None => write_files(&mut files, &welcome, token.cluster, server.port())?,
+            None => write_files(&mut files, &welcome, &interface, token.cluster, server.port())?,
         }
         if service::start(&self.node, self.role())? {
             wait_until_member(&self.node.agent()?)?;
@@ -69,7 +69,14 @@ impl Join {
         if self.witness { MemberRole::Witness } else { MemberRole::Node }
     }
 
-    async fn ask(&self, server: SocketAddr, token: &Token, files: &NodeFiles, id: Option<NodeId>) -> Result<Welcome> {
+    /// Returns the node's response, and the interface that has this host's address.
+    async fn ask(
+        &self,
+        server: SocketAddr,
+        token: &Token,
+        files: &NodeFiles,
+        id: Option<NodeId>,
+    ) -> Result<(Welcome, String)> {
         let all = netlink::interfaces().await?;
         let route = netlink::look_up_routes(&[Destination { address: server.ip(), interface: None }]).await?;
         let route = route.into_iter().flatten().next();
@@ -85,11 +92,11 @@ impl Join {
             role: self.role(),
             signing_request: pki::signing_request(&files.beside(PRIVATE_KEY))?,
             id,
-            interface,
-            interfaces,
+            interface: files.shared_name(&interface),
+            interfaces: interfaces.iter().map(|name| files.shared_name(name)).collect(),
             is_routed: route.gateway.is_some(),
         };
-        Ok(join::ask(address, server, token, &request).await?)
+        Ok((join::ask(address, server, token, &request).await?, interface))
     }
 }
 
@@ -118,7 +125,7 @@ fn own_id(files: &NodeFiles, token: &Token) -> Result<Option<NodeId>> {
     Ok(Some(node.id))
 }
 
-fn write_files(files: &mut NodeFiles, welcome: &Welcome, cluster: u32, port: u16) -> Result<()> {
+fn write_files(files: &mut NodeFiles, welcome: &Welcome, interface: &str, cluster: u32, port: u16) -> Result<()> {
     let Welcome { id, ca, certificate, certificate_lifetime_s, slots, shared, node, .. } = welcome;
     files.write_public(CA, ca)?;
     files.write_certificate(certificate)?;
@@ -141,7 +148,12 @@ fn write_files(files: &mut NodeFiles, welcome: &Welcome, cluster: u32, port: u16
     if let Some(key) = node.path_heartbeat_key {
         files.set("cluster", "path_heartbeat_key", hex(key))?;
     }
-    files.default_interfaces(&node.interfaces);
+    let local_name =
+        |name: &String| if node.alias.as_ref() == Some(name) { interface.to_owned() } else { name.clone() };
+    files.default_interfaces(&node.interfaces.iter().map(local_name).collect::<Vec<_>>());
+    if let Some(alias) = &node.alias {
+        files.set_alias(interface, alias);
+    }
     files
         .check(shared)
         .context("the cluster's configuration is incompatible with this host: correct that, and join again")?;

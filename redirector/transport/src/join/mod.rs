@@ -49,7 +49,7 @@ pub struct JoinRequest {
     pub signing_request: String,
     /// The id that the host must get, since its data directory belongs to that member.
     pub id: Option<NodeId>,
-    /// The interface that has the host's address.
+    /// The interface that has the host's address. Here and below, an `alias` replaces the name.
     pub interface: String,
     /// All interfaces that the host can attach XDP to.
     pub interfaces: Vec<String>,
@@ -90,8 +90,11 @@ pub struct NodeWelcome {
     pub key: [u8; 16],
     /// The key of path heartbeats, if one is configured.
     pub path_heartbeat_key: Option<[u8; 16]>,
-    /// The interfaces of the responding node that the host has too.
+    /// The interfaces of the responding node that the host has too, by their names in the shared tables.
     pub interfaces: Vec<String>,
+    /// The one of these that has the host's address, if the host has another name for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub alias: Option<String>,
 }
 
 /// Why a host has not joined.

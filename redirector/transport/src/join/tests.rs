@@ -81,7 +81,13 @@ fn messages_match_their_golden_file() {
         certificate_lifetime_s: 60,
         slots: 256,
         shared: "# text".to_owned(),
-        node: Some(NodeWelcome { ca_key: "key".to_owned(), key: [1; 16], path_heartbeat_key: None, interfaces }),
+        node: Some(NodeWelcome {
+            ca_key: "key".to_owned(),
+            key: [1; 16],
+            path_heartbeat_key: None,
+            interfaces,
+            alias: None,
+        }),
     };
     let mut golden = Golden::default();
     golden.line(serde_json::to_string(&request(&token)).unwrap());

@@ -230,7 +230,7 @@ impl<'a> HostNetwork<'a> {
         let entry = entry?;
         let (next_hop, interface) = registry.next_hop(entry.neighbour)?;
         let end = if mode == Mode::L2 { next_hop } else { far_end(entry, next_hop) };
-        let is_same = end == path.remote && path.interface.as_ref().is_none_or(|name| name == interface);
+        let is_same = end == path.remote && path.interface.as_deref().is_none_or(|name| name == interface);
         let is_tunnel = [carried::IPIP, carried::GUE].contains(&entry.kind);
         let source = is_tunnel.then(|| ip(&entry.local, entry.outer_v6 != 0));
         let vlan = self.interface(interface)?.vlan.unwrap_or(0);
@@ -248,7 +248,7 @@ impl<'a> HostNetwork<'a> {
 
     /// Returns the subnet of a path's next hop, or of its far end if it names none.
     fn subnet(&self, path: &PathConfig) -> Option<&Subnet<'a>> {
-        let is_allowed = |subnet: &Subnet<'_>| path.interface.as_ref().is_none_or(|name| name == subnet.interface);
+        let is_allowed = |subnet: &Subnet<'_>| path.interface.as_deref().is_none_or(|name| name == subnet.interface);
         self.subnets.iter().find(|subnet| subnet.prefix.contains(path.next_hop()) && is_allowed(subnet))
     }
 
@@ -270,7 +270,7 @@ impl<'a> HostNetwork<'a> {
 impl Route<'_> {
     fn complete(&self, path: &PathConfig) -> PathConfig {
         PathConfig {
-            interface: Some(self.interface.to_owned()),
+            interface: Some(self.interface.into()),
             next_hop: Some(self.next_hop),
             source: path.source.or(self.source.map(Prefix::from)),
             ..path.clone()
