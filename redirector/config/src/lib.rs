@@ -13,6 +13,7 @@
 //! whole. It skips fields that already have an error, so each error is reported once.
 #![deny(missing_docs, unsafe_code)]
 
+mod auto_advertise;
 mod diff;
 mod duration;
 mod edit;

@@ -3,6 +3,7 @@
 mod access;
 mod consensus;
 mod disk;
+mod interface_names;
 mod join;
 mod membership;
 mod recovery;

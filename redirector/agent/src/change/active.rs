@@ -15,6 +15,7 @@ use redirector_base::breaker::Breaker;
 use redirector_base::clock::Time;
 use redirector_cluster::peers;
 use redirector_config::{CLUSTER_FILE, Config, ConfigFiles, ConfigVersion, Diagnostics, Key, NamedText, XdpMode};
+use redirector_dataplane::desired::host_addresses::decide_advertise;
 use redirector_policy::access::KeyHash;
 use redirector_policy::state::{ClusterState, Content, KeySeed};
 use redirector_transport::pki::CaKeys;
@@ -81,7 +82,7 @@ impl ActiveConfig {
     /// # Errors
     /// The files have no cluster key, and none can be kept in the data directory.
     pub(crate) fn start(
-        parsed: Config,
+        mut parsed: Config,
         files: &ConfigFiles,
         on_disk: Option<SavedConfig>,
         mode: Option<XdpMode>,
@@ -90,6 +91,8 @@ impl ActiveConfig {
         let shared = files.shared();
         let was_committed = on_disk.as_ref().is_some_and(|on_disk| on_disk.is_committed);
         let resolved = on_disk.as_ref().map(|on_disk| on_disk.resolved.clone()).unwrap_or_default();
+        let vips_before = on_disk.as_ref().map(|on_disk| on_disk.content.objects.with_own(&parsed).vips);
+        decide_advertise(&mut parsed, &vips_before.unwrap_or_default());
         let (mut running, saved) = at_start(parsed, shared, on_disk);
         let saved = SavedConfig { resolved, ..saved };
         override_mode(&mut running, mode);
@@ -165,6 +168,7 @@ impl ActiveConfig {
                 None => read()?,
             };
         override_mode(&mut config, self.mode);
+        decide_advertise(&mut config, &self.running.vips);
         *last_read = Some(LastRead { text: text.to_owned(), config: config.clone(), is_shared });
         Ok(config)
     }
@@ -308,7 +312,9 @@ impl ActiveConfig {
 
     /// Returns the content of a configuration file with this node's own tables, or `None` if its text is invalid.
     fn content(&self, text: &str) -> Option<Config> {
-        redirector_config::merge(&self.file.display().to_string(), text, &self.running).ok()
+        let mut config = redirector_config::merge(&self.file.display().to_string(), text, &self.running).ok()?;
+        decide_advertise(&mut config, &self.running.vips);
+        Some(config)
     }
 
     /// Returns the text and content of the configuration file, if it was edited since it was last read.

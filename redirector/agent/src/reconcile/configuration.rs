@@ -330,6 +330,8 @@ fn hidden_changes(text: &str, config: &Config) -> Option<String> {
     let Ok(mut shown) = redirector_config::merge("the text", text, config) else {
         return Some("the text is invalid".to_owned());
     };
+    // The node at which the change entered has decided by its own subnets.
+    shown.decide_advertise(&[], &config.vips);
     shown.confirm_within = config.confirm_within;
     let changes: Vec<String> = redirector_config::diff(&shown, config).iter().map(ToString::to_string).collect();
     (!changes.is_empty()).then(|| summary(&changes))
@@ -342,7 +344,8 @@ mod tests {
     #[test]
     fn object_that_the_text_lacks_is_named() {
         let vip = "[[vip]]\naddress = '192.0.2.1'\n";
-        let config = redirector_config::parse("node.toml", &format!("[[interface]]\nname = 'eth0'\n{vip}")).unwrap();
+        let text = format!("[[interface]]\nname = 'eth0'\n{vip}advertise = 'arp'");
+        let config = redirector_config::parse("node.toml", &text).unwrap();
         assert_eq!(hidden_changes(vip, &config), None);
         assert!(hidden_changes("# nothing", &config).unwrap().contains("192.0.2.1"));
     }

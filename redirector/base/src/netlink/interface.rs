@@ -10,7 +10,7 @@ use netlink_sys::protocols::NETLINK_ROUTE;
 use serde::Serialize;
 
 use super::Error;
-use super::connection::Connection;
+use super::connection::{Connection, query_blocking};
 use super::wire::{self, Message, Request};
 
 /// A network interface.
@@ -95,6 +95,17 @@ pub async fn interfaces() -> Result<Vec<Interface>, Error> {
         }
     }
     Ok(interfaces)
+}
+
+/// Returns all addresses as interface index, address and prefix length. It blocks, but not for long.
+///
+/// # Errors
+/// As [`interfaces`].
+pub fn addresses() -> Result<Vec<(u32, IpAddr, u8)>, Error> {
+    query_blocking(
+        &Request::dump("list addresses", RouteNetlinkMessage::GetAddress(AddressMessage::default())),
+        address,
+    )
 }
 
 /// Returns the interface of this name.

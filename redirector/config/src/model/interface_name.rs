@@ -24,6 +24,13 @@ pub struct InterfaceName {
 }
 
 impl InterfaceName {
+    pub(crate) fn of(interface: &InterfaceConfig) -> Self {
+        Self {
+            shared: interface.shared_name().to_owned(),
+            local: interface.alias.as_ref().map(|_| interface.name.clone()),
+        }
+    }
+
     /// Returns the name on this node.
     pub fn as_str(&self) -> &str {
         self.local.as_ref().unwrap_or(&self.shared)

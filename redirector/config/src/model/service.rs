@@ -67,6 +67,9 @@ pub enum Advertise {
     Route,
     /// As `Arp`, but nothing is balanced: the holder's own stack gets all packets.
     Floating,
+    /// `Arp` in a subnet of the nodes, and `None` elsewhere. The agent that reads the text decides, so no running or
+    /// committed configuration has this value.
+    Auto,
 }
 
 /// What happens to packets to a VIP that match no service.

@@ -17,7 +17,7 @@ pub(super) fn vip(mut r: Reader<'_>) -> VipConfig {
         address: r.must("address", address, unread, "add address = \"192.0.2.1\" or a prefix"),
         default_action: r.choice("default_action").unwrap_or(DefaultAction::Drop),
         icmp_echo: r.choice("icmp_echo").unwrap_or(Echo::Answer),
-        advertise: r.choice("advertise").unwrap_or(Advertise::None),
+        advertise: r.choice("advertise").unwrap_or(Advertise::Auto),
         interface: r.parsed("interface", values::interface).map(Into::into),
         nodes: r.item("nodes").and_then(|ids| ids.list(fix, |id| id.number(1..=254).map(NodeId))).unwrap_or_default(),
         preempt: r.flag("preempt").unwrap_or(false),
@@ -41,7 +41,7 @@ pub(super) fn vip(mut r: Reader<'_>) -> VipConfig {
         let fix = "write advertise = \"floating\", or remove it";
         reject(&["nodes", "follows", "probe"], "is for floating VIPs only", fix);
     }
-    if !vip.has_holder() {
+    if !vip.has_holder() && vip.advertise != Advertise::Auto {
         reject(&["preempt"], "is for VIPs that one node holds", "write advertise = \"arp\", or remove it");
     }
     if vip.advertise != Advertise::Route {

@@ -4,7 +4,8 @@ use std::fs;
 use std::net::{IpAddr, UdpSocket};
 
 use redirector_base::netlink::Interface;
-use redirector_config::{Advertise, Config, DefaultAction, Echo, InterfaceConfig, Mode, ProbeKind};
+use redirector_base::{net, netlink};
+use redirector_config::{Advertise, Config, DefaultAction, Echo, InterfaceConfig, Mode, Prefix, ProbeKind, VipConfig};
 
 use super::CompileError;
 
@@ -21,6 +22,24 @@ pub fn check(config: &Config, interfaces: &[Interface]) -> Result<(), CompileErr
     check_forwarding(config)?;
     // A socket can bind to an address only if the kernel accepts packets to it.
     check_accepted(config, |address| UdpSocket::bind((address, 0)).is_ok())
+}
+
+/// Decides by this host's subnets how the VIPs without `advertise` are reached. `running` are the VIPs so far.
+pub fn decide_advertise(config: &mut Config, running: &[VipConfig]) {
+    if config.vips.iter().all(|vip| vip.advertise != Advertise::Auto) {
+        return;
+    }
+    let addresses = netlink::interface::addresses().unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot read the subnets of this host: new VIPs without `advertise` count as routed");
+        Vec::new()
+    });
+    let mut subnets = Vec::new();
+    for InterfaceConfig { name, .. } in &config.interfaces {
+        let index = net::interface::index(name).ok();
+        let own = addresses.iter().filter(|(interface, ..)| Some(*interface) == index);
+        subnets.extend(own.map(|&(_, address, length)| (name.clone(), Prefix::around(address, length))));
+    }
+    config.decide_advertise(&subnets, running);
 }
 
 /// Returns whether packets from the network to the interface's addresses must reach this host. On a loopback or dummy

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use redirector_agent::vip;
 use redirector_base::node::NodeId;
 use redirector_config::{ConfigVersion, Prefix};
+use redirector_dataplane::desired::host_addresses::decide_advertise;
 use redirector_dataplane::maps::address::ip;
 use redirector_dataplane::maps::{Maps, MapsError};
 use redirector_ebpf::packet::Address;
@@ -77,7 +78,11 @@ fn holders(source: &dyn Source) -> Result<HolderPlan, Problem> {
         Some(AgentResponse::Nodes { consensus: Some(consensus), .. }) if consensus.version != ConfigVersion::NONE => {
             Ok(consensus.vips.into_iter().filter_map(|(vip, holders)| Some((vip.parse().ok()?, holders))).collect())
         }
-        _ => Ok(source.config()?.map(|config| plan::of(&config)).unwrap_or_default()),
+        _ => {
+            let Some(mut config) = source.config()? else { return Ok(HolderPlan::new()) };
+            decide_advertise(&mut config, &[]);
+            Ok(plan::of(&config))
+        }
     }
 }
 

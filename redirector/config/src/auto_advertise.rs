@@ -1,0 +1,82 @@
+//! Decides how a VIP without `advertise` is reached. In the nodes' subnet, it would be dead without ARP or ND.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+
+use crate::{Advertise, Config, Forward, InterfaceName, Prefix, VipConfig};
+
+impl Config {
+    /// Replaces each [`Advertise::Auto`]. `subnets` are those of this host, each with its interface's name. `running`
+    /// are the VIPs so far.
+    pub fn decide_advertise(&mut self, subnets: &[(String, Prefix)], running: &[VipConfig]) {
+        // Peers behind routers do not share this host's subnets.
+        let is_one_segment = self.members.iter().all(|member| member.forward == Forward::L2);
+        let subnets = if is_one_segment { subnets } else { &[] };
+        let held = running.iter().filter(|vip| vip.advertise == Advertise::Arp);
+        let held: HashMap<Prefix, &VipConfig> = held.map(|vip| (vip.address, vip)).collect();
+
+        let mut vips = std::mem::take(&mut self.vips);
+        for vip in vips.iter_mut().filter(|vip| vip.advertise == Advertise::Auto) {
+            let address = vip.address.address();
+            let is_on = |name: &str| subnets_of(subnets, name, address).any(|subnet| subnet.contains(address));
+            if vip.address.is_single()
+                && let Some(interface) = self.interfaces.iter().find(|one| is_on(&one.name))
+            {
+                vip.advertise = Advertise::Arp;
+                vip.interface = (interface.name != self.first_interface()).then(|| InterfaceName::of(interface));
+            } else if let Some(before) = held.get(&vip.address)
+                && subnets_of(subnets, before.interface_on(self), address).next().is_none()
+            {
+                // A change that enters at a node without its address must not take the VIP from all nodes.
+                vip.advertise = Advertise::Arp;
+                vip.interface.clone_from(&before.interface);
+            } else {
+                vip.advertise = Advertise::None;
+            }
+        }
+        self.vips = vips;
+    }
+}
+
+/// Returns the subnets of an interface in the family of `like`.
+fn subnets_of(subnets: &[(String, Prefix)], interface: &str, like: IpAddr) -> impl Iterator<Item = Prefix> {
+    let own = subnets.iter().filter(move |(name, _)| name == interface).map(|(_, subnet)| *subnet);
+    own.filter(move |subnet| match subnet.address() {
+        IpAddr::V4(_) => like.is_ipv4(),
+        IpAddr::V6(address) => like.is_ipv6() && !address.is_unicast_link_local(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn single_address_in_a_subnet_gets_a_holder_and_keeps_it() {
+        let subnets = [("eth0", "192.0.2.1", 24), ("eth1", "2001:db8::1", 64), ("docker0", "172.17.0.1", 16)];
+        let subnets =
+            subnets.map(|(name, own, length)| (name.to_owned(), Prefix::around(own.parse().unwrap(), length)));
+        let routed = "[[member]]\nid = 1\naddress = '192.0.2.1'\ninterface = 'eth0'\nforward = 'udp'";
+        for (address, more, advertise, interface) in [
+            ("192.0.2.10", "", Advertise::Arp, None),
+            ("192.0.2.10", "preempt = true", Advertise::Arp, None),
+            ("2001:db8::10", "", Advertise::Arp, Some("eth1")),
+            ("192.0.2.10", "advertise = 'none'", Advertise::None, None),
+            ("192.0.2.10", routed, Advertise::None, None),
+            ("192.0.2.16/28", "", Advertise::None, None),
+            ("172.17.0.10", "", Advertise::None, None),
+        ] {
+            let node = "node = { id = 1 }\ninterface = [{ name = 'eth0' }, { name = 'eth1' }]";
+            let mut config = crate::parse("test", &format!("{node}\n[[vip]]\naddress = '{address}'\n{more}")).unwrap();
+            let mut without_addresses = config.clone();
+            config.decide_advertise(&subnets, &[]);
+            assert_eq!(
+                (config.vips[0].advertise, config.vips[0].interface.as_deref()),
+                (advertise, interface),
+                "{address}"
+            );
+            without_addresses.decide_advertise(&[], &config.vips);
+            assert_eq!(without_addresses, config);
+        }
+    }
+}
