@@ -27,6 +27,7 @@ pub struct VipConfig {
     /// Interface on which the VIP holder answers ARP or neighbour discovery. `None`: the node's first one.
     pub interface: Option<InterfaceName>,
     /// The nodes that may hold a floating VIP, the preferred one first. Empty: all members, in their order.
+    /// With `Arp`: the nodes that come before all others.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<NodeId>,
     /// Whether a better node takes a floating VIP back. With `Arp`: whether the cluster takes it from a foreign host.

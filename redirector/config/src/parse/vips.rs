@@ -39,7 +39,10 @@ pub(super) fn vip(mut r: Reader<'_>) -> VipConfig {
         }
     } else {
         let fix = "write advertise = \"floating\", or remove it";
-        reject(&["nodes", "follows", "probe"], "is for floating VIPs only", fix);
+        reject(&["follows", "probe"], "is for floating VIPs only", fix);
+    }
+    if !vip.has_holder() {
+        reject(&["nodes"], "is for VIPs that one node holds", "write advertise = \"arp\", or remove it");
     }
     if !vip.has_holder() && vip.advertise != Advertise::Auto {
         reject(&["preempt"], "is for VIPs that one node holds", "write advertise = \"arp\", or remove it");

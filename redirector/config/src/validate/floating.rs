@@ -6,13 +6,15 @@ use crate::parse::diagnostic::DiagnosticCollector;
 use crate::{Advertise, Config, Prefix, VipConfig};
 
 pub(super) fn check(config: &Config, notes: &DiagnosticCollector) {
+    for (index, vip) in config.vips.iter().enumerate().filter(|(_, vip)| !vip.nodes.is_empty()) {
+        nodes(config, vip, &format!("vip[{index}].nodes"), notes);
+    }
     let floating = || config.vips.iter().enumerate().filter(|(_, vip)| vip.advertise == Advertise::Floating);
     let by_address: HashMap<Prefix, &VipConfig> = floating().map(|(_, vip)| (vip.address, vip)).collect();
     if by_address.is_empty() {
         return;
     }
     for (index, vip) in floating() {
-        nodes(config, vip, &format!("vip[{index}].nodes"), notes);
         let Some(first) = vip.follows else { continue };
         let (message, fix) = match by_address.get(&first) {
             None => (format!("there is no floating VIP {first}"), "write a [[vip]] with advertise = \"floating\""),
@@ -67,6 +69,9 @@ mod tests {
             (format!("{floating}\n[vip.probe]\nkind = \"http\"\ntarget = \"vip\""), Some("vip[1].probe")),
             ("advertise = \"arp\"\npreempt = true".to_owned(), None),
             ("advertise = \"route\"\npreempt = true".to_owned(), Some("vip[1].preempt")),
+            ("advertise = \"arp\"\nnodes = [1]".to_owned(), None),
+            ("advertise = \"arp\"\nnodes = [2]".to_owned(), Some("vip[1].nodes")),
+            ("advertise = \"route\"\nnodes = [1]".to_owned(), Some("vip[1].nodes")),
             (service.to_owned(), Some("service[0].vip")),
         ] {
             let text = format!("[[interface]]\nname = \"eth0\"\n{first}[[vip]]\naddress = \"192.0.2.2\"\n{second}\n");

@@ -1,5 +1,6 @@
 //! Checks the VIPs of a configuration against the addresses of this host.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, UdpSocket};
 
@@ -112,13 +113,29 @@ fn check_forwarding(config: &Config) -> Result<(), CompileError> {
     Ok(())
 }
 
+/// Returns the balanced VIPs whose other ports belong to their holder's own stack.
+pub(super) fn passed_to_holder(config: &Config) -> BTreeSet<Prefix> {
+    let held = config.vips.iter().filter(|vip| vip.advertise == Advertise::Arp);
+    let mut passed: BTreeSet<Prefix> =
+        held.filter(|vip| vip.default_action == DefaultAction::Pass).map(|vip| vip.address).collect();
+
+    // The kernel forwards some replies of NAT backends. It would drop those that come from an address of its own.
+    let nat_pools: BTreeSet<&String> =
+        config.pools.iter().filter(|pool| pool.mode == Mode::Nat).map(|pool| &pool.name).collect();
+    for service in config.services.iter().filter(|service| nat_pools.contains(&service.pool)) {
+        passed.remove(&service.vip);
+    }
+    passed
+}
+
 /// Rejects VIPs whose packets pass to the kernel although it does not accept them. It would send them back to the
 /// router, in circles until their TTL expires.
 fn check_accepted(config: &Config, accepts: impl Fn(IpAddr) -> bool) -> Result<(), CompileError> {
     let passes =
         config.vips.iter().filter(|vip| vip.default_action == DefaultAction::Pass || vip.icmp_echo == Echo::Pass);
-    // The agent itself gives the holder a floating VIP.
-    let passes = passes.filter(|vip| vip.advertise != Advertise::Floating);
+    // The agent itself puts these on `lo`, and gives the holder a floating VIP.
+    let of_agent = passed_to_holder(config);
+    let passes = passes.filter(|vip| vip.advertise != Advertise::Floating && !of_agent.contains(&vip.address));
     match passes.map(|vip| vip.address).find(|vip| !accepts(vip.address())) {
         Some(vip) => Err(CompileError::NotAccepted(vip)),
         None => Ok(()),

@@ -140,6 +140,8 @@ pub struct DesiredTables {
     pub vlans: HashMap<SegmentId, XdpInterface>,
     /// With an entry of its own, with id 0, for each address of this host that a VIP covers.
     pub vips: BTreeMap<Prefix, Vip>,
+    /// The VIPs that the kernel accepts for the ports without a service.
+    pub passed_vips: BTreeSet<Prefix>,
     /// The backup of each pool that has one, by id.
     pub backups: BTreeMap<u16, u16>,
     /// The pool of each service by the configuration, by id. A backup may serve instead.
@@ -356,6 +358,7 @@ pub fn compile_after(
     desired.members(config, links)?;
     desired.pools(config, links, before)?;
     desired.services(config, links)?;
+    desired.passed_vips = host_addresses::passed_to_holder(config);
     let local_services = desired.mark_local_vips(config, before);
     desired.host_filter = Arc::new(HostFilter::of(config, links, &desired, &local_services));
     desired.add_nat_sources(config, before);

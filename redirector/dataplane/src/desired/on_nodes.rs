@@ -78,6 +78,7 @@ impl DesiredTables {
 
     /// Returns the VIPs whose packets the kernel must accept.
     pub fn local_vips(&self) -> BTreeSet<Prefix> {
-        self.vips.iter().filter(|(_, vip)| vip.is_local != 0).map(|(address, _)| *address).collect()
+        let with_backend = self.vips.iter().filter(|(_, vip)| vip.is_local != 0).map(|(address, _)| address);
+        with_backend.chain(&self.passed_vips).copied().collect()
     }
 }

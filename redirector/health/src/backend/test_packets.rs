@@ -118,7 +118,6 @@ impl PacketTest {
         let modes: BTreeMap<&String, u8> = config.pools.iter().map(|pool| (&pool.name, pool.mode as u8)).collect();
         let mut counts = BTreeMap::new();
         let mut services = Vec::new();
-        let local_vips = desired.local_vips();
         for service in config.services.iter().filter(|service| service.protocol != Protocol::Icmp) {
             let vip = service.vip.address();
             let is_tcp = service.protocol == Protocol::Tcp;
@@ -133,7 +132,7 @@ impl PacketTest {
                     target: SocketAddr::new(vip, port),
                     is_tcp,
                     source: addresses.find(|address| is_source_for(*address, vip)),
-                    is_local: local_vips.contains(&service.vip),
+                    is_local: desired.vips.get(&service.vip).is_some_and(|vip| vip.is_local != 0),
                 });
             }
         }
