@@ -121,6 +121,7 @@ pub async fn run<S>(
             }
             _ = tick.tick() => {
                 node.update_drill();
+                node.update_last_resorts();
                 match node.is_quiet() {
                     true => node.run_quiet_tick(),
                     false => node.parts.mark(Part::Peers),

@@ -37,6 +37,7 @@ impl Agent {
         };
         let status = |local: &LocalGroup| FloatingStatus {
             group: local.group.clone(),
+            passes_checks: local.passes_checks(),
             is_held: held.contains(&local.group.vips[0]),
             ineligible_reason: local.ineligible_reason().or(of_node.map(str::to_owned)),
         };

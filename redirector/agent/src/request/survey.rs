@@ -47,7 +47,7 @@ pub(crate) struct StatusPeers {
 
 impl StatusPeers {
     /// Asks all at the same time. Returns one entry for each, sorted by id.
-    pub(super) async fn ask(&self, status: Status) -> Vec<PeerResponse> {
+    pub(crate) async fn ask(&self, status: Status) -> Vec<PeerResponse> {
         let mut asked = JoinSet::new();
         for node in self.transport.counters().peers.into_keys() {
             let peers = self.clone();

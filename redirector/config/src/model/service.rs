@@ -36,6 +36,9 @@ pub struct VipConfig {
     /// Whether a node withdraws the route while all services of the VIP are down.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub withdraw_when_down: bool,
+    /// Whether a node whose local check fails may hold a floating VIP, while no other node passes its own.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub last_resort: bool,
     /// The floating VIP with which this one moves.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub follows: Option<Prefix>,

@@ -22,6 +22,7 @@ pub(super) fn vip(mut r: Reader<'_>) -> VipConfig {
         nodes: r.item("nodes").and_then(|ids| ids.list(fix, |id| id.number(1..=254).map(NodeId))).unwrap_or_default(),
         preempt: r.flag("preempt").unwrap_or(false),
         withdraw_when_down: r.flag("withdraw_when_down").unwrap_or(false),
+        last_resort: r.flag("last_resort").unwrap_or(false),
         follows: r.parsed("follows", values::vip),
         probe: probe::local(&mut r),
     };
@@ -35,11 +36,15 @@ pub(super) fn vip(mut r: Reader<'_>) -> VipConfig {
         vip.icmp_echo = Echo::Pass;
         reject(&["default_action", "icmp_echo"], "has no effect: the holder's own stack gets all packets", "remove it");
         if vip.follows.is_some() {
-            reject(&["nodes", "preempt"], "belongs to the first VIP of the group", "move it to that [[vip]]");
+            reject(
+                &["nodes", "preempt", "last_resort"],
+                "belongs to the first VIP of the group",
+                "move it to that [[vip]]",
+            );
         }
     } else {
         let fix = "write advertise = \"floating\", or remove it";
-        reject(&["follows", "probe"], "is for floating VIPs only", fix);
+        reject(&["follows", "probe", "last_resort"], "is for floating VIPs only", fix);
     }
     if !vip.has_holder() {
         reject(&["nodes"], "is for VIPs that one node holds", "write advertise = \"arp\", or remove it");

@@ -59,6 +59,7 @@ fn reports(source: &dyn Source, maps: &Maps, me: NodeId) -> Result<HashMap<NodeI
     let Some(AgentResponse::Floating { groups }) = source.status_soon(Status::Floating) else {
         let held = vip::held(maps)?;
         let status = |group: FloatingGroup| FloatingStatus {
+            passes_checks: None,
             is_held: group.vips.iter().any(|vip| held.contains(vip)),
             ineligible_reason: Some("its agent does not respond".to_owned()),
             group,

@@ -10,6 +10,7 @@
 //! they are.
 
 mod holder;
+mod last_resort;
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -17,6 +18,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 pub(super) use holder::FloatingHolder;
+use last_resort::LastResorts;
 use redirector_base::breaker::Breakers;
 use redirector_config::{Config, VipConfig};
 use redirector_dataplane::desired::checks::Target;
@@ -33,6 +35,8 @@ pub struct FloatingStatus {
     pub group: FloatingGroup,
     /// Whether the node holds it.
     pub is_held: bool,
+    /// Whether its local checks pass, and its interfaces have a carrier. `None`: there is no result yet.
+    pub passes_checks: Option<bool>,
     /// Why the node does not take it now.
     pub ineligible_reason: Option<String>,
 }
@@ -43,12 +47,28 @@ pub(crate) struct LocalGroup {
     pub(crate) group: FloatingGroup,
     /// The local checks. `None` for one that could not start.
     checks: Vec<Option<Arc<ProbeResults>>>,
+    /// What a failed check means now, if the group has `last_resort`.
+    as_last_resort: Option<HostEligibility>,
     /// An interface of the group without a carrier.
     pub(crate) without_carrier: Option<String>,
 }
 
 impl LocalGroup {
     fn host_eligibility(&self) -> HostEligibility {
+        match (self.own_eligibility(), self.as_last_resort) {
+            (HostEligibility::Ineligible, Some(eligibility)) if self.without_carrier.is_none() => eligibility,
+            (own, _) => own,
+        }
+    }
+
+    /// See [`FloatingStatus::passes_checks`].
+    pub(crate) fn passes_checks(&self) -> Option<bool> {
+        let own = self.own_eligibility();
+        (own != HostEligibility::Pending).then_some(own == HostEligibility::Eligible)
+    }
+
+    /// Returns the eligibility without regard to the peers.
+    fn own_eligibility(&self) -> HostEligibility {
         let result =
             |check: &Option<Arc<ProbeResults>>| check.as_ref().map_or(CheckResult::Pending, |one| one.check_result());
         let any_is = |wanted| self.checks.iter().any(|check| result(check) == wanted);
@@ -92,11 +112,12 @@ pub(super) struct FloatingSettings {
 pub(super) struct LocalChecks {
     prober: Prober,
     breakers: Breakers,
+    last_resorts: LastResorts,
 }
 
 impl LocalChecks {
     pub(super) fn new(pins: &Path, breakers: &Breakers) -> Self {
-        Self { prober: Prober::new(pins), breakers: breakers.clone() }
+        Self { prober: Prober::new(pins), breakers: breakers.clone(), last_resorts: LastResorts::default() }
     }
 
     /// Runs the checks of a configuration, and returns its VIP groups. A check that stays the same keeps its result.
@@ -117,7 +138,9 @@ impl LocalChecks {
             let mut interfaces = members.iter().map(|(_, vip)| vip.interface_on(config));
             let down = interfaces.find(|name| without_carrier.iter().any(|other| other == name));
             let checks = checked.map(|(id, _)| results.get(id).cloned()).collect();
-            LocalGroup { group, checks, without_carrier: down.map(str::to_owned) }
+            let has_last_resort = members.iter().any(|(_, vip)| vip.last_resort);
+            let as_last_resort = has_last_resort.then(|| self.last_resorts.eligibility(group.vips[0]));
+            LocalGroup { group, checks, as_last_resort, without_carrier: down.map(str::to_owned) }
         };
         FloatingGroup::of(config).into_iter().map(local).collect()
     }

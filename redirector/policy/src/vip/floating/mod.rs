@@ -11,6 +11,7 @@
 //!
 //! So a node takes nothing while another one answers, unless the group has `preempt`.
 
+pub mod last_resort;
 #[cfg(test)]
 mod tests;
 

@@ -1,0 +1,88 @@
+//! Asks the peers about their local checks, while that of a VIP group with `last_resort` fails on this node.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+use redirector_policy::vip::floating::last_resort::{PeerReport, after_failure};
+use redirector_policy::vip::floating::{FloatingGroup, HostEligibility};
+use redirector_policy::vip::liveness::ClusterLiveness;
+use redirector_transport::quic::Transport;
+use tokio::task::JoinSet;
+
+use crate::Agent;
+use crate::reconcile::Part;
+use crate::request::{AgentResponse, PeerResponse, Status, StatusPeers};
+
+/// Time between two requests. A peer that recovers gets the VIPs this much later.
+const ASK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The VIP groups with `last_resort` whose local check fails, by their first VIPs.
+#[derive(Default)]
+pub(super) struct LastResorts {
+    reports: BTreeMap<IpAddr, BTreeMap<NodeId, PeerReport>>,
+    eligibilities: BTreeMap<IpAddr, HostEligibility>,
+    request: JoinSet<Vec<PeerResponse>>,
+    asked_at: Option<Time>,
+}
+
+impl LastResorts {
+    /// Returns what a failed check means for a group. The holder keeps it until the peers have responded.
+    pub(super) fn eligibility(&self, vip: IpAddr) -> HostEligibility {
+        self.eligibilities.get(&vip).copied().unwrap_or(HostEligibility::Pending)
+    }
+
+    fn ask_if_due(&mut self, transport: &Transport) {
+        if self.request.is_empty() && self.asked_at.is_none_or(|at| at.elapsed() >= ASK_INTERVAL) {
+            let peers = StatusPeers { transport: transport.clone() };
+            self.request.spawn(async move { peers.ask(Status::Floating).await });
+            self.asked_at = Some(Time::now());
+        }
+    }
+
+    /// Reads the responses. Returns whether an eligibility has changed.
+    fn update(&mut self, me: NodeId, failing: &[&FloatingGroup], view: &ClusterLiveness) -> bool {
+        // A peer that is too busy to respond keeps its last report.
+        let mut known = std::mem::take(&mut self.reports);
+        for peer in self.request.try_join_next().and_then(Result::ok).unwrap_or_default() {
+            let Ok(AgentResponse::Floating { groups }) = peer.response else { continue };
+            for status in groups {
+                if let Some(reports) = status.group.vips.first().and_then(|vip| known.get_mut(vip)) {
+                    reports
+                        .insert(peer.node, PeerReport { passes_checks: status.passes_checks, is_held: status.is_held });
+                }
+            }
+        }
+
+        let before = std::mem::take(&mut self.eligibilities);
+        for group in failing {
+            let known = known.remove(&group.vips[0]).unwrap_or_default();
+            let peers = group.nodes.iter().filter(|node| **node != me);
+            let reports = peers.map(|peer| (*peer, known.get(peer).copied().unwrap_or_default())).collect();
+            self.eligibilities.insert(group.vips[0], after_failure(&reports, view));
+            self.reports.insert(group.vips[0], reports);
+        }
+        self.eligibilities != before
+    }
+}
+
+impl Agent {
+    /// Decides for which VIP groups this node is the last resort.
+    pub(crate) fn update_last_resorts(&mut self) {
+        let Some(vips) = &mut self.vips else { return };
+        let failing =
+            vips.floating.iter().filter(|local| local.as_last_resort.is_some() && local.check_failure().is_some());
+        let failing: Vec<&FloatingGroup> = failing.map(|local| &local.group).collect();
+        let last_resorts = &mut vips.local_checks.last_resorts;
+        if last_resorts.update(self.config.running.node.id, &failing, &vips.view) {
+            self.parts.mark(Part::Vips);
+        }
+        if !failing.is_empty()
+            && let Some(messaging) = &self.cluster.messaging
+        {
+            last_resorts.ask_if_due(messaging.transport());
+        }
+    }
+}
