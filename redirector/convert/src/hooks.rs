@@ -2,7 +2,7 @@
 
 use super::instances::Group;
 use super::scripts::{self, shell_word};
-use super::site::{DEFAULT_INTERFACE, Hook, Probe, ProbeRequest, Role, Site, Vip};
+use super::site::{DEFAULT_INTERFACE, Hook, LocalCheck, Probe, ProbeRequest, Role, Site, Vip};
 use super::statement::{Fate, Statement};
 
 const MAIL: &str =
@@ -40,7 +40,7 @@ impl<'a> Hooks<'a> {
     pub(super) fn add_group(&mut self, site: &Site, group: &Group<'a>) {
         let vips = group.addresses.iter().filter_map(|own| site.vips.iter().find(|vip| vip.address == own.address));
         let Some(vip) = vips.min_by_key(|vip| !matches!(vip.role, Role::Floating { .. })) else { return };
-        let is_healthy = health_test(site, vip);
+        let is_healthy = health_test(site, vip, group.id);
         for block in group.blocks() {
             let kind = if block.word(0) == "vrrp_instance" { "INSTANCE" } else { "GROUP" };
             let arguments = |state| format!(" {kind} {} {state} {}", shell_word(block.word(1)), group.priority());
@@ -68,7 +68,7 @@ impl<'a> Hooks<'a> {
         further.iter().for_each(|line| line.mark(Fate::Unneeded, "keepalived runs only the first one"));
         let script = scripts::script(line)? + arguments;
         if !arguments.is_empty() {
-            line.mark(Fate::Changed, "it runs in a [[hook]], and gets the state BACKUP also after a fault");
+            line.mark(Fate::Changed, "it gets the state BACKUP also after a fault");
         }
         line.mark(Fate::Changed, "it runs in a [[hook]], which ends the processes that it leaves behind");
         let user = line.words.get(2).cloned().or_else(|| scripts::default_user(self.node));
@@ -95,12 +95,12 @@ impl<'a> Hooks<'a> {
     }
 
     fn default_alert(&self, kind: &str) -> Option<bool> {
-        self.global(&format!("smtp_alert_{kind}")).or_else(|| self.global("smtp_alert")).map(is_on)
+        self.global(&format!("smtp_alert_{kind}")).or_else(|| self.global("smtp_alert")).map(Statement::is_on)
     }
 
     fn add_mail(&mut self, block: &'a Statement, events: [&'static str; 2], default: bool) {
         let alerts = block.all("smtp_alert");
-        if alerts.last().copied().map_or(default, is_on) && !self.mail_events.contains(&events[0]) {
+        if alerts.last().copied().map_or(default, Statement::is_on) && !self.mail_events.contains(&events[0]) {
             self.mail_events.extend(events);
         }
         self.alerts.extend(alerts);
@@ -150,10 +150,13 @@ impl<'a> Hooks<'a> {
 }
 
 /// Returns a command for the shell that fails if keepalived would be in the state FAULT.
-fn health_test(site: &Site, vip: &Vip) -> String {
-    let carrier = scripts::carrier_test(vip.interface.as_deref().unwrap_or(DEFAULT_INTERFACE));
+fn health_test(site: &Site, vip: &Vip, node: usize) -> String {
+    let carrier = scripts::carrier_test(site.local_name(node, vip.interface.as_deref().unwrap_or(DEFAULT_INTERFACE)));
     match &vip.role {
-        Role::Floating { probe: Some(Probe { request: ProbeRequest::Command(command), .. }), .. } => {
+        Role::Floating {
+            check: Some(LocalCheck { probe: Probe { request: ProbeRequest::Command(command), .. }, is_weighted: false }),
+            ..
+        } => {
             format!("{carrier} && {}", as_user(site.check_user.as_deref(), command))
         }
         _ => carrier,
@@ -167,8 +170,4 @@ fn as_user(user: Option<&str>, command: &[String]) -> String {
         None | Some("root") => command,
         Some(user) => format!("runuser -u {} -- {command}", shell_word(user)),
     }
-}
-
-fn is_on(line: &Statement) -> bool {
-    !["off", "false", "no"].contains(&line.word(1))
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use super::statement::{Fate, Statement};
 
 /// The keywords that choose the master.
-pub(super) const ELECTION: &str = "state|priority|nopreempt|preempt|preempt_delay";
+const ELECTION: &str = "state|priority|nopreempt|preempt|preempt_delay";
 
 /// Instances of one node that move together.
 pub(super) struct Group<'a> {
@@ -55,6 +55,25 @@ impl<'a> Group<'a> {
             Some(line) => line.word(0) == "preempt",
             None => true,
         }
+    }
+
+    /// Returns whether keepalived ignores the weights in one of its blocks, as it does in the instances of a sync group.
+    pub(super) fn ignores_weights_in(&self, block: &Statement) -> bool {
+        let forbids = |group: &Statement| group.take("sync_group_tracking_weight|global_tracking").is_none();
+        block.word(0) == "vrrp_instance" && self.sync_group.is_some_and(forbids)
+    }
+
+    /// Returns the line by which the master drops packets to the addresses.
+    pub(super) fn refusal(&self) -> Option<&'a Statement> {
+        let instance = self.instances[0];
+        if self.priority() == 255 {
+            return None;
+        }
+        if let Some(line) = instance.all("accept|no_accept").pop() {
+            return (line.word(0) == "no_accept").then_some(line);
+        }
+        let global = self.node.all("global_defs").into_iter().flat_map(|globals| globals.all("vrrp_strict"));
+        global.chain(instance.all("strict_mode")).next_back().filter(|line| line.is_on())
     }
 
     pub(super) fn has(&self, address: IpAddr) -> bool {

@@ -1,12 +1,13 @@
 //! Converts the text of keepalived's files to the text of ours. It opens no file itself.
 //!
 //! ```text
-//! text ─ syntax ─ statements ─ members, lvs + checks, instances + vrrp + tracking, hooks ─ site ─ TOML
+//! text ─ syntax ─ statements ─ members, lvs + checks, instances + vrrp + election + tracking, hooks ─ site ─ TOML
 //!                     └─ marks: used, changed, not needed, lost ─ notes ─ report
 //! ```
 #![deny(missing_docs, unsafe_code)]
 
 mod checks;
+mod election;
 mod hooks;
 mod instances;
 mod lvs;
@@ -42,6 +43,10 @@ pub struct Converted {
     pub report: String,
     /// The number of entries in the report that are real losses.
     pub losses: usize,
+    /// The number of entries that are carried over with a difference.
+    pub differences: usize,
+    /// Whether the file of each node was read.
+    pub has_all_files: bool,
     /// What the user must fill in or check.
     pub tasks: Vec<String>,
     /// Whether any VIP was converted.
@@ -96,6 +101,8 @@ pub fn convert(sources: &[Source], include: Include<'_>, addresses: &[IpAddr], k
         cluster,
         report: lines("", &report),
         losses: notes.iter().filter(|note| note.fate == Fate::Lost).count(),
+        differences: notes.iter().filter(|note| note.fate == Fate::Changed).count(),
+        has_all_files: site.files >= site.members.len(),
         tasks,
         has_vips: !site.vips.is_empty(),
     }
@@ -150,22 +157,21 @@ fn tasks(site: &Site) -> Vec<String> {
     let has_vip = |is_wanted: fn(&Role) -> bool| site.vips.iter().any(|vip| is_wanted(&vip.role));
     let has_mode = |mode| site.pools.iter().any(|pool| pool.mode == mode);
     let tasks = [
-        (site.members.contains(&None), "Replace each FILL-IN in cluster.toml by the address of that node."),
+        (
+            site.members.contains(&None),
+            "Replace each FILL-IN in cluster.toml by the address of that node. Remove its [[member]] if it has another one.",
+        ),
         (site.interfaces.is_empty(), "The files name no interface: correct eth0 in the new files."),
         (
-            site.members.len() > site.files && has_vip(|role| matches!(role, Role::Floating { .. })),
-            "The priority of a node without a file is a guess: check `nodes` of each VIP.",
+            site.members.len() > site.files && has_vip(|role| !matches!(role, Role::Routed)),
+            "The priority of a node without a file is a guess: check `nodes` and `preempt` of each VIP.",
         ),
         (
             has_vip(|role| matches!(role, Role::Routed)),
             "A virtual_server has an address of no vrrp_instance. Route it to the nodes, or set advertise = \"arp\".",
         ),
         (
-            !site.services.is_empty(),
-            "A balanced VIP serves only its services. Programs on the nodes get no other port.",
-        ),
-        (
-            has_mode("nat") && !has_vip(|role| matches!(role, Role::Gateway)),
+            has_mode("nat") && !has_vip(|role| matches!(role, Role::Gateway { .. })),
             "Backends in mode \"nat\" must reply through the nodes. Add their gateway as a [[vip]] with advertise = \"arp\".",
         ),
         (has_mode("ipip") || has_mode("gue"), "Run `redirector decap` on the backends behind tunnels."),

@@ -41,6 +41,10 @@ pub(super) fn add_services<'a>(site: &mut Site, node: &'a Statement, groups: &[G
                 site.pools.extend(pools.iter().cloned());
             }
         }
+        if server.services.iter().any(|service| !groups.iter().any(|group| group.has(service.vip))) {
+            block
+                .mark(Fate::Changed, "no vrrp_instance has its address, so ports without a virtual_server are dropped");
+        }
         block.mark_used();
         hooks.add_virtual_server(block, &server.services[0].name());
         for (real_server, backend) in real_servers.iter().zip(&pools[0].backends) {

@@ -1,5 +1,6 @@
 //! Finds the addresses of the nodes. Only files for unicast VRRP have them.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::instances::Group;
@@ -22,7 +23,8 @@ impl Named<'_> {
 
 /// Returns the address of each member, where it is known. The nodes with a file are first. `given` has priority.
 pub(super) fn find(files: usize, groups: &[Group<'_>], given: &[IpAddr]) -> Vec<Option<IpAddr>> {
-    let named: Vec<Named<'_>> = (1..=files).map(|id| read(groups, id)).collect();
+    let mut named: Vec<Named<'_>> = (1..=files).map(|id| read(groups, id)).collect();
+    keep_one_family(&mut named, given);
     let mut all_peers: Vec<IpAddr> = Vec::new();
     for (peer, _) in named.iter().flat_map(|node| &node.peers) {
         all_peers.extend(Some(*peer).filter(|peer| !all_peers.contains(peer)));
@@ -35,8 +37,10 @@ pub(super) fn find(files: usize, groups: &[Group<'_>], given: &[IpAddr]) -> Vec<
         let address = node.own.first().map(|(address, _)| *address).or(deduced);
         members.push(address.filter(|address| !members.contains(&Some(*address))));
     }
-    // With several files, a peer may be a node whose address is unknown.
-    if files == 1 || members.iter().all(Option::is_some) {
+    // With several files, a peer may be a node whose address is unknown. It may also be given by another address.
+    let are_all_given =
+        named.iter().all(|node| node.peers.iter().map(|(peer, _)| peer).collect::<BTreeSet<_>>().len() < given.len());
+    if !are_all_given && (files == 1 || members.iter().all(Option::is_some)) {
         all_peers.retain(|peer| !members.contains(&Some(*peer)));
         members.extend(all_peers.into_iter().map(Some));
     }
@@ -55,6 +59,17 @@ pub(super) fn find(files: usize, groups: &[Group<'_>], given: &[IpAddr]) -> Vec<
     members
 }
 
+/// Keeps the family of the given addresses, or else prefers IPv4. A host with both would become two members.
+fn keep_one_family(named: &mut [Named<'_>], given: &[IpAddr]) {
+    let mut all = named.iter().flat_map(|node| node.own.iter().chain(&node.peers));
+    let is_ipv4 = given.first().map_or_else(|| all.any(|(address, _)| address.is_ipv4()), IpAddr::is_ipv4);
+    for list in named.iter_mut().flat_map(|node| [&mut node.own, &mut node.peers]) {
+        for (_, line) in list.extract_if(.., |(address, _)| address.is_ipv4() != is_ipv4) {
+            line.mark(Fate::Unneeded, "a [[member]] has one address, and holds VIPs of both families");
+        }
+    }
+}
+
 /// Reads the addresses on the interface of the node's first instance.
 fn read<'a>(groups: &[Group<'a>], id: usize) -> Named<'a> {
     let mut named = Named::default();
@@ -62,9 +77,12 @@ fn read<'a>(groups: &[Group<'a>], id: usize) -> Named<'a> {
         groups.iter().filter(|group| group.id == id).flat_map(|group| group.instances.iter().copied()).collect();
     let interface = |instance: &'a Statement| instance.take("interface").map(|line| line.word(1));
     for instance in &instances {
-        if interface(instance) != interface(instances[0]) {
+        // The peers of a second source address are the same hosts again.
+        let source = instance.all(SOURCE).pop().and_then(|line| line.word(1).parse::<IpAddr>().ok());
+        let is_second = |new: IpAddr| named.own.iter().any(|(old, _)| *old != new && old.is_ipv4() == new.is_ipv4());
+        if interface(instance) != interface(instances[0]) || source.is_some_and(is_second) {
             for line in instance.all(SOURCE).into_iter().chain(instance.all("unicast_peer")) {
-                line.mark_all_unneeded("the nodes use their first interface; a [[member.link]] adds another");
+                line.mark_all_unneeded("the nodes use their first network; a [[member.link]] adds another");
             }
             continue;
         }

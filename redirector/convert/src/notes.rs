@@ -52,7 +52,7 @@ const KEYWORDS: &[(Fate, &str, &str)] = &[
     (Fate::Lost, "lvs_timeouts", "set them in [flow_timeouts]"),
     (Fate::Lost, "ops", "all datagrams of a flow go to one backend"),
     (Fate::Lost, "persistence_granularity persistence_engine", "`hash` uses the client's address, and no content"),
-    (Fate::Lost, "no_accept", "the holder of a floating VIP accepts its packets"),
+    (Fate::Lost, "no_accept", "the holder of the VIP accepts its packets"),
     (Fate::Lost, "digest", "the probe checks only the status; set `body` to a text of the page"),
     (Fate::Lost, "regex*", "the probe can only search for plain text, in `body`"),
     (Fate::Lost, "bindto bind_if bind_port fwmark", "the kernel chooses the source of a probe, and sets no mark"),

@@ -13,6 +13,7 @@ pub(super) const DEFAULT_INTERFACE: &str = "eth0";
 pub(super) struct Site {
     /// The first one connects the nodes.
     pub(super) interfaces: Vec<String>,
+    pub(super) aliases: Vec<Alias>,
     /// The address of each node, in the order of the ids. A single node has no member.
     pub(super) members: Vec<Option<IpAddr>>,
     /// The number of nodes whose file was read. They have the first ids.
@@ -22,6 +23,21 @@ pub(super) struct Site {
     pub(super) pools: Vec<Pool>,
     /// The user of `command` probes.
     pub(super) check_user: Option<String>,
+}
+
+/// The name that a node has for an interface of the first node.
+pub(super) struct Alias {
+    pub(super) node: usize,
+    pub(super) local: String,
+    pub(super) shared: String,
+}
+
+/// What the nodes of a floating VIP track.
+#[derive(Clone, PartialEq)]
+pub(super) struct LocalCheck {
+    pub(super) probe: Probe,
+    /// Whether a failure only lowers the priority.
+    pub(super) is_weighted: bool,
 }
 
 pub(super) struct Vip {
@@ -34,13 +50,19 @@ pub(super) enum Role {
     /// It has services, and no `vrrp_instance`.
     Routed,
     /// It has services, and a holder.
-    Balanced,
+    Balanced {
+        nodes: Vec<usize>,
+        has_other_ports: bool,
+    },
     /// The backends of a NAT pool send their replies to it.
-    Gateway,
+    Gateway {
+        nodes: Vec<usize>,
+        has_other_ports: bool,
+    },
     Floating {
         nodes: Vec<usize>,
         preempt: bool,
-        probe: Option<Probe>,
+        check: Option<LocalCheck>,
     },
     Follows(IpAddr),
 }
@@ -114,10 +136,26 @@ pub(super) struct Hook {
 }
 
 impl Site {
+    /// Returns the name in the cluster file for an interface of a node.
+    pub(super) fn shared_name<'a>(&'a self, node: usize, local: &'a str) -> &'a str {
+        self.aliases
+            .iter()
+            .find(|alias| alias.node == node && alias.local == local)
+            .map_or(local, |alias| &alias.shared)
+    }
+
+    /// Returns a node's name for an interface of the cluster file.
+    pub(super) fn local_name<'a>(&'a self, node: usize, shared: &'a str) -> &'a str {
+        self.aliases
+            .iter()
+            .find(|alias| alias.node == node && alias.shared == shared)
+            .map_or(shared, |alias| &alias.local)
+    }
+
     /// Returns the commands that probes run.
     pub(super) fn check_commands(&self) -> BTreeSet<&Vec<String>> {
         let of_vips = self.vips.iter().filter_map(|vip| match &vip.role {
-            Role::Floating { probe, .. } => probe.as_ref(),
+            Role::Floating { check, .. } => check.as_ref().map(|check| &check.probe),
             _ => None,
         });
         let probes = of_vips.chain(self.pools.iter().filter_map(|pool| pool.probe.as_ref()));
@@ -142,7 +180,11 @@ impl Site {
             text += &format!("certificate = \"node-{id}.crt\"\nprivate_key = \"node-{id}.key\"\n");
         }
         for interface in &self.interfaces {
-            text += &format!("\n[[interface]]\nname = {}\n", string(interface));
+            let name = self.local_name(id, interface);
+            text += &format!("\n[[interface]]\nname = {}\n", string(name));
+            if name != interface {
+                text += &format!("alias = {}\n", string(interface));
+            }
         }
         for (Hook { name, events, script }, number) in hooks.iter().zip(1..) {
             text += &format!("\n[[hook]]\nname = \"{name}-{number}\"\non = {}\n", list(events));
@@ -174,14 +216,29 @@ fn vip_table(vip: &Vip, default_interface: &str) -> String {
     }
     text + &match &vip.role {
         Role::Routed => "advertise = \"none\"\n".to_owned(),
-        Role::Balanced => "advertise = \"arp\"\n".to_owned(),
-        Role::Gateway => "advertise = \"arp\"  # the gateway of backends in mode \"nat\"\n".to_owned(),
+        Role::Balanced { nodes, has_other_ports } => {
+            "advertise = \"arp\"\n".to_owned() + &holder_keys(nodes, *has_other_ports)
+        }
+        Role::Gateway { nodes, has_other_ports } => {
+            "advertise = \"arp\"  # the gateway of backends in mode \"nat\"\n".to_owned()
+                + &holder_keys(nodes, *has_other_ports)
+        }
         Role::Follows(first) => format!("advertise = \"floating\"\nfollows = \"{first}\"\n"),
-        Role::Floating { nodes, preempt, probe } => {
-            let probe = probe.as_ref().map(|probe| probe_table("vip", probe)).unwrap_or_default();
+        Role::Floating { nodes, preempt, check } => {
+            let probe = check.as_ref().map(check_keys).unwrap_or_default();
             format!("advertise = \"floating\"\nnodes = {nodes:?}\npreempt = {preempt}\n{probe}")
         }
     }
+}
+
+fn holder_keys(nodes: &[usize], has_other_ports: bool) -> String {
+    let action = if has_other_ports { "default_action = \"pass\"  # the holder gets all other ports\n" } else { "" };
+    format!("nodes = {nodes:?}\n{action}")
+}
+
+fn check_keys(check: &LocalCheck) -> String {
+    let last_resort = if check.is_weighted { "last_resort = true\n" } else { "" };
+    format!("{last_resort}{}", probe_table("vip", &check.probe))
 }
 
 fn service_table(service: &Service) -> String {

@@ -63,16 +63,25 @@ impl Statement {
         self.words.iter().skip(1).position(|word| word == name).map(|index| self.word(index + 2))
     }
 
+    /// Returns whether a switch is on. It is without an argument.
+    pub(super) fn is_on(&self) -> bool {
+        !["off", "false", "no"].contains(&self.word(1))
+    }
+
     /// Returns the fate and its reason.
     pub(super) fn verdict(&self) -> Option<(Fate, String)> {
         self.verdict.borrow().clone()
     }
 
-    /// Records a fate, unless the statement has a worse one.
+    /// Records a fate, unless the statement has a worse one. It keeps each difference, so that none hides another.
     pub(super) fn mark(&self, fate: Fate, reason: impl Into<String>) {
-        let mut verdict = self.verdict.borrow_mut();
-        if verdict.as_ref().is_none_or(|(old, _)| fate < *old) {
-            *verdict = Some((fate, reason.into()));
+        let reason = reason.into();
+        match &mut *self.verdict.borrow_mut() {
+            Some((Fate::Changed, known)) if fate == Fate::Changed && !known.contains(&reason) => {
+                *known += &format!("; {reason}");
+            }
+            Some((old, _)) if *old <= fate => {}
+            verdict => *verdict = Some((fate, reason)),
         }
     }
 

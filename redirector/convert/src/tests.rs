@@ -219,11 +219,77 @@ fn priorities_order_the_nodes() {
         (&["state BACKUP"], "nodes = [2, 1]\npreempt = true"),
         (&["state BACKUP\nnopreempt"], "nodes = [1, 2]\npreempt = false"),
         (&["state MASTER\nnopreempt"], "nodes = [1, 2]\npreempt = true"),
+        (&["", "state MASTER"], "nodes = [2, 1]\npreempt = false"),
         (&["priority 90", "priority 200", ""], "nodes = [2, 3, 1]\npreempt = true"),
     ] {
         let texts: Vec<String> = nodes.iter().map(|lines| node(lines)).collect();
         assert_has(&valid(&texts.iter().map(String::as_str).collect::<Vec<_>>()).cluster, &[expected]);
     }
+}
+
+/// Converts a text for two nodes. Lines with `@a` and `@b` are for one of them.
+fn pair(before: &str, instance: &str) -> Converted {
+    valid(&[&format!(
+        "{before}\nvrrp_instance v {{\n@a priority 150\n@b priority 100\nvirtual_ipaddress {{ 192.0.2.10 }}\n{instance}\n}}"
+    )])
+}
+
+#[test]
+fn weights_count_as_in_keepalived_or_are_named() {
+    let scripts = "vrrp_script s { script /bin/s }\nvrrp_script t { script /bin/t }";
+    for (group, lines, expected, note) in [
+        ("", "track_script { s }", "preempt = true\n\n[vip.probe]", ""),
+        ("", "track_script { s weight -51 }", "last_resort = true", ""),
+        ("", "track_script { s weight 51 }", "[\"/bin/s\"]", ""),
+        ("", "track_script { s weight -50 }", "( /bin/s ) || true", "never moves"),
+        ("", "nopreempt\ntrack_script { s weight -60 }", "( /bin/s ) || true", "never moves"),
+        ("", "track_script { s weight 30\nt weight 30 }", "( /bin/s ) && ( /bin/t )", "whatever the weight"),
+        ("", "track_script { s\nt weight -60 }", "( /bin/t ) || true", "NOT carried over"),
+        ("vrrp_sync_group g { group { v } }", "track_script { s weight -60\nt }", "[\"/bin/t\"]", ""),
+        ("vrrp_sync_group g { group { v }\ntrack_script { s weight -60 } }", "", "last_resort = true", ""),
+    ] {
+        let site = pair(&format!("{scripts}\n{group}"), lines);
+        assert_has(&site.cluster, &[expected, note]);
+        assert_eq!(site.losses + site.differences == 0, note.is_empty(), "{}", site.report);
+    }
+}
+
+#[test]
+fn other_ports_go_to_the_holder_or_are_named() {
+    for (kind, lines, is_passed, note) in [
+        ("DR", "", true, ""),
+        ("DR", "no_accept", false, ""),
+        ("DR", "strict_mode", false, ""),
+        ("DR", "nopreempt", true, "returns to the first of its `nodes`"),
+        ("NAT", "", false, "ports without a virtual_server are dropped"),
+    ] {
+        let site =
+            pair(&format!("virtual_server 192.0.2.10 80 {{\nlb_kind {kind}\nreal_server 198.51.100.1 80\n}}"), lines);
+        assert_has(&site.cluster, &["nodes = [1, 2]", note]);
+        assert_eq!(site.cluster.contains("default_action = \"pass\""), is_passed, "{kind} {lines}");
+        assert_eq!(site.losses + site.differences == 0, note.is_empty(), "{}", site.report);
+    }
+    assert_has(losses(&pair("global_defs { vrrp_strict }", "")), &["`vrrp_strict`: keepalived drops packets"]);
+}
+
+#[test]
+fn host_with_several_addresses_is_one_member() {
+    let unicast = |net: &str| {
+        format!("@a unicast_src_ip {net}1\n@b unicast_src_ip {net}2\nunicast_peer {{\n@a {net}2\n@b {net}1\n}}")
+    };
+    for net in ["2001:db8::", "198.51.100."] {
+        let first = format!("vrrp_instance w {{\n{}\nvirtual_ipaddress {{ {net}10 }}\n}}", unicast(net));
+        let site = pair(&first, &unicast("192.0.2."));
+        assert_eq!((site.nodes.len(), site.losses), (2, 0), "{}", site.cluster);
+    }
+}
+
+#[test]
+fn other_names_of_interfaces_become_aliases() {
+    let inner = "virtual_ipaddress {\n@a 198.51.100.1 dev eth1\n@b 198.51.100.1 dev eth0\n}";
+    let site = pair("", &format!("@a interface eth0\n@b interface ens5\n{inner}"));
+    assert_has(&site.nodes[1], &["name = \"ens5\"\nalias = \"eth0\"", "name = \"eth0\"\nalias = \"eth1\""]);
+    assert_eq!(site.report, "");
 }
 
 #[test]

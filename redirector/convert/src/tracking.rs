@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use super::election::{Election, WeightEffect};
 use super::instances::Group;
 use super::scripts::{self, shell_word};
-use super::site::{Probe, ProbeRequest, Timing};
+use super::site::{LocalCheck, Probe, ProbeRequest, Timing};
 use super::statement::{Fate, Statement};
 
 /// The lists of tracked things.
@@ -13,35 +14,77 @@ pub(super) const LISTS: &str = "track_script|track_process|track_interface";
 /// The defaults of a `vrrp_script`. Its timeout is its interval.
 const DEFAULT: Timing = Timing { interval: Duration::from_secs(1), timeout: Duration::MAX, rise: 1, fall: 1 };
 
+const NO_EFFECT: &str = "with these priorities or `nopreempt`, its weight never moves the VIP, so the probe ignores \
+                         its result: remove `|| true` from all new files to fail over";
+
 /// An entry of such a list.
 struct Tracked<'a> {
     entry: &'a Statement,
     script: String,
     timing: Timing,
+    /// With 0, a failure makes the node give up the addresses. Otherwise it changes the node's priority.
+    weight: i32,
 }
 
-/// Returns one probe that fails if anything tracked fails.
-pub(super) fn probe(group: &Group<'_>, check_user: &mut Option<String>) -> Option<Probe> {
-    let entries = |list| group.blocks().flat_map(move |block| block.entries(list));
-    let mut all: Vec<Tracked<'_>> = Vec::new();
-    all.extend(entries("track_script").filter_map(|entry| script(group.node, entry, check_user)));
-    all.extend(entries("track_process").filter_map(|entry| process(group.node, entry)));
-    all.extend(entries("track_interface").filter_map(|entry| interface(group, entry)));
+/// Returns one check that fails if a tracked thing fails for which keepalived moves the addresses.
+pub(super) fn check(group: &Group<'_>, election: &Election<'_>, check_user: &mut Option<String>) -> Option<LocalCheck> {
+    let all: Vec<Tracked<'_>> = group.blocks().flat_map(|block| tracked_in(group, block, check_user)).collect();
     let timing = all.first()?.timing;
-    let mut parts: Vec<&str> = Vec::new();
-    for tracked in &all {
-        if tracked.timing != timing {
-            tracked.entry.mark(Fate::Changed, "a VIP has one probe: it runs all checks with the timing of the first");
+    let is_weighted = all.iter().all(|tracked| tracked.weight != 0);
+    let total = all.iter().map(|tracked| tracked.weight.abs()).sum();
+    let mut parts: Vec<String> = Vec::new();
+    for Tracked { entry, script, timing: own_timing, weight } in &all {
+        if *own_timing != timing {
+            entry.mark(Fate::Changed, "a VIP has one probe: it runs all checks with the timing of the first");
         }
-        if !parts.contains(&tracked.script.as_str()) {
-            parts.push(&tracked.script);
+        // A script whose result does not count still runs: many restart their application.
+        let ignored = format!("( {script} ) || true");
+        let part = match election.effect_of(*weight, total) {
+            _ if *weight == 0 => script.clone(),
+            WeightEffect::Never => {
+                entry.mark(Fate::Changed, NO_EFFECT);
+                ignored
+            }
+            _ if !is_weighted => {
+                entry.mark(Fate::Lost, "a VIP has one probe, in which only the checks without a weight count");
+                ignored
+            }
+            WeightEffect::Sometimes => {
+                entry.mark(
+                    Fate::Changed,
+                    "each failure moves the VIP to a node that passes all checks, whatever the weight",
+                );
+                script.clone()
+            }
+            WeightEffect::Always => script.clone(),
+        };
+        if !parts.contains(&part) {
+            parts.push(part);
         }
     }
     let script = match parts.as_slice() {
-        [only] => (*only).to_owned(),
+        [only] => only.clone(),
         _ => parts.iter().map(|part| format!("( {part} )")).collect::<Vec<_>>().join(" && "),
     };
-    Some(Probe { request: ProbeRequest::Command(scripts::command(&script)), timing })
+    Some(LocalCheck { probe: Probe { request: ProbeRequest::Command(scripts::command(&script)), timing }, is_weighted })
+}
+
+/// Returns what an instance or a sync group tracks.
+fn tracked_in<'a>(group: &Group<'a>, block: &'a Statement, check_user: &mut Option<String>) -> Vec<Tracked<'a>> {
+    let entries = |list| block.entries(list).into_iter();
+    let mut all: Vec<Tracked<'a>> =
+        entries("track_script").filter_map(|entry| script(group.node, entry, check_user)).collect();
+    let ignores_weights = group.ignores_weights_in(block);
+    for ignored in all.extract_if(.., |tracked| ignores_weights && tracked.weight != 0) {
+        ignored.entry.mark(Fate::Unneeded, "keepalived runs no weighted script of an instance in a sync group");
+    }
+    all.extend(entries("track_process").filter_map(|entry| process(group.node, entry)));
+    all.extend(entries("track_interface").filter_map(|entry| interface(group, entry)));
+    for tracked in all.iter_mut().filter(|tracked| ignores_weights && tracked.weight != 0) {
+        tracked.entry.mark(Fate::Changed, "its weight does not count in a sync group: the holder must pass this check");
+        tracked.weight = 0;
+    }
+    all
 }
 
 /// Marks the definitions that no probe uses.
@@ -52,7 +95,7 @@ pub(super) fn mark_untracked(node: &Statement) {
 }
 
 fn script<'a>(node: &Statement, entry: &'a Statement, check_user: &mut Option<String>) -> Option<Tracked<'a>> {
-    let definition = definition(node, "vrrp_script", entry)?;
+    let (definition, weight) = definition(node, "vrrp_script", entry)?;
     let Some(script) = definition.take("script").and_then(scripts::only_script) else {
         definition.mark(Fate::Lost, "it has no valid `script`");
         return entry.lose("its vrrp_script is not carried over");
@@ -62,11 +105,11 @@ fn script<'a>(node: &Statement, entry: &'a Statement, check_user: &mut Option<St
     let fall = definition.value("fall").unwrap_or(1);
     let timing =
         scripts::timing(definition.take("interval"), definition.take("timeout"), Timing { rise, fall, ..DEFAULT });
-    Some(Tracked { entry, script, timing })
+    Some(Tracked { entry, weight, script, timing })
 }
 
 fn process<'a>(node: &Statement, entry: &'a Statement) -> Option<Tracked<'a>> {
-    let definition = definition(node, "vrrp_track_process", entry)?;
+    let (definition, weight) = definition(node, "vrrp_track_process", entry)?;
     let Some(name) = definition.value::<String>("process").filter(|name| name.len() <= 15) else {
         definition.mark(Fate::Lost, "only the name of a process, without arguments, is carried over");
         return entry.lose("its vrrp_track_process is not carried over");
@@ -75,7 +118,7 @@ fn process<'a>(node: &Statement, entry: &'a Statement) -> Option<Tracked<'a>> {
         None | Some(1) => format!("/usr/bin/pgrep -x {}", shell_word(&name)),
         Some(quorum) => format!("[ $(pgrep -cx {}) -ge {quorum} ]", shell_word(&name)),
     };
-    Some(Tracked { entry, script, timing: scripts::timing(None, None, DEFAULT) })
+    Some(Tracked { entry, weight, script, timing: scripts::timing(None, None, DEFAULT) })
 }
 
 fn interface<'a>(group: &Group<'_>, entry: &'a Statement) -> Option<Tracked<'a>> {
@@ -84,36 +127,43 @@ fn interface<'a>(group: &Group<'_>, entry: &'a Statement) -> Option<Tracked<'a>>
         entry.mark(Fate::Unneeded, "a node that its peers cannot reach loses its VIPs");
         return None;
     }
-    check_weight(entry, entry.option("weight"))?;
-    Some(Tracked { entry, script: scripts::carrier_test(&name), timing: scripts::timing(None, None, DEFAULT) })
+    let weight = check_weight(entry, entry.option("weight"))?;
+    Some(Tracked { entry, weight, script: scripts::carrier_test(&name), timing: scripts::timing(None, None, DEFAULT) })
 }
 
-/// Returns the definition that an entry names, unless its result is reversed.
-fn definition<'a>(node: &'a Statement, keyword: &str, entry: &Statement) -> Option<&'a Statement> {
+/// Returns the definition that an entry names and its weight, unless its result is reversed.
+fn definition<'a>(node: &'a Statement, keyword: &str, entry: &Statement) -> Option<(&'a Statement, i32)> {
     let Some(definition) = node.all(keyword).into_iter().find(|one| one.word(1) == entry.word(0)) else {
         return entry.lose(format!("there is no {keyword} of this name"));
     };
     let default = definition.take("weight");
-    match (entry.option("weight"), default) {
-        (None, Some(default)) if check_weight(default, Some(default.word(1))).is_none() => {
-            definition.mark(Fate::Lost, "a probe cannot be reversed");
-            return entry.lose("a probe cannot be reversed");
+    let weight = match (entry.option("weight"), default) {
+        (None, Some(default)) => {
+            let Some(weight) = check_weight(default, Some(default.word(1))) else {
+                let (_, reason) = default.verdict()?;
+                definition.mark(Fate::Lost, &reason);
+                return entry.lose(reason);
+            };
+            check_weight(entry, None)?;
+            weight
         }
         (weight, _) => check_weight(entry, weight)?,
-    }
+    };
     definition.mark_used();
-    Some(definition)
+    Some((definition, weight))
 }
 
-/// Marks a statement by its weight. Returns `None` if it is lost.
-fn check_weight(statement: &Statement, weight: Option<&str>) -> Option<()> {
+/// Reads the weight of a statement. Returns `None` if the statement is lost.
+fn check_weight(statement: &Statement, weight: Option<&str>) -> Option<i32> {
     if statement.words.iter().any(|word| word == "reverse") {
         return statement.lose("a probe cannot be reversed");
     }
-    match weight {
-        None if statement.words.len() > 1 => statement.mark(Fate::Changed, "only the first word of an entry counts"),
-        None | Some("0") => statement.mark_used(),
-        Some(_) => statement.mark(Fate::Changed, "a failed probe moves the VIP, whatever the weight"),
+    if weight.is_none() && statement.words.len() > 1 {
+        statement.mark(Fate::Changed, "only the first word of an entry counts");
     }
-    Some(())
+    statement.mark_used();
+    match weight.unwrap_or("0").parse() {
+        Ok(weight @ -254..=254) => Some(weight),
+        _ => statement.lose("the weight is not valid"),
+    }
 }

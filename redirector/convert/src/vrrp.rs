@@ -1,9 +1,8 @@
 //! Converts `vrrp_instance` and `vrrp_sync_group` to VIPs.
 
-use std::cmp::Reverse;
-
-use super::instances::{Address, ELECTION, Group, bits};
-use super::site::{Probe, Role, Site, Vip};
+use super::election::Election;
+use super::instances::{Address, Group, bits};
+use super::site::{Alias, LocalCheck, Role, Site, Vip};
 use super::statement::Fate;
 use super::tracking;
 
@@ -18,23 +17,45 @@ pub(super) fn add_vips(site: &mut Site, groups: &[Group<'_>]) {
             None => routers.push(vec![group]),
         }
     }
+    // All names must be known before a node adds an interface that only its own file has.
+    routers.iter().for_each(|peers| match_interfaces(site, peers));
     for peers in routers {
         add_router(site, &peers);
+    }
+}
+
+/// Finds the interfaces of other nodes that have the same use as one of the first node.
+fn match_interfaces(site: &mut Site, peers: &[&Group<'_>]) {
+    let first = peers[0];
+    for group in peers.iter().filter(|group| first.id == 1 && group.id != 1) {
+        let of_addresses = group.addresses.iter().filter_map(|own| {
+            let same = first.addresses.iter().find(|other| other.address == own.address)?;
+            Some((&own.interface, &same.interface))
+        });
+        for names in [(&group.interface, &first.interface)].into_iter().chain(of_addresses) {
+            let (Some(local), Some(shared)) = names else { continue };
+            let overlaps = |old: &Alias| old.node == group.id && (old.local == *local || old.shared == *shared);
+            if !site.aliases.iter().any(overlaps) {
+                site.aliases.push(Alias { node: group.id, local: local.clone(), shared: shared.clone() });
+            }
+        }
     }
 }
 
 /// Adds the addresses of one virtual router. The first one without a service leads the others.
 fn add_router(site: &mut Site, peers: &[&Group<'_>]) {
     let mut leader = None;
-    let mut has_services = false;
-    for own in peers.iter().flat_map(|group| &group.addresses) {
-        let Address { entry, address, interface, .. } = own;
+    let mut has_balanced = false;
+    let election = Election::of(site, peers);
+    for (group, own) in peers.iter().flat_map(|group| group.addresses.iter().map(move |own| (group, own))) {
+        let Address { entry, address, .. } = own;
+        let interface = own.interface.as_ref().map(|name| site.shared_name(group.id, name).to_owned());
         if !peers.iter().all(|peer| peer.has(*address)) {
             entry.mark(Fate::Changed, "another node's file lacks it, but all nodes share the VIPs");
         }
         if let Some(earlier) = site.vips.iter().find(|vip| vip.address == *address) {
-            if earlier.interface != *interface {
-                entry.mark(Fate::Lost, "another node has it on another interface: give them the same name");
+            if earlier.interface != interface {
+                entry.mark(Fate::Lost, "another node has it on another interface: check `name` and `alias` of each");
             }
             continue;
         }
@@ -42,28 +63,49 @@ fn add_router(site: &mut Site, peers: &[&Group<'_>]) {
             entry.mark(Fate::Lost, "this is the address of a node: a VIP needs an address of its own");
             continue;
         } else if site.services.iter().any(|service| service.vip == *address) {
-            has_services = true;
-            Role::Balanced
+            has_balanced = true;
+            Role::Balanced { nodes: election.nodes.clone(), has_other_ports: has_other_ports(site, group, own) }
         } else if is_gateway(site, own) {
-            Role::Gateway
+            has_balanced = true;
+            Role::Gateway { nodes: election.nodes.clone(), has_other_ports: has_other_ports(site, group, own) }
         } else if let Some(leader) = leader {
             Role::Follows(leader)
         } else {
             leader = Some(*address);
-            floating(site, peers)
+            floating(site, peers, &election)
         };
         site.interfaces.extend(interface.clone().filter(|name| !site.interfaces.contains(name)));
-        site.vips.push(Vip { address: *address, interface: interface.clone(), role });
+        site.vips.push(Vip { address: *address, interface, role });
+    }
+    if has_balanced && !election.preempt {
+        let reason = "a balanced VIP returns to the first of its `nodes`; only connections to its other ports break";
+        election.line().mark(Fate::Changed, reason);
     }
     for block in peers.iter().flat_map(|group| group.blocks()) {
         if leader.is_none() {
-            block.all(ELECTION).iter().for_each(|line| line.mark(Fate::Unneeded, "all nodes serve a balanced VIP"));
             let reason = "a balanced VIP follows no probe; `redirector supervise` drains a node";
             block.all(tracking::LISTS).iter().for_each(|list| list.mark(Fate::Lost, reason));
-        } else if has_services {
-            block.mark(Fate::Changed, "its balanced VIPs do not move with its floating ones");
+        } else if has_balanced {
+            block.mark(Fate::Changed, "its balanced VIPs and gateways do not move with its floating ones");
         }
     }
+}
+
+/// Returns whether the holder's own programs get the ports of an address that have no service.
+fn has_other_ports(site: &Site, group: &Group<'_>, own: &Address<'_>) -> bool {
+    if let Some(line) = group.refusal() {
+        line.mark_used();
+        return false;
+    }
+    let mut services = site.services.iter().filter(|service| service.vip == own.address);
+    let has_nat = services.any(|service| site.pools.iter().any(|pool| pool.name == service.pool && pool.mode == "nat"));
+    if has_nat {
+        own.entry.mark(
+            Fate::Changed,
+            "with mode \"nat\", ports without a virtual_server are dropped: programs on the nodes need a floating VIP",
+        );
+    }
+    !has_nat
 }
 
 /// Returns whether an address is in the subnet of a NAT backend. Without a prefix length, the usual one is assumed.
@@ -75,34 +117,20 @@ fn is_gateway(site: &Site, candidate: &Address<'_>) -> bool {
     backends.any(|(other, other_width)| other_width == width && (own ^ other).checked_shr(host_bits).unwrap_or(0) == 0)
 }
 
-fn floating(site: &mut Site, peers: &[&Group<'_>]) -> Role {
-    let mut ranked: Vec<_> = peers.iter().map(|group| ((group.priority(), group.is_master()), group)).collect();
-    ranked.sort_by_key(|(rank, _)| Reverse(*rank));
-    let ((_, is_master), preferred) = ranked[0];
-    let preempt = preferred.preempts();
-    let mut nodes: Vec<usize> = Vec::new();
-    for (_, group) in ranked {
-        if group.preempts() != preempt {
-            let reason = format!("`preempt` is {preempt} for all nodes, as on the preferred one");
-            group.instances[0].take("nopreempt|preempt").unwrap_or(group.instances[0]).mark(Fate::Changed, reason);
-        }
-        for delay in group.instances[0].all("preempt_delay") {
-            match preempt {
-                true => delay.mark(Fate::Changed, "the VIP returns without this delay"),
-                false => delay.mark(Fate::Unneeded, "the VIP does not return"),
-            }
-        }
-        nodes.extend(Some(group.id).filter(|id| !nodes.contains(id)));
+fn floating(site: &mut Site, peers: &[&Group<'_>], election: &Election<'_>) -> Role {
+    for line in peers.iter().filter_map(|group| group.refusal()) {
+        line.mark(Fate::Lost, "keepalived drops packets to the address, but the holder of a floating VIP accepts them");
     }
-    // The master is among the nodes without a file, unless a file says that it is the master.
-    let at = if is_master || !preempt { nodes.len() } else { 0 };
-    nodes.splice(at..at, site.files + 1..=site.members.len());
-    Role::Floating { nodes, preempt, probe: shared_probe(site, peers) }
+    let check = shared_check(site, peers, election);
+    if check.is_some() && election.preempt && election.nodes.len() > 2 {
+        election.line().mark(Fate::Changed, "while this node is alive and its probe fails, no other node preempts");
+    }
+    Role::Floating { nodes: election.nodes.clone(), preempt: election.preempt, check }
 }
 
-/// Returns the probe of the first node that has one. All nodes run it.
-fn shared_probe(site: &mut Site, peers: &[&Group<'_>]) -> Option<Probe> {
-    let probes: Vec<Option<Probe>> = peers.iter().map(|group| tracking::probe(group, &mut site.check_user)).collect();
+/// Returns the check of the first node that has one. All nodes run it.
+fn shared_check(site: &mut Site, peers: &[&Group<'_>], election: &Election<'_>) -> Option<LocalCheck> {
+    let probes: Vec<_> = peers.iter().map(|group| tracking::check(group, election, &mut site.check_user)).collect();
     let shared = probes.iter().flatten().next()?;
     for (group, own) in peers.iter().zip(&probes).filter(|(_, own)| own.as_ref() != Some(shared)) {
         let reason = "all nodes run one probe, which is that of another node's file";

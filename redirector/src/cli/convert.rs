@@ -37,6 +37,8 @@ impl Convert {
         ensure!(converted.has_vips, "nothing is written: no vrrp_instance and no virtual_server can be carried over");
         let names = self.write(&converted)?;
         let losses = match converted.losses {
+            0 if converted.differences > 0 => format!("lines that behave differently: {}", converted.differences),
+            0 if !converted.has_all_files => "all lines are carried over, but a node's file is missing".to_owned(),
             0 => "nothing is lost".to_owned(),
             count => format!("lines or blocks that are NOT carried over: {count}"),
         };

@@ -1,0 +1,101 @@
+//! Converts priorities and preemption to the order of the nodes, and finds what a weight can change in it.
+
+use std::cmp::Reverse;
+
+use super::instances::Group;
+use super::site::Site;
+use super::statement::{Fate, Statement};
+
+/// How keepalived chooses the master of one virtual router.
+pub(super) struct Election<'a> {
+    /// The preferred one first.
+    pub(super) nodes: Vec<usize>,
+    /// Whether the preferred node takes the addresses back.
+    pub(super) preempt: bool,
+    /// The nodes that have a file, in the same order. There is at least one.
+    ranked: Vec<&'a Group<'a>>,
+    has_all_files: bool,
+}
+
+/// Whether keepalived's master yields to a healthy node when a weighted check fails.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum WeightEffect {
+    Always,
+    /// It depends on the node, on other checks, or on a file that is missing.
+    Sometimes,
+    Never,
+}
+
+impl<'a> Election<'a> {
+    pub(super) fn of(site: &Site, peers: &[&'a Group<'a>]) -> Self {
+        let mut ranked = peers.to_vec();
+        ranked.sort_by_key(|group| Reverse((group.priority(), group.is_master())));
+        let preferred = ranked[0];
+        let has_all_files = site.files >= site.members.len();
+        // A backup preempts only a master of lower priority (RFC 9568, section 6.4.2).
+        let is_tie = ranked.iter().all(|group| group.priority() == preferred.priority()) && has_all_files;
+        let preempt = preferred.preempts() && !is_tie;
+
+        let mut nodes: Vec<usize> = Vec::new();
+        for group in &ranked {
+            nodes.extend(Some(group.id).filter(|id| !nodes.contains(id)));
+        }
+        // The master is among the nodes without a file, unless a file says that it is the master.
+        let at = if preferred.is_master() || !preempt { nodes.len() } else { 0 };
+        nodes.splice(at..at, site.files + 1..=site.members.len());
+
+        let election = Self { nodes, preempt, ranked, has_all_files };
+        election.mark_differences();
+        election
+    }
+
+    /// Returns the line of the preferred node that decides about preemption, or else its instance.
+    pub(super) fn line(&self) -> &'a Statement {
+        preemption_line(self.ranked[0])
+    }
+
+    /// Returns the effect of one weight. `total` is the sum of the amounts of all weights.
+    pub(super) fn effect_of(&self, weight: i32, total: i32) -> WeightEffect {
+        if !self.has_all_files {
+            return WeightEffect::Sometimes;
+        }
+        if !self.ranked.iter().any(|group| group.preempts()) || self.gaps().all(|gap| total <= gap) {
+            return WeightEffect::Never;
+        }
+        // keepalived keeps a priority in this range, which can make two equal. 255 never changes.
+        let is_in_range = |priority: i32| priority < 255 && (1..=254).contains(&(priority + weight));
+        let is_exact = self.ranked.iter().all(|group| is_in_range(group.priority().into()));
+        match is_exact && weight.abs() == total && total > self.gaps().sum::<i32>() {
+            true => WeightEffect::Always,
+            false => WeightEffect::Sometimes,
+        }
+    }
+
+    /// Returns the differences between the priorities of neighbours in the order.
+    fn gaps(&self) -> impl Iterator<Item = i32> {
+        self.ranked.windows(2).map(|pair| i32::from(pair[0].priority() - pair[1].priority()))
+    }
+
+    fn mark_differences(&self) {
+        if self.preempt && self.gaps().any(|gap| gap == 0) {
+            self.line()
+                .mark(Fate::Changed, "of two nodes with equal priorities, the first in `nodes` preempts the other");
+        }
+        for group in &self.ranked {
+            if group.preempts() != self.ranked[0].preempts() {
+                preemption_line(group).mark(Fate::Changed, format!("`preempt` is {} for all nodes", self.preempt));
+            }
+            for delay in group.instances[0].all("preempt_delay") {
+                match group.preempts() {
+                    true => delay.mark(Fate::Changed, "the VIP moves without this delay"),
+                    false => delay.mark(Fate::Unneeded, "the VIP does not return"),
+                }
+            }
+        }
+    }
+}
+
+fn preemption_line<'a>(group: &Group<'a>) -> &'a Statement {
+    let instance = group.instances[0];
+    instance.take("nopreempt|preempt").or_else(|| instance.take("priority")).unwrap_or(instance)
+}
