@@ -60,24 +60,26 @@ fn keepalived_file(id: u8, directory: &Path) -> String {
     )
 }
 
-/// Converts the files of both nodes.
-fn convert(directory: &Path) -> Result<SiteFiles> {
+/// Converts the files of both nodes, without a loss. Returns the output too.
+pub(super) fn convert(directory: &Path, file_of: impl Fn(u8) -> String) -> Result<(SiteFiles, String)> {
     for id in [1, 2] {
-        fs::write(directory.join(format!("n{id}.conf")), keepalived_file(id, directory))?;
+        fs::write(directory.join(format!("n{id}.conf")), file_of(id))?;
     }
     let output = Command::new(binary()?).args(["convert", "n1.conf", "n2.conf"]).current_dir(directory).output()?;
     let text = output_text(&output);
-    ensure!(output.status.success() && text.contains("nothing is lost"), "{text}");
-    ensure!(text.contains("n2.conf:8: `virtual_router_id 51`"), "{text}");
+    ensure!(output.status.success() && !text.contains("NOT carried over"), "{text}");
     let read = |name| fs::read_to_string(directory.join(name));
-    Ok(SiteFiles { node: read("node.toml")?, cluster: read("cluster.toml")? })
+    Ok((SiteFiles { node: read("node.toml")?, cluster: read("cluster.toml")? }, text))
 }
 
 #[test]
 fn converted_pair_serves_and_fails_over() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let topology = Topology { nodes: 2, backends: 2, ..Topology::for_test("convert") };
-    let cluster = convert(directory.path())?.lab(&topology, &[IpAddr::from(vip4(BALANCED))])?;
+    let (files, text) = convert(directory.path(), |id| keepalived_file(id, directory.path()))?;
+    ensure!(text.contains("n2.conf:8: `virtual_router_id 51`"), "{text}");
+    ensure!(text.contains("lines that behave differently") && !text.contains("nothing is lost"), "{text}");
+    let cluster = files.lab(&topology, &[IpAddr::from(vip4(BALANCED))])?;
     with_logs(&cluster.lab, serve_and_fail_over(&cluster.lab, directory.path()))
 }
 

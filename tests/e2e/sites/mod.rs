@@ -5,5 +5,6 @@ mod convert;
 mod database;
 mod floating;
 mod getting_started;
+mod keepalived;
 mod nat;
 mod two_servers;

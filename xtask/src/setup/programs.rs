@@ -89,6 +89,7 @@ pub(super) const PROGRAMS: &[Program] = &[
     debian("debootstrap", "debootstrap", Purpose::LongTests, "installs a clean Debian for the test of the package"),
     debian("systemd-nspawn", "systemd-container", Purpose::LongTests, "boots it"),
     debian("keepalived", "keepalived", Purpose::Bench, "is the reference in failover measurements"),
+    debian("keepalived", "keepalived", Purpose::Ci, "is the reference in the test of `convert`"),
     debian("haproxy", "haproxy", Purpose::Bench, "is a balancer to compare with"),
     debian("ipvsadm", "ipvsadm", Purpose::Bench, "configures IPVS, a balancer to compare with"),
     debian("nginx", "nginx", Purpose::Bench, "is the web server in the comparison"),

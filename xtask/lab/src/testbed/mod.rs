@@ -28,6 +28,7 @@ mod heal;
 mod host;
 mod host_faults;
 mod json;
+mod keepalived;
 mod listener;
 mod logs;
 mod network;

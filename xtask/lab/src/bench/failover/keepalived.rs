@@ -5,8 +5,8 @@
 //! HAProxy, only the UDP stream takes this way.
 
 use std::net::SocketAddr;
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{fs, thread};
 
 use anyhow::{Result, bail, ensure};
 use fastrand::Rng;
@@ -74,20 +74,7 @@ impl Keepalived {
         if self.tcp == TcpBalancer::Haproxy {
             start_haproxy(&self.lab, node)?;
         }
-        let file = |end: &str| self.lab.directory().join(format!("{node}-keepalived.{end}"));
-        for stale in ["pid", "vrrp.pid"] {
-            let _ = fs::remove_file(file(stale));
-        }
-        let mut command = self.lab.host(node)?.command("keepalived");
-        command.args(["--dont-fork", "--vrrp", "--log-console"]);
-        command
-            .arg("--use-file")
-            .arg(file("conf"))
-            .arg("--pid")
-            .arg(file("pid"))
-            .arg("--vrrp_pid")
-            .arg(file("vrrp.pid"));
-        self.lab.spawn(node, "keepalived", command).map(drop)
+        self.lab.start_keepalived(node)
     }
 
     /// Waits until one node holds the VIP and the client has its MAC. Returns that node.

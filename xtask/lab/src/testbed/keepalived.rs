@@ -1,0 +1,30 @@
+//! keepalived on a node, as a reference.
+
+use std::fs;
+
+use anyhow::Result;
+
+use super::Lab;
+
+impl Lab {
+    /// Starts the VRRP half of keepalived, with the lab's file `NODE-keepalived.conf`.
+    ///
+    /// # Errors
+    /// The lab has no such host, or keepalived cannot be started.
+    pub fn start_keepalived(&self, node: &str) -> Result<()> {
+        let file = |end: &str| self.directory().join(format!("{node}-keepalived.{end}"));
+        for stale in ["pid", "vrrp.pid"] {
+            let _ = fs::remove_file(file(stale));
+        }
+        let mut command = self.host(node)?.command("keepalived");
+        command.args(["--dont-fork", "--vrrp", "--log-console"]);
+        command
+            .arg("--use-file")
+            .arg(file("conf"))
+            .arg("--pid")
+            .arg(file("pid"))
+            .arg("--vrrp_pid")
+            .arg(file("vrrp.pid"));
+        self.spawn(node, "keepalived", command).map(drop)
+    }
+}
