@@ -64,10 +64,10 @@ fn add_router(site: &mut Site, peers: &[&Group<'_>]) {
             continue;
         } else if site.services.iter().any(|service| service.vip == *address) {
             has_balanced = true;
-            Role::Balanced { nodes: election.nodes.clone(), has_other_ports: has_other_ports(site, group, own) }
+            Role::Balanced { nodes: election.nodes.clone(), has_other_ports: has_other_ports(site, peers, own) }
         } else if is_gateway(site, own) {
             has_balanced = true;
-            Role::Gateway { nodes: election.nodes.clone(), has_other_ports: has_other_ports(site, group, own) }
+            Role::Gateway { nodes: election.nodes.clone(), has_other_ports: has_other_ports(site, peers, own) }
         } else if let Some(leader) = leader {
             Role::Follows(leader)
         } else {
@@ -92,9 +92,15 @@ fn add_router(site: &mut Site, peers: &[&Group<'_>]) {
 }
 
 /// Returns whether the holder's own programs get the ports of an address that have no service.
-fn has_other_ports(site: &Site, group: &Group<'_>, own: &Address<'_>) -> bool {
-    if let Some(line) = group.refusal() {
-        line.mark_used();
+fn has_other_ports(site: &Site, peers: &[&Group<'_>], own: &Address<'_>) -> bool {
+    let refusals: Vec<_> = peers.iter().filter_map(|group| group.refusal()).collect();
+    for line in &refusals {
+        match refusals.len() == peers.len() {
+            true => line.mark_used(),
+            false => line.mark(Fate::Changed, "all nodes drop the ports without a virtual_server"),
+        }
+    }
+    if !refusals.is_empty() {
         return false;
     }
     let mut services = site.services.iter().filter(|service| service.vip == own.address);
