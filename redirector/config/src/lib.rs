@@ -13,6 +13,7 @@
 //! whole. It skips fields that already have an error, so each error is reported once.
 #![deny(missing_docs, unsafe_code)]
 
+mod auto_advertise;
 mod diff;
 mod duration;
 mod edit;
@@ -46,6 +47,7 @@ pub use model::decap::DecapConfig;
 pub use model::group::{GroupConfig, LEASE_MAX};
 pub use model::hook::{HookAction, HookConfig, HookEvent};
 pub use model::host::{DenyAction, HealthConfig, SheddingConfig};
+pub use model::interface_name::InterfaceName;
 pub use model::node::*;
 pub use model::prefix::Prefix;
 pub use model::probe::{

@@ -7,5 +7,6 @@ mod database;
 mod floating;
 mod floating_subnet;
 mod getting_started;
+mod keepalived;
 mod nat;
 mod two_servers;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::text_form;
 use crate::parse::values;
-use crate::{CanaryConfig, Config, GroupConfig, PoolHealthConfig, Prefix, ProbeConfig, ProbeKind};
+use crate::{CanaryConfig, Config, GroupConfig, InterfaceName, PoolHealthConfig, Prefix, ProbeConfig, ProbeKind};
 
 /// A virtual address, or a prefix of virtual addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,8 +25,9 @@ pub struct VipConfig {
     /// How the network sends its packets to the nodes.
     pub advertise: Advertise,
     /// Interface on which the VIP holder answers ARP or neighbour discovery. `None`: the node's first one.
-    pub interface: Option<String>,
+    pub interface: Option<InterfaceName>,
     /// The nodes that may hold a floating VIP, the preferred one first. Empty: all members, in their order.
+    /// With `Arp`: the nodes that come before all others.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<NodeId>,
     /// Whether a better node takes a floating VIP back. With `Arp`: whether the cluster takes it from a foreign host.
@@ -35,6 +36,9 @@ pub struct VipConfig {
     /// Whether a node withdraws the route while all services of the VIP are down.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub withdraw_when_down: bool,
+    /// Whether a node whose local check fails may hold a floating VIP, while no other node passes its own.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub last_resort: bool,
     /// The floating VIP with which this one moves.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub follows: Option<Prefix>,
@@ -80,6 +84,9 @@ pub enum Advertise {
     Route,
     /// As `Arp`, but nothing is balanced: the holder's own stack gets all packets.
     Floating,
+    /// `Arp` in a subnet of the nodes, and `None` elsewhere. The agent that reads the text decides, so no running or
+    /// committed configuration has this value.
+    Auto,
 }
 
 /// What happens to packets to a VIP that match no service.
@@ -297,7 +304,7 @@ pub enum BackendState {
 #[serde(deny_unknown_fields)]
 pub struct PathConfig {
     /// Interface that packets leave by. `None`: that of each node's route, or else its first one.
-    pub interface: Option<String>,
+    pub interface: Option<InterfaceName>,
     /// Next hop: frames carry its MAC address. `None`: that of each node's route, or else `remote`.
     pub next_hop: Option<IpAddr>,
     /// VLAN on that interface; 0 is untagged.

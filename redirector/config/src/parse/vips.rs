@@ -17,11 +17,12 @@ pub(super) fn vip(mut r: Reader<'_>) -> VipConfig {
         address: r.must("address", address, unread, "add address = \"192.0.2.1\" or a prefix"),
         default_action: r.choice("default_action").unwrap_or(DefaultAction::Drop),
         icmp_echo: r.choice("icmp_echo").unwrap_or(Echo::Answer),
-        advertise: r.choice("advertise").unwrap_or(Advertise::None),
-        interface: r.parsed("interface", values::interface),
+        advertise: r.choice("advertise").unwrap_or(Advertise::Auto),
+        interface: r.parsed("interface", values::interface).map(Into::into),
         nodes: r.item("nodes").and_then(|ids| ids.list(fix, |id| id.number(1..=254).map(NodeId))).unwrap_or_default(),
         preempt: r.flag("preempt").unwrap_or(false),
         withdraw_when_down: r.flag("withdraw_when_down").unwrap_or(false),
+        last_resort: r.flag("last_resort").unwrap_or(false),
         follows: r.parsed("follows", values::vip),
         prefix_length: r.number("prefix_length", 1..=128),
         one_active: r.flag("one_active"),
@@ -40,13 +41,20 @@ pub(super) fn vip(mut r: Reader<'_>) -> VipConfig {
             reject(&["prefix_length"], "is longer than the address", "write that of the subnet, such as 24");
         }
         if vip.follows.is_some() {
-            reject(&["nodes", "preempt"], "belongs to the first VIP of the group", "move it to that [[vip]]");
+            reject(
+                &["nodes", "preempt", "last_resort"],
+                "belongs to the first VIP of the group",
+                "move it to that [[vip]]",
+            );
         }
     } else {
         let fix = "write advertise = \"floating\", or remove it";
-        reject(&["nodes", "follows", "prefix_length", "one_active", "probe"], "is for floating VIPs only", fix);
+        reject(&["follows", "prefix_length", "one_active", "probe", "last_resort"], "is for floating VIPs only", fix);
     }
     if !vip.has_holder() {
+        reject(&["nodes"], "is for VIPs that one node holds", "write advertise = \"arp\", or remove it");
+    }
+    if !vip.has_holder() && vip.advertise != Advertise::Auto {
         reject(&["preempt"], "is for VIPs that one node holds", "write advertise = \"arp\", or remove it");
     }
     if vip.advertise != Advertise::Route {

@@ -1,10 +1,12 @@
 //! Checks the VIPs of a configuration against the addresses of this host.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, UdpSocket};
 
 use redirector_base::netlink::Interface;
-use redirector_config::{Advertise, Config, DefaultAction, Echo, InterfaceConfig, Mode, ProbeKind};
+use redirector_base::{net, netlink};
+use redirector_config::{Advertise, Config, DefaultAction, Echo, InterfaceConfig, Mode, Prefix, ProbeKind, VipConfig};
 
 use super::CompileError;
 
@@ -21,6 +23,24 @@ pub fn check(config: &Config, interfaces: &[Interface]) -> Result<(), CompileErr
     check_forwarding(config)?;
     // A socket can bind to an address only if the kernel accepts packets to it.
     check_accepted(config, |address| UdpSocket::bind((address, 0)).is_ok())
+}
+
+/// Decides by this host's subnets how the VIPs without `advertise` are reached. `running` are the VIPs so far.
+pub fn decide_advertise(config: &mut Config, running: &[VipConfig]) {
+    if config.vips.iter().all(|vip| vip.advertise != Advertise::Auto) {
+        return;
+    }
+    let addresses = netlink::interface::addresses().unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot read the subnets of this host: new VIPs without `advertise` count as routed");
+        Vec::new()
+    });
+    let mut subnets = Vec::new();
+    for InterfaceConfig { name, .. } in &config.interfaces {
+        let index = net::interface::index(name).ok();
+        let own = addresses.iter().filter(|(interface, ..)| Some(*interface) == index);
+        subnets.extend(own.map(|&(_, address, length)| (name.clone(), Prefix::around(address, length))));
+    }
+    config.decide_advertise(&subnets, running);
 }
 
 /// Returns whether packets from the network to the interface's addresses must reach this host. On a loopback or dummy
@@ -96,13 +116,29 @@ pub fn check_forwarding(config: &Config) -> Result<(), CompileError> {
     Ok(())
 }
 
+/// Returns the balanced VIPs whose other ports belong to their holder's own stack.
+pub(super) fn passed_to_holder(config: &Config) -> BTreeSet<Prefix> {
+    let held = config.vips.iter().filter(|vip| vip.advertise == Advertise::Arp);
+    let mut passed: BTreeSet<Prefix> =
+        held.filter(|vip| vip.default_action == DefaultAction::Pass).map(|vip| vip.address).collect();
+
+    // The kernel forwards some replies of NAT backends. It would drop those that come from an address of its own.
+    let nat_pools: BTreeSet<&String> =
+        config.pools.iter().filter(|pool| pool.mode == Mode::Nat).map(|pool| &pool.name).collect();
+    for service in config.services.iter().filter(|service| nat_pools.contains(&service.pool)) {
+        passed.remove(&service.vip);
+    }
+    passed
+}
+
 /// Rejects VIPs whose packets pass to the kernel although it does not accept them. It would send them back to the
 /// router, in circles until their TTL expires.
 fn check_accepted(config: &Config, accepts: impl Fn(IpAddr) -> bool) -> Result<(), CompileError> {
     let passes =
         config.vips.iter().filter(|vip| vip.default_action == DefaultAction::Pass || vip.icmp_echo == Echo::Pass);
-    // The agent itself gives the holder a floating VIP.
-    let passes = passes.filter(|vip| vip.advertise != Advertise::Floating);
+    // The agent itself puts these on `lo`, and gives the holder a floating VIP.
+    let of_agent = passed_to_holder(config);
+    let passes = passes.filter(|vip| vip.advertise != Advertise::Floating && !of_agent.contains(&vip.address));
     match passes.map(|vip| vip.address).find(|vip| !accepts(vip.address())) {
         Some(vip) => Err(CompileError::NotAccepted(vip)),
         None => Ok(()),

@@ -39,7 +39,7 @@ impl DesiredTables {
         let has_address =
             |name: &&String| self.host_interfaces.get(*name).is_some_and(|it| it.addresses.contains(&backend));
         let name = match (own, config.interfaces.iter().map(|interface| &interface.name).find(has_address)) {
-            (Some(own), _) if own.address == backend => &own.interface,
+            (Some(own), _) if own.address == backend => own.interface.as_str(),
             (Some(own), Some(_)) => return Err(CompileError::NotMemberAddress { backend, member: own.address }),
             (None, Some(name)) => name,
             (_, None) => return Ok(None),
@@ -95,6 +95,7 @@ impl DesiredTables {
 
     /// Returns the VIPs whose packets the kernel must accept.
     pub fn local_vips(&self) -> BTreeSet<Prefix> {
-        self.vips.iter().filter(|(_, vip)| vip.is_local != 0).map(|(address, _)| *address).collect()
+        let with_backend = self.vips.iter().filter(|(_, vip)| vip.is_local != 0).map(|(address, _)| address);
+        with_backend.chain(&self.passed_vips).copied().collect()
     }
 }

@@ -10,6 +10,7 @@
 //! they are.
 
 mod holder;
+mod last_resort;
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -17,6 +18,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 pub(super) use holder::FloatingHolder;
+use last_resort::LastResorts;
 use redirector_base::breaker::Breakers;
 use redirector_base::net;
 use redirector_base::netlink::subnet::SubnetAddress;
@@ -36,6 +38,8 @@ pub struct FloatingStatus {
     pub group: FloatingGroup,
     /// Whether the node holds it.
     pub is_held: bool,
+    /// Whether its local checks pass, and its interfaces have a carrier. `None`: there is no result yet.
+    pub passes_checks: Option<bool>,
     /// Why the node does not take it now.
     pub ineligible_reason: Option<String>,
 }
@@ -45,6 +49,8 @@ pub struct FloatingStatus {
 pub(crate) struct LocalGroup {
     pub(crate) group: FloatingGroup,
     checks: Vec<LocalCheck>,
+    /// What a failed check means now, if the group has `last_resort`.
+    as_last_resort: Option<HostEligibility>,
     /// An interface of the group without a carrier.
     pub(crate) without_carrier: Option<String>,
     subnets: Vec<VipSubnet>,
@@ -103,6 +109,20 @@ impl VipSubnet {
 
 impl LocalGroup {
     fn host_eligibility(&self) -> HostEligibility {
+        match (self.own_eligibility(), self.as_last_resort) {
+            (HostEligibility::Ineligible, Some(eligibility)) if self.without_carrier.is_none() => eligibility,
+            (own, _) => own,
+        }
+    }
+
+    /// See [`FloatingStatus::passes_checks`].
+    pub(crate) fn passes_checks(&self) -> Option<bool> {
+        let own = self.own_eligibility();
+        (own != HostEligibility::Pending).then_some(own == HostEligibility::Eligible)
+    }
+
+    /// Returns the eligibility without regard to the peers.
+    fn own_eligibility(&self) -> HostEligibility {
         let any_is = |wanted| self.checks.iter().any(|check| check.result() == wanted);
         if self.without_carrier.is_some() || any_is(CheckResult::Unhealthy) {
             HostEligibility::Ineligible
@@ -149,11 +169,12 @@ pub(super) struct FloatingSettings {
 pub(super) struct LocalChecks {
     prober: Prober,
     breakers: Breakers,
+    last_resorts: LastResorts,
 }
 
 impl LocalChecks {
     pub(super) fn new(pins: &Path, breakers: &Breakers) -> Self {
-        Self { prober: Prober::new(pins), breakers: breakers.clone() }
+        Self { prober: Prober::new(pins), breakers: breakers.clone(), last_resorts: LastResorts::default() }
     }
 
     /// Runs the checks of a configuration, and returns its VIP groups. A check that stays the same keeps its result.
@@ -177,7 +198,9 @@ impl LocalChecks {
                 .map(|(id, vip)| LocalCheck { results: results.get(id).cloned(), has_one_active: vip.has_one_active() })
                 .collect();
             let subnets = members.iter().filter_map(|(_, vip)| VipSubnet::of(vip, config)).collect();
-            LocalGroup { group, checks, subnets, without_carrier: down.map(str::to_owned) }
+            let has_last_resort = members.iter().any(|(_, vip)| vip.last_resort);
+            let as_last_resort = has_last_resort.then(|| self.last_resorts.eligibility(group.vips[0]));
+            LocalGroup { group, checks, subnets, as_last_resort, without_carrier: down.map(str::to_owned) }
         };
         FloatingGroup::of(config).into_iter().map(local).collect()
     }
