@@ -24,7 +24,7 @@
 //! | 80 | its health score, 0 to 100 |
 //! | 81 | its load in per cent, 0 to 100 |
 //! | 82 | its shed level, 0 to 3; plus 128 if it asks for [headless forwarding](crate::pipeline::headless) |
-//! | 83 | 0 |
+//! | 83 | the grade of its links; only agents interpret it |
 //! | 84..88 | age of its agent's last update, in milliseconds |
 //! | 88..120 | nodes that the sender sees alive, one bit for each id, lowest id first |
 //! | 120..128 | SipHash-2-4 of bytes 0..120 under the key |
@@ -111,7 +111,6 @@ impl Heartbeat {
             && node_status.health <= 100
             && node_status.load <= 100
             && node_status.shed <= 3
-            && self.words[10] >> 24 & 0xff == 0
             && self.incarnation() != 0
             && (self.is_request() && self.words[3] != 0 && self.words[5] == 0 || self.is_reply());
         if is_valid { Ok(()) } else { Err(Reason::HeartbeatMalformed) }
@@ -241,6 +240,7 @@ impl Heartbeat {
             load: (detail >> 8) as u8,
             shed: (detail >> 16) as u8 & 0x7f,
             requests_headless: detail >> 23 & 1 == 1,
+            link_grade: (detail >> 24) as u8,
             agent_age: (detail >> 32) as u32,
         }
     }
@@ -292,7 +292,12 @@ impl Heartbeat {
         self.words[7] = tables[0];
         self.words[8] = tables[1];
         self.words[9] = tables[2];
-        self.words[10] = node_status.word() >> 8 & 0xff_ffff | (node_status.agent_age as u64) << 32;
+        self.words[10] = node_status.health as u64
+            | (node_status.load as u64) << 8
+            | (node_status.shed as u64) << 16
+            | (node_status.requests_headless as u64) << 23
+            | (node_status.link_grade as u64) << 24
+            | (node_status.agent_age as u64) << 32;
         self.words[11] = view.words[0];
         self.words[12] = view.words[1];
         self.words[13] = view.words[2];

@@ -95,6 +95,8 @@ pub struct NodeStatus {
     pub shed: u8,
     /// Whether peers without an agent must use [headless forwarding](crate::pipeline::headless).
     pub requests_headless: bool,
+    /// How well the node's links work. Only agents interpret it.
+    pub link_grade: u8,
     /// Milliseconds since the agent's last update.
     pub agent_age: u32,
 }
@@ -104,10 +106,11 @@ impl NodeStatus {
     #[inline(always)]
     pub const fn word(self) -> u64 {
         self.state as u64
+            | (self.shed as u64) << 4
+            | (self.requests_headless as u64) << 7
             | (self.health as u64) << 8
             | (self.load as u64) << 16
-            | (self.shed as u64) << 24
-            | (self.requests_headless as u64) << 31
+            | (self.link_grade as u64) << 24
             | (self.agent_age as u64) << 32
     }
 
@@ -115,11 +118,12 @@ impl NodeStatus {
     #[inline(always)]
     pub const fn of(word: u64) -> Self {
         Self {
-            state: word as u8,
+            state: word as u8 & 0xf,
             health: (word >> 8) as u8,
             load: (word >> 16) as u8,
-            shed: (word >> 24) as u8 & 0x7f,
-            requests_headless: word >> 31 & 1 == 1,
+            shed: (word >> 4) as u8 & 7,
+            requests_headless: word >> 7 & 1 == 1,
+            link_grade: (word >> 24) as u8,
             agent_age: (word >> 32) as u32,
         }
     }

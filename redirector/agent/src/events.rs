@@ -32,6 +32,8 @@ pub(crate) struct EventRecorder {
     pub(super) failover_times: FailoverTimes,
     peers: BTreeMap<NodeId, (PeerState, u64)>,
     own: Option<SelfState>,
+    /// Whether this node has given its traffic up because of its links.
+    pub(super) has_link_fault: bool,
     quorum: Option<bool>,
     frozen: Option<u64>,
     /// A pause of detection: its timer rounds so far, and the calls since the last of them.

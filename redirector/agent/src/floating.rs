@@ -33,6 +33,7 @@ impl Agent {
         let of_node = match self.view().eligibility {
             Eligibility::Ready => None,
             Eligibility::LastResort | Eligibility::Draining => Some("it is drained, disabled or unhealthy"),
+            Eligibility::Lossy => Some("its link loses frames"),
             Eligibility::Ineligible => Some("it still syncs, or XDP is not attached"),
         };
         let status = |local: &LocalGroup| FloatingStatus {

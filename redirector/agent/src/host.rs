@@ -14,11 +14,13 @@ use redirector_config::{Config, HealthConfig};
 use redirector_health::host::interface_stats::InterfaceStats;
 use redirector_health::host::{AreaStatus, Host, HostCollector, MetricStatus, Metrics, Severity, SlotShare};
 use redirector_health::shedding::shedder::{LoadShedder, LoadStatus};
+use redirector_policy::eligibility::meter::LinkReading;
 use redirector_policy::slots::FULL_SHARE;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::event_loop::TICK_INTERVAL;
+use super::link_watch::LinkWatch;
 use super::member::connections::PeerMessaging;
 use super::rates::RateHistory;
 use super::reconcile::installer::DataPlane;
@@ -59,6 +61,7 @@ pub(super) struct HostHealth {
     pub(super) is_attached: bool,
     /// State of the interfaces. `None` if the kernel does not list them.
     pub(super) links: Option<vip::Links>,
+    pub(super) link_watch: LinkWatch,
     probes: HostCollector,
     metrics: Metrics,
     slot_share: SlotShare,
@@ -86,6 +89,7 @@ impl HostHealth {
             rates: RateHistory::default(),
             is_attached: true,
             links: None,
+            link_watch: LinkWatch::default(),
             metrics: Metrics::default(),
             slot_share: SlotShare::default(),
             host: Host::default(),
@@ -144,6 +148,7 @@ impl HostHealth {
             load: self.load_shedder.load(),
             shed: self.load_shedder.level(config),
             share: self.share(&config.health),
+            links: if config.health.drain_when_unhealthy { self.link_watch.reading() } else { LinkReading::default() },
         }
     }
 

@@ -24,6 +24,7 @@ pub mod history;
 pub mod hooks;
 mod host;
 mod join;
+mod link_watch;
 pub mod logging;
 pub mod member;
 pub mod rates;
@@ -161,6 +162,10 @@ impl Agent {
     }
 
     fn measure_host(&mut self) {
+        // Peers compare their links with this node's, so its heartbeats must not lag.
+        if self.host.link_watch.measure(&self.data_plane.desired, Time::now()) {
+            self.quiet = None;
+        }
         let Self { config, data_plane, host, cluster, backends, .. } = self;
         let Cluster { liveness, messaging, .. } = cluster;
         let of_host = host.measure(&config.running, data_plane, messaging.as_ref(), || liveness.heard_first());
@@ -181,6 +186,9 @@ impl Agent {
     /// Describes what works only by rerouting or through a temporary VIP holder. The cluster is not redundant then.
     fn partial_failures(&self) -> Vec<String> {
         let mut failures = self.floating_partial_failures();
+        if self.cluster.liveness.controller.verdict().is_link_fault() {
+            failures.push("has a faulty link".to_owned());
+        }
         let unreached = self.unreached_backends();
         if !unreached.is_empty() {
             failures.push(format!("does not reach {}", summary(&unreached)));
@@ -221,8 +229,8 @@ impl Agent {
     fn interface_changed(&mut self, index: u32, carrier: bool) {
         if let Some(interface) = self.data_plane.interface_changed(index) {
             self.cluster.liveness.carrier(interface, carrier);
-            // A new MAC address is announced when the carrier is back.
-            if carrier && self.host.links.as_ref().is_some_and(|links| !links.without_carrier.is_empty()) {
+            // A node without a carrier may hand over. A new MAC address is announced when the carrier is back.
+            if !carrier || self.host.links.as_ref().is_some_and(|links| !links.without_carrier.is_empty()) {
                 self.parts.mark(Part::Vips);
             }
         }
@@ -283,6 +291,7 @@ impl Agent {
     fn log_events(&mut self, all: bool) {
         self.data_plane.log.flush();
         self.events.states(&self.cluster.liveness, |node| services_of_node(&self.config.running, &self.cluster, node));
+        self.log_link_fault();
         self.cluster.log_events(&mut self.events, all);
         self.data_plane.log_events(&mut self.events, all);
         self.observe(all);

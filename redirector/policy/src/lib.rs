@@ -7,6 +7,7 @@
 //! | [`slots`], [`maglev`] | which node owns a flow, and which backend gets it |
 //! | [`backend`], [`flap_damping`] | which paths and backends are used |
 //! | [`flow_expiry`] | how long a flow table keeps connections that may not exist |
+//! | [`eligibility`] | whether a node keeps its traffic, or leaves it to peers that serve better |
 //! | [`vip`] | which node holds a VIP |
 //! | [`lease`] | which instance of a standby group is active |
 //! | [`lifecycle`] | when a supervised application is started, promoted, demoted and killed |
@@ -17,6 +18,7 @@
 pub mod access;
 pub mod backend;
 pub mod codec;
+pub mod eligibility;
 pub mod event;
 pub mod flap_damping;
 pub mod flow_expiry;

@@ -52,8 +52,15 @@ fn assert_ignored(label: &str, by: &MemoryTables, frame: &[u8], reason: Reason) 
 }
 
 fn set_status(tables: &mut MemoryTables) {
-    let node_status =
-        NodeStatus { state: state::DRAINING, health: 90, load: 100, shed: 3, requests_headless: true, agent_age: 0 };
+    let node_status = NodeStatus {
+        state: state::DRAINING,
+        health: 90,
+        load: 100,
+        shed: 3,
+        requests_headless: true,
+        link_grade: 0xa5,
+        agent_age: 0,
+    };
     let status = &tables.condition;
     status.node_status.store(node_status.word());
     status.agent.store(tables.now.get() - 42_900_000);
@@ -104,8 +111,15 @@ fn reply_carries_status_of_its_sender() {
     one.now.set(one.now.get() + 700_000);
     assert_eq!(send(&one, &reply).verdict.reason, Reason::HeartbeatAccepted);
     let link_rx = link_rx(&one, 2);
-    let node_status =
-        NodeStatus { state: state::DRAINING, health: 90, load: 100, shed: 3, requests_headless: true, agent_age: 42 };
+    let node_status = NodeStatus {
+        state: state::DRAINING,
+        health: 90,
+        load: 100,
+        shed: 3,
+        requests_headless: true,
+        link_grade: 0xa5,
+        agent_age: 42,
+    };
     assert_eq!(NodeStatus::of(link_rx.node_status.load()), node_status);
     assert_eq!([link_rx.applied.load(), link_rx.slots.load(), link_rx.pools.load()], [5, 6 << 40, u64::MAX]);
     assert_eq!([0, 1, 2, 3].map(|word| link_rx.view[word].load()), two.desired.alive.words);
@@ -258,7 +272,6 @@ fn invalid_heartbeat_is_dropped_with_its_reason() {
         ("health 101", 80, 101, Reason::HeartbeatMalformed),
         ("load 101", 81, 101, Reason::HeartbeatMalformed),
         ("shed level 4", 82, 4, Reason::HeartbeatMalformed),
-        ("reserved byte set", 83, 1, Reason::HeartbeatMalformed),
     ] {
         let mut bad = good;
         let shift = at % 8 * 8;

@@ -98,6 +98,7 @@ impl Source {
             load,
             shed,
             requests_headless: random.once_in(2),
+            link_grade: random.number() as u8,
             agent_age: random.number() as u32,
         };
         let view = AliveNodes { words: std::array::from_fn(|_| random.number()) };
@@ -113,8 +114,15 @@ impl Source {
 /// A node that sends requests to nodes 2, 3 and 4 over its first interface.
 fn host() -> MemoryTables {
     let mut host = heartbeat::node(Family::V4, ME, &[2, 3, 4]);
-    let node_status =
-        NodeStatus { state: state::SYNCING, health: 77, load: 33, shed: 2, requests_headless: true, agent_age: 0 };
+    let node_status = NodeStatus {
+        state: state::SYNCING,
+        health: 77,
+        load: 33,
+        shed: 2,
+        requests_headless: true,
+        link_grade: 0xa5,
+        agent_age: 0,
+    };
     host.condition.node_status.store(node_status.word());
     host.condition.applied.store(0x0102_0304_0506_0708);
     host.condition.slots.store(u64::MAX);

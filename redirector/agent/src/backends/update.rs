@@ -24,6 +24,9 @@ impl Agent {
                 cluster_view(config.running.node.id, state, has_quorum, &liveness.controller, &liveness.maps);
         }
         backends.checks = liveness.paths.results(&data_plane.desired, backends.policy.awaited());
+        for &peer in liveness.controller.faulty_peers().keys() {
+            backends.checks.behind_faulty_links.extend(data_plane.desired.backends_on(peer));
+        }
 
         let before = backends.step(&mut data_plane.desired, state.as_deref(), Time::now());
         data_plane.write_overlay(before.as_ref());

@@ -44,6 +44,10 @@ impl Agent {
         let subnets = self.host.links.as_ref().map_or(&[][..], |links| &links.subnets);
         let advertised = advertised(config);
         let problems_of = |fault: &FaultyPath| {
+            // The link of its node is named instead.
+            if self.backends.checks.behind_faulty_links.iter().any(|id| id.0 == fault.backend) {
+                return None;
+            }
             // A removed backend has no configuration, and is no problem.
             let name = desired.registry.name(kind::BACKEND, fault.backend.into())?;
             let &(mode, backend) = backends.get(&name.split_once('/')?)?;

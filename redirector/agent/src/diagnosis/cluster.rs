@@ -114,7 +114,11 @@ impl Agent {
         }
         if !status.quorum {
             let cause = "it has no quorum: forwarding continues, but no change is possible";
-            problems.push(self.own_problem(ProblemKind::NoQuorum, cause, "redirector get nodes"));
+            problems.push(match self.cluster.liveness.controller.faulty_peers().is_empty() {
+                true => self.own_problem(ProblemKind::NoQuorum, cause, "redirector get nodes"),
+                // This node is not at fault.
+                false => of_cluster(ProblemKind::NoQuorum, cause.to_owned(), "redirector get nodes"),
+            });
         } else if let Some(cause) = self.redundancy_gap(&status) {
             problems.push(of_cluster(ProblemKind::NotRedundant, cause, "redirector get nodes"));
         }

@@ -4,6 +4,7 @@
 mod backends;
 mod cluster;
 mod drops;
+mod links;
 mod problem;
 mod replies;
 mod veths;
@@ -33,6 +34,9 @@ pub struct Findings {
     pub problems: Vec<ClusterProblem>,
     /// The peers that it does not hear, or cannot talk to. What the others see decides which node is at fault.
     pub peers: Vec<PeerFault>,
+    /// The nodes that have given their traffic up because of their links. It may be one of them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub faulty_links: BTreeSet<String>,
     /// Whether heartbeats with a wrong key arrive.
     pub has_wrong_heartbeats: bool,
     /// The VIPs for which it answers ARP or ND.
@@ -59,6 +63,7 @@ impl Agent {
             None => Findings::default(),
         };
         findings.has_wrong_heartbeats = self.drops.has_wrong_heartbeats();
+        findings.faulty_links = self.nodes_with_faulty_links();
         findings.held_vips = vip::held(&self.data_plane.maps).unwrap_or_default();
         findings.nat_replies = self.replies.findings(&self.data_plane.desired);
         let groups = self.cluster.consensus.as_ref().and_then(|consensus| consensus.groups.as_ref());
@@ -66,6 +71,7 @@ impl Agent {
         let problems = &mut findings.problems;
         problems.extend(self.consensus_problems());
         problems.extend(self.interface_problems());
+        problems.extend(self.link_problem());
         problems.extend(self.veths.problem(me));
         problems.extend(self.drops.problems(me));
         problems.extend(self.health_problems());
@@ -185,6 +191,7 @@ mod tests {
         let findings = Findings {
             problems: vec![ClusterProblem::on_node(ProblemKind::DriverDrops, "n1", "why", "redirector doctor")],
             peers: vec![PeerFault { name: "n2".to_owned(), heard: Heard::DataPlane, dial_failure, port: 4201 }],
+            faulty_links: BTreeSet::new(),
             has_wrong_heartbeats: true,
             held_vips: [IpAddr::from([192, 0, 2, 1])].into(),
             nat_replies: BTreeMap::new(),

@@ -33,6 +33,7 @@ kinds! {
     HeartbeatsLost "heartbeats-lost" "A node's agent answers, but its heartbeats do not arrive.";
     NodeDown "node-down" "A node or a witness answers nothing.";
     InterfaceDown "interface-down" "An interface of a node has no carrier.";
+    LinkFaulty "link-faulty" "A node's link loses frames, or does not lead to its router or to a tracked address.";
     ChecksumsUnfinished "checksums-unfinished" "Packets arrive at a veth with unfinished checksums.";
     DriverDrops "driver-drops" "A driver drops frames that XDP has sent.";
     BackendAnswersArp "backend-answers-arp" "A backend answers ARP or ND for a VIP, so clients bypass the nodes.";

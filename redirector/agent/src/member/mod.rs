@@ -27,6 +27,7 @@ use redirector_dataplane::desired::DesiredTables;
 use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_dataplane::program::load;
 use redirector_health::heartbeat::PeerState;
+use redirector_policy::eligibility::Verdict;
 use redirector_policy::lease::{Force, Successor};
 use redirector_policy::state::{ClusterState, Command, LogIndex, MemberState};
 use redirector_policy::vip::liveness::ClusterLiveness;
@@ -221,7 +222,8 @@ impl Cluster {
             tracing::warn!("this node is not in the cluster any more: stop its agent, and run `redirector unload`");
         }
         self.liveness.controller.set_removed(is_removed);
-        if is_removed {
+        // A leader with a lossy link would delay every commit, also those that move its slots.
+        if is_removed || self.liveness.controller.verdict() == Verdict::Lossy {
             consensus.resign();
         }
     }

@@ -80,7 +80,15 @@ fn heartbeats_keep_their_format() {
         let mut heartbeat = Heartbeat::default();
         heartbeat.set_head(&config, CLUSTER, kind, 1, 2);
         heartbeat.set_sequence(8, 9, 10, 11);
-        let status = NodeStatus { state: 1, health: 90, load: 40, shed: 2, requests_headless: false, agent_age: 300 };
+        let status = NodeStatus {
+            state: 1,
+            health: 90,
+            load: 40,
+            shed: 2,
+            requests_headless: false,
+            link_grade: 0,
+            agent_age: 300,
+        };
         heartbeat.set_status(status, [12, 13, 14], &AliveNodes { words: [6, 0, 0, 1] });
         add(&format!("{kind:?}"), heartbeat);
     }

@@ -1,10 +1,10 @@
 //! Liveness controller: decides which peers are alive, and whether this node may serve. Feeds the failure detector from
 //! the maps, and writes its decisions to the alive bits. Without I/O.
 
+mod eligibility;
 mod headless;
 mod readiness;
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -20,6 +20,8 @@ use redirector_health::heartbeat::{
     FailureDetector, HeartbeatPlan, LinkPlan, Observation, PeerAction, PeerState as Peer, REPLY_TIMEOUT_DIVISOR,
     REPLY_TIMEOUT_MIN, SelfState,
 };
+use redirector_policy::eligibility::meter::LinkReading;
+use redirector_policy::eligibility::{EligibilityRule, LinkGrade, REPORT_LIFETIME, Verdict};
 use redirector_policy::slots::FULL_SHARE;
 use redirector_policy::state::{ClusterState, LogIndex};
 use redirector_policy::vip::liveness::{ClusterLiveness, Eligibility};
@@ -48,7 +50,13 @@ pub struct LivenessController {
     own: SelfState,
     drains: bool,
     condition: SelfReport,
-    /// Whether the node moves all its slots and VIPs away because of its health.
+    /// A shed level up to this one is configured, and no sign of load.
+    min_shed_level: u8,
+    rule: EligibilityRule,
+    verdict: Verdict,
+    /// The peers that have given their traffic up because of their links.
+    faulty_peers: BTreeMap<NodeId, LinkGrade>,
+    /// Whether the node moves all its slots and VIPs away because of its health or its links.
     hands_over: bool,
     /// Whether the cluster's configuration lacks this node.
     is_removed: bool,
@@ -70,11 +78,13 @@ pub struct SelfReport {
     /// Share of slots that its health allows, in quarters. 0 asks to move everything away, since the health is
     /// critical.
     pub share: u8,
+    /// The state of its links.
+    pub links: LinkReading,
 }
 
 impl Default for SelfReport {
     fn default() -> Self {
-        Self { health: 100, load: 0, shed: 0, share: FULL_SHARE }
+        Self { health: 100, load: 0, shed: 0, share: FULL_SHARE, links: LinkReading::default() }
     }
 }
 
@@ -110,6 +120,10 @@ impl LivenessController {
             own: SelfState::Syncing,
             drains: false,
             condition: SelfReport::default(),
+            min_shed_level: 0,
+            rule: EligibilityRule::default(),
+            verdict: Verdict::Serves,
+            faulty_peers: BTreeMap::new(),
             hands_over: false,
             is_removed: false,
             node_status: BTreeMap::new(),
@@ -165,6 +179,7 @@ impl LivenessController {
             self.readiness.starting_since = Some(host.time);
         }
         self.incarnation = watch.incarnation;
+        self.min_shed_level = config.limits.min_shed_level;
         self.interval = watch.interval;
         self.timeout = config.liveness.heartbeat.timeout() + Duration::from_nanos(watch.reply_timeout_ns);
         self.detector.set_peers(&nodes, host.time);
@@ -232,10 +247,11 @@ impl LivenessController {
     /// Returns whether this node and all enabled peers serve, and none gives its slots away.
     pub fn all_serve(&self) -> bool {
         let mut peers = self.detector.peers().values().map(|peer| peer.state);
-        let gives_away = self.drains || self.hands_over;
+        let gives_away = self.drains || self.hands_over || self.rule.is_pending();
         self.own == SelfState::Active
             && !gives_away
             && self.headless_peers.is_empty()
+            && self.faulty_peers.is_empty()
             && peers.all(|state| matches!(state, Peer::Alive | Peer::Disabled))
     }
 
@@ -262,14 +278,12 @@ impl LivenessController {
     /// Returns the peers that are draining, or that move everything away because of their health.
     pub fn unhealthy_peers(&self) -> BTreeSet<NodeId> {
         let is_unhealthy = |(_, node_status): &(&NodeId, &NodeStatus)| node_status.state == state::DRAINING;
-        self.node_status.iter().filter(is_unhealthy).map(|(&node, _)| node).collect()
-    }
-
-    /// Returns whether a serving peer is healthier. On a tie, the lower id counts as healthier. So at least one node
-    /// always keeps its slots.
-    fn has_better_peer(&self, maps: &impl LivenessTables) -> bool {
-        let own = (self.condition.health, Reverse(self.me));
-        self.serving(maps).any(|(node, health)| (health, Reverse(node)) > own)
+        self.node_status
+            .iter()
+            .filter(is_unhealthy)
+            .map(|(&node, _)| node)
+            .chain(self.faulty_peers.keys().copied())
+            .collect()
     }
 
     /// Returns the alive peers that serve and neither drain nor sync, with their health scores.
@@ -334,6 +348,8 @@ impl LivenessController {
                 CommittedView::Unknown => peer.admitted || !has_begun,
                 CommittedView::Nothing => true,
             };
+            // A move of slots would need commits and flows over the lossy link, and unknown flows would still go there.
+            seen.is_committed &= !self.faulty_peers.get(&node).is_some_and(|links| links.is_lossy());
             let before = peer.state;
             match peer.observe(time, &seen) {
                 Some(PeerAction::MarkAlive(incarnation)) => {
@@ -360,17 +376,21 @@ impl LivenessController {
         }
         let drains = |state: &ClusterState| state.members.get(&self.me).is_some_and(|member| member.draining);
         self.drains = self.is_removed || matches!(committed, CommittedView::On(state) if drains(state));
-        let SelfReport { health, load, shed, share } = self.condition;
+        let SelfReport { health, load, shed, links, .. } = self.condition;
         self.watch_peer_versions(maps, time);
         let is_outdated = self.is_outdated(maps, time);
-        self.hands_over = share == 0 && self.has_better_peer(maps) || is_outdated;
+        self.compare_with_peers(maps, committed, time);
+        self.hands_over = self.verdict != Verdict::Serves || is_outdated;
         let own_state = match (must_wait || needs_flows, self.drains || self.hands_over) {
             (true, _) => state::SYNCING,
             (false, true) => state::DRAINING,
             (false, false) => state::ACTIVE,
         };
         let requests_headless = !self.headless_peers.is_empty();
-        let node_status = NodeStatus { state: own_state, health, load, shed, requests_headless, agent_age: 0 };
+        let link_grade =
+            LinkGrade { reach: links.reach, gaps: links.gaps, is_out: self.verdict.is_link_fault() }.byte();
+        let node_status =
+            NodeStatus { state: own_state, health, load, shed, requests_headless, link_grade, agent_age: 0 };
         maps.condition().node_status.store(node_status.word());
     }
 
@@ -456,6 +476,8 @@ impl LivenessController {
             Eligibility::Ineligible
         } else if self.is_removed || is_disabled {
             Eligibility::Draining
+        } else if self.verdict == Verdict::Lossy {
+            Eligibility::Lossy
         } else if self.drains || self.hands_over {
             Eligibility::LastResort
         } else {
@@ -470,13 +492,19 @@ pub fn voices(maps: &impl LivenessTables, links: &[(NodeId, u8)], timeout: Durat
     let mut view = ClusterLiveness { alive: maps.alive(), ..ClusterLiveness::default() };
     for (node, interface) in links {
         let heard = maps.heard(*node, *interface);
-        if time - Time::from_nanos(heard.at.load()) > timeout {
+        let status = NodeStatus::of(heard.node_status.load());
+        let is_out = LinkGrade::of(status.link_grade).is_out;
+        let age = time - Time::from_nanos(heard.at.load());
+        if age > timeout {
+            // A peer with a lossy link must not look eligible whenever some of its heartbeats are lost.
+            if is_out && age <= REPORT_LIFETIME {
+                view.ineligible.set(node.0, true);
+            }
             continue;
         }
         let peer_view = AliveNodes { words: std::array::from_fn(|word| heard.view[word].load()) };
         view.peers.insert(*node, peer_view);
-        let status = NodeStatus::of(heard.node_status.load());
-        view.ineligible.set(node.0, status.state == state::DRAINING);
+        view.ineligible.set(node.0, status.state == state::DRAINING || is_out);
         view.without_agent.set(node.0, status.agent_age >= AGENT_LATE_MS);
     }
     view

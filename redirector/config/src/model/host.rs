@@ -1,5 +1,6 @@
 //! How a node reacts to its own load (`[shedding]`) and its own health (`[health]`).
 
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -8,12 +9,15 @@ use serde::{Deserialize, Serialize};
 
 use super::text_form;
 use crate::parse::reader::Reader;
-use crate::parse::values::InvalidValue;
+use crate::parse::values::{self, InvalidValue};
 use crate::{Metric, Thresholds};
 
 /// Shortest stay in a shed level or health state. Less than an agent's tick has no effect. More than ten minutes is no
 /// damping any more.
 const DWELL: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(600);
+
+/// Most tracked addresses. Each gets up to 25 pings per second from each node.
+const TRACKED_MAX: usize = 8;
 
 /// The settings of `[shedding]`: when new flows are denied because of load, and how.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,6 +76,9 @@ pub struct HealthConfig {
     /// How long a score must last before the node reacts.
     #[serde(with = "text_form::duration")]
     pub dwell: Duration,
+    /// Addresses that a node must reach to serve its clients. Empty: its default routers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub track: Vec<IpAddr>,
     /// Thresholds of metrics that differ from the defaults.
     pub thresholds: Thresholds,
 }
@@ -84,6 +91,7 @@ impl Default for HealthConfig {
             degraded_below: 80,
             critical_below: 50,
             dwell: Duration::from_secs(3),
+            track: Vec::new(),
             thresholds,
         }
     }
@@ -131,6 +139,7 @@ pub(crate) fn health(mut r: Reader<'_>) -> HealthConfig {
         degraded_below: r.number("degraded_below", 1..=100).unwrap_or(default.degraded_below),
         critical_below: r.number("critical_below", 1..=100).unwrap_or(default.critical_below),
         dwell: r.duration("dwell", DWELL).unwrap_or(default.dwell),
+        track: tracked(&mut r).unwrap_or_default(),
         thresholds: r.table("thresholds").map(thresholds).unwrap_or_default(),
     };
     if health.critical_below >= health.degraded_below {
@@ -146,6 +155,15 @@ pub(crate) fn health(mut r: Reader<'_>) -> HealthConfig {
     }
     r.done();
     health
+}
+
+fn tracked(r: &mut Reader<'_>) -> Option<Vec<IpAddr>> {
+    let fix = "write a few addresses that answer pings, as in [\"192.0.2.254\"]";
+    let items = r.item("track")?.elements(fix)?;
+    if items.len() > TRACKED_MAX {
+        r.wrong("track", InvalidValue::new(format!("at most {TRACKED_MAX} addresses can be tracked"), fix));
+    }
+    Some(items.iter().filter_map(|item| item.parsed(values::address)).collect())
 }
 
 /// Reads `[health.thresholds]`: for each metric, where its good values end and where its bad ones begin.

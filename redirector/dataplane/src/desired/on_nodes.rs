@@ -3,10 +3,12 @@
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
 
+use redirector_base::node::NodeId;
 use redirector_config::{Config, Mode, PoolConfig, Prefix};
 use redirector_ebpf::tables::names::kind as named;
 use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::{Backend, Path};
+use redirector_policy::backend::BackendId;
 
 use super::{CompileError, DesiredTables};
 
@@ -66,6 +68,14 @@ impl DesiredTables {
             }
         }
         services
+    }
+
+    /// Returns the backends that run on a peer.
+    pub fn backends_on(&self, peer: NodeId) -> impl Iterator<Item = BackendId> {
+        let neighbour = self.peers.get(&peer).map(|path| path.neighbour);
+        let ends_there = move |path: &Path| path.kind == kind::NODE && Some(path.neighbour) == neighbour;
+        let there = self.backends.iter().filter(move |(_, it)| self.paths.get(&it.paths[0]).is_some_and(ends_there));
+        there.map(|(id, _)| BackendId(*id))
     }
 
     /// Returns the names of the pools with a backend on this node, also a removed one.

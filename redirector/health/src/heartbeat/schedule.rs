@@ -150,8 +150,8 @@ impl HeartbeatScheduler {
         for link in self.plan.iter().flat_map(|plan| &plan.links) {
             let heard = maps.heard(link.node, link.path.interface);
             heard.view.iter().for_each(|word| mix(word.load()));
-            // The low byte is the peer's state. The rest changes all the time.
-            mix(heard.node_status.load() & 0xff);
+            // The rest of the peer's status changes all the time.
+            mix(NodeStatus::of(heard.node_status.load()).state.into());
         }
         let alive = maps.alive();
         let changes = Changes { alive: alive != self.alive, any: alive != self.alive || views != self.views };

@@ -27,6 +27,8 @@ pub struct CheckResults {
     pub verified: BTreeSet<BackendId>,
     /// The services that fail on backends with a working path.
     pub closed: ClosedServices,
+    /// The backends on peers that have given their traffic up because of their links.
+    pub behind_faulty_links: BTreeSet<BackendId>,
     /// Whether checks time out, and nothing responds on any path.
     pub is_isolated: bool,
 }
@@ -168,6 +170,20 @@ impl CheckHistory {
             let is_on_peer = catalog.backends.get(&id).is_some_and(|backend| backend.location == Location::Peer);
             if is_on_peer && let Some(pool) = catalog.pool_of(id) {
                 closed.entry(id).or_default().extend(&pool.services);
+            }
+        }
+
+        // Checks may pass over a link that fails the clients. Such a backend serves only what no other one can.
+        let is_sound = |id: &BackendId| !checks.behind_faulty_links.contains(id) && !checks.failed.contains_key(id);
+        for &id in &checks.behind_faulty_links {
+            let Some(pool_id) = catalog.backends.get(&id).and_then(|backend| backend.pool) else { continue };
+            let Some(pool) = catalog.pool_of(id).filter(|pool| !pool.rules.has_one_active) else { continue };
+            for service in &pool.services {
+                let is_open = |other: &BackendId| checks.closed.get(other).is_none_or(|all| !all.contains(service));
+                let mut others = catalog.backends_of(pool_id);
+                if others.any(|(other, backend)| backend.admin.is_active() && is_sound(&other) && is_open(&other)) {
+                    closed.entry(id).or_default().insert(*service);
+                }
             }
         }
         closed

@@ -12,6 +12,8 @@ pub enum Eligibility {
     Ready,
     /// As `Draining` while another node can take VIPs over. Otherwise it holds them.
     LastResort,
+    /// Its link loses frames, and a peer serves instead. Timeouts of heartbeats and of a few probes mean nothing.
+    Lossy,
     /// It hands over its VIPs and takes no new ones.
     Draining,
     /// It is unhealthy or has no data plane. It releases all VIPs at once.
@@ -42,7 +44,7 @@ impl ClusterLiveness {
         match self.eligibility {
             Eligibility::Ready => true,
             Eligibility::LastResort => !self.peers.keys().any(|peer| self.can_take_over(*peer)),
-            Eligibility::Draining | Eligibility::Ineligible => false,
+            Eligibility::Lossy | Eligibility::Draining | Eligibility::Ineligible => false,
         }
     }
 

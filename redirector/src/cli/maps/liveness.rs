@@ -93,9 +93,10 @@ pub(super) fn entries(maps: &LivenessMaps, names: &Names, name: &str) -> Result<
 }
 
 fn node_status(word: &SharedU64) -> Value {
-    let NodeStatus { state, health, load, shed, requests_headless, agent_age } = NodeStatus::of(word.load());
+    let NodeStatus { state, health, load, shed, requests_headless, link_grade, agent_age } =
+        NodeStatus::of(word.load());
     json!({
         "state": state, "health": health, "load": load, "shed": shed, "requests_headless": requests_headless,
-        "agent_age_ms": agent_age,
+        "link_grade": link_grade, "agent_age_ms": agent_age,
     })
 }

@@ -358,7 +358,7 @@ impl VipStateMachine {
                 actions.push(VipAction::Release(vip));
                 return VipState::Off;
             }
-            (Eligibility::Ineligible, state) => {
+            (Eligibility::Ineligible | Eligibility::Lossy, state) => {
                 if state.holds() {
                     actions.push(VipAction::Release(vip));
                 }

@@ -66,6 +66,12 @@ const ROUNDS_PER_RANK: usize = 2;
 /// Further rounds for which a node leaves the group to another one: to the target of a move, or to a better node whose
 /// first local check may still run. That check starts within a second.
 const GRACE_ROUNDS: usize = 15;
+/// Unanswered probes after which a node with a lossy link takes the group. Loss alone does not cause so many.
+const LOSSY_MISSES: usize = 40;
+/// Further unanswered probes that a takeover needs while the segment loses probes.
+const MISSES_AFTER_LOSS: usize = 6;
+/// How long a lost probe counts for that.
+const LOSS_TIME: Duration = Duration::from_secs(2);
 /// How long a move counts.
 const MOVE_TIME: Duration = Duration::from_secs(3);
 /// How long a node must be ready before it preempts.
@@ -163,6 +169,8 @@ pub struct GroupStateMachine {
     alive: usize,
     hurry_until: Time,
     doubt_until: Time,
+    /// Until when the last lost probe counts.
+    loss_until: Time,
     /// The target of a move, and until when it counts.
     moving_to: Option<(NodeId, Time)>,
     /// Whether this node has left the group to the others during its present drain.
@@ -186,6 +194,7 @@ impl GroupStateMachine {
             alive: 0,
             hurry_until: Time::ZERO,
             doubt_until: Time::ZERO,
+            loss_until: Time::ZERO,
             moving_to: None,
             has_yielded: false,
             ready_since: None,
@@ -247,6 +256,9 @@ impl GroupStateMachine {
         }
         let needs_announcement = self.is_held && is_unclaimed && self.conflicts > 0;
         self.conflicts = if self.is_held && is_answered { self.conflicts + 1 } else { 0 };
+        if is_answered && (1..MISSES).contains(&self.misses) {
+            self.loss_until = now + LOSS_TIME;
+        }
         self.misses = if !self.is_held && is_unclaimed && situation.may_take() { self.misses + 1 } else { 0 };
         let must_yield = self.must_yield(situation);
         let may_preempt = self.may_preempt(situation, now);
@@ -286,10 +298,13 @@ impl GroupStateMachine {
     /// Returns after how many unanswered probes this node takes the group.
     fn needed_misses(&self, situation: Situation<'_>, now: Time) -> usize {
         let by_rank = MISSES + ROUNDS_PER_RANK * situation.ahead();
+        let may_have_yielded = situation.others().any(|node| situation.view.ineligible.contains(node.0));
         match self.moving_to.filter(|(_, until)| now < *until) {
             Some((target, _)) if target == situation.me => MISSES,
+            _ if situation.view.eligibility == Eligibility::Lossy => LOSSY_MISSES,
             Some(_) => by_rank + GRACE_ROUNDS,
             None if !self.has_seen_holder && by_rank > MISSES => by_rank + GRACE_ROUNDS,
+            None if now < self.loss_until && !may_have_yielded => by_rank + MISSES_AFTER_LOSS,
             None => by_rank,
         }
     }
@@ -299,7 +314,7 @@ impl GroupStateMachine {
         let all = situation.group.nodes.len();
         let worse = situation.others().count() - situation.better().count();
         let standing = match situation.view.eligibility {
-            Eligibility::Ineligible => 0,
+            Eligibility::Ineligible | Eligibility::Lossy => 0,
             _ if now < self.doubt_until => 1 + worse,
             _ => 1 + worse + all,
         };
@@ -311,9 +326,14 @@ impl GroupStateMachine {
         if situation.view.eligibility == Eligibility::Ready {
             self.has_yielded = false;
         }
-        let has_successor = situation.others().any(|node| situation.view.can_take_over(node));
-        let drains = situation.view.eligibility == Eligibility::LastResort;
-        drains && has_successor && !std::mem::replace(&mut self.has_yielded, true)
+        let view = situation.view;
+        let has_successor = situation.others().any(|node| match view.eligibility {
+            Eligibility::LastResort => view.can_take_over(node),
+            // This node may suspect all its peers for as long as it loses frames.
+            Eligibility::Lossy => view.peers.contains_key(&node) && !view.ineligible.contains(node.0),
+            Eligibility::Ready | Eligibility::Draining | Eligibility::Ineligible => false,
+        });
+        has_successor && !std::mem::replace(&mut self.has_yielded, true)
     }
 
     /// Returns true once after this node has become ready, if it is the best one that is alive.

@@ -53,7 +53,7 @@ impl Segment {
         for (id, node) in self.group.nodes.iter().zip(&self.nodes).filter(|(_, node)| node.side == self.nodes[of].side)
         {
             view.alive.set(id.0, true);
-            view.ineligible.set(id.0, node.eligibility == Eligibility::LastResort);
+            view.ineligible.set(id.0, matches!(node.eligibility, Eligibility::LastResort | Eligibility::Lossy));
             view.peers.insert(*id, AliveNodes::default());
         }
         view
@@ -122,6 +122,36 @@ fn group_follows_the_local_check_and_moves_back_only_with_preempt() {
         assert_eq!(segment.run(10_000), [expected]);
         assert_eq!(segment.announced_by, Some(usize::from(expected) - 1));
     }
+}
+
+#[test]
+fn lossy_node_holds_the_group_only_if_no_other_can() {
+    let mut segment = Segment::new(2, true);
+    segment.nodes[0].eligibility = Eligibility::Lossy;
+    assert_eq!(segment.run(700), [2]);
+    segment.nodes[0].side = 1;
+    assert_eq!(segment.run(1500), [2], "its timeouts mean nothing");
+    segment.nodes[0].side = 0;
+    segment.nodes[1].host_eligibility = HostEligibility::Ineligible;
+    assert_eq!(segment.run(4500), [1]);
+}
+
+#[test]
+fn takeover_needs_more_probes_after_a_lost_one() {
+    let mut segment = Segment::new(2, false);
+    let view = segment.view(1);
+    let situation =
+        Situation { me: NodeId(2), group: &segment.group, view: &view, host_eligibility: HostEligibility::Eligible };
+    let machine = &mut segment.nodes[1].machine;
+    for round in "+-+-----+----------".chars() {
+        if round == '+' {
+            machine.handle_response();
+        }
+        machine.run_round(situation, machine.due());
+        assert!(!machine.is_held());
+    }
+    machine.run_round(situation, machine.due());
+    assert!(machine.is_held());
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //!
 //! Each node finds what it can see (`agent/diagnosis/`). This view asks all of them, so it is the same on every node.
 
+mod links;
 mod peers;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -145,7 +146,7 @@ pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
         _ => findings_without_agent(&me, &nodes, &vips),
     };
     let certificate_expires_at_s = own.certificate_expires_at_s;
-    let (mut reports, unanswered) = sort_responses(responses);
+    let (mut reports, mut unanswered) = sort_responses(responses);
     reports.insert(me.clone(), own);
     let holders = holders(&vips, &nodes, &reports);
     let mut effects: Vec<_> = degraded_services(&services).chain(unheld_vips(&vips, &holders)).collect();
@@ -155,6 +156,8 @@ pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
     if unanswered.is_empty() {
         effects.extend(bypassing_backends(&backends, &reports));
     }
+    let vip_states = count(vips.iter().map(|vip| vip_state(vip, &holders)));
+    links::blame_faulty_links(&me, &mut reports, &mut unanswered, &mut effects);
     let consensus = nodes.iter().find_map(|node| node.consensus.as_deref());
     let summary = Summary {
         node: me,
@@ -167,7 +170,7 @@ pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
         services: count(
             services.chunk_by(|a, b| a.name == b.name).map(|rows| (service_state(&rows[0]), rows[0].name.clone())),
         ),
-        vips: count(vips.iter().map(|vip| vip_state(vip, &holders))),
+        vips: vip_states,
         nodes: count(nodes.iter().map(|node| (node_state(node), node.name.clone()))),
         backends: count(backends.iter().map(|one| (backend_state(one), format!("{}/{}", one.pool, one.name)))),
         groups,

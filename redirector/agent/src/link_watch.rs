@@ -1,0 +1,171 @@
+//! Measures this node's links for the [rule of eligibility](redirector_policy::eligibility): chooses the targets, and
+//! sends their pings.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use redirector_base::clock::Time;
+use redirector_base::netlink::{self, Destination, KernelRoute};
+use redirector_config::{Advertise, Config};
+use redirector_dataplane::desired::DesiredTables;
+use redirector_dataplane::maps::address::ip;
+use redirector_health::host::Pinger;
+use redirector_policy::eligibility::Reach;
+use redirector_policy::eligibility::meter::{INTERVAL, LinkFinding, LinkMeter, LinkReading, Role, Target};
+
+/// Addresses for documentation (RFC 5737, RFC 9637). Only default routes lead there.
+const FAR_AWAY: [IpAddr; 2] =
+    [IpAddr::V4(Ipv4Addr::new(203, 0, 113, 251)), IpAddr::V6(Ipv6Addr::new(0x3fff, 0, 0, 0, 0, 0, 0, 1))];
+
+/// Most peers that get pings.
+const PEERS_MAX: usize = 2;
+/// Most targets on an interface, besides upstreams.
+const NEIGHBOURS_MAX: usize = 3;
+/// Most backends in which to look for next hops. There may be tens of thousands.
+const BACKENDS_MAX: usize = 64;
+
+/// The measurements of this node's links.
+#[derive(Default)]
+pub(crate) struct LinkWatch {
+    /// `None` until there is a peer.
+    pinger: Option<Pinger>,
+    meter: LinkMeter,
+    upstreams: Vec<Target>,
+    /// Whether an interface that clients need has no carrier.
+    lacks_carrier: bool,
+    due: Time,
+    reading: LinkReading,
+}
+
+impl LinkWatch {
+    /// Follows the configuration, the routes and the carriers.
+    pub(crate) async fn configure(&mut self, config: &Config, desired: &DesiredTables, without_carrier: &[String]) {
+        // A single node serves whatever its links do.
+        if desired.peers.is_empty() {
+            *self = Self::default();
+            return;
+        }
+        if self.pinger.is_none() {
+            let warn = |error: &_| tracing::warn!(%error, "cannot send pings to measure the links, will retry");
+            self.pinger = Pinger::open().inspect_err(warn).ok();
+        }
+        if let Err(error) = self.choose_targets(config, desired).await {
+            tracing::warn!(%error, "cannot look up the routes for measuring the links, will retry");
+        }
+
+        // Each group of floating VIPs follows its own carriers, since a move of the others would break their connections.
+        let held = config.vips.iter().filter(|vip| vip.advertise == Advertise::Arp).map(|vip| vip.interface_on(config));
+        let mut needed = held.chain(self.upstreams.iter().map(|target| target.interface.as_str()));
+        self.lacks_carrier = needed.any(|name| without_carrier.iter().any(|other| other == name));
+    }
+
+    async fn choose_targets(&mut self, config: &Config, desired: &DesiredTables) -> Result<(), netlink::Error> {
+        let upstreams = upstreams(config, desired).await?;
+        if upstreams.is_empty() {
+            // A default route may vanish with its link or its BGP session. That must not end the fault.
+            self.upstreams.retain(|target| target.role == Role::Router);
+        } else {
+            self.upstreams = upstreams;
+        }
+
+        let mut targets: Vec<Target> = Vec::new();
+        for (index, address) in neighbours(config, desired).await? {
+            let Some(interface) = interface_name(desired, index) else { continue };
+            let is_known = targets.iter().chain(&self.upstreams).any(|target| target.address == address);
+            if !is_known && targets.iter().filter(|target| target.interface == interface).count() < NEIGHBOURS_MAX {
+                targets.push(Target { interface: interface.to_owned(), address, role: Role::Neighbour });
+            }
+        }
+        // The last targets get the fewest pings, and a router has a slow CPU for them.
+        targets.extend(self.upstreams.iter().cloned());
+        self.meter.set_targets(targets);
+        Ok(())
+    }
+
+    /// Runs a round of pings if it is due. Returns whether the reading has changed.
+    pub(crate) fn measure(&mut self, desired: &DesiredTables, now: Time) -> bool {
+        if now < self.due {
+            return false;
+        }
+        // A tick that comes a little early must not skip its round.
+        self.due = self.due.max(now - INTERVAL / 2) + INTERVAL;
+        if let Some(pinger) = &self.pinger {
+            pinger.replies().into_iter().for_each(|(from, number)| self.meter.handle_reply(from, number, now));
+            self.meter.run_round(now, |target, number| {
+                let index = desired.host_interfaces.get(&target.interface).map_or(0, |interface| interface.index);
+                pinger.send(target.address, index, number)
+            });
+        }
+        let mut reading = self.meter.reading(now);
+        if self.lacks_carrier {
+            reading.reach = Reach::NoCarrier;
+        }
+        std::mem::replace(&mut self.reading, reading) != reading
+    }
+
+    pub(crate) fn reading(&self) -> LinkReading {
+        self.reading
+    }
+
+    pub(crate) fn findings(&self) -> Vec<LinkFinding> {
+        self.meter.findings(Time::now())
+    }
+}
+
+/// Returns the tracked addresses, or else the default routers on the interfaces with XDP.
+async fn upstreams(config: &Config, desired: &DesiredTables) -> Result<Vec<Target>, netlink::Error> {
+    let mut tracked = config.health.track.clone();
+    tracked.sort_unstable();
+    tracked.dedup();
+    let mut targets = Vec::new();
+    for (&address, route) in tracked.iter().zip(routes_to(&tracked).await?) {
+        let interface = route.and_then(|route| interface_name(desired, route.interface));
+        let interface = interface.unwrap_or("the way to the tracked addresses").to_owned();
+        targets.push(Target { interface, address, role: Role::Tracked });
+    }
+    if !targets.is_empty() {
+        return Ok(targets);
+    }
+
+    // Pings from or to a VIP work only on its holder.
+    let is_vip = |address: IpAddr| config.vips.iter().any(|vip| vip.has_holder() && vip.address.contains(address));
+    for route in routes_to(&FAR_AWAY).await?.into_iter().flatten() {
+        if let (Some(address), Some(interface)) = (route.gateway, interface_name(desired, route.interface))
+            && !is_vip(address)
+            && !route.source.is_some_and(is_vip)
+            && targets.iter().all(|target| target.address != address)
+        {
+            targets.push(Target { interface: interface.to_owned(), address, role: Role::Router });
+        }
+    }
+    Ok(targets)
+}
+
+/// Returns interface index and address of hosts that can show loss, the best first. Spare links and paths are left out.
+async fn neighbours(config: &Config, desired: &DesiredTables) -> Result<Vec<(u32, IpAddr)>, netlink::Error> {
+    let mut hosts = Vec::new();
+    // Each node begins with the next id, so that no node gets the pings of all.
+    let peers = desired.peers.range(config.node.id..).chain(desired.peers.range(..config.node.id));
+    for (_, path) in peers.take(PEERS_MAX) {
+        let hop = desired.neighbours.get(&path.neighbour);
+        hosts.extend(hop.map(|hop| (hop.interface, ip(&path.remote, path.outer_v6 != 0))));
+    }
+
+    let witnesses: Vec<IpAddr> = config.witnesses.iter().map(|witness| witness.address).collect();
+    for (&address, route) in witnesses.iter().zip(routes_to(&witnesses).await?) {
+        hosts.extend(route.map(|route| (route.interface, address)));
+    }
+
+    let paths = desired.backends.values().take(BACKENDS_MAX).filter_map(|backend| desired.paths.get(&backend.paths[0]));
+    let hops = paths.filter(|path| !path.ends_on_node()).filter_map(|path| desired.neighbours.get(&path.neighbour));
+    hosts.extend(hops.map(|hop| (hop.interface, hop.address)));
+    Ok(hosts)
+}
+
+async fn routes_to(addresses: &[IpAddr]) -> Result<Vec<Option<KernelRoute>>, netlink::Error> {
+    let destinations: Vec<_> = addresses.iter().map(|&address| Destination { address, interface: None }).collect();
+    netlink::look_up_routes(&destinations).await
+}
+
+fn interface_name(desired: &DesiredTables, index: u32) -> Option<&str> {
+    desired.host_interfaces.iter().find(|(_, interface)| interface.index == index).map(|(name, _)| name.as_str())
+}

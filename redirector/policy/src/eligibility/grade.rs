@@ -1,0 +1,75 @@
+//! How well the links of a node work, in a form that nodes can compare.
+
+/// Gaps from which on a link is lossy. That is 1 % of the pings in a window, or two seconds at 20 %.
+pub(super) const LOSSY_GAPS: u16 = 8;
+
+/// A link is worse than another only with this many times its gaps, plus [`LOSSY_GAPS`]. Chance explains less.
+const GAP_FACTOR: u16 = 4;
+
+/// Whether a node reaches its *upstreams*: the tracked addresses, or else its default routers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Reach {
+    /// It has no upstream, or no recent result.
+    #[default]
+    Unknown = 0,
+    /// All upstreams reply.
+    All = 1,
+    /// Some do not reply.
+    Partial = 2,
+    /// No upstream replies.
+    Nothing = 3,
+    /// An interface that clients need has no carrier.
+    NoCarrier = 4,
+}
+
+impl Reach {
+    pub(super) fn is_better_than(self, other: Self) -> bool {
+        match other {
+            Self::Unknown | Self::All => false,
+            Self::Partial => self == Self::All,
+            Self::Nothing => matches!(self, Self::All | Self::Partial),
+            Self::NoCarrier => self != Self::NoCarrier,
+        }
+    }
+}
+
+/// What a node's heartbeats say about its links.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LinkGrade {
+    /// Whether it reaches its upstreams.
+    pub reach: Reach,
+    /// Recent [gaps](super::meter) on its worst interface.
+    pub gaps: u16,
+    /// Whether it has given its traffic up because of its links.
+    pub is_out: bool,
+}
+
+impl LinkGrade {
+    /// Returns whether it has lost many frames recently.
+    pub fn is_lossy(self) -> bool {
+        self.gaps >= LOSSY_GAPS
+    }
+
+    /// Packs it for heartbeats. Four bits hold the square root of the gaps, rounded up: a peer must not look too good.
+    pub fn byte(self) -> u8 {
+        let root = (0..15u8).find(|root| u16::from(*root).pow(2) >= self.gaps).unwrap_or(15);
+        root | (self.reach as u8) << 4 | u8::from(self.is_out) << 7
+    }
+
+    /// Unpacks the byte of a heartbeat.
+    pub fn of(byte: u8) -> Self {
+        let reach = match byte >> 4 & 7 {
+            1 => Reach::All,
+            2 => Reach::Partial,
+            3 => Reach::Nothing,
+            4 => Reach::NoCarrier,
+            _ => Reach::Unknown,
+        };
+        Self { reach, gaps: u16::from(byte & 0xf).pow(2), is_out: byte >> 7 == 1 }
+    }
+}
+
+/// Returns whether a link with `gaps` is clearly worse than one with `others`.
+pub(super) fn loses_more(gaps: u16, others: u16) -> bool {
+    gaps >= others.saturating_mul(GAP_FACTOR).saturating_add(LOSSY_GAPS)
+}

@@ -1,0 +1,267 @@
+//! Measures this node's links by pings. Heartbeats cannot: they are few, and do not show which end loses them.
+//!
+//! Each interface has a few *targets*. Loss counts only as far as all targets that reply have it, since the own link is
+//! all that their paths share.
+//!
+//! The unit of loss is the *gap*: one or more missing replies between two that have arrived. There is no timeout, so a
+//! late reply is no loss. A death, a restart or a partition is one gap, however long it lasts.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
+use std::ops::Range;
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+
+use super::grade::{LOSSY_GAPS, Reach};
+
+/// Time between two rounds of pings.
+pub const INTERVAL: Duration = Duration::from_millis(40);
+/// One target without gaps proves that the link works. The others then get a ping only once in this many rounds.
+const IDLE_ROUNDS: u64 = 5;
+/// How long a gap counts.
+const WINDOW: Duration = Duration::from_secs(30);
+/// Loss is heavy if this time has enough gaps. That takes about 8 %.
+const HEAVY_WINDOW: Duration = Duration::from_secs(4);
+/// A target is clean after this time without a gap. At 2 % of loss, that is rare.
+const CLEAN_AFTER: Duration = Duration::from_secs(6);
+/// Unanswered pings in a row after which a target is unreachable.
+const MISSES: u32 = 8;
+/// The same before its first reply, which may wait for ARP. After so many, a target says nothing about loss either.
+const SILENT_MISSES: u32 = 50;
+/// How long a reply shows that an upstream is reachable.
+const REPLY_LIFETIME: Duration = Duration::from_millis(600);
+/// Replies in a row which show that no rate limit causes gaps.
+const PROOF_REPLIES: u32 = 50;
+
+/// Why a host gets pings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// A peer, a witness or a next hop. It only helps to measure loss.
+    Neighbour,
+    /// A default router.
+    Router,
+    /// An address of `track`.
+    Tracked,
+}
+
+/// A host that gets pings.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Target {
+    /// The interface that leads to it.
+    pub interface: String,
+    /// Its address. No two targets have the same.
+    pub address: IpAddr,
+    /// Why it gets pings.
+    pub role: Role,
+}
+
+/// The state of this node's links.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LinkReading {
+    /// Whether it reaches its upstreams.
+    pub reach: Reach,
+    /// Recent gaps on its worst interface.
+    pub gaps: u16,
+    /// Whether an interface still loses frames, and a single neighbour's link cannot be the cause.
+    pub is_losing: bool,
+    /// Whether the gaps of the last few seconds alone show that.
+    pub is_heavy: bool,
+}
+
+/// A fault, for `status`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LinkFinding {
+    /// What is wrong.
+    pub cause: String,
+    /// An address with which to see it.
+    pub address: IpAddr,
+    /// Whether pings have worked before, or are configured. Otherwise a firewall may be the only cause.
+    pub is_certain: bool,
+}
+
+/// The pings of one target. Their numbers start at 1.
+#[derive(Debug)]
+struct Series {
+    target: Target,
+    sent: u64,
+    sent_at: Time,
+    /// The highest number with a reply.
+    answered: u64,
+    /// When the last ping before that reply was sent. A stalled agent reads replies much later.
+    answered_at: Time,
+    /// Pings since that reply.
+    misses: u32,
+    /// Replies since the last gap. It stays at [`PROOF_REPLIES`].
+    run: u32,
+    gaps: VecDeque<(Time, Range<u64>)>,
+}
+
+impl Series {
+    fn new(target: Target) -> Self {
+        Self {
+            target,
+            sent: 0,
+            sent_at: Time::ZERO,
+            answered: 0,
+            answered_at: Time::ZERO,
+            misses: 0,
+            run: 0,
+            gaps: VecDeque::new(),
+        }
+    }
+
+    fn replies(&self) -> bool {
+        self.answered > 0 && self.misses < SILENT_MISSES
+    }
+
+    fn is_unreachable(&self) -> bool {
+        self.misses > if self.answered > 0 { MISSES } else { SILENT_MISSES }
+    }
+
+    fn is_clean(&self, now: Time) -> bool {
+        self.gaps.back().is_none_or(|(at, _)| now - *at >= CLEAN_AFTER)
+    }
+
+    fn handle_reply(&mut self, number: u64, now: Time) {
+        if number <= self.answered {
+            // A later reply has overtaken this one.
+            return self.gaps.retain(|(_, missing)| !missing.contains(&number));
+        }
+        let has_gap = self.answered > 0 && number > self.answered + 1;
+        if has_gap {
+            self.gaps.push_back((now, self.answered + 1..number));
+        }
+        if self.run < PROOF_REPLIES {
+            self.run = if has_gap { 0 } else { self.run + 1 };
+        }
+        self.answered = number;
+        self.answered_at = self.sent_at;
+        self.misses = 0;
+    }
+}
+
+/// The targets of an interface that reply.
+struct Replying<'a>(Vec<&'a Series>);
+
+impl Replying<'_> {
+    /// Returns the gaps that all targets share. Their mean rises sooner than their minimum, so it counts within a limit.
+    fn gaps_since(&self, start: Time) -> u16 {
+        let counts = || self.0.iter().map(|series| series.gaps.iter().filter(|(at, _)| *at >= start).count());
+        let mean = counts().sum::<usize>() / self.0.len().max(1);
+        u16::try_from(mean.min(2 * counts().min().unwrap_or(0))).unwrap_or(u16::MAX)
+    }
+
+    fn is_lossy(&self, now: Time) -> bool {
+        self.gaps_since(now - WINDOW) >= LOSSY_GAPS && !self.0.iter().any(|series| series.is_clean(now))
+    }
+
+    /// Returns whether loss may as well be on the link of the only neighbour.
+    fn is_ambiguous(&self) -> bool {
+        matches!(self.0[..], [only] if only.target.role == Role::Neighbour)
+    }
+}
+
+/// Decides which pings to send, and evaluates their replies.
+#[derive(Debug, Default)]
+pub struct LinkMeter {
+    interfaces: BTreeMap<String, Vec<Series>>,
+    rounds: u64,
+}
+
+impl LinkMeter {
+    /// Sets the targets. The first one of each interface gets the most pings. Those that stay keep their results.
+    pub fn set_targets(&mut self, targets: Vec<Target>) {
+        let mut known: Vec<Series> = std::mem::take(&mut self.interfaces).into_values().flatten().collect();
+        for target in targets {
+            let series = match known.iter().position(|series| series.target == target) {
+                Some(index) => known.swap_remove(index),
+                None => Series::new(target),
+            };
+            self.interfaces.entry(series.target.interface.clone()).or_default().push(series);
+        }
+    }
+
+    /// Handles the reply to the ping with this number.
+    pub fn handle_reply(&mut self, from: IpAddr, number: u64, now: Time) {
+        let series = self.interfaces.values_mut().flatten().find(|series| series.target.address == from);
+        if let Some(series) = series.filter(|series| number <= series.sent) {
+            series.handle_reply(number, now);
+        }
+    }
+
+    /// Runs a round, after the caller has passed on all replies. `send` returns whether the ping counts as sent.
+    pub fn run_round(&mut self, now: Time, mut send: impl FnMut(&Target, u64) -> bool) {
+        let is_for_all = self.rounds.is_multiple_of(IDLE_ROUNDS);
+        self.rounds += 1;
+        for all in self.interfaces.values_mut() {
+            let first = all.iter().position(Series::replies);
+            // With fewer pings, a target would have fewer gaps, and this node would look better than its peers.
+            let is_in_doubt = first.is_some_and(|first| !all[first].gaps.is_empty() || all[first].misses > 0);
+            for (index, series) in all.iter_mut().enumerate() {
+                series.gaps.retain(|(at, _)| now - *at < WINDOW);
+                let is_needed = is_in_doubt || Some(index) == first || series.misses > 0;
+                let is_due = is_for_all || is_needed && series.misses <= SILENT_MISSES;
+                if is_due && send(&series.target, series.sent + 1) {
+                    series.sent += 1;
+                    series.sent_at = now;
+                    series.misses = series.misses.saturating_add(1);
+                }
+            }
+        }
+    }
+
+    /// Returns the state of the links, as far as pings show it.
+    pub fn reading(&self, now: Time) -> LinkReading {
+        let mut reading = LinkReading { reach: self.reach(now), ..LinkReading::default() };
+        for replying in self.replying() {
+            reading.gaps = reading.gaps.max(replying.gaps_since(now - WINDOW));
+            reading.is_heavy |= replying.gaps_since(now - HEAVY_WINDOW) >= LOSSY_GAPS;
+            reading.is_losing |= replying.is_lossy(now) && !replying.is_ambiguous();
+        }
+        reading
+    }
+
+    /// Describes the present faults.
+    pub fn findings(&self, now: Time) -> Vec<LinkFinding> {
+        let mut findings = Vec::new();
+        for replying in self.replying().filter(|replying| replying.is_lossy(now)) {
+            let Some(first) = replying.0.first() else { continue };
+            let Target { interface, address, .. } = &first.target;
+            let cause = match replying.is_ambiguous() {
+                true => {
+                    format!("frames are lost between {interface} and {address}, and no third host shows at which end")
+                }
+                false => format!("{interface} loses frames"),
+            };
+            findings.push(LinkFinding { cause, address: *address, is_certain: first.run >= PROOF_REPLIES });
+        }
+        for series in self.upstreams().filter(|series| series.is_unreachable()) {
+            let Target { address, role, .. } = series.target;
+            let what = if role == Role::Tracked { "the tracked address" } else { "its router" };
+            // On a busy host, replies may be late for a moment.
+            let is_certain = series.misses > SILENT_MISSES && (role == Role::Tracked || series.answered > 0);
+            findings.push(LinkFinding { cause: format!("it does not reach {what} {address}"), address, is_certain });
+        }
+        findings
+    }
+
+    fn replying(&self) -> impl Iterator<Item = Replying<'_>> {
+        self.interfaces.values().map(|all| Replying(all.iter().filter(|series| series.replies()).collect()))
+    }
+
+    fn upstreams(&self) -> impl Iterator<Item = &Series> {
+        self.interfaces.values().flatten().filter(|series| series.target.role != Role::Neighbour)
+    }
+
+    fn reach(&self, now: Time) -> Reach {
+        let all = self.upstreams().count();
+        let is_reached = |series: &Series| series.answered > 0 && now - series.answered_at < REPLY_LIFETIME;
+        match self.upstreams().filter(|series| series.is_unreachable()).count() {
+            0 if all > 0 && self.upstreams().all(is_reached) => Reach::All,
+            0 => Reach::Unknown,
+            missing if missing < all => Reach::Partial,
+            _ => Reach::Nothing,
+        }
+    }
+}

@@ -1,0 +1,250 @@
+//! Decides whether this node keeps its traffic. VIPs, gateways, routes and slots all follow this one [`Verdict`].
+//!
+//! A node never gives up because it is bad, only because a peer is clearly better. So the last node always serves, and a
+//! fault that all nodes share moves nothing. The gravest fault comes first:
+//!
+//! | this node | hands over to a peer that |
+//! |---|---|
+//! | has no carrier towards the clients, or misses an upstream | has a better [`Reach`] |
+//! | has a critical health score | has a higher score, or the same and a lower id |
+//! | loses frames, see [`meter`] | has far fewer gaps |
+
+mod grade;
+pub mod meter;
+#[cfg(test)]
+mod tests;
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use redirector_base::clock::Time;
+use redirector_base::node::NodeId;
+
+use self::grade::loses_more;
+pub use self::grade::{LinkGrade, Reach};
+use self::meter::LinkReading;
+use crate::flap_damping::FlapDamping;
+
+/// How long a peer's report counts. On a lossy link, heartbeats time out all the time, but not for so long.
+pub const REPORT_LIFETIME: Duration = Duration::from_millis(1500);
+/// A node takes its traffic back after this time without a peer that could serve it.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_millis(500);
+/// A longer time between two steps is a stall of the agent, if a handover is pending.
+const STALL: Duration = Duration::from_millis(200);
+/// The longest extra wait after a shared fault. A restarted peer has measured the fault again by then.
+const SHARED_WAIT_MAX: Duration = Duration::from_secs(10);
+/// How long a node stays out after its first fault has ended.
+const HOLD_DOWN: Duration = Duration::from_secs(2);
+/// The same after many faults.
+const HOLD_DOWN_MAX: Duration = Duration::from_secs(60);
+/// Further gaps that light loss needs. A peer that shares it may have no gap for many seconds, by chance.
+const LIGHT_LOSS_MARGIN: u16 = 6;
+/// Up to this health score, a peer may be unable to serve. A bad link is better than that.
+const FAILING_HEALTH: u8 = 50;
+
+/// What this node knows about itself.
+#[derive(Clone, Copy, Debug)]
+pub struct OwnCondition {
+    /// Its id.
+    pub node: NodeId,
+    /// Its health score.
+    pub health: u8,
+    /// Whether its health asks to move everything away.
+    pub is_critical: bool,
+    /// Whether it sheds load.
+    pub is_overloaded: bool,
+    /// The state of its links.
+    pub links: LinkReading,
+}
+
+/// What a peer that serves, and does not drain, has last said about itself.
+#[derive(Clone, Copy, Debug)]
+pub struct PeerCondition {
+    /// Its id.
+    pub node: NodeId,
+    /// Its health score.
+    pub health: u8,
+    /// The state of its links.
+    pub links: LinkGrade,
+    /// Whether this node considers it alive and in sync.
+    pub is_alive: bool,
+    /// When its agent said so. `None` if that is longer ago than [`REPORT_LIFETIME`].
+    pub reported_at: Option<Time>,
+}
+
+/// Whether this node keeps its traffic, or why it does not.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Verdict {
+    /// No peer is clearly better.
+    #[default]
+    Serves,
+    /// A peer is healthier.
+    Unhealthy,
+    /// A peer has better links, or had them a moment ago.
+    LinkFault,
+    /// As `LinkFault`, and frames are lost now. So this node must not conclude much from timeouts.
+    Lossy,
+}
+
+impl Verdict {
+    /// Returns whether the node hands over because of its links.
+    pub fn is_link_fault(self) -> bool {
+        matches!(self, Self::LinkFault | Self::Lossy)
+    }
+}
+
+/// A fault of the links. Each has its own timers, so that a shared one does not delay the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fault {
+    Reach(Reach),
+    Loss,
+}
+
+impl Fault {
+    const ALL: [Self; 4] =
+        [Self::Reach(Reach::NoCarrier), Self::Reach(Reach::Nothing), Self::Reach(Reach::Partial), Self::Loss];
+
+    /// Returns how much later a peer may notice the same fault.
+    fn dwell(self) -> Duration {
+        match self {
+            Self::Reach(Reach::NoCarrier) | Self::Loss => Duration::from_millis(250),
+            Self::Reach(_) => Duration::from_millis(800),
+        }
+    }
+
+    fn affects(self, own: &OwnCondition) -> bool {
+        match self {
+            Self::Reach(reach) => own.links.reach == reach,
+            Self::Loss => own.links.is_losing,
+        }
+    }
+
+    fn spares(self, peer: &PeerCondition, own: &OwnCondition) -> bool {
+        match self {
+            Self::Reach(reach) => peer.links.reach.is_better_than(reach),
+            // Loss from overload would follow the traffic, and leave fewer nodes for it.
+            Self::Loss if own.is_overloaded => false,
+            Self::Loss if own.links.is_heavy => loses_more(own.links.gaps, peer.links.gaps),
+            Self::Loss => loses_more(own.links.gaps.saturating_sub(LIGHT_LOSS_MARGIN), peer.links.gaps),
+        }
+    }
+}
+
+/// A fault that this node has now.
+#[derive(Clone, Copy, Debug)]
+struct Case {
+    since: Time,
+    /// Since when some peer does not have it.
+    unshared_since: Option<Time>,
+    /// Whether this node has handed over because of it.
+    is_proven: bool,
+}
+
+impl Case {
+    /// `spared_at` is the time of the newest report of a peer without the fault.
+    fn observe(&mut self, dwell: Duration, spared_at: Option<Time>, now: Time) {
+        let Some(spared_at) = spared_at else {
+            self.unshared_since = None;
+            return;
+        };
+        let unshared_since = *self.unshared_since.get_or_insert(now);
+        // A shared fault does not end on all nodes at the same moment either.
+        let shared_for = (unshared_since - self.since).min(SHARED_WAIT_MAX);
+        self.is_proven |= spared_at >= unshared_since + dwell + shared_for;
+    }
+}
+
+/// Compares this node with its peers.
+#[derive(Debug)]
+pub struct EligibilityRule {
+    /// In the order of [`Fault::ALL`].
+    cases: [Option<Case>; 4],
+    damping: FlapDamping,
+    /// When there last was a peer that could serve instead.
+    successor_at: Time,
+    stepped_at: Time,
+}
+
+impl Default for EligibilityRule {
+    fn default() -> Self {
+        Self {
+            cases: [None; 4],
+            damping: FlapDamping::new(Time::ZERO),
+            successor_at: Time::ZERO,
+            stepped_at: Time::ZERO,
+        }
+    }
+}
+
+impl EligibilityRule {
+    /// Returns whether this node keeps its traffic.
+    pub fn step(&mut self, own: &OwnCondition, peers: &[PeerCondition], now: Time) -> Verdict {
+        self.skip_stall(now);
+        let successors = || peers.iter().filter(|peer| can_succeed(peer, own));
+        if successors().next().is_some() {
+            self.successor_at = now;
+        }
+        let has_successor = now - self.successor_at < SUCCESSOR_TIMEOUT;
+
+        let was_proven = self.is_proven();
+        for (fault, case) in Fault::ALL.into_iter().zip(&mut self.cases) {
+            // The last node serves, whatever was proven before.
+            if !fault.affects(own) || !has_successor && case.is_some_and(|case| case.is_proven) {
+                *case = None;
+                continue;
+            }
+            let spared = successors().filter(|peer| fault.spares(peer, own));
+            let case = case.get_or_insert(Case { since: now, unshared_since: None, is_proven: false });
+            case.observe(fault.dwell(), spared.filter_map(|peer| peer.reported_at).max(), now);
+        }
+
+        self.damping.pass(now);
+        if !has_successor {
+            self.damping = FlapDamping::new(now);
+        } else if was_proven && !self.is_proven() {
+            self.damping.record_failure(now, HOLD_DOWN, HOLD_DOWN_MAX);
+        }
+
+        if self.is_proven() || self.damping.holds(now) {
+            if own.links.is_losing { Verdict::Lossy } else { Verdict::LinkFault }
+        } else if own.is_critical && peers.iter().any(|peer| is_healthier(peer, own)) {
+            Verdict::Unhealthy
+        } else {
+            Verdict::Serves
+        }
+    }
+
+    /// Returns whether a peer looks better, so that the next step should follow soon.
+    pub fn is_pending(&self) -> bool {
+        self.cases.iter().flatten().any(|case| case.unshared_since.is_some())
+    }
+
+    /// A stalled agent sends no pings. Its results are older than those of its peers, so the dwell starts again.
+    fn skip_stall(&mut self, now: Time) {
+        let pause = now - std::mem::replace(&mut self.stepped_at, now);
+        for case in self.cases.iter_mut().flatten().filter(|_| pause > STALL) {
+            if let Some(unshared_since) = &mut case.unshared_since {
+                case.since += now - *unshared_since;
+                *unshared_since = now;
+            }
+        }
+    }
+
+    fn is_proven(&self) -> bool {
+        self.cases.iter().flatten().any(|case| case.is_proven)
+    }
+}
+
+/// Returns whether a peer would serve no worse than this node with its faulty link.
+fn can_succeed(peer: &PeerCondition, own: &OwnCondition) -> bool {
+    let is_failing = peer.health <= FAILING_HEALTH && peer.health < own.health;
+    let reaches_less = own.links.reach.is_better_than(peer.links.reach);
+    let is_lossier = loses_more(peer.links.gaps, own.links.gaps) && !peer.links.reach.is_better_than(own.links.reach);
+    peer.reported_at.is_some() && !peer.links.is_out && !is_failing && !reaches_less && !is_lossier
+}
+
+/// On a tie, the lower id counts as healthier. So at least one node always keeps its slots.
+fn is_healthier(peer: &PeerCondition, own: &OwnCondition) -> bool {
+    let reaches_less = own.links.reach.is_better_than(peer.links.reach);
+    peer.is_alive && !reaches_less && (peer.health, Reverse(peer.node)) > (own.health, Reverse(own.node))
+}
