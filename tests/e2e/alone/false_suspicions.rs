@@ -1,16 +1,18 @@
-//! False suspicions: none on a busy machine, and none that breaks connections.
+//! False suspicions and moves: none on a busy machine, and none that breaks connections.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use lab::testbed::{Cut, Json, Topology};
+use lab::testbed::{Cut, Json, Role, Topology};
 use redirector_base::proc::CpuTime;
 
+use crate::harness::consensus::wait_until_redundant;
 use crate::harness::flows::{is_in_sync, send_new_flows_to};
 use crate::harness::traffic::ensure_unbroken;
 use crate::harness::views::holds_on_all;
+use crate::harness::vips::count_events;
 use crate::harness::{Cluster, all_service_kinds, wait_until};
 
 /// Duration in seconds. Set it to 600 for a thorough check.
@@ -66,9 +68,12 @@ fn suspicions(timings: &[Timing]) -> u64 {
 fn busy_machine_causes_no_suspicions() -> Result<()> {
     let seconds = std::env::var(SECONDS_ENV).ok().map_or(Ok(SECONDS), |text| text.parse())?;
     let topology = Topology { nodes: NODES, ..Topology::for_test("quiet") };
-    let mut config = all_service_kinds(&topology, &["l2"]);
+    let mut config = all_service_kinds(&topology, &["l2"]).with_holders();
     config.heartbeat = Some("fast".to_owned());
+    config.more = format!("[health]\ntrack = ['{}']\n", Role::Client.v4());
     let cluster = Cluster::up(&topology, config)?;
+    wait_until_redundant(&cluster)?;
+    let acquired = count_events(&cluster, " acquired")?;
     let before = all_timings(&cluster)?;
     let cpu = CpuTime::now()?;
     let stop = AtomicBool::new(false);
@@ -102,10 +107,14 @@ fn busy_machine_causes_no_suspicions() -> Result<()> {
         "{seconds} s, {NODES} nodes, fast: {suspicions} suspicions; largest heartbeat gap {gap} us, largest gap of a kernel \
          timer {timer} us, steal {stolen:.2} %"
     );
+    let handovers = count_events(&cluster, "faulty link")?;
+    let moves = count_events(&cluster, " acquired")? - acquired;
+    println!("{handovers} handovers because of links, {moves} moves of VIPs");
+    ensure!(handovers == 0, "a healthy link was taken for faulty");
     match suspicions {
-        0 => Ok(()),
+        0 if moves == 0 => Ok(()),
         _ if timer > TIMEOUT_US => bail!("inconclusive: the machine itself stalled for longer than the timeout"),
-        _ => bail!("{suspicions} false suspicions: {after:#?}"),
+        _ => bail!("{suspicions} false suspicions, {moves} false moves: {after:#?}"),
     }
 }
 

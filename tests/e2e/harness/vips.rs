@@ -109,3 +109,13 @@ pub(crate) fn wait_for_announcements(cluster: &Cluster, tap: &Tap, vips: &[IpAdd
     }
     Ok(())
 }
+
+/// Returns how many events of all nodes contain a text.
+pub(crate) fn count_events(cluster: &Cluster, text: &str) -> Result<usize> {
+    let mut count = 0;
+    for node in cluster.lab.nodes() {
+        let log = cluster.lab.config_file(&node).with_file_name("data").join("events.log");
+        count += fs::read_to_string(log)?.lines().filter(|line| line.contains(text)).count();
+    }
+    Ok(count)
+}

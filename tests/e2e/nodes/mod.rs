@@ -2,6 +2,7 @@
 
 mod drain;
 mod failures;
+mod faulty_links;
 mod links;
 mod liveness;
 mod partial_failures;

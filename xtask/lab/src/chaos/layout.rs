@@ -51,6 +51,10 @@ impl Layout {
             pool
         };
         config.pool = vec![pool(POOLS[0], "l2", false)];
+        if self.is_on_nodes() {
+            // The site has no router and no backends. Two nodes need a third host to find out whose link is bad.
+            config.more = format!("[health]\ntrack = ['{}']\n", Role::Client.v4());
+        }
         match self {
             Self::Tier => {
                 config.pool.push(Pool::of_all(topology, POOLS[1], "l2", false));

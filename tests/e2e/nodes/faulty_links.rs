@@ -1,0 +1,213 @@
+//! A node whose link loses frames, or does not lead to the clients, leaves its traffic to its peers.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use lab::testbed::{Backend, Between, Config, Cut, Fault, FaultKind, Role, Topology, vip4};
+use lab::traffic::{HTTP_PORT, Server};
+use redirector::api::view::{ProblemKind, Summary};
+use redirector_agent::vip::held;
+
+use crate::harness::consensus::wait_until_redundant;
+use crate::harness::examples::wait_for_hosts;
+use crate::harness::views::holds_on_all;
+use crate::harness::vips::count_events;
+use crate::harness::{Cluster, all_service_kinds, ensure_for, wait_at_most, wait_until};
+
+const BACKENDS: [&str; 2] = ["b1", "b2"];
+const HANDOVER_EVENT: &str = "this node has a faulty link";
+
+/// What clients must see after a fault.
+#[derive(Clone, Copy)]
+struct Clients<'a> {
+    /// A VIP that must move once.
+    vip: IpAddr,
+    targets: &'a [SocketAddr],
+    /// The hosts that must respond.
+    hosts: &'a [&'a str],
+}
+
+fn web(vip: u8) -> SocketAddr {
+    (vip4(vip), HTTP_PORT).into()
+}
+
+fn problems(cluster: &Cluster, node: &str) -> Result<Vec<(ProblemKind, String)>> {
+    let summary: Summary = serde_json::from_slice(&cluster.run(node, &["status", "-o", "json"])?.stdout)?;
+    Ok(summary.problems.into_iter().map(|problem| (problem.kind, problem.subject)).collect())
+}
+
+/// Returns whether a node holds a VIP, or has a route to one.
+fn attracts_traffic(cluster: &Cluster, node: &str) -> Result<bool> {
+    let routes = cluster.lab.host(node)?.command("ip").args(["route", "show", "table", "201"]).output()?;
+    Ok(!routes.stdout.is_empty() || !held(&cluster.maps(node)?)?.is_empty())
+}
+
+/// Checks that a node gives its traffic up, stays out, and is the only part that `status` blames.
+fn ensure_leaves(
+    cluster: &Cluster,
+    node: &str,
+    clients: Clients<'_>,
+    fault: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    let acquired = format!("VIP {} acquired", clients.vip);
+    let moves = count_events(cluster, &acquired)?;
+    let handovers = count_events(cluster, HANDOVER_EVENT)?;
+    fault()?;
+    let began = Instant::now();
+    wait_until(&format!("{node} has no VIP and no route"), || Ok(!attracts_traffic(cluster, node)?))?;
+    println!("{node} has left after {:.1?}", began.elapsed());
+    wait_for_hosts(&cluster.lab, clients.targets, clients.hosts, began)?;
+
+    for asked in cluster.lab.nodes() {
+        let mut found = Vec::new();
+        wait_until(&format!("`status` on {asked} names {node}"), || {
+            found = problems(cluster, &asked)?;
+            let is_fair = found.iter().all(|(_, subject)| subject == node || subject == "cluster");
+            Ok(is_fair && found.contains(&(ProblemKind::LinkFaulty, node.to_owned())))
+        })
+        .map_err(|error| error.context(format!("{found:?}")))?;
+    }
+    ensure_for(Duration::from_secs(3), || {
+        ensure!(!attracts_traffic(cluster, node)?, "{node} is back with its faulty link");
+        Ok(())
+    })?;
+    let handovers = count_events(cluster, HANDOVER_EVENT)? - handovers;
+    let moves = count_events(cluster, &acquired)? - moves;
+    println!("{} has moved {moves} times", clients.vip);
+    ensure!(handovers == 1, "{handovers} handovers");
+    // Rarely, lost heartbeats or probes move the VIP there and back before the loss is measured.
+    ensure!((1..=3).contains(&moves), "too slow: the VIP has moved {moves} times");
+    Ok(())
+}
+
+fn repair(cluster: &Cluster) -> Result<()> {
+    cluster.lab.heal()?;
+    // Peers that have often suspected the node wait for up to 30 s.
+    wait_at_most(Duration::from_secs(60), "all is well again", || Ok(problems(cluster, "n1")?.is_empty()))
+}
+
+fn lose_frames(cluster: &Cluster, node: &str, percent: u8) -> Result<()> {
+    Fault::new(FaultKind::Loss, node).with(percent).inject(&cluster.lab).map(drop)
+}
+
+fn start(cluster: &Cluster) -> Result<()> {
+    cluster.lab.route_vips_on_link()?;
+    cluster.lab.start_agents()?;
+    wait_until_redundant(cluster)
+}
+
+/// Waits until a VIP has one holder, and returns it.
+fn holder(cluster: &Cluster, vip: IpAddr) -> Result<String> {
+    wait_until(&format!("one node holds {vip}"), || Ok(cluster.lab.holder(vip).is_ok()))?;
+    cluster.lab.holder(vip)
+}
+
+#[test]
+fn node_with_a_faulty_link_gives_up_vips_routes_and_slots() -> Result<()> {
+    let topology = Topology { backends: 2, ..Topology::for_test("lossy") };
+    let mut config = all_service_kinds(&topology, &["l2"]).with_holders();
+    config.more = format!("[[vip]]\naddress = '{}'\nadvertise = 'route'\n", vip4(9));
+    let cluster = Cluster::without_agents(&topology, config)?;
+    let lab = &cluster.lab;
+    for node in lab.nodes() {
+        lab.host(&node)?.ip(&[format!("route add default via {}", Role::Client.v4())])?;
+    }
+    start(&cluster)?;
+    let targets = cluster.config.targets(HTTP_PORT);
+
+    lab.partition(&["n1", "n2", "n3"], &["c1"], Cut::BothWays)?;
+    wait_until("`status` names all nodes without their router", || {
+        let found = problems(&cluster, "n1")?;
+        holds_on_all(&lab.nodes(), |node| Ok(found.contains(&(ProblemKind::LinkFaulty, node.to_string()))))
+    })?;
+    repair(&cluster)?;
+    ensure!(count_events(&cluster, HANDOVER_EVENT)? == 0, "a fault of all nodes has moved traffic");
+
+    let node = holder(&cluster, targets[0].ip())?;
+    let clients = Clients { vip: targets[0].ip(), targets: &targets, hosts: &BACKENDS };
+    ensure_leaves(&cluster, &node, clients, || lose_frames(&cluster, &node, 20))?;
+    repair(&cluster)?;
+    wait_until("the VIP is back", || Ok(lab.holders(targets[0].ip())? == [node.as_str()]))?;
+    ensure_leaves(&cluster, &node, clients, || lab.partition(&[&node], &["c1"], Cut::BothWays))
+}
+
+#[test]
+fn one_of_two_servers_leaves_with_its_floating_vip_and_its_backend() -> Result<()> {
+    let topology = Topology { nodes: 2, backends: 0, ..Topology::for_test("lossytwo") };
+    let mut config = all_service_kinds(&topology, &["l2"]).with_holders();
+    let on_node = |id| Backend {
+        name: format!("n{id}"),
+        address: Role::Node(id).v4().into(),
+        path: Vec::new(),
+        ..Backend::new(&topology, id, false)
+    };
+    config.pool.iter_mut().for_each(|pool| pool.backend = vec![on_node(1), on_node(2)]);
+    config.more = format!(
+        "[[vip]]\naddress = '{}'\nadvertise = 'floating'\n[health]\ntrack = ['{}']\n",
+        vip4(9),
+        Role::Client.v6()
+    );
+    let cluster = Cluster::without_agents(&topology, config)?;
+    let lab = &cluster.lab;
+    let _servers: Vec<Server> =
+        lab.nodes().iter().map(|node| lab.host(node)?.run(|| Server::start(node))?).collect::<Result<_>>()?;
+    start(&cluster)?;
+    let targets = [web(9), web(1), web(2)];
+    let node = holder(&cluster, targets[0].ip())?;
+    let other = if node == "n1" { "n2" } else { "n1" };
+
+    let clients = Clients { vip: targets[0].ip(), targets: &targets, hosts: &[other] };
+    ensure_leaves(&cluster, &node, clients, || lab.lose_frames_to(&node, 20))?;
+    lab.kill(other)?;
+    wait_until("the last node serves with its faulty link", || {
+        let held = held(&cluster.maps(&node)?)?;
+        Ok(targets.iter().all(|target| held.contains(&target.ip())))
+    })
+}
+
+/// Heartbeats, backends and their gateway are on eth1. Clients are on eth0.
+#[test]
+fn nat_gateway_leaves_a_node_with_a_faulty_link() -> Result<()> {
+    let topology = Topology { nodes: 2, backends: 2, between: true, ..Topology::for_test("outer") };
+    let gateway = IpAddr::from([10, 78, 100, 254]);
+    let mut config = Config::standard(&topology).with_holders();
+    config.vip.truncate(1);
+    config.service.truncate(1);
+    config.pool.truncate(1);
+    config.pool[0].mode = "nat".into();
+    for (backend, number) in config.pool[0].backend.iter_mut().zip(1..) {
+        backend.address = Role::Backend(number).addresses_on(Between::A)[0];
+        backend.path.clear();
+    }
+    config.more = format!("[[vip]]\naddress = '{gateway}'\nadvertise = 'arp'\ninterface = 'eth1'\n");
+    let cluster = Cluster::without_agents(&topology, config)?;
+    let lab = &cluster.lab;
+    lab.join_nodes_by_fabric_a()?;
+    for backend in BACKENDS {
+        lab.host(backend)?.ip(&[format!("route replace 10.77.3.0/24 via {gateway}")])?;
+    }
+    for node in lab.nodes() {
+        lab.host(&node)?.run(|| std::fs::write("/proc/sys/net/ipv4/ip_forward", "1"))??;
+    }
+    start(&cluster)?;
+    wait_for_hosts(lab, &[web(1)], &BACKENDS, Instant::now())?;
+
+    let node = holder(&cluster, gateway)?;
+    let clients = Clients { vip: gateway, targets: &[web(1)], hosts: &BACKENDS };
+    ensure_leaves(&cluster, &node, clients, || Fault::new(FaultKind::Link, &node).inject(lab).map(drop))?;
+    repair(&cluster)?;
+    wait_until("the gateway is back", || Ok(lab.holders(gateway)? == [node.as_str()]))?;
+    ensure_leaves(&cluster, &node, clients, || lose_frames(&cluster, &format!("{node}-a"), 50))
+}
+
+#[test]
+fn vip_moves_once_if_half_of_the_frames_are_lost() -> Result<()> {
+    let topology = Topology { backends: 2, ..Topology::for_test("half") };
+    let cluster = Cluster::without_agents(&topology, all_service_kinds(&topology, &["l2"]).with_holders())?;
+    start(&cluster)?;
+    let targets = cluster.config.targets(HTTP_PORT);
+    let node = holder(&cluster, targets[0].ip())?;
+    let clients = Clients { vip: targets[0].ip(), targets: &targets, hosts: &BACKENDS };
+    ensure_leaves(&cluster, &node, clients, || lose_frames(&cluster, &node, 50))
+}
