@@ -123,6 +123,21 @@ impl Series {
         self.gaps.back().is_none_or(|(at, _)| now - *at >= CLEAN_AFTER)
     }
 
+    fn forget_old_gaps(&mut self, now: Time) {
+        self.gaps.retain(|(at, _)| now - *at < WINDOW);
+
+        // A repaired node must soon be able to replace a peer. Chance explains no pause twice as long as many gaps took.
+        let many = usize::from(LOSSY_GAPS);
+        if self.gaps.len() >= many
+            && self.is_clean(now)
+            && let Some(&(first, _)) = self.gaps.get(self.gaps.len().saturating_sub(2 * many))
+            && let Some(&(last, _)) = self.gaps.back()
+            && now - last >= 2 * (last - first)
+        {
+            self.gaps.clear();
+        }
+    }
+
     fn handle_reply(&mut self, number: u64, now: Time) {
         if number <= self.answered {
             // A later reply has overtaken this one.
@@ -199,7 +214,7 @@ impl LinkMeter {
             // With fewer pings, a target would have fewer gaps, and this node would look better than its peers.
             let is_in_doubt = first.is_some_and(|first| !all[first].gaps.is_empty() || all[first].misses > 0);
             for (index, series) in all.iter_mut().enumerate() {
-                series.gaps.retain(|(at, _)| now - *at < WINDOW);
+                series.forget_old_gaps(now);
                 let is_needed = is_in_doubt || Some(index) == first || series.misses > 0;
                 let is_due = is_for_all || is_needed && series.misses <= SILENT_MISSES;
                 if is_due && send(&series.target, series.sent + 1) {

@@ -172,6 +172,18 @@ fn lossy_node_leaves_once_and_returns_after_the_repair() {
 }
 
 #[test]
+fn repaired_node_replaces_the_next_lossy_one() {
+    for mut site in Site::pairs() {
+        for (node, loss) in [(0, 50), (1, 20), (0, 20)] {
+            site.network.outbound[node] = loss;
+            assert_eq!(site.run(5.0), [node]);
+            site.network.outbound[node] = 0;
+            assert!(site.run(11.0).is_empty());
+        }
+    }
+}
+
+#[test]
 fn shared_loss_moves_nothing() {
     for loss in [1, 2, 20, 50] {
         for mut site in Site::all() {
