@@ -72,8 +72,7 @@ impl Agent {
     /// Decides for which VIP groups this node is the last resort.
     pub(crate) fn update_last_resorts(&mut self) {
         let Some(vips) = &mut self.vips else { return };
-        let failing =
-            vips.floating.iter().filter(|local| local.as_last_resort.is_some() && local.check_failure().is_some());
+        let failing = vips.floating.iter().filter(|local| local.as_last_resort.is_some() && local.fails_a_check());
         let failing: Vec<&FloatingGroup> = failing.map(|local| &local.group).collect();
         let last_resorts = &mut vips.local_checks.last_resorts;
         if last_resorts.update(self.config.running.node.id, &failing, &vips.view) {

@@ -140,8 +140,11 @@ impl LocalGroup {
 
     /// Returns whether this host could hold the group as soon as its replica is promoted.
     pub(crate) fn has_healthy_replica(&self) -> bool {
-        let fails = self.checks.iter().any(|check| check.failure().is_some());
-        fails && self.check_fault().is_none() && self.without_carrier.is_none()
+        self.fails_a_check() && self.check_fault().is_none() && self.without_carrier.is_none()
+    }
+
+    fn fails_a_check(&self) -> bool {
+        self.checks.iter().any(|check| check.failure().is_some())
     }
 
     /// Returns why this host cannot serve the group now.
