@@ -29,7 +29,7 @@ pub struct PacketContext {
     pub owner: u8,
     /// Whether the flow table has an entry of the flow.
     pub has_flow_entry: bool,
-    /// Whether this packet has created that entry.
+    /// Whether this packet has created or reopened that entry.
     pub has_new_entry: bool,
     /// Whether its flow is new, so that it may still get another backend.
     pub is_new_flow: bool,

@@ -2,7 +2,7 @@
 //!
 //! A new entry is *unassured* and the first to be evicted. The end of the TCP handshake makes it assured, or another
 //! datagram at least 1 ms later. So floods of SYN, ACK or UDP evict only each other. Inserts have a rate limit of their
-//! own.
+//! own. A bucket of assured entries gives up one whose client has sent nothing after the handshake, which may be forged.
 //!
 //! Midstream pickup: a TCP packet of an unknown flow that is not a SYN. It belongs to a connection older than the last
 //! ownership or pool change, or to an ACK flood. This node sees one direction only and cannot tell. It serves the
@@ -16,7 +16,7 @@ use super::admission;
 use crate::flow_hash::FlowHash;
 use crate::packet::{Packet, PacketKind, protocol, tcp};
 use crate::reason::{Reason, StageResult};
-use crate::tables::flow::{Bucket, FlowEntry, FlowRecord, FlowState, Timestamp, WAYS, spare_bucket};
+use crate::tables::flow::{Bucket, FlowEntry, FlowRecord, FlowState, REQUEST_DELAY_S, Timestamp, WAYS, spare_bucket};
 use crate::tables::{LocalNode, RateLimit, Service, Tables};
 use crate::verifier::barrier_var;
 
@@ -305,8 +305,8 @@ pub fn insert<T: Tables>(
     true
 }
 
-/// Finds the way for a new entry: an empty one, else an expired one, else the unassured one that was idle longest. Also
-/// returns whether the bucket already has an entry with the same tag.
+/// Finds the way for a new entry: an empty one, else one to evict. Also returns whether the bucket already has an entry
+/// with the same tag.
 #[inline(always)]
 fn find_free_way(node: &LocalNode, location: &FlowLocation<'_>, now: Timestamp) -> Option<(usize, FlowEntry, bool)> {
     let first = preferred(location.tag);
@@ -335,7 +335,8 @@ fn find_free_way(node: &LocalNode, location: &FlowLocation<'_>, now: Timestamp) 
     Some((way, FlowEntry(location.bucket.word(way).load()), ambiguous != 0))
 }
 
-/// Returns the way to evict in a full bucket. None if all entries are assured and none has expired.
+/// Returns the way to evict in a full bucket: an expired entry, else an unassured one, else a handshake without a request.
+/// Among equals, it is the one that was idle longest.
 #[inline(always)]
 fn find_evictable(node: &LocalNode, location: &FlowLocation<'_>, now: Timestamp) -> Option<u64> {
     // The best candidate so far. Priority, idle time and way are one number, so that one comparison is enough.
@@ -343,11 +344,12 @@ fn find_evictable(node: &LocalNode, location: &FlowLocation<'_>, now: Timestamp)
     let mut way = 0;
     while way < WAYS {
         let entry = FlowEntry(location.bucket.word(way).load());
-        let priority = if entry.expired(&node.idle, now) { 2 } else { u64::from(!entry.is_assured()) };
+        let priority = if entry.expired(&node.idle, now) { 3 } else { entry.eviction_priority() };
         let candidate =
             barrier_var(u64::from(location.tag), priority << 16 | entry.idle_wrapping(now) << 3 | way as u64);
         best = barrier_var(u64::from(location.tag), if candidate > best { candidate } else { best });
         way += 1;
     }
-    if best >> 16 == 0 { None } else { Some(best) }
+    // The request of a young handshake may still come.
+    if best < (1 << 16 | REQUEST_DELAY_S << 3) { None } else { Some(best) }
 }

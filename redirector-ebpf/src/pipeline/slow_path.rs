@@ -223,6 +223,8 @@ fn serve<T: Subprograms>(
         context.owner = to;
         return Ok(Destination::Node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal));
     }
+    // A flow that only leaves its backend does not count: it may do so with each packet, and would bounce between nodes.
+    context.has_new_entry = matches!(decision, Decision::New(..) | Decision::Reopened(..));
     let (decision, is_new_flow) = follow_backend_state(tables, service, &lookup, &context.packet, decision);
     context.is_new_flow = is_new_flow;
     let is_forwarded = || !context.forwarded_by(tables).is_none();
@@ -230,7 +232,7 @@ fn serve<T: Subprograms>(
         Ok(is_recorded) => is_recorded,
         Err(deny_reason) => return deny(node, context, deny_reason),
     };
-    context.has_new_entry = is_recorded && matches!(decision, Decision::New(..));
+    context.has_new_entry &= is_recorded;
     let backend = match decision {
         Decision::New(..) if !is_recorded && context.packet.is_syn() => backend_without_entry(tables, &lookup),
         Decision::Untracked(backend) | Decision::Reopened(_, _, backend) | Decision::New(_, backend, _) => backend,
@@ -254,8 +256,9 @@ fn serve<T: Subprograms>(
     if via == 0 {
         return unless_paused(tables, context, destination);
     }
-    // The other node chooses by the Maglev entry. An earlier SYN may have been redispatched while paths failed.
-    if context.is_new_flow && context.backend != lookup.maglev_entry.backend() {
+    // The other node chooses by the Maglev entry. An earlier SYN may have been redispatched while paths failed. But if
+    // this SYN has made the entry, the other node makes the same one: a reused port may keep its backend on both.
+    if context.is_new_flow && !context.has_new_entry && context.backend != lookup.maglev_entry.backend() {
         tables.reassign_flow(context, lookup.maglev_entry.backend());
     }
     context.owner = via;

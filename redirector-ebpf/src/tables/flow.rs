@@ -16,6 +16,9 @@ use crate::verifier::barrier_var;
 /// Entries per bucket.
 pub const WAYS: usize = 8;
 
+/// A real client sends its request within this time after its handshake, in seconds.
+pub const REQUEST_DELAY_S: u64 = 3;
+
 const _: () = assert!(FlowState::Midstream as u8 & 0b11 == 0b11 && FlowState::Closing as u8 & 0b11 == 0b11);
 
 /// Maximum tag: 30 bits.
@@ -320,6 +323,14 @@ impl FlowEntry {
     /// forged.
     pub const fn is_handshake_only(self) -> bool {
         self.is_assured() && self.state_bits() == FlowState::Midstream as u8
+    }
+
+    /// Returns 2 if the entry is unassured, 1 if it [has only a handshake](Self::is_handshake_only), and otherwise 0.
+    #[inline(always)]
+    pub const fn eviction_priority(self) -> u64 {
+        // A table of two bits for each state, since the verifier would follow a comparison once for each way.
+        const BY_STATE: u64 = 1 << (2 * FlowState::Midstream as u8);
+        if self.is_assured() { BY_STATE >> (2 * self.state_bits()) & 3 } else { 2 }
     }
 
     /// Whether the client has sent a FIN or RST.

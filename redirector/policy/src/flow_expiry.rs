@@ -10,16 +10,13 @@
 
 use std::time::Duration;
 
-use redirector_ebpf::tables::flow::{FlowEntry, FlowState};
+use redirector_ebpf::tables::flow::{FlowEntry, FlowState, REQUEST_DELAY_S};
 
 /// Timeouts begin to shrink when assured flows fill this much of the table, in per cent.
 const PRESSURE_BEGINS: u32 = 60;
 
 /// They halve with each such step, in per cent. Two hours are two minutes at 72 %, and four seconds at 82 %.
 const HALVING_STEP: u32 = 2;
-
-/// A real client sends its request within this time after its handshake, in seconds.
-const REQUEST_DELAY_S: u64 = 3;
 
 /// Whether a flow depends on its entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
