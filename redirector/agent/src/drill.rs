@@ -17,7 +17,7 @@ use redirector_base::node::{NodeId, name};
 use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_policy::access::author;
 use redirector_policy::event::Event;
-use redirector_policy::state::{Command, Drill, DrillResult, LogIndex};
+use redirector_policy::state::{Command, Drill, DrillResult, LogIndex, MemberState};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
@@ -105,8 +105,8 @@ pub fn rejection_reason(consensus: &ConsensusStatus, liveness: &LivenessStatus) 
     if !consensus.redundant || !consensus.has_spare_voter {
         return Some(consensus.verdict().to_owned());
     }
-    let members = consensus.members.iter().map(|member| (member.node, &member.state));
-    let mut states = members.chain(liveness.peers.iter().map(|peer| (peer.node, &peer.state)));
+    let members = consensus.members.iter().map(|member| (member.node, member.state.as_str()));
+    let mut states = members.chain(liveness.peers.iter().map(|peer| (peer.node, peer.state.as_str())));
     let is_settled = |state: &str| matches!(state, "up" | "drained" | "witness" | "alive" | "disabled");
     states.find(|(_, state)| !is_settled(state)).map(|(node, state)| format!("{} is {state}", name(node)))
 }
@@ -162,7 +162,7 @@ impl Agent {
         if let Some(why) = rejection_reason(&status, &self.cluster.liveness.status()) {
             return Err(DrillError::NotRedundant(why));
         }
-        let serves = status.members.iter().any(|member| member.node == node && member.state == "up");
+        let serves = status.members.iter().any(|member| member.node == node && member.state == MemberState::Up);
         if serves { Ok(()) } else { Err(DrillError::NotServing(name(node))) }
     }
 

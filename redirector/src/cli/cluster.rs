@@ -8,6 +8,7 @@ use anyhow::{Result, bail};
 use redirector_agent::MemberStatus;
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
+use redirector_policy::state::MemberState;
 
 use super::connect::NodeAgent;
 use super::run::run_member;
@@ -174,17 +175,19 @@ impl Drain {
             match agent.consensus() {
                 Ok(consensus) => {
                     last_response = Time::now();
-                    match member(&consensus.members, id).map(|member| member.state.as_str()) {
-                        Some("drained") => {
+                    match member(&consensus.members, id).map(|member| member.state) {
+                        Some(MemberState::Drained) => {
                             println!("{name} is drained: {}", if_stopped(&consensus.members, id));
                             return Ok(());
                         }
-                        Some("draining") => has_begun = true,
-                        Some("down") => bail!(
+                        Some(MemberState::Draining) => has_begun = true,
+                        Some(MemberState::Down) => bail!(
                             "{name} is down: other nodes have taken over. It stays drained when it is back, until \
                              `redirector undrain {name}`"
                         ),
-                        Some("up") if has_begun => bail!("{name} is no longer draining: someone has undrained it"),
+                        Some(MemberState::Up) if has_begun => {
+                            bail!("{name} is no longer draining: someone has undrained it")
+                        }
                         // The agent may be slightly behind the leader.
                         Some(_) => {}
                         None => bail!("{name} has left the cluster"),
@@ -209,7 +212,8 @@ impl Drain {
 /// Returns what happens if a drained node stops.
 fn if_stopped(members: &[MemberStatus], id: NodeId) -> &'static str {
     let voters = || members.iter().filter(|member| member.raft_role.as_deref() == Some("voter"));
-    let is_left = |member: &&MemberStatus| member.node != id && member.is_connected && member.state != "down";
+    let is_left =
+        |member: &&MemberStatus| member.node != id && member.is_connected && member.state != MemberState::Down;
     match voters().filter(is_left).count() * 2 > voters().count() {
         true => "it is safe to stop",
         false => "it can stop without an outage, but then no change is possible until it is back",
@@ -242,8 +246,11 @@ impl RotateKeys {
             thread::sleep(POLL_INTERVAL);
         }
         let members = agent.consensus()?.members;
-        let down: Vec<&str> =
-            members.iter().filter(|member| member.state == "down").map(|member| member.name.as_str()).collect();
+        let down: Vec<&str> = members
+            .iter()
+            .filter(|member| member.state == MemberState::Down)
+            .map(|member| member.name.as_str())
+            .collect();
         match &down[..] {
             [] => println!("all nodes use the new heartbeat key"),
             down => println!("all other nodes use the new heartbeat key; {} will when back", down.join(", ")),

@@ -7,6 +7,7 @@ use redirector_agent::DrillOptions;
 use redirector_base::moment::Moment;
 use redirector_base::node::NodeId;
 use redirector_policy::state::DrillResult;
+use redirector_policy::state::MemberState;
 
 use super::cluster::find_member;
 use super::connect::NodeAgent;
@@ -100,7 +101,7 @@ impl Drill {
         if let Some(which) = &self.which {
             return Ok(vec![find_member(&consensus.members, which)?.node]);
         }
-        let serving = consensus.members.iter().filter(|member| member.state == "up");
+        let serving = consensus.members.iter().filter(|member| member.state == MemberState::Up);
         let mut nodes: Vec<NodeId> = serving.map(|member| member.node).collect();
         let last = consensus.last_drill.map(|last| last.node);
         nodes.sort_by_key(|node| (Some(*node) <= last, *node));

@@ -61,7 +61,7 @@ pub(crate) fn holds_on_all(nodes: &[impl AsRef<str>], holds: impl Fn(&str) -> Re
 
 /// Returns the committed state of a node, or an empty text.
 pub(crate) fn committed_state<'a>(nodes: &'a BTreeMap<String, Node>, of: &str) -> &'a str {
-    nodes.get(of).and_then(|node| node.cluster_state.as_ref()).map_or("", |member| &member.state)
+    nodes.get(of).and_then(|node| node.cluster_state.as_ref()).map_or("", |member| member.state.as_str())
 }
 
 /// Checks that connections which enter at a node take the route that `why` reports there, and that their owner lists

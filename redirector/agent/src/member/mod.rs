@@ -357,7 +357,8 @@ impl Cluster {
         status.redundant &= status.flows_in_sync;
         // The committed state follows some seconds later.
         let troubled = [PeerState::Suspect, PeerState::AgentUnreachable];
-        let is_up = |id: NodeId| status.members.iter().any(|member| member.node == id && member.state == "up");
+        let is_up =
+            |id: NodeId| status.members.iter().any(|member| member.node == id && member.state == MemberState::Up);
         status.redundant &= !self.liveness.controller.peers_in(&troubled).any(is_up);
         for node in status.members.iter().map(|member| member.node).filter(|id| is_alive(*id)) {
             let suspects = response(node).into_iter().flat_map(|response| &response.suspects);

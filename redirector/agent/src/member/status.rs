@@ -21,8 +21,8 @@ pub struct MemberStatus {
     /// Its name.
     #[serde(default)]
     pub name: String,
-    /// `up`, `draining`, `drained`, `syncing`, `down`, or `witness`.
-    pub state: String,
+    /// Its committed state.
+    pub state: MemberState,
     /// Address of its agent.
     #[serde(default)]
     pub address: String,
@@ -223,15 +223,7 @@ impl ConsensusStatus {
         let member = |(&node, member): (&NodeId, &Member)| MemberStatus {
             node,
             name: state.name(node),
-            state: match member.state() {
-                MemberState::Up => "up",
-                MemberState::Draining => "draining",
-                MemberState::Drained => "drained",
-                MemberState::Syncing => "syncing",
-                MemberState::Down => "down",
-                MemberState::Witness => "witness",
-            }
-            .to_owned(),
+            state: member.state(),
             address: member.address.clone(),
             is_connected: is_reached(node),
             rejected_certificates: peer(node).map_or(0, |peer| peer.rejected_certificates),

@@ -189,7 +189,8 @@ pub enum ServingState {
 }
 
 /// A node's state as shown to users.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "lowercase")]
 #[expect(missing_docs, reason = "the names say it")]
 pub enum MemberState {
     Up,
@@ -200,6 +201,20 @@ pub enum MemberState {
     Syncing,
     Down,
     Witness,
+}
+
+impl MemberState {
+    /// Returns its name in tables, metrics and JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Up => "up",
+            Self::Draining => "draining",
+            Self::Drained => "drained",
+            Self::Syncing => "syncing",
+            Self::Down => "down",
+            Self::Witness => "witness",
+        }
+    }
 }
 
 impl Member {

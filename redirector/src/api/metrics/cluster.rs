@@ -30,7 +30,7 @@ pub(super) fn nodes(out: &mut Encoder, nodes: &[Node]) -> fmt::Result {
     t.gauge("node_sees_alive", "Nodes that it sees alive, with itself.", |node| node.sees_alive.len())?;
     let members = nodes.iter().filter_map(|node| Some((node, node.cluster_state.as_ref()?)));
     let mut t = out.table(members, ["node"], |(node, _)| [node.name.clone()]);
-    t.state("member_state", "Committed state of a member.", |(_, member)| Some(&member.state))?;
+    t.state("member_state", "Committed state of a member.", |(_, member)| Some(member.state.as_str()))?;
     t.gauge("member_connected", "Whether this agent is connected to its agent.", |(_, member)| member.is_connected)?;
     t.gauge("member_voter", "Whether it votes.", |(_, member)| member.raft_role.as_deref() == Some("voter"))?;
     t.gauge("member_leader", "Whether it is the Raft leader.", |(node, _)| node.is_leader)?;

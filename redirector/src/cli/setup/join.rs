@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use redirector_base::netlink::{self, Destination};
 use redirector_base::node::NodeId;
 use redirector_config::CLUSTER_FILE;
+use redirector_policy::state::MemberState;
 use redirector_transport::join::{JoinRequest, Welcome};
 use redirector_transport::pki::{Certificate, MemberRole, Token};
 use redirector_transport::{join, pki};
@@ -154,7 +155,7 @@ fn wait_until_member(agent: &NodeAgent) -> Result<()> {
     service::wait(&format!("{} takes no part in the cluster", own.name), || {
         let consensus = agent.consensus().ok().filter(|consensus| consensus.quorum)?;
         let member = consensus.members.into_iter().find(|member| member.node == own.id)?;
-        member.raft_role.filter(|_| !["syncing", "down"].contains(&member.state.as_str()))
+        member.raft_role.filter(|_| !matches!(member.state, MemberState::Syncing | MemberState::Down))
     })?;
     println!("{} is ready; `redirector status` on a node shows when the cluster is redundant", own.name);
     Ok(())

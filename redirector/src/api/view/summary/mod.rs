@@ -15,7 +15,7 @@ use redirector_agent::upgrade::UpgradeStatus;
 use redirector_agent::{ConsensusStatus, PeerResponse};
 use redirector_cluster::groups::GroupStatus;
 use redirector_config::ConfigVersion;
-use redirector_policy::state::{Drill, DrillResult};
+use redirector_policy::state::{Drill, DrillResult, MemberState};
 use redirector_transport::quic::DialFailure;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -240,7 +240,7 @@ fn vip_state(vip: &Vip, holders: &HashMap<&str, &str>) -> (&'static str, String)
 /// Returns `down` if the cluster has committed that, and otherwise what this node sees.
 fn node_state(node: &Node) -> &str {
     match &node.cluster_state {
-        Some(member) if member.state == "down" && !node.alive => "down",
+        Some(member) if member.state == MemberState::Down && !node.alive => "down",
         _ => &node.state,
     }
 }
