@@ -63,8 +63,9 @@ impl EventRecorder {
         self.undelivered.push(event);
     }
 
-    /// Reports the states of the peers and of this node. `services_of` returns the services that depend on a peer.
-    pub(super) fn states(&mut self, liveness: &Liveness, services_of: impl Fn(NodeId) -> Vec<String>) {
+    /// Reports the states of the peers and of this node. `services_of` returns the services that depend on a peer,
+    /// or `None` if it is drained.
+    pub(super) fn states(&mut self, liveness: &Liveness, services_of: impl Fn(NodeId) -> Option<Vec<String>>) {
         let (detector, own) = liveness.states();
         let removed: Vec<_> = self.peers.extract_if(.., |id, _| !detector.peers().contains_key(id)).collect();
         for (node, _) in removed {
@@ -75,7 +76,10 @@ impl EventRecorder {
             let Some((state, false_suspicions)) = before.filter(|(state, _)| *state != peer.state) else { continue };
             let has_served = matches!(state, PeerState::Alive | PeerState::AgentUnreachable);
             match peer.state {
-                PeerState::Suspect if has_served => self.suspect(node, liveness.contact_loss(node), services_of(node)),
+                PeerState::Suspect if has_served => match services_of(node) {
+                    Some(services) => self.suspect(node, liveness.contact_loss(node), services),
+                    None => self.publish(Event::NodeStopped(node)),
+                },
                 PeerState::Alive if !has_served => {
                     self.publish(Event::NodeServing { node, was_alive: peer.false_suspicions > false_suspicions });
                 }

@@ -31,6 +31,8 @@ pub enum Event {
 
     /// A peer that served has timed out.
     NodeSuspected { node: NodeId, fault: Detection },
+    /// A drained peer has timed out, as it does during maintenance.
+    NodeStopped(NodeId),
     /// A peer serves again. `was_alive`: the suspicion was false.
     NodeServing { node: NodeId, was_alive: bool },
     /// A node is no peer any more.

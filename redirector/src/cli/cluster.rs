@@ -168,45 +168,50 @@ impl Drain {
     pub(super) fn run(self) -> Result<()> {
         let (agent, id, name, durable) = self.member.change(|node| Request::Drain { node, unless_last: false })?;
         println!("moving all slots and VIPs off {name}{durable}");
-        let until = Time::now() + Duration::from_secs(self.wait);
-        let mut last_response = Time::now();
-        let mut has_begun = false;
-        while Time::now() < until {
-            match agent.consensus() {
-                Ok(consensus) => {
-                    last_response = Time::now();
-                    match member(&consensus.members, id).map(|member| member.state) {
-                        Some(MemberState::Drained) => {
-                            println!("{name} is drained: {}", if_stopped(&consensus.members, id));
-                            return Ok(());
-                        }
-                        Some(MemberState::Draining) => has_begun = true,
-                        Some(MemberState::Down) => bail!(
-                            "{name} is down: other nodes have taken over. It stays drained when it is back, until \
-                             `redirector undrain {name}`"
-                        ),
-                        Some(MemberState::Up) if has_begun => {
-                            bail!("{name} is no longer draining: someone has undrained it")
-                        }
-                        // The agent may be slightly behind the leader.
-                        Some(_) => {}
-                        None => bail!("{name} has left the cluster"),
-                    }
-                }
-                Err(error) if last_response.elapsed() > AGENT_TIMEOUT => return Err(error),
-                Err(_) => {}
-            }
-            thread::sleep(POLL_INTERVAL);
+        if self.wait == 0 {
+            return Ok(());
         }
-        if self.wait > 0 {
-            bail!(
-                "{name} is not drained after {} s, and continues: `redirector get nodes` shows the progress. The active \
-                 instance of a group waits for a standby",
-                self.wait
-            );
-        }
-        Ok(())
+        wait_until_drained(&agent, id, &name, Duration::from_secs(self.wait))
     }
+}
+
+/// Waits until a draining node is safe to stop, and says so.
+pub(super) fn wait_until_drained(agent: &NodeAgent, id: NodeId, name: &str, timeout: Duration) -> Result<()> {
+    let until = Time::now() + timeout;
+    let mut last_response = Time::now();
+    let mut has_begun = false;
+    while Time::now() < until {
+        match agent.consensus() {
+            Ok(consensus) => {
+                last_response = Time::now();
+                match member(&consensus.members, id).map(|member| member.state) {
+                    Some(MemberState::Drained) => {
+                        println!("{name} is drained: {}", if_stopped(&consensus.members, id));
+                        return Ok(());
+                    }
+                    Some(MemberState::Draining) => has_begun = true,
+                    Some(MemberState::Down) => bail!(
+                        "{name} is down: other nodes have taken over. It stays drained when it is back, until \
+                         `redirector undrain {name}`"
+                    ),
+                    Some(MemberState::Up) if has_begun => {
+                        bail!("{name} is no longer draining: someone has undrained it")
+                    }
+                    // The agent may be slightly behind the leader.
+                    Some(_) => {}
+                    None => bail!("{name} has left the cluster"),
+                }
+            }
+            Err(error) if last_response.elapsed() > AGENT_TIMEOUT => return Err(error),
+            Err(_) => {}
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+    bail!(
+        "{name} is not drained after {} s, and continues: `redirector get nodes` shows the progress. The active \
+         instance of a group waits for a standby",
+        timeout.as_secs()
+    )
 }
 
 /// Returns what happens if a drained node stops.

@@ -33,7 +33,8 @@ pub(super) fn template() -> String {
         groups.extend(names.split(' ').filter_map(|name| all.find_subcommand(name)).map(line));
     }
     let has_group = |name: &str| GROUPS.iter().any(|(_, names)| names.split(' ').any(|one| one == name));
-    let others: String = all.get_subcommands().filter(|command| !has_group(command.get_name())).map(line).collect();
+    let shown = all.get_subcommands().filter(|command| !command.is_hide_set());
+    let others: String = shown.filter(|command| !has_group(command.get_name())).map(line).collect();
     if !others.is_empty() {
         groups += &format!("\nOther commands:\n{others}");
     }
@@ -49,7 +50,7 @@ mod tests {
     #[test]
     fn help_has_each_command_once_below_its_task() {
         let help = Arguments::command().render_help().to_string();
-        for command in Arguments::command().get_subcommands() {
+        for command in Arguments::command().get_subcommands().filter(|command| !command.is_hide_set()) {
             let start = format!("  {} ", command.get_name());
             assert_eq!(help.lines().filter(|line| line.starts_with(&start)).count(), 1, "{start}: {help}");
         }

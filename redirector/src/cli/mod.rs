@@ -24,6 +24,7 @@ mod measure_capacity;
 mod move_vip;
 mod output;
 mod pki;
+mod power;
 mod prepare_backend;
 mod run;
 mod set;
@@ -112,6 +113,12 @@ enum Command {
     Drain(cluster::Drain),
     /// Give slots and VIPs to a drained node again.
     Undrain(cluster::Member),
+    /// Drain this node until `at-boot`. The init system runs this.
+    #[command(hide = true)]
+    AtShutdown(target::Node),
+    /// End the drain of `at-shutdown`. The init system runs this.
+    #[command(hide = true)]
+    AtBoot(target::Node),
     /// Upgrade all members, one at a time, to the binary that is installed on their hosts.
     Upgrade(upgrade::Upgrade),
     /// Make a node unreachable for some seconds, and report how the others took over.
@@ -186,6 +193,8 @@ pub fn main(arguments: Arguments) -> ExitCode {
         Command::Leave(member) => member.leave(),
         Command::Drain(command) => command.run(),
         Command::Undrain(member) => member.undrain(),
+        Command::AtShutdown(node) => power::at_shutdown(&node),
+        Command::AtBoot(node) => power::at_boot(&node),
         Command::Upgrade(command) => command.run(),
         Command::Drill(command) => command.run(),
         Command::Move(command) => command.run(),

@@ -1,4 +1,4 @@
-//! A file that exists while a supervisor drains its node. The next supervisor reads it after a restart.
+//! A file that exists while a supervisor or a shutdown drains this node. It is read after a restart or a boot.
 
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
@@ -36,7 +36,7 @@ impl DrainMarker {
             tracing::error!(
                 %error,
                 %file,
-                "cannot create the drain marker: a restarted supervisor will not end this drain"
+                "cannot create the drain marker: after a restart, only `redirector undrain` ends this drain"
             );
         }
     }
@@ -49,7 +49,7 @@ impl DrainMarker {
                 tracing::error!(
                     %error,
                     %file,
-                    "cannot remove the drain marker: remove it by hand, or a restarted supervisor may end another drain"
+                    "cannot remove the drain marker: remove it by hand, or a restart may end another drain"
                 );
             }
             _ => {}

@@ -12,7 +12,7 @@ mod drain_marker;
 pub(crate) mod group;
 mod health_endpoint;
 pub(crate) mod liveness_check;
-mod node_drain;
+pub(crate) mod node_drain;
 
 use std::fs::{self, Permissions};
 use std::io;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::Result;
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
-use redirector_config::Config;
+use redirector_config::{Config, NodeConfig};
 use tokio::task::JoinHandle;
 
 use super::drain_marker::DrainMarker;
@@ -30,7 +30,7 @@ pub(crate) struct NodeDrain {
     drain_reason: Option<String>,
     /// Whether this supervisor started the drain, or may have.
     may_be_ours: bool,
-    agent: AgentClient,
+    agent: OwnDrain,
     /// The request in progress, and whether the node had to drain when it was sent.
     request: Option<(bool, JoinHandle<StepResult>)>,
     not_before: Time,
@@ -84,16 +84,40 @@ enum Done {
 /// Whether this supervisor may have started the current drain, and the result of the step.
 type StepResult = (bool, Result<Done>);
 
-/// Sends requests to the agent, and keeps the marker file.
+/// Starts and ends a drain of this node, and leaves the drains of others alone. Its calls block.
 #[derive(Clone)]
-struct AgentClient {
+pub(crate) struct OwnDrain {
     node: NodeId,
     api: Client,
     /// Exists while this supervisor, or an earlier one of the same name, drains the node.
     marker: Arc<DrainMarker>,
 }
 
-impl AgentClient {
+impl OwnDrain {
+    /// `marker` names a file in the node's data directory.
+    pub(crate) fn new(node: &NodeConfig, marker: &str) -> Self {
+        Self::at(node.id, node.data_dir.join(marker), api::path(node))
+    }
+
+    fn at(node: NodeId, marker: PathBuf, socket: PathBuf) -> Self {
+        Self { node, api: Client::new(socket).within(REQUEST_TIMEOUT), marker: Arc::new(DrainMarker::at(marker)) }
+    }
+
+    /// Drains the node, unless it drains already. Fails for the last node that serves.
+    pub(crate) fn start(&self) -> Result<()> {
+        let (_, done) = self.run_step(Goal { must_drain: true, may_be_ours: self.marker.exists() });
+        done.map(drop)
+    }
+
+    /// Ends the drain if [`Self::start`] has begun it, in this process or an earlier one.
+    pub(crate) fn end(&self) -> Result<()> {
+        if !self.marker.exists() {
+            return Ok(());
+        }
+        let (_, done) = self.run_step(Goal { must_drain: false, may_be_ours: true });
+        done.map(drop)
+    }
+
     /// Checks the node's state and does the next step.
     fn run_step(&self, goal: Goal) -> StepResult {
         match self.drains().map(|drains| goal.step(drains)) {
@@ -144,12 +168,12 @@ impl NodeDrain {
     }
 
     fn at(name: &str, node: NodeId, data: &Path, socket: PathBuf) -> Self {
-        let marker = Arc::new(DrainMarker::at(data.join(format!("supervisor-{name}.drains"))));
-        let may_be_ours = marker.exists();
+        let agent = OwnDrain::at(node, data.join(format!("supervisor-{name}.drains")), socket);
+        let may_be_ours = agent.marker.exists();
         Self {
             drain_reason: may_be_ours.then(|| "it did so before the supervisor started".to_owned()),
             may_be_ours,
-            agent: AgentClient { node, api: Client::new(socket).within(REQUEST_TIMEOUT), marker },
+            agent,
             request: None,
             not_before: Time::now(),
             failed_requests: 0,

@@ -6,4 +6,5 @@ mod links;
 mod liveness;
 mod partial_failures;
 mod partition;
+mod shutdown;
 mod unhealthy;

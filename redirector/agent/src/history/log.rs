@@ -27,6 +27,7 @@ fn line(event: &Event) -> Option<(Kind, String)> {
         Event::Redundant => (Kind::Consensus, "each slot and VIP has a second node again".into()),
 
         Event::NodeSuspected { .. } => (Kind::Peer, "suspected: the next owners serve its slots".into()),
+        Event::NodeStopped(_) => (Kind::Peer, "it has stopped after its drain".into()),
         Event::NodeServing { was_alive: true, .. } => (Kind::Peer, "it serves again: the suspicion was false".into()),
         Event::NodeServing { .. } => (Kind::Peer, "it serves".into()),
         Event::NodeRemoved(_) => (Kind::Peer, "it is no peer any more".into()),
@@ -112,6 +113,7 @@ fn trace(event: &Event, text: &str) {
 fn peer(event: &Event) -> Option<NodeId> {
     match event {
         Event::NodeSuspected { node, .. }
+        | Event::NodeStopped(node)
         | Event::NodeServing { node, .. }
         | Event::NodeRemoved(node)
         | Event::NodeEjected { node, .. } => Some(*node),
@@ -125,6 +127,7 @@ fn fact(event: &Event) -> Option<Fact> {
         Event::QuorumLost => Fact::new(FactKind::QuorumLost, []),
         Event::QuorumRestored => Fact::new(FactKind::QuorumRestored, []),
         Event::Redundant => Fact::new(FactKind::Redundant, []),
+        Event::NodeStopped(node) => Fact::new(FactKind::NodeStopped, [name(*node)]),
         Event::NodeSuspected { node, fault } => detected(Fact::new(FactKind::NodeSuspected, [name(*node)]), fault),
         Event::NodeServing { node, .. } | Event::NodeRemoved(node) => Fact::new(FactKind::NodeBack, [name(*node)]),
         Event::NodeEjected { node, last_seen } => {

@@ -351,14 +351,18 @@ impl Agent {
 
     fn observe_backends(&mut self, before: &BackendSummary) {
         let present = self.observer.backends.clone();
-        let backends = keys_not_in(&present.backends, &before.backends);
+        let mut backends = keys_not_in(&present.backends, &before.backends);
+        backends.retain(|backend| !self.is_on_draining_node(backend));
         if let Some(last_seen) = backends.iter().filter_map(|backend| self.backend_last_seen(backend)).min() {
             let services = services_of_backends(&self.config.running, &backends);
             let fault = Detection { last_seen, detected_at: Time::now(), services };
             self.events.publish(Event::BackendsSuspected { backends, fault });
         }
         for event in present.decisions_since(before, |backend| self.configured_backend(backend).is_some()) {
-            self.events.publish(event);
+            match &event {
+                Event::BackendEjected(backend) if self.is_on_draining_node(backend) => {}
+                _ => self.events.publish(event),
+            }
         }
         let recovered = keys_not_in(&before.backends, &present.backends);
         if !recovered.is_empty() {
@@ -384,6 +388,13 @@ impl Agent {
         if !services.is_empty() {
             self.events.publish(Event::ServicesDown(services));
         }
+    }
+
+    /// Returns whether a backend such as `web/n1` may stop without an incident, since it gets no new flows.
+    fn is_on_draining_node(&self, name: &str) -> bool {
+        let Some((pool, backend)) = name.split_once('/') else { return false };
+        let Some(state) = self.cluster.state() else { return false };
+        state.pools.get(pool).is_some_and(|pool| pool.last_resort.contains(backend))
     }
 
     fn configured_backend(&self, name: &str) -> Option<BackendId> {
@@ -420,18 +431,22 @@ fn keys_not_in<V>(one: &BTreeMap<String, V>, other: &BTreeMap<String, V>) -> Vec
 }
 
 /// Returns the services whose packets pass a node that has just timed out. Those are all, except the stateless ones at
-/// VIPs that other nodes hold.
-pub(crate) fn services_of_node(config: &Config, cluster: &Cluster, node: NodeId) -> Vec<String> {
-    let (Some(state), alive) = (cluster.followed(), cluster.liveness.maps.alive()) else { return Vec::new() };
-    if state.members.get(&node).is_none_or(|member| member.drained) {
-        return Vec::new();
+/// VIPs that other nodes hold. `None` if the node is drained.
+pub(crate) fn services_of_node(config: &Config, cluster: &Cluster, node: NodeId) -> Option<Vec<String>> {
+    let Some(state) = cluster.followed() else { return Some(Vec::new()) };
+    match state.members.get(&node) {
+        None => return Some(Vec::new()),
+        Some(member) if member.drained => return None,
+        Some(_) => {}
     }
+
+    let alive = cluster.liveness.maps.alive();
     let could_hold = |id: &&NodeId| **id == node || **id == config.node.id || alive.is_alive(id.0);
     let elsewhere = state.vips.iter().filter(|(_, ranks)| ranks.iter().find(could_hold).is_some_and(|id| *id != node));
     let elsewhere: HashSet<Prefix> =
         elsewhere.filter_map(|(vip, _)| Some(vip.parse::<IpAddr>().ok()?.into())).collect();
     let touched = config.services.iter().filter(|service| service.stateful || !elsewhere.contains(&service.vip));
-    touched.map(|service| service.name.clone()).collect()
+    Some(touched.map(|service| service.name.clone()).collect())
 }
 
 /// Returns the services whose pools have one of these backends.

@@ -30,6 +30,8 @@ impl Fact {
 pub enum FactKind {
     /// A peer does not reply.
     NodeSuspected,
+    /// A drained peer does not reply.
+    NodeStopped,
     /// The cluster has committed that a node is down.
     NodeDown,
     /// A peer serves again, or was removed.

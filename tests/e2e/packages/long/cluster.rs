@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
-use lab::testbed::{Container, Role, Topology, vip4, vip6};
+use lab::testbed::{Container, Role, Topology, VIPS6, vip4, vip6};
 
 use super::{INSTALL, Site, prepare_backend, property, wait_for_success, with_journals};
 use crate::harness::wait_until;
@@ -27,7 +27,9 @@ fn services() -> String {
 #[test]
 fn three_clean_roots_become_a_redundant_cluster() -> Result<()> {
     let site = Site::up(&Topology { nodes: 3, backends: 2, ..Topology::for_test("roots") })?;
-    let nodes = [&site.boot("n1")?, &site.boot("n2")?, &site.boot("n3")?];
+    let first = site.boot("n1")?;
+    let mut third = site.boot("n3")?;
+    let nodes = [&first, &site.boot("n2")?, &third];
     let backend = site.boot("b1")?;
     let witness = site.boot("b2")?;
     let live = || {
@@ -42,7 +44,26 @@ fn three_clean_roots_become_a_redundant_cluster() -> Result<()> {
         })?;
         nodes[0].run("systemctl start redirector-drill.service").map(drop)
     };
-    with_journals(live(), &[nodes[0], nodes[1], nodes[2], &witness])
+    with_journals(live(), &[nodes[0], nodes[1], nodes[2], &witness])?;
+    let rebooted = poweroff_drains_until_the_boot(&site, &first, &mut third);
+    with_journals(rebooted, &[&first, &third])
+}
+
+fn poweroff_drains_until_the_boot(site: &Site, peer: &Container, node: &mut Container) -> Result<()> {
+    let count_incidents = "redirector incidents -o json | grep -o '\"number\"' | wc -l";
+    // The lab's routes are static, so they would lead to a host that is off.
+    site.lab.steer(VIPS6, &["n1", "n2"])?;
+    wait_for_success(peer, IS_REDUNDANT)?;
+    let before = peer.run(count_incidents)?;
+    site.without_loss(|| {
+        node.try_run("systemctl poweroff")?;
+        wait_for_success(peer, "redirector events | grep 'stopped after its drain'")?;
+        node.power_off()?;
+        node.power_on(&site.lab)?;
+        wait_for_success(peer, "redirector status; ! redirector get nodes | grep drain")
+    })?;
+    ensure!(peer.run(count_incidents)? == before, "{}", peer.run("redirector incidents")?);
+    Ok(())
 }
 
 /// Runs one command after the other, as an operator would. Returns the output of `init`.

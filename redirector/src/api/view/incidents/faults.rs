@@ -62,7 +62,9 @@ struct Subject<'a> {
 /// Returns what a fact says has failed or is back, and whether it is back.
 fn subjects(fact: &Fact) -> Option<(Vec<(FaultKind, &str)>, bool)> {
     let (kind, is_back) = match fact.kind {
-        FactKind::NodeSuspected | FactKind::NodeDown | FactKind::DrillStarted => (FaultKind::Node, false),
+        FactKind::NodeSuspected | FactKind::NodeStopped | FactKind::NodeDown | FactKind::DrillStarted => {
+            (FaultKind::Node, false)
+        }
         FactKind::NodeBack | FactKind::DrillLoss | FactKind::DrillEnded => (FaultKind::Node, true),
         FactKind::BackendSuspected | FactKind::BackendDown => (FaultKind::Backend, false),
         FactKind::BackendBack => (FaultKind::Backend, true),
@@ -86,6 +88,13 @@ impl<'a> Fault<'a> {
     /// Returns the first event with a fact of this kind.
     pub(super) fn first(&self, kind: FactKind) -> Option<Seen<'a>> {
         self.facts.iter().find(|(_, fact)| fact.kind == kind).map(|(seen, _)| *seen)
+    }
+
+    /// Returns whether only drained nodes have gone.
+    fn is_maintenance(&self) -> bool {
+        let stopped = self.facts.iter().filter(|(_, fact)| fact.kind == FactKind::NodeStopped);
+        let stopped: BTreeSet<&str> = stopped.flat_map(|(_, fact)| &fact.subjects).map(String::as_str).collect();
+        self.drill.is_none() && !stopped.is_empty() && self.names().all(|name| stopped.contains(name))
     }
 
     /// Adds a later fact of a drill. A drill that no other node has noticed ends when its node is reachable again.
@@ -192,6 +201,7 @@ pub(super) fn find<'a>(facts: &[SeenFact<'a>]) -> Vec<Fault<'a>> {
             _ => {}
         }
     }
+    faults.retain(|fault| !fault.is_maintenance());
     faults.extend([of_backends, of_vips, of_quorum].into_iter().flat_map(|facts| group(facts.into_iter())));
     faults.iter_mut().for_each(|fault| fault.facts.sort_by_key(|(seen, _)| seen.at_ms));
     faults

@@ -152,7 +152,7 @@ impl Step<'_> {
     fn entries(&self) -> Vec<TimelineEntry> {
         let names = list(&self.subjects);
         let (stage, message) = match self.kind {
-            FactKind::NodeSuspected => (Stage::Suspected, format!("no reply from {names}")),
+            FactKind::NodeSuspected | FactKind::NodeStopped => (Stage::Suspected, format!("no reply from {names}")),
             FactKind::NodeDown => (Stage::Committed, format!("committed as down: {names}")),
             FactKind::VipAcquired => (Stage::Switched, format!("VIP acquired: {names}")),
             FactKind::VipUnreachable => (Stage::Suspected, format!("no node answers for {names}")),

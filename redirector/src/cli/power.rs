@@ -1,0 +1,48 @@
+//! `at-shutdown`, `at-boot`: `redirector-shutdown.service` drains a node while its host is off.
+
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+
+use super::cluster::wait_until_drained;
+use super::target::Node;
+use crate::supervise::node_drain::OwnDrain;
+
+/// Longest time by which the drain delays a shutdown. A UPS may be running out.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Name of the file in the data directory that remembers the drain across the boot.
+const MARKER: &str = "shutdown.drains";
+
+pub(super) fn at_shutdown(node: &Node) -> Result<()> {
+    let agent = node.agent()?;
+    if !agent.consensus()?.quorum {
+        println!("{} is not drained, since it has no quorum", agent.0.name);
+        return Ok(());
+    }
+    if let Err(error) = OwnDrain::new(&agent.0, MARKER).start() {
+        // The last node that serves is refused, which is no failure of the unit.
+        println!("{} is not drained: {error:#}", agent.0.name);
+        return Ok(());
+    }
+    wait_until_drained(&agent, agent.0.id, &agent.0.name, DRAIN_TIMEOUT).context("the shutdown continues")
+}
+
+pub(super) fn at_boot(node: &Node) -> Result<()> {
+    let agent = node.agent()?;
+    let drain = OwnDrain::new(&agent.0, MARKER);
+    let mut last_error = String::new();
+    // After a shutdown of the whole site, the quorum may come hours later.
+    while let Err(error) = drain.end() {
+        let error = format!("{error:#}");
+        if error != last_error {
+            println!("{} is still drained, retrying: {error}", agent.0.name);
+            last_error = error;
+        }
+        thread::sleep(RETRY_INTERVAL);
+    }
+    Ok(())
+}

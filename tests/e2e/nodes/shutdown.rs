@@ -1,0 +1,83 @@
+//! The commands of `redirector-shutdown.service`, on two servers. `packages::long` runs the unit under systemd.
+
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use anyhow::{Result, ensure};
+use lab::testbed::{Json, Role, Topology, vip4, vip6};
+use lab::traffic::HTTP_PORT;
+
+use crate::harness::examples::{SiteFiles, answering_host, kill_nginx, start_nginx, wait_for_hosts, with_logs};
+use crate::harness::{Cluster, WAIT_TIMEOUT, wait_until};
+
+#[test]
+fn node_is_drained_from_shutdown_to_boot() -> Result<()> {
+    let files = SiteFiles::example("two-servers")?.with_addresses(&[
+        ("192.0.2.1", Role::Node(1).v4().into()),
+        ("192.0.2.2", Role::Node(2).v4().into()),
+        ("192.0.2.10", vip4(1).into()),
+        ("2001:db8::10", vip6(1).into()),
+    ]);
+    let cluster = files.lab(&Topology { nodes: 2, backends: 0, ..Topology::for_test("shutdown") }, &[])?;
+    let run = || {
+        ["n1", "n2"].iter().try_for_each(|node| start_nginx(&cluster.lab, node, HTTP_PORT))?;
+        cluster.lab.start_agents()?;
+        reboot_is_no_incident(&cluster)?;
+        drain_of_the_operator_stays(&cluster)?;
+        drained_node_serves_if_it_boots_alone(&cluster)
+    };
+    with_logs(&cluster.lab, run())
+}
+
+fn web() -> [SocketAddr; 2] {
+    [(vip4(1), HTTP_PORT).into(), (vip6(1), HTTP_PORT).into()]
+}
+
+fn reboot_is_no_incident(cluster: &Cluster) -> Result<()> {
+    let lab = &cluster.lab;
+    let incidents = || anyhow::Ok(lab.ask::<Json>("n2", &["incidents"])?["incidents"].clone());
+    let ensure_n2_serves = || {
+        for target in web().into_iter().cycle().take(20) {
+            ensure!(answering_host(lab, target, WAIT_TIMEOUT)? == "n2", "n1 has served {target}");
+        }
+        Ok(())
+    };
+    wait_until("all is well", || Ok(cluster.run("n1", &["status"])?.status.success()))?;
+
+    cluster.run_ok("n1", &["at-shutdown"])?;
+    let before = incidents()?;
+    kill_nginx(lab, "n1")?;
+    ensure_n2_serves()?;
+    wait_until("n2 finds nginx stopped", || Ok(cluster.run_ok("n2", &["get", "backends"])?.contains(" down ")))?;
+    lab.kill("n1")?;
+    ensure_n2_serves()?;
+    wait_until("n2 finds n1 gone", || Ok(cluster.run_ok("n2", &["events"])?.contains("stopped after its drain")))?;
+    let after = incidents()?;
+    ensure!(after.as_array().map(<[_]>::len) <= before.as_array().map(<[_]>::len), "{after:#}");
+
+    lab.heal()?;
+    start_nginx(lab, "n1", HTTP_PORT)?;
+    cluster.run_ok("n1", &["at-boot"])?;
+    wait_for_hosts(lab, &web(), &["n1", "n2"], Instant::now())
+}
+
+fn drain_of_the_operator_stays(cluster: &Cluster) -> Result<()> {
+    cluster.lab.drain("n1")?;
+    cluster.run_ok("n1", &["at-shutdown"])?;
+    cluster.run_ok("n1", &["at-boot"])?;
+    let nodes: Vec<Json> = cluster.lab.ask("n1", &["get", "nodes"])?;
+    ensure!(nodes[0]["cluster_state"]["state"] == "drained", "{:#}", nodes[0]);
+    Ok(())
+}
+
+/// The whole site is shut down, and the node that went last does not return.
+fn drained_node_serves_if_it_boots_alone(cluster: &Cluster) -> Result<()> {
+    let lab = &cluster.lab;
+    let refusal = cluster.run_ok("n2", &["at-shutdown"])?;
+    ensure!(refusal.contains("n2 is not drained"), "{refusal}");
+    lab.kill_agent("n1")?;
+    cluster.run_ok("n1", &["unload"])?;
+    lab.kill("n2")?;
+    lab.start_agent("n1")?;
+    wait_for_hosts(lab, &web(), &["n1"], Instant::now())
+}
