@@ -10,7 +10,7 @@ use super::target::{Node, require_capabilities};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Doctor {
-    /// Check only this interface [default: all].
+    /// Check only this interface [default: those that this node uses; all, before it runs].
     interface: Option<String>,
     /// Test whether the driver supports native XDP: attach a program that passes all packets, for a moment. Many
     /// drivers reset their queues for it.
@@ -27,7 +27,10 @@ impl Doctor {
         require_capabilities()?;
         let mode = if self.attach { TestMode::Try } else { TestMode::Look };
         let config = self.node.config_if_any()?;
-        let facts = doctor::gather(self.interface.as_deref(), mode)?;
+        let mut facts = doctor::gather(self.interface.as_deref(), mode)?;
+        if let Some(config) = &config {
+            facts.host.heartbeat = config.liveness.heartbeat;
+        }
         // `run` requires the measurement for heartbeats as fast as `extreme`.
         if let (Some(Config { node, .. }), Some(wakeups)) = (config, facts.host.wakeups) {
             let saved = doctor::latency_check::save(&node.data_dir, wakeups);

@@ -7,14 +7,14 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
-use lab::testbed::{Config, Lab, Topology, Vip};
+use anyhow::{Context, Result, ensure};
+use lab::testbed::{Config, Json, Lab, Topology, Vip, retry};
 use lab::traffic::KeptConnection;
 use redirector_config::CLUSTER_FILE;
 use toml::{Table, Value};
 
 use crate::harness::backends::TRY;
-use crate::harness::{Cluster, wait_until};
+use crate::harness::{Cluster, output_text, wait_until};
 
 /// The two files of a site.
 #[derive(Clone, Debug)]
@@ -170,5 +170,20 @@ pub(crate) fn wait_for_hosts(lab: &Lab, targets: &[SocketAddr], hosts: &[&str], 
         Ok(false)
     })?;
     println!("requests reach {hosts:?} after {:.1?}", began - fault);
+    Ok(())
+}
+
+/// Waits until `status` names no problem on any node, and `doctor` has no warning.
+pub(crate) fn wait_until_all_is_well(lab: &Lab) -> Result<()> {
+    for node in lab.nodes() {
+        retry(|| {
+            let status = lab.redirector(&node, &["status"])?.output()?;
+            ensure!(status.status.success(), "{node}: {}", output_text(&status));
+            for finding in lab.ask::<Vec<Json>>(&node, &["doctor"])? {
+                ensure!(finding["level"] == "ok" || finding["level"] == "note", "{node}: {finding:#}");
+            }
+            Ok(())
+        })?;
+    }
     Ok(())
 }

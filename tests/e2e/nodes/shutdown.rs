@@ -7,7 +7,9 @@ use anyhow::{Result, ensure};
 use lab::testbed::{Json, Role, Topology, vip4, vip6};
 use lab::traffic::HTTP_PORT;
 
-use crate::harness::examples::{SiteFiles, answering_host, kill_nginx, start_nginx, wait_for_hosts, with_logs};
+use crate::harness::examples::{
+    SiteFiles, answering_host, kill_nginx, start_nginx, wait_for_hosts, wait_until_all_is_well, with_logs,
+};
 use crate::harness::{Cluster, WAIT_TIMEOUT, wait_until};
 
 #[test]
@@ -42,7 +44,7 @@ fn reboot_is_no_incident(cluster: &Cluster) -> Result<()> {
         }
         Ok(())
     };
-    wait_until("all is well", || Ok(cluster.run("n1", &["status"])?.status.success()))?;
+    wait_until_all_is_well(lab)?;
 
     cluster.run_ok("n1", &["at-shutdown"])?;
     let before = incidents()?;

@@ -168,7 +168,7 @@ pub struct HeartbeatTiming {
 
 impl HeartbeatTiming {
     /// For any host.
-    pub(crate) const STANDARD: Self = Self { interval: Duration::from_millis(100), multiplier: 3 };
+    pub const STANDARD: Self = Self { interval: Duration::from_millis(100), multiplier: 3 };
     /// For hosts with dedicated CPUs.
     pub const FAST: Self = Self { interval: Duration::from_millis(10), multiplier: 3 };
     /// For hosts that `doctor` has approved.

@@ -4,6 +4,7 @@ use std::{fs, thread};
 
 use redirector_base::proc::bpf_mounts;
 use redirector_base::process::has_capabilities;
+use redirector_config::HeartbeatTiming;
 use redirector_dataplane::program::load;
 use rustix::process::{Resource, getrlimit};
 use rustix::thread::CapabilitySet;
@@ -31,6 +32,8 @@ pub struct Host {
     pub realtime_us: Option<i64>,
     /// How late timers fire on this host.
     pub wakeups: Option<WakeupLatency>,
+    /// The heartbeats that its timers must be precise enough for.
+    pub heartbeat: HeartbeatTiming,
 }
 
 /// Gathers the facts. Takes a fifth of a second.
@@ -44,6 +47,7 @@ pub(super) fn gather() -> Host {
         memlock: getrlimit(Resource::Memlock).current.filter(|_| !has_capabilities(CapabilitySet::IPC_LOCK)),
         realtime_us: number("/proc/sys/kernel/sched_rt_runtime_us"),
         wakeups: measure(),
+        heartbeat: HeartbeatTiming::STANDARD,
     }
 }
 

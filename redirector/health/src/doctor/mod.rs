@@ -158,7 +158,15 @@ pub fn evaluate(facts: &Facts) -> Vec<Finding> {
                 .fix("ip link set dev INTERFACE up, or name the interface to check"),
         );
     }
+    // Once a node runs, its other interfaces do not matter: a bridge for containers has neither XDP nor a carrier.
+    let is_in_use = |interface: &Interface| interface.programs.iter().any(Program::is_ours);
+    let is_running = facts.interfaces.iter().any(is_in_use);
     for interface in &facts.interfaces {
+        if is_running && !is_in_use(interface) {
+            let fix = format!("redirector doctor {} checks it", interface.name);
+            findings.push(Finding::note(&interface.name, "not in use by this node").fix(fix));
+            continue;
+        }
         findings.extend(rules::interface(interface, facts.host.cpus));
     }
     findings

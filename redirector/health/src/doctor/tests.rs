@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use redirector_base::netlink::{AttachedMode, DefaultRoute, Routes, XdpFeatures};
-use redirector_config::DecapConfig;
+use redirector_config::{DecapConfig, HeartbeatTiming};
 
 use super::{backend, *};
 
@@ -17,6 +17,7 @@ fn good_host() -> Host {
         memlock: None,
         realtime_us: Some(950_000),
         wakeups: Some(WakeupLatency { p50_us: 20, p99_us: 90, max_us: 200, realtime: true, steal_percent: 0.0 }),
+        heartbeat: HeartbeatTiming::FAST,
     }
 }
 
@@ -72,6 +73,13 @@ fn good_host_has_no_warnings() {
     expect(&findings, Level::Note, "itself sends to a VIP are not seen");
     expect(&findings, Level::Ok, "precise enough for heartbeat = \"extreme\"");
     expect(&findings, Level::Ok, "native XDP (driver `ice`)");
+}
+
+#[test]
+fn virtual_machine_is_precise_enough_for_default_heartbeats() {
+    let wakeups = WakeupLatency { p50_us: 24, p99_us: 13_000, max_us: 15_000, realtime: true, steal_percent: 7.5 };
+    let host = Host { wakeups: Some(wakeups), heartbeat: HeartbeatTiming::STANDARD, ..good_host() };
+    expect(&evaluate(&Facts { host, interfaces: vec![good_interface()] }), Level::Ok, "heartbeat = \"standard\"");
 }
 
 #[test]
@@ -182,7 +190,7 @@ fn each_interface_fault_is_found() {
         (|it| it.driver = Some("virtio_net".into()), Ok, "native XDP (driver `virtio_net`)"),
         (|it| it.rx_checksum = Some(false), Note, "the CPU verifies the checksums"),
         (|it| it.kind = Some("veth".into()), Warning, "checksums stay incomplete"),
-        (|it| it.vlan_stripping = Some(true), Warning, "removes VLAN tags"),
+        (|it| it.vlan_stripping = Some(true), Note, "removes VLAN tags"),
         (|it| it.rp_filter = Some(1), Warning, "rp_filter is strict"),
         (|it| it.rp_filter = Some(0), Ok, "native XDP"),
         (|it| it.forwarding4 = Some(false), Warning, "IPv4 forwarding is off"),

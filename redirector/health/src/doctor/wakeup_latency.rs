@@ -6,6 +6,7 @@ use hdrhistogram::Histogram;
 use redirector_base::clock::{now, sleep_until};
 use redirector_base::proc::CpuTime;
 use redirector_base::real_time::be_real_time;
+use redirector_config::HeartbeatTiming;
 use serde::{Deserialize, Serialize};
 
 const SLEEPS: u32 = 200;
@@ -35,8 +36,9 @@ impl WakeupLatency {
     /// suspect it falsely after `multiplier` missed ones.
     pub(crate) fn fits(&self, interval: Duration, multiplier: u32) -> bool {
         let us = |duration: Duration| duration.as_micros() as u64;
+        let tolerates_steal = interval >= HeartbeatTiming::STANDARD.interval;
         self.realtime
-            && self.steal_percent < STEAL_PERCENT_MAX
+            && (tolerates_steal || self.steal_percent < STEAL_PERCENT_MAX)
             && self.p99_us <= us(interval) / 2
             && self.max_us <= us(interval * multiplier) / 2
     }

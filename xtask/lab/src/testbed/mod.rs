@@ -62,7 +62,7 @@ pub use json::Json;
 pub use listener::{HttpReply, LISTENER};
 pub use logs::TEST_LOGS_ENV;
 pub use network::mount_bpffs;
-pub(crate) use operator::retry;
+pub use operator::retry;
 pub use partition::Cut;
 pub use process::Process;
 pub use sniffer::{Flow, ObservedRoute, Sniffer};

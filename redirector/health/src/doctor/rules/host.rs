@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use redirector_config::HeartbeatTiming;
 use redirector_dataplane::program::load::CAPABILITIES;
 
 use crate::doctor::{Finding, Host, WakeupLatency};
@@ -41,7 +42,7 @@ pub(crate) fn host(host: &Host) -> Vec<Finding> {
     findings.push(bpffs(&host.bpffs));
     findings.push(memlock(host.memlock));
     findings.push(realtime(host.realtime_us, host.wakeups.as_ref()));
-    findings.extend(host.wakeups.as_ref().map(wakeups));
+    findings.extend(host.wakeups.as_ref().map(|measured| wakeups(measured, host.heartbeat)));
     findings.push(Finding::note(
         "own traffic",
         "packets that this host itself sends to a VIP are not seen by XDP, so they are not load-balanced",
@@ -108,13 +109,13 @@ fn realtime(runtime_us: Option<i64>, wakeups: Option<&WakeupLatency>) -> Finding
     }
 }
 
-fn wakeups(wakeups: &WakeupLatency) -> Finding {
+fn wakeups(wakeups: &WakeupLatency, configured: HeartbeatTiming) -> Finding {
     let WakeupLatency { p50_us, p99_us, max_us, steal_percent, realtime: _ } = wakeups;
     let latency = format!("timers fire late by {p50_us} µs (p50), {p99_us} µs (p99), {max_us} µs (max)");
     let measured = format!("{latency}; {steal_percent:.1} % of CPU time stolen");
     match PROFILES.iter().find(|(_, interval, multiplier)| wakeups.fits(*interval, *multiplier)) {
-        Some(("standard", ..)) => {
-            Finding::warning("timer latency", format!("{measured}: precise enough only for heartbeat = \"standard\""))
+        Some((name, ..)) if !wakeups.fits(configured.interval, configured.multiplier) => {
+            Finding::warning("timer latency", format!("{measured}: precise enough only for heartbeat = \"{name}\""))
                 .fix("give this host dedicated CPUs, and measure again while it is idle")
         }
         Some((name, ..)) => {

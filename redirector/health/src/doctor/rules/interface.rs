@@ -281,8 +281,7 @@ fn offloads(interface: &Interface) -> Vec<Finding> {
         ),
         (
             interface.vlan_stripping == Some(true),
-            Finding::warning(name, "the NIC removes VLAN tags before XDP sees a packet, which then counts as untagged")
-                .fix(off("rxvlan")),
+            Finding::note(name, "the NIC removes VLAN tags; the agent switches that off if this interface has VLANs"),
         ),
     ];
     faults.into_iter().filter_map(|(applies, finding)| applies.then_some(finding)).collect()
