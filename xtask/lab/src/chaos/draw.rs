@@ -75,8 +75,9 @@ pub(super) fn network_changes(shape: Shape, config: &Config, random: &mut Rng) -
 
 /// Draws one fault, or two with different targets.
 pub(super) fn faults(shape: Shape, random: &mut Rng) -> Vec<Fault> {
-    // Deaths are the most common faults.
-    let mut kinds = [FaultKind::value_variants(), &[FaultKind::Kill, FaultKind::DeadBackend].repeat(3)].concat();
+    // Deaths and bad links are the most common faults.
+    let mut kinds =
+        [FaultKind::value_variants(), &[FaultKind::Kill, FaultKind::DeadBackend, FaultKind::Loss].repeat(3)].concat();
     if shape.has_two_nics {
         // A cut takes only the NIC with the VIPs.
         kinds.extend([FaultKind::Cut; 6]);
@@ -104,16 +105,17 @@ pub(super) fn faults(shape: Shape, random: &mut Rng) -> Vec<Fault> {
             _ => format!("n{}", random.u8(1..=shape.nodes)),
         };
         if faults.iter().all(|other| other.target != target) {
-            faults.push(with_argument(Fault::new(kind, &target)));
+            faults.push(with_argument(Fault::new(kind, &target), random));
         }
     }
     faults
 }
 
 /// Adds the strength or the pool to a fault that needs one.
-fn with_argument(fault: Fault) -> Fault {
+fn with_argument(fault: Fault, random: &mut Rng) -> Fault {
     match fault.kind {
-        FaultKind::Loss | FaultKind::Corrupt | FaultKind::Cpu => fault.with(2),
+        FaultKind::Loss | FaultKind::Corrupt => fault.with([20, 50][random.usize(..2)]),
+        FaultKind::Cpu => fault.with(2),
         FaultKind::Delay => fault.with(10),
         FaultKind::DrainBackend | FaultKind::Weight | FaultKind::AddBackend => fault.with(POOLS[0]),
         FaultKind::MoveService => fault.with(POOLS[1]),

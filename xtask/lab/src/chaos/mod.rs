@@ -12,6 +12,7 @@ mod layout;
 mod router;
 mod site;
 mod standby;
+mod status;
 mod verdict;
 
 use std::sync::LazyLock;
@@ -25,7 +26,8 @@ use fastrand::Rng;
 pub use layout::Layout;
 use site::{Shape, Site};
 pub use standby::run_standby_round;
-use verdict::Episode;
+use status::DIAGNOSIS_TIME;
+use verdict::{BAD_LINK_GRACE, BAD_LINKS, Episode};
 use xtask::step;
 
 use crate::testbed::Fault;
@@ -166,7 +168,10 @@ fn start_workload(site: &Site) -> Result<Workload> {
 }
 
 fn run_episode(site: &Site, workload: &mut Workload, faults: Vec<Fault>, random: &mut Rng) -> Result<Episode> {
-    let duration = Duration::from_secs(DURATIONS_S[random.usize(..DURATIONS_S.len())]);
+    let mut duration = Duration::from_secs(DURATIONS_S[random.usize(..DURATIONS_S.len())]);
+    if faults.iter().any(|fault| BAD_LINKS.contains(&fault.kind)) {
+        duration += BAD_LINK_GRACE;
+    }
     let pause = Duration::from_millis(if random.bool() { 0 } else { random.u64(..2_000) });
     workload.open_idle(&site.config.targets(HTTP_PORT), IDLE_CONNECTIONS, RESPONSE_TIMEOUT * 3, CONNECTION_TIMEOUT)?;
     // Their copies are on the way for some milliseconds.
@@ -183,6 +188,7 @@ fn run_episode(site: &Site, workload: &mut Workload, faults: Vec<Fault>, random:
     thread::sleep(duration - Duration::from_secs(1));
     workload.wake_some_idle();
     thread::sleep(Duration::from_secs(1));
+    let statuses = if duration >= DIAGNOSIS_TIME { site.statuses() } else { Vec::new() };
     let healing = Instant::now();
     site.lab.heal()?;
     disturbances.push(healing..Instant::now());
@@ -190,5 +196,5 @@ fn run_episode(site: &Site, workload: &mut Workload, faults: Vec<Fault>, random:
     site.wait_until_whole()?;
     let recovery = healing.elapsed();
     let observations = workload.collect();
-    Ok(Episode { shape: site.shape, faults, began, disturbances, recovery, observations })
+    Ok(Episode { shape: site.shape, faults, began, disturbances, recovery, observations, statuses })
 }

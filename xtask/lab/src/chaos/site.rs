@@ -1,12 +1,14 @@
 //! The clusters that chaos runs on. All settings have their defaults.
 
-use std::fmt;
+use std::time::Instant;
+use std::{fmt, thread};
 
 use anyhow::{Result, ensure};
 use xtask::step;
 
 use super::layout::Layout;
 use super::router::{self, Router};
+use super::status::Status;
 use crate::testbed::{Config, Fabric, Fault, FaultKind, Json, Lab, Topology, retry};
 use crate::traffic::Server;
 
@@ -122,7 +124,23 @@ impl Site {
         Ok(())
     }
 
-    /// Waits until every node says that the cluster is redundant, all members are up and all backends are well.
+    /// Returns what `status` says on each node that can run it.
+    pub(super) fn statuses(&self) -> Vec<Status> {
+        thread::scope(|scope| {
+            // Side by side, since each call waits for the nodes that have failed.
+            let calls: Vec<_> =
+                self.lab.nodes().into_iter().map(|node| scope.spawn(move || self.status(&node))).collect();
+            calls.into_iter().filter_map(|call| call.join().ok()?.ok()).collect()
+        })
+    }
+
+    fn status(&self, node: &str) -> Result<Status> {
+        let asked_at = Instant::now();
+        let output = self.lab.redirector(node, &["status", "-o", "json"])?.output()?;
+        Ok(Status { asked_at, ..serde_json::from_slice(&output.stdout)? })
+    }
+
+    /// Waits until every node says that the cluster is redundant, all members are up and all is well.
     pub(super) fn wait_until_whole(&self) -> Result<()> {
         retry(|| self.lab.nodes().iter().try_for_each(|node| self.ensure_whole_at(node)))
     }
@@ -141,6 +159,8 @@ impl Site {
             let is_well = ["alive", "unwatched", "active", "standby"].iter().any(|well| *state == *well);
             ensure!(is_well, "{} is {state} for {node}", one["name"]);
         }
+        let problems = self.status(node)?.problems;
+        ensure!(problems.is_empty(), "{node} names problems: {problems:?}");
         Ok(())
     }
 }

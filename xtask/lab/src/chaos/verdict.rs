@@ -1,7 +1,7 @@
 //! Evaluates what the clients saw in an episode. No I/O.
 //!
 //! - A flow that was open while the cluster said "redundant" keeps its backend, unless that backend has failed.
-//! - Two seconds after a fault, every new request and every datagram gets a response.
+//! - Two seconds after a fault, every new request and every datagram gets a response. A bad link may take five.
 //! - In a pool with one active backend, one backend gives all these responses.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,14 +10,18 @@ use std::time::{Duration, Instant};
 
 use super::layout::Layout;
 use super::site::Shape;
+use super::status::Status;
 use crate::testbed::{Fault, FaultKind as Kind};
 use crate::traffic::{Observation, Pattern, RESPONSE_TIMEOUT};
 
 /// Time for the cluster to get over a fault.
 const GRACE: Duration = Duration::from_secs(2);
 
-/// Share of the requests that may fail while a link loses frames, in per cent.
-const LOSSY_PCT: usize = 10;
+/// Faults that make a link lose some of its frames.
+pub(super) const BAD_LINKS: [Kind; 2] = [Kind::Loss, Kind::Corrupt];
+
+/// Time for a node with such a link to give up its traffic. It must count lost frames first.
+pub(super) const BAD_LINK_GRACE: Duration = Duration::from_secs(5);
 
 /// What has happened.
 pub(super) struct Episode {
@@ -30,21 +34,20 @@ pub(super) struct Episode {
     /// Time from the healing until the cluster was redundant again.
     pub(super) recovery: Duration,
     pub(super) observations: Vec<Observation>,
+    /// What `status` said just before the healing. Empty after a short fault.
+    pub(super) statuses: Vec<Status>,
 }
 
 impl Episode {
     /// Returns a line for each rule and kind of traffic with a failure.
     pub(super) fn failures(&self) -> Vec<String> {
         let mut unanswered: Vec<_> = self.observations.iter().filter(|one| self.must_be_answered(one)).collect();
-        let tolerated =
-            if self.count(&[Kind::Loss, Kind::Corrupt]) > 0 { unanswered.len() * LOSSY_PCT / 100 } else { 0 };
         let answering: BTreeSet<String> = unanswered.iter().filter_map(|one| one.result.clone().ok()).collect();
         unanswered.retain(|one| one.result.is_err());
         let mut failures =
             self.describe("broken", self.observations.iter().filter(|one| self.is_broken(one)).collect());
-        if unanswered.len() > tolerated {
-            failures.extend(self.describe("unanswered", unanswered));
-        }
+        failures.extend(self.describe("unanswered", unanswered));
+        failures.extend(self.wrong_statements());
         if self.shape.layout == Layout::Database && answering.len() > 1 {
             failures.push(format!("several backends were active: {answering:?}"));
         }
@@ -76,19 +79,26 @@ impl Episode {
         let without_agent = self.count(&[Kind::KillAgent, Kind::Pause]);
         let apart =
             self.count(&[Kind::Partition, Kind::PartitionFromOne, Kind::PartitionOneWay, Kind::PartitionHeartbeats]);
+        let bad_links = self.count(&BAD_LINKS);
+        let drained = self.count(&[Kind::Drain]);
         if self.count(&[Kind::DeadSite]) > 0 {
             Some("no backend can serve")
         } else if self.shape.nodes == 2 && gone == 2 {
             Some("no node can serve")
         } else if self.shape.nodes == 2 && without_agent > 0 && gone + apart > 0 {
             Some("a node without an agent has lost its last peer")
+        } else if bad_links == 2 {
+            Some("two links are bad")
+        } else if self.shape.nodes == 2 && bad_links > 0 && gone + apart + without_agent + drained > 0 {
+            Some("no node can take over from the one with the bad link")
         } else {
             None
         }
     }
 
     fn must_be_answered(&self, one: &Observation) -> bool {
-        let is_near = |time: &Range<Instant>| time.start < one.sent + RESPONSE_TIMEOUT && one.sent < time.end + GRACE;
+        let grace = if self.count(&BAD_LINKS) > 0 { BAD_LINK_GRACE } else { GRACE };
+        let is_near = |time: &Range<Instant>| time.start < one.sent + RESPONSE_TIMEOUT && one.sent < time.end + grace;
         let is_healed = self.disturbances.last().is_some_and(|healing| one.sent > healing.end);
         let is_promised = is_healed || self.exception().is_none();
         one.pattern <= Pattern::Sip && one.sent >= self.began && is_promised && !self.disturbances.iter().any(is_near)
@@ -102,9 +112,17 @@ impl Episode {
             Layout::TwoServers => {
                 &[Kind::Kill, Kind::Unplug, Kind::Cut, Kind::ShortCut, Kind::NewInterface, Kind::NewMac]
             }
-            Layout::Floating => {
-                &[Kind::Kill, Kind::Unplug, Kind::Cut, Kind::ShortCut, Kind::NewInterface, Kind::NewMac, Kind::Drain]
-            }
+            Layout::Floating => &[
+                Kind::Kill,
+                Kind::Unplug,
+                Kind::Cut,
+                Kind::ShortCut,
+                Kind::NewInterface,
+                Kind::NewMac,
+                Kind::Drain,
+                Kind::Loss,
+                Kind::Corrupt,
+            ],
         }
     }
 
@@ -185,6 +203,7 @@ mod tests {
                 disturbances: vec![at(10)..at(10), at(20)..at(20)],
                 recovery: Duration::ZERO,
                 observations: vec![observation.clone()],
+                statuses: Vec::new(),
             };
             assert_eq!(!episode.failures().is_empty(), is_failure, "{observation:?}");
         }
