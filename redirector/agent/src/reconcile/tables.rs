@@ -295,6 +295,12 @@ impl Reconciler {
         liveness: &impl LivenessTables,
     ) -> Result<(), MapsError> {
         let changed = self.maglev_entries(state, desired, |name, _| self.has_changed(state, name));
+        for (&id, entries) in &changed {
+            let name = desired.registry.name(kind::POOL, u32::from(id)).unwrap_or_default();
+            if let Some(idle) = self.idle_entries.get_mut(name) {
+                idle.note_table(entries, Time::from_nanos(tables.now()));
+            }
+        }
         if self.followed().is_none_or(|followed| followed.slots != state.slots) || !changed.is_empty() {
             desired.slots = state.slots.iter().map(|slot| (*slot).into()).collect();
             desired.committed_entries = Some(changed);

@@ -22,6 +22,14 @@ pub struct ScannedEntry {
 pub struct IdleEntries(Vec<(MaglevEntry, u32)>);
 
 impl IdleEntries {
+    /// Takes a newly installed table. Scans would miss a change that is undone before the next one, although
+    /// connections were opened on the previous backend in between.
+    pub fn note_table(&mut self, entries: &[MaglevEntry], now: Time) {
+        for (known, &entry) in self.0.iter_mut().zip(entries).filter(|(known, entry)| known.0 != **entry) {
+            *known = (entry, (now - Time::ZERO).as_secs() as u32);
+        }
+    }
+
     /// Takes the result of a scan. Returns the indexes of the entries that may have old flows. `keeps_connections` is
     /// false for a backend that is gone.
     pub fn update(
