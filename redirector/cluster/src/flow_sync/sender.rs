@@ -103,10 +103,13 @@ impl FlowSender {
     pub fn handle_view(&mut self, view: View) {
         self.as_of = view.version();
         let has_more_extra_replicas = !view.extra_replica_services.is_subset(&self.view.extra_replica_services);
+        // A node outside a slot refreshes no replicas. The owners would miss its last keepalives, and drop these flows.
+        let me = self.own.node;
+        let has_left_slot = (0..=self.mask()).any(|slot| view.is_outside(slot, me) && !self.view.is_outside(slot, me));
         for (&id, peer) in &mut self.peers {
             let wanted = SlotSet::wanted(&view, self.own.node, id);
             let before = std::mem::replace(&mut peer.wanted, wanted);
-            if has_more_extra_replicas || peer.wanted.exceeds(&before) {
+            if has_more_extra_replicas || has_left_slot || peer.wanted.exceeds(&before) {
                 peer.resynchronise();
             }
         }
