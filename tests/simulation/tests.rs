@@ -30,6 +30,18 @@ fn first_seeds_pass() {
     }
 }
 
+#[test]
+fn site_seeds_that_have_found_bugs_pass() {
+    for (seed, bug) in [
+        (139, "forged handshakes leave no room for a flow that needs an entry"),
+        (163, "a rerouted SYN from a reused port gets two backends"),
+        (586, "the last keepalive at a slot's previous owner is not replicated"),
+        (707, "a Maglev entry changes twice between two scans"),
+    ] {
+        simulation::sites::run(seed).unwrap_or_else(|failure| panic!("seed {seed}, {bug}:\n{failure}"));
+    }
+}
+
 /// Number of seeds to try for each bug.
 const MAX_SEEDS: u64 = 400;
 

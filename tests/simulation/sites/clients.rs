@@ -73,6 +73,14 @@ pub struct Connection {
     pub(super) habit: Habit,
     pub(super) opened_at: u64,
     sent_at: u64,
+    /// Version of the slot table when it was opened.
+    slots_version: u64,
+}
+
+impl Connection {
+    pub(super) fn has_sent_once(&self) -> bool {
+        self.sent_at == self.opened_at
+    }
 }
 
 impl Habit {
@@ -114,7 +122,8 @@ impl Site {
 
         let now = self.world.now;
         let pool = self.layout.services[flow.service].pool;
-        let connection = Connection { flow, server, pool, habit, opened_at: now, sent_at: now };
+        let connection =
+            Connection { flow, server, pool, habit, opened_at: now, sent_at: now, slots_version: self.slots_version() };
         let fin = matches!(habit, Habit::HalfClosed | Habit::Short).then_some(Segment::Fin);
         for segment in [Segment::Ack, Segment::Ack].into_iter().chain(fin) {
             let outcome = self.send(flow, segment);
@@ -135,6 +144,11 @@ impl Site {
         !may_move || self.is_calm(index) && self.servers.health(connection.server).passes(index)
     }
 
+    fn slots_version(&self) -> u64 {
+        let planes = self.running_hosts().filter_map(|host| host.plane.as_ref());
+        planes.flat_map(|plane| plane.slots()).map(|slot| slot.version).max().unwrap_or(0)
+    }
+
     /// Sends a packet on each open connection.
     pub fn use_all_connections(&mut self) {
         self.use_connections(|_| true);
@@ -151,6 +165,10 @@ impl Site {
         for connection in due {
             let is_udp = self.layout.services[connection.flow.service].protocol == Protocol::Udp;
             if is_udp && now - connection.sent_at > UDP_IDLE_MAX {
+                continue;
+            }
+            // A single burst of datagrams is not assured, so a new owner of its slot does not get its entry.
+            if is_udp && connection.has_sent_once() && connection.slots_version != self.slots_version() {
                 continue;
             }
             let reconnects = connection.habit == Habit::ReusesPort && !is_udp;

@@ -190,6 +190,9 @@ impl Site {
 
     /// Sends a SYN and an ACK each from forged addresses.
     pub fn forge_handshakes(&mut self, service: usize, count: usize) {
+        // A single datagram may be forged too, so its entry is the first to be evicted.
+        let services = &self.layout.services;
+        self.connections.retain(|one| services[one.flow.service].protocol == Protocol::Tcp || !one.has_sent_once());
         for _ in 0..count {
             let flow = self.new_flow(service);
             self.send(flow, Segment::Syn);
