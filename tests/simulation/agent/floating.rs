@@ -53,7 +53,7 @@ impl Agent {
             (true, false) => vec![VipAction::Release(vip)],
             _ => Vec::new(),
         };
-        actions.extend(frames.needs_probe.then_some(VipAction::Probe(vip)));
+        actions.extend(std::iter::repeat_n(VipAction::Probe(vip), frames.probes));
         actions.extend(frames.needs_announcement.then_some(VipAction::Announce(vip)));
         self.hold(plane, actions);
     }

@@ -155,9 +155,7 @@ impl FloatingHolder {
             if frames.needs_eviction {
                 sends.extend(local.group.vips.iter().copied().map(VipAction::Evict));
             }
-            if frames.needs_probe {
-                sends.push(VipAction::Probe(*first));
-            }
+            sends.extend(std::iter::repeat_n(VipAction::Probe(*first), frames.probes));
             if frames.needs_announcement {
                 sends.extend(local.group.vips.iter().copied().map(VipAction::Announce));
             }

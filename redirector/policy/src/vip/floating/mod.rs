@@ -61,16 +61,19 @@ pub fn floating_vips(config: &Config) -> impl Iterator<Item = &VipConfig> {
 const INTERVAL: Duration = Duration::from_millis(100);
 /// The same while the group probably has no holder: a node has just failed, or the group moves here.
 const SHORT_INTERVAL: Duration = Duration::from_millis(10);
-/// Unanswered probes after which the best node takes the group. Two may be lost.
+/// Unanswered rounds after which the best node takes the group.
 const MISSES: usize = 3;
+/// Probes in a round that follows an unanswered one. With single probes, a standby whose link has just begun to lose
+/// frames would take the group from a healthy holder.
+const RETRY_PROBES: usize = 10;
 /// Rounds between two ranks. The rounds of two nodes are up to one apart.
 const ROUNDS_PER_RANK: usize = 2;
 /// Further rounds for which a node leaves the group to another one: to the target of a move, or to a better node whose
 /// first local check may still run. That check starts within a second.
 const GRACE_ROUNDS: usize = 15;
-/// Unanswered probes after which a node with a lossy link takes the group. Loss alone does not cause so many.
+/// Unanswered rounds after which a node with a lossy link takes the group. Loss alone does not cause so many.
 const LOSSY_MISSES: usize = 40;
-/// Further unanswered probes that a takeover needs while the segment loses probes.
+/// Further unanswered rounds that a takeover needs while the segment loses probes.
 const MISSES_AFTER_LOSS: usize = 6;
 /// How long a lost probe counts for that.
 const LOSS_TIME: Duration = Duration::from_secs(2);
@@ -148,8 +151,8 @@ impl Situation<'_> {
 /// The frames to send after a round.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Frames {
-    /// Whether to ask the segment who holds the group.
-    pub needs_probe: bool,
+    /// How many times to ask the segment who holds the group.
+    pub probes: usize,
     /// Whether another host has stopped answering. Clients may still have its address.
     pub needs_announcement: bool,
     /// Whether to ask nodes without an agent to stop answering for the group.
@@ -293,7 +296,12 @@ impl GroupStateMachine {
         let needs_eviction = self.must_evict(situation, now);
         // The kernel of an evicted holder still has the VIPs. Its own ARP requests may draw clients back.
         let needs_announcement = self.is_held && (needs_announcement || needs_eviction);
-        Frames { needs_probe: self.is_probing, needs_announcement, needs_eviction }
+        let probes = if self.misses > 0 && self.has_seen_holder && !self.is_held {
+            RETRY_PROBES
+        } else {
+            usize::from(self.is_probing)
+        };
+        Frames { probes, needs_announcement, needs_eviction }
     }
 
     /// Returns true once per interval while a peer has no agent, if this node can serve in its place.
@@ -327,7 +335,7 @@ impl GroupStateMachine {
         self.due = self.due.min(now + SHORT_INTERVAL);
     }
 
-    /// Returns after how many unanswered probes this node takes the group.
+    /// Returns after how many unanswered rounds this node takes the group.
     fn needed_misses(&self, situation: Situation<'_>, now: Time) -> usize {
         let by_rank = MISSES + ROUNDS_PER_RANK * situation.ahead();
         let may_have_yielded = situation.others().any(|node| situation.view.ineligible.contains(node.0));

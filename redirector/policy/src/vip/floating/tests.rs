@@ -92,7 +92,7 @@ impl Segment {
             self.announced_by = Some(at);
             others.iter().for_each(|other| self.nodes[*other].machine.handle_response());
         }
-        if frames.needs_probe && others.iter().any(|other| self.nodes[*other].machine.is_held()) {
+        if frames.probes > 0 && others.iter().any(|other| self.nodes[*other].machine.is_held()) {
             self.nodes[at].machine.handle_response();
         }
     }
@@ -162,6 +162,24 @@ fn takeover_needs_more_probes_after_a_lost_one() {
     }
     machine.run_round(situation, machine.due());
     assert!(machine.is_held());
+}
+
+#[test]
+fn standby_that_loses_most_probes_leaves_the_group_to_its_holder() {
+    let mut segment = Segment::new(2, false);
+    let view = segment.view(1);
+    let situation =
+        Situation { me: NodeId(2), group: &segment.group, view: &view, host_eligibility: HostEligibility::Eligible };
+    let machine = &mut segment.nodes[1].machine;
+    let mut lost_in_a_row = 0;
+    for _ in 0..50 {
+        lost_in_a_row += machine.run_round(situation, machine.due()).probes;
+        if lost_in_a_row > 15 {
+            machine.handle_response();
+            lost_in_a_row = 0;
+        }
+        assert!(!machine.is_held());
+    }
 }
 
 #[test]
