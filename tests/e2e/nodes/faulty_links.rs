@@ -187,9 +187,7 @@ fn nat_gateway_leaves_a_node_with_a_faulty_link() -> Result<()> {
     for backend in BACKENDS {
         lab.host(backend)?.ip(&[format!("route replace 10.77.3.0/24 via {gateway}")])?;
     }
-    for node in lab.nodes() {
-        lab.host(&node)?.run(|| std::fs::write("/proc/sys/net/ipv4/ip_forward", "1"))??;
-    }
+    lab.enable_forwarding()?;
     start(&cluster)?;
     wait_for_hosts(lab, &[web(1)], &BACKENDS, Instant::now())?;
 

@@ -15,7 +15,7 @@ use redirector_agent::vip;
 use xtask::step;
 
 use crate::harness::backends::{TRY, wait_for_backends, wait_for_state};
-use crate::harness::examples::{SiteFiles, apply_host_profiles, wait_for_hosts, with_logs};
+use crate::harness::examples::{SiteFiles, apply_host_profiles, wait_for_hosts, wait_until_all_is_well, with_logs};
 use crate::harness::servers::HealthEndpoint;
 use crate::harness::{Cluster, REPLY_TIMEOUT, all_service_kinds, output_text, wait_until};
 
@@ -132,8 +132,8 @@ fn backends(cluster: &Cluster, node: &str) -> Result<Vec<Backend>> {
 }
 
 /// Waits until `status` finds no problem, and no incident is open.
-fn wait_until_all_is_well(cluster: &Cluster) -> Result<()> {
-    wait_until("`status` finds no problem", || Ok(cluster.run("n1", &["status"])?.status.success()))?;
+fn wait_until_recovered(cluster: &Cluster) -> Result<()> {
+    wait_until_all_is_well(&cluster.lab)?;
     wait_until("no incident is open", || {
         let all: Incidents = serde_json::from_str(&cluster.run_ok("n1", &["incidents", "-o", "json"])?)?;
         Ok(all.incidents.iter().all(|incident| incident.ended_at_ms.is_some()))
@@ -174,7 +174,7 @@ fn replicas_get_nothing(cluster: &Cluster) -> Result<()> {
         let all = backends(cluster, &node)?;
         ensure!(all.iter().all(|backend| backend.name == "db2" || backend.packets == 0), "{node}: {all:#?}");
     }
-    wait_until_all_is_well(cluster)?;
+    wait_until_recovered(cluster)?;
     let why = cluster.run_ok("n1", &["why", "tcp", "192.0.2.99:5000", &vips()[0].to_string()])?;
     ensure!(why.contains("redis/db2 is active"), "{why}");
     let curl = cluster.lab.host("n1")?.command("curl").args(["-sS", "http://127.0.0.1:4202/metrics"]).output()?;
@@ -190,7 +190,7 @@ fn restart_of_an_agent_keeps_connections(cluster: &Cluster) -> Result<()> {
         let restart = scope.spawn(|| {
             cluster.lab.kill_agent("n1")?;
             cluster.lab.start_agent("n1")?;
-            wait_until_all_is_well(cluster)
+            wait_until_recovered(cluster)
         });
         while !restart.is_finished() {
             ensure!(open.write()? == "db2");
@@ -215,7 +215,7 @@ fn old_primary_gets_nothing(cluster: &Cluster) -> Result<()> {
     for node in cluster.lab.nodes() {
         wait_until(&format!("{node} finds db2 healthy"), || Ok(backends(cluster, &node)?[1].paths_alive == 1))?;
     }
-    wait_until_all_is_well(cluster)?;
+    wait_until_recovered(cluster)?;
     wait_for_writer(cluster, "db3")?;
     let events = cluster.run_ok("n1", &["events"])?;
     ensure!(events.contains("redis/db3 is the active backend"), "{events}");

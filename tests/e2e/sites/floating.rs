@@ -8,7 +8,9 @@ use anyhow::{Result, ensure};
 use lab::testbed::{Role, Topology, vip4, vip6};
 use lab::traffic::{HTTP_PORT, KeptConnection, fetch};
 
-use crate::harness::examples::{SiteFiles, answering_host, apply_host_profiles, kill_nginx, start_nginx, with_logs};
+use crate::harness::examples::{
+    SiteFiles, answering_host, apply_host_profiles, kill_nginx, start_nginx, wait_until_all_is_well, with_logs,
+};
 use crate::harness::{Cluster, REPLY_TIMEOUT, output_text, wait_until};
 
 /// Time limit of one request while the addresses may have no holder.
@@ -36,6 +38,7 @@ fn floating_addresses_follow_the_application_and_do_not_move_back() -> Result<()
         // The agents start at different times, so either node may have the addresses.
         move_to(&cluster, "n1")?;
         cluster.lab.reload_network_managers()?;
+        wait_until_all_is_well(&cluster.lab)?;
         holder_gets_all_traffic(&cluster)?;
         application_dies_and_returns(&cluster)?;
         host_dies_and_returns(&cluster)?;

@@ -13,7 +13,8 @@ use xtask::step;
 use crate::harness::backends::TRY;
 use crate::harness::consensus::wait_until_redundant;
 use crate::harness::examples::{
-    SiteFiles, answering_host, apply_host_profiles, kill_nginx, start_nginx, wait_for_hosts, with_logs,
+    SiteFiles, answering_host, apply_host_profiles, kill_nginx, start_nginx, wait_for_hosts, wait_until_all_is_well,
+    with_logs,
 };
 use crate::harness::traffic::Idle;
 use crate::harness::{Cluster, REPLY_TIMEOUT, wait_until};
@@ -97,7 +98,7 @@ fn run(cluster: &Cluster) -> Result<()> {
     }
     route_through_gateway(cluster, "b1")?;
     lab.start_agents()?;
-    wait_until("`status` names no problem", || Ok(problems(cluster)?.is_empty()))?;
+    wait_until_all_is_well(lab)?;
 
     wait_until("`status` names the backend that replies past the nodes", || {
         // Half of them fail.

@@ -11,7 +11,9 @@ use xtask::step;
 
 use crate::harness::backends::{TRY, wait_for_state};
 use crate::harness::consensus::wait_until_redundant;
-use crate::harness::examples::{SiteFiles, apply_host_profiles, kill_nginx, start_nginx, wait_for_hosts, with_logs};
+use crate::harness::examples::{
+    SiteFiles, apply_host_profiles, kill_nginx, start_nginx, wait_for_hosts, wait_until_all_is_well, with_logs,
+};
 use crate::harness::traffic::Idle;
 use crate::harness::{Cluster, wait_until};
 
@@ -39,7 +41,7 @@ fn run(cluster: &Cluster, files: SiteFiles) -> Result<()> {
     let web = targets(HTTP_PORT);
     BOTH.iter().try_for_each(|node| start_nginx(lab, node, HTTP_PORT))?;
     lab.start_agents()?;
-    wait_until("`status` names no problem", || Ok(cluster.run("n1", &["status"])?.status.success()))?;
+    wait_until_all_is_well(lab)?;
     wait_for_hosts(lab, &web, &BOTH, Instant::now())?;
 
     let mut open = Idle::open(cluster, &web, 60)?;

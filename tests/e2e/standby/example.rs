@@ -15,7 +15,7 @@ use xtask::step;
 use super::BOTH;
 use super::files::{mount, plain};
 use crate::harness::backends::TRY;
-use crate::harness::examples::{SiteFiles, apply_host_profiles, with_logs};
+use crate::harness::examples::{SiteFiles, apply_host_profiles, wait_until_all_is_well, with_logs};
 use crate::harness::wait_until;
 
 const NOBODY: u32 = 65534;
@@ -68,6 +68,7 @@ fn serve_and_fail_over(site: &GroupSite) -> Result<()> {
     }
     let (active, token) = site.wait_until_redundant()?;
     wait_for_response(site, token)?;
+    wait_until_all_is_well(&site.lab)?;
     let mut write = Command::new("sh");
     write.args(["-c", "cd \"$0\" && echo kept >file && sync file"]).arg(mount(site, &active));
     step::run(write.uid(NOBODY).gid(NOBODY))?;

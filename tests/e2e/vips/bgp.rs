@@ -13,7 +13,8 @@ use redirector_agent::vip::advertise::route::TABLE;
 
 use crate::harness::bird::{ROUTER, router_bird_config, routes, start_bird, start_bird_with_file, wait_for_next_hops};
 use crate::harness::examples::{
-    SiteFiles, answering_host, apply_host_profiles, kill_nginx, replace_addresses, start_nginx, with_logs,
+    SiteFiles, answering_host, apply_host_profiles, kill_nginx, replace_addresses, start_nginx, wait_until_all_is_well,
+    with_logs,
 };
 use crate::harness::traffic::Idle;
 use crate::harness::vips::configure;
@@ -30,6 +31,7 @@ fn router_sends_only_to_nodes_that_announce_routes() -> Result<()> {
     let cluster = files.lab(&topology, &[vip4(1).into(), vip6(1).into()])?;
     apply_host_profiles(&cluster.lab, &[BGP_PORT])?;
     let result = start_example(&cluster)
+        .and_then(|()| wait_until_all_is_well(&cluster.lab))
         .and_then(|()| nodes_out_of_service_withdraw_their_routes(&cluster))
         .and_then(|()| unhealthy_node_withdraws_its_routes(&cluster))
         .and_then(|()| site_survives_a_node_and_a_server(&cluster));
