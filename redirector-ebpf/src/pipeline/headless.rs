@@ -47,9 +47,10 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u32> {
     let node = tables.node()?;
     let alive = tables.alive()?;
     let sender = forwarded_by.sender();
-    let to = match forwarded_by.is_final() {
-        true => sender,
-        false => other_owner(tables.slot(context.hash.slot(node.slot_mask))?, alive, node.id, sender),
+    let to = if forwarded_by.is_final() {
+        sender
+    } else {
+        other_owner(tables.slot(context.hash.slot(node.slot_mask))?, alive, node.id, sender)
     };
     let flags = if forwarded_by.is_none() { 0 } else { FINAL };
     alive.is_alive(to).then_some(u32::from(to) | flags)

@@ -295,9 +295,10 @@ fn forward_headless<T: Subprograms>(
         return deny(node, context, deny_reason);
     }
     context.owner = to;
-    Ok(match is_forwarded {
-        true => Destination::Node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal),
-        false => Destination::Node(ForwardedBy::forwarded(node.id), Reason::Forwarded),
+    Ok(if is_forwarded {
+        Destination::Node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal)
+    } else {
+        Destination::Node(ForwardedBy::forwarded(node.id), Reason::Forwarded)
     })
 }
 

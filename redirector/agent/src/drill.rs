@@ -114,9 +114,12 @@ pub fn rejection_reason(consensus: &ConsensusStatus, liveness: &LivenessStatus) 
 impl Agent {
     /// Begins a drill of any node. The response comes [`LEAD_TIME`] before the node becomes unreachable.
     pub(super) fn start_drill(&mut self, node: NodeId, options: DrillOptions, by: String, response: Reply) {
-        let started = self.check_drill(node, options).and_then(|()| match node == self.config.running.node.id {
-            true => self.start_own_drill(options, by),
-            false => self.forward_drill(node, DrillRequest { options, by }),
+        let started = self.check_drill(node, options).and_then(|()| {
+            if node == self.config.running.node.id {
+                self.start_own_drill(options, by)
+            } else {
+                self.forward_drill(node, DrillRequest { options, by })
+            }
         });
         tokio::spawn(async move {
             let outcome = match started {

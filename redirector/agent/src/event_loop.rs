@@ -129,10 +129,7 @@ pub async fn run<S>(
             _ = tick.tick() => {
                 node.update_drill();
                 node.update_last_resorts();
-                match node.is_quiet() {
-                    true => node.run_quiet_tick(),
-                    false => node.parts.mark(Part::Peers),
-                }
+                if node.is_quiet() { node.run_quiet_tick() } else { node.parts.mark(Part::Peers) }
                 host_repair.run(&mut node).await;
             }
             _ = repair.tick(), if is_settled => {

@@ -118,9 +118,10 @@ pub fn parse(name: &str, text: &str) -> Result<Config, Diagnostics> {
 pub fn parse_any(name: &str, text: &str, own: &Config) -> Result<(Config, bool), Diagnostics> {
     checked(name, text, |mut root, notes, is_complete| {
         let is_shared = !text::OWN.iter().any(|table| root.has(table));
-        let config = match is_shared {
-            true => sections::shared(&mut root, own),
-            false => sections::config(&mut root, FilePath::new(name).parent()),
+        let config = if is_shared {
+            sections::shared(&mut root, own)
+        } else {
+            sections::config(&mut root, FilePath::new(name).parent())
         };
         root.done();
         if is_complete {

@@ -151,9 +151,10 @@ fn domain(line: &Statement) -> Option<String> {
     let fits = |label: &str| {
         (1..=63).contains(&label.len()) && label.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
     };
-    match name.len() <= 253 && name.strip_suffix('.').unwrap_or(&name).split('.').all(fits) {
-        true => Some(name),
-        false => line.lose("this is not a host name"),
+    if name.len() <= 253 && name.strip_suffix('.').unwrap_or(&name).split('.').all(fits) {
+        Some(name)
+    } else {
+        line.lose("this is not a host name")
     }
 }
 

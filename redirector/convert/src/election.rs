@@ -65,9 +65,10 @@ impl<'a> Election<'a> {
         // keepalived keeps a priority in this range, which can make two equal. 255 never changes.
         let is_in_range = |priority: i32| priority < 255 && (1..=254).contains(&(priority + weight));
         let is_exact = self.ranked.iter().all(|group| is_in_range(group.priority().into()));
-        match is_exact && weight.abs() == total && total > self.gaps().sum::<i32>() {
-            true => WeightEffect::Always,
-            false => WeightEffect::Sometimes,
+        if is_exact && weight.abs() == total && total > self.gaps().sum::<i32>() {
+            WeightEffect::Always
+        } else {
+            WeightEffect::Sometimes
         }
     }
 
@@ -86,9 +87,10 @@ impl<'a> Election<'a> {
                 preemption_line(group).mark(Fate::Changed, format!("`preempt` is {} for all nodes", self.preempt));
             }
             for delay in group.instances[0].all("preempt_delay") {
-                match group.preempts() {
-                    true => delay.mark(Fate::Changed, "the VIP moves without this delay"),
-                    false => delay.mark(Fate::Unneeded, "the VIP does not return"),
+                if group.preempts() {
+                    delay.mark(Fate::Changed, "the VIP moves without this delay")
+                } else {
+                    delay.mark(Fate::Unneeded, "the VIP does not return")
                 }
             }
         }

@@ -157,9 +157,10 @@ fn address<'a>(entry: &'a Statement, default_interface: Option<&String>) -> Opti
 /// Checks the name of an interface.
 pub(super) fn interface_name(statement: &Statement, name: &str) -> Option<String> {
     let fits = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.@".contains(c));
-    match fits && name.len() <= 15 && name.starts_with(|c: char| c.is_ascii_alphanumeric()) {
-        true => Some(name.to_owned()),
-        false => statement.lose(format!("{name:?} is not the name of an interface")),
+    if fits && name.len() <= 15 && name.starts_with(|c: char| c.is_ascii_alphanumeric()) {
+        Some(name.to_owned())
+    } else {
+        statement.lose(format!("{name:?} is not the name of an interface"))
     }
 }
 

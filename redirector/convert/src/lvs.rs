@@ -255,9 +255,10 @@ impl<'a> VirtualServer<'a> {
         let name = backup_name(&of.name);
         let mut pool = Pool { name, mode: default_mode, probe: None, backup: None, backends: Vec::new() };
         self.add_backend(site, &mut pool, line, own_mode)?;
-        match of.backends.iter().any(|backend| backend.name() == pool.backends[0].name()) {
-            true => line.lose("it is a real_server too"),
-            false => Some(pool),
+        if of.backends.iter().any(|backend| backend.name() == pool.backends[0].name()) {
+            line.lose("it is a real_server too")
+        } else {
+            Some(pool)
         }
     }
 

@@ -45,9 +45,10 @@ pub(super) fn find(files: usize, groups: &[Group<'_>], given: &[IpAddr]) -> Vec<
         members.extend(all_peers.into_iter().map(Some));
     }
     for (address, line) in named.iter().flat_map(|node| node.own.iter().chain(&node.peers)) {
-        match members.contains(&Some(*address)) {
-            true => line.mark_used(),
-            false => line.mark(Fate::Lost, "no [[member]] has this address: name the nodes with --node"),
+        if members.contains(&Some(*address)) {
+            line.mark_used()
+        } else {
+            line.mark(Fate::Lost, "no [[member]] has this address: name the nodes with --node")
         }
     }
     match members.len() {

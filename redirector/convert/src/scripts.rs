@@ -11,9 +11,10 @@ const SCRIPT_MAX: usize = 400;
 /// Returns the script that is the first argument of a statement.
 pub(super) fn script(statement: &Statement) -> Option<String> {
     let script = statement.word(1).trim();
-    match (1..=SCRIPT_MAX).contains(&script.len()) {
-        true => Some(script.to_owned()),
-        false => statement.lose(format!("a script has 1 to {SCRIPT_MAX} bytes: move longer ones to a file")),
+    if (1..=SCRIPT_MAX).contains(&script.len()) {
+        Some(script.to_owned())
+    } else {
+        statement.lose(format!("a script has 1 to {SCRIPT_MAX} bytes: move longer ones to a file"))
     }
 }
 
@@ -60,9 +61,10 @@ fn user_name(statement: &Statement) -> Option<String> {
     if statement.words.len() > 2 {
         statement.mark(Fate::Changed, "scripts run with the user's own group");
     }
-    match (1..=32).contains(&name.len()) && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c)) {
-        true => Some(name.to_owned()),
-        false => statement.lose("this is not the name of a user"),
+    if (1..=32).contains(&name.len()) && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c)) {
+        Some(name.to_owned())
+    } else {
+        statement.lose("this is not the name of a user")
     }
 }
 

@@ -95,9 +95,10 @@ fn add_router(site: &mut Site, peers: &[&Group<'_>]) {
 fn has_other_ports(site: &Site, peers: &[&Group<'_>], own: &Address<'_>) -> bool {
     let refusals: Vec<_> = peers.iter().filter_map(|group| group.refusal()).collect();
     for line in &refusals {
-        match refusals.len() == peers.len() {
-            true => line.mark_used(),
-            false => line.mark(Fate::Changed, "all nodes drop the ports without a virtual_server"),
+        if refusals.len() == peers.len() {
+            line.mark_used()
+        } else {
+            line.mark(Fate::Changed, "all nodes drop the ports without a virtual_server")
         }
     }
     if !refusals.is_empty() {

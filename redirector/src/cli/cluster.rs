@@ -219,9 +219,10 @@ fn if_stopped(members: &[MemberStatus], id: NodeId) -> &'static str {
     let voters = || members.iter().filter(|member| member.raft_role.as_deref() == Some("voter"));
     let is_left =
         |member: &&MemberStatus| member.node != id && member.is_connected && member.state != MemberState::Down;
-    match voters().filter(is_left).count() * 2 > voters().count() {
-        true => "it is safe to stop",
-        false => "it can stop without an outage, but then no change is possible until it is back",
+    if voters().filter(is_left).count() * 2 > voters().count() {
+        "it is safe to stop"
+    } else {
+        "it can stop without an outage, but then no change is possible until it is back"
     }
 }
 

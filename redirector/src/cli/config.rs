@@ -189,13 +189,14 @@ impl Apply {
 /// Reads the time limit for a confirmation.
 fn confirmation(text: &str) -> Result<Duration, String> {
     let time = redirector_config::parse_duration(text).map_err(|error| error.to_string())?;
-    match redirector_config::CONFIRMATION.contains(&time) {
-        true => Ok(time),
-        false => Err(format!(
+    if redirector_config::CONFIRMATION.contains(&time) {
+        Ok(time)
+    } else {
+        Err(format!(
             "must be from {:?} to {:?}",
             redirector_config::CONFIRMATION.start(),
             redirector_config::CONFIRMATION.end()
-        )),
+        ))
     }
 }
 

@@ -198,9 +198,10 @@ impl NodeAgent {
         if done.version >= present && done.changes.is_empty() {
             return Ok(done);
         }
-        let changes = match done.version >= present {
-            true => format!("the file would now change:\n{}\n", done.changes.join("\n")),
-            false => String::new(),
+        let changes = if done.version >= present {
+            format!("the file would now change:\n{}\n", done.changes.join("\n"))
+        } else {
+            String::new()
         };
         bail!(
             "another change came first: version {present} is applied; {changes}check `redirector diff`, then apply \

@@ -71,9 +71,12 @@ impl Incidents {
             return show.run();
         }
         let all = read(&self.node)?;
-        self.output.one(&all, || match all.incidents.is_empty() {
-            true => "no incidents\n".to_owned(),
-            false => text_table(Incident::HEADER, all.incidents.iter().map(Row::cells).collect()),
+        self.output.one(&all, || {
+            if all.incidents.is_empty() {
+                "no incidents\n".to_owned()
+            } else {
+                text_table(Incident::HEADER, all.incidents.iter().map(Row::cells).collect())
+            }
         })
     }
 }

@@ -110,11 +110,10 @@ pub(super) fn unload(target: &Target) -> Result<()> {
     let Some(offloads) = attach::unload(&pins)? else { bail!("nothing is loaded at {}", pins.display()) };
     println!("{}: detached and removed", pins.display());
     for Restored { interface, offload, is_on } in offloads {
-        match is_on {
-            true => println!("{interface}: {offload} is on again, as before XDP was attached"),
-            false => {
-                println!("{interface}: {offload} was on before XDP was attached: ethtool -K {interface} {offload} on")
-            }
+        if is_on {
+            println!("{interface}: {offload} is on again, as before XDP was attached")
+        } else {
+            println!("{interface}: {offload} was on before XDP was attached: ethtool -K {interface} {offload} on")
         }
     }
     Ok(())

@@ -134,9 +134,10 @@ fn group_name(text: &str) -> Result<String, String> {
 
 fn name(text: &str) -> Result<String, String> {
     let fits = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-    match (1..=32).contains(&text.len()) && text.chars().all(fits) {
-        true => Ok(text.to_owned()),
-        false => Err("use 1 to 32 of the characters A-Z a-z 0-9 - _ .".to_owned()),
+    if (1..=32).contains(&text.len()) && text.chars().all(fits) {
+        Ok(text.to_owned())
+    } else {
+        Err("use 1 to 32 of the characters A-Z a-z 0-9 - _ .".to_owned())
     }
 }
 

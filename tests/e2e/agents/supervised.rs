@@ -132,9 +132,12 @@ fn check_failure_and_recovery(cluster: &Cluster, unresponsive: &AtomicBool) -> R
         let mut matches = true;
         for node in cluster.lab.nodes() {
             let backends: Vec<Json> = cluster.lab.ask(&node, &["get", "backends"])?;
-            matches &= backends.iter().all(|one| match names.iter().any(|name| one["name"] == *name) {
-                true => one["entries"].as_u64() > Some(0) && one["health"]["state"] == "alive",
-                false => one["entries"] == 0,
+            matches &= backends.iter().all(|one| {
+                if names.iter().any(|name| one["name"] == *name) {
+                    one["entries"].as_u64() > Some(0) && one["health"]["state"] == "alive"
+                } else {
+                    one["entries"] == 0
+                }
             });
         }
         Ok(matches)

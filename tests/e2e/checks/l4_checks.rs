@@ -24,12 +24,11 @@ fn wait_for_b1(cluster: &Cluster, what: &str, is_down: impl Fn(&str) -> bool, wh
     wait_until(what, || {
         let is_expected = |backend: &view::Backend| {
             let Some(health) = &backend.health else { return false };
-            match backend.name == "b1" && is_down(&backend.pool) {
-                true => {
-                    let reason = health.reason.as_deref().unwrap_or_default();
-                    health.state.to_string() == "down" && backend.entries == 0 && reason.contains(why)
-                }
-                false => health.state.to_string() == "alive" && backend.entries > 0,
+            if backend.name == "b1" && is_down(&backend.pool) {
+                let reason = health.reason.as_deref().unwrap_or_default();
+                health.state.to_string() == "down" && backend.entries == 0 && reason.contains(why)
+            } else {
+                health.state.to_string() == "alive" && backend.entries > 0
             }
         };
         Ok(backends(cluster)?.values().all(is_expected))

@@ -168,9 +168,10 @@ fn restarted_agent_uses_no_dead_path() -> Result<()> {
         let lines = long.lines();
         wait_until("connections work over fabric B", || Ok(long.lines() > lines + 4 * CONNECTIONS as u64))?;
         wait_for_ranks(&cluster, &[2, 3], "").with_context(|| what.clone())?;
-        match silently {
-            true => drop(cluster.lab.repair(&fabric)?),
-            false => cluster.lab.heal()?,
+        if silently {
+            cluster.lab.repair(&fabric)?;
+        } else {
+            cluster.lab.heal()?
         }
         wait_for_ranks(&cluster, &[1, 2, 3], "").with_context(|| what.clone())?;
     }

@@ -17,9 +17,10 @@ fn with_next_hop(text: &str, next_hop: &str) -> String {
     let mut is_member = false;
     let lines = text.lines().map(|line| {
         is_member = if line.starts_with('[') { line == "[[member]]" } else { is_member };
-        match is_member && line.starts_with("next_hop") {
-            true => format!("next_hop = \"{next_hop}\"\n"),
-            false => format!("{line}\n"),
+        if is_member && line.starts_with("next_hop") {
+            format!("next_hop = \"{next_hop}\"\n")
+        } else {
+            format!("{line}\n")
         }
     });
     lines.collect()

@@ -86,9 +86,12 @@ fn kill_each_node(
                     .node_views(other)?
                     .into_iter()
                     .map(|NodeView { name, state, alive }| (name, state, alive));
-                let wanted = |node: &String| match node == victim {
-                    true => (node.clone(), "suspect".to_owned(), false),
-                    false => (node.clone(), "alive".to_owned(), true),
+                let wanted = |node: &String| {
+                    if node == victim {
+                        (node.clone(), "suspect".to_owned(), false)
+                    } else {
+                        (node.clone(), "alive".to_owned(), true)
+                    }
                 };
                 Ok(states.eq(nodes.iter().map(wanted)))
             })?;

@@ -60,9 +60,8 @@ const INSTANCES: [Instance; 12] = [
 
 /// Returns each instance with its address.
 fn instances() -> impl Iterator<Item = (&'static Instance, IpAddr)> {
-    INSTANCES.iter().zip(1..).map(|(instance, number)| match instance.name.contains("ipv6") {
-        true => (instance, vip6(number).into()),
-        false => (instance, vip4(number).into()),
+    INSTANCES.iter().zip(1..).map(|(instance, number)| {
+        if instance.name.contains("ipv6") { (instance, vip6(number).into()) } else { (instance, vip4(number).into()) }
     })
 }
 

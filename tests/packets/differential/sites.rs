@@ -102,9 +102,12 @@ fn nat_translates_both_directions_with_right_checksums() {
                 assert_eq!(site.send(&unfinished(&filled(&input)), reason), expected, "{len} bytes, unfinished");
             }
             assert_eq!(site.send(&input.clone().tags(&[7]).bytes(), reason), sent(output.clone(), to).bytes());
-            let longer = |packet: &Packet| match packet.src.is_ipv4() {
-                true => packet.clone().options(8),
-                false => packet.clone().extensions(&[Extension::Destination(1)]),
+            let longer = |packet: &Packet| {
+                if packet.src.is_ipv4() {
+                    packet.clone().options(8)
+                } else {
+                    packet.clone().extensions(&[Extension::Destination(1)])
+                }
             };
             assert_eq!(site.send(&longer(&input).bytes(), reason), sent(longer(&output), to).bytes());
             let fragments = |packet: Packet| packet.sized(3_000).fragments(9, 1_200);

@@ -176,10 +176,11 @@ impl ActiveConfig {
     /// Returns the shared tables of a text that was read before.
     pub(super) fn shared_text(&self, text: &str) -> String {
         let last_read = self.last_read.lock().unwrap_or_else(PoisonError::into_inner);
-        match last_read.as_ref().is_some_and(|last| last.is_shared && last.text == text) {
-            true => redirector_config::text::without_version(text.trim_start()).to_owned(),
+        if last_read.as_ref().is_some_and(|last| last.is_shared && last.text == text) {
+            redirector_config::text::without_version(text.trim_start()).to_owned()
+        } else {
             // The text is valid TOML, since it was parsed.
-            false => redirector_config::text::shared(text).unwrap_or_default(),
+            redirector_config::text::shared(text).unwrap_or_default()
         }
     }
 
@@ -379,9 +380,10 @@ impl ActiveConfig {
             return None;
         }
         let is_cluster_file = self.file.ends_with(CLUSTER_FILE);
-        let text = match is_cluster_file {
-            true => saved.content.text.to_string(),
-            false => redirector_config::text::with_shared(&old, &saved.content.text).ok()?,
+        let text = if is_cluster_file {
+            saved.content.text.to_string()
+        } else {
+            redirector_config::text::with_shared(&old, &saved.content.text).ok()?
         };
         let is_same = |parsed: Config| redirector_config::diff(next, &parsed).is_empty();
         if text == old || !is_cluster_file && !self.parse("the new file", &text).is_ok_and(is_same) {

@@ -36,9 +36,10 @@ fn saved_configuration_keeps_its_format() {
     let mut golden = Golden::default();
     for file in files {
         let bytes = fs::read(data.path().join(&file)).unwrap();
-        match file.as_encoded_bytes().ends_with(b".json") {
-            true => golden.line(format_args!("{} {}", file.display(), String::from_utf8(bytes).unwrap())),
-            false => golden.frame(file.display(), &bytes),
+        if file.as_encoded_bytes().ends_with(b".json") {
+            golden.line(format_args!("{} {}", file.display(), String::from_utf8(bytes).unwrap()))
+        } else {
+            golden.frame(file.display(), &bytes)
         }
     }
     golden.check("saved-configuration.txt");

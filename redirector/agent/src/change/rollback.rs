@@ -61,8 +61,9 @@ fn last_other(saved: &SavedConfig, running: &Config) -> Result<ConfigVersion, Hi
     while redirector_config::diff(&record.content.objects.with_own(running), running).is_empty() {
         record = record.before().ok_or(HistoryError::NoOther)?;
     }
-    match record.history.is_unconfirmed() {
-        true => Err(HistoryError::NeverConfirmed(record.running_version())),
-        false => Ok(record.running_version()),
+    if record.history.is_unconfirmed() {
+        Err(HistoryError::NeverConfirmed(record.running_version()))
+    } else {
+        Ok(record.running_version())
     }
 }

@@ -127,9 +127,12 @@ impl FileUpdate {
     pub(crate) async fn write(self) -> Option<u64> {
         let Self { file, version, old, text } = self;
         let name = file.display().to_string();
-        let writing = tokio::task::spawn_blocking(move || match std::fs::read_to_string(&file)? == old {
-            true => store::replace_text(&file, &text).map(|()| store::digest(&text)),
-            false => Err(io::Error::other("it was edited")),
+        let writing = tokio::task::spawn_blocking(move || {
+            if std::fs::read_to_string(&file)? == old {
+                store::replace_text(&file, &text).map(|()| store::digest(&text))
+            } else {
+                Err(io::Error::other("it was edited"))
+            }
         });
         let written = match timeout_at(Instant::now() + WRITE_TIMEOUT, writing).await {
             Ok(written) => written.unwrap_or_else(|panic| Err(panic.into())),

@@ -158,9 +158,10 @@ impl Case<'_> {
     fn is_behind_router(&self, next_hop_answers: bool) -> bool {
         let PathConfig { remote, vlan, .. } = self.path;
         let is_foreign = *vlan == 0 && !self.subnets.iter().any(|(_, subnet)| subnet.contains(*remote));
-        match self.next_hop == *remote {
-            true => is_foreign && !self.is_resolved,
-            false => is_foreign && self.mode == Mode::L2 && next_hop_answers,
+        if self.next_hop == *remote {
+            is_foreign && !self.is_resolved
+        } else {
+            is_foreign && self.mode == Mode::L2 && next_hop_answers
         }
     }
 

@@ -64,11 +64,10 @@ impl Findings {
 fn certificate_problem(me: &str, transport: &Transport) -> Option<ClusterProblem> {
     let validity = transport.validity();
     let [from, until] = [validity.0, validity.1].map(humantime::format_rfc3339_seconds);
-    let renew = match transport.is_renewed_by_agent() {
-        true => format!("redirector events   # on {me}: says why the renewal fails"),
-        false => {
-            format!("redirector pki issue --dir /root/pki --node {}   # copy to {me}, then SIGHUP", transport.own_id())
-        }
+    let renew = if transport.is_renewed_by_agent() {
+        format!("redirector events   # on {me}: says why the renewal fails")
+    } else {
+        format!("redirector pki issue --dir /root/pki --node {}   # copy to {me}, then SIGHUP", transport.own_id())
     };
     let (kind, cause, next) = match transport.certificate_state() {
         CertificateState::Valid => return None,
@@ -114,10 +113,11 @@ impl Agent {
         }
         if !status.quorum {
             let cause = "it has no quorum: forwarding continues, but no change is possible";
-            problems.push(match self.cluster.liveness.controller.faulty_peers().is_empty() {
-                true => self.own_problem(ProblemKind::NoQuorum, cause, "redirector get nodes"),
+            problems.push(if self.cluster.liveness.controller.faulty_peers().is_empty() {
+                self.own_problem(ProblemKind::NoQuorum, cause, "redirector get nodes")
+            } else {
                 // This node is not at fault.
-                false => of_cluster(ProblemKind::NoQuorum, cause.to_owned(), "redirector get nodes"),
+                of_cluster(ProblemKind::NoQuorum, cause.to_owned(), "redirector get nodes")
             });
         } else if let Some(cause) = self.redundancy_gap(&status) {
             problems.push(of_cluster(ProblemKind::NotRedundant, cause, "redirector get nodes"));

@@ -59,9 +59,10 @@ pub(super) async fn look_up(name: &str) -> Result<DnsAnswer, LookupError> {
     // Search domains do not count, since they may differ between nodes.
     let complete = Name::from_ascii(format!("{name}.")).map_err(NetError::from)?;
     let hosts = async {
-        match is_srv(name) {
-            true => targets(&resolver, &complete).await,
-            false => Ok(addresses(&resolver, &complete, None).await?),
+        if is_srv(name) {
+            targets(&resolver, &complete).await
+        } else {
+            Ok(addresses(&resolver, &complete, None).await?)
         }
     };
     let hosts = timeout(TIMEOUT, hosts).await.map_err(|_| LookupError::Timeout)??;

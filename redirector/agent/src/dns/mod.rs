@@ -134,9 +134,10 @@ impl Agent {
                 Ok(DnsAnswer { records, ttl }) => self.usable_backends(&pool, records).await.map(|found| (found, ttl)),
                 Err(error) => Err(error.to_string()),
             };
-            let result = result.map(|(backends, ttl)| match backends == committed.of(&pool.name) {
-                true => ttl,
-                false => {
+            let result = result.map(|(backends, ttl)| {
+                if backends == committed.of(&pool.name) {
+                    ttl
+                } else {
                     changed.insert(pool.name.clone(), backends);
                     ttl.min(RETRY)
                 }

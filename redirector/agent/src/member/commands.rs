@@ -131,9 +131,10 @@ pub(super) fn unix_ms() -> u64 {
 /// Returns the command that applies a configuration. If `state` has the expected version, the command has only what
 /// differs from it.
 pub fn apply(content: &Content, origin: Origin, expect: Option<ConfigVersion>, state: &ClusterState) -> Command {
-    let content = match expect == Some(state.config.version) {
-        true => ContentChange::between(&state.config.content, content),
-        false => ContentChange::whole(content),
+    let content = if expect == Some(state.config.version) {
+        ContentChange::between(&state.config.content, content)
+    } else {
+        ContentChange::whole(content)
     };
     Command::Apply(ConfigChange { expect, origin, content })
 }

@@ -304,9 +304,10 @@ impl Cluster {
         let down = nodes.keys().copied().filter(|id| suspects.contains(id) || is_committed(id)).collect();
         let is_missing = |id: &NodeId| next.voters().all(|(next, _)| next != *id);
         let removes_voter = state.voters().any(|id| is_missing(&id));
-        let leaving = match next.confirm_within.is_zero() {
-            true => state.members.keys().filter(|id| is_missing(id)).map(|id| (*id, state.name(*id))).collect(),
-            false => BTreeMap::new(),
+        let leaving = if next.confirm_within.is_zero() {
+            state.members.keys().filter(|id| is_missing(id)).map(|id| (*id, state.name(*id))).collect()
+        } else {
+            BTreeMap::new()
         };
         let decisions = self.decisions();
         let install_timeout = limit_wait(INSTALL_TIMEOUT, next.confirm_within);

@@ -135,9 +135,10 @@ impl Agent {
         if let Some(consensus) = &self.cluster.consensus {
             consensus.reconciler.add_committed(state, &self.data_plane.desired, &mut desired);
         }
-        let (changes, cause) = match self.config.saved.differs_by_dns_only(&saved) {
-            true => (self.changes_by_dns(&saved.resolved), "backends have changed in DNS".to_owned()),
-            false => (self.config.changes_to(&next), format!("version {version} is applied")),
+        let (changes, cause) = if self.config.saved.differs_by_dns_only(&saved) {
+            (self.changes_by_dns(&saved.resolved), "backends have changed in DNS".to_owned())
+        } else {
+            (self.config.changes_to(&next), format!("version {version} is applied"))
         };
         self.compare_with_text(&next, &saved);
         self.make_running(next, desired, saved, refreshed).await?;

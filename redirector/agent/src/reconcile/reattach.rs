@@ -115,11 +115,12 @@ impl Programs {
         if wanted == self.counting.is_some() {
             return;
         }
-        self.counting = match wanted {
-            true => enable_stats(Stats::RunTime)
+        self.counting = if wanted {
+            enable_stats(Stats::RunTime)
                 .inspect_err(|error| tracing::debug!(%error, "cannot count the runs of BPF programs"))
-                .ok(),
-            false => None,
+                .ok()
+        } else {
+            None
         };
         if wanted && self.counting.is_none() {
             // Without counts, every program would look lost.

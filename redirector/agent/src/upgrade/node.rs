@@ -157,9 +157,10 @@ impl Agent {
         let state = self.cluster.state().ok_or(ApplyError::NoCluster)?;
         let present = state.cluster_version;
         let next = ClusterVersion(state.cluster_version.0.saturating_add(1));
-        let (version, change) = match state.members.keys().any(|id| state.supported_by(*id).contains(next)) {
-            true => (next, format!("the cluster version rises to {next}")),
-            false => (present, format!("the cluster version stays {present}, since no member supports a newer one")),
+        let (version, change) = if state.members.keys().any(|id| state.supported_by(*id).contains(next)) {
+            (next, format!("the cluster version rises to {next}"))
+        } else {
+            (present, format!("the cluster version stays {present}, since no member supports a newer one"))
         };
         self.propose_upgrade(Command::RaiseClusterVersion(version), change)
     }

@@ -294,9 +294,10 @@ pub(crate) async fn links(config: &Config) -> Option<Links> {
             XdpMode::Native => mode != AttachedMode::Generic,
             XdpMode::Generic => mode == AttachedMode::Generic,
         };
-        match found.is_some_and(|found| found.carrier) {
-            true => links.carried += 1,
-            false => links.without_carrier.push(interface.name.clone()),
+        if found.is_some_and(|found| found.carrier) {
+            links.carried += 1
+        } else {
+            links.without_carrier.push(interface.name.clone())
         }
         let subnet = |(address, length): &(_, u8)| (interface.name.clone(), Prefix::around(*address, *length));
         links.subnets.extend(found.iter().flat_map(|found| &found.addresses).map(subnet));

@@ -427,9 +427,10 @@ impl VipThread {
         }
         for (vip, must_yield) in claimed {
             self.watch.forget(vip);
-            let actions = match must_yield {
-                true => self.machine.handle_foreign_response(vip, Time::now()),
-                false => self.machine.handle_response(vip, Time::now()),
+            let actions = if must_yield {
+                self.machine.handle_foreign_response(vip, Time::now())
+            } else {
+                self.machine.handle_response(vip, Time::now())
             };
             self.act(actions);
         }
@@ -459,10 +460,7 @@ impl VipThread {
     /// drill does nothing.
     fn on_segment(&mut self, what: &str, vip: IpAddr, act: impl FnOnce(&mut Segment) -> io::Result<()>) {
         let Some(name) = self.settings.interfaces.get(&vip).filter(|_| !self.is_in_drill).cloned() else { return };
-        let result = match self.segments.contains_key(&name) {
-            true => Ok(()),
-            false => self.open_segment(&name),
-        };
+        let result = if self.segments.contains_key(&name) { Ok(()) } else { self.open_segment(&name) };
         let Err(error) = result.and_then(|()| self.segments.get_mut(&name).map_or(Ok(()), act)) else {
             self.failing.remove(&name);
             return;

@@ -59,9 +59,10 @@ pub struct Arrival {
 /// # Errors
 /// The descriptor is not an IP socket.
 pub fn report_arrivals(socket: impl AsFd) -> io::Result<()> {
-    let (level, options) = match SockRef::from(&socket).local_addr()?.is_ipv6() {
-        true => (libc::IPPROTO_IPV6, [libc::IPV6_RECVPKTINFO, libc::IPV6_RECVHOPLIMIT]),
-        false => (libc::IPPROTO_IP, [libc::IP_PKTINFO, libc::IP_RECVTTL]),
+    let (level, options) = if SockRef::from(&socket).local_addr()?.is_ipv6() {
+        (libc::IPPROTO_IPV6, [libc::IPV6_RECVPKTINFO, libc::IPV6_RECVHOPLIMIT])
+    } else {
+        (libc::IPPROTO_IP, [libc::IP_PKTINFO, libc::IP_RECVTTL])
     };
     options.into_iter().try_for_each(|option| enable(&socket, level, option))
 }

@@ -48,9 +48,10 @@ impl LocalPrefix {
     /// The netlink socket fails, or the kernel rejects the change, for example since this process lacks
     /// `CAP_NET_ADMIN`.
     pub fn add(&self) -> Result<(), Error> {
-        let request = match self.is_route {
-            false => Request::put("add an address to lo", RouteNetlinkMessage::NewAddress(self.as_address())),
-            true => Request::put("add a local route", RouteNetlinkMessage::NewRoute(self.as_route())),
+        let request = if !self.is_route {
+            Request::put("add an address to lo", RouteNetlinkMessage::NewAddress(self.as_address()))
+        } else {
+            Request::put("add a local route", RouteNetlinkMessage::NewRoute(self.as_route()))
         };
         query_blocking(&request, |_| None::<()>).map(drop)
     }
@@ -71,9 +72,10 @@ impl LocalPrefix {
     /// # Errors
     /// The netlink socket fails, or the kernel rejects the change.
     pub fn remove(&self) -> Result<(), Error> {
-        let request = match self.is_route {
-            false => Request::new("remove an address from lo", RouteNetlinkMessage::DelAddress(self.as_address())),
-            true => Request::new("remove a local route", RouteNetlinkMessage::DelRoute(self.as_route())),
+        let request = if !self.is_route {
+            Request::new("remove an address from lo", RouteNetlinkMessage::DelAddress(self.as_address()))
+        } else {
+            Request::new("remove a local route", RouteNetlinkMessage::DelRoute(self.as_route()))
         };
         remove(&request)
     }

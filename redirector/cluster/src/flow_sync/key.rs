@@ -65,9 +65,10 @@ impl From<FlowKey> for SentKey {
     fn from(key: FlowKey) -> Self {
         let ports = [key.sport, key.dport].map(u16::to_ne_bytes);
         let addresses = [key.src, key.dst].map(|address| address.words.map(u32::to_ne_bytes));
-        match key.v6 {
-            true => Self::V6(key.protocol, ports, addresses),
-            false => Self::V4(key.protocol, ports, addresses.map(|[first, ..]| first)),
+        if key.v6 {
+            Self::V6(key.protocol, ports, addresses)
+        } else {
+            Self::V4(key.protocol, ports, addresses.map(|[first, ..]| first))
         }
     }
 }

@@ -148,9 +148,10 @@ impl Worker {
             self.machine.handle_loss();
         }
         let known = self.shared.known();
-        self.machine.set_pace(match work::is_due(Work::Resynchronisation) {
-            true => self.shared.settings.resync_rate,
-            false => self.shared.settings.resync_rate / SHED_PACE,
+        self.machine.set_pace(if work::is_due(Work::Resynchronisation) {
+            self.shared.settings.resync_rate
+        } else {
+            self.shared.settings.resync_rate / SHED_PACE
         });
         self.machine.handle_tick(&self.shared.flows(&known), Time::now());
         self.send();

@@ -336,9 +336,10 @@ impl LivenessController {
         self.node_status.retain(|node, _| self.allowed.contains_key(node));
         for (&node, &allowed) in &self.allowed {
             let mut seen = self.observe(maps, node, allowed, time, delivered);
-            match seen.responds {
-                true => drop(self.node_status.insert(node, seen.node_status)),
-                false => drop(self.node_status.remove(&node)),
+            if seen.responds {
+                self.node_status.insert(node, seen.node_status);
+            } else {
+                self.node_status.remove(&node);
             }
             let Some(peer) = self.detector.peer_mut(node) else { continue };
             seen.is_committed = match committed {

@@ -79,9 +79,6 @@ impl FromStr for Prefix {
 
 impl fmt::Display for Prefix {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.is_single() {
-            true => self.address().fmt(f),
-            false => write!(f, "{}", self.0),
-        }
+        if self.is_single() { self.address().fmt(f) } else { write!(f, "{}", self.0) }
     }
 }

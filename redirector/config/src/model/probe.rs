@@ -348,9 +348,10 @@ pub(super) fn command(r: &mut Reader<'_>) -> Vec<String> {
     let words = r.item("command").and_then(|item| item.elements(fix));
     let words: Vec<String> = words.iter().flatten().filter_map(|word| word.parsed(plain)).collect();
     if !words.first().is_some_and(|first| first.starts_with('/')) {
-        match r.has("command") {
-            true => r.wrong("command", InvalidValue::new("the command does not begin with an absolute path", fix)),
-            false => r.must("command", None, (), fix),
+        if r.has("command") {
+            r.wrong("command", InvalidValue::new("the command does not begin with an absolute path", fix))
+        } else {
+            r.must("command", None, (), fix)
         }
     }
     words
@@ -359,9 +360,10 @@ pub(super) fn command(r: &mut Reader<'_>) -> Vec<String> {
 type Http = (String, Option<String>, Statuses, Option<String>);
 
 fn http(r: &mut Reader<'_>) -> Http {
-    let path = r.parsed("path", |text| match text.starts_with('/') && text.chars().all(|c| c.is_ascii_graphic()) {
-        true => plain(text),
-        false => {
+    let path = r.parsed("path", |text| {
+        if text.starts_with('/') && text.chars().all(|c| c.is_ascii_graphic()) {
+            plain(text)
+        } else {
             Err(InvalidValue::new(format!("{text:?} is not the path of a request"), "write a path as in \"/health\""))
         }
     });
@@ -381,14 +383,16 @@ fn port(r: &mut Reader<'_>, default: Option<u16>) -> u16 {
 /// Reads a status, a range of statuses, or a list of these.
 fn statuses(r: &mut Reader<'_>, default: &[StatusRange]) -> Statuses {
     let fix = "write a status, a range or a list of these, as in status = [200, \"400-499\"]";
-    let range = |item: &Item<'_>| match item.is_text() {
-        true => item.parsed(status_range),
-        false => item.number(STATUS).map(|status| StatusRange { first: status, last: status }),
+    let range = |item: &Item<'_>| {
+        if item.is_text() {
+            item.parsed(status_range)
+        } else {
+            item.number(STATUS).map(|status| StatusRange { first: status, last: status })
+        }
     };
-    let ranges = r.item("status").and_then(|item| match item.is_list() {
-        true => item.list(fix, range),
-        false => range(&item).map(|range| vec![range]),
-    });
+    let ranges = r
+        .item("status")
+        .and_then(|item| if item.is_list() { item.list(fix, range) } else { range(&item).map(|range| vec![range]) });
     Statuses(ranges.unwrap_or_else(|| default.to_vec()))
 }
 
@@ -411,22 +415,24 @@ fn status_range(text: &str) -> Result<StatusRange, InvalidValue> {
 }
 
 pub(crate) fn plain(text: &str) -> Result<String, InvalidValue> {
-    match (1..=TEXT_MAX).contains(&text.len()) && !text.contains('\0') {
-        true => Ok(text.to_owned()),
-        false => Err(InvalidValue::new(
+    if (1..=TEXT_MAX).contains(&text.len()) && !text.contains('\0') {
+        Ok(text.to_owned())
+    } else {
+        Err(InvalidValue::new(
             "the text is empty, too long or contains a NUL byte",
             format!("write 1 to {TEXT_MAX} bytes"),
-        )),
+        ))
     }
 }
 
 pub(super) fn absolute(text: &str) -> Result<PathBuf, InvalidValue> {
-    match text.starts_with('/') {
-        true => values::file(text),
-        false => Err(InvalidValue::new(
+    if text.starts_with('/') {
+        values::file(text)
+    } else {
+        Err(InvalidValue::new(
             format!("{text:?} is not an absolute path"),
             "write a path that starts with /, the same on every node",
-        )),
+        ))
     }
 }
 
@@ -436,9 +442,10 @@ fn domain(text: &str) -> Result<String, InvalidValue> {
     let fits = |label: &str| {
         (1..=63).contains(&label.len()) && label.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b))
     };
-    match name.len() <= 253 && name.split('.').all(fits) {
-        true => Ok(name.to_owned()),
-        false => Err(InvalidValue::new(format!("{text:?} is not a host name"), "write a name as in \"example.org\"")),
+    if name.len() <= 253 && name.split('.').all(fits) {
+        Ok(name.to_owned())
+    } else {
+        Err(InvalidValue::new(format!("{text:?} is not a host name"), "write a name as in \"example.org\""))
     }
 }
 

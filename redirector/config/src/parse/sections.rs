@@ -150,9 +150,10 @@ fn check_command(item: &Item<'_>, fix: &str) -> Option<Vec<String>> {
 }
 
 fn directory(text: &str) -> Result<PathBuf, InvalidValue> {
-    match text.starts_with('/') {
-        true => Ok(text.into()),
-        false => Err(InvalidValue::new(format!("{text:?} is not an absolute path"), "write a path that starts with /")),
+    if text.starts_with('/') {
+        Ok(text.into())
+    } else {
+        Err(InvalidValue::new(format!("{text:?} is not an absolute path"), "write a path that starts with /"))
     }
 }
 
@@ -413,9 +414,12 @@ fn ports_of(r: &mut Reader<'_>, protocol: Option<Protocol>) -> Vec<PortRange> {
         }
         return vec![PortRange::ANY];
     }
-    let range = |item: &Item<'_>| match item.is_text() {
-        true => item.parsed(values::ports),
-        false => item.number(1..=u16::MAX).map(|port| PortRange { first: port, last: port }),
+    let range = |item: &Item<'_>| {
+        if item.is_text() {
+            item.parsed(values::ports)
+        } else {
+            item.number(1..=u16::MAX).map(|port| PortRange { first: port, last: port })
+        }
     };
     let fix = "add ports = 80, \"5060-5080\", \"any\" or a list of these";
     let mut ports: Vec<PortRange> = match &item {

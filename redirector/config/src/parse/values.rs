@@ -74,9 +74,10 @@ pub(crate) fn heartbeats(text: &str) -> Result<HeartbeatTiming, InvalidValue> {
 
 /// Parses a file's path.
 pub(crate) fn file(text: &str) -> Result<PathBuf, InvalidValue> {
-    match text.is_empty() || text.contains('\0') {
-        false => Ok(text.into()),
-        true => Err(InvalidValue::new(format!("{text:?} is not the path of a file"), "write the path of a file")),
+    if !(text.is_empty() || text.contains('\0')) {
+        Ok(text.into())
+    } else {
+        Err(InvalidValue::new(format!("{text:?} is not the path of a file"), "write the path of a file"))
     }
 }
 

@@ -19,9 +19,10 @@ pub(crate) fn check(config: &Config, notes: &DiagnosticCollector) {
         if let Some((address, of)) = next.filter(|(address, _)| vip.address.contains(**address))
             && !notes.is_wrong(&field)
         {
-            let message = match vip.address.is_single() {
-                true => format!("{address} is the address of {of}"),
-                false => format!("the VIP {} covers {address}, the address of {of}", vip.address),
+            let message = if vip.address.is_single() {
+                format!("{address} is the address of {of}")
+            } else {
+                format!("the VIP {} covers {address}, the address of {of}", vip.address)
             };
             notes.report(&field, message, "write an address or a prefix that belongs to services only");
         }

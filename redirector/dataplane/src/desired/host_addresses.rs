@@ -56,9 +56,10 @@ pub fn is_reachable(interface: &Interface) -> bool {
 pub fn check_member(config: &Config, interfaces: &[Interface]) -> Result<(), CompileError> {
     let Some(own) = config.members.iter().find(|member| member.id == config.node.id) else { return Ok(()) };
     let mut addresses = interfaces.iter().flat_map(|interface| &interface.addresses);
-    match addresses.any(|(address, _)| *address == own.address) {
-        true => Ok(()),
-        false => Err(CompileError::NotHere { node: own.id, address: own.address }),
+    if addresses.any(|(address, _)| *address == own.address) {
+        Ok(())
+    } else {
+        Err(CompileError::NotHere { node: own.id, address: own.address })
     }
 }
 

@@ -180,18 +180,16 @@ impl<R: CompactRecord> Table<R> {
     ) -> usize {
         let mut swept = 0;
         for (bucket, way, entry) in self.entries(main).chain(self.entries(spare)) {
-            let (entry, flow) = match entry.is_assured() && !needs_record(entry) {
-                true => (entry, None),
-                false => match self.flow(key, bucket, way) {
+            let (entry, flow) = if entry.is_assured() && !needs_record(entry) {
+                (entry, None)
+            } else {
+                match self.flow(key, bucket, way) {
                     Some(flow) => (flow.entry, Some(flow)),
                     None => continue,
-                },
+                }
             };
             let clear = || self.word(bucket, way).is_some_and(|word| word.compare_exchange(entry.0, 0));
-            match is_over(entry, flow.as_ref()) && clear() {
-                true => swept += 1,
-                false => on_kept(self.v6, entry, flow),
-            }
+            if is_over(entry, flow.as_ref()) && clear() { swept += 1 } else { on_kept(self.v6, entry, flow) }
         }
         swept
     }
@@ -242,17 +240,19 @@ impl FlowTables {
 
     /// Returns the record in an entry's place. It may belong to an older flow.
     pub(super) fn record(&self, v6: bool, index: u32) -> Option<FlowRecord> {
-        match v6 {
-            true => self.v6.records.read(index as usize).map(|record| record.record()),
-            false => self.v4.records.read(index as usize).map(|record| record.record()),
+        if v6 {
+            self.v6.records.read(index as usize).map(|record| record.record())
+        } else {
+            self.v4.records.read(index as usize).map(|record| record.record())
         }
     }
 
     /// Writes the record of an entry.
     pub(super) fn set_record(&self, v6: bool, index: u32, record: &FlowRecord) {
-        match v6 {
-            true => self.v6.records.write(index as usize, CompactRecord::of(record)),
-            false => self.v4.records.write(index as usize, CompactRecord::of(record)),
+        if v6 {
+            self.v6.records.write(index as usize, CompactRecord::of(record))
+        } else {
+            self.v4.records.write(index as usize, CompactRecord::of(record))
         }
     }
 

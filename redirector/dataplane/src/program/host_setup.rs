@@ -388,10 +388,11 @@ fn keep(protocol: u8, wanted: &BTreeSet<Prefix>, present: Vec<LocalPrefix>) -> R
     let mut kept = BTreeSet::new();
     for entry in present {
         let prefix = prefix_of(&entry);
-        let is_unwanted = match wanted.contains(&prefix) {
+        let is_unwanted = if wanted.contains(&prefix) {
             // Linux 6.1 cannot change the protocol of an address.
-            true => is_ours(&entry) && entry.protocol != protocol,
-            false => entry.protocol == protocol,
+            is_ours(&entry) && entry.protocol != protocol
+        } else {
+            entry.protocol == protocol
         };
         if is_unwanted {
             entry.remove()?;

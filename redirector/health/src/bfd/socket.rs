@@ -43,9 +43,10 @@ pub(super) struct RxSocket {
 
 impl RxSocket {
     pub(super) fn open(v6: bool, multihop: bool) -> io::Result<Self> {
-        let (domain, any) = match v6 {
-            true => (Domain::IPV6, IpAddr::from(Ipv6Addr::UNSPECIFIED)),
-            false => (Domain::IPV4, IpAddr::from(Ipv4Addr::UNSPECIFIED)),
+        let (domain, any) = if v6 {
+            (Domain::IPV6, IpAddr::from(Ipv6Addr::UNSPECIFIED))
+        } else {
+            (Domain::IPV4, IpAddr::from(Ipv4Addr::UNSPECIFIED))
         };
         let socket = Socket::new(domain, Type::DGRAM, Some(Protocol::UDP))?;
         socket.set_nonblocking(true)?;

@@ -34,10 +34,11 @@ fn sum(is_veth: bool, statistics: &[(String, u64)]) -> Option<u64> {
 fn counts_drops(is_veth: bool, name: &str) -> bool {
     const DROPPED: [&str; 4] = ["err", "fail", "full", "tx_drop"];
     let name = name.to_ascii_lowercase().replace(' ', "_");
-    match name.contains("xdp") {
+    if name.contains("xdp") {
         // A failed allocation is counted again as the error that it causes.
-        true => !name.contains("alloc") && DROPPED.iter().any(|word| name.contains(word)),
-        false => is_veth && name.ends_with("_drops"),
+        !name.contains("alloc") && DROPPED.iter().any(|word| name.contains(word))
+    } else {
+        is_veth && name.ends_with("_drops")
     }
 }
 

@@ -353,10 +353,11 @@ impl Work {
         stats.sender.real_time = self.is_real_time;
         self.monitors.record(&mut stats.monitors);
         for link in &mut self.links {
-            match work::is_due(work::Work::Statistics) {
-                true => link.record(&self.maps, &mut stats.links),
+            if work::is_due(work::Work::Statistics) {
+                link.record(&self.maps, &mut stats.links)
+            } else {
                 // Responses are skipped, so the next gap is unknown.
-                false => link.answered_at = 0,
+                link.answered_at = 0
             }
         }
     }

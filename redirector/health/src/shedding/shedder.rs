@@ -122,9 +122,10 @@ impl LoadShedder {
             let (load, part) = self.load.greatest();
             if self.levels.observe(load, &config.shedding, now) {
                 let level = self.levels.level();
-                match level > before {
-                    true => tracing::warn!(load, part, level, "shed level raised"),
-                    false => tracing::warn!(load, part, level, "shed level lowered"),
+                if level > before {
+                    tracing::warn!(load, part, level, "shed level raised")
+                } else {
+                    tracing::warn!(load, part, level, "shed level lowered")
                 }
             }
         }

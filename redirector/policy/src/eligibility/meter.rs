@@ -243,11 +243,10 @@ impl LinkMeter {
         for replying in self.replying().filter(|replying| replying.is_lossy(now)) {
             let Some(first) = replying.0.first() else { continue };
             let Target { interface, address, .. } = &first.target;
-            let cause = match replying.is_ambiguous() {
-                true => {
-                    format!("frames are lost between {interface} and {address}, and no third host shows at which end")
-                }
-                false => format!("{interface} loses frames"),
+            let cause = if replying.is_ambiguous() {
+                format!("frames are lost between {interface} and {address}, and no third host shows at which end")
+            } else {
+                format!("{interface} loses frames")
             };
             findings.push(LinkFinding { cause, address: *address, is_certain: first.run >= PROOF_REPLIES });
         }

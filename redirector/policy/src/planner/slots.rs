@@ -80,9 +80,10 @@ impl Planner {
 
     /// Returns how long a node without an agent keeps its slots.
     fn agent_down_timeout(&self, state: &ClusterState, id: NodeId) -> Duration {
-        match self.uses_failed_backend(state, id) {
-            true => self.timeouts.agent_down.min(self.timeouts.agent_down_at_failure),
-            false => self.timeouts.agent_down,
+        if self.uses_failed_backend(state, id) {
+            self.timeouts.agent_down.min(self.timeouts.agent_down_at_failure)
+        } else {
+            self.timeouts.agent_down
         }
     }
 
@@ -95,9 +96,10 @@ impl Planner {
     /// Returns how long packets of unknown flows are forwarded to the previous owner of a slot. Not for long if its agent
     /// is away and its tables name a failed backend: then it knows little, and sends new UDP flows there.
     pub(super) fn forwarding_time(&self, state: &ClusterState, new_flows: Duration) -> Duration {
-        match self.unreachable_since.keys().any(|id| self.uses_failed_backend(state, *id)) {
-            true => self.timeouts.agent_down_at_failure,
-            false => self.timeouts.forwarding.max(new_flows),
+        if self.unreachable_since.keys().any(|id| self.uses_failed_backend(state, *id)) {
+            self.timeouts.agent_down_at_failure
+        } else {
+            self.timeouts.forwarding.max(new_flows)
         }
     }
 

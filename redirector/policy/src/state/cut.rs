@@ -38,9 +38,12 @@ impl ClusterState {
 
     /// Returns how much a node needs the lead.
     pub fn need_for_lead(&self, node: NodeId) -> NeedForLead {
-        let need = |(_, record): (_, &GroupRecord)| match record.in_sync.keys().all(|other| *other == node) {
-            true => NeedForLead::HoldsOnlyCopy,
-            false => NeedForLead::HoldsLease,
+        let need = |(_, record): (_, &GroupRecord)| {
+            if record.in_sync.keys().all(|other| *other == node) {
+                NeedForLead::HoldsOnlyCopy
+            } else {
+                NeedForLead::HoldsLease
+            }
         };
         self.groups_held_by(node).map(need).max().unwrap_or(NeedForLead::None)
     }

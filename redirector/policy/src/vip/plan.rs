@@ -42,9 +42,10 @@ pub fn committed(config: &Config, committed: &BTreeMap<String, Vec<NodeId>>) -> 
 /// Computes the plan for the VIPs of a configuration that are announced by ARP and ND.
 pub fn of(config: &Config) -> HolderPlan {
     let held = config.vips.iter().filter(|vip| vip.advertise == Advertise::Arp).map(|vip| vip.address.address());
-    let mut plan = match config.members.is_empty() {
-        true => plan(held, &[(config.node.id, 1)]),
-        false => plan(held, &config.members.iter().map(|member| (member.id, member.weight)).collect::<Vec<_>>()),
+    let mut plan = if config.members.is_empty() {
+        plan(held, &[(config.node.id, 1)])
+    } else {
+        plan(held, &config.members.iter().map(|member| (member.id, member.weight)).collect::<Vec<_>>())
     };
     for vip in config.vips.iter().filter(|vip| !vip.nodes.is_empty()) {
         if let Some(ranks) = plan.get_mut(&vip.address.address()) {

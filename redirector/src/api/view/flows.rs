@@ -129,9 +129,10 @@ impl FlowFilter {
         if self.path.is_some_and(|rank| !(1..=3).contains(&rank)) {
             return Err(Problem::bad_request("`path` is a rank from 1 to 3"));
         }
-        match self.state.as_deref().is_none_or(|state| STATES.contains(&state)) {
-            true => Ok(()),
-            false => Err(Problem::bad_request(format!("`state` is one of {}", STATES.join(", ")))),
+        if self.state.as_deref().is_none_or(|state| STATES.contains(&state)) {
+            Ok(())
+        } else {
+            Err(Problem::bad_request(format!("`state` is one of {}", STATES.join(", "))))
         }
     }
 }

@@ -216,9 +216,10 @@ fn list(local: &LocalMaps) -> Result<Vec<Node>, MapsError> {
             load: node_status.map(|node_status| node_status.load),
             shed_level: node_status.map(|node_status| node_status.shed),
             agent_age_ms,
-            address: match is_self {
-                true => own.map(|(address, v6)| ip(&address, v6)),
-                false => is_peer.then(|| ip(&path.remote, path.outer_v6 != 0)),
+            address: if is_self {
+                own.map(|(address, v6)| ip(&address, v6))
+            } else {
+                is_peer.then(|| ip(&path.remote, path.outer_v6 != 0))
             },
             forward: is_peer.then(|| if path.kind == kind::HOP { "udp" } else { "l2" }.to_owned()),
             interface: is_peer.then(|| local.names.interface(path.interface)),

@@ -119,10 +119,7 @@ fn merged(mut ports: Vec<Ports>) -> Vec<String> {
             _ => ranges.push((first, last)),
         }
     }
-    let text = |(first, last): &Ports| match first == last {
-        true => first.to_string(),
-        false => format!("{first}-{last}"),
-    };
+    let text = |(first, last): &Ports| if first == last { first.to_string() } else { format!("{first}-{last}") };
     ranges.iter().map(text).collect()
 }
 

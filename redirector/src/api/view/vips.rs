@@ -52,9 +52,10 @@ pub(crate) fn vips(source: &dyn Source) -> Result<Vec<Vip>, Problem> {
     }
     let lines = vip_lines(&local.maps)?;
     // Only a VIP that passes its packets can be a floating one. Other sites need not ask their nodes.
-    let mut floating = match lines.values().any(|line| line.id != 0 && line.unmatched == PASS) {
-        true => floating_vips(source, &local.maps, &local.names, NodeId(local.node.id))?,
-        false => HashMap::new(),
+    let mut floating = if lines.values().any(|line| line.id != 0 && line.unmatched == PASS) {
+        floating_vips(source, &local.maps, &local.names, NodeId(local.node.id))?
+    } else {
+        HashMap::new()
     };
     let row = |(address, line): (Prefix, Line)| {
         let single = address.is_single().then(|| address.address());

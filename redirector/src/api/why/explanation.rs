@@ -154,9 +154,10 @@ impl Explanation {
         };
         let row = tables.backend(backend).filter(|_| backend != 0);
         let selected = row.and_then(|row| path::choose(tables, &row).ok());
-        let path = match is_forwarded {
-            true => tables.peer(context.owner),
-            false => selected.and_then(|selected| tables.path(selected.path)),
+        let path = if is_forwarded {
+            tables.peer(context.owner)
+        } else {
+            selected.and_then(|selected| tables.path(selected.path))
         };
         let known = entry.map(|entry| KnownFlow {
             state: state(entry).to_owned(),
@@ -280,9 +281,10 @@ fn canary_note(tables: &MemoryTables, names: &Names, context: &PacketContext, po
     if pool == service.pool {
         return (share.0 != 0).then(|| format!("the canary {canary} gets {share} of the new flows, but not this one"));
     }
-    Some(match tables.lists_client(u32::from(service.id) | CANARY_CLIENTS, &context.packet.tuple.src) {
-        true => format!("the canary {canary} gets all new flows of this client"),
-        false => format!("the canary {canary} gets {share} of the new flows, and this is one of them"),
+    Some(if tables.lists_client(u32::from(service.id) | CANARY_CLIENTS, &context.packet.tuple.src) {
+        format!("the canary {canary} gets all new flows of this client")
+    } else {
+        format!("the canary {canary} gets {share} of the new flows, and this is one of them")
     })
 }
 

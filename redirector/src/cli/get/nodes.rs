@@ -82,9 +82,10 @@ impl Row for &Node {
             yes(self.is_self),
             self.state.clone(),
             cell(self.cluster_state.as_ref().map(|committed| committed.state.as_str())),
-            match self.is_leader {
-                true => "leader".to_owned(),
-                false => cell(self.cluster_state.as_ref().and_then(|committed| committed.raft_role.as_deref())),
+            if self.is_leader {
+                "leader".to_owned()
+            } else {
+                cell(self.cluster_state.as_ref().and_then(|committed| committed.raft_role.as_deref()))
             },
             cell(self.cluster_state.as_ref().and_then(|committed| committed.config_version)),
             cell(self.agent_age_ms.map(|age| format!("{age} ms"))),

@@ -40,9 +40,10 @@ impl Row for Slot {
 
 impl Slots {
     pub(super) fn run(self) -> Result<()> {
-        match self.all {
-            true => self.output.list(self.target.view("/v1/slots", view::slots)?),
-            false => self.output.list(self.target.view("/v1/owners", view::owners)?),
+        if self.all {
+            self.output.list(self.target.view("/v1/slots", view::slots)?)
+        } else {
+            self.output.list(self.target.view("/v1/owners", view::owners)?)
         }
     }
 }

@@ -82,12 +82,11 @@ impl GetStats {
         let denied = |one: &DeniedPackets| {
             vec![one.service.clone(), one.priority.clone(), one.reason.clone(), one.packets.to_string()]
         };
-        let denied = match counters.denied.is_empty() {
-            true => String::new(),
-            false => {
-                let rows = counters.denied.iter().map(denied).collect();
-                format!("\n{}", text_table("DENIED PRIORITY REASON PACKETS", rows))
-            }
+        let denied = if counters.denied.is_empty() {
+            String::new()
+        } else {
+            let rows = counters.denied.iter().map(denied).collect();
+            format!("\n{}", text_table("DENIED PRIORITY REASON PACKETS", rows))
         };
         format!("{}{denied}\n{flows}", text_table(header, rows))
     }

@@ -72,9 +72,10 @@ impl Maps {
 /// Returns the name under which a map is pinned.
 fn canonical(name: &str) -> Result<String> {
     let upper = name.to_ascii_uppercase();
-    match decode::NAMES.contains(&upper.as_str()) {
-        true => Ok(upper),
-        false => bail!("no map is called `{name}`; there are {}", decode::NAMES.join(", ")),
+    if decode::NAMES.contains(&upper.as_str()) {
+        Ok(upper)
+    } else {
+        bail!("no map is called `{name}`; there are {}", decode::NAMES.join(", "))
     }
 }
 

@@ -120,10 +120,9 @@ pub(in crate::cli) fn wrap(first: &str, indent: &str, text: &str) -> String {
     let mut lines = String::new();
     let mut line = first.to_owned();
     let mut has_word = false;
-    let words = text.split_inclusive(' ').flat_map(|word| match word.len() > LINE_MAX / 2 {
-        true => word.split_inclusive(',').collect(),
-        false => vec![word],
-    });
+    let words = text
+        .split_inclusive(' ')
+        .flat_map(|word| if word.len() > LINE_MAX / 2 { word.split_inclusive(',').collect() } else { vec![word] });
     for word in words {
         if has_word && line.chars().count() + word.trim_end().chars().count() > LINE_MAX {
             lines += &format!("{}\n", line.trim_end());

@@ -102,9 +102,10 @@ impl Join {
 }
 
 fn resolve(server: &str) -> Result<SocketAddr> {
-    let found = match server.contains(':') && server.parse::<IpAddr>().is_err() {
-        true => server.to_socket_addrs(),
-        false => (server, DEFAULT_PORT).to_socket_addrs(),
+    let found = if server.contains(':') && server.parse::<IpAddr>().is_err() {
+        server.to_socket_addrs()
+    } else {
+        (server, DEFAULT_PORT).to_socket_addrs()
     };
     found.ok().and_then(|mut found| found.next()).with_context(|| format!("cannot find the address of {server}"))
 }

@@ -76,9 +76,10 @@ impl Role {
             return;
         }
         if let Some(source) = self.source.take() {
-            match self.flushed_at.take().is_some_and(|number| source.is_replicated(number)) {
-                true => tracing::info!(token = source.token.0, "this instance has handed over"),
-                false => tracing::error!(token = source.token.0, "this instance has lost the lease"),
+            if self.flushed_at.take().is_some_and(|number| source.is_replicated(number)) {
+                tracing::info!(token = source.token.0, "this instance has handed over")
+            } else {
+                tracing::error!(token = source.token.0, "this instance has lost the lease")
             }
             source.end();
         }

@@ -97,10 +97,9 @@ async fn connect(shared: &Arc<Shared>, peer: &Arc<Peer>) -> Option<Connection> {
 async fn dial(shared: &Shared, peer: &Peer) -> Result<Connection, DialError> {
     let name = NodeName { node: peer.id, cluster: shared.own.cluster };
     let connecting = shared.endpoint.connect_with(shared.client(), peer.address(), &name.to_string())?;
-    let connection = connecting.await.map_err(|error| match is_version_mismatch(&error) {
-        true => DialError::NoCommonVersion,
-        false => error.into(),
-    })?;
+    let connection = connecting
+        .await
+        .map_err(|error| if is_version_mismatch(&error) { DialError::NoCommonVersion } else { error.into() })?;
     // In TLS 1.3, the dialled node checks our certificate after we have checked its. Its first frame confirms that it
     // accepts us.
     let mut stream = connection.accept_uni().await?;

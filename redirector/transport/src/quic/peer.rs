@@ -179,9 +179,10 @@ impl Peer {
     /// Ties tasks to the peer: they are aborted when it is removed.
     pub(super) fn own_tasks(&self, tasks: impl IntoIterator<Item = AbortHandle>) {
         let mut connections = self.connections();
-        match connections.retired {
-            true => tasks.into_iter().for_each(|task| task.abort()),
-            false => connections.tasks.extend(tasks),
+        if connections.retired {
+            tasks.into_iter().for_each(|task| task.abort())
+        } else {
+            connections.tasks.extend(tasks)
         }
     }
 

@@ -35,9 +35,10 @@ pub(super) async fn drain(peer: Arc<Peer>, channel: Channel, mut waiting: mpsc::
     while let Some(payload) = waiting.recv().await {
         let sent = stream.send(&payload).await;
         peer.lane(channel).bytes.fetch_sub(payload.len(), Relaxed);
-        match sent {
-            true => peer.count(|counters| counters.count_sent(&payload)),
-            false => peer.count(|counters| counters.dropped += 1),
+        if sent {
+            peer.count(|counters| counters.count_sent(&payload))
+        } else {
+            peer.count(|counters| counters.dropped += 1)
         }
     }
 }

@@ -123,9 +123,10 @@ pub fn run_round(layout: Layout, seed: u64, round: u64) -> Result<Vec<String>> {
     let mut workload = start_workload(&site)?;
     let logs = step::target().join(format!("chaos/{layout}-{seed}-{round}"));
     let mut reports = Vec::new();
-    let mut changes = match round.is_multiple_of(NETWORK_ROUNDS) {
-        true => draw::network_changes(shape, &site.config, &mut random),
-        false => Vec::new(),
+    let mut changes = if round.is_multiple_of(NETWORK_ROUNDS) {
+        draw::network_changes(shape, &site.config, &mut random)
+    } else {
+        Vec::new()
     };
     for _ in 0..EPISODES.max(changes.len()) {
         let faults = changes.pop().map_or_else(|| draw::faults(shape, &mut random), |change| vec![change]);

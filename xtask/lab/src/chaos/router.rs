@@ -65,9 +65,10 @@ fn update(lab: &Lab, used: &mut Vec<String>) -> Result<()> {
     }
     let router = if lab.topology().fabric == Fabric::Routed { lab.host("r1")? } else { lab.client() };
     for vips in [VIPS4, VIPS6] {
-        match ready.is_empty() {
-            true => router.ip(&[format!("route replace blackhole {vips}")])?,
-            false => lab.steer(vips, &ready.iter().map(String::as_str).collect::<Vec<_>>())?,
+        if ready.is_empty() {
+            router.ip(&[format!("route replace blackhole {vips}")])?
+        } else {
+            lab.steer(vips, &ready.iter().map(String::as_str).collect::<Vec<_>>())?
         }
     }
     *used = ready;

@@ -103,9 +103,12 @@ impl Lab {
     /// # Errors
     /// The lab has no such place, the amount is out of range, or the kernel rejects the XDP program or the delay.
     pub fn impair(&self, place: &Place, impairment: Impairment) -> Result<()> {
-        let per_million = |percent: f64| match (0.0..=100.0).contains(&percent) {
-            true => Ok((percent * 10_000.0) as u32),
-            false => bail!("{percent} is not a percentage: use a number from 0 to 100"),
+        let per_million = |percent: f64| {
+            if (0.0..=100.0).contains(&percent) {
+                Ok((percent * 10_000.0) as u32)
+            } else {
+                bail!("{percent} is not a percentage: use a number from 0 to 100")
+            }
         };
         let ends = self.ends(place)?;
         match impairment {

@@ -65,10 +65,7 @@ impl Lab {
     pub fn node_views(&self, by: &str) -> Result<Vec<NodeView>> {
         let mut views: Vec<NodeView> = self.ask(by, &["get", "nodes"])?;
         views.retain(|one| self.nodes().contains(&one.name));
-        match views.len() == self.nodes().len() {
-            true => Ok(views),
-            false => bail!("{by} lists only {views:?}"),
-        }
+        if views.len() == self.nodes().len() { Ok(views) } else { bail!("{by} lists only {views:?}") }
     }
 
     /// Returns a line for each node that another does not see alive.

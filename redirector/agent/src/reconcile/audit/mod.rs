@@ -87,11 +87,10 @@ impl AuditLoop {
                 Ok(result) => result,
                 Err(error) => return tracing::error!("cannot repair the tables: {:#}", anyhow::Error::new(error)),
             };
-            match result.wrong.is_empty() {
-                true => event_log.note(Kind::Repair, None, "the maps were rewritten from the committed state"),
-                false => {
-                    event_log.note(Kind::Mismatch, None, "the maps still differ from the committed state, will retry")
-                }
+            if result.wrong.is_empty() {
+                event_log.note(Kind::Repair, None, "the maps were rewritten from the committed state")
+            } else {
+                event_log.note(Kind::Mismatch, None, "the maps still differ from the committed state, will retry")
             }
         }
         condition.slots.store(result.slots);

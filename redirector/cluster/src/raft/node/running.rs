@@ -454,9 +454,10 @@ impl<D: Disk> Running<D> {
         let versions = own.config.versions;
         for peer in own.peers() {
             let address = own.config.address.clone();
-            let body = match own.config.witness {
-                true => Body::Witness { address, versions },
-                false => Body::Hello { incarnation, address, weight, versions },
+            let body = if own.config.witness {
+                Body::Witness { address, versions }
+            } else {
+                Body::Hello { incarnation, address, weight, versions }
             };
             own.send(peer, self.log().identity.disk, body);
         }

@@ -347,9 +347,10 @@ impl Net {
         let disk = stranger.disk;
         let incarnation = stranger.incarnation;
         let address = stranger.address;
-        self.commit(&match stranger.witness {
-            true => Command::Witness { id, disk, address },
-            false => Command::Join { id, disk, address, weight: stranger.weight, incarnation },
+        self.commit(&if stranger.witness {
+            Command::Witness { id, disk, address }
+        } else {
+            Command::Join { id, disk, address, weight: stranger.weight, incarnation }
         });
         self.until("the learner's log", |net| net.state(id).index == net.state(leader).index);
         self.commit(&Command::Promote { id, disk });

@@ -161,14 +161,12 @@ impl<'a> HostNetwork<'a> {
         entry: impl Fn() -> Option<&'r Path>,
         registry: &Registry,
     ) -> Result<Option<PathConfig>, UnusableReason> {
-        let mut route = match follows_host(path) {
-            true => self
-                .route(pool.mode, path, routes)
-                .or_else(|reason| self.last_route(pool.mode, path, entry(), registry).ok_or(reason))?,
-            false => {
-                let Some(interface) = self.configured(path.interface_on(self.config)) else { return Ok(None) };
-                Route { interface, next_hop: path.next_hop(), source: self.source_in_subnet(path) }
-            }
+        let mut route = if follows_host(path) {
+            self.route(pool.mode, path, routes)
+                .or_else(|reason| self.last_route(pool.mode, path, entry(), registry).ok_or(reason))?
+        } else {
+            let Some(interface) = self.configured(path.interface_on(self.config)) else { return Ok(None) };
+            Route { interface, next_hop: path.next_hop(), source: self.source_in_subnet(path) }
         };
         if matches!(pool.mode, Mode::Ipip | Mode::Gue)
             && path.source.is_none()

@@ -70,16 +70,14 @@ impl Paths {
     /// Returns the faulty paths. It takes no time if there are none.
     pub fn faulty(&self, desired: &DesiredTables) -> Vec<FaultyPath> {
         let symptoms = self.l4_checker.symptoms();
-        let candidates = match symptoms.is_empty() {
-            true => self.unsteady.clone(),
-            false => self.paths.keys().copied().collect(),
-        };
+        let candidates = if symptoms.is_empty() { self.unsteady.clone() } else { self.paths.keys().copied().collect() };
         let examine = |path: u16| {
             let watch = self.paths.get(&path)?;
             let BackendId(backend) = watch.backend;
-            let failure = match watch.health.admitted {
-                true => self.why_closed(&[path]),
-                false => Some(watch.why().unwrap_or_else(|| "it has not passed its first check".to_owned())),
+            let failure = if watch.health.admitted {
+                self.why_closed(&[path])
+            } else {
+                Some(watch.why().unwrap_or_else(|| "it has not passed its first check".to_owned()))
             };
             let is_replaced = !watch.health.admitted && !self.are_down(&watch.siblings);
             let mut fault = FaultyPath { path, backend, failure, is_replaced, ..FaultyPath::default() };

@@ -168,9 +168,10 @@ impl CheckedPaths {
 
     fn add(&mut self, path: u16, flows: &Flows) {
         let Flows { backend, rank, ref signals, .. } = *flows;
-        match signals.recent() != Counts::default() || signals.complaint().is_some() {
-            true => self.active.push(path),
-            false => self.quiet.push(QuietPath { path, backend, rank, counted: signals.counted() }),
+        if signals.recent() != Counts::default() || signals.complaint().is_some() {
+            self.active.push(path)
+        } else {
+            self.quiet.push(QuietPath { path, backend, rank, counted: signals.counted() })
         }
     }
 

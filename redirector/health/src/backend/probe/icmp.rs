@@ -52,9 +52,10 @@ fn echo(nonce: &[u8; 12]) -> (IcmpEchoHeader, &[u8]) {
 /// Builds an echo request. The kernel sets the checksum for IPv6.
 fn request(v4: bool, nonce: &[u8; 12]) -> Vec<u8> {
     let (echo, data) = echo(nonce);
-    match v4 {
-        true => [&Icmpv4Header::with_checksum(Icmpv4Type::EchoRequest(echo), data).to_bytes()[..], data].concat(),
-        false => [&Icmpv6Header::new(Icmpv6Type::EchoRequest(echo)).to_bytes()[..], data].concat(),
+    if v4 {
+        [&Icmpv4Header::with_checksum(Icmpv4Type::EchoRequest(echo), data).to_bytes()[..], data].concat()
+    } else {
+        [&Icmpv6Header::new(Icmpv6Type::EchoRequest(echo)).to_bytes()[..], data].concat()
     }
 }
 

@@ -122,9 +122,10 @@ fn lost_frames(interface: &Interface) -> Option<Finding> {
     }
     (drops > 0).then(|| {
         let message = format!("the driver dropped {drops} frames that XDP had sent, since the interface came up");
-        Finding::warning(name, message).fix(match is_veth(interface) {
-            true => format!("if the number grows: {}", pass_command(interface.far_end.as_ref())),
-            false => format!("if the number grows, enlarge the transmit ring: ethtool -G {name} tx 4096"),
+        Finding::warning(name, message).fix(if is_veth(interface) {
+            format!("if the number grows: {}", pass_command(interface.far_end.as_ref()))
+        } else {
+            format!("if the number grows, enlarge the transmit ring: ethtool -G {name} tx 4096")
         })
     })
 }

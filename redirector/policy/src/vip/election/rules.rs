@@ -26,9 +26,10 @@ pub fn should_hold(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> Shou
     let mut all_are_out = true;
     let mut one_has_failed = false;
     for &node in better.iter().filter(|node| view.members.contains(node)) {
-        let has_failed = match quorum {
-            true => is_quorum(view, |member| suspects(view, me, member, node)),
-            false => !view.alive.is_alive(node.0),
+        let has_failed = if quorum {
+            is_quorum(view, |member| suspects(view, me, member, node))
+        } else {
+            !view.alive.is_alive(node.0)
         };
         let is_out = has_failed || view.ineligible.contains(node.0);
         if !is_out && !view.without_agent.is_alive(node.0) {
