@@ -12,7 +12,7 @@ use redirector_ebpf::heartbeat::{Heartbeat, HeartbeatKind};
 use redirector_ebpf::packet::{Address, Tuple, protocol};
 use redirector_ebpf::tables::flow::FlowState;
 use redirector_ebpf::tables::liveness::NodeStatus;
-use redirector_ebpf::tables::{AliveNodes, HeartbeatConfig};
+use redirector_ebpf::tables::{HeartbeatConfig, NodeSet};
 use redirector_policy::maglev::Member;
 use redirector_policy::{maglev, slots};
 
@@ -108,7 +108,7 @@ fn heartbeat(watch: &HeartbeatConfig) -> Heartbeat {
     let mut heartbeat = Heartbeat::default();
     heartbeat.set_head(watch, CLUSTER, HeartbeatKind::Request, 1, 2);
     heartbeat.set_sequence(9, 10, 0, 11);
-    heartbeat.set_status(NodeStatus::default(), [1, 2, 3], &AliveNodes::default());
+    heartbeat.set_status(NodeStatus::default(), [1, 2, 3], &NodeSet::default());
     heartbeat.seal(watch);
     heartbeat
 }

@@ -38,7 +38,7 @@
 use crate::reason::{Reason, StageResult};
 use crate::siphash;
 use crate::tables::liveness::{NodeStatus, state};
-use crate::tables::{AliveNodes, HeartbeatConfig};
+use crate::tables::{HeartbeatConfig, NodeSet};
 
 /// Words in a heartbeat.
 pub const WORDS: usize = 16;
@@ -287,7 +287,7 @@ impl Heartbeat {
 
     /// Writes the sender's status.
     #[inline(always)]
-    pub fn set_status(&mut self, node_status: NodeStatus, tables: [u64; 3], view: &AliveNodes) {
+    pub fn set_status(&mut self, node_status: NodeStatus, tables: [u64; 3], view: &NodeSet) {
         self.words[0] |= (node_status.state as u64) << 56;
         self.words[7] = tables[0];
         self.words[8] = tables[1];

@@ -24,7 +24,7 @@ use redirector_ebpf::tables::liveness::{
 };
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::RESOLVED;
-use redirector_ebpf::tables::{AliveNodes, MaglevEntry, Pool, Slot};
+use redirector_ebpf::tables::{MaglevEntry, NodeSet, Pool, Slot};
 use redirector_policy::backend::PoolId;
 
 use super::injected_bugs::InjectedBug;
@@ -32,7 +32,7 @@ use super::injected_bugs::InjectedBug;
 /// The liveness tables, which the agent and the timer share.
 pub struct Board {
     watch: Cell<HeartbeatConfig>,
-    alive: Cell<AliveNodes>,
+    alive: Cell<NodeSet>,
     condition: Arc<LocalStatus>,
     sent: Arc<[LinkTx]>,
     heard: Arc<[LinkRx]>,
@@ -68,7 +68,7 @@ impl LivenessTables for Board {
         &self.latches[usize::from(node)]
     }
 
-    fn alive(&self) -> AliveNodes {
+    fn alive(&self) -> NodeSet {
         self.alive.get()
     }
 
@@ -194,7 +194,7 @@ impl Plane {
             node.is_headless = timer.is_headless.load() as u8;
             node.was_headless = timer.was_headless().into();
         }
-        let mut alive = AliveNodes { words };
+        let mut alive = NodeSet { words };
         alive.set(self.me.0, true);
         if alive == before {
             return Vec::new();

@@ -10,7 +10,7 @@ use redirector_cluster::flow_sync::targets::{CommittedView, FlowSyncStatus};
 use redirector_cluster::peers::{Host, LivenessController, heartbeat_key};
 use redirector_dataplane::desired::compile;
 use redirector_dataplane::maps::peers::LivenessTables as _;
-use redirector_ebpf::tables::AliveNodes;
+use redirector_ebpf::tables::NodeSet;
 use redirector_ebpf::tables::liveness::{NodeStatus, slot, state};
 use redirector_health::heartbeat::SelfState;
 use redirector_policy::state::{ClusterState, LogIndex, Member, ServingState};
@@ -47,7 +47,7 @@ fn reported(view: &[u8], from: &[u8]) -> (u8, SelfState) {
     let host = Host { boot_id: 1, next_incarnation: || Ok(INCARNATION), time: Time::ZERO };
     let keys = [heartbeat_key(key, 0)];
     controller.configure(&mut plane.board, &config, &keys, &desired, host).expect("writes to memory do not fail");
-    let mut alive = AliveNodes::default();
+    let mut alive = NodeSet::default();
     view.iter().for_each(|node| alive.set(*node, true));
     for &(node, interface) in controller.links() {
         let rx = plane.board.heard(node, interface);

@@ -25,8 +25,8 @@ use redirector_ebpf::tables::path_monitor::{MONITORS, PathMonitorConfig, PathMon
 use redirector_ebpf::tables::service_cache::{LISTED_WORDS, SETS, ServiceCacheSet};
 use redirector_ebpf::tables::trace::{CapturedPacket, PackedTrace, TraceFilter};
 use redirector_ebpf::tables::{
-    AliveNodes, BUDGETS as RATE_LIMIT_COUNT, Backend, Bucket, ClosedService, FlowRecord4, FlowRecord6, FragmentKey,
-    LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, Path, PathTcpStats, Pool, PoolOverride, Route, SegmentId,
+    BUDGETS as RATE_LIMIT_COUNT, Backend, Bucket, ClosedService, FlowRecord4, FlowRecord6, FragmentKey, LocalNode,
+    MaglevEntry, NatKey, NatSource, NeighbourKey, NodeSet, Path, PathTcpStats, Pool, PoolOverride, Route, SegmentId,
     Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
 };
 
@@ -171,7 +171,7 @@ pub(crate) static SLOTS: ArrayOfMaps<Array<Slot, 1, WHOLE>, 1> = ArrayOfMaps::ne
 
 /// Alive bits of nodes. Written by the timer, and by the agent until the timer starts.
 #[btf_map]
-pub(crate) static ALIVE_NODES: Array<AliveNodes, 1, MMAPABLE> = Array::new();
+pub(crate) static ALIVE_NODES: Array<NodeSet, 1, MMAPABLE> = Array::new();
 
 /// Configuration of the heartbeats between nodes. Written by the agent.
 #[btf_map]

@@ -12,8 +12,8 @@ use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowRecord4, FlowReco
 use redirector_ebpf::tables::liveness::{TimerState, link};
 use redirector_ebpf::tables::path::alive;
 use redirector_ebpf::tables::{
-    AliveNodes, Backend, Bucket, ClosedService, DeniedKey, ForwardedBy, FragmentKey, HeartbeatConfig, HeldVip, LinkRx,
-    LinkTx, LocalNode, LocalStatus, MaglevEntry, NatKey, NatSource, NeighbourKey, Path, PathMonitorConfig,
+    Backend, Bucket, ClosedService, DeniedKey, ForwardedBy, FragmentKey, HeartbeatConfig, HeldVip, LinkRx, LinkTx,
+    LocalNode, LocalStatus, MaglevEntry, NatKey, NatSource, NeighbourKey, NodeSet, Path, PathMonitorConfig,
     PathMonitorRx, PathMonitorTx, PathTcpStats, Pool, PoolOverride, RateLimit, Route, SegmentId, Service,
     ServiceCacheSet, ServiceKey, Slot, Tables, Traffic, Vip, XdpInterface,
 };
@@ -160,7 +160,7 @@ impl Tables for MapTables<'_> {
     }
 
     #[inline(always)]
-    fn alive(&self) -> Option<&AliveNodes> {
+    fn alive(&self) -> Option<&NodeSet> {
         maps::ALIVE_NODES.get(0)
     }
 

@@ -6,7 +6,7 @@ use aya_ebpf::helpers::generated::{bpf_loop, bpf_timer_init, bpf_timer_set_callb
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::path_liveness::{self, PathLivenessTables};
 use redirector_ebpf::peer_liveness::{self, PeerLivenessTables, ROUND};
-use redirector_ebpf::tables::AliveNodes;
+use redirector_ebpf::tables::NodeSet;
 use redirector_ebpf::tables::liveness::{
     HeartbeatConfig, LinkRx, LinkTx, LocalStatus, SuspectLatch, TimerState, TrackedPeerCell,
 };
@@ -146,7 +146,7 @@ fn round(now: u64) -> Option<()> {
         let next = alive[word].load() | own;
         // SAFETY: a word of the map's value; whole-word accesses.
         unsafe {
-            let target = (&raw mut (*target.cast::<AliveNodes>()).words).cast::<u64>().add(word);
+            let target = (&raw mut (*target.cast::<NodeSet>()).words).cast::<u64>().add(word);
             if target.read_volatile() != next {
                 target.write_volatile(next);
             }

@@ -13,7 +13,7 @@ use crate::packet::headers::{Ethernet, Ipv4, Ipv6, Udp};
 use crate::packet::{Frame, Packet, checksum, protocol};
 use crate::reason::Reason;
 use crate::tables::liveness::{LinkTx, NodeStatus, REMEMBERED, link, measures_round_trip, slot};
-use crate::tables::{AliveNodes, HeartbeatConfig, LinkRx, Tables};
+use crate::tables::{HeartbeatConfig, LinkRx, NodeSet, Tables};
 
 /// Whether a packet that is not for a VIP looks like a heartbeat.
 #[inline(always)]
@@ -184,7 +184,7 @@ fn make_reply<T: Tables>(
     now: u64,
 ) -> Option<()> {
     let status = tables.local_status()?;
-    let alive: &AliveNodes = tables.alive()?;
+    let alive: &NodeSet = tables.alive()?;
     let requester = heartbeat.source();
     let nonce = heartbeat.nonce();
     let boot_id = heartbeat.boot_id();

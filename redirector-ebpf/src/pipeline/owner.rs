@@ -9,7 +9,7 @@
 //! [headless forwarding](super::headless) may return it to its sender.
 
 use crate::abi::RANKS;
-use crate::tables::{AliveNodes, ForwardedBy, Slot};
+use crate::tables::{ForwardedBy, NodeSet, Slot};
 
 /// What a node does with a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub enum OwnerDecision {
 
 /// Returns the first node in the slot's list that is alive; 0: none.
 #[inline(always)]
-pub fn first_alive(slot: &Slot, alive: &AliveNodes) -> u8 {
+pub fn first_alive(slot: &Slot, alive: &NodeSet) -> u8 {
     let mut rank = 0;
     while rank < RANKS {
         let node = slot.ranks[rank];
@@ -52,13 +52,7 @@ pub fn route_before_lookup(owner: u8, me: u8, forwarded_by: ForwardedBy) -> Owne
 ///   suspects another node.
 /// - The slot's previous owner.
 #[inline(always)]
-pub fn route_unknown_flow(
-    slot: &Slot,
-    alive: &AliveNodes,
-    owner: u8,
-    me: u8,
-    forwarded_by: ForwardedBy,
-) -> OwnerDecision {
+pub fn route_unknown_flow(slot: &Slot, alive: &NodeSet, owner: u8, me: u8, forwarded_by: ForwardedBy) -> OwnerDecision {
     let may_go_to = |node: u8| node != 0 && node != me && node != forwarded_by.sender() && alive.is_alive(node);
     if forwarded_by.is_final() {
         OwnerDecision::Serve

@@ -12,7 +12,7 @@
 use super::context::PacketContext;
 use crate::abi::RANKS;
 use crate::tables::path::alive;
-use crate::tables::{AliveNodes, BackendState, Slot, Tables};
+use crate::tables::{BackendState, NodeSet, Slot, Tables};
 
 /// Returns the node to which a packet is rerouted after its path is chosen. 0: the packet takes that path.
 #[inline(always)]
@@ -47,7 +47,7 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u8> {
 /// Returns the first live owner of a slot besides this node and the packet's sender. With two nodes, only the sender is
 /// left.
 #[inline(always)]
-pub(super) fn other_owner(slot: &Slot, alive: &AliveNodes, me: u8, sender: u8) -> u8 {
+pub(super) fn other_owner(slot: &Slot, alive: &NodeSet, me: u8, sender: u8) -> u8 {
     let mut rank = 0;
     while rank < RANKS {
         let other = slot.ranks[rank];

@@ -208,7 +208,7 @@ pub struct LinkRx {
     pub deferred: SharedU64,
     /// The last measured round trip. Lower half: nanoseconds; upper half: the request's number.
     pub round_trip: SharedU64,
-    /// Nodes that the peer sees alive, as [`super::AliveNodes`].
+    /// Nodes that the peer sees alive, as [`super::NodeSet`].
     pub view: [SharedU64; 4],
     /// Times of the last responses, by number modulo [`REMEMBERED`].
     pub times: [SharedU64; REMEMBERED],

@@ -82,7 +82,7 @@ pub trait Tables {
     /// A slot of the current slot table.
     fn slot(&self, slot: u32) -> Option<&Slot>;
     /// The alive bits of all nodes.
-    fn alive(&self) -> Option<&AliveNodes>;
+    fn alive(&self) -> Option<&NodeSet>;
     /// The path to another node.
     fn peer(&self, node: u8) -> Option<&Path>;
     /// The node with this source MAC address, if it is a node's.
@@ -301,15 +301,15 @@ pub struct Slot {
     pub version: u64,
 }
 
-/// The alive bits of all nodes, by id.
+/// A set of nodes, such as those that are alive: one bit for each id.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct AliveNodes {
+pub struct NodeSet {
     /// 64 nodes per word.
     pub words: [u64; NODES / 64],
 }
 
-impl AliveNodes {
+impl NodeSet {
     /// Returns whether a node is alive.
     #[inline(always)]
     pub fn is_alive(&self, node: u8) -> bool {
@@ -413,7 +413,7 @@ pub(crate) use no_padding;
 no_padding! {
     LocalNode = 96 + 16 + 32 + 4 * 6 + 16 + 8 + 8,
     Slot = 16,
-    AliveNodes = 32,
+    NodeSet = 32,
     Traffic = 16,
     Address = 16,
 }

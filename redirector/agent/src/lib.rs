@@ -68,7 +68,7 @@ use redirector_base::clock::Time;
 use redirector_base::netlink;
 use redirector_config::ConfigVersion;
 use redirector_dataplane::maps::peers::LivenessTables as _;
-use redirector_ebpf::tables::AliveNodes;
+use redirector_ebpf::tables::NodeSet;
 pub use redirector_health::backend::checker::status::PathStatus;
 pub use redirector_health::backend::passive::counters::PassiveCheckStatus;
 pub use redirector_health::shedding::shedder::LoadStatus;
@@ -216,7 +216,7 @@ impl Agent {
     /// Lets the heartbeat thread notify the VIP thread directly.
     fn notify_vip_thread(&self, vips: vip::Handle) {
         let mut base = self.view();
-        base.alive = AliveNodes::default();
+        base.alive = NodeSet::default();
         base.alive.set(self.config.running.node.id.0, true);
         self.cluster.liveness.notify_vip_thread(vips, base);
     }

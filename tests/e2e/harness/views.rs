@@ -11,7 +11,7 @@ use lab::traffic::{HTTP_PORT, Load};
 use redirector::api::view::{Flow, Node, Owner, Path, ProblemKind, Summary};
 use redirector::api::why::Explanation;
 use redirector_agent::diagnosis::ClusterProblem;
-use redirector_ebpf::tables::{AliveNodes, MaglevEntry, Slot};
+use redirector_ebpf::tables::{MaglevEntry, NodeSet, Slot};
 
 use crate::harness::{Cluster, ensure_all_ok, output_text, raw_frames, targets, wait_until};
 
@@ -96,7 +96,7 @@ pub(crate) fn with_stable_tables<T>(cluster: &Cluster, at: &str, holds: impl Fn(
 pub(crate) struct SeenTables {
     pub(crate) slots: Vec<Slot>,
     maglev_entries: Vec<(String, Vec<MaglevEntry>)>,
-    pub(crate) alive: AliveNodes,
+    pub(crate) alive: NodeSet,
     pub(crate) suspicions: u64,
 }
 

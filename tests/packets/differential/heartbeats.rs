@@ -13,7 +13,7 @@ use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::heartbeat::{Heartbeat, HeartbeatKind, WORDS};
 use redirector_ebpf::reason::{Reason, XdpAction};
-use redirector_ebpf::tables::AliveNodes;
+use redirector_ebpf::tables::NodeSet;
 use redirector_ebpf::tables::liveness::{HeartbeatConfig, LinkRx, NodeStatus, link, state};
 
 use super::kernel::Kernel;
@@ -101,7 +101,7 @@ impl Source {
             link_grade: random.number() as u8,
             agent_age: random.number() as u32,
         };
-        let view = AliveNodes { words: std::array::from_fn(|_| random.number()) };
+        let view = NodeSet { words: std::array::from_fn(|_| random.number()) };
         heartbeat.set_status(node_status, [random.number(), random.number(), random.number()], &view);
         if random.once_in(12) {
             heartbeat.words[random.below(WORDS)] ^= 1 << random.below(64);

@@ -6,7 +6,7 @@ use redirector_ebpf::peer_liveness::{AGENT_TIMEOUT, LATE, PeerLivenessTables as 
 use redirector_ebpf::tables::liveness::{
     HeartbeatConfig, LinkRx, LinkTx, LocalStatus, MULTIPLIER_MAX, NodeStatus, REMEMBERED, TrackedPeer, link, slot,
 };
-use redirector_ebpf::tables::{AliveNodes, LocalNode};
+use redirector_ebpf::tables::{LocalNode, NodeSet};
 
 const MS: u64 = 1_000_000;
 const INTERVAL: u64 = 10 * MS;
@@ -16,7 +16,7 @@ const REPLY_TIMEOUT: u64 = INTERVAL / 4;
 struct MonitoringNode {
     maps: Maps,
     now: u64,
-    alive: AliveNodes,
+    alive: NodeSet,
     /// Whether the node sends requests.
     sends: bool,
     /// Time between two rounds of the timer, in nanoseconds.
@@ -45,7 +45,7 @@ impl MonitoringNode {
         let peers: Vec<u8> = (2..2 + peers).collect();
         let replying = peers.iter().flat_map(|peer| [(*peer, 0), (*peer, 1)]).collect();
         let now = 1_000 * MS;
-        let alive = AliveNodes::default();
+        let alive = NodeSet::default();
         let sends = true;
         let round_interval = ROUND;
         let mut node = Self { maps, now, alive, sends, round_interval, next: now, peers, replying };
@@ -100,7 +100,7 @@ impl MonitoringNode {
 
     /// Runs one round of the timer.
     fn round(&mut self) {
-        self.alive = AliveNodes { words: round(&self.maps, self.now).expect("all maps are there") };
+        self.alive = NodeSet { words: round(&self.maps, self.now).expect("all maps are there") };
     }
 
     /// Advances the clock. Sends requests and runs the timer when they are due.

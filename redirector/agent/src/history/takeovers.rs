@@ -104,7 +104,7 @@ fn last_contact_loss(
     let unseen_ms = |contact_loss: &ContactLoss| change.at_ms.saturating_sub(contact_loss.heard_at_ms);
     // A node without an agent replies, but takes no VIP over. Its agent may be back by now.
     let is_passed_over = |(node, contact_loss): &(NodeId, ContactLoss)| {
-        change.without_agent.is_alive(node.0) && unseen_ms(contact_loss) < least_ms
+        change.without_agent.contains(node.0) && unseen_ms(contact_loss) < least_ms
     };
     let contact_losses = ahead.filter(|node| !is_passed_over(node)).map(|(_, contact_loss)| contact_loss);
     let last = contact_losses.max_by_key(|contact_loss| contact_loss.heard_at_ms)?;
@@ -113,7 +113,7 @@ fn last_contact_loss(
 
 #[cfg(test)]
 mod tests {
-    use redirector_ebpf::tables::AliveNodes;
+    use redirector_ebpf::tables::NodeSet;
 
     use super::*;
 
@@ -125,7 +125,7 @@ mod tests {
             ("the agent of the second has stalled", [9400, 10_020], Some(2), Some(9400)),
             ("the second has died without an agent", [9000, 9400], Some(2), Some(9400)),
         ] {
-            let mut without_agent = AliveNodes::default();
+            let mut without_agent = NodeSet::default();
             inactive_agent.into_iter().for_each(|node| without_agent.set(node, true));
             let vip = IpAddr::from([192, 0, 2, 1]);
             let change = HolderChange { vip, is_held: true, is_temporary_holder: false, without_agent, at_ms: 10_000 };

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use redirector_base::node::{NodeId, name};
 use redirector_ebpf::pipeline::owner::first_alive;
-use redirector_ebpf::tables::AliveNodes;
+use redirector_ebpf::tables::NodeSet;
 use redirector_policy::state::ClusterState;
 use redirector_policy::vip::election::{ShouldHold, should_hold};
 use redirector_policy::vip::liveness::{ClusterLiveness, Eligibility};
@@ -21,7 +21,7 @@ pub(super) fn single_points_of_failure(state: &ClusterState, view: &ClusterLiven
             losses.entry(holder).or_insert_with(|| format!("no node would hold {vip}"));
         }
     }
-    let mut serving = AliveNodes::default();
+    let mut serving = NodeSet::default();
     state.members.keys().for_each(|&node| serving.set(node.0, state.is_up(node) && view.alive.is_alive(node.0)));
     for slot in state.slots.iter().map(|slot| (*slot).into()) {
         let owner = NodeId(first_alive(&slot, &serving));
@@ -58,7 +58,7 @@ fn eligibility(view: &ClusterLiveness, me: NodeId, node: NodeId) -> Eligibility 
     }
 }
 
-fn without(mut nodes: AliveNodes, node: NodeId) -> AliveNodes {
+fn without(mut nodes: NodeSet, node: NodeId) -> NodeSet {
     nodes.set(node.0, false);
     nodes
 }
@@ -67,8 +67,8 @@ fn without(mut nodes: AliveNodes, node: NodeId) -> AliveNodes {
 mod tests {
     use super::*;
 
-    fn nodes(ids: &[u8]) -> AliveNodes {
-        let mut nodes = AliveNodes::default();
+    fn nodes(ids: &[u8]) -> NodeSet {
+        let mut nodes = NodeSet::default();
         ids.iter().for_each(|id| nodes.set(*id, true));
         nodes
     }

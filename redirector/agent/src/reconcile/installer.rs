@@ -27,7 +27,7 @@ use redirector_dataplane::program::{attach, host_setup, load, offloads};
 use redirector_ebpf::abi::EVERY_INTERFACE;
 use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_ebpf::reason::Reason;
-use redirector_ebpf::tables::AliveNodes;
+use redirector_ebpf::tables::NodeSet;
 use redirector_ebpf::tables::names::kind;
 use redirector_health::backend::tickle::Tickler;
 use redirector_health::host::{Neighbours, Unresolved};
@@ -537,7 +537,7 @@ impl DataPlane {
         &mut self,
         draining: BTreeSet<u16>,
         is_migrating: bool,
-        alive: &AliveNodes,
+        alive: &NodeSet,
     ) -> Option<ScanResult> {
         if self.flow_scanner.as_ref().is_none_or(FlowScanner::has_ended) {
             match FlowScanner::start(&self.directory, self.last_scan.clone()) {

@@ -17,7 +17,7 @@ use redirector_dataplane::maps::peers::LivenessTables;
 use redirector_dataplane::maps::{MapsError, committed};
 use redirector_ebpf::tables::liveness::HeartbeatConfig;
 use redirector_ebpf::tables::names::kind;
-use redirector_ebpf::tables::{AliveNodes, MaglevEntry, Slot};
+use redirector_ebpf::tables::{MaglevEntry, NodeSet, Slot};
 use redirector_health::heartbeat::PeerState as Peer;
 use redirector_policy::backend::BackendId;
 use redirector_policy::maglev::idle_entries::IdleEntries;
@@ -167,7 +167,7 @@ impl Reconciler {
     /// After isolation, the new owners need this node's flows first, and the flows of nodes that were isolated with it.
     /// So this node waits until the cluster lists it as `syncing` and it sees a live owner of each slot. Otherwise it
     /// would serve flows that it does not know. A node that has lost its maps has no flows and does not wait.
-    pub fn should_defer(&mut self, state: &Arc<ClusterState>, slots: &[Slot], alive: &AliveNodes, time: Time) -> bool {
+    pub fn should_defer(&mut self, state: &Arc<ClusterState>, slots: &[Slot], alive: &NodeSet, time: Time) -> bool {
         let before = self.awaited.take();
         if !self.needs_current_slots(state, slots, alive) {
             return false;
@@ -188,7 +188,7 @@ impl Reconciler {
     }
 
     /// Returns whether this node was isolated, and other nodes cannot serve all its slots yet.
-    fn needs_current_slots(&self, state: &ClusterState, slots: &[Slot], alive: &AliveNodes) -> bool {
+    fn needs_current_slots(&self, state: &ClusterState, slots: &[Slot], alive: &NodeSet) -> bool {
         let served = self.has_served();
         let has_owner =
             |ranks: Ranks| ranks.iter().any(|&id| id != NodeId::NONE && (id == self.me || alive.is_alive(id.0)));
@@ -491,7 +491,7 @@ mod tests {
             Arc::new(committed(LogIndex(9), serving_state, [[1, 2, 3, 0].map(NodeId), [1, 2, 3, 0].map(NodeId)]))
         };
         let sees = |nodes: &[u8]| {
-            let mut alive = AliveNodes::default();
+            let mut alive = NodeSet::default();
             nodes.iter().for_each(|node| alive.set(*node, true));
             alive
         };

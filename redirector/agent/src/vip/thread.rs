@@ -23,7 +23,7 @@ use redirector_dataplane::maps::address::{address, mac_bytes};
 use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_dataplane::maps::{Maps, MapsError, written};
 use redirector_dataplane::program::load;
-use redirector_ebpf::tables::AliveNodes;
+use redirector_ebpf::tables::NodeSet;
 use redirector_ebpf::tables::held_vip::{EVICTION_MARK, HeldVip};
 use redirector_policy::event::Event;
 use redirector_policy::vip::election::{Timing, VipAction, VipStateMachine};
@@ -93,7 +93,7 @@ pub struct HolderChange {
     /// Whether it is a temporary holder, in place of a holder that does not respond.
     pub is_temporary_holder: bool,
     /// Peers that could take no VIP over at that time, since their agents were inactive.
-    pub without_agent: AliveNodes,
+    pub without_agent: NodeSet,
     /// When, by the monotonic clock.
     pub at_ms: u64,
 }

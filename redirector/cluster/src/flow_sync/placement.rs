@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use redirector_base::node::NodeId;
 use redirector_ebpf::abi::RANKS;
 use redirector_ebpf::pipeline::owner::first_alive;
-use redirector_ebpf::tables::{AliveNodes, Slot};
+use redirector_ebpf::tables::{NodeSet, Slot};
 
 /// Seconds by which two nodes' times for the same last packet may differ. Each node truncates its clock to seconds.
 pub(super) const SKEW: u64 = 3;
@@ -20,7 +20,7 @@ pub struct View {
     pub slots: Vec<Slot>,
     /// Alive nodes. If one is missing here, the next rank gets copies of its flows and keeps them until they expire. So
     /// the agent should not remove a node on every suspicion.
-    pub alive: AliveNodes,
+    pub alive: NodeSet,
     /// Whether all ranks of a slot need its flows, instead of the first two. While slots move, a later rank may need
     /// them to become the owner.
     pub to_all_ranks: bool,
@@ -59,7 +59,7 @@ impl View {
 
 /// Returns whether `peer` needs this node's flows of a slot: it is one of the first `copies` live ranks. This node and
 /// the peer always count as alive, because a syncing peer's alive bit is off until it has its flows.
-pub(super) fn needs_copy(slot: &Slot, alive: &AliveNodes, copies: usize, me: NodeId, peer: NodeId) -> bool {
+pub(super) fn needs_copy(slot: &Slot, alive: &NodeSet, copies: usize, me: NodeId, peer: NodeId) -> bool {
     let counts_as_alive = |node: NodeId| node != NodeId::NONE && (node == me || node == peer || alive.is_alive(node.0));
     let mut owners = slot.ranks[..RANKS].iter().copied().map(NodeId).filter(|node| counts_as_alive(*node)).take(copies);
     peer != me && owners.any(|node| node == peer)
@@ -182,8 +182,8 @@ mod tests {
         Slot { ranks, ..Slot::default() }
     }
 
-    fn alive(nodes: &[u8]) -> AliveNodes {
-        let mut alive = AliveNodes::default();
+    fn alive(nodes: &[u8]) -> NodeSet {
+        let mut alive = NodeSet::default();
         nodes.iter().for_each(|node| alive.set(*node, true));
         alive
     }

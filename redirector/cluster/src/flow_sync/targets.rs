@@ -6,7 +6,7 @@ use redirector_base::node::NodeId;
 use redirector_dataplane::desired::DesiredTables;
 use redirector_ebpf::abi::RANKS;
 use redirector_ebpf::tables::names::kind;
-use redirector_ebpf::tables::{AliveNodes, Slot};
+use redirector_ebpf::tables::{NodeSet, Slot};
 use redirector_policy::state::{ClusterState, MigrationPhase};
 
 use super::{PeerCounters, SyncState, View};
@@ -52,7 +52,7 @@ pub struct SyncInput<'a> {
     /// Its digest.
     pub digest: u64,
     /// The nodes that this node considers alive.
-    pub alive: AliveNodes,
+    pub alive: NodeSet,
     /// The committed state.
     pub committed: CommittedView<'a>,
     /// See [`View::extra_replica_services`].
@@ -84,7 +84,7 @@ pub trait FlowSync {
 /// Decides which nodes need copies of flows, and remembers the last decision.
 #[derive(Debug, Default)]
 pub struct SyncTargets {
-    seen: Option<(AliveNodes, u64, bool, BTreeSet<u16>)>,
+    seen: Option<(NodeSet, u64, bool, BTreeSet<u16>)>,
 }
 
 impl SyncTargets {
@@ -115,8 +115,8 @@ impl SyncTargets {
 }
 
 /// Returns the nodes that are present in the committed state.
-fn present(state: &ClusterState) -> AliveNodes {
-    let mut present = AliveNodes::default();
+fn present(state: &ClusterState) -> NodeSet {
+    let mut present = NodeSet::default();
     state.members.iter().filter(|(_, member)| member.is_present()).for_each(|(&id, _)| present.set(id.0, true));
     present
 }

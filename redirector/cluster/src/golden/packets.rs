@@ -10,7 +10,7 @@ use redirector_ebpf::heartbeat::{Heartbeat, HeartbeatKind};
 use redirector_ebpf::packet::{Tuple, protocol};
 use redirector_ebpf::tables::flow::FlowState;
 use redirector_ebpf::tables::liveness::NodeStatus;
-use redirector_ebpf::tables::{AliveNodes, ForwardedBy, HeartbeatConfig, LocalNode};
+use redirector_ebpf::tables::{ForwardedBy, HeartbeatConfig, LocalNode, NodeSet};
 use redirector_golden::{CLUSTER, Golden, hex};
 use redirector_policy::codec::Kind;
 use redirector_policy::slots::target;
@@ -89,7 +89,7 @@ fn heartbeats_keep_their_format() {
             link_grade: 0,
             agent_age: 300,
         };
-        heartbeat.set_status(status, [12, 13, 14], &AliveNodes { words: [6, 0, 0, 1] });
+        heartbeat.set_status(status, [12, 13, 14], &NodeSet { words: [6, 0, 0, 1] });
         add(&format!("{kind:?}"), heartbeat);
     }
     let mut path = Heartbeat::path_request(3, CLUSTER, 1, 4, 15, [8, 9, 11]);

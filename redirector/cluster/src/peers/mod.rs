@@ -15,7 +15,7 @@ use redirector_config::{Config, Key};
 use redirector_dataplane::desired::DesiredTables;
 use redirector_dataplane::maps::peers::LivenessTables;
 use redirector_ebpf::tables::liveness::{HeartbeatConfig, LinkRx, NodeStatus, answered_at, state};
-use redirector_ebpf::tables::{AliveNodes, Slot};
+use redirector_ebpf::tables::{NodeSet, Slot};
 use redirector_health::heartbeat::{
     FailureDetector, HeartbeatPlan, LinkPlan, Observation, PeerAction, PeerState as Peer, REPLY_TIMEOUT_DIVISOR,
     REPLY_TIMEOUT_MIN, SelfState,
@@ -503,7 +503,7 @@ pub fn voices(maps: &impl LivenessTables, links: &[(NodeId, u8)], timeout: Durat
             }
             continue;
         }
-        let peer_view = AliveNodes { words: std::array::from_fn(|word| heard.view[word].load()) };
+        let peer_view = NodeSet { words: std::array::from_fn(|word| heard.view[word].load()) };
         view.peers.insert(*node, peer_view);
         view.ineligible.set(node.0, status.state == state::DRAINING || is_out);
         view.without_agent.set(node.0, status.agent_age >= AGENT_LATE_MS);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_dataplane::maps::peers::LivenessTables;
-use redirector_ebpf::tables::AliveNodes;
+use redirector_ebpf::tables::NodeSet;
 use redirector_ebpf::tables::liveness::{LinkRx, NodeStatus};
 use redirector_health::heartbeat::{AGENT_TIMEOUT, SelfState};
 use redirector_policy::state::{ClusterState, LogIndex, ServingState};
@@ -164,7 +164,7 @@ impl LivenessController {
             |heard: &LinkRx| u128::from(NodeStatus::of(heard.node_status.load()).agent_age) < AGENT_TIMEOUT.as_millis();
         let voters = || self.heard(maps, time).filter(|(_, heard)| has_agent(heard));
         let counts = |heard: &LinkRx| {
-            let view = AliveNodes { words: std::array::from_fn(|word| heard.view[word].load()) };
+            let view = NodeSet { words: std::array::from_fn(|word| heard.view[word].load()) };
             view.is_alive(self.me.0)
         };
         let is_out = voters().any(|(_, heard)| !counts(heard));

@@ -29,7 +29,7 @@ use redirector_config::{Config, HeartbeatTiming, PassiveCheckMode, Prefix, Proto
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::names::{NameKey, kind as named};
 use redirector_ebpf::tables::{
-    AliveNodes, Backend, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, Path, SegmentId, Service, ServiceKey,
+    Backend, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, NodeSet, Path, SegmentId, Service, ServiceKey,
     Slot, Vip, XdpInterface,
 };
 use redirector_policy::backend::catalog::{BackendId, Canary, Catalog, PoolRules};
@@ -180,7 +180,7 @@ pub struct DesiredTables {
     /// Committed Maglev entries, by pool; other pools keep theirs. `None` if this node knows no committed state: then
     /// slots and Maglev entries follow from the configuration.
     pub committed_entries: Option<BTreeMap<u16, Vec<MaglevEntry>>>,
-    pub alive: AliveNodes,
+    pub alive: NodeSet,
     pub registry: Registry,
     /// Maglev tables that were built for these pools, or for earlier ones.
     pub maglev_tables: Arc<TableCache>,

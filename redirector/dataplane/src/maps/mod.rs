@@ -25,8 +25,8 @@ use redirector_ebpf::tables::names::{Name, NameKey, kind};
 use redirector_ebpf::tables::service_cache::{SETS, ServiceCacheSet};
 use redirector_ebpf::tables::trace::TraceFilter;
 use redirector_ebpf::tables::{
-    AliveNodes, Backend, ClosedService, DeniedKey, FragmentKey, LocalNode, MaglevEntry, NatKey, NatSource,
-    NeighbourKey, Path, Pool, PoolOverride, SegmentId, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
+    Backend, ClosedService, DeniedKey, FragmentKey, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, NodeSet,
+    Path, Pool, PoolOverride, SegmentId, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
 };
 
 use super::bpf::batch;
@@ -63,7 +63,7 @@ pub struct Maps {
     pub slots: ArrayOfMaps<MapData>,
     /// The slot table as last read or written by this process.
     pub(super) known_slots: Mutex<Option<Vec<Slot>>>,
-    pub alive: Array<MapData, AliveNodes>,
+    pub alive: Array<MapData, NodeSet>,
     pub peers: Array<MapData, Path>,
     pub peer_egress: Array<MapData, u64>,
     pub peer_macs: HashMap<MapData, u64, u32>,

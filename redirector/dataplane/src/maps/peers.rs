@@ -7,7 +7,7 @@ use aya::maps::{Array, MapData};
 use redirector_base::node::NodeId;
 use redirector_ebpf::abi::NODES;
 use redirector_ebpf::atomic::SharedU64;
-use redirector_ebpf::tables::AliveNodes;
+use redirector_ebpf::tables::NodeSet;
 use redirector_ebpf::tables::liveness::{
     HeartbeatConfig, LINKS, LinkRx, LinkTx, LocalStatus, SuspectLatch, TimerState, TrackedPeer, TrackedPeerCell, link,
 };
@@ -43,7 +43,7 @@ pub trait LivenessTables {
     fn latch(&self, node: NodeId) -> &SuspectLatch;
 
     /// Returns the alive bits of all nodes.
-    fn alive(&self) -> AliveNodes;
+    fn alive(&self) -> NodeSet;
 
     /// Returns entry `row` of the list of tracked peers.
     fn watched(&self, row: usize) -> &TrackedPeerCell;
@@ -160,8 +160,8 @@ impl LivenessTables for LivenessMaps {
         self.latches.shared(usize::from(node))
     }
 
-    fn alive(&self) -> AliveNodes {
-        AliveNodes { words: std::array::from_fn(|at| self.alive.shared(0)[at].load()) }
+    fn alive(&self) -> NodeSet {
+        NodeSet { words: std::array::from_fn(|at| self.alive.shared(0)[at].load()) }
     }
 
     fn watched(&self, row: usize) -> &TrackedPeerCell {

@@ -7,7 +7,7 @@ use redirector_dataplane::maps::peers::LivenessTables;
 use redirector_ebpf::heartbeat::{Heartbeat, HeartbeatKind};
 use redirector_ebpf::pipeline::heartbeat::age_ms;
 use redirector_ebpf::tables::liveness::{HeartbeatConfig, NodeStatus, slot};
-use redirector_ebpf::tables::{AliveNodes, Path};
+use redirector_ebpf::tables::{NodeSet, Path};
 
 /// How often the sender checks the alive bits, in nanoseconds: every half interval within these bounds, and at least
 /// once an interval. Every second check then coincides with a round and costs no extra wakeup.
@@ -54,7 +54,7 @@ pub struct HeartbeatScheduler {
     nonce_base: u64,
     /// When the next round of requests is due.
     round: u64,
-    alive: AliveNodes,
+    alive: NodeSet,
     views: u64,
 }
 
@@ -62,7 +62,7 @@ impl HeartbeatScheduler {
     /// Creates a schedule without links. `nonce_base` must be random at every start: replies to older requests then do
     /// not match.
     pub fn new(nonce_base: u64, time: u64) -> Self {
-        Self { plan: None, nonce_base: nonce_base >> 1, round: time, alive: AliveNodes::default(), views: 0 }
+        Self { plan: None, nonce_base: nonce_base >> 1, round: time, alive: NodeSet::default(), views: 0 }
     }
 
     /// Replaces the plan.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use redirector_base::node::NodeId;
-use redirector_ebpf::tables::AliveNodes;
+use redirector_ebpf::tables::NodeSet;
 
 /// Whether this node may hold VIPs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -27,13 +27,13 @@ pub struct ClusterLiveness {
     /// All members of the cluster, including this node. Each has one vote.
     pub members: BTreeSet<NodeId>,
     /// Nodes that this node considers alive, including itself.
-    pub alive: AliveNodes,
+    pub alive: NodeSet,
     /// Nodes that each peer considers alive, from its last heartbeat.
-    pub peers: BTreeMap<NodeId, AliveNodes>,
+    pub peers: BTreeMap<NodeId, NodeSet>,
     /// Peers that report that they hold no VIPs, because they drain or are unhealthy.
-    pub ineligible: AliveNodes,
+    pub ineligible: NodeSet,
     /// Peers whose XDP replies, but whose agent is inactive.
-    pub without_agent: AliveNodes,
+    pub without_agent: NodeSet,
     /// Eligibility of this node.
     pub eligibility: Eligibility,
 }
@@ -55,7 +55,7 @@ impl ClusterLiveness {
 
     /// Returns whether the view of a node counts.
     pub fn has_vote(&self, node: NodeId) -> bool {
-        self.alive.is_alive(node.0) && !self.without_agent.is_alive(node.0)
+        self.alive.is_alive(node.0) && !self.without_agent.contains(node.0)
     }
 
     /// Returns the peers that do not consider a node alive.

@@ -14,7 +14,7 @@ use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::pipeline::{owner, path};
 use redirector_ebpf::tables::flow::WAYS;
 use redirector_ebpf::tables::names::kind;
-use redirector_ebpf::tables::{AliveNodes, Slot};
+use redirector_ebpf::tables::{NodeSet, Slot};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -168,7 +168,7 @@ struct OnBackend {
 pub(crate) struct FlowReader {
     local: LocalMaps,
     slots: Vec<Slot>,
-    alive: AliveNodes,
+    alive: NodeSet,
     backends: HashMap<u16, OnBackend>,
     services: HashMap<u16, String>,
     nodes: Vec<String>,

@@ -14,7 +14,7 @@ use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::tables::liveness::{NodeStatus, TrackedPeer, answered_at, slot, state};
 use redirector_ebpf::tables::path::kind;
-use redirector_ebpf::tables::{AliveNodes, Path};
+use redirector_ebpf::tables::{NodeSet, Path};
 use redirector_health::heartbeat::{AGENT_TIMEOUT, LatencySummary};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -238,7 +238,7 @@ fn list(local: &LocalMaps) -> Result<Vec<Node>, MapsError> {
 #[derive(Default)]
 struct Seen {
     links: Vec<Link>,
-    alive: AliveNodes,
+    alive: NodeSet,
     state: u8,
     node_status: Option<NodeStatus>,
     agent_age_ms: Option<u64>,
@@ -273,7 +273,7 @@ fn seen(local: &LocalMaps, id: NodeId) -> Seen {
             seen.state = node_status.state;
             seen.node_status = Some(node_status);
             seen.agent_age_ms = Some(u64::from(node_status.agent_age) + time.saturating_sub(at) / 1_000_000);
-            seen.alive = AliveNodes { words: std::array::from_fn(|word| heard.view[word].load()) };
+            seen.alive = NodeSet { words: std::array::from_fn(|word| heard.view[word].load()) };
         }
     }
     seen
@@ -289,7 +289,7 @@ fn state_of(
     local: &LocalMaps,
     id: NodeId,
     me: bool,
-    alive: &AliveNodes,
+    alive: &NodeSet,
     seen: &Seen,
     agent_age: Option<u64>,
 ) -> &'static str {

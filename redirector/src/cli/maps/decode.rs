@@ -27,7 +27,7 @@ use redirector_ebpf::tables::path::alive;
 use redirector_ebpf::tables::service::CANARY_CLIENTS;
 use redirector_ebpf::tables::service_cache::ServiceCacheEntry;
 use redirector_ebpf::tables::{
-    AliveNodes, Backend, BackendState, ForwardedBy, FragmentKey, LocalNode, MaglevEntry, NeighbourKey, Path, Pool,
+    Backend, BackendState, ForwardedBy, FragmentKey, LocalNode, MaglevEntry, NeighbourKey, NodeSet, Path, Pool,
     PoolOverride, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
 };
 use serde_json::{Value, json};
@@ -158,7 +158,7 @@ impl Decoder {
                 let slots = maps.slots()?.into_iter().enumerate();
                 Box::new(slots.map(|(index, slot)| entry(index, self.slot(&slot))))
             }
-            "ALIVE_NODES" => array("ALIVE_NODES", maps.alive.iter(), |_, alive: AliveNodes| {
+            "ALIVE_NODES" => array("ALIVE_NODES", maps.alive.iter(), |_, alive: NodeSet| {
                 let nodes: Vec<_> = NodeId::all().filter(|id| alive.is_alive(id.0)).map(|id| names.node(id)).collect();
                 Some(json!({"nodes": nodes}))
             })?,

@@ -6,7 +6,7 @@ use redirector_dataplane::maps::MapsError;
 use redirector_dataplane::maps::peers::{LivenessMaps, LivenessTables as _};
 use redirector_ebpf::abi::{INTERFACES_MAX, NODES};
 use redirector_ebpf::atomic::SharedU64;
-use redirector_ebpf::tables::AliveNodes;
+use redirector_ebpf::tables::NodeSet;
 use redirector_ebpf::tables::liveness::{NodeStatus, TrackedPeer};
 use serde_json::{Value, json};
 
@@ -48,7 +48,7 @@ pub(super) fn entries(maps: &LivenessMaps, names: &Names, name: &str) -> Result<
             .map(|(node, interface)| (key(node, interface), maps.heard(node, interface)))
             .filter(|(_, heard)| heard.at.load() != 0)
             .map(|(key, heard)| {
-                let view = AliveNodes { words: std::array::from_fn(|at| heard.view[at].load()) };
+                let view = NodeSet { words: std::array::from_fn(|at| heard.view[at].load()) };
                 let sees: Vec<_> = NodeId::all().filter(|id| view.is_alive(id.0)).map(|id| names.node(id)).collect();
                 let value = json!({
                     "incarnation": heard.incarnation.load(), "asked": heard.last_peer_request.load(),

@@ -11,7 +11,7 @@ use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
 use redirector_ebpf::tables::names::{NameKey, kind};
 use redirector_ebpf::tables::path::{RESOLVED, alive};
 use redirector_ebpf::tables::{
-    AliveNodes, Backend, LocalNode, MaglevEntry, Path, Pool, Service, ServiceKey, Slot, Vip, XdpInterface,
+    Backend, LocalNode, MaglevEntry, NodeSet, Path, Pool, Service, ServiceKey, Slot, Vip, XdpInterface,
 };
 
 use crate::api::view::DeniedPackets;
@@ -32,7 +32,7 @@ fn web(syn: bool) -> Query {
 /// Creates the tables of node 1 of two, with a stateful and a stateless service on one pool of two backends. All slots
 /// are equal to `slot`.
 fn tables(slot: Slot, row: MaglevEntry) -> MemoryTables {
-    let mut alive = AliveNodes::default();
+    let mut alive = NodeSet::default();
     alive.set(1, true);
     alive.set(2, true);
     let mut interfaces = vec![XdpInterface::default(); 16];

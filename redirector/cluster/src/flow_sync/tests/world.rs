@@ -13,7 +13,7 @@ use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::packet::{Address, Tuple, protocol};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
 use redirector_ebpf::tables::names::{NameKey, kind};
-use redirector_ebpf::tables::{AliveNodes, Slot};
+use redirector_ebpf::tables::{NodeSet, Slot};
 
 use crate::flow_sync::PeerCounters;
 use crate::flow_sync::identity::Identity;
@@ -173,7 +173,7 @@ pub(super) struct World {
 impl World {
     /// Creates nodes that are all connected. The slots rank them in turn.
     pub(super) fn new(count: u8) -> Self {
-        let mut alive = AliveNodes::default();
+        let mut alive = NodeSet::default();
         NodeId::up_to(count).for_each(|id| alive.set(id.0, true));
         let ranks = |slot: u8| {
             std::array::from_fn(|rank| if rank < usize::from(count) { (slot + rank as u8) % count + 1 } else { 0 })

@@ -25,8 +25,8 @@ use redirector_ebpf::tables::passive_check::SYN_RECORDS;
 use redirector_ebpf::tables::path::{RESOLVED, alive};
 use redirector_ebpf::tables::path_monitor::{PathMonitorConfig, PathMonitorRx, PathMonitorTx};
 use redirector_ebpf::tables::{
-    AliveNodes, BUDGETS, Backend, Bucket, ClosedService, DeniedKey, ForwardedBy, FragmentKey, HeldVip, LocalNode,
-    MaglevEntry, NatKey, NatSource, NeighbourKey, Path, PathTcpStats, Pool, PoolOverride, RateLimit, Route, SegmentId,
+    BUDGETS, Backend, Bucket, ClosedService, DeniedKey, ForwardedBy, FragmentKey, HeldVip, LocalNode, MaglevEntry,
+    NatKey, NatSource, NeighbourKey, NodeSet, Path, PathTcpStats, Pool, PoolOverride, RateLimit, Route, SegmentId,
     Service, ServiceCacheSet, ServiceKey, Slot, Tables, Vip, XdpInterface,
 };
 use redirector_policy::backend::{BackendId, ServiceId};
@@ -244,7 +244,7 @@ impl Tables for MemoryTables {
         self.desired.slots.get(slot as usize)
     }
 
-    fn alive(&self) -> Option<&AliveNodes> {
+    fn alive(&self) -> Option<&NodeSet> {
         Some(&self.desired.alive)
     }
 

@@ -14,11 +14,11 @@
 //! |---|---|
 //! | off | this node becomes ready: a better node is not out → standby, else → probing |
 //! | standby | every better node is out: by quorum → held; without a quorum in sight → probing |
-//! | standby | the holder is alive but does not answer, see [`super::watch`] → releasing |
+//! | standby | the holder is alive but does not answer, see [`super::watch`] → temporary holder |
 //! | probing | probes time out → held; another node answers → contested; a better node is back → standby |
 //! | contested | hold-down is over → held; no quorum, now or at first → probing; a better node is back → standby |
-//! | held | a better node is back, or this node drains → releasing |
-//! | releasing | after the hold-down, another node answers → standby or off; every better node is out again → held |
+//! | held | a better node is back, or this node drains → temporary holder |
+//! | temporary holder | after the hold-down, another node answers → standby or off; every better node is out again → held |
 //! | any | this node is unhealthy → off |
 //!
 //! A VIP for which a foreign host answers stays contested until it is free, unless the cluster has held it before.
@@ -36,7 +36,7 @@ use std::time::Duration;
 
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
-use redirector_ebpf::tables::AliveNodes;
+use redirector_ebpf::tables::NodeSet;
 
 use self::rules::has_quorum;
 pub use self::rules::{ShouldHold, should_hold};
@@ -104,8 +104,8 @@ pub enum VipState {
     },
     /// This node holds the VIP.
     Held,
-    /// This node holds the VIP, but another one should.
-    Releasing {
+    /// This node holds the VIP until the node that should hold it answers.
+    TemporaryHolder {
         /// Number of probes left to send.
         left: u8,
         /// When the next step is due.
@@ -116,12 +116,12 @@ pub enum VipState {
 impl VipState {
     /// Returns whether this node answers for the VIP.
     pub fn holds(self) -> bool {
-        matches!(self, Self::Held | Self::Releasing { .. })
+        matches!(self, Self::Held | Self::TemporaryHolder { .. })
     }
 
     fn due(self) -> Option<Time> {
         match self {
-            Self::Probing { due, .. } | Self::Contested { due, .. } | Self::Releasing { due, .. } => Some(due),
+            Self::Probing { due, .. } | Self::Contested { due, .. } | Self::TemporaryHolder { due, .. } => Some(due),
             _ => None,
         }
     }
@@ -137,7 +137,7 @@ pub struct VipStateMachine {
     /// When a draining node releases its remaining VIPs.
     give_up: Option<Time>,
     /// VIPs that this node holds since their holder is alive but does not answer.
-    held_temporarily: BTreeSet<IpAddr>,
+    without_successor: BTreeSet<IpAddr>,
     /// When each VIP was announced in reply to another node, within the hold-down.
     defended: BTreeMap<IpAddr, Time>,
     /// VIPs that this node has held, or for which a peer has answered. No foreign host delays their failover.
@@ -158,7 +158,7 @@ impl VipStateMachine {
             view: ClusterLiveness::default(),
             vips,
             give_up: None,
-            held_temporarily: BTreeSet::new(),
+            without_successor: BTreeSet::new(),
             defended: BTreeMap::new(),
             taken: held.clone(),
             foreign: BTreeSet::new(),
@@ -177,7 +177,7 @@ impl VipStateMachine {
         }
         let old = std::mem::replace(&mut self.view, view);
         let has_new_node =
-            |from: &AliveNodes, to: &AliveNodes| from.words.iter().zip(to.words).any(|(from, to)| to & !from != 0);
+            |from: &NodeSet, to: &NodeSet| from.words.iter().zip(to.words).any(|(from, to)| to & !from != 0);
         let gained = has_new_node(&old.alive, &self.view.alive);
         let lost = has_new_node(&self.view.alive, &old.alive) || has_new_node(&old.ineligible, &self.view.ineligible);
         let was_suspected = old.suspecting(self.me).ne(self.view.suspecting(self.me));
@@ -190,7 +190,7 @@ impl VipStateMachine {
             let must_announce = match (state, next) {
                 (VipState::Held, VipState::Held) => gained || lost || was_suspected,
                 // This node still answers probes, so the successor of a failed holder may not take over.
-                (VipState::Releasing { .. }, VipState::Releasing { .. }) => lost && !draining,
+                (VipState::TemporaryHolder { .. }, VipState::TemporaryHolder { .. }) => lost && !draining,
                 _ => false,
             };
             if must_announce {
@@ -229,12 +229,15 @@ impl VipStateMachine {
                 // Without a quorum, this node cannot know whether the other one is about to release the VIP.
                 turn => VipState::Contested { turn, due: now + CONTESTED_RETRY * self.timing.response },
             },
-            VipState::Releasing { left, .. } if left < self.timing.probes => {
+            VipState::TemporaryHolder { left, .. } if left < self.timing.probes => {
                 // The holder's interface may have begun to work after the last announcement. It must hear one, so that it
                 // calls the clients back.
-                if self.give_up.is_none() && self.held_temporarily.remove(&vip) {
+                if self.give_up.is_none() && self.without_successor.remove(&vip) {
                     actions.push(VipAction::Announce(vip));
-                    VipState::Releasing { left: self.timing.probes, due: now + CONTESTED_RETRY * self.timing.response }
+                    VipState::TemporaryHolder {
+                        left: self.timing.probes,
+                        due: now + CONTESTED_RETRY * self.timing.response,
+                    }
                 } else {
                     actions.push(VipAction::Release(vip));
                     self.idle_state()
@@ -289,8 +292,8 @@ impl VipStateMachine {
     /// Handles a watched VIP for which no node answers. This node holds it until another one answers.
     pub fn handle_unreachable_vip(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
         let Some((_, state @ VipState::Standby)) = self.vips.get_mut(&vip) else { return Vec::new() };
-        *state = VipState::Releasing { left: self.timing.probes, due: now + self.timing.damping };
-        self.held_temporarily.insert(vip);
+        *state = VipState::TemporaryHolder { left: self.timing.probes, due: now + self.timing.damping };
+        self.without_successor.insert(vip);
         self.taken.insert(vip);
         self.foreign.remove(&vip);
         vec![VipAction::Hold(vip), VipAction::Announce(vip)]
@@ -298,7 +301,7 @@ impl VipStateMachine {
 
     /// Returns whether this node holds a VIP only as a temporary holder, since its holder does not answer.
     pub fn is_temporary_holder(&self, vip: IpAddr) -> bool {
-        self.held_temporarily.contains(&vip)
+        self.without_successor.contains(&vip)
     }
 
     /// Handles the timers that are due. Call it at the time that [`VipStateMachine::due`] returns.
@@ -306,8 +309,8 @@ impl VipStateMachine {
         let mut actions = Vec::new();
         for (vip, (_, state)) in self.vips.iter().filter(|_| self.give_up.is_none()) {
             // The node that should take over does not answer, and clients may have its address.
-            if matches!(state, VipState::Releasing { left: 0, due } if *due <= now)
-                && self.held_temporarily.insert(*vip)
+            if matches!(state, VipState::TemporaryHolder { left: 0, due } if *due <= now)
+                && self.without_successor.insert(*vip)
             {
                 actions.push(VipAction::Announce(*vip));
             }
@@ -334,7 +337,7 @@ impl VipStateMachine {
                 self.foreign.remove(vip);
             }
         }
-        self.held_temporarily.retain(|vip| matches!(vips.get(vip), Some((_, VipState::Releasing { .. }))));
+        self.without_successor.retain(|vip| matches!(vips.get(vip), Some((_, VipState::TemporaryHolder { .. }))));
         self.vips = vips;
     }
 
@@ -367,23 +370,23 @@ impl VipStateMachine {
                 return VipState::Off;
             }
             (Eligibility::Draining, VipState::Held) => return self.probe_before_releasing(vip, all, now, actions),
-            (Eligibility::Draining, VipState::Releasing { left, .. }) if left == all => {
+            (Eligibility::Draining, VipState::TemporaryHolder { left, .. }) if left == all => {
                 return self.probe_before_releasing(vip, all, now, actions);
             }
-            (Eligibility::Draining, VipState::Releasing { .. }) => return state,
+            (Eligibility::Draining, VipState::TemporaryHolder { .. }) => return state,
             (Eligibility::Draining, _) => return VipState::Off,
             (Eligibility::Ready | Eligibility::LastResort, _) => {}
         }
         match (state, self.should_hold(ranks)) {
             (VipState::Held, ShouldHold::Other) => {
-                VipState::Releasing { left: all, due: now + 2 * self.timing.damping }
+                VipState::TemporaryHolder { left: all, due: now + 2 * self.timing.damping }
             }
-            (VipState::Releasing { .. }, ShouldHold::Perhaps | ShouldHold::Mine) => {
+            (VipState::TemporaryHolder { .. }, ShouldHold::Perhaps | ShouldHold::Mine) => {
                 // Clients may have the address of the node that was about to take over.
                 actions.push(VipAction::Announce(vip));
                 VipState::Held
             }
-            (VipState::Held | VipState::Releasing { .. }, _) => state,
+            (VipState::Held | VipState::TemporaryHolder { .. }, _) => state,
             (_, ShouldHold::Other) => VipState::Standby,
             // This node saw the holder before, and knows that it is out now.
             (VipState::Standby, ShouldHold::Mine) if !self.foreign.contains(&vip) => hold(vip, actions),
@@ -415,18 +418,20 @@ impl VipStateMachine {
                 hold(vip, actions)
             }
             VipState::Contested { .. } => self.probe_before_holding(vip, all, now, actions),
-            VipState::Releasing { left: 0, .. } if self.give_up.is_some_and(|at| at <= now) => {
+            VipState::TemporaryHolder { left: 0, .. } if self.give_up.is_some_and(|at| at <= now) => {
                 actions.push(VipAction::Release(vip));
                 VipState::Off
             }
             // No successor has answered yet.
-            VipState::Releasing { left: 0, .. } if self.give_up.is_some() => {
+            VipState::TemporaryHolder { left: 0, .. } if self.give_up.is_some() => {
                 self.probe_before_releasing(vip, all, now, actions)
             }
-            VipState::Releasing { left: 0, .. } => VipState::Releasing { left: all, due: now + self.timing.damping },
-            VipState::Releasing { left, .. } => {
+            VipState::TemporaryHolder { left: 0, .. } => {
+                VipState::TemporaryHolder { left: all, due: now + self.timing.damping }
+            }
+            VipState::TemporaryHolder { left, .. } => {
                 // A holder whose interface works again must learn that clients have this node's address.
-                if left == all && self.held_temporarily.contains(&vip) {
+                if left == all && self.without_successor.contains(&vip) {
                     actions.push(VipAction::Announce(vip));
                 }
                 self.probe_before_releasing(vip, left, now, actions)
@@ -444,7 +449,7 @@ impl VipStateMachine {
 
     fn probe_before_releasing(&self, vip: IpAddr, left: u8, now: Time, actions: &mut Vec<VipAction>) -> VipState {
         actions.push(VipAction::Probe(vip));
-        VipState::Releasing { left: left.saturating_sub(1), due: now + self.timing.response }
+        VipState::TemporaryHolder { left: left.saturating_sub(1), due: now + self.timing.response }
     }
 
     fn should_hold(&self, ranks: &[NodeId]) -> ShouldHold {

@@ -32,7 +32,7 @@ pub fn should_hold(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> Shou
             !view.alive.is_alive(node.0)
         };
         let is_out = has_failed || view.ineligible.contains(node.0);
-        if !is_out && !view.without_agent.is_alive(node.0) {
+        if !is_out && !view.without_agent.contains(node.0) {
             return ShouldHold::Other;
         }
         all_are_out &= is_out;

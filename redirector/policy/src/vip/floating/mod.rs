@@ -309,7 +309,7 @@ impl GroupStateMachine {
         let view = situation.view;
         let can_serve = self.is_held || situation.may_take() && view.eligibility == Eligibility::Ready;
         // A holder may have left the group's list since its agent has ended.
-        let lacks_agent = view.members.iter().any(|node| view.without_agent.is_alive(node.0));
+        let lacks_agent = view.members.iter().any(|node| view.without_agent.contains(node.0));
         if !can_serve || !lacks_agent || now < self.eviction_due {
             return false;
         }
@@ -386,7 +386,7 @@ impl GroupStateMachine {
         }
         let is_steady = now - *self.ready_since.get_or_insert(now) >= PREEMPT_DELAY;
         // A holder without an agent would not notice the conflict.
-        let all_can_yield = !situation.others().any(|node| view.without_agent.is_alive(node.0));
+        let all_can_yield = !situation.others().any(|node| view.without_agent.contains(node.0));
         if !situation.group.preempt || !is_steady || !all_can_yield || !situation.hears_quorum() {
             return false;
         }

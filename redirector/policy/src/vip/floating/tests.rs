@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
-use redirector_ebpf::tables::{AliveNodes, HeldVip};
+use redirector_ebpf::tables::{HeldVip, NodeSet};
 
 use super::FloatingGroup;
 use crate::vip::floating::{GroupStateMachine, HostEligibility, Situation};
@@ -57,7 +57,7 @@ impl Segment {
             view.alive.set(id.0, true);
             view.without_agent.set(id.0, node.agent_stopped_at.is_some());
             view.ineligible.set(id.0, matches!(node.eligibility, Eligibility::LastResort | Eligibility::Lossy));
-            view.peers.insert(*id, AliveNodes::default());
+            view.peers.insert(*id, NodeSet::default());
         }
         view
     }

@@ -35,7 +35,7 @@ impl Cluster {
         }
     }
 
-    fn sees(&self, node: usize) -> AliveNodes {
+    fn sees(&self, node: usize) -> NodeSet {
         nodes((0..self.part.len()).filter(|other| self.part[*other] == self.part[node]).map(|other| other as u8 + 1))
     }
 
@@ -51,7 +51,7 @@ impl Cluster {
                     .filter(|other| near(other) && self.eligibility[*other] != Eligibility::Ready)
                     .map(|other| other as u8 + 1),
             ),
-            without_agent: AliveNodes::default(),
+            without_agent: NodeSet::default(),
             eligibility: self.eligibility[node],
         }
     }

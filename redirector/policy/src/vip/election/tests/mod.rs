@@ -12,8 +12,8 @@ const ME: NodeId = NodeId(2);
 const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 const TIMING: Timing = Timing { probes: 3, response: Duration::from_millis(10), damping: Duration::from_secs(1) };
 
-fn nodes(ids: impl IntoIterator<Item = u8>) -> AliveNodes {
-    let mut set = AliveNodes::default();
+fn nodes(ids: impl IntoIterator<Item = u8>) -> NodeSet {
+    let mut set = NodeSet::default();
     ids.into_iter().for_each(|id| set.set(id, true));
     set
 }
@@ -24,8 +24,8 @@ fn view(alive: &[u8], seen_by_3: &[u8]) -> ClusterLiveness {
         members: [1, 2, 3].map(NodeId).into(),
         alive: nodes(alive.iter().copied()),
         peers: [(NodeId(3), nodes(seen_by_3.iter().copied()))].into(),
-        ineligible: AliveNodes::default(),
-        without_agent: AliveNodes::default(),
+        ineligible: NodeSet::default(),
+        without_agent: NodeSet::default(),
         eligibility: Eligibility::Ready,
     }
 }
@@ -74,12 +74,12 @@ enum Named {
     Asked,
     Contested,
     Held,
-    Releasing,
+    TemporaryHolder,
     YieldAsked,
 }
 use Named::*;
 
-const STATES: [Named; 8] = [Off, Standby, Probing, Asked, Contested, Held, Releasing, YieldAsked];
+const STATES: [Named; 8] = [Off, Standby, Probing, Asked, Contested, Held, TemporaryHolder, YieldAsked];
 
 fn named(state: VipState) -> Named {
     match state {
@@ -89,8 +89,8 @@ fn named(state: VipState) -> Named {
         VipState::Probing { .. } => Probing,
         VipState::Contested { .. } => Contested,
         VipState::Held => Held,
-        VipState::Releasing { left: 3, .. } => Releasing,
-        VipState::Releasing { .. } => YieldAsked,
+        VipState::TemporaryHolder { left: 3, .. } => TemporaryHolder,
+        VipState::TemporaryHolder { .. } => YieldAsked,
     }
 }
 
@@ -102,8 +102,8 @@ fn state(name: Named, at: Time) -> VipState {
         Asked => VipState::Probing { left: 0, due: at },
         Contested => VipState::Contested { turn: ShouldHold::Mine, due: at },
         Held => VipState::Held,
-        Releasing => VipState::Releasing { left: 3, due: at },
-        YieldAsked => VipState::Releasing { left: 0, due: at },
+        TemporaryHolder => VipState::TemporaryHolder { left: 3, due: at },
+        YieldAsked => VipState::TemporaryHolder { left: 0, due: at },
     }
 }
 
@@ -117,8 +117,8 @@ const TABLE: [(Event, [(Named, &str); 8]); 9] = [
             (Standby, ""),
             (Standby, ""),
             (Standby, ""),
-            (Releasing, ""),
-            (Releasing, ""),
+            (TemporaryHolder, ""),
+            (TemporaryHolder, ""),
             (YieldAsked, ""),
         ],
     ),
@@ -134,8 +134,8 @@ const TABLE: [(Event, [(Named, &str); 8]); 9] = [
             (Standby, ""),
             (Standby, ""),
             (Standby, ""),
-            (Releasing, ""),
-            (Releasing, "A"),
+            (TemporaryHolder, ""),
+            (TemporaryHolder, "A"),
             (YieldAsked, "A"),
         ],
     ),
@@ -170,7 +170,7 @@ const TABLE: [(Event, [(Named, &str); 8]); 9] = [
             (Contested, ""),
             (Contested, ""),
             (Held, ""),
-            (Releasing, ""),
+            (TemporaryHolder, ""),
             (Standby, "R"),
         ],
     ),
@@ -185,7 +185,7 @@ const TABLE: [(Event, [(Named, &str); 8]); 9] = [
             (Probing, "P"),
             (Held, ""),
             (YieldAsked, "P"),
-            (Releasing, "A"),
+            (TemporaryHolder, "A"),
         ],
     ),
 ];
@@ -356,7 +356,7 @@ fn new_plan_moves_its_vips_and_releases_the_others() {
         initials(&machine.handle_plan(&HolderPlan::from([(VIP, vec![NodeId(3), ME]), (other, vec![ME])]), now)),
         "P"
     );
-    assert_eq!(machine.states().map(|(_, state)| named(state)).collect::<Vec<_>>(), [Releasing, Probing]);
+    assert_eq!(machine.states().map(|(_, state)| named(state)).collect::<Vec<_>>(), [TemporaryHolder, Probing]);
     assert_eq!(initials(&machine.handle_plan(&HolderPlan::new(), now)), "R");
 }
 
@@ -426,7 +426,7 @@ fn holder_announces_again_whenever_another_may_have() {
 #[test]
 fn node_that_has_not_yet_released_a_vip_announces_it_when_the_holder_fails() {
     let now = Time::now();
-    let mut machine = machine(Releasing, now);
+    let mut machine = machine(TemporaryHolder, now);
     assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[1, 2, 3]), now)), "A", "only this node suspects it");
     assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), now)), "A", "the majority suspects it");
 }
