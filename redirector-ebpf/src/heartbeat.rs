@@ -89,6 +89,7 @@ impl Heartbeat {
         if self.version() != VERSION {
             return Err(Reason::HeartbeatBadVersion);
         }
+        // A valid heartbeat for another node could be replayed here, and keep a dead peer alive.
         if self.cluster() != cluster || self.target() != me {
             return Err(Reason::HeartbeatUnknownSender);
         }
@@ -132,6 +133,7 @@ impl Heartbeat {
         if key_id == 0 || (self.words[0] >> 48) as u8 != key_id || self.words[TAG] != self.tag(key) {
             return Err(Reason::HeartbeatBadAuth);
         }
+        // A reflected request has a valid tag too, and must not count as a reply.
         if (self.words[0] >> 24) as u8 != kind as u8 || self.words[7] >> 32 != 0 {
             return Err(Reason::HeartbeatMalformed);
         }

@@ -61,6 +61,7 @@ fn find_request<F: Frame, T: Tables>(frame: &mut F, tables: &T) -> Option<Neighb
     let interface = link.interface(tables)?;
     let ethernet: Ethernet = frame.read(0)?;
     let to_me = ethernet.dst.word() == interface.mac;
+    // A reply to a forged multicast source would reach the whole segment.
     if !(to_me || ethernet.dst.is_group()) || ethernet.src.is_group() {
         return None;
     }

@@ -14,6 +14,7 @@ use crate::tables::XdpInterface;
 #[inline(always)]
 pub fn network<F: Frame>(frame: &F, interface: &XdpInterface) -> StageResult<Packet> {
     let ethernet: Ethernet = frame.read(0).ok_or(Reason::MalformedEthernet)?;
+    // A switch floods unknown unicast to all nodes. Each of them would forward a copy.
     if ethernet.dst.word() != interface.mac {
         return Err(Reason::OtherHost);
     }
@@ -106,6 +107,7 @@ fn fragment_kind(offset: u16, more: bool) -> (PacketKind, bool) {
 #[inline(always)]
 pub(super) fn ipv6(ip: &Ipv6, l3: u16, source_mac: u64) -> Option<Packet> {
     let payload = u16::from_be(ip.payload_len);
+    // The length of the whole packet must not wrap around in 16 bits.
     if u32::from_be(ip.version_class_label) >> 28 != 6 || payload > u16::MAX - 40 {
         return None;
     }
@@ -168,6 +170,7 @@ pub fn transport<F: Frame>(frame: &F, packet: &mut Packet) -> StageResult<()> {
     if packet.v6 {
         skip_extensions(frame, packet)?;
     }
+    // It has no transport header: its payload would be read as ports.
     if matches!(packet.kind, PacketKind::LaterFragment) {
         return Ok(());
     }
@@ -245,6 +248,7 @@ fn skip_extensions<F: Frame>(frame: &F, packet: &mut Packet) -> StageResult<()> 
 /// Reads a header that ends within the IP packet. Limits the offset, as the verifier requires.
 #[inline(always)]
 fn read_within<F: Frame, T: crate::packet::Wire>(frame: &F, at: usize, end: usize) -> StageResult<T> {
+    // Behind the IP packet there may be Ethernet padding, which is no header.
     if at > OFFSET_MAX || at + core::mem::size_of::<T>() > end {
         return Err(Reason::MalformedTransport);
     }
@@ -269,6 +273,7 @@ fn icmp4<F: Frame>(frame: &F, packet: &mut Packet, l4: usize, left: usize) -> St
             Ok(())
         }
         icmp::UNREACHABLE | icmp::TIME_EXCEEDED | icmp::PARAMETER => {
+            // Without an IP header and 8 bytes of the quoted packet (RFC 792), the flow is unknown.
             if left < 8 + 20 + 8 || !matches!(packet.kind, PacketKind::Unfragmented) {
                 return Err(Reason::IcmpBadQuote);
             }
@@ -284,6 +289,7 @@ fn quoted4<F: Frame>(frame: &F, packet: &mut Packet, at: usize, left: usize) -> 
     let header = usize::from(ip.version_ihl & 0xf) * 4;
     let from_vip = ip.src == packet.tuple.dst.words[0];
     let is_complete = header >= 20 && header + 8 <= left && u16::from_be(ip.fragment) & 0x1fff == 0;
+    // An error about another host's packet must not reach a backend.
     if ip.version_ihl >> 4 != 4 || !is_complete || !from_vip {
         return Err(Reason::IcmpBadQuote);
     }

@@ -73,6 +73,7 @@ pub fn fallback_path<T: Tables>(tables: &T, paths: u64) -> u8 {
     let mut rank = 0;
     while rank < PATHS {
         let path = of_rank(paths, rank as u32);
+        // A path that fails its checks may still work. One without a carrier cannot.
         if path != 0 && tables.path_alive(path) != alive::UNPLUGGED {
             return rank as u8;
         }
@@ -105,6 +106,7 @@ pub fn record_tcp_packet<T: Tables>(tables: &T, bits: u64, backend: u16, rank: u
         stats.resets.fetch_add(1);
         return;
     }
+    // A SYN-ACK is no connection attempt.
     if tcp_flags & tcp::ACK != 0 {
         return;
     }

@@ -64,9 +64,11 @@ impl Link {
         if interface.ifindex == 0 {
             return Err(Reason::NoInterface);
         }
+        // A backend without the VIP may route the packet back. Only the TTL ends that loop.
         if packet.ttl <= 1 {
             return Err(Reason::TtlExceeded);
         }
+        // XDP cannot fragment, and the link would drop the frame without an ICMP error.
         if usize::from(packet.l3_len) + overhead(path) > usize::from(path.mtu) {
             return Err(Reason::MtuExceeded);
         }

@@ -44,6 +44,7 @@ fn find_source<'a, T: Tables>(tables: &'a T, context: &PacketContext) -> Option<
     let mut key = NatKey { address: tuple.src, port: tuple.sport, protocol: tuple.protocol, v6: u8::from(*v6) };
     if matches!(kind, PacketKind::LaterFragment) {
         let word = tables.fragment(&fragment::key(context));
+        // Only the first fragment has the port that identifies the service.
         if word & FIRST_FRAGMENT == 0 {
             return None;
         }

@@ -167,6 +167,7 @@ impl Directory {
     }
 
     fn listing(&self, number: u64, handle: u64, offset: u64) -> io::Result<Arc<Listing>> {
+        // Offsets refer to one snapshot. In a fresh listing, a reader could skip or repeat names.
         if let Some(listing) = self.listings.lock().get(&handle).filter(|_| offset > 0) {
             return Ok(listing.clone());
         }

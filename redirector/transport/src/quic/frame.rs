@@ -87,6 +87,7 @@ impl Header {
             return Err(invalid("7", zero));
         }
         let length = u32::from_be_bytes([l0, l1, l2, l3]) as usize;
+        // Otherwise a damaged header could make the reader allocate 4 GiB.
         if length > PAYLOAD_MAX {
             return Err(FrameError::Oversized(length));
         }

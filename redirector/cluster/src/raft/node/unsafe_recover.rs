@@ -90,17 +90,21 @@ impl<D: Disk> RaftNode<D> {
         let is_fresh = |id: &NodeId| self.own.surveyed.get(id).is_some_and(|(_, at)| self.own.tick - at <= FRESH);
         let voters: Vec<NodeId> = state.voters().collect();
         let reachable: Vec<NodeId> = voters.iter().copied().filter(|id| *id == me || is_fresh(id)).collect();
+        // A quorum can remove members without any loss.
         if reachable.len() * 2 > voters.len() {
             return Err(RecoverError::HasQuorum(reachable));
         }
+        // A live node that is declared lost could form a second cluster: split brain.
         if let Some(&id) = lost.iter().find(|id| is_fresh(id)) {
             return Err(RecoverError::Reachable(id));
         }
         let others = || state.members.keys().copied().filter(|id| *id != me && !lost.contains(id));
+        // Its log may be longer, or it may form a quorum with the lost nodes.
         if let Some(id) = others().find(|id| !is_fresh(id)) {
             return Err(RecoverError::Unreachable(id));
         }
         let own = running.end_of_log();
+        // Recovery from a shorter log would drop committed changes.
         if let Some(id) = others().find(|id| self.own.surveyed[id].0 > own) {
             return Err(RecoverError::Ahead(id));
         }
