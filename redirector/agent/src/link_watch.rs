@@ -18,8 +18,8 @@ const FAR_AWAY: [IpAddr; 2] =
 
 /// Most peers that get pings.
 const PEERS_MAX: usize = 2;
-/// Most targets on an interface, besides upstreams.
-const NEIGHBOURS_MAX: usize = 3;
+/// Most targets on an interface, besides upstreams. Two must be left if the peers' firewalls drop pings and a backend is dead.
+const NEIGHBOURS_MAX: usize = PEERS_MAX + 3;
 /// Most backends in which to look for next hops. There may be tens of thousands.
 const BACKENDS_MAX: usize = 64;
 

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use lab::testbed::{Backend, Between, Config, Cut, Fault, FaultKind, Role, Topology, vip4};
+use lab::testbed::{Backend, Between, Config, Cut, Fault, FaultKind, HostProfile, Role, Topology, vip4};
 use lab::traffic::{HTTP_PORT, Server};
 use redirector::api::view::{ProblemKind, Summary};
 use redirector_agent::vip::held;
@@ -203,6 +203,8 @@ fn nat_gateway_leaves_a_node_with_a_faulty_link() -> Result<()> {
 fn vip_moves_once_if_half_of_the_frames_are_lost() -> Result<()> {
     let topology = Topology { backends: 2, ..Topology::for_test("half") };
     let cluster = Cluster::without_agents(&topology, all_service_kinds(&topology, &["l2"]).with_holders())?;
+    // Only the backends answer pings.
+    cluster.lab.apply_profiles(&[HostProfile::Firewall], &[])?;
     start(&cluster)?;
     let targets = cluster.config.targets(HTTP_PORT);
     let node = holder(&cluster, targets[0].ip())?;
