@@ -106,6 +106,10 @@ impl LinkWatch {
         self.reading
     }
 
+    pub(crate) fn suspects_loss(&self) -> bool {
+        self.meter.suspects_loss(Time::now())
+    }
+
     pub(crate) fn findings(&self) -> Vec<LinkFinding> {
         self.meter.findings(Time::now())
     }

@@ -23,6 +23,8 @@ const IDLE_ROUNDS: u64 = 5;
 const WINDOW: Duration = Duration::from_secs(30);
 /// Loss is heavy if this time has enough gaps. That takes about 8 %.
 const HEAVY_WINDOW: Duration = Duration::from_secs(4);
+/// How long a gap counts as a first sign of loss.
+const SUSPICION_WINDOW: Duration = Duration::from_millis(1500);
 /// A target is clean after this time without a gap. At 2 % of loss, that is rare.
 const CLEAN_AFTER: Duration = Duration::from_secs(6);
 /// Unanswered pings in a row after which a target is unreachable.
@@ -171,6 +173,12 @@ impl Replying<'_> {
         self.gaps_since(now - WINDOW) >= LOSSY_GAPS && !self.0.iter().any(|series| series.is_clean(now))
     }
 
+    fn shows_first_loss(&self, now: Time) -> bool {
+        let has_gap = |series: &&Series| series.gaps.back().is_some_and(|(at, _)| now - *at < SUSPICION_WINDOW);
+        // The reply to the last ping may still come. Without any gap, the link is dead and not lossy.
+        self.0.iter().all(|series| has_gap(series) || series.misses > 1) && self.0.iter().any(has_gap)
+    }
+
     /// Returns whether loss may as well be on the link of the only neighbour.
     fn is_ambiguous(&self) -> bool {
         matches!(self.0[..], [only] if only.target.role == Role::Neighbour)
@@ -235,6 +243,11 @@ impl LinkMeter {
             reading.is_losing |= replying.is_lossy(now) && !replying.is_ambiguous();
         }
         reading
+    }
+
+    /// Returns whether a link of this node seems to lose frames. That is known seconds before traffic may move.
+    pub fn suspects_loss(&self, now: Time) -> bool {
+        self.replying().any(|replying| replying.shows_first_loss(now) && !replying.is_ambiguous())
     }
 
     /// Describes the present faults.

@@ -293,3 +293,16 @@ fn overloaded_node_keeps_its_traffic() {
     site.network.inbound[0] = 20;
     assert!(site.run(10.0).is_empty());
 }
+
+#[test]
+fn only_the_lossy_node_suspects_loss_within_a_second() {
+    for percent in [20, 50] {
+        for mut site in Site::all() {
+            site.network.inbound[0] = percent;
+            site.network.outbound[0] = percent;
+            site.run(1.0);
+            assert!(site.nodes[0].meter.suspects_loss(site.now));
+            assert!(!site.nodes[1].meter.suspects_loss(site.now));
+        }
+    }
+}

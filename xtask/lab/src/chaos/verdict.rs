@@ -136,6 +136,8 @@ impl Episode {
             return false;
         }
         match (one.pattern, &one.result) {
+            // A backend on a node with a bad link would lose their datagrams.
+            (Pattern::Sip, _) if BAD_LINKS.into_iter().any(has) => false,
             // UDP flows leave an unreachable backend at once.
             (Pattern::Sip, Ok(answering)) => answering != backend && !has(Kind::ShortCutBackend),
             (Pattern::Sip, Err(_)) => false,

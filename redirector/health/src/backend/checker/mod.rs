@@ -209,6 +209,11 @@ impl Paths {
         Ok(Some(PathMonitorPlan { node: config.node.id, cluster: config.cluster.id, boot_id: boot_id(), key, ends }))
     }
 
+    /// Sets whether this node's own link seems to lose frames. L4 checks then need more timeouts to fail.
+    pub fn set_lossy_link(&self, is_lossy: bool) {
+        self.l4_checker.set_lossy_link(is_lossy);
+    }
+
     /// Writes a path monitor's interval, in ns, and what follows from it to the maps.
     fn set_timing(&self, monitor: u16, interval: u64, multiplier: u32) {
         let sent = self.maps.sent(monitor);

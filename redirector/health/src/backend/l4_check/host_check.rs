@@ -38,6 +38,23 @@ const UNREACHABLE_SERVICES: usize = 4;
 /// Requests without any response after which a service is unreachable. The last one may still be on its way.
 const MISSED_REQUESTS: u8 = 4;
 
+/// Timeouts in a row that this node's own lossy link may cause. At 50 % each way, more are rare.
+const LOSSY_TIMEOUTS: u8 = 20;
+
+/// How this node itself loses requests or responses. It must not blame a backend for that.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct OwnLoss {
+    /// When its sockets last dropped packets.
+    pub(super) dropped_at: Option<Time>,
+    pub(super) is_link_lossy: bool,
+}
+
+impl OwnLoss {
+    fn explains_timeout(self, service: &Service) -> bool {
+        self.dropped_at >= Some(service.sent) || self.is_link_lossy && service.unanswered <= LOSSY_TIMEOUTS
+    }
+}
+
 /// The results of a host's services.
 pub(super) type HostResults = BTreeMap<CheckedService, Arc<ProbeResults>>;
 
@@ -170,13 +187,12 @@ impl HostCheck {
         self.schedule = self.services.iter().map(|service| service.due).zip(0..).collect();
     }
 
-    /// Returns the next request that is due. Checks without a response end first. They do not count if this node has
-    /// dropped packets since their start; it last did at `dropped_at`.
-    pub(super) fn next(&mut self, now: Time, dropped_at: Option<Time>) -> Option<DueCheck> {
+    /// Returns the next request that is due. Checks without a response end first, unless `own_loss` explains them.
+    pub(super) fn next(&mut self, now: Time, own_loss: OwnLoss) -> Option<DueCheck> {
         loop {
             let (_, index) = self.schedule.first().copied().filter(|(due, _)| *due <= now)?;
             let service = &mut self.services[index];
-            if service.is_open && (dropped_at < Some(service.sent) || service.answered_at > Some(service.sent)) {
+            if service.is_open && (!own_loss.explains_timeout(service) || service.answered_at > Some(service.sent)) {
                 self.end(index, self.result_at_timeout(index, now), now);
                 continue;
             }

@@ -13,7 +13,7 @@ use redirector_policy::backend::down_cause::DownCause;
 use redirector_policy::backend::path_state::CheckResult;
 
 use super::ServiceResults;
-use super::host_check::{HostCheck, HostResults, new_results};
+use super::host_check::{HostCheck, HostResults, OwnLoss, new_results};
 use super::packet::{Request, Response, ResponseKind, Secret, read, write};
 use crate::path_frame::FrameAddresses;
 
@@ -33,6 +33,7 @@ struct Simulation {
     host: HostCheck,
     answers_arp: bool,
     drops: bool,
+    is_link_lossy: bool,
     asked: usize,
 }
 
@@ -46,7 +47,7 @@ impl Simulation {
         let all: HostResults = services.iter().map(|service| (*service, new_results(TIMING, now))).collect();
         let results = ServiceResults(all.iter().map(|(service, results)| (service.port, results.clone())).collect());
         host.configure(all, Duration::ZERO, 0.0, now);
-        Self { now, results, host, answers_arp: false, drops: false, asked: 0 }
+        Self { now, results, host, answers_arp: false, drops: false, is_link_lossy: false, asked: 0 }
     }
 
     fn closed(&self) -> Vec<u16> {
@@ -62,8 +63,8 @@ impl Simulation {
     ) -> Duration {
         let began = self.now;
         while self.now - began < limit && until != Some(self.results.result()) {
-            let dropped_at = self.drops.then_some(self.now);
-            let due_checks: Vec<_> = std::iter::from_fn(|| self.host.next(self.now, dropped_at)).collect();
+            let own_loss = OwnLoss { dropped_at: self.drops.then_some(self.now), is_link_lossy: self.is_link_lossy };
+            let due_checks: Vec<_> = std::iter::from_fn(|| self.host.next(self.now, own_loss)).collect();
             self.now += STEP;
             self.asked += due_checks.len();
             for due_check in due_checks {
@@ -179,6 +180,17 @@ fn responses_that_this_node_drops_do_not_count() {
     for (drops, result) in [(true, CheckResult::Healthy), (false, CheckResult::Unhealthy)] {
         simulation.drops = drops;
         simulation.run(5 * SECOND, None, |_| NO_RESPONSE.to_vec());
+        assert_eq!(simulation.results.result(), result);
+    }
+}
+
+#[test]
+fn node_with_a_lossy_link_needs_more_timeouts() {
+    let mut simulation = Simulation::new(&[service(80, Expected::Connection)]);
+    simulation.run(SECOND, None, |_| ACCEPTS.to_vec());
+    simulation.is_link_lossy = true;
+    for (time, result) in [(3 * SECOND, CheckResult::Healthy), (SECOND, CheckResult::Unhealthy)] {
+        simulation.run(time, None, |_| NO_RESPONSE.to_vec());
         assert_eq!(simulation.results.result(), result);
     }
 }

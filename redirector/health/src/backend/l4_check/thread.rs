@@ -22,7 +22,7 @@ use socket2::Socket;
 
 use super::ServiceResults;
 use super::host::{Frames, Host, Sockets, is_neighbour, own_address};
-use super::host_check::{HostCheck, HostResults, new_results};
+use super::host_check::{HostCheck, HostResults, OwnLoss, new_results};
 use super::own_host::{LOOPBACK, OwnHost};
 use super::packet::{self, Request, Response, ResponseKind, Secret};
 use super::symptoms::{Symptom, Symptoms};
@@ -67,6 +67,7 @@ struct Shared {
     /// The new plan, until the thread takes it.
     plan: Mutex<Option<Plan>>,
     stop: AtomicBool,
+    is_link_lossy: AtomicBool,
     symptoms: Symptoms,
 }
 
@@ -107,6 +108,12 @@ impl L4Checker {
             *running.shared.plan.lock().unwrap_or_else(PoisonError::into_inner) = Some(self.checks.clone());
         }
         Ok(paths)
+    }
+
+    pub(crate) fn set_lossy_link(&self, is_lossy: bool) {
+        if let Some(running) = &self.thread {
+            running.shared.is_link_lossy.store(is_lossy, Ordering::Relaxed);
+        }
     }
 
     /// Returns the hosts that have symptoms now.
@@ -309,6 +316,8 @@ impl Work {
 
     /// Sends the requests that are due. If they are too many, the next round goes on with the other hosts.
     fn send_requests(&mut self, now: Time) {
+        let is_link_lossy = self.shared.is_link_lossy.load(Ordering::Relaxed);
+        let own_loss = OwnLoss { dropped_at: self.dropped_at, is_link_lossy };
         let mut sent = HashSet::new();
         for (&id, host) in self.hosts.range_mut(std::mem::take(&mut self.first_host)..) {
             if sent.len() >= ROUND_CHECKS_MAX {
@@ -317,7 +326,7 @@ impl Work {
             }
             let mut next_hop = None;
             for _ in 0..HOST_CHECKS_MAX {
-                let Some(due_check) = host.state.next(now, self.dropped_at) else { break };
+                let Some(due_check) = host.state.next(now, own_loss) else { break };
                 let read = || self.neighbours.get(&host.checks.path.neighbour, 0).unwrap_or(0);
                 let word = *next_hop.get_or_insert_with(read);
                 host.mac = octets(word);
