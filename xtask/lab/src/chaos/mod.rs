@@ -196,6 +196,8 @@ fn run_episode(site: &Site, workload: &mut Workload, faults: Vec<Fault>, random:
     faults.iter().try_for_each(|fault| fault.undo(&site.lab))?;
     site.wait_until_whole()?;
     let recovery = healing.elapsed();
-    let observations = workload.collect();
+    let mut observations = workload.collect();
+    // A reset behind a buffered response shows only with the next request. It must not count for the next episode.
+    observations.extend(workload.collect());
     Ok(Episode { shape: site.shape, faults, began, disturbances, recovery, observations, statuses })
 }
