@@ -27,6 +27,8 @@ const HEAVY_WINDOW: Duration = Duration::from_secs(4);
 const SUSPICION_WINDOW: Duration = Duration::from_millis(1500);
 /// A target is clean after this time without a gap. At 2 % of loss, that is rare.
 const CLEAN_AFTER: Duration = Duration::from_secs(6);
+/// So few gaps are forgotten as soon as their target is clean.
+const OUTAGE_GAPS: usize = 2;
 /// Unanswered pings in a row after which a target is unreachable.
 const MISSES: u32 = 8;
 /// The same before its first reply, which may wait for ARP. After so many, a target says nothing about loss either.
@@ -127,6 +129,11 @@ impl Series {
 
     fn forget_old_gaps(&mut self, now: Time) {
         self.gaps.retain(|(at, _)| now - *at < WINDOW);
+
+        // A short outage is no loss. It would make a lossy peer wait for many more gaps before it hands over.
+        if self.gaps.len() <= OUTAGE_GAPS && self.is_clean(now) {
+            self.gaps.clear();
+        }
 
         // A repaired node must soon be able to replace a peer. Chance explains no pause twice as long as many gaps took.
         let many = usize::from(LOSSY_GAPS);

@@ -306,3 +306,15 @@ fn only_the_lossy_node_suspects_loss_within_a_second() {
         }
     }
 }
+
+#[test]
+fn past_outage_of_the_peer_does_not_delay_the_handover() {
+    for mut site in Site::pairs() {
+        for (percent, seconds) in [(100, 0.2), (0, 1.0), (100, 0.2), (0, 6.0)] {
+            site.network.outbound[1] = percent;
+            site.run(seconds);
+        }
+        site.network.outbound[0] = 20;
+        assert_eq!(site.run(4.0), [0]);
+    }
+}
