@@ -29,6 +29,8 @@ pub struct CheckResults {
     pub closed: ClosedServices,
     /// The backends on peers that have given their traffic up because of their links.
     pub behind_faulty_links: BTreeSet<BackendId>,
+    /// Whether this node has done so. Its timeouts then say nothing about the backends.
+    pub has_link_fault: bool,
     /// Whether checks time out, and nothing responds on any path.
     pub is_isolated: bool,
 }
@@ -85,7 +87,7 @@ pub(super) struct CheckHistory {
     adopted: ClosedServices,
     /// Since when this node has had no quorum, although it reaches some backend.
     alone_since: Option<Time>,
-    /// When it last reached no backend at all.
+    /// When it last reached no backend at all, or had a faulty link.
     pub(super) isolated_at: Option<Time>,
     pub(super) contact: Contact,
 }
@@ -108,7 +110,7 @@ impl CheckHistory {
         if let Some(voters) = cluster.voters {
             self.contact.observe(cluster.has_quorum, voters, now);
         }
-        if checks.is_isolated {
+        if checks.is_isolated || checks.has_link_fault {
             self.isolated_at = Some(now);
         }
 
@@ -168,7 +170,10 @@ impl CheckHistory {
         // A backend that has died with its node may have taken the quorum along, so clients cannot wait for a commit.
         for (&id, _) in checks.failed.iter().filter(|(_, cause)| **cause == DownCause::Unreachable) {
             let is_on_peer = catalog.backends.get(&id).is_some_and(|backend| backend.location == Location::Peer);
-            if is_on_peer && let Some(pool) = catalog.pool_of(id) {
+            if is_on_peer
+                && !checks.has_link_fault
+                && let Some(pool) = catalog.pool_of(id)
+            {
                 closed.entry(id).or_default().extend(&pool.services);
             }
         }
