@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use fixtures::random::Random;
 use redirector_base::node::NodeId;
+use redirector_ebpf::packet::Tuple;
 use redirector_policy::state::ClusterState;
 
 use super::SECOND;
@@ -70,6 +71,17 @@ impl Host {
             agent_running_since: 0,
             assured: BTreeMap::new(),
             seen: Arc::default(),
+        }
+    }
+
+    /// Records when a flow became assured, after this host has served one of its packets.
+    pub fn record_assured_flow(&mut self, tuple: &Tuple, now: u64) {
+        let Some(plane) = &self.plane else { return };
+        let Some(flow) = plane.tables.memory.flows.find(&plane.hash_key(), tuple, false) else { return };
+        if flow.entry.is_assured() {
+            self.assured.entry(flow.source()).or_insert(now);
+        } else {
+            self.assured.remove(&flow.source());
         }
     }
 

@@ -37,6 +37,7 @@ fn site_seeds_that_have_found_bugs_pass() {
         (163, "a rerouted SYN from a reused port gets two backends"),
         (586, "the last keepalive at a slot's previous owner is not replicated"),
         (707, "a Maglev entry changes twice between two scans"),
+        (789, "a check expects the replica of a flow that has only just become assured"),
     ] {
         simulation::sites::run(seed).unwrap_or_else(|failure| panic!("seed {seed}, {bug}:\n{failure}"));
     }

@@ -59,8 +59,8 @@ impl World {
                 }
                 Reason::Served => {
                     let backend = plane.backend(done.context.backend).unwrap_or_default().to_owned();
+                    host.record_assured_flow(&done.context.packet.tuple, self.now);
                     self.check_route(connection, &visited);
-                    self.record_assured_flow(connection, at);
                     self.log_packet(connection, &visited, &backend);
                     self.check_backend(connection, &visited, backend);
                     return;
@@ -92,18 +92,6 @@ impl World {
         let is_only_fault = self.hosts.iter().all(Host::is_agent_running) && self.has_recovered();
         if is_only_fault && visited.len() == 1 {
             self.checks.fail(format_args!("n{} sent a packet over a dead path", visited[0]));
-        }
-    }
-
-    /// Records when the flow became assured at the node that served it.
-    pub(super) fn record_assured_flow(&mut self, connection: usize, node: NodeId) {
-        let connection = &self.connections[connection];
-        let Host { plane: Some(plane), assured, .. } = &mut self.hosts[usize::from(node) - 1] else { return };
-        let flow = plane.tables.memory.flows.find(&plane.hash_key(), &connection.tuple(), false);
-        if flow.is_some_and(|flow| flow.entry.is_assured()) {
-            assured.entry(connection.client).or_insert(self.now);
-        } else {
-            assured.remove(&connection.client);
         }
     }
 

@@ -209,7 +209,9 @@ impl Site {
             let done = plane.run(&frame, time);
             match done.reason {
                 Reason::Served | Reason::Delivered => {
-                    return Outcome::Reached(server_of(plane.backend(done.context.backend).unwrap_or_default()));
+                    let server = server_of(plane.backend(done.context.backend).unwrap_or_default());
+                    host.record_assured_flow(&done.context.packet.tuple, self.world.now);
+                    return Outcome::Reached(server);
                 }
                 Reason::TcpResetSent | Reason::IcmpUnreachableSent | Reason::ReplyViaKernel => {
                     return Outcome::Rejected;
