@@ -293,7 +293,7 @@ pub(crate) static FLOW_RECORDS6: Array<FlowRecord6, { 1 << 18 }, MMAPABLE> = Arr
 
 /// Flow events for the agent, which replicates them. Written by XDP.
 #[btf_map]
-pub(crate) static FLOW_EVENTS: RingBuf<FlowEvent, { 1 << 21 }> = RingBuf::new();
+pub(crate) static FLOW_EVENTS: RingBuf<FlowEvent, { 1 << 20 }> = RingBuf::new();
 
 /// Decisions for fragmented packets. Written by XDP.
 #[btf_map]

@@ -6,7 +6,7 @@ use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
 use aya_ebpf::programs::XdpContext;
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::decap::{DecapParams, DecapTables};
-use redirector_ebpf::packet::{Address, Packet, Tuple};
+use redirector_ebpf::packet::{Address, Tuple};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, Timestamp};
 use redirector_ebpf::tables::liveness::{TimerState, link};
@@ -278,13 +278,8 @@ impl Tables for MapTables<'_> {
     }
 
     #[inline(always)]
-    fn emit_flow_event(&self, packet: &Packet, service: u16, index: u32, entry: FlowEntry) {
-        let Some(context) = maps::PACKET_CONTEXT.get_ptr_mut(0) else { return };
-        // A copy in a map. The packet itself is mostly in registers, and should not be forced into memory for this.
-        // SAFETY: a per-CPU value that no other program uses.
-        let copy = unsafe { &mut (*context).packet };
-        packet.copy_flow_to(copy);
-        flow_event::emit(copy, service, index, entry);
+    fn emit_flow_event(&self, v6: bool, index: u32, entry: FlowEntry) {
+        flow_event::emit(v6, index, entry);
     }
 
     #[inline(always)]

@@ -7,8 +7,6 @@ use core::marker::PhantomData;
 
 pub use headers::Wire;
 
-use crate::verifier::store_volatile;
-
 /// The bytes of one packet. The XDP programs implement it over `(data, data_end)`, tests over a vector.
 ///
 /// Every access is checked against the packet's end. `None` means that the packet is too short.
@@ -292,23 +290,6 @@ impl Packet {
     pub fn is_echo(&self) -> bool {
         let icmp = if self.v6 { protocol::ICMPV6 } else { protocol::ICMP };
         matches!(self.kind, PacketKind::Echo | PacketKind::FirstFragment) && self.tuple.protocol == icmp
-    }
-
-    /// Copies IP version and tuple, field by field. Copying a whole struct would use the stack.
-    #[inline(always)]
-    pub fn copy_flow_to(&self, target: &mut Self) {
-        store_volatile(&mut target.v6, self.v6);
-        let from = &self.tuple;
-        let to = &mut target.tuple;
-        let mut word = 0;
-        while word < 4 {
-            store_volatile(&mut to.src.words[word], from.src.words[word]);
-            store_volatile(&mut to.dst.words[word], from.dst.words[word]);
-            word += 1;
-        }
-        store_volatile(&mut to.sport, from.sport);
-        store_volatile(&mut to.dport, from.dport);
-        store_volatile(&mut to.protocol, from.protocol);
     }
 
     /// Whether it is a fragment.

@@ -187,7 +187,7 @@ pub(super) fn commit<T: Tables>(
 ) -> Result<bool, DenyReason> {
     // A known flow stays known while its packets are denied.
     if let Decision::Known(location, found) = *decision {
-        flow::refresh_entry(tables, &location, found, node, packet, service);
+        flow::refresh_entry(tables, &location, found, node, packet);
     }
     if node.limits_new_flows() {
         admit(tables, node, service, packet, decision, is_forwarded)?;
@@ -197,9 +197,9 @@ pub(super) fn commit<T: Tables>(
             return Ok(flow::insert(tables, node, &location, packet, service, backend, version));
         }
         Decision::Reopened(location, found, backend) => {
-            flow::reopen(tables, &location, found, node, packet, service, backend);
+            flow::reopen(tables, &location, found, node, packet, backend);
         }
-        Decision::Reset(Some((location, found))) => flow::close(tables, &location, found, node, packet, service),
+        Decision::Reset(Some((location, found))) => flow::close(tables, &location, found, node, packet),
         _ => {}
     }
     Ok(true)

@@ -118,19 +118,12 @@ pub fn remove(location: &FlowLocation<'_>, found: FoundFlow) {
 
 /// Marks the flow as closed, since its client gets a reset. Else its entry would count as a flow for hours.
 #[inline(always)]
-pub fn close<T: Tables>(
-    tables: &T,
-    location: &FlowLocation<'_>,
-    found: FoundFlow,
-    node: &LocalNode,
-    packet: &Packet,
-    service: &Service,
-) {
+pub fn close<T: Tables>(tables: &T, location: &FlowLocation<'_>, found: FoundFlow, node: &LocalNode, packet: &Packet) {
     let FoundFlow { way, entry } = found;
     let closed = entry.refreshed(FlowState::Reset, entry.is_assured(), tables.timestamp());
     let is_stored = !entry.is_closed() && location.bucket.word(way).compare_exchange(entry.0, closed.0);
     if is_stored && node.emit_flow_events != 0 && closed.needs_replication(entry) {
-        tables.emit_flow_event(packet, service.id, tuple_index(location.index, way), closed);
+        tables.emit_flow_event(packet.v6, tuple_index(location.index, way), closed);
     }
 }
 
@@ -142,12 +135,11 @@ pub fn reopen<T: Tables>(
     found: FoundFlow,
     node: &LocalNode,
     packet: &Packet,
-    service: &Service,
     backend: u16,
 ) {
     let ambiguous = found.entry.ambiguous();
     let entry = FlowEntry::first(location.tag, backend, first_state(packet), ambiguous, tables.timestamp());
-    update_entry(tables, location, found, node, packet, service, entry, false);
+    update_entry(tables, location, found, node, packet, entry, false);
 }
 
 impl FoundFlow {
@@ -183,24 +175,21 @@ pub fn refresh_entry<T: Tables>(
     found: FoundFlow,
     node: &LocalNode,
     packet: &Packet,
-    service: &Service,
 ) {
     let entry = found.entry;
     let is_crowded = entry.needs_minimum_age() && location.bucket.is_half_assured();
     let next_entry = next_entry(entry, packet, tables.timestamp(), is_crowded);
-    update_entry(tables, location, found, node, packet, service, next_entry, is_crowded);
+    update_entry(tables, location, found, node, packet, next_entry, is_crowded);
 }
 
 /// Replaces the entry if it has changed. Sends an event if the change is replicated.
 #[inline(always)]
-#[expect(clippy::too_many_arguments, reason = "inlined")]
 fn update_entry<T: Tables>(
     tables: &T,
     location: &FlowLocation<'_>,
     found: FoundFlow,
     node: &LocalNode,
     packet: &Packet,
-    service: &Service,
     new_entry: FlowEntry,
     is_crowded: bool,
 ) {
@@ -220,7 +209,7 @@ fn update_entry<T: Tables>(
         is_stored = before.tag() == location.tag && !before.is_empty() && word.compare_exchange(before.0, after.0);
     }
     if node.emit_flow_events != 0 && is_stored && after.needs_replication(before) {
-        tables.emit_flow_event(packet, service.id, tuple_index(location.index, way), after);
+        tables.emit_flow_event(packet.v6, tuple_index(location.index, way), after);
     }
 }
 

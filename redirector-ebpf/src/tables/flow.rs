@@ -142,6 +142,7 @@ impl FlowState {
 /// An entry, in one word: tag (30 bits), backend (16), ambiguous (1), assured (1), state (3), stamp (13).
 ///
 /// The stamp is the time of the last packet modulo 8192: in seconds for an assured entry, else in milliseconds.
+#[repr(transparent)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FlowEntry(pub u64);
 

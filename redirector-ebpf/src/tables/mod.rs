@@ -113,8 +113,8 @@ pub trait Tables {
     fn bucket_mask(&self, v6: bool) -> u32;
     /// Stores the record of a flow beside its entry.
     fn store_record(&self, v6: bool, index: u32, record: &flow::FlowRecord);
-    /// Sends an event to the agent: a packet changed this flow's entry to `entry`.
-    fn emit_flow_event(&self, packet: &crate::packet::Packet, service: u16, index: u32, entry: flow::FlowEntry);
+    /// Sends an event to the agent: a packet changed the entry at this index to `entry`.
+    fn emit_flow_event(&self, v6: bool, index: u32, entry: flow::FlowEntry);
     /// Loads the record at this index into the CPU cache, since it will be compared or written.
     fn prefetch_record(&self, _v6: bool, _index: u32) {}
     /// Whether the record at this index has this tuple.

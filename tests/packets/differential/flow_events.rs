@@ -18,7 +18,8 @@ const PAUSE: Duration = Duration::from_millis(20);
 
 /// An event without its times, since the clocks differ.
 fn timeless(event: &FlowEvent) -> FlowEvent {
-    FlowEvent { time: 0, since: 0, ..*event }
+    let entry = event.entry.refreshed(event.entry.state(), event.entry.is_assured(), 0);
+    FlowEvent { time: 0, entry, ..*event }
 }
 
 #[test]
@@ -74,15 +75,37 @@ fn flow_event_is_emitted_when_flow_becomes_assured_or_closes() {
         kernel.run(&frame);
         let expected: Vec<FlowEvent> = host.flow_events.take().iter().map(timeless).collect();
         assert_eq!(kernel.flow_events().iter().map(timeless).collect::<Vec<_>>(), expected, "{label}");
-        let emitted: Vec<u8> = expected.iter().map(|event| event.state).collect();
+        let emitted: Vec<u8> = expected.iter().map(|event| event.entry.state_bits()).collect();
         assert_eq!(emitted, states.iter().map(|state| *state as u8).collect::<Vec<_>>(), "{label}");
-        assert!(
-            expected.iter().all(|event| event.backend == backend && event.slot_version != 0),
-            "{label}: {expected:?}"
-        );
+        for event in &expected {
+            let flow = host.flows.of_event(&host.desired.node.hash_key, event).expect("the flow exists");
+            assert!(event.entry.backend() == backend && flow.record.version != 0, "{label}: {flow:?}");
+        }
         sleep(PAUSE);
         host.now.set(host.now.get() + PAUSE.as_nanos() as u64);
     }
+}
+
+#[test]
+fn event_of_a_removed_flow_does_not_name_the_next_flow_in_its_place() {
+    let mut config = node::configuration(1);
+    config.map_sizes.flows4 = 8;
+    let mut host = node::tables_of(node::desired(&config), &config);
+    host.desired.slots.iter_mut().for_each(|slot| slot.ranks = [1, 2, 0, 0]);
+    let key = host.desired.node.hash_key;
+    let open_alone = |port: u16| {
+        host.flows.sweep((0, 1), &key, |_| false, |_, _| true, |_, _, _| ());
+        let ack = || tcp_between(([10, 9, 0, 1], port).into(), "198.51.100.1:443".parse().unwrap());
+        node::send(&host, &ack().syn().bytes());
+        node::send(&host, &ack().bytes());
+        host.flow_events.take()[0]
+    };
+
+    let old = open_alone(1);
+    assert_eq!(host.flows.of_event(&key, &old).map(|flow| flow.source().port()), Some(1));
+    let new = (2..1_000).map(open_alone).find(|event| event.index == old.index).expect("a flow in the same place");
+    assert!(host.flows.of_event(&key, &old).is_none());
+    assert!(host.flows.of_event(&key, &new).is_some());
 }
 
 /// If the agent does not read the ring buffer, XDP counts the events that do not fit. So the agent notices the loss.

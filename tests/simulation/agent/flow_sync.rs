@@ -94,10 +94,12 @@ impl Agent {
             self.replication.receiver.handle_view(view.clone());
             sender.handle_view(view);
         }
-        for event in plane.tables.memory.flow_events.borrow_mut().drain(..) {
+        let memory = &plane.tables.memory;
+        for event in memory.flow_events.take() {
+            let Some(flow) = memory.flows.of_event(&memory.desired.node.hash_key, &event) else { continue };
             sender.handle_event(
-                FlowKey::new(&event.tuple(), event.v6 != 0),
-                event.backend,
+                FlowKey::new(&flow.record.tuple, flow.v6),
+                event.entry.backend(),
                 Time::from_nanos(event.time),
                 Time::from_nanos(now),
             );

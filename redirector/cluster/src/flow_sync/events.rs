@@ -6,8 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use aya::maps::{Map, MapData, PerCpuArray, RingBuf};
 use redirector_base::waker::WakingSender;
-use redirector_dataplane::flows::read_event;
+use redirector_dataplane::flows::{FlowTables, read_event};
 use redirector_dataplane::maps::MapsError;
+use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::reason::Reason;
 
 use super::key::FlowKey;
@@ -69,17 +70,27 @@ impl Ring {
     }
 
     /// Moves all waiting events into the queue. Returns whether there were any.
-    pub(super) fn drain(&mut self, queue: &WakingSender<Changed>, heard: &Heard) -> bool {
+    pub(super) fn drain(
+        &mut self,
+        queue: &WakingSender<Changed>,
+        heard: &Heard,
+        tables: &FlowTables,
+        hash_key: &HashKey,
+    ) -> bool {
         let mut events = 0;
         let mut lost = 0;
         while let Some(bytes) = self.ring.next() {
             events += 1;
             // Another program version may emit events that we cannot read. A scan of the flow table finds these flows.
-            let queued = read_event(&bytes).is_some_and(|event| {
-                let key = FlowKey::new(&event.tuple(), event.v6 != 0);
-                queue.try_send(Changed { key, backend: event.backend, time: event.time }).is_ok()
-            });
-            lost += u64::from(!queued);
+            let Some(event) = read_event(&bytes) else {
+                lost += 1;
+                continue;
+            };
+            // A flow that is gone needs no copy.
+            let Some(flow) = tables.of_event(hash_key, &event) else { continue };
+            let key = FlowKey::new(&flow.record.tuple, flow.v6);
+            let changed = Changed { key, backend: event.entry.backend(), time: event.time };
+            lost += u64::from(queue.try_send(changed).is_err());
         }
         if events == 0 {
             // XDP loses events only if the ring is full, so an empty ring needs no check.

@@ -109,7 +109,7 @@ pub fn start(
         "flow-events",
         Box::new(move || {
             while !ring_shared.is_stopping() {
-                let any = ring.drain(&events, &ring_shared.heard);
+                let any = ring.drain(&events, &ring_shared.heard, &ring_shared.tables, &own.hash_key);
                 thread::sleep(if any { TICK } else { IDLE_TICK });
             }
         }),

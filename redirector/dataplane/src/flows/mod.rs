@@ -261,6 +261,14 @@ impl FlowTables {
         self.v4.flows(key).chain(self.v6.flows(key))
     }
 
+    /// Returns the flow of an event, as it is now. `None` if it has been removed since: its place may have another flow.
+    pub fn of_event(&self, key: &HashKey, event: &FlowEvent) -> Option<Flow> {
+        let bucket = event.index as usize / WAYS;
+        let way = event.index as usize % WAYS;
+        let flow = if event.v6 != 0 { self.v6.flow(key, bucket, way) } else { self.v4.flow(key, bucket, way) };
+        flow.filter(|flow| flow.entry.tag() == event.entry.tag())
+    }
+
     /// Counts all flows.
     pub fn count(&self, key: &HashKey) -> FlowCounts {
         let mut counts = FlowCounts::default();

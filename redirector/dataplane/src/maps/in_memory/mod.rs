@@ -12,7 +12,7 @@ pub use frame::MemoryFrame;
 use redirector_base::node::NodeId;
 use redirector_ebpf::abi::SOURCE_CELLS;
 use redirector_ebpf::atomic::SharedU64;
-use redirector_ebpf::packet::{Address, Frame, Packet, Tuple};
+use redirector_ebpf::packet::{Address, Frame, Tuple};
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
 use redirector_ebpf::pipeline::{
     PacketContext, admission, canary, headless, mark, nat, neighbour, path, redispatch, reroute, transmit_packet,
@@ -317,10 +317,8 @@ impl Tables for MemoryTables {
         self.set_tuple(v6, index, *record);
     }
 
-    fn emit_flow_event(&self, packet: &Packet, service: u16, index: u32, entry: FlowEntry) {
-        if let Some(record) = self.flows.record(packet.v6, index) {
-            self.flow_events.borrow_mut().push(FlowEvent::of(packet, service, entry, &record, self.now.get()));
-        }
+    fn emit_flow_event(&self, v6: bool, index: u32, entry: FlowEntry) {
+        self.flow_events.borrow_mut().push(FlowEvent::new(v6, index, entry, self.now.get()));
     }
 
     fn is_tuple(&self, v6: bool, index: u32, tuple: &Tuple) -> bool {
