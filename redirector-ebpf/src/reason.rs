@@ -84,6 +84,10 @@ reasons! {
     ShedEstablished "shed-established" Drop "A packet of the lowest priority at the highest shed level.";
     NewFlowLimit "new-flow-limit" Drop "Too many new flows on this CPU.";
     SourceLimit "source-limit" Drop "Too many new flows from this source prefix.";
+    SnatCheckReply "snat-check-reply" Pass "The reply to a health check from this node's source address.";
+    SnatUnknownReply "snat-unknown-reply" Drop "A packet to a source address that belongs to no flow.";
+    SnatNoBinding "snat-no-binding" Drop "A client's packet that opens no flow, and whose source port is unknown.";
+    SnatNotReady "snat-not-ready" Drop "A new flow, while this node lacks a source address or its earlier flows.";
     NoBackend "no-backend" Drop "The Maglev entry has no backend, or one of another pool.";
     NoPath "no-path" Drop "The backend has no path.";
     NextHopUnresolved "next-hop-unresolved" Drop "The next hop's MAC address is unknown.";
@@ -117,6 +121,9 @@ reasons! {
     NoPathAlive "no-path-alive" Pass "No path of the backend is alive; the packet was rerouted or took the fallback path.";
     FlowEventLost "flow-event-lost" Pass "A flow event was lost: the ring buffer to the agent is full.";
     FlowReset "flow-reset" Pass "The backend of a TCP flow is down; its client got a reset.";
+    SnatPortsExhausted "snat-ports-exhausted" Pass "A new flow was rejected: no source port is free for its backend.";
+    SnatNoFlowEntry "snat-no-flow-entry" Pass "A new flow with source NAT was rejected: it could not be inserted.";
+    SnatPortReused "snat-port-reused" Pass "A new flow got the source port of a half-open or just closed one.";
     FlowRedispatched "flow-redispatched" Pass "A new flow got another backend, since its own is suspect or closed.";
 }
 

@@ -12,6 +12,7 @@ use redirector_dataplane::maps::Maps;
 use redirector_dataplane::program::load;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
+use redirector_ebpf::tables::snat::Binding;
 
 use super::{client, in_namespaces};
 
@@ -52,7 +53,7 @@ impl SmallTable {
         let src = self.client(number);
         let dst = self.vip;
         let tuple = node::tuple((src.ip(), src.port()), (dst.ip(), dst.port()), protocol::TCP);
-        let record = FlowRecord { tuple, service: 1, since: at, version: 1 };
+        let record = FlowRecord { tuple, service: 1, since: at, version: 1, binding: Binding::NONE };
         let copy = FlowInsert { record: &record, v6: self.vip.is_ipv6(), idle: &self.idle, now: now() };
         let entry = |tag| {
             FlowEntry::first(tag, backend, FlowState::Established, false, at).refreshed(

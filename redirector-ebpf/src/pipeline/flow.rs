@@ -17,6 +17,7 @@ use crate::flow_hash::FlowHash;
 use crate::packet::{Packet, PacketKind, protocol, tcp};
 use crate::reason::{Reason, StageResult};
 use crate::tables::flow::{Bucket, FlowEntry, FlowRecord, FlowState, REQUEST_DELAY_S, Timestamp, WAYS, spare_bucket};
+use crate::tables::snat::Binding;
 use crate::tables::{LocalNode, RateLimit, Service, Tables};
 use crate::verifier::barrier_var;
 
@@ -288,7 +289,13 @@ pub fn insert<T: Tables>(
         // Another CPU took the way first. The flow's next packet tries again.
         return false;
     }
-    let record = FlowRecord { tuple: packet.tuple, service: service.id, since: now.now, version: version as u32 };
+    let record = FlowRecord {
+        tuple: packet.tuple,
+        service: service.id,
+        since: now.now,
+        version: version as u32,
+        binding: Binding::NONE,
+    };
     tables.store_record(packet.v6, tuple_index(location.index, way), &record);
     tables.count(if old.is_empty() { Reason::FlowInserted } else { Reason::FlowEvicted });
     true

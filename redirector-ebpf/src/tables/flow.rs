@@ -9,6 +9,7 @@
 //! are half as many spare buckets as main ones. Without them, a table that is 80 % full misses 7 % of its flows.
 
 use super::no_padding;
+use super::snat::Binding;
 use crate::atomic::SharedU64;
 use crate::packet::{Address, Tuple};
 use crate::verifier::barrier_var;
@@ -374,6 +375,8 @@ pub struct FlowRecord {
     pub since: u64,
     /// Version of its slot at the insert.
     pub version: u32,
+    /// Its source with source NAT.
+    pub binding: Binding,
 }
 
 /// A [`FlowRecord`] of an IPv4 flow.
@@ -398,8 +401,8 @@ pub struct FlowRecord4 {
     pub since: u64,
     /// Version of its slot at the insert.
     pub version: u32,
-    /// Zero.
-    pub pad2: u32,
+    /// Its source with source NAT.
+    pub binding: Binding,
 }
 
 /// A [`FlowRecord`] of an IPv6 flow.
@@ -424,15 +427,15 @@ pub struct FlowRecord6 {
     pub since: u64,
     /// Version of its slot at the insert.
     pub version: u32,
-    /// Zero.
-    pub pad2: u32,
+    /// Its source with source NAT.
+    pub binding: Binding,
 }
 
 impl FlowRecord4 {
     /// Converts a record to its IPv4 form.
     #[inline(always)]
     pub fn of(record: &FlowRecord) -> Self {
-        let FlowRecord { tuple, service, since, version } = record;
+        let FlowRecord { tuple, service, since, version, binding } = record;
         Self {
             src: tuple.src.words[0],
             dst: tuple.dst.words[0],
@@ -443,7 +446,7 @@ impl FlowRecord4 {
             pad: 0,
             since: *since,
             version: *version,
-            pad2: 0,
+            binding: *binding,
         }
     }
 
@@ -467,7 +470,7 @@ impl FlowRecord4 {
             dport: self.dport,
             protocol: self.protocol,
         };
-        FlowRecord { tuple, service: self.service, since: self.since, version: self.version }
+        FlowRecord { tuple, service: self.service, since: self.since, version: self.version, binding: self.binding }
     }
 }
 
@@ -475,7 +478,7 @@ impl FlowRecord6 {
     /// Converts a record to its IPv6 form.
     #[inline(always)]
     pub fn of(record: &FlowRecord) -> Self {
-        let FlowRecord { tuple, service, since, version } = record;
+        let FlowRecord { tuple, service, since, version, binding } = record;
         Self {
             src: tuple.src,
             dst: tuple.dst,
@@ -486,7 +489,7 @@ impl FlowRecord6 {
             pad: 0,
             since: *since,
             version: *version,
-            pad2: 0,
+            binding: *binding,
         }
     }
 
@@ -505,7 +508,7 @@ impl FlowRecord6 {
     pub fn record(&self) -> FlowRecord {
         let Self { src, dst, sport, dport, protocol, .. } = *self;
         let tuple = Tuple { src, dst, sport, dport, protocol };
-        FlowRecord { tuple, service: self.service, since: self.since, version: self.version }
+        FlowRecord { tuple, service: self.service, since: self.since, version: self.version, binding: self.binding }
     }
 }
 

@@ -21,6 +21,7 @@ pub mod path_monitor;
 mod route;
 pub mod service;
 pub mod service_cache;
+pub mod snat;
 pub mod trace;
 
 pub use flow::{Bucket, FlowRecord4, FlowRecord6};
@@ -279,6 +280,8 @@ pub struct LocalNode {
     pub was_headless: u8,
     /// Zero.
     pub pad: [u8; 5],
+    /// The members' addresses for [source NAT](crate::pipeline::snat).
+    pub snat_sources: snat::SnatSources,
 }
 
 impl LocalNode {
@@ -430,7 +433,7 @@ macro_rules! no_padding {
 pub(crate) use no_padding;
 
 no_padding! {
-    LocalNode = 96 + 16 + 32 + 4 * 6 + 16 + 8 + 8,
+    LocalNode = 96 + 16 + 32 + 4 * 6 + 16 + 8 + 8 + 36 * snat::SOURCES,
     Slot = 16,
     NodeSet = 32,
     Traffic = 24,

@@ -186,6 +186,8 @@ pub mod kind {
     pub const NODE: u8 = 5;
     /// To a backend on this node: the kernel gets the packet.
     pub const LOCAL: u8 = 6;
+    /// As `NAT`, and also [translates the source](crate::pipeline::snat).
+    pub const SNAT: u8 = 7;
 }
 
 /// An immutable path to a backend or to another node: one cache line.
@@ -228,7 +230,19 @@ impl Path {
     /// Whether it ends at a backend on a node.
     #[inline(always)]
     pub const fn ends_on_node(&self) -> bool {
-        self.kind >= kind::NODE
+        matches!(self.kind, kind::NODE | kind::LOCAL)
+    }
+
+    /// Whether packets get the backend's address and port as their destination.
+    #[inline(always)]
+    pub const fn is_translated(&self) -> bool {
+        matches!(self.kind, kind::NAT | kind::SNAT)
+    }
+
+    /// The port to which a packet for this port of a VIP is translated. Both are in network order.
+    #[inline(always)]
+    pub const fn backend_port(&self, vip_port: u16) -> u16 {
+        if self.remote_port == 0 { vip_port } else { self.remote_port }
     }
 }
 

@@ -27,6 +27,8 @@ pub mod unmatched {
     pub const REJECT: u8 = 1;
     /// Pass to the kernel.
     pub const PASS: u8 = 2;
+    /// The VIP is a member's source address: [translate](crate::pipeline::snat) the packet as a reply.
+    pub const SNAT: u8 = 3;
 }
 
 /// Values of [`Vip::echo`].

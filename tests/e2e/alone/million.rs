@@ -12,6 +12,7 @@ use redirector_dataplane::flows::{FlowInsert, InsertResult};
 use redirector_ebpf::packet::{Address, Tuple, protocol};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
 use redirector_ebpf::tables::names::kind;
+use redirector_ebpf::tables::snat::Binding;
 use serde::de::IgnoredAny;
 
 use crate::harness::{Cluster, all_service_kinds, wait_until};
@@ -106,7 +107,7 @@ fn fill(cluster: &Cluster, service: &str, backend: &str, vip: Ipv4Addr) -> Resul
     for client in 0x0b00_0000_u32.. {
         let src = Address::v4(client.to_be());
         let tuple = Tuple { src, dst, sport: 40_000_u16.to_be(), dport: HTTP_PORT.to_be(), protocol: protocol::TCP };
-        let record = FlowRecord { tuple, service, since: now, version: 1 };
+        let record = FlowRecord { tuple, service, since: now, version: 1, binding: Binding::NONE };
         let copy = FlowInsert { record: &record, v6: false, idle: &node.idle, now };
         filled += usize::from(maps.flows.insert(&node.hash_key, &copy, entry, |_| false) == InsertResult::Inserted);
         if filled == FLOWS {

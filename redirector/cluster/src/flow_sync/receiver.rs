@@ -11,6 +11,7 @@ use redirector_dataplane::desired::ids::Registry;
 use redirector_dataplane::flows::{Flow, InsertResult};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
 use redirector_ebpf::tables::names::kind;
+use redirector_ebpf::tables::snat::Binding;
 use redirector_policy::codec::FrameError;
 use redirector_policy::flow_expiry::longest_timeouts;
 
@@ -203,7 +204,8 @@ impl FlowReceiver {
             return FlowOutcome::Accepted;
         }
         let since = now.as_nanos().saturating_sub(u64::from(copy.age) * SECOND);
-        let record = FlowRecord { tuple: copy.key.tuple(), service, since, version: copy.version };
+        let record =
+            FlowRecord { tuple: copy.key.tuple(), service, since, version: copy.version, binding: Binding::NONE };
         // Adding the wrap-around period keeps the time positive shortly after boot.
         let last = now.as_nanos() + STAMPS * SECOND - idle * SECOND;
         let entry =

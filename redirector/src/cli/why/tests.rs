@@ -10,6 +10,7 @@ use redirector_ebpf::packet::{Frame as _, protocol};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
 use redirector_ebpf::tables::names::{NameKey, kind};
 use redirector_ebpf::tables::path::{RESOLVED, alive};
+use redirector_ebpf::tables::snat::Binding;
 use redirector_ebpf::tables::{
     Backend, LocalNode, MaglevEntry, NodeSet, Path, Pool, Service, ServiceKey, Slot, Vip, XdpInterface,
 };
@@ -186,7 +187,7 @@ fn tracked_flow_keeps_its_backend() {
     let mut words = [0; 8];
     words[3] = entry.0;
     tables.set_bucket(false, 0, words);
-    tables.set_tuple(false, 3, FlowRecord { tuple, service: 1, since: now, version: 9 });
+    tables.set_tuple(false, 3, FlowRecord { tuple, service: 1, since: now, version: 9, binding: Binding::NONE });
     let response = ask(&tables, &web(false));
     assert_eq!((response.backend.as_deref(), response.backend_from.as_deref()), (Some("b1"), Some("flow")));
     let known = response.flow.as_ref().unwrap();

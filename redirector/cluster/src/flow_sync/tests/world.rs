@@ -13,6 +13,7 @@ use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::packet::{Address, Tuple, protocol};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
 use redirector_ebpf::tables::names::{NameKey, kind};
+use redirector_ebpf::tables::snat::Binding;
 use redirector_ebpf::tables::{NodeSet, Slot};
 
 use crate::flow_sync::PeerCounters;
@@ -278,7 +279,13 @@ impl World {
         let state = FlowState::Established;
         let backend = u16::from(10 * id.0 + backend);
         let entry = FlowEntry::first(1, backend, state, false, now).refreshed(state, true, now);
-        let record = FlowRecord { tuple: tuple(port), service: 100 + u16::from(id.0), since: now, version: 1 };
+        let record = FlowRecord {
+            tuple: tuple(port),
+            service: 100 + u16::from(id.0),
+            since: now,
+            version: 1,
+            binding: Binding::NONE,
+        };
         self.node(id).flows.set(key(port), record, entry);
     }
 
