@@ -6,17 +6,27 @@ use std::net::IpAddr;
 use crate::{Advertise, Config, Forward, InterfaceName, Prefix, VipConfig};
 
 impl Config {
-    /// Replaces each [`Advertise::Auto`]. `subnets` are those of this host, each with its interface's name. `running`
-    /// are the VIPs so far.
+    /// Returns whether [`Self::decide_advertise`] may change a VIP.
+    pub fn depends_on_subnets(&self, vip: &VipConfig) -> bool {
+        match vip.advertise {
+            Advertise::Auto => true,
+            Advertise::Arp => vip.interface.is_none() && self.member_with_source(vip.address).is_some(),
+            Advertise::None | Advertise::Route | Advertise::Floating => false,
+        }
+    }
+
+    /// Replaces each [`Advertise::Auto`], and finds the interface of each source address. `subnets` are those of this
+    /// host, each with its interface's name. `running` are the VIPs so far.
     pub fn decide_advertise(&mut self, subnets: &[(String, Prefix)], running: &[VipConfig]) {
         // Peers behind routers do not share this host's subnets.
         let is_one_segment = self.members.iter().all(|member| member.forward == Forward::L2);
-        let subnets = if is_one_segment { subnets } else { &[] };
         let held = running.iter().filter(|vip| vip.advertise == Advertise::Arp);
         let held: HashMap<Prefix, &VipConfig> = held.map(|vip| (vip.address, vip)).collect();
 
         let mut vips = std::mem::take(&mut self.vips);
-        for vip in vips.iter_mut().filter(|vip| vip.advertise == Advertise::Auto) {
+        for vip in vips.iter_mut().filter(|vip| self.depends_on_subnets(vip)) {
+            let is_auto = vip.advertise == Advertise::Auto;
+            let subnets = if is_one_segment || !is_auto { subnets } else { &[] };
             let address = vip.address.address();
             let is_on = |name: &str| subnets_of(subnets, name, address).any(|subnet| subnet.contains(address));
             if vip.address.is_single()
@@ -30,7 +40,7 @@ impl Config {
                 // A change that enters at a node without its address must not take the VIP from all nodes.
                 vip.advertise = Advertise::Arp;
                 vip.interface.clone_from(&before.interface);
-            } else {
+            } else if is_auto {
                 vip.advertise = Advertise::None;
             }
         }

@@ -25,6 +25,7 @@ mod objects;
 pub mod parse;
 mod renames;
 mod resolved;
+mod snat;
 #[cfg(test)]
 mod tests;
 pub mod text;

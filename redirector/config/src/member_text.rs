@@ -45,13 +45,16 @@ pub fn remove_members(text: &str) -> Result<String, TomlError> {
 
 /// Returns the table of a member, without the fields that have their default.
 fn member_table(member: &MemberConfig) -> String {
-    let MemberConfig { name, id: _, address, interface, next_hop, vlan, forward, weight, links } = member;
+    let MemberConfig { name, id: _, address, interface, next_hop, vlan, forward, weight, sources, links } = member;
     let mut table = format!("\n[[member]]\nname = \"{name}\"\n{}", link_fields(*address, interface, *next_hop, *vlan));
     if *forward == Forward::Udp {
         table += "forward = \"udp\"\n";
     }
     if *weight != 1 {
         table += &format!("weight = {weight}\n");
+    }
+    if !sources.is_empty() {
+        table += &format!("source = {}\n", Value::from_iter(sources.iter().map(IpAddr::to_string)));
     }
     for link in links {
         table += "\n[[member.link]]\n";

@@ -67,7 +67,7 @@ impl DnsRecord {
     /// Returns its backend. The name depends on nothing else in the answer, so the backend keeps its Maglev entries.
     fn backend(&self, mode: Mode) -> BackendConfig {
         // Only NAT can change the port.
-        let port = self.port.filter(|_| mode == Mode::Nat);
+        let port = self.port.filter(|_| mode.is_translated());
         let host = self.address.to_string().replace(':', "-");
         BackendConfig {
             name: port.map_or(host.clone(), |port| format!("{host}_{port}")),
@@ -89,11 +89,8 @@ pub fn backends_of_records(
     records: &[DnsRecord],
 ) -> (Vec<BackendConfig>, Vec<String>) {
     // The other pools would only make each check slow.
-    let uses_pool = |service: &&ServiceConfig| {
-        service.pool == pool.name || service.canary.as_ref().is_some_and(|canary| canary.pool == pool.name)
-    };
     let alone = |service: &ServiceConfig| ServiceConfig { pool: pool.name.clone(), canary: None, ..service.clone() };
-    let services = config.services.iter().filter(uses_pool).map(alone).collect();
+    let services = config.services_using(|used| used.name == pool.name).map(alone).collect();
     let mut site = Config { services, ..config.clone() };
     let mut backends = BTreeMap::new();
     let mut rejections = Vec::new();
@@ -162,7 +159,8 @@ mod tests {
     #[test]
     fn port_of_a_record_counts_only_with_nat() {
         let records = [8080, 8081].map(|port| DnsRecord { address: [10, 0, 0, 7].into(), port: Some(port), weight: 1 });
-        for (mode, expected) in [("l2", &["10.0.0.7"][..]), ("nat", &["10.0.0.7_8080", "10.0.0.7_8081"])] {
+        let with_ports = ["10.0.0.7_8080", "10.0.0.7_8081"];
+        for (mode, expected) in [("l2", &["10.0.0.7"][..]), ("nat", &with_ports), ("snat", &with_ports)] {
             let config = parse("test", &format!("{SITE}mode = \"{mode}\"")).unwrap();
             assert_eq!(names(&backends_of_records(&config, &config.pools[0], &records).0), expected);
         }

@@ -168,7 +168,7 @@ impl Case<'_> {
         let remote = self.path.remote;
         let fix = match self.mode {
             Mode::L2 => "mode l2 does not cross routers: use mode gue or ipip",
-            Mode::Ipip | Mode::Gue | Mode::Nat => {
+            Mode::Ipip | Mode::Gue | Mode::Nat | Mode::Snat => {
                 "its path needs a route over an [[interface]], or the router as next_hop"
             }
         };
@@ -178,7 +178,7 @@ impl Case<'_> {
 
     fn lacks_vip(&self, vip: IpAddr) -> ClusterProblem {
         let (why, command) = match self.mode {
-            Mode::L2 | Mode::Nat => ("a firewall drops it", format!("redirector prepare-backend {vip}")),
+            Mode::L2 | Mode::Nat | Mode::Snat => ("a firewall drops it", format!("redirector prepare-backend {vip}")),
             Mode::Ipip | Mode::Gue => ("its tunnel does not work", "redirector doctor --decap".to_owned()),
         };
         let cause = format!("it answers at its own address, but not at {vip}: the VIP is missing on its lo, or {why}");

@@ -12,7 +12,7 @@ use redirector_base::bpf::link::Mode as XdpMode;
 use redirector_base::clock::Time;
 use redirector_base::net::unfinished::ChecksumSampler;
 use redirector_base::netlink::{self, VethPeer};
-use redirector_config::{Config, Mode};
+use redirector_config::Config;
 use redirector_dataplane::desired::Links;
 use redirector_health::doctor::veth::{checksum_command, pass_command};
 
@@ -66,9 +66,9 @@ fn cause(interface: &str) -> String {
     format!("the peer of the veth {interface} leaves checksums unfinished, so backends drop clients' packets")
 }
 
-/// Returns whether XDP sends packets on as they are. Mode `nat` finishes checksums, and a node's own stack needs none.
+/// Returns whether XDP sends packets on as they are. NAT finishes checksums, and a node's own stack needs none.
 fn needs_finished_checksums(config: &Config) -> bool {
-    config.pools.iter().any(|pool| pool.mode != Mode::Nat)
+    config.pools.iter().any(|pool| !pool.mode.is_translated())
 }
 
 /// Returns the state of an interface if it is a veth. Warns if its peer loses the frames of XDP.

@@ -1,6 +1,6 @@
 //! The settings of a node and its cluster. Names are those of the file, and `example.toml` explains each.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
@@ -375,6 +375,9 @@ pub struct MemberConfig {
     pub forward: Forward,
     /// Share of the slots, relative to the other nodes.
     pub weight: u32,
+    /// The addresses from which backends in mode `snat` get its packets, at most one of each family. Each is also a VIP.
+    #[serde(rename = "source", default, skip_serializing_if = "Vec::is_empty")]
+    pub sources: Vec<IpAddr>,
     /// Further links to it. Heartbeats use all links. Packets use one of these while the first link is unreachable.
     #[serde(rename = "link")]
     pub links: Vec<MemberLinkConfig>,
@@ -434,6 +437,20 @@ impl Config {
         let backups: HashMap<&String, _> = empty.map(|pool| (&pool.name, pool.backup.as_ref())).collect();
         self.services.iter().filter(move |service| {
             backups.get(&service.pool).is_some_and(|backup| backup.is_none_or(|backup| backups.contains_key(backup)))
+        })
+    }
+
+    /// Returns the services that use one of the wanted pools: as their own, as its backup, or as their canary.
+    pub fn services_using(&self, is_wanted: impl Fn(&PoolConfig) -> bool) -> impl Iterator<Item = &ServiceConfig> {
+        let wanted: HashSet<&String> =
+            self.pools.iter().filter(|pool| is_wanted(pool)).map(|pool| &pool.name).collect();
+        let with_backup =
+            self.pools.iter().filter(|pool| pool.backup.as_ref().is_some_and(|name| wanted.contains(name)));
+        let with_backup: HashSet<&String> = with_backup.map(|pool| &pool.name).collect();
+        self.services.iter().filter(move |service| {
+            wanted.contains(&service.pool)
+                || with_backup.contains(&service.pool)
+                || service.canary.as_ref().is_some_and(|canary| wanted.contains(&canary.pool))
         })
     }
 

@@ -261,12 +261,19 @@ pub enum Mode {
     Gue,
     /// XDP translates the destination. The backend routes its replies through a node, which translates them back.
     Nat,
+    /// XDP also translates the source, to a member's source address. The backend needs no preparation.
+    Snat,
 }
 
 impl Mode {
     /// Returns whether packets get outer headers.
     pub(crate) fn is_tunnel(self) -> bool {
         matches!(self, Self::Ipip | Self::Gue)
+    }
+
+    /// Returns whether packets get the backend's own address and port as their destination.
+    pub fn is_translated(self) -> bool {
+        matches!(self, Self::Nat | Self::Snat)
     }
 }
 
@@ -278,7 +285,7 @@ pub struct BackendConfig {
     pub name: String,
     /// Its address. With that of a member, it runs on that node.
     pub address: IpAddr,
-    /// Its port in mode `nat`. `None`: that of the service.
+    /// Its port in the modes `nat` and `snat`. `None`: that of the service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
     /// Share of the Maglev entries, relative to the other backends.

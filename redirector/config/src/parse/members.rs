@@ -6,11 +6,13 @@
 //! 2. the id that its name has in the running configuration, or in `[node]`;
 //! 3. [`NodeId::of_name`].
 
+use std::net::IpAddr;
+
 use redirector_base::node::NodeId;
 
 use super::pools::weight;
 use super::reader::Reader;
-use super::values::{self, NOWHERE, VLANS};
+use super::values::{self, InvalidValue, NOWHERE, VLANS};
 use crate::{Config, Forward, MemberConfig, MemberLinkConfig, WitnessConfig};
 
 const ADD_NAME: &str = "add the name of that host, as in name = \"lb1\"";
@@ -69,10 +71,29 @@ fn member(mut r: Reader<'_>) -> MemberConfig {
         vlan: r.number("vlan", VLANS).unwrap_or(0),
         forward: r.choice("forward").unwrap_or(Forward::L2),
         weight: weight(&mut r, "write 1 to 65535; `redirector drain` takes a node out of service"),
+        sources: sources(&mut r),
         links: r.tables("link").into_iter().map(member_link).collect(),
     };
     r.done();
     member
+}
+
+fn sources(r: &mut Reader<'_>) -> Vec<IpAddr> {
+    let fix = "write one unused address of each family, as in source = [\"192.0.2.101\", \"2001:db8::101\"]";
+    let mut sources = match r.item("source") {
+        Some(item) if item.is_list() => item.list(fix, |one| one.parsed(values::address)).unwrap_or_default(),
+        Some(item) => item.parsed(values::address).into_iter().collect(),
+        None => Vec::new(),
+    };
+    sources.sort_unstable();
+
+    if sources.windows(2).any(|pair| pair[0].is_ipv6() == pair[1].is_ipv6()) {
+        r.wrong("source", InvalidValue::new("the member has two source addresses of one family", fix));
+    }
+    if sources.iter().any(|source| matches!(source, IpAddr::V6(v6) if v6.is_unicast_link_local())) {
+        r.wrong("source", InvalidValue::new("a link-local address cannot be a source address", fix));
+    }
+    sources
 }
 
 fn witness(mut r: Reader<'_>) -> WitnessConfig {

@@ -59,9 +59,9 @@ fn backend(mut r: Reader<'_>, mode: Mode) -> BackendConfig {
         paths.push(PathConfig::direct(address));
     }
     let port = r.number("port", 1..=u16::MAX);
-    if port.is_some() && mode != Mode::Nat {
-        let fix = "set mode = \"nat\" in the pool, or let the backend listen at the service's port";
-        r.wrong("port", InvalidValue::new("only mode \"nat\" can change the port", fix));
+    if port.is_some() && !mode.is_translated() {
+        let fix = "set mode = \"snat\" or \"nat\" in the pool, or let the backend listen at the service's port";
+        r.wrong("port", InvalidValue::new("only the modes \"snat\" and \"nat\" can change the port", fix));
     }
     let backend = BackendConfig {
         name: r.must("name", name, String::new(), "add a name, unique in the pool"),

@@ -60,6 +60,7 @@ pub(crate) fn config(root: &mut Reader<'_>, beside: Option<&Path>, running: Opti
         decap: root.table("decap").map(decap::decap),
     };
     members::read(root, &mut config, running);
+    config.complete_snat();
     config.with_local_names()
 }
 
@@ -84,6 +85,7 @@ pub(crate) fn shared(root: &mut Reader<'_>, own: &Config) -> Config {
         ..own.clone()
     };
     members::read(root, &mut config, Some(own));
+    config.complete_snat();
     config.with_local_names()
 }
 

@@ -3,6 +3,7 @@ mod conflicts;
 mod liveness;
 mod members;
 mod reference;
+mod snat;
 
 use std::fs;
 

@@ -5,14 +5,21 @@ use std::fmt;
 use std::net::IpAddr;
 
 use crate::parse::diagnostic::DiagnosticCollector;
-use crate::{BackendConfig, Config, Forward, Mode, PathConfig, PoolConfig};
+use crate::{BackendConfig, Config, Forward, MemberConfig, Mode, PathConfig, PoolConfig};
 
 /// Reports VIPs that are or cover an address of a node, witness, router, next hop or backend. XDP would take all packets
 /// to it.
 pub(crate) fn check(config: &Config, notes: &DiagnosticCollector) {
     let reserved = addresses(config);
     for (index, vip) in config.vips.iter().enumerate() {
-        let field = format!("vip[{index}].address");
+        let has_source =
+            |member: &MemberConfig| vip.address.is_single() && member.sources.contains(&vip.address.address());
+        let (field, fix) = match config.members.iter().position(has_source) {
+            Some(member) => {
+                (format!("member[{member}].source"), "write an unused address: it moves when its node fails")
+            }
+            None => (format!("vip[{index}].address"), "write an address or a prefix that belongs to services only"),
+        };
         let next = reserved.range(vip.address.address()..).next();
         if let Some((address, of)) = next.filter(|(address, _)| vip.address.contains(**address))
             && !notes.is_wrong(&field)
@@ -22,7 +29,7 @@ pub(crate) fn check(config: &Config, notes: &DiagnosticCollector) {
             } else {
                 format!("the VIP {} covers {address}, the address of {of}", vip.address)
             };
-            notes.report(&field, message, "write an address or a prefix that belongs to services only");
+            notes.report(&field, message, fix);
         }
     }
 }

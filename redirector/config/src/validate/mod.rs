@@ -6,6 +6,7 @@ pub(crate) mod detection_time;
 mod floating;
 mod group;
 mod nat;
+mod snat;
 pub(crate) mod warnings;
 
 use std::collections::hash_map::Entry;
@@ -42,6 +43,7 @@ pub(super) fn check(config: &Config, notes: &DiagnosticCollector) {
     services(config, notes);
     canary::check(config, notes);
     nat::check(config, notes);
+    snat::check(config, notes);
     group::check(config, notes);
     let backups: HashMap<&str, bool> =
         config.pools.iter().map(|pool| (pool.name.as_str(), pool.backup.is_some())).collect();

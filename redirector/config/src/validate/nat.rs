@@ -1,4 +1,5 @@
-//! Checks of pools in mode `nat`. A node has no state for each flow, so the source of a reply must tell its service.
+//! Checks of pools in the modes `nat` and `snat`. With `nat`, a node has no state for each flow, so the source of a reply
+//! must tell its service.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -12,12 +13,12 @@ type Used<'a> = HashMap<(IpAddr, Protocol), Vec<(PortRange, &'a str)>>;
 /// Reports services whose replies could not be translated.
 pub(super) fn check(config: &Config, notes: &DiagnosticCollector) {
     // Placeholders would cause further errors.
-    if notes.has_mistakes() || config.pools.iter().all(|pool| pool.mode != Mode::Nat) {
+    if notes.has_mistakes() || config.pools.iter().all(|pool| !pool.mode.is_translated()) {
         return;
     }
-    for (index, pool) in config.pools.iter().enumerate().filter(|(_, pool)| pool.mode == Mode::Nat) {
+    for (index, pool) in config.pools.iter().enumerate().filter(|(_, pool)| pool.mode.is_translated()) {
         if pool.probe.as_ref().is_some_and(|probe| probe.target == ProbeTarget::Vip) {
-            let message = "a backend in mode \"nat\" does not have the VIP";
+            let message = "a backend behind NAT does not have the VIP";
             notes.report(&format!("pool[{index}].probe.target"), message, "remove `target`");
         }
     }
@@ -27,7 +28,7 @@ pub(super) fn check(config: &Config, notes: &DiagnosticCollector) {
         let Some(&own) = pools.get(service.pool.as_str()) else { continue };
         let backup = own.backup.as_deref().and_then(|name| pools.get(name)).copied();
         let canary = service.canary.as_ref().and_then(|canary| pools.get(canary.pool.as_str())).copied();
-        let mut translated = [own].into_iter().chain(backup).chain(canary).filter(|pool| pool.mode == Mode::Nat);
+        let mut translated = [own].into_iter().chain(backup).chain(canary).filter(|pool| pool.mode.is_translated());
         if let Some((message, fix)) = translated.find_map(|pool| problem(service, pool, &mut used)) {
             notes.report(&format!("service[{index}].pool"), message, fix);
         }
@@ -37,10 +38,10 @@ pub(super) fn check(config: &Config, notes: &DiagnosticCollector) {
 /// Returns why a service cannot use a pool, and the fix.
 fn problem<'a>(service: &'a ServiceConfig, pool: &PoolConfig, used: &mut Used<'a>) -> Option<(String, &'static str)> {
     if service.protocol == Protocol::Icmp {
-        return Some(("mode \"nat\" translates TCP and UDP only".into(), "remove the service: the nodes answer pings"));
+        return Some(("NAT translates TCP and UDP only".into(), "remove the service: the nodes answer pings"));
     }
     if !service.vip.is_single() {
-        return Some(("mode \"nat\" needs a single address as its VIP".into(), "use another mode for a prefix"));
+        return Some(("NAT needs a single address as its VIP".into(), "use another mode for a prefix"));
     }
     let has_one_port = matches!(service.ports[..], [PortRange { first, last }] if first == last);
     for backend in &pool.backends {
@@ -57,12 +58,15 @@ fn problem<'a>(service: &'a ServiceConfig, pool: &PoolConfig, used: &mut Used<'a
             }
             None => service.ports.clone(),
         };
+        if pool.mode == Mode::Snat {
+            continue;
+        }
         let taken = used.entry((backend.address, service.protocol)).or_default();
         let clash = taken.iter().find(|(range, _)| ports.iter().any(|own| own.overlaps(range)));
         if let Some((range, other)) = clash {
             let message =
                 format!("port {range} of {name} also serves {other:?}, so its replies would have two sources");
-            return Some((message, "let the backend listen at another port or address for each service"));
+            return Some((message, "set mode = \"snat\", or let the backend listen at another port for each service"));
         }
         taken.extend(ports.into_iter().map(|range| (range, service.name.as_str())));
     }
@@ -94,7 +98,7 @@ mod tests {
             ("vip = \"192.0.2.2\"", "vip = \"192.0.2.16/28\"", "a single address"),
             ("ports = 80", "ports = [80, 81]", "has one port"),
             ("10.0.0.1", "2001:db8::1", "different families"),
-            ("\"nat\"", "\"l2\"", "only mode \"nat\" can change the port"),
+            ("\"nat\"", "\"l2\"", "only the modes \"snat\" and \"nat\" can change the port"),
             ("backend =", "probe = { kind = \"http\", target = \"vip\" }\nbackend =", "does not have the VIP"),
             ("ports = 80", "ports = 80, clients = [\"2001:db8::/32\"]", "list it in a service of the other family"),
         ] {

@@ -69,7 +69,7 @@ impl DesiredTables {
     fn location(&self, backend: &Backend) -> Location {
         match self.registry.paths.get(&backend.paths[0]).map(|path| path.kind) {
             Some(kind::NODE) => Location::Peer,
-            Some(kind::NAT) => Location::BehindNat,
+            Some(kind::NAT | kind::SNAT) => Location::BehindNat,
             _ => Location::Direct,
         }
     }

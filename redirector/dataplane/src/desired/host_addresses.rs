@@ -27,7 +27,7 @@ pub fn check(config: &Config, interfaces: &[Interface]) -> Result<(), CompileErr
 
 /// Decides by this host's subnets how the VIPs without `advertise` are reached. `running` are the VIPs so far.
 pub fn decide_advertise(config: &mut Config, running: &[VipConfig]) {
-    if config.vips.iter().all(|vip| vip.advertise != Advertise::Auto) {
+    if !config.vips.iter().any(|vip| config.depends_on_subnets(vip)) {
         return;
     }
     let addresses = netlink::interface::addresses().unwrap_or_else(|error| {
@@ -124,9 +124,7 @@ pub(super) fn passed_to_holder(config: &Config) -> BTreeSet<Prefix> {
         held.filter(|vip| vip.default_action == DefaultAction::Pass).map(|vip| vip.address).collect();
 
     // The kernel forwards some replies of NAT backends. It would drop those that come from an address of its own.
-    let nat_pools: BTreeSet<&String> =
-        config.pools.iter().filter(|pool| pool.mode == Mode::Nat).map(|pool| &pool.name).collect();
-    for service in config.services.iter().filter(|service| nat_pools.contains(&service.pool)) {
+    for service in config.services_using(|pool| pool.mode == Mode::Nat) {
         passed.remove(&service.vip);
     }
     passed

@@ -14,6 +14,7 @@ mod probe_target;
 pub mod routes;
 pub(crate) mod service_cache;
 mod services;
+mod snat;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
@@ -360,6 +361,7 @@ pub fn compile_after(
     desired.set_arp_interfaces(config);
     desired.host_filter = Arc::new(HostFilter::of(config, links, &desired, &local_services));
     desired.add_nat_sources(config, before);
+    desired.add_snat_sources(config);
     desired.add_next_hops();
     desired.update_catalog();
     Ok(desired)

@@ -77,7 +77,7 @@ pub(super) fn checked_services(services: &[&ServiceConfig], registry: &Registry)
 
 /// Returns a service as the end of a path gets its packets.
 fn as_translated(service: &CheckedService, path: &Path) -> CheckedService {
-    if path.kind != carried::NAT {
+    if !path.is_translated() {
         return *service;
     }
     let port = if path.remote_port == 0 { service.port } else { u16::from_be(path.remote_port) };
@@ -390,11 +390,11 @@ impl DesiredTables {
         let plain = Path { mtu: path.mtu.unwrap_or(plain.mtu), ..plain };
         let kind = match pool.mode {
             Mode::L2 => return Ok(Path { kind: carried::L2, ..plain }),
-            Mode::Nat => {
+            Mode::Nat | Mode::Snat => {
                 let remote = address(path.remote);
                 let outer_v6 = path.remote.is_ipv6().into();
                 return Ok(Path {
-                    kind: carried::NAT,
+                    kind: if pool.mode == Mode::Nat { carried::NAT } else { carried::SNAT },
                     remote,
                     outer_v6,
                     remote_port: port.unwrap_or(0).to_be(),

@@ -146,6 +146,7 @@ pub(crate) fn mode(kind: u8) -> &'static str {
         carried::IPIP => "ipip",
         carried::GUE => "gue",
         carried::NAT => "nat",
+        carried::SNAT => "snat",
         carried::NODE => "node",
         carried::LOCAL => "local",
         _ => "hop",

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use redirector_agent::PathStatus;
 use redirector_dataplane::maps::MapsError;
 use redirector_dataplane::maps::address::ip;
-use redirector_ebpf::tables::path::{alive, kind};
+use redirector_ebpf::tables::path::alive;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -28,7 +28,7 @@ pub struct Path {
     pub next_hop: String,
     /// The next hop's MAC address, if it is resolved.
     pub mac: Option<String>,
-    /// Remote address of the tunnel. In mode `nat`, the backend's address.
+    /// Remote address of the tunnel. With NAT, the backend's address.
     #[schema(value_type = Option<String>)]
     pub remote: Option<IpAddr>,
     pub mtu: u16,
@@ -78,7 +78,7 @@ fn list(local: &LocalMaps) -> Result<Vec<(u16, Path)>, MapsError> {
                 vlan: (path.vlan != 0).then_some(path.vlan),
                 next_hop: next_hop.clone(),
                 mac: mac.clone(),
-                remote: (path.is_tunnel() || path.kind == kind::NAT).then(|| ip(&path.remote, path.outer_v6 != 0)),
+                remote: (path.is_tunnel() || path.is_translated()).then(|| ip(&path.remote, path.outer_v6 != 0)),
                 mtu: path.mtu,
                 alive: alive_words.get(usize::from(path_id)) == Some(&alive::ON),
                 health: None,

@@ -63,7 +63,7 @@ pub(super) fn is_neighbour(host: &CheckedHost) -> bool {
 
 /// Returns the address where the path to a host ends.
 pub(super) fn own_address(CheckedHost { path, next_hop, .. }: &CheckedHost) -> IpAddr {
-    if path.is_tunnel() || path.kind == kind::NAT { ip(&path.remote, path.outer_v6 != 0) } else { *next_hop }
+    if path.is_tunnel() || path.is_translated() { ip(&path.remote, path.outer_v6 != 0) } else { *next_hop }
 }
 
 /// A host and the state of its checks.
@@ -116,7 +116,7 @@ impl Host {
             self.queue_probe(self.checks.next_hop, sockets);
         }
         // With NAT, it was asked at its own address, and has no VIP.
-        if self.checks.path.kind == kind::NAT {
+        if self.checks.path.is_translated() {
             return;
         }
         if self.state.is_unreachable(service) && self.asked_directly.is_none_or(|(_, at)| now >= at + SYMPTOM_INTERVAL)
@@ -162,7 +162,9 @@ impl Host {
         let Some((_, frames)) = sockets.interfaces.get_mut(&self.queue_index()) else { return };
         let addresses = self.addresses(service.source, service.vip);
         match self.checks.path.kind {
-            kind::NAT => packet::write_routed(frames.add(), request, self.secret, self.id, service.port, &addresses),
+            kind::NAT | kind::SNAT => {
+                packet::write_routed(frames.add(), request, self.secret, self.id, service.port, &addresses)
+            }
             _ => packet::write(frames.add(), request, self.secret, self.id, service, &addresses),
         }
     }

@@ -1,0 +1,71 @@
+//! Desired source addresses for pools in mode `snat`.
+
+use std::net::IpAddr;
+
+use redirector_config::Config;
+use redirector_ebpf::tables::service::unmatched;
+
+use super::DesiredTables;
+use crate::maps::address::address;
+
+impl DesiredTables {
+    /// Lists the source addresses, and marks their VIPs. It does so without such a pool too: a removed one may have flows.
+    pub(super) fn add_snat_sources(&mut self, config: &Config) {
+        let members = config.members.iter().filter(|member| !member.sources.is_empty());
+        for (entry, member) in self.node.snat_sources.0.iter_mut().zip(members) {
+            entry.member = member.id.0;
+            for &source in &member.sources {
+                match source {
+                    IpAddr::V4(_) => entry.v4 = address(source),
+                    IpAddr::V6(_) => entry.v6 = address(source),
+                }
+                // An address that this host has got since then stays with its kernel.
+                if let Some(vip) = self.vips.get_mut(&source.into()).filter(|vip| vip.id != 0) {
+                    vip.unmatched = unmatched::SNAT;
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use redirector_ebpf::tables::path::kind;
+
+    use super::*;
+    use crate::desired::ids::Registry;
+    use crate::desired::{HostInterface, compile};
+
+    const SITE: &str = "node = { name = 'n1' }
+        interface = [{ name = 'eth0' }]
+        member = [{ name = 'n1', address = '192.0.2.1', interface = 'eth0', source = '192.0.2.101' }]
+        vip = [{ address = '192.0.2.10' }]
+        service = [{ name = 'web', vip = '192.0.2.10', protocol = 'tcp', ports = 80, pool = 'web' }]
+        [[pool]]
+        name = 'web'
+        mode = 'snat'
+        backend = [{ name = 'b1', address = '10.0.0.21', port = 8080, path = [{ next_hop = '192.0.2.254' }] }]";
+
+    fn ip(text: &str) -> IpAddr {
+        text.parse().unwrap()
+    }
+
+    fn tables(text: &str) -> DesiredTables {
+        let config = redirector_config::parse("test", text).unwrap();
+        let addresses = vec![ip("192.0.2.1")];
+        let link = HostInterface { index: 2, mac: [2; 6], mtu: 1500, addresses, is_reachable: true, vlan: None };
+        compile(&config, [0; 16], &[("eth0".to_owned(), link)].into(), Registry::default()).unwrap()
+    }
+
+    #[test]
+    fn backend_behind_a_router_gets_packets_from_the_source_address() {
+        let desired = tables(SITE);
+        let path = desired.paths.values().next().unwrap();
+        assert_eq!((path.kind, path.remote, path.remote_port), (kind::SNAT, address(ip("10.0.0.21")), 8080u16.to_be()));
+        assert_eq!(desired.neighbours[&path.neighbour].address, ip("192.0.2.254"));
+        assert_eq!(desired.node.snat_sources.address_of(1, false), Some(&address(ip("192.0.2.101"))));
+        assert_eq!(desired.vips[&ip("192.0.2.101").into()].unmatched, unmatched::SNAT);
+        assert!(desired.services.values().all(|service| service.is_stateful()));
+        assert!(desired.nat_sources.is_empty() && desired.local_vips().is_empty());
+    }
+}
