@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, HashSet};
 use redirector_config::{Config, Prefix};
 
 /// Returns the VIPs whose services all have pools with `one_active`. If no other service is left, it returns all VIPs:
-/// a VIP without a service may be the gateway of these pools.
+/// a VIP without a service may be the gateway of these pools. If only these pools need source addresses, it returns those too.
 pub(super) fn unserved(config: &Config) -> BTreeSet<Prefix> {
     let pools: HashSet<&str> = config.pools.iter().filter(|pool| pool.one_active).map(|pool| &*pool.name).collect();
     let (paused, others): (Vec<_>, Vec<_>) = config.services.iter().partition(|service| pools.contains(&*service.pool));
@@ -16,7 +16,12 @@ pub(super) fn unserved(config: &Config) -> BTreeSet<Prefix> {
         return config.vips.iter().map(|vip| vip.address).collect();
     }
     let served: BTreeSet<Prefix> = others.iter().map(|service| service.vip).collect();
-    paused.iter().map(|service| service.vip).filter(|vip| !served.contains(vip)).collect()
+    let mut unserved: BTreeSet<Prefix> =
+        paused.iter().map(|service| service.vip).filter(|vip| !served.contains(vip)).collect();
+    if config.snat_services().all(|service| pools.contains(&*service.pool)) {
+        unserved.extend(config.members.iter().flat_map(|member| &member.sources).copied().map(Prefix::from));
+    }
+    unserved
 }
 
 #[cfg(test)]
@@ -48,5 +53,22 @@ mod tests {
         assert_eq!(unserved_with(&[(1, "db")]), [1, 2, 3], "nothing is left to serve");
         assert!(unserved_with(&[(1, "web")]).is_empty(), "no service has the paused pool");
         assert!(unserved_with(&[]).is_empty(), "there is no service");
+    }
+
+    #[test]
+    fn node_keeps_source_addresses_while_it_serves_a_pool_with_them() {
+        for (mode, is_released) in [("snat", false), ("l2", true)] {
+            let text = format!(
+                "node = {{ name = 'n1' }}
+                 interface = [{{ name = 'eth0' }}]
+                 member = [{{ name = 'n1', address = '192.0.2.1', interface = 'eth0', source = '192.0.2.101' }}]
+                 vip = [{{ address = '192.0.2.10' }}]
+                 service = [{{ name = 'db', vip = '192.0.2.10', protocol = 'tcp', ports = 5432, pool = 'db' }},
+                            {{ name = 'web', vip = '192.0.2.10', protocol = 'tcp', ports = 80, pool = 'web' }}]
+                 pool = [{{ name = 'db', mode = 'snat', one_active = true }}, {{ name = 'web', mode = '{mode}' }}]"
+            );
+            let unserved = unserved(&redirector_config::parse("file", &text).unwrap());
+            assert_eq!(unserved.contains(&"192.0.2.101".parse().unwrap()), is_released, "{mode}");
+        }
     }
 }

@@ -41,12 +41,16 @@ pub fn committed(config: &Config, committed: &BTreeMap<String, Vec<NodeId>>) -> 
 
 /// Computes the plan for the VIPs of a configuration that are announced by ARP and ND.
 pub fn of(config: &Config) -> HolderPlan {
-    let held = config.vips.iter().filter(|vip| vip.advertise == Advertise::Arp).map(|vip| vip.address.address());
+    let all = config.vips.iter().filter(|vip| vip.advertise == Advertise::Arp).map(|vip| vip.address.address());
+    // Source addresses have their own holders. Counting them would move the other VIPs, and spread them unevenly.
+    let (sources, held): (Vec<IpAddr>, Vec<IpAddr>) =
+        all.partition(|vip| config.member_with_source((*vip).into()).is_some());
     let mut plan = if config.members.is_empty() {
         plan(held, &[(config.node.id, 1)])
     } else {
         plan(held, &config.members.iter().map(|member| (member.id, member.weight)).collect::<Vec<_>>())
     };
+    plan.extend(sources.into_iter().map(|source| (source, config.node_ids())));
     for vip in config.vips.iter().filter(|vip| !vip.nodes.is_empty()) {
         if let Some(ranks) = plan.get_mut(&vip.address.address()) {
             let first = vip.node_ids(config);
@@ -158,5 +162,23 @@ mod tests {
                 "one of {nodes} nodes was removed, and {moved} of 1,000 VIPs moved between the others"
             );
         }
+    }
+
+    #[test]
+    fn source_address_prefers_its_member_and_moves_no_other_vip() {
+        let mut text =
+            "node = { name = 'n1' }\ninterface = [{ name = 'eth0' }]\n[cluster]\nca = 'a'\ncertificate = 'b'\n\
+                        private_key = 'c'\nkey = '000102030405060708090a0b0c0d0e0f'\n"
+                .to_owned();
+        for id in 1..=3 {
+            text += &format!("[[member]]\nname = 'n{id}'\naddress = '192.0.2.{id}'\ninterface = 'eth0'\n");
+            text += &format!("source = '192.0.2.10{id}'\n[[vip]]\naddress = '192.0.2.1{id}'\nadvertise = 'arp'\n");
+        }
+        let plan_of = |text: &str| of(&redirector_config::parse("test", text).unwrap());
+        let mut plan = plan_of(&text);
+        for ranks in [[1, 2, 3], [2, 1, 3], [3, 1, 2]] {
+            assert_eq!(plan.remove(&[192, 0, 2, 100 + ranks[0]].into()).unwrap(), ranks.map(NodeId));
+        }
+        assert_eq!(plan, plan_of(&text.replace("source", "# source")));
     }
 }
