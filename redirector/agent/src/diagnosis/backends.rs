@@ -22,6 +22,8 @@ struct Case<'a> {
     interface: &'a str,
     /// The path's next hop on this node.
     next_hop: IpAddr,
+    /// The address from which it is checked, in mode `snat`.
+    snat_source: Option<IpAddr>,
     fault: &'a FaultyPath,
     /// Whether the next hop answers ARP or ND.
     is_resolved: bool,
@@ -61,7 +63,9 @@ impl Agent {
                 _ => (backend.address, config.interfaces.first()?.name.as_str(), true),
             };
             let path = backend.paths.get(rank)?;
-            let case = Case { name, mode, backend, path, interface, next_hop, fault, is_resolved, subnets };
+            let snat_source = config.own_source(backend.address).filter(|_| mode == Mode::Snat);
+            let case =
+                Case { name, mode, backend, path, interface, next_hop, snat_source, fault, is_resolved, subnets };
             Some(case.problems(&advertised))
         };
         // A replica fails the probe that asks for the primary.
@@ -147,6 +151,14 @@ impl Case<'_> {
                     "no host answers {protocol} for {next_hop} on {interface}: the address is wrong, or its host is off"
                 );
                 self.problem(ProblemKind::BackendAddressUnused, cause, format!("ping -c 1 -I {interface} {next_hop}"))
+            }
+            (Some(failure), None)
+                if self.fault.is_unreachable
+                    && let Some(source) = self.snat_source =>
+            {
+                let cause =
+                    format!("{failure}; if its host is up, a firewall or a route blocks the source address {source}");
+                self.problem(ProblemKind::BackendDown, cause, paths)
             }
             (Some(failure), None) => self.problem(ProblemKind::BackendDown, failure.clone(), paths),
         })

@@ -34,6 +34,8 @@ pub struct CheckedHost {
     pub ifindex: u32,
     /// The interface's MAC address.
     pub mac: u64,
+    /// The address from which the host gets this node's flows, in mode `snat`.
+    pub snat_source: Option<IpAddr>,
     /// When to check.
     pub timing: L4CheckTiming,
 }
@@ -47,7 +49,7 @@ pub struct CheckedService {
     pub port: u16,
     /// The response that counts as success.
     pub expected: Expected,
-    /// Address of this node for the responses, of the VIP's family.
+    /// Address of this node for the responses, of the VIP's family. In mode `snat`, it is only a fallback.
     pub source: IpAddr,
 }
 

@@ -19,6 +19,7 @@ use redirector_policy::maglev::Member;
 
 use super::interfaces::in_vlan;
 use super::probe_target::{check_vip_sources, far_end, services_by_pool, vips};
+use super::snat::routed_sources;
 use super::{CompileError, DesiredPool, DesiredTables, Links, PathChecks, PathMonitor, paths_size, source};
 use crate::desired::checks::{CheckedHost, CheckedService, Expected, L4Checks, SERVICES_MAX};
 use crate::desired::ids::Registry;
@@ -95,6 +96,10 @@ pub struct PoolInputs {
 }
 
 impl PoolInputs {
+    fn is_routed(&self, source: IpAddr) -> bool {
+        self.shared.as_ref().is_some_and(|shared| shared.routed_sources.contains(&source))
+    }
+
     /// Returns the services and pools that have other names in the `next` configuration.
     pub fn renames_in(&self, next: &Config) -> Renames {
         Renames::between(NamedObjects { services: &self.services, pools: &self.pools }, next.named())
@@ -110,6 +115,7 @@ struct SharedInput {
     heartbeat: HeartbeatTiming,
     bfds: Vec<BfdConfig>,
     members: Vec<MemberConfig>,
+    routed_sources: Vec<IpAddr>,
     interfaces: Vec<XdpInterface>,
     links: Links,
 }
@@ -159,6 +165,7 @@ impl DesiredTables {
             heartbeat: config.liveness.heartbeat,
             bfds: config.bfds.clone(),
             members: config.members.clone(),
+            routed_sources: routed_sources(config),
             interfaces: self.interfaces.clone(),
             links: self.host_interfaces.clone(),
         });
@@ -330,7 +337,7 @@ impl DesiredTables {
             monitor: source(links, interface, target).ok().filter(|_| sends_heartbeats).map(monitor),
             heartbeats: pool.health.heartbeat.unwrap_or(config.liveness.heartbeat),
             probe: self.probe_target(config, pool, path_entry, (interface, next_hop), checks.vips.as_deref(), links),
-            services: self.l4_checks(pool, path_entry, (interface, next_hop), &checks.services, links),
+            services: self.l4_checks(config, pool, path_entry, (interface, next_hop), &checks.services, links),
             passive: pool.health.passive_check,
             session: config.bfds.iter().position(session),
         }
@@ -339,6 +346,7 @@ impl DesiredTables {
     /// Returns the checks of these services through a path.
     fn l4_checks(
         &self,
+        config: &Config,
         pool: &PoolConfig,
         path_entry: &Path,
         (interface, next_hop): (&str, IpAddr),
@@ -349,10 +357,12 @@ impl DesiredTables {
             L4CheckTiming::DEFAULT if path_entry.ends_on_node() => L4CheckTiming::ON_NODES,
             timing => timing,
         };
+        let snat_source = config.own_source(far_end(path_entry, next_hop)).filter(|_| path_entry.kind == carried::SNAT);
+        let routed_source = snat_source.filter(|source| self.pool_inputs.is_routed(*source));
         let with_source = |(id, service): &(u16, CheckedService)| {
             let service = &as_translated(service, path_entry);
             // Without an address of the VIP's family, there is nowhere to respond to.
-            let source = source(links, interface, service.vip).ok()?;
+            let source = routed_source.or(source(links, interface, service.vip).ok()).or(snat_source)?;
             Some((*id, CheckedService { source, ..*service }))
         };
         let services: Vec<_> = services.iter().filter_map(with_source).collect();
@@ -373,6 +383,7 @@ impl DesiredTables {
             interface: interface.to_owned(),
             ifindex,
             mac,
+            snat_source,
             timing,
         };
         (!services.is_empty()).then_some(L4Checks { host, services })

@@ -8,6 +8,12 @@ use redirector_ebpf::tables::service::unmatched;
 use super::DesiredTables;
 use crate::maps::address::address;
 
+/// Returns the source addresses that need no holder, so that checks from them need no fallback.
+pub(super) fn routed_sources(config: &Config) -> Vec<IpAddr> {
+    let routed = config.vips.iter().filter(|vip| !vip.has_holder() && config.member_with_source(vip.address).is_some());
+    routed.map(|vip| vip.address.address()).collect()
+}
+
 impl DesiredTables {
     /// Lists the source addresses, and marks their VIPs. It does so without such a pool too: a removed one may have flows.
     pub(super) fn add_snat_sources(&mut self, config: &Config) {
@@ -67,5 +73,16 @@ mod tests {
         assert_eq!(desired.vips[&ip("192.0.2.101").into()].unmatched, unmatched::SNAT);
         assert!(desired.services.values().all(|service| service.is_stateful()));
         assert!(desired.nat_sources.is_empty() && desired.local_vips().is_empty());
+    }
+
+    #[test]
+    fn checks_fall_back_to_the_own_address_only_if_the_source_needs_a_holder() {
+        let routed = SITE.replace("vip = [", "vip = [{ address = '192.0.2.101', advertise = 'route' }, ");
+        for (text, fallback) in [(SITE, "192.0.2.1"), (&routed, "192.0.2.101")] {
+            let checks = tables(text).watched.values().next().unwrap().services.clone().unwrap();
+            let (_, service) = checks.services[0];
+            assert_eq!(checks.host.snat_source, Some(ip("192.0.2.101")));
+            assert_eq!((service.vip, service.port, service.source), (ip("10.0.0.21"), 8080, ip(fallback)));
+        }
     }
 }

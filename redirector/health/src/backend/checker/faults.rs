@@ -24,6 +24,8 @@ pub struct FaultyPath {
     pub failure: Option<String>,
     /// Whether it is out, and another path of the backend serves.
     pub is_replaced: bool,
+    /// Whether its end does not respond to L4 checks.
+    pub is_unreachable: bool,
     /// A VIP at which its end times out, although it responds at its own address.
     pub unreachable_vip: Option<IpAddr>,
     /// The VIPs for which its end answers ARP or ND.
@@ -80,7 +82,8 @@ impl Paths {
                 Some(watch.why().unwrap_or_else(|| "it has not passed its first check".to_owned()))
             };
             let is_replaced = !watch.health.admitted && !self.are_down(&watch.siblings);
-            let mut fault = FaultyPath { path, backend, failure, is_replaced, ..FaultyPath::default() };
+            let is_unreachable = watch.is_host_unreachable();
+            let mut fault = FaultyPath { path, backend, failure, is_replaced, is_unreachable, ..FaultyPath::default() };
             if let Some(checks) = &desired.watched.get(&path)?.services {
                 let of_host = symptoms.get(&checks.host).into_iter().flatten();
                 of_host.for_each(|symptom| fault.add(*symptom, &checks.services, watch));

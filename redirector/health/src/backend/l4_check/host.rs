@@ -75,6 +75,8 @@ pub(super) struct Host {
     pub(super) state: HostCheck,
     /// MAC address of the next hop.
     pub(super) mac: [u8; 6],
+    /// Whether this node held its source address at the last request.
+    pub(super) holds_source: bool,
     /// The unreachable service that caused the last request to the host's own address, and when.
     asked_directly: Option<(CheckedService, Time)>,
     /// When to probe next whether it claims a VIP.
@@ -83,7 +85,16 @@ pub(super) struct Host {
 
 impl Host {
     pub(super) fn new(id: u16, secret: Secret, checks: CheckedHost, state: HostCheck) -> Self {
-        Self { id, secret, checks, state, mac: [0; 6], asked_directly: None, claim_probe_due: Time::ZERO }
+        Self {
+            id,
+            secret,
+            checks,
+            state,
+            mac: [0; 6],
+            holds_source: false,
+            asked_directly: None,
+            claim_probe_due: Time::ZERO,
+        }
     }
 
     /// Returns whether it is this node.
@@ -160,12 +171,24 @@ impl Host {
     /// Queues a request to a service, through the path.
     pub(super) fn queue(&self, request: Request, service: &CheckedService, sockets: &mut Sockets) {
         let Some((_, frames)) = sockets.interfaces.get_mut(&self.queue_index()) else { return };
-        let addresses = self.addresses(service.source, service.vip);
-        match self.checks.path.kind {
-            kind::NAT | kind::SNAT => {
-                packet::write_routed(frames.add(), request, self.secret, self.id, service.port, &addresses)
+        self.write(request, service, frames);
+    }
+
+    /// Adds the frames of a request: one, or [two](super::snat).
+    pub(super) fn write(&self, request: Request, service: &CheckedService, frames: &mut Frames) {
+        if let Some(source) = self.checks.snat_source {
+            let addresses = self.addresses(source, service.vip);
+            packet::write_routed(frames.add(), request, self.secret.for_snat(), self.id, service.port, &addresses);
+            if self.holds_source || service.source == source || self.state.has_failed(service) {
+                return;
             }
-            _ => packet::write(frames.add(), request, self.secret, self.id, service, &addresses),
+        }
+
+        let addresses = self.addresses(service.source, service.vip);
+        if self.checks.path.is_translated() {
+            packet::write_routed(frames.add(), request, self.secret, self.id, service.port, &addresses);
+        } else {
+            packet::write(frames.add(), request, self.secret, self.id, service, &addresses);
         }
     }
 

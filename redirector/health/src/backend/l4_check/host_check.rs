@@ -227,6 +227,12 @@ impl HostCheck {
         index.is_ok_and(|index| self.services[index].unanswered >= MISSED_REQUESTS)
     }
 
+    /// Returns whether a service has failed its checks, and has not recovered yet.
+    pub(super) fn has_failed(&self, service: &CheckedService) -> bool {
+        let index = self.services.binary_search_by_key(service, |service| service.checked);
+        index.is_ok_and(|index| self.services[index].results.check_result() == CheckResult::Unhealthy)
+    }
+
     /// Returns the services in order.
     pub(super) fn services(&self) -> impl Iterator<Item = &CheckedService> {
         self.services.iter().map(|service| &service.checked)

@@ -17,7 +17,7 @@
 //! SYNs, the host is asked by ARP or neighbour discovery, unless it is behind a router.
 //!
 //! A backend on this node gets its frames at the node's interface: see [`own_host`]. One in mode `nat` is asked at its own
-//! address and port.
+//! address and port. So is one in mode `snat`, but from this node's source address: see [`snat`].
 //!
 //! Each service has its own result. Pools with the same host share the checks of that host.
 //!
@@ -29,6 +29,7 @@ mod host_check;
 mod own_host;
 mod packet;
 mod results;
+mod snat;
 mod symptoms;
 #[cfg(test)]
 mod tests;

@@ -7,6 +7,7 @@ use redirector_base::net::packet::{IpPacket, port, word};
 use redirector_base::net::reserved_port::BLOCK;
 use redirector_dataplane::desired::checks::{CHECK_TTL, CheckedService};
 use redirector_ebpf::packet::protocol;
+use redirector_ebpf::tables::snat::CHECK_PORTS;
 
 use crate::backend::responses::Ports;
 use crate::path_frame::{FrameAddresses, Payload, write_payload};
@@ -20,6 +21,12 @@ pub(super) struct Secret {
 }
 
 impl Secret {
+    /// Returns the secret for requests from a source address. Flows use all its other ports.
+    pub(super) fn for_snat(self) -> Self {
+        const { assert!(CHECK_PORTS.start.is_multiple_of(BLOCK) && CHECK_PORTS.end.is_multiple_of(BLOCK)) };
+        Self { first_port: CHECK_PORTS.start + self.first_port % (CHECK_PORTS.end - CHECK_PORTS.start), ..self }
+    }
+
     /// Returns the ports that responses go to.
     pub(super) fn ports(self) -> Ports {
         Ports { value: self.first_port, mask: !(BLOCK - 1) }

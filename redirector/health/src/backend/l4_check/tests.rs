@@ -5,14 +5,18 @@ use std::ops::Range;
 use std::time::Duration;
 
 use redirector_base::clock::Time;
+use redirector_base::net::packet::{IpPacket, port};
 use redirector_config::L4CheckTiming;
-use redirector_dataplane::desired::checks::{CheckedService, Expected};
+use redirector_dataplane::desired::checks::{CheckedHost, CheckedService, Expected};
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::Path;
+use redirector_ebpf::tables::path::kind;
+use redirector_ebpf::tables::snat::CHECK_PORTS;
 use redirector_policy::backend::down_cause::DownCause;
 use redirector_policy::backend::path_state::CheckResult;
 
 use super::ServiceResults;
+use super::host::{Frames, Host};
 use super::host_check::{HostCheck, HostResults, OwnLoss, new_results};
 use super::packet::{Request, Response, ResponseKind, Secret, read, write};
 use crate::path_frame::FrameAddresses;
@@ -280,6 +284,40 @@ fn responses_are_recognised() {
         let complete = reply(0x12, next);
         for length in 0..complete.len() - 20 + 13 {
             assert_eq!(read(&complete[..length], SECRET), None);
+        }
+    }
+}
+
+#[test]
+fn own_address_stands_in_for_a_source_address_that_may_have_no_holder() {
+    let service = service(8080, Expected::Connection);
+    let source = IpAddr::from([10, 0, 0, 101]);
+    let checks = CheckedHost {
+        path: Path { kind: kind::SNAT, ..Path::default() },
+        next_hop: service.vip,
+        interface: "eth0".to_owned(),
+        ifindex: 2,
+        mac: 0,
+        snat_source: Some(source),
+        timing: TIMING,
+    };
+    for (label, time, responses, holds_source, expected) in [
+        ("cold start", Duration::ZERO, NO_RESPONSE, false, &[source, service.source][..]),
+        ("serving", 2 * SECOND, ACCEPTS, true, &[source]),
+        ("paused", 2 * SECOND, ACCEPTS, false, &[source, service.source]),
+        ("handed over because of a firewall", 2 * SECOND, NO_RESPONSE, false, &[source]),
+    ] {
+        let mut simulation = Simulation::new(&[service]);
+        simulation.run(time, None, |_| responses.to_vec());
+        let mut host = Host::new(15, Secret { first_port: 65_520, number: 7 }, checks.clone(), simulation.host);
+        host.holds_source = holds_source;
+        let mut frames = Frames::default();
+        host.write(Request::Syn, &service, &mut frames);
+
+        let packets: Vec<_> = frames.buffers.iter().map(|frame| IpPacket::read(&frame[14..]).unwrap()).collect();
+        assert_eq!(packets.iter().map(|packet| packet.source).collect::<Vec<_>>(), expected, "{label}");
+        for packet in packets {
+            assert_eq!(CHECK_PORTS.contains(&port(packet.bytes, 0).unwrap()), packet.source == source, "{label}");
         }
     }
 }

@@ -5,7 +5,7 @@ use std::io::{self, Read as _};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path as FilePath, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -25,6 +25,7 @@ use super::host::{Frames, Host, Sockets, is_neighbour, own_address};
 use super::host_check::{HostCheck, HostResults, OwnLoss, new_results};
 use super::own_host::{LOOPBACK, OwnHost};
 use super::packet::{self, Request, Response, ResponseKind, Secret};
+use super::snat::SnatChecks;
 use super::symptoms::{Symptom, Symptoms};
 use crate::backend::responses;
 use crate::path_frame::octets;
@@ -59,6 +60,7 @@ pub(crate) struct L4Checker {
 
 struct Running {
     shared: Arc<Shared>,
+    secret: Secret,
     handle: Option<JoinHandle<()>>,
 }
 
@@ -69,6 +71,7 @@ struct Shared {
     stop: AtomicBool,
     is_link_lossy: AtomicBool,
     symptoms: Symptoms,
+    snat: OnceLock<SnatChecks>,
 }
 
 type Plan = HashMap<CheckedHost, HostResults>;
@@ -105,6 +108,10 @@ impl L4Checker {
             self.thread = Some(Running::start(&self.directory)?);
         }
         if let Some(running) = &self.thread {
+            if running.shared.snat.get().is_none() && self.checks.keys().any(|host| host.snat_source.is_some()) {
+                let snat = SnatChecks::open(&self.directory, running.secret)?;
+                running.shared.snat.get_or_init(|| snat);
+            }
             *running.shared.plan.lock().unwrap_or_else(PoisonError::into_inner) = Some(self.checks.clone());
         }
         Ok(paths)
@@ -134,7 +141,7 @@ impl Running {
             secret,
             _ports: ports,
             neighbours: maps::open_array(directory, "NEIGHBOURS")?,
-            responses: responses::sockets(secret.ports(), RESPONSE_MAX as u32)?,
+            responses: responses::sockets(secret.ports(), RESPONSE_MAX as u32)?.into(),
             sockets: Sockets::default(),
             own_host: OwnHost::default(),
             vips: HashSet::new(),
@@ -143,7 +150,7 @@ impl Running {
             dropped_at: None,
         };
         let handle = thread::Builder::new().name("l4-checks".to_owned()).spawn(move || work.run())?;
-        Ok(Self { shared, handle: Some(handle) })
+        Ok(Self { shared, secret, handle: Some(handle) })
     }
 }
 
@@ -162,7 +169,7 @@ struct Work {
     secret: Secret,
     _ports: ReservedPorts,
     neighbours: Array<MapData, u64>,
-    responses: [Socket; 2],
+    responses: Arc<[Socket; 2]>,
     sockets: Sockets,
     own_host: OwnHost,
     /// The VIPs of this plan, and of the one before: their responses may still arrive.
@@ -231,16 +238,21 @@ impl Work {
     fn read_responses(&mut self, now: Time) {
         let mut packet = [0; RESPONSE_MAX];
         let mut seen = HashSet::new();
-        for family in 0..self.responses.len() {
-            while let Ok(length) = (&self.responses[family]).read(&mut packet) {
-                if let Some(response) = packet::read(&packet[..length], self.secret) {
+        let own = self.responses.clone();
+        let shared = self.shared.clone();
+        let secret = self.secret;
+        let of_snat =
+            shared.snat.get().into_iter().flat_map(|snat| &snat.responses).map(|socket| (socket, secret.for_snat()));
+        for (mut socket, secret) in own.iter().map(|socket| (socket, secret)).chain(of_snat) {
+            while let Ok(length) = socket.read(&mut packet) {
+                if let Some(response) = packet::read(&packet[..length], secret) {
                     self.handle_response(&response, now);
                     seen.insert(response);
                 } else if let Some((sender, port)) = packet::read_reply(&packet[..length]) {
-                    self.handle_reply(sender, port, now);
+                    self.handle_reply(sender, port, secret, now);
                 }
             }
-            if responses::has_dropped(&self.responses[family]) {
+            if responses::has_dropped(socket) {
                 self.dropped_at = Some(now);
             }
         }
@@ -270,11 +282,11 @@ impl Work {
     }
 
     /// Notes a UDP server's reply that comes from no VIP. It has no id, so its addresses and ports must name the host.
-    fn handle_reply(&self, sender: SocketAddr, port: u16, now: Time) {
+    fn handle_reply(&self, sender: SocketAddr, port: u16, secret: Secret, now: Time) {
         if self.vips.contains(&sender.ip()) {
             return;
         }
-        let hosts = self.hosts.iter().filter(|(id, _)| self.secret.port(**id) == port).map(|(_, host)| host);
+        let hosts = self.hosts.iter().filter(|(id, _)| secret.port(**id) == port).map(|(_, host)| host);
         let mut asked: Vec<&Host> =
             hosts.filter(|host| host.state.services().any(|one| one.is_udp_at(sender))).collect();
         // This host has yet to translate the reply of a container.
@@ -338,6 +350,9 @@ impl Work {
                 let CheckedService { vip, port, .. } = due_check.service;
                 let behind_router = (!is_neighbour(&host.checks)).then_some(host.checks.path.remote);
                 if sent.insert((host.mac, behind_router, self.secret.port(id), vip, port)) {
+                    if let (Some(snat), Some(source)) = (self.shared.snat.get(), host.checks.snat_source) {
+                        host.holds_source = snat.is_held(source);
+                    }
                     host.ask(&due_check, now, &mut self.sockets);
                 } else {
                     host.state.postpone(&due_check, now + ROUND);

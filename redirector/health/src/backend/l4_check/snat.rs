@@ -1,0 +1,40 @@
+//! Checks of backends in mode `snat`. They come from this node's source address, as its flows do. So they notice a firewall
+//! that blocks that address, or a missing route to it.
+//!
+//! At times no node holds the address: at a cold start, during a failover, or while this node has paused its pools. That
+//! must not take backends out. So a node that does not hold its address also asks from its own one, and either response
+//! counts. Only a response to the source address brings a failed service back. Otherwise a node that has handed its VIPs over
+//! because of a firewall would take them back, again and again.
+
+use std::net::IpAddr;
+use std::path::Path;
+
+use redirector_dataplane::maps::Maps;
+use redirector_dataplane::maps::address::address;
+use socket2::Socket;
+
+use super::packet::Secret;
+use super::thread::{RESPONSE_MAX, StartError};
+use crate::backend::responses;
+
+/// What these checks need besides that of all others. Each packet socket costs the host time, so other sites open none.
+pub(super) struct SnatChecks {
+    pub(super) responses: [Socket; 2],
+    maps: Maps,
+}
+
+impl SnatChecks {
+    /// Opens the sockets, and the maps that are pinned in `directory`.
+    pub(super) fn open(directory: &Path, secret: Secret) -> Result<Self, StartError> {
+        let responses = responses::sockets(secret.for_snat().ports(), RESPONSE_MAX as u32)?;
+        Ok(Self { responses, maps: Maps::open(directory)? })
+    }
+
+    /// Returns whether this node answers ARP or ND for an address.
+    pub(super) fn is_held(&self, source: IpAddr) -> bool {
+        match source {
+            IpAddr::V4(_) => self.maps.held4.get(&address(source).words[0], 0).is_ok(),
+            IpAddr::V6(_) => self.maps.held6.get(&address(source), 0).is_ok(),
+        }
+    }
+}
