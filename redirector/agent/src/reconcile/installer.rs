@@ -190,6 +190,7 @@ impl DataPlane {
         let mut host_filter = FilterWatch::default();
         host_filter.keep(&directory, &desired.host_filter).await;
         host_setup::keep_arp_settings(&directory, &desired.arp_interfaces)?;
+        host_setup::keep_route_lookups(&directory, &desired.node.snat_sources)?;
         host_setup::keep_local_vips(&directory, &desired.local_vips())?;
         install::install(&mut maps, &desired)?;
         desired.forget_old_names();
@@ -308,6 +309,7 @@ impl DataPlane {
         self.refreshed_by_agent.extend(refreshed_by_agent);
         self.host_filter.keep(&self.directory, &desired.host_filter).await;
         host_setup::keep_arp_settings(&self.directory, &desired.arp_interfaces)?;
+        host_setup::keep_route_lookups(&self.directory, &desired.node.snat_sources)?;
         // Until the maps have changed, packets for the earlier VIPs pass too.
         let local_vips = desired.local_vips();
         let earlier = self.desired.local_vips();
@@ -373,6 +375,7 @@ impl DataPlane {
     /// The kernel rejects a change.
     pub(super) fn restore_local_vips(&self) -> Result<(), host_setup::HostSetupError> {
         host_setup::keep_arp_settings(&self.directory, &self.desired.arp_interfaces)?;
+        host_setup::keep_route_lookups(&self.directory, &self.desired.node.snat_sources)?;
         let local_vips = self.desired.local_vips();
         // After a failed change, the maps may need more VIPs than these.
         if local_vips.is_empty() || self.is_incomplete {

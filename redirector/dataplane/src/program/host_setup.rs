@@ -21,6 +21,7 @@ use redirector_base::netlink::loopback::{self, LocalPrefix};
 use redirector_base::netlink::nftables::{self, Rule};
 use redirector_base::netlink::subnet::{self, SubnetAddress};
 use redirector_config::Prefix;
+use redirector_ebpf::tables::snat::SnatSources;
 
 use super::offloads::namespace;
 
@@ -34,9 +35,13 @@ const BACKEND: u8 = 204;
 /// The directory with the IPv4 settings of each interface, and of `all`.
 const CONF: &str = "/proc/sys/net/ipv4/conf";
 
-/// A setting below [`CONF`]. IPv6 needs none: it answers only for the addresses of an interface.
+/// The same for IPv6.
+const CONF6: &str = "/proc/sys/net/ipv6/conf";
+
+/// A setting of an interface. For VIPs, IPv6 needs none: it answers only for the addresses of an interface.
 #[derive(Clone, Copy)]
 struct Setting<'a> {
+    directory: &'static str,
     interface: &'a str,
     name: &'static str,
     /// Its part of a [`Key`].
@@ -47,13 +52,22 @@ struct Setting<'a> {
 
 /// The kernel answers ARP only for addresses of the interface that got the request. On `all`, that cuts off a container
 /// whose veth has no address.
-const ARP_IGNORE: Setting<'_> = Setting { interface: "all", name: "arp_ignore", id: 0, values: &[1, 2, 8] };
+const ARP_IGNORE: Setting<'_> =
+    Setting { directory: CONF, interface: "all", name: "arp_ignore", id: 0, values: &[1, 2, 8] };
 /// The kernel answers ARP as usual, except for addresses with the scope `host`.
 const ARP_IGNORE_HOST_SCOPE: Setting<'_> = Setting { values: &[3], ..ARP_IGNORE };
 /// The kernel's own ARP requests never name a VIP as their sender.
-const ARP_ANNOUNCE: Setting<'_> = Setting { interface: "all", name: "arp_announce", id: 1, values: &[2] };
+const ARP_ANNOUNCE: Setting<'_> =
+    Setting { directory: CONF, interface: "all", name: "arp_announce", id: 1, values: &[2] };
 /// Only for backends on this node: their checks come from an address of this host.
-const ACCEPT_LOCAL: Setting<'_> = Setting { interface: "lo", name: "accept_local", id: 2, values: &[1] };
+const ACCEPT_LOCAL: Setting<'_> =
+    Setting { directory: CONF, interface: "lo", name: "accept_local", id: 2, values: &[1] };
+
+/// The kernel gives XDP routes only in the name of an interface that forwards. No packet of another host arrives on `lo`.
+const FORWARDING: Setting<'_> = Setting { directory: CONF, interface: "lo", name: "forwarding", id: 10, values: &[1] };
+const FORWARDING6: Setting<'_> = Setting { directory: CONF6, id: 11, ..FORWARDING };
+/// The interface keeps its routes from router advertisements when any interface begins to forward.
+const KEEP_ROUTERS: Setting<'_> = Setting { name: "accept_ra", id: 12, values: &[2], ..FORWARDING6 };
 
 /// The pin of the map. It exists from the first change of the host.
 const PIN: &str = "HOST_SETTINGS";
@@ -144,6 +158,40 @@ pub fn keep_accept_local(directory: &Path, interfaces: &[String]) -> Result<(), 
     }
     let settings = interfaces.iter().map(|name| ACCEPT_LOCAL.on(name));
     prepare(directory, &settings.filter(|setting| setting.path().exists()).collect::<Vec<_>>())
+}
+
+/// Lets XDP look up the routes of replies in the families of these source addresses. The host does not become a router.
+///
+/// # Errors
+/// Fails if a sysctl cannot be changed or its former value recorded.
+pub fn keep_route_lookups(directory: &Path, sources: &SnatSources) -> Result<(), HostSetupError> {
+    if sources.is_empty() {
+        return Ok(());
+    }
+    let has_family = |v6| sources.0.iter().any(|source| sources.address_of(source.member, v6).is_some());
+    let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
+    if has_family(false) && !FORWARDING.is_right()? {
+        prepare(directory, &[FORWARDING])?;
+    }
+    if has_family(true) && !FORWARDING6.is_right()? {
+        keeping_routers(|| prepare(directory, &[FORWARDING6]))?;
+    }
+    Ok(())
+}
+
+/// Runs a change that turns IPv6 forwarding on. The kernel then deletes the advertised routes of all interfaces, so a host
+/// would have no default route until the next router advertisement.
+fn keeping_routers(change: impl FnOnce() -> Result<(), HostSetupError>) -> Result<(), HostSetupError> {
+    const DEFAULT: u32 = 1;
+    let names = interface_names();
+    let interfaces = names.iter().filter(|name| !["all", "default"].contains(&name.as_str()));
+    let settings: Vec<_> =
+        interfaces.map(|name| KEEP_ROUTERS.on(name)).filter(|one| one.read().ok() == Some(DEFAULT)).collect();
+    let mut result = settings.iter().try_for_each(|setting| setting.write(setting.values[0])).and_then(|()| change());
+    for setting in settings {
+        result = result.and(setting.restore(DEFAULT));
+    }
+    result
 }
 
 /// Lets the kernel accept exactly these VIPs for backends on this node. `directory` has the pins.
@@ -312,7 +360,9 @@ pub(super) fn undo(directory: &Path) -> Result<(), HostSetupError> {
     }
     present()?.iter().filter(|prefix| is_ours(prefix)).try_for_each(LocalPrefix::remove)?;
     for interface in interface_names() {
-        for setting in [ARP_IGNORE, ARP_ANNOUNCE, ACCEPT_LOCAL].map(|setting| setting.on(&interface)) {
+        for setting in
+            [ARP_IGNORE, ARP_ANNOUNCE, ACCEPT_LOCAL, FORWARDING, FORWARDING6].map(|setting| setting.on(&interface))
+        {
             if let Some(value) = setting.key().and_then(|key| former.get(&key, 0).ok()) {
                 setting.restore(value)?;
             }
@@ -440,7 +490,7 @@ fn record(directory: &Path) -> Result<HashMap<MapData, Key, u32>, MapError> {
 
 impl Setting<'_> {
     fn on<'a>(&self, interface: &'a str) -> Setting<'a> {
-        Setting { interface, name: self.name, id: self.id, values: self.values }
+        Setting { directory: self.directory, interface, name: self.name, id: self.id, values: self.values }
     }
 
     /// Returns `None` if there is no such interface.
@@ -458,7 +508,7 @@ impl Setting<'_> {
     }
 
     fn path(&self) -> PathBuf {
-        Path::new(CONF).join(self.full_name())
+        Path::new(self.directory).join(self.full_name())
     }
 
     fn read(&self) -> Result<u32, HostSetupError> {
