@@ -41,6 +41,7 @@ pub use duration::parse_duration;
 pub use edit::{EditAction, EditError, ObjectEdit, ObjectKind};
 pub use fuzz::fuzz;
 pub use known_pools::read_changes;
+pub use member_text::source_field;
 pub use model::bfd::{BfdAuthKind, BfdConfig, BfdKey, KEY_MAX};
 pub use model::canary::{CanaryConfig, CanaryShare};
 pub use model::checks::{DownAction, L4CheckTiming, PassiveCheckMode, PoolHealthConfig};

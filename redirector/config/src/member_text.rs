@@ -43,6 +43,11 @@ pub fn remove_members(text: &str) -> Result<String, TomlError> {
     Ok(document.to_string())
 }
 
+/// Returns the field of an [`ObjectEdit`] that gives a member these source addresses, if there are any.
+pub fn source_field(sources: &[IpAddr]) -> Option<String> {
+    (!sources.is_empty()).then(|| format!("source={}", Value::from_iter(sources.iter().map(IpAddr::to_string))))
+}
+
 /// Returns the table of a member, without the fields that have their default.
 fn member_table(member: &MemberConfig) -> String {
     let MemberConfig { name, id: _, address, interface, next_hop, vlan, forward, weight, sources, links } = member;

@@ -176,6 +176,7 @@ fn ensure_token_is_void(cluster: &Cluster, intruder: &Intruder, token: &str) -> 
         interfaces: vec!["eth0".to_owned()],
         is_routed: false,
         replace: false,
+        sources: Vec::new(),
     };
     let mut trusting: pki::Token = token.parse()?;
     trusting.ca = Certificate::read(&path(cluster, "n1", "ca.crt"))?[0].fingerprint;

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use redirector_base::node::NodeId;
-use redirector_config::{Config, EditAction, Forward, ObjectEdit, ObjectKind};
+use redirector_config::{Config, EditAction, Forward, ObjectEdit, ObjectKind, source_field};
 use redirector_transport::join::JoinRequest;
 use redirector_transport::pki::MemberRole;
 
@@ -45,6 +45,13 @@ pub(super) enum PlaceError {
          interface=NAME next_hop=ROUTER forward=udp` on a node, or the same with `vlan=ID`, and join again"
     )]
     NeedsMember { name: String, address: IpAddr },
+    #[error(
+        "service {service} has a pool in mode `snat`: add `--source ADDRESS` with an unused {family} address, in the subnet of \
+         the other members' `source`"
+    )]
+    NeedsSource { service: String, family: &'static str },
+    #[error("the member {0} exists, and keeps its `source`: join without `--source`, and use `redirector set member`")]
+    OtherSource(String),
     #[error("the cluster has the greatest possible number of members")]
     NoId,
 }
@@ -68,6 +75,7 @@ pub(super) fn find(
             if id == config.node.id || role_of(config, id) != request.role {
                 return Err(PlaceError::NameTaken { name, address: old });
             }
+            check_same_sources(config, id, request)?;
             return Ok(Place { id, edit: Some(relocation(config, id, &name, address)), name });
         }
         let is_taken = |id| in_use.contains(&id) || config.name_of(id).is_some();
@@ -82,7 +90,18 @@ pub(super) fn find(
     if role != request.role {
         return Err(PlaceError::OtherRole { address, role, name });
     }
+    check_same_sources(config, id, request)?;
     Ok(Place { id, name, edit: None })
+}
+
+/// Rejects another source address for a listed member, since open connections use the present one.
+fn check_same_sources(config: &Config, id: NodeId, request: &JoinRequest) -> Result<(), PlaceError> {
+    match config.members.iter().find(|member| member.id == id) {
+        Some(member) if request.sources.iter().any(|source| !member.sources.contains(source)) => {
+            Err(PlaceError::OtherSource(member.name.clone()))
+        }
+        _ => Ok(()),
+    }
 }
 
 fn role_of(config: &Config, id: NodeId) -> MemberRole {
@@ -129,7 +148,19 @@ fn addition(config: &Config, id: NodeId, address: IpAddr, request: &JoinRequest)
     if !request.interfaces.contains(&request.interface) {
         return Err(PlaceError::UnlistedInterface(request.interface.clone()));
     }
-    Ok(edit(ObjectKind::Member, vec![address_field, format!("interface={:?}", own.interface.shared())]))
+    for service in config.snat_services() {
+        let v6 = service.vip.address().is_ipv6();
+        if request.sources.iter().all(|source| source.is_ipv6() != v6) {
+            return Err(PlaceError::NeedsSource {
+                service: service.name.clone(),
+                family: if v6 { "IPv6" } else { "IPv4" },
+            });
+        }
+    }
+
+    let mut fields = vec![address_field, format!("interface={:?}", own.interface.shared())];
+    fields.extend(source_field(&request.sources));
+    Ok(edit(ObjectKind::Member, fields))
 }
 
 #[cfg(test)]
@@ -178,6 +209,7 @@ mod tests {
                 interfaces: vec!["eth0".to_owned(), "ens5".to_owned()],
                 is_routed,
                 replace: false,
+                sources: Vec::new(),
             };
             let found = match find(&config, &[NodeId(4)].into(), [192, 0, 2, last].into(), &request) {
                 Ok(Place { id, name, edit }) => format!("{} {name} {id}", if edit.is_some() { "new" } else { "same" }),
@@ -185,5 +217,37 @@ mod tests {
             };
             assert!(found.contains(expected), "{expected}: {found}");
         }
+    }
+
+    #[test]
+    fn new_node_brings_a_source_address_if_a_pool_needs_one() {
+        let file = FILE
+            .replace("\"n1\",", "'n1', source = '192.0.2.101',")
+            .replace("\"n3\",", "'n3', source = '192.0.2.103',")
+            + "vip = [{ address = '192.0.2.10' }]
+               service = [{ name = 'web', vip = '192.0.2.10', protocol = 'tcp', ports = 80, pool = 'web' }]
+               pool = [{ name = 'web', mode = 'snat' }]";
+        let config = redirector_config::parse("node.toml", &file).unwrap();
+        let join = |last: u8, sources: &[IpAddr]| {
+            let request = JoinRequest {
+                token: String::new(),
+                role: MemberRole::Node,
+                name: format!("n{last}"),
+                signing_request: String::new(),
+                id: None,
+                interface: "eth0".to_owned(),
+                interfaces: vec!["eth0".to_owned()],
+                is_routed: false,
+                replace: false,
+                sources: sources.to_vec(),
+            };
+            find(&config, &BTreeSet::new(), [192, 0, 2, last].into(), &request)
+        };
+        let source = [IpAddr::from([192, 0, 2, 105])];
+        assert!(matches!(join(5, &[]), Err(PlaceError::NeedsSource { .. })));
+        assert!(matches!(join(3, &source), Err(PlaceError::OtherSource(_))));
+        assert_eq!(join(3, &[]).unwrap().edit, None);
+        let joined = join(5, &source).unwrap().edit.unwrap().apply(&file).unwrap();
+        assert_eq!(redirector_config::parse("node.toml", &joined).unwrap().members[2].sources, source);
     }
 }

@@ -77,7 +77,8 @@ fn missing_sources(config: &Config, needed: &[IpAddr], notes: &DiagnosticCollect
     if !lacking.is_empty() {
         let message = format!("mode \"snat\" needs a source address for {}", lacking.join(", "));
         let fix = format!(
-            "{choose}; add source = {value} to each [[member]], or run `redirector set member NAME 'source={value}'`"
+            "{choose}; add source = {value} to each [[member]], run `redirector set member NAME \
+             'source={value}'`, or give `init` and `join` the option `--source`"
         );
         notes.report(&field, message, fix);
     }

@@ -9,7 +9,9 @@ use redirector_agent::change::store;
 use redirector_agent::member::commands::is_alone;
 use redirector_base::netlink::{self, Interface};
 use redirector_base::node::NodeId;
-use redirector_config::{CLUSTER_FILE, Config, ConfigVersion, EditAction, NodeConfig, ObjectEdit, ObjectKind, text};
+use redirector_config::{
+    CLUSTER_FILE, Config, ConfigVersion, EditAction, NodeConfig, ObjectEdit, ObjectKind, source_field, text,
+};
 use redirector_policy::state::backup::Backup;
 use redirector_transport::pki;
 use redirector_transport::pki::{Authority, MemberRole, NodeName};
@@ -34,6 +36,9 @@ pub(in crate::cli) struct Init {
     force: bool,
     #[command(flatten)]
     network: Network,
+    /// An unused address from which backends in mode `snat` get this node's packets. Repeat it for the other family.
+    #[arg(long = "source", value_name = "ADDRESS")]
+    sources: Vec<IpAddr>,
     /// How long certificates are valid. Members renew them after half of this time [default: 365d].
     #[arg(long, value_name = "TIME", value_parser = super::duration_text)]
     certificate_lifetime: Option<String>,
@@ -154,11 +159,15 @@ impl Init {
         files.set_member(name, if has_served { node.id } else { id })?;
         files.default_interfaces(std::slice::from_ref(&interface));
         println!("{name} uses {address} on {interface}");
-        if listed.is_some() {
-            return Ok(shared);
-        }
-        let interface = files.shared_name(&interface);
-        let action = EditAction::Add(vec![format!("address=\"{address}\""), format!("interface={interface:?}")]);
+        let source = source_field(&self.sources);
+        let action = if listed.is_some() {
+            let Some(source) = source else { return Ok(shared) };
+            EditAction::Set(vec![source])
+        } else {
+            let interface = files.shared_name(&interface);
+            let fields = [format!("address=\"{address}\""), format!("interface={interface:?}")];
+            EditAction::Add(fields.into_iter().chain(source).collect())
+        };
         Ok(ObjectEdit { kind: ObjectKind::Member, name: name.clone(), action }.apply(&shared)?)
     }
 

@@ -42,6 +42,9 @@ pub(in crate::cli) struct Join {
     replace: bool,
     #[command(flatten)]
     network: Network,
+    /// An unused address from which backends in mode `snat` get this node's packets. Repeat it for the other family.
+    #[arg(long = "source", value_name = "ADDRESS", conflicts_with = "witness")]
+    sources: Vec<IpAddr>,
     #[command(flatten)]
     node: Node,
 }
@@ -153,6 +156,7 @@ impl Join {
             interfaces: interfaces.iter().map(|name| files.shared_name(name)).collect(),
             is_routed: route.gateway.is_some(),
             replace: self.replace,
+            sources: self.sources.clone(),
         };
         Ok((join::ask(address, server, token, &request).await?, interface))
     }

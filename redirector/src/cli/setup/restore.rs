@@ -130,7 +130,7 @@ pub(super) fn apply_if_blank(agent: &NodeAgent, running: &Config, backup: &Backu
         return Ok(());
     }
     ensure!(
-        running.vips.is_empty(),
+        running.vips.iter().all(|vip| running.member_with_source(vip.address).is_some()),
         "nothing was changed: this host is in a cluster that has VIPs already. The backup would change:\n{}",
         compared.changes.join("\n")
     );

@@ -59,6 +59,8 @@ pub struct JoinRequest {
     pub is_routed: bool,
     /// Whether the host may take the place of a lost member at another address, or of one of two voters.
     pub replace: bool,
+    /// The source addresses of a new member, for pools in mode `snat`.
+    pub sources: Vec<IpAddr>,
 }
 
 /// The welcome, or why the node refuses the host.

@@ -21,6 +21,7 @@ fn request(token: &Token) -> JoinRequest {
         interfaces: vec!["eth0".to_owned()],
         is_routed: false,
         replace: false,
+        sources: Vec::new(),
     }
 }
 
