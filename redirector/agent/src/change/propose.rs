@@ -161,6 +161,7 @@ impl Agent {
         let hops = rules::new_next_hops(&self.config.running, &next, &interfaces);
         warnings.extend(self.panic_warnings(&next));
         warnings.extend(rules::lost_pools(&self.data_plane.desired, &next));
+        warnings.extend(rules::changed_translations(&self.config.running, &next));
         warnings.extend(rules::removals(&self.config.running, &next));
         Ok((self.config.changes_to(&next), Warnings { known: warnings, hops }))
     }

@@ -1,11 +1,11 @@
 //! What a valid configuration must not do to a running cluster.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 
 use redirector_base::netlink::Interface;
 use redirector_base::node::name;
-use redirector_config::{Config, MemberConfig, ServiceConfig};
+use redirector_config::{Config, MemberConfig, Mode, ServiceConfig};
 use redirector_dataplane::desired::DesiredTables;
 use redirector_ebpf::tables::names::kind;
 use redirector_policy::state::{ClusterState, MemberState};
@@ -117,6 +117,35 @@ pub(super) fn lost_pools(now: &DesiredTables, next: &Config) -> Vec<String> {
         ))
     };
     next.services.iter().filter_map(|service| warning(&service.name)).collect()
+}
+
+/// Returns a warning for each change after which backends would see other addresses in open connections.
+pub(super) fn changed_translations(now: &Config, next: &Config) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let modes: HashMap<&String, Mode> = next.pools.iter().map(|pool| (&pool.name, pool.mode)).collect();
+    for pool in now.pools.iter().filter(|pool| !pool.backends.is_empty() || pool.dns.is_some()) {
+        let mode = modes.get(&pool.name).copied().unwrap_or(pool.mode);
+        if mode != pool.mode && (mode.is_translated() || pool.mode.is_translated()) {
+            warnings.push(format!(
+                "the new mode ends the open connections of pool {}: to keep them, add another pool and move its services there",
+                pool.name
+            ));
+        }
+    }
+
+    if now.pools.iter().all(|pool| pool.mode != Mode::Snat) {
+        return warnings;
+    }
+    for MemberConfig { id, name, sources, .. } in &now.members {
+        let kept = next.members.iter().find(|member| member.id == *id).map_or(&[][..], |member| &member.sources);
+        for source in sources.iter().filter(|source| !kept.contains(source)) {
+            warnings.push(format!(
+                "open connections from {source}, the source address of {name}, end: to keep them, drain {name} first, and \
+                 wait until `redirector get flows -o wide` shows none"
+            ));
+        }
+    }
+    warnings
 }
 
 /// Checks that a version that awaits its confirmation is only confirmed or undone: the deadline would undo any other
@@ -247,5 +276,28 @@ mod tests {
         assert!(matches!(check(with(other, 0)), Err(ApplyError::Unconfirmed)));
         assert!(matches!(check(with(other, 60)), Err(ApplyError::Unconfirmed)));
         check_confirmation(&with(first, 0), &with(other, 0), None).unwrap();
+    }
+
+    #[test]
+    fn other_source_address_or_translation_is_warned_of() {
+        let site = |(mode, source): (&str, u8)| {
+            let text = format!(
+                "node = {{ name = 'n1' }}
+                 interface = [{{ name = 'eth0' }}]
+                 member = [{{ name = 'n1', address = '192.0.2.1', interface = 'eth0', source = '192.0.2.{source}' }}]
+                 pool = [{{ name = 'web', mode = '{mode}', dns = 'web.example.org' }}]"
+            );
+            redirector_config::parse("test", &text).unwrap()
+        };
+        for (now, next, words) in [
+            (("snat", 101), ("snat", 101), None),
+            (("l2", 101), ("gue", 102), None),
+            (("snat", 101), ("snat", 102), Some("from 192.0.2.101")),
+            (("snat", 101), ("nat", 101), Some("of pool web")),
+            (("l2", 101), ("snat", 101), Some("of pool web")),
+        ] {
+            let warnings = changed_translations(&site(now), &site(next)).concat();
+            assert!(words.map_or(warnings.is_empty(), |words| warnings.contains(words)), "{next:?}: {warnings}");
+        }
     }
 }

@@ -26,7 +26,27 @@ pub fn warnings(config: &Config, addresses: &[(IpAddr, u8)]) -> Vec<String> {
              `path_heartbeat_key` in [cluster] and in the [decap] of the backends"
         ));
     }
+    warnings.extend(unreachable_sources(config, addresses));
+    if !config.replication.enabled && config.members.len() > 1 && config.snat_services().next().is_some() {
+        warnings.push(
+            "without [replication], connections in mode `snat` end when their node fails or is drained".to_owned(),
+        );
+    }
     warnings
+}
+
+/// Names the source addresses for which no neighbour of this node would ask. Only a node knows the subnets.
+fn unreachable_sources(config: &Config, addresses: &[(IpAddr, u8)]) -> Option<String> {
+    config.members.iter().find(|member| addresses.iter().any(|(own, _)| *own == member.address))?;
+    let is_in_subnet = |source| addresses.iter().any(|(own, length)| Prefix::around(*own, *length).contains(source));
+    let held = config.vips.iter().filter(|vip| vip.has_holder() && config.member_with_source(vip.address).is_some());
+    let foreign: Vec<String> =
+        held.filter(|vip| !is_in_subnet(vip.address.address())).map(|vip| vip.address.to_string()).collect();
+    Some(format!(
+        "these source addresses are in no subnet of this node, so it cannot get their replies by ARP or ND: {}; if they are \
+         routed, add a [[vip]] for each with advertise = \"route\" or \"none\"",
+        listed(foreign.iter().map(String::as_str).collect())?
+    ))
 }
 
 /// Returns whether a VIP is the first or last address of the network that this address of the host is in.
@@ -97,5 +117,17 @@ mod tests {
         assert!(warnings_of(pool)[0].contains("the backends of web"), "{:?}", warnings_of(pool));
         let key = "[cluster]\npath_heartbeat_key = \"000102030405060708090a0b0c0d0e0f\"\n";
         assert_eq!(warnings_of(&format!("{key}{pool}")), Vec::<String>::new());
+    }
+
+    #[test]
+    fn source_address_outside_of_the_subnets_is_named() {
+        let member = "[node]\nname = 'n1'\n[[member]]\nname = 'n1'\naddress = '192.0.2.17'\ninterface = 'eth0'\n";
+        for (source, count) in [
+            ("source = '192.0.2.20'", 0),
+            ("source = '10.0.0.1'", 1),
+            ("source = '10.0.0.1'\n[[vip]]\naddress = '10.0.0.1'\nadvertise = 'route'", 0),
+        ] {
+            assert_eq!(warnings_of(&[member, source].concat()).len(), count, "{source}");
+        }
     }
 }
