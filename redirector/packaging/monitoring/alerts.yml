@@ -26,6 +26,14 @@ groups:
           summary: "{{ $labels.instance }} denies new flows at shed level {{ $value }}."
           runbook_url: "{{ $externalLabels.redirector_docs }}troubleshooting.md#node-overloaded"
 
+      - alert: RedirectorSnatExhausted
+        expr: max by (job) (redirector_problems{kind="snat-exhausted"}) > 0
+        for: 15s
+        labels: { severity: critical }
+        annotations:
+          summary: "Source NAT rejects new flows. `redirector status` says what to add."
+          runbook_url: "{{ $externalLabels.redirector_docs }}troubleshooting.md#snat-exhausted"
+
       - alert: RedirectorNoQuorum
         expr: max by (job) (redirector_cluster_quorum) == 0
         for: 1m
@@ -65,7 +73,7 @@ groups:
       - alert: RedirectorProblem
         expr: >
           max by (job, kind) (redirector_problems{
-            kind!~"service-down|vip-not-held|node-overloaded|node-down|certificate-expiring"
+            kind!~"service-down|vip-not-held|node-overloaded|snat-exhausted|node-down|certificate-expiring"
           }) > 0
         for: 10m
         labels: { severity: warning }

@@ -1,5 +1,5 @@
 //! Watches counters whose growth is a problem: frames that a driver drops after XDP has sent them, frames that XDP
-//! cannot read, and heartbeats with a wrong key.
+//! cannot read, heartbeats with a wrong key, and flows that source NAT rejects.
 //!
 //! A total says nothing about the present, so they are compared with their last values.
 
@@ -14,6 +14,7 @@ use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_health::doctor::driver_drops;
 use tokio::task::{JoinHandle, spawn_blocking};
 
+use super::snat::SnatWatch;
 use super::{ClusterProblem, ProblemKind};
 
 /// Time between two samples.
@@ -53,6 +54,7 @@ pub(crate) struct DropWatch {
     had_clients: bool,
     has_wrong_heartbeats: bool,
     has_unreadable_frames: bool,
+    snat: SnatWatch,
 }
 
 impl DropWatch {
@@ -67,6 +69,7 @@ impl DropWatch {
             let served = [Reason::Served, Reason::Forwarded, Reason::ForwardedFinal].iter().map(count).sum();
             let wrong_heartbeats = count(&Reason::HeartbeatBadAuth);
             let not_linear = count(&Reason::NotLinear);
+            self.snat.update(count, Time::now());
             self.compare(Sample { dropped, sent, served, wrong_heartbeats, not_linear }, Time::now());
         }
         if self.reading.is_none() && self.started_at.is_none_or(|at| at.elapsed() >= INTERVAL) {
@@ -115,7 +118,7 @@ impl DropWatch {
                 format!("the driver of {interface} drops the frames that XDP sends: {dropped} within {INTERVAL:?}");
             ClusterProblem::on_node(ProblemKind::DriverDrops, node, cause, &format!("redirector doctor {interface}"))
         });
-        losses.chain(unreadable)
+        losses.chain(unreadable).chain(self.snat.problems(node))
     }
 }
 

@@ -8,6 +8,7 @@ mod host_policy;
 mod links;
 mod problem;
 mod replies;
+mod snat;
 mod veths;
 
 use std::collections::{BTreeMap, BTreeSet};

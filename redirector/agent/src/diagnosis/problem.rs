@@ -63,6 +63,7 @@ kinds! {
     UpgradeStopped "upgrade-stopped" "A rolling upgrade has failed at a member.";
     NodeUnhealthy "node-unhealthy" "A node gives slots away because of its health score.";
     NodeOverloaded "node-overloaded" "A node denies new flows because of its load.";
+    SnatExhausted "snat-exhausted" "A node rejects new flows in mode `snat`, for lack of source ports or flow entries.";
     VipExposed "vip-exposed" "A node's kernel accepts packets to a VIP that the configuration forbids.";
     CertificateExpiring "certificate-expiring" "A certificate expires within 30 days.";
     NotRedundant "not-redundant" "The failure of one more node may break connections.";
