@@ -101,6 +101,7 @@ fn each_mistake_is_reported_once_at_its_field() {
     for (from, to, field, words) in [
         (", source = '10.0.0.102'", "", "service[0].pool", "for n2 (IPv4)"),
         ("name = 'plain'", "name = 'plain', mode = 'snat'", "service[0].pool", "for n2 (IPv6)"),
+        ("member = [", "replication.enabled = false\nmember = [", "replication.enabled", "needs replication"),
         ("member = [", &five, "member[4]", "at most 4 nodes"),
         ("10.0.0.102", "192.0.2.2", "member[1].source", "the address of node n2"),
         ("10.0.0.102", "10.0.0.21", "member[1].source", "the address of backend db/b1"),

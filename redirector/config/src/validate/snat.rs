@@ -26,6 +26,11 @@ pub(super) fn check(config: &Config, notes: &DiagnosticCollector) {
         return notes.report(&format!("member[{MEMBERS_MAX}]"), message, fix);
     }
 
+    if !config.replication.enabled && config.members.len() > 1 {
+        let message = "source NAT needs replication: a node that takes a source address over must know its flows";
+        notes.report("replication.enabled", message, "remove it, or use another mode than \"snat\" and no `source`");
+    }
+
     missing_sources(config, &needed, notes);
     let mut owners = HashMap::new();
     for (index, member) in config.members.iter().enumerate() {

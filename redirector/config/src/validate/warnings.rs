@@ -27,11 +27,6 @@ pub fn warnings(config: &Config, addresses: &[(IpAddr, u8)]) -> Vec<String> {
         ));
     }
     warnings.extend(unreachable_sources(config, addresses));
-    if !config.replication.enabled && config.members.len() > 1 && config.snat_services().next().is_some() {
-        warnings.push(
-            "without [replication], connections in mode `snat` end when their node fails or is drained".to_owned(),
-        );
-    }
     warnings
 }
 
