@@ -16,6 +16,7 @@ use redirector_ebpf::tables::flow::{
     Bucket, FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, FlowState, WAYS, all_buckets, main_buckets, spare_bucket,
 };
 use redirector_ebpf::tables::flow_event::{EVENT_VERSION, FlowEvent};
+use redirector_ebpf::tables::snat::SnatSources;
 
 use super::bpf::mmap::Mapped;
 use super::bpf::pinned::MapsError;
@@ -44,6 +45,12 @@ impl Flow {
     /// Returns the VIP's address and port.
     pub fn destination(&self) -> SocketAddr {
         SocketAddr::new(ip(&self.record.tuple.dst, self.v6), u16::from_be(self.record.tuple.dport))
+    }
+
+    /// Returns the address and port that its backend sees in place of the client's, if it has a binding.
+    pub fn translated_source(&self, sources: &SnatSources) -> Option<SocketAddr> {
+        let binding = Some(self.record.binding).filter(|binding| binding.is_bound())?;
+        Some(SocketAddr::new(ip(sources.address_of(binding.member(), self.v6)?, self.v6), binding.port()))
     }
 
     /// Returns the flow's state.

@@ -116,19 +116,16 @@ impl Tickler {
 
     /// Uses all paths, since none of them may count as alive.
     fn tickle_backend(&self, flow: &Flow, maps: &Maps, sockets: &mut Sockets) -> Result<()> {
+        let source = flow.translated_source(&self.node.snat_sources).unwrap_or(flow.source());
         for path in &self.paths[&BackendId(flow.entry.backend())] {
             let interface =
                 if path.kind == kind::LOCAL { LOOPBACK } else { self.interfaces[usize::from(path.interface)] };
             let target = as_translated(flow.destination(), path);
             let addresses = FrameAddresses {
                 target_mac: octets(maps.neighbours.get(&path.neighbour, 0)?),
-                ..FrameAddresses::over(path, interface.mac, flow.source().ip(), target.ip())
+                ..FrameAddresses::over(path, interface.mac, source.ip(), target.ip())
             };
-            sockets.on_interface(interface.ifindex)?.send(&mut [tickle(
-                &addresses,
-                flow.source().port(),
-                target.port(),
-            )]);
+            sockets.on_interface(interface.ifindex)?.send(&mut [tickle(&addresses, source.port(), target.port())]);
         }
         Ok(())
     }
@@ -172,8 +169,8 @@ impl Sockets {
 fn as_translated(service: SocketAddr, path: &Path) -> SocketAddr {
     let backend: IpAddr = ip(&path.remote, path.outer_v6 != 0);
     match (path.kind, u16::from_be(path.remote_port)) {
-        (kind::NAT, 0) => SocketAddr::new(backend, service.port()),
-        (kind::NAT, port) => SocketAddr::new(backend, port),
+        (kind::NAT | kind::SNAT, 0) => SocketAddr::new(backend, service.port()),
+        (kind::NAT | kind::SNAT, port) => SocketAddr::new(backend, port),
         _ => service,
     }
 }
