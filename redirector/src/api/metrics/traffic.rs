@@ -105,7 +105,7 @@ pub(super) fn backends(out: &mut Encoder, backends: &[Backend]) -> fmt::Result {
     t.counter("backend_packets", "Packets sent to a backend.", |row| row.packets)?;
     t.counter("backend_bytes", "Bytes sent to a backend.", |row| row.bytes)?;
     t.counter("backend_connections", "New connections sent to a backend.", |row| row.connections)?;
-    // Only backends in mode `nat` have them.
+    // Only backends behind NAT have them.
     let mut t = out.table(backends.iter().filter(|row| row.reply_packets > 0), ["pool", "backend"], labels);
     t.counter("backend_reply_packets", "Replies of a backend that were translated.", |row| row.reply_packets)?;
     t.counter("backend_reply_bytes", "Bytes of these replies.", |row| row.reply_bytes)?;

@@ -101,6 +101,10 @@ pub struct Flow {
     pub assured: bool,
     pub idle_s: u64,
     pub since_s: u64,
+    /// The source that its backend sees in mode `snat`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub translated_source: Option<SocketAddr>,
 }
 
 impl FlowFilter {
@@ -240,6 +244,7 @@ impl FlowReader {
             // entries wraps after 8 s, but is never refreshed.
             idle_s: if flow.entry.is_assured() { flow.entry.idle(self.now).min(since_s) } else { since_s },
             since_s,
+            translated_source: flow.translated_source(&node.snat_sources),
         })
     }
 }
@@ -292,6 +297,7 @@ mod tests {
             assured: true,
             idle_s: 0,
             since_s: 12,
+            translated_source: None,
         }
     }
 

@@ -168,6 +168,7 @@ pub(crate) fn unmatched(value: u8) -> &'static str {
     match value {
         policy::PASS => "pass",
         policy::REJECT => "reject",
+        policy::SNAT => "snat",
         _ => "drop",
     }
 }

@@ -7,7 +7,7 @@ use redirector_agent::vip;
 use redirector_base::node::NodeId;
 use redirector_config::{ConfigVersion, Prefix};
 use redirector_dataplane::desired::host_addresses::decide_advertise;
-use redirector_dataplane::maps::address::ip;
+use redirector_dataplane::maps::address::{self, ip};
 use redirector_dataplane::maps::{Maps, MapsError};
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::tables::Vip as Line;
@@ -36,6 +36,8 @@ pub struct Vip {
     pub services: Vec<String>,
     /// `None` unless it is a floating VIP.
     pub floating: Option<FloatingVip>,
+    /// The member whose source address it is, for pools in mode `snat`.
+    pub source_of: Option<String>,
 }
 
 /// Returns all VIPs.
@@ -60,6 +62,7 @@ pub(crate) fn vips(source: &dyn Source) -> Result<Vec<Vip>, Problem> {
     let row = |(address, line): (Prefix, Line)| {
         let single = address.is_single().then(|| address.address());
         let (floating, nodes) = single.and_then(|vip| floating.remove(&vip)).unzip();
+        let member = single.and_then(|vip| local.node.snat_sources.member_of(&address::address(vip), vip.is_ipv6()));
         Vip {
             address: address.to_string(),
             default_action: unmatched(line.unmatched).to_owned(),
@@ -68,6 +71,7 @@ pub(crate) fn vips(source: &dyn Source) -> Result<Vec<Vip>, Problem> {
             holders: nodes.or_else(|| single.map(ranks)).unwrap_or_default(),
             services: services.remove(&line.id).unwrap_or_default().into_iter().collect(),
             floating,
+            source_of: member.map(|member| local.names.node(NodeId(member))),
         }
     };
     Ok(lines.into_iter().map(row).collect())

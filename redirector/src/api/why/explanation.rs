@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use redirector_agent::{BackendStatus, PathStatus};
 use redirector_base::node::NodeId;
 use redirector_config::CanaryShare;
+use redirector_dataplane::flows::Flow;
 use redirector_dataplane::maps::address::ip;
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::abi::PATHS;
@@ -111,6 +112,10 @@ pub struct KnownFlow {
     /// `None` for entries that are not assured: their timestamp wraps after 8 s.
     pub idle_s: Option<u64>,
     pub backend: Option<String>,
+    /// The source that its backend sees in mode `snat`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub translated_source: Option<SocketAddr>,
 }
 
 /// Where this node sends a packet.
@@ -134,7 +139,7 @@ impl Explanation {
         let slot_number = hash.slot(node.slot_mask);
         let slot = tables.slot(slot_number).copied().unwrap_or_default();
         // The pipeline refreshes the entry, as it does in XDP, so read it before.
-        let entry = tables.flows.find(&node.hash_key, &query.tuple(), query.v6()).map(|flow| flow.entry);
+        let tracked = tables.flows.find(&node.hash_key, &query.tuple(), query.v6());
         let mac = tables.interface(tables.ingress).map_or(0, |interface| interface.mac);
         let mut context = PacketContext::default();
         let verdict = pipeline::process_packet(&mut query.frame(mac), tables, &mut context);
@@ -159,11 +164,12 @@ impl Explanation {
         } else {
             selected.and_then(|selected| tables.path(selected.path))
         };
-        let known = entry.map(|entry| KnownFlow {
+        let known = tracked.map(|flow @ Flow { entry, .. }| KnownFlow {
             state: state(entry).to_owned(),
             assured: entry.is_assured(),
             idle_s: entry.is_assured().then(|| entry.idle(tables.now())),
             backend: names.backend_if(entry.backend()),
+            translated_source: flow.translated_source(&node.snat_sources),
         });
         let rank = |node: u8| Rank { node: names.node(NodeId(node)), alive: tables.desired.alive.is_alive(node) };
         let mut explanation = Self {
@@ -221,11 +227,8 @@ impl Explanation {
         };
         explanation.notes = notes(tables, &explanation, is_forwarded);
         explanation.notes.extend(canary_note(tables, names, &context, pool));
-        if let Some(path) = path.filter(|path| path.kind == carriage::NAT) {
-            let port = if path.remote_port == 0 { query.destination.port() } else { u16::from_be(path.remote_port) };
-            let backend = SocketAddr::new(ip(&path.remote, path.outer_v6 != 0), port);
-            explanation.notes.push(format!("the destination becomes {backend}; replies must pass a node"));
-        }
+        let to_backend = selected.and_then(|selected| tables.path(selected.path));
+        explanation.notes.extend(to_backend.and_then(|path| translation_note(&explanation, path)));
         if service.is_some_and(|service| !service.has(option::DSCP) && query.dscp != 0) {
             explanation
                 .notes
@@ -270,6 +273,19 @@ impl Explanation {
         }
         self.notes.append(&mut notes);
     }
+}
+
+/// Says which addresses the backend at the end of a path sees, if they are translated.
+fn translation_note(explanation: &Explanation, path: &Path) -> Option<String> {
+    let port = u16::from_be(path.backend_port(explanation.destination.port().to_be()));
+    let backend = SocketAddr::new(ip(&path.remote, path.outer_v6 != 0), port);
+    let rest = match (path.kind, explanation.flow.as_ref().and_then(|flow| flow.translated_source)) {
+        (carriage::NAT, _) => "replies must pass a node".to_owned(),
+        (carriage::SNAT, Some(source)) => format!("the source becomes {source}"),
+        (carriage::SNAT, None) => "a new flow gets a free port of its owner's source address".to_owned(),
+        _ => return None,
+    };
+    Some(format!("the destination becomes {backend}; {rest}"))
 }
 
 /// Says on which side of its service's canary a new flow is. `pool` gets it.

@@ -19,8 +19,8 @@ pub(in crate::cli) struct Flows {
 
 impl Row for Flow {
     const HEADER: &'static str =
-        "SOURCE DESTINATION PROTOCOL SERVICE POOL BACKEND PATH OWNER SLOT STATE ASSURED IDLE SINCE";
-    const WIDE: &'static str = "POOL PATH SLOT ASSURED SINCE";
+        "SOURCE DESTINATION PROTOCOL SERVICE POOL BACKEND PATH OWNER SLOT STATE ASSURED IDLE SINCE SNAT";
+    const WIDE: &'static str = "POOL PATH SLOT ASSURED SINCE SNAT";
 
     fn cells(&self) -> Vec<String> {
         vec![
@@ -37,6 +37,7 @@ impl Row for Flow {
             yes(self.assured),
             format!("{}s", self.idle_s),
             format!("{}s", self.since_s),
+            cell(self.translated_source),
         ]
     }
 }

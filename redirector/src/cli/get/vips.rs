@@ -11,7 +11,11 @@ impl Row for Vip {
         let list = |names: &[String]| if names.is_empty() { "-".to_owned() } else { names.join(",") };
         let holder = self.floating.as_ref().and_then(|floating| floating.holder.as_deref());
         let held = if self.is_held { "here" } else { holder.unwrap_or("-") };
-        let services = if self.floating.is_some() { "(floating)".to_owned() } else { list(&self.services) };
+        let services = match (&self.floating, &self.source_of) {
+            (Some(_), _) => "(floating)".to_owned(),
+            (None, Some(member)) => format!("(source of {member})"),
+            (None, None) => list(&self.services),
+        };
         let ineligible_reasons = self.floating.iter().flat_map(|floating| &floating.ineligible_reasons);
         let ineligible_reasons =
             list(&ineligible_reasons.map(|(node, why)| format!("{node}: {why}")).collect::<Vec<_>>());

@@ -391,6 +391,7 @@ impl Decoder {
             "source": flow.source(), "destination": flow.destination(),
             "protocol": protocol(flow.record.tuple.protocol), "service": self.names.service(flow.record.service),
             "since_s": age, "version": flow.record.version,
+            "translated_source": flow.translated_source(&self.node.snat_sources),
         });
         entry(flow.place.0 as usize * WAYS + flow.place.1, value)
     }

@@ -3,14 +3,15 @@ use std::sync::Arc;
 use redirector_base::node::NodeId;
 use redirector_dataplane::desired::DesiredTables;
 use redirector_dataplane::desired::ids::Registry;
+use redirector_dataplane::maps::address::address;
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::packet::headers::Ipv6;
 use redirector_ebpf::packet::{Frame as _, protocol};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
 use redirector_ebpf::tables::names::{NameKey, kind};
-use redirector_ebpf::tables::path::{RESOLVED, alive};
-use redirector_ebpf::tables::snat::Binding;
+use redirector_ebpf::tables::path::{self, RESOLVED, alive};
+use redirector_ebpf::tables::snat::{self, Binding, SnatSource};
 use redirector_ebpf::tables::{
     Backend, LocalNode, MaglevEntry, NodeSet, Path, Pool, Service, ServiceKey, Slot, Vip, XdpInterface,
 };
@@ -171,6 +172,34 @@ fn stateless_flow_has_an_owner_only_while_its_entry_migrates() {
     let response = ask(&tables(slot([2, 1, 0, 0]), MaglevEntry::new(2, 1, false)), &shared);
     assert_eq!((response.owner.as_deref(), response.backend.as_deref()), (Some("n2"), Some("b2")));
     assert!(response.notes[0].contains("before the pool's change stays on l2/b1"), "{:?}", response.notes);
+}
+
+#[test]
+fn flow_with_source_nat_shows_what_its_backend_sees() {
+    let remote = address([10, 77, 2, 1].into());
+    let translating = || {
+        let mut tables = tables(slot([1, 2, 0, 0]), MaglevEntry::new(1, 1, false));
+        let paths = Arc::make_mut(&mut tables.desired.paths);
+        paths.insert(1, Path { kind: path::kind::SNAT, remote, remote_port: 8080u16.to_be(), ..paths[&1] });
+        for (member, source) in (1..=2).zip(&mut tables.desired.node.snat_sources.0) {
+            *source = SnatSource { member, v4: address([10, 77, 3, member].into()), ..SnatSource::default() };
+        }
+        tables
+    };
+    let new = ask(&translating(), &web(true));
+    assert!(new.verdict == "served" && new.text().contains("10.77.2.1:8080; a new flow gets"), "{}", new.text());
+
+    let mut tables = translating();
+    let tuple = web(false).tuple();
+    let now = tables.now.get();
+    let (_, tag) = FlowHash::of(&tables.desired.node.hash_key, &tuple, false).entry(0);
+    let entry =
+        FlowEntry::first(tag, 1, FlowState::Established, false, now).refreshed(FlowState::Established, true, now);
+    let binding = Binding::new(2, snat::row(&remote, 8080u16.to_be(), protocol::TCP), 40_000);
+    tables.set_bucket(false, 0, [entry.0, 0, 0, 0, 0, 0, 0, 0]);
+    tables.set_tuple(false, 0, FlowRecord { tuple, service: 1, since: now, version: 9, binding });
+    let known = ask(&tables, &web(false));
+    assert!(known.verdict == "served" && known.text().contains("source becomes 10.77.3.2:40000"), "{}", known.text());
 }
 
 #[test]

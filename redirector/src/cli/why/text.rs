@@ -65,11 +65,12 @@ impl Explanation {
             lines.push((
                 "flow table",
                 match &self.flow {
-                    Some(KnownFlow { state, assured, idle_s, backend }) => format!(
-                        "tracked here: {state}, {}{} on {}",
+                    Some(KnownFlow { state, assured, idle_s, backend, translated_source }) => format!(
+                        "tracked here: {state}, {}{} on {}{}",
                         if *assured { "assured" } else { "not assured" },
                         idle_s.map_or_else(String::new, |idle| format!(", idle {idle}s,")),
-                        or_none(backend)
+                        or_none(backend),
+                        translated_source.map_or_else(String::new, |source| format!(", from {source}"))
                     ),
                     None => "not tracked here".to_owned(),
                 },
