@@ -12,6 +12,7 @@ use redirector_ebpf::heartbeat::{Heartbeat, HeartbeatKind};
 use redirector_ebpf::packet::{Address, Tuple, protocol};
 use redirector_ebpf::tables::flow::FlowState;
 use redirector_ebpf::tables::liveness::NodeStatus;
+use redirector_ebpf::tables::snat::Binding;
 use redirector_ebpf::tables::{HeartbeatConfig, NodeSet};
 use redirector_policy::maglev::Member;
 use redirector_policy::{maglev, slots};
@@ -74,6 +75,7 @@ fn copy(number: u32) -> FlowCopy {
         age: 200,
         version: 9,
         origin: NodeId(1),
+        binding: Binding::NONE,
     }
 }
 

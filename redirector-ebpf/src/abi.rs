@@ -23,8 +23,10 @@ pub mod program {
     pub const NAT: u32 = 2;
     /// The program that translates replies. On a node with NAT, fast paths call it, and it calls the slow path.
     pub const NAT_REPLY: u32 = 3;
+    /// The program that finds the binding for source NAT, which the slow path calls.
+    pub const SNAT: u32 = 4;
     /// Number of places.
-    pub const COUNT: usize = 4;
+    pub const COUNT: usize = 5;
 }
 
 /// Node ids are 1..=254; 0 means none.

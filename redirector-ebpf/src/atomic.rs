@@ -66,6 +66,30 @@ impl SharedU64 {
         }
     }
 
+    /// Adds 1, and returns the value before.
+    #[inline(always)]
+    pub fn increment(&self) -> u64 {
+        #[cfg(target_arch = "bpf")]
+        {
+            let mut value = 1u64;
+            // SAFETY: as in `fetch_add`. `BPF_FETCH` leaves the value before in the register.
+            unsafe {
+                core::arch::asm!(
+                    "{n} = atomic_fetch_add((u64 *)({p} + 0), {n})",
+                    p = in(reg) self.0.get(),
+                    n = inout(reg) value,
+                );
+            }
+            value
+        }
+        #[cfg(not(target_arch = "bpf"))]
+        {
+            use core::sync::atomic::{AtomicU64, Ordering};
+            // SAFETY: as in `compare_exchange`.
+            unsafe { AtomicU64::from_ptr(self.0.get()) }.fetch_add(1, Ordering::Relaxed)
+        }
+    }
+
     /// Stores `new` if the value is still `old`. Returns whether it did.
     #[inline(always)]
     pub fn compare_exchange(&self, old: u64, new: u64) -> bool {

@@ -23,6 +23,7 @@ use redirector_ebpf::tables::nat::NAT_PORTS;
 use redirector_ebpf::tables::passive_check::SYN_RECORDS as SYN_RECORD_COUNT;
 use redirector_ebpf::tables::path_monitor::{MONITORS, PathMonitorConfig, PathMonitorRx, PathMonitorTx};
 use redirector_ebpf::tables::service_cache::{LISTED_WORDS, SETS, ServiceCacheSet};
+use redirector_ebpf::tables::snat::{PORT_TABLE_SIZE, PortClaims};
 use redirector_ebpf::tables::trace::{CapturedPacket, PackedTrace, TraceFilter};
 use redirector_ebpf::tables::{
     BUDGETS as RATE_LIMIT_COUNT, Backend, Bucket, ClosedService, FlowRecord4, FlowRecord6, FragmentKey, LocalNode,
@@ -290,6 +291,10 @@ pub(crate) static FLOW_RECORDS4: Array<FlowRecord4, { 1 << 20 }, MMAPABLE> = Arr
 /// Records of the entries in `FLOWS6`. Written by XDP and the agent.
 #[btf_map]
 pub(crate) static FLOW_RECORDS6: Array<FlowRecord6, { 1 << 18 }, MMAPABLE> = Array::new();
+
+/// The flows that have the source ports of source NAT. Written by XDP, and by the agent for replicated flows.
+#[btf_map]
+pub(crate) static SNAT_PORTS: Array<PortClaims, PORT_TABLE_SIZE, MMAPABLE> = Array::new();
 
 /// Flow events for the agent, which replicates them. Written by XDP.
 #[btf_map]

@@ -87,14 +87,27 @@ pub(crate) fn redirector_transmit(ctx: XdpContext) -> u32 {
     xdp_action(verdict)
 }
 
-/// Translates a packet for its backend, after `redirector_transmit`.
+/// Translates a packet, after `redirector_transmit` or `redirector_snat`.
 #[xdp(frags)]
 #[inline(always)]
 pub(crate) fn redirector_nat(ctx: XdpContext) -> u32 {
     let Some(context) = maps::PACKET_CONTEXT.get_ptr_mut(0) else { return XDP_ABORTED };
     // SAFETY: as above.
     let context = unsafe { &mut *context };
-    xdp_action(pipeline::nat::translate(&mut XdpFrame::new(&ctx), &MapTables::new(&ctx), context))
+    match pipeline::nat::translate(&mut XdpFrame::new(&ctx), &MapTables::new(&ctx), context) {
+        Verdict { reason: Reason::NatReplyUnresolved, .. } => unsent_reply::hand_over(&ctx),
+        verdict => xdp_action(verdict),
+    }
+}
+
+/// Finds the binding of a request or a reply with source NAT, after `redirector_slow`.
+#[xdp(frags)]
+#[inline(always)]
+pub(crate) fn redirector_snat(ctx: XdpContext) -> u32 {
+    let Some(context) = maps::PACKET_CONTEXT.get_ptr_mut(0) else { return XDP_ABORTED };
+    // SAFETY: as above.
+    let context = unsafe { &mut *context };
+    xdp_action(pipeline::snat::run(&mut XdpFrame::new(&ctx), &MapTables::new(&ctx), context))
 }
 
 /// Translates the replies of backends, with a tail call to the slow path for all other packets.

@@ -194,6 +194,11 @@ impl Subprograms for MapTables<'_> {
     }
 
     #[inline(always)]
+    fn snat<F: Frame>(&self, _: &mut F, _: &mut PacketContext) -> Verdict {
+        tail_call(self.ctx, program::SNAT)
+    }
+
+    #[inline(always)]
     fn is_client_allowed(&self, _: &PacketContext) -> bool {
         is_client_allowed(self.ctx) != 0
     }

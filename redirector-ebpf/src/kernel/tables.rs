@@ -11,6 +11,7 @@ use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, Timestamp};
 use redirector_ebpf::tables::liveness::{TimerState, link};
 use redirector_ebpf::tables::path::alive;
+use redirector_ebpf::tables::snat::{Binding, PortClaims};
 use redirector_ebpf::tables::{
     Backend, Bucket, ClosedService, DeniedKey, ForwardedBy, FragmentKey, HeartbeatConfig, HeldVip, LinkRx, LinkTx,
     LocalNode, LocalStatus, MaglevEntry, NatKey, NatSource, NeighbourKey, NodeSet, Path, PathMonitorConfig,
@@ -275,6 +276,29 @@ impl Tables for MapTables<'_> {
             // SAFETY: as above.
             unsafe { *target = FlowRecord4::of(record) }
         }
+    }
+
+    #[inline(always)]
+    fn record(&self, v6: bool, index: u32) -> Option<FlowRecord> {
+        Some(if v6 { maps::FLOW_RECORDS6.get(index)?.record() } else { maps::FLOW_RECORDS4.get(index)?.record() })
+    }
+
+    #[inline(always)]
+    fn store_binding(&self, v6: bool, index: u32, binding: Binding) {
+        if v6 {
+            if let Some(target) = maps::FLOW_RECORDS6.get_ptr_mut(index) {
+                // SAFETY: one aligned word of an array value.
+                unsafe { (*target).binding = binding }
+            }
+        } else if let Some(target) = maps::FLOW_RECORDS4.get_ptr_mut(index) {
+            // SAFETY: as above.
+            unsafe { (*target).binding = binding }
+        }
+    }
+
+    #[inline(always)]
+    fn port_claims(&self, index: u32) -> Option<&PortClaims> {
+        maps::SNAT_PORTS.get(index)
     }
 
     #[inline(always)]

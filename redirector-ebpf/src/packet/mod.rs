@@ -185,6 +185,14 @@ pub struct Tuple {
     pub protocol: u8,
 }
 
+impl Tuple {
+    /// Returns the tuple of the other direction.
+    #[inline(always)]
+    pub fn reversed(&self) -> Self {
+        Self { src: self.dst, dst: self.src, sport: self.dport, dport: self.sport, protocol: self.protocol }
+    }
+}
+
 /// IP protocol numbers (IANA).
 pub mod protocol {
     /// IPv6 hop-by-hop options (RFC 8200).
@@ -283,6 +291,15 @@ impl Packet {
     #[inline(always)]
     pub fn is_rst(&self) -> bool {
         self.tuple.protocol == protocol::TCP && self.tcp_flags & tcp::RST != 0
+    }
+
+    /// Returns the number that acknowledges this TCP segment, in host order.
+    #[inline(always)]
+    pub fn next_sequence(&self, segment: &headers::Tcp) -> u32 {
+        let data_start = u32::from(self.l4) + u32::from(segment.data_offset >> 4) * 4;
+        let data = (u32::from(self.l3) + u32::from(self.l3_len)).saturating_sub(data_start);
+        let controls = u32::from(segment.flags & tcp::SYN != 0) + u32::from(segment.flags & tcp::FIN != 0);
+        u32::from_be(segment.seq).wrapping_add(data + controls)
     }
 
     /// Whether it is an echo request, or the first fragment of one. The parser refuses other ICMP in fragments.

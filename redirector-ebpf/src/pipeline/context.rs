@@ -1,10 +1,12 @@
 //! What the stages know about a packet.
 
+use super::snat::PortSearch;
 use crate::flow_hash::FlowHash;
 use crate::forward_header::UnverifiedForward;
 use crate::heartbeat::Heartbeat;
-use crate::packet::Packet;
+use crate::packet::{Packet, Tuple};
 use crate::reason::Verdict;
+use crate::tables::snat::Binding;
 use crate::tables::{ForwardedBy, Service, Tables};
 use crate::verifier::store_volatile;
 
@@ -53,6 +55,14 @@ pub struct PacketContext {
     pub destination: u64,
     /// The state of a checksum that is being finished.
     pub summation: Summation,
+    /// The binding of its flow, if source NAT translates it.
+    pub binding: Binding,
+    /// With a binding: the tuple that it gets.
+    pub translated: Tuple,
+    /// With source NAT: the index of its flow's record.
+    pub flow_index: u32,
+    /// The state of the search for a source port.
+    pub port_search: PortSearch,
 }
 
 /// The state of a checksum over a packet. It is in a map, whose values the verifier does not track. So all iterations
@@ -103,5 +113,6 @@ impl PacketContext {
         store_volatile(&mut self.rank, 0);
         store_volatile(&mut self.redispatched_from, 0);
         store_volatile(&mut self.deny_reason, 0);
+        store_volatile(&mut self.binding, Binding::NONE);
     }
 }

@@ -19,9 +19,12 @@ pub(super) enum Destination {
     Reply(Reply),
     /// To the kernel for this reason, unless it is ARP or neighbour discovery for a VIP.
     Neighbour(Reason),
+    /// To the client of a flow with [source NAT](super::snat): the packet is a reply of its backend.
+    Client,
 }
 
 impl Destination {
+    const CLIENT: u64 = 1 << 28;
     const NEIGHBOUR: u64 = 1 << 29;
     const FINAL: u64 = 1 << 30;
     const REPLY: u64 = 1 << 31;
@@ -31,6 +34,7 @@ impl Destination {
     pub(super) fn word(&self) -> u64 {
         match self {
             Self::Backend => 0,
+            Self::Client => Self::CLIENT,
             Self::Node(forwarded_by, Reason::ForwardedFinal) => u64::from(forwarded_by.0) | Self::FINAL,
             Self::Node(forwarded_by, _) => u64::from(forwarded_by.0),
             Self::Reply(reply) => Self::REPLY | u64::from(reply.word()) << 32,
@@ -43,6 +47,7 @@ impl Destination {
     pub(super) fn from_word(word: u64) -> Self {
         match word {
             0 => Self::Backend,
+            Self::CLIENT => Self::Client,
             word if word & Self::REPLY != 0 => Self::Reply(Reply::from_word((word >> 32) as u32)),
             word if word & Self::NEIGHBOUR != 0 => Self::Neighbour(match word ^ Self::NEIGHBOUR {
                 reason if reason == Reason::OtherHost as u64 => Reason::OtherHost,
@@ -98,7 +103,7 @@ pub(super) fn select_path<T: Subprograms>(
 
 /// Responds as a host without the service would. Fragments and ICMP errors get no reply.
 #[inline(always)]
-fn reject(packet: &Packet) -> StageResult<Destination> {
+pub(super) fn reject(packet: &Packet) -> StageResult<Destination> {
     if !matches!(packet.kind, PacketKind::Unfragmented) {
         return Err(Reason::NoBackend);
     }

@@ -89,6 +89,20 @@ pub fn find<T: Tables>(tables: &T, location: &FlowLocation<'_>, packet: &Packet)
     None
 }
 
+/// Returns the index of the flow's record, and always compares the full tuple. With source NAT, a shared tag would give
+/// one client the replies of another.
+#[inline(always)]
+pub(super) fn find_exactly<T: Tables>(tables: &T, location: &FlowLocation<'_>, packet: &Packet) -> Option<u32> {
+    let FoundFlow { way, entry } = find(tables, location, packet)?;
+    let index = tuple_index(location.index, way);
+    if tables.is_tuple(packet.v6, index, &packet.tuple) {
+        return Some(index);
+    }
+    // The flow's next packet then gets an entry of its own.
+    location.bucket.word(way).compare_exchange(entry.0, entry.marked_ambiguous().0);
+    None
+}
+
 /// Whether this is the entry of the packet's flow.
 #[inline(always)]
 fn is_of<T: Tables>(tables: &T, location: &FlowLocation<'_>, packet: &Packet, way: usize, entry: FlowEntry) -> bool {
@@ -249,7 +263,7 @@ fn next_entry(entry: FlowEntry, packet: &Packet, now: Timestamp, is_crowded: boo
 
 /// Returns the state of a flow after its first packet.
 #[inline(always)]
-fn first_state(packet: &Packet) -> FlowState {
+pub(super) fn first_state(packet: &Packet) -> FlowState {
     match packet.tuple.protocol {
         protocol::TCP if packet.is_syn() => FlowState::SynSent,
         protocol::TCP if packet.tcp_flags & (tcp::FIN | tcp::RST) != 0 => FlowState::Closing,

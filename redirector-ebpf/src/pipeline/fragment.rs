@@ -21,6 +21,7 @@ use crate::tables::{ForwardedBy, FragmentKey, LocalNode, Service, Tables, Vip};
 const ECHO_REPLY: u64 = 1 << 62;
 const ECHO_PASS: u64 = 1 << 61;
 const PASS: u64 = 1 << 60;
+const TRANSLATE: u64 = 1 << 59;
 
 /// Forwards a fragment to the owner of its fragment slot, or sends a later one where the first one went. `None`: a
 /// first fragment that continues here like an unfragmented packet.
@@ -36,7 +37,7 @@ pub(super) fn choose_destination<T: Subprograms>(
         _ if service::find(tables, vip, &context.packet).is_none() => return Ok(None),
         _ => 0,
     };
-    if word & (ECHO_REPLY | ECHO_PASS | PASS) != 0 {
+    if word & (ECHO_REPLY | ECHO_PASS | PASS | TRANSLATE) != 0 {
         return follow_default_action(tables, context, word).map(Some);
     }
     let first = FirstDecision::from_word(word);
@@ -98,6 +99,7 @@ pub(super) fn store_default_action<T: Tables>(tables: &T, context: &PacketContex
         DefaultAction::ReplyEcho => ECHO_REPLY,
         DefaultAction::Stop(Reason::IcmpEchoPass) => ECHO_PASS,
         DefaultAction::Stop(Reason::NoServicePass) => PASS,
+        DefaultAction::Translate => TRANSLATE,
         _ => return,
     };
     tables.store_fragment(&key(context), word);
@@ -106,6 +108,9 @@ pub(super) fn store_default_action<T: Tables>(tables: &T, context: &PacketContex
 /// Handles a later fragment by the word of [`store_default_action`].
 #[inline(always)]
 fn follow_default_action<T: Tables>(tables: &T, context: &PacketContext, word: u64) -> StageResult<Destination> {
+    if word & TRANSLATE != 0 {
+        return Ok(Destination::Client);
+    }
     if word & ECHO_REPLY == 0 {
         return Err(if word & ECHO_PASS != 0 { Reason::IcmpEchoPass } else { Reason::NoServicePass });
     }
@@ -129,7 +134,8 @@ pub(super) fn key(context: &PacketContext) -> FragmentKey {
         // Not for IPv6 (RFC 8200, section 4.5): behind destination options, only the first fragment contains the
         // protocol.
         protocol: if packet.v6 { 0 } else { packet.tuple.protocol },
-        pad: [0; 3],
+        is_for_ports: 0,
+        pad: [0; 2],
     }
 }
 

@@ -28,6 +28,7 @@ pub mod reply;
 pub mod reroute;
 pub mod service;
 pub mod slow_path;
+pub mod snat;
 pub mod subprograms;
 mod summation;
 pub mod transmit;

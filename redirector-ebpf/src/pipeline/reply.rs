@@ -117,9 +117,7 @@ fn address_frame<F: Frame, T: Tables>(frame: &mut F, tables: &T, context: &mut P
         let own = tables.interface(route.interface()).ok_or(Reason::NoInterface)?;
         let packet = &mut context.packet;
         Link::new(route.mac(), own.mac).replace(frame, packet, route.vlan(), packet.v6).ok_or(Reason::ResizeFailed)?;
-        let l3 = 14 + u16::from(transmit::tag_len(route.vlan()));
-        packet.l4 = packet.l4 - packet.l3 + l3;
-        packet.l3 = l3;
+        transmit::move_offsets(packet, route.vlan());
         context.verdict.interface = route.interface();
         return Ok(());
     }
@@ -215,13 +213,10 @@ fn reset<F: Frame>(frame: &mut F, packet: &Packet) -> StageResult<()> {
         return Err(Reason::NoServiceDrop);
     }
     let acknowledged = segment.flags & tcp::ACK != 0;
-    let header_len = usize::from(segment.data_offset >> 4) * 4;
-    let data = (usize::from(packet.l3) + usize::from(packet.l3_len)).saturating_sub(l4 + header_len) as u32;
-    let controls = u32::from(segment.flags & tcp::SYN != 0) + u32::from(segment.flags & tcp::FIN != 0);
     let mut reply = Tcp {
         ports: Ports { src: segment.ports.dst, dst: segment.ports.src },
         seq: if acknowledged { segment.ack } else { 0 },
-        ack: if acknowledged { 0 } else { u32::from_be(segment.seq).wrapping_add(data + controls).to_be() },
+        ack: if acknowledged { 0 } else { packet.next_sequence(&segment).to_be() },
         data_offset: 5 << 4,
         flags: if acknowledged { tcp::RST } else { tcp::RST | tcp::ACK },
         window: 0,

@@ -47,6 +47,8 @@ pub enum DefaultAction {
     ReplyEcho,
     /// Replies with a TCP reset or port unreachable.
     Reject,
+    /// Translates it as a reply to a source address.
+    Translate,
 }
 
 /// Returns the VIP's action for a packet without a service.
@@ -61,6 +63,7 @@ pub fn default_action(vip: &Vip, packet: &Packet) -> DefaultAction {
         };
     }
     match vip.unmatched {
+        unmatched::SNAT => DefaultAction::Translate,
         unmatched::PASS => DefaultAction::Stop(Reason::NoServicePass),
         unmatched::REJECT if !matches!(packet.kind, PacketKind::Error | PacketKind::LaterFragment) => {
             DefaultAction::Reject

@@ -7,15 +7,18 @@
 use super::context::PacketContext;
 use super::decide::{Decision, backend_without_entry, commit, decide, follow_backend_state};
 use super::destination::{Destination, select_path};
+use super::flow::FoundFlow;
 use super::reply::{self, Reply};
 use super::subprograms::Subprograms;
-use super::{admission, drill, flow, fragment, headless, heartbeat, maglev, neighbour, parse, path, service, transmit};
+use super::{
+    admission, drill, flow, fragment, headless, heartbeat, maglev, neighbour, parse, path, service, snat, transmit,
+};
 use crate::flow_hash::{DestinationHash, FlowHash};
 use crate::forward_header;
 use crate::packet::{Frame, Packet, PacketKind, protocol};
 use crate::reason::{Reason, StageResult, Verdict};
 use crate::tables::path::{alive, kind};
-use crate::tables::service::option;
+use crate::tables::service::{option, unmatched};
 use crate::tables::{
     BackendState, DenyReason, ForwardedBy, LocalNode, Path, Service, Vip, XdpInterface, service_cache,
 };
@@ -36,7 +39,8 @@ pub fn process_packet<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, conte
         }
     };
     context.destination = destination.word();
-    tables.transmit(frame, barrier_ref(context))
+    let context = barrier_ref(context);
+    if snat::is_needed(tables, context) { tables.snat(frame, context) } else { tables.transmit(frame, context) }
 }
 
 /// Sends a packet to the destination in its context, and counts the verdict.
@@ -47,7 +51,7 @@ pub fn transmit_packet<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, cont
         Err(reason) => Verdict { reason, interface: 0 },
     };
     let verdict = finish(tables, context);
-    if verdict.reason == Reason::Served && tables.path(context.path).is_some_and(|path| path.kind == kind::NAT) {
+    if verdict.reason == Reason::Served && tables.path(context.path).is_some_and(Path::is_translated) {
         return tables.translate(frame, context);
     }
     verdict
@@ -55,7 +59,7 @@ pub fn transmit_packet<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, cont
 
 /// Counts and traces the verdict.
 #[inline(always)]
-fn finish<T: Subprograms>(tables: &T, context: &mut PacketContext) -> Verdict {
+pub(super) fn finish<T: Subprograms>(tables: &T, context: &mut PacketContext) -> Verdict {
     let context = barrier_ref(context);
     tables.count(context.verdict.reason);
     if context.deny_reason != 0 {
@@ -83,7 +87,8 @@ fn choose_destination<F: Frame, T: Subprograms>(
     let vip = find_vip(frame, tables, node, interface, context)?;
     parse::transport(frame, &mut context.packet)?;
     let context = barrier_ref(context);
-    if node.is_in_drill != 0 {
+    // Replies to health checks come to a source address, and must pass a drill.
+    if node.is_in_drill != 0 && vip.unmatched != unmatched::SNAT {
         // Other nodes keep checking a backend on this one.
         let may_be_check = context.forwarded_by.is_delivered();
         return Err(if may_be_check { Reason::Drill } else { drill::lose_packet(tables) });
@@ -113,6 +118,7 @@ fn choose_destination<F: Frame, T: Subprograms>(
         return match action {
             service::DefaultAction::Stop(reason) => Err(reason),
             service::DefaultAction::ReplyEcho => Ok(Destination::Reply(Reply::Echo)),
+            service::DefaultAction::Translate => Ok(Destination::Client),
             service::DefaultAction::Reject => Ok(Destination::Reply(Reply::Reject)),
         };
     };
@@ -201,7 +207,7 @@ fn serve<T: Subprograms>(
         context.version = tables.slot(context.slot).ok_or(Reason::TablesMissing)?.version;
         context.owner = node.id;
     }
-    let is_valid = |location: &flow::FlowLocation<'_>, found: flow::FoundFlow| {
+    let is_valid = |location: &flow::FlowLocation<'_>, found: FoundFlow| {
         let pool = tables.backend(found.entry.backend()).map_or(0, |backend| backend.pool);
         // The service may have another pool now. Its flows stay, but those without an end must leave a backup.
         let stays = || {
@@ -228,7 +234,16 @@ fn serve<T: Subprograms>(
     let (decision, is_new_flow) = follow_backend_state(tables, service, &lookup, &context.packet, decision);
     context.is_new_flow = is_new_flow;
     let is_forwarded = || !context.forwarded_by(tables).is_none();
-    let is_recorded = match commit(tables, node, service, &context.packet, &decision, is_forwarded) {
+    let update = match decision {
+        // Source NAT has stricter rules for assuring a flow.
+        Decision::Known(_, FoundFlow { entry, .. })
+            if !entry.is_assured() && snat::path_to(tables, entry.backend()).is_some() =>
+        {
+            Decision::Untracked(entry.backend())
+        }
+        _ => decision,
+    };
+    let is_recorded = match commit(tables, node, service, &context.packet, &update, is_forwarded) {
         Ok(is_recorded) => is_recorded,
         Err(deny_reason) => return deny(node, context, deny_reason),
     };
@@ -333,6 +348,7 @@ fn send<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut Packe
             Destination::Node(forwarded_by, reason) => {
                 (tables.peer(context.owner).ok_or(Reason::TablesMissing)?, forwarded_by, reason)
             }
+            Destination::Client => return Err(Reason::SnatUnknownReply),
             Destination::Reply(reply) => break 'reply reply,
             Destination::Neighbour(reason) => {
                 let (ingress, interface) = tables.ingress().ok_or(Reason::TablesMissing)?;

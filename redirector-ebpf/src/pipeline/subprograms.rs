@@ -45,6 +45,8 @@ pub trait Subprograms: Tables {
     fn transmit<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict;
     /// [`translate`](super::nat::translate). In XDP it is a program of its own, too.
     fn translate<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict;
+    /// [`snat::run`](super::snat::run). In XDP it is a program of its own, too.
+    fn snat<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict;
     /// [`is_client_allowed`](super::admission::is_client_allowed).
     fn is_client_allowed(&self, context: &PacketContext) -> bool;
     /// Records the decision for `trace`, if it matches the filter.

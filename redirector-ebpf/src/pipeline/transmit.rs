@@ -109,6 +109,14 @@ pub(super) fn tag_len(vlan: u16) -> u8 {
     if vlan == 0 { 0 } else { Vlan::LEN }
 }
 
+/// Updates the offsets of a packet that has got the link-layer header for this VLAN.
+#[inline(always)]
+pub(super) fn move_offsets(packet: &mut Packet, vlan: u16) {
+    let l3 = ETHERNET + u16::from(tag_len(vlan));
+    packet.l4 = packet.l4 - packet.l3 + l3;
+    packet.l3 = l3;
+}
+
 /// Sends a packet with any link-layer header over any path, with its [mark](super::mark). `forward` is the header for
 /// another node across routers; other paths ignore it.
 ///

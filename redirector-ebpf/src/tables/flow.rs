@@ -313,6 +313,12 @@ impl FlowEntry {
         )
     }
 
+    /// The same entry with a new stamp.
+    #[inline(always)]
+    pub fn restamped(self, now: impl Into<Timestamp>) -> Self {
+        Self(self.0 & ((1 << Self::STAMP) - 1) | Self::stamp_of(self.is_assured(), now) << Self::STAMP)
+    }
+
     /// Whether a change from `before` to this entry is replicated: the flow became assured, changed its backend, or is
     /// closing, or is not after all. Unassured flows are not replicated, so that a flood causes no events.
     #[inline(always)]

@@ -15,8 +15,10 @@ pub struct FragmentKey {
     pub id: u32,
     /// Transport protocol for IPv4; 0 for IPv6.
     pub protocol: u8,
+    /// 1: the value has the ports of the first fragment, for source NAT. 0: it has the decision about that fragment.
+    pub is_for_ports: u8,
     /// Zero.
-    pub pad: [u8; 3],
+    pub pad: [u8; 2],
 }
 
 no_padding! { FragmentKey = 40 }

@@ -72,6 +72,8 @@ pub struct LocalStatus {
     pub drill_until: SharedU64,
     /// When the drill last dropped a client's packet, monotonic nanoseconds. XDP writes it.
     pub last_loss: SharedU64,
+    /// 1: the maps are new, and a peer has not sent its flows yet. Source NAT allocates no port then.
+    pub lacks_flows: SharedU64,
 }
 
 impl LocalStatus {
@@ -376,7 +378,7 @@ macro_rules! words {
 }
 
 words! {
-    LocalStatus = 8, LinkTx = 4 + REMEMBERED, LinkRx = 16 + REMEMBERED, TrackedPeerCell = 2, SuspectLatch = 3,
+    LocalStatus = 9, LinkTx = 4 + REMEMBERED, LinkRx = 16 + REMEMBERED, TrackedPeerCell = 2, SuspectLatch = 3,
     TimerState = 33,
 }
 super::no_padding! { HeartbeatConfig = 32 + 24 + 4 + 4 + 2 + 2 + 4 }

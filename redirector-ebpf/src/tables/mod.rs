@@ -2,7 +2,7 @@
 //!
 //! Who writes:
 //! - The agent writes everything here that is not listed below.
-//! - XDP and the agent both write flow entries and rate limits, one word at a time.
+//! - XDP and the agent both write flow entries, claims on source ports and rate limits, one word at a time.
 //! - XDP writes fragment decisions and counters.
 //!
 //! Values that are read without a lock are one word, or immutable data that a word points to. So a reader never sees
@@ -114,6 +114,12 @@ pub trait Tables {
     fn bucket_mask(&self, v6: bool) -> u32;
     /// Stores the record of a flow beside its entry.
     fn store_record(&self, v6: bool, index: u32, record: &flow::FlowRecord);
+    /// The record at this index. It may belong to an older flow.
+    fn record(&self, v6: bool, index: u32) -> Option<flow::FlowRecord>;
+    /// Replaces the binding in the record at this index.
+    fn store_binding(&self, v6: bool, index: u32, binding: snat::Binding);
+    /// The claims on a source port, by [`snat::Binding::index`].
+    fn port_claims(&self, index: u32) -> Option<&snat::PortClaims>;
     /// Sends an event to the agent: a packet changed the entry at this index to `entry`.
     fn emit_flow_event(&self, v6: bool, index: u32, entry: flow::FlowEntry);
     /// Loads the record at this index into the CPU cache, since it will be compared or written.

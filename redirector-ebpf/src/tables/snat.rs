@@ -10,9 +10,10 @@
 use core::ops::Range;
 
 use super::flow::{FlowEntry, FlowState};
-use super::no_padding;
+use super::{NodeSet, no_padding};
 use crate::atomic::SharedU64;
 use crate::packet::{Address, protocol};
+use crate::verifier::barrier_var;
 
 /// Greatest number of members with a source address.
 pub const SOURCES: usize = 4;
@@ -40,6 +41,15 @@ pub fn row(address: &Address, port: u16, protocol: u8) -> u8 {
     if protocol == protocol::TCP { row } else { row + ROWS_PER_PROTOCOL }
 }
 
+/// Returns the first element that matches. Without a loop, which would cost the verifier more.
+#[inline(always)]
+pub(crate) fn find<T>(elements: &[T; SOURCES], matches: impl Fn(&T) -> bool) -> Option<&T> {
+    match elements {
+        [it, _, _, _] | [_, it, _, _] | [_, _, it, _] | [_, _, _, it] if matches(it) => Some(it),
+        _ => None,
+    }
+}
+
 /// The source addresses of a member.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -57,7 +67,8 @@ pub struct SnatSource {
 impl SnatSource {
     #[inline(always)]
     fn address(&self, v6: bool) -> &Address {
-        if v6 { &self.v6 } else { &self.v4 }
+        // The compiler turns the flag into an offset, and the verifier does not know that it is at most 1.
+        if barrier_var(self.member.into(), v6.into()) & 1 == 1 { &self.v6 } else { &self.v4 }
     }
 }
 
@@ -72,23 +83,30 @@ impl SnatSources {
         self.0.iter().all(|source| source.member == 0)
     }
 
+    /// Returns the members that have a source address.
+    pub fn members(&self) -> NodeSet {
+        let mut members = NodeSet::default();
+        self.0.iter().for_each(|source| members.set(source.member, source.member != 0));
+        members
+    }
+
     /// Whether a member has a source address.
     #[inline(always)]
     pub fn has_member(&self, member: u8) -> bool {
-        member != 0 && self.0.iter().any(|source| source.member == member)
+        member != 0 && find(&self.0, |source| source.member == member).is_some()
     }
 
     /// Returns a member's source address.
     #[inline(always)]
     pub fn address_of(&self, member: u8, v6: bool) -> Option<&Address> {
-        let address = self.0.iter().find(|source| source.member == member)?.address(v6);
+        let address = find(&self.0, |source| source.member == member)?.address(v6);
         (address.words[0] != 0).then_some(address)
     }
 
     /// Returns the member with this source address.
     #[inline(always)]
     pub fn member_of(&self, address: &Address, v6: bool) -> Option<u8> {
-        Some(self.0.iter().find(|source| source.address(v6).same(address))?.member)
+        Some(find(&self.0, |source| source.address(v6).same(address))?.member)
     }
 }
 
@@ -192,7 +210,7 @@ impl PortClaims {
     /// Returns the word with a member's claim.
     #[inline(always)]
     pub fn of(&self, member: u8) -> Option<&SharedU64> {
-        self.words.iter().find(|word| Claim(word.load()).member() == member)
+        find(&self.words, |word| Claim(word.load()).member() == member)
     }
 }
 
@@ -250,6 +268,12 @@ impl Claim {
     /// The same claim, which [is reserved](Self::is_reserved).
     pub const fn reserved(self) -> Self {
         Self(self.0 | Self::RESERVED)
+    }
+
+    /// The claim for the client's next connection from the same port.
+    #[inline(always)]
+    pub const fn renewed(self) -> Self {
+        Self(self.with_detail(0).0 & !Self::ASSURED)
     }
 
     /// Whether its flow was assured.

@@ -19,6 +19,7 @@ const VOLATILE: &[&str] = &[
     "FRAGMENTS",
     "PACKET_CONTEXT",
     "RATE_LIMITS",
+    "SNAT_PORTS",
     "SOURCE_LIMITS",
     "REASONS",
     "SERVICE_TRAFFIC",

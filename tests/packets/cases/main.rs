@@ -17,6 +17,7 @@ mod path_heartbeats;
 mod protocols;
 mod redispatch;
 mod services;
+mod snat;
 mod transmit;
 mod vips;
 mod vlans;

@@ -11,6 +11,7 @@ mod jumbo;
 mod kernel;
 mod routes;
 mod sites;
+mod snat;
 
 use std::collections::HashSet;
 use std::sync::Arc;

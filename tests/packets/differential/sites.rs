@@ -4,8 +4,9 @@
 use std::net::SocketAddr;
 
 use fixtures::node;
-use fixtures::node::{mac, mac_of};
+use fixtures::node::{Done, mac, mac_of};
 use fixtures::packet::{Extension, Layer, Packet, tcp, too_big, udp};
+use redirector_config::Config;
 use redirector_dataplane::maps::address::{address, mac_word};
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::packet::checksum::{fold, pseudo_header};
@@ -17,57 +18,66 @@ use super::kernel::Kernel;
 use super::routes::{GATEWAY, TAGGED_CLIENT, add_vlan, routes};
 
 /// A client, a VIP and its backend in mode `nat`, and a router, in each family.
-const ENDS: [[&str; 4]; 2] = [
+pub(crate) const ENDS: [[&str; 4]; 2] = [
     ["192.0.2.7:40000", "198.51.100.1:80", "10.0.0.11:8080", "192.0.2.254"],
     ["[2001:db8:7::7]:40000", "[2001:db8:100::1]:80", "[2001:db8::11]:8080", "2001:db8:7::fe"],
 ];
 
-struct Site {
+pub(crate) struct Site {
     host: MemoryTables,
     kernel: Kernel,
 }
 
 impl Site {
     fn new() -> Self {
+        Self::of(&node::parse(include_str!("sites.toml")))
+    }
+
+    pub(crate) fn of(config: &Config) -> Self {
         assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
-        let config = node::parse(include_str!("sites.toml"));
-        let mut host = node::tables(&config);
+        let mut host = node::tables(config);
         host.desired.slots.iter_mut().for_each(|slot| slot.ranks = [1, 2, 0, 0]);
         for [client, ..] in ENDS {
             host.routes.insert(address(socket(client).ip()), Route::new(0, 0, mac_word(GATEWAY)));
         }
         host.routes.insert(address([10, 0, 0, 99].into()), Route::new(0, 0, 0));
         add_vlan(&mut host);
-        let kernel = Kernel::load(&config, &host);
+        let kernel = Kernel::load(config, &host);
         routes();
         Self { host, kernel }
     }
 
-    /// Sends a frame through both, and returns the result.
+    /// Sends a frame through both, and returns what it has become.
     #[track_caller]
-    fn send(&self, frame: &[u8], reason: Reason) -> Vec<u8> {
+    pub(crate) fn send(&self, frame: &[u8], reason: Reason) -> Vec<u8> {
+        self.run(frame, reason).bytes
+    }
+
+    /// As [`Self::send`], with the whole result.
+    #[track_caller]
+    pub(crate) fn run(&self, frame: &[u8], reason: Reason) -> Done {
         let done = node::send(&self.host, frame);
         let before = self.kernel.counted(reason);
         assert_eq!(done.verdict.reason, reason, "{:?}", done.context.packet);
         let (_, bytes) = self.kernel.run(frame);
         assert_eq!(self.kernel.counted(reason), before + 1, "the kernel has another reason than `{}`", reason.name());
         assert_eq!(bytes, done.bytes);
-        bytes
+        done
     }
 }
 
-fn socket(text: &str) -> SocketAddr {
+pub(crate) fn socket(text: &str) -> SocketAddr {
     text.parse().unwrap()
 }
 
 /// Returns a packet as node 1 sends it to a MAC address.
-fn sent(packet: Packet, to: [u8; 6]) -> Packet {
+pub(crate) fn sent(packet: Packet, to: [u8; 6]) -> Packet {
     let ttl = packet.ttl - 1;
     packet.ttl(ttl).from(mac(1, 0)).to(to)
 }
 
 /// Returns the frame of a packet without options, with the checksum that a sender leaves to its NIC.
-fn unfinished(packet: &Packet) -> Vec<u8> {
+pub(crate) fn unfinished(packet: &Packet) -> Vec<u8> {
     let mut frame = packet.bytes();
     let l4 = if packet.src.is_ipv4() { 34 } else { 54 };
     let (protocol, at) = if matches!(packet.layer, Layer::Tcp(_)) { (6, 16) } else { (17, 6) };
@@ -77,7 +87,7 @@ fn unfinished(packet: &Packet) -> Vec<u8> {
 }
 
 /// Returns an ICMP error that quotes a whole packet.
-fn error(from: &str, about: &Packet) -> Packet {
+pub(crate) fn error(from: &str, about: &Packet) -> Packet {
     Packet { payload: about.ip_bytes(), ..too_big(from, about) }
 }
 

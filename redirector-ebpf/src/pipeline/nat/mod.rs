@@ -14,21 +14,24 @@ pub(super) mod unfinished;
 use rewrite::Side;
 
 use super::context::PacketContext;
+use super::transmit;
+use crate::flow_hash::FlowHash;
 use crate::packet::{Frame, Packet};
-use crate::reason::{Reason, Verdict};
+use crate::reason::{Reason, Verdict, XdpAction};
 use crate::tables::{Path, Tables};
-use crate::verifier::barrier_ref;
+use crate::verifier::{barrier_ref, store_volatile};
 
 /// Translates a packet of the fast path, whose checksum is finished.
 #[inline(always)]
 pub(super) fn translate_plain<F: Frame>(frame: &mut F, packet: &Packet, path: &Path, v6: bool) -> Option<()> {
     let difference = rewrite::address(frame, packet.l3.into(), v6, Side::Destination, &path.remote)?;
-    let port = port(packet, path);
+    let port = path.backend_port(packet.tuple.dport);
     rewrite::port(frame, packet.l4.into(), usize::MAX, packet.tuple.protocol, Side::Destination, port, difference)?;
     Some(())
 }
 
-/// Translates any packet that has the link-layer header of its path, and returns its verdict.
+/// Translates any packet that has the link-layer header for its next hop, and returns its verdict. This includes both
+/// directions of [source NAT](super::snat).
 #[inline(always)]
 pub fn translate<F: Frame, T: Tables>(frame: &mut F, tables: &T, context: &mut PacketContext) -> Verdict {
     if try_translate(frame, tables, context).is_none() {
@@ -41,19 +44,40 @@ pub fn translate<F: Frame, T: Tables>(frame: &mut F, tables: &T, context: &mut P
 /// Returns `None` if the bytes that it needs are not in linear memory.
 #[inline(always)]
 fn try_translate<F: Frame, T: Tables>(frame: &mut F, tables: &T, context: &mut PacketContext) -> Option<()> {
-    let path = tables.path(context.path)?;
-    let l3 = if path.vlan == 0 { 14 } else { 18 };
-    let packet = &mut context.packet;
-    packet.l4 = packet.l4 - packet.l3 + l3;
-    packet.l3 = l3;
+    if context.verdict.reason == Reason::Served {
+        let path = tables.path(context.path)?;
+        transmit::move_offsets(&mut context.packet, path.vlan);
+        // A plain copy would be a call to `memmove`.
+        store_volatile(&mut context.translated.dst, path.remote);
+        context.translated.dport = path.backend_port(context.packet.tuple.dport);
+    }
     if unfinished::is_unfinished(frame, &barrier_ref(context).packet) {
+        // The kernel still knows that the checksum is unfinished.
+        if context.verdict.reason.action() == XdpAction::Pass {
+            rewrite_tuple(frame, context)?;
+            return unfinished::restart(frame, &context.packet, &context.translated.src, &context.translated.dst);
+        }
         unfinished::finish(frame, context)?;
     }
-    let packet = &barrier_ref(context).packet;
-    rewrite::packet(frame, packet, Side::Destination, &path.remote, port(packet, path))
+    rewrite_tuple(frame, context)?;
+
+    let PacketContext { packet, binding, .. } = &*barrier_ref(context);
+    if binding.is_bound() && packet.is_fragment() {
+        // Two senders may choose the same identification, and now have the same address (RFC 3022, section 6.3).
+        let salt = FlowHash::of_fragment(&tables.node()?.hash_key, &packet.tuple, packet.v6).flow_bits() as u32;
+        rewrite::fragment_id(frame, packet, packet.fragment_id ^ salt)?;
+    }
+    Some(())
 }
 
+/// Replaces the destination, and with a binding also the source.
 #[inline(always)]
-fn port(packet: &Packet, path: &Path) -> u16 {
-    if path.remote_port == 0 { packet.tuple.dport } else { path.remote_port }
+fn rewrite_tuple<F: Frame>(frame: &mut F, context: &mut PacketContext) -> Option<()> {
+    let PacketContext { packet, translated, .. } = &*barrier_ref(context);
+    rewrite::packet(frame, packet, Side::Destination, &translated.dst, translated.dport)?;
+    let PacketContext { packet, translated, binding, .. } = &*barrier_ref(context);
+    if binding.is_bound() {
+        rewrite::packet(frame, packet, Side::Source, &translated.src, translated.sport)?;
+    }
+    Some(())
 }

@@ -83,7 +83,7 @@ fn send<F: Frame, T: Tables>(
     if unfinished::is_unfinished(frame, &context.packet) {
         if !Route(context.destination).is_direct() {
             rewrite::packet(frame, &context.packet, Side::Source, &source.vip, source.port)?;
-            unfinished::restart(frame, &context.packet, &source.vip)?;
+            unfinished::restart(frame, &context.packet, &source.vip, &context.packet.tuple.dst)?;
             return Some(leave_to_host(Route(context.destination)));
         }
         unfinished::finish(frame, context)?;

@@ -62,6 +62,19 @@ pub(super) fn address<F: Frame>(frame: &mut F, l3: usize, v6: bool, side: Side, 
     Some(change)
 }
 
+/// Replaces the identification of a fragment. `None` if the fragment header of IPv6 is not the last extension header.
+#[inline(always)]
+pub(super) fn fragment_id<F: Frame>(frame: &mut F, packet: &Packet, to: u32) -> Option<()> {
+    if packet.v6 {
+        let at = usize::from(packet.l4) - size_of::<u32>();
+        return if frame.read::<u32>(at)? == packet.fragment_id { frame.write(at, to) } else { None };
+    }
+    let l3 = usize::from(packet.l3);
+    frame.write(l3 + 4, to as u16)?;
+    let change = difference(packet.fragment_id, to & 0xffff);
+    frame.update(l3 + 10, |checksum: &mut u16| *checksum = after_change(*checksum, change))
+}
+
 /// Returns the offset of the checksum in a TCP or UDP header.
 #[inline(always)]
 pub(super) fn checksum_offset(protocol: u8) -> usize {

@@ -17,13 +17,13 @@ const PAGE_BYTES: u32 = 4096;
 #[inline(always)]
 pub(in crate::pipeline) fn is_unfinished<F: Frame>(frame: &F, packet: &Packet) -> bool {
     matches!(packet.kind, PacketKind::Unfragmented)
-        && frame.read::<u16>(field(packet)) == Some(start(packet, &packet.tuple.src))
+        && frame.read::<u16>(field(packet)) == Some(start(packet, &packet.tuple.src, &packet.tuple.dst))
 }
 
-/// Writes the unfinished checksum for another source address. For packets that the kernel gets.
+/// Writes the unfinished checksum for other addresses. For packets that the kernel gets.
 #[inline(always)]
-pub(super) fn restart<F: Frame>(frame: &mut F, packet: &Packet, source: &Address) -> Option<()> {
-    frame.write(field(packet), start(packet, source))
+pub(super) fn restart<F: Frame>(frame: &mut F, packet: &Packet, source: &Address, destination: &Address) -> Option<()> {
+    frame.write(field(packet), start(packet, source, destination))
 }
 
 /// Finishes the checksum, as a NIC would.
@@ -41,7 +41,7 @@ fn field(packet: &Packet) -> usize {
 
 /// Returns the value of an unfinished checksum.
 #[inline(always)]
-fn start(packet: &Packet, source: &Address) -> u16 {
+fn start(packet: &Packet, source: &Address, destination: &Address) -> u16 {
     let len = packet.l3_len - (packet.l4 - packet.l3);
-    fold(pseudo_header(source, &packet.tuple.dst, packet.tuple.protocol, len.into()))
+    fold(pseudo_header(source, destination, packet.tuple.protocol, len.into()))
 }

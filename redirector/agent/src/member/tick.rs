@@ -28,7 +28,15 @@ pub fn run_tick(
             if awaited.is_some() { Default::default() } else { extra_replica_services(committed, desired) };
         let (slots, digest, committed) =
             awaited.unwrap_or_else(|| (&desired.slots, maps.condition().slots.load(), committed));
-        flow_sync.set_targets(SyncInput { slots, digest, alive: maps.alive(), committed, extra_replica_services });
+        let snat_members = desired.node.snat_sources.members();
+        flow_sync.set_targets(SyncInput {
+            slots,
+            digest,
+            alive: maps.alive(),
+            committed,
+            extra_replica_services,
+            snat_members,
+        });
     }
     maps.condition().agent.store(time.as_nanos());
     let mut delivered = flow_sync.and_then(|flow_sync| flow_sync.delivered());

@@ -25,6 +25,7 @@
 //!
 //! XDP emits flow events only if [`redirector_ebpf::tables::Node::emit_flow_events`] is set.
 
+mod bindings;
 mod counters;
 mod events;
 pub mod identity;

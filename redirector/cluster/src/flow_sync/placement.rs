@@ -27,6 +27,9 @@ pub struct View {
     /// Services whose flows also go to nodes outside the ranks, as extra replicas. A node that hears no owner serves
     /// all packets itself, and the Maglev tables do not tell the backends of these flows.
     pub extra_replica_services: BTreeSet<u16>,
+    /// Members with an address for source NAT. They need all flows, also while they have no slots: they get the replies
+    /// to their address, and must know which of their ports are in use.
+    pub snat_members: NodeSet,
 }
 
 impl View {
@@ -73,7 +76,8 @@ impl SlotSet {
     /// Returns the slots whose flows `peer` needs from this node.
     pub(super) fn wanted(view: &View, me: NodeId, peer: NodeId) -> Self {
         let mut words = vec![0; view.slots.len().div_ceil(64)];
-        let is_wanted = |slot: &Slot| needs_copy(slot, &view.alive, view.copies(), me, peer);
+        let is_wanted =
+            |slot: &Slot| view.snat_members.contains(peer.0) || needs_copy(slot, &view.alive, view.copies(), me, peer);
         for (index, _) in view.slots.iter().enumerate().filter(|(_, slot)| is_wanted(slot)) {
             words[index / 64] |= 1 << (index % 64);
         }

@@ -11,10 +11,10 @@ use redirector_dataplane::desired::ids::Registry;
 use redirector_dataplane::flows::{Flow, InsertResult};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
 use redirector_ebpf::tables::names::kind;
-use redirector_ebpf::tables::snat::Binding;
 use redirector_policy::codec::FrameError;
 use redirector_policy::flow_expiry::longest_timeouts;
 
+use super::bindings::{self, BindingClaim};
 use super::counters::Received;
 use super::identity::Identity;
 use super::key::FlowKey;
@@ -135,6 +135,9 @@ impl FlowReceiver {
             let names = (services[usize::from(copy.service)], backends[usize::from(copy.backend)]);
             let outcome = match names {
                 _ if refuses_extra_replicas && self.is_new_extra_replica(copy, flows) => FlowOutcome::Missed,
+                (Some(service), Some(backend)) if copy.binding.is_bound() => {
+                    self.apply_bound_flow(from, copy, service, backend, flows, now)
+                }
                 (Some(service), Some(backend)) => self.apply_flow(from, copy, service, backend, flows, now),
                 _ => {
                     self.counters.unknown_names += 1;
@@ -186,6 +189,35 @@ impl FlowReceiver {
         Response { verdict, node, cluster, incarnation, sequence, missed }.write()
     }
 
+    /// As [`Self::apply_flow`], for a flow with source NAT. Afterwards replies find it by its port.
+    fn apply_bound_flow(
+        &mut self,
+        from: NodeId,
+        copy: &FlowCopy,
+        service: u16,
+        backend: u16,
+        flows: &impl Flows,
+        now: Time,
+    ) -> FlowOutcome {
+        if let Some(holder) = flows.port_holder(copy.binding)
+            && holder.record.tuple != copy.key.tuple()
+            && !bindings::takes_port(&own_binding(self.own.node, &holder, now), &peer_binding(from, copy))
+        {
+            self.counters.kept += 1;
+            return FlowOutcome::Accepted;
+        }
+        let connection = || flows.find(&copy.key).filter(|flow| flow.record.binding.is_same_connection(copy.binding));
+        // Requests and replies may pass different nodes. So the older state may be the one with the backend's FIN.
+        let has_ended = copy.binding.has_ended() || connection().is_some_and(|flow| flow.record.binding.has_ended());
+        let outcome = self.apply_flow(from, copy, service, backend, flows, now);
+
+        let Some(flow) = connection() else { return outcome };
+        if has_ended && !flow.record.binding.has_ended() {
+            flows.end_binding(&flow);
+        }
+        if flows.claim_port(&flow, now) { outcome } else { FlowOutcome::Missed }
+    }
+
     /// Stores one flow. `service` and `backend` are ids on this node.
     fn apply_flow(
         &mut self,
@@ -205,7 +237,7 @@ impl FlowReceiver {
         }
         let since = now.as_nanos().saturating_sub(u64::from(copy.age) * SECOND);
         let record =
-            FlowRecord { tuple: copy.key.tuple(), service, since, version: copy.version, binding: Binding::NONE };
+            FlowRecord { tuple: copy.key.tuple(), service, since, version: copy.version, binding: copy.binding };
         // Adding the wrap-around period keeps the time positive shortly after boot.
         let last = now.as_nanos() + STAMPS * SECOND - idle * SECOND;
         let entry =
@@ -231,7 +263,8 @@ impl FlowReceiver {
                 is_copy: is_my_copy,
                 ..claim_of(flow, now)
             };
-            merged.set(weigh(&mine, flow, &theirs));
+            let by_binding = weigh_bindings(self.own.node, flow, &peer_binding(from, copy), now);
+            merged.set(by_binding.unwrap_or_else(|| weigh(&mine, flow, &theirs)));
             matches!(merged.get(), MergeDecision::Update | MergeDecision::ConflictLost)
         };
         match flows.put(&record, copy.key.v6(), now, &entry, &takes) {
@@ -255,7 +288,11 @@ impl FlowReceiver {
                 }
             }
         }
-        let held = PeerCopy { backend, state: copy.state as u8, stamp: (last / SECOND % STAMPS) as u16 };
+        let held = PeerCopy {
+            digest: PeerCopy::digest(backend, copy.binding),
+            state: copy.state as u8,
+            stamp: (last / SECOND % STAMPS) as u16,
+        };
         // The record of a node outside the ranks would replace that of an owner.
         if !self.view.is_outside(self.slot(copy), from) {
             self.live.holds(&copy.key, from, held);
@@ -304,4 +341,39 @@ fn claim_of(flow: &Flow, now: Time) -> FlowClaim {
 fn weigh(mine: &FlowClaim, flow: &Flow, theirs: &FlowClaim) -> MergeDecision {
     let yields = !flow.entry.is_assured() && (mine.backend == theirs.backend || mine.is_over);
     if yields { MergeDecision::Update } else { merge(mine, theirs) }
+}
+
+/// Compares a peer's binding with that of this node's flow. `None` if the bindings do not decide.
+fn weigh_bindings(me: NodeId, flow: &Flow, theirs: &BindingClaim, now: Time) -> Option<MergeDecision> {
+    let mine = flow.record.binding;
+    if !theirs.binding.is_bound() || mine.is_same_connection(theirs.binding) {
+        return None;
+    }
+    if mine.is_bound() {
+        return Some(bindings::merge(&own_binding(me, flow, now), theirs));
+    }
+    // This node has only forwarded or dropped the flow's packets.
+    (!flow.entry.is_assured()).then_some(MergeDecision::Update)
+}
+
+fn own_binding(me: NodeId, flow: &Flow, now: Time) -> BindingClaim {
+    BindingClaim {
+        node: me,
+        binding: flow.record.binding,
+        age: now.as_nanos().saturating_sub(flow.record.since) / SECOND,
+        idle: flow.entry.idle_s(now.as_nanos()),
+        is_closed: flow.entry.is_closed(),
+        is_opening: flow.state() == FlowState::SynSent,
+    }
+}
+
+fn peer_binding(peer: NodeId, copy: &FlowCopy) -> BindingClaim {
+    BindingClaim {
+        node: peer,
+        binding: copy.binding,
+        age: copy.age.into(),
+        idle: copy.idle.into(),
+        is_closed: copy.state == FlowState::Closing,
+        is_opening: false,
+    }
 }

@@ -12,6 +12,7 @@ use foldhash::fast::RandomState;
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_ebpf::tables::flow::{FlowEntry, stamps_between};
+use redirector_ebpf::tables::snat::Binding;
 
 use super::key::FlowKey;
 
@@ -25,8 +26,8 @@ const SHARDS: usize = 16;
 /// A node's copy of a flow: the part of the flow entry that is equal on all nodes after ids are translated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerCopy {
-    /// Backend id on this node.
-    pub backend: u16,
+    /// Stands for its backend and its binding, see [`PeerCopy::digest`].
+    pub digest: u16,
     /// Number of the flow state.
     pub state: u8,
     /// Time of the flow's last packet by this node's clock, in seconds modulo 8192.
@@ -34,10 +35,16 @@ pub struct PeerCopy {
 }
 
 impl PeerCopy {
-    /// Creates the copy that a node with this assured entry has.
-    pub(crate) fn of(entry: FlowEntry, now: Time) -> Self {
+    /// Creates the copy that a node with this assured entry and this binding has.
+    pub(crate) fn of(entry: FlowEntry, binding: Binding, now: Time) -> Self {
         let stamp = (now.as_nanos() / 1_000_000_000).wrapping_sub(entry.idle(now.as_nanos())) & 0x1fff;
-        Self { backend: entry.backend(), state: entry.state_bits(), stamp: stamp as u16 }
+        Self { digest: Self::digest(entry.backend(), binding), state: entry.state_bits(), stamp: stamp as u16 }
+    }
+
+    /// Combines a backend's id on this node with a binding. The whole binding would cost 27 more bytes for each flow.
+    pub(crate) fn digest(backend: u16, binding: Binding) -> u16 {
+        // Fibonacci hashing, so that a neighbouring port does not make up for a neighbouring backend.
+        backend ^ (binding.0.wrapping_mul(0x9e37_79b9) >> 16) as u16
     }
 
     /// Returns the seconds since the flow's last packet.
@@ -50,7 +57,7 @@ impl PeerCopy {
 struct NodeCopy {
     node: NodeId,
     state: u8,
-    backend: u16,
+    digest: u16,
     stamp: u16,
     /// Value of [`ReplicatedFlows::generation`] for the node. If the current value differs, this copy is outdated.
     epoch: u16,
@@ -184,7 +191,7 @@ impl ReplicatedFlows {
         let epoch = self.generation(node);
         let Some(flow) = self.part(key).get(key) else { return (None, Origin::new(self.me)) };
         let copy = flow.copies.iter().find(|copy| copy.node == node && copy.epoch == epoch);
-        let held = copy.map(|copy| PeerCopy { backend: copy.backend, state: copy.state, stamp: copy.stamp });
+        let held = copy.map(|copy| PeerCopy { digest: copy.digest, state: copy.state, stamp: copy.stamp });
         (held, self.origin_of(&flow))
     }
 
@@ -198,7 +205,7 @@ impl ReplicatedFlows {
             flow.copies.iter().position(|copy| copy.node == NodeId::NONE || copy.epoch != self.generation(copy.node));
         flow.copies[earlier.or(unused).unwrap_or(0)..].rotate_left(1);
         flow.copies[MAX_COPIES - 1] =
-            NodeCopy { node, state: held.state, backend: held.backend, stamp: held.stamp, epoch };
+            NodeCopy { node, state: held.state, digest: held.digest, stamp: held.stamp, epoch };
     }
 
     /// Returns a counter that changes when the copies of `node` are forgotten. The full sync of that node must then
@@ -244,7 +251,7 @@ mod tests {
         FlowKey::new(&Tuple { sport: port, protocol: 6, ..Tuple::default() }, false)
     }
 
-    const HELD: PeerCopy = PeerCopy { backend: 4, state: 2, stamp: 100 };
+    const HELD: PeerCopy = PeerCopy { digest: 4, state: 2, stamp: 100 };
 
     #[test]
     fn replicated_flow_needs_less_than_256_bytes() {
@@ -311,7 +318,7 @@ mod tests {
             true,
             now - 7_000_000_000,
         );
-        let held = PeerCopy::of(entry, Time::from_nanos(now));
+        let held = PeerCopy::of(entry, Binding::NONE, Time::from_nanos(now));
         assert_eq!((held.idle(Time::from_nanos(now)), held.idle(Time::from_nanos(now + 3_000_000_000))), (7, 10));
     }
 }

@@ -12,6 +12,7 @@ use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_dataplane::desired::ids::Registry;
 use redirector_dataplane::flows::Flow;
+use redirector_ebpf::tables::flow::FlowState;
 use redirector_ebpf::tables::names::kind;
 use redirector_policy::flow_expiry::longest_timeouts;
 
@@ -278,6 +279,9 @@ impl FlowSender {
         for _ in 0..positions {
             if let Some((key, flow)) = find_assured(flows, self.place, now) {
                 self.refresh_flow(flows, key, &flow, now);
+                if self.may_lost_peer_use_port(&key, &flow) {
+                    flows.reserve_port(&flow);
+                }
             }
             self.place += 1;
             if self.place >= flows.places() {
@@ -320,6 +324,17 @@ impl FlowSender {
                 peer.push(pending());
             }
         }
+    }
+
+    /// Returns whether a disconnected peer has a replica of a flow with one of this node's source ports. In a partition it
+    /// may serve the flow for longer than this node keeps it.
+    fn may_lost_peer_use_port(&self, key: &FlowKey, flow: &Flow) -> bool {
+        if flow.record.binding.member() != self.own.node.0 {
+            return false;
+        }
+        let knows_end = |copy: PeerCopy| flow.is_finished() && FlowState::from_bits(copy.state) == FlowState::Closing;
+        let mut lost_peers = self.peers.iter().filter(|(_, peer)| !peer.is_connected());
+        lost_peers.any(|(&id, _)| self.live.held(key, id).is_some_and(|copy| !knows_end(copy)))
     }
 
     fn collect_garbage_until(&mut self, part: usize) {
@@ -395,7 +410,7 @@ impl FlowSender {
             let service = names.name(kind::SERVICE, u32::from(flow.record.service)).unwrap_or_default();
             let backend = names.name(kind::BACKEND, u32::from(flow.entry.backend())).unwrap_or_default();
             match writer.push(&copy_of(key, &flow, origin, now), service, backend) {
-                Ok(()) => sent.push((waiting, PeerCopy::of(flow.entry, now))),
+                Ok(()) => sent.push((waiting, PeerCopy::of(flow.entry, flow.record.binding, now))),
                 // The next refresh round finds flows again whose names are not known yet.
                 Err(NotWritten::Name | NotWritten::State) => peer.counters.missed += 1,
                 Err(NotWritten::Full) => {
@@ -432,7 +447,8 @@ fn needs_update(flows: &impl Flows, flow: &Flow, held: Option<PeerCopy>, now: Ti
     let Some(held) = held else { return true };
     let limit = u64::from(flows.idle()[usize::from(flow.entry.state_bits() & 7)]);
     let behind = held.idle(now).saturating_sub(flow.entry.idle(now.as_nanos()));
-    (held.backend, held.state) != (flow.entry.backend(), flow.entry.state_bits())
+    held.digest != PeerCopy::digest(flow.entry.backend(), flow.record.binding)
+        || held.state != flow.entry.state_bits()
         || behind >= (limit / REFRESH_PART).max(1)
 }
 
@@ -446,5 +462,7 @@ fn copy_of(key: FlowKey, flow: &Flow, origin: Origin, now: Time) -> FlowCopy {
         age: (now - Time::from_nanos(flow.record.since)).as_secs().min(u64::from(u32::MAX)) as u32,
         version: origin.version(flow.record.version),
         origin: origin.node,
+        // The state does not tell a reset from a FIN.
+        binding: if flow.is_finished() { flow.record.binding.ended() } else { flow.record.binding },
     }
 }

@@ -57,6 +57,8 @@ pub struct SyncInput<'a> {
     pub committed: CommittedView<'a>,
     /// See [`View::extra_replica_services`].
     pub extra_replica_services: BTreeSet<u16>,
+    /// See [`View::snat_members`].
+    pub snat_members: NodeSet,
 }
 
 /// Returns the services that have a pool override, or whose pool migrates. None in a cluster whose nodes all fit into
@@ -84,7 +86,7 @@ pub trait FlowSync {
 /// Decides which nodes need copies of flows, and remembers the last decision.
 #[derive(Debug, Default)]
 pub struct SyncTargets {
-    seen: Option<(NodeSet, u64, bool, BTreeSet<u16>)>,
+    seen: Option<(NodeSet, u64, bool, BTreeSet<u16>, NodeSet)>,
 }
 
 impl SyncTargets {
@@ -99,18 +101,18 @@ impl SyncTargets {
     /// cluster, the first two `alive` ranks need them. Until this node knows the committed state, it assumes all ranks.
     /// Otherwise it could report a peer as in sync too early.
     pub fn view(&mut self, input: SyncInput<'_>) -> Option<View> {
-        let SyncInput { slots, digest, alive, committed, extra_replica_services } = input;
+        let SyncInput { slots, digest, alive, committed, extra_replica_services, snat_members } = input;
         let (alive, to_all_ranks) = match committed {
             CommittedView::Nothing => (alive, false),
             CommittedView::Unknown => (alive, true),
             CommittedView::On(state) => (present(state), true),
         };
-        let view = Some((alive, digest, to_all_ranks, extra_replica_services.clone()));
+        let view = Some((alive, digest, to_all_ranks, extra_replica_services.clone(), snat_members));
         if self.seen == view {
             return None;
         }
         self.seen = view;
-        Some(View { slots: slots.to_vec(), alive, to_all_ranks, extra_replica_services })
+        Some(View { slots: slots.to_vec(), alive, to_all_ranks, extra_replica_services, snat_members })
     }
 }
 

@@ -9,6 +9,7 @@ use postcard::ser_flavors::Size;
 use redirector_base::node::NodeId;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::flow::FlowState;
+use redirector_ebpf::tables::snat::{Binding, CHECK_PORTS};
 use redirector_policy::codec;
 use redirector_policy::codec::{FrameError, Kind};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -74,7 +75,14 @@ pub struct FlowCopy {
     pub version: u32,
     /// Node that chose the backend.
     pub origin: NodeId,
+    /// Its source with source NAT.
+    #[serde(with = "BindingWord")]
+    pub binding: Binding,
 }
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Binding")]
+struct BindingWord(u32);
 
 /// A batch of flows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -137,6 +145,12 @@ fn is_name(name: &str) -> bool {
 }
 
 impl FlowCopy {
+    /// Returns whether a member can have allocated its port, if it has one.
+    fn has_valid_binding(&self) -> bool {
+        let binding = self.binding;
+        !binding.is_bound() || is_node(NodeId(binding.member())) && binding.port() >= CHECK_PORTS.end
+    }
+
     /// Returns whether an assured flow of this protocol can have this state.
     fn has_valid_state(&self) -> bool {
         let transport = self.key.tuple().protocol;
@@ -173,6 +187,7 @@ impl Batch {
             (flows.clone().all(|flow| usize::from(flow.service) < services), "service"),
             (flows.clone().all(|flow| usize::from(flow.backend) < backends), "backend"),
             (flows.clone().all(|flow| flow.idle <= IDLE_MAX), "idle time"),
+            (flows.clone().all(FlowCopy::has_valid_binding), "binding"),
             (flows.all(|flow| is_node(flow.origin)), "origin"),
         ] {
             if !is_valid {

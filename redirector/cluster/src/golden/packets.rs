@@ -10,6 +10,7 @@ use redirector_ebpf::heartbeat::{Heartbeat, HeartbeatKind};
 use redirector_ebpf::packet::{Tuple, protocol};
 use redirector_ebpf::tables::flow::FlowState;
 use redirector_ebpf::tables::liveness::NodeStatus;
+use redirector_ebpf::tables::snat::Binding;
 use redirector_ebpf::tables::{ForwardedBy, HeartbeatConfig, LocalNode, NodeSet};
 use redirector_golden::{CLUSTER, Golden, hex};
 use redirector_policy::codec::Kind;
@@ -53,7 +54,17 @@ fn flow_batches_keep_their_format() {
     let flows = FLOWS.map(tuple).map(|(tuple, v6)| {
         let key = FlowKey::new(&tuple, v6);
         let state = FlowState::Established;
-        FlowCopy { key, state, service: 0, backend: 0, idle: 6, age: 700, version: 8, origin: NodeId(9) }
+        FlowCopy {
+            key,
+            state,
+            service: 0,
+            backend: 0,
+            idle: 6,
+            age: 700,
+            version: 8,
+            origin: NodeId(9),
+            binding: Binding::new(9, 10, 11_000),
+        }
     });
     flows.iter().for_each(|flow| writer.push(flow, "www", "web/a").unwrap());
     let frame = writer.finish();

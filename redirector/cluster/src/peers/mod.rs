@@ -173,6 +173,7 @@ impl LivenessController {
         maps.set_watch(&watch).context("liveness")?;
         if before.incarnation == 0 {
             self.readiness.starting_since = Some(host.time);
+            maps.condition().lacks_flows.store(u64::from(!self.allowed.is_empty()));
         }
         self.incarnation = watch.incarnation;
         self.min_shed_level = config.limits.min_shed_level;
@@ -367,6 +368,7 @@ impl LivenessController {
             }
         }
         let (must_wait, needs_flows) = self.missing_before_serving(maps, delivered, committed, time);
+        self.update_lacks_flows(maps, delivered, time);
         let own = self.detector.own(!must_wait);
         if own != self.own {
             tracing::info!(from = ?self.own, to = ?own, "this node's state changed");

@@ -66,6 +66,23 @@ impl LivenessController {
         (must_wait, needs_flows)
     }
 
+    /// Lets source NAT allocate ports in new maps, once all reachable peers have sent their flows. There is no time limit:
+    /// a port in use would get a second client, and the peers can bind this node's new flows.
+    pub(super) fn update_lacks_flows(
+        &mut self,
+        maps: &impl LivenessTables,
+        delivered: Option<&FlowSyncStatus>,
+        time: Time,
+    ) {
+        let lacks_flows = &maps.condition().lacks_flows;
+        if lacks_flows.load() == 0 || self.is_starting(time) {
+            return;
+        }
+        if delivered.is_none_or(|delivered| self.heard(maps, time).all(|(node, _)| delivered.from.contains(&node))) {
+            lacks_flows.store(0);
+        }
+    }
+
     /// Returns whether a peer that serves has applied newer committed state for long, while this node's tables stay the
     /// same. Then its agent cannot reach the others.
     pub(super) fn is_outdated(&mut self, maps: &impl LivenessTables, time: Time) -> bool {

@@ -12,6 +12,7 @@ use redirector_ebpf::tables::PathTcpStats;
 use redirector_ebpf::tables::flow::Bucket;
 use redirector_ebpf::tables::liveness::{LinkRx, LinkTx, LocalStatus, SuspectLatch, TimerState, TrackedPeerCell};
 use redirector_ebpf::tables::path_monitor::{PathMonitorRx, PathMonitorTx};
+use redirector_ebpf::tables::snat::PortClaims;
 
 use super::pinned::MapsError;
 
@@ -114,6 +115,8 @@ unsafe impl Shared for PathMonitorRx {}
 unsafe impl Shared for [PathTcpStats; 4] {}
 // SAFETY: words.
 unsafe impl Shared for Bucket {}
+// SAFETY: words.
+unsafe impl Shared for PortClaims {}
 
 impl<V: Shared> Mapped<V> {
     /// Returns the value at `index`.

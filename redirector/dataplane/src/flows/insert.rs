@@ -24,7 +24,7 @@ pub enum InsertResult {
 }
 
 impl<R: CompactRecord> Table<R> {
-    fn places(&self) -> u64 {
+    pub(super) fn places(&self) -> u64 {
         (self.buckets.count * WAYS) as u64
     }
 

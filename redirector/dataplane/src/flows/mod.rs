@@ -1,5 +1,6 @@
 //! The flow tables, mapped into memory, so that reading, sweeping and filling them needs no system call per flow.
 
+mod bindings;
 mod insert;
 pub mod scan;
 pub mod scan_thread;
@@ -16,7 +17,7 @@ use redirector_ebpf::tables::flow::{
     Bucket, FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, FlowState, WAYS, all_buckets, main_buckets, spare_bucket,
 };
 use redirector_ebpf::tables::flow_event::{EVENT_VERSION, FlowEvent};
-use redirector_ebpf::tables::snat::SnatSources;
+use redirector_ebpf::tables::snat::{PORT_TABLE_SIZE, PortClaims, SnatSources};
 
 use super::bpf::mmap::Mapped;
 use super::bpf::pinned::MapsError;
@@ -206,10 +207,11 @@ impl<R: CompactRecord> Table<R> {
     }
 }
 
-/// The flow tables of both address families.
+/// The flow tables of both address families, and the source ports of their flows.
 pub struct FlowTables {
     v4: Table<FlowRecord4>,
     v6: Table<FlowRecord6>,
+    ports: Mapped<PortClaims>,
 }
 
 impl FlowTables {
@@ -228,7 +230,7 @@ impl FlowTables {
             buckets: Mapped::open(directory, "FLOWS6")?,
             records: Mapped::open(directory, "FLOW_RECORDS6")?,
         };
-        Ok(Self { v4, v6 })
+        Ok(Self { v4, v6, ports: Mapped::open(directory, "SNAT_PORTS")? })
     }
 
     /// Creates empty tables in private memory, with `buckets` main buckets for each family; a power of two.
@@ -237,7 +239,7 @@ impl FlowTables {
             Table { v6, buckets: Mapped::in_memory(buckets), records: Mapped::in_memory(buckets * WAYS) }
         }
         let buckets = all_buckets(buckets as u32) as usize;
-        Self { v4: table(false, buckets), v6: table(true, buckets) }
+        Self { v4: table(false, buckets), v6: table(true, buckets), ports: Mapped::in_memory(PORT_TABLE_SIZE) }
     }
 
     /// Returns a bucket that packets also read and write.

@@ -5,6 +5,7 @@ use std::cell::Cell;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use redirector_ebpf::flow_hash::{FlowHash, HashKey};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowState};
@@ -76,6 +77,10 @@ impl ScanTask {
 
     /// Returns whether a flow's packets would still reach its backend without its entry.
     fn need(&self, flow: &Flow, tables: &MaglevTables) -> EntryNeed {
+        // A source port cannot be computed again. But source NAT also sees when the backend closes.
+        if flow.record.binding.is_bound() {
+            return if flow.is_finished() { EntryNeed::Redundant } else { EntryNeed::Needed(Duration::MAX) };
+        }
         let service = ServiceId(flow.record.service);
         let backend = BackendId(flow.entry.backend());
         let pool_of_untracked = match self.overlay.pool_overrides.get(&service) {
@@ -113,7 +118,10 @@ impl ScanTask {
         }
         if let Some(served) = result.drains.served.get_mut(&BackendId(backend)) {
             let slot = FlowHash::of(&self.hash_key, &flow.record.tuple, flow.v6).slot(self.slot_mask);
-            let is_open = !flow.entry.is_closed() || flow.entry.is_assured() && flow.entry.idle_s(time) < CLOSED_S;
+            let is_half_closed = flow.record.binding.is_bound() && flow.entry.is_assured() && !flow.is_finished();
+            let is_open = !flow.entry.is_closed()
+                || is_half_closed
+                || flow.entry.is_assured() && flow.entry.idle_s(time) < CLOSED_S;
             *served += u64::from(is_open && self.serves.get(slot as usize) == Some(&true));
         }
     }

@@ -78,6 +78,7 @@ pub const PINNED: &[&str] = &[
     "FLOWS6",
     "FLOW_RECORDS4",
     "FLOW_RECORDS6",
+    "SNAT_PORTS",
     "FLOW_EVENTS",
     "FRAGMENTS",
     "RATE_LIMITS",
@@ -285,6 +286,7 @@ pub fn open_decap(directory: &Path) -> Result<Ebpf, LoadError> {
         "FLOWS6",
         "FLOW_RECORDS4",
         "FLOW_RECORDS6",
+        "SNAT_PORTS",
         "SERVICE_TRAFFIC",
         "BACKEND_TRAFFIC",
         "SOURCE_LIMITS",
@@ -346,6 +348,7 @@ fn last_lines(log: &str) -> String {
 pub const SHARED_PROGRAMS: [(u32, &str); place::COUNT] = [
     (place::NAT, "redirector_nat"),
     (place::TRANSMIT, "redirector_transmit"),
+    (place::SNAT, "redirector_snat"),
     (place::SLOW_PATH, "redirector_slow"),
     (place::NAT_REPLY, "redirector_nat_reply"),
 ];

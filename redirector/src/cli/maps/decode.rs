@@ -221,6 +221,15 @@ impl Decoder {
             "FLOW_RECORDS4" | "FLOW_RECORDS6" => {
                 Box::new(self.flows(name == "FLOW_RECORDS6").map(|flow| self.tuple(&flow)))
             }
+            "SNAT_PORTS" => {
+                let bound = self.flows(false).chain(self.flows(true)).filter(|flow| flow.record.binding.is_bound());
+                Box::new(bound.map(|flow| {
+                    let binding = flow.record.binding;
+                    let member = names.node(NodeId(binding.member()));
+                    let key = format!("{member} row {} port {}", binding.row(), binding.port());
+                    entry(key, json!({"client": flow.source(), "vip": flow.destination()}))
+                }))
+            }
             "FRAGMENTS" => hash("FRAGMENTS", maps.fragments.iter(), |key, decision| self.fragment(&key, decision))?,
             "RATE_LIMITS" => self.per_cpu("RATE_LIMITS", |index, values: Vec<u64>| {
                 let names = ["new-flows", "inserts", "replies"];
@@ -401,7 +410,7 @@ impl Decoder {
         let v6 = key.src.words[1..] != [0; 3] || key.dst.words[1..] != [0; 3];
         let text = format!("{} {} {:#x} {}", ip(&key.src, v6), ip(&key.dst, v6), key.id, protocol(key.protocol));
         // Replies of backends and packets without a service have one of the upper bits.
-        if decision >> 60 != 0 {
+        if decision >> 59 != 0 || key.is_for_ports != 0 {
             return entry(text, json!({"service": null}));
         }
         let value = json!({

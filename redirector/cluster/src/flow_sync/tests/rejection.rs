@@ -3,6 +3,7 @@
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_ebpf::tables::flow::FlowState;
+use redirector_ebpf::tables::snat::Binding;
 use redirector_policy::codec::FrameError;
 
 use super::world::{CLUSTER, Node, SECOND, World, key};
@@ -23,6 +24,7 @@ fn flow(port: u16) -> FlowCopy {
         age: 60,
         version: 4,
         origin: NodeId(1),
+        binding: Binding::NONE,
     }
 }
 

@@ -34,7 +34,9 @@ fn flow() -> impl Strategy<Value = FlowCopy> {
         |((state, protocol), (v6, src, dst, sport, dport), (service, backend, idle, age, version, origin))| {
             let address = |words: [u32; 4]| if v6 { Address { words } } else { Address::v4(words[0]) };
             let tuple = Tuple { src: address(src), dst: address(dst), sport, dport, protocol };
-            FlowCopy { key: FlowKey::new(&tuple, v6), state, service, backend, idle, age, version, origin }
+            let binding =
+                if sport < CHECK_PORTS.end { Binding::NONE } else { Binding::new(origin.0, dport as u8, sport) };
+            FlowCopy { key: FlowKey::new(&tuple, v6), state, service, backend, idle, age, version, origin, binding }
         },
     )
 }
@@ -171,6 +173,7 @@ fn sample_flow() -> FlowCopy {
         age: 2,
         version: 5,
         origin: NodeId(1),
+        binding: Binding::NONE,
     }
 }
 
@@ -181,10 +184,10 @@ const HEAD: Header =
 #[test]
 fn encoded_batch_matches_documented_format() {
     let bytes = encode_batch(HEAD, &[sample_flow()]);
-    let mut expected = vec![14, 1, 0, 0, 47, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0];
+    let mut expected = vec![14, 1, 0, 0, 48, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0];
     expected.extend([1, 2, 3, 5, 1, 4]);
     expected.extend(b"\x01\x09service-3\x01\x06pool/9");
-    expected.extend([1, 0, 6, 0x9c, 0x40, 0x01, 0xbb, 10, 0, 0, 1, 192, 0, 2, 1, 2, 0, 0, 1, 2, 5, 1]);
+    expected.extend([1, 0, 6, 0x9c, 0x40, 0x01, 0xbb, 10, 0, 0, 1, 192, 0, 2, 1, 2, 0, 0, 1, 2, 5, 1, 0]);
     expected.extend(crc32c::crc32c(&expected).to_le_bytes());
     assert_eq!(bytes, expected);
 }

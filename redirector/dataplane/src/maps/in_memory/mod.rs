@@ -15,7 +15,7 @@ use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::packet::{Address, Frame, Tuple};
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
 use redirector_ebpf::pipeline::{
-    PacketContext, admission, canary, headless, mark, nat, neighbour, path, redispatch, reroute, transmit_packet,
+    PacketContext, admission, canary, headless, mark, nat, neighbour, path, redispatch, reroute, snat, transmit_packet,
 };
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, WAYS};
@@ -24,6 +24,7 @@ use redirector_ebpf::tables::liveness::{HeartbeatConfig, LINKS, LinkRx, LinkTx, 
 use redirector_ebpf::tables::passive_check::SYN_RECORDS;
 use redirector_ebpf::tables::path::{RESOLVED, alive};
 use redirector_ebpf::tables::path_monitor::{PathMonitorConfig, PathMonitorRx, PathMonitorTx};
+use redirector_ebpf::tables::snat::{Binding, PortClaims};
 use redirector_ebpf::tables::{
     BUDGETS, Backend, Bucket, ClosedService, DeniedKey, ForwardedBy, FragmentKey, HeldVip, LocalNode, MaglevEntry,
     NatKey, NatSource, NeighbourKey, NodeSet, Path, PathTcpStats, Pool, PoolOverride, RateLimit, Route, SegmentId,
@@ -317,6 +318,20 @@ impl Tables for MemoryTables {
         self.set_tuple(v6, index, *record);
     }
 
+    fn record(&self, v6: bool, index: u32) -> Option<FlowRecord> {
+        self.flows.record(v6, index)
+    }
+
+    fn store_binding(&self, v6: bool, index: u32, binding: Binding) {
+        if let Some(record) = self.flows.record(v6, index) {
+            self.set_tuple(v6, index, FlowRecord { binding, ..record });
+        }
+    }
+
+    fn port_claims(&self, index: u32) -> Option<&PortClaims> {
+        self.flows.port_claims(index)
+    }
+
     fn emit_flow_event(&self, v6: bool, index: u32, entry: FlowEntry) {
         self.flow_events.borrow_mut().push(FlowEvent::new(v6, index, entry, self.now.get()));
     }
@@ -453,6 +468,10 @@ impl Subprograms for MemoryTables {
 
     fn translate<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict {
         nat::translate(frame, self, context)
+    }
+
+    fn snat<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict {
+        snat::run(frame, self, context)
     }
 
     fn is_client_allowed(&self, context: &PacketContext) -> bool {

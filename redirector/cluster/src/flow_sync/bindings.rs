@@ -1,0 +1,111 @@
+//! Decides between replicas whose bindings of source NAT conflict. Pure functions.
+
+use std::cmp::Reverse;
+
+use redirector_base::node::NodeId;
+use redirector_ebpf::tables::snat::Binding;
+
+use super::placement::{MergeDecision, RECENT, SKEW};
+
+/// What a node knows about a flow with a binding.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct BindingClaim {
+    /// Node that makes the claim.
+    pub node: NodeId,
+    pub binding: Binding,
+    /// Seconds since the first packet.
+    pub age: u64,
+    /// Seconds since the last packet.
+    pub idle: u64,
+    /// Whether the client has closed the connection.
+    pub is_closed: bool,
+    /// Whether its TCP handshake has not ended yet.
+    pub is_opening: bool,
+}
+
+impl BindingClaim {
+    /// Whether the node has allocated the port. It then knows the port's latest flow.
+    fn is_of_allocator(&self) -> bool {
+        self.node.0 == self.binding.member()
+    }
+}
+
+/// Compares two connections of one flow: its client has reused its port, or two nodes have bound the flow.
+pub(super) fn merge(mine: &BindingClaim, theirs: &BindingClaim) -> MergeDecision {
+    if mine.binding.member() == theirs.binding.member() {
+        if theirs.is_of_allocator() {
+            return MergeDecision::Update;
+        }
+        if mine.is_of_allocator() {
+            return MergeDecision::Keep;
+        }
+    }
+    // Their connection is the client's previous one, unless this SYN was a duplicate. The handshake will show.
+    if mine.is_opening && mine.age <= RECENT {
+        return MergeDecision::Unclear;
+    }
+
+    let strength = |claim: &BindingClaim, other: &BindingClaim| {
+        let is_younger = claim.age + SKEW < other.age;
+        (!claim.is_opening, claim.idle <= RECENT, is_younger, !claim.is_closed, Reverse(claim.binding.0))
+    };
+    if strength(theirs, mine) > strength(mine, theirs) {
+        MergeDecision::ConflictLost
+    } else {
+        MergeDecision::ConflictWon
+    }
+}
+
+/// Returns whether a peer's flow gets its port, which another flow holds on this node. One of them is outdated.
+pub(super) fn takes_port(holder: &BindingClaim, theirs: &BindingClaim) -> bool {
+    theirs.is_of_allocator() || !holder.is_of_allocator() && theirs.age < holder.age
+}
+
+#[cfg(test)]
+mod tests {
+    use super::MergeDecision::{ConflictLost, ConflictWon, Keep, Unclear, Update};
+    use super::*;
+
+    fn claim(node: u8, member: u8, port: u16) -> BindingClaim {
+        let binding = Binding::new(member, 0, port);
+        BindingClaim { node: NodeId(node), binding, age: 1, idle: 0, is_closed: false, is_opening: false }
+    }
+
+    #[test]
+    fn current_connection_wins_on_both_nodes() {
+        let current = claim(2, 2, 3000);
+        let other = claim(1, 1, 3000);
+        for outdated in [
+            BindingClaim { is_closed: true, ..other },
+            BindingClaim { age: 60, ..other },
+            BindingClaim { idle: 6, ..other },
+            BindingClaim { age: 6, is_opening: true, ..other },
+            claim(3, 3, 3000),
+        ] {
+            assert_eq!(merge(&current, &outdated), ConflictWon, "{outdated:?}");
+            assert_eq!(merge(&outdated, &current), ConflictLost, "{outdated:?}");
+        }
+    }
+
+    #[test]
+    fn allocator_knows_its_latest_binding() {
+        let allocator = BindingClaim { is_closed: true, ..claim(1, 1, 3001) };
+        assert_eq!(merge(&allocator, &claim(2, 1, 3000)), Keep);
+        assert_eq!(merge(&claim(2, 1, 3000), &allocator), Update);
+    }
+
+    #[test]
+    fn replica_does_not_interrupt_a_handshake() {
+        assert_eq!(merge(&BindingClaim { is_opening: true, ..claim(2, 2, 3000) }, &claim(1, 1, 3000)), Unclear);
+    }
+
+    #[test]
+    fn port_goes_to_the_flow_of_its_allocator_or_else_to_the_younger_one() {
+        let old = |node| BindingClaim { age: 90, ..claim(node, 1, 3000) };
+        let young = |node| claim(node, 1, 3000);
+        assert!(takes_port(&young(2), &old(1)));
+        assert!(!takes_port(&old(1), &young(2)));
+        assert!(takes_port(&old(2), &young(3)));
+        assert!(!takes_port(&young(2), &old(3)));
+    }
+}
