@@ -4,6 +4,8 @@ use etherparse::{PacketBuilder, VlanId};
 use redirector_ebpf::bench::TEMPLATE;
 use redirector_ebpf::reason::{Reason, XdpAction};
 
+use self::Segment::{Ack, Fin, Syn};
+use self::Target::{Any, Floors, Packets};
 use crate::node::{CLIENT_MAC, NODE_MAC};
 
 /// The XDP action for packets that are sent out of the receiving interface.
@@ -23,15 +25,46 @@ pub(crate) struct Cell {
     pub(crate) tags: u8,
     /// The field that differs between flows.
     pub(crate) varies: Varies,
-    /// Whether the packets are SYNs.
-    pub(crate) opens: bool,
+    /// The packets that each flow sends before the measured ones.
+    pub(crate) earlier: &'static [Segment],
+    /// The measured packets of each flow. Their times add up.
+    pub(crate) segments: &'static [Segment],
+    /// Whether the node has a pool in mode `nat`.
+    pub(crate) has_nat: bool,
     /// The required state of flow table and slots.
     pub(crate) table: Table,
-    /// Target ratios to the floor with 1, 10,000 and 1,000,000 flows.
-    pub(crate) targets: [f64; 3],
+    /// The targets with each number of [`FLOWS`]. `None`: not measured.
+    pub(crate) targets: [Option<Target>; 3],
     /// The expected reason of each packet.
     pub(crate) reason: Reason,
 }
+
+/// Numbers of flows.
+const FLOWS: [u64; 3] = [1, SOME_FLOWS, 1_000_000];
+/// The number of flows with which every cell is measured.
+pub(crate) const SOME_FLOWS: u64 = 10_000;
+
+/// The time that a cell may take.
+#[derive(Clone, Copy)]
+pub(crate) enum Target {
+    /// A ratio to the floor, both with the wrapper.
+    Floors(f64),
+    /// A ratio to [`STATELESS`], both without the wrapper.
+    Packets(f64),
+    /// The time is only reported.
+    Any,
+}
+
+/// A TCP packet of a client.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Segment {
+    Syn,
+    Ack,
+    Fin,
+}
+
+/// A short connection: the handshake, a request, the ACK of its response, and the close.
+const CONNECTION: &[Segment] = &[Syn, Ack, Ack, Ack, Fin, Ack];
 
 /// The field that differs between the flows of a cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +82,9 @@ pub(crate) enum Table {
     Empty,
     /// The flow table has all flows of the cell.
     Known,
-    /// The flow table has as many other flows. Each packet opens a new flow.
+    /// The flows are older than their service's last change: the flow table has picked them up without a SYN.
+    Older,
+    /// The flow table has as many other flows. The cell's flows are new.
     Others,
     /// Another node owns all slots.
     Elsewhere,
@@ -59,31 +94,66 @@ pub(crate) enum Table {
 
 /// A cell with established flows of an IPv4 service.
 pub(crate) const fn cell(name: &'static str, port: u16, table: Table, targets: [f64; 3]) -> Cell {
-    let v6 = false;
-    let tags = 0;
-    let opens = false;
-    Cell { name, port, v6, tags, varies: Varies::Source, opens, table, targets, reason: Reason::Served }
+    let targets = [Some(Floors(targets[0])), Some(Floors(targets[1])), Some(Floors(targets[2]))];
+    Cell { targets, ..single(name, port, table, Any) }
 }
 
-/// Ports of the services whose backends are on nodes. They have a VIP of their own, since it takes the slow path.
+/// As [`cell`], but measured only with [`SOME_FLOWS`].
+const fn single(name: &'static str, port: u16, table: Table, target: Target) -> Cell {
+    Cell {
+        name,
+        port,
+        v6: false,
+        tags: 0,
+        varies: Varies::Source,
+        earlier: &[],
+        segments: &[Ack],
+        has_nat: false,
+        table,
+        targets: [None, Some(target), None],
+        reason: Reason::Served,
+    }
+}
+
+/// The packet with which all others are compared.
+pub(crate) const STATELESS: Cell = cell("stateless-ipip", 81, Table::Empty, [3.5; 3]);
+
+/// Ports of the services whose backends are on nodes. They have a VIP of their own.
 const THIS_NODE: u16 = 87;
 const OTHER_NODE: u16 = 88;
 
 /// All cells, in output order.
 pub(crate) const ALL: &[Cell] = &[
     cell("stateless-l2", 80, Table::Empty, [3.0; 3]),
-    cell("stateless-ipip", 81, Table::Empty, [3.5; 3]),
+    STATELESS,
     cell("stateless-gue", 82, Table::Empty, [4.0; 3]),
     Cell { v6: true, ..cell("stateless-ip6ip6", 83, Table::Empty, [3.5; 3]) },
-    Cell { opens: true, ..cell("stateless-syn", 80, Table::Empty, [3.5; 3]) },
+    Cell { segments: &[Syn], ..cell("stateless-syn", 80, Table::Empty, [3.5; 3]) },
     cell("stateful-l2", 84, Table::Known, [3.5, 5.0, 10.0]),
     cell("stateful-ipip", 85, Table::Known, [4.0, 6.0, 11.0]),
-    Cell { opens: true, ..cell("stateful-new", 84, Table::Others, [6.0, 10.0, 15.0]) },
+    Cell { segments: &[Syn], ..cell("stateful-new", 84, Table::Others, [6.0, 10.0, 15.0]) },
     Cell { reason: Reason::Forwarded, ..cell("stateful-forward", 84, Table::Elsewhere, [3.5; 3]) },
-    cell("stateless-nat", 86, Table::Empty, [5.25; 3]),
-    Cell { reason: Reason::NatReply, ..cell("nat-reply", 8080, Table::Empty, [5.25; 3]) },
-    Cell { reason: Reason::Delivered, ..cell("backend-on-this-node", THIS_NODE, Table::Empty, [9.0; 3]) },
-    cell("backend-on-other-node", OTHER_NODE, Table::Empty, [9.0; 3]),
+    Cell { earlier: &[Syn], ..single("stateful-first-ack", 85, Table::Others, Packets(3.0)) },
+    Cell { earlier: &[Syn, Ack], segments: &[Fin], ..single("stateful-fin", 85, Table::Others, Packets(3.0)) },
+    Cell { segments: CONNECTION, ..single("connection-stateless", 81, Table::Empty, Any) },
+    Cell { segments: CONNECTION, ..single("connection-stateful", 85, Table::Others, Any) },
+    Cell { segments: CONNECTION, reason: Reason::Forwarded, ..single("connection-forward", 85, Table::Elsewhere, Any) },
+    Cell { segments: &[Syn], ..single("migrating-syn", 91, Table::Others, Packets(4.5)) },
+    single("migrating-older", 91, Table::Older, Packets(3.0)),
+    Cell { segments: &[Syn], ..single("diverted-syn", 92, Table::Others, Packets(4.5)) },
+    single("diverted-older", 92, Table::Older, Packets(3.0)),
+    Cell { segments: &[Syn], ..single("canary-syn", 93, Table::Others, Packets(4.5)) },
+    single("canary-known", 93, Table::Known, Packets(3.0)),
+    single("listed-clients", 94, Table::Empty, Packets(1.3)),
+    Cell { has_nat: true, ..cell("stateless-nat", 86, Table::Empty, [5.25; 3]) },
+    Cell {
+        has_nat: true,
+        reason: Reason::NatReply,
+        targets: [Some(Packets(2.0)); 3],
+        ..single("nat-reply", 8080, Table::Empty, Any)
+    },
+    Cell { reason: Reason::Delivered, ..single("backend-on-this-node", THIS_NODE, Table::Empty, Packets(1.3)) },
+    single("backend-on-other-node", OTHER_NODE, Table::Empty, Packets(1.3)),
     Cell { tags: 1, ..cell("tagged-stateless-l2", 89, Table::Empty, [3.45; 3]) },
     Cell { tags: 1, ..cell("tagged-stateful-ipip", 90, Table::Known, [4.6, 6.9, 12.65]) },
     Cell { tags: 1, ..cell("tagged-to-untagged-l2", 80, Table::Empty, [4.0; 3]) },
@@ -91,19 +161,25 @@ pub(crate) const ALL: &[Cell] = &[
     cell("range-stateful-ipip", 25_000, Table::Known, [4.6, 6.9, 12.65]),
     Cell { tags: 2, ..cell("slow-stateless-l2", 80, Table::Empty, [7.0; 3]) },
     Cell { tags: 2, ..cell("slow-stateful-ipip", 85, Table::Known, [9.0, 12.0, 18.0]) },
-    Cell { reason: Reason::NotVip, ..cell("pass", 0, Table::Empty, [2.2; 3]) },
+    Cell { reason: Reason::NotVip, ..single("pass", 0, Table::Empty, Floors(2.2)) },
+    Cell { has_nat: true, reason: Reason::NotVip, ..single("pass-with-nat", 0, Table::Empty, Floors(2.2)) },
 ];
 
 impl Cell {
     /// The numbers of flows to measure, each with its target.
-    pub(crate) fn flows(&self) -> Vec<(u64, Option<f64>)> {
-        let all = [1, 10_000, 1_000_000].into_iter().zip(self.targets.map(Some));
-        if self.reason == Reason::NotVip { all.take(1).collect() } else { all.collect() }
+    pub(crate) fn flows(&self) -> Vec<(u64, Target)> {
+        FLOWS.into_iter().zip(self.targets).filter_map(|(flows, target)| Some((flows, target?))).collect()
     }
 
-    /// The same cell with SYNs, or with packets of established connections.
-    pub(crate) fn with(&self, opens: bool) -> Self {
-        Self { opens, ..*self }
+    /// The same cell with one other packet.
+    pub(crate) fn with(&self, segment: &'static Segment) -> Self {
+        Self { segments: std::slice::from_ref(segment), ..*self }
+    }
+
+    /// The flow events that the packets of each flow cause: one for the end of the handshake, and one for the FIN.
+    pub(crate) fn events(&self) -> u64 {
+        let sends = |segment| u64::from(self.earlier.contains(&segment) || self.segments.contains(&segment));
+        if self.table == Table::Others { sends(Ack) + sends(Fin) } else { 0 }
     }
 
     /// Whether its packets are replies of a backend in mode `nat`.
@@ -111,7 +187,7 @@ impl Cell {
         self.reason == Reason::NatReply
     }
 
-    /// The first bytes of the cell's packets.
+    /// The first bytes of each flow's first measured packet.
     pub(crate) fn packet(&self) -> Vec<u8> {
         let link = PacketBuilder::ethernet2(CLIENT_MAC, NODE_MAC);
         let vip4 = match self.port {
@@ -135,7 +211,11 @@ impl Cell {
         };
         let (from, to) = if self.is_reply() { (self.port, 40_000) } else { (40_000, self.port.max(1)) };
         let tcp = builder.tcp(from, to, 1, 1000);
-        let tcp = if self.opens { tcp.syn() } else { tcp.ack(1) };
+        let tcp = match self.segments[0] {
+            Syn => tcp.syn(),
+            Ack => tcp.ack(1),
+            Fin => tcp.ack(1).fin(),
+        };
         let payload = vec![0; TEMPLATE - headers];
         let mut packet = Vec::new();
         // Writing to a vector never fails.

@@ -28,7 +28,7 @@ use serde::Serialize;
 use xtask::step;
 
 use crate::Options;
-use crate::cells::{Cell, Table, XDP_TX, cell};
+use crate::cells::{Cell, Segment, Table, XDP_TX, cell};
 use crate::measure::{Pinned, load, template};
 use crate::node::{NODE_MAC, Node};
 
@@ -289,11 +289,11 @@ impl VethBench {
         };
         if known {
             // Conntrack needs no SYN first. After a SYN without a reply, it would treat the ACK as invalid.
-            let opens = matches!(way, Contender::Redirector(_));
+            let first = if matches!(way, Contender::Redirector(_)) { &Segment::Syn } else { &Segment::Ack };
             self.with(way, |live| {
                 let mut made = 0;
                 while made < flows * 4 {
-                    live.make(&cell.with(opens), flows, STEP)?;
+                    live.make(&cell.with(first), flows, STEP)?;
                     made += u64::from(STEP);
                 }
                 Ok(())

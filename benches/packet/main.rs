@@ -1,10 +1,10 @@
 //! Time per packet of the loaded program, compared with a floor: a program that swaps the MAC addresses and sends back.
 //!
-//! Each round measures three programs in turn: the floor, the cell, and one that returns at once. All run under the
+//! Each round measures the floor, the cell, a stateless packet, and a program that returns at once. All run under the
 //! same wrapper (`redirector-bench`), in slices of 100,000 packets on one CPU at real-time priority. So a disturbance
-//! of the machine affects all three. A slice is repeated up to four times if the hypervisor took the CPU away (`steal`
+//! of the machine affects all four. A slice is repeated up to four times if the hypervisor took the CPU away (`steal`
 //! grew) or another thread did (involuntary switches grew). The last slice counts in any case. Results are medians over
-//! the rounds and the paired ratio.
+//! the rounds and the paired ratios. The `connection` lines have the time for all six packets of a short connection.
 //!
 //! Only one node handles a packet of a stateless service. A packet of a stateful service enters at another node than
 //! its owner with a probability of (n - 1) / n, and then costs a forwarding as well. The `cluster-…` lines sum this up,
@@ -27,7 +27,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use cells::Cell;
+use cells::{Cell, SOME_FLOWS, Target};
 use lab::bench::machine::{Disturbance, DisturbanceMeter, Slices};
 use lab::bench::percentiles::{Ratios, median};
 use lab::bench::rows::Rows;
@@ -46,6 +46,8 @@ struct Measurement {
     wrapper_ns_median: f64,
     /// Time without the wrapper.
     net_ns_median: f64,
+    /// The same in stateless packets.
+    packets_median: f64,
     #[serde(flatten)]
     ratios: Ratios,
     #[serde(flatten)]
@@ -145,15 +147,22 @@ fn cells(options: &Options, rows: &mut Rows) -> Result<()> {
         Some(file) => fs::read(file).with_context(|| format!("cannot read {file}"))?,
         None => redirector_object::OBJECT.to_vec(),
     };
-    // Translated replies need a route. The loopback stands for the node's interface.
+    // Translated replies need a route.
     forward::isolate()?;
-    forward::ip(&["link set lo up", "route add default dev lo", "neighbour add 0.0.0.0 lladdr 0:0:0:0:0:0 dev lo"])?;
+    forward::ip(&[
+        &format!("link add eth0 index {} type veth peer name eth1", node::IFINDEX),
+        "link set eth0 up",
+        "link set eth1 up",
+        "address add 10.0.0.1/16 dev eth0",
+        "route add default via 10.0.0.254",
+        "neighbour add 10.0.0.254 lladdr 02:00:00:00:09:09 dev eth0",
+    ])?;
     fs::write("/proc/sys/net/ipv4/ip_forward", "1").context("cannot switch forwarding on")?;
     let mut bench = Bench::new(&object)?;
-    let mut of_one_flow = HashMap::new();
+    let mut measured = HashMap::new();
     println!(
-        "{:<22} {:>9} {:>8} {:>9} {:>10} {:>6} {:>13} {:>7}",
-        "cell", "flows", "ns", "floor ns", "wrapper ns", "ratio", "p10..p90", "target"
+        "{:<22} {:>9} {:>8} {:>9} {:>10} {:>6} {:>13} {:>7} {:>8}",
+        "cell", "flows", "ns", "floor ns", "wrapper ns", "ratio", "p10..p90", "packets", "target"
     );
     for cell in cells::ALL.iter().filter(|cell| options.selects(cell.name)) {
         for (flows, target) in
@@ -163,12 +172,12 @@ fn cells(options: &Options, rows: &mut Rows) -> Result<()> {
             let figure = rounds.figure(cell.name.to_owned(), flows, target)?;
             figure.show();
             rows.push(&figure)?;
-            if flows == 1 {
-                of_one_flow.insert(cell.name, rounds);
+            if flows == SOME_FLOWS {
+                measured.insert(cell.name, rounds);
             }
         }
     }
-    for figure in cluster(&of_one_flow)? {
+    for figure in cluster(&measured)? {
         figure.show();
         rows.push(&figure)?;
     }
@@ -176,19 +185,29 @@ fn cells(options: &Options, rows: &mut Rows) -> Result<()> {
 }
 
 /// Nanoseconds per packet, by round.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Rounds {
     own: Vec<f64>,
     floor: Vec<f64>,
     wrapper: Vec<f64>,
+    /// One stateless packet, without the wrapper.
+    stateless: Vec<f64>,
     disturbance: Disturbance,
     slices: Slices,
 }
 
 impl Rounds {
-    fn figure(&self, cell: String, flows: u64, target: Option<f64>) -> Result<Measurement> {
+    fn figure(&self, cell: String, flows: u64, target: Target) -> Result<Measurement> {
         let of_each = |ns: &Vec<f64>| median(ns.iter().copied());
         let net = self.own.iter().zip(&self.wrapper).map(|(own, wrapper)| (own - wrapper).max(0.0));
+        let target = match target {
+            Target::Floors(ratio) => Some(ratio),
+            Target::Packets(count) => {
+                let ratio = |round: usize| (self.wrapper[round] + count * self.stateless[round]) / self.floor[round];
+                Some((median((0..self.own.len()).map(ratio))? * 100.0).round() / 100.0)
+            }
+            Target::Any => None,
+        };
         Ok(Measurement {
             cell,
             flows,
@@ -196,7 +215,8 @@ impl Rounds {
             ns_median: of_each(&self.own)?,
             floor_ns_median: of_each(&self.floor)?,
             wrapper_ns_median: of_each(&self.wrapper)?,
-            net_ns_median: median(net)?,
+            net_ns_median: median(net.clone())?,
+            packets_median: median(net.zip(&self.stateless).map(|(net, stateless)| net / stateless))?,
             ratios: Ratios::of(self.own.iter().zip(&self.floor).map(|(own, floor)| own / floor))?,
             disturbance: self.disturbance,
             slices: self.slices,
@@ -208,12 +228,12 @@ impl Rounds {
 impl Measurement {
     fn show(&self) {
         let verdict = match self.target {
-            Some(target) if self.ratios.ratio_median <= target => format!("≤ {target}"),
-            Some(target) => format!("> {target} !"),
+            Some(target) if self.ratios.ratio_median <= target => format!("≤ {target:.2}"),
+            Some(target) => format!("> {target:.2} !"),
             None => "–".to_owned(),
         };
         println!(
-            "{:<22} {:>9} {:>8.1} {:>9.1} {:>10.1} {:>6.2} {:>6.2}..{:<5.2} {:>7}",
+            "{:<22} {:>9} {:>8.1} {:>9.1} {:>10.1} {:>6.2} {:>6.2}..{:<5.2} {:>7.2} {:>8}",
             self.cell,
             self.flows,
             self.ns_median,
@@ -222,6 +242,7 @@ impl Measurement {
             self.ratios.ratio_median,
             self.ratios.ratio_p10,
             self.ratios.ratio_p90,
+            self.packets_median,
             verdict
         );
     }
@@ -232,29 +253,36 @@ fn measure(bench: &mut Bench, cell: &Cell, flows: u64, rounds: usize) -> Result<
     bench.slices();
     let mut measured = Rounds::default();
     let meter = DisturbanceMeter::start();
+    let packets = cell.segments.len() as f64;
     for _ in 0..rounds {
-        measured.floor.push(bench.floor(cell, flows)?);
+        measured.floor.push(packets * bench.floor(cell, flows)?);
         measured.own.push(bench.cell(cell, flows)?);
-        measured.wrapper.push(bench.wrapper(cell, flows)?);
+        let wrapper = bench.wrapper(cell, flows)?;
+        measured.wrapper.push(packets * wrapper);
+        measured.stateless.push(bench.stateless(cell)? - wrapper);
     }
     measured.disturbance = meter.disturbance();
     measured.slices = bench.slices();
     Ok(measured)
 }
 
-/// The time per packet on all nodes together, for several cluster sizes. Needs the results of the cells for one flow.
+/// The time per packet on all nodes together, for several cluster sizes.
 fn cluster(measured: &HashMap<&str, Rounds>) -> Result<Vec<Measurement>> {
     let mut figures = Vec::new();
     for nodes in [3, 8, 64] {
         if let Some(stateless) = measured.get("stateless-l2") {
-            figures.push(stateless.figure(format!("cluster-{nodes}-stateless"), 1, None)?);
+            figures.push(stateless.figure(format!("cluster-{nodes}-stateless"), SOME_FLOWS, Target::Any)?);
         }
-        if let (Some(stateful), Some(forward)) = (measured.get("stateful-l2"), measured.get("stateful-forward")) {
+        for (name, served, forwarded) in [
+            ("stateful", "stateful-l2", "stateful-forward"),
+            ("connection", "connection-stateful", "connection-forward"),
+        ] {
+            let (Some(stateful), Some(forward)) = (measured.get(served), measured.get(forwarded)) else { continue };
             let share = f64::from(nodes - 1) / f64::from(nodes);
             let own = stateful.own.iter().zip(&forward.own).map(|(own, hop)| own + share * hop).collect();
             let wrapper = stateful.wrapper.iter().zip(&forward.wrapper).map(|(own, hop)| own + share * hop).collect();
-            let rounds = Rounds { own, floor: stateful.floor.clone(), wrapper, ..*stateful };
-            figures.push(rounds.figure(format!("cluster-{nodes}-stateful"), 1, None)?);
+            let rounds = Rounds { own, wrapper, ..stateful.clone() };
+            figures.push(rounds.figure(format!("cluster-{nodes}-{name}"), SOME_FLOWS, Target::Any)?);
         }
     }
     Ok(figures)

@@ -11,11 +11,14 @@ use lab::bench::rows::host_error;
 use redirector_ebpf::bench::{Run, TEMPLATE};
 use redirector_ebpf::reason::Reason;
 
-use crate::cells::{Cell, Table, XDP_TX};
+use crate::cells::{Cell, SOME_FLOWS, STATELESS, Segment, Table, XDP_TX};
 use crate::node::Node;
 
 /// Packets of one slice.
 const SLICE: u32 = 100_000;
+
+/// Packets between two reads of the flow events. The ring buffer has no room for those of a whole slice.
+const BURST: u32 = 20_000;
 
 /// At most one in this many known flows may be untracked because its bucket is full. With a million flows, this happens
 /// to one in 25 of the last ones, and a slice may consist of these.
@@ -32,6 +35,8 @@ pub(crate) struct Bench {
     node: Node,
     base: u64,
     slices: Slices,
+    /// Bursts during which the hypervisor or another thread took the CPU.
+    disturbed_bursts: u64,
 }
 
 pub(crate) fn load(ebpf: &mut Ebpf, name: &'static str) -> Result<ProgramFd> {
@@ -107,7 +112,18 @@ impl Bench {
         let program = program.fd()?.try_clone()?;
         let measured = ProgramArray::try_from(ebpf.take_map("MEASURED").context("no map MEASURED")?)?;
         let run = Array::try_from(ebpf.take_map("RUN").context("no map RUN")?)?;
-        Ok(Self { ebpf, measured, run, floor, nothing, program, node, base: 0, slices: Slices::default() })
+        Ok(Self {
+            ebpf,
+            measured,
+            run,
+            floor,
+            nothing,
+            program,
+            node,
+            base: 0,
+            slices: Slices::default(),
+            disturbed_bursts: 0,
+        })
     }
 
     /// The pin directory of the node's maps.
@@ -122,45 +138,93 @@ impl Bench {
             Table::Elsewhere => self.node.own_slots(2)?,
             _ => self.node.own_slots(1)?,
         }
-        self.node.expect_replies(cell.is_reply())?;
+        self.node.expect_replies(cell.has_nat)?;
         self.node.sweep(true);
-        if matches!(cell.table, Table::Known | Table::Others | Table::Shared) {
+        let segments: &[Segment] = match cell.table {
             // Open each flow with a SYN and send more packets after a pause, so that all flows are assured. Midstream
             // flows would become assured only after 4 s, and fill half of a bucket at most.
-            let packets = (flows * 4).max(1_000);
-            for opens in [true, false, false] {
-                self.run_packets(self.run_of(&cell.with(opens), flows, 0), packets)?;
-                std::thread::sleep(std::time::Duration::from_millis(3));
-            }
+            Table::Known | Table::Others | Table::Shared => &[Segment::Syn, Segment::Ack, Segment::Ack],
+            Table::Older => &[Segment::Ack],
+            Table::Empty | Table::Elsewhere => &[],
+        };
+        for segment in segments {
+            self.run_packets(self.run_of(&cell.with(segment), flows, 0), (flows * 4).max(1_000))?;
+            std::thread::sleep(std::time::Duration::from_millis(3));
         }
+        self.node.read_events();
         Ok(())
     }
 
-    /// Runs a slice of the cell's packets through the data plane. Returns nanoseconds per packet.
+    /// Runs a slice of the cell's packets through the data plane. Returns the nanoseconds for the measured packets of one
+    /// flow.
     pub(crate) fn cell(&mut self, cell: &Cell, flows: u64) -> Result<f64> {
         self.set(Measured::Program)?;
-        // New flows come from other client addresses than the known ones. Each address is used once.
-        let run = match cell.table {
-            Table::Others => self.run_of(cell, 1 << 24, 1 << 24),
-            _ => self.run_of(cell, flows, 0),
-        };
-        let time = self.undisturbed(Run { expected: cell.action(), ..run }, Some(cell))?;
+        self.undisturbed(|bench| bench.checked_slice(cell, flows))
+    }
+
+    /// Runs a slice of each packet of the cell, and checks by the counters that they took the intended way.
+    fn checked_slice(&mut self, cell: &Cell, flows: u64) -> Result<f64> {
+        let [reason_before, recorded_before] = self.flow_counters(cell)?;
+        let events_before = self.node.read_events();
+        let base = self.base;
+        let mut time = 0.0;
+        for segment in cell.earlier {
+            self.send(&cell.with(segment), flows, base)?;
+        }
+        for segment in cell.segments {
+            time += self.send(&cell.with(segment), flows, base)?;
+        }
+
+        let [reason, recorded] = self.flow_counters(cell)?;
+        let reason = reason - reason_before;
+        let recorded = recorded - recorded_before;
+        let events = self.node.read_events() - events_before;
+        let slice = u64::from(SLICE);
+        let packets = slice * (cell.earlier.len() + cell.segments.len()) as u64;
+        let few = slice / FULL_BUCKET_SHARE;
+        let new = if cell.table == Table::Others { slice..=slice } else { 0..=few };
+        ensure!(
+            reason == packets && new.contains(&recorded) && events >= cell.events() * slice,
+            "{}: of {packets} packets, {reason} were `{}`, {recorded} got or needed a new flow entry, and {events} sent \
+             an event",
+            cell.name,
+            cell.reason.name()
+        );
         if cell.table == Table::Others {
             self.node.sweep(false);
         }
         Ok(time)
     }
 
+    /// Runs a slice of one packet. The same `base` gives the same flows. Returns nanoseconds per packet.
+    fn send(&mut self, cell: &Cell, flows: u64, base: u64) -> Result<f64> {
+        // New flows come from other client addresses than the known ones. Each address is used once.
+        let run = match cell.table {
+            Table::Others => self.run_of(cell, 1 << 24, 1 << 24),
+            _ => self.run_of(cell, flows, 0),
+        };
+        self.base = base;
+        self.timed(Run { expected: cell.action(), ..run })
+    }
+
+    /// Runs a slice of stateless packets on a node without NAT, between two slices of this cell.
+    pub(crate) fn stateless(&mut self, cell: &Cell) -> Result<f64> {
+        self.node.expect_replies(false)?;
+        let time = self.cell(&STATELESS, SOME_FLOWS)?;
+        self.node.expect_replies(cell.has_nat)?;
+        Ok(time)
+    }
+
     /// Runs the same packets through the floor.
     pub(crate) fn floor(&mut self, cell: &Cell, flows: u64) -> Result<f64> {
         self.set(Measured::Floor)?;
-        self.undisturbed(self.run_of(cell, flows, 0), None)
+        self.undisturbed(|bench| bench.timed(bench.run_of(cell, flows, 0)))
     }
 
     /// Runs the same packets through a program that returns at once.
     pub(crate) fn wrapper(&mut self, cell: &Cell, flows: u64) -> Result<f64> {
         self.set(Measured::Nothing)?;
-        self.undisturbed(self.run_of(cell, flows, 0), None)
+        self.undisturbed(|bench| bench.timed(bench.run_of(cell, flows, 0)))
     }
 
     /// The disturbances of slices since the last call.
@@ -200,36 +264,33 @@ impl Bench {
         Ok(())
     }
 
-    /// Repeats a slice until it is undisturbed, or up to the limit. With a cell, checks that all packets had the
-    /// expected reason.
-    fn undisturbed(&mut self, run: Run, cell: Option<&Cell>) -> Result<f64> {
+    /// Repeats a slice until it is undisturbed, or up to the limit.
+    fn undisturbed(&mut self, slice: impl Fn(&mut Self) -> Result<f64>) -> Result<f64> {
         let mut slices = self.slices;
+        let disturbed_bursts = std::cell::Cell::new(self.disturbed_bursts);
         let slice = || {
-            let before = cell.map(|cell| self.flow_counters(cell)).transpose()?;
-            let result = self.slice(run, SLICE)?;
-            ensure!(
-                result.as_expected == u64::from(SLICE),
-                "only {} of {SLICE} packets had the expected XDP action",
-                result.as_expected
-            );
-            if let (Some(cell), Some([reason, recorded])) = (cell, before) {
-                let [reason, recorded] =
-                    [self.flow_counters(cell)?[0] - reason, self.flow_counters(cell)?[1] - recorded];
-                let few = u64::from(SLICE) / FULL_BUCKET_SHARE;
-                let (least, most) = if cell.table == Table::Others { (SLICE.into(), SLICE.into()) } else { (0, few) };
-                let is_right = (least..=most).contains(&recorded) && reason == u64::from(SLICE);
-                ensure!(
-                    is_right,
-                    "{}: of {SLICE} packets, {reason} were `{}`, and {recorded} got or needed a new flow entry",
-                    cell.name,
-                    cell.reason.name()
-                );
-            }
-            Ok((result.ended - result.started) as f64 / f64::from(SLICE))
+            let time = slice(self);
+            disturbed_bursts.set(self.disturbed_bursts);
+            time
         };
-        let time = undisturbed(&mut slices, slice, disturbances);
+        let time = undisturbed(&mut slices, slice, || disturbed_bursts.get());
         self.slices = slices;
         time
+    }
+
+    /// Runs a slice. Returns nanoseconds per packet.
+    fn timed(&mut self, run: Run) -> Result<f64> {
+        let mut time = 0;
+        for _ in 0..SLICE / BURST {
+            let Run { as_expected, started, ended, .. } = self.slice(run, BURST)?;
+            ensure!(
+                as_expected == u64::from(BURST),
+                "only {as_expected} of {BURST} packets had the expected XDP action"
+            );
+            time += ended - started;
+            self.node.read_events();
+        }
+        Ok(time as f64 / f64::from(SLICE))
     }
 
     /// Counters: packets with the cell's expected reason, and packets that got or needed a new flow entry.
@@ -250,7 +311,9 @@ impl Bench {
         let packet = [0u8; TEMPLATE];
         let options = TestRunOptions { data_in: Some(&packet), repeat: packets, ..TestRunOptions::default() };
         let alone = Pinned::alone_on(1)?;
+        let before = disturbances();
         wrapper.test_run(options)?;
+        self.disturbed_bursts += u64::from(disturbances() != before);
         drop(alone);
         let result = self.run.get(&0, 0)?;
         ensure!(result.counter == u64::from(packets), "the wrapper stopped after {} packets", result.counter);

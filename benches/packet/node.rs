@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context as _, Result};
+use aya::maps::{Map, MapData, RingBuf};
 use redirector_base::clock::now;
 use redirector_config::Config;
 use redirector_dataplane::bpf::batch;
@@ -14,7 +15,14 @@ use redirector_dataplane::maps::address::mac_word;
 use redirector_dataplane::maps::{Maps, install};
 use redirector_dataplane::program::{attach, load};
 use redirector_ebpf::reason::Reason;
-use redirector_ebpf::tables::{LocalNode, PathMonitorConfig, Slot};
+use redirector_ebpf::tables::flow::{FlowEntry, FlowState};
+use redirector_ebpf::tables::names::kind;
+use redirector_ebpf::tables::service::WHOLE_SHARE;
+use redirector_ebpf::tables::{LocalNode, MaglevEntry, PathMonitorConfig, PoolOverride, Slot};
+use redirector_policy::backend::ServiceId;
+
+/// The kernel's index of the node's interface, in the namespace of the cells.
+pub(crate) const IFINDEX: u32 = 100;
 
 /// Source MAC address of the packets.
 pub(crate) const CLIENT_MAC: [u8; 6] = [2, 0, 0, 0, 9, 9];
@@ -42,13 +50,51 @@ pub(crate) struct Node {
     pub(crate) ebpf: aya::Ebpf,
     /// The pin directory of its maps.
     pub(crate) directory: PathBuf,
+    events: RingBuf<MapData>,
+    events_read: u64,
     _pins: Pins,
 }
 
 impl Node {
-    /// Loads the node without attaching its program. The loopback stands for its interface.
+    /// Loads the node without attaching its program. Its interface has the index [`IFINDEX`].
     pub(crate) fn new(object: &[u8]) -> Result<Self> {
-        Self::with(object, include_str!("node.toml"), 1)
+        let mut node = Self::with(object, include_str!("node.toml"), IFINDEX)?;
+        node.begin_changes()?;
+        Ok(node)
+    }
+
+    /// Puts the services `migrating`, `diverted` and `canary` into these states.
+    fn begin_changes(&mut self) -> Result<()> {
+        let registry = &self.desired.registry;
+        let id = |kind, name| registry.id(kind, name).map(|id| id as u16).with_context(|| format!("no `{name}`"));
+        let other = id(kind::POOL, "other")?;
+        let diverted = PoolOverride { previous_pool: other, ..PoolOverride::default() };
+        let canary = PoolOverride {
+            previous_pool: id(kind::POOL, "ipip")?,
+            canary_pool: other,
+            canary_share: WHOLE_SHARE / 20,
+            ..PoolOverride::default()
+        };
+        let mut changed = self.desired.overlay.clone();
+        changed.pool_overrides.insert(ServiceId(id(kind::SERVICE, "diverted")?), diverted);
+        changed.pool_overrides.insert(ServiceId(id(kind::SERVICE, "canary")?), canary);
+
+        // The worst case: every entry moves.
+        let pool = self.maps.pools.get(&id(kind::POOL, "migrating")?.into(), 0)?;
+        let entry = MaglevEntry::new(id(kind::BACKEND, "migrating/b1")?, id(kind::BACKEND, "migrating/b2")?, true);
+        let table = batch::new_array(&vec![entry; pool.maglev_entries as usize], "MAGLEV_TABLES")?;
+        self.maps.pool_tables.set(pool.table.into(), &table, 0)?;
+
+        self.desired.set_overlay(changed);
+        Ok(install::vips_and_services(&mut self.maps, &self.desired)?)
+    }
+
+    /// Empties the ring buffer of flow events, as the agent does. Returns the number of all events so far.
+    pub(crate) fn read_events(&mut self) -> u64 {
+        while self.events.next().is_some() {
+            self.events_read += 1;
+        }
+        self.events_read
     }
 
     /// Loads a node with another configuration, where `PINS` stands for the pin directory. `interface` is an ifindex.
@@ -66,7 +112,8 @@ impl Node {
         let pins = Pins(pins);
         let ebpf = load::single(object, &directory, &config)?;
         let (maps, desired) = fill(&directory, &config, interface)?;
-        Ok(Self { maps, desired, ebpf, directory, _pins: pins })
+        let events = RingBuf::try_from(Map::RingBuf(MapData::from_pin(directory.join("FLOW_EVENTS"))?))?;
+        Ok(Self { maps, desired, ebpf, directory, events, events_read: 0, _pins: pins })
     }
 
     /// Spreads the slots over all members of the configuration.
@@ -82,7 +129,7 @@ impl Node {
         self.maps.slots.set(0, &table, 0).context("the slot table")
     }
 
-    /// Sets whether packets may be replies to translate. Only nodes with NAT pay for that.
+    /// Sets whether packets may be replies to translate.
     pub(crate) fn expect_replies(&mut self, has_nat: bool) -> Result<()> {
         Ok(self.maps.node.set(0, LocalNode { has_nat: has_nat.into(), ..self.desired.node }, 0)?)
     }
@@ -97,10 +144,11 @@ impl Node {
         Ok(self.maps.reasons.get(&(reason as u32), 0)?.iter().sum())
     }
 
-    /// Removes all flows from the table, or only those that are not assured.
-    pub(crate) fn sweep(&mut self, assured_too: bool) {
+    /// Removes all flows from the table, or only those that are not established.
+    pub(crate) fn sweep(&mut self, established_too: bool) {
         let key = self.desired.node.hash_key;
-        self.maps.flows.sweep((0, 1), &key, |_| false, |entry, _| assured_too || !entry.is_assured(), |_, _, _| ());
+        let is_over = |entry: FlowEntry| established_too || entry.state() != FlowState::Established;
+        self.maps.flows.sweep((0, 1), &key, |_| false, |entry, _| is_over(entry), |_, _, _| ());
     }
 }
 

@@ -89,6 +89,7 @@ pub(super) const ALL: &[Shape] = &[
             shown("ratio_p90", "p90"),
             shown("ns_median", "ns"),
             less("net_ns_median", "ns without the wrapper", 0.10, 4.0),
+            shown("packets_median", "in stateless packets"),
             shown("floor_ns_median", "floor ns"),
             shown("wrapper_ns_median", "wrapper ns"),
             shown("slices_dropped", "slices dropped"),
