@@ -126,7 +126,7 @@ pub(crate) static VIP_PREFIXES6: LpmTrie<[u32; 4], Vip, 1024> = LpmTrie::new();
 #[btf_map]
 pub(crate) static SERVICE_CACHE: ArrayOfMaps<Array<ServiceCacheSet, SETS>, 1> = ArrayOfMaps::new();
 
-/// Filter of VIP addresses: one bit per hash of an address. Written by the agent.
+/// Filter of VIPs and of backends in mode `nat`: one bit per hash of an address. Written by the agent.
 #[btf_map]
 pub(crate) static VIP_FILTER: Array<u64, LISTED_WORDS> = Array::new();
 

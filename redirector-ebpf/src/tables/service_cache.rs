@@ -10,8 +10,8 @@ use crate::packet::{Address, Tuple};
 /// Sets in the cache; a power of two.
 pub const SETS: usize = 1 << 14;
 
-/// Words of the VIP filter.
-pub const LISTED_WORDS: usize = 1 << 10;
+/// Words of the VIP filter. The first half has the VIPs, and the second the backends whose replies are translated.
+pub const LISTED_WORDS: usize = 2 << 10;
 
 /// Ports of a block; a power of two. A service on all ports needs 64 entries.
 pub const BLOCK_PORTS: u16 = 1 << 10;
@@ -141,6 +141,13 @@ pub fn set_of(destination: DestinationHash) -> u32 {
 pub fn vip_filter_bit(destination: DestinationHash) -> (u32, u64) {
     let bits = destination.address_bits();
     (bits >> 6, 1 << (bits & 63))
+}
+
+/// Returns the word and the bit that stand for the source of a reply in the VIP filter.
+#[inline(always)]
+pub fn reply_filter_bit(key: &HashKey, source: &Address, v6: bool) -> (u32, u64) {
+    let (word, bit) = vip_filter_bit(DestinationHash::of(key, &Tuple { dst: *source, ..Tuple::default() }, v6));
+    (LISTED_WORDS as u32 / 2 + word, bit)
 }
 
 super::no_padding! { ServiceCacheEntry = 4 + 16 + 4 + 8, ServiceCacheSet = 64 }

@@ -52,16 +52,19 @@ fn serve<F: Frame, T: Subprograms>(
     v6: bool,
 ) -> Option<Verdict> {
     let destination_hash = DestinationHash::of(&node.hash_key, &packet.tuple, v6);
+    // With NAT, half of all packets are replies. The port of each client would touch another line of the service cache.
+    if node.has_nat != 0 && !may_be_handled(tables, node, packet, destination_hash)? {
+        let (word, bit) = service_cache::reply_filter_bit(&node.hash_key, &packet.tuple.src, v6);
+        let may_be_reply = tables.vip_filter_word(word)? & bit != 0;
+        return if may_be_reply { None } else { Some(finish(tables, Reason::NotVip, ingress)) };
+    }
     let service = match tables.service_cache_set(service_cache::set_of(destination_hash))?.find(&packet.tuple, v6) {
         Some(service) => service,
         None if may_be_handled(tables, node, packet, destination_hash)? => {
             let set = service_cache::set_of_range(&node.hash_key, &packet.tuple, v6);
             tables.service_cache_set(set)?.find_range(&packet.tuple, v6)?
         }
-        None => {
-            tables.count(Reason::NotVip);
-            return Some(Verdict { reason: Reason::NotVip, interface: ingress });
-        }
+        None => return Some(finish(tables, Reason::NotVip, ingress)),
     };
     let hash = FlowHash::from(&node.hash_key, destination_hash, &packet.tuple.src, packet.tuple.sport, v6);
     let entry_hash = maglev::entry_hash(&service, &node.hash_key, &packet.tuple, v6, hash);
@@ -111,8 +114,7 @@ fn serve<F: Frame, T: Subprograms>(
     let packet = &parse::with_offsets(frame, packet);
     let is_ready = path.kind != kind::NAT || nat::translate_plain(frame, packet, path, v6).is_some();
     if !is_ready || transmit::send(frame, packet, path, &link, hash, v6, None).is_none() {
-        tables.count(Reason::ResizeFailed);
-        return Some(Verdict { reason: Reason::ResizeFailed, interface: ingress });
+        return Some(finish(tables, Reason::ResizeFailed, ingress));
     }
     tables.count_service(service.id, u64::from(packet.l3_len));
     let reason = if backend == 0 {
@@ -121,11 +123,17 @@ fn serve<F: Frame, T: Subprograms>(
         tables.count_backend(backend, rank, u64::from(packet.l3_len));
         Reason::Served
     };
-    tables.count(reason);
-    Some(Verdict { reason, interface: path.interface })
+    Some(finish(tables, reason, path.interface))
 }
 
-/// Returns whether a VIP, prefix, node or reply can match a packet. If not, the kernel gets it.
+/// Counts a verdict, and returns it.
+#[inline(always)]
+fn finish<T: Tables>(tables: &T, reason: Reason, interface: u8) -> Verdict {
+    tables.count(reason);
+    Verdict { reason, interface }
+}
+
+/// Returns whether a packet may be for a VIP, or for this node's data plane.
 #[inline(always)]
 fn may_be_handled<T: Tables>(
     tables: &T,
@@ -136,7 +144,7 @@ fn may_be_handled<T: Tables>(
     let (word, bit) = service_cache::vip_filter_bit(destination_hash);
     let between_nodes = packet.tuple.protocol == protocol::UDP
         && (packet.tuple.dport == FORWARD_PORT.to_be() || packet.tuple.dport == HEARTBEAT_PORT.to_be());
-    Some(node.prefixes | node.has_nat != 0 || between_nodes || tables.vip_filter_word(word)? & bit != 0)
+    Some(node.prefixes != 0 || between_nodes || tables.vip_filter_word(word)? & bit != 0)
 }
 
 /// Runs the path stage. Returns path and rank for a backend of the service's pool that keeps the packet's flow.

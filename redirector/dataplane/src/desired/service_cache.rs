@@ -4,13 +4,14 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::net::IpAddr;
 
+use redirector_config::Prefix;
 use redirector_ebpf::flow_hash::DestinationHash;
 use redirector_ebpf::packet::{Tuple, protocol};
 use redirector_ebpf::tables::service::option;
 use redirector_ebpf::tables::service_cache::{
-    BLOCK_PORTS, LISTED_WORDS, SETS, ServiceCacheSet, set_of, set_of_range, vip_filter_bit,
+    BLOCK_PORTS, LISTED_WORDS, SETS, ServiceCacheSet, reply_filter_bit, set_of, set_of_range, vip_filter_bit,
 };
-use redirector_ebpf::tables::{Service, ServiceKey};
+use redirector_ebpf::tables::{Service, ServiceKey, Vip};
 
 use super::DesiredTables;
 use crate::maps::address::address;
@@ -39,15 +40,8 @@ impl DesiredTables {
     /// must check their packets: for an allowed client, or for the sender of a packet to a backend on this node.
     pub fn service_cache(&self) -> ServiceCache {
         let mut cells = vec![ServiceCacheSet::default(); SETS];
-        let mut vip_filter = vec![0; LISTED_WORDS];
         let key = &self.node.hash_key;
-        let single = || self.vips.iter().filter(|(prefix, vip)| prefix.is_single() && vip.id != 0);
-        for (prefix, _) in single() {
-            let tuple = Tuple { dst: address(prefix.address()), ..Tuple::default() };
-            let (word, bit) = vip_filter_bit(DestinationHash::of(key, &tuple, prefix.address().is_ipv6()));
-            vip_filter[word as usize] |= bit;
-        }
-        let cached = single().filter(|(_, vip)| vip.is_local == 0);
+        let cached = self.single_vips().filter(|(_, vip)| vip.is_local == 0);
         let vips: HashMap<u32, IpAddr> = cached.map(|(prefix, vip)| (vip.id, prefix.address())).collect();
         // Sorted by id, so that the same services always get the same cells.
         let mut services: Vec<_> = self.services.iter().filter(|(key, _)| key.protocol != protocol::ICMP).collect();
@@ -77,7 +71,27 @@ impl DesiredTables {
         for (run, port) in ports.take(SETS) {
             put(&mut cells, &ServiceKey { port: port.to_be(), ..run.key }, &run.service);
         }
-        ServiceCache { cells, vip_filter }
+        ServiceCache { cells, vip_filter: self.vip_filter() }
+    }
+
+    /// Computes the VIP filter.
+    pub(crate) fn vip_filter(&self) -> Vec<u64> {
+        let key = &self.node.hash_key;
+        let vips = self.single_vips().map(|(prefix, _)| {
+            let tuple = Tuple { dst: address(prefix.address()), ..Tuple::default() };
+            vip_filter_bit(DestinationHash::of(key, &tuple, prefix.address().is_ipv6()))
+        });
+        let backends = self.nat_sources.keys().map(|source| reply_filter_bit(key, &source.address, source.v6 != 0));
+
+        let mut filter = vec![0; LISTED_WORDS];
+        for (word, bit) in vips.chain(backends) {
+            filter[word as usize] |= bit;
+        }
+        filter
+    }
+
+    fn single_vips(&self) -> impl Iterator<Item = (&Prefix, &Vip)> {
+        self.vips.iter().filter(|(prefix, vip)| prefix.is_single() && vip.id != 0)
     }
 
     /// Returns the port ranges, cut at the ends of blocks, the longest first. No port has two services.

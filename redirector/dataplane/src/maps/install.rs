@@ -53,6 +53,8 @@ pub fn install_after(maps: &mut Maps, desired: &DesiredTables, before: &DesiredT
     alive(maps, desired)?;
     committed::slots(maps, desired)?;
     if desired.nat_sources != before.nat_sources {
+        // Replies from outside the filter would reach the kernel untranslated.
+        widen_vip_filter(maps, &desired.vip_filter())?;
         update(&mut maps.nat_sources, &desired.nat_sources, "NAT_SOURCES")?;
     }
     if desired.paths != before.paths {
@@ -239,9 +241,8 @@ pub fn vips_and_services(maps: &mut Maps, desired: &DesiredTables) -> Result<(),
         }
     }
     let ServiceCache { cells, vip_filter } = desired.service_cache();
-    let present: Vec<u64> = maps.vip_filter.iter().collect::<Result<_, _>>().map_err(read("VIP_FILTER"))?;
     // Addresses outside the VIP filter bypass the service lookup, so a VIP is added to it first and removed last.
-    set_vip_filter(maps, &present, |word| present[word] | vip_filter[word])?;
+    let present = widen_vip_filter(maps, &vip_filter)?;
     update(&mut maps.vips4, &vips4, "VIPS4")?;
     update(&mut maps.vips6, &vips6, "VIPS6")?;
     update_trie(&mut maps.prefixes4, &prefixes4, "VIP_PREFIXES4")?;
@@ -252,6 +253,13 @@ pub fn vips_and_services(maps: &mut Maps, desired: &DesiredTables) -> Result<(),
     }
     update_trie(&mut maps.clients, &desired.clients, "CLIENTS")?;
     set_vip_filter(maps, &present, |word| vip_filter[word])
+}
+
+/// Adds bits to the VIP filter. Returns its words before that.
+fn widen_vip_filter(maps: &mut Maps, added: &[u64]) -> Result<Vec<u64>, MapsError> {
+    let present: Vec<u64> = maps.vip_filter.iter().collect::<Result<_, _>>().map_err(read("VIP_FILTER"))?;
+    set_vip_filter(maps, &present, |word| present[word] | added[word])?;
+    Ok(present)
 }
 
 fn set_vip_filter(maps: &mut Maps, present: &[u64], target: impl Fn(usize) -> u64) -> Result<(), MapsError> {
