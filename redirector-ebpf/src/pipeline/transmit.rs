@@ -139,8 +139,14 @@ pub(super) fn send_any<F: Frame, T: Tables>(
         kind::NODE => ethertype::DELIVER,
         _ => return Ok(()),
     };
-    frame.head_mut::<14>(tag_len(path.vlan)).ok_or(Reason::ResizeFailed)?.put::<12, _>(mark.to_be());
-    Ok(())
+    write_mark(frame, path, mark).ok_or(Reason::ResizeFailed)
+}
+
+/// Gives a frame that is ready for its path a [mark](super::mark).
+#[inline(always)]
+pub(super) fn write_mark<F: Frame>(frame: &mut F, path: &Path, mark: u16) -> Option<()> {
+    frame.head_mut::<14>(tag_len(path.vlan))?.put::<12, _>(mark.to_be());
+    Some(())
 }
 
 /// Rewrites the packet for its path. None if the frame cannot be resized.

@@ -182,7 +182,7 @@ fn fast_path_takes_tagged_packets_and_tagged_paths() {
     }
 }
 
-/// Ranges cross blocks of the cache, and one block has too many. The fast path must leave restricted services alone.
+/// Ranges cross blocks of the cache, and one block has too many. One service does not list the client.
 #[test]
 fn fast_path_finds_the_service_of_each_port_in_a_range() {
     let mut text = "[cluster]\nkey = \"000102030405060708090a0b0c0d0e0f\"\n[[interface]]\nname = \"eth0\"\n\
@@ -212,5 +212,26 @@ fn fast_path_finds_the_service_of_each_port_in_a_range() {
         left.extend((!by_fast_path).then_some(port));
     }
     // The first port of the crowded block has the block's own set, which is full.
-    assert_eq!(left, [0, 1_024].into_iter().chain(1_402..2_048).chain(2_049..3_000).collect::<Vec<_>>());
+    assert_eq!(
+        left,
+        [0, 1_024].into_iter().chain(1_402..1_500).chain(1_510..2_048).chain(2_049..3_000).collect::<Vec<_>>()
+    );
+}
+
+#[test]
+fn fast_path_takes_backends_on_nodes_listed_clients_and_packets_for_a_nat_node() {
+    let tables = node::tables(&node::parse(include_str!("../differential/sites.toml")));
+    for (packet, reason) in [
+        (tcp("192.0.2.7:9", "198.51.100.2:1"), Reason::Delivered),
+        (tcp("192.0.2.7:9", "198.51.100.2:2"), Reason::Served),
+        (tcp("192.0.2.7:9", "198.51.100.1:22"), Reason::Served),
+        (tcp("192.0.2.128:9", "198.51.100.1:22"), Reason::ClientNotAllowed),
+        (tcp("192.0.2.7:9", "10.0.0.1:22"), Reason::NotVip),
+    ] {
+        for bytes in [packet.bytes(), packet.syn().tags(&[12]).bytes()] {
+            let (expected, _) = send(&tables, &bytes, false);
+            assert_eq!(expected.0, reason as u32);
+            assert_eq!(send(&tables, &bytes, true), (expected, true), "{reason:?}");
+        }
+    }
 }

@@ -20,6 +20,7 @@ use crate::packet::headers::ethertype;
 use crate::packet::{Frame, Packet, protocol};
 use crate::reason::{Reason, Verdict};
 use crate::tables::path::kind;
+use crate::tables::service::option;
 use crate::tables::{DeniedKey, ForwardedBy, LocalNode, Path, Service, Tables, service_cache};
 
 /// Processes a packet. `None`: the slow path must process it.
@@ -66,6 +67,9 @@ fn serve<F: Frame, T: Subprograms>(
         }
         None => return Some(finish(tables, Reason::NotVip, ingress)),
     };
+    if service.has(option::RESTRICTED) && !tables.lists_client(service.id.into(), &packet.tuple.src) {
+        return Some(finish(tables, Reason::ClientNotAllowed, ingress));
+    }
     let hash = FlowHash::from(&node.hash_key, destination_hash, &packet.tuple.src, packet.tuple.sport, v6);
     let entry_hash = maglev::entry_hash(&service, &node.hash_key, &packet.tuple, v6, hash);
     let lookup = maglev::find(tables, &service, entry_hash).ok()?;
@@ -84,8 +88,13 @@ fn serve<F: Frame, T: Subprograms>(
         Decision::Known(_, found) => backend(tables, &service, packet, found.entry.backend())?,
         Decision::Reopened(..) | Decision::ForwardFinal(_) | Decision::Reset(_) => return None,
     };
-    let link = Link::of(tables, packet, path).ok()?;
-    if path.kind >= kind::HOP || node.reply_to_denied != 0 && node.limits_new_flows() {
+    let link = match path.kind {
+        kind::L2 | kind::NAT | kind::IPIP | kind::GUE | kind::NODE => Link::of(tables, packet, path).ok()?,
+        // The kernel gets the frame as it is.
+        kind::LOCAL => Link::new(0, 0),
+        _ => return None,
+    };
+    if node.reply_to_denied != 0 && node.limits_new_flows() {
         return None;
     }
     if path.kind == kind::NAT && nat::unfinished::is_unfinished(frame, &parse::with_offsets(frame, packet)) {
@@ -111,9 +120,7 @@ fn serve<F: Frame, T: Subprograms>(
             tables.count_connection(service.id, backend);
         }
     }
-    let packet = &parse::with_offsets(frame, packet);
-    let is_ready = path.kind != kind::NAT || nat::translate_plain(frame, packet, path, v6).is_some();
-    if !is_ready || transmit::send(frame, packet, path, &link, hash, v6, None).is_none() {
+    if path.kind != kind::LOCAL && send(frame, packet, path, &link, hash, v6).is_none() {
         return Some(finish(tables, Reason::ResizeFailed, ingress));
     }
     tables.count_service(service.id, u64::from(packet.l3_len));
@@ -121,9 +128,23 @@ fn serve<F: Frame, T: Subprograms>(
         Reason::Forwarded
     } else {
         tables.count_backend(backend, rank, u64::from(packet.l3_len));
-        Reason::Served
+        if path.kind == kind::LOCAL { Reason::Delivered } else { Reason::Served }
     };
     Some(finish(tables, reason, path.interface))
+}
+
+/// Rewrites the packet for its path. `None` if the frame cannot be resized.
+#[inline(always)]
+fn send<F: Frame>(frame: &mut F, packet: &Packet, path: &Path, link: &Link, hash: FlowHash, v6: bool) -> Option<()> {
+    let packet = &parse::with_offsets(frame, packet);
+    if path.kind == kind::NAT {
+        nat::translate_plain(frame, packet, path, v6)?;
+    }
+    transmit::send(frame, packet, path, link, hash, v6, None)?;
+    if path.kind == kind::NODE {
+        transmit::write_mark(frame, path, ethertype::DELIVER)?;
+    }
+    Some(())
 }
 
 /// Counts a verdict, and returns it.

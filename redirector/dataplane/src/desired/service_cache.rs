@@ -7,7 +7,6 @@ use std::net::IpAddr;
 use redirector_config::Prefix;
 use redirector_ebpf::flow_hash::DestinationHash;
 use redirector_ebpf::packet::{Tuple, protocol};
-use redirector_ebpf::tables::service::option;
 use redirector_ebpf::tables::service_cache::{
     BLOCK_PORTS, LISTED_WORDS, SETS, ServiceCacheSet, reply_filter_bit, set_of, set_of_range, vip_filter_bit,
 };
@@ -36,23 +35,21 @@ struct Run {
 impl DesiredTables {
     /// Computes the service cache. Only services on one address are cached.
     ///
-    /// The normal lookup finds the others, and those whose set is full. Services are also left out if the slow path
-    /// must check their packets: for an allowed client, or for the sender of a packet to a backend on this node.
+    /// The normal lookup finds the others, and those whose set is full.
     pub fn service_cache(&self) -> ServiceCache {
         let mut cells = vec![ServiceCacheSet::default(); SETS];
         let key = &self.node.hash_key;
-        let cached = self.single_vips().filter(|(_, vip)| vip.is_local == 0);
-        let vips: HashMap<u32, IpAddr> = cached.map(|(prefix, vip)| (vip.id, prefix.address())).collect();
+        let vips: HashMap<u32, IpAddr> = self.single_vips().map(|(prefix, vip)| (vip.id, prefix.address())).collect();
         // Sorted by id, so that the same services always get the same cells.
         let mut services: Vec<_> = self.services.iter().filter(|(key, _)| key.protocol != protocol::ICMP).collect();
         services.sort_unstable_by_key(|(key, service)| (service.id, key.vip, key.protocol, key.port));
-        let destination = |of: &ServiceKey, service: &Service| {
-            let vip = vips.get(&of.vip).filter(|_| !service.has(option::RESTRICTED))?;
+        let destination = |of: &ServiceKey| {
+            let vip = vips.get(&of.vip)?;
             let tuple = Tuple { dst: address(*vip), dport: of.port, protocol: of.protocol, ..Tuple::default() };
             Some((tuple, vip.is_ipv6()))
         };
         let put = |cells: &mut [ServiceCacheSet], of: &ServiceKey, service: &Service| {
-            if let Some((tuple, v6)) = destination(of, service) {
+            if let Some((tuple, v6)) = destination(of) {
                 cells[set_of(DestinationHash::of(key, &tuple, v6)) as usize].put(&tuple, v6, *service);
             }
         };
@@ -62,7 +59,7 @@ impl DesiredTables {
         let mut runs = self.runs();
         // Caches each run as a range, and keeps the runs that found no room.
         runs.retain(|run| {
-            destination(&run.key, &run.service).is_some_and(|(tuple, v6)| {
+            destination(&run.key).is_some_and(|(tuple, v6)| {
                 !cells[set_of_range(key, &tuple, v6) as usize].put_range(&tuple, run.last, v6, run.service)
             })
         });
