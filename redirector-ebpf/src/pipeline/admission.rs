@@ -134,16 +134,20 @@ pub fn try_acquire(limit: Option<&SharedU64>, rate: u32, now: u64) -> bool {
     if rate == 0 {
         return true;
     }
+    let Some(after) = after_event(word, rate, now) else { return false };
+    word.store(after);
+    true
+}
+
+/// Returns the word of a limit after one more event, or `None` if that exceeds the limit. `rate` must not be 0.
+#[inline(always)]
+pub(super) fn after_event(word: &SharedU64, rate: u32, now: u64) -> Option<u64> {
     let cost = 1_000_000_000 / u64::from(rate);
     let burst = if cost > 100_000_000 { cost } else { 100_000_000 };
     // A time in the past wraps around. No burst lasts 2^32 ns.
     let ahead = word.load().wrapping_sub(now);
     let used = if ahead >> 32 == 0 { ahead + cost } else { cost };
-    if used > burst {
-        return false;
-    }
-    word.store(now.wrapping_add(used));
-    true
+    (used <= burst).then_some(now.wrapping_add(used))
 }
 
 /// Returns the key of the counter for a denied packet.

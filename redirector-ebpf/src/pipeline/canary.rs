@@ -5,28 +5,32 @@
 
 use super::context::PacketContext;
 use super::maglev;
+use crate::flow_hash::FlowHash;
+use crate::packet::Address;
 use crate::tables::service::{CANARY_CLIENTS, WHOLE_SHARE};
 use crate::tables::{BackendState, Service, Tables};
 
 /// Returns the pool that gets the packet's flow if it is new.
 #[inline(always)]
 pub fn find_pool<T: Tables>(tables: &T, context: &PacketContext) -> u16 {
-    match &context.service {
-        Some(service) if service.has_override() => canary_pool(tables, service, context).unwrap_or(service.pool),
-        Some(service) => service.pool,
-        None => 0,
+    let (Some(service), Some(node)) = (&context.service, tables.node()) else { return 0 };
+    if !service.has_override() {
+        return service.pool;
     }
+    let packet = &context.packet;
+    let hash = maglev::entry_hash(service, &node.hash_key, &packet.tuple, packet.v6, context.hash);
+    canary_pool(tables, service, hash, &packet.tuple.src).unwrap_or(service.pool)
 }
 
+/// Returns the canary's pool if that gets a new flow of a service with a pool override. `hash` comes from
+/// [`maglev::entry_hash`].
 #[inline(always)]
-fn canary_pool<T: Tables>(tables: &T, service: &Service, context: &PacketContext) -> Option<u16> {
+pub(super) fn canary_pool<T: Tables>(tables: &T, service: &Service, hash: FlowHash, client: &Address) -> Option<u16> {
     let pool_override = tables.pool_override(service.id).filter(|pool_override| pool_override.canary_pool != 0)?;
     let pool = pool_override.canary_pool;
-    let packet = &context.packet;
-    let hash = maglev::entry_hash(service, &tables.node()?.hash_key, &packet.tuple, packet.v6, context.hash);
     let is_in_share =
         (u32::from(hash.entropy()) * u32::from(WHOLE_SHARE)) >> 16 < u32::from(pool_override.canary_share);
-    if !is_in_share && !tables.lists_client(u32::from(service.id) | CANARY_CLIENTS, &packet.tuple.src) {
+    if !is_in_share && !tables.lists_client(u32::from(service.id) | CANARY_CLIENTS, client) {
         return None;
     }
     // Until a failed canary is aborted, the service's own pool serves instead.

@@ -273,6 +273,14 @@ pub(super) fn first_state(packet: &Packet) -> FlowState {
     }
 }
 
+/// Whether [`insert`] will succeed, unless another CPU is faster.
+#[inline(always)]
+pub(super) fn has_room<T: Tables>(tables: &T, node: &LocalNode, location: &FlowLocation<'_>) -> bool {
+    let rate = node.flow_inserts_per_s;
+    let allows = |word| admission::after_event(word, rate, tables.timestamp().now).is_some();
+    !location.is_full() && (rate == 0 || tables.rate_limit(RateLimit::Inserts).is_none_or(allows))
+}
+
 /// Inserts a flow on `backend`, if its bucket has room and the rate limit allows it. Returns whether it did.
 #[inline(always)]
 pub fn insert<T: Tables>(

@@ -18,7 +18,7 @@
 //! Backends that are closed for it count as refusing.
 
 use crate::packet::{Packet, PacketKind, protocol};
-use crate::tables::BackendState;
+use crate::tables::{BackendState, Service, Tables};
 
 /// A flow must be idle for this many seconds before a SYN may move it. So a forged SYN cannot break a connection in
 /// use.
@@ -80,6 +80,14 @@ pub const fn rule(state: BackendState, packet: PacketOf, idle_s: Option<u64>) ->
         (PacketOf::Datagram, Unhealthy) if idle_s.is_some() => OldFlow::Stays,
         (PacketOf::Datagram, _) | (PacketOf::Tcp, Rehashed) => OldFlow::Moves,
     }
+}
+
+/// Whether a tracked flow may stay on a backend of `pool`, which is not its service's pool any more. Flows without an end
+/// must leave a backup.
+#[inline(always)]
+pub(super) fn stays_in_pool<T: Tables>(tables: &T, service: &Service, packet: &Packet, pool: u16) -> bool {
+    let is_no_backup = || tables.pool_override(service.id).is_some_and(|it| it.backup_pool != pool);
+    pool != 0 && (packet.tuple.protocol == protocol::TCP || service.has_override() && is_no_backup())
 }
 
 /// Whether [`rule`] may move or reset the flow of a packet. The fast path leaves these packets to the slow path.

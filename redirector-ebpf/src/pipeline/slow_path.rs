@@ -11,11 +11,12 @@ use super::flow::FoundFlow;
 use super::reply::{self, Reply};
 use super::subprograms::Subprograms;
 use super::{
-    admission, drill, flow, fragment, headless, heartbeat, maglev, neighbour, parse, path, service, snat, transmit,
+    admission, drill, flow, fragment, headless, heartbeat, maglev, neighbour, old_flow, parse, path, service, snat,
+    transmit,
 };
 use crate::flow_hash::{DestinationHash, FlowHash};
 use crate::forward_header;
-use crate::packet::{Frame, Packet, PacketKind, protocol};
+use crate::packet::{Frame, Packet, PacketKind};
 use crate::reason::{Reason, StageResult, Verdict};
 use crate::tables::path::{alive, kind};
 use crate::tables::service::{option, unmatched};
@@ -209,12 +210,7 @@ fn serve<T: Subprograms>(
     }
     let is_valid = |location: &flow::FlowLocation<'_>, found: FoundFlow| {
         let pool = tables.backend(found.entry.backend()).map_or(0, |backend| backend.pool);
-        // The service may have another pool now. Its flows stay, but those without an end must leave a backup.
-        let stays = || {
-            packet.tuple.protocol == protocol::TCP
-                || service.has_override() && tables.pool_override(service.id).is_some_and(|it| it.backup_pool != pool)
-        };
-        let is_valid = pool == service.pool || pool != 0 && stays();
+        let is_valid = pool == service.pool || old_flow::stays_in_pool(tables, service, packet, pool);
         if !is_valid {
             flow::remove(location, found);
         }

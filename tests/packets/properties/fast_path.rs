@@ -9,8 +9,9 @@ use redirector_dataplane::maps::in_memory::{MemoryFrame, MemoryTables};
 use redirector_ebpf::pipeline::{self, PacketContext};
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_ebpf::tables::path::alive;
-use redirector_ebpf::tables::{BackendState, MaglevEntry};
-use redirector_policy::backend::BackendId;
+use redirector_ebpf::tables::service::WHOLE_SHARE;
+use redirector_ebpf::tables::{BackendState, MaglevEntry, PoolOverride};
+use redirector_policy::backend::{BackendId, ServiceId};
 
 const SEEDS: u64 = 36;
 const PACKETS: usize = 3_000;
@@ -234,4 +235,33 @@ fn fast_path_takes_backends_on_nodes_listed_clients_and_packets_for_a_nat_node()
             assert_eq!(send(&tables, &bytes, true), (expected, true), "{reason:?}");
         }
     }
+}
+
+#[test]
+fn fast_path_takes_new_and_older_flows_of_a_changing_service() {
+    let mut tables = node::node(1);
+    tables.desired.slots.iter_mut().for_each(|slot| slot.ranks = [1, 0, 0, 0]);
+    let assert_taken = |tables: &MemoryTables, client: &str| {
+        let new = tcp(&format!("{client}:1"), "198.51.100.1:80");
+        let older = tcp(&format!("{client}:2"), "198.51.100.1:80");
+        for packet in [new.clone().syn(), new, older.clone(), older] {
+            let ((reason, ..), by_fast_path) = send(tables, &packet.bytes(), true);
+            assert_eq!((reason, by_fast_path), (Reason::Served as u32, true), "{client}");
+        }
+    };
+    let migrating = MaglevEntry::new(node::backend(&tables, "l2/a"), node::backend(&tables, "l2/b"), true);
+    node::set_maglev_entries(&mut tables, "l2", migrating);
+    assert_taken(&tables, "192.0.2.1");
+
+    let pool_override = PoolOverride {
+        previous_pool: node::pool(&tables, "in4"),
+        canary_pool: node::pool(&tables, "gue4"),
+        canary_share: WHOLE_SHARE,
+        ..PoolOverride::default()
+    };
+    let mut overlay = tables.desired.overlay.clone();
+    overlay.pool_overrides.extend(tables.desired.service_pools.keys().map(|id| (ServiceId(*id), pool_override)));
+    tables.desired.set_overlay(overlay);
+    tables.service_cache = tables.desired.service_cache();
+    assert_taken(&tables, "192.0.2.2");
 }

@@ -11,9 +11,10 @@
 mod parse;
 
 use super::decide::{Decision, commit, decide};
+use super::maglev::MaglevLookup;
 use super::subprograms::Subprograms;
 use super::transmit::{self, Link};
-use super::{admission, maglev, nat, old_flow, path};
+use super::{admission, canary, flow, maglev, nat, old_flow, path};
 use crate::abi::{FORWARD_PORT, HEARTBEAT_PORT};
 use crate::flow_hash::{DestinationHash, FlowHash};
 use crate::packet::headers::ethertype;
@@ -76,16 +77,32 @@ fn serve<F: Frame, T: Subprograms>(
     let is_forwarded = || !tables.peer_of_mac(packet.source_mac).unwrap_or(ForwardedBy::NONE).is_none();
     let from_client = || (!is_forwarded()).then_some(ForwardedBy::NONE);
     // An entry with a backend of another pool is found out below.
-    let decision = decide(tables, node, &lookup, hash, packet, from_client, |_, _| true)?;
+    let mut decision = decide(tables, node, &lookup, hash, packet, from_client, |_, _| true)?;
+    if let Decision::New(location, backend, version) = &mut decision {
+        // Headless forwarding may have sent its flow to a peer.
+        if node.was_headless != 0 && !packet.is_syn() {
+            return None;
+        }
+        if needs_entry(&service, &lookup, packet) && !flow::has_room(tables, node, location) {
+            return None;
+        }
+        if service.has_override() {
+            let pool = canary::canary_pool(tables, &service, entry_hash, &packet.tuple.src).unwrap_or(service.pool);
+            let lookup = maglev::find_with_previous_pool(tables, &service, pool, entry_hash).ok()?;
+            *backend = lookup.maglev_entry.backend_for(lookup.opens_flow(tables, packet), *version);
+        }
+    }
 
     let (path, backend, rank) = match decision {
         Decision::Forward(node) => (tables.peer(node)?, 0, 0),
-        // Its backend depends on whether it can be recorded, and on the pool override.
-        Decision::New(..) if lookup.maglev_entry.is_migrating() || service.has_override() => return None,
-        // Headless forwarding may have sent its flow to a peer.
-        Decision::New(..) if node.was_headless != 0 && !packet.is_syn() => return None,
-        Decision::Untracked(id) | Decision::New(_, id, _) => backend(tables, &service, packet, id)?,
-        Decision::Known(_, found) => backend(tables, &service, packet, found.entry.backend())?,
+        Decision::Untracked(id) | Decision::New(_, id, _) => {
+            backend(tables, &service, packet, id, |_| service.has_override())?
+        }
+        Decision::Known(_, found) => {
+            // A backend of another pool counts as draining, so a SYN may leave it.
+            let stays = |pool| !packet.is_syn() && old_flow::stays_in_pool(tables, &service, packet, pool);
+            backend(tables, &service, packet, found.entry.backend(), stays)?
+        }
         Decision::Reopened(..) | Decision::ForwardFinal(_) | Decision::Reset(_) => return None,
     };
     let link = match path.kind {
@@ -110,6 +127,10 @@ fn serve<F: Frame, T: Subprograms>(
             return Some(Verdict { reason: deny_reason.reason(), interface: ingress });
         }
     };
+    // Only if another CPU took the room first. Nothing has changed, but the SYN counts twice against the rate limits.
+    if !is_recorded && needs_entry(&service, &lookup, packet) {
+        return None;
+    }
     // Both cases of `path::opens_connection` are in branches that other packets do not take.
     if matches!(decision, Decision::New(..)) && is_recorded && path::counts_flows(&service, packet) {
         tables.count_connection(service.id, backend);
@@ -131,6 +152,12 @@ fn serve<F: Frame, T: Subprograms>(
         if path.kind == kind::LOCAL { Reason::Delivered } else { Reason::Served }
     };
     Some(finish(tables, reason, path.interface))
+}
+
+/// Whether the packet opens a connection whose later packets find its backend only by a flow entry.
+#[inline(always)]
+fn needs_entry(service: &Service, lookup: &MaglevLookup, packet: &Packet) -> bool {
+    packet.is_syn() && (lookup.maglev_entry.is_migrating() || service.has_override())
 }
 
 /// Rewrites the packet for its path. `None` if the frame cannot be resized.
@@ -168,13 +195,20 @@ fn may_be_handled<T: Tables>(
     Some(node.prefixes != 0 || between_nodes || tables.vip_filter_word(word)? & bit != 0)
 }
 
-/// Runs the path stage. Returns path and rank for a backend of the service's pool that keeps the packet's flow.
+/// Runs the path stage. Returns path and rank for a backend that keeps the packet's flow. `allows_pool` is asked if the
+/// backend is not in the service's pool.
 #[inline(always)]
-fn backend<'a, T: Tables>(tables: &'a T, service: &Service, packet: &Packet, id: u16) -> Option<(&'a Path, u16, u8)> {
+fn backend<'a, T: Tables>(
+    tables: &'a T,
+    service: &Service,
+    packet: &Packet,
+    id: u16,
+    allows_pool: impl Fn(u16) -> bool,
+) -> Option<(&'a Path, u16, u8)> {
     let backend = tables.backend(id)?;
     // Most backends are active. Then the packet is not looked at.
     if id == 0
-        || backend.pool != service.pool
+        || backend.pool != service.pool && !allows_pool(backend.pool)
         || backend.may_be_closed_for(service)
         || backend.state != 0 && old_flow::may_leave(backend.state, packet.is_syn())
     {
