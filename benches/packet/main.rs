@@ -32,6 +32,7 @@ use lab::bench::machine::{Disturbance, DisturbanceMeter, Slices};
 use lab::bench::percentiles::{Ratios, median};
 use lab::bench::rows::Rows;
 use measure::Bench;
+use redirector_dataplane::maps::route_ranges::RangeWatch;
 use serde::Serialize;
 
 /// The result of one cell with one number of flows.
@@ -159,6 +160,7 @@ fn cells(options: &Options, rows: &mut Rows) -> Result<()> {
     ])?;
     fs::write("/proc/sys/net/ipv4/ip_forward", "1").context("cannot switch forwarding on")?;
     let mut bench = Bench::new(&object)?;
+    let _route_ranges = RangeWatch::start(bench.directory())?;
     let mut measured = HashMap::new();
     println!(
         "{:<22} {:>9} {:>8} {:>9} {:>10} {:>6} {:>13} {:>7} {:>8}",

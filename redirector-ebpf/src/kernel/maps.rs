@@ -27,8 +27,8 @@ use redirector_ebpf::tables::snat::{PORT_TABLE_SIZE, PortClaims};
 use redirector_ebpf::tables::trace::{CapturedPacket, PackedTrace, TraceFilter};
 use redirector_ebpf::tables::{
     BUDGETS as RATE_LIMIT_COUNT, Backend, Bucket, ClosedService, FlowRecord4, FlowRecord6, FragmentKey, LocalNode,
-    MaglevEntry, NatKey, NatSource, NeighbourKey, NodeSet, Path, PathTcpStats, Pool, PoolOverride, Route, SegmentId,
-    Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
+    MaglevEntry, NatKey, NatSource, NeighbourKey, NodeSet, Path, PathTcpStats, Pool, PoolOverride, Route, RouteRanges,
+    SegmentId, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
 };
 
 /// Number of kinds of errors that the programs log.
@@ -149,6 +149,10 @@ pub(crate) static NAT_SOURCES: HashMap<NatKey, NatSource, NAT_PORTS, NO_PREALLOC
 /// The services that avoid a backend while its other services use it. The value is unused. Written by the agent.
 #[btf_map]
 pub(crate) static CLOSED_SERVICES: HashMap<ClosedService, u8, { 1 << 17 }, NO_PREALLOC> = HashMap::new();
+
+/// Clients that share a route: IPv4, then IPv6. Written by the agent.
+#[btf_map]
+pub(crate) static ROUTE_RANGES: Array<RouteRanges, 2> = Array::new();
 
 /// Recent routes of translated replies. Written by XDP.
 #[btf_map]

@@ -49,9 +49,11 @@ pub(super) fn look_up(ctx: &XdpContext, source: Option<&Address>, address: &Addr
     }
 }
 
-/// As [`look_up`], but remembers the routes on which XDP can send.
+/// As [`look_up`], but remembers the routes on which XDP can send. The clients of a range share one entry.
 #[inline(always)]
 pub(super) fn look_up_cached(ctx: &XdpContext, address: &Address, v6: bool, ifindex: u32, now: u64) -> Route {
+    let sample = maps::ROUTE_RANGES.get(v6.into()).and_then(|ranges| ranges.sample(address, now));
+    let address = sample.unwrap_or(address);
     let [a, b, c, d] = address.words;
     // Fibonacci hashing.
     let place = (a ^ b ^ c ^ d).wrapping_mul(0x9e37_79b9) >> (u32::BITS - ROUTE_CACHE_BITS);

@@ -32,7 +32,7 @@ pub use nat::{NatKey, NatSource};
 pub use passive_check::PathTcpStats;
 pub use path::{Backend, BackendState, ClosedService, NeighbourKey, Path, SegmentId, XdpInterface};
 pub use path_monitor::{PathMonitorConfig, PathMonitorRx, PathMonitorTx};
-pub use route::Route;
+pub use route::{Route, RouteRange, RouteRanges};
 pub use service::{MaglevEntry, Pool, PoolOverride, Service, ServiceKey, Vip};
 pub use service_cache::ServiceCacheSet;
 

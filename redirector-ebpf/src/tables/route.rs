@@ -1,6 +1,8 @@
 //! Routes of the kernel, for replies.
 
+use super::no_padding;
 use crate::abi::INTERFACES_MAX;
+use crate::packet::Address;
 
 /// A route in one word: the next hop's MAC address (48 bits), the interface (4), and the VLAN (12).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,3 +52,48 @@ impl Route {
         (self.0 >> 52) as u16
     }
 }
+
+/// Addresses that no route or rule tells apart, and that have one next hop.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RouteRange {
+    /// The [position](Self::position) of the first address.
+    pub first: u64,
+    /// The number of positions; 0: unused.
+    pub count: u64,
+    /// The address whose route is looked up for all of them.
+    pub sample: Address,
+}
+
+impl RouteRange {
+    /// Returns the first 64 bits of an address as a number.
+    #[inline(always)]
+    pub fn position(address: &Address) -> u64 {
+        u64::from(u32::from_be(address.words[0])) << 32 | u64::from(u32::from_be(address.words[1]))
+    }
+}
+
+/// The widest [`RouteRange`]s of an address family. The kernel's lookup does not tell XDP how far a route reaches.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RouteRanges {
+    /// They are valid until this monotonic time. Without an agent, nobody would notice a new route.
+    pub until_ns: u64,
+    /// The widest first.
+    pub ranges: [RouteRange; 16],
+}
+
+impl RouteRanges {
+    /// Returns the address that stands for the range of this one.
+    #[inline(always)]
+    pub fn sample(&self, address: &Address, now: u64) -> Option<&Address> {
+        if now >= self.until_ns {
+            return None;
+        }
+        let position = RouteRange::position(address);
+        let range = self.ranges.iter().find(|range| position.wrapping_sub(range.first) < range.count)?;
+        Some(&range.sample)
+    }
+}
+
+no_padding! { RouteRange = 32, RouteRanges = 8 + 16 * 32 }

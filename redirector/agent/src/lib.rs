@@ -68,6 +68,7 @@ use redirector_base::clock::Time;
 use redirector_base::netlink;
 use redirector_config::ConfigVersion;
 use redirector_dataplane::maps::peers::LivenessTables as _;
+use redirector_dataplane::maps::route_ranges::RangeWatch;
 use redirector_ebpf::tables::NodeSet;
 pub use redirector_health::backend::checker::status::PathStatus;
 pub use redirector_health::backend::passive::counters::PassiveCheckStatus;
@@ -99,6 +100,7 @@ struct Agent {
     dns: DnsWatch,
     replies: ReplyWatch,
     reply_sender: ReplySender,
+    _route_ranges: RangeWatch,
     veths: VethWatch,
     events: EventRecorder,
     observer: Observer,

@@ -11,6 +11,7 @@ use redirector_base::netlink;
 use redirector_base::node::set_names;
 use redirector_config::{Config, XdpMode};
 use redirector_dataplane::desired::host_addresses;
+use redirector_dataplane::maps::route_ranges::RangeWatch;
 use redirector_health::doctor::latency_check;
 use tokio::task::JoinSet;
 
@@ -44,6 +45,7 @@ impl Agent {
         config.check_files();
         config.note_members();
         let reply_sender = ReplySender::start(&data_plane.directory)?;
+        let route_ranges = RangeWatch::start(&data_plane.directory)?;
         let host = HostHealth::start(&config.running, breakers, disk)?;
         let mut cluster = Cluster::start(&config, &data_plane, &host, &event_log)?;
         let mut parts = Parts::default();
@@ -64,6 +66,7 @@ impl Agent {
             dns: DnsWatch::default(),
             replies: ReplyWatch::default(),
             reply_sender,
+            _route_ranges: route_ranges,
             veths: VethWatch::default(),
             events: EventRecorder::new(event_log),
             observer,

@@ -36,6 +36,7 @@ const VOLATILE: &[&str] = &[
     "MONITOR_TX",
     "MONITOR_RX",
     "RECENT_SYNS",
+    "ROUTE_RANGES",
     "PATH_TCP_STATS",
     "link-",
 ];

@@ -90,19 +90,25 @@ fn run(ebpf: &Ebpf, name: &str, frame: &[u8]) -> (u32, Vec<u8>) {
 impl Kernel {
     /// Loads the program for interface 0 and fills its maps from the host's tables.
     pub(crate) fn load(config: &Config, host: &MemoryTables) -> Self {
+        Self::load_and(config, host, |_| ()).0
+    }
+
+    /// As [`Self::load`], and calls `open` with the directory of the pins before they are removed.
+    pub(crate) fn load_and<T>(config: &Config, host: &MemoryTables, open: impl FnOnce(&Path) -> T) -> (Self, T) {
         let (pins, directory) = pins();
         let ebpf =
             load::single(redirector_object::OBJECT, &directory, config).unwrap_or_else(|error| panic!("{error:?}"));
         let mut maps = Maps::open(&directory).unwrap_or_else(|error| panic!("{error:?}"));
         let liveness = LivenessMaps::open(&directory).unwrap_or_else(|error| panic!("{error:?}"));
         let paths = PathMaps::open(&directory).unwrap_or_else(|error| panic!("{error:?}"));
+        let opened = open(&directory);
         std::fs::remove_dir_all(&pins).expect("remove the pins; the maps stay open");
         install::install(&mut maps, &host.desired).unwrap_or_else(|error| panic!("{error:?}"));
         // Only the timer begins headless forwarding, and it does not run here.
         maps.node.set(0, host.desired.node, 0).expect("set the node");
         let mut kernel = Self { ebpf, maps, liveness, paths, hash_key: host.desired.node.hash_key };
         kernel.copy_changes(host);
-        kernel
+        (kernel, opened)
     }
 
     /// Copies what a test changed in the host's tables besides the desired.

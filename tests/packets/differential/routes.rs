@@ -3,14 +3,18 @@
 use std::net::IpAddr;
 use std::process::Command;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use fixtures::node;
 use fixtures::node::mac;
 use fixtures::packet::{echo, tcp, udp};
+use redirector_base::clock::now;
 use redirector_dataplane::maps::address::{address, mac_word};
 use redirector_dataplane::maps::in_memory::MemoryTables;
+use redirector_dataplane::maps::open_array;
+use redirector_dataplane::maps::route_ranges::RangeWatch;
 use redirector_ebpf::reason::Reason;
-use redirector_ebpf::tables::{Route, SegmentId, XdpInterface};
+use redirector_ebpf::tables::{Route, RouteRanges, SegmentId, XdpInterface};
 
 use super::NOT_ROOT;
 use super::kernel::Kernel;
@@ -92,4 +96,55 @@ fn reply_follows_kernel_route() {
             assert_eq!(bytes, done.bytes, "{label}");
         }
     }
+}
+
+#[track_caller]
+fn wait_until(condition: impl Fn() -> bool) {
+    let start = Instant::now();
+    while !condition() {
+        assert!(start.elapsed() < Duration::from_secs(60), "the condition was never met");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+#[test]
+fn clients_share_a_route_lookup_until_a_route_or_rule_divides_them() {
+    assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
+    let config = node::parse(include_str!("sites.toml"));
+    let (kernel, (watch, ranges)) = Kernel::load_and(&config, &node::tables(&config), |pins| {
+        (RangeWatch::start(pins).unwrap(), open_array::<RouteRanges>(pins, "ROUTE_RANGES").unwrap())
+    });
+    routes();
+    let sample = |client: &str| {
+        let client: IpAddr = client.parse().unwrap();
+        ranges.get(&client.is_ipv6().into(), 0).unwrap().sample(&address(client), now()).copied()
+    };
+    let share = |one, other| sample(one).is_some() && sample(one) == sample(other);
+    let next_hop = |client: &str| {
+        let reply = if client.contains(':') {
+            tcp("[2001:db8::11]:8080", &format!("[{client}]:9"))
+        } else {
+            tcp("10.0.0.11:8080", &format!("{client}:9"))
+        };
+        kernel.run(&reply.bytes()).1[5]
+    };
+    wait_until(|| share("20.0.0.1", "90.0.0.1") && share("2001:db8:7::7", "2a00::1"));
+    assert_eq!(["20.0.0.1", "2a00::1"].map(next_hop), [1, 1]);
+
+    run("ip neighbour add 10.0.0.253 lladdr 02:aa:00:00:00:02 nud permanent dev eth0");
+    run("ip neighbour add 2001:db8::fffe lladdr 02:aa:00:00:00:02 nud permanent dev eth0");
+    run("ip route add 2a00::2 via 2001:db8::fffe");
+    run("ip route add 30.0.0.0/8 via 10.0.0.253");
+    run("ip route add 40.0.0.0/8 nexthop via 10.0.0.253 nexthop via 10.0.0.254");
+    run("ip route add default via 10.0.0.253 table 7");
+    run("ip rule add to 50.0.0.0/8 table 7");
+    let differ = |one, other| sample(one).zip(sample(other)).is_some_and(|(one, other)| one != other);
+    wait_until(|| differ("50.0.0.0", "51.0.0.0"));
+    assert_eq!(["10.0.0.99", "40.0.0.1", "2001:db8::99", "2a00::2"].map(sample), [None; 4]);
+    assert_eq!(["29.255.255.255", "31.0.0.0", "51.0.0.0", "2a00::1"].map(next_hop), [1; 4]);
+    assert_eq!(["30.0.0.0", "30.255.255.255", "50.0.0.0", "2a00::2"].map(next_hop), [2; 4]);
+
+    drop(watch);
+    wait_until(|| sample("20.0.0.1").is_none());
+    assert_eq!(["20.0.0.1", "30.0.0.1"].map(next_hop), [1, 2]);
 }

@@ -86,7 +86,7 @@ impl Connection {
     }
 }
 
-fn open_socket(protocol: isize) -> io::Result<Socket> {
+pub(super) fn open_socket(protocol: isize) -> io::Result<Socket> {
     let mut socket = Socket::new(protocol)?;
     socket.bind_auto()?;
     // Request error texts, and error replies without a copy of the request. Both exist since Linux 4.12.
@@ -150,6 +150,24 @@ pub(super) fn query_blocking_in<T>(
         }
     }
     Err(Error::Inconsistent(request.what))
+}
+
+/// As [`query_blocking`], but returns `None` as soon as there are more than `most` results, or if the table has changed.
+pub(super) fn query_at_most<T>(
+    most: usize,
+    request: &Request,
+    parse: impl Fn(Message<'_>) -> Option<T>,
+) -> Result<Option<Vec<T>>, Error> {
+    let failed = |doing| move |source| Error::Socket { doing, source };
+    let socket = open_socket(NETLINK_ROUTE).map_err(failed("open a socket"))?;
+    socket.send_to(&request.encode(1), &SocketAddr::new(0, 0), 0).map_err(failed("send a request"))?;
+    let mut reply = Reply::new(request, 1);
+    while reply.results.len() <= most {
+        if reply.read(&socket.recv_from_full().map_err(failed("receive a reply"))?.0, &parse)? {
+            return Ok(reply.is_consistent.then_some(reply.results));
+        }
+    }
+    Ok(None)
 }
 
 /// Sends requests to nftables as one transaction. Blocks.

@@ -29,6 +29,7 @@ pub mod nftables;
 mod own_route;
 mod route;
 mod route_lookup;
+pub mod route_prefixes;
 pub mod subnet;
 #[cfg(test)]
 mod tests;

@@ -53,7 +53,7 @@ pub async fn routes() -> Result<Routes, Error> {
     Ok(routes)
 }
 
-fn list_routes() -> Request {
+pub(super) fn list_routes() -> Request {
     Request::dump("list routes", RouteNetlinkMessage::GetRoute(RouteMessage::default()))
 }
 

@@ -7,6 +7,7 @@ pub mod install;
 pub mod overlay;
 pub mod paths;
 pub mod peers;
+pub mod route_ranges;
 
 use std::fmt::Debug;
 use std::path::Path as FilePath;

@@ -44,6 +44,7 @@ pub const PINNED: &[&str] = &[
     "CLIENTS",
     "NAT_SOURCES",
     "CLOSED_SERVICES",
+    "ROUTE_RANGES",
     "POOL_OVERRIDES",
     "POOLS",
     "MAGLEV_TABLES",

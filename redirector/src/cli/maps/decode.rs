@@ -13,7 +13,8 @@ use redirector_dataplane::bpf::batch::read_array;
 use redirector_dataplane::desired::ids::word;
 use redirector_dataplane::flows::Flow;
 use redirector_dataplane::maps::address::ip;
-use redirector_dataplane::maps::{Maps, name_text, read};
+use redirector_dataplane::maps::route_ranges::address_at;
+use redirector_dataplane::maps::{Maps, name_text, open_array, read};
 use redirector_dataplane::program::load;
 /// Names of all pinned maps.
 pub(super) use redirector_dataplane::program::load::PINNED as NAMES;
@@ -28,7 +29,7 @@ use redirector_ebpf::tables::service::CANARY_CLIENTS;
 use redirector_ebpf::tables::service_cache::ServiceCacheEntry;
 use redirector_ebpf::tables::{
     Backend, BackendState, ForwardedBy, FragmentKey, LocalNode, MaglevEntry, NeighbourKey, NodeSet, Path, Pool,
-    PoolOverride, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
+    PoolOverride, RouteRanges, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
 };
 use serde_json::{Value, json};
 
@@ -108,6 +109,7 @@ impl Decoder {
             "VIP_FILTER" => array("VIP_FILTER", maps.vip_filter.iter(), |_, word: u64| {
                 (word != 0).then(|| json!({"addresses": word.count_ones()}))
             })?,
+"ROUTE_RANGES" => array("ROUTE_RANGES", open_array(&self.directory, "ROUTE_RANGES")?.iter(), route_ranges)?,
             "SERVICES" => hash("SERVICES", maps.services.iter(), |key, line| {
                 entry(self.service_key(&key, 64), self.service(&line))
             })?,
@@ -461,4 +463,12 @@ fn hash<'a, K, V>(
     let mut entries: Vec<_> = held.into_iter().map(|(key, value)| line(key, value)).collect();
     entries.sort_by(|a, b| a.key.cmp(&b.key));
     Ok(Box::new(entries.into_iter()))
+}
+
+/// Decodes the ranges of an address family, unless they have expired.
+fn route_ranges(family: u32, RouteRanges { until_ns, ranges }: RouteRanges) -> Option<Value> {
+    let at = |position| ip(&address_at(position, family != 0), family != 0);
+    let used = ranges.iter().filter(|range| range.count != 0);
+    let decoded = used.map(|range| json!({"from": at(range.first), "before": at(range.first + range.count)}));
+    (now() < until_ns).then(|| json!({"ranges": decoded.collect::<Value>()}))
 }

@@ -1,0 +1,136 @@
+//! Tells XDP which clients share a route, so that it looks up one route for all their translated replies.
+//!
+//! The ranges only save time. XDP still asks the kernel for the next hop, and without a range it asks for each client.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::net::Ipv6Addr;
+use std::path::Path;
+use std::sync::{Arc, Weak};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use aya::maps::{Array, MapData};
+use redirector_base::clock::Time;
+use redirector_base::netlink::route_prefixes::{self, NextChange, RoutedPrefix};
+use redirector_ebpf::packet::Address;
+use redirector_ebpf::tables::{LocalNode, RouteRange, RouteRanges};
+
+use super::address::address;
+use super::{MapsError, open_array, read, written};
+
+/// A host with more routes gets no ranges. With BGP it may have a million.
+const ROUTES_MAX: usize = 4096;
+
+/// Interval of renewals, and least time between two reads of the routes.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long ranges stay valid without a renewal.
+const LIFETIME: Duration = Duration::from_secs(3);
+
+/// Pause after the routes could not be read, or were too many.
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Handle of the thread that keeps `ROUTE_RANGES` current. Dropping it ends the thread.
+pub struct RangeWatch {
+    _alive: Arc<()>,
+}
+
+impl RangeWatch {
+    /// Starts the thread for the data plane with these pins, in this thread's network namespace.
+    ///
+    /// # Errors
+    /// A map cannot be opened, or the thread cannot start.
+    pub fn start(directory: &Path) -> Result<Self> {
+        let alive = Arc::new(());
+        let writer = Writer {
+            node: open_array(directory, "LOCAL_NODE")?,
+            ranges: open_array(directory, "ROUTE_RANGES")?,
+            handle: Arc::downgrade(&alive),
+        };
+        let thread = thread::Builder::new().name("route-ranges".to_owned());
+        thread.spawn(move || writer.run()).context("cannot start the thread for routes")?;
+        Ok(Self { _alive: alive })
+    }
+}
+
+struct Writer {
+    node: Array<MapData, LocalNode>,
+    ranges: Array<MapData, RouteRanges>,
+    handle: Weak<()>,
+}
+
+impl Writer {
+    fn run(mut self) {
+        while self.handle.strong_count() > 0 {
+            match self.publish_until_change() {
+                Ok(()) => thread::sleep(INTERVAL),
+                Err(error) => {
+                    tracing::debug!("translated replies need a route lookup for each client: {error:#}");
+                    thread::sleep(RETRY_INTERVAL);
+                }
+            }
+        }
+    }
+
+    fn publish_until_change(&mut self) -> Result<()> {
+        let node = self.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
+        if node.has_nat == 0 && node.snat_sources.is_empty() {
+            return Ok(());
+        }
+        let change = NextChange::subscribe()?;
+        let prefixes = route_prefixes::read(ROUTES_MAX)?.context("the routes are too many, or change too fast")?;
+        let families = [false, true].map(|v6| widest_ranges(&prefixes, v6));
+
+        // Written as expired first, since a packet may read a value that is half written.
+        self.write(&families, 0)?;
+        let mut timeout = Duration::ZERO;
+        while !change.wait(timeout) && self.handle.strong_count() > 0 {
+            self.write(&families, (Time::now() + LIFETIME).as_nanos())?;
+            timeout = INTERVAL;
+        }
+        Ok(self.write(&families, 0)?)
+    }
+
+    fn write(&mut self, families: &[RouteRanges; 2], until_ns: u64) -> Result<(), MapsError> {
+        for (index, ranges) in (0..).zip(families) {
+            self.ranges.set(index, RouteRanges { until_ns, ..*ranges }, 0).map_err(written("ROUTE_RANGES"))?;
+        }
+        Ok(())
+    }
+}
+
+/// Cuts the addresses of a family at both ends of each prefix, and returns the widest parts that have one next hop.
+fn widest_ranges(prefixes: &[RoutedPrefix], v6: bool) -> RouteRanges {
+    // The kernel forwards nothing to IPv6's loopback, link-local and multicast addresses, whatever its routes say.
+    let (start, end) = if v6 { (1, 0xfe80 << 48) } else { (0, 224 << 56) };
+    // How many obstacles to a range begin at each cut, less those that end there.
+    let mut cuts: BTreeMap<u64, i32> = BTreeMap::from([(start, 0), (end, 0)]);
+    for prefix in prefixes.iter().filter(|prefix| prefix.address.is_ipv6() == v6) {
+        let host_bits = u64::MAX.unbounded_shr(prefix.length.into());
+        let first = RouteRange::position(&address(prefix.address)) & !host_bits;
+        let behind = (first | host_bits).saturating_add(1);
+        // A longer prefix divides a position.
+        let obstacles = i32::from(prefix.has_many_next_hops || prefix.length > 64);
+        *cuts.entry(first.clamp(start, end)).or_default() += obstacles;
+        *cuts.entry(behind.clamp(start, end)).or_default() -= obstacles;
+    }
+
+    let mut ranges = Vec::new();
+    let mut obstacles = 0;
+    for ((&first, change), &behind) in cuts.iter().zip(cuts.keys().skip(1)) {
+        obstacles += change;
+        if obstacles == 0 {
+            ranges.push(RouteRange { first, count: behind - first, sample: address_at(first.midpoint(behind), v6) });
+        }
+    }
+    ranges.sort_by_key(|range| Reverse(range.count));
+    RouteRanges { until_ns: 0, ranges: std::array::from_fn(|index| ranges.get(index).copied().unwrap_or_default()) }
+}
+
+/// Returns the first address of a [position](RouteRange::position).
+pub fn address_at(position: u64, v6: bool) -> Address {
+    let whole = address(Ipv6Addr::from_bits(u128::from(position) << 64).into());
+    if v6 { whole } else { Address::v4(whole.words[0]) }
+}
