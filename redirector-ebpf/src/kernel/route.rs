@@ -1,7 +1,8 @@
 //! Lookups in the kernel's routing table.
 
 use aya_ebpf::bindings::{
-    BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_SUCCESS, BPF_FIB_LKUP_RET_UNSUPP_LWT, bpf_fib_lookup,
+    BPF_FIB_LKUP_RET_FWD_DISABLED, BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_SUCCESS, BPF_FIB_LKUP_RET_UNSUPP_LWT,
+    bpf_fib_lookup,
 };
 use aya_ebpf::helpers::generated::bpf_fib_lookup as fib_lookup;
 use aya_ebpf::programs::XdpContext;
@@ -13,6 +14,9 @@ use super::maps::{self, CachedRoute, ROUTE_CACHE_BITS};
 
 /// How long a route is used without asking the kernel again. A lookup costs more than all the rest of a packet.
 const LIFETIME_NS: u64 = 20_000_000;
+
+/// The kernel's index of the loopback, in every network namespace.
+const LOOPBACK: u32 = 1;
 
 /// Returns the kernel's route to `address`. Routing rules may select it by the `source`.
 ///
@@ -33,7 +37,14 @@ pub(super) fn look_up(ctx: &XdpContext, source: Option<&Address>, address: &Addr
     params.__bindgen_anon_4.ipv6_dst = address.words;
     let size = core::mem::size_of::<bpf_fib_lookup>() as i32;
     // SAFETY: the context is this program's own, and the parameters have the given size.
-    match unsafe { fib_lookup(ctx.ctx.cast(), &raw mut *params, size, 0) } as u32 {
+    let ask = |params: &mut bpf_fib_lookup| unsafe { fib_lookup(ctx.ctx.cast(), params, size, 0) } as u32;
+    let mut result = ask(params);
+    // For source NAT only the loopback forwards, so that the host does not become a router.
+    if result == BPF_FIB_LKUP_RET_FWD_DISABLED {
+        params.ifindex = LOOPBACK;
+        result = ask(params);
+    }
+    match result {
         BPF_FIB_LKUP_RET_SUCCESS => {}
         BPF_FIB_LKUP_RET_NO_NEIGH => params.dmac = [0; 6],
         BPF_FIB_LKUP_RET_UNSUPP_LWT => return Route::BY_KERNEL,
