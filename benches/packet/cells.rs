@@ -73,6 +73,8 @@ pub(crate) enum Varies {
     Source,
     /// The service port, starting at the cell's port. Each flow uses another service.
     Port,
+    /// The port of the source address that a backend replies to.
+    Binding,
 }
 
 /// The state of flow table and slots that a cell needs.
@@ -82,6 +84,8 @@ pub(crate) enum Table {
     Empty,
     /// The flow table has all flows of the cell.
     Known,
+    /// The same with source NAT: each flow has a port.
+    Bound,
     /// The flows are older than their service's last change: the flow table has picked them up without a SYN.
     Older,
     /// The flow table has as many other flows. The cell's flows are new.
@@ -118,6 +122,12 @@ const fn single(name: &'static str, port: u16, table: Table, target: Target) -> 
 /// The packet with which all others are compared.
 pub(crate) const STATELESS: Cell = cell("stateless-ipip", 81, Table::Empty, [3.5; 3]);
 
+/// A packet of a client, with source NAT.
+pub(crate) const SNAT_REQUEST: Cell = single("snat-request", 95, Table::Bound, Any);
+/// Its reply.
+pub(crate) const SNAT_REPLY: Cell =
+    Cell { varies: Varies::Binding, reason: Reason::NatReply, ..single("snat-reply", 8080, Table::Bound, Any) };
+
 /// Ports of the services whose backends are on nodes. They have a VIP of their own.
 const THIS_NODE: u16 = 87;
 const OTHER_NODE: u16 = 88;
@@ -152,6 +162,8 @@ pub(crate) const ALL: &[Cell] = &[
         targets: [Some(Packets(2.0)); 3],
         ..single("nat-reply", 8080, Table::Empty, Any)
     },
+    SNAT_REQUEST,
+    SNAT_REPLY,
     Cell { reason: Reason::Delivered, ..single("backend-on-this-node", THIS_NODE, Table::Empty, Packets(1.3)) },
     single("backend-on-other-node", OTHER_NODE, Table::Empty, Packets(1.3)),
     Cell { tags: 1, ..cell("tagged-stateless-l2", 89, Table::Empty, [3.45; 3]) },
@@ -182,7 +194,7 @@ impl Cell {
         if self.table == Table::Others { sends(Ack) + sends(Fin) } else { 0 }
     }
 
-    /// Whether its packets are replies of a backend in mode `nat`.
+    /// Whether its packets are replies of a backend.
     pub(crate) fn is_reply(&self) -> bool {
         self.reason == Reason::NatReply
     }
@@ -204,19 +216,23 @@ impl Cell {
             let vip = "2001:db8:100::1";
             let vip: std::net::Ipv6Addr = vip.parse().unwrap_or(std::net::Ipv6Addr::LOCALHOST);
             (link.ipv6(client, vip.octets(), 64), 14 + 40 + 20)
+        } else if self.varies == Varies::Binding {
+            (link.ipv4([10, 0, 1, 3], [10, 0, 0, 101], 64), 14 + 20 + 20)
         } else if self.is_reply() {
             (link.ipv4([10, 0, 1, 1], [10, 0, 0, 0], 64), 14 + 20 + 20)
         } else {
             (link.ipv4([10, 0, 0, 0], vip4, 64), 14 + 20 + 20)
         };
         let (from, to) = if self.is_reply() { (self.port, 40_000) } else { (40_000, self.port.max(1)) };
+        let payload = vec![0; TEMPLATE - headers];
+        // Source NAT assures a flow only if its client acknowledges the reply.
+        let next_sequence = 1 + payload.len() as u32;
         let tcp = builder.tcp(from, to, 1, 1000);
         let tcp = match self.segments[0] {
             Syn => tcp.syn(),
-            Ack => tcp.ack(1),
-            Fin => tcp.ack(1).fin(),
+            Ack => tcp.ack(next_sequence),
+            Fin => tcp.ack(next_sequence).fin(),
         };
-        let payload = vec![0; TEMPLATE - headers];
         let mut packet = Vec::new();
         // Writing to a vector never fails.
         let _ = tcp.write(&mut packet, &payload);
@@ -230,8 +246,8 @@ impl Cell {
             (Varies::Source, true) => 14 + 8 + 12,
             (Varies::Source, false) if self.is_reply() => 14 + 16,
             (Varies::Source, false) => 14 + 12,
-            (Varies::Port, true) => 14 + 40,
-            (Varies::Port, false) => 14 + 20,
+            (Varies::Port | Varies::Binding, true) => 14 + 40,
+            (Varies::Port | Varies::Binding, false) => 14 + 20,
         }
     }
 
@@ -240,6 +256,7 @@ impl Cell {
         match self.varies {
             Varies::Source => 0x0a80_0000,
             Varies::Port => 40_000 << 16 | u64::from(self.port),
+            Varies::Binding => u64::from(self.port) << 16,
         }
     }
 

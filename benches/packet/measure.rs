@@ -11,7 +11,7 @@ use lab::bench::rows::host_error;
 use redirector_ebpf::bench::{Run, TEMPLATE};
 use redirector_ebpf::reason::Reason;
 
-use crate::cells::{Cell, SOME_FLOWS, STATELESS, Segment, Table, XDP_TX};
+use crate::cells::{Cell, SNAT_REPLY, SNAT_REQUEST, SOME_FLOWS, STATELESS, Segment, Table, Varies, XDP_TX};
 use crate::node::Node;
 
 /// Packets of one slice.
@@ -34,6 +34,8 @@ pub(crate) struct Bench {
     program: ProgramFd,
     node: Node,
     base: u64,
+    /// The first source port of the flows with source NAT. The others follow it.
+    first_binding: u16,
     slices: Slices,
     /// Bursts during which the hypervisor or another thread took the CPU.
     disturbed_bursts: u64,
@@ -121,6 +123,7 @@ impl Bench {
             program,
             node,
             base: 0,
+            first_binding: 0,
             slices: Slices::default(),
             disturbed_bursts: 0,
         })
@@ -144,6 +147,7 @@ impl Bench {
             // Open each flow with a SYN and send more packets after a pause, so that all flows are assured. Midstream
             // flows would become assured only after 4 s, and fill half of a bucket at most.
             Table::Known | Table::Others | Table::Shared => &[Segment::Syn, Segment::Ack, Segment::Ack],
+            Table::Bound => return self.bind(flows),
             Table::Older => &[Segment::Ack],
             Table::Empty | Table::Elsewhere => &[],
         };
@@ -152,6 +156,20 @@ impl Bench {
             std::thread::sleep(std::time::Duration::from_millis(3));
         }
         self.node.read_events();
+        Ok(())
+    }
+
+    /// Opens flows with source NAT, each by a whole handshake.
+    fn bind(&mut self, flows: u64) -> Result<()> {
+        let events_before = self.node.read_events();
+        self.run_packets(self.run_of(&SNAT_REQUEST.with(&Segment::Syn), flows, 0), flows * 4)?;
+        let opened = self.node.maps.flows.iter(&self.node.desired.node.hash_key);
+        self.first_binding = opened.map(|flow| flow.record.binding.port()).min().context("no flow was opened")?;
+        for cell in [SNAT_REPLY, SNAT_REQUEST] {
+            self.run_packets(self.run_of(&cell, flows, 0), flows * 4)?;
+        }
+        let assured = self.node.read_events() - events_before;
+        ensure!(assured == flows, "only {assured} of {flows} flows with source NAT were assured");
         Ok(())
     }
 
@@ -233,6 +251,7 @@ impl Bench {
     }
 
     fn run_of(&self, cell: &Cell, flows: u64, first: u64) -> Run {
+        let first = if cell.varies == Varies::Binding { self.first_binding.into() } else { first };
         Run {
             template: template(cell),
             flows,
