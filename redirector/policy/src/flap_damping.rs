@@ -21,10 +21,11 @@ impl FlapDamping {
         Self { flaps: 0, not_before: Time::ZERO, quiet_since: now }
     }
 
-    /// Forgets one failure if enough time has passed since the last change.
+    /// Forgets one failure for each minute since the last change. A path without news may not call this for hours.
     pub fn pass(&mut self, now: Time) {
-        if self.flaps > 0 && now - self.quiet_since >= FORGIVEN {
-            self.flaps -= 1;
+        let forgiven = ((now - self.quiet_since).as_secs() / FORGIVEN.as_secs()).min(self.flaps.into()) as u32;
+        if forgiven > 0 {
+            self.flaps -= forgiven;
             self.quiet_since = now;
         }
     }
@@ -79,5 +80,9 @@ mod tests {
             damping.pass(then);
         }
         assert_eq!(hold_down(&mut damping, then), LEAST * 4, "two failures still count");
+
+        then += 2 * FORGIVEN;
+        damping.pass(then);
+        assert_eq!(hold_down(&mut damping, then), LEAST * 2, "one call forgets two of the three failures");
     }
 }

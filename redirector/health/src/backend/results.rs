@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crossbeam::atomic::AtomicCell;
 use redirector_base::clock::Time;
-use redirector_policy::backend::down_cause::CheckFailure;
+use redirector_policy::backend::down_cause::{CheckFailure, DownCause};
 use redirector_policy::backend::path_state::CheckResult;
 use serde::{Deserialize, Serialize};
 
@@ -15,8 +15,8 @@ use super::probe::ProbeStateMachine;
 /// How often a result has changed, of any check in this process.
 static CHANGES: AtomicU64 = AtomicU64::new(0);
 
-/// Returns a number that changes whenever the result of any check changes. The agent compares it many times per second,
-/// instead of the results of all paths.
+/// Returns a number that changes whenever the result of any check changes, or the cause for which it is unhealthy. The
+/// agent compares it many times per second, instead of the results of all paths.
 pub(crate) fn changes() -> u64 {
     CHANGES.load(Ordering::Acquire)
 }
@@ -34,6 +34,13 @@ pub struct ProbeResults {
 pub(super) struct LockedMachine<'a> {
     machine: MutexGuard<'a, ProbeStateMachine>,
     published: &'a AtomicCell<CheckResult>,
+    cause_before: Option<DownCause>,
+}
+
+/// Returns why a check is unhealthy, if it is.
+fn cause(machine: &ProbeStateMachine) -> Option<DownCause> {
+    let failure = machine.failure.as_ref()?;
+    (machine.check_result == CheckResult::Unhealthy).then_some(failure.cause)
 }
 
 impl Deref for LockedMachine<'_> {
@@ -52,7 +59,8 @@ impl DerefMut for LockedMachine<'_> {
 
 impl Drop for LockedMachine<'_> {
     fn drop(&mut self) {
-        if self.published.swap(self.machine.check_result) != self.machine.check_result {
+        let result_before = self.published.swap(self.machine.check_result);
+        if result_before != self.machine.check_result || self.cause_before != cause(&self.machine) {
             CHANGES.fetch_add(1, Ordering::Release);
         }
     }
@@ -115,6 +123,26 @@ impl ProbeResults {
 
     pub(super) fn machine(&self) -> LockedMachine<'_> {
         let machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
-        LockedMachine { machine, published: &self.published }
+        LockedMachine { cause_before: cause(&machine), machine, published: &self.published }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::backend::probe::Rules;
+
+    /// The connections of a dead backend end at once if its host returns and refuses them.
+    #[test]
+    fn other_cause_of_an_unhealthy_check_is_a_change() {
+        let rules = Rules { interval: Duration::from_secs(1), jitter: 0, rise: 1, fall: 1 };
+        let results = ProbeResults::new("tcp", ProbeStateMachine::new(rules, Time::ZERO, 0));
+        results.machine().fail(Time::ZERO, CheckFailure::timed_out("no response"));
+
+        let before = changes();
+        results.machine().fail(Time::ZERO, CheckFailure::new(DownCause::Refusing, "connection refused"));
+        assert_ne!(changes(), before);
     }
 }

@@ -65,8 +65,14 @@ pub struct Paths {
     /// Time of the last passive check.
     checked_at: Time,
     checked: CheckedPaths,
-    /// Paths whose state can change at any time. All others need a new result, a passive check or a change of a carrier.
+    /// Paths that fail a check, or whose state can change at any time.
     unsteady: Vec<u16>,
+    /// Those of them that each step looks at. All others need a new result, a passive check or a change of a carrier.
+    polled: Vec<u16>,
+    /// The failures by backend. They are summed up only after a change, since thousands of backends may be dead for days.
+    failures: CheckResults,
+    /// When the last of the unreachable hosts was taken out.
+    last_timeout: Option<Time>,
     /// How often the result of any check had changed at the last step.
     seen_changes: u64,
     /// Whether the next step must look at all paths.
@@ -101,6 +107,9 @@ impl Paths {
             checked_at: Time::ZERO,
             checked: CheckedPaths::default(),
             unsteady: Vec::new(),
+            polled: Vec::new(),
+            failures: CheckResults::default(),
+            last_timeout: None,
             seen_changes: 0,
             has_news: true,
         })
@@ -206,7 +215,7 @@ impl Paths {
         self.maps.set_rules(&self.rules).context("paths")?;
         self.has_news = true;
         // Adopted paths that are out count before the first step.
-        self.find_unsteady();
+        self.classify_paths();
         let ends = ends.into_values().collect();
         self.input = Some(input);
         Ok(Some(PathMonitorPlan { node: config.node.id, cluster: config.cluster.id, boot_id: boot_id(), key, ends }))
@@ -304,18 +313,25 @@ impl Paths {
             let may_change = |watch: &Watch| has_news || !watch.is_steady() || watch.results() != watch.seen_results;
             let paths = self.paths.iter().filter(|(_, watch)| may_change(watch));
             self.observe(paths.map(|(&id, _)| id).collect(), time);
-            self.find_unsteady();
-        } else if !self.unsteady.is_empty() {
-            self.observe(self.unsteady.clone(), time);
+            self.classify_paths();
+        } else if self.observe(self.polled.clone(), time) {
+            self.classify_paths();
         }
     }
 
-    fn find_unsteady(&mut self) {
+    /// Sorts the paths by the attention that they need, and sums up their failures.
+    fn classify_paths(&mut self) {
         self.unsteady = self.paths.iter().filter(|(_, watch)| !watch.is_steady()).map(|(&id, _)| id).collect();
+        self.polled = self.unsteady.iter().copied().filter(|id| !self.paths[id].awaits_new_result()).collect();
+        self.failures = self.sum_up_failures();
+
+        let unreachable = self.watches(&self.unsteady).filter(|watch| watch.is_host_unreachable());
+        self.last_timeout = unreachable.map(|watch| watch.health.since).max();
     }
 
-    /// Updates the state of these paths.
-    fn observe(&mut self, paths: Vec<u16>, time: u64) {
+    /// Updates the state of these paths. Returns whether any has changed.
+    fn observe(&mut self, paths: Vec<u16>, time: u64) -> bool {
+        let mut has_changed = false;
         let clock = Time::from_nanos(time);
         for id in paths {
             let Some(watch) = self.paths.get(&id) else { continue };
@@ -356,6 +372,7 @@ impl Paths {
             }
             closed.retain(|_| watch.health.admitted);
             self.changes += u64::from(action.is_some() || closed != watch.closed);
+            has_changed |= watch.health.state != before || watch.health.why != why || closed != watch.closed;
             watch.closed = closed;
             if action.is_some() || watch.health.why != why {
                 let why = watch.health.why.filter(|_| !watch.health.admitted);
@@ -369,6 +386,7 @@ impl Paths {
                 tracing::info!(path = watch.name, from = ?before, to = ?watch.health.state, why, "path state changed");
             }
         }
+        has_changed
     }
 
     /// Runs the passive checks once per [`TICK`].
@@ -419,6 +437,18 @@ impl Paths {
 
     /// Sums up the checks by backend. Only `awaited` backends are listed as verified.
     pub fn results(&self, desired: &DesiredTables, awaited: impl Iterator<Item = BackendId>) -> CheckResults {
+        let mut results = self.failures.clone();
+        for id in awaited.filter(|id| !self.failures.failed.contains_key(id)) {
+            let Some(backend) = desired.registry.backends.get(&id.0) else { continue };
+            if self.watches(&backend.paths).any(Watch::is_verified) {
+                results.verified.insert(id);
+            }
+        }
+        results.has_unconfirmed_timeout = !results.is_isolated && self.has_unconfirmed_timeout();
+        results
+    }
+
+    fn sum_up_failures(&self) -> CheckResults {
         let mut results = CheckResults::default();
         for watch in self.watches(&self.unsteady) {
             if !watch.health.admitted
@@ -431,22 +461,14 @@ impl Paths {
                 results.closed.entry(watch.backend).or_default().extend(watch.closed.iter().copied().map(ServiceId));
             }
         }
-        for id in awaited {
-            let Some(backend) = desired.registry.backends.get(&id.0) else { continue };
-            if self.watches(&backend.paths).any(Watch::is_verified) {
-                results.verified.insert(id);
-            }
-        }
         results.is_isolated =
             results.failed.values().any(|cause| *cause == DownCause::Unreachable) && !self.reach_any();
-        results.has_unconfirmed_timeout = !results.is_isolated && self.has_unconfirmed_timeout();
         results
     }
 
     /// Returns whether the L4 checks of a host have timed out, and no other host has responded while they did.
     fn has_unconfirmed_timeout(&self) -> bool {
-        let unreachable = self.watches(&self.unsteady).filter(|watch| watch.is_host_unreachable());
-        let Some(failed_at) = unreachable.map(|watch| watch.health.since).max() else { return false };
+        let Some(failed_at) = self.last_timeout else { return false };
         !self.paths.values().any(|watch| watch.services.have_response_after(failed_at - CONFIRMATION_WINDOW))
     }
 

@@ -121,6 +121,15 @@ impl Watch {
         self.health.admitted && self.monitor.is_none() && is_well && self.session.is_none()
     }
 
+    /// Returns whether it is out, and stays so until a check has another result.
+    pub(super) fn awaits_new_result(&self) -> bool {
+        let [services, probe] = self.seen_results;
+        // Single services close after some time, and that can change why the path is out.
+        let fails =
+            services == CheckResult::Unhealthy || probe == CheckResult::Unhealthy && !self.services.has_failure();
+        fails && self.health.state == PathState::Suspect
+    }
+
     /// Returns why the path is out, or why it last was.
     pub(super) fn why(&self) -> Option<String> {
         let fault = self.health.why?;
