@@ -14,7 +14,16 @@ use super::report::Tally;
 use super::{NodeReport, Planner, PlannerInput, note};
 use crate::backend::down_cause::DownCause;
 use crate::backend::pool_verdict::{Backend, PoolDecision, evaluate};
-use crate::state::{ClusterState, Command, DRAIN_PARTS, MigrationPhase, Pool, SLOW_START_STEPS};
+use crate::state::{ClusterState, Command, DRAIN_PARTS, LogIndex, MigrationPhase, Pool, SLOW_START_STEPS};
+
+/// All that a count of the votes depends on, besides the votes. Thousands of backends may be dead for days, and counting
+/// them in each round would keep the leader busy.
+pub(super) struct SettledCount {
+    index: LogIndex,
+    evaluators: usize,
+    reporters: Vec<NodeId>,
+    panic_thresholds: BTreeMap<String, u8>,
+}
 
 impl Planner {
     /// Returns the nodes that have a say about backends: the present ones, unless they are known to be unable to report.
@@ -51,16 +60,37 @@ impl Planner {
     pub(super) fn backends(&mut self, view: &PlannerInput<'_>, now: Time) -> Option<Command> {
         let state = view.state;
         let nodes = self.evaluators(state, now);
+        let reporters: Vec<NodeId> = nodes.iter().copied().filter(|id| self.report(*id, now).is_some()).collect();
         // A new leader has no reports yet. It would take each dead backend for healthy.
-        if self.reports_of(&nodes, now).len() * 2 <= nodes.len() {
+        if reporters.len() * 2 <= nodes.len() {
             return None;
         }
 
+        if let Some(settled) = &self.settled_count
+            && settled.index == state.index
+            && settled.evaluators == nodes.len()
+            && settled.reporters == reporters
+            && settled.panic_thresholds == view.times.panics
+        {
+            return None;
+        }
+        let panic_thresholds = view.times.panics.clone();
+        self.settled_count =
+            Some(SettledCount { index: state.index, evaluators: nodes.len(), reporters, panic_thresholds });
+
+        let command = self.count_votes(view, &nodes, now)?;
+        // The proposal may fail.
+        self.settled_count = None;
+        Some(command)
+    }
+
+    fn count_votes(&mut self, view: &PlannerInput<'_>, nodes: &[NodeId], now: Time) -> Option<Command> {
+        let state = view.state;
         let mut changed = BTreeMap::new();
         let mut panicking = BTreeMap::new();
-        for name in self.pools_to_check(state, &nodes, now)? {
+        for name in self.pools_to_check(state, nodes, now)? {
             let pool = &state.pools[name];
-            let out = match self.decide_pool(view, name, &nodes, now) {
+            let out = match self.decide_pool(view, name, nodes, now) {
                 PoolDecision::Out(out) => out,
                 PoolDecision::Panic(healthy, useless) => {
                     panicking.insert(name.clone(), self.panic_share(state, name, healthy));
@@ -136,6 +166,10 @@ impl Planner {
                 DownCause::Uncertain
             };
             let down = self.should_be_out(view, name, backend, is_down, now).then_some(cause);
+            // A backend that is alive again returns after some time, without another vote.
+            if down.is_some() && !is_down {
+                self.settled_count = None;
+            }
             backends.push(Backend { name: backend, weight: pool.weight(backend), down });
         }
         evaluate(backends, view.times.panics.get(name).copied().unwrap_or(0))

@@ -247,6 +247,8 @@ pub struct Planner {
     checked_at: LogIndex,
     /// Whether all pools were healthy at that check.
     are_all_healthy: bool,
+    /// The last count of the votes on backends, if it has changed nothing and no vote has changed since.
+    settled_count: Option<backends::SettledCount>,
     /// Version of the configuration, and the backends from DNS, when removed backends were last forgotten.
     cleaned_at: (ConfigVersion, ResolvedBackends),
     /// By pool and backend: the slow-start step, and since when.
@@ -284,6 +286,7 @@ impl Planner {
             healthy: BTreeMap::new(),
             checked_at: LogIndex::NONE,
             are_all_healthy: false,
+            settled_count: None,
             cleaned_at: (ConfigVersion::NONE, ResolvedBackends::default()),
             slow_start_since: BTreeMap::new(),
             drained_since: BTreeMap::new(),
@@ -292,7 +295,10 @@ impl Planner {
 
     /// Stores a node's report.
     pub fn handle_report(&mut self, from: NodeId, report: NodeReport, now: Time) {
-        self.has_news |= self.reports.get(&from).is_none_or(|(_, before)| before.backends != report.backends);
+        if self.reports.get(&from).is_none_or(|(_, before)| before.backends != report.backends) {
+            self.has_news = true;
+            self.settled_count = None;
+        }
         self.reports.insert(from, (now, report));
     }
 
