@@ -9,4 +9,5 @@ mod floating_subnet;
 mod getting_started;
 mod keepalived;
 mod nat;
+mod snat;
 mod two_servers;

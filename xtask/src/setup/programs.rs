@@ -35,8 +35,8 @@ impl Purpose {
         let smaller: &[Self] = match self {
             Self::Build | Self::Demo | Self::Package => &[],
             Self::StandbyDemo | Self::StandbyChaos | Self::Test | Self::Bench => &[Self::Demo],
-            Self::Ci => &[Self::Test, Self::StandbyDemo, Self::Package],
-            Self::LongTests => &[Self::Ci, Self::StandbyChaos],
+            Self::Ci => &[Self::Test, Self::StandbyDemo, Self::StandbyChaos, Self::Package],
+            Self::LongTests => &[Self::Ci],
             Self::Full => &[Self::LongTests],
         };
         self == other || smaller.iter().any(|purpose| purpose.includes(other))
@@ -82,7 +82,7 @@ pub(super) const PROGRAMS: &[Program] = &[
     debian("nft", "nftables", Purpose::Demo, "partitions the lab's hosts"),
     debian("mkfs.ext4", "e2fsprogs", Purpose::Demo, "formats the disks of the lab's hosts"),
     debian("sipp", "sip-tester", Purpose::StandbyDemo, "makes the calls in the demo of hot standby"),
-    debian("initdb", "postgresql", Purpose::StandbyChaos, "creates the database whose writes chaos checks"),
+    debian("initdb", "postgresql", Purpose::StandbyChaos, "creates the databases of chaos and of an example"),
     debian("strip", "binutils", Purpose::Package, "removes the symbols from the packaged binary"),
     debian("dpkg-deb", "dpkg", Purpose::Package, "builds the .deb"),
     debian("rpmbuild", "rpm", Purpose::Package, "builds the .rpm"),

@@ -19,6 +19,7 @@ pub(super) const PROMISES: &[&str] = &[
     "sites::database::only_one_server_takes_writes",
     "standby::example::example_fails_over_with_an_application_of_another_user",
     "sites::nat::translated_connections_survive_a_node",
+    "sites::snat::nginx::connections_to_untouched_servers_survive_their_node",
     "vips::bgp::router_sends_only_to_nodes_that_announce_routes",
     "sites::convert::converted_pair_serves_and_fails_over",
     // Every node has a console and metrics.

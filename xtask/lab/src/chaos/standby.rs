@@ -3,37 +3,21 @@
 //! After each episode the group must become redundant without an operator, and have every acknowledged write.
 
 use std::process::Command;
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{fs, thread};
 
 use anyhow::{Context as _, Result, ensure};
 use fastrand::Rng;
-use xtask::{setup, step};
+use xtask::step;
 
-use crate::testbed::{Fault, FaultKind, GROUP, GroupOptions, GroupSite, HostProfile, Lab, retry};
-use crate::traffic::postgres::Session;
-use crate::traffic::{POSTGRES_PORT, Workload};
+use crate::testbed::{Fault, FaultKind, GROUP, GroupOptions, GroupSite, HostProfile, Lab, postgres, retry};
+use crate::traffic::{POSTGRES_PORT, PostgresSession, Workload};
 
 const WRITERS: usize = 4;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Writes that must be acknowledged before the faults, and after them. So a saved image lacks some.
 const PROGRESS_WRITES: usize = 50;
-
-/// Runs the rest of a command line as the user of the database.
-///
-/// Its System V memory is in an IPC namespace of its own. Otherwise all hosts would share it, and a power cut would leak it.
-const AS_POSTGRES: [&str; 6] =
-    ["unshare", "--ipc", "setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"];
-
-/// Settings of the database. The small log makes it write checkpoints and recycle files within a round.
-const SETTINGS: [&str; 5] = [
-    "--listen_addresses=*",
-    "--unix_socket_directories=",
-    "--dynamic_shared_memory_type=sysv",
-    "--min_wal_size=2MB",
-    "--max_wal_size=4MB",
-];
 
 /// Runs one round with a standby group. Returns the report of the episode that has failed, if one has.
 ///
@@ -99,7 +83,7 @@ fn run_episode(site: &GroupSite, workload: &Workload, faults: &[Fault], random: 
     thread::sleep(Duration::from_millis(random.u64(..1_000)));
     site.wait_until_redundant()?;
     // With SIGTERM as its stop signal, PostgreSQL would wait for this client.
-    let _idle = retry(|| lab.client().run(|| Session::open(site.target, CONNECT_TIMEOUT))?)?;
+    let _idle = retry(|| lab.client().run(|| PostgresSession::open(site.target, CONNECT_TIMEOUT))?)?;
 
     for fault in faults {
         fault.inject(lab).with_context(|| format!("cannot inject `{fault}`"))?;
@@ -141,16 +125,10 @@ fn wait_for_writes(workload: &Workload) -> Result<()> {
 /// Puts a new database among the plain files of a node, as an operator does with existing data.
 fn create_database(site: &GroupSite, node: &str) -> Result<()> {
     // The user may not enter the storage.
-    let new = site.lab.directory().join("db");
+    let new = site.lab.create_database(node)?;
     let files = site.storage(node).join("files");
-    step::run(Command::new("install").args(["-d", "-o", "postgres"]).arg(&new))?;
-    let mut initdb = Command::new(AS_POSTGRES[0]);
-    initdb.args(&AS_POSTGRES[1..]).arg(program("initdb")?).current_dir(&new);
-    step::read(initdb.args(["--auth=trust", "--no-locale", "--data-checksums", "--wal-segsize=1"]).arg(&new))?;
-    fs::write(new.join("pg_hba.conf"), "host all all all trust\n")?;
-
     step::run(Command::new("install").arg("-d").arg(&files))?;
-    step::run(Command::new("mv").arg(&new).arg(&files))?;
+    step::run(Command::new("mv").arg(&new).arg(files.join("db")))?;
     step::run(Command::new("sync").arg("--file-system").arg(&files))
 }
 
@@ -162,13 +140,7 @@ fn start_supervisors(site: &GroupSite) -> Result<()> {
 
 fn supervise(site: &GroupSite, node: &str) -> Result<()> {
     let directory = site.path(node, "mount").display().to_string();
-    let postgres = [program("postgres")?, "-D".to_owned(), format!("{directory}/db")];
-    let command = [&AS_POSTGRES[..], &postgres.each_ref().map(String::as_str), &SETTINGS].concat();
+    let postgres = postgres::server_command_line(&site.path(node, "mount").join("db"))?;
+    let command: Vec<&str> = postgres.iter().map(String::as_str).collect();
     site.supervise(node, &["--directory", &directory, "--kill-signal", "SIGINT"], &command).map(drop)
-}
-
-fn program(name: &str) -> Result<String> {
-    let path =
-        setup::find(name).with_context(|| format!("{name} is missing: run `cargo xtask setup --for standby-chaos`"))?;
-    Ok(path.display().to_string())
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use serde::Serialize;
 
-use super::topology::{Between, Fabric, Role, Topology, vip4, vip6};
+use super::topology::{Between, Fabric, Role, Topology, source_addresses, vip4, vip6};
 use crate::traffic::{ECHO_PORT, HTTP_PORT};
 
 pub(super) const CLUSTER: u32 = 7;
@@ -98,7 +98,7 @@ pub enum Ports {
 #[derive(Clone, Debug, Serialize)]
 pub struct Pool {
     pub name: String,
-    /// `l2`, `nat`, `ipip` or `gue`.
+    /// `l2`, `nat`, `snat`, `ipip` or `gue`. With `snat`, the members get their source addresses.
     pub mode: String,
     /// Minimum time for which entries migrate after a change of the pool, if not the default.
     pub min_migration_time: Option<String>,
@@ -217,6 +217,13 @@ impl Config {
         self
     }
 
+    /// Gives every pool the mode `snat`, which makes its services stateful.
+    pub fn with_source_nat(mut self) -> Self {
+        self.pool.iter_mut().for_each(|pool| pool.mode = "snat".into());
+        self.service.iter_mut().for_each(|service| service.stateful = true);
+        self
+    }
+
     /// Gives every backend three paths, with path heartbeats: fabric A, fabric B, then the shared segment.
     pub fn with_fabrics(mut self, topology: &Topology) -> Self {
         for pool in &mut self.pool {
@@ -313,6 +320,9 @@ private_key = "{lab}/{PKI}/node-n{node}.key"
                 "\n[[member]]\nname = \"n{id}\"\nweight = {weight}\naddress = \"{address}\"\ninterface = \"eth0\"\n\
                  next_hop = \"{next_hop}\"\nforward = \"{forward}\"\n"
             );
+            if self.pool.iter().any(|pool| pool.mode == "snat") {
+                text += &format!("source = {:?}\n", source_addresses(id).map(|address| address.to_string()));
+            }
             for between in &self.links {
                 let address = Role::Node(id).addresses_on(*between)[0];
                 let interface = between.interface();

@@ -35,8 +35,10 @@ mod network;
 mod offload;
 mod operator;
 mod partition;
+pub(crate) mod postgres;
 mod process;
 mod profile;
+mod router;
 mod sniffer;
 mod state;
 mod stub;
@@ -70,7 +72,9 @@ pub use process::Process;
 pub use profile::HostProfile;
 pub use sniffer::{Flow, ObservedRoute, Sniffer};
 pub use state::NodeView;
-pub use topology::{Between, CLIENT_ADDRESSES, Fabric, Role, Topology, VIPS4, VIPS6, client_addresses, vip4, vip6};
+pub use topology::{
+    Between, CLIENT_ADDRESSES, Fabric, Role, Topology, VIPS4, VIPS6, client_addresses, source_addresses, vip4, vip6,
+};
 use xtask::step;
 
 use crate::traffic::{HTTP_PORT, Server, fetch};

@@ -45,7 +45,7 @@ const AROUND_NODES: &[(&str, &str)] = &[
 const BACKEND: &[(&str, &str)] = &[("ipv4/conf/all/arp_ignore", "1"), ("ipv4/conf/all/arp_announce", "2")];
 /// A bridge passes frames on as a switch does, without the packet filters of the IP layer.
 const SWITCH: &[(&str, &str)] = &[("bridge/bridge-nf-call-iptables", "0"), ("bridge/bridge-nf-call-ip6tables", "0")];
-const ROUTER: &[(&str, &str)] = &[("ipv4/ip_forward", "1"), ("ipv6/conf/all/forwarding", "1")];
+pub(super) const ROUTER: &[(&str, &str)] = &[("ipv4/ip_forward", "1"), ("ipv6/conf/all/forwarding", "1")];
 
 /// Builds the network. After an error, the caller must take down the lab.
 pub(super) fn build(topology: &Topology) -> Result<()> {

@@ -199,6 +199,13 @@ impl Role {
         [v4.into(), v6.into()]
     }
 
+    /// Returns the host's addresses in the subnet of [`super::Lab::move_backends_behind_router`].
+    pub fn addresses_behind_router(self) -> [IpAddr; 2] {
+        let (group, number) = self.address_suffix();
+        let v6 = Ipv6Addr::new(0xfd80, 0, 0, 0, 0, 0, u16::from(group), u16::from(number));
+        [Ipv4Addr::new(10, 80, group, number).into(), v6.into()]
+    }
+
     /// Returns the host's MAC address on A or B.
     pub fn mac_on(self, between: Between) -> [u8; 6] {
         let (group, number) = self.address_suffix();
@@ -239,6 +246,11 @@ pub fn vip4(number: u8) -> Ipv4Addr {
 /// Returns the lab's IPv6 VIP with this number.
 pub fn vip6(number: u8) -> Ipv6Addr {
     Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0x100, u16::from(number))
+}
+
+/// Returns the addresses of the node with this number for source NAT.
+pub fn source_addresses(node: u8) -> [IpAddr; 2] {
+    [vip4(100 + node).into(), vip6(100 + node).into()]
 }
 
 /// Returns the client's addresses of the same family as `like`.

@@ -110,6 +110,6 @@ pub(super) fn any_port(server: SocketAddr) -> SocketAddr {
 }
 
 /// Converts an IPv4-mapped IPv6 address, which a server with a dual-stack socket sees.
-fn canonical(address: SocketAddr) -> SocketAddr {
+pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }

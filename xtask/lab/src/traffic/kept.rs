@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use super::client::{connect, request};
+use super::client::{canonical, connect, request};
 use super::http::Head;
 use crate::testbed::client_addresses;
 
@@ -18,6 +18,8 @@ pub struct KeptConnection {
     pub target: SocketAddr,
     /// The backend of the last response. Empty before the first.
     pub backend: String,
+    /// The source as that backend saw it.
+    pub seen_source: Option<SocketAddr>,
 }
 
 impl KeptConnection {
@@ -29,7 +31,7 @@ impl KeptConnection {
         let target = targets[number % targets.len()];
         let sources = client_addresses(target.ip());
         let stream = connect(target, Some(sources[number / targets.len() % sources.len()]), timeout)?;
-        Ok(Self { source: stream.local_addr()?, stream, target, backend: String::new() })
+        Ok(Self { source: stream.local_addr()?, stream, target, backend: String::new(), seen_source: None })
     }
 
     /// Sends a request.
@@ -50,6 +52,7 @@ impl KeptConnection {
         let body = Head::read(&mut input)?.context("the server closed the connection")?.read_body(&mut input)?;
         let backend = body.lines().find_map(|line| line.strip_prefix("backend: "));
         backend.context("no backend in the response")?.clone_into(&mut self.backend);
+        self.seen_source = body.lines().find_map(|line| line.strip_prefix("client: ")?.parse().ok()).map(canonical);
         Ok(())
     }
 }

@@ -10,11 +10,15 @@ use anyhow::{Context as _, Result, bail};
 const STARTUP: &[u8] = b"\0\x03\0\0user\0postgres\0\0";
 
 /// A session of the user `postgres`.
-pub(crate) struct Session(BufReader<TcpStream>);
+#[derive(Debug)]
+pub struct PostgresSession(BufReader<TcpStream>);
 
-impl Session {
+impl PostgresSession {
     /// Connects, and waits until the server is ready. The time limit applies to each step.
-    pub(crate) fn open(target: SocketAddr, timeout: Duration) -> Result<Self> {
+    ///
+    /// # Errors
+    /// The connection fails or times out, or the server rejects the session.
+    pub fn open(target: SocketAddr, timeout: Duration) -> Result<Self> {
         let stream = TcpStream::connect_timeout(&target, timeout)?;
         stream.set_read_timeout(Some(timeout))?;
         let mut session = Self(BufReader::new(stream));
@@ -24,7 +28,10 @@ impl Session {
     }
 
     /// Runs a statement in a transaction of its own. Returns the rows after the commit; they must have one column.
-    pub(super) fn query(&mut self, statement: &str) -> Result<Vec<String>> {
+    ///
+    /// # Errors
+    /// The connection fails or times out, or the statement fails.
+    pub fn query(&mut self, statement: &str) -> Result<Vec<String>> {
         self.send(b"Q", format!("{statement}\0").as_bytes())?;
         self.receive()
     }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-use super::postgres::Session;
+use super::postgres::PostgresSession;
 
 /// Time limit for a write. A dead host sends no reset, so its clients wait this long.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -55,7 +55,7 @@ struct Acknowledgements {
 impl Writers {
     /// Creates the table, and starts the clients.
     pub(super) fn start(target: SocketAddr, count: usize) -> Result<Self> {
-        Session::open(target, TABLE_TIMEOUT)?
+        PostgresSession::open(target, TABLE_TIMEOUT)?
             .query("create table if not exists writes (id bigint primary key, data text)")?;
         let acknowledgements =
             Acknowledgements { ids: Vec::new(), last_at: Instant::now(), longest_gap: Duration::ZERO };
@@ -79,8 +79,8 @@ impl Writers {
     /// Compares the table with the writes that were acknowledged before this call.
     pub(super) fn check(&self) -> Result<WriteReport> {
         let ids = self.0.lock().ids.clone();
-        let rows =
-            Session::open(self.0.target, TABLE_TIMEOUT)?.query("select id from writes where data = md5(id::text)")?;
+        let rows = PostgresSession::open(self.0.target, TABLE_TIMEOUT)?
+            .query("select id from writes where data = md5(id::text)")?;
         let found = rows.iter().map(|id| id.parse()).collect::<Result<HashSet<u64>, _>>()?;
         Ok(WriteReport {
             acknowledged: ids.len(),
@@ -111,7 +111,7 @@ impl Shared {
     }
 
     fn write_in_session(&self) -> Result<()> {
-        let mut session = Session::open(self.target, WRITE_TIMEOUT)?;
+        let mut session = PostgresSession::open(self.target, WRITE_TIMEOUT)?;
         for _ in 0..SESSION_WRITES {
             let id = self.next_id.fetch_add(1, Ordering::Relaxed);
             session.query(&format!("insert into writes values ({id}, md5('{id}'))"))?;

@@ -1,0 +1,43 @@
+//! A router between the shared segment of a switched lab and its backends.
+//!
+//! ```text
+//!   c1   n1 .. nN                 b1 .. bB
+//!    |    |     |                  |     |
+//!   =+====+=====+= br0 ─ router ─ =+=====+= br1
+//! ```
+
+use anyhow::{Result, ensure};
+
+use super::{Fabric, Lab, Role, network};
+
+impl Lab {
+    /// Moves all backends to a subnet of their own, with [`Role::addresses_behind_router`]. The host `bridge` becomes the
+    /// default router of backends and nodes.
+    ///
+    /// # Errors
+    /// The lab is routed, or `ip` fails.
+    pub fn move_backends_behind_router(&self) -> Result<()> {
+        ensure!(self.topology.fabric == Fabric::Switched, "the backends of a routed lab are behind a router already");
+        let near = Role::Fabric.addresses();
+        let far = Role::Fabric.addresses_behind_router();
+        let default_route = |router| format!("route add default via {router}");
+        let add_addresses = |[v4, v6]: [_; 2], device: &str| {
+            [format!("address add {v4}/16 dev {device}"), format!("address add {v6}/64 dev {device} nodad")]
+        };
+
+        let router = self.role(Role::Fabric);
+        router.sysctl(network::ROUTER)?;
+        router.ip(&["link add br1 up type bridge mcast_snooping 0"])?;
+        for number in 1..=self.topology.backends {
+            let role = Role::Backend(number);
+            let backend = self.role(role);
+            router.ip(&[format!("link set {} master br1", backend.name())])?;
+            backend.ip(&["address flush dev eth0 scope global", "route delete fd77::3:0/112"])?;
+            backend.ip(&add_addresses(role.addresses_behind_router(), "eth0"))?;
+            backend.ip(&far.map(default_route))?;
+        }
+        router.ip(&add_addresses(near, "br0"))?;
+        router.ip(&add_addresses(far, "br1"))?;
+        self.nodes().iter().try_for_each(|node| self.host(node)?.ip(&near.map(default_route)))
+    }
+}
