@@ -38,7 +38,7 @@ impl FaultKind {
             Self::ForgedReply | Self::Snooping | Self::Bridge if shape.layout == Layout::Tunnels => false,
             Self::Bridge => !shape.layout.is_on_nodes(),
             Self::KillWitness => shape.has_witness,
-            Self::PartitionFromOneBackend => shape.layout == Layout::Nat,
+            Self::PartitionFromOneBackend => shape.layout.translates(),
             Self::ForeignHost => !shape.is_routed && !shape.layout.is_on_nodes(),
             Self::MoveService => shape.layout == Layout::Tier,
             Self::DrainBackend | Self::Weight => shape.layout != Layout::Floating,
@@ -84,7 +84,7 @@ pub(super) fn faults(shape: Shape, random: &mut Rng) -> Vec<Fault> {
     }
     kinds.retain(|kind| kind.fits(shape) && !NETWORK_CHANGES.contains(kind));
     // A second fault would cost the quorum that these sites need, or their last server.
-    let most = if matches!(shape.layout, Layout::Tier | Layout::Nat | Layout::Tunnels) { 2 } else { 1 };
+    let most = if matches!(shape.layout, Layout::Tier | Layout::Nat | Layout::Snat | Layout::Tunnels) { 2 } else { 1 };
     let mut faults: Vec<Fault> = Vec::new();
     for _ in 0..random.usize(1..=3).min(most) {
         let kind = kinds[random.usize(..kinds.len())];

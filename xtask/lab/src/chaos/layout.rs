@@ -18,6 +18,8 @@ pub enum Layout {
     Tier,
     /// Dedicated nodes that translate addresses
     Nat,
+    /// Dedicated nodes that translate the source too
+    Snat,
     /// Dedicated nodes, with tunnels through a router to the backends
     Tunnels,
     /// A pool with one active backend
@@ -38,6 +40,11 @@ impl Layout {
     /// Returns whether the nodes run the application.
     pub(super) fn is_on_nodes(self) -> bool {
         matches!(self, Self::TwoServers | Self::Floating)
+    }
+
+    /// Returns whether the backends get packets at their own addresses, and reply through the nodes.
+    pub(super) fn translates(self) -> bool {
+        matches!(self, Self::Nat | Self::Snat)
     }
 
     /// Returns TCP and UDP services for both IP versions. Half of them are stateful.
@@ -71,6 +78,14 @@ impl Layout {
                 config.more =
                     gateways().map(|address| format!("[[vip]]\naddress = '{address}'\nadvertise = 'arp'\n")).concat();
             }
+            Self::Snat => {
+                // The two VIPs of each family share the ports of the backends.
+                config.pool = vec![pool(POOLS[0], "snat", false), pool(POOLS[1], "snat", true)];
+                for service in config.service.iter_mut().filter(|service| service.vip.contains(':')) {
+                    service.pool = POOLS[1].into();
+                }
+                config = config.with_source_nat();
+            }
             Self::Tunnels => config.pool = vec![pool(POOLS[0], "ipip", false)],
             Self::Database => config.pool[0].one_active = true,
             Self::TwoServers => {
@@ -97,16 +112,17 @@ impl Layout {
 
     /// Does on the hosts what the layout asks of an operator.
     pub(super) fn prepare(self, lab: &Lab) -> Result<()> {
+        if self.translates() {
+            lab.backends()
+                .iter()
+                .try_for_each(|backend| lab.host(backend)?.ip(&["address flush dev lo scope global"]))?;
+        }
         if self != Self::Nat {
             return Ok(());
         }
         lab.enable_forwarding()?;
         let [v4, v6] = gateways();
-        let lines = [
-            "address flush dev lo scope global".to_owned(),
-            format!("route replace 10.77.3.0/24 via {v4}"),
-            format!("route replace fd77::3:0/112 via {v6}"),
-        ];
+        let lines = [format!("route replace 10.77.3.0/24 via {v4}"), format!("route replace fd77::3:0/112 via {v6}")];
         lab.backends().iter().try_for_each(|backend| lab.host(backend)?.ip(&lines))
     }
 }

@@ -158,7 +158,7 @@ pub fn run_round(layout: Layout, seed: u64, round: u64) -> Result<Vec<String>> {
 fn start_workload(site: &Site) -> Result<Workload> {
     let web = site.config.targets(HTTP_PORT);
     let echo = site.config.targets(ECHO_PORT);
-    let web_pattern = if site.shape.layout == Layout::Nat { Pattern::NatWeb } else { Pattern::Web };
+    let web_pattern = if site.shape.layout.translates() { Pattern::NatWeb } else { Pattern::Web };
 
     let mut workload = Workload::new(&site.lab);
     workload.start_clients(web_pattern, &web, 8)?;

@@ -33,7 +33,8 @@ impl Shape {
         if layout.is_on_nodes() {
             return Self { layout, nodes: 2, has_witness: number % 2 == 1, is_routed: false, has_two_nics: false };
         }
-        let (nodes, has_witness) = [(2, false), (2, true), (3, false), (5, false)][number as usize % 4];
+        let most_nodes = if layout == Layout::Snat { 4 } else { 5 };
+        let (nodes, has_witness) = [(2, false), (2, true), (3, false), (most_nodes, false)][number as usize % 4];
         if layout == Layout::Tunnels {
             return Self { layout, nodes, has_witness, is_routed: true, has_two_nics: false };
         }

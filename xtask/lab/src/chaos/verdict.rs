@@ -107,7 +107,7 @@ impl Episode {
     /// Returns the faults of a backend that may end its flows.
     fn fatal_faults(&self) -> &'static [Kind] {
         match self.shape.layout {
-            Layout::Tier | Layout::Nat | Layout::Tunnels => &[Kind::DeadBackend],
+            Layout::Tier | Layout::Nat | Layout::Snat | Layout::Tunnels => &[Kind::DeadBackend],
             Layout::Database => &[Kind::DeadBackend, Kind::ShortCutBackend, Kind::ClosedPort, Kind::DrainBackend],
             Layout::TwoServers => {
                 &[Kind::Kill, Kind::Unplug, Kind::Cut, Kind::ShortCut, Kind::NewInterface, Kind::NewMac]
