@@ -1,11 +1,12 @@
-//! Benchmarks of agents in a real cluster: `replicate` measures flow replication, `cpu` CPU time and memory, and `sites`
-//! how one node copes with many services.
+//! Benchmarks of agents in a real cluster: `replicate` measures flow replication, `cpu` CPU time and memory, `sites`
+//! how one node copes with many services, and `dead-backends` with their death.
 //!
 //! Agents run in the network namespaces of a lab, as users run them. The benchmark creates flows with
 //! `BPF_PROG_TEST_RUN` on the node's loaded program. So flow entries, flow events and replication are real, and no time
 //! goes into the transport of packets to the node.
 
 mod cpu;
+mod dead_backends;
 mod flows;
 mod process;
 mod replicate;
@@ -28,7 +29,7 @@ fn main() -> Result<()> {
             "--bench" => {}
             _ if name.is_none() && !argument.starts_with('-') => name = Some(argument),
             other => {
-                bail!("unknown argument {other}; usage: replicate|cpu|sites [--short] [--json FILE]")
+                bail!("unknown argument {other}; usage: replicate|cpu|sites|dead-backends [--short] [--json FILE]")
             }
         }
     }
@@ -37,6 +38,7 @@ fn main() -> Result<()> {
         Some("replicate") => replicate::run(short, &mut rows),
         Some("cpu") => cpu::run(short, &mut rows),
         Some("sites") => sites::run(short, &mut rows),
-        _ => bail!("no benchmark given: name replicate, cpu or sites"),
+        Some("dead-backends") => dead_backends::run(short, &mut rows),
+        _ => bail!("no benchmark given: name replicate, cpu, sites or dead-backends"),
     }
 }

@@ -17,7 +17,7 @@ use serde::Serialize;
 use serde_json::Value;
 use xtask::step;
 
-use crate::process::Usage;
+use crate::process::{Share, Usage};
 
 /// Numbers of services, and of backends of each.
 const SIZES: [(usize, usize); 5] = [(100, 10), (500, 20), (1, 2_000), (1_400, 14), LARGEST];
@@ -172,15 +172,15 @@ fn address(backend: usize) -> String {
     format!("198.19.{}.{}", backend / 250, backend % 250 + 1)
 }
 
-struct Site {
-    lab: Lab,
+pub(crate) struct Site {
+    pub(crate) lab: Lab,
     echo: Vec<SocketAddr>,
     services: usize,
     backends: usize,
 }
 
 impl Site {
-    fn new(nodes: u8, services: usize, backends: usize) -> Result<Self> {
+    pub(crate) fn new(nodes: u8, services: usize, backends: usize) -> Result<Self> {
         let topology = Topology { nodes, backends: 1, ..Topology::new(format!("sites{}", std::process::id())) };
         let mut lab = Lab::up(&topology)?;
         let mut config = Config::standard(&topology);
@@ -233,20 +233,31 @@ impl Site {
         text
     }
 
-    fn measure(&self, seconds: u64) -> Result<Measurement> {
+    /// Starts a single node with all services, and waits until it is idle. Returns the seconds until it served.
+    pub(crate) fn start(&self) -> Result<f64> {
         let file = self.lab.config_file("n1");
         fs::write(&file, text::with_shared(&fs::read_to_string(&file)?, "")?)?;
         fs::write(file.with_file_name(CLUSTER_FILE), self.text(0))?;
-        let meter = DisturbanceMeter::start();
         let started = Instant::now();
         self.lab.start_agents()?;
         let start_s = started.elapsed().as_secs_f64();
         self.wait_for_checks()?;
         thread::sleep(SETTLE_TIME);
+        Ok(start_s)
+    }
+
+    /// Returns the CPU time of that node's agent in the next seconds.
+    pub(crate) fn cpu_time(&self, seconds: u64) -> Result<Share> {
         let pid = self.lab.process("n1-agent")?.pid;
         let before = Usage::of(pid)?;
         thread::sleep(Duration::from_secs(seconds));
-        let idle_cpu_pct = Usage::of(pid)?.since(&before).all;
+        Ok(Usage::of(pid)?.since(&before))
+    }
+
+    fn measure(&self, seconds: u64) -> Result<Measurement> {
+        let meter = DisturbanceMeter::start();
+        let start_s = self.start()?;
+        let idle_cpu_pct = self.cpu_time(seconds)?.all;
         let log = fs::read_to_string(self.lab.directory().join("n1-agent.log"))?;
         ensure!(!log.contains("panic mode on"), "the backends fail their checks, so the agent was not idle");
         let list_s = self.time(&["get", "backends", "-o", "json"])?;

@@ -7,6 +7,7 @@ pub mod machine;
 pub mod percentiles;
 mod report;
 pub mod rows;
+mod snat_death;
 mod standby;
 mod suite;
 
@@ -51,6 +52,8 @@ pub struct Args {
     from: Option<PathBuf>,
     #[command(flatten)]
     failover: failover::Args,
+    #[command(flatten)]
+    comparison: compare::Args,
 }
 
 /// The measurements, in the order in which they run.
@@ -68,6 +71,8 @@ enum Name {
     Scale,
     /// Start, changes and idle CPU time of a node with up to 2,300 services and 36,800 backends.
     Sites,
+    /// CPU time of an agent with 10,000 dead backends.
+    DeadBackends,
     /// CPU and memory of agents, idle and during replication.
     Cpu,
     /// Interruption of a stream by faults, compared with keepalived.
@@ -76,6 +81,8 @@ enum Name {
     Compare,
     /// Gap and broken connections when the active host dies, compared with keepalived and HAProxy.
     HostDeath,
+    /// Source NAT: the youngest connections that the death of a node breaks.
+    SnatDeath,
     /// Hot standby: time from a host's death to the first response, time until there is a standby again, and the cost
     /// of checkpoints and of file writes.
     Standby,
@@ -86,8 +93,8 @@ impl Name {
     fn bench(self) -> Option<&'static str> {
         match self {
             Self::Packet | Self::Forward | Self::Rewrite | Self::Scale => Some("packet"),
-            Self::Replicate | Self::Sites | Self::Cpu => Some("agents"),
-            Self::Failover | Self::Compare | Self::HostDeath | Self::Standby => None,
+            Self::Replicate | Self::Sites | Self::DeadBackends | Self::Cpu => Some("agents"),
+            Self::Failover | Self::Compare | Self::HostDeath | Self::SnatDeath | Self::Standby => None,
         }
     }
 
@@ -102,14 +109,15 @@ impl Name {
     }
 
     /// Runs it, and writes its rows to `file`.
-    fn measure(self, suite: &Suite, failover: &failover::Args, short: bool, file: &Path) -> Result<()> {
+    fn measure(self, suite: &Suite, options: &Args, short: bool, file: &Path) -> Result<()> {
         let Some(bench) = self.bench() else {
             let mut rows = Rows::new(Some(file.into()), None);
             return match self {
-                Self::Compare => compare::run(short, &mut rows),
-                Self::HostDeath => failover::host_death::run(failover, short, &mut rows),
+                Self::Compare => compare::run(&options.comparison, short, &mut rows),
+                Self::HostDeath => failover::host_death::run(&options.failover, short, &mut rows),
+                Self::SnatDeath => snat_death::run(short, &mut rows),
                 Self::Standby => standby::run(short, &mut rows),
-                _ => failover::run(failover, short, &mut rows),
+                _ => failover::run(&options.failover, short, &mut rows),
             };
         };
         // The bench `packet` runs this measurement by default.
@@ -164,7 +172,7 @@ pub fn command(args: Args) -> Result<()> {
     if names.contains(&Name::Scale) {
         names.push(Name::Sites);
     }
-    if names.contains(&Name::Compare) {
+    if names.contains(&Name::Compare) && args.comparison.has_all_balancers() {
         names.push(Name::HostDeath);
     }
     names.sort();
@@ -192,7 +200,7 @@ pub fn command(args: Args) -> Result<()> {
         let progress = format!("{} of {}, {:.0} s so far", at + 1, names.len(), started.elapsed().as_secs_f64());
         report.step(name, &progress, || {
             Results::how(name).iter().for_each(|how| println!("{how}"));
-            let measured = measurement.measure(&suite, &args.failover, short, &file);
+            let measured = measurement.measure(&suite, &args, short, &file);
             // Keep the rows from before a failure.
             if measured.is_ok() || file.exists() {
                 results.read(name, &file)?;

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use anyhow::Result;
 
 use super::servers::{self, DNS_PORT, IPERF_PORT, SERVICES};
-use crate::testbed::{Config, Lab, Pool, Ports, Role, Service, Vip, vip4};
+use crate::testbed::{Config, Lab, Pool, Ports, Role, Service, Vip, source_addresses, vip4};
 use crate::traffic::HTTP_PORT;
 
 const BACKEND: Role = Role::Backend(1);
@@ -14,7 +14,7 @@ const BACKEND: Role = Role::Backend(1);
 pub(super) const NAT_BACKEND: Ipv4Addr = Ipv4Addr::new(10, 77, 2, 101);
 
 /// A way to the backend. Its number is that of its host and its VIP.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Balancer {
     Direct,
     Redirector,
@@ -26,10 +26,12 @@ pub(super) enum Balancer {
     Nat,
     /// Redirector with the servers on its own host.
     Local,
+    /// Redirector in mode `snat`.
+    Snat,
 }
 
 impl Balancer {
-    pub(super) const ALL: [Self; 8] = [
+    pub(super) const ALL: [Self; 9] = [
         Self::Direct,
         Self::Redirector,
         Self::Haproxy,
@@ -38,6 +40,7 @@ impl Balancer {
         Self::Ipvs,
         Self::Nat,
         Self::Local,
+        Self::Snat,
     ];
 
     pub(super) fn name(self) -> &'static str {
@@ -50,6 +53,7 @@ impl Balancer {
             Self::Ipvs => "IPVS",
             Self::Nat => "Redirector, NAT",
             Self::Local => "Redirector, local",
+            Self::Snat => "Redirector, source NAT",
         }
     }
 
@@ -78,7 +82,7 @@ impl Balancer {
     pub(super) fn start(self, lab: &Lab) -> Result<()> {
         let name = self.host();
         let vip = self.address();
-        if !matches!(self, Self::Direct | Self::Redirector | Self::Nat | Self::Local) {
+        if !matches!(self, Self::Direct | Self::Redirector | Self::Nat | Self::Local | Self::Snat) {
             let host = lab.host(&name)?;
             host.ip(&[format!("address add {vip}/32 dev eth0")])?;
             // A proxy would run out of source ports within seconds. The backend ignores ARP requests from a VIP.
@@ -107,6 +111,7 @@ impl Balancer {
                 servers::start(lab, &name, &[vip])?;
                 self.start_redirector(lab, "l2", Role::Node(self as u8).v4())
             }
+            Self::Snat => self.start_redirector(lab, "snat", BACKEND.v4()),
             Self::Haproxy => start_haproxy(lab, &name),
             Self::Nginx => servers::start_nginx(lab, &name, &nginx_stream(vip)),
             Self::Nftables => lab.host(&name)?.feed("nft", "nftables", &["-f", "-"], &dnat(vip)),
@@ -114,7 +119,7 @@ impl Balancer {
         }
     }
 
-    /// Starts a single node with the default kind of service: stateless, with L4 checks.
+    /// Starts a single node with the default kind of service for the mode, and L4 checks.
     fn start_redirector(self, lab: &Lab, mode: &str, backend: Ipv4Addr) -> Result<()> {
         let host = &self.host();
         let vip = self.address();
@@ -124,7 +129,7 @@ impl Balancer {
             protocol: protocol.into(),
             ports: Ports::One(port),
             priority: "normal".into(),
-            stateful: false,
+            stateful: self == Self::Snat,
             pool: format!("{protocol}{port}"),
         };
         let service = SERVICES.map(service).to_vec();
@@ -141,7 +146,13 @@ impl Balancer {
         let members = [(self as u8, 1)].into();
         let config = Config { vip: vec![Vip::new(vip.into())], service, pool, members, ..Config::default() };
         lab.configure(&config.with_holders())?;
-        lab.start_agent(host)?.wait_until("it holds the VIP", || Ok(!lab.held_vips(host)?.is_empty()))
+
+        let mut addresses = vec![vip.into()];
+        addresses.extend((self == Self::Snat).then_some(source_addresses(self as u8)[0]));
+        lab.start_agent(host)?.wait_until("it holds its addresses", || {
+            let held = lab.held_vips(host)?;
+            Ok(addresses.iter().all(|address| held.contains(address)))
+        })
     }
 }
 

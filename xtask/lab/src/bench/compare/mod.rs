@@ -29,6 +29,36 @@ const FULL: (usize, u32) = (7, 2);
 /// The same for the short version. The clients take whole seconds.
 const SHORT: (usize, u32) = (ROUNDS_MIN, 1);
 
+/// Options of `bench compare`.
+#[derive(clap::Args, Debug)]
+#[group(id = "comparison")]
+#[command(next_help_heading = "Options of compare")]
+pub(super) struct Args {
+    /// Balancers to measure beside a direct connection. Default: all, and then `host-death`
+    #[arg(long = "balancer", value_enum, value_name = "NAME", value_delimiter = ',')]
+    balancers: Vec<Balancer>,
+    /// Workloads to run. Default: all
+    #[arg(long = "workload", value_enum, value_name = "NAME", value_delimiter = ',')]
+    workloads: Vec<Workload>,
+}
+
+impl Args {
+    pub(super) fn has_all_balancers(&self) -> bool {
+        self.balancers.is_empty()
+    }
+
+    /// Returns the selected balancers. The first one is direct.
+    fn balancers(&self) -> Vec<Balancer> {
+        let is_selected =
+            |one: &Balancer| *one == Balancer::Direct || self.has_all_balancers() || self.balancers.contains(one);
+        Balancer::ALL.into_iter().filter(is_selected).collect()
+    }
+
+    fn workloads(&self) -> &[Workload] {
+        if self.workloads.is_empty() { &Workload::ALL } else { &self.workloads }
+    }
+}
+
 /// The result of one workload through one balancer.
 #[derive(Serialize)]
 struct Row {
@@ -66,8 +96,8 @@ impl Figure {
     }
 }
 
-/// Measures all workloads through all balancers.
-pub(super) fn run(short: bool, rows: &mut Rows) -> Result<()> {
+/// Measures the selected workloads through the selected balancers.
+pub(super) fn run(args: &Args, short: bool, rows: &mut Rows) -> Result<()> {
     // With one backend, direct does the same work as the others.
     let lab =
         Lab::up(&Topology { nodes: Balancer::ALL.len() as u8 - 1, backends: 1, ..Topology::for_test("compare") })?;
@@ -75,18 +105,18 @@ pub(super) fn run(short: bool, rows: &mut Rows) -> Result<()> {
     lab.host(servers::HOST)?.ip(&[format!("address add {NAT_BACKEND}/16 dev eth0")])?;
     servers::start(&lab, servers::HOST, &[&Balancer::ALL.map(Balancer::address)[..], &[NAT_BACKEND]].concat())?;
     let mut missing = Vec::new();
-    for balancer in Balancer::ALL {
+    for balancer in args.balancers() {
         match balancer.missing_in_kernel(&lab)? {
             Some(reason) => missing.push((balancer, reason)),
             None => balancer.start(&lab).with_context(|| format!("cannot start {}", balancer.name()))?,
         }
     }
-    for workload in Workload::ALL {
+    for &workload in args.workloads() {
+        let mut balancers = args.balancers();
         let mut missing = missing.clone();
-        if workload == Workload::Dns {
+        if workload == Workload::Dns && balancers.contains(&Balancer::Haproxy) {
             missing.push((Balancer::Haproxy, "HAProxy does not balance UDP"));
         }
-        let mut balancers = Balancer::ALL.to_vec();
         balancers.retain(|balancer| missing.iter().all(|(other, _)| other != balancer));
         measure(&lab, workload, &balancers, if short { SHORT } else { FULL }, rows)?;
         for (balancer, reason) in missing {
@@ -129,7 +159,7 @@ fn measure(
         };
         let Ratios { ratio_median, ratio_p10, ratio_p90 } = row.rate.share;
         println!(
-            "  {:<18} {:>8.0} {}/s, {ratio_median:.2} of direct ({ratio_p10:.2}..{ratio_p90:.2}), {} failed",
+            "  {:<22} {:>8.0} {}/s, {ratio_median:.2} of direct ({ratio_p10:.2}..{ratio_p90:.2}), {} failed",
             row.balancer, row.rate.median, row.unit, row.failed
         );
         rows.push(&row)?;

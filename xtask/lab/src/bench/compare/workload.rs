@@ -31,7 +31,7 @@ function done(summary, latency)
 end
 "#;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Workload {
     /// HTTP requests on open connections.
     KeepAlive,

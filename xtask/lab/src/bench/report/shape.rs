@@ -78,6 +78,23 @@ pub(super) const ALL: &[Shape] = &[
         target: 0,
     },
     Shape {
+        name: "snat-death",
+        title: "Source NAT: the youngest connections at a death",
+        how: "Opens 1,000 TCP connections per second through two nodes with default settings, and kills the VIP holder \
+              silently. Then each connection that was established before the death sends a request.",
+        keys: &["nodes"],
+        figures: &[
+            shown("kills", "kills"),
+            shown("per_second.p50", "new connections/s"),
+            less("broken.p50", "broken p50", 0.5, 30.0),
+            shown("broken.max", "max"),
+            shown("oldest_ms.max", "oldest broken, ms"),
+            shown("steal_pct", "steal %"),
+            shown("load", "load"),
+        ],
+        target: 2,
+    },
+    Shape {
         name: "packet",
         title: "Time per packet",
         how: "Runs the loaded program with BPF_PROG_TEST_RUN: no driver, no DMA, warm caches. The floor is a program \
@@ -241,6 +258,20 @@ pub(super) const ALL: &[Shape] = &[
             less("all_services_s", "all services s", 0.25, 0.5),
             less("leader_changes", "changes of leader", 0.0, 0.0),
             less("gap_at_death_ms", "gap at a death ms", 0.5, 10.0),
+            shown("steal_pct", "steal %"),
+            shown("load", "load"),
+        ],
+        target: 0,
+    },
+    Shape {
+        name: "dead-backends",
+        title: "CPU time with dead backends",
+        how: "Starts one agent with default checks. Then the host of all its backends drops every packet. The measurement \
+              begins when the agent has taken them all out.",
+        keys: &["services", "backends_each"],
+        figures: &[
+            less("dead_cpu_pct", "CPU %, all dead", 0.25, 1.0),
+            shown("idle_cpu_pct", "all alive"),
             shown("steal_pct", "steal %"),
             shown("load", "load"),
         ],
