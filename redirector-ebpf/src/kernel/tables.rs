@@ -303,7 +303,7 @@ impl Tables for MapTables<'_> {
 
     #[inline(always)]
     fn emit_flow_event(&self, v6: bool, index: u32, entry: FlowEntry) {
-        flow_event::emit(v6, index, entry);
+        flow_event::emit(v6, index, entry, self.timestamp().now);
     }
 
     #[inline(always)]
