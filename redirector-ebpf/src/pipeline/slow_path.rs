@@ -111,7 +111,7 @@ fn choose_destination<F: Frame, T: Subprograms>(
     let cached = tables
         .service_cache_set(service_cache::set_of(destination_hash))
         .and_then(|set| set.find(&context.packet.tuple, context.packet.v6));
-    let Some(service) = cached.or_else(|| service::find(tables, &vip, &context.packet)) else {
+    let Some(service) = cached.copied().or_else(|| service::find(tables, &vip, &context.packet)) else {
         let action = service::default_action(&vip, &context.packet);
         if matches!(context.packet.kind, PacketKind::FirstFragment) {
             fragment::store_default_action(tables, context, action);

@@ -73,12 +73,12 @@ impl ServiceCacheEntry {
 impl ServiceCacheSet {
     /// Returns the service on the port of this tuple.
     #[inline(always)]
-    pub fn find(&self, tuple: &Tuple, v6: bool) -> Option<Service> {
+    pub fn find(&self, tuple: &Tuple, v6: bool) -> Option<&Service> {
         let sort = ServiceCacheEntry::sort_of(tuple.dport, tuple.protocol, v6);
         if self.ways[0].is_of(sort, tuple, v6) {
-            Some(self.ways[0].service)
+            Some(&self.ways[0].service)
         } else if self.ways[1].is_of(sort, tuple, v6) {
-            Some(self.ways[1].service)
+            Some(&self.ways[1].service)
         } else {
             None
         }
@@ -86,11 +86,11 @@ impl ServiceCacheSet {
 
     /// Returns the service whose range has the port of this tuple.
     #[inline(always)]
-    pub fn find_range(&self, tuple: &Tuple, v6: bool) -> Option<Service> {
+    pub fn find_range(&self, tuple: &Tuple, v6: bool) -> Option<&Service> {
         if self.ways[0].covers(tuple, v6) {
-            Some(self.ways[0].service)
+            Some(&self.ways[0].service)
         } else if self.ways[1].covers(tuple, v6) {
-            Some(self.ways[1].service)
+            Some(&self.ways[1].service)
         } else {
             None
         }

@@ -72,8 +72,8 @@ fn serve<F: Frame, T: Subprograms>(
         return Some(finish(tables, Reason::ClientNotAllowed, ingress));
     }
     let hash = FlowHash::from(&node.hash_key, destination_hash, &packet.tuple.src, packet.tuple.sport, v6);
-    let entry_hash = maglev::entry_hash(&service, &node.hash_key, &packet.tuple, v6, hash);
-    let lookup = maglev::find(tables, &service, entry_hash).ok()?;
+    let entry_hash = maglev::entry_hash(service, &node.hash_key, &packet.tuple, v6, hash);
+    let lookup = maglev::find(tables, service, entry_hash).ok()?;
     let is_forwarded = || !tables.peer_of_mac(packet.source_mac).unwrap_or(ForwardedBy::NONE).is_none();
     let from_client = || (!is_forwarded()).then_some(ForwardedBy::NONE);
     // An entry with a backend of another pool is found out below.
@@ -83,12 +83,12 @@ fn serve<F: Frame, T: Subprograms>(
         if node.was_headless != 0 && !packet.is_syn() {
             return None;
         }
-        if needs_entry(&service, &lookup, packet) && !flow::has_room(tables, node, location) {
+        if needs_entry(service, &lookup, packet) && !flow::has_room(tables, node, location) {
             return None;
         }
         if service.has_override() {
-            let pool = canary::canary_pool(tables, &service, entry_hash, &packet.tuple.src).unwrap_or(service.pool);
-            let lookup = maglev::find_with_previous_pool(tables, &service, pool, entry_hash).ok()?;
+            let pool = canary::canary_pool(tables, service, entry_hash, &packet.tuple.src).unwrap_or(service.pool);
+            let lookup = maglev::find_with_previous_pool(tables, service, pool, entry_hash).ok()?;
             *backend = lookup.maglev_entry.backend_for(lookup.opens_flow(tables, packet), *version);
         }
     }
@@ -96,12 +96,12 @@ fn serve<F: Frame, T: Subprograms>(
     let (path, backend, rank) = match decision {
         Decision::Forward(node) => (tables.peer(node)?, 0, 0),
         Decision::Untracked(id) | Decision::New(_, id, _) => {
-            backend(tables, &service, packet, id, |_| service.has_override())?
+            backend(tables, service, packet, id, |_| service.has_override())?
         }
         Decision::Known(_, found) => {
             // A backend of another pool counts as draining, so a SYN may leave it.
-            let stays = |pool| !packet.is_syn() && old_flow::stays_in_pool(tables, &service, packet, pool);
-            backend(tables, &service, packet, found.entry.backend(), stays)?
+            let stays = |pool| !packet.is_syn() && old_flow::stays_in_pool(tables, service, packet, pool);
+            backend(tables, service, packet, found.entry.backend(), stays)?
         }
         Decision::Reopened(..) | Decision::ForwardFinal(_) | Decision::Reset(_) => return None,
     };
@@ -119,20 +119,20 @@ fn serve<F: Frame, T: Subprograms>(
     }
 
     // From here on, packet and tables are changed, so the fast path must finish the packet.
-    let is_recorded = match commit(tables, node, &service, packet, &decision, is_forwarded) {
+    let is_recorded = match commit(tables, node, service, packet, &decision, is_forwarded) {
         Ok(is_recorded) => is_recorded,
         Err(deny_reason) => {
             tables.count(deny_reason.reason());
-            tables.count_denied(DeniedKey::new(service.id, admission::class(&service, packet), deny_reason));
+            tables.count_denied(DeniedKey::new(service.id, admission::class(service, packet), deny_reason));
             return Some(Verdict { reason: deny_reason.reason(), interface: ingress });
         }
     };
     // Only if another CPU took the room first. Nothing has changed, but the SYN counts twice against the rate limits.
-    if !is_recorded && needs_entry(&service, &lookup, packet) {
+    if !is_recorded && needs_entry(service, &lookup, packet) {
         return None;
     }
     // Both cases of `path::opens_connection` are in branches that other packets do not take.
-    if matches!(decision, Decision::New(..)) && is_recorded && path::counts_flows(&service, packet) {
+    if matches!(decision, Decision::New(..)) && is_recorded && path::counts_flows(service, packet) {
         tables.count_connection(service.id, backend);
     }
     if backend != 0 && path::is_syn_or_rst(packet) {
