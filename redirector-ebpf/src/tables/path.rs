@@ -180,7 +180,7 @@ pub mod kind {
     pub const IPIP: u8 = 2;
     /// GUE over UDP.
     pub const GUE: u8 = 3;
-    /// To another node, with the [`crate::forward_header`] over UDP. The fast path takes the kinds before it.
+    /// To another node, with the [`crate::forward_header`] over UDP.
     pub const HOP: u8 = 4;
     /// As `L2`, to a backend on another node. The frame has a [mark](crate::pipeline::mark).
     pub const NODE: u8 = 5;
