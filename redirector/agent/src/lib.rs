@@ -228,9 +228,10 @@ impl Agent {
 
     /// Records the state of the configured interfaces.
     fn set_links(&mut self, links: Option<vip::Links>) {
-        // The list has an empty place for each unused interface id.
-        let indices = self.data_plane.desired.interfaces.iter().map(|interface| interface.ifindex);
-        let indices = indices.filter(|index| *index != 0).collect();
+        // Not the veth of local clients: its drops say nothing about this node's links.
+        let nics = self.data_plane.desired.host_interfaces.values().filter(|link| link.vlan.is_none());
+        let mut indices: Vec<u32> = nics.map(|link| link.index).collect();
+        indices.sort_unstable();
         self.host.set_interfaces(self.config.running.interfaces.len(), indices, links);
     }
 

@@ -8,6 +8,7 @@ mod floating;
 mod floating_subnet;
 mod getting_started;
 mod keepalived;
+mod local_clients;
 mod nat;
 mod snat;
 mod two_servers;

@@ -106,8 +106,13 @@ impl Sample {
 
 impl Agent {
     pub(super) fn host_policy_problems(&self) -> Vec<ClusterProblem> {
-        let problems =
-            [self.forwarding_problem(), self.reverse_path_problem(), self.chain_problem(), self.reply_problem()];
+        let problems = [
+            self.forwarding_problem(),
+            self.reverse_path_problem(),
+            self.chain_problem(),
+            self.reply_problem(),
+            self.local_clients_problem(),
+        ];
         problems.into_iter().flatten().collect()
     }
 
@@ -119,6 +124,13 @@ impl Agent {
         };
         let cause = format!("{setting} is 0, so it drops the replies of the pool {pool} in mode `nat`. {PERSIST}");
         Some(self.own_problem(ProblemKind::HostPolicy, cause, &format!("sysctl -w {setting}=1")))
+    }
+
+    fn local_clients_problem(&self) -> Option<ClusterProblem> {
+        let failure = self.data_plane.local_clients.failure.as_ref()?;
+        let cause =
+            format!("`local_clients` is not fully set up, so its own connections may not be balanced: {failure}");
+        Some(self.own_problem(ProblemKind::HostPolicy, cause, "journalctl -u redirector"))
     }
 
     fn reverse_path_problem(&self) -> Option<ClusterProblem> {

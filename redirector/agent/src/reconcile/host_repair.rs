@@ -35,6 +35,7 @@ impl HostRepair {
         if !was_failing && let Err(error) = result {
             tracing::error!("cannot restore the VIPs of this host, will retry: {:#}", anyhow::Error::new(error));
         }
+        node.data_plane.keep_local_clients().await;
         if let Some(vips) = &mut node.vips {
             vips.restore().await;
         }

@@ -16,6 +16,7 @@ use redirector_base::netlink::Neighbour;
 use redirector_config::{Config, Prefix, XdpMode};
 use redirector_dataplane::bpf::pin_lock;
 use redirector_dataplane::desired;
+use redirector_dataplane::desired::local_clients::{CLIENT_END, XDP_END};
 use redirector_dataplane::desired::routes::RouteError;
 use redirector_dataplane::desired::{DesiredTables, HostInterface, Links, NextHop, Vlan, host_addresses};
 use redirector_dataplane::flows::scan::{ScanResult, ScanTask};
@@ -23,7 +24,7 @@ use redirector_dataplane::flows::scan_thread::{FlowScanner, LastScan};
 use redirector_dataplane::maps::install::GcStats;
 use redirector_dataplane::maps::{Maps, install, overlay};
 use redirector_dataplane::program::log::BpfLog;
-use redirector_dataplane::program::{attach, host_setup, load, offloads};
+use redirector_dataplane::program::{attach, host_setup, load, local_clients, offloads};
 use redirector_ebpf::abi::EVERY_INTERFACE;
 use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_ebpf::reason::Reason;
@@ -35,6 +36,7 @@ use redirector_policy::backend::overlay::Overlay;
 
 use super::audit::AuditLoop;
 use super::host_filter::FilterWatch;
+use super::local_clients::LocalClientsWatch;
 use super::reattach::{Attachments, Programs};
 use super::routes::{RouteWatch, Routed};
 use super::saved_sources::SavedSources;
@@ -68,6 +70,7 @@ pub(crate) struct DataPlane {
     may_lack_next_hops: bool,
     routes: RouteWatch,
     pub(crate) host_filter: FilterWatch,
+    pub(crate) local_clients: LocalClientsWatch,
     programs: Programs,
     attachments: Attachments,
     pub(crate) log: BpfLog,
@@ -122,6 +125,10 @@ fn nics<'a>(config: &Config, all: &'a [netlink::Interface]) -> Vec<(&'a netlink:
             None => nics.push((nic, configured.mode)),
         }
     }
+    if config.node.local_clients {
+        let ends = all.iter().filter(|interface| [CLIENT_END, XDP_END].contains(&interface.name.as_str()));
+        nics.extend(ends.map(|end| (end, XdpMode::Auto)));
+    }
     nics
 }
 
@@ -158,6 +165,9 @@ impl DataPlane {
             BpfLog::open(load::open(&directory, config, 0)?).context("cannot open the log of the BPF programs")?;
         let mut maps = Maps::open(&directory)?;
         let present = overlay::read_present(&maps)?;
+        if config.node.local_clients {
+            local_clients::create_veth(&directory).context("cannot set up `local_clients`")?;
+        }
         let all = routes::interfaces(config, &present).await?;
         host_addresses::check_ports(config, &all)?;
         let mut route_watch = RouteWatch::new(SavedSources::read(&config.node.data_dir, &present));
@@ -175,9 +185,15 @@ impl DataPlane {
             load::remove_program_array(&directory)?;
         }
         let mode = claim.mode();
-        load::shared_programs(&mut load::open_in(mode, &directory, config, EVERY_INTERFACE)?)?;
+        let mut shared = load::open_in(mode, &directory, config, EVERY_INTERFACE)?;
+        load::shared_programs(&mut shared)?;
         let mut programs = Vec::new();
         for (interface, _) in &wanted {
+            if interface.name == CLIENT_END {
+                // Without a program, a veth does not receive the resets and ICMP errors of its peer's native XDP.
+                programs.push((interface.name.clone(), load::passing(&mut shared)?));
+                continue;
+            }
             let number = desired.interface_id(&interface.name);
             let number = number.with_context(|| format!("interface {} has no id", interface.name))?;
             let mut ebpf = load::open_in(mode, &directory, config, u32::from(number))?;
@@ -197,9 +213,12 @@ impl DataPlane {
         claim.hand_over(&directory, &programs)?;
         let interfaces: Vec<&str> = config.interfaces.iter().map(|interface| interface.name.as_str()).collect();
         tracing::info!(interfaces = interfaces.join(", "), %mode, "attached");
+        if !config.node.local_clients {
+            local_clients::remove(&directory).context("cannot undo `local_clients`")?;
+        }
         attach::detach_others(&directory, &wanted.iter().map(|(interface, _)| *interface).collect::<Vec<_>>())?;
         route_watch.sources.note(&desired);
-        let data_plane = Self {
+        let mut data_plane = Self {
             maps,
             desired,
             is_new,
@@ -212,6 +231,7 @@ impl DataPlane {
             may_lack_next_hops: false,
             routes: route_watch,
             host_filter,
+            local_clients: LocalClientsWatch::default(),
             programs: Programs::default(),
             attachments: Attachments::new(mode, wanted.iter().map(|(interface, _)| *interface)),
             log,
@@ -221,6 +241,7 @@ impl DataPlane {
             _lock: lock,
         };
         data_plane.keep_vlan_tags().await;
+        data_plane.keep_local_clients().await;
         Ok(data_plane)
     }
 
@@ -310,6 +331,10 @@ impl DataPlane {
         self.host_filter.keep(&self.directory, &desired.host_filter).await;
         host_setup::keep_arp_settings(&self.directory, &desired.arp_interfaces)?;
         host_setup::keep_route_lookups(&self.directory, &desired.node.snat_sources)?;
+        // Before a new VIP is on `lo`, where local clients would reach this node's server.
+        if desired.local_clients != self.desired.local_clients {
+            self.local_clients.keep(&self.directory, desired.local_clients.as_ref()).await;
+        }
         // Until the maps have changed, packets for the earlier VIPs pass too.
         let local_vips = desired.local_vips();
         let earlier = self.desired.local_vips();
@@ -367,6 +392,11 @@ impl DataPlane {
     /// Writes the host filter again if the kernel has lost it.
     pub(crate) async fn check_host_filter(&mut self) {
         self.host_filter.keep(&self.directory, &self.desired.host_filter).await;
+    }
+
+    /// Adds what the host lacks of the setup for its own clients.
+    pub(super) async fn keep_local_clients(&mut self) {
+        self.local_clients.keep(&self.directory, self.desired.local_clients.as_ref()).await;
     }
 
     /// Adds the VIPs of backends on this node again if the kernel has lost them, and their settings.

@@ -12,6 +12,7 @@ pub(super) mod configuration;
 mod host_filter;
 pub(crate) mod host_repair;
 pub(crate) mod installer;
+mod local_clients;
 pub(crate) mod next_hops;
 mod parts;
 mod path_mtus;

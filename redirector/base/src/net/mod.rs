@@ -3,6 +3,7 @@
 pub mod arp_nd;
 pub mod datagram;
 pub mod ethtool;
+pub mod fwmark;
 pub mod interface;
 pub mod packet;
 pub mod packet_socket;

@@ -103,6 +103,10 @@ impl PacketSocket {
         let socket = open(Type::RAW.nonblocking(), 0)?;
         // If the option fails, frames pass the queueing discipline, which is only slower.
         let _ = enable(&socket, libc::SOL_PACKET, libc::PACKET_QDISC_BYPASS);
+        if interface == crate::netlink::loopback::LOOPBACK {
+            // With `local_clients`, the kernel would route a frame for a VIP to XDP.
+            socket.set_mark(super::fwmark::TO_OWN_SERVER)?;
+        }
         Ok(Self { socket, interface })
     }
 

@@ -17,12 +17,16 @@ use super::wire::{self, Request};
 /// The netlink socket fails, or the kernel rejects the change, for example since the interface is gone or the MTU is
 /// out of range.
 pub async fn start_interface(index: u32, mtu: u32) -> Result<(), Error> {
+    execute(start_request(index, mtu)).await
+}
+
+pub(super) fn start_request(index: u32, mtu: u32) -> Request {
     let mut link = LinkMessage::default();
     link.header.index = index;
     link.header.flags = LinkFlags::Up;
     link.header.change_mask = LinkFlags::Up;
     link.attributes.push(LinkAttribute::Mtu(mtu));
-    execute(Request::new("switch an interface on", RouteNetlinkMessage::NewLink(link))).await
+    Request::new("switch an interface on", RouteNetlinkMessage::NewLink(link))
 }
 
 /// Adds an address to an interface, and routes everything of its family there. Existing entries stay.

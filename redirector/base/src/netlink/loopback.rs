@@ -18,7 +18,7 @@ use super::wire::{self, Message, Request};
 use super::{Error, interface};
 
 /// Index of `lo` in every network namespace.
-pub(super) const LOOPBACK: u32 = 1;
+pub(crate) const LOOPBACK: u32 = 1;
 /// The attribute with an address's protocol number, since Linux 5.18.
 const IFA_PROTO: u16 = 11;
 /// Metric of a local route to a single address. With the default, it would replace the kernel's route for that address.

@@ -3,7 +3,8 @@
 //! This module reads and watches them, maintains neighbour entries, and adds routes with its own protocol number to its
 //! own table. [`loopback`] adds and removes VIPs on `lo`, and [`subnet`] on other interfaces. Interfaces, other addresses
 //! and other routes of the host never change.
-//! `link_setup` sets up a namespace of this process. [`nftables`] maintains one table of the firewall.
+//! `link_setup` sets up a namespace of this process. [`nftables`] maintains its own tables of the firewall.
+//! [`veth_pair`] and [`policy_routing`] lead this host's own packets through XDP.
 //!
 //! ```text
 //! interfaces, neighbours, routes, features ─► Request ─► Connection ─► kernel
@@ -27,12 +28,14 @@ pub mod multicast;
 mod neighbour;
 pub mod nftables;
 mod own_route;
+pub mod policy_routing;
 mod route;
 mod route_lookup;
 pub mod route_prefixes;
 pub mod subnet;
 #[cfg(test)]
 mod tests;
+pub mod veth_pair;
 pub mod veth_peer;
 pub mod watch;
 mod wire;

@@ -74,7 +74,7 @@ impl Request {
     }
 }
 
-fn encode(part: &impl Emitable) -> Vec<u8> {
+pub(super) fn encode(part: &impl Emitable) -> Vec<u8> {
     let mut bytes = vec![0; part.buffer_len()];
     part.emit(&mut bytes);
     bytes

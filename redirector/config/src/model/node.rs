@@ -96,6 +96,8 @@ pub struct NodeConfig {
     pub check_commands: Vec<Vec<String>>,
     /// The user as which they run.
     pub check_user: String,
+    /// Whether the connections of this node's own programs and containers are balanced.
+    pub local_clients: bool,
     /// Format of the log on standard error. It is read at the start.
     pub log_format: LogFormat,
 }

@@ -106,6 +106,7 @@ pub(crate) fn node(root: &mut Reader<'_>) -> NodeConfig {
         http_names: Vec::new(),
         check_commands: Vec::new(),
         check_user: "nobody".into(),
+        local_clients: false,
         log_format: LogFormat::default(),
     };
     let Some(mut r) = root.table("node") else { return node };
@@ -123,6 +124,7 @@ pub(crate) fn node(root: &mut Reader<'_>) -> NodeConfig {
     let commands = r.item("check_commands").and_then(|item| item.elements(fix)).unwrap_or_default();
     node.check_commands = commands.iter().filter_map(|item| check_command(item, fix)).collect();
     node.check_user = r.parsed("check_user", values::name).unwrap_or(node.check_user);
+    node.local_clients = r.flag("local_clients").unwrap_or(false);
     node.log_format = r.choice("log_format").unwrap_or_default();
     r.done();
     node

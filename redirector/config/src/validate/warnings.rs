@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crate::{Config, PoolConfig, Prefix};
+use crate::{Config, Mode, PoolConfig, Prefix};
 
 /// Returns a warning for each such setting. `addresses` are those of this host, with their prefix lengths.
 pub fn warnings(config: &Config, addresses: &[(IpAddr, u8)]) -> Vec<String> {
@@ -27,6 +27,14 @@ pub fn warnings(config: &Config, addresses: &[(IpAddr, u8)]) -> Vec<String> {
         ));
     }
     warnings.extend(unreachable_sources(config, addresses));
+    let nat_pools = config.pools.iter().filter(|pool| pool.mode == Mode::Nat).map(|pool| pool.name.as_str());
+    if config.node.local_clients
+        && let Some(pools) = listed(nat_pools.collect())
+    {
+        warnings.push(format!(
+            "`local_clients` does not work with mode `nat`, so this node's programs cannot use {pools}: write mode = \"snat\""
+        ));
+    }
     warnings
 }
 
@@ -101,6 +109,13 @@ mod tests {
         ] {
             assert_eq!(warnings_of(&parts.concat()).concat().contains("www"), is_named, "{parts:?}");
         }
+    }
+
+    #[test]
+    fn nat_pools_are_named_on_a_node_with_local_clients() {
+        let pool = "[[pool]]\nname = 'web'\nmode = 'nat'\n";
+        assert_eq!(warnings_of(pool), Vec::<String>::new());
+        assert!(warnings_of(&format!("[node]\nlocal_clients = true\n{pool}"))[0].contains("cannot use web"));
     }
 
     #[test]

@@ -84,6 +84,8 @@ pub struct Target {
     pub interface: String,
     /// Whether the kernel's routes choose the interface: the path uses a VLAN without an interface, or ends on this host.
     pub follows_routes: bool,
+    /// The source of a probe that must reach this host's own server at a VIP, although local clients are balanced.
+    pub local_source: Option<IpAddr>,
     /// The interface's MAC address.
     pub mac: [u8; 6],
     /// The user as which a command runs.
@@ -104,6 +106,7 @@ impl Target {
             next_hop: address,
             interface,
             follows_routes: false,
+            local_source: None,
             mac: [0; 6],
             check_user,
             vips: None,

@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 
+use redirector_base::net::fwmark;
 use redirector_base::netlink::nftables::{Action, Family, Match, Rule};
 use redirector_config::{Config, DefaultAction, Echo, PortRange, Prefix, Protocol, ServiceConfig, VipConfig};
 use redirector_ebpf::packet::headers::{icmp, icmpv6};
@@ -29,7 +30,7 @@ pub struct HostFilter {
     /// Closed ports that it must leave open to all neighbours, since other nodes probe them from unknown addresses.
     pub open_ports: BTreeSet<SocketAddr>,
     /// Interfaces that need `accept_local`. Only the rules keep spoofed packets out there.
-    pub self_checked_interfaces: Vec<String>,
+    pub accept_local_interfaces: Vec<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -86,7 +87,7 @@ impl HostFilter {
             services.entry(service.vip).or_default().push(service);
         }
         let inputs = Inputs { config, links, desired, local_services, services, probes: probes(config, desired) };
-        filter.self_checked_interfaces = desired.self_checked_interfaces().into_keys().map(str::to_owned).collect();
+        filter.accept_local_interfaces = desired.accept_local_interfaces().into_keys().map(str::to_owned).collect();
         filter.rules = inputs.spoofing_rules(&vips);
         for family in [Family::V4, Family::V6] {
             let vips: Vec<_> = vips.iter().copied().filter(|vip| Family::of(vip.address.address()) == family).collect();
@@ -134,8 +135,8 @@ impl Inputs<'_> {
         })
     }
 
-    /// Drops IPv4 packets that claim to come from this host, except for its L4 checks. The kernel would drop them all, but
-    /// the checks need `accept_local`.
+    /// Drops IPv4 packets that claim to come from this host, except for its L4 checks and local clients. The kernel would
+    /// drop them all, but these need `accept_local`.
     fn spoofing_rules(&self, vips: &[&VipConfig]) -> Vec<Rule> {
         let mut checks = Chain { family: Family::V4, rules: Vec::new() };
         let vips = pairs(vips.iter().map(|vip| vip.address));
@@ -151,8 +152,12 @@ impl Inputs<'_> {
         let addresses = self.links.values().filter(|link| link.is_reachable).flat_map(|link| &link.addresses);
         let own = [pairs(addresses.copied().map(Prefix::from)), vips].concat();
         let mut chain = Chain { family: Family::V4, rules: Vec::new() };
-        for index in self.desired.self_checked_interfaces().into_values() {
-            let matches = vec![Match::Interface(index), Match::Source(own.clone()), Match::Destination(own.clone())];
+        for index in self.desired.accept_local_interfaces().into_values() {
+            let mut matches =
+                vec![Match::Interface(index), Match::Source(own.clone()), Match::Destination(own.clone())];
+            if self.config.node.local_clients {
+                matches.extend([fwmark::TO_OWN_SERVER, fwmark::TO_OWN_CLIENT].map(Match::OtherMark));
+            }
             chain.add(matches, Action::Goto(checks.rules.clone()));
         }
         chain.rules
@@ -161,6 +166,10 @@ impl Inputs<'_> {
     fn family_rules(&self, family: Family, vips: &[&VipConfig], open_ports: &mut BTreeSet<SocketAddr>) -> Vec<Rule> {
         let mut chain = Chain { family, rules: Vec::new() };
         chain.add(vec![Match::Loopback], Action::Accept);
+        if self.config.node.local_clients {
+            // The packet is on its way to XDP. If it is for this host, it passes these rules again.
+            chain.add(vec![Match::Mark(fwmark::FROM_CONTAINER)], Action::Accept);
+        }
         for (own, _) in self.desired.vips.iter().filter(|(own, vip)| vip.id == 0 && Family::of(own.address()) == family)
         {
             chain.add(vec![Match::Destination(pairs([*own]))], Action::Accept);
@@ -346,6 +355,6 @@ fn probes(config: &Config, desired: &DesiredTables) -> HashMap<IpAddr, Vec<Port>
     probes
 }
 
-fn pairs(prefixes: impl IntoIterator<Item = Prefix>) -> Vec<(IpAddr, u8)> {
+pub(super) fn pairs(prefixes: impl IntoIterator<Item = Prefix>) -> Vec<(IpAddr, u8)> {
     prefixes.into_iter().map(|prefix| (prefix.address(), prefix.length())).collect()
 }

@@ -10,6 +10,7 @@ use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::tables::names::kind as named;
 use redirector_ebpf::tables::{Path, SegmentId, XdpInterface};
 
+use super::local_clients::XDP_END;
 use super::{CompileError, DesiredTables, HostInterface, Links};
 use crate::maps::address::mac_word;
 
@@ -77,10 +78,14 @@ impl DesiredTables {
         for interface in &config.interfaces {
             let name = nic(links, &interface.name);
             let link = links.get(name).ok_or_else(|| CompileError::NoInterface(name.to_owned()))?;
-            // Interface ids start at 0, ids in the registry at 1.
-            let number = self.registry.assign(named::INTERFACE, name, INTERFACES_MAX as u32 + 1)? - 1;
-            self.interfaces[number as usize] = link.entry();
+            self.add_interface(name, link)?;
             self.host_interfaces.insert(name.to_owned(), link.clone());
+        }
+        // It is none of the `host_interfaces`: no path, check or announcement may use it.
+        if config.node.local_clients
+            && let Some(link) = links.get(XDP_END)
+        {
+            self.add_interface(XDP_END, link)?;
         }
         // Routes and the key `vlan` also lead into VLANs that the configuration does not name.
         for (name, link) in links {
@@ -89,6 +94,13 @@ impl DesiredTables {
                 self.host_interfaces.insert(name.clone(), link.clone());
             }
         }
+        Ok(())
+    }
+
+    fn add_interface(&mut self, name: &str, link: &HostInterface) -> Result<(), CompileError> {
+        // Interface ids start at 0, ids in the registry at 1.
+        let number = self.registry.assign(named::INTERFACE, name, INTERFACES_MAX as u32 + 1)? - 1;
+        self.interfaces[number as usize] = link.entry();
         Ok(())
     }
 

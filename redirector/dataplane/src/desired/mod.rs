@@ -7,6 +7,7 @@ pub mod host_addresses;
 pub mod host_filter;
 pub mod ids;
 pub mod interfaces;
+pub mod local_clients;
 mod nat;
 mod on_nodes;
 mod pools;
@@ -23,6 +24,7 @@ use std::sync::Arc;
 use host_filter::HostFilter;
 use ids::{IdsExhausted, Registry};
 pub use interfaces::Vlan;
+use local_clients::LocalClients;
 pub use pools::PoolInputs;
 use redirector_base::node::NodeId;
 use redirector_config::{Config, HeartbeatTiming, PassiveCheckMode, Prefix, Protocol};
@@ -151,6 +153,8 @@ pub struct DesiredTables {
     pub clients: HashMap<(u32, [u32; 5]), u8>,
     /// The rules for the VIPs that the kernel accepts.
     pub host_filter: Arc<HostFilter>,
+    /// The setup of the host for its own clients, if they are balanced.
+    pub local_clients: Option<LocalClients>,
     /// The interfaces on which the kernel must not answer ARP for the VIPs on `lo`.
     pub arp_interfaces: Vec<String>,
     pub nat_sources: HashMap<NatKey, NatSource>,
@@ -359,6 +363,7 @@ pub fn compile_after(
     desired.passed_vips = host_addresses::passed_to_holder(config);
     let local_services = desired.mark_local_vips(config, before);
     desired.set_arp_interfaces(config);
+    desired.local_clients = LocalClients::of(config, links, &desired);
     desired.host_filter = Arc::new(HostFilter::of(config, links, &desired, &local_services));
     desired.add_nat_sources(config, before);
     desired.add_snat_sources(config);

@@ -94,13 +94,15 @@ impl DesiredTables {
         local.map(|backend| self.registry.name(named::POOL, backend.pool.into()).unwrap_or_default())
     }
 
-    /// Returns the interfaces at which this node's checks of its own backends arrive from its own IPv4 address, with their
-    /// indices.
-    pub(super) fn self_checked_interfaces(&self) -> BTreeMap<&str, u32> {
+    /// Returns the interfaces at which packets arrive from this node's own IPv4 addresses, with their indices: the checks
+    /// of its own backends, and the packets of local clients.
+    pub(super) fn accept_local_interfaces(&self) -> BTreeMap<&str, u32> {
         let checks = self.watched.values().filter_map(|checks| checks.services.as_ref());
         let own = checks.filter(|checks| checks.host.path.kind == kind::LOCAL);
         let with_ipv4 = own.filter(|checks| checks.services.iter().any(|(_, service)| service.vip.is_ipv4()));
-        with_ipv4.map(|checks| (checks.host.interface.as_str(), checks.host.ifindex)).collect()
+        let checked = with_ipv4.map(|checks| (checks.host.interface.as_str(), checks.host.ifindex));
+        let of_clients = self.local_clients.iter().flat_map(|clients| &clients.interfaces);
+        checked.chain(of_clients.map(|(name, index)| (name.as_str(), *index))).collect()
     }
 
     /// Returns the VIPs whose packets the kernel must accept.

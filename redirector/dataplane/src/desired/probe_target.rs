@@ -8,6 +8,7 @@ use redirector_ebpf::tables::path::kind as carried;
 use redirector_ebpf::tables::{Path, XdpInterface};
 
 use super::interfaces::in_vlan;
+use super::local_clients::client_address;
 use super::{CompileError, DesiredTables, Links, source};
 use crate::desired::checks::{ProbedVip, Target, VipPath};
 use crate::maps::address::ip;
@@ -96,11 +97,15 @@ impl DesiredTables {
         let probe = pool.probe.as_ref()?;
         let is_local = path_entry.kind == carried::LOCAL;
         let mut address = far_end(path_entry, next_hop);
+        let mut local_source = None;
         let vips = match vips {
             None => None,
             // This host has the VIP itself.
             Some(vips) if is_local => {
                 address = *vips.first()?;
+                if config.node.local_clients {
+                    local_source = client_address(config, links, address);
+                }
                 None
             }
             Some(vips) => {
@@ -116,6 +121,7 @@ impl DesiredTables {
             interface: interface.to_owned(),
             follows_routes: is_local
                 || path_entry.vlan != 0 && links.get(interface).is_none_or(|link| link.vlan.is_none()),
+            local_source,
             mac: links.get(interface).map_or([0; 6], |link| link.mac),
             check_user: config.node.check_user.clone(),
             vips,

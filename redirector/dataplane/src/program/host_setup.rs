@@ -18,7 +18,7 @@ use aya_obj::generated::bpf_map_type::BPF_MAP_TYPE_HASH;
 use redirector_base::net::interface;
 use redirector_base::netlink;
 use redirector_base::netlink::loopback::{self, LocalPrefix};
-use redirector_base::netlink::nftables::{self, Rule};
+use redirector_base::netlink::nftables::{self, Chains, Rule, Table};
 use redirector_base::netlink::subnet::{self, SubnetAddress};
 use redirector_config::Prefix;
 use redirector_ebpf::tables::snat::SnatSources;
@@ -69,6 +69,13 @@ const FORWARDING6: Setting<'_> = Setting { directory: CONF6, id: 11, ..FORWARDIN
 /// The interface keeps its routes from router advertisements when any interface begins to forward.
 const KEEP_ROUTERS: Setting<'_> = Setting { name: "accept_ra", id: 12, values: &[2], ..FORWARDING6 };
 
+/// The reverse path filter sees the mark of replies to local clients.
+const SRC_VALID_MARK: Setting<'_> =
+    Setting { directory: CONF, interface: "all", name: "src_valid_mark", id: 3, values: &[1] };
+/// The reverse path filter is strict. The agent only reads this.
+const STRICT_RP_FILTER: Setting<'_> =
+    Setting { directory: CONF, interface: "all", name: "rp_filter", id: 4, values: &[1] };
+
 /// The pin of the map. It exists from the first change of the host.
 const PIN: &str = "HOST_SETTINGS";
 
@@ -100,6 +107,15 @@ pub enum HostSetupError {
         path: PathBuf,
         /// The value that it needs.
         value: u32,
+        /// The cause.
+        #[source]
+        source: io::Error,
+    },
+    /// An end of the veth pair for local clients cannot be configured.
+    #[error("cannot change the offloads or sysctls of {name}")]
+    Veth {
+        /// Its name.
+        name: String,
         /// The cause.
         #[source]
         source: io::Error,
@@ -140,23 +156,38 @@ pub fn keep_arp_settings(directory: &Path, interfaces: &[String]) -> Result<(), 
 /// # Errors
 /// Fails if a sysctl cannot be changed or its former value recorded.
 pub fn keep_accept_local(directory: &Path, interfaces: &[String]) -> Result<(), HostSetupError> {
+    keep_on(directory, ACCEPT_LOCAL, interfaces)
+}
+
+/// Sets `src_valid_mark` on those of these interfaces whose reverse path filter is strict, and restores it on all others.
+pub(super) fn keep_src_valid_mark(directory: &Path, interfaces: &[String]) -> Result<(), HostSetupError> {
+    let of_all = STRICT_RP_FILTER.read()?;
+    // The kernel takes the greater of two values.
+    let is_strict = |name: &&String| {
+        STRICT_RP_FILTER.on(name).read().is_ok_and(|own| STRICT_RP_FILTER.values.contains(&own.max(of_all)))
+    };
+    keep_on(directory, SRC_VALID_MARK, &interfaces.iter().filter(is_strict).cloned().collect::<Vec<_>>())
+}
+
+/// Changes a setting on these interfaces, and restores it on all others but the setting's own.
+fn keep_on(directory: &Path, setting: Setting<'_>, interfaces: &[String]) -> Result<(), HostSetupError> {
     if interfaces.is_empty() && !directory.join(PIN).exists() {
         return Ok(());
     }
     let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
     let mut former = record(directory)?;
     for (key @ [id, index, inode], value) in former.iter().collect::<Result<Vec<_>, _>>()? {
-        if id == ACCEPT_LOCAL.id
+        if id == setting.id
             && inode == namespace()
             && let Some(name) = interface::name(index)
-            && name != ACCEPT_LOCAL.interface
+            && name != setting.interface
             && !interfaces.contains(&name)
         {
-            ACCEPT_LOCAL.on(&name).restore(value)?;
+            setting.on(&name).restore(value)?;
             former.remove(&key)?;
         }
     }
-    let settings = interfaces.iter().map(|name| ACCEPT_LOCAL.on(name));
+    let settings = interfaces.iter().map(|name| setting.on(name));
     prepare(directory, &settings.filter(|setting| setting.path().exists()).collect::<Vec<_>>())
 }
 
@@ -271,12 +302,12 @@ pub fn keep_multicast_groups(directory: &Path, vips: &BTreeSet<(u32, Ipv6Addr)>)
 pub fn keep_filter(directory: &Path, rules: &[Rule], written: Option<u64>) -> Result<Option<u64>, HostSetupError> {
     if rules.is_empty() {
         if directory.join(PIN).exists() {
-            remove_filter()?;
+            nftables::remove(Table::HostFilter)?;
         }
         return Ok(None);
     }
     if written.is_some() {
-        if nftables::fingerprint()? == written {
+        if nftables::fingerprint(Table::HostFilter)? == written {
             return Ok(written);
         }
         tracing::warn!("another program has changed the nftables table `inet redirector`: writing it again");
@@ -286,16 +317,8 @@ pub fn keep_filter(directory: &Path, rules: &[Rule], written: Option<u64>) -> Re
     prepare(directory, &[])?;
     // The takeover of a floating VIP must not wait for nftables.
     drop(changing);
-    nftables::replace(rules)?;
-    Ok(nftables::fingerprint()?)
-}
-
-fn remove_filter() -> Result<(), netlink::Error> {
-    match nftables::fingerprint() {
-        Ok(Some(_)) | Err(netlink::Error::Inconsistent(_)) => nftables::replace(&[]),
-        // A kernel without nftables has no filter.
-        Ok(None) | Err(_) => Ok(()),
-    }
+    nftables::replace(Table::HostFilter, &Chains { prerouting: rules.to_vec(), ..Chains::default() })?;
+    Ok(nftables::fingerprint(Table::HostFilter)?)
 }
 
 /// Adds the settings to `former` that [`add_backend_vips`] will change. Changes nothing on the host.
@@ -350,14 +373,10 @@ pub fn remove_backend_vips(
 
 /// Removes the VIPs and the filter that agents have added, and restores the settings that nobody has changed since.
 pub(super) fn undo(directory: &Path) -> Result<(), HostSetupError> {
-    if !directory.join(PIN).exists() {
+    if !is_changed(directory)? {
         return Ok(());
     }
     let former = record(directory)?;
-    let namespace = namespace();
-    if former.get(&[IS_CHANGED, 0, namespace], 0).is_err() {
-        return Ok(());
-    }
     present()?.iter().filter(|prefix| is_ours(prefix)).try_for_each(LocalPrefix::remove)?;
     for interface in interface_names() {
         for setting in
@@ -370,7 +389,19 @@ pub(super) fn undo(directory: &Path) -> Result<(), HostSetupError> {
     }
     netlink::multicast::keep_groups(&BTreeSet::new())?;
     keep_subnets(directory, &[])?;
-    Ok(remove_filter()?)
+    nftables::remove(Table::HostFilter)?;
+    super::local_clients::remove(directory)
+}
+
+/// Records that the agent changes this host, so that `unload` looks for the changes.
+pub(super) fn note_change(directory: &Path) -> Result<(), HostSetupError> {
+    let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
+    prepare(directory, &[])
+}
+
+/// Returns whether an agent with these pins has changed this network namespace.
+pub(super) fn is_changed(directory: &Path) -> Result<bool, HostSetupError> {
+    Ok(directory.join(PIN).exists() && record(directory)?.get(&[IS_CHANGED, 0, namespace()], 0).is_ok())
 }
 
 /// Records that the agent has changed this host, and changes these settings.

@@ -378,6 +378,14 @@ pub fn fast_path(ebpf: &mut Ebpf) -> Result<ProgramFd, LoadError> {
     file_descriptor(ebpf, "redirector")
 }
 
+/// Loads the program that passes all packets.
+///
+/// # Errors
+/// The kernel rejects the program.
+pub fn passing(ebpf: &mut Ebpf) -> Result<ProgramFd, LoadError> {
+    file_descriptor(ebpf, "redirector_pass")
+}
+
 fn file_descriptor(ebpf: &mut Ebpf, name: &'static str) -> Result<ProgramFd, LoadError> {
     let error = |source| LoadError::Program { program: name, source };
     program(ebpf, name)?.fd().and_then(|fd| Ok(fd.try_clone()?)).map_err(error)

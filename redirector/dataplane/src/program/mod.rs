@@ -8,6 +8,7 @@ pub mod attach;
 pub(crate) mod error;
 pub mod host_setup;
 pub mod load;
+pub mod local_clients;
 pub mod log;
 pub mod offloads;
 pub mod other_program;

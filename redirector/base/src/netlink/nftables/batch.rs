@@ -5,12 +5,10 @@ use std::ops::RangeInclusive;
 
 use netlink_packet_core::{NLA_F_NESTED, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP};
 
-use super::{Action, Family, Match, Rule};
+use super::{Action, Chains, Family, Match, Rule, Table};
 use crate::netlink::loopback::LOOPBACK;
 use crate::netlink::wire::Request;
 
-const TABLE: &str = "redirector";
-const BASE_CHAIN: &str = "prerouting";
 /// The kernel numbers anonymous sets itself.
 const ANONYMOUS_SET: &str = "__set%d";
 /// `struct nfgenmsg` for a table of the family `inet`.
@@ -22,6 +20,11 @@ const ELEMENTS_PER_MESSAGE: usize = 1024;
 const NFTA_TABLE: u16 = 1;
 const NFTA_LIST_ELEM: u16 = 1;
 const NFTA_DATA_VALUE: u16 = 1;
+const NFTA_IMMEDIATE_DATA: u16 = 2;
+const NFTA_META_KEY: u16 = 2;
+const NFT_META_IIFKIND: i32 = 26;
+/// The kind of a bridge, as long as the name of an interface.
+const BRIDGE: &[u8; libc::IFNAMSIZ] = b"bridge\0\0\0\0\0\0\0\0\0\0";
 
 /// Encoded attributes.
 #[derive(Default)]
@@ -57,46 +60,53 @@ impl Attributes {
     }
 }
 
-fn request(command: i32, flags: u16, attributes: &Attributes) -> Request {
+fn request(table: Table, command: i32, flags: u16, attributes: &Attributes) -> Request {
     let kind = (libc::NFNL_SUBSYS_NFTABLES << 8 | command) as u16;
-    let table = Attributes::default().text(NFTA_TABLE, TABLE);
+    let name = match table {
+        Table::HostFilter => "redirector",
+        Table::LocalClients => "redirector_clients",
+    };
+    let table = Attributes::default().text(NFTA_TABLE, name);
     Request::raw("use nftables", kind, flags, [&HEADER[..], &table.0, &attributes.0].concat())
 }
 
-pub(super) fn list_rules() -> Request {
-    request(libc::NFT_MSG_GETRULE, NLM_F_DUMP, &Attributes::default())
+pub(super) fn list_rules(table: Table) -> Request {
+    request(table, libc::NFT_MSG_GETRULE, NLM_F_DUMP, &Attributes::default())
 }
 
 /// The requests of one transaction.
-#[derive(Default)]
 pub(super) struct Batch {
+    table: Table,
     requests: Vec<Request>,
     chains: u32,
     sets: i32,
 }
 
 impl Batch {
-    pub(super) fn replacing_table(rules: &[Rule]) -> Vec<Request> {
-        const NFTA_CHAIN_HOOK: u16 = 4;
-        const NFTA_HOOK_HOOKNUM: u16 = 1;
-        const NFTA_HOOK_PRIORITY: u16 = 2;
-
-        let mut batch = Self::default();
+    pub(super) fn replacing_table(table: Table, chains: &Chains) -> Vec<Request> {
+        let mut batch = Self { table, requests: Vec::new(), chains: 0, sets: 0 };
         // Deleting a missing table would fail the transaction.
         batch.create(libc::NFT_MSG_NEWTABLE, &Attributes::default());
-        batch.requests.push(request(libc::NFT_MSG_DELTABLE, 0, &Attributes::default()));
-        if !rules.is_empty() {
-            let hook = Attributes::default()
-                .number(NFTA_HOOK_HOOKNUM, libc::NF_INET_PRE_ROUTING)
-                .number(NFTA_HOOK_PRIORITY, libc::NF_IP_PRI_RAW);
-            batch.create(libc::NFT_MSG_NEWTABLE, &Attributes::default());
-            batch.add_chain(BASE_CHAIN, Attributes::default().nested(NFTA_CHAIN_HOOK, &hook), rules);
+        batch.requests.push(request(table, libc::NFT_MSG_DELTABLE, 0, &Attributes::default()));
+        if *chains == Chains::default() {
+            return batch.requests;
+        }
+
+        let priority = match table {
+            Table::HostFilter => libc::NF_IP_PRI_RAW,
+            Table::LocalClients => libc::NF_IP_PRI_RAW - 1,
+        };
+        batch.create(libc::NFT_MSG_NEWTABLE, &Attributes::default());
+        batch.add_chain("prerouting", base_chain("filter", libc::NF_INET_PRE_ROUTING, priority), &chains.prerouting);
+        if !chains.source_nat.is_empty() {
+            let chain = base_chain("nat", libc::NF_INET_POST_ROUTING, libc::NF_IP_PRI_NAT_SRC - 1);
+            batch.add_chain("postrouting", chain, &chains.source_nat);
         }
         batch.requests
     }
 
     fn create(&mut self, command: i32, attributes: &Attributes) {
-        self.requests.push(request(command, NLM_F_CREATE | NLM_F_APPEND, attributes));
+        self.requests.push(request(self.table, command, NLM_F_CREATE | NLM_F_APPEND, attributes));
     }
 
     fn add_chain(&mut self, name: &str, attributes: Attributes, rules: &[Rule]) {
@@ -114,7 +124,7 @@ impl Batch {
             for condition in &rule.matches {
                 expressions.extend(self.condition(rule.family, condition));
             }
-            expressions.push(self.verdict(&rule.action));
+            expressions.extend(self.action(&rule.action));
             let rule = Attributes::default().text(NFTA_RULE_CHAIN, name).list(NFTA_RULE_EXPRESSIONS, &expressions);
             self.create(libc::NFT_MSG_NEWRULE, &rule);
         }
@@ -126,6 +136,12 @@ impl Batch {
         match (condition, family) {
             (Match::Loopback, _) => equals(meta(libc::NFT_META_IIF), &LOOPBACK.to_ne_bytes()),
             (Match::Interface(index), _) => equals(meta(libc::NFT_META_IIF), &index.to_ne_bytes()),
+            (Match::Bridge, _) => equals(meta(NFT_META_IIFKIND), BRIDGE),
+            (Match::OutInterface(index), _) => equals(meta(libc::NFT_META_OIF), &index.to_ne_bytes()),
+            (Match::Mark(mark), _) => equals(meta(libc::NFT_META_MARK), &mark.to_ne_bytes()),
+            (Match::OtherMark(mark), _) => {
+                vec![meta(libc::NFT_META_MARK), compare(libc::NFT_CMP_NEQ, &mark.to_ne_bytes())]
+            }
             (Match::Source(prefixes), Family::V4) => self.in_prefixes(network(12, 4), family, prefixes),
             (Match::Source(prefixes), Family::V6) => self.in_prefixes(network(8, 16), family, prefixes),
             (Match::Destination(prefixes), Family::V4) => self.in_prefixes(network(16, 4), family, prefixes),
@@ -203,29 +219,58 @@ impl Batch {
         self.sets
     }
 
-    fn verdict(&mut self, action: &Action) -> Attributes {
-        const NFTA_IMMEDIATE_DREG: u16 = 1;
-        const NFTA_IMMEDIATE_DATA: u16 = 2;
-        const NFTA_DATA_VERDICT: u16 = 2;
+    fn action(&mut self, action: &Action) -> Vec<Attributes> {
         const NFTA_VERDICT_CODE: u16 = 1;
         const NFTA_VERDICT_CHAIN: u16 = 2;
 
         let code = |code| Attributes::default().number(NFTA_VERDICT_CODE, code);
-        let verdict = match action {
-            Action::Accept => code(libc::NF_ACCEPT),
-            Action::Drop => code(libc::NF_DROP),
+        match action {
+            Action::Accept => vec![verdict(&code(libc::NF_ACCEPT))],
+            Action::Drop => vec![verdict(&code(libc::NF_DROP))],
+            Action::Mark(mark) => vec![constant(&mark.to_ne_bytes()), set_mark(), verdict(&code(libc::NF_ACCEPT))],
+            Action::NoTrack => vec![expression("notrack", &Attributes::default())],
+            Action::SourceNat(IpAddr::V4(address)) => vec![constant(&address.octets()), source_nat(libc::NFPROTO_IPV4)],
+            Action::SourceNat(IpAddr::V6(address)) => vec![constant(&address.octets()), source_nat(libc::NFPROTO_IPV6)],
             Action::Goto(rules) => {
                 self.chains += 1;
                 let name = format!("chain{}", self.chains);
                 self.add_chain(&name, Attributes::default(), rules);
-                code(libc::NFT_GOTO).text(NFTA_VERDICT_CHAIN, &name)
+                vec![verdict(&code(libc::NFT_GOTO).text(NFTA_VERDICT_CHAIN, &name))]
             }
-        };
-        let immediate = Attributes::default()
-            .number(NFTA_IMMEDIATE_DREG, libc::NFT_REG_VERDICT)
-            .nested(NFTA_IMMEDIATE_DATA, &Attributes::default().nested(NFTA_DATA_VERDICT, &verdict));
-        expression("immediate", &immediate)
+        }
     }
+}
+
+fn base_chain(kind: &str, hook: i32, priority: i32) -> Attributes {
+    const NFTA_CHAIN_HOOK: u16 = 4;
+    const NFTA_CHAIN_TYPE: u16 = 7;
+    const NFTA_HOOK_HOOKNUM: u16 = 1;
+    const NFTA_HOOK_PRIORITY: u16 = 2;
+    let hook = Attributes::default().number(NFTA_HOOK_HOOKNUM, hook).number(NFTA_HOOK_PRIORITY, priority);
+    Attributes::default().nested(NFTA_CHAIN_HOOK, &hook).text(NFTA_CHAIN_TYPE, kind)
+}
+
+fn verdict(verdict: &Attributes) -> Attributes {
+    const NFTA_IMMEDIATE_DREG: u16 = 1;
+    const NFTA_DATA_VERDICT: u16 = 2;
+    let immediate = Attributes::default()
+        .number(NFTA_IMMEDIATE_DREG, libc::NFT_REG_VERDICT)
+        .nested(NFTA_IMMEDIATE_DATA, &Attributes::default().nested(NFTA_DATA_VERDICT, verdict));
+    expression("immediate", &immediate)
+}
+
+fn set_mark() -> Attributes {
+    const NFTA_META_SREG: u16 = 3;
+    let key = Attributes::default().number(NFTA_META_KEY, libc::NFT_META_MARK);
+    expression("meta", &key.number(NFTA_META_SREG, libc::NFT_REG_1))
+}
+
+fn source_nat(family: i32) -> Attributes {
+    const NFTA_NAT_TYPE: u16 = 1;
+    const NFTA_NAT_FAMILY: u16 = 2;
+    const NFTA_NAT_REG_ADDR_MIN: u16 = 3;
+    let kind = Attributes::default().number(NFTA_NAT_TYPE, libc::NFT_NAT_SNAT).number(NFTA_NAT_FAMILY, family);
+    expression("nat", &kind.number(NFTA_NAT_REG_ADDR_MIN, libc::NFT_REG_1))
 }
 
 /// Returns the addresses of a family's prefixes, those of IPv4 in the highest bits. A set rejects ranges that overlap.
@@ -265,8 +310,11 @@ fn register() -> Attributes {
     Attributes::default().number(1, libc::NFT_REG_1)
 }
 
+fn constant(value: &[u8]) -> Attributes {
+    expression("immediate", &register().data(NFTA_IMMEDIATE_DATA, value))
+}
+
 fn meta(key: i32) -> Attributes {
-    const NFTA_META_KEY: u16 = 2;
     expression("meta", &register().number(NFTA_META_KEY, key))
 }
 

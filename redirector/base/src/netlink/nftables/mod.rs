@@ -1,6 +1,6 @@
-//! Maintains the table `inet redirector` of nftables. It needs no `nft` program. All functions block.
+//! Maintains Redirector's tables of nftables. It needs no `nft` program. All functions block.
 //!
-//! The table can only drop packets: those that it accepts still pass the host's other tables.
+//! The packets that a table accepts still pass the host's other tables.
 
 mod batch;
 mod policies;
@@ -15,6 +15,24 @@ pub use policies::dropping_forward_chain;
 
 use super::Error;
 use super::connection::{execute_batch, query_blocking_in};
+
+/// A table of the family `inet`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Table {
+    /// `redirector`, which drops packets.
+    HostFilter,
+    /// `redirector_clients`, which marks packets before the host filter sees them.
+    LocalClients,
+}
+
+/// The rules of a table.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Chains {
+    /// For arriving packets, before conntrack and any NAT.
+    pub prerouting: Vec<Rule>,
+    /// For leaving connections, before the host's own source NAT.
+    pub source_nat: Vec<Rule>,
+}
 
 /// The version of IP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,6 +57,14 @@ pub enum Match {
     Loopback,
     /// The packet has arrived at the interface with this index.
     Interface(u32),
+    /// The packet has arrived at a bridge.
+    Bridge,
+    /// The packet leaves by the interface with this index.
+    OutInterface(u32),
+    /// The packet has this `fwmark`.
+    Mark(u32),
+    /// The packet has another `fwmark` than this, or none.
+    OtherMark(u32),
     /// One of these prefixes has the source address. Those of another family than the rule's are ignored.
     Source(Vec<(IpAddr, u8)>),
     /// The same for the destination address.
@@ -66,6 +92,12 @@ pub enum Action {
     Accept,
     /// Drops it.
     Drop,
+    /// Sets its `fwmark`, and accepts it.
+    Mark(u32),
+    /// Hides it from conntrack, and continues with the next rule.
+    NoTrack,
+    /// Gives its connection this source address.
+    SourceNat(IpAddr),
     /// Continues with these rules, and does not return.
     Goto(Vec<Rule>),
 }
@@ -81,21 +113,37 @@ pub struct Rule {
     pub action: Action,
 }
 
-/// Replaces the table in one transaction. The rules see arriving packets before any NAT. Without rules, no table remains.
+/// Replaces a table in one transaction. Without rules, no table remains.
 ///
 /// # Errors
 /// The kernel has no nftables, or rejects the rules. The former table stays then.
-pub fn replace(rules: &[Rule]) -> Result<(), Error> {
-    execute_batch("write the nftables table `inet redirector`", &Batch::replacing_table(rules))
+pub fn replace(table: Table, chains: &Chains) -> Result<(), Error> {
+    let what = match table {
+        Table::HostFilter => "write the nftables table `inet redirector`",
+        Table::LocalClients => "write the nftables table `inet redirector_clients`",
+    };
+    execute_batch(what, &Batch::replacing_table(table, chains))
+}
+
+/// Removes a table if it exists.
+///
+/// # Errors
+/// The kernel rejects the change.
+pub fn remove(table: Table) -> Result<(), Error> {
+    match fingerprint(table) {
+        Ok(Some(_)) | Err(Error::Inconsistent(_)) => replace(table, &Chains::default()),
+        // A kernel without nftables has no table.
+        Ok(None) | Err(_) => Ok(()),
+    }
 }
 
 /// Returns a hash of the table's rules as the kernel has them. `None` if it has none.
 ///
 /// # Errors
 /// The kernel has no nftables.
-pub fn fingerprint() -> Result<Option<u64>, Error> {
+pub fn fingerprint(table: Table) -> Result<Option<u64>, Error> {
     // A message's header has a number that changes with every table of the host.
-    let rules = query_blocking_in(NETLINK_NETFILTER, &batch::list_rules(), |message| {
+    let rules = query_blocking_in(NETLINK_NETFILTER, &batch::list_rules(table), |message| {
         message.body.get(batch::HEADER.len()..).map(<[u8]>::to_vec)
     })?;
     let mut hasher = DefaultHasher::new();

@@ -4,6 +4,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use redirector_base::net::fwmark;
 use redirector_dataplane::desired::checks::Target;
 use redirector_policy::backend::down_cause::CheckFailure;
 use socket2::{Domain, Protocol, Socket, Type};
@@ -76,6 +77,8 @@ pub(super) struct Route<'a> {
 enum From<'a> {
     /// The interface that the kernel's routes choose.
     AnyInterface,
+    /// This address, past the routes of local clients. From a VIP, the response would take those routes.
+    OwnAddress(IpAddr),
     Interface(&'a str),
     Vip(&'a VipConnection),
 }
@@ -85,7 +88,7 @@ impl<'a> Route<'a> {
     pub(crate) fn new(target: &'a Target, vip: Option<&'a VipConnection>) -> Self {
         let from = match vip {
             Some(vip) => return Self { address: vip.vip, from: From::Vip(vip) },
-            None if target.follows_routes => From::AnyInterface,
+            None if target.follows_routes => target.local_source.map_or(From::AnyInterface, From::OwnAddress),
             None => From::Interface(&target.interface),
         };
         Self { address: target.address, from }
@@ -97,6 +100,12 @@ impl<'a> Route<'a> {
             let open = || Socket::new(Domain::for_address(SocketAddr::new(self.address, 0)), kind, protocol);
             let socket = match self.from {
                 From::AnyInterface => open()?,
+                From::OwnAddress(source) => {
+                    let socket = open()?;
+                    socket.set_mark(fwmark::TO_OWN_SERVER)?;
+                    socket.bind(&SocketAddr::new(source, 0).into())?;
+                    socket
+                }
                 From::Interface(name) => {
                     let socket = open()?;
                     socket.bind_device(Some(name.as_bytes()))?;

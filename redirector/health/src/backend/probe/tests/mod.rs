@@ -46,7 +46,17 @@ fn target(request: ProbeKind, timeout: Duration) -> Target {
     let follows_routes = false;
     let mac = [0; 6];
     let vips = None;
-    Target { probe, address: LOCAL, next_hop: LOCAL, interface, follows_routes, mac, check_user, vips }
+    Target {
+        probe,
+        address: LOCAL,
+        next_hop: LOCAL,
+        interface,
+        follows_routes,
+        local_source: None,
+        mac,
+        check_user,
+        vips,
+    }
 }
 
 async fn ask_once(target: &Target) -> Result<(), CheckFailure> {

@@ -1,0 +1,217 @@
+//! Maintains a routing table, and rules that precede the kernel's rule for the table `local`. All functions block.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use netlink_packet_core::{NLM_F_CREATE, parse_ip, parse_u32};
+use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType};
+use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleHeader, RuleMessage};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+
+use super::connection::query_blocking;
+use super::nftables::Family;
+use super::route::or_empty;
+use super::wire::{self, Message, Request};
+use super::{Error, loopback};
+
+/// The kernel's table of this host's own addresses.
+pub const TABLE_LOCAL: u32 = libc::RT_TABLE_LOCAL as u32;
+/// The table of ordinary routes.
+pub const TABLE_MAIN: u32 = libc::RT_TABLE_MAIN as u32;
+
+/// Attributes of `linux/fib_rules.h`.
+const FRA_IIFNAME: u16 = 3;
+const FRA_PRIORITY: u16 = 6;
+const FRA_FWMARK: u16 = 10;
+const FRA_TABLE: u16 = 15;
+
+/// A routing rule with the priority 0.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RoutingRule {
+    /// The interface at which its packets arrive. `lo` stands for the packets of this host.
+    pub interface: Option<String>,
+    /// The `fwmark` of its packets.
+    pub mark: Option<u32>,
+    /// The table to look up. Without a route there, the next rule applies.
+    pub table: u32,
+}
+
+/// Where a route leads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RouteTarget {
+    /// Out of an interface.
+    Interface {
+        /// Its index.
+        index: u32,
+        /// The source address for sockets that have none yet.
+        source: Option<IpAddr>,
+    },
+    /// On to the next rule.
+    Throw,
+}
+
+/// Routes by their prefixes.
+pub type RouteTable = BTreeMap<(IpAddr, u8), RouteTarget>;
+
+/// A rule as the kernel has listed it.
+struct ListedRule {
+    rule: RoutingRule,
+    /// The whole message, also with the selectors that [`RoutingRule`] lacks.
+    body: Vec<u8>,
+}
+
+/// Makes `wanted` the first rules of a family, and deletes the other rules that `is_own` recognises.
+///
+/// The kernel appends a rule to those of the same priority. So the host's rules with the priority 0 are added again
+/// behind the new ones, and then deleted in front. The table `local` keeps its priority, and is never without a rule.
+///
+/// # Errors
+/// The netlink socket fails, or the kernel rejects a rule.
+pub fn keep_first_rules(
+    family: Family,
+    wanted: &[RoutingRule],
+    is_own: impl Fn(&RoutingRule) -> bool,
+) -> Result<(), Error> {
+    let present = first_rules(family)?;
+    let (own, foreign): (Vec<_>, Vec<_>) = present.iter().partition(|listed| is_own(&listed.rule));
+    if own.len() == wanted.len() && present.iter().zip(wanted).all(|(listed, rule)| listed.rule == *rule) {
+        return Ok(());
+    }
+
+    for rule in wanted {
+        add_rule(wire::encode(&rule.message(family)))?;
+    }
+    for (position, listed) in foreign.iter().enumerate() {
+        // An interrupted call may have left a second copy.
+        if !foreign[..position].iter().any(|earlier| earlier.body == listed.body) {
+            add_rule(listed.body.clone())?;
+        }
+    }
+    // A request deletes the first rule that has at least its selectors. In this order, that is the intended one.
+    for listed in present {
+        run(&Request::raw("delete a routing rule", libc::RTM_DELRULE, 0, listed.body))?;
+    }
+    Ok(())
+}
+
+fn add_rule(body: Vec<u8>) -> Result<(), Error> {
+    run(&Request::raw("add a routing rule", libc::RTM_NEWRULE, NLM_F_CREATE, body))
+}
+
+fn first_rules(family: Family) -> Result<Vec<ListedRule>, Error> {
+    let mut all = RuleMessage::default();
+    all.header.family = address_family(family);
+    let request = Request::dump("list routing rules", RouteNetlinkMessage::GetRule(all));
+    match query_blocking(&request, first_rule) {
+        // The kernel lacks IPv6.
+        Err(Error::Rejected { source, .. }) if source.raw_os_error() == Some(libc::EAFNOSUPPORT) => Ok(Vec::new()),
+        listed => or_empty(listed),
+    }
+}
+
+fn first_rule(message: Message<'_>) -> Option<ListedRule> {
+    let (_, attributes) = message.split(RuleHeader::parse)?;
+    let mut rule = RoutingRule::default();
+    for attribute in attributes {
+        match attribute.kind() {
+            FRA_PRIORITY if parse_u32(attribute.value()).ok()? != 0 => return None,
+            FRA_IIFNAME => rule.interface = Some(wire::text(&attribute)),
+            FRA_FWMARK => rule.mark = parse_u32(attribute.value()).ok(),
+            FRA_TABLE => rule.table = parse_u32(attribute.value()).ok()?,
+            _ => {}
+        }
+    }
+    // The list omits the priority 0. In a request, that would let the kernel choose one.
+    Some(ListedRule { rule, body: [message.body, &wire::encode(&RuleAttribute::Priority(0))].concat() })
+}
+
+impl RoutingRule {
+    fn message(&self, family: Family) -> RuleMessage {
+        let mut message = RuleMessage::default();
+        message.header.family = address_family(family);
+        message.header.action = RuleAction::ToTable;
+        message.attributes.extend([RuleAttribute::Priority(0), RuleAttribute::Table(self.table)]);
+        // systemd-networkd deletes unknown rules of all other protocols.
+        message.attributes.push(RuleAttribute::Protocol(RouteProtocol::Kernel));
+        message.attributes.extend(self.interface.clone().map(RuleAttribute::Iifname));
+        message.attributes.extend(self.mark.map(RuleAttribute::FwMark));
+        message
+    }
+}
+
+/// Adds and deletes routes until a table has exactly the `wanted` ones in a family.
+///
+/// # Errors
+/// The netlink socket fails, or the kernel rejects a route, for example since its source address is still tentative.
+pub fn keep_table(family: Family, table: u32, wanted: &RouteTable) -> Result<(), Error> {
+    let request = Request::filtered_dump("list routes", RouteNetlinkMessage::GetRoute(in_table(family, table)));
+    let mut present: RouteTable = or_empty(query_blocking(&request, listed_route))?.into_iter().collect();
+    // A kernel without IPv6 lists the routes of the other families.
+    present.retain(|(address, _), _| Family::of(*address) == family);
+
+    // An exception must exist before the wider prefix does.
+    let mut missing: Vec<_> = wanted.iter().filter(|(prefix, target)| present.get(prefix) != Some(target)).collect();
+    missing.sort_by_key(|(_, target)| **target != RouteTarget::Throw);
+    for (prefix, target) in missing {
+        run(&Request::put("add a route", RouteNetlinkMessage::NewRoute(route(table, *prefix, *target))))?;
+    }
+    for (prefix, target) in present.into_iter().filter(|(prefix, _)| !wanted.contains_key(prefix)) {
+        loopback::remove(&Request::new("delete a route", RouteNetlinkMessage::DelRoute(route(table, prefix, target))))?;
+    }
+    Ok(())
+}
+
+fn in_table(family: Family, table: u32) -> RouteMessage {
+    let mut route = RouteMessage::default();
+    route.header.address_family = address_family(family);
+    route.attributes.push(RouteAttribute::Table(table));
+    route
+}
+
+fn route(table: u32, (address, length): (IpAddr, u8), target: RouteTarget) -> RouteMessage {
+    let mut route = in_table(Family::of(address), table);
+    route.header.destination_prefix_length = length;
+    route.header.protocol = RouteProtocol::Static;
+    route.attributes.push(RouteAttribute::Destination(address.into()));
+    match target {
+        RouteTarget::Throw => route.header.kind = RouteType::Throw,
+        RouteTarget::Interface { index, source } => {
+            route.header.kind = RouteType::Unicast;
+            route.header.scope = RouteScope::Link;
+            route.attributes.push(RouteAttribute::Oif(index));
+            route.attributes.extend(source.map(|source| RouteAttribute::PrefSource(source.into())));
+        }
+    }
+    route
+}
+
+fn listed_route(message: Message<'_>) -> Option<((IpAddr, u8), RouteTarget)> {
+    let (header, attributes) = message.split(RouteHeader::parse)?;
+    let mut destination = None;
+    let mut index = None;
+    let mut source = None;
+    for attribute in attributes {
+        match attribute.kind() {
+            libc::RTA_DST => destination = parse_ip(attribute.value()).ok(),
+            libc::RTA_OIF => index = parse_u32(attribute.value()).ok(),
+            libc::RTA_PREFSRC => source = parse_ip(attribute.value()).ok(),
+            _ => {}
+        }
+    }
+    let target = match header.kind {
+        RouteType::Throw => RouteTarget::Throw,
+        _ => RouteTarget::Interface { index: index?, source },
+    };
+    Some(((destination?, header.destination_prefix_length), target))
+}
+
+fn address_family(family: Family) -> AddressFamily {
+    match family {
+        Family::V4 => AddressFamily::Inet,
+        Family::V6 => AddressFamily::Inet6,
+    }
+}
+
+fn run(request: &Request) -> Result<(), Error> {
+    query_blocking(request, |_| None::<()>).map(drop)
+}

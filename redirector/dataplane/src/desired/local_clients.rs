@@ -1,0 +1,193 @@
+//! Routes and rules that lead the packets of a node's own programs and containers through XDP.
+//!
+//! ```text
+//! program ──────────────┬─► table 4200 ─► redirector0 ═ redirector1: XDP ─┬─► NIC ─► backend, or the flow's owner
+//! container ─► bridge ──┘                                                 └─► kernel ─► server on this node
+//! ```
+//!
+//! The rules for that table precede the table `local`, since a VIP may be on `lo`. Replies arrive as for any client.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use redirector_base::net::fwmark::{FROM_CONTAINER, TO_OWN_CLIENT, TO_OWN_SERVER};
+use redirector_base::netlink::nftables::{Action, Family, Match, Rule};
+use redirector_base::netlink::policy_routing::{RouteTable, RouteTarget, RoutingRule, TABLE_LOCAL, TABLE_MAIN};
+use redirector_config::{Config, Mode, Prefix};
+
+use super::checks::CHECK_TTL;
+use super::host_filter::pairs;
+use super::{DesiredTables, Links, source};
+
+/// The end of the veth pair into which the VIPs are routed.
+pub const CLIENT_END: &str = "redirector0";
+/// The end that runs the data plane.
+pub const XDP_END: &str = "redirector1";
+/// The routing table with the VIPs.
+pub(crate) const TABLE: u32 = 4200;
+/// Longer frames may need several buffers, which not every driver accepts from a redirect.
+const MTU_MAX: u32 = 1500;
+
+/// What a node with `local_clients` needs from its host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LocalClients {
+    /// The configured interfaces, with their indices.
+    pub(crate) interfaces: BTreeMap<String, u32>,
+    /// The MTU of the veth pair.
+    pub(crate) mtu: u32,
+    families: Vec<Steering>,
+}
+
+/// The addresses of one family.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Steering {
+    family: Family,
+    /// The address that backends see.
+    source: IpAddr,
+    /// All addresses of the configured interfaces. A program may choose any of them as its source.
+    own: Vec<Prefix>,
+    /// The balanced VIPs.
+    vips: BTreeSet<Prefix>,
+    /// Other VIPs and addresses of this host inside those.
+    exceptions: Vec<Prefix>,
+}
+
+impl LocalClients {
+    /// Returns `None` if the setting is off.
+    pub(super) fn of(config: &Config, links: &Links, desired: &DesiredTables) -> Option<Self> {
+        if !config.node.local_clients {
+            return None;
+        }
+        let configured = || config.interfaces.iter().filter_map(|interface| links.get_key_value(&interface.name));
+        let addresses = || configured().flat_map(|(_, link)| link.addresses.iter().copied());
+        let balanced = balanced_vips(config);
+
+        let mut families = Vec::new();
+        for family in [Family::V4, Family::V6] {
+            let vips: BTreeSet<Prefix> =
+                balanced.iter().copied().filter(|vip| Family::of(vip.address()) == family).collect();
+            let Some(source) = vips.first().and_then(|vip| client_address(config, links, vip.address())) else {
+                continue;
+            };
+            let wide: Vec<&Prefix> = vips.iter().filter(|vip| !vip.is_single()).collect();
+            let is_exception =
+                |other: &Prefix| !vips.contains(other) && wide.iter().any(|vip| vip.contains(other.address()));
+            let exceptions = desired.vips.keys().copied().filter(is_exception).collect();
+            let own = addresses().filter(|address| Family::of(*address) == family).map(Prefix::from).collect();
+            families.push(Steering { family, source, own, vips, exceptions });
+        }
+
+        Some(Self {
+            interfaces: configured().map(|(name, link)| (name.clone(), link.index)).collect(),
+            mtu: configured().map(|(_, link)| link.mtu).fold(MTU_MAX, u32::min),
+            families,
+        })
+    }
+
+    /// Returns `None` if the family has no balanced VIP, or this node has no address in it.
+    pub(crate) fn steering(&self, family: Family) -> Option<&Steering> {
+        self.families.iter().find(|steering| steering.family == family)
+    }
+
+    /// Returns the routing rules of a family with VIPs, in their order.
+    pub(crate) fn routing_rules(&self) -> Vec<RoutingRule> {
+        let marked = |mark, table| RoutingRule { interface: None, mark: Some(mark), table };
+        let mut rules = vec![marked(TO_OWN_SERVER, TABLE_LOCAL)];
+        // A reverse path filter must find a reply's source behind the NIC, not on `lo` or behind the veth. The reply
+        // itself has the same mark, and still needs the table `local`.
+        for name in self.interfaces.keys() {
+            rules.push(RoutingRule { interface: Some(name.clone()), ..marked(TO_OWN_CLIENT, TABLE_LOCAL) });
+        }
+        rules.push(marked(TO_OWN_CLIENT, TABLE_MAIN));
+        rules.push(marked(FROM_CONTAINER, TABLE));
+        rules.push(RoutingRule { interface: Some("lo".to_owned()), mark: None, table: TABLE });
+        rules
+    }
+
+    /// Returns the nftables rules that mark arriving packets, on a host that does not forward.
+    pub(crate) fn marks_for_programs(&self, steering: &Steering, xdp_end: u32) -> Vec<Rule> {
+        let requests = self.returning_requests(steering, xdp_end, &Action::Mark(TO_OWN_SERVER));
+        self.with_replies(steering, requests)
+    }
+
+    /// The same on a host that forwards.
+    pub(crate) fn marks_for_containers(&self, steering: &Steering, xdp_end: u32) -> Vec<Rule> {
+        // Conntrack has seen the request on its way out. A second entry would hide the reply from the first one, which
+        // leads back to the container.
+        let untracked = [Action::NoTrack, Action::Mark(TO_OWN_SERVER)].map(|action| steering.rule(Vec::new(), action));
+        let mut requests = self.returning_requests(steering, xdp_end, &Action::Goto(untracked.to_vec()));
+        // A configured interface may be a bridge too. Its packets have passed XDP.
+        for index in self.interfaces.values() {
+            requests.push(steering.rule(vec![Match::Interface(*index)], Action::Accept));
+        }
+        requests.push(steering.rule(vec![Match::Bridge], Action::Mark(FROM_CONTAINER)));
+        self.with_replies(steering, requests)
+    }
+
+    /// Returns the rules for requests that XDP gives to a server on this node: directly, or by way of the flow's owner.
+    fn returning_requests(&self, steering: &Steering, xdp_end: u32, action: &Action) -> Vec<Rule> {
+        let mut rules = vec![steering.rule(vec![Match::Interface(xdp_end)], action.clone())];
+        // L4 checks have the same addresses, but must meet the firewall as a client's packets do.
+        rules.push(steering.rule(vec![Match::TtlUpTo(CHECK_TTL)], Action::Accept));
+        for index in self.interfaces.values() {
+            let matches = vec![Match::Interface(*index), Match::Source(pairs(steering.own.iter().copied()))];
+            rules.push(steering.rule(matches, action.clone()));
+        }
+        rules
+    }
+
+    fn with_replies(&self, steering: &Steering, mut requests: Vec<Rule>) -> Vec<Rule> {
+        let mark_reply = |index: &u32| steering.rule(vec![Match::Interface(*index)], Action::Mark(TO_OWN_CLIENT));
+        let mut replies: Vec<Rule> = self.interfaces.values().map(mark_reply).collect();
+        if !steering.exceptions.is_empty() {
+            let exceptions = pairs(steering.exceptions.iter().copied());
+            requests.insert(0, steering.rule(vec![Match::Destination(exceptions.clone())], Action::Accept));
+            replies.insert(0, steering.rule(vec![Match::Source(exceptions)], Action::Accept));
+        }
+
+        let vips = pairs(steering.vips.iter().copied());
+        let own = pairs(steering.own.iter().copied());
+        vec![
+            steering.rule(vec![Match::Source(vips.clone()), Match::Destination(own)], Action::Goto(replies)),
+            steering.rule(vec![Match::Destination(vips)], Action::Goto(requests)),
+        ]
+    }
+}
+
+impl Steering {
+    /// Returns the routes of [`TABLE`].
+    pub(crate) fn routes(&self, client_end: u32) -> RouteTable {
+        let veth = RouteTarget::Interface { index: client_end, source: Some(self.source) };
+        let vips = pairs(self.vips.iter().copied()).into_iter().map(|vip| (vip, veth));
+        let exceptions = pairs(self.exceptions.iter().copied()).into_iter().map(|other| (other, RouteTarget::Throw));
+        vips.chain(exceptions).collect()
+    }
+
+    /// Returns the rule that gives containers this node's address. The host's masquerading would find no usable address
+    /// on the veth, and take a VIP from `lo`.
+    pub(crate) fn source_nat(&self, client_end: u32) -> Rule {
+        self.rule(vec![Match::OutInterface(client_end), Match::Mark(FROM_CONTAINER)], Action::SourceNat(self.source))
+    }
+
+    fn rule(&self, matches: Vec<Match>, action: Action) -> Rule {
+        Rule { family: self.family, matches, action }
+    }
+}
+
+/// Returns whether a rule is one of [`LocalClients::routing_rules`], of any configuration.
+pub(crate) fn is_own_rule(rule: &RoutingRule) -> bool {
+    rule.table == TABLE || matches!(rule.mark, Some(TO_OWN_SERVER | TO_OWN_CLIENT))
+}
+
+/// Returns the address from which this node's clients connect to a VIP.
+pub(super) fn client_address(config: &Config, links: &Links, vip: IpAddr) -> Option<IpAddr> {
+    config.interfaces.iter().find_map(|interface| source(links, &interface.name, vip).ok())
+}
+
+/// Returns the VIPs with a service that local clients can use. In mode `nat`, XDP could not tell their replies from
+/// those to the node's checks.
+fn balanced_vips(config: &Config) -> BTreeSet<Prefix> {
+    let nat_pools: BTreeSet<&String> =
+        config.pools.iter().filter(|pool| pool.mode == Mode::Nat).map(|pool| &pool.name).collect();
+    config.services.iter().filter(|service| !nat_pools.contains(&service.pool)).map(|service| service.vip).collect()
+}

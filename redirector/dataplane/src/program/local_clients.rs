@@ -1,0 +1,147 @@
+//! Sets this host up for its [own clients](crate::desired::local_clients), and undoes that. All functions block.
+//!
+//! The veth pair, the routes and the rules outlive the agent, as the XDP programs do.
+
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::{fs, io};
+
+use redirector_base::net::ethtool::{Ethtool, Switch};
+use redirector_base::net::interface;
+use redirector_base::netlink::nftables::{Family, Table};
+use redirector_base::netlink::policy_routing::{self, RouteTable};
+use redirector_base::netlink::{self, nftables, veth_pair};
+
+use super::host_setup::{self, HostSetupError};
+use crate::desired::local_clients::{CLIENT_END, LocalClients, TABLE, XDP_END, is_own_rule};
+
+/// The MAC address of both ends. It is locally administered, and never leaves the host.
+const MAC: [u8; 6] = [0x02, 0x52, 0x44, 0x4c, 0x43, 0x01];
+
+/// No packet has these addresses. But on an interface without one, even a loose `rp_filter` is strict.
+const CLIENT_END_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 0, 42);
+const XDP_END_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 0, 43);
+
+/// The rules that were last written to nftables.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct WrittenRules {
+    chains: nftables::Chains,
+    fingerprint: Option<u64>,
+}
+
+/// The indices of the veth pair.
+#[derive(Clone, Copy)]
+struct Ends {
+    client: u32,
+    xdp: u32,
+}
+
+/// Creates the veth pair unless it exists. No packet enters it before [`keep`]. `directory` has the pins.
+///
+/// # Errors
+/// The kernel has no veth driver, or the pinned record of the host setup cannot be used.
+pub fn create_veth(directory: &Path) -> Result<(), HostSetupError> {
+    host_setup::note_change(directory)?;
+    if interface::index(CLIENT_END).is_err() {
+        veth_pair::create([CLIENT_END, XDP_END], MAC)?;
+    }
+    Ok(())
+}
+
+/// Adds what the host lacks of the setup, and removes what is no longer wanted.
+///
+/// # Errors
+/// The kernel rejects a change. The call can be repeated.
+pub fn keep(directory: &Path, wanted: &LocalClients, written: &mut WrittenRules) -> Result<(), HostSetupError> {
+    create_veth(directory)?;
+    let ends = Ends {
+        client: start_end(CLIENT_END, CLIENT_END_ADDRESS, wanted)?,
+        xdp: start_end(XDP_END, XDP_END_ADDRESS, wanted)?,
+    };
+    let interfaces = wanted.interfaces.keys().cloned().collect::<Vec<_>>();
+    host_setup::keep_src_valid_mark(directory, &interfaces)?;
+
+    // Most programs need no marks, so a failure of nftables must not keep the routes out.
+    let marks = keep_nftables(wanted, ends, written);
+    for family in [Family::V4, Family::V6] {
+        match wanted.steering(family) {
+            Some(steering) => {
+                policy_routing::keep_table(family, TABLE, &steering.routes(ends.client))?;
+                policy_routing::keep_first_rules(family, &wanted.routing_rules(), is_own_rule)?;
+            }
+            None => remove_routing(family)?,
+        }
+    }
+    Ok(marks?)
+}
+
+/// Removes the whole setup, if an agent with these pins may have made it.
+///
+/// # Errors
+/// The kernel rejects a change.
+pub fn remove(directory: &Path) -> Result<(), HostSetupError> {
+    if !host_setup::is_changed(directory)? {
+        return Ok(());
+    }
+    remove_routing(Family::V4)?;
+    remove_routing(Family::V6)?;
+    nftables::remove(Table::LocalClients)?;
+    veth_pair::delete(CLIENT_END)?;
+    host_setup::keep_src_valid_mark(directory, &[])
+}
+
+fn remove_routing(family: Family) -> Result<(), netlink::Error> {
+    policy_routing::keep_first_rules(family, &[], is_own_rule)?;
+    policy_routing::keep_table(family, TABLE, &RouteTable::new())
+}
+
+/// Returns the index of the end.
+fn start_end(name: &str, address: Ipv4Addr, wanted: &LocalClients) -> Result<u32, HostSetupError> {
+    let index = configure_end(name, wanted).map_err(|source| HostSetupError::Veth { name: name.to_owned(), source })?;
+    veth_pair::start_end(index, wanted.mtu, address)?;
+    Ok(index)
+}
+
+fn configure_end(name: &str, wanted: &LocalClients) -> io::Result<u32> {
+    // XDP would send unfinished checksums on. Without this offload, the kernel also splits large segments.
+    let ethtool = Ethtool::open(name)?;
+    if ethtool.switch(Switch::TxChecksum) != Some(false) {
+        ethtool.switch_off(Switch::TxChecksum)?;
+    }
+
+    // Both ends receive packets from this host's own addresses.
+    keep_sysctl(&format!("ipv4/conf/{name}/accept_local"), "1")?;
+    keep_sysctl(&format!("ipv4/conf/{name}/rp_filter"), "2")?;
+    if wanted.steering(Family::V6).is_some() {
+        keep_sysctl(&format!("ipv6/conf/{name}/disable_ipv6"), "0")?;
+    }
+    interface::index(name)
+}
+
+fn keep_nftables(wanted: &LocalClients, ends: Ends, written: &mut WrittenRules) -> Result<(), netlink::Error> {
+    let mut chains = nftables::Chains::default();
+    for (family, forwarding) in [(Family::V4, "ipv4/ip_forward"), (Family::V6, "ipv6/conf/all/forwarding")] {
+        let Some(steering) = wanted.steering(family) else { continue };
+        // A NAT rule switches conntrack on for the whole host. One that does not forward has no use for it.
+        if has_sysctl(forwarding, "0") {
+            chains.prerouting.extend(wanted.marks_for_programs(steering, ends.xdp));
+        } else {
+            chains.prerouting.extend(wanted.marks_for_containers(steering, ends.xdp));
+            chains.source_nat.push(steering.source_nat(ends.client));
+        }
+    }
+
+    if written.chains != chains || written.fingerprint != nftables::fingerprint(Table::LocalClients)? {
+        nftables::replace(Table::LocalClients, &chains)?;
+        *written = WrittenRules { chains, fingerprint: nftables::fingerprint(Table::LocalClients)? };
+    }
+    Ok(())
+}
+
+fn has_sysctl(name: &str, value: &str) -> bool {
+    fs::read_to_string(format!("/proc/sys/net/{name}")).is_ok_and(|present| present.trim() == value)
+}
+
+fn keep_sysctl(name: &str, value: &str) -> io::Result<()> {
+    if has_sysctl(name, value) { Ok(()) } else { fs::write(format!("/proc/sys/net/{name}"), value) }
+}
