@@ -24,6 +24,7 @@ const MIXED: u8 = 1;
 const REMOTE: u8 = 2;
 const PRIMARY: u8 = 3;
 const FLOATING: u8 = 4;
+const TRANSLATED: u8 = 5;
 
 const PORT_WITHOUT_SERVICE: u16 = 2222;
 
@@ -38,9 +39,18 @@ fn programs_and_containers_on_nodes_are_balanced() -> Result<()> {
         ("192.0.2.12", vip4(REMOTE).into()),
         ("192.0.2.13", vip4(PRIMARY).into()),
         ("192.0.2.14", vip4(FLOATING).into()),
+        ("192.0.2.15", vip4(TRANSLATED).into()),
+        ("192.0.2.101", vip4(101).into()),
+        ("192.0.2.102", vip4(102).into()),
+        ("2001:db8::1", Role::Node(1).v6().into()),
+        ("2001:db8::2", Role::Node(2).v6().into()),
+        ("2001:db8::21", Role::Backend(1).v6().into()),
         ("2001:db8::11", vip6(MIXED).into()),
         ("2001:db8::12", vip6(REMOTE).into()),
         ("2001:db8::13", vip6(PRIMARY).into()),
+        ("2001:db8::15", vip6(TRANSLATED).into()),
+        ("2001:db8::101", vip6(101).into()),
+        ("2001:db8::102", vip6(102).into()),
     ]);
     let backend_vips = [vip4(MIXED).into(), vip6(MIXED).into(), vip4(REMOTE).into(), vip6(REMOTE).into()];
     let cluster = files.lab(&Topology { nodes: 2, backends: 3, ..Topology::for_test("ownclients") }, &backend_vips)?;
@@ -54,9 +64,11 @@ fn run(cluster: &Cluster) -> Result<()> {
     let untouched = host_setup(lab, "n1")?;
     let first_server = lab.host("n1")?.run(|| Server::start("n1"))??;
     let _second_server = lab.host("n2")?.run(|| Server::start("n2"))??;
+    let _remote_server = lab.host("b1")?.run(|| Server::start("b1"))??;
     lab.start_agents()?;
     wait_until_all_is_well(lab)?;
     services_work(lab, &NODES)?;
+    wait_for_backends(lab, &[lab.client().name()], targets(TRANSLATED, HTTP_PORT), &["b1", "n1", "n2"])?;
     NODES.iter().try_for_each(|node| other_ports_and_floating_vips_work(lab, node))?;
 
     NODES.iter().zip(CONTAINERS).try_for_each(|(node, container)| start_container(lab, node, container))?;
@@ -73,8 +85,12 @@ fn run(cluster: &Cluster) -> Result<()> {
 
     drop(first_server);
     wait_for_backends(lab, &CLIENTS, targets(MIXED, HTTP_PORT), &["b1", "n2"])?;
+    wait_for_backends(lab, &CLIENTS, targets(TRANSLATED, HTTP_PORT), &["b1", "n2"])?;
     wait_for_backends(lab, &CLIENTS, targets(PRIMARY, HTTP_PORT), &["n2"])?;
 
+    for backend in ["translated/n2", "translated6/n2"] {
+        cluster.run_ok("n2", &["remove", "backend", backend, "--force"])?;
+    }
     lab.process("n2-agent")?.stop()?;
     edit_node_file(lab, "n2", "local_clients = true", "")?;
     lab.start_agent("n2")?;
@@ -91,17 +107,19 @@ fn run(cluster: &Cluster) -> Result<()> {
 }
 
 fn services_work(lab: &Lab, clients: &[&str]) -> Result<()> {
-    wait_for_backends(lab, clients, targets(MIXED, HTTP_PORT), &["b1", "n1", "n2"])?;
-    wait_for_backends(lab, clients, targets(MIXED, ECHO_PORT), &["b1", "n1", "n2"])?;
+    for vip in [MIXED, TRANSLATED] {
+        wait_for_backends(lab, clients, targets(vip, HTTP_PORT), &["b1", "n1", "n2"])?;
+        wait_for_backends(lab, clients, targets(vip, ECHO_PORT), &["b1", "n1", "n2"])?;
+    }
     wait_for_backends(lab, clients, targets(REMOTE, HTTP_PORT), &["b1"])?;
 
     let body = "x".repeat(500_000);
     for client in clients {
-        for (vip, expected) in [(REMOTE, "b1"), (PRIMARY, "n1")] {
+        for (vip, expected) in [(REMOTE, &["b1"][..]), (PRIMARY, &["n1"]), (TRANSLATED, &["b1", "n1", "n2"])] {
             for target in targets(vip, HTTP_PORT).repeat(3) {
                 let backend = lab.host(client)?.run(|| upload(target, &body, REPLY_TIMEOUT))?;
                 let backend = backend.with_context(|| format!("{client} uploads to {target}"))?;
-                ensure!(backend == expected, "{client} has written to {backend} at {target}");
+                ensure!(expected.contains(&backend.as_str()), "{client} has written to {backend} at {target}");
             }
         }
     }

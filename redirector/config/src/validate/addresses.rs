@@ -48,8 +48,8 @@ pub(super) fn check_backends(config: &Config, notes: &DiagnosticCollector) {
             let Some(member) = nodes.get(&backend.address) else { continue };
             let (problem, fix) = if backend.address != member.address {
                 ("but not that of its [[member]]", format!("write \"{}\"", member.address))
-            } else if pool.mode != Mode::L2 {
-                ("and a backend on a node needs mode \"l2\"", "put it into a pool of that mode".to_owned())
+            } else if ![Mode::L2, Mode::Snat].contains(&pool.mode) {
+                ("and a backend on a node needs mode \"l2\" or \"snat\"", "put it into such a pool".to_owned())
             } else if backend.paths != [PathConfig::direct(backend.address)] {
                 ("so its path is that of the [[member]]", "remove its [[pool.backend.path]]".to_owned())
             } else if has_routers {

@@ -11,6 +11,7 @@ use redirector_policy::backend::catalog::{
 };
 
 use super::DesiredTables;
+use super::on_nodes::ends_at;
 
 impl DesiredTables {
     /// Computes the catalog again, after services, pools or backends have changed.
@@ -67,9 +68,12 @@ impl DesiredTables {
     }
 
     fn location(&self, backend: &Backend) -> Location {
-        match self.registry.paths.get(&backend.paths[0]).map(|path| path.kind) {
-            Some(kind::NODE) => Location::Peer,
-            Some(kind::NAT | kind::SNAT) => Location::BehindNat,
+        match self.registry.paths.get(&backend.paths[0]) {
+            Some(path) if path.kind == kind::NODE => Location::Peer,
+            Some(path) if path.kind == kind::SNAT && self.peers.values().any(|peer| ends_at(path, peer)) => {
+                Location::Peer
+            }
+            Some(path) if path.is_translated() => Location::BehindNat,
             _ => Location::Direct,
         }
     }

@@ -110,10 +110,15 @@ impl DesiredTables {
         found.ok_or_else(|| CompileError::NoInterface(interface.to_owned()))
     }
 
+    /// Returns the id of a next hop. Registers it if it is new.
+    pub(super) fn next_hop_id(&mut self, next_hop: IpAddr, interface: &str) -> Result<u32, CompileError> {
+        Ok(self.registry.assign(named::NEIGHBOUR, &format!("{next_hop}%{interface}"), 4096)?)
+    }
+
     /// Returns the path to a next hop, without a tunnel. Registers the next hop if it is new. `interface` comes from
     /// [`in_vlan`].
     pub(super) fn plain_path(&mut self, interface: &str, vlan: u16, next_hop: IpAddr) -> Result<Path, CompileError> {
-        let neighbour = self.registry.assign(named::NEIGHBOUR, &format!("{next_hop}%{interface}"), 4096)?;
+        let neighbour = self.next_hop_id(next_hop, interface)?;
         let (number, link) = self.interface(interface)?;
         let vlan = match &link.vlan {
             None => vlan,

@@ -6,18 +6,24 @@
 //! ```
 //!
 //! The rules for that table precede the table `local`, since a VIP may be on `lo`. Replies arrive as for any client.
+//!
+//! A backend in mode `snat` on this node lies behind the veth, as if on another host. XDP sends its requests out of
+//! `redirector1`. Its replies go to a source address, which is routed as the VIPs are.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use redirector_base::net::fwmark::{FROM_CONTAINER, TO_OWN_CLIENT, TO_OWN_SERVER};
 use redirector_base::netlink::nftables::{Action, Family, Match, Rule};
 use redirector_base::netlink::policy_routing::{RouteTable, RouteTarget, RoutingRule, TABLE_LOCAL, TABLE_MAIN};
-use redirector_config::{Config, Mode, Prefix};
+use redirector_config::{BackendConfig, Config, Mode, PoolConfig, Prefix};
+use redirector_ebpf::tables::Path;
+use redirector_ebpf::tables::path::kind;
 
 use super::checks::CHECK_TTL;
 use super::host_filter::pairs;
-use super::{DesiredTables, Links, source};
+use super::{CompileError, DesiredTables, Links, source};
+use crate::maps::address::address;
 
 /// The end of the veth pair into which the VIPs are routed.
 pub const CLIENT_END: &str = "redirector0";
@@ -25,6 +31,8 @@ pub const CLIENT_END: &str = "redirector0";
 pub const XDP_END: &str = "redirector1";
 /// The routing table with the VIPs.
 pub(crate) const TABLE: u32 = 4200;
+/// The next hop of paths into the veth. Without ARP, the kernel resolves any foreign address to the pair's MAC address.
+pub(super) const NEXT_HOP: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 0, 44));
 /// Longer frames may need several buffers, which not every driver accepts from a redirect.
 const MTU_MAX: u32 = 1500;
 
@@ -46,7 +54,7 @@ pub(crate) struct Steering {
     source: IpAddr,
     /// All addresses of the configured interfaces. A program may choose any of them as its source.
     own: Vec<Prefix>,
-    /// The balanced VIPs.
+    /// The balanced VIPs, and the source addresses.
     vips: BTreeSet<Prefix>,
     /// Other VIPs and addresses of this host inside those.
     exceptions: Vec<Prefix>,
@@ -79,7 +87,7 @@ impl LocalClients {
 
         Some(Self {
             interfaces: configured().map(|(name, link)| (name.clone(), link.index)).collect(),
-            mtu: configured().map(|(_, link)| link.mtu).fold(MTU_MAX, u32::min),
+            mtu: veth_mtu(config, links),
             families,
         })
     }
@@ -174,6 +182,41 @@ impl Steering {
     }
 }
 
+impl DesiredTables {
+    /// Returns the path to a backend in mode `snat`, if it has an address of this node.
+    pub(super) fn path_through_veth(
+        &mut self,
+        config: &Config,
+        pool: &PoolConfig,
+        backend: &BackendConfig,
+    ) -> Result<Option<Path>, CompileError> {
+        if pool.mode != Mode::Snat
+            || !self.host_interfaces.values().any(|link| link.addresses.contains(&backend.address))
+        {
+            return Ok(None);
+        }
+        if !config.node.local_clients {
+            return Err(CompileError::NoLocalClients { pool: pool.name.clone(), backend: backend.address });
+        }
+
+        Ok(Some(Path {
+            kind: kind::SNAT,
+            interface: self.interface_id(XDP_END).ok_or_else(|| CompileError::NoInterface(XDP_END.to_owned()))?,
+            neighbour: self.next_hop_id(NEXT_HOP, XDP_END)?,
+            mtu: veth_mtu(config, &self.host_interfaces) as u16,
+            remote: address(backend.address),
+            outer_v6: backend.address.is_ipv6().into(),
+            remote_port: backend.port.unwrap_or(0).to_be(),
+            ..Path::default()
+        }))
+    }
+}
+
+fn veth_mtu(config: &Config, links: &Links) -> u32 {
+    let configured = config.interfaces.iter().filter_map(|interface| links.get(&interface.name));
+    configured.map(|link| link.mtu).fold(MTU_MAX, u32::min)
+}
+
 /// Returns whether a rule is one of [`LocalClients::routing_rules`], of any configuration.
 pub(crate) fn is_own_rule(rule: &RoutingRule) -> bool {
     rule.table == TABLE || matches!(rule.mark, Some(TO_OWN_SERVER | TO_OWN_CLIENT))
@@ -184,10 +227,12 @@ pub(super) fn client_address(config: &Config, links: &Links, vip: IpAddr) -> Opt
     config.interfaces.iter().find_map(|interface| source(links, &interface.name, vip).ok())
 }
 
-/// Returns the VIPs with a service that local clients can use. In mode `nat`, XDP could not tell their replies from
-/// those to the node's checks.
+/// Returns the source addresses, and the VIPs with a service that local clients can use. In mode `nat`, XDP could not
+/// tell their replies from those to the node's checks.
 fn balanced_vips(config: &Config) -> BTreeSet<Prefix> {
     let nat_pools: BTreeSet<&String> =
         config.pools.iter().filter(|pool| pool.mode == Mode::Nat).map(|pool| &pool.name).collect();
-    config.services.iter().filter(|service| !nat_pools.contains(&service.pool)).map(|service| service.vip).collect()
+    let services = config.services.iter().filter(|service| !nat_pools.contains(&service.pool));
+    let sources = config.members.iter().flat_map(|member| member.sources.iter().copied().map(Prefix::from));
+    services.map(|service| service.vip).chain(sources).collect()
 }

@@ -271,6 +271,17 @@ pub enum CompileError {
         /// The member's address.
         member: IpAddr,
     },
+    /// The replies of a backend on this node would not pass XDP.
+    #[error(
+        "pool `{pool}` has mode `snat` and a backend on this node, {backend}: write `local_clients = true` in [node], and \
+         restart the agent"
+    )]
+    NoLocalClients {
+        /// The pool.
+        pool: String,
+        /// The backend's address.
+        backend: IpAddr,
+    },
     /// The kernel gives XDP no routes for translated replies.
     #[error(
         "pool `{pool}` has mode `nat`, and this node does not forward: run `sysctl -w {setting}=1`, and make that last"

@@ -10,7 +10,15 @@ use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::{Backend, Path};
 use redirector_policy::backend::BackendId;
 
+use super::local_clients::XDP_END;
 use super::{CompileError, DesiredTables};
+
+/// Returns whether a backend's path ends at the node to which the path `to_peer` leads.
+pub(super) fn ends_at(path: &Path, to_peer: &Path) -> bool {
+    // Across routers, a peer shares its next hop with other hosts.
+    let may_end_on_node = path.kind == kind::NODE || path.kind == kind::SNAT && to_peer.kind != kind::HOP;
+    may_end_on_node && path.neighbour == to_peer.neighbour
+}
 
 impl DesiredTables {
     /// Lists the attached interfaces and their VLANs, if the agent may put an IPv4 VIP on `lo`.
@@ -80,16 +88,17 @@ impl DesiredTables {
 
     /// Returns the backends that run on a peer.
     pub fn backends_on(&self, peer: NodeId) -> impl Iterator<Item = BackendId> {
-        let neighbour = self.peers.get(&peer).map(|path| path.neighbour);
-        let ends_there = move |path: &Path| path.kind == kind::NODE && Some(path.neighbour) == neighbour;
+        let to_peer = self.peers.get(&peer);
+        let ends_there = move |path: &Path| to_peer.is_some_and(|to_peer| ends_at(path, to_peer));
         let there = self.backends.iter().filter(move |(_, it)| self.paths.get(&it.paths[0]).is_some_and(ends_there));
         there.map(|(id, _)| BackendId(*id))
     }
 
     /// Returns the names of the pools with a backend on this node, also a removed one.
     pub fn local_pools(&self) -> impl Iterator<Item = &str> {
-        let is_local =
-            |backend: &&Backend| self.registry.paths.get(&backend.paths[0]).is_some_and(|it| it.kind == kind::LOCAL);
+        let veth = self.interface_id(XDP_END);
+        let ends_here = move |path: &Path| path.kind == kind::LOCAL || Some(path.interface) == veth;
+        let is_local = move |backend: &&Backend| self.registry.paths.get(&backend.paths[0]).is_some_and(ends_here);
         let local = self.registry.backends.values().filter(is_local);
         local.map(|backend| self.registry.name(named::POOL, backend.pool.into()).unwrap_or_default())
     }

@@ -18,6 +18,7 @@ use redirector_policy::maglev;
 use redirector_policy::maglev::Member;
 
 use super::interfaces::in_vlan;
+use super::local_clients::{NEXT_HOP, XDP_END};
 use super::probe_target::{check_vip_sources, far_end, services_by_pool, vips};
 use super::snat::routed_sources;
 use super::{CompileError, DesiredPool, DesiredTables, Links, PathChecks, PathMonitor, paths_size, source};
@@ -241,14 +242,17 @@ impl DesiredTables {
             let mut paths = [0; PATHS];
             for (rank, path) in backend.paths.iter().take(PATHS).enumerate() {
                 let interface = in_vlan(links, path.interface_on(config), path.vlan);
-                let (path_entry, interface) = match self.path_to_node(config, pool, backend.address)? {
-                    Some((on_node, interface)) => (on_node, in_vlan(links, interface, on_node.vlan)),
-                    None => (self.path(pool, path, backend.port, interface, links)?, interface),
+                let (path_entry, hop) = if let Some(own) = self.path_through_veth(config, pool, backend)? {
+                    (own, (XDP_END, NEXT_HOP))
+                } else if let Some((on_node, interface)) = self.path_to_node(config, pool, backend.address)? {
+                    (on_node, (in_vlan(links, interface, on_node.vlan), path.next_hop()))
+                } else {
+                    (self.path(pool, path, backend.port, interface, links)?, (interface, path.next_hop()))
                 };
                 let size = paths_size(config);
                 paths[rank] = self.registry.assign_path(&format!("{name}/{}", rank + 1), &path_entry, size)?;
                 put(&mut self.paths, paths[rank], path_entry);
-                let checks = self.path_checks(config, input, &path_entry, (interface, path.next_hop()), links);
+                let checks = self.path_checks(config, input, &path_entry, hop, links);
                 put(&mut self.watched, paths[rank], checks);
             }
             let entry = Backend { pool: id, paths, ..Backend::default() };
@@ -309,7 +313,9 @@ impl DesiredTables {
                 let hop = self.registry.name(named::NEIGHBOUR, entry.neighbour).and_then(|hop| hop.split_once('%'));
                 let Some((next_hop, interface)) = hop else { continue };
                 let Ok(next_hop) = next_hop.parse() else { continue };
-                if self.interface(interface).is_ok_and(|(number, _)| number == entry.interface) {
+                if self.interface(interface).is_ok_and(|(number, _)| number == entry.interface)
+                    || interface == XDP_END && config.node.local_clients
+                {
                     checks.insert(path, self.path_checks(config, input, entry, (interface, next_hop), links));
                 }
             }
@@ -332,7 +338,8 @@ impl DesiredTables {
             None => bfd.peer == target,
         };
         let monitor = |source| PathMonitor { path: Path { mtu: 0, ..*path_entry }, source, target };
-        let sends_heartbeats = config.cluster.path_heartbeat_key.is_some() && !path_entry.ends_on_node();
+        let sends_heartbeats =
+            config.cluster.path_heartbeat_key.is_some() && !path_entry.ends_on_node() && interface != XDP_END;
         PathChecks {
             monitor: source(links, interface, target).ok().filter(|_| sends_heartbeats).map(monitor),
             heartbeats: pool.health.heartbeat.unwrap_or(config.liveness.heartbeat),
@@ -358,7 +365,8 @@ impl DesiredTables {
             timing => timing,
         };
         let snat_source = config.own_source(far_end(path_entry, next_hop)).filter(|_| path_entry.kind == carried::SNAT);
-        let routed_source = snat_source.filter(|source| self.pool_inputs.is_routed(*source));
+        // The responses of a backend on this node reach XDP without a holder too.
+        let routed_source = snat_source.filter(|source| interface == XDP_END || self.pool_inputs.is_routed(*source));
         let with_source = |(id, service): &(u16, CheckedService)| {
             let service = &as_translated(service, path_entry);
             // Without an address of the VIP's family, there is nowhere to respond to.

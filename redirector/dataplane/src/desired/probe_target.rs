@@ -8,7 +8,7 @@ use redirector_ebpf::tables::path::kind as carried;
 use redirector_ebpf::tables::{Path, XdpInterface};
 
 use super::interfaces::in_vlan;
-use super::local_clients::client_address;
+use super::local_clients::{XDP_END, client_address};
 use super::{CompileError, DesiredTables, Links, source};
 use crate::desired::checks::{ProbedVip, Target, VipPath};
 use crate::maps::address::ip;
@@ -120,6 +120,7 @@ impl DesiredTables {
             next_hop,
             interface: interface.to_owned(),
             follows_routes: is_local
+                || interface == XDP_END
                 || path_entry.vlan != 0 && links.get(interface).is_none_or(|link| link.vlan.is_none()),
             local_source,
             mac: links.get(interface).map_or([0; 6], |link| link.mac),

@@ -64,6 +64,12 @@ mod tests {
     }
 
     #[test]
+    #[should_panic(expected = "NoLocalClients")]
+    fn backend_on_this_node_needs_local_clients() {
+        tables(&SITE.replace("'10.0.0.21', port = 8080, path = [{ next_hop = '192.0.2.254' }]", "'192.0.2.1'"));
+    }
+
+    #[test]
     fn backend_behind_a_router_gets_packets_from_the_source_address() {
         let desired = tables(SITE);
         let path = desired.paths.values().next().unwrap();

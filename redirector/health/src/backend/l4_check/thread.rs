@@ -319,6 +319,10 @@ impl Work {
                 if claimed.contains(&host.checks.next_hop) {
                     host.state.neighbour_answered(now);
                 }
+                // With source NAT, the host may be a node that holds the VIP.
+                if host.checks.snat_source.is_some() {
+                    continue;
+                }
                 let Some(&vip) = vips.get(&host.mac).filter(|_| is_neighbour(&host.checks)) else { continue };
                 host.note_claim(now);
                 self.shared.symptoms.note(&host.checks, Symptom::Claims(vip), host.symptom_end(now));
