@@ -27,6 +27,7 @@ pub use driver_drops::driver_drops;
 pub use host::Host;
 pub use interface::{Controller, Interface, Program};
 use redirector_base::netlink;
+use redirector_dataplane::desired::local_clients::{CLIENT_END, XDP_END};
 use serde::Serialize;
 pub use wakeup_latency::WakeupLatency;
 
@@ -146,7 +147,9 @@ fn block_on<T: Send>(work: impl AsyncFnOnce() -> Result<T, netlink::Error> + Sen
 
 fn is_relevant(interface: &netlink::Interface, all: &[netlink::Interface]) -> bool {
     let container = interface.kind.as_deref() == Some("veth") && interface.controller.is_some();
-    interface.up && interface.name != "lo" && !container && interface.below_vlan(all).is_none()
+    // The agent sets this pair up itself.
+    let is_own = [CLIENT_END, XDP_END].contains(&interface.name.as_str());
+    interface.up && interface.name != "lo" && !container && !is_own && interface.below_vlan(all).is_none()
 }
 
 /// Evaluates the facts: first the host, then each interface.
