@@ -10,7 +10,9 @@ use std::net::{IpAddr, SocketAddr};
 
 use redirector_base::net::fwmark;
 use redirector_base::netlink::nftables::{Action, Family, Match, Rule};
-use redirector_config::{Config, DefaultAction, Echo, PortRange, Prefix, Protocol, ServiceConfig, VipConfig};
+use redirector_config::{
+    Advertise, Config, DefaultAction, Echo, PortRange, Prefix, Protocol, ServiceConfig, VipConfig,
+};
 use redirector_ebpf::packet::headers::{icmp, icmpv6};
 use redirector_ebpf::packet::protocol;
 
@@ -139,7 +141,6 @@ impl Inputs<'_> {
     /// drop them all, but these need `accept_local`.
     fn spoofing_rules(&self, vips: &[&VipConfig]) -> Vec<Rule> {
         let mut checks = Chain { family: Family::V4, rules: Vec::new() };
-        let vips = pairs(vips.iter().map(|vip| vip.address));
         for flags in [TCP_SYN, TCP_RST] {
             checks.accept(&[Match::Protocol(protocol::TCP), Match::TcpFlags(flags)], &[Match::TtlUpTo(CHECK_TTL)]);
         }
@@ -150,11 +151,15 @@ impl Inputs<'_> {
         checks.add(Vec::new(), Action::Drop);
 
         let addresses = self.links.values().filter(|link| link.is_reachable).flat_map(|link| &link.addresses);
-        let own = [pairs(addresses.copied().map(Prefix::from)), vips].concat();
+        let addresses = addresses.copied().map(Prefix::from);
+        let own = pairs(addresses.clone().chain(vips.iter().map(|vip| vip.address)));
+        // Another node may hold a floating VIP, and reply from there to this node's programs.
+        let fixed = vips.iter().filter(|vip| vip.advertise != Advertise::Floating);
+        let sources = pairs(addresses.chain(fixed.map(|vip| vip.address)));
         let mut chain = Chain { family: Family::V4, rules: Vec::new() };
         for index in self.desired.accept_local_interfaces().into_values() {
             let mut matches =
-                vec![Match::Interface(index), Match::Source(own.clone()), Match::Destination(own.clone())];
+                vec![Match::Interface(index), Match::Source(sources.clone()), Match::Destination(own.clone())];
             if self.config.node.local_clients {
                 matches.extend([fwmark::TO_OWN_SERVER, fwmark::TO_OWN_CLIENT].map(Match::OtherMark));
             }
