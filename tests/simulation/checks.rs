@@ -1,6 +1,7 @@
 //! Invariants that hold at all times, and conditions that hold again after recovery.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use redirector_base::node::NodeId;
@@ -18,7 +19,7 @@ use redirector_policy::state::LogIndex;
 
 use super::host::Host;
 use super::world::World;
-use super::{MS, SECOND};
+use super::{MS, SECOND, VIP};
 
 /// Longest time until an assured flow has its copies, in ns.
 const MAX_COPY_DELAY: u64 = SECOND;
@@ -344,9 +345,13 @@ impl World {
         })
     }
 
-    /// Returns the nodes that hold the VIP.
+    /// Returns the nodes that hold the VIP of the services.
     pub(super) fn holders(&self) -> Vec<NodeId> {
-        let holds = |host: &&Host| host.plane.as_ref().is_some_and(|plane| !plane.tables.memory.held.is_empty());
+        self.holders_of(VIP)
+    }
+
+    pub(super) fn holders_of(&self, vip: IpAddr) -> Vec<NodeId> {
+        let holds = |host: &&Host| host.plane.as_ref().is_some_and(|plane| plane.tables.memory.held.contains_key(&vip));
         self.hosts.iter().filter(|host| host.forwards()).filter(holds).map(|host| host.id).collect()
     }
 

@@ -6,8 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Instant;
 
-use clap::Parser;
+use clap::{Parser, ValueEnum as _};
 use simulation::injected_bugs::InjectedBug;
+use simulation::sites::Kind;
 use simulation::standby::{self, Flaw};
 use simulation::{replay, run};
 
@@ -29,10 +30,13 @@ struct Args {
     /// Simulate sites of all kinds instead, with changing pools and failing backends.
     #[arg(long, conflicts_with = "standby")]
     sites: bool,
+    /// Simulate only sites of this kind.
+    #[arg(long, requires = "sites")]
+    kind: Option<Kind>,
 }
 
 fn main() -> ExitCode {
-    let Args { seeds, first, episodes, standby, sites } = Args::parse();
+    let Args { seeds, first, episodes, standby, sites, kind } = Args::parse();
     if standby {
         return run_standby(first, seeds);
     }
@@ -47,7 +51,7 @@ fn main() -> ExitCode {
         if seed >= first + seeds {
             return;
         }
-        let result = if sites { simulation::sites::run(seed) } else { run(seed, episodes, InjectedBug::None) };
+        let result = if sites { simulation::sites::run(seed, kind) } else { run(seed, episodes, InjectedBug::None) };
         match result {
             Ok(summary) => {
                 seconds.fetch_add(summary.virtual_seconds, Ordering::Relaxed);
@@ -59,8 +63,11 @@ fn main() -> ExitCode {
             }
             Err(failure) => {
                 failed.fetch_add(1, Ordering::Relaxed);
-                let flag = if sites { " --sites" } else { "" };
-                println!("seed {seed} fails:\n{failure}\nreplay it with: {}{flag}\n", replay(seed));
+                let mut flags = String::from(if sites { " --sites" } else { "" });
+                if let Some(kind) = kind.and_then(|kind| kind.to_possible_value()) {
+                    flags += &format!(" --kind {}", kind.get_name());
+                }
+                println!("seed {seed} fails:\n{failure}\nreplay it with: {}{flags}\n", replay(seed));
             }
         }
     };

@@ -29,6 +29,7 @@ mod traffic;
 mod workload;
 mod world;
 
+use std::net::{IpAddr, Ipv4Addr};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use injected_bugs::InjectedBug;
@@ -40,7 +41,7 @@ pub(crate) const SECOND: u64 = 1_000 * MS;
 /// Number of hosts.
 pub(crate) const HOSTS: u8 = 5;
 /// The VIP of all services.
-pub(crate) const VIP: &str = "10.0.0.100";
+pub(crate) const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 100));
 
 /// Result of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -7,11 +7,11 @@ use redirector_policy::backend::record::BackendPhase;
 use simulation::Failure;
 use simulation::sites::{Flow, Habit, Health, Kind, Layout, Outcome, Segment, ServerId, Site};
 
-type Result<T = ()> = std::result::Result<T, Failure>;
+pub(crate) type Result<T = ()> = std::result::Result<T, Failure>;
 
-const HOUR: u64 = 3600;
+pub(crate) const HOUR: u64 = 3600;
 
-fn start(kind: Kind, nodes: u8, servers: u8, adjust: impl FnOnce(&mut Layout)) -> Result<Site> {
+pub(crate) fn start(kind: Kind, nodes: u8, servers: u8, adjust: impl FnOnce(&mut Layout)) -> Result<Site> {
     let mut layout = Layout::new(kind, nodes, servers);
     adjust(&mut layout);
     Site::start(layout, 1)
@@ -22,7 +22,7 @@ fn tier() -> Result<Site> {
 }
 
 /// Checks that all open connections still reach their servers.
-fn finish(mut site: Site) -> Result {
+pub(crate) fn finish(mut site: Site) -> Result {
     assert!(!site.connections.is_empty(), "no connection is left to check");
     site.use_all_connections();
     site.run_for(1)

@@ -1,12 +1,13 @@
-//! The segment of the VIP: ARP between the nodes, the address that clients have, and the invariant that it works.
+//! The segment of the VIPs: ARP between the nodes, the address that clients have, and the invariant that it works.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use redirector_base::node::NodeId;
 
-use super::SECOND;
 use super::host::Host;
 use super::world::World;
+use super::{SECOND, VIP};
 
 /// Longest time without service after the last disturbance, in ns.
 const MAX_OUTAGE: u64 = 2 * SECOND;
@@ -16,10 +17,16 @@ const MAX_OUTAGE: u64 = 2 * SECOND;
 pub(crate) struct Segment {
     /// The node whose NIC in this segment is dead. Its heartbeats use another one.
     pub dead_nic: Option<NodeId>,
-    /// The node that clients send to: the last one whose announcement they got.
-    announcer: Option<NodeId>,
-    /// When the VIP was last served, or could not be.
+    /// For each VIP, the node that clients and backends send to: the last one whose announcement they got.
+    announcers: BTreeMap<IpAddr, NodeId>,
+    /// When the VIPs were last served, or could not be.
     served_at: u64,
+}
+
+impl Segment {
+    pub(crate) fn announcer(&self, vip: IpAddr) -> Option<NodeId> {
+        self.announcers.get(&vip).copied()
+    }
 }
 
 impl World {
@@ -35,7 +42,7 @@ impl World {
 
     /// Sends an ARP probe of a host, which gets the response at once.
     pub(super) fn probe(&mut self, at: usize, vip: IpAddr) {
-        let mut holders = self.holders().into_iter().map(|id| usize::from(id) - 1);
+        let mut holders = self.holders_of(vip).into_iter().map(|id| usize::from(id) - 1);
         if holders.any(|holder| self.hears(at, holder) && self.hears(holder, at)) {
             self.deliver_claim(at, vip);
         }
@@ -45,7 +52,7 @@ impl World {
     pub(super) fn announce(&mut self, at: usize, vip: IpAddr) {
         self.log(format_args!("n{} announces {vip}", at + 1));
         if self.is_on_segment(&self.hosts[at]) {
-            self.segment.announcer = Some(self.hosts[at].id);
+            self.segment.announcers.insert(vip, self.hosts[at].id);
         }
         for other in 0..self.hosts.len() {
             if self.hears(at, other) {
@@ -67,13 +74,14 @@ impl World {
     pub(super) fn check_vip_is_served(&mut self) {
         let works = |id: NodeId| self.is_on_segment(&self.hosts[usize::from(id) - 1]);
         let can_be_served = self.hosts.iter().any(|host| host.is_agent_running() && host.is_serving && works(host.id));
-        let is_served = self.holders().into_iter().any(works) && self.segment.announcer.is_some_and(works);
-        if is_served || !can_be_served {
+        let is_served =
+            |vip| self.holders_of(vip).into_iter().any(works) && self.segment.announcer(vip).is_some_and(works);
+        if !can_be_served || self.segment.announcers.keys().copied().chain([VIP]).all(is_served) {
             self.segment.served_at = self.now;
         } else if self.now - self.segment.served_at.max(self.last_disturbance) > MAX_OUTAGE {
-            let announcer = self.segment.announcer;
+            let announcers = &self.segment.announcers;
             let status = self.cluster_status();
-            self.checks.fail(format_args!("the VIP is not served: clients send to {announcer:?}\n{status}"));
+            self.checks.fail(format_args!("a VIP is not served: clients send to {announcers:?}\n{status}"));
         }
     }
 }

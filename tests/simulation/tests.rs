@@ -2,12 +2,14 @@
 
 mod restart;
 mod scenarios;
+mod source_nat;
 mod syncing;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
 use simulation::injected_bugs::InjectedBug;
+use simulation::sites::Kind;
 use simulation::standby::{self, Flaw};
 use simulation::{replay, run};
 
@@ -32,14 +34,14 @@ fn first_seeds_pass() {
 
 #[test]
 fn site_seeds_that_have_found_bugs_pass() {
-    for (seed, bug) in [
-        (139, "forged handshakes leave no room for a flow that needs an entry"),
-        (163, "a rerouted SYN from a reused port gets two backends"),
-        (586, "the last keepalive at a slot's previous owner is not replicated"),
-        (707, "a Maglev entry changes twice between two scans"),
-        (789, "a check expects the replica of a flow that has only just become assured"),
+    for (seed, kind, bug) in [
+        (139, Kind::Tunnels, "forged handshakes leave no room for a flow that needs an entry"),
+        (163, Kind::TwoServers, "a rerouted SYN from a reused port gets two backends"),
+        (586, Kind::Tunnels, "the last keepalive at a slot's previous owner is not replicated"),
+        (707, Kind::Tunnels, "a Maglev entry changes twice between two scans"),
+        (789, Kind::Tier, "a check expects the replica of a flow that has only just become assured"),
     ] {
-        simulation::sites::run(seed).unwrap_or_else(|failure| panic!("seed {seed}, {bug}:\n{failure}"));
+        simulation::sites::run(seed, Some(kind)).unwrap_or_else(|failure| panic!("seed {seed}, {bug}:\n{failure}"));
     }
 }
 

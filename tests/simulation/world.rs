@@ -12,7 +12,7 @@ use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::heartbeat::{Heartbeat, WORDS};
 use redirector_ebpf::reason::Reason;
 use redirector_policy::state;
-use redirector_policy::state::{ClusterState, Origin};
+use redirector_policy::state::{ClusterState, Command, Origin};
 
 use super::agent::AgentOutput;
 use super::checks::{Checks, SentHeartbeat};
@@ -436,6 +436,18 @@ impl World {
         self.propose_change(at, self.proposed, Change { text, proposed_at: self.now, passed: 0 });
         let now = self.now;
         self.changes.retain(|_, change| now - change.proposed_at < 30 * SECOND);
+    }
+
+    /// Proposes a command at the leader, and ignores the result.
+    pub(super) fn propose_command(&mut self, command: &Command) {
+        self.proposed += 1;
+        for host in &mut self.hosts {
+            let time = host.time(self.now);
+            let (Some(plane), Some(agent)) = (&mut host.plane, &mut host.agent) else { continue };
+            if agent.status().leader == Some(host.id) {
+                agent.propose(plane, command, self.proposed, time);
+            }
+        }
     }
 
     /// Returns the state of all nodes, for failure reports.

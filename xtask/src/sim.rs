@@ -25,6 +25,9 @@ pub struct Args {
     /// Simulate sites of all kinds instead, with changing pools and failing backends.
     #[arg(long, conflicts_with = "standby")]
     sites: bool,
+    /// Simulate only sites of this kind: tier, tunnels, nat, snat, two-servers, database or floating.
+    #[arg(long, requires = "sites")]
+    kind: Option<String>,
 }
 
 /// Runs five nodes under virtual time and faults, once for each seed.
@@ -34,6 +37,9 @@ pub struct Args {
 pub fn command(args: &Args) -> Result<()> {
     let built = setup::install_during(Purpose::Build, || Profile::Release.build(&[SIM]))?;
     let mut sim = seeds(built.program(SIM)?, args.first, args.seeds);
+    if let Some(kind) = &args.kind {
+        sim.args(["--kind", kind]);
+    }
     step::run(sim.args(args.standby.then_some("--standby")).args(args.sites.then_some("--sites")))
 }
 

@@ -8,8 +8,10 @@ use redirector_base::node::NodeId;
 use redirector_config::Protocol;
 use redirector_ebpf::reason::Reason;
 
-use super::Site;
 use super::layout::{Kind, ServerId, port, server_of};
+use super::replies::{Reply, Tuple};
+use super::{Health, Site};
+use crate::data_plane::Done;
 use crate::host::Host;
 use crate::{SECOND, VIP};
 
@@ -28,6 +30,8 @@ pub enum Habit {
     Idle,
     /// It closes its own direction, and waits for a late response.
     HalfClosed,
+    /// It only receives: its server sends every second. This needs a site with source NAT.
+    Listens,
     /// It closes, and connects again from the same port.
     ReusesPort,
     /// It sends one request, and closes.
@@ -41,6 +45,8 @@ pub enum Habit {
 pub enum Segment {
     Syn,
     Ack,
+    /// An ACK from a sender that has not seen the SYN-ACK.
+    BlindAck,
     Fin,
     Rst,
 }
@@ -48,6 +54,7 @@ pub enum Segment {
 /// The end of a packet's way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
+    /// It has reached this server. A reply has reached its client, from this server.
     Reached(ServerId),
     /// A node has sent a reset, or "port unreachable".
     Rejected,
@@ -57,10 +64,17 @@ pub enum Outcome {
 }
 
 /// A client's address, and the index of its service.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Flow {
     pub client: SocketAddr,
     pub service: usize,
+}
+
+impl Flow {
+    /// Returns the address of its service.
+    pub(super) fn target(self) -> SocketAddr {
+        SocketAddr::new(VIP, port(self.service))
+    }
 }
 
 /// An open connection that must stay on its server.
@@ -68,6 +82,8 @@ pub struct Flow {
 pub struct Connection {
     pub flow: Flow,
     pub server: ServerId,
+    /// The tuple of its server's replies, with source NAT.
+    pub(super) reply_tuple: Option<Tuple>,
     /// Index of the service's pool when it was opened.
     pub(super) pool: usize,
     pub(super) habit: Habit,
@@ -87,7 +103,7 @@ impl Habit {
     /// Returns the time between two packets. `None`: there is no other packet.
     fn pause(self) -> Option<u64> {
         match self {
-            Self::Busy | Self::ReusesPort => Some(SECOND),
+            Self::Busy | Self::Listens | Self::ReusesPort => Some(SECOND),
             Self::Idle => Some(110 * 60 * SECOND),
             Self::HalfClosed => Some(45 * SECOND),
             Self::Short | Self::Vanishes => None,
@@ -111,7 +127,7 @@ impl Site {
 
     /// Opens a connection, and sends a request. Returns the server if it has responded.
     pub fn open(&mut self, flow: Flow, habit: Habit) -> Option<ServerId> {
-        let outcome = self.send(flow, Segment::Syn);
+        let outcome = self.exchange(flow, Segment::Syn);
         let server = match outcome {
             Outcome::Reached(server) if self.servers.health(server).serves(flow.service) => server,
             _ => {
@@ -122,17 +138,44 @@ impl Site {
 
         let now = self.world.now;
         let pool = self.layout.services[flow.service].pool;
-        let connection =
-            Connection { flow, server, pool, habit, opened_at: now, sent_at: now, slots_version: self.slots_version() };
-        let fin = matches!(habit, Habit::HalfClosed | Habit::Short).then_some(Segment::Fin);
-        for segment in [Segment::Ack, Segment::Ack].into_iter().chain(fin) {
-            let outcome = self.send(flow, segment);
-            self.check_stays(&connection, outcome);
+        let connection = Connection {
+            flow,
+            server,
+            reply_tuple: self.sockets.reply_tuple(flow),
+            pool,
+            habit,
+            opened_at: now,
+            sent_at: now,
+            slots_version: self.slots_version(),
+        };
+        // One datagram is enough to ask for a stream.
+        if habit != Habit::Listens || !self.is_udp(flow) {
+            self.send_request(&connection);
         }
         if habit.pause().is_some() && self.is_guaranteed(&connection) {
             self.connections.push(connection);
         }
         Some(server)
+    }
+
+    /// Ends the handshake, sends a request, and closes if that is the client's habit.
+    fn send_request(&mut self, connection: &Connection) {
+        let flow = connection.flow;
+        let outcome = self.send(flow, Segment::Ack);
+        self.check_stays(connection, outcome);
+        let outcome = self.exchange(flow, Segment::Ack);
+        self.check_stays(connection, outcome);
+
+        let outcome = match connection.habit {
+            Habit::HalfClosed => self.send(flow, Segment::Fin),
+            Habit::Short => self.exchange(flow, Segment::Fin),
+            _ => return,
+        };
+        self.check_stays(connection, outcome);
+    }
+
+    fn is_udp(&self, flow: Flow) -> bool {
+        self.layout.services[flow.service].protocol == Protocol::Udp
     }
 
     /// Returns whether the product promises that a new connection keeps its server.
@@ -163,16 +206,24 @@ impl Site {
         let now = self.world.now;
         let due: Vec<Connection> = self.connections.extract_if(.., |connection| is_due(connection)).collect();
         for connection in due {
-            let is_udp = self.layout.services[connection.flow.service].protocol == Protocol::Udp;
+            let is_udp = self.is_udp(connection.flow);
             if is_udp && now - connection.sent_at > UDP_IDLE_MAX {
                 continue;
             }
             // A single burst of datagrams is not assured, so a new owner of its slot does not get its entry.
-            if is_udp && connection.has_sent_once() && connection.slots_version != self.slots_version() {
+            if is_udp
+                && !self.has_replies()
+                && connection.has_sent_once()
+                && connection.slots_version != self.slots_version()
+            {
                 continue;
             }
             let reconnects = connection.habit == Habit::ReusesPort && !is_udp;
-            let outcome = self.send(connection.flow, if reconnects { Segment::Fin } else { Segment::Ack });
+            let outcome = match connection.habit {
+                Habit::Listens | Habit::HalfClosed if self.has_replies() => self.reply(connection.flow, Reply::Data),
+                _ if reconnects => self.exchange(connection.flow, Segment::Fin),
+                _ => self.exchange(connection.flow, Segment::Ack),
+            };
             self.check_stays(&connection, outcome);
             match outcome {
                 Outcome::Reached(_) if reconnects => _ = self.open(connection.flow, connection.habit),
@@ -183,44 +234,84 @@ impl Site {
         }
     }
 
+    /// Sends a packet, and its server's reply if the site simulates replies. Returns the outcome of the last packet.
+    pub fn exchange(&mut self, flow: Flow, segment: Segment) -> Outcome {
+        let outcome = self.send(flow, segment);
+        let health = match outcome {
+            Outcome::Reached(server) if self.has_replies() => self.servers.health(server),
+            _ => return outcome,
+        };
+        let is_refused = !health.serves(flow.service);
+        if health == Health::Dead || is_refused && self.is_udp(flow) {
+            return outcome;
+        }
+        let reply = match segment {
+            Segment::Rst => return outcome,
+            _ if is_refused => Reply::Rst,
+            Segment::Syn => Reply::SynAck,
+            Segment::Ack => Reply::Data,
+            Segment::BlindAck => Reply::Rst,
+            Segment::Fin => self.world.random.pick(&[Reply::Fin, Reply::Fin, Reply::Rst]),
+        };
+        self.reply(flow, reply)
+    }
+
     /// Sends a packet, and follows it to its end. The router spreads clients over the nodes that serve.
     pub fn send(&mut self, flow: Flow, segment: Segment) -> Outcome {
         let serving = self.world.hosts.iter().filter(|host| host.forwards() && host.is_serving);
         let nodes: Vec<NodeId> = serving.map(|host| host.id).collect();
         let SocketAddr::V4(client) = flow.client else { unreachable!("all clients have IPv4") };
         let Some(place) = (client.ip().to_bits() as usize).checked_rem(nodes.len()) else { return Outcome::Lost };
+        self.send_by(nodes[place].0, flow, segment)
+    }
 
-        let mut route = vec![nodes[place]];
-        let frame = self.packet(flow, segment).from(ROUTER).to(node::mac(nodes[place].0, 0)).bytes();
-        let outcome = self.follow(frame, &mut route);
-        self.world.summary.packets += 1;
-        if self.traced == Some(flow.client) {
-            let entries: Vec<String> = self.world.hosts.iter().filter_map(|host| describe_entry(host, flow)).collect();
-            self.world.log(format_args!("{segment:?} by {route:?}: {outcome:?}; {}", entries.join("; ")));
-        }
+    /// Sends a packet to this node, and follows it to its end.
+    pub fn send_by(&mut self, node: u8, flow: Flow, segment: Segment) -> Outcome {
+        let mut route = vec![NodeId(node)];
+        let frame = self.packet(flow, segment).from(ROUTER).to(node::mac(node, 0)).bytes();
+        let outcome = match self.follow(frame, &mut route) {
+            Ok(done) => {
+                let host = &mut self.world.hosts[usize::from(route[route.len() - 1]) - 1];
+                host.record_assured_flow(&done.context.packet.tuple, self.world.now);
+                let backend = host.plane.as_ref().and_then(|plane| plane.backend(done.context.backend));
+                let server = server_of(backend.unwrap_or_default());
+                if self.has_replies() {
+                    self.receive(flow, segment, server, &done.bytes);
+                }
+                Outcome::Reached(server)
+            }
+            Err(outcome) => outcome,
+        };
+        self.trace(flow, format_args!("{segment:?} by {route:?}: {outcome:?}"));
         outcome
     }
 
-    fn follow(&mut self, mut frame: Vec<u8>, route: &mut Vec<NodeId>) -> Outcome {
+    /// Logs a packet of the client in `SIM_FLOW`, with the entries of its flow.
+    pub(super) fn trace(&mut self, flow: Flow, what: impl std::fmt::Display) {
+        if self.traced == Some(flow.client) {
+            let entries: Vec<String> =
+                self.world.hosts.iter().filter_map(|host| describe_entry(host, flow, self.world.now)).collect();
+            self.world.log(format_args!("{what}; {}", entries.join("; ")));
+        }
+    }
+
+    /// Follows a packet from the last node in `route` until it leaves the cluster. The error says why it does not.
+    pub(super) fn follow(&mut self, mut frame: Vec<u8>, route: &mut Vec<NodeId>) -> Result<Done, Outcome> {
+        self.world.summary.packets += 1;
         while let Some(&at) = route.last().filter(|_| route.len() <= NODES_ON_ROUTE_MAX) {
             let host = &mut self.world.hosts[usize::from(at) - 1];
             let time = host.time(self.world.now);
-            let Some(plane) = &mut host.plane else { return Outcome::Lost };
-            let done = plane.run(&frame, time);
+            let done = host.plane.as_mut().ok_or(Outcome::Lost)?.run(&frame, time);
             match done.reason {
-                Reason::Served | Reason::Delivered => {
-                    let server = server_of(plane.backend(done.context.backend).unwrap_or_default());
-                    host.record_assured_flow(&done.context.packet.tuple, self.world.now);
-                    return Outcome::Reached(server);
-                }
+                Reason::Served | Reason::Delivered | Reason::NatReply | Reason::NatReplyViaKernel => return Ok(done),
                 Reason::TcpResetSent | Reason::IcmpUnreachableSent | Reason::ReplyViaKernel => {
-                    return Outcome::Rejected;
+                    return Err(Outcome::Rejected);
                 }
                 Reason::Forwarded | Reason::ForwardedFinal => route.push(NodeId(done.context.owner)),
-                reason => return Outcome::Dropped(reason),
+                reason => return Err(Outcome::Dropped(reason)),
             }
             if !self.world.network.is_open(at, NodeId(done.context.owner)) {
-                return Outcome::Lost;
+                return Err(Outcome::Lost);
             }
             frame = done.bytes;
         }
@@ -228,14 +319,14 @@ impl Site {
     }
 
     fn packet(&self, flow: Flow, segment: Segment) -> packet::Packet {
-        let target = SocketAddr::new(VIP.parse().expect("an address"), port(flow.service));
-        if self.layout.services[flow.service].protocol == Protocol::Udp {
-            return packet::udp_between(flow.client, target);
+        if self.is_udp(flow) {
+            return packet::udp_between(flow.client, flow.target());
         }
-        let packet = packet::tcp_between(flow.client, target);
+        let packet = self.sockets.in_sequence(flow, packet::tcp_between(flow.client, flow.target()));
         match segment {
             Segment::Syn => packet.syn(),
             Segment::Ack => packet,
+            Segment::BlindAck => packet.flags(|tcp| tcp.acknowledgment_number = !tcp.acknowledgment_number),
             Segment::Fin => packet.flags(|tcp| tcp.fin = true),
             Segment::Rst => packet.flags(|tcp| tcp.rst = true),
         }
@@ -243,14 +334,16 @@ impl Site {
 }
 
 /// Describes the entry of a flow on a node.
-fn describe_entry(host: &Host, flow: Flow) -> Option<String> {
+fn describe_entry(host: &Host, flow: Flow, now: u64) -> Option<String> {
     let plane = host.plane.as_ref()?;
     let found = plane.tables.memory.flows.iter(&plane.hash_key()).find(|found| found.source() == flow.client)?;
     Some(format!(
-        "n{}: {} {:?} v{}",
+        "n{}: {} {:?} v{}, idle for {} s{}",
         host.id,
         plane.backend(found.entry.backend())?,
         found.state(),
-        found.record.version
+        found.record.version,
+        found.entry.idle_s(host.time(now)),
+        if found.entry.is_assured() { "" } else { ", unassured" },
     ))
 }

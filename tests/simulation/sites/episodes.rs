@@ -22,17 +22,20 @@ enum Episode {
     NodeDies,
     AgentRestarts,
     NodeIsIsolated,
+    NodeDiesAfterItsAgent,
+    NodeDrains,
+    LongPartition,
     ForgedHandshakes,
     TimePasses,
 }
 
-/// Runs a seed. A panic counts as a failure.
+/// Runs a seed on a site of the given kind, or of any. A panic counts as a failure.
 ///
 /// # Errors
 /// The first violated invariant.
-pub fn run(seed: u64) -> Result<Summary, Failure> {
+pub fn run(seed: u64, kind: Option<Kind>) -> Result<Summary, Failure> {
     catch_panic(|| {
-        let mut site = Site::start(Layout::draw(&mut Random::new(seed)), seed)?;
+        let mut site = Site::start(Layout::draw(&mut Random::new(seed), kind), seed)?;
         let Layout { kind, nodes, pools, services, .. } = &site.layout;
         site.world.log(format_args!("{kind:?}: {nodes} nodes, {} services, {:?}", services.len(), pools.first()));
         site.has_arrivals = *kind != Kind::Floating;
@@ -65,16 +68,20 @@ fn possible_episodes(layout: &Layout) -> Vec<Episode> {
         Kind::Database => &[AddBackend, ToggleDrain, Rename, NodeIsIsolated],
         _ => &[AddBackend, AddBackend, RemoveBackend, ToggleDrain, Rename, MoveService, ForgedHandshakes],
     });
+    if layout.kind == Kind::Snat && layout.nodes > 1 {
+        episodes.extend([NodeDies, NodeDiesAfterItsAgent, NodeIsIsolated, NodeDrains, LongPartition]);
+    }
     episodes
 }
 
 impl Site {
     /// Lets a client arrive. Most faults hit the first pool, so the first service gets more clients than the others.
     pub(super) fn draw_client(&mut self) {
-        use Habit::{Busy, HalfClosed, Idle, ReusesPort, Short, Vanishes};
+        use Habit::{Busy, HalfClosed, Idle, Listens, ReusesPort, Short, Vanishes};
+        let extra = if self.has_replies() { Listens } else { Short };
         let random = &mut self.world.random;
         let service = if random.once_in(3) { 0 } else { random.below(self.layout.services.len()) };
-        let habit = random.pick(&[Busy, Idle, HalfClosed, ReusesPort, Short, Short, Short, Short, Short, Vanishes]);
+        let habit = random.pick(&[Busy, Idle, HalfClosed, ReusesPort, Short, Short, Short, Short, extra, Vanishes]);
         if self.connections.len() >= CONNECTIONS_MAX {
             self.connections.swap_remove(random.below(CONNECTIONS_MAX));
         }
@@ -105,6 +112,22 @@ impl Site {
             Episode::ServerFails => self.fail_server(server),
             Episode::ServersRecover => self.recover_servers(),
             Episode::NodeDies | Episode::AgentRestarts | Episode::NodeIsIsolated => self.fail_node(episode, node),
+            Episode::NodeDiesAfterItsAgent => {
+                self.kill_agent(node);
+                self.run_for(2)?;
+                self.fail_node(Episode::NodeDies, node)
+            }
+            Episode::NodeDrains => {
+                self.drain_node(node)?;
+                self.undrain_node(node)
+            }
+            Episode::LongPartition => {
+                self.isolate(node);
+                self.settle()?;
+                let seconds = self.world.random.pick(&[70, 1800, 8000]);
+                self.wait(seconds)?;
+                self.repair_nodes()
+            }
             Episode::ForgedHandshakes => {
                 self.forge_handshakes(0, self.layout.flows / 2);
                 self.settle()

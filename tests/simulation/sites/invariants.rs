@@ -25,12 +25,16 @@ impl Site {
         self.world.now >= self.nodes_troubled_at + SETTLING_TIME && self.world.network.cuts.is_empty()
     }
 
-    /// A connection stays on its healthy backend.
+    /// A connection stays on its healthy backend, and keeps its reply tuple.
     pub(super) fn check_stays(&mut self, connection: &Connection, outcome: Outcome) {
         match outcome {
             Outcome::Reached(server) if server == connection.server => {}
             Outcome::Lost | Outcome::Dropped(_) if !self.are_nodes_calm() => self.world.summary.lost += 1,
             _ => self.world.checks.fail(format_args!("a connection has left its backend: {connection:?}: {outcome:?}")),
+        }
+        let tuple = self.sockets.reply_tuple(connection.flow);
+        if tuple != connection.reply_tuple {
+            self.world.checks.fail(format_args!("a connection has got the reply tuple {tuple:?}: {connection:?}"));
         }
     }
 

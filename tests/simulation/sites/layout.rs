@@ -1,7 +1,9 @@
 //! The shape of a site, and its configuration file. All timing is the product's default.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
+use clap::ValueEnum;
 use fixtures::random::Random;
 use redirector_base::node::NodeId;
 use redirector_config::Protocol;
@@ -12,7 +14,7 @@ use crate::VIP;
 pub type ServerId = u8;
 
 /// The kinds of sites in the guide. Hot standby has a simulation of its own.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Kind {
     /// Nodes in front of backends, with direct server return.
     Tier,
@@ -20,6 +22,8 @@ pub enum Kind {
     Tunnels,
     /// The same with NAT.
     Nat,
+    /// The same with source NAT.
+    Snat,
     /// Two nodes that are their own backends.
     TwoServers,
     /// Pools with `one_active`.
@@ -46,6 +50,8 @@ pub struct Pool {
     pub draining: BTreeSet<ServerId>,
     /// Index of its backup.
     pub backup: Option<usize>,
+    /// The port of its backends, which all its services share. `None`: the port of each service.
+    pub port: Option<u16>,
     /// Further keys, as TOML.
     pub settings: &'static str,
 }
@@ -67,8 +73,13 @@ pub(super) fn port(service: usize) -> u16 {
     1000 + service as u16
 }
 
+/// Returns the address of a node for source NAT.
+pub(super) fn source_address(node: u8) -> IpAddr {
+    [10, 0, 0, 200 + node].into()
+}
+
 impl Layout {
-    /// Returns a site with one stateless TCP service, on the servers from 1 to `servers`.
+    /// Returns a site with one TCP service, on the servers from 1 to `servers`.
     pub fn new(kind: Kind, nodes: u8, servers: u8) -> Self {
         let mut layout = Self { kind, nodes, flows: 4096, pools: Vec::new(), services: Vec::new() };
         if kind != Kind::Floating {
@@ -82,25 +93,31 @@ impl Layout {
     pub fn add_pool(&mut self, servers: impl IntoIterator<Item = ServerId>) -> usize {
         let name = format!("p{}", self.pools.len());
         let servers = servers.into_iter().collect();
-        self.pools.push(Pool { name, servers, draining: BTreeSet::new(), backup: None, settings: "" });
+        self.pools.push(Pool { name, servers, draining: BTreeSet::new(), backup: None, port: None, settings: "" });
         self.pools.len() - 1
     }
 
-    /// Adds a stateless service, and returns its index.
+    /// Adds a service, and returns its index. It is stateless if the kind of site allows that.
     pub fn add_service(&mut self, pool: usize, protocol: Protocol) -> usize {
         let name = format!("s{}", self.services.len());
-        self.services.push(Service { name, pool, protocol, is_stateful: false, is_sticky: false });
+        self.services.push(Service { name, pool, protocol, is_stateful: self.kind == Kind::Snat, is_sticky: false });
         self.services.len() - 1
     }
 
-    pub(super) fn draw(random: &mut Random) -> Self {
-        use Kind::{Database, Floating, Nat, Tier, Tunnels, TwoServers};
-        let kind = random.pick(&[Tier, Tier, Tier, Tunnels, Nat, TwoServers, TwoServers, Database, Database, Floating]);
+    /// Draws a site of the given kind, or of any.
+    pub(super) fn draw(random: &mut Random, kind: Option<Kind>) -> Self {
+        use Kind::{Database, Floating, Nat, Snat, Tier, Tunnels, TwoServers};
+        // It is drawn in any case, so that naming a seed's own kind does not change its run.
+        let any_kind =
+            random.pick(&[Tier, Tier, Snat, Tunnels, Nat, TwoServers, TwoServers, Database, Database, Floating]);
+        let kind = kind.unwrap_or(any_kind);
         let any_size = 1 + random.below(100) as u8;
         let mut layout = match kind {
             Floating => return Self::new(kind, random.pick(&[2, 3]), 0),
             TwoServers => Self::new(kind, 2, 2),
             Database => Self::new(kind, 3, 3),
+            // Few backends, so that flows compete for ports.
+            Snat => Self::new(kind, random.pick(&[1, 2, 2, 3, 3, 4]), random.pick(&[1, 2, 3, 4, 20])),
             // One more backend doubles the Maglev table at 10, 20, 40 and 81.
             _ => Self::new(kind, random.pick(&[1, 2, 3, 3, 5]), random.pick(&[1, 2, 3, 4, 10, 20, 40, 81, any_size])),
         };
@@ -115,10 +132,13 @@ impl Layout {
         for number in 1..services {
             let protocol = if kind != Database && random.once_in(3) { Protocol::Udp } else { Protocol::Tcp };
             layout.add_service(number % layout.pools.len(), protocol);
-            layout.services[number].is_stateful = random.once_in(2);
+            layout.services[number].is_stateful |= random.once_in(2);
             layout.services[number].is_sticky = random.once_in(4);
         }
-        if matches!(kind, Tier | Tunnels) && random.once_in(3) {
+        if kind == Snat {
+            layout.pools[1].port = Some(8080);
+        }
+        if matches!(kind, Tier | Tunnels | Snat) && random.once_in(3) {
             layout.pools[0].backup = Some(layout.add_pool([105, 106]));
         }
         layout
@@ -127,6 +147,11 @@ impl Layout {
     /// Returns whether server N runs on node N.
     pub(super) fn has_servers_on_nodes(&self) -> bool {
         matches!(self.kind, Kind::TwoServers | Kind::Floating)
+    }
+
+    pub(super) fn server_address(&self, server: ServerId) -> IpAddr {
+        let subnet = if self.has_servers_on_nodes() { 0 } else { 1 };
+        [10, 0, subnet, server].into()
     }
 
     /// Returns the configuration of a node.
@@ -140,6 +165,9 @@ impl Layout {
         );
         for id in 1..=self.nodes {
             text += &format!("[[member]]\nname = \"n{id}\"\naddress = '10.0.0.{id}'\ninterface = 'eth0'\n");
+            if self.kind == Kind::Snat {
+                text += &format!("source = '{}'\n", source_address(id));
+            }
         }
         for (index, Service { name, pool, protocol, is_stateful, is_sticky }) in self.services.iter().enumerate() {
             text += &format!(
@@ -159,16 +187,17 @@ impl Layout {
         let mode = match self.kind {
             Kind::Tunnels => "mode = 'ipip'",
             Kind::Nat => "mode = 'nat'",
+            Kind::Snat => "mode = 'snat'",
             Kind::Database => "one_active = true",
             Kind::Tier | Kind::TwoServers | Kind::Floating => "",
         };
         let mut text = format!("[[pool]]\nname = '{}'\n{mode}\n{}\n", pool.name, pool.settings);
         text.extend(pool.backup.map(|backup| format!("backup = '{}'\n", self.pools[backup].name)));
-        let subnet = if self.has_servers_on_nodes() { "10.0.0" } else { "10.0.1" };
         for server in &pool.servers {
             let state = if pool.draining.contains(server) { "draining" } else { "active" };
-            text +=
-                &format!("[[pool.backend]]\nname = 'b{server}'\naddress = '{subnet}.{server}'\nstate = '{state}'\n");
+            let address = self.server_address(*server);
+            text += &format!("[[pool.backend]]\nname = 'b{server}'\naddress = '{address}'\nstate = '{state}'\n");
+            text.extend(pool.port.map(|port| format!("port = {port}\n")));
         }
         text
     }

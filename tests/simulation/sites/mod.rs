@@ -9,6 +9,7 @@ mod clients;
 mod episodes;
 mod invariants;
 mod layout;
+mod replies;
 mod servers;
 
 use std::collections::BTreeMap;
@@ -20,6 +21,9 @@ use fixtures::random::Random;
 pub use layout::{Kind, Layout, ServerId};
 use redirector_base::node::NodeId;
 use redirector_config::Protocol;
+use redirector_policy::state::Command;
+pub use replies::Reply;
+use replies::Sockets;
 pub use servers::Health;
 use servers::Servers;
 
@@ -41,12 +45,15 @@ pub struct Site {
     world: World,
     layout: Layout,
     servers: Servers,
+    sockets: Sockets,
     /// The open connections that must stay on their servers.
     pub connections: Vec<Connection>,
     /// When the pool or a server of each service last changed, by its index.
     troubled_at: BTreeMap<usize, u64>,
     /// When a node or the network last changed.
     nodes_troubled_at: u64,
+    /// When the agent of each node died, until it is repaired.
+    agents_died_at: BTreeMap<u8, u64>,
     /// Whether random clients arrive.
     has_arrivals: bool,
     /// The client in `SIM_FLOW`.
@@ -63,9 +70,11 @@ impl Site {
             world: World::of(hosts, random),
             layout,
             servers: Servers::default(),
+            sockets: Sockets::default(),
             connections: Vec::new(),
             troubled_at: BTreeMap::new(),
             nodes_troubled_at: 0,
+            agents_died_at: BTreeMap::new(),
             has_arrivals: false,
             traced: std::env::var("SIM_FLOW").ok().and_then(|client| client.parse().ok()),
         };
@@ -152,26 +161,61 @@ impl Site {
         self.note_node_trouble(format_args!("n{node} dies"));
         let now = self.world.now;
         self.world.hosts[usize::from(node) - 1].power_off(now);
-        // The youngest flows have no replica yet. A UDP flow gets one with its second datagram.
-        self.connections.retain(|one| match self.layout.services[one.flow.service].protocol {
-            Protocol::Tcp => one.opened_at < now,
-            _ => one.habit == Habit::Busy && one.opened_at + SECOND < now,
-        });
+        let mut connections = std::mem::take(&mut self.connections);
+        connections.retain(|connection| self.must_survive(connection, node));
+        self.connections = connections;
         if self.layout.has_servers_on_nodes() {
             self.set_health(node, Health::Dead);
         }
+    }
+
+    /// Returns whether a connection must survive if a node dies now. The youngest flows have no replica yet.
+    fn must_survive(&self, connection: &Connection, node: u8) -> bool {
+        let now = self.world.now;
+        if let Some(binding_node) = self.binding_node(connection.flow) {
+            let copied_until = self.agents_died_at.get(&node).copied().unwrap_or(now);
+            return binding_node != node || connection.opened_at < copied_until;
+        }
+        match self.layout.services[connection.flow.service].protocol {
+            Protocol::Tcp => connection.opened_at < now,
+            // A UDP flow gets its replica with its second datagram.
+            _ => connection.habit == Habit::Busy && connection.opened_at + SECOND < now,
+        }
+    }
+
+    /// Drains a node, and waits until it owns nothing. No packet may be lost by that.
+    pub fn drain_node(&mut self, node: u8) -> Result<(), Failure> {
+        self.world.log(format_args!("n{node} drains"));
+        self.world.propose_command(&Command::Drain(NodeId(node)));
+        self.advance_until("the node is drained", |site| {
+            site.running_hosts().all(|host| host.seen.members[&NodeId(node)].drained)
+        })
+    }
+
+    /// Ends the drain of a node, and lets the site settle.
+    pub fn undrain_node(&mut self, node: u8) -> Result<(), Failure> {
+        self.world.log(format_args!("n{node} is undrained"));
+        self.world.propose_command(&Command::Undrain(NodeId(node)));
+        self.settle()
     }
 
     /// Kills the agent of a node. Its data plane goes on.
     pub fn kill_agent(&mut self, node: u8) {
         self.note_node_trouble(format_args!("the agent of n{node} dies"));
         self.world.hosts[usize::from(node) - 1].kill_agent();
+        self.agents_died_at.insert(node, self.world.now);
     }
 
     /// Separates a node from its peers. It still reaches clients and servers.
     pub fn isolate(&mut self, node: u8) {
         self.note_node_trouble(format_args!("n{node} is isolated"));
         self.world.cut(|from, to| from.0 == node || to.0 == node);
+    }
+
+    /// Starts a dead node. Faults of the network go on.
+    pub fn start_node(&mut self, node: u8) {
+        self.nodes_troubled_at = self.world.now;
+        self.world.start(usize::from(node) - 1);
     }
 
     /// Ends all faults of nodes and network, and waits until the cluster is whole again.
@@ -182,6 +226,7 @@ impl Site {
             }
         }
         self.note_node_trouble("all nodes are repaired");
+        self.agents_died_at.clear();
         self.world.heal();
         self.run_checks();
         self.settle()?;
@@ -190,13 +235,15 @@ impl Site {
 
     /// Sends a SYN and an ACK each from forged addresses.
     pub fn forge_handshakes(&mut self, service: usize, count: usize) {
-        // A single datagram may be forged too, so its entry is the first to be evicted.
-        let services = &self.layout.services;
-        self.connections.retain(|one| services[one.flow.service].protocol == Protocol::Tcp || !one.has_sent_once());
+        // A single datagram may be forged too, so its entry is the first to be evicted, unless a node sees the reply.
+        if !self.has_replies() {
+            let services = &self.layout.services;
+            self.connections.retain(|one| services[one.flow.service].protocol == Protocol::Tcp || !one.has_sent_once());
+        }
         for _ in 0..count {
             let flow = self.new_flow(service);
-            self.send(flow, Segment::Syn);
-            self.send(flow, Segment::Ack);
+            self.exchange(flow, Segment::Syn);
+            self.send(flow, Segment::BlindAck);
         }
     }
 
@@ -210,6 +257,11 @@ impl Site {
     pub fn overridden_services(&self) -> usize {
         let plane = self.running_hosts().find_map(|host| host.plane.as_ref());
         plane.map_or(0, |plane| plane.tables.memory.desired.overlay.pool_overrides.len())
+    }
+
+    /// Returns whether the replies of backends are simulated.
+    fn has_replies(&self) -> bool {
+        self.layout.kind == Kind::Snat
     }
 
     fn running_hosts(&self) -> impl Iterator<Item = &Host> {

@@ -1,0 +1,171 @@
+//! Single cases on sites with source NAT. Each also runs all invariants, such as "one reply tuple, one client".
+
+use redirector_config::Protocol;
+use simulation::sites::{Flow, Habit, Kind, Outcome, Reply, Segment, Site};
+
+use crate::scenarios::{HOUR, Result, finish, start};
+
+const TCP: usize = 0;
+const UDP: usize = 1;
+const SERVED: Outcome = Outcome::Reached(1);
+
+/// Starts a site with one backend, so that all flows compete for the same ports.
+fn site(nodes: u8) -> Result<Site> {
+    start(Kind::Snat, nodes, 1, |layout| _ = layout.add_service(0, Protocol::Udp))
+}
+
+/// Opens connections with all lasting habits, and waits until they have their replicas.
+fn open_connections(site: &mut Site) -> Result {
+    for service in [TCP, UDP] {
+        for habit in [Habit::Busy, Habit::Idle, Habit::Listens, Habit::HalfClosed] {
+            assert_eq!(site.connect(service, 25, habit).len(), 25, "{habit:?}");
+        }
+    }
+    site.run_for(1)
+}
+
+/// Returns a flow whose SYN has got a port of this node.
+fn send_syn_bound_by(site: &mut Site, node: u8) -> Flow {
+    for _ in 0..100 {
+        let flow = site.new_flow(TCP);
+        if site.send(flow, Segment::Syn) == SERVED && site.binding_node(flow) == Some(node) {
+            return flow;
+        }
+    }
+    panic!("n{node} binds no port");
+}
+
+/// Sends a node more SYNs than it has ports, so that it hands out each port that it considers free.
+fn try_all_ports(site: &mut Site, node: u8) -> Result {
+    for _ in 0..7 {
+        for _ in 0..10_000 {
+            let flow = site.new_flow(TCP);
+            site.send_by(node, flow, Segment::Syn);
+        }
+        site.run_for(1)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn client_is_served_after_a_death_at_each_packet_of_its_handshake() -> Result {
+    let mut site = site(3)?;
+    let [after_syn, after_syn_ack, after_ack, copied] = [(); 4].map(|()| send_syn_bound_by(&mut site, 2));
+    for flow in [after_syn_ack, after_ack, copied] {
+        assert_eq!(site.reply(flow, Reply::SynAck), SERVED);
+    }
+    assert_eq!(site.send(copied, Segment::Ack), SERVED);
+    site.run_for(1)?;
+    assert_eq!(site.send(after_ack, Segment::Ack), SERVED);
+    site.kill_node(2);
+    site.settle()?;
+
+    assert_eq!(site.reply(copied, Reply::Data), SERVED);
+    assert_eq!(site.exchange(copied, Segment::Ack), SERVED);
+    assert_eq!(site.binding_node(copied), Some(2));
+
+    // The other ports have died with the node. A client that is still connecting only repeats its SYN.
+    assert_ne!(site.reply(after_syn, Reply::SynAck), SERVED);
+    for flow in [after_syn_ack, after_ack] {
+        assert_eq!(site.send(flow, Segment::Ack), Outcome::Rejected, "without a reset, the client would hang");
+    }
+    for flow in [after_syn, after_syn_ack, after_ack] {
+        assert_eq!(site.open(flow, Habit::Busy), Some(1));
+    }
+    site.repair_nodes()?;
+    finish(site)
+}
+
+#[test]
+fn connections_survive_the_death_of_each_node_in_turn() -> Result {
+    for nodes in [2, 4] {
+        let mut site = site(nodes)?;
+        open_connections(&mut site)?;
+        for node in 1..=nodes {
+            site.kill_node(node);
+            site.settle()?;
+            site.use_all_connections();
+            site.repair_nodes()?;
+            site.settle()?;
+            assert_eq!(site.source_holder(node), Some(node));
+        }
+        assert_eq!(site.connections.len(), 200);
+        finish(site)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn node_that_returns_without_maps_binds_no_port_in_use() -> Result {
+    let mut site = site(2)?;
+    open_connections(&mut site)?;
+    site.kill_node(2);
+    site.settle()?;
+    site.repair_nodes()?;
+    site.kill_node(1);
+    site.settle()?;
+    send_syn_bound_by(&mut site, 2);
+    try_all_ports(&mut site, 2)?;
+    finish(site)
+}
+
+#[test]
+fn node_that_returns_into_a_partition_binds_no_port_in_use() -> Result {
+    let mut site = site(3)?;
+    site.connect(TCP, 100, Habit::Idle);
+    site.run_for(1)?;
+    site.kill_node(2);
+    site.isolate(2);
+    site.settle()?;
+    site.start_node(2);
+    site.run_for(15)?;
+    try_all_ports(&mut site, 2)?;
+    site.repair_nodes()?;
+    finish(site)
+}
+
+/// Some connections with a port of the isolated node live only on the other side. That node sees them expire.
+#[test]
+fn long_partition_gives_no_port_to_two_clients() -> Result {
+    for nodes in [2, 3] {
+        let mut site = site(nodes)?;
+        open_connections(&mut site)?;
+        site.isolate(2);
+        site.settle()?;
+        site.wait(3 * HOUR)?;
+        try_all_ports(&mut site, 2)?;
+        site.repair_nodes()?;
+        open_connections(&mut site)?;
+        finish(site)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn drained_node_can_be_switched_off() -> Result {
+    let mut site = site(3)?;
+    open_connections(&mut site)?;
+    site.drain_node(2)?;
+    assert_ne!(site.source_holder(2), Some(2));
+    open_connections(&mut site)?;
+
+    site.kill_node(2);
+    for connection in site.connections.clone().iter().filter(|connection| connection.flow.service == TCP) {
+        assert_eq!(site.exchange(connection.flow, Segment::Ack), SERVED, "no packet waits for a failover");
+    }
+    site.settle()?;
+    site.repair_nodes()?;
+    site.undrain_node(2)?;
+    assert_eq!(site.source_holder(2), Some(2));
+    finish(site)
+}
+
+#[test]
+fn forged_handshakes_do_not_last() -> Result {
+    let mut site = site(2)?;
+    site.connect(TCP, 50, Habit::Idle);
+    site.forge_handshakes(TCP, 1000);
+    site.run_for(40)?;
+    assert_eq!(site.tracked_flows(), 50);
+    finish(site)
+}
