@@ -15,7 +15,7 @@ use redirector_ebpf::tables::Slot;
 use redirector_policy::codec;
 use redirector_policy::codec::Kind;
 use redirector_policy::raft_status::Role;
-use redirector_policy::state::LogIndex;
+use redirector_policy::state::{ClusterState, LogIndex};
 
 use super::host::Host;
 use super::world::World;
@@ -51,8 +51,8 @@ pub(crate) struct Checks {
     requests: BTreeMap<(NodeId, NodeId), VecDeque<SentHeartbeat>>,
     /// Responses that arrived while their receiver was paused: nonce, and the latest time of delivery.
     waiting_responses: BTreeMap<(NodeId, NodeId), Vec<(u64, u64)>>,
-    /// Digest of each committed state, by version.
-    states: BTreeMap<LogIndex, u64>,
+    /// Each committed state with its digest, by version.
+    states: BTreeMap<LogIndex, (Arc<ClusterState>, u64)>,
     /// Digest of the Maglev tables, by the versions in which the pools last changed.
     rows: BTreeMap<Vec<u64>, u64>,
     /// Votes, by disk.
@@ -69,6 +69,11 @@ pub(crate) struct Checks {
     served_at: u64,
 }
 
+/// Returns a digest with one more value.
+pub(crate) fn mix(digest: u64, value: u64) -> u64 {
+    (digest.rotate_left(5) ^ value).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+}
+
 impl Checks {
     pub(super) fn fail(&mut self, what: impl std::fmt::Display) {
         self.violation.get_or_insert_with(|| what.to_string());
@@ -76,7 +81,7 @@ impl Checks {
 
     /// Adds an event to the digest.
     pub(super) fn mix(&mut self, value: u64) {
-        self.digest = (self.digest.rotate_left(5) ^ value).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        self.digest = mix(self.digest, value);
     }
 
     /// Forgets what depended on a node's old tables.
@@ -164,10 +169,11 @@ impl World {
             return;
         }
         let checks = &mut self.checks;
-        let state_digest = state.digest();
+        let (known, state_digest) =
+            checks.states.entry(state.index).or_insert_with(|| (state.clone(), state.digest())).clone();
         checks.mix(state_digest ^ u64::from(id.0));
-        let known = *checks.states.entry(state.index).or_insert(state_digest);
-        if known != state_digest {
+        // Comparing is much faster than a digest.
+        if known != state && state_digest != state.digest() {
             checks.fail(format_args!("n{id} has a different state {} than other nodes", state.index));
         }
         let (index, version) = checks.last;
@@ -190,10 +196,7 @@ impl World {
         if agent.reconciler.installed() == state.index && agent.reconciler.running_version() == state.config.version {
             let since: Vec<u64> =
                 state.pools.values().map(|pool| pool.since.0).chain([state.config.version.0]).collect();
-            let rows = std::hash::BuildHasher::hash_one(
-                &std::hash::BuildHasherDefault::<std::hash::DefaultHasher>::default(),
-                format!("{:?}", plane.maglev_entries()),
-            );
+            let rows = plane.maglev_digest();
             if *checks.rows.entry(since).or_insert(rows) != rows {
                 checks.fail(format_args!("n{id} applied {applied}, but its Maglev tables differ"));
             }

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 use fixtures::node;
@@ -27,6 +28,7 @@ use redirector_ebpf::tables::path::RESOLVED;
 use redirector_ebpf::tables::{MaglevEntry, NodeSet, Pool, Slot};
 use redirector_policy::backend::PoolId;
 
+use super::checks::mix;
 use super::injected_bugs::InjectedBug;
 
 /// The liveness tables, which the agent and the timer share.
@@ -252,6 +254,29 @@ impl Plane {
             Some((memory.desired.registry.name(kind::POOL, u32::from(id))?, maglev_entries))
         };
         memory.pools.iter().filter_map(pool).collect()
+    }
+
+    /// Returns a digest of [`Self::maglev_entries`]. It runs for each committed state, so it hashes each name only once.
+    pub fn maglev_digest(&self) -> u64 {
+        let memory = &self.tables.memory;
+        let registry = &memory.desired.registry;
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        let last_id = registry.backends.keys().copied().max().unwrap_or(0);
+        let names: Vec<u64> = (0..=last_id).map(|id| hasher.hash_one(self.backend(id))).collect();
+        let name = |id: u16| names.get(usize::from(id)).copied().unwrap_or_else(|| hasher.hash_one(self.backend(id)));
+
+        let mut digests = BTreeMap::new();
+        for (&id, pool) in &memory.pools {
+            let Some(entries) = memory.tables.get(&pool.table) else { continue };
+            let Some(pool_name) = registry.name(kind::POOL, u32::from(id)) else { continue };
+            let mut digest = 0;
+            for entry in entries {
+                digest = mix(digest, name(entry.backend()));
+                digest = mix(digest, name(entry.previous_backend()) ^ u64::from(entry.is_migrating()));
+            }
+            digests.insert(pool_name, digest);
+        }
+        hasher.hash_one(digests)
     }
 
     /// Returns the key of the flow hash.
