@@ -112,6 +112,33 @@ fn half_closed_connections_get_a_late_response() -> Result {
 }
 
 #[test]
+fn replicas_last_as_long_as_a_connection_that_has_become_idle() -> Result {
+    let mut site = start(Kind::Tier, 3, 3, |layout| layout.services[0].is_stateful = true)?;
+    site.connect(0, 50, Habit::Idle);
+    site.wait(HOUR / 2)?;
+    site.use_all_connections();
+    // The timeout has passed since the first packets, but not since the last ones.
+    site.wait(6000)?;
+    assert!(site.flows_with_replicas() >= 3 * 50, "{} entries", site.flows_with_replicas());
+    finish(site)
+}
+
+#[test]
+fn packet_just_before_the_timeout_keeps_the_replicas() -> Result {
+    let mut site = start(Kind::Tier, 3, 3, |layout| layout.services[0].is_stateful = true)?;
+    site.connect(0, 50, Habit::HalfClosed);
+    // Each pause ends at another time between two scans.
+    for second in 1..=5 * 28 {
+        site.run_for(1)?;
+        assert_eq!(site.flows_with_replicas(), 3 * 50, "after {second} s");
+        if second % 27 == 0 {
+            site.use_all_connections();
+        }
+    }
+    finish(site)
+}
+
+#[test]
 fn renamed_pool_keeps_its_connections() -> Result {
     for kind in [Kind::Tier, Kind::Nat, Kind::Database] {
         let mut site = start(kind, 3, 3, |_| {})?;

@@ -39,6 +39,7 @@ fn site_seeds_that_have_found_bugs_pass() {
         (163, Kind::TwoServers, "a rerouted SYN from a reused port gets two backends"),
         (586, Kind::Tunnels, "the last keepalive at a slot's previous owner is not replicated"),
         (707, Kind::Tunnels, "a Maglev entry changes twice between two scans"),
+        (779, Kind::Database, "replicas expire just after a packet has ended a long pause"),
         (789, Kind::Tier, "a check expects the replica of a flow that has only just become assured"),
     ] {
         simulation::sites::run(seed, Some(kind)).unwrap_or_else(|failure| panic!("seed {seed}, {bug}:\n{failure}"));

@@ -223,7 +223,10 @@ fn update_entry<T: Tables>(
         after = next_entry(before, packet, tables.timestamp(), is_crowded);
         is_stored = before.tag() == location.tag && !before.is_empty() && word.compare_exchange(before.0, after.0);
     }
-    if node.emit_flow_events != 0 && is_stored && after.needs_replication(before) {
+    if node.emit_flow_events != 0
+        && is_stored
+        && (after.needs_replication(before) || after.ends_long_pause(before, &node.idle))
+    {
         tables.emit_flow_event(packet.v6, tuple_index(location.index, way), after);
     }
 }

@@ -327,6 +327,14 @@ impl FlowEntry {
         self.is_assured() && (!before.is_assured() || closes || self.backend() != before.backend())
     }
 
+    /// Whether an assured flow was idle for more than half of its timeout between `before` and this entry. Its replicas
+    /// may expire before the agent's next refresh round.
+    #[inline(always)]
+    pub const fn ends_long_pause(self, before: Self, idle: &[u16; 8]) -> bool {
+        let pause = (self.0 >> Self::STAMP).wrapping_sub(before.0 >> Self::STAMP) & STAMP_MASK;
+        self.is_assured() && 2 * pause > idle[before.state_bits() as usize] as u64
+    }
+
     /// Whether the client has sent a SYN, an ACK and nothing else. This node does not see the SYN-ACK, so both may be
     /// forged.
     pub const fn is_handshake_only(self) -> bool {

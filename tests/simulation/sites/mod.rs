@@ -253,6 +253,12 @@ impl Site {
         planes.map(|plane| plane.tables.memory.flows.count(&plane.hash_key()).v4).max().unwrap_or(0)
     }
 
+    /// Returns the number of flows in the tables of all nodes together.
+    pub fn flows_with_replicas(&self) -> usize {
+        let planes = self.world.hosts.iter().filter_map(|host| host.plane.as_ref());
+        planes.map(|plane| plane.tables.memory.flows.count(&plane.hash_key()).v4).sum()
+    }
+
     /// Returns the number of services with a pool override on the first running node.
     pub fn overridden_services(&self) -> usize {
         let plane = self.running_hosts().find_map(|host| host.plane.as_ref());

@@ -116,8 +116,9 @@ impl<'a> BoundFlow<'a> {
                 0 => self.entry.restamped(now),
                 _ => self.entry.refreshed(FlowState::Closing, true, now),
             };
-            if entry != self.entry {
-                self.replace_entry(entry);
+            let is_stored = entry != self.entry && self.replace_entry(entry);
+            if is_stored && entry.ends_long_pause(self.entry, &tables.node()?.idle) {
+                self.replicate(tables, entry);
             }
             return self.track_end(tables, packet, tcp::FIN | tcp::RST);
         }

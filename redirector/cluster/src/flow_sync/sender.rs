@@ -20,7 +20,7 @@ use super::counters::{PeerCounters, SyncState};
 use super::identity::Identity;
 use super::key::FlowKey;
 use super::peer::{InFlightBatch, Peer, Pending, keepalive_interval};
-use super::placement::{SlotSet, View};
+use super::placement::{SKEW, SlotSet, View};
 use super::receiver::ResolvedConflict;
 use super::replicated_flows::{Origin, PeerCopy, ReplicatedFlows};
 use super::store::Flows;
@@ -447,9 +447,12 @@ fn needs_update(flows: &impl Flows, flow: &Flow, held: Option<PeerCopy>, now: Ti
     let Some(held) = held else { return true };
     let limit = u64::from(flows.idle()[usize::from(flow.entry.state_bits() & 7)]);
     let behind = held.idle(now).saturating_sub(flow.entry.idle(now.as_nanos()));
+    // The replica of a flow that has become idle falls no further behind, but would expire before the flow does.
+    let expires_early = behind > SKEW && held.idle(now) >= limit / 2;
     held.digest != PeerCopy::digest(flow.entry.backend(), flow.record.binding)
         || held.state != flow.entry.state_bits()
         || behind >= (limit / REFRESH_PART).max(1)
+        || expires_early
 }
 
 fn copy_of(key: FlowKey, flow: &Flow, origin: Origin, now: Time) -> FlowCopy {
