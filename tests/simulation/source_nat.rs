@@ -16,12 +16,13 @@ fn site(nodes: u8) -> Result<Site> {
 
 /// Opens connections with all lasting habits, and waits until they have their replicas.
 fn open_connections(site: &mut Site) -> Result {
-    for service in [TCP, UDP] {
-        for habit in [Habit::Busy, Habit::Idle, Habit::Listens, Habit::HalfClosed] {
+    use Habit::{Busy, HalfClosed, Idle, Listens};
+    for (service, habits) in [(TCP, &[Busy, Idle, Listens, HalfClosed][..]), (UDP, &[Busy, Listens])] {
+        for &habit in habits {
             assert_eq!(site.connect(service, 25, habit).len(), 25, "{habit:?}");
         }
     }
-    site.run_for(1)
+    site.run_for(3)
 }
 
 /// Returns a flow whose SYN has got a port of this node.
@@ -67,6 +68,8 @@ fn client_is_served_after_a_death_at_each_packet_of_its_handshake() -> Result {
     // The other ports have died with the node. A client that is still connecting only repeats its SYN.
     assert_ne!(site.reply(after_syn, Reply::SynAck), SERVED);
     for flow in [after_syn_ack, after_ack] {
+        assert_ne!(site.send(flow, Segment::Ack), SERVED);
+        site.run_for(3)?;
         assert_eq!(site.send(flow, Segment::Ack), Outcome::Rejected, "without a reset, the client would hang");
     }
     for flow in [after_syn, after_syn_ack, after_ack] {
@@ -89,7 +92,7 @@ fn connections_survive_the_death_of_each_node_in_turn() -> Result {
             site.settle()?;
             assert_eq!(site.source_holder(node), Some(node));
         }
-        assert_eq!(site.connections.len(), 200);
+        assert_eq!(site.connections.len(), 150);
         finish(site)?;
     }
     Ok(())

@@ -88,15 +88,11 @@ pub struct Connection {
     pub(super) pool: usize,
     pub(super) habit: Habit,
     pub(super) opened_at: u64,
+    /// When a packet has assured its flow. Only then does it get replicas, and is safe from eviction.
+    pub(super) assured_at: Option<u64>,
     sent_at: u64,
     /// Version of the slot table when it was opened.
     slots_version: u64,
-}
-
-impl Connection {
-    pub(super) fn has_sent_once(&self) -> bool {
-        self.sent_at == self.opened_at
-    }
 }
 
 impl Habit {
@@ -145,6 +141,7 @@ impl Site {
             pool,
             habit,
             opened_at: now,
+            assured_at: (!self.is_udp(flow)).then_some(now),
             sent_at: now,
             slots_version: self.slots_version(),
         };
@@ -211,23 +208,23 @@ impl Site {
                 continue;
             }
             // A single burst of datagrams is not assured, so a new owner of its slot does not get its entry.
-            if is_udp
-                && !self.has_replies()
-                && connection.has_sent_once()
-                && connection.slots_version != self.slots_version()
-            {
+            if connection.assured_at.is_none() && connection.slots_version != self.slots_version() {
                 continue;
             }
             let reconnects = connection.habit == Habit::ReusesPort && !is_udp;
-            let outcome = match connection.habit {
-                Habit::Listens | Habit::HalfClosed if self.has_replies() => self.reply(connection.flow, Reply::Data),
-                _ if reconnects => self.exchange(connection.flow, Segment::Fin),
-                _ => self.exchange(connection.flow, Segment::Ack),
+            let is_reply = self.has_replies() && matches!(connection.habit, Habit::Listens | Habit::HalfClosed);
+            let outcome = if is_reply {
+                self.reply(connection.flow, Reply::Data)
+            } else {
+                self.exchange(connection.flow, if reconnects { Segment::Fin } else { Segment::Ack })
             };
+            // The response to a single query does not assure a UDP flow.
+            let assures = now > connection.opened_at + if is_reply { SECOND } else { 0 };
+            let assured_at = connection.assured_at.or(assures.then_some(now));
             self.check_stays(&connection, outcome);
             match outcome {
                 Outcome::Reached(_) if reconnects => _ = self.open(connection.flow, connection.habit),
-                Outcome::Reached(_) => self.connections.push(Connection { sent_at: now, ..connection }),
+                Outcome::Reached(_) => self.connections.push(Connection { sent_at: now, assured_at, ..connection }),
                 // The client retransmits.
                 _ => self.connections.push(connection),
             }
@@ -303,7 +300,7 @@ impl Site {
             let time = host.time(self.world.now);
             let done = host.plane.as_mut().ok_or(Outcome::Lost)?.run(&frame, time);
             match done.reason {
-                Reason::Served | Reason::Delivered | Reason::NatReply | Reason::NatReplyViaKernel => return Ok(done),
+                Reason::Served | Reason::Delivered | Reason::NatReply | Reason::NatReplyUnresolved => return Ok(done),
                 Reason::TcpResetSent | Reason::IcmpUnreachableSent | Reason::ReplyViaKernel => {
                     return Err(Outcome::Rejected);
                 }

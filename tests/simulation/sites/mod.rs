@@ -174,7 +174,7 @@ impl Site {
         let now = self.world.now;
         if let Some(binding_node) = self.binding_node(connection.flow) {
             let copied_until = self.agents_died_at.get(&node).copied().unwrap_or(now);
-            return binding_node != node || connection.opened_at < copied_until;
+            return binding_node != node || connection.assured_at.is_some_and(|at| at < copied_until);
         }
         match self.layout.services[connection.flow.service].protocol {
             Protocol::Tcp => connection.opened_at < now,
@@ -209,6 +209,10 @@ impl Site {
     /// Separates a node from its peers. It still reaches clients and servers.
     pub fn isolate(&mut self, node: u8) {
         self.note_node_trouble(format_args!("n{node} is isolated"));
+        if self.has_replies() {
+            // A source port without a replica is known on one side only.
+            self.connections.retain(|one| one.assured_at.is_some_and(|at| at < self.world.now));
+        }
         self.world.cut(|from, to| from.0 == node || to.0 == node);
     }
 
@@ -235,11 +239,8 @@ impl Site {
 
     /// Sends a SYN and an ACK each from forged addresses.
     pub fn forge_handshakes(&mut self, service: usize, count: usize) {
-        // A single datagram may be forged too, so its entry is the first to be evicted, unless a node sees the reply.
-        if !self.has_replies() {
-            let services = &self.layout.services;
-            self.connections.retain(|one| services[one.flow.service].protocol == Protocol::Tcp || !one.has_sent_once());
-        }
+        // A single datagram may be forged too, so its entry is the first to be evicted.
+        self.connections.retain(|one| one.assured_at.is_some());
         for _ in 0..count {
             let flow = self.new_flow(service);
             self.exchange(flow, Segment::Syn);
