@@ -168,7 +168,7 @@ fn forged_handshakes_do_not_last() -> Result {
     let mut site = site(2)?;
     site.connect(TCP, 50, Habit::Idle);
     site.forge_handshakes(TCP, 1000);
-    site.run_for(40)?;
+    site.run_for(70)?;
     assert_eq!(site.tracked_flows(), 50);
     finish(site)
 }

@@ -191,7 +191,8 @@ impl Node for Steps<'_> {
         );
         self.agent.update_backends(self.plane, self.now);
         if let Some(report) = report {
-            let report = self.agent.backends.policy.complete_report(report);
+            let mut report = self.agent.backends.policy.complete_report(report);
+            report.has_withdrawn = self.agent.controller.drains() && self.plane.tables.memory.held.is_empty();
             self.agent.coordinator.handle_report(report, Time::from_nanos(self.now));
         }
     }

@@ -6,6 +6,9 @@ use fixtures::node;
 use fixtures::packet::{self, ROUTER};
 use redirector_base::node::NodeId;
 use redirector_config::Protocol;
+use redirector_ebpf::flow_hash::FlowHash;
+use redirector_ebpf::packet::protocol;
+use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_ebpf::reason::Reason;
 
 use super::layout::{Kind, ServerId, port, server_of};
@@ -20,6 +23,9 @@ const NODES_ON_ROUTE_MAX: usize = 4;
 
 /// The default idle timeout of a UDP flow is longer than this.
 const UDP_IDLE_MAX: u64 = 20 * SECOND;
+
+/// Linux gives a connection up after retransmitting for this long.
+const RETRANSMIT_MAX: u64 = 15 * 60 * SECOND;
 
 /// What a client does after it has connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -184,6 +190,26 @@ impl Site {
         !may_move || self.is_calm(index) && self.servers.health(connection.server).passes(index)
     }
 
+    fn is_younger_than_partition(&self, connection: &Connection) -> bool {
+        self.has_replies() && !self.world.network.cuts.is_empty() && connection.opened_at >= self.nodes_troubled_at
+    }
+
+    /// Returns whether a flow that is not assured may have lost its source port: a full bucket has evicted it, or its
+    /// node is no longer the previous owner of its slot.
+    fn may_lose_unassured_binding(&self, flow: Flow) -> bool {
+        let Some(node) = self.binding_node(flow) else { return false };
+        let Some(plane) = &self.world.hosts[usize::from(node) - 1].plane else { return true };
+        let memory = &plane.tables.memory;
+        let key = plane.hash_key();
+        let tuple = node::tuple((flow.client.ip(), flow.client.port()), (VIP, port(flow.service)), protocol::UDP);
+        if memory.flows.find(&key, &tuple, false).is_none() {
+            // A scan may have made room in its bucket since. Buckets are hardly ever full in an emptier table.
+            return self.tracked_flows() > self.layout.flows / 8;
+        }
+        let slot = &plane.slots()[FlowHash::of(&key, &tuple, false).slot(memory.desired.node.slot_mask) as usize];
+        slot.previous != node && first_alive(slot, &memory.desired.alive) != node
+    }
+
     fn slots_version(&self) -> u64 {
         let planes = self.running_hosts().filter_map(|host| host.plane.as_ref());
         planes.flat_map(|plane| plane.slots()).map(|slot| slot.version).max().unwrap_or(0)
@@ -211,6 +237,9 @@ impl Site {
             if connection.assured_at.is_none() && connection.slots_version != self.slots_version() {
                 continue;
             }
+            if connection.assured_at.is_none() && self.may_lose_unassured_binding(connection.flow) {
+                continue;
+            }
             let reconnects = connection.habit == Habit::ReusesPort && !is_udp;
             let is_reply = self.has_replies() && matches!(connection.habit, Habit::Listens | Habit::HalfClosed);
             let outcome = if is_reply {
@@ -225,6 +254,8 @@ impl Site {
             match outcome {
                 Outcome::Reached(_) if reconnects => _ = self.open(connection.flow, connection.habit),
                 Outcome::Reached(_) => self.connections.push(Connection { sent_at: now, assured_at, ..connection }),
+                // A port that was bound during a partition is unknown on the other side, which may get the replies.
+                _ if self.is_younger_than_partition(&connection) && now - connection.sent_at > RETRANSMIT_MAX => {}
                 // The client retransmits.
                 _ => self.connections.push(connection),
             }
@@ -300,7 +331,7 @@ impl Site {
             let time = host.time(self.world.now);
             let done = host.plane.as_mut().ok_or(Outcome::Lost)?.run(&frame, time);
             match done.reason {
-                Reason::Served | Reason::Delivered | Reason::NatReply | Reason::NatReplyUnresolved => return Ok(done),
+                Reason::Served | Reason::Delivered | Reason::NatReply => return Ok(done),
                 Reason::TcpResetSent | Reason::IcmpUnreachableSent | Reason::ReplyViaKernel => {
                     return Err(Outcome::Rejected);
                 }

@@ -187,6 +187,9 @@ impl Site {
     pub fn drain_node(&mut self, node: u8) -> Result<(), Failure> {
         self.world.log(format_args!("n{node} drains"));
         self.world.propose_command(&Command::Drain(NodeId(node)));
+        self.settle()?;
+        // It stays the previous owner of its slots for as long as a handshake may take.
+        self.wait(55)?;
         self.advance_until("the node is drained", |site| {
             site.running_hosts().all(|host| host.seen.members[&NodeId(node)].drained)
         })

@@ -10,6 +10,8 @@ use fixtures::decode::{Body, decode};
 use fixtures::node;
 use fixtures::packet::{self, Packet};
 use redirector_base::node::NodeId;
+use redirector_dataplane::maps::address::{address, mac_word};
+use redirector_ebpf::tables::Route;
 
 use super::Site;
 use super::clients::{Flow, Outcome, Segment};
@@ -154,6 +156,11 @@ impl Site {
         let socket = self.sockets.by_flow[&flow];
         let Tuple { source, destination, .. } = socket.reply_tuple;
         let Some(holder) = self.world.segment.announcer(destination.ip()) else { return Outcome::Lost };
+
+        let to_router = Route::new(0, 0, mac_word(packet::ROUTER));
+        for plane in self.world.hosts.iter_mut().filter_map(|host| host.plane.as_mut()) {
+            plane.tables.memory.routes.insert(address(flow.client.ip()), to_router);
+        }
 
         let mut route: Vec<NodeId> = vec![holder];
         let frame = socket.packet(reply).from(node::mac_of(source.ip())).to(node::mac(holder.0, 0)).bytes();
