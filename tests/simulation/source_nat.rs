@@ -164,6 +164,16 @@ fn drained_node_can_be_switched_off() -> Result {
 }
 
 #[test]
+fn clients_reuse_their_ports_while_slots_move() -> Result {
+    let mut site = site(3)?;
+    site.connect(TCP, 100, Habit::ReusesPort);
+    site.drain_node(1)?;
+    site.undrain_node(1)?;
+    site.wait(70)?;
+    finish(site)
+}
+
+#[test]
 fn forged_handshakes_do_not_last() -> Result {
     let mut site = site(2)?;
     site.connect(TCP, 50, Habit::Idle);

@@ -179,6 +179,17 @@ impl Binding {
         Self(self.0.wrapping_add(1 << Self::GENERATION) & !Self::ENDED)
     }
 
+    /// This new port, for the client's next connection after the one with the binding `previous`.
+    #[inline(always)]
+    pub const fn succeeding(self, previous: Self) -> Self {
+        Self(self.0 | previous.renewed().0 >> Self::GENERATION << Self::GENERATION)
+    }
+
+    /// Whether it belongs to one of the client's next three connections after the one with the binding `other`.
+    pub const fn succeeds(self, other: Self) -> bool {
+        matches!((self.0 >> Self::GENERATION).wrapping_sub(other.0 >> Self::GENERATION) & 7, 1..=3)
+    }
+
     /// Whether the backend sends no more data: it has sent a FIN, or either side a RST.
     #[inline(always)]
     pub const fn has_ended(self) -> bool {

@@ -112,6 +112,9 @@ impl<'a> BoundFlow<'a> {
         }
         let now = tables.timestamp();
         if self.entry.is_assured() {
+            if packet.tcp_flags & tcp::SYN != 0 {
+                return self.renew(tables);
+            }
             let entry = match packet.tcp_flags & tcp::RST {
                 0 => self.entry.restamped(now),
                 _ => self.entry.refreshed(FlowState::Closing, true, now),
@@ -136,6 +139,14 @@ impl<'a> BoundFlow<'a> {
         let segment: Tcp = frame.read(packet.l4.into())?;
         word.compare_exchange(claim.0, claim.expecting(packet.next_sequence(&segment)).0);
         Some(())
+    }
+
+    /// Begins the client's next connection, which the backend has accepted. Another node has seen the FIN of the last
+    /// one, and its replica must not close this one.
+    #[inline(always)]
+    fn renew<T: Tables>(&self, tables: &'a T) -> Option<()> {
+        tables.store_binding(self.v6, self.index, self.binding.renewed());
+        self.assure(tables, FlowState::Established)
     }
 
     #[inline(always)]

@@ -129,12 +129,13 @@ fn bind<T: Tables>(
         return reset_lost_connection(tables, context).map(Some);
     }
 
+    let previous = current_flow(tables, context)?.binding;
     let Some(binding) = ports::allocate(tables, node, context, row) else {
         current_flow(tables, context)?.remove();
         tables.count(Reason::SnatPortsExhausted);
         return reject(&context.packet).map(Some);
     };
-    begin_flow(tables, barrier_ref(context), binding)?;
+    begin_flow(tables, barrier_ref(context), binding.succeeding(previous))?;
     Ok(None)
 }
 

@@ -41,13 +41,15 @@ pub(super) fn merge(mine: &BindingClaim, theirs: &BindingClaim) -> MergeDecision
         }
     }
     // Their connection is the client's previous one, unless this SYN was a duplicate. The handshake will show.
-    if mine.is_opening && mine.age <= RECENT {
+    if mine.is_opening && mine.age <= RECENT && !theirs.binding.succeeds(mine.binding) {
         return MergeDecision::Unclear;
     }
 
     let strength = |claim: &BindingClaim, other: &BindingClaim| {
         let is_younger = claim.age + SKEW < other.age;
-        (!claim.is_opening, claim.idle <= RECENT, is_younger, !claim.is_closed, Reverse(claim.binding.0))
+        // Ages are too coarse for a client that reconnects at once, and its FIN may not have been replicated.
+        let is_successor = claim.binding.succeeds(other.binding);
+        (!claim.is_opening, claim.idle <= RECENT, is_younger, is_successor, !claim.is_closed, Reverse(claim.binding.0))
     };
     if strength(theirs, mine) > strength(mine, theirs) {
         MergeDecision::ConflictLost
