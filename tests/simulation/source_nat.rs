@@ -174,6 +174,23 @@ fn clients_reuse_their_ports_while_slots_move() -> Result {
 }
 
 #[test]
+fn connection_of_a_dead_node_closes_cleanly() -> Result {
+    let mut site = site(2)?;
+    let flow = send_syn_bound_by(&mut site, 2);
+    site.open(flow, Habit::Vanishes);
+    site.run_for(1)?;
+    site.kill_node(2);
+    site.settle()?;
+    assert_eq!(site.send(flow, Segment::Fin), SERVED);
+    assert_eq!(site.reply(flow, Reply::Fin), SERVED);
+    assert_eq!(site.reply(flow, Reply::Fin), SERVED, "the first FIN may have been lost");
+    for reply in [Reply::SynAck, Reply::Data] {
+        assert_eq!(site.reply(flow, reply), Outcome::Lost, "it may be for the port's next client");
+    }
+    site.run_for(1)
+}
+
+#[test]
 fn forged_handshakes_do_not_last() -> Result {
     let mut site = site(2)?;
     site.connect(TCP, 50, Habit::Idle);

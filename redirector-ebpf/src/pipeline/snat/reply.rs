@@ -7,10 +7,14 @@
 //! | serves | anything | goes to the member, which may have given the port to another client by now |
 //! | is dead, syncs or drains | an open flow | is translated here |
 //! | is dead, syncs or drains | no flow, or a finished one | goes to the member: it may answer a new flow or a check |
+//! | is dead | a finished flow | is translated here if it has no data, as the last ACK |
+//!
+//! A SYN-ACK always goes to the member, which needs it to assure the flow.
 
 use super::bound_flow::BoundFlow;
 use super::{lacks_flows, leave_to_peer, path_to};
-use crate::packet::{Frame, Packet, PacketKind, Tuple};
+use crate::packet::headers::Tcp;
+use crate::packet::{Frame, Packet, PacketKind, Tuple, tcp};
 use crate::pipeline::context::PacketContext;
 use crate::pipeline::destination::Destination;
 use crate::pipeline::drill;
@@ -43,8 +47,8 @@ pub(super) fn choose_destination<F: Frame, T: Tables>(
 
     let flow = find_flow(tables, context, member);
     if member != node.id && !context.forwarded_by.is_final() {
-        let is_open = flow.is_some_and(|flow| !flow.binding.is_finished(flow.entry));
-        if !is_open || is_serving(tables, member) == Some(true) {
+        let may_translate = flow.is_some_and(|flow| may_translate_replica(frame, tables, &context.packet, &flow));
+        if !may_translate {
             context.owner = member;
             return Ok(Destination::Node(ForwardedBy::forwarded(node.id), Reason::Forwarded));
         }
@@ -82,6 +86,28 @@ fn find_flow<'a, T: Tables>(tables: &'a T, context: &mut PacketContext, member: 
     let path = path_to(tables, flow.entry.backend())?;
     let is_from_backend = path.remote.same(&tuple.src) && path.backend_port(vip_port) == tuple.sport;
     (is_from_backend && flow.v6 == *v6 && protocol == tuple.protocol).then_some(flow)
+}
+
+/// Whether this node may translate a reply in place of the member that has bound its flow.
+#[inline(always)]
+fn may_translate_replica<F: Frame, T: Tables>(frame: &F, tables: &T, packet: &Packet, flow: &BoundFlow<'_>) -> bool {
+    let member = flow.binding.member();
+    if packet.tcp_flags & tcp::SYN != 0 {
+        return false;
+    }
+    if !flow.binding.is_finished(flow.entry) {
+        return is_serving(tables, member) != Some(true);
+    }
+    // Behind a partition, the member may have given the port away. That client's data must not reach this one.
+    let is_dead = tables.alive().is_some_and(|alive| !alive.is_alive(member));
+    is_dead && is_empty_segment(frame, packet)
+}
+
+#[inline(always)]
+fn is_empty_segment<F: Frame>(frame: &F, packet: &Packet) -> bool {
+    let Some(segment) = frame.read::<Tcp>(packet.l4.into()) else { return false };
+    let data_start = u32::from(packet.l4) + u32::from(segment.data_offset >> 4) * 4;
+    matches!(packet.kind, PacketKind::Unfragmented) && data_start == u32::from(packet.l3) + u32::from(packet.l3_len)
 }
 
 /// Whether a peer is alive, and neither syncs nor drains.
