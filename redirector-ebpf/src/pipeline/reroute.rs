@@ -11,7 +11,7 @@
 
 use super::context::PacketContext;
 use crate::abi::RANKS;
-use crate::tables::path::alive;
+use crate::tables::path::{alive, kind};
 use crate::tables::{BackendState, NodeSet, Slot, Tables};
 
 /// Returns the node to which a packet is rerouted after its path is chosen. 0: the packet takes that path.
@@ -38,6 +38,10 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u8> {
     let alive = tables.alive()?;
     let slot = tables.slot(context.hash.slot(node.slot_mask))?;
     if forwarded_by.is_final() {
+        // The rest of the handshake is rerouted here too, and would not find a source port that the sender has bound.
+        if !is_paused && context.packet.is_syn() && tables.path(context.path)?.kind == kind::SNAT {
+            return None;
+        }
         let is_previous_owner = is_paused || slot.previous == node.id;
         return (is_previous_owner && context.has_new_entry).then_some(forwarded_by.sender());
     }
