@@ -191,6 +191,15 @@ fn connection_of_a_dead_node_closes_cleanly() -> Result {
 }
 
 #[test]
+fn half_closed_connections_outlast_a_syn_flood() -> Result {
+    let mut site = site(1)?;
+    site.connect(TCP, 50, Habit::HalfClosed);
+    site.run_for(35)?;
+    site.forge_handshakes(TCP, 8000);
+    finish(site)
+}
+
+#[test]
 fn forged_handshakes_do_not_last() -> Result {
     let mut site = site(2)?;
     site.connect(TCP, 50, Habit::Idle);

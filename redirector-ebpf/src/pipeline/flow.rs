@@ -356,8 +356,8 @@ fn find_free_way(node: &LocalNode, location: &FlowLocation<'_>, now: Timestamp) 
     Some((way, FlowEntry(location.bucket.word(way).load()), ambiguous != 0))
 }
 
-/// Returns the way to evict in a full bucket: an expired entry, else an unassured one, else a handshake without a request.
-/// Among equals, it is the one that was idle longest.
+/// Returns the way to evict in a full bucket: an expired entry, else an unassured one, else a handshake without a request
+/// or an expired entry that may be half-closed. Among equals, it is the one that was idle longest.
 #[inline(always)]
 fn find_evictable(node: &LocalNode, location: &FlowLocation<'_>, now: Timestamp) -> Option<u64> {
     // The best candidate so far. Priority, idle time and way are one number, so that one comparison is enough.
@@ -365,7 +365,8 @@ fn find_evictable(node: &LocalNode, location: &FlowLocation<'_>, now: Timestamp)
     let mut way = 0;
     while way < WAYS {
         let entry = FlowEntry(location.bucket.word(way).load());
-        let priority = if entry.expired(&node.idle, now) { 3 } else { entry.eviction_priority() };
+        let priority =
+            if entry.expired(&node.idle, now) { entry.expired_priority() } else { entry.eviction_priority() };
         let candidate =
             barrier_var(u64::from(location.tag), priority << 16 | entry.idle_wrapping(now) << 3 | way as u64);
         best = barrier_var(u64::from(location.tag), if candidate > best { candidate } else { best });

@@ -349,6 +349,14 @@ impl FlowEntry {
         if self.is_assured() { BY_STATE >> (2 * self.state_bits()) & 3 } else { 2 }
     }
 
+    /// Returns the [priority](Self::eviction_priority) of an expired entry: 3, or 1 after a FIN. That connection may be
+    /// half-closed and need its entry, so a SYN flood must not evict it.
+    #[inline(always)]
+    pub const fn expired_priority(self) -> u64 {
+        const BY_STATE: u64 = 0xffff ^ 2 << (2 * FlowState::Closing as u8);
+        BY_STATE >> (2 * self.state_bits()) & 3
+    }
+
     /// Whether the client has sent a FIN or RST.
     #[inline(always)]
     pub const fn is_closed(self) -> bool {

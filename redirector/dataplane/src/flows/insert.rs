@@ -52,9 +52,9 @@ impl<R: CompactRecord> Table<R> {
             let word = self.word(bucket, way)?;
             let entry = FlowEntry(word.load());
             let fit = match entry {
-                entry if entry.is_empty() => 3 + u64::from(way == preferred(tag)),
-                entry if entry.expired(idle, now) => 2,
-                entry => u64::from(!entry.is_assured()),
+                entry if entry.is_empty() => 4 + u64::from(way == preferred(tag)),
+                entry if entry.expired(idle, now) => entry.expired_priority(),
+                entry => 2 * u64::from(!entry.is_assured()),
             };
             let candidate = (fit, entry.idle(now));
             if fit > 0 && best.is_none_or(|(other, _, _)| candidate > other) {
