@@ -189,6 +189,7 @@ impl World {
     pub(super) fn heal(&mut self) {
         self.network.heal();
         self.segment.dead_nic = None;
+        self.segment.spans_cuts = false;
         for at in 0..self.hosts.len() {
             let host = &mut self.hosts[at];
             host.disk.set_full(false);

@@ -17,6 +17,8 @@ const MAX_OUTAGE: u64 = 2 * SECOND;
 pub(crate) struct Segment {
     /// The node whose NIC in this segment is dead. Its heartbeats use another one.
     pub dead_nic: Option<NodeId>,
+    /// Whether ARP passes where the network is cut, as with a firewall between the nodes.
+    pub spans_cuts: bool,
     /// For each VIP, the node that clients and backends send to: the last one whose announcement they got.
     announcers: BTreeMap<IpAddr, NodeId>,
     /// When the VIPs were last served, or could not be.
@@ -37,7 +39,8 @@ impl World {
     fn hears(&self, from: usize, to: usize) -> bool {
         let from = &self.hosts[from];
         let to = &self.hosts[to];
-        from.id != to.id && self.is_on_segment(from) && self.is_on_segment(to) && self.network.is_open(from.id, to.id)
+        let is_open = self.segment.spans_cuts || self.network.is_open(from.id, to.id);
+        from.id != to.id && self.is_on_segment(from) && self.is_on_segment(to) && is_open
     }
 
     /// Sends an ARP probe of a host, which gets the response at once.

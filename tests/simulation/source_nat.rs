@@ -112,13 +112,14 @@ fn node_that_returns_without_maps_binds_no_port_in_use() -> Result {
     finish(site)
 }
 
+/// Without ARP, the node could not tell this from the death of its peers.
 #[test]
 fn node_that_returns_into_a_partition_binds_no_port_in_use() -> Result {
     let mut site = site(3)?;
     site.connect(TCP, 100, Habit::Idle);
     site.run_for(1)?;
     site.kill_node(2);
-    site.isolate(2);
+    site.isolate_by_firewall(2);
     site.settle()?;
     site.start_node(2);
     site.run_for(15)?;
@@ -196,6 +197,19 @@ fn half_closed_connections_outlast_a_syn_flood() -> Result {
     site.connect(TCP, 50, Habit::HalfClosed);
     site.run_for(35)?;
     site.forge_handshakes(TCP, 8000);
+    finish(site)
+}
+
+#[test]
+fn only_node_that_returns_from_a_power_failure_serves() -> Result {
+    let mut site = site(2)?;
+    site.kill_node(1);
+    site.kill_node(2);
+    site.run_for(2)?;
+    site.start_node(2);
+    site.settle()?;
+    open_connections(&mut site)?;
+    site.repair_nodes()?;
     finish(site)
 }
 

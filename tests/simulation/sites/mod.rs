@@ -219,6 +219,12 @@ impl Site {
         self.world.cut(|from, to| from.0 == node || to.0 == node);
     }
 
+    /// Separates a node from its peers, except for ARP.
+    pub fn isolate_by_firewall(&mut self, node: u8) {
+        self.isolate(node);
+        self.world.segment.spans_cuts = true;
+    }
+
     /// Starts a dead node. Faults of the network go on.
     pub fn start_node(&mut self, node: u8) {
         self.nodes_troubled_at = self.world.now;

@@ -6,6 +6,7 @@ use crate::flow_hash::FlowHash;
 use crate::packet::{Frame, Packet, PacketKind, Tuple, protocol};
 use crate::pipeline::context::PacketContext;
 use crate::pipeline::destination::{Destination, reject};
+use crate::pipeline::reroute::other_owner;
 use crate::pipeline::{flow, owner};
 use crate::reason::{Reason, StageResult};
 use crate::tables::flow::{FlowEntry, FlowRecord};
@@ -112,8 +113,7 @@ fn bind<T: Tables>(
     context: &mut PacketContext,
     row: u8,
 ) -> StageResult<Option<Destination>> {
-    // A node that lacks its flows does not know which of its ports they use.
-    let is_ready = !lacks_flows(tables) && node.snat_sources.address_of(node.id, context.packet.v6).is_some();
+    let is_ready = may_allocate(tables, node, context) == Some(true);
     let opens_flow = opens_flow(&context.packet);
     // The next owner has served the slot while this node was away. Its newest connections have no replicas yet.
     if (!is_ready || !opens_flow || is_fragment_of_peer(tables, node, context))
@@ -137,6 +137,19 @@ fn bind<T: Tables>(
     };
     begin_flow(tables, barrier_ref(context), binding.succeeding(previous))?;
     Ok(None)
+}
+
+/// Whether this node may allocate a port. A node that lacks its flows does not know which of its ports they use.
+#[inline(always)]
+fn may_allocate<T: Tables>(tables: &T, node: &LocalNode, context: &PacketContext) -> Option<bool> {
+    let v6 = context.packet.v6;
+    let address = node.snat_sources.address_of(node.id, v6)?;
+    if !lacks_flows(tables) {
+        return Some(true);
+    }
+    // The last node must serve. A peer that still served these flows would have kept the address.
+    let is_alone = other_owner(tables.slot(context.slot)?, tables.alive()?, node.id, 0) == 0;
+    Some(is_alone && tables.held_vip(address, v6).is_some())
 }
 
 /// Whether a fragment has come here although its flow has another owner. Only the owner may bind the flow, or the

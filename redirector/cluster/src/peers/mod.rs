@@ -175,6 +175,7 @@ impl LivenessController {
             self.readiness.starting_since = Some(host.time);
             maps.condition().lacks_flows.store(u64::from(!self.allowed.is_empty()));
         }
+        self.readiness.probes_sources = readiness::probes_sources(config);
         self.incarnation = watch.incarnation;
         self.min_shed_level = config.limits.min_shed_level;
         self.interval = watch.interval;
