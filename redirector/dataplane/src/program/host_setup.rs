@@ -557,3 +557,60 @@ impl Setting<'_> {
         written.map_err(|source| HostSetupError::Setting { path: self.path(), value, source })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::net::UdpSocket;
+    use std::os::fd::AsRawFd as _;
+    use std::process::Command;
+    use std::thread;
+
+    use redirector_ebpf::tables::snat::SnatSource;
+
+    use super::*;
+    use crate::maps::address::address;
+
+    fn shell(script: &str) -> String {
+        let output = Command::new("sh").args(["-ec", script]).output().unwrap();
+        assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// Adds a default route with the flags that a router advertisement gives it. Netlink cannot set them.
+    fn add_advertised_route(ifindex: u32) {
+        // `struct in6_rtmsg` ends with the flags and the interface.
+        let mut route = [0u32; 20];
+        route[18] = u32::from(libc::RTF_UP) | libc::RTF_DEFAULT | libc::RTF_ADDRCONF;
+        route[19] = ifindex;
+        let socket = UdpSocket::bind("[::]:0").unwrap();
+        // SAFETY: the kernel only reads the route, which has the size of that struct.
+        assert_eq!(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCADDRT, route.as_ptr()) }, 0);
+    }
+
+    #[test]
+    fn route_lookups_change_only_lo_and_keep_advertised_routes() {
+        let test = || {
+            redirector_base::namespace::create_network().expect("needs root");
+            redirector_base::namespace::create_mounts().unwrap();
+            shell("mount --make-rprivate /; mount -t bpf bpf /sys/fs/bpf; echo 0 > /proc/sys/net/ipv4/ip_forward");
+            shell("ip link add eth0 type veth peer name eth1; for name in lo eth0 eth1; do ip link set $name up; done");
+            add_advertised_route(interface::index("eth0").unwrap());
+            let settings = || shell("cd /proc/sys/net; grep . ipv?/conf/*/forwarding ipv6/conf/*/accept_ra");
+            let before = settings();
+
+            let pins = Path::new("/sys/fs/bpf");
+            let [v4, v6] = ["192.0.2.101", "2001:db8::101"].map(|source| address(source.parse().unwrap()));
+            let mut sources = SnatSources::default();
+            sources.0[0] = SnatSource { member: 1, v4, v6, ..SnatSource::default() };
+            keep_route_lookups(pins, &sources).unwrap();
+            assert_eq!(settings(), before.replace("lo/forwarding:0", "lo/forwarding:1"));
+            undo(pins).unwrap();
+            assert_eq!(settings(), before);
+            assert_ne!(shell("ip -6 route show default"), "");
+
+            FORWARDING6.write(1).unwrap();
+            assert_eq!(shell("ip -6 route show default"), "", "a plain write deletes the route");
+        };
+        thread::spawn(test).join().unwrap();
+    }
+}
