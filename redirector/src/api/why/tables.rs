@@ -70,6 +70,16 @@ fn copy_flow(maps: &Maps, key: &HashKey, query: &Query, tables: &mut MemoryTable
             backends.push(flow.entry.backend());
         }
     }
+
+    // Without its claim, the pipeline would treat a half-open flow as one that has lost its port.
+    if let Some(copy) = tables.flows.find(key, &query.tuple(), v6).filter(|copy| copy.record.binding.is_bound())
+        && maps
+            .flows
+            .port_holder(key, copy.record.binding)
+            .is_some_and(|holder| holder.record.tuple == copy.record.tuple)
+    {
+        tables.flows.claim_port(key, &copy, 0);
+    }
     backends
 }
 
