@@ -66,7 +66,7 @@ fn service_is_stateful_if_any_of_its_pools_has_source_nat() {
     for (from, to, expected) in [
         ("pool = 'plain'", "pool = 'plain'", false),
         ("pool = 'plain'", "pool = 'db'", true),
-        ("pool = 'plain'", "pool = 'plain', canary = { pool = 'db' }", true),
+        ("pool = 'plain'", "pool = 'plain', canary = { pool = 'db', share = '5%' }", true),
         ("name = 'plain'", "name = 'plain', backup = 'db'", true),
     ] {
         assert_eq!(parse("test", &site.replace(from, to)).unwrap().services[2].stateful, expected, "{to}");
