@@ -560,11 +560,11 @@ impl Setting<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::UdpSocket;
-    use std::os::fd::AsRawFd as _;
     use std::process::Command;
     use std::thread;
+    use std::time::Duration;
 
+    use redirector_base::net::packet_socket::PacketSocket;
     use redirector_ebpf::tables::snat::SnatSource;
 
     use super::*;
@@ -576,15 +576,24 @@ mod tests {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// Adds a default route with the flags that a router advertisement gives it. Netlink cannot set them.
-    fn add_advertised_route(ifindex: u32) {
-        // `struct in6_rtmsg` ends with the flags and the interface.
-        let mut route = [0u32; 20];
-        route[18] = u32::from(libc::RTF_UP) | libc::RTF_DEFAULT | libc::RTF_ADDRCONF;
-        route[19] = ifindex;
-        let socket = UdpSocket::bind("[::]:0").unwrap();
-        // SAFETY: the kernel only reads the route, which has the size of that struct.
-        assert_eq!(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCADDRT, route.as_ptr()) }, 0);
+    /// Sends router advertisements on an interface until this host has a default route.
+    fn advertise_router(ifindex: u32) {
+        let mut frame: Vec<u8> = vec![0x33, 0x33, 0, 0, 0, 1, 2, 0, 0, 0, 0, 1, 0x86, 0xdd];
+        frame.extend_from_slice(&[0x60, 0, 0, 0, 0, 16, 58, 255]);
+        frame.extend(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1).octets());
+        frame.extend(Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1).octets());
+        // RFC 4861, section 4.2, with a lifetime of 1,800 s.
+        frame.extend_from_slice(&[134, 0, 0x35, 0x27, 64, 0, 7, 8, 0, 0, 0, 0, 0, 0, 0, 0]);
+
+        let socket = PacketSocket::open(ifindex).unwrap();
+        for _ in 0..200 {
+            socket.send(&mut [frame.clone()]);
+            if !shell("ip -6 route show default").is_empty() {
+                return;
+            }
+            thread::sleep(Duration::from_millis(100));
+        }
+        panic!("the host ignores router advertisements");
     }
 
     #[test]
@@ -594,7 +603,7 @@ mod tests {
             redirector_base::namespace::create_mounts().unwrap();
             shell("mount --make-rprivate /; mount -t bpf bpf /sys/fs/bpf; echo 0 > /proc/sys/net/ipv4/ip_forward");
             shell("ip link add eth0 type veth peer name eth1; for name in lo eth0 eth1; do ip link set $name up; done");
-            add_advertised_route(interface::index("eth0").unwrap());
+            advertise_router(interface::index("eth1").unwrap());
             let settings = || shell("cd /proc/sys/net; grep . ipv?/conf/*/forwarding ipv6/conf/*/accept_ra");
             let before = settings();
 
