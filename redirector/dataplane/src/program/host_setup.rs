@@ -604,6 +604,11 @@ mod tests {
             shell("mount --make-rprivate /; mount -t bpf bpf /sys/fs/bpf; echo 0 > /proc/sys/net/ipv4/ip_forward");
             shell("ip link add eth0 type veth peer name eth1; for name in lo eth0 eth1; do ip link set $name up; done");
             advertise_router(interface::index("eth1").unwrap());
+            FORWARDING6.write(1).unwrap();
+            assert_eq!(shell("ip -6 route show default"), "", "a plain write deletes the route");
+            FORWARDING6.write(0).unwrap();
+
+            advertise_router(interface::index("eth1").unwrap());
             let settings = || shell("cd /proc/sys/net; grep . ipv?/conf/*/forwarding ipv6/conf/*/accept_ra");
             let before = settings();
 
@@ -616,9 +621,6 @@ mod tests {
             undo(pins).unwrap();
             assert_eq!(settings(), before);
             assert_ne!(shell("ip -6 route show default"), "");
-
-            FORWARDING6.write(1).unwrap();
-            assert_eq!(shell("ip -6 route show default"), "", "a plain write deletes the route");
         };
         thread::spawn(test).join().unwrap();
     }
