@@ -18,12 +18,13 @@ use crate::flow_hash::{DestinationHash, FlowHash};
 use crate::forward_header;
 use crate::packet::{Frame, Packet, PacketKind};
 use crate::reason::{Reason, StageResult, Verdict};
+use crate::tables::flow::FlowEntry;
 use crate::tables::path::{alive, kind};
 use crate::tables::service::{option, unmatched};
 use crate::tables::{
     BackendState, DenyReason, ForwardedBy, LocalNode, Path, Service, Vip, XdpInterface, service_cache,
 };
-use crate::verifier::barrier_ref;
+use crate::verifier::{barrier_ref, barrier_var};
 
 /// Decides where a packet goes, and sends it there. Counts the verdict, and stores the details in `context`.
 #[inline(always)]
@@ -230,10 +231,13 @@ fn serve<T: Subprograms>(
     let (decision, is_new_flow) = follow_backend_state(tables, service, &lookup, &context.packet, decision);
     context.is_new_flow = is_new_flow;
     let is_forwarded = || !context.forwarded_by(tables).is_none();
+    // Without the barrier, LLVM tests the bit before the variant. Other variants have a pointer there, which verifiers
+    // up to Linux 6.18 reject.
+    let is_assured = |entry: FlowEntry| FlowEntry(barrier_var(context.hash.position_bits(), entry.0)).is_assured();
     let update = match decision {
         // Source NAT has stricter rules for assuring a flow.
         Decision::Known(_, FoundFlow { entry, .. })
-            if !entry.is_assured() && snat::path_to(tables, entry.backend()).is_some() =>
+            if !is_assured(entry) && snat::path_to(tables, entry.backend()).is_some() =>
         {
             Decision::Untracked(entry.backend())
         }
