@@ -6,6 +6,7 @@
 use super::service::Service;
 use crate::flow_hash::{DestinationHash, HashKey};
 use crate::packet::{Address, Tuple};
+use crate::verifier::barrier_var;
 
 /// Sets in the cache; a power of two.
 pub const SETS: usize = 1 << 14;
@@ -76,9 +77,9 @@ impl ServiceCacheSet {
     pub fn find(&self, tuple: &Tuple, v6: bool) -> Option<&Service> {
         let sort = ServiceCacheEntry::sort_of(tuple.dport, tuple.protocol, v6);
         if self.ways[0].is_of(sort, tuple, v6) {
-            Some(&self.ways[0].service)
+            Some(self.service(0, tuple))
         } else if self.ways[1].is_of(sort, tuple, v6) {
-            Some(&self.ways[1].service)
+            Some(self.service(1, tuple))
         } else {
             None
         }
@@ -88,12 +89,18 @@ impl ServiceCacheSet {
     #[inline(always)]
     pub fn find_range(&self, tuple: &Tuple, v6: bool) -> Option<&Service> {
         if self.ways[0].covers(tuple, v6) {
-            Some(&self.ways[0].service)
+            Some(self.service(0, tuple))
         } else if self.ways[1].covers(tuple, v6) {
-            Some(&self.ways[1].service)
+            Some(self.service(1, tuple))
         } else {
             None
         }
+    }
+
+    /// Returns the service of a way. The way is hidden from the verifier, which would check all following code twice.
+    #[inline(always)]
+    fn service(&self, way: u64, tuple: &Tuple) -> &Service {
+        &self.ways[barrier_var(tuple.dst.words[0].into(), way) as usize & 1].service
     }
 
     /// Inserts the service on the destination of a tuple. Returns false if the set is full.
