@@ -336,7 +336,7 @@ fn request(r: &mut Reader<'_>, kind: Kind) -> ProbeKind {
 }
 
 fn step(mut r: Reader<'_>) -> TcpStep {
-    let step = TcpStep { send: r.parsed("send", plain), expect: r.parsed("expect", plain) };
+    let step = TcpStep { send: r.parsed("send", step_text), expect: r.parsed("expect", step_text) };
     if !r.has("send") {
         r.must("expect", None, (), "add `send`, `expect` or both, as in { send = \"PING\\r\\n\", expect = \"+PONG\" }");
     }
@@ -413,6 +413,15 @@ fn status_range(text: &str) -> Result<StatusRange, InvalidValue> {
             Err(InvalidValue::new(format!("{text:?} ends before it begins"), format!("write \"{last}-{first}\"")))
         }
         _ => Err(InvalidValue::new(format!("{text:?} is neither a status nor a range of statuses"), fix)),
+    }
+}
+
+/// A step may have NUL bytes, which binary protocols such as that of PostgreSQL need.
+fn step_text(text: &str) -> Result<String, InvalidValue> {
+    if (1..=TEXT_MAX).contains(&text.len()) {
+        Ok(text.to_owned())
+    } else {
+        Err(InvalidValue::new("the text is empty or too long", format!("write 1 to {TEXT_MAX} bytes")))
     }
 }
 
