@@ -1,6 +1,7 @@
 //! Adds time to the results of the checks: how long a backend has failed, and whether the fault may be this node's own.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_base::clock::Time;
@@ -71,7 +72,8 @@ pub struct Failure {
 /// The input of a decision, besides catalog and committed state. Equal findings give equal decisions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Findings {
-    pub(super) failures: BTreeMap<BackendId, Failure>,
+    /// Shared with the findings before if they are equal, since thousands of backends may be dead for days.
+    pub(super) failures: Arc<BTreeMap<BackendId, Failure>>,
     /// Failed backends of pools with `one_active`, whose probe still has patience.
     pub(super) tolerated: BTreeSet<BackendId>,
     pub(super) verified: BTreeSet<BackendId>,
@@ -103,6 +105,12 @@ pub(super) struct CheckHistory {
     /// When it last reached no backend at all.
     reached_nothing_at: Option<Time>,
     pub(super) contact: Contact,
+    /// The catalog of the last findings.
+    catalog: Arc<Catalog>,
+    /// The failed backends of pools with `one_active`, each with the patience of its probe.
+    failed_in_one_active: Vec<(BackendId, Duration)>,
+    /// The failed backends on peers.
+    failed_on_peers: Vec<BackendId>,
 }
 
 impl CheckHistory {
@@ -114,6 +122,9 @@ impl CheckHistory {
             isolated_at: None,
             reached_nothing_at: None,
             contact: Contact::default(),
+            catalog: Arc::default(),
+            failed_in_one_active: Vec::new(),
+            failed_on_peers: Vec::new(),
         }
     }
 
@@ -121,7 +132,7 @@ impl CheckHistory {
     pub(super) fn observe(
         &mut self,
         before: &Findings,
-        catalog: &Catalog,
+        catalog: &Arc<Catalog>,
         checks: &CheckResults,
         cluster: ClusterView,
         now: Time,
@@ -141,16 +152,20 @@ impl CheckHistory {
         let is_alone = !cluster.has_quorum && !self.is_starting(now) && !has_own_fault;
         self.alone_since = is_alone.then(|| self.alone_since.unwrap_or(now));
 
-        let mut failures = BTreeMap::new();
+        let failures = if Arc::ptr_eq(&self.catalog, catalog) && self.has_same_failures(before, checks, now) {
+            before.failures.clone()
+        } else {
+            self.catalog = catalog.clone();
+            Arc::new(self.collect_failures(before, checks, now))
+        };
+
         let mut tolerated = BTreeSet::new();
-        for (&id, &cause) in &checks.failed {
-            let Some(PoolSpec { rules, .. }) = catalog.pool_of(id) else { continue };
-            let failure = self.failure(before.failures.get(&id), cause, now);
-            failures.insert(id, failure);
+        for &(id, patience) in &self.failed_in_one_active {
+            let Some(failure) = failures.get(&id) else { continue };
             // Without a failed probe, this cause means that the backend responds again and waits out its hold-down.
-            let has_patience = now < failure.since + rules.probe_patience
-                || cause == DownCause::Unhealthy && before.tolerated.contains(&id);
-            if rules.has_one_active && has_patience && !checks.failed_probes.contains(&id) {
+            let has_patience = now < failure.since + patience
+                || failure.cause == DownCause::Unhealthy && before.tolerated.contains(&id);
+            if has_patience && !checks.failed_probes.contains(&id) {
                 tolerated.insert(id);
             }
         }
@@ -164,6 +179,37 @@ impl CheckHistory {
             is_current: cluster.is_current,
             trust: self.contact.trust,
         }
+    }
+
+    fn has_same_failures(&self, before: &Findings, checks: &CheckResults, now: Time) -> bool {
+        let mut pairs = before.failures.iter().zip(&checks.failed);
+        before.failures.len() == checks.failed.len()
+            && pairs.all(|((known, failure), (id, cause))| {
+                known == id && self.failure(Some(failure), *cause, now) == *failure
+            })
+    }
+
+    /// Returns the failures, and notes the few that each step must look at.
+    fn collect_failures(
+        &mut self,
+        before: &Findings,
+        checks: &CheckResults,
+        now: Time,
+    ) -> BTreeMap<BackendId, Failure> {
+        self.failed_in_one_active.clear();
+        self.failed_on_peers.clear();
+        let mut failures = BTreeMap::new();
+        for (&id, &cause) in &checks.failed {
+            let Some(PoolSpec { rules, .. }) = self.catalog.pool_of(id) else { continue };
+            failures.insert(id, self.failure(before.failures.get(&id), cause, now));
+            if rules.has_one_active {
+                self.failed_in_one_active.push((id, rules.probe_patience));
+            }
+            if self.catalog.backends[&id].location == Location::Peer {
+                self.failed_on_peers.push(id);
+            }
+        }
+        failures
     }
 
     /// Returns whether any of the failures dates from the time when this node reached no backend.
@@ -197,9 +243,8 @@ impl CheckHistory {
         }
 
         // A backend that has died with its node may have taken the quorum along, so clients cannot wait for a commit.
-        for (&id, _) in checks.failed.iter().filter(|(_, cause)| **cause == DownCause::Unreachable) {
-            let is_on_peer = catalog.backends.get(&id).is_some_and(|backend| backend.location == Location::Peer);
-            if is_on_peer
+        for &id in &self.failed_on_peers {
+            if checks.failed.get(&id) == Some(&DownCause::Unreachable)
                 && !checks.has_link_fault
                 && let Some(pool) = catalog.pool_of(id)
             {

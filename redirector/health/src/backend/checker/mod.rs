@@ -438,7 +438,13 @@ impl Paths {
     /// Sums up the checks by backend. Only `awaited` backends are listed as verified.
     pub fn results(&self, desired: &DesiredTables, awaited: impl Iterator<Item = BackendId>) -> CheckResults {
         let mut results = self.failures.clone();
-        for id in awaited.filter(|id| !self.failures.failed.contains_key(id)) {
+        let mut failed = self.failures.failed.keys().peekable();
+        for id in awaited {
+            // Most awaited backends are still dead. Both lists are in order, so these need no look-up.
+            while failed.next_if(|other| **other < id).is_some() {}
+            if failed.next_if_eq(&&id).is_some() {
+                continue;
+            }
             let Some(backend) = desired.registry.backends.get(&id.0) else { continue };
             if self.watches(&backend.paths).any(Watch::is_verified) {
                 results.verified.insert(id);

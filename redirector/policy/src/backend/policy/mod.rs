@@ -52,6 +52,8 @@ pub struct BackendPolicy {
     decision: Decision,
     reports: BackendReports,
     summary: Arc<BackendSummary>,
+    /// Since when each suspect backend behind NAT is unreachable.
+    timeouts_behind_nat: Vec<Time>,
 }
 
 impl BackendPolicy {
@@ -66,6 +68,7 @@ impl BackendPolicy {
             decision: Decision::default(),
             reports: BackendReports::new(),
             summary: Arc::default(),
+            timeouts_behind_nat: Vec::new(),
         }
     }
 
@@ -87,6 +90,7 @@ impl BackendPolicy {
             Some(state) => self.overlay(state, input.installed),
             None => input.installed.clone(),
         };
+        self.timeouts_behind_nat = self.find_timeouts_behind_nat();
         self.reports = self.backend_reports();
         self.summary = Arc::new(BackendSummary::new(&input, &self.decision, &self.findings, &overlay));
         (overlay != *input.installed).then_some(overlay)
@@ -98,7 +102,7 @@ impl BackendPolicy {
         self.overrides.handle_scan(&self.catalog, in_place, is_incomplete, now);
     }
 
-    /// Returns the backends for which [`CheckResults::verified`] matters.
+    /// Returns the backends for which [`CheckResults::verified`] matters, in ascending order.
     pub fn awaited(&self) -> impl Iterator<Item = BackendId> {
         self.decision.committed_down.union(&self.decision.candidates).copied()
     }

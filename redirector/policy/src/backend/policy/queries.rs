@@ -61,11 +61,14 @@ impl BackendPolicy {
 
         // The replies of a backend behind NAT cannot be rerouted, so another node must become its gateway.
         let is_isolated = self.isolated_at().is_some_and(|at| now - at < VERDICT_TIME);
-        let missed = self.suspects().filter(|(backend, failure)| {
-            let is_own_fault = is_isolated || now - failure.cause_since >= VERDICT_TIME;
-            backend.location == Location::BehindNat && failure.cause == DownCause::Unreachable && is_own_fault
-        });
+        let missed = self.timeouts_behind_nat.iter().filter(|since| is_isolated || now - **since >= VERDICT_TIME);
         SCORE_WITHOUT_ONE.checked_div(u8::try_from(missed.count()).unwrap_or(u8::MAX))
+    }
+
+    pub(super) fn find_timeouts_behind_nat(&self) -> Vec<Time> {
+        let behind_nat = self.suspects().filter(|(backend, _)| backend.location == Location::BehindNat);
+        let unreachable = behind_nat.filter(|(_, failure)| failure.cause == DownCause::Unreachable);
+        unreachable.map(|(_, failure)| failure.cause_since).collect()
     }
 
     /// Returns the name of a service whose canary fails its checks, and the name of the backend or pool that does.
