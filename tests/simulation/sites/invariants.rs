@@ -60,7 +60,8 @@ impl Site {
     /// A change moves about its fair share of clients.
     pub(super) fn check_fair_share(&mut self, before: &[ServerId], after: &[ServerId]) {
         let [old, new] = [before, after].map(BTreeSet::from_iter);
-        let fair = 1.0 - old.intersection(&new).count() as f64 / old.len().max(new.len()) as f64;
+        // A drain may start panic mode, which adds backends. A client stays if it prefers a common backend to all others.
+        let fair = 1.0 - old.intersection(&new).count() as f64 / old.union(&new).count() as f64;
         let moved = (0..after.len()).filter(|entry| after[*entry] != before[entry * before.len() / after.len()]);
         let moved = moved.count() as f64 / after.len() as f64;
         if moved > fair + EXCESS_MOVES_MAX {
