@@ -35,6 +35,7 @@ fn first_seeds_pass() {
 #[test]
 fn site_seeds_that_have_found_bugs_pass() {
     for (seed, kind, bug) in [
+        (10, Kind::Snat, "a rerouted SYN and its ACK end on different nodes"),
         (139, Kind::Tunnels, "forged handshakes leave no room for a flow that needs an entry"),
         (163, Kind::TwoServers, "a rerouted SYN from a reused port gets two backends"),
         (586, Kind::Tunnels, "the last keepalive at a slot's previous owner is not replicated"),

@@ -210,6 +210,14 @@ impl Site {
         slot.previous != node && first_alive(slot, &memory.desired.alive) != node
     }
 
+    /// Returns whether only a node with headless forwarding knows a flow's source port. That node leaves all datagrams to
+    /// its peers, since their backend may have failed.
+    fn is_only_on_headless_node(&self, connection: &Connection) -> bool {
+        let Some(node) = self.binding_node(connection.flow) else { return false };
+        let Some(plane) = &self.world.hosts[usize::from(node) - 1].plane else { return false };
+        plane.tables.memory.desired.node.is_headless != 0 && !self.must_survive(connection, node)
+    }
+
     fn slots_version(&self) -> u64 {
         let planes = self.running_hosts().filter_map(|host| host.plane.as_ref());
         planes.flat_map(|plane| plane.slots()).map(|slot| slot.version).max().unwrap_or(0)
@@ -238,6 +246,9 @@ impl Site {
                 continue;
             }
             if connection.assured_at.is_none() && self.may_lose_unassured_binding(connection.flow) {
+                continue;
+            }
+            if is_udp && self.is_only_on_headless_node(&connection) {
                 continue;
             }
             let reconnects = connection.habit == Habit::ReusesPort && !is_udp;
