@@ -36,7 +36,8 @@ impl Agent {
         if self.backends.step(&mut self.desired, state, Time::from_nanos(now)).is_some() {
             plane.write_overlay(&self.desired);
         }
-        self.controller.set_condition(self.backends.lower_report(SelfReport::default(), Time::from_nanos(now)));
+        let report = self.backends.lower_report(SelfReport::default(), &self.controller, Time::from_nanos(now));
+        self.controller.set_condition(report);
     }
 
     pub(super) fn scan_flows(&mut self, plane: &Plane, now: u64) {

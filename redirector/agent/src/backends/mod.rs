@@ -69,8 +69,11 @@ impl Backends {
     }
 
     /// Returns what heartbeats say about this node, given what its host says.
-    pub fn lower_report(&self, of_host: SelfReport, now: Time) -> SelfReport {
+    pub fn lower_report(&self, of_host: SelfReport, peers: &LivenessController, now: Time) -> SelfReport {
         match self.policy.handover_score(now) {
+            // A peer with a lossy link notices a dead backend seconds later. It would look healthier until then, and get
+            // all traffic.
+            Some(1..) if peers.has_only_lossier_peers() => of_host,
             Some(score) => SelfReport { health: score.min(of_host.health), share: 0, ..of_host },
             None => of_host,
         }

@@ -7,7 +7,9 @@ use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_dataplane::maps::peers::LivenessTables;
 use redirector_ebpf::tables::liveness::{NodeStatus, state};
-use redirector_policy::eligibility::{LinkGrade, OwnCondition, PeerCondition, REPORT_LIFETIME, Verdict};
+use redirector_policy::eligibility::{
+    LinkGrade, OwnCondition, PeerCondition, REPORT_LIFETIME, Verdict, are_all_lossier,
+};
 
 use super::readiness::is_up_as;
 use super::{CommittedView, LivenessController, SelfReport};
@@ -23,9 +25,15 @@ impl LivenessController {
         &self.faulty_peers
     }
 
+    /// Returns whether all peers that report lose far more frames than this node.
+    pub fn has_only_lossier_peers(&self) -> bool {
+        self.has_only_lossier_peers
+    }
+
     pub(super) fn compare_with_peers(&mut self, maps: &impl LivenessTables, committed: CommittedView<'_>, time: Time) {
         let alive = maps.alive();
         let mut peers = Vec::new();
+        let mut peer_links = Vec::new();
         self.faulty_peers.clear();
         for of_peer in self.links.chunk_by(|a, b| a.0 == b.0) {
             let all = of_peer.iter().map(|&(node, interface)| (node, maps.heard(node, interface)));
@@ -34,6 +42,7 @@ impl LivenessController {
             let links = LinkGrade::of(status.link_grade);
             let reported_at = Time::from_nanos(heard.at.load()) - Duration::from_millis(status.agent_age.into());
             let is_recent = time - reported_at <= REPORT_LIFETIME.max(self.timeout);
+            peer_links.extend(is_recent.then_some(links));
             if links.is_out && is_recent {
                 self.faulty_peers.insert(node, links);
             }
@@ -56,6 +65,7 @@ impl LivenessController {
         }
 
         let SelfReport { health, shed, share, links, .. } = self.condition;
+        self.has_only_lossier_peers = are_all_lossier(&peer_links, links.gaps);
         let is_overloaded = shed > self.min_shed_level;
         let own = OwnCondition { node: self.me, health, is_critical: share == 0, is_overloaded, links };
         self.verdict = self.rule.step(&own, &peers, time);

@@ -56,6 +56,8 @@ pub struct LivenessController {
     verdict: Verdict,
     /// The peers that have given their traffic up because of their links.
     faulty_peers: BTreeMap<NodeId, LinkGrade>,
+    /// Whether all peers that report lose far more frames than this node.
+    has_only_lossier_peers: bool,
     /// Whether the node moves all its slots and VIPs away because of its health or its links.
     hands_over: bool,
     /// Whether the cluster's configuration lacks this node.
@@ -124,6 +126,7 @@ impl LivenessController {
             rule: EligibilityRule::default(),
             verdict: Verdict::Serves,
             faulty_peers: BTreeMap::new(),
+            has_only_lossier_peers: false,
             hands_over: false,
             is_removed: false,
             node_status: BTreeMap::new(),

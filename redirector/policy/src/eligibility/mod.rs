@@ -246,6 +246,11 @@ impl EligibilityRule {
     }
 }
 
+/// Returns whether there are peers, and all of them lose far more frames than a node with `own_gaps`.
+pub fn are_all_lossier(peers: &[LinkGrade], own_gaps: u16) -> bool {
+    !peers.is_empty() && peers.iter().all(|peer| loses_more(peer.gaps, own_gaps))
+}
+
 /// Returns whether a peer would serve no worse than this node with its faulty link.
 fn can_succeed(peer: &PeerCondition, own: &OwnCondition) -> bool {
     let is_failing = peer.health <= FAILING_HEALTH && peer.health < own.health;

@@ -364,3 +364,12 @@ fn past_outage_of_the_peer_does_not_delay_the_handover() {
         assert_eq!(site.run(4.0), [0]);
     }
 }
+
+#[test]
+fn peers_are_lossier_only_if_none_has_a_comparable_link() {
+    for (gaps, own_gaps, expected) in [(&[49][..], 0, true), (&[49, 0], 0, false), (&[49], 49, false), (&[], 0, false)]
+    {
+        let peers: Vec<LinkGrade> = gaps.iter().map(|&gaps| LinkGrade { gaps, ..LinkGrade::of(0) }).collect();
+        assert_eq!(super::are_all_lossier(&peers, own_gaps), expected, "{gaps:?} beside {own_gaps}");
+    }
+}
