@@ -132,6 +132,12 @@ pub(crate) async fn respond(node: &mut Agent, query: Query) {
             let change = node.edit(&edits, expect, force, &by).await;
             return respond_to_change(node, change, by, response);
         }
+        Request::Managed => AgentResponse::Managed { view: node.managed_view() },
+        Request::ManagedRevision => AgentResponse::ManagedRevision { revision: node.managed_revision() },
+        Request::Manage { change } => {
+            let pending = node.manage(change).await;
+            return respond_when_committed(node, pending, Warnings::default(), by, response);
+        }
         Request::Reload => {
             let change = node.reload(&by).await;
             return respond_to_change(node, change, by, response);

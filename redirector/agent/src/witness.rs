@@ -16,6 +16,7 @@ use redirector_base::signals::{ProcessSignal, ProcessSignals};
 use redirector_base::{node, systemd};
 use redirector_cluster::groups::Groups;
 use redirector_cluster::raft::driver;
+use redirector_cluster::raft::driver::coordinator::PlannerConfig;
 use redirector_cluster::raft::driver::{ConsensusSettings, Handle};
 use redirector_config::{Config, ConfigVersion};
 use redirector_policy::planner::NodeReport;
@@ -55,6 +56,8 @@ struct Witness {
     writer: ConfigWriter,
     /// Version of the configuration in use.
     version: ConfigVersion,
+    /// Revision of the managed objects that the planner has.
+    managed_revision: u64,
 }
 
 /// Runs the witness of a configuration file until it receives SIGINT or SIGTERM. `serve` is as in [`super::run`].
@@ -153,7 +156,16 @@ impl Witness {
         let handle = driver::start(settings, Some((transport.clone(), inboxes.consensus)))?;
         let groups = Groups::start(&transport, handle.clone());
         let writer = ConfigWriter::new(&config.node.data_dir, breakers.breaker("saved configuration", DISK));
-        let mut witness = Self { config, handle, transport, groups, breakers, writer, version: ConfigVersion::NONE };
+        let mut witness = Self {
+            config,
+            handle,
+            transport,
+            groups,
+            breakers,
+            writer,
+            version: ConfigVersion::NONE,
+            managed_revision: 0,
+        };
         witness.apply_members();
         Ok((witness, inboxes.control))
     }
@@ -166,12 +178,15 @@ impl Witness {
             return;
         }
         node::set_names(&state.all_names());
-        if *version != self.version {
+        let managed_revision = state.managed.revision;
+        if *version != self.version || managed_revision != self.managed_revision {
+            self.managed_revision = managed_revision;
             self.version = *version;
             match content.for_node(&self.config, &format!("version {version}")) {
                 Ok(mut next) => {
                     next.confirm_within = state.history.present.confirm_within;
-                    self.handle.configure(commands::planner(&next, *version));
+                    let planner = commands::planner(&state.managed.add_to(next.clone()), *version);
+                    self.handle.configure(PlannerConfig { managed_revision, ..planner });
                     self.config = next;
                     self.save(&state);
                 }

@@ -83,6 +83,11 @@ impl Objects {
         NamedObjects { services: &self.services, pools: &self.pools }
     }
 
+    /// Returns the VIPs.
+    pub fn vips(&self) -> &[VipConfig] {
+        &self.vips
+    }
+
     /// Returns the pools.
     pub fn pools(&self) -> &[Arc<PoolConfig>] {
         &self.pools

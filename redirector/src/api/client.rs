@@ -85,6 +85,9 @@ impl Call {
             Request::Edit { edits, expect, force } => {
                 Self::new(Method::PATCH, "/v1/config").json(&Edits { edits, expect, force })?
             }
+            Request::Managed => Self::new(Method::GET, "/v1/managed"),
+            Request::ManagedRevision => Self::new(Method::GET, "/v1/managed/revision"),
+            Request::Manage { change } => Self::new(Method::PATCH, "/v1/managed").json(&change)?,
             Request::Reload => Self::new(Method::POST, "/v1/config/reload"),
             Request::Rollback { version, expect, force } => {
                 Self::new(Method::POST, "/v1/config/rollback").json(&Rollback { version, expect, force })?

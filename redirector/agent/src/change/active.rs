@@ -28,6 +28,9 @@ use super::writer::ConfigWriter;
 
 /// The configuration of this node.
 pub(crate) struct ActiveConfig {
+    /// What the operator has configured. Changes are compared with it.
+    pub(crate) configured: Config,
+    /// The same with the objects that a controller manages.
     pub(crate) running: Config,
     /// Its text and version, as on disk.
     pub(crate) saved: SavedConfig,
@@ -93,7 +96,8 @@ impl ActiveConfig {
             is_provisional,
             lost: None,
             pending_proposal: None,
-            running,
+            running: saved.managed.add_to(running.clone()),
+            configured: running,
             saved,
         })
     }
@@ -144,7 +148,7 @@ impl ActiveConfig {
             return Ok(last.config.clone());
         }
         // A provisional configuration is not that of the saved text.
-        let changed = redirector_config::read_changes(text, &self.running, &self.saved.content.text);
+        let changed = redirector_config::read_changes(text, &self.configured, &self.saved.content.text);
         let (mut config, is_shared) = match changed.filter(|_| !self.is_provisional) {
             Some(config) => (config, true),
             None => read()?,
@@ -169,12 +173,12 @@ impl ActiveConfig {
     /// Returns what a configuration would change.
     pub(crate) fn changes_to(&self, next: &Config) -> Vec<String> {
         let mut last_diff = self.last_diff.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(last) = last_diff.as_ref().filter(|last| last.now == self.running && last.next == *next) {
+        if let Some(last) = last_diff.as_ref().filter(|last| last.now == self.configured && last.next == *next) {
             return last.changes.clone();
         }
         let changes: Vec<String> =
-            redirector_config::diff(&self.running, next).iter().map(ToString::to_string).collect();
-        *last_diff = Some(LastDiff { now: self.running.clone(), next: next.clone(), changes: changes.clone() });
+            redirector_config::diff(&self.configured, next).iter().map(ToString::to_string).collect();
+        *last_diff = Some(LastDiff { now: self.configured.clone(), next: next.clone(), changes: changes.clone() });
         changes
     }
 

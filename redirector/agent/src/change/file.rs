@@ -130,7 +130,7 @@ impl ActiveConfig {
         // The base may name an interface that this node has no more.
         let base = base.and_then(|base| self.merge(&file.name, &base).ok());
         let next = self.merge(&file.name, &text)?;
-        let running = Config { confirm_within: Duration::ZERO, ..self.running.clone() };
+        let running = Config { confirm_within: Duration::ZERO, ..self.configured.clone() };
         match compare(base.as_ref(), &next, &running) {
             Comparison::Applied => Ok(None),
             Comparison::Edited(changes) => Ok(Some(Edits { text, changes })),

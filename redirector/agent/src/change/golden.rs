@@ -22,6 +22,7 @@ fn saved_configuration_keeps_its_format() {
         version: state.config.version,
         content: state.config.content,
         resolved: state.resolved,
+        managed: state.managed,
         is_committed: true,
         history: state.history,
         heartbeat_keys: state.heartbeat_keys,

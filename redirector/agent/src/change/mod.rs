@@ -6,6 +6,7 @@ pub(crate) mod confirm;
 mod file;
 #[cfg(test)]
 mod golden;
+pub mod managed;
 pub mod outcome;
 pub(crate) mod preflight;
 mod propose;

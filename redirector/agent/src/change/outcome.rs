@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use redirector_base::netlink;
 use redirector_cluster::raft::driver::ProposeError;
 use redirector_cluster::raft::node::BootstrapError;
-use redirector_config::{ConfigVersion, Diagnostics, EditError};
+use redirector_config::{ConfigVersion, Diagnostics, EditError, ManagedError};
 use redirector_dataplane::desired::CompileError;
 use redirector_dataplane::maps::MapsError;
 use redirector_dataplane::program::host_setup::HostSetupError;
@@ -142,6 +142,9 @@ pub enum ApplyError {
     /// An object cannot be changed.
     #[error(transparent)]
     Edit(#[from] EditError),
+    /// The objects of a controller are invalid, or conflict with the configuration.
+    #[error(transparent)]
+    Managed(#[from] ManagedError),
     /// Another change came first.
     #[error(
         "the running configuration is version {present}, not {expected}: check `redirector apply FILE --dry-run` again"
@@ -302,7 +305,9 @@ impl ApplyError {
     pub(crate) fn present(&self) -> Option<ConfigVersion> {
         match self {
             Self::Version { present, .. } => Some(*present),
-            Self::Consensus(ProposeError::Rejected(CommandError::Version { present, .. })) => Some(*present),
+            Self::Consensus(ProposeError::Rejected(
+                CommandError::Version { present, .. } | CommandError::Revision { present },
+            )) => Some(*present),
             _ => None,
         }
     }

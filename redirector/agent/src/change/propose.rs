@@ -111,7 +111,7 @@ impl Agent {
         by: &str,
     ) -> Result<Change, ApplyError> {
         self.cluster.check_membership()?;
-        let now = &self.config.running;
+        let now = &self.config.configured;
         let version = self.config.saved.version;
         rules::check_members(now, next, self.cluster.state().as_deref())?;
         self.cluster.check_remaining_voters(next)?;
@@ -169,7 +169,7 @@ impl Agent {
     /// Checks that a configuration removes neither all services nor one that has traffic on this node.
     fn check_services(&self, next: &Config) -> Result<(), ApplyError> {
         let has_traffic = |service: &str| self.config.traffic.has_traffic(&self.data_plane, service);
-        rules::check_services(&self.config.running, next, has_traffic)
+        rules::check_services(&self.config.configured, next, has_traffic)
     }
 
     /// Checks a change that another node is about to propose. A node whose log is at another version cannot evaluate
@@ -184,8 +184,13 @@ impl Agent {
         self.check_compatibility(&next).await
     }
 
-    /// Checks that this host can run a configuration.
+    /// Checks that this host can run a configuration beside the managed objects.
     async fn check_compatibility(&self, next: &Config) -> Result<(), ApplyError> {
+        self.check_host(&self.config.saved.managed.check(next)?).await
+    }
+
+    /// Checks that this host can run a configuration that includes the managed objects.
+    pub(super) async fn check_host(&self, next: &Config) -> Result<(), ApplyError> {
         host_addresses::check(next, &netlink::interfaces().await?)?;
         latency_check::evaluate(next)?;
         authorities::check(next)?;
@@ -225,7 +230,7 @@ impl Agent {
     pub(crate) fn propose_lost_version(&mut self) {
         let has_cluster = self.cluster.followed().is_some();
         let Some(text) = self.config.lost_text_to_propose().filter(|_| has_cluster) else { return };
-        match self.change(&self.config.running, &text, None, false, "repair of the Raft log") {
+        match self.change(&self.config.configured, &text, None, false, "repair of the Raft log") {
             Ok(Change::Asked(pending_change)) => {
                 let (response, pending_proposal) = oneshot::channel();
                 self.config.pending_proposal = Some(pending_proposal);
@@ -262,7 +267,7 @@ impl Agent {
     pub(crate) fn update_consensus(&mut self) {
         self.propose_lost_version();
         if let Some(consensus) = &self.cluster.consensus {
-            consensus.configure(&self.config.running);
+            consensus.configure(&self.config.running, self.config.saved.managed.revision);
         }
     }
 
@@ -284,7 +289,7 @@ impl Agent {
         let peers = self.cluster.liveness.alive();
         let begun = self.cluster.liveness.begun_peers();
         let bootstrap =
-            consensus.bootstrap(&self.config.running, &self.config.saved, sizes, &peers, &desired.slots, begun);
+            consensus.bootstrap(&self.config.configured, &self.config.saved, sizes, &peers, &desired.slots, begun);
         Ok(async move {
             if let Some(former) = former {
                 former.check_newest(version).await?;

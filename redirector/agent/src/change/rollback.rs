@@ -27,11 +27,11 @@ impl Agent {
         let present = self.config.check_version(expect)?;
         let to = match to {
             Some(version) => version,
-            None => last_other(&self.config.saved, &self.config.running)?,
+            None => last_other(&self.config.saved, &self.config.configured)?,
         };
         let content = self.config.saved.content_of(to).ok_or(HistoryError::Unknown(to))?;
         let name = format!("version {to}");
-        let running = &self.config.running;
+        let running = &self.config.configured;
         let text = text_to_restore(&content.text, &content.objects.with_own(running), running);
         let (_, warnings) = self.review(&name, &text).await?;
         Ok((self.apply(&name, &text, Some(present), None, force, by).await?, warnings))

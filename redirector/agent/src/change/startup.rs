@@ -22,7 +22,7 @@ pub fn load_running(node_file: &Path) -> Result<Config, Diagnostics> {
     let committed = || {
         let own = redirector_config::load_own(node_file).ok()?;
         let saved = store::peek(&own.node.data_dir).ok().filter(|saved| saved.is_committed)?;
-        saved.content.for_node(&own, "the running configuration").ok()
+        Some(saved.managed.add_to(saved.content.for_node(&own, "the running configuration").ok()?))
     };
     committed().map_or_else(|| redirector_config::load(node_file), Ok)
 }
@@ -81,8 +81,8 @@ impl Startup {
             Some(before) if before.content.text == content.text => before.version,
             Some(before) => before.version.next(),
         };
-        let resolved = before.map(|before| before.resolved).unwrap_or_default();
-        let saved = SavedConfig { version, content, resolved, ..SavedConfig::default() };
+        let SavedConfig { resolved, managed, .. } = before.unwrap_or_default();
+        let saved = SavedConfig { version, content, resolved, managed, ..SavedConfig::default() };
         Ok(Self { running, saved, is_provisional: false, first_file: Some(file.clone()) })
     }
 }

@@ -6,6 +6,7 @@
 //! The content of the configuration has a file of its own. So a large one is written once for each version, and not when
 //! only the record changes.
 
+use std::borrow::Cow;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -13,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::file;
-use redirector_config::{ConfigVersion, ResolvedBackends};
+use redirector_config::{Config, ConfigVersion, ManagedObjects, ResolvedBackends};
 use redirector_policy::codec;
 use redirector_policy::state::{ClusterState, Content, HeartbeatKeys, History};
 use serde::{Deserialize, Serialize};
@@ -28,6 +29,9 @@ pub struct SavedConfig {
     pub content: Content,
     /// The backends from DNS. A node needs them when it starts, also while DNS and the cluster do not respond.
     pub(crate) resolved: ResolvedBackends,
+    /// The objects of a controller. A node serves them from its start too.
+    #[serde(default, skip_serializing_if = "ManagedObjects::is_unused")]
+    pub(crate) managed: ManagedObjects,
     /// Whether a cluster has committed it. If so, the version is the cluster's.
     pub is_committed: bool,
     /// The committed history up to this content. A node needs it without the cluster to undo an unconfirmed version.
@@ -46,6 +50,7 @@ impl SavedConfig {
             version: state.config.version,
             content: state.config.content.clone(),
             resolved: state.resolved.clone(),
+            managed: state.managed.clone(),
             is_committed: true,
             history: state.history.clone(),
             heartbeat_keys: state.heartbeat_keys,
@@ -62,7 +67,7 @@ impl SavedConfig {
     pub(crate) fn before(&self) -> Option<Self> {
         let mut history = self.history.clone();
         let (version, content) = history.rewind(&self.content)?;
-        Some(Self { content, history, resolved: self.resolved.clone(), returned_to: Some(version), ..*self })
+        Some(Self { content, history, returned_to: Some(version), ..self.clone() })
     }
 
     /// Returns the content of the running version, or of an earlier one. `None` if the history does not have it.
@@ -74,9 +79,16 @@ impl SavedConfig {
         (record.running_version() == version).then_some(record.content)
     }
 
-    /// Returns whether the next record has the same committed version, and other backends from DNS.
-    pub(crate) fn differs_by_dns_only(&self, next: &Self) -> bool {
-        self.has_committed(next.version) && self.resolved != next.resolved && self.content == next.content
+    /// Returns whether the next record has the same committed version, and other managed objects or backends from DNS.
+    pub(crate) fn differs_by_additions_only(&self, next: &Self) -> bool {
+        let has_other_additions = self.resolved != next.resolved || self.managed != next.managed;
+        self.has_committed(next.version) && has_other_additions && self.content == next.content
+    }
+
+    /// Returns a configuration with the managed objects and the backends from DNS of this record.
+    pub(crate) fn with_additions<'a>(&self, configured: &'a Config) -> Cow<'a, Config> {
+        let config = self.resolved.add_to(configured);
+        if self.managed.bundles.is_empty() { config } else { Cow::Owned(self.managed.add_to(config.into_owned())) }
     }
 
     /// Returns whether it has the content that the cluster has committed as this version.
@@ -88,6 +100,7 @@ impl SavedConfig {
     pub(crate) fn has_same_content(&self, other: &Self) -> bool {
         self.content == other.content
             && self.resolved == other.resolved
+            && self.managed == other.managed
             && self.history.present.confirm_within == other.history.present.confirm_within
     }
 }
@@ -330,6 +343,7 @@ mod tests {
             HeartbeatKeys { current: seed(u128::MAX), previous: Some(seed(7)), ..HeartbeatKeys::default() };
         SavedConfig {
             resolved: ResolvedBackends::default(),
+            managed: ManagedObjects::default(),
             version: ConfigVersion(3),
             content: Content::of_text("# one"),
             is_committed: true,

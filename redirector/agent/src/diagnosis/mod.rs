@@ -99,6 +99,15 @@ impl Agent {
         let empty = self.config.running.services_without_backends();
         let empty_pools: BTreeMap<&String, &String> = empty.map(|service| (&service.name, &service.pool)).collect();
         let problem = |service: &String| match empty_pools.get(service) {
+            Some(pool) if self.config.saved.managed.pools().any(|managed| managed.name == **pool) => {
+                let cause = "its controller has found no backend";
+                ClusterProblem::new(
+                    ProblemKind::ServiceDown,
+                    service,
+                    cause,
+                    "kubectl get endpointslices -A".to_owned(),
+                )
+            }
             Some(pool) => {
                 let next = format!("redirector add backend {pool}/NAME address=ADDRESS");
                 ClusterProblem::new(ProblemKind::ServiceDown, service, "its pool has no backend", next)

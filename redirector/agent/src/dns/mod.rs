@@ -196,10 +196,4 @@ impl Agent {
         let checked = self.data_plane.check(&next, self.config.key).await;
         checked.map_err(|error| format!("{:#}", anyhow::Error::new(error)))
     }
-
-    /// Returns what other backends from DNS would change.
-    pub(super) fn changes_by_dns(&self, next: &ResolvedBackends) -> Vec<String> {
-        let changes = redirector_config::diff(&self.config.with_resolved(), &next.add_to(&self.config.running));
-        changes.iter().map(ToString::to_string).collect()
-    }
 }

@@ -56,6 +56,7 @@ pub fn vips(config: &Config) -> BTreeMap<String, Vec<NodeId>> {
 pub fn planner(config: &Config, version: ConfigVersion) -> PlannerConfig {
     PlannerConfig {
         version,
+        managed_revision: 0,
         allowed_members: others(config),
         awaits_confirmation: !config.confirm_within.is_zero(),
         vips: vips(config),

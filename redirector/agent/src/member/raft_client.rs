@@ -12,6 +12,7 @@ use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_cluster::flow_sync::targets::FlowSyncStatus;
 use redirector_cluster::groups::Groups;
+use redirector_cluster::raft::driver::coordinator::PlannerConfig;
 use redirector_cluster::raft::driver::{ConsensusOverview, ConsensusSettings, Handle, ProposeError};
 use redirector_cluster::raft::{driver, node};
 use redirector_config::{BackendConfig, Config, ConfigVersion};
@@ -298,7 +299,7 @@ impl ConsensusClient {
         begun: Vec<NodeId>,
     ) -> impl Future<Output = Result<(), node::BootstrapError>> + Send + use<> {
         let incarnation = self.reconciler.incarnation();
-        let genesis = commands::genesis(config, &saved.content.text, saved.version, sizes, incarnation);
+        let genesis = commands::genesis(config, &saved.content.text, saved.version, sizes.clone(), incarnation);
         let genesis = commands::genesis_of(genesis, config, peers, slots);
         let heartbeat_keys = saved.heartbeat_keys.in_new_cluster();
         // A cluster that has lost all its Raft logs keeps the keys of its members, and its history.
@@ -308,9 +309,11 @@ impl ConsensusClient {
             history.present.at_ms = commands::unix_ms();
         }
         let resolved = saved.resolved.clone();
+        let managed = saved.managed.clone();
         let genesis = Box::new(move |disk| {
             let mut state = ClusterState { member_keys, heartbeat_keys, history, ..genesis(disk) };
             state.adopt_resolved(&resolved);
+            state.adopt_managed(&managed, &sizes);
             state
         });
         let handle = self.handle.clone();
@@ -328,8 +331,9 @@ impl ConsensusClient {
     }
 
     /// Applies the list of possible members and the planner's settings. The leader also corrects the members' weights.
-    pub(crate) fn configure(&self, config: &Config) {
-        self.handle.configure(commands::planner(config, self.reconciler.running_version()));
+    pub(crate) fn configure(&self, config: &Config, managed_revision: u64) {
+        let planner = commands::planner(config, self.reconciler.running_version());
+        self.handle.configure(PlannerConfig { managed_revision, ..planner });
         let Some(state) = self.state().filter(|_| self.handle.overview().borrow().status.role == Role::Leader) else {
             return;
         };

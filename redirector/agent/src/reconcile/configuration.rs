@@ -71,7 +71,7 @@ impl Agent {
     /// Logs an event if the text of a version, which is all that operators see, differs from its objects. Nodes never
     /// propose that, but a witness that leads can commit anything.
     fn compare_with_text(&self, next: &Config, saved: &SavedConfig) {
-        if self.config.running.witnesses.is_empty() || self.config.saved.differs_by_dns_only(saved) {
+        if self.config.running.witnesses.is_empty() || self.config.saved.differs_by_additions_only(saved) {
             return;
         }
         let next = next.clone();
@@ -90,9 +90,10 @@ impl Agent {
 
     /// Takes the next step with the committed configuration: starts the slow work, or uses its result.
     pub(super) async fn install_committed(&mut self, state: &ClusterState) -> Result<Installed> {
-        // The cluster may have committed another version, or other backends from DNS, during the slow work.
-        let is_current =
-            |saved: &SavedConfig| saved.version == state.config.version && saved.resolved == state.resolved;
+        // The cluster may have committed another version, or other additions, during the slow work.
+        let is_current = |saved: &SavedConfig| {
+            saved.version == state.config.version && saved.resolved == state.resolved && saved.managed == state.managed
+        };
         let prepared = self.prepared.take().filter(|prepared| is_current(&prepared.saved));
         let installed = match prepared {
             Some(prepared) => self.finish_committed(*prepared, state).await,
@@ -131,8 +132,11 @@ impl Agent {
         if let Some(consensus) = &self.cluster.consensus {
             consensus.reconciler.add_committed(state, &self.data_plane.desired, &mut desired);
         }
-        let (changes, cause) = if self.config.saved.differs_by_dns_only(&saved) {
-            (self.changes_by_dns(&saved.resolved), "backends have changed in DNS".to_owned())
+        let (changes, cause) = if self.config.saved.differs_by_additions_only(&saved) {
+            let changes = redirector_config::diff(&self.config.with_resolved(), &saved.with_additions(&next));
+            let is_by_dns = saved.managed == self.config.saved.managed;
+            let cause = if is_by_dns { "backends have changed in DNS" } else { "a controller has changed its objects" };
+            (changes.iter().map(ToString::to_string).collect(), cause.to_owned())
         } else {
             (self.config.changes_to(&next), format!("version {version} is applied"))
         };
@@ -155,7 +159,7 @@ impl Agent {
         }
         let hops = next_hops::added(&self.data_plane.desired.neighbours, &desired.neighbours);
         let refreshed = next_hops::keep(hops.iter()).await;
-        self.make_running(self.config.running.clone(), desired, self.config.saved.clone(), refreshed).await
+        self.make_running(self.config.configured.clone(), desired, self.config.saved.clone(), refreshed).await
     }
 
     /// Starts to apply an earlier configuration on this node alone.
@@ -187,7 +191,7 @@ impl Agent {
         let mut compiled = None;
         let mut hops = Vec::new();
         if let Some(config) = next {
-            let desired = self.data_plane.compile(&saved.resolved.add_to(&config), self.config.key).await?;
+            let desired = self.data_plane.compile(&saved.with_additions(&config), self.config.key).await?;
             hops = next_hops::added(&self.data_plane.desired.neighbours, &desired.neighbours);
             compiled = Some(Compiled { config, desired, registry: self.data_plane.desired.registry.changes() });
         }
@@ -210,7 +214,7 @@ impl Agent {
     ) -> Result<(Config, DesiredTables), ApplyError> {
         let Compiled { config, mut desired, registry } = compiled;
         if registry != self.data_plane.desired.registry.changes() {
-            desired = self.data_plane.compile(&saved.resolved.add_to(&config), self.config.key).await?;
+            desired = self.data_plane.compile(&saved.with_additions(&config), self.config.key).await?;
         }
         Ok((config, desired))
     }
@@ -282,7 +286,7 @@ impl Agent {
         desired.committed_entries = Some(BTreeMap::new());
         let hops = next_hops::added(&self.data_plane.desired.neighbours, &desired.neighbours);
         let refreshed = next_hops::keep(hops.iter()).await;
-        self.make_running(self.config.running.clone(), desired, self.config.saved.clone(), refreshed).await?;
+        self.make_running(self.config.configured.clone(), desired, self.config.saved.clone(), refreshed).await?;
         if self.data_plane.attach_new_interfaces(&self.events.event_log).await? {
             // Their carriers were reported before the tables had their indices.
             self.read_interfaces().await;
@@ -307,7 +311,8 @@ impl Agent {
         self.data_plane.install(desired, refreshed).await?;
         self.host.load_shedder.was_written(shed_level);
         self.unchecked_since.get_or_insert(self.config.saved.running_version());
-        self.config.running = next;
+        self.config.running = saved.managed.add_to(next.clone());
+        self.config.configured = next;
         self.config.saved = saved;
         Ok(())
     }

@@ -65,8 +65,8 @@ pub trait Node {
     /// Returns whether this node stays with its running version, which the Raft log has lost.
     fn has_lost_version(&mut self, state: &ClusterState) -> bool;
 
-    /// Returns whether the state has the running version, and other backends from DNS than this node.
-    fn has_old_dns_answers(&self, _state: &ClusterState) -> bool {
+    /// Returns whether the state has the running version, and other backends from DNS or managed objects than this node.
+    fn has_old_additions(&self, _state: &ClusterState) -> bool {
         false
     }
 
@@ -169,9 +169,9 @@ async fn update_configuration(node: &mut impl Node) {
     }
 }
 
-/// Installs the committed configuration if it is newer than the running one, or has other backends from DNS.
+/// Installs the committed configuration if it is newer than the running one, or has other additions.
 async fn install(node: &mut impl Node, state: &ClusterState) {
-    if !node.reconciler().is_some_and(|reconciler| reconciler.is_newer(state)) && !node.has_old_dns_answers(state) {
+    if !node.reconciler().is_some_and(|reconciler| reconciler.is_newer(state)) && !node.has_old_additions(state) {
         return node.parts().record(Part::Configuration, Ok(()));
     }
     match node.install(state).await {

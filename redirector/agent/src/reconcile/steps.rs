@@ -70,8 +70,11 @@ impl Node for Agent {
         self.config.is_lost(&state.config.content.text)
     }
 
-    fn has_old_dns_answers(&self, state: &ClusterState) -> bool {
-        self.config.saved.has_committed(state.config.version) && self.config.saved.resolved != state.resolved
+    fn has_old_additions(&self, state: &ClusterState) -> bool {
+        let saved = &self.config.saved;
+        // A node that reads the log again must not drop the services that it has got later.
+        let is_current = saved.has_committed(state.config.version) && state.managed.revision >= saved.managed.revision;
+        is_current && (saved.resolved != state.resolved || saved.managed != state.managed)
     }
 
     async fn install(&mut self, state: &ClusterState) -> Result<Installed> {

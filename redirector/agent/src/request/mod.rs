@@ -23,6 +23,7 @@ pub use survey::PeerResponse;
 pub(crate) use survey::StatusPeers;
 use tokio::sync::oneshot;
 
+use super::change::managed::{ManagedChange, ManagedRevision, ManagedView};
 use super::diagnosis::Findings;
 use super::history::{FailoverTimes, NodeHistory};
 use super::member::raft_client::Durability;
@@ -69,6 +70,15 @@ pub enum Request {
         expect: Option<ConfigVersion>,
         /// Allow them to remove all services, or some that have traffic.
         force: bool,
+    },
+    /// Returns the objects that a controller manages.
+    Managed,
+    /// Returns only their revision.
+    ManagedRevision,
+    /// Changes them.
+    Manage {
+        /// The bundles to put and to delete.
+        change: ManagedChange,
     },
     /// Reads the certificates again, and applies the edits of the operator's file.
     Reload,
@@ -332,6 +342,16 @@ pub enum AgentResponse {
     Health {
         /// Score, metrics and load.
         health: HealthStatus,
+    },
+    /// Response to [`Request::Managed`].
+    Managed {
+        /// The objects.
+        view: ManagedView,
+    },
+    /// Response to [`Request::ManagedRevision`].
+    ManagedRevision {
+        /// The revision.
+        revision: ManagedRevision,
     },
     /// Response to [`Request::Backup`].
     Backup {

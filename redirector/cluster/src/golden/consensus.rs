@@ -60,6 +60,22 @@ fn keys_keep_their_format() {
     golden.check("keys.txt");
 }
 
+fn manage_command() -> Command {
+    let bundle = redirector_config::Bundle::parse("[[vip]]\naddress = '192.0.2.7'\nadvertise = 'arp'").unwrap();
+    let bundles = [("new".to_owned(), Some(bundle.into())), ("old".to_owned(), None)].into();
+    Command::Manage { version: ConfigVersion::FIRST, revision: 0, bundles }
+}
+
+#[test]
+fn managed_objects_keep_their_format() {
+    let mut state = genesis();
+    state.apply(state.index.next(), &manage_command()).unwrap();
+    let mut golden = Golden::default();
+    golden.message(Kind::Command, &manage_command());
+    golden.message(Kind::Snapshot, &state.managed);
+    golden.check("managed.txt");
+}
+
 /// Returns the commands for a new pool `db` with `one_active`.
 fn active_commands() -> [Command; 2] {
     let step = |since, next| Command::SetActive(vec![ActiveStep { pool: "db".to_owned(), since, next }]);
@@ -119,6 +135,7 @@ fn each_command_has_a_sample() {
         active_commands(),
         drill_commands(),
         key_commands(),
+        manage_command(),
         super::groups::commands(),
     ))
     .unwrap();

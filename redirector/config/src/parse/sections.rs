@@ -89,6 +89,16 @@ pub(crate) fn shared(root: &mut Reader<'_>, own: &Config) -> Config {
     config.with_local_names()
 }
 
+/// Reads the objects that a controller has sent as `text`.
+pub(crate) fn bundle(root: &mut Reader<'_>, text: &str) -> Bundle {
+    Bundle {
+        text: text.to_owned(),
+        vips: root.tables("vip").into_iter().map(vips::vip).collect(),
+        services: root.tables("service").into_iter().map(service).collect(),
+        pools: root.tables("pool").into_iter().map(|r| Arc::new(pool(r))).collect(),
+    }
+}
+
 /// The id of a node without a certificate. It has no peers, and keeps its data if its host gets another name.
 const ONLY_NODE: NodeId = NodeId(1);
 

@@ -103,6 +103,11 @@ impl fmt::Display for Reserved<'_> {
 }
 
 /// Returns all addresses that nodes must reach.
+pub(crate) fn reserved(config: &Config) -> impl Iterator<Item = IpAddr> {
+    addresses(config).into_keys()
+}
+
+/// Returns the same addresses with their owners.
 fn addresses(config: &Config) -> BTreeMap<IpAddr, Reserved<'_>> {
     let mut all = BTreeMap::new();
     let mut add = |address, owner, is_next_hop| {

@@ -1,6 +1,6 @@
 //! Checks that concern more than one table.
 
-mod addresses;
+pub(crate) mod addresses;
 mod canary;
 pub(crate) mod detection_time;
 mod floating;

@@ -102,7 +102,7 @@ impl Planner {
             }
         }
 
-        let backends = (state.config.version, state.resolved.clone());
+        let backends = (state.config.version, state.managed.clone(), state.resolved.clone());
         if self.cleaned_at != backends {
             self.cleaned_at = backends;
             self.forget_removed_backends(state);

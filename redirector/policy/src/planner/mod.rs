@@ -53,7 +53,7 @@ use std::time::Duration;
 
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
-use redirector_config::{ConfigVersion, ResolvedBackends};
+use redirector_config::{ConfigVersion, ManagedObjects, ResolvedBackends};
 pub use report::{BackendReport, BackendReports, NodeReport, TurnOutcome, TurnReport};
 
 use super::state::{ClusterState, Command, Member, PoolWeights, ServingState};
@@ -230,6 +230,8 @@ pub struct Planner {
     settled_index: LogIndex,
     /// Version of the last configuration whose services all had a previous pool recorded.
     previous_pools_version: ConfigVersion,
+    /// The revision of the managed objects at that time.
+    previous_pools_revision: u64,
     /// By pool: the log index of its last step, and when this planner learned of it.
     stepped_at: BTreeMap<String, (LogIndex, Time)>,
     /// Whether a report has other backends that are down than the one before.
@@ -250,7 +252,7 @@ pub struct Planner {
     /// The last count of the votes on backends, if it has changed nothing and no vote has changed since.
     settled_count: Option<backends::SettledCount>,
     /// Version of the configuration, and the backends from DNS, when removed backends were last forgotten.
-    cleaned_at: (ConfigVersion, ResolvedBackends),
+    cleaned_at: (ConfigVersion, ManagedObjects, ResolvedBackends),
     /// By pool and backend: the slow-start step, and since when.
     slow_start_since: BTreeMap<(String, String), (u8, Time)>,
     /// By pool and backend: the parts of the drain time passed, and since when.
@@ -278,6 +280,7 @@ impl Planner {
             settled_at: BTreeMap::new(),
             settled_index: LogIndex::NONE,
             previous_pools_version: ConfigVersion::NONE,
+            previous_pools_revision: 0,
             stepped_at: BTreeMap::new(),
             dead: BTreeSet::new(),
             has_news: false,
@@ -287,7 +290,7 @@ impl Planner {
             checked_at: LogIndex::NONE,
             are_all_healthy: false,
             settled_count: None,
-            cleaned_at: (ConfigVersion::NONE, ResolvedBackends::default()),
+            cleaned_at: (ConfigVersion::NONE, ManagedObjects::default(), ResolvedBackends::default()),
             slow_start_since: BTreeMap::new(),
             drained_since: BTreeMap::new(),
         }

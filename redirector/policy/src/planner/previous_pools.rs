@@ -21,6 +21,7 @@ impl Planner {
         let pools = view.service_pools?;
         let version = state.config.version;
         if self.previous_pools_version == version
+            && self.previous_pools_revision == state.managed.revision
             && self.reports.values().all(|(_, report)| report.overridden.is_empty())
         {
             return None;
@@ -39,6 +40,7 @@ impl Planner {
         }
         if previous_pools.is_empty() {
             self.previous_pools_version = version;
+            self.previous_pools_revision = state.managed.revision;
             return None;
         }
         Some(Command::SetPreviousPools { version, previous_pools })

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use redirector_base::node::NodeId;
-use redirector_config::{BackendConfig, ConfigVersion, Objects, Renames};
+use redirector_config::{BackendConfig, ConfigVersion, ManagedObjects, Objects, Renames};
 
 use super::command::{ActiveStep, Command, CommandError, ConfigChange, MigrationStep, PoolStep, PreviousPoolUpdate};
 use super::pool::{OneActive, Pool, PoolWeights};
@@ -20,6 +20,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, command: &Command
         command,
         Command::Apply(_)
             | Command::Resolve { .. }
+            | Command::Manage { .. }
             | Command::Drain(_)
             | Command::Undrain(_)
             | Command::Leave(_)
@@ -106,7 +107,16 @@ fn change(state: &mut ClusterState, index: LogIndex, command: &Command) -> Resul
             Ok(())
         }
         Command::Resolve { version, .. } if *version != state.config.version => Err(CommandError::OutOfTurn),
-        Command::Resolve { pools, .. } => set_backends(state, index, &state.config.content.objects.clone(), pools),
+        Command::Resolve { pools, .. } => {
+            set_backends(state, index, &state.config.content.objects.clone(), state.managed.clone(), pools)
+        }
+        Command::Manage { version, revision, bundles } => {
+            if *version != state.config.version || *revision != state.managed.revision {
+                return Err(CommandError::Revision { present: state.config.version });
+            }
+            let objects = state.config.content.objects.clone();
+            set_backends(state, index, &objects, state.managed.changed(bundles), &BTreeMap::new())
+        }
         Command::SetSlowStart { pool, steps } => set_slow_start(state, index, pool, steps),
         Command::SetDrainProgress { pool, version, parts } => set_drain_progress(state, pool, *version, parts),
         Command::Panic(pools) => {
@@ -184,12 +194,13 @@ fn configure(state: &mut ClusterState, index: LogIndex, change: &ConfigChange) -
     }
     let (content, undo) = content.apply(&state.config.content).ok_or(CommandError::OtherConfig)?;
     let renames = Renames::between(state.config.content.objects.named(), content.objects.named());
+    let managed = state.managed.without_conflicts(content.objects.vips(), content.objects.named());
     if renames.is_empty() {
-        set_backends(state, index, &content.objects, &BTreeMap::new())?;
+        set_backends(state, index, &content.objects, managed, &BTreeMap::new())?;
     } else {
         // On a copy, since a command that fails must change nothing.
         let mut renamed = state.renamed(&renames, &content.objects);
-        set_backends(&mut renamed, index, &content.objects, &BTreeMap::new())?;
+        set_backends(&mut renamed, index, &content.objects, managed, &BTreeMap::new())?;
         *state = renamed;
     }
     if state.config.content != content || state.history.present.confirm_within != origin.confirm_within {
@@ -214,23 +225,26 @@ fn complete_addresses(state: &mut ClusterState) {
     }
 }
 
-/// Gives the pools the backends of a configuration, and those from DNS. `answers` replace the last ones of their pools.
+/// Gives the pools the backends of a configuration, of managed objects, and from DNS. `answers` replace the last ones of
+/// their pools.
 fn set_backends(
     state: &mut ClusterState,
     index: LogIndex,
     objects: &Objects,
+    managed: ManagedObjects,
     answers: &BTreeMap<String, Vec<BackendConfig>>,
 ) -> Result<(), CommandError> {
     let resolved = state.resolved.updated(answers, objects.pools());
-    set_pools(state, index, &PoolWeights::of_all(objects, &resolved))?;
+    set_pools(state, index, &PoolWeights::of_all(objects, &managed, &resolved))?;
     record_removed_backends(state);
     state.resolved = resolved;
+    state.managed = managed;
     Ok(())
 }
 
 /// Keeps the definitions of backends that their pools have just lost. A node that reboots needs them for old flows.
 fn record_removed_backends(state: &mut ClusterState) {
-    for config in state.config.content.objects.pools() {
+    for config in state.config.content.objects.pools().iter().chain(state.managed.pools()) {
         let Some(pool) = state.pools.get_mut(&config.name) else { continue };
         let known = pool.removed.iter().chain(&config.backends).chain(state.resolved.added_to(config));
         let removed: Vec<BackendConfig> = known.filter(|backend| pool.is_removed(&backend.name)).cloned().collect();
@@ -295,7 +309,7 @@ fn rest_backends(state: &mut ClusterState, index: LogIndex) {
     let objects = &state.config.content.objects;
     let members = objects.members().iter().filter(|one| state.members.get(&one.id).is_some_and(|one| one.draining));
     let addresses: Vec<IpAddr> = members.map(|member| member.address).collect();
-    for config in objects.pools() {
+    for config in objects.pools().iter().chain(state.managed.pools()) {
         let backends = config.backends.iter().chain(state.resolved.added_to(config));
         let backends = backends.filter(|backend| addresses.contains(&backend.address));
         let last_resort: BTreeSet<String> = backends.map(|backend| backend.name.clone()).collect();

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use redirector_base::node::{NodeId, name};
-use redirector_config::{BackendConfig, ConfigVersion};
+use redirector_config::{BackendConfig, BundleChanges, ConfigVersion};
 use serde::{Deserialize, Serialize};
 
 use super::pool::{EntrySelection, OneActive};
@@ -107,6 +107,9 @@ pub enum Command {
     Admit(BTreeMap<String, BTreeSet<String>>),
     /// Sets the backends that the DNS names of these pools have given. `version` is that of the configuration.
     Resolve { version: ConfigVersion, pools: BTreeMap<String, Vec<BackendConfig>> },
+    /// Puts or deletes managed objects. They were checked with this `version` of the configuration, and this `revision`
+    /// of the managed objects.
+    Manage { version: ConfigVersion, revision: u64, bundles: BundleChanges },
     /// Starts or stops the active backends of pools with `one_active`. A pool that has changed since is skipped.
     SetActive(Vec<ActiveStep>),
     /// Changes the record of a standby group, as the instance on a node has asked.
@@ -178,6 +181,8 @@ pub enum MigrationStep {
 pub enum CommandError {
     #[error("the active version is {present}, not {expected}: check `redirector apply FILE --dry-run` again")]
     Version { present: ConfigVersion, expected: ConfigVersion },
+    #[error("another change came first: read the managed objects again")]
+    Revision { present: ConfigVersion },
     #[error("the change was made for another configuration: try again")]
     OtherConfig,
     #[error("{} is not a member of the cluster", name(*.0))]
@@ -261,6 +266,7 @@ impl Command {
         matches!(
             self,
             Self::Apply(_)
+                | Self::Manage { .. }
                 | Self::Drain(_)
                 | Self::Undrain(_)
                 | Self::MoveVip { .. }

@@ -42,7 +42,7 @@ pub use pool::{
     DRAIN_PARTS, EntrySelection, EntrySet, MigrationPhase, OneActive, Pool, PoolChange, PoolWeights, SLOW_START_STEPS,
 };
 use redirector_base::node::NodeId;
-use redirector_config::{ConfigVersion, ResolvedBackends};
+use redirector_config::{ConfigVersion, ManagedObjects, ResolvedBackends};
 pub use rollout::{Rollout, RolloutOptions, RolloutProgress, RolloutRequest, RolloutState, Step, Turn};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher24;
@@ -74,6 +74,9 @@ pub struct ClusterState {
     pub config: SharedConfig,
     /// The backends that DNS names have given.
     pub resolved: ResolvedBackends,
+    /// The objects that a controller manages.
+    #[serde(default, skip_serializing_if = "ManagedObjects::is_unused")]
+    pub managed: ManagedObjects,
     /// The owners of each slot.
     #[serde(with = "codec::packed")]
     pub slots: Vec<Slot>,
@@ -249,7 +252,7 @@ impl Member {
 impl ClusterState {
     /// Creates the first state of a cluster: one node, which owns every slot.
     pub fn genesis(id: NodeId, member: Member, slots: u32, content: Content) -> Self {
-        let pools = PoolWeights::of_all(&content.objects, &ResolvedBackends::default());
+        let pools = PoolWeights::of_all(&content.objects, &ManagedObjects::default(), &ResolvedBackends::default());
         let ranks: Ranks = [id, NodeId::NONE, NodeId::NONE, NodeId::NONE];
         let mut state = Self {
             index: LogIndex::FIRST,
@@ -267,11 +270,27 @@ impl ClusterState {
         state
     }
 
+    /// Gives a first state the managed objects that its node uses already. `sizes` are those of its Maglev tables.
+    pub fn adopt_managed(&mut self, managed: &ManagedObjects, sizes: &BTreeMap<String, u32>) {
+        if managed.is_unused() {
+            return;
+        }
+        let objects = &self.config.content.objects;
+        self.managed = managed.without_conflicts(objects.vips(), objects.named());
+        // Other nodes may have a later revision of the lost cluster, and would ignore this one.
+        self.managed.revision += unsafe_recover::GAP;
+        for (name, definition) in PoolWeights::of_all(objects, &self.managed, &self.resolved) {
+            let settled = Pool::settled(definition, LogIndex::FIRST);
+            let size = settled.size.max(sizes.get(&name).copied().unwrap_or(0));
+            self.pools.entry(name).or_insert_with(|| Arc::new(Pool { size, ..settled }));
+        }
+    }
+
     /// Gives a first state the backends from DNS that its node uses already.
     pub fn adopt_resolved(&mut self, resolved: &ResolvedBackends) {
         let objects = &self.config.content.objects;
         self.resolved = resolved.updated(&BTreeMap::new(), objects.pools());
-        for (name, definition) in PoolWeights::of_all(objects, &self.resolved) {
+        for (name, definition) in PoolWeights::of_all(objects, &self.managed, &self.resolved) {
             if let Some(pool) = self.pools.get_mut(&name).filter(|pool| pool.configured != definition) {
                 let settled = Pool::settled(definition, LogIndex::FIRST);
                 *pool = Arc::new(Pool { size: settled.size.max(pool.size), ..settled });

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use redirector_config::{BackendConfig, BackendState, Objects, PoolConfig, ResolvedBackends};
+use redirector_config::{BackendConfig, BackendState, ManagedObjects, Objects, PoolConfig, ResolvedBackends};
 use redirector_ebpf::tables::MaglevEntry;
 use serde::{Deserialize, Serialize};
 
@@ -123,13 +123,17 @@ pub enum MigrationPhase {
 
 impl PoolWeights {
     /// Returns the weights of all pools, by name. Only active backends have one.
-    pub(super) fn of_all(objects: &Objects, resolved: &ResolvedBackends) -> BTreeMap<String, Self> {
+    pub(super) fn of_all(
+        objects: &Objects,
+        managed: &ManagedObjects,
+        resolved: &ResolvedBackends,
+    ) -> BTreeMap<String, Self> {
         let weight = |backend: &BackendConfig| if backend.state == BackendState::Active { backend.weight } else { 0 };
         let weights = |pool: &PoolConfig| {
             let backends = pool.backends.iter().chain(resolved.added_to(pool));
             Self(backends.map(|one| (one.name.clone(), weight(one))).collect())
         };
-        objects.pools().iter().map(|pool| (pool.name.clone(), weights(pool))).collect()
+        objects.pools().iter().chain(managed.pools()).map(|pool| (pool.name.clone(), weights(pool))).collect()
     }
 
     /// Returns its table of this size, with this node's backend ids.

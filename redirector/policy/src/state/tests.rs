@@ -48,6 +48,28 @@ fn step(state: &mut ClusterState, index: u64, advance: MigrationStep) -> Result<
 }
 
 #[test]
+fn managed_pool_outlives_versions_until_one_takes_its_name() {
+    let mut state = cluster(1);
+    let bundle = redirector_config::Bundle::parse("[[pool]]\nname = 'web'").unwrap();
+    let bundles = [("one".to_owned(), Some(Arc::new(bundle)))].into();
+    let manage = Command::Manage { version: ConfigVersion::FIRST, revision: 0, bundles };
+    state.apply(LogIndex(3), &manage).unwrap();
+    assert_eq!(state.apply(LogIndex(4), &manage), Err(CommandError::Revision { present: ConfigVersion::FIRST }));
+    assert_eq!(state.history, History::default());
+
+    state.apply(LogIndex(5), &Command::apply_text("other", None, BTreeMap::new())).unwrap();
+    assert!(state.pools.contains_key("web"));
+
+    let mut after_lost_logs = cluster(1);
+    after_lost_logs.adopt_managed(&state.managed, &BTreeMap::new());
+    assert!(after_lost_logs.pools.contains_key("web") && after_lost_logs.managed.revision > state.managed.revision);
+
+    apply_pools(&mut state, 6, &[("a", 1)]);
+    assert!(state.managed.bundles.is_empty());
+    assert_eq!(state.pools["web"].configured, definition(&[("a", 1)]));
+}
+
+#[test]
 fn node_down_promotes_only_the_ranks_behind_it() {
     let before = cluster(4);
     let mut state = before.clone();

@@ -8,7 +8,7 @@ use super::{ClusterState, ContentChange, Member, Origin, RaftMembership, slots};
 use crate::state::LogIndex;
 
 /// The lost nodes may have committed configurations that this node does not know. This gap keeps versions unique.
-const GAP: u64 = 1000;
+pub(super) const GAP: u64 = 1000;
 
 impl ClusterState {
     /// Changes the state for a cluster with one voter: `me`, with a new disk UUID. The nodes in `lost` are removed. All

@@ -2,6 +2,7 @@
 
 mod changes;
 mod drill;
+mod managed;
 mod monitoring;
 mod source;
 mod upgrade;
@@ -99,6 +100,7 @@ pub(super) fn router(served: Served) -> Router {
         .merge(views::private())
         .merge(upgrade::readable())
         .merge(upgrade::restricted().route_layer(middleware::from_fn(require_admin)))
+        .merge(managed::restricted().route_layer(middleware::from_fn(require_admin)))
         .merge(changes::readable())
         .merge(changes::restricted().merge(drill::restricted()).route_layer(middleware::from_fn(require_admin)))
         .split_for_parts();

@@ -43,6 +43,8 @@ const REPORT: Duration = Duration::from_millis(200);
 pub struct PlannerConfig {
     /// Version of the configuration; 0 if it was not committed.
     pub version: ConfigVersion,
+    /// Revision of the managed objects that the configuration includes.
+    pub managed_revision: u64,
     /// Nodes that may become members.
     pub allowed_members: BTreeSet<NodeId>,
     /// Whether the version awaits its confirmation. Until then, nobody joins or leaves.
@@ -197,10 +199,19 @@ impl<D: Disk, A> Coordinator<D, A> {
         self.send_report(&status, now);
         self.yield_leadership(&status, now);
         let state = self.machine.state();
-        let PlannerConfig { version, allowed_members, awaits_confirmation, vips, service_pools, times } = &self.config;
+        let PlannerConfig {
+            version,
+            managed_revision,
+            allowed_members,
+            awaits_confirmation,
+            vips,
+            service_pools,
+            times,
+        } = &self.config;
         // Another version may list more members.
         let may_leave = *version == state.config.version && !awaits_confirmation;
         let is_removed = |id: &&NodeId| may_leave && **id != self.node && !allowed_members.contains(id);
+        let has_all_services = *version == state.config.version && *managed_revision == state.managed.revision;
         let view = PlannerInput {
             state,
             removed_members: state.members.keys().filter(is_removed).copied().collect(),
@@ -208,7 +219,7 @@ impl<D: Disk, A> Coordinator<D, A> {
             strangers: self.machine.strangers().collect(),
             allowed_members: if *awaits_confirmation { &BTreeSet::new() } else { allowed_members },
             vips,
-            service_pools: (*version == state.config.version).then_some(service_pools),
+            service_pools: has_all_services.then_some(service_pools),
             times,
         };
         for (concern, command) in self.planner.plan(&view, now) {

@@ -1,0 +1,114 @@
+//! Requests of a controller, which keeps [its objects](redirector_config::ManagedObjects) beside the configuration.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use redirector_cluster::raft::driver::ProposeError;
+use redirector_config::{Bundle, BundleChanges, Config, ConfigVersion};
+use redirector_dataplane::desired::host_addresses::decide_advertise;
+use redirector_policy::raft_status::Role;
+use redirector_policy::state::{Command, CommandError};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::outcome::{ApplyError, PendingChange};
+use crate::Agent;
+
+/// What a controller polls.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct ManagedRevision {
+    /// Grows with each change of the managed objects. A successful request adds one.
+    pub revision: u64,
+    /// The running version of the configuration.
+    pub version: ConfigVersion,
+    /// Whether this node leads a quorum. Of several controllers, only the one on this node should write.
+    pub is_leader: bool,
+}
+
+/// The committed objects of the controller.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct ManagedView {
+    /// Their revision.
+    pub revision: u64,
+    /// The bundles, by name.
+    pub bundles: BTreeMap<String, BundleView>,
+    /// Addresses and prefixes that the configuration uses.
+    pub reserved: Vec<String>,
+}
+
+/// Objects that a controller puts and deletes together.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct BundleView {
+    /// The TOML that the controller has sent.
+    pub text: String,
+    /// The addresses of its VIPs.
+    pub vips: Vec<String>,
+}
+
+/// A change of the managed objects.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ManagedChange {
+    /// The revision that the change is based on.
+    pub expect: u64,
+    /// TOML with VIPs, services and pools, by the name of its bundle. `null` deletes a bundle. Other bundles stay.
+    pub bundles: BTreeMap<String, Option<String>>,
+}
+
+impl Agent {
+    pub(crate) fn managed_revision(&self) -> ManagedRevision {
+        let status = self.cluster.consensus.as_ref().map(|consensus| consensus.overview().status);
+        ManagedRevision {
+            revision: self.cluster.state().map_or(0, |state| state.managed.revision),
+            version: self.config.saved.running_version(),
+            is_leader: status.is_some_and(|status| status.role == Role::Leader && status.has_quorum),
+        }
+    }
+
+    pub(crate) fn managed_view(&self) -> ManagedView {
+        let state = self.cluster.state().unwrap_or_default();
+        let view = |bundle: &Bundle| BundleView {
+            text: bundle.text.clone(),
+            vips: bundle.vips.iter().map(|vip| vip.address.to_string()).collect(),
+        };
+        ManagedView {
+            revision: state.managed.revision,
+            bundles: state.managed.bundles.iter().map(|(name, bundle)| (name.clone(), view(bundle))).collect(),
+            reserved: self.config.configured.used_addresses().map(|prefix| prefix.to_string()).collect(),
+        }
+    }
+
+    /// Checks a controller's change on this node, and prepares its proposal.
+    ///
+    /// # Errors
+    /// Another change came first, a bundle is invalid, or this host cannot run the result.
+    pub(crate) async fn manage(&self, change: ManagedChange) -> Result<PendingChange, ApplyError> {
+        self.cluster.check_membership()?;
+        let state = self.cluster.state().ok_or(ApplyError::NoCluster)?;
+        let version = state.config.version;
+        if change.expect != state.managed.revision || !self.config.saved.has_committed(version) {
+            return Err(ProposeError::Rejected(CommandError::Revision { present: version }).into());
+        }
+
+        let mut bundles = BundleChanges::new();
+        for (name, text) in change.bundles {
+            bundles.insert(name, text.as_deref().map(Bundle::parse).transpose()?.map(Arc::new));
+        }
+        self.decide_advertise_in(&mut bundles);
+        self.check_host(&state.managed.changed(&bundles).check(&self.config.configured)?).await?;
+
+        let command = Command::Manage { version, revision: change.expect, bundles };
+        Ok(PendingChange::of(self.cluster.consensus()?.proposal(Some(command)), "managed objects".to_owned()))
+    }
+
+    /// Decides how the VIPs without `advertise` are reached. It reads the host's addresses once for all bundles.
+    fn decide_advertise_in(&self, bundles: &mut BundleChanges) {
+        let vips = bundles.values().flatten().flat_map(|bundle| bundle.vips.clone()).collect();
+        let mut site = Config { vips, ..self.config.configured.clone() };
+        decide_advertise(&mut site, &self.config.running.vips);
+        let vips = bundles.values_mut().flatten().flat_map(|bundle| &mut Arc::make_mut(bundle).vips);
+        for (vip, decided) in vips.zip(site.vips) {
+            *vip = decided;
+        }
+    }
+}
