@@ -1,0 +1,136 @@
+use serde_json::{Value, from_value, json};
+
+use super::*;
+use crate::agent::CommittedBundle;
+
+struct Site {
+    settings: Settings,
+    resources: Resources,
+    committed: Committed,
+}
+
+impl Site {
+    /// Returns a site with the workers w1 to w3, at 192.0.2.1 to 192.0.2.3.
+    fn new(ranges: &[&str]) -> Self {
+        let ranges = ranges.iter().map(|range| range.parse().unwrap()).collect();
+        let settings = Settings { ranges, class: "redirector".into(), default_class: true, advertise: "auto".into() };
+        let mut resources = Resources::default();
+        for number in 1..=3 {
+            let status = json!({ "addresses": [{ "type": "InternalIP", "address": format!("192.0.2.{number}") }] });
+            let node = json!({ "metadata": { "name": format!("w{number}") }, "status": status });
+            resources.nodes.push(Arc::new(from_value(node).unwrap()));
+        }
+        Self { settings, resources, committed: Committed::default() }
+    }
+
+    /// Adds or replaces a Service.
+    fn apply(&mut self, name: &str, fields: Value) -> &mut Service {
+        let mut spec = json!({ "type": "LoadBalancer", "ipFamilies": ["IPv4"], "ports": [{ "port": 80 }] });
+        spec.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+        let service = json!({ "metadata": { "namespace": "shop", "name": name }, "spec": spec });
+        self.resources.services.retain(|service| service.name_any() != name);
+        self.resources.services.push(Arc::new(from_value(service).unwrap()));
+        Arc::make_mut(self.resources.services.last_mut().unwrap())
+    }
+
+    /// Commits the plan, and returns its problems.
+    fn commit(&mut self) -> Problems {
+        let plan = Plan::new(&self.settings, &self.resources, &self.committed);
+        for Change { bundle, text } in plan.changes {
+            self.committed.bundles.remove(&bundle);
+            let Some(text) = text else { continue };
+            let vips =
+                text.split("[[vip]]").skip(1).map(|vip| vip.split('"').nth(1).unwrap().parse().unwrap()).collect();
+            self.committed.bundles.insert(bundle, CommittedBundle { text, vips });
+        }
+        plan.problems
+    }
+
+    fn vips(&self, name: &str) -> Vec<String> {
+        let bundle = self.committed.bundles.get(&format!("shop/{name}"));
+        bundle.iter().flat_map(|bundle| &bundle.vips).map(ToString::to_string).collect()
+    }
+
+    fn text(&self, name: &str) -> &str {
+        &self.committed.bundles[&format!("shop/{name}")].text
+    }
+}
+
+#[test]
+fn new_service_gets_an_address_that_nothing_else_has_or_wants() {
+    let mut site = Site::new(&["192.0.2.0/24", "2001:db8::/48"]);
+    site.committed.reserved = ["192.0.2.4", "2001:db8::/64"].map(|text| text.parse().unwrap()).into();
+    let status = |address: &str| from_value(json!({ "loadBalancer": { "ingress": [{ "ip": address }] } })).ok();
+    site.apply("any", json!({ "ipFamilies": ["IPv6", "IPv4"] }));
+    site.apply("asks", json!({ "loadBalancerIP": "192.0.2.5" }));
+    site.apply("restored", json!({})).status = status("192.0.2.6");
+    site.apply("foreign", json!({ "loadBalancerClass": "other" })).status = status("192.0.2.7");
+    assert_eq!(site.commit(), Problems::new());
+    assert_eq!(site.vips("any"), ["2001:db8:0:1::1", "192.0.2.8"]);
+    assert_eq!(["asks", "restored", "foreign"].map(|name| site.vips(name).concat()), ["192.0.2.5", "192.0.2.6", ""]);
+}
+
+#[test]
+fn committed_address_outlives_other_ranges_and_a_wrong_edit() {
+    let mut site = Site::new(&["192.0.2.10"]);
+    site.apply("web", json!({}));
+    site.commit();
+    site.settings.ranges = vec!["192.0.2.20".parse().unwrap()];
+    site.resources.nodes.reverse();
+    assert_eq!(Plan::new(&site.settings, &site.resources, &site.committed).changes, []);
+
+    site.apply("web", json!({ "loadBalancerIP": "192.0.2.254", "ports": [{ "port": 443 }] }));
+    assert!(site.commit()["shop/web"].contains("outside the ranges"));
+    assert_eq!(site.vips("web"), ["192.0.2.10"]);
+    assert!(site.text("web").contains("443"));
+
+    site.apply("web", json!({ "type": "ClusterIP" }));
+    site.commit();
+    assert!(site.committed.bundles.is_empty());
+}
+
+#[test]
+fn refused_service_has_a_reason_and_no_address() {
+    let mut site = Site::new(&["192.0.2.3-192.0.2.4"]);
+    site.apply("good", json!({ "ipFamilies": ["IPv6", "IPv4"], "ipFamilyPolicy": "PreferDualStack" }));
+    site.commit();
+    for (fields, reason) in [
+        (json!({}), "no IPv4 address is free"),
+        (json!({ "loadBalancerIP": "192.0.2.3" }), "belongs to a host"),
+        (json!({ "loadBalancerIP": "192.0.2.4" }), "belongs to another Service"),
+        (json!({ "loadBalancerIP": "2001:db8::1" }), "ipFamilies"),
+        (json!({ "loadBalancerIP": "web" }), "not an address"),
+        (json!({ "ports": [{ "port": 9, "protocol": "SCTP" }] }), "neither TCP nor UDP"),
+    ] {
+        site.apply("bad", fields);
+        assert!(site.commit()["shop/bad"].contains(reason), "{reason}");
+        assert_eq!([site.vips("bad"), site.vips("good")].concat(), ["192.0.2.4"]);
+    }
+}
+
+#[test]
+fn source_ranges_of_one_family_close_the_other() {
+    let mut site = Site::new(&["192.0.2.10", "2001:db8::10"]);
+    site.apply("web", json!({ "ipFamilies": ["IPv4", "IPv6"], "loadBalancerSourceRanges": [" 10.1.2.3/8"] }));
+    site.commit();
+    assert!(site.text("web").contains("10.0.0.0/8") && !site.text("web").contains("tcp6"), "{}", site.text("web"));
+}
+
+#[test]
+fn worker_with_only_terminating_pods_drains_unless_it_is_the_last() {
+    let mut site = Site::new(&["192.0.2.10"]);
+    site.apply("web", json!({ "externalTrafficPolicy": "Local", "healthCheckNodePort": 30000 }));
+    let endpoints = [
+        json!({ "addresses": ["10.0.1.1"], "nodeName": "w1", "conditions": { "ready": false, "terminating": true } }),
+        json!({ "addresses": ["10.0.2.1"], "nodeName": "w2", "conditions": { "ready": false } }),
+        json!({ "addresses": ["10.0.3.1"], "nodeName": "w3" }),
+        json!({ "addresses": ["10.0.3.2"], "nodeName": "w3" }),
+    ];
+    for (count, expected) in [(2, [true, false, false, false]), (4, [true, false, true, true])] {
+        let metadata = json!({ "namespace": "shop", "labels": { "kubernetes.io/service-name": "web" } });
+        let slice = json!({ "metadata": metadata, "addressType": "IPv4", "endpoints": endpoints[..count] });
+        site.resources.slices = vec![Arc::new(from_value(slice).unwrap())];
+        site.commit();
+        assert_eq!(["w1", "w2", "draining", "weight = 2"].map(|word| site.text("web").contains(word)), expected);
+    }
+}
