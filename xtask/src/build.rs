@@ -36,6 +36,8 @@ pub const REDIRECTOR: Program = Program { package: "redirector", name: "redirect
 pub const CALL_SERVER: Program = Program { package: "redirector-client", name: "call-server" };
 /// Lab, demo, chaos and benchmarks. It builds without the BPF toolchain.
 pub const LAB: Program = Program { package: "lab", name: "lab" };
+/// The controller for Kubernetes. Only [`crate::controller`] can build it.
+pub(crate) const CONTROLLER: Program = Program { package: "redirector-kubernetes", name: "redirector-kubernetes" };
 /// The simulation.
 pub const SIM: Program = Program { package: "simulation", name: "sim" };
 
@@ -75,7 +77,7 @@ impl Profile {
     }
 }
 
-fn has_clippy() -> bool {
+pub(crate) fn has_clippy() -> bool {
     step::read(user::command("clippy-driver").arg("--version")).is_ok()
 }
 

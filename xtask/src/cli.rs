@@ -17,6 +17,8 @@ pub enum Command {
     /// Build only the BPF object, and print its path.
     BuildEbpf,
     /// Build a .deb, an .rpm and a tarball. They get the binary in REDIRECTOR_BIN, or else a release build.
+    ///
+    /// Also build the image and the Helm chart of the controller for Kubernetes.
     Package(package::Args),
     /// Run the tests. With CI=true, add all other cluster tests and two kernels.
     Test(test::Args),

@@ -44,6 +44,11 @@ pub fn demo(args: &Args) -> Result<()> {
     if !step::target().join("debug/redirector").exists() {
         println!("    7 minutes  install missing tools and build, the first time only");
     }
+    if args.has("kubernetes") {
+        println!("    4 minutes  install Kubernetes and build its controller, the first time only");
+        println!("    1 minute   create a Service, then stop the API server and kill a node\n");
+        return with_product(Purpose::KubernetesDemo, Profile::Dev);
+    }
     if args.has("standby") {
         println!("   40 seconds  make 100 calls and kill their server, twice\n");
         return with_product(Purpose::StandbyDemo, Profile::Dev);

@@ -6,6 +6,7 @@
 
 pub mod build;
 pub mod cli;
+pub mod controller;
 pub mod ebpf;
 pub mod launch;
 pub mod package;

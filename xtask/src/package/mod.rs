@@ -2,6 +2,7 @@
 //!
 //! All three have the same [files](tree). Their descriptions and scripts are in `redirector/packaging/package/`.
 
+mod kubernetes;
 mod tree;
 
 use std::path::{Path, PathBuf};
@@ -9,11 +10,12 @@ use std::process::Command;
 use std::{env, fs};
 
 use anyhow::{Context as _, Result, bail};
+pub use kubernetes::{chart, image};
 use tree::{Tree, copy, write};
 
 use crate::build::{Profile, REDIRECTOR};
 use crate::setup::{self, Purpose};
-use crate::{step, user};
+use crate::{controller, step, user};
 
 /// The version of the workspace.
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -24,6 +26,9 @@ pub struct Args {
     /// Where the packages go [default: target/package].
     #[arg(long, value_name = "DIR")]
     output: Option<PathBuf>,
+    /// Leave out the image and the chart, and so the build of the controller.
+    #[arg(long)]
+    no_kubernetes: bool,
 }
 
 /// Builds all packages, and prints their paths and sizes.
@@ -43,8 +48,15 @@ pub fn command(args: &Args) -> Result<()> {
     let output = args.output.clone();
     let output = output.unwrap_or_else(|| step::target().join("package"));
     user::with_file_rights(|| fs::create_dir_all(&output)).with_context(|| format!("create {}", output.display()))?;
+    let mut packages = Vec::new();
     for build in [deb, rpm, tarball] {
-        let built = build(&binary, scratch.path())?;
+        packages.push(build(&binary, scratch.path())?);
+    }
+    if !args.no_kubernetes {
+        packages.push(image(&controller::build(Profile::Release)?, scratch.path())?);
+        packages.push(chart(scratch.path())?);
+    }
+    for built in packages {
         let file = output.join(built.file_name().context("a package has a name")?);
         let bytes = fs::read(&built)?;
         user::with_file_rights(|| fs::write(&file, &bytes)).with_context(|| format!("write {}", file.display()))?;
@@ -62,11 +74,7 @@ pub fn deb(binary: &Path, output: &Path) -> Result<PathBuf> {
     tree.add_config_directory()?;
     // Debian's zsh does not look in the usual directory.
     fs::rename(tree.prefix.join("share/zsh/site-functions"), tree.prefix.join("share/zsh/vendor-completions"))?;
-    let architecture = match env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => bail!("Debian's name of the architecture {other} is unknown: add it to xtask/src/package/mod.rs"),
-    };
+    let architecture = architecture()?;
     let size = step::read(Command::new("du").args(["-sk", "--apparent-size"]).arg(tree.root()))?;
     let control = fs::read_to_string(sources().join("control"))?
         .replace("@VERSION@", &package_version())
@@ -125,6 +133,15 @@ pub fn tarball(binary: &Path, output: &Path) -> Result<PathBuf> {
     tar.args(["--create", "--gzip", "--sort=name", "--owner=0", "--group=0", "--file"]).arg(&file);
     step::read(tar.arg("--directory").arg(tree.root()).arg(name))?;
     Ok(file)
+}
+
+/// Returns the architecture of this machine, as Debian and OCI images name it.
+fn architecture() -> Result<&'static str> {
+    match env::consts::ARCH {
+        "x86_64" => Ok("amd64"),
+        "aarch64" => Ok("arm64"),
+        other => bail!("Debian's name of the architecture {other} is unknown: add it to xtask/src/package/mod.rs"),
+    }
 }
 
 fn sources() -> PathBuf {

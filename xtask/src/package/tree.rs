@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use crate::step;
 
 /// Files and folders of the workspace, with their place in the documentation. The links between them keep working.
-const DOCUMENTS: [(&str, &str); 9] = [
+const DOCUMENTS: [(&str, &str); 10] = [
     ("redirector/CHANGELOG.md", "CHANGELOG.md"),
     ("LICENSE", "copyright"),
     ("redirector/docs", "docs"),
@@ -18,6 +18,7 @@ const DOCUMENTS: [(&str, &str); 9] = [
     ("redirector/example-small.toml", "example-small.toml"),
     ("redirector/examples", "examples"),
     ("redirector/packaging/ansible", "packaging/ansible"),
+    ("redirector/packaging/helm", "packaging/helm"),
     ("redirector/packaging/hooks", "packaging/hooks"),
     ("redirector/packaging/monitoring", "packaging/monitoring"),
 ];

@@ -24,6 +24,9 @@ const BPF_LINKER: &str = "bpf-linker@0.13.0";
 /// The virtual environment for Python programs that Debian does not have.
 const PYTHON_ENVIRONMENT: &str = "/opt/redirector-tests";
 
+/// The environment for the programs of Kubernetes, which Debian does not have either.
+const CONDA_ENVIRONMENT: &str = "/var/cache/redirector/kubernetes";
+
 /// Installs what `purpose` needs.
 ///
 /// # Errors
@@ -85,6 +88,13 @@ fn announce_missing(purpose: Purpose) -> Result<Vec<&'static Program>> {
     for program in &missing {
         println!("setup: {} is missing; it {}", program.name, program.why);
     }
+    let from_conda = missing.iter().filter(|program| matches!(program.source, Source::CondaForge { .. }));
+    let from_conda: Vec<&str> = from_conda.map(|program| program.name).collect();
+    ensure!(
+        from_conda.is_empty() || is_installed("micromamba"),
+        "put these programs on root's PATH: {}. Or put micromamba there, and this command installs them",
+        from_conda.join(", ")
+    );
     if !missing.is_empty() && is_installed("apt-get") {
         user::become_root("install these programs")?;
     }
@@ -95,10 +105,12 @@ fn install(programs: &[&Program]) -> Result<()> {
     let mut packages = Vec::new();
     let mut crates = Vec::new();
     let mut python_packages = Vec::new();
+    let mut conda_packages = Vec::new();
     for program in programs {
         match program.source {
             Source::Debian { package } => packages.push(package),
             Source::Cargo { version } => crates.push(format!("{}@{version}", program.name)),
+            Source::CondaForge { package } => conda_packages.push(package),
             Source::Python { version } => {
                 packages.push("python3-venv");
                 python_packages.push(format!("{}=={version}", program.name));
@@ -119,7 +131,19 @@ fn install(programs: &[&Program]) -> Result<()> {
         step::read(Command::new("python3").args(["-m", "venv", PYTHON_ENVIRONMENT]))?;
         step::read(Command::new(Path::new(PYTHON_ENVIRONMENT).join("bin/pip")).args(["install", &name]))?;
     }
+    if !conda_packages.is_empty() {
+        conda_install(conda_packages)?;
+    }
     Ok(())
+}
+
+fn conda_install(mut packages: Vec<&str>) -> Result<()> {
+    packages.dedup();
+    println!("setup: installing {} from conda-forge in {CONDA_ENVIRONMENT}", packages.join(" "));
+    let action = if Path::new(CONDA_ENVIRONMENT).join("conda-meta").exists() { "install" } else { "create" };
+    let mut micromamba = Command::new(find("micromamba").context("micromamba is missing")?);
+    micromamba.args([action, "--yes", "--prefix", CONDA_ENVIRONMENT, "--channel", "conda-forge"]);
+    step::read(micromamba.args(packages)).map(drop)
 }
 
 /// Returns the command that installs a crate. These tools compute little, so optimising them is not worth its time.
@@ -205,6 +229,7 @@ pub fn find(program: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     let others = ["/usr/sbin", "/sbin", "/usr/lib", "/usr/lib64"].map(PathBuf::from);
     let others = others.into_iter().chain([ebpf::cargo_home().join("bin"), Path::new(PYTHON_ENVIRONMENT).join("bin")]);
+    let others = others.chain([Path::new(CONDA_ENVIRONMENT).join("bin")]);
     // Debian keeps the server programs of each release of PostgreSQL out of PATH.
     let releases = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let others = others.chain(releases.map(|release| release.path().join("bin")));

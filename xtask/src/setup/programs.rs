@@ -3,6 +3,7 @@
 use clap::ValueEnum;
 
 const NGINX_STREAM: &str = "nginx/modules/ngx_stream_module.so";
+const KUBERNETES_SERVER: &str = "kubernetes-server=1.34";
 
 /// What to prepare the machine for. Each includes the build.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -13,6 +14,8 @@ pub enum Purpose {
     Demo,
     /// Run the demo of hot standby.
     StandbyDemo,
+    /// Run the demo and the long tests of Kubernetes.
+    KubernetesDemo,
     /// Run chaos with a standby group.
     StandbyChaos,
     /// Build the packages.
@@ -34,7 +37,7 @@ impl Purpose {
     pub(super) fn includes(self, other: Self) -> bool {
         let smaller: &[Self] = match self {
             Self::Build | Self::Demo | Self::Package => &[],
-            Self::StandbyDemo | Self::StandbyChaos | Self::Test | Self::Bench => &[Self::Demo],
+            Self::StandbyDemo | Self::KubernetesDemo | Self::StandbyChaos | Self::Test | Self::Bench => &[Self::Demo],
             Self::Ci => &[Self::Test, Self::StandbyDemo, Self::StandbyChaos, Self::Package],
             Self::LongTests => &[Self::Ci],
             Self::Full => &[Self::LongTests],
@@ -62,6 +65,7 @@ pub(super) enum Source {
     Debian { package: &'static str },
     Cargo { version: &'static str },
     Python { version: &'static str },
+    CondaForge { package: &'static str },
 }
 
 const fn debian(name: &'static str, package: &'static str, purpose: Purpose, why: &'static str) -> Program {
@@ -74,6 +78,10 @@ const fn cargo(name: &'static str, version: &'static str, purpose: Purpose, why:
 
 const fn python(name: &'static str, version: &'static str, purpose: Purpose, why: &'static str) -> Program {
     Program { name, source: Source::Python { version }, purpose, why }
+}
+
+const fn kubernetes(name: &'static str, package: &'static str, why: &'static str) -> Program {
+    Program { name, source: Source::CondaForge { package }, purpose: Purpose::KubernetesDemo, why }
 }
 
 pub(super) const PROGRAMS: &[Program] = &[
@@ -118,6 +126,15 @@ pub(super) const PROGRAMS: &[Program] = &[
     debian("sqlite3", "sqlite3", Purpose::Ci, "is a database in the replicated directory"),
     debian("cpio", "cpio", Purpose::Ci, "packs the initramfs for other kernels"),
     debian("xz", "xz-utils", Purpose::Ci, "decompresses their modules"),
+    debian("openssl", "openssl", Purpose::KubernetesDemo, "makes the key of the service accounts"),
+    debian("umoci", "umoci", Purpose::LongTests, "unpacks the image of the controller"),
+    debian("crun", "crun", Purpose::LongTests, "runs it"),
+    kubernetes("etcd", "etcd", "stores the resources of Kubernetes"),
+    kubernetes("kube-apiserver", KUBERNETES_SERVER, "serves them"),
+    kubernetes("kube-controller-manager", KUBERNETES_SERVER, "finds the endpoints of Services"),
+    kubernetes("kube-proxy", KUBERNETES_SERVER, "passes packets from a worker to its pods"),
+    kubernetes("kubectl", "kubernetes-client=1.34", "creates Services and pods"),
+    kubernetes("helm", "kubernetes-helm", "installs the chart"),
     python("schemathesis", "4.32.5", Purpose::LongTests, "tests the API against its description"),
     cargo("cargo-nextest", "0.9.143", Purpose::Test, "runs the tests"),
     cargo("fsx", "0.3.2", Purpose::Ci, "exercises the replicated directory"),

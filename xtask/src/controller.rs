@@ -1,0 +1,45 @@
+//! Builds the controller for Kubernetes. It has a workspace of its own, so no other command compiles its dependencies.
+
+use std::env;
+use std::path::PathBuf;
+use std::process::Command;
+
+use anyhow::Result;
+
+use crate::build::{Built, CONTROLLER, Profile, has_clippy};
+use crate::step;
+
+const MANIFEST: &str = "--manifest-path=redirector/kubernetes/Cargo.toml";
+
+/// Returns the path of the controller: that in `REDIRECTOR_KUBERNETES_BIN`, or of a new build.
+///
+/// # Errors
+/// The build fails.
+pub fn build(profile: Profile) -> Result<PathBuf> {
+    match env::var_os("REDIRECTOR_KUBERNETES_BIN") {
+        Some(path) => Ok(path.into()),
+        None => Ok(Built::by(&mut cargo(profile))?.program(CONTROLLER)?.to_owned()),
+    }
+}
+
+/// Checks its format and lints, and runs its unit tests.
+///
+/// # Errors
+/// One of these fails.
+pub fn check() -> Result<()> {
+    step::run(step::cargo().args(["fmt", "--check", MANIFEST]))?;
+    let built = Built::by(cargo(Profile::Dev).arg("--tests"))?;
+    built.check_warnings()?;
+    step::run(&mut Command::new(built.test("redirector-kubernetes")?))
+}
+
+fn cargo(profile: Profile) -> Command {
+    let mut cargo = step::cargo();
+    cargo.args(["build", "--locked", MANIFEST, "--target-dir"]).arg(step::target().join("kubernetes"));
+    if profile == Profile::Release {
+        cargo.arg("--release");
+    } else if has_clippy() {
+        cargo.env("RUSTC_WORKSPACE_WRAPPER", "clippy-driver");
+    }
+    cargo
+}
