@@ -12,6 +12,7 @@ mod config;
 mod connections;
 mod harness;
 mod history;
+mod kubernetes;
 mod monitoring;
 mod nodes;
 mod packages;

@@ -12,6 +12,7 @@
 mod diagram;
 mod failover;
 mod flow_routes;
+pub mod kubernetes;
 mod maps;
 pub mod standby;
 
@@ -57,6 +58,8 @@ pub struct Args {
 enum Other {
     /// Kill the host of a call server under 100 calls: once with checkpoints, and once without
     Standby,
+    /// Create a Service in a real Kubernetes control plane, then stop the API server and kill a node
+    Kubernetes,
 }
 
 #[derive(Debug, Serialize)]
@@ -77,8 +80,10 @@ struct Outcome<'a> {
 /// The lab cannot be built or taken down, a step or a check fails, or the JSON file cannot be written.
 pub fn command(args: Args) -> Result<()> {
     let started = Instant::now();
-    if let Some(Other::Standby) = args.other {
-        return run_step("two call servers and a witness in network namespaces", standby::run);
+    match args.other {
+        Some(Other::Standby) => return run_step("two call servers and a witness in network namespaces", standby::run),
+        Some(Other::Kubernetes) => return kubernetes::run(),
+        None => {}
     }
     let topology = Topology::new(LAB);
     let heartbeat = Some(HEARTBEATS.to_owned());

@@ -23,6 +23,7 @@ pub(super) const PKI: &str = "pki";
 /// Configuration that all nodes share. Tests change it as they need.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Config {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub vip: Vec<Vip>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub service: Vec<Service>,

@@ -29,6 +29,7 @@ mod host;
 mod host_faults;
 mod json;
 mod keepalived;
+pub mod kubernetes;
 mod listener;
 mod logs;
 mod network;

@@ -1,0 +1,60 @@
+//! The objects of a controller are beside the configuration.
+
+use std::process::Command;
+use std::time::Instant;
+
+use anyhow::{Result, ensure};
+use lab::testbed::{Config, Role, Topology, vip4};
+use lab::traffic::HTTP_PORT;
+use serde_json::{Value, json};
+use xtask::step;
+
+use crate::harness::examples::wait_for_hosts;
+use crate::harness::{Cluster, wait_until};
+
+fn change(cluster: &Cluster, expect: u64, text: Option<&str>) -> Result<Value> {
+    let body = json!({ "expect": expect, "bundles": { "shop/web": text } }).to_string();
+    let mut curl = Command::new("curl");
+    curl.args(["-sS", "-X", "PATCH", "-d", &body, "http://localhost/v1/managed", "--unix-socket"]);
+    Ok(serde_json::from_str(&step::read(curl.arg(cluster.lab.directory().join("n1/run/n1.sock")))?)?)
+}
+
+#[test]
+fn managed_service_outlives_apply_rollback_and_a_reboot() -> Result<()> {
+    let topology = Topology { nodes: 1, backends: 1, ..Topology::for_test("managed") };
+    let cluster = Cluster::up(&topology, Config::standard(&topology))?;
+    let lab = &cluster.lab;
+    let vip = vip4(9);
+    lab.host("b1")?.ip(&[format!("address add {vip}/32 dev lo")])?;
+    lab.route_vips_on_link()?;
+    let text = format!(
+        "vip = [{{ address = '{vip}' }}]\n\
+         service = [{{ name = 'shop.web', vip = '{vip}', protocol = 'tcp', ports = 80, pool = 'shop' }}]\n\
+         pool = [{{ name = 'shop', backend = [{{ name = 'b1', address = '{}' }}] }}]",
+        Role::Backend(1).v4()
+    );
+    let is_served = || wait_for_hosts(lab, &[(vip, HTTP_PORT).into()], &["b1"], Instant::now());
+
+    cluster.run_ok("n1", &["set", "backend", "stateless4/b1", "weight=5"])?;
+    let history = cluster.run_ok("n1", &["get", "history"])?;
+    let response = change(&cluster, 0, Some(&text))?;
+    ensure!(response["error"].is_null(), "{response}");
+    is_served()?;
+    ensure!(change(&cluster, 0, None)?["status"] == 409);
+    ensure!(change(&cluster, 1, Some(&text.replace("shop.web", "stateless4")))?["status"] == 422);
+    ensure!(cluster.run_ok("n1", &["get", "history"])? == history);
+
+    let file = lab.config_file("n1").display().to_string();
+    for command in [&["apply", &file][..], &["rollback"], &["reload"], &["get", "config"]] {
+        let output = cluster.run_ok("n1", command)?;
+        ensure!(!output.contains("shop"), "{command:?}: {output}");
+    }
+    let error = cluster.run_err("n1", &["add", "vip", &vip.to_string()])?;
+    ensure!(error.contains("shop/web, which a controller manages"), "{error}");
+    lab.kill("n1")?;
+    lab.boot("n1")?;
+    is_served()?;
+
+    wait_until("the bundle is deleted", || Ok(change(&cluster, 1, None)?["error"].is_null()))?;
+    wait_until("the VIP is released", || Ok(lab.holders(vip.into())?.is_empty()))
+}

@@ -1,0 +1,4 @@
+//! Services of Kubernetes. Only the long tests build the controller, and start a control plane.
+
+mod long;
+mod managed;
