@@ -78,7 +78,6 @@ fn addresses_outlive_the_api_server_the_controllers_and_the_leader() -> Result<(
     // A new allocation would now give `web` the lower address.
     controllers.iter().try_for_each(Process::kill)?;
     site.kubectl("delete service gone")?;
-    site.kubectl(r#"patch service web --subresource=status --patch={"status":{"loadBalancer":null}}"#)?;
     lab.process(&format!("{CONTROL_PLANE}-apiserver"))?.kill()?;
     lab.nodes().iter().try_for_each(|node| lab.kill_agent(node).map(drop))?;
     let controllers = site.start_controllers(&container)?;
