@@ -84,6 +84,8 @@ struct Drain {
 pub struct BackendDrains {
     all: BTreeMap<BackendId, Drain>,
     scan: DrainScan,
+    /// When that scan has ended.
+    scanned_at: Time,
     /// When this node's flow tables have last lost open flows.
     lost_flows_at: Option<Time>,
     /// The live peers of the last step.
@@ -295,6 +297,8 @@ impl BackendDrains {
             self.lost_peer_at = Some(now);
         }
         self.peers = input.peers.to_vec();
+        // A lost peer's flows are in no count until the new owners of its slots have scanned again.
+        let is_count_outdated = self.lost_peer_at.is_some_and(|at| self.scanned_at < at + COUNTED_AFTER);
 
         let mut before = std::mem::take(&mut self.all);
         let mut events = Vec::new();
@@ -302,7 +306,11 @@ impl BackendDrains {
             let mut drain = before.remove(&id).unwrap_or_else(|| Drain::new(backend, now));
             drain.configure(id, backend, input, now);
             drain.untracked_until = self.untracked_until(id, &drain, input.catalog).filter(|until| now < *until);
+            let had_flows = drain.empty_since.is_none();
             drain.count(self.scan.served.get(&id).copied(), input, now);
+            if had_flows && is_count_outdated {
+                drain.empty_since = None;
+            }
 
             let state = drain.state(now);
             if state != drain.published && drain.admin != AdminState::Removed {
@@ -333,6 +341,7 @@ impl BackendDrains {
             self.lost_flows_at = Some(now);
         }
         self.scan = scan;
+        self.scanned_at = now;
     }
 
     /// Returns the progress of a backend, or `None` if it does not drain.
