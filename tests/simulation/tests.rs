@@ -38,6 +38,7 @@ fn site_seeds_that_have_found_bugs_pass() {
         (10, Kind::Snat, "a rerouted SYN and its ACK end on different nodes"),
         (139, Kind::Tunnels, "forged handshakes leave no room for a flow that needs an entry"),
         (163, Kind::TwoServers, "a rerouted SYN from a reused port gets two backends"),
+        (414, Kind::Snat, "a previous owner reroutes the ACK of a SYN that it has bound"),
         (456, Kind::Snat, "a backend looks drained after the owner of its last flows has died"),
         (586, Kind::Tunnels, "the last keepalive at a slot's previous owner is not replicated"),
         (707, Kind::Tunnels, "a Maglev entry changes twice between two scans"),

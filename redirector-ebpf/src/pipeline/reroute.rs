@@ -10,9 +10,13 @@
 //! table, so it cannot know whether it is the previous owner. It assumes so.
 
 use super::context::PacketContext;
+use super::{flow, owner};
 use crate::abi::RANKS;
 use crate::tables::path::{alive, kind};
 use crate::tables::{BackendState, NodeSet, Slot, Tables};
+
+/// Time for a handshake, and for the replica that follows it.
+const REPLICA_DELAY_NS: u64 = 1_000_000_000;
 
 /// Returns the node to which a packet is rerouted after its path is chosen. 0: the packet takes that path.
 #[inline(always)]
@@ -45,7 +49,24 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u8> {
         let is_previous_owner = is_paused || slot.previous == node.id;
         return (is_previous_owner && context.has_new_entry).then_some(forwarded_by.sender());
     }
-    Some(other_owner(slot, alive, node.id, forwarded_by.sender()))
+    let target = other_owner(slot, alive, node.id, forwarded_by.sender());
+    // The owner has rerouted this flow's SYN to here, and does not know its source port yet.
+    if !is_paused && owner::first_alive(slot, alive) != node.id && has_young_binding(tables, context) == Some(true) {
+        return None;
+    }
+    Some(target)
+}
+
+/// Whether the packet's flow has a source port that may have no replica yet.
+#[inline(always)]
+fn has_young_binding<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool> {
+    let packet = &context.packet;
+    if packet.is_syn() || tables.path(context.path)?.kind != kind::SNAT {
+        return None;
+    }
+    let index = flow::find_exactly(tables, &flow::locate(tables, packet, context.hash).ok()?, packet)?;
+    let record = tables.record(packet.v6, index)?;
+    Some(record.binding.is_bound() && tables.timestamp().now < record.since + REPLICA_DELAY_NS)
 }
 
 /// Returns the first live owner of a slot besides this node and the packet's sender. With two nodes, only the sender is
