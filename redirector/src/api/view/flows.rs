@@ -102,7 +102,6 @@ pub struct Flow {
     pub idle_s: u64,
     pub since_s: u64,
     /// The source that its backend sees in mode `snat`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub translated_source: Option<SocketAddr>,
 }

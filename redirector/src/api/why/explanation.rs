@@ -113,7 +113,6 @@ pub struct KnownFlow {
     pub idle_s: Option<u64>,
     pub backend: Option<String>,
     /// The source that its backend sees in mode `snat`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub translated_source: Option<SocketAddr>,
 }
