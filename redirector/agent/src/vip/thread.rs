@@ -35,7 +35,7 @@ use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
-use super::advertise::arp_nd::AnnouncementSchedule;
+use super::advertise::arp_nd::{AnnouncementSchedule, Repetition};
 use super::floating::{FloatingHolder, FloatingSettings};
 use super::foreign::{self, ForeignClaims};
 use super::held_vips;
@@ -61,6 +61,8 @@ pub struct VipSettings {
     pub routers: BTreeSet<String>,
     /// VIPs that the cluster takes although a foreign host answers.
     pub preempting: BTreeSet<IpAddr>,
+    /// How the members' source addresses are announced.
+    repetitions: BTreeMap<IpAddr, Repetition>,
     /// Timing of the state machine.
     pub timing: Timing,
 }
@@ -70,6 +72,11 @@ impl VipSettings {
     pub(crate) fn of(config: &Config, committed: &BTreeMap<String, Vec<NodeId>>) -> Self {
         let held = config.vips.iter().filter(|vip| vip.has_holder());
         let names = config.interfaces.iter().map(|interface| &interface.name);
+        let mut repetitions = BTreeMap::new();
+        for member in &config.members {
+            let repetition = if member.id == config.node.id { Repetition::OwnSource } else { Repetition::PeerSource };
+            repetitions.extend(member.sources.iter().map(|source| (*source, repetition)));
+        }
         Self {
             me: config.node.id,
             pins: load::directory(&config.node.pin_dir),
@@ -78,6 +85,7 @@ impl VipSettings {
             known_interfaces: foreign::known_interfaces(config),
             routers: names.filter(|name| net::interface::is_ipv6_router(name)).cloned().collect(),
             preempting: config.vips.iter().filter(|vip| vip.preempt).map(|vip| vip.address.address()).collect(),
+            repetitions,
             timing: Timing::default(),
         }
     }
@@ -227,7 +235,8 @@ impl VipThread {
         let is_floating = |vip: &IpAddr| settings.interfaces.contains_key(vip) && !settings.plan.contains_key(vip);
         let floating = held.iter().copied().filter(is_floating).collect();
         let floating = FloatingHolder::new(settings.me, settings.pins.clone(), floating);
-        let announcements = AnnouncementSchedule::new(Time::now());
+        let mut announcements = AnnouncementSchedule::new(Time::now());
+        announcements.repetitions.clone_from(&settings.repetitions);
         let mut worker = Self {
             settings,
             maps,
@@ -324,6 +333,7 @@ impl VipThread {
     fn change(&mut self, settings: VipSettings, floating: FloatingSettings, now: Time) {
         let has_changed = self.settings != settings;
         if has_changed {
+            self.announcements.repetitions.clone_from(&settings.repetitions);
             self.settings = settings;
             self.open_segments();
         }

@@ -19,16 +19,48 @@ const FRAME_INTERVAL: Duration = Duration::from_millis(1);
 /// many frames is as long as the one between two announcements of a VIP.
 const BATCH: usize = 25;
 
+/// How an address is repeated after its first five announcements.
+///
+/// In a partition that also cuts ARP, both sides take all addresses. Either can serve a VIP, but only its member knows the
+/// new flows of a source address. So that member must have the last word.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Repetition {
+    /// Once a second for ten seconds, for hosts that were not ready. Then once a minute.
+    #[default]
+    Vip,
+    /// Every 100 ms for two seconds, since a peer may notice a partition later. Then as a VIP, but at least every ten
+    /// seconds.
+    OwnSource,
+    /// Never.
+    PeerSource,
+}
+
+impl Repetition {
+    /// Returns the pause after this many announcements; `None` after the last one.
+    fn pause(self, announcements: usize) -> Option<Duration> {
+        match (self, announcements) {
+            (_, ..5) => Some(Duration::from_millis(25)),
+            (Self::OwnSource, ..25) => Some(Duration::from_millis(100)),
+            (Self::Vip, ..15) | (Self::OwnSource, ..35) => Some(Duration::from_secs(1)),
+            (Self::OwnSource, _) => Some(Duration::from_secs(10)),
+            (Self::Vip, _) => Some(Duration::from_secs(60)),
+            (Self::PeerSource, _) => None,
+        }
+    }
+}
+
 /// Schedule of the announcements of all VIPs that a node holds.
 #[derive(Debug)]
 pub(crate) struct AnnouncementSchedule {
     vips: BTreeMap<IpAddr, VipSchedule>,
+    /// The addresses that are not repeated as VIPs.
+    pub(crate) repetitions: BTreeMap<IpAddr, Repetition>,
     /// When the rate limit allows the next frames.
     next_batch: Time,
 }
 
-/// Schedule of one VIP: five announcements within 100 ms, because frames may be lost; then one a second for ten seconds,
-/// for hosts that were not ready; then one a minute. The most urgent one is the least.
+/// Schedule of one VIP: five announcements within 100 ms, because frames may be lost, and then its [`Repetition`]. The
+/// most urgent one is the least.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct VipSchedule {
     /// Number of frames sent.
@@ -40,7 +72,7 @@ struct VipSchedule {
 impl AnnouncementSchedule {
     /// Creates a schedule without VIPs.
     pub(crate) fn new(now: Time) -> Self {
-        Self { vips: BTreeMap::new(), next_batch: now }
+        Self { vips: BTreeMap::new(), repetitions: BTreeMap::new(), next_batch: now }
     }
 
     /// Starts to announce a VIP, or starts again.
@@ -76,7 +108,11 @@ impl AnnouncementSchedule {
         {
             let len = announcement_len(vip);
             frames.push((vip, schedule.sent % len));
-            let schedule = schedule.after_frame(len, now);
+            let repetition = self.repetitions.get(&vip).copied().unwrap_or_default();
+            let Some(schedule) = schedule.after_frame(len, repetition, now) else {
+                self.stop(vip);
+                continue;
+            };
             self.vips.insert(vip, schedule);
             if schedule.next <= now {
                 due.push(Reverse((schedule, vip)));
@@ -88,18 +124,13 @@ impl AnnouncementSchedule {
 }
 
 impl VipSchedule {
-    /// Returns the schedule after another frame is sent. `len` is the number of frames in an announcement.
-    fn after_frame(self, len: usize, now: Time) -> Self {
+    /// Returns the schedule after another frame is sent, unless it ends. `len` is the number of frames in an announcement.
+    fn after_frame(self, len: usize, repetition: Repetition, now: Time) -> Option<Self> {
         let sent = self.sent + 1;
         let is_complete = sent.is_multiple_of(len);
-        let pause = match sent / len {
-            _ if !is_complete => Duration::ZERO,
-            ..5 => Duration::from_millis(25),
-            5..15 => Duration::from_secs(1),
-            _ => Duration::from_secs(60),
-        };
+        let pause = if is_complete { repetition.pause(sent / len)? } else { Duration::ZERO };
         // Counted from now, so that a late announcement is not followed by two at once.
-        Self { sent, next: now + pause }
+        Some(Self { sent, next: now + pause })
     }
 }
 
@@ -153,6 +184,22 @@ mod tests {
             assert_eq!(at.len(), 17, "{frame:?}");
             assert_eq!(at[..6], [0, 25, 50, 75, 100, 1_100], "{frame:?}");
             assert_eq!(at[13..17], [9_100, 10_100, 70_100, 130_100], "{frame:?}");
+        }
+    }
+
+    #[test]
+    fn member_has_the_last_word_about_its_source_address() {
+        let [own, of_peer] = [Repetition::OwnSource, Repetition::PeerSource].map(|repetition| {
+            let begin = Time::now();
+            let source = IpAddr::from([192, 0, 2, 101]);
+            let mut schedule = AnnouncementSchedule::new(begin);
+            schedule.repetitions.insert(source, repetition);
+            schedule.start(source, begin);
+            times(&run(&mut schedule, begin, Duration::from_secs(300)))[&(source, 0)].clone()
+        });
+        for peer_delay_ms in [0, 230, 1_500] {
+            let last = of_peer.last().unwrap() + peer_delay_ms;
+            assert!(own.iter().any(|at| (last + 1..=last + 100).contains(at)), "{peer_delay_ms} ms");
         }
     }
 
