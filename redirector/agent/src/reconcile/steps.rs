@@ -166,7 +166,8 @@ impl Node for Agent {
                 &self.events.event_log,
             )
             .await;
-            vips.follow_pause(&self.config.running, self.backends.policy.is_paused()).await;
+            let reach = self.host.link_watch.reading().reach;
+            vips.follow_unserved(&self.config.running, self.backends.policy.is_paused(), reach).await;
         }
         let view = self.view();
         let Some(handle) = self.vips.as_ref().filter(|vips| vips.is_news(&view)).map(vip::Vips::handle) else { return };

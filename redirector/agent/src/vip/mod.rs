@@ -51,6 +51,7 @@ use redirector_base::{net, netlink};
 use redirector_config::{Config, Prefix, XdpMode};
 use redirector_dataplane::desired;
 use redirector_dataplane::program::host_setup;
+use redirector_policy::eligibility::Reach;
 use redirector_policy::state::ClusterState;
 use redirector_policy::vip::liveness::{ClusterLiveness, Eligibility};
 pub use thread::{Handle, HolderChange, VipSettings};
@@ -70,7 +71,7 @@ pub struct Vips {
     routed: BTreeSet<Prefix>,
     /// The routed VIPs that have no route, since their services are down.
     withdrawn: BTreeSet<Prefix>,
-    /// The VIPs that this node neither holds nor announces, since it has paused their pools.
+    /// The VIPs that this node neither holds nor announces, see [`Self::follow_unserved`].
     unserved: BTreeSet<Prefix>,
     view: ClusterLiveness,
     routing: Arc<Breaker>,
@@ -163,9 +164,16 @@ impl Vips {
         self.update_routes().await;
     }
 
-    /// Gives up the VIPs that have only pools with `one_active` while these are paused, and takes them again afterwards.
-    pub(crate) async fn follow_pause(&mut self, config: &Config, is_paused: bool) {
-        let unserved = if is_paused { paused::unserved(config) } else { BTreeSet::new() };
+    /// Gives up the addresses that this node cannot serve even as the last one, and takes them again afterwards: VIPs that
+    /// have only paused pools with `one_active`, and source addresses whose replies cannot reach the clients.
+    pub(crate) async fn follow_unserved(&mut self, config: &Config, is_paused: bool, reach: Reach) {
+        let mut unserved = if is_paused { paused::unserved(config) } else { BTreeSet::new() };
+        let mut peers = config.members.iter().filter(|member| member.id != config.node.id);
+        let is_isolated = config.members.len() > 1 && !peers.any(|peer| self.view.alive.is_alive(peer.id.0));
+        // The heartbeats may have used the same cable. This node would defend the addresses on the backends' side.
+        if reach == Reach::NoCarrier && is_isolated {
+            unserved.extend(config.members.iter().flat_map(|member| &member.sources).copied().map(Prefix::from));
+        }
         if unserved == self.unserved {
             return;
         }
