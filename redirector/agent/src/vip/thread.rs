@@ -451,7 +451,13 @@ impl VipThread {
         if now < self.watch.due() {
             return;
         }
-        let round = self.watch.run_round(&self.machine.watched(), now);
+        let mut watched = self.machine.watched();
+        // A lost member may still hear probes, and hold all addresses. With IPv6 its response reaches all hosts, and would
+        // take the backends' replies away from a source address's member.
+        if self.view.as_ref().is_some_and(|view| view.members.iter().any(|member| !view.alive.is_alive(member.0))) {
+            watched.retain(|vip| vip.is_ipv4() || !self.settings.repetitions.contains_key(vip));
+        }
+        let round = self.watch.run_round(&watched, now);
         self.act(round.probes.into_iter().map(VipAction::Probe).collect());
         for vip in round.unreachable {
             tracing::warn!(%vip, "holder is alive but does not answer for the VIP: check the interface on both nodes");
