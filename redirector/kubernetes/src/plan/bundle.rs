@@ -51,6 +51,12 @@ impl<'a> Workers<'a> {
         to_toml(&json!({ "pool": [pool(WORKERS, KUBE_PROXY_PORT, backends)] }))
     }
 
+    /// Returns whether a Service has the family of each worker's address.
+    fn are_in_families_of(&self, service: &Service) -> bool {
+        let has_family = |name: &str| spec(service).ip_families.iter().flatten().any(|family| family == name);
+        self.addresses.values().all(|address| has_family(if address.is_ipv4() { "IPv4" } else { "IPv6" }))
+    }
+
     fn backend(&self, worker: &str) -> Value {
         json!({ "name": shorten(worker), "address": self.addresses[worker] })
     }
@@ -117,6 +123,8 @@ pub(super) fn of_service(
     let mut pools = Vec::new();
     if is_local(service) {
         let port = spec(service).health_check_node_port.ok_or("policy Local needs a healthCheckNodePort: set one")?;
+        // kube-proxy opens that port only in the Service's families, so all probes would fail.
+        let port = if workers.are_in_families_of(service) { port } else { KUBE_PROXY_PORT };
         pools.push(pool(&name, port, workers.local_backends(service)));
     }
 
