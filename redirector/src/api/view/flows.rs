@@ -305,7 +305,7 @@ mod tests {
         let text = concat!(
             r#"{"source":"10.0.0.7:4000","destination":"10.77.0.1:80","protocol":"tcp","service":"stateful4","#,
             r#""backend":"b1","pool":"ipip4","path":1,"owner":"n1","slot":123,"state":"established","assured":true,"#,
-            r#""idle_s":0,"since_s":12}"#
+            r#""idle_s":0,"since_s":12,"translated_source":null}"#
         );
         assert_eq!(serde_json::to_string(&listed()).unwrap(), text);
     }
