@@ -1,11 +1,16 @@
 //! A 64-bit word in a map, read and written without a lock by XDP on every CPU and by the agent.
 
 use core::cell::UnsafeCell;
+#[cfg(not(target_arch = "bpf"))]
+use core::sync::atomic::{AtomicU64, Ordering, fence};
 
 /// A shared 64-bit word.
 ///
 /// `core::sync::atomic` cannot be used: the BPF back end rejects its loads and stores. Aligned 64-bit accesses are
 /// atomic on every machine that runs BPF.
+///
+/// On the host, loads acquire and stores release. In BPF, an Arm CPU may reorder them: see [`Self::fence`], and
+/// "Memory order" in `redirector/docs/design.md`.
 #[repr(transparent)]
 #[derive(Default)]
 pub struct SharedU64(UnsafeCell<u64>);
@@ -22,15 +27,46 @@ impl SharedU64 {
     /// Returns the value.
     #[inline(always)]
     pub fn load(&self) -> u64 {
-        // SAFETY: the pointer is valid and aligned; volatile keeps the read in one piece and in order.
-        unsafe { self.0.get().read_volatile() }
+        #[cfg(target_arch = "bpf")]
+        {
+            // SAFETY: the pointer is valid and aligned; volatile keeps the read in one piece.
+            unsafe { self.0.get().read_volatile() }
+        }
+        #[cfg(not(target_arch = "bpf"))]
+        {
+            self.atomic().load(Ordering::Acquire)
+        }
     }
 
     /// Replaces the value unconditionally.
     #[inline(always)]
     pub fn store(&self, value: u64) {
+        #[cfg(target_arch = "bpf")]
         // SAFETY: as in `load`.
-        unsafe { self.0.get().write_volatile(value) }
+        unsafe {
+            self.0.get().write_volatile(value);
+        }
+        #[cfg(not(target_arch = "bpf"))]
+        self.atomic().store(value, Ordering::Release);
+    }
+
+    /// Makes the load before it acquire, and the store after it release.
+    ///
+    /// BPF in Linux 6.1 has no barrier, but an atomic instruction that returns a value is fully ordered. This one adds 0
+    /// to the word. That takes the cache line from other CPUs, so it is too slow for every packet.
+    #[inline(always)]
+    pub fn fence(&self) {
+        #[cfg(target_arch = "bpf")]
+        // SAFETY: as in `increment`.
+        unsafe {
+            core::arch::asm!(
+                "{n} = atomic_fetch_add((u64 *)({p} + 0), {n})",
+                p = in(reg) self.0.get(),
+                n = inout(reg) 0u64 => _,
+            );
+        }
+        #[cfg(not(target_arch = "bpf"))]
+        fence(Ordering::AcqRel);
     }
 
     /// Raises the value to `to`. Returns whether it was lower. After four lost races it gives up and returns false.
@@ -59,11 +95,7 @@ impl SharedU64 {
             core::arch::asm!("lock *(u64 *)({p} + 0) += {n}", p = in(reg) self.0.get(), n = in(reg) more);
         }
         #[cfg(not(target_arch = "bpf"))]
-        {
-            use core::sync::atomic::{AtomicU64, Ordering};
-            // SAFETY: as in `compare_exchange`.
-            unsafe { AtomicU64::from_ptr(self.0.get()) }.fetch_add(more, Ordering::Relaxed);
-        }
+        self.atomic().fetch_add(more, Ordering::Relaxed);
     }
 
     /// Adds 1, and returns the value before.
@@ -84,9 +116,7 @@ impl SharedU64 {
         }
         #[cfg(not(target_arch = "bpf"))]
         {
-            use core::sync::atomic::{AtomicU64, Ordering};
-            // SAFETY: as in `compare_exchange`.
-            unsafe { AtomicU64::from_ptr(self.0.get()) }.fetch_add(1, Ordering::Relaxed)
+            self.atomic().fetch_add(1, Ordering::AcqRel)
         }
     }
 
@@ -109,10 +139,14 @@ impl SharedU64 {
         }
         #[cfg(not(target_arch = "bpf"))]
         {
-            use core::sync::atomic::{AtomicU64, Ordering};
-            // SAFETY: the word is aligned and lives as long as `self`; all writers use whole-word accesses.
-            let word = unsafe { AtomicU64::from_ptr(self.0.get()) };
-            word.compare_exchange(old, new, Ordering::AcqRel, Ordering::Acquire).is_ok()
+            self.atomic().compare_exchange(old, new, Ordering::AcqRel, Ordering::Acquire).is_ok()
         }
+    }
+
+    #[cfg(not(target_arch = "bpf"))]
+    #[inline(always)]
+    fn atomic(&self) -> &AtomicU64 {
+        // SAFETY: the word is aligned and lives as long as `self`; all writers use whole-word accesses.
+        unsafe { AtomicU64::from_ptr(self.0.get()) }
     }
 }

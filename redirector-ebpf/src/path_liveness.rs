@@ -35,6 +35,8 @@ pub fn is_timed_out(tx: &PathMonitorTx, rx: &PathMonitorRx, now: u64) -> bool {
     if answered == 0 || multiplier == 0 || sequence < answered || sequence - answered < multiplier {
         return false;
     }
+    // A new request must not be judged by the time of an old one.
+    tx.sequence.fence();
     let first = tx.time(answered + 1);
     let last = tx.time(answered + multiplier);
     let interval = tx.interval.load();
@@ -59,6 +61,8 @@ pub fn update_alive_bit<T: PathLivenessTables>(tables: &T, position: u32, now: u
             || monitor != NO_MONITOR && is_timed_out(tables.monitor_tx(monitor)?, tables.monitor_rx(monitor)?, now);
         if fails {
             latch.at.store(now);
+            // The agent reads the time after it has seen the epoch.
+            latch.alive_epoch.fence();
             latch.alive_epoch.store(u64::from(alive_epoch));
             on = false;
         }

@@ -93,6 +93,8 @@ pub fn is_timed_out(config: &HeartbeatConfig, tx: &LinkTx, rx: &LinkRx, now: u64
     if sequence < answered || sequence - answered < multiplier || multiplier == 0 {
         return false;
     }
+    // A new request must not be judged by the time of an old one.
+    tx.sequence.fence();
     let first = tx.time(answered + 1);
     let last = tx.time(answered + multiplier);
     now.saturating_sub(answered_at(config.interval, tx, rx)) >= multiplier * config.interval + config.reply_timeout_ns
@@ -150,6 +152,8 @@ pub fn check_peer<W: PeerLivenessTables>(tables: &W, index: u32) -> Option<()> {
     if node == 0 || alive_epoch == 0 || tables.peer_latch(node)?.alive_epoch.load() == u64::from(alive_epoch) {
         return Some(());
     }
+    // With its new epoch and its old incarnation, a peer that has just returned would be suspected again.
+    tracked.word.fence();
     check_links(tables, tracked, node, ports)?;
     let links = timer.links.load();
     let replying = links & INTERFACE_BITS;
@@ -334,6 +338,8 @@ pub fn update_alive_bit<W: PeerLivenessTables>(tables: &W, index: u32) -> Option
     // After a late round, heartbeats may still wait in the receive queue.
     if is_timed_out || timer.now.load() >= timer.hold_until.load() && is_suspect_for_peers(timer, node) {
         latch.at.store(timer.now.load());
+        // The agent reads the time after it has seen the epoch.
+        latch.alive_epoch.fence();
         latch.alive_epoch.store(u64::from(alive_epoch));
         return Some(());
     }

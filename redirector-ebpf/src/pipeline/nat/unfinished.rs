@@ -10,8 +10,9 @@ use crate::packet::{Address, Frame, Packet, PacketKind};
 use crate::pipeline::context::{PacketContext, Summation};
 use crate::pipeline::summation;
 
-/// Longer packets are not in linear memory.
-const PAGE_BYTES: u32 = 4096;
+/// Bounds the loop for the verifier. With pages of 4 KiB, longer packets are not in linear memory. Larger pages do not
+/// raise the limit.
+const SUMMED_BYTES_MAX: u32 = 4096;
 
 /// Returns whether the checksum of a TCP or UDP packet is unfinished.
 #[inline(always)]
@@ -31,7 +32,7 @@ pub(super) fn restart<F: Frame>(frame: &mut F, packet: &Packet, source: &Address
 pub(super) fn finish<F: Frame>(frame: &mut F, context: &mut PacketContext) -> Option<()> {
     let Packet { l3, l4, l3_len, .. } = context.packet;
     context.summation = Summation::new(l4.into(), (l3_len - (l4 - l3)).into(), field(&context.packet));
-    summation::finish::<F, PAGE_BYTES>(frame, context)
+    summation::finish::<F, SUMMED_BYTES_MAX>(frame, context)
 }
 
 #[inline(always)]

@@ -3,6 +3,7 @@
 use std::marker::PhantomData;
 use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::path::Path as FilePath;
+use std::sync::atomic::{Ordering, fence};
 
 use aya::Pod;
 use aya::maps::MapData;
@@ -73,12 +74,17 @@ impl<V: Pod> Mapped<V> {
     pub(crate) fn read(&self, index: usize) -> Option<V> {
         let place = self.at(index)?;
         // SAFETY: within the mapping, and any bytes are a valid `Pod`.
-        Some(unsafe { place.read_volatile() })
+        let value = unsafe { place.read_volatile() };
+        // A later check of the copy must not read older memory than the copy did.
+        fence(Ordering::Acquire);
+        Some(value)
     }
 
     /// Replaces a value, unless `index` is too large.
     pub(crate) fn write(&self, index: usize, value: V) {
         if let Some(place) = self.at(index) {
+            // A flow's record must not become visible before its entry.
+            fence(Ordering::Release);
             // SAFETY: within the mapping. Readers take copies only.
             unsafe { place.write_volatile(value) };
         }

@@ -298,7 +298,7 @@ pub fn open_decap(directory: &Path) -> Result<Ebpf, LoadError> {
     for name in of_a_node.into_iter().chain(of_paths) {
         loader.map_max_entries(name, 1);
     }
-    // A ring buffer needs at least one page.
+    // A ring buffer needs at least one page. Where pages are larger, aya rounds the size up.
     loader
         .map_max_entries("FLOW_EVENTS", 4096)
         .map_max_entries("UNSENT_REPLIES", 4096)
