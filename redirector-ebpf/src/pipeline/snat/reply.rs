@@ -80,6 +80,11 @@ fn find_flow<'a, T: Tables>(tables: &'a T, context: &mut PacketContext, member: 
     let claim = Claim(tables.port_claims(port.index())?.of(member)?.load());
     let flow = BoundFlow::of_claim(tables, claim, port)?;
     context.translated = tables.record(flow.v6, flow.index)?.tuple.reversed();
+    // Another CPU may have evicted the flow meanwhile. The tuple would then be that of another client.
+    barrier_ref(&mut context.translated);
+    if !tables.record(flow.v6, flow.index)?.binding.has_port_of(port) {
+        return None;
+    }
 
     // Any other host of this row could otherwise send to the client.
     let Tuple { sport: vip_port, protocol, .. } = context.translated;
