@@ -76,6 +76,7 @@ pub(super) fn decide<'a, T: Tables>(
         // The client may have reused its port since, and only the owner has seen that connection.
         if found.entry.is_closed()
             && let Some(forward) = forward(route)
+            && !reopens_at_once(tables, found, packet)
         {
             return Some(forward);
         }
@@ -99,6 +100,13 @@ pub(super) fn decide<'a, T: Tables>(
     }
     let is_new = lookup.opens_flow(tables, packet);
     Some(Decision::New(location, lookup.maglev_entry.backend_for(is_new, version), version))
+}
+
+/// Whether a SYN follows the FIN of its flow so closely that it may overtake the FIN's replica. At the owner, that replica
+/// would close the new connection.
+#[inline(always)]
+fn reopens_at_once<T: Tables>(tables: &T, found: FoundFlow, packet: &Packet) -> bool {
+    found.is_reopened_by(packet) && found.entry.idle_s(tables.timestamp()) < old_flow::MIN_IDLE_S
 }
 
 #[inline(always)]

@@ -169,6 +169,21 @@ fn previous_owner_serves_known_flow_and_forwards_unknown() {
     assert_eq!(unknown.verdict.reason, Reason::Forwarded);
 }
 
+#[test]
+fn previous_owner_keeps_a_syn_that_could_overtake_the_replica_of_its_fin() {
+    for (pause_s, expected) in [(0, Reason::Served), (4, Reason::Forwarded)] {
+        let mut tables = at(1, [1, 0, 0, 0], 0);
+        for packet in [https().syn(), https(), https().flags(|tcp| tcp.fin = true)] {
+            send(&tables, &packet.bytes());
+        }
+        tables.desired.slots.iter_mut().for_each(|slot| (slot.ranks, slot.previous) = ([2, 0, 0, 0], 1));
+        tables.now.set(tables.now.get() + pause_s * 1_000_000_000);
+        for packet in [https().syn(), https()] {
+            assert_eq!(send(&tables, &packet.bytes()).verdict.reason, expected, "after {pause_s} s");
+        }
+    }
+}
+
 /// A valid frame with node 1's forward header, as node 3 receives it.
 fn frame_at_node_3() -> Vec<u8> {
     let mut frame = send(&at(1, [3, 0, 0, 0], 0), &https().bytes()).bytes;
