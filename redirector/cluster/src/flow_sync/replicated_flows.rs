@@ -68,19 +68,19 @@ struct NodeCopy {
 pub(crate) struct Origin {
     /// The node.
     pub node: NodeId,
-    /// Whether it is this node, which knew a peer's choice and replaced it: for a new connection from the same port.
-    supersedes_peer: bool,
+    /// Whether it is this node, which has replaced an earlier choice: for a new connection from the same port.
+    is_replacement: bool,
 }
 
 impl Origin {
     fn new(node: NodeId) -> Self {
-        Self { node, supersedes_peer: false }
+        Self { node, is_replacement: false }
     }
 
     /// Returns the version of the choice. The packet path keeps the `recorded` version when it reopens a flow. With
     /// that one, the peer's outdated choice could win the conflict, and break the new connection.
     pub(crate) fn version(self, recorded: u32) -> u32 {
-        recorded.saturating_add(u32::from(self.supersedes_peer))
+        recorded.saturating_add(u32::from(self.is_replacement))
     }
 }
 
@@ -90,7 +90,7 @@ struct Flow {
     copies: [NodeCopy; MAX_COPIES],
     /// Backend that `origin` chose.
     backend: u16,
-    /// Node that chose the backend. `NONE`: this node, in place of a peer. A flag would cost nine bytes for each flow.
+    /// Node that chose the backend. `NONE`: this node, as a replacement. A flag would cost nine bytes for each flow.
     origin: NodeId,
     /// Round in which the flow was last seen in the flow table.
     round: u8,
@@ -154,9 +154,8 @@ impl ReplicatedFlows {
         let mut flow = self.part(&key).entry(key).or_insert_with(|| self.new_flow(backend, self.me));
         if flow.backend != backend {
             flow.backend = backend;
-            if flow.origin != self.me {
-                flow.origin = NodeId::NONE;
-            }
+            // Also if the earlier choice was this node's: a peer whose agent has restarted takes its replica for its own.
+            flow.origin = NodeId::NONE;
         }
         flow.round = self.round.load(Ordering::Relaxed);
     }
@@ -176,7 +175,7 @@ impl ReplicatedFlows {
 
     fn origin_of(&self, flow: &Flow) -> Origin {
         match flow.origin {
-            NodeId::NONE => Origin { node: self.me, supersedes_peer: true },
+            NodeId::NONE => Origin { node: self.me, is_replacement: true },
             node => Origin::new(node),
         }
     }
