@@ -298,3 +298,18 @@ fn rebooted_node_serves_the_connections_of_a_removed_backend() -> Result {
     site.repair_nodes()?;
     finish(site)
 }
+
+/// Its flow sync is faster than Raft, from which it learns the new name.
+#[test]
+fn rebooted_node_waits_for_the_flows_of_a_pool_that_it_does_not_know() -> Result {
+    let mut site = start(Kind::Snat, 3, 4, |_| ())?;
+    site.connect(0, 100, Habit::Busy);
+    for node in 1..=3 {
+        site.run_for(1)?;
+        site.kill_node(node);
+        site.settle()?;
+        site.change(|layout| layout.pools[0].name += "x")?;
+        site.repair_nodes()?;
+    }
+    finish(site)
+}

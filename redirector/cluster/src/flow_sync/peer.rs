@@ -29,6 +29,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(2);
 const BACKOFF: Duration = Duration::from_millis(50);
 /// Wait after the peer rejected a batch. An earlier retry would not help.
 const REFUSED: Duration = Duration::from_secs(5);
+/// Time for a peer that has returned to install the committed configuration. That may take an election.
+const CATCH_UP: Duration = Duration::from_secs(10);
 /// Most credit that a full sync can save up while it cannot continue.
 const CREDIT_MAX: Duration = Duration::from_millis(100);
 /// Longest lag that the histogram records, in µs.
@@ -102,6 +104,8 @@ pub(super) struct Peer {
     connected: bool,
     /// Incarnation in the peer's last response; 0 before the first response.
     pub(super) incarnation: u64,
+    /// When that incarnation first responded on this connection.
+    returned_at: Time,
     /// Value of `ReplicatedFlows::generation` when the full sync started.
     pub(super) epoch: u16,
     pub(super) pending: VecDeque<Pending>,
@@ -127,6 +131,7 @@ impl Peer {
             wanted,
             connected: false,
             incarnation: 0,
+            returned_at: Time::ZERO,
             epoch: 0,
             pending: VecDeque::new(),
             pending_max,
@@ -166,6 +171,21 @@ impl Peer {
         self.flight = None;
         self.queued -= self.pending.len() as u64;
         self.pending.clear();
+    }
+
+    pub(super) fn set_incarnation(&mut self, incarnation: u64, now: Time) {
+        if self.incarnation != incarnation {
+            self.incarnation = incarnation;
+            self.returned_at = now;
+        }
+    }
+
+    /// Repeats the full sync of a peer that has returned with an old configuration. It would otherwise count as in sync,
+    /// and serve without the flows of backends that have changed since. Later misses are left to the refresh rounds.
+    pub(super) fn handle_unknown_names(&mut self, now: Time) {
+        if now - self.returned_at < CATCH_UP {
+            self.resynchronise();
+        }
     }
 
     /// Makes the next batch due at once. A peer with a new connection may have lost its sync status.

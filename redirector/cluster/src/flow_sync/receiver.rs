@@ -128,6 +128,7 @@ impl FlowReceiver {
         let id = |kind, name: &String| names.id(kind, name).map(|id| id as u16);
         let services: Vec<_> = batch.services.iter().map(|name| id(kind::SERVICE, name)).collect();
         let backends: Vec<_> = batch.backends.iter().map(|name| id(kind::BACKEND, name)).collect();
+        let mut verdict = BatchStatus::Taken;
         let mut missed = Vec::new();
         let mut decided = Vec::new();
         let refuses_extra_replicas = self.refuses_extra_replicas(&header, flows);
@@ -141,6 +142,7 @@ impl FlowReceiver {
                 (Some(service), Some(backend)) => self.apply_flow(from, copy, service, backend, flows, now),
                 _ => {
                     self.counters.unknown_names += 1;
+                    verdict = BatchStatus::UnknownNames;
                     FlowOutcome::Missed
                 }
             };
@@ -154,7 +156,7 @@ impl FlowReceiver {
         // After a restart of this agent, the sender's "in sync" may still refer to the previous incarnation.
         let complete = (header.complete && header.receiver == self.own.incarnation).then_some(header.as_of);
         self.senders.insert(from, Sender { incarnation: header.incarnation, sequence: header.sequence, complete });
-        BatchOutcome { response: self.response(BatchStatus::Taken, header.sequence, missed), decided, rejected: None }
+        BatchOutcome { response: self.response(verdict, header.sequence, missed), decided, rejected: None }
     }
 
     /// Returns whether this node needs the rest of its flow table for its own slots. Only with the sender's slot table

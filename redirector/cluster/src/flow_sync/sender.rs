@@ -185,12 +185,15 @@ impl FlowSender {
             peer.back_off(now);
             return;
         };
-        peer.incarnation = response.incarnation;
+        peer.set_incarnation(response.incarnation, now);
         self.live.note_incarnation(from, response.incarnation);
         self.restart_outdated_syncs();
         let mask = self.mask();
         let Some(peer) = self.peers.get_mut(&from) else { return };
-        if response.verdict == BatchStatus::Taken && response.sequence == sequence {
+        if response.verdict == BatchStatus::UnknownNames {
+            peer.handle_unknown_names(now);
+        }
+        if matches!(response.verdict, BatchStatus::Taken | BatchStatus::UnknownNames) && response.sequence == sequence {
             peer.batch_delivered(flight.sync_status, now);
             let missed: HashSet<u16> = response.missed.into_iter().collect();
             for (place, (flow, held)) in flight.flows.iter().enumerate() {
@@ -208,7 +211,7 @@ impl FlowSender {
         }
         peer.put_back(flight);
         match response.verdict {
-            BatchStatus::Taken => {}
+            BatchStatus::Taken | BatchStatus::UnknownNames => {}
             BatchStatus::Damaged => peer.counters.damaged += 1,
             BatchStatus::Stale => peer.sequence = peer.sequence.max(response.sequence),
             BatchStatus::Rejected => return peer.pause(now),

@@ -108,6 +108,8 @@ pub enum BatchStatus {
     Stale,
     /// The batch is invalid, or of another version or cluster. Sending it again does not help.
     Rejected,
+    /// As `Taken`, but some flows were missed because the receiver does not know their service or backend yet.
+    UnknownNames,
 }
 
 /// Response to a batch.

@@ -71,7 +71,9 @@ fn flow_batches_keep_their_format() {
     assert_eq!(Batch::read(&frame, CLUSTER).unwrap().flows, flows);
     let mut golden = Golden::default();
     golden.frame("Flows", &frame);
-    for verdict in [BatchStatus::Taken, BatchStatus::Damaged, BatchStatus::Stale, BatchStatus::Rejected] {
+    for verdict in
+        [BatchStatus::Taken, BatchStatus::Damaged, BatchStatus::Stale, BatchStatus::Rejected, BatchStatus::UnknownNames]
+    {
         let response = Response { verdict, node: NodeId(2), cluster: 0, incarnation: 4, sequence: 3, missed: vec![1] };
         golden.message(Kind::FlowsResponse, &response);
     }

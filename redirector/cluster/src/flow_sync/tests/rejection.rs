@@ -8,6 +8,7 @@ use redirector_policy::codec::FrameError;
 
 use super::world::{CLUSTER, Node, SECOND, World, key};
 use crate::flow_sync::Received;
+use crate::flow_sync::counters::SyncState;
 use crate::flow_sync::receiver::BatchOutcome;
 use crate::flow_sync::wire::{BatchError, BatchStatus, BatchWriter, FlowCopy, Header, Response};
 
@@ -105,12 +106,44 @@ fn expired_flows_and_unknown_names_are_not_stored() {
     let mut world = World::new(2);
     let unknown = receive(&mut world, NodeId(1), &batch(HEADER, &[flow(1), flow(2)], "pool/nobody"));
     assert_eq!(Response::read(&unknown.response, CLUSTER).unwrap().missed, [0, 1]);
+    assert_eq!(verdict(&unknown), (BatchStatus::UnknownNames, 5));
     let over = FlowCopy { state: FlowState::Closing, idle: 8000, ..flow(3) };
     let outcome = receive(&mut world, NodeId(1), &batch(Header { sequence: 6, ..HEADER }, &[over], "pool/b1"));
     assert!(Response::read(&outcome.response, CLUSTER).unwrap().missed.is_empty());
     assert!(world.node(NodeId(2)).flows.is_empty());
     let counters = world.node(NodeId(2)).receiver.counters;
     assert_eq!((counters.unknown_names, counters.kept, counters.applied), (2, 1, 0));
+}
+
+#[test]
+fn returned_peer_is_not_in_sync_until_it_knows_the_names_of_the_flows() {
+    let mut world = World::new(2);
+    world.record(NodeId(1), 1, 1, FlowState::Established);
+    let mut now = world.now;
+    let Node { machine, flows, names, .. } = world.node_mut(NodeId(1));
+    machine.handle_connected(&[NodeId(2)]);
+    for (verdict, missed, expected) in
+        [(BatchStatus::UnknownNames, vec![0], SyncState::Syncing), (BatchStatus::Taken, vec![], SyncState::InSync)]
+    {
+        for _ in 0..20 {
+            now += SECOND / 10;
+            let time = Time::from_nanos(now);
+            machine.handle_tick(flows, time);
+            for batch in machine.poll_batches(flows, names, time) {
+                let sequence = batch.sequence;
+                let response = Response {
+                    verdict,
+                    node: NodeId(2),
+                    cluster: CLUSTER,
+                    incarnation: 7,
+                    sequence,
+                    missed: missed.clone(),
+                };
+                machine.handle_response(NodeId(2), sequence, Some(response), time);
+            }
+        }
+        assert_eq!(machine.counters(Time::from_nanos(now))[&NodeId(2)].state, expected);
+    }
 }
 
 /// After any bogus response, the flows stay queued and are sent again.

@@ -138,7 +138,7 @@ proptest! {
 
     #[test]
     fn response_survives_encoding_and_changes_are_detected(
-        verdict in prop::sample::select(vec![BatchStatus::Taken, BatchStatus::Damaged, BatchStatus::Stale, BatchStatus::Rejected]),
+        verdict in prop::sample::select(vec![BatchStatus::Taken, BatchStatus::Damaged, BatchStatus::Stale, BatchStatus::Rejected, BatchStatus::UnknownNames]),
         numbers: (u64, u64),
         missed in prop::collection::vec(any::<u16>(), 0..30),
         at: prop::sample::Index,
