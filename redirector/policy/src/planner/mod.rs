@@ -341,6 +341,7 @@ impl Planner {
             let command = match concern {
                 ProposalKind::ServingState => self.serving_state(view.state, now),
                 ProposalKind::Slots => self.slots(view.state, now),
+                ProposalKind::Forwarding if self.has_owner_without_replicas(view.state) => None,
                 ProposalKind::Forwarding => {
                     let long = self.forwarding_time(view.state, view.times.new_flows);
                     self.forwarding.step(view.state, now, long)

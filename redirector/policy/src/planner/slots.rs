@@ -103,6 +103,14 @@ impl Planner {
         }
     }
 
+    /// Returns whether a slot's owner has no agent, and so lacks the newest flows of the previous owner. That one must
+    /// keep serving them, until the agent is back or the slot has moved on.
+    pub(super) fn has_owner_without_replicas(&self, state: &ClusterState) -> bool {
+        let lacks_replicas =
+            |slot: &Slot| slot.previous != NodeId::NONE && self.unreachable_since.contains_key(&slot.ranks[0]);
+        !self.unreachable_since.is_empty() && state.slots.iter().any(lacks_replicas)
+    }
+
     /// Returns the share of slots that a node's health allows, in quarters. A failing disk may delay a node's report,
     /// so its heartbeats to other nodes count too.
     fn share(&self, state: &ClusterState, id: NodeId, now: Time) -> u8 {
