@@ -14,7 +14,7 @@ use redirector_ebpf::reason::Reason;
 use super::layout::{Kind, ServerId, port, server_of};
 use super::replies::{Reply, Tuple};
 use super::{Health, Site};
-use crate::data_plane::Done;
+use crate::data_plane::{Done, Plane};
 use crate::host::Host;
 use crate::{SECOND, VIP};
 
@@ -199,15 +199,11 @@ impl Site {
     fn may_lose_unassured_binding(&self, flow: Flow) -> bool {
         let Some(node) = self.binding_node(flow) else { return false };
         let Some(plane) = &self.world.hosts[usize::from(node) - 1].plane else { return true };
-        let memory = &plane.tables.memory;
-        let key = plane.hash_key();
-        let tuple = node::tuple((flow.client.ip(), flow.client.port()), (VIP, port(flow.service)), protocol::UDP);
-        if memory.flows.find(&key, &tuple, false).is_none() {
+        if plane.tables.memory.flows.find(&plane.hash_key(), &self.tuple(flow), false).is_none() {
             // A scan may have made room in its bucket since. Buckets are hardly ever full in an emptier table.
             return self.tracked_flows() > self.layout.flows / 8;
         }
-        let slot = &plane.slots()[FlowHash::of(&key, &tuple, false).slot(memory.desired.node.slot_mask) as usize];
-        slot.previous != node && first_alive(slot, &memory.desired.alive) != node
+        !self.leads_to(plane, flow, node)
     }
 
     /// Returns whether only a node with headless forwarding knows a flow's source port. That node leaves all datagrams to
@@ -216,6 +212,30 @@ impl Site {
         let Some(node) = self.binding_node(connection.flow) else { return false };
         let Some(plane) = &self.world.hosts[usize::from(node) - 1].plane else { return false };
         plane.tables.memory.desired.node.is_headless != 0 && !self.must_survive(connection, node)
+    }
+
+    /// Returns whether only a node without an agent knows a flow's source port, and its peers no longer forward the slot's
+    /// packets to it.
+    fn is_only_on_former_owner(&self, connection: &Connection) -> bool {
+        let flow = connection.flow;
+        let Some(node) = self.binding_node(flow).filter(|node| self.agents_died_at.contains_key(node)) else {
+            return false;
+        };
+        let mut peers = self.running_hosts().filter_map(|host| host.plane.as_ref());
+        !self.must_survive(connection, node) && peers.any(|plane| !self.leads_to(plane, flow, node))
+    }
+
+    /// Returns whether a slot table has this node as the owner of a flow, or as its previous owner.
+    fn leads_to(&self, plane: &Plane, flow: Flow, node: u8) -> bool {
+        let desired = &plane.tables.memory.desired;
+        let hash = FlowHash::of(&plane.hash_key(), &self.tuple(flow), false);
+        let slot = &plane.slots()[hash.slot(desired.node.slot_mask) as usize];
+        slot.previous == node || first_alive(slot, &desired.alive) == node
+    }
+
+    fn tuple(&self, flow: Flow) -> redirector_ebpf::packet::Tuple {
+        let protocol = if self.is_udp(flow) { protocol::UDP } else { protocol::TCP };
+        node::tuple((flow.client.ip(), flow.client.port()), (VIP, port(flow.service)), protocol)
     }
 
     fn slots_version(&self) -> u64 {
@@ -248,7 +268,7 @@ impl Site {
             if connection.assured_at.is_none() && self.may_lose_unassured_binding(connection.flow) {
                 continue;
             }
-            if is_udp && self.is_only_on_headless_node(&connection) {
+            if is_udp && (self.is_only_on_headless_node(&connection) || self.is_only_on_former_owner(&connection)) {
                 continue;
             }
             let reconnects = connection.habit == Habit::ReusesPort && !is_udp;

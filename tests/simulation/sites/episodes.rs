@@ -87,8 +87,10 @@ impl Site {
         }
         self.connect(service, 1, habit);
 
-        // Under pressure, a flow table drops the idle flows that their clients have closed.
-        if self.world.now.is_multiple_of(SECOND) && self.tracked_flows() * 2 > self.layout.flows {
+        // Under pressure, a flow table drops the idle flows that their clients have closed. Time may leap before the next
+        // full second.
+        let is_due = habit == HalfClosed || self.world.now.is_multiple_of(SECOND);
+        if is_due && self.tracked_flows() * 2 > self.layout.flows {
             self.connections.retain(|connection| connection.habit != HalfClosed);
         }
     }

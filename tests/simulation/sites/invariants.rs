@@ -104,7 +104,8 @@ impl Site {
                 Alive | Active | SlowStart => health.passes(index),
                 Partial => matches!(health, Health::Closed(_)),
                 Panic => health != Health::Up,
-                Down => health != Health::Up && !served_by.contains(&server),
+                // A service that is down has no better backend. Without a quorum, its Maglev table may still name this one.
+                Down => health != Health::Up && (is_down || !served_by.contains(&server)),
                 // For some seconds after a change, unknown UDP flows count as old ones.
                 Draining | Drained if service.protocol == Protocol::Udp => true,
                 Standby | Draining => !served_by.contains(&server),

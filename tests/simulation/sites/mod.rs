@@ -154,6 +154,8 @@ impl Site {
         }
         let keeps_flows = if self.layout.kind == Kind::Database { Health::passes } else { Health::serves };
         self.connections.retain(|one| one.server != server || keeps_flows(health, one.flow.service));
+        // A UDP flow without a replica is new to the node that it is rerouted to, and new flows avoid a failed backend.
+        self.connections.retain(|one| one.server != server || health != Health::FailsProbe || one.assured_at.is_some());
     }
 
     /// Cuts the power of a node.
