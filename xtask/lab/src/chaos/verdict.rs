@@ -81,6 +81,7 @@ impl Episode {
             self.count(&[Kind::Partition, Kind::PartitionFromOne, Kind::PartitionOneWay, Kind::PartitionHeartbeats]);
         let bad_links = self.count(&BAD_LINKS);
         let drained = self.count(&[Kind::Drain]);
+        let rerouting = self.count(&[Kind::PartitionFromOneBackend]);
         if self.count(&[Kind::DeadSite]) > 0 {
             Some("no backend can serve")
         } else if self.shape.nodes == 2 && gone == 2 {
@@ -89,7 +90,7 @@ impl Episode {
             Some("a node without an agent has lost its last peer")
         } else if bad_links == 2 {
             Some("two links are bad")
-        } else if self.shape.nodes == 2 && bad_links > 0 && gone + apart + without_agent + drained > 0 {
+        } else if self.shape.nodes == 2 && bad_links > 0 && gone + apart + without_agent + drained + rerouting > 0 {
             Some("no node can take over from the one with the bad link")
         } else {
             None
