@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use netlink_packet_core::DefaultNla;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{
-    AddressAttribute, AddressHeader, AddressHeaderFlags, AddressMessage, AddressScope,
+    AddressAttribute, AddressHeader, AddressHeaderFlags, AddressMessage, AddressScope, CacheInfo,
 };
 use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteScope, RouteType};
 
@@ -56,13 +56,20 @@ impl LocalPrefix {
         query_blocking(&request, |_| None::<()>).map(drop)
     }
 
-    /// Adds the address with the scope `host`. IPv6 ignores the scope.
+    /// Adds an address that other hosts have too, so that the kernel does not choose it as a source. It would do that for
+    /// an interface without an address, such as a pod's. IPv4 needs the scope `host`, and IPv6 a deprecated address.
     ///
     /// # Errors
     /// As [`Self::add`].
-    pub fn add_with_host_scope(&self) -> Result<(), Error> {
+    pub fn add_shared(&self) -> Result<(), Error> {
         let mut address = self.as_address();
         address.header.scope = AddressScope::Host;
+        if self.address.is_ipv6() {
+            let mut lifetimes = CacheInfo::default();
+            lifetimes.ifa_preferred = 0;
+            lifetimes.ifa_valid = u32::MAX;
+            address.attributes.push(AddressAttribute::CacheInfo(lifetimes));
+        }
         let request = Request::put("add an address to lo", RouteNetlinkMessage::NewAddress(address));
         query_blocking(&request, |_| None::<()>).map(drop)
     }

@@ -354,3 +354,25 @@ fn addresses_and_prefixes_on_loopback_keep_their_protocol() {
         }
     });
 }
+
+#[test]
+fn shared_address_is_not_chosen_as_a_source() {
+    with_veth(|_| async {
+        for line in
+            ["link add pod type veth peer name inside", "link set pod up", "link set inside up", "link set lo up"]
+        {
+            ip(line);
+        }
+        for (vip, length, pod, any, own) in
+            [("192.0.2.1", 32, "192.0.2.2", "0.0.0.0:0", "10.0.0.1"), ("fd18::1", 128, "fd18::2", "[::]:0", "fd00::1")]
+        {
+            let vip = loopback::LocalPrefix { address: vip.parse().unwrap(), length, protocol: 99, is_route: false };
+            vip.add_shared().unwrap();
+            ip(&format!("route add {pod} dev pod"));
+
+            let socket = std::net::UdpSocket::bind(any).unwrap();
+            socket.connect((pod, 53)).unwrap();
+            assert_eq!(socket.local_addr().unwrap().ip().to_string(), own);
+        }
+    });
+}

@@ -490,8 +490,8 @@ fn keep(protocol: u8, wanted: &BTreeSet<Prefix>, present: Vec<LocalPrefix>) -> R
         if vip.is_single() && !kept.contains(&(*vip, false)) {
             let address = LocalPrefix { is_route: false, ..route };
             match protocol {
-                BACKEND => address.add_with_host_scope()?,
-                _ => address.add()?,
+                FLOATING => address.add()?,
+                _ => address.add_shared()?,
             }
         }
     }

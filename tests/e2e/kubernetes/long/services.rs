@@ -71,7 +71,9 @@ fn each_kind_of_service_is_served_beside_refused_ones() -> Result<()> {
     for name in ["heir", "clash", "dual"] {
         site.wait_until_served(&targets(&site, name)?, &pods)?;
     }
-    ensure!(retry(|| command(&["status"]))?.contains("default.dual.udp6"));
+    // `status` names only the first few.
+    ensure!(retry(|| command(&["status"]))?.contains("up (default.aaa"));
+    ensure!(command(&["get", "services"])?.contains("default.dual.udp6"));
 
     site.kubectl("delete services --field-selector=spec.type=LoadBalancer")?;
     wait_until("no service is left", || Ok(!command(&["get", "services"])?.contains("default.")))

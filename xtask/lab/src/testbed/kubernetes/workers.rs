@@ -101,7 +101,7 @@ impl Kubernetes {
         pod.sysctl(&[("ipv6/conf/default/accept_dad", "0")])?;
         self.lab.host(worker)?.ip(&[
             format!("link add {name} type veth peer name eth0 netns {}", pod.namespace()),
-            format!("address add 169.254.1.1/32 dev {name}"),
+            // As with Calico, this end has no global address. Masquerading must not take a VIP instead.
             format!("address add fe80::1/64 dev {name}"),
             format!("link set {name} up"),
             format!("route add {v4} dev {name}"),
@@ -112,7 +112,7 @@ impl Kubernetes {
             "link set eth0 up",
             &format!("address add {v4}/32 dev eth0"),
             &format!("address add {v6}/128 dev eth0"),
-            "route add default via 169.254.1.1 dev eth0 onlink",
+            "route add 0.0.0.0/0 via inet6 fe80::1 dev eth0",
             "route add ::/0 via fe80::1 dev eth0",
         ])?;
         Ok(pod)
