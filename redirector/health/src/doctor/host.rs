@@ -10,13 +10,15 @@ use rustix::process::{Resource, getrlimit};
 use rustix::thread::CapabilitySet;
 use serde::Serialize;
 
-use super::WakeupLatency;
+use super::{KernelFeature, WakeupLatency, kernel_features};
 
 /// Facts about the host as a whole.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Host {
     /// The kernel's release: `6.18.44-arch1`.
     pub kernel: String,
+    /// The features that a node needs from it.
+    pub kernel_features: Vec<KernelFeature>,
     /// Whether this process may load and attach programs.
     pub can_load: bool,
     /// CPUs that this process may run on.
@@ -40,6 +42,7 @@ pub struct Host {
 pub(super) fn gather() -> Host {
     Host {
         kernel: fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim().to_owned(),
+        kernel_features: kernel_features::probe(),
         can_load: load::is_permitted(),
         cpus: thread::available_parallelism().map_or(1, usize::from),
         jit: super::net_setting("core/bpf_jit_enable"),

@@ -14,6 +14,7 @@ pub mod backend;
 pub mod driver_drops;
 mod host;
 mod interface;
+mod kernel_features;
 pub mod latency_check;
 mod rules;
 #[cfg(test)]
@@ -26,6 +27,7 @@ use std::{io, panic, thread};
 pub use driver_drops::driver_drops;
 pub use host::Host;
 pub use interface::{Controller, Interface, Program};
+pub use kernel_features::KernelFeature;
 use redirector_base::netlink;
 use redirector_dataplane::desired::local_clients::{CLIENT_END, XDP_END};
 use serde::Serialize;

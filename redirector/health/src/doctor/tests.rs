@@ -10,6 +10,7 @@ use super::{backend, *};
 fn good_host() -> Host {
     Host {
         kernel: "6.12.3-amd64".into(),
+        kernel_features: vec![KernelFeature { name: "timers in BPF", is_present: Some(true) }],
         can_load: true,
         cpus: 4,
         jit: Some(1),
@@ -89,10 +90,10 @@ fn each_host_fault_is_found() {
     type Fault = fn(&mut Host);
     let cases: [(Fault, Level, &str); 17] = [
         (|host| host.can_load = false, Error, "without CAP_BPF"),
-        (|host| host.kernel = "5.10.0-28".into(), Error, "timers in BPF"),
-        (|host| host.kernel = "6.0.9".into(), Error, "6.0.9 is too old"),
-        (|host| host.kernel = "6.1.0-18-amd64".into(), Ok, "supported, but"),
-        (|host| host.kernel = "mainline".into(), Note, "unknown version format"),
+        (|host| host.kernel_features[0].is_present = Some(false), Error, "6.12.3-amd64 lacks timers in BPF"),
+        (|host| host.kernel_features[0].is_present = None, Note, "could not probe for timers in BPF"),
+        (|host| host.kernel = "5.14.0-503.el9".into(), Ok, "el9 has the required features"),
+        (|host| host.kernel = "mainline".into(), Ok, "mainline has the required features"),
         (|host| host.jit = Some(0), Warning, "interpreted"),
         (|host| host.bpffs.clear(), Error, "not mounted"),
         (|host| host.memlock = Some(8 << 20), Warning, "only 8192 KiB"),

@@ -7,22 +7,6 @@ use redirector_dataplane::program::load::CAPABILITIES;
 
 use crate::doctor::{Finding, Host, WakeupLatency};
 
-/// The oldest supported kernel.
-const KERNEL_MIN: (u32, u32) = (6, 1);
-
-/// The kernel version that introduced each required feature.
-const SINCE: [((u32, u32), &str); 6] = [
-    ((5, 9), "BPF links, which keep XDP programs attached without the agent"),
-    ((5, 12), "atomic operations in BPF"),
-    ((5, 15), "timers in BPF, which detect failed peers"),
-    ((5, 16), "neighbour entries that the kernel refreshes"),
-    ((5, 17), "loops in BPF"),
-    ((5, 18), "packets larger than a page"),
-];
-
-/// The first kernel that reports the XDP features of drivers.
-const KERNEL_WITH_XDP_FEATURES: (u32, u32) = (6, 3);
-
 /// The presets of `heartbeat`, fastest first: name, interval, and missed heartbeats until suspicion.
 const PROFILES: [(&str, Duration, u32); 3] = [
     ("extreme", Duration::from_millis(3), 3),
@@ -37,7 +21,7 @@ pub(crate) fn host(host: &Host) -> Vec<Finding> {
         let message = format!("XDP programs cannot be loaded without {CAPABILITIES}, and some facts are unreadable");
         findings.push(Finding::error("privileges", message).fix("sudo redirector doctor"));
     }
-    findings.push(kernel(&host.kernel));
+    findings.push(kernel(host));
     findings.extend(jit(host.jit));
     findings.push(bpffs(&host.bpffs));
     findings.push(memlock(host.memlock));
@@ -45,27 +29,26 @@ pub(crate) fn host(host: &Host) -> Vec<Finding> {
     findings.extend(host.wakeups.as_ref().map(|measured| wakeups(measured, host.heartbeat)));
     findings.push(Finding::note(
         "own traffic",
-        "packets that this host itself sends to a VIP are not seen by XDP, so they are not load-balanced",
+        "packets that this host itself sends to a VIP are not seen by XDP, so they are balanced only with `local_clients`",
     ));
     findings
 }
 
-fn kernel(release: &str) -> Finding {
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(str::parse::<u32>);
-    let (Some(Ok(major)), Some(Ok(minor))) = (numbers.next(), numbers.next()) else {
-        return Finding::note("kernel", format!("unknown version format: {release:?}"));
+fn kernel(host: &Host) -> Finding {
+    let release = &host.kernel;
+    let names_of = |is_present| {
+        let features = host.kernel_features.iter().filter(|feature| feature.is_present == is_present);
+        features.map(|feature| feature.name).collect::<Vec<_>>().join(", ")
     };
-    let version = (major, minor);
-    if version < KERNEL_MIN {
-        let missing: Vec<_> = SINCE.iter().filter(|(since, _)| version < *since).map(|(_, what)| *what).collect();
-        let lacks = if missing.is_empty() { String::new() } else { format!("; it lacks {}", missing.join(", ")) };
-        return Finding::error("kernel", format!("{release} is too old{lacks}"))
-            .fix(format!("boot Linux {}.{} or newer", KERNEL_MIN.0, KERNEL_MIN.1));
+    let missing = names_of(Some(false));
+    let unknown = names_of(None);
+    if !missing.is_empty() {
+        Finding::error("kernel", format!("{release} lacks {missing}")).fix("boot Linux 6.1 or newer")
+    } else if !unknown.is_empty() {
+        Finding::note("kernel", format!("{release}: could not probe for {unknown}"))
+    } else {
+        Finding::ok("kernel", format!("{release} has the required features"))
     }
-    if version < KERNEL_WITH_XDP_FEATURES {
-        return Finding::ok("kernel", format!("{release}: supported, but drivers cannot report their XDP features"));
-    }
-    Finding::ok("kernel", release)
 }
 
 fn jit(jit: Option<i64>) -> Option<Finding> {
