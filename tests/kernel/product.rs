@@ -1,14 +1,16 @@
-//! The product on this kernel: it serves requests, probes backends at their VIPs, suspects a peer that does not reply, and
-//! unloads completely.
+//! The product on this kernel: it serves requests, probes backends at their VIPs, fails over without a broken connection,
+//! and unloads completely.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use lab::testbed::{Config, Json, Lab, Topology};
-use lab::traffic::{HTTP_PORT, fetch};
+use lab::traffic::{HTTP_PORT, KeptConnection, fetch};
+use redirector_health::doctor::{self, TestMode};
 use serde::Deserialize;
 use xtask::step;
 
@@ -28,7 +30,7 @@ struct Stats {
 }
 
 #[test]
-fn cluster_serves_detects_failure_and_unloads() -> Result<()> {
+fn cluster_serves_fails_over_and_unloads() -> Result<()> {
     let topology = Topology { nodes: 2, backends: 1, ..Topology::for_test("kernel") };
     let mut config = Config { heartbeat: Some(HEARTBEATS.into()), ..Config::standard(&topology).with_holders() };
     // Tunnels need another BPF program on the backend, which takes time to verify.
@@ -55,22 +57,48 @@ fn cluster_serves_detects_failure_and_unloads() -> Result<()> {
         Ok(!paths.is_empty() && paths.iter().all(|path| path["health"]["probe"]["succeeded"].as_u64() > Some(0)))
     })?;
 
+    let survivor = fail_over(&lab, &targets)?;
+    unload(&lab, survivor)?;
+    lab.down()
+}
+
+#[test]
+fn doctor_finds_all_features() -> Result<()> {
+    let features = doctor::gather(None, TestMode::Look)?.host.kernel_features;
+    ensure!(features.iter().all(|feature| feature.is_present == Some(true)), "{features:?}");
+    Ok(())
+}
+
+/// Kills the holder of a VIP under open connections. Returns the other node.
+fn fail_over(lab: &Lab, targets: &[SocketAddr]) -> Result<&'static str> {
+    let open = |number| KeptConnection::open(targets, number, WAIT_TIMEOUT);
+    let connections = lab.client().run(|| (0..2 * targets.len()).map(open).collect::<Result<Vec<_>>>())??;
+    let holder = lab.holder(targets[0].ip())?;
+    let survivor = if holder == "n1" { "n2" } else { "n1" };
+
     let until = Instant::now() + OBSERVATION;
     while Instant::now() < until {
-        ensure!(is_alive(&lab, "n2")?, "n1 suspects n2, which replies");
+        ensure!(sees_alive(lab, survivor, &holder)?, "{survivor} suspects {holder}, which replies");
         thread::sleep(Duration::from_millis(500));
     }
-    lab.kill("n2")?;
-    wait_until("n1 suspects n2, which is dead", || Ok(!is_alive(&lab, "n2")?))?;
+    lab.kill(&holder)?;
+    wait_until("the dead node is suspected", || Ok(!sees_alive(lab, survivor, &holder)?))?;
 
-    lab.process("n1-agent")?.stop()?;
-    step::read(&mut lab.redirector("n1", &["unload"])?)?;
-    ensure!(!Path::new("/sys/fs/bpf").join(lab.host("n1")?.namespace()).exists(), "pins remain");
+    for mut connection in connections {
+        connection.send()?;
+        connection.receive(WAIT_TIMEOUT)?;
+    }
+    Ok(survivor)
+}
+
+fn unload(lab: &Lab, node: &str) -> Result<()> {
+    lab.process(&format!("{node}-agent"))?.stop()?;
+    step::read(&mut lab.redirector(node, &["unload"])?)?;
+    ensure!(!Path::new("/sys/fs/bpf").join(lab.host(node)?.namespace()).exists(), "pins remain");
     wait_until("no program is attached", || {
-        let link = step::read(lab.host("n1")?.command("ip").args(["link", "show", "dev", "eth0"]))?;
+        let link = step::read(lab.host(node)?.command("ip").args(["link", "show", "dev", "eth0"]))?;
         Ok(!link.contains("xdp"))
-    })?;
-    lab.down()
+    })
 }
 
 /// Returns a node's packet counters by reason, without zeros.
@@ -80,9 +108,8 @@ pub(crate) fn reasons(lab: &Lab, node: &str) -> Result<BTreeMap<String, u64>> {
     Ok(reasons)
 }
 
-/// Returns whether n1 sees a node alive.
-fn is_alive(lab: &Lab, node: &str) -> Result<bool> {
-    Ok(lab.node_views("n1")?.iter().any(|view| view.name == node && view.alive))
+fn sees_alive(lab: &Lab, node: &str, peer: &str) -> Result<bool> {
+    Ok(lab.node_views(node)?.iter().any(|view| view.name == peer && view.alive))
 }
 
 pub(crate) fn wait_until(what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
