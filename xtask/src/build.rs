@@ -10,6 +10,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
+use crate::arch::Arch;
 use crate::{ebpf, step, user};
 
 /// How the workspace is compiled.
@@ -75,6 +76,13 @@ impl Profile {
         }
         Built::by(&mut cargo)
     }
+}
+
+/// Returns the command that builds the product for an architecture, as users get it. The caller may add tests of the suite.
+pub(crate) fn release_for(arch: Arch) -> Result<Command> {
+    let mut cargo = arch.cargo_build()?;
+    cargo.args(["--locked", "--release", "--package=suite", "--package", REDIRECTOR.package, "--bin", REDIRECTOR.name]);
+    Ok(cargo)
 }
 
 pub(crate) fn has_clippy() -> bool {

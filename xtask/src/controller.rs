@@ -6,6 +6,7 @@ use std::process::Command;
 
 use anyhow::Result;
 
+use crate::arch::Arch;
 use crate::build::{Built, CONTROLLER, Profile, has_clippy};
 use crate::step;
 
@@ -15,10 +16,10 @@ const MANIFEST: &str = "--manifest-path=redirector/kubernetes/Cargo.toml";
 ///
 /// # Errors
 /// The build fails.
-pub fn build(profile: Profile) -> Result<PathBuf> {
+pub fn build(profile: Profile, arch: Arch) -> Result<PathBuf> {
     match env::var_os("REDIRECTOR_KUBERNETES_BIN") {
         Some(path) => Ok(path.into()),
-        None => Ok(Built::by(&mut cargo(profile))?.program(CONTROLLER)?.to_owned()),
+        None => Ok(Built::by(&mut cargo(profile, arch)?)?.program(CONTROLLER)?.to_owned()),
     }
 }
 
@@ -28,18 +29,18 @@ pub fn build(profile: Profile) -> Result<PathBuf> {
 /// One of these fails.
 pub fn check() -> Result<()> {
     step::run(step::cargo().args(["fmt", "--check", MANIFEST]))?;
-    let built = Built::by(cargo(Profile::Dev).arg("--tests"))?;
+    let built = Built::by(cargo(Profile::Dev, Arch::HOST)?.arg("--tests"))?;
     built.check_warnings()?;
     step::run(&mut Command::new(built.test("redirector-kubernetes")?))
 }
 
-fn cargo(profile: Profile) -> Command {
-    let mut cargo = step::cargo();
-    cargo.args(["build", "--locked", MANIFEST, "--target-dir"]).arg(step::target().join("kubernetes"));
+fn cargo(profile: Profile, arch: Arch) -> Result<Command> {
+    let mut cargo = arch.cargo_build()?;
+    cargo.args(["--locked", MANIFEST, "--target-dir"]).arg(step::target().join("kubernetes"));
     if profile == Profile::Release {
         cargo.arg("--release");
     } else if has_clippy() {
         cargo.env("RUSTC_WORKSPACE_WRAPPER", "clippy-driver");
     }
-    cargo
+    Ok(cargo)
 }

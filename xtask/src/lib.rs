@@ -4,6 +4,7 @@
 //! cluster is in the crate `lab`, which [`launch`] builds together with the product.
 #![forbid(unsafe_code)]
 
+pub mod arch;
 pub mod build;
 pub mod cli;
 pub mod controller;

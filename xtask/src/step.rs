@@ -33,7 +33,12 @@ pub fn read(command: &mut Command) -> Result<String> {
 /// Returns the cargo that runs this program, without the variables that describe this package. Build scripts that read
 /// them would run again, and dependencies would be built twice. It runs as the [user].
 pub fn cargo() -> Command {
-    let mut cargo = user::command(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    cargo_at(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()).into())
+}
+
+/// As [`cargo`], with the cargo of another toolchain.
+pub(crate) fn cargo_at(program: PathBuf) -> Command {
+    let mut cargo = user::command(program);
     cargo.current_dir(workspace());
     let describes_package = |name: &str| {
         ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.starts_with(prefix))

@@ -1,4 +1,5 @@
 //! The kernel matrix: runs one test executable under qemu on Debian's kernels, from the oldest supported to the newest.
+//! The kernels have the architecture of that executable.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -8,10 +9,11 @@ use std::time::{Duration, Instant};
 use std::{env, thread};
 
 use anyhow::{Context as _, Result, ensure};
+use xtask::arch::Arch;
 use xtask::step;
 
 use crate::budget::{self, Cost, Costs};
-use crate::vm::{Archive, Initramfs, Kernel, Machine};
+use crate::vm::{Archive, Initramfs, Kernel, Machine, Userspace};
 
 /// A kernel image to use instead of Debian's.
 pub(crate) const KERNEL_ENV: &str = "REDIRECTOR_KERNEL";
@@ -19,8 +21,8 @@ pub(crate) const KERNEL_ENV: &str = "REDIRECTOR_KERNEL";
 const OLDEST: &[&str] = &["6.1"];
 /// Newer kernels: the newest release of each group.
 const NEWER: [&[&str]; 3] = [&["6.12"], &["6.18", "6.19"], &["7"]];
-/// Debian's small kernel for virtual machines.
-const FLAVOUR: &str = "cloud-amd64";
+/// Debian's small kernel for virtual machines. The architecture follows.
+const FLAVOUR: &str = "cloud-";
 
 /// The tests take 90 s on an emulated CPU, and the long ones some minutes. This leaves room for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(1200);
@@ -58,15 +60,18 @@ struct Outcome {
 /// `redirector` is given. `record` writes the greatest costs as the new budget. Returns why kernels were skipped.
 ///
 /// # Errors
-/// This host is not x86-64, the virtual machines cannot be prepared, a test fails on any kernel, or the budget cannot
+/// The virtual machines cannot be prepared, a test fails on any kernel, or the budget cannot
 /// be written.
 pub fn check(matrix: Matrix, executable: &Path, redirector: Option<&Path>, record: bool) -> Result<Vec<String>> {
-    ensure!(env::consts::ARCH == "x86_64", "the kernel matrix is for x86_64");
-    let (kernels, skipped) = kernels(matrix)?;
+    let arch = Arch::of(executable)?;
+    let (kernels, skipped) = kernels(matrix, arch)?;
     let folder = tempfile::tempdir().context("cannot make a temporary directory")?;
     let initramfs = initramfs(folder.path(), executable, redirector, &kernels, &settings(matrix, record))?;
-    let mut outcomes = vec![run_on_host(executable, record)?];
-    outcomes.extend(run_on_all(kernels, &initramfs));
+    let mut outcomes = Vec::new();
+    if arch == Arch::HOST {
+        outcomes.push(run_on_host(executable, record)?);
+    }
+    outcomes.extend(run_on_all(arch, kernels, &initramfs));
     print_table(&outcomes);
     let failures: Vec<String> = outcomes
         .iter()
@@ -80,12 +85,13 @@ pub fn check(matrix: Matrix, executable: &Path, redirector: Option<&Path>, recor
 }
 
 /// Returns the kernels to boot, and why others are unavailable. Fails without the oldest.
-fn kernels(matrix: Matrix) -> Result<(Vec<Kernel>, Vec<String>)> {
-    if let Some(image) = env::var_os(KERNEL_ENV) {
+fn kernels(matrix: Matrix, arch: Arch) -> Result<(Vec<Kernel>, Vec<String>)> {
+    if let Some(image) = env::var_os(KERNEL_ENV).filter(|_| arch == Arch::HOST) {
         return Ok((vec![Kernel::at(PathBuf::from(image))], Vec::new()));
     }
-    let archive = Archive::open()?;
-    let oldest = archive.newest(OLDEST, FLAVOUR);
+    let archive = Archive::open(arch)?;
+    let flavour = [FLAVOUR, arch.debian_name()].concat();
+    let oldest = archive.newest(OLDEST, &flavour);
     let mut kernels = vec![oldest.with_context(|| format!("set {KERNEL_ENV}=IMAGE to use your own kernel"))?];
     let mut skipped = Vec::new();
     let newer = match matrix {
@@ -93,7 +99,7 @@ fn kernels(matrix: Matrix) -> Result<(Vec<Kernel>, Vec<String>)> {
         Matrix::OldestAndNewest => &NEWER[NEWER.len() - 1..],
     };
     for series in newer {
-        match archive.newest(series, FLAVOUR) {
+        match archive.newest(series, &flavour) {
             Ok(kernel) => kernels.push(kernel),
             Err(error) => skipped.push(format!("Linux {} was not tested: {error:#}", series.join(" or "))),
         }
@@ -118,7 +124,11 @@ fn initramfs(
     kernels: &[Kernel],
     settings: &str,
 ) -> Result<PathBuf> {
-    let initramfs = Initramfs::new(folder.join("root"))?;
+    let userspace = match Arch::of(executable)? {
+        Arch::HOST => Userspace::of_host(),
+        foreign => Archive::open(foreign)?.userspace()?,
+    };
+    let initramfs = Initramfs::new(folder.join("root"), userspace)?;
     initramfs.program(executable, "test-kernel")?;
     if let Some(redirector) = redirector {
         initramfs.program(redirector, "redirector")?;
@@ -146,13 +156,13 @@ fn run_on_host(executable: &Path, record: bool) -> Result<Outcome> {
 }
 
 /// Boots one kernel on each CPU. Returns the outcomes in the order of the kernels.
-fn run_on_all(kernels: Vec<Kernel>, initramfs: &Path) -> Vec<Outcome> {
+fn run_on_all(arch: Arch, kernels: Vec<Kernel>, initramfs: &Path) -> Vec<Outcome> {
     let queue = Mutex::new(VecDeque::from_iter(kernels.into_iter().enumerate()));
     let next = || queue.lock().ok()?.pop_front();
     let work = || {
         let mut outcomes = Vec::new();
         while let Some((index, kernel)) = next() {
-            outcomes.push((index, run_on(&kernel, initramfs)));
+            outcomes.push((index, run_on(arch, &kernel, initramfs)));
         }
         outcomes
     };
@@ -164,11 +174,11 @@ fn run_on_all(kernels: Vec<Kernel>, initramfs: &Path) -> Vec<Outcome> {
     outcomes.into_iter().map(|(_, outcome)| outcome).collect()
 }
 
-fn run_on(kernel: &Kernel, initramfs: &Path) -> Outcome {
-    let name = kernel.release.trim_end_matches(FLAVOUR).trim_end_matches('-').to_owned();
+fn run_on(arch: Arch, kernel: &Kernel, initramfs: &Path) -> Outcome {
+    let name = kernel.release.replace(FLAVOUR, "");
     let started = Instant::now();
     let mut costs = Costs::new();
-    let machine = Machine { kernel, initramfs, devices: &INSTRUCTION_CLOCK.map(str::to_owned) };
+    let machine = Machine { arch, kernel, initramfs, devices: &INSTRUCTION_CLOCK.map(str::to_owned) };
     let result = machine.run(TIMEOUT, |line| {
         println!("  {name} | {line}");
         costs.extend(Cost::from_line(line));

@@ -7,8 +7,9 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 
+use super::VERSION;
 use super::tree::{copy, write};
-use super::{VERSION, architecture};
+use crate::arch::Arch;
 use crate::step;
 
 const NAME: &str = "redirector-kubernetes";
@@ -18,11 +19,12 @@ const NAME: &str = "redirector-kubernetes";
 /// # Errors
 /// The libraries of the controller cannot be found, or a file cannot be written.
 pub fn image(controller: &Path, output: &Path) -> Result<PathBuf> {
+    let arch = Arch::of(controller)?;
     let layout = tempfile::tempdir()?;
     let layout = layout.path();
-    let layer = add_blob(layout, "layer.v1.tar", &layer(controller)?)?;
+    let layer = add_blob(layout, "layer.v1.tar", &layer(controller, arch)?)?;
     let config = json!({
-        "architecture": architecture()?,
+        "architecture": arch.debian_name(),
         "os": "linux",
         "config": { "Entrypoint": [format!("/{NAME}")] },
         "rootfs": { "type": "layers", "diff_ids": [layer["digest"]] },
@@ -38,7 +40,7 @@ pub fn image(controller: &Path, output: &Path) -> Result<PathBuf> {
     write(&layout.join("index.json"), json!({ "schemaVersion": 2, "manifests": [manifest] }).to_string())?;
     write(&layout.join("oci-layout"), json!({ "imageLayoutVersion": "1.0.0" }).to_string())?;
 
-    let file = output.join(format!("{NAME}-{VERSION}-{}.oci.tar", architecture()?));
+    let file = output.join(format!("{NAME}-{VERSION}-{}.oci.tar", arch.debian_name()));
     step::read(tar(&file, layout).args(["oci-layout", "index.json", "blobs"]))?;
     Ok(file)
 }
@@ -55,14 +57,14 @@ pub fn chart(output: &Path) -> Result<PathBuf> {
     Ok(file)
 }
 
-/// Returns an archive with the controller, and with this host's libraries that it needs.
-fn layer(controller: &Path) -> Result<Vec<u8>> {
+/// Returns an archive with the controller, and with the libraries that it needs.
+fn layer(controller: &Path, arch: Arch) -> Result<Vec<u8>> {
     let root = tempfile::tempdir()?;
-    step::read(Command::new("strip").arg("-o").arg(root.path().join(NAME)).arg(controller))?;
+    arch.strip(controller, &root.path().join(NAME))?;
     copy(&step::workspace().join("LICENSE"), &root.path().join("LICENSE"))?;
-    let libraries = step::read(Command::new("ldd").arg(controller))?;
-    for library in libraries.split_whitespace().filter_map(|word| word.strip_prefix('/')) {
-        copy(&Path::new("/").join(library).canonicalize()?, &root.path().join(library))?;
+    let sysroot = arch.sysroot();
+    for library in arch.libraries(controller, &sysroot)? {
+        copy(&sysroot.join(&library).canonicalize()?, &root.path().join(library))?;
     }
 
     let archive = tempfile::NamedTempFile::new()?;

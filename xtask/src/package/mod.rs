@@ -9,11 +9,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, ensure};
 pub use kubernetes::{chart, image};
 use tree::{Tree, copy, write};
 
-use crate::build::{Profile, REDIRECTOR};
+use crate::arch::Arch;
+use crate::build::{self, Built, Profile, REDIRECTOR};
 use crate::setup::{self, Purpose};
 use crate::{controller, step, user};
 
@@ -23,6 +24,9 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Options of `cargo xtask package`.
 #[derive(clap::Args, Debug)]
 pub struct Args {
+    /// The architecture of the packages. Rust's target triples work too.
+    #[arg(long, value_enum, default_value_t = Arch::HOST)]
+    target: Arch,
     /// Where the packages go [default: target/package].
     #[arg(long, value_name = "DIR")]
     output: Option<PathBuf>,
@@ -37,13 +41,11 @@ pub struct Args {
 /// A tool cannot be installed, the product or a package cannot be built, or the output cannot be written.
 pub fn command(args: &Args) -> Result<()> {
     setup::install_programs(Purpose::Package)?;
-    let binary = match env::var_os("REDIRECTOR_BIN") {
-        Some(binary) => binary.into(),
-        None => {
-            let built = setup::install_during(Purpose::Build, || Profile::Release.build(&[REDIRECTOR]))?;
-            built.program(REDIRECTOR)?.to_owned()
-        }
-    };
+    if args.target != Arch::HOST {
+        ensure!(args.target == Arch::Arm64, "only arm64 can be cross-built: run this command on an amd64 machine");
+        setup::install_programs(Purpose::Arm64)?;
+    }
+    let binary = product(args.target)?;
     let scratch = tempfile::tempdir()?;
     let output = args.output.clone();
     let output = output.unwrap_or_else(|| step::target().join("package"));
@@ -53,7 +55,7 @@ pub fn command(args: &Args) -> Result<()> {
         packages.push(build(&binary, scratch.path())?);
     }
     if !args.no_kubernetes {
-        packages.push(image(&controller::build(Profile::Release)?, scratch.path())?);
+        packages.push(image(&controller::build(Profile::Release, args.target)?, scratch.path())?);
         packages.push(chart(scratch.path())?);
     }
     for built in packages {
@@ -65,6 +67,18 @@ pub fn command(args: &Args) -> Result<()> {
     Ok(())
 }
 
+/// Returns the binary in `REDIRECTOR_BIN`, or else a release build.
+fn product(arch: Arch) -> Result<PathBuf> {
+    if let Some(binary) = env::var_os("REDIRECTOR_BIN").map(PathBuf::from) {
+        let found = Arch::of(&binary)?;
+        ensure!(found == arch, "REDIRECTOR_BIN is a program for {0}: pass --target {0}", found.debian_name());
+        return Ok(binary);
+    }
+    // A cross build needs the BPF toolchain from its start.
+    setup::command(Purpose::Build)?;
+    Ok(Built::by(&mut build::release_for(arch)?)?.program(REDIRECTOR)?.to_owned())
+}
+
 /// Builds the package for Debian and Ubuntu in the directory `output`. Returns its path.
 ///
 /// # Errors
@@ -74,7 +88,7 @@ pub fn deb(binary: &Path, output: &Path) -> Result<PathBuf> {
     tree.add_config_directory()?;
     // Debian's zsh does not look in the usual directory.
     fs::rename(tree.prefix.join("share/zsh/site-functions"), tree.prefix.join("share/zsh/vendor-completions"))?;
-    let architecture = architecture()?;
+    let architecture = Arch::of(binary)?.debian_name();
     let size = step::read(Command::new("du").args(["-sk", "--apparent-size"]).arg(tree.root()))?;
     let control = fs::read_to_string(sources().join("control"))?
         .replace("@VERSION@", &package_version())
@@ -102,7 +116,8 @@ pub fn rpm(binary: &Path, output: &Path) -> Result<PathBuf> {
     let work = tempfile::tempdir()?;
     tree.add_config_directory()?;
     tree.set_modes()?;
-    let name = format!("redirector-{}-1.{}.rpm", package_version(), env::consts::ARCH);
+    let architecture = Arch::of(binary)?.linux_name();
+    let name = format!("redirector-{}-1.{architecture}.rpm", package_version());
     let macros = [
         format!("release_version {}", package_version()),
         format!("tree {}", tree.root().display()),
@@ -115,7 +130,7 @@ pub fn rpm(binary: &Path, output: &Path) -> Result<PathBuf> {
     ];
     let mut build = Command::new("rpmbuild");
     build.args(macros.iter().flat_map(|definition| ["--define", definition.as_str()]));
-    step::read(build.arg("-bb").arg(sources().join("redirector.spec")))?;
+    step::read(build.args(["-bb", "--target", architecture]).arg(sources().join("redirector.spec")))?;
     Ok(output.join(name))
 }
 
@@ -126,22 +141,13 @@ pub fn rpm(binary: &Path, output: &Path) -> Result<PathBuf> {
 pub fn tarball(binary: &Path, output: &Path) -> Result<PathBuf> {
     let tree = Tree::stage(binary, "usr/local")?;
     tree.set_modes()?;
-    let name = format!("redirector-{VERSION}-linux-{}", env::consts::ARCH);
+    let name = format!("redirector-{VERSION}-linux-{}", Arch::of(binary)?.linux_name());
     fs::rename(&tree.prefix, tree.root().join(&name))?;
     let file = output.join(format!("{name}.tar.gz"));
     let mut tar = Command::new("tar");
     tar.args(["--create", "--gzip", "--sort=name", "--owner=0", "--group=0", "--file"]).arg(&file);
     step::read(tar.arg("--directory").arg(tree.root()).arg(name))?;
     Ok(file)
-}
-
-/// Returns the architecture of this machine, as Debian and OCI images name it.
-fn architecture() -> Result<&'static str> {
-    match env::consts::ARCH {
-        "x86_64" => Ok("amd64"),
-        "aarch64" => Ok("arm64"),
-        other => bail!("Debian's name of the architecture {other} is unknown: add it to xtask/src/package/mod.rs"),
-    }
 }
 
 fn sources() -> PathBuf {

@@ -7,6 +7,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 use tempfile::TempDir;
 
+use crate::arch::Arch;
 use crate::step;
 
 /// Files and folders of the workspace, with their place in the documentation. The links between them keep working.
@@ -59,11 +60,12 @@ impl Tree {
         let stripped = self.prefix.join("bin/redirector");
         let pages = self.prefix.join("share/man/man1");
         create_parent(&stripped)?;
-        step::read(Command::new("strip").arg("-o").arg(&stripped).arg(binary))?;
-        step::read(Command::new(binary).args(["generate", "man"]).arg(&pages))?;
+        let arch = Arch::of(binary)?;
+        arch.strip(binary, &stripped)?;
+        step::read(arch.command(binary).args(["generate", "man"]).arg(&pages))?;
         step::read(Command::new("gzip").args(["--best", "--no-name", "--recursive"]).arg(&pages))?;
         for (shell, file) in COMPLETIONS {
-            write(&self.prefix.join(file), step::read(Command::new(binary).args(["generate", "completions", shell]))?)?;
+            write(&self.prefix.join(file), step::read(arch.command(binary).args(["generate", "completions", shell]))?)?;
         }
         Ok(())
     }

@@ -20,6 +20,8 @@ pub enum Purpose {
     StandbyChaos,
     /// Build the packages.
     Package,
+    /// Build for arm64 on an amd64 machine.
+    Arm64,
     /// Run the default tier of tests.
     Test,
     /// Run the tests of CI.
@@ -36,11 +38,11 @@ impl Purpose {
     /// Returns whether this purpose needs all programs of the other.
     pub(super) fn includes(self, other: Self) -> bool {
         let smaller: &[Self] = match self {
-            Self::Build | Self::Demo | Self::Package => &[],
+            Self::Build | Self::Demo | Self::Package | Self::Arm64 => &[],
             Self::StandbyDemo | Self::KubernetesDemo | Self::StandbyChaos | Self::Test | Self::Bench => &[Self::Demo],
             Self::Ci => &[Self::Test, Self::StandbyDemo, Self::StandbyChaos, Self::Package],
             Self::LongTests => &[Self::Ci],
-            Self::Full => &[Self::LongTests],
+            Self::Full => &[Self::LongTests, Self::Arm64],
         };
         self == other || smaller.iter().any(|purpose| purpose.includes(other))
     }
@@ -94,6 +96,10 @@ pub(super) const PROGRAMS: &[Program] = &[
     debian("strip", "binutils", Purpose::Package, "removes the symbols from the packaged binary"),
     debian("dpkg-deb", "dpkg", Purpose::Package, "builds the .deb"),
     debian("rpmbuild", "rpm", Purpose::Package, "builds the .rpm"),
+    debian("aarch64-linux-gnu-gcc", "gcc-aarch64-linux-gnu", Purpose::Arm64, "links programs for arm64"),
+    debian("/usr/aarch64-linux-gnu/lib/libc.so", "libc6-dev-arm64-cross", Purpose::Arm64, "is their C library"),
+    debian("qemu-aarch64", "qemu-user", Purpose::Arm64, "runs them, to generate the man pages"),
+    debian("qemu-system-aarch64", "qemu-system-arm", Purpose::Full, "boots a kernel for arm64"),
     debian("debootstrap", "debootstrap", Purpose::LongTests, "installs a clean Debian for the test of the package"),
     debian("systemd-nspawn", "systemd-container", Purpose::LongTests, "boots it"),
     debian("ansible-playbook", "ansible-core", Purpose::LongTests, "runs the playbook"),

@@ -14,7 +14,8 @@ use clap::ValueEnum;
 use nextest::Runner;
 use tier::{PROMISES, Tier};
 
-use crate::build::{Built, LAB, REDIRECTOR, SIM};
+use crate::arch::Arch;
+use crate::build::{self, Built, LAB, REDIRECTOR, SIM};
 use crate::setup::{self, Purpose};
 use crate::step::{self, Report};
 use crate::{sim, user};
@@ -37,7 +38,7 @@ pub struct Args {
     /// Build and run only the unit tests of this crate, such as redirector-policy.
     #[arg(short, long, value_name = "CRATE", conflicts_with_all = ["only", "record", "full"])]
     package: Option<String>,
-    /// Run everything: all cluster tests, the long tests, all kernels from Linux 6.1, and all emulated NICs.
+    /// Run everything: all cluster tests, the long tests, all kernels from Linux 6.1, all emulated NICs, and arm64.
     #[arg(long)]
     full: bool,
     /// Run only this step.
@@ -67,6 +68,8 @@ enum Step {
     Kernel,
     /// The product with emulated NICs.
     Nics,
+    /// Every BPF program, and the release build of the product, on an emulated arm64 kernel.
+    Arm64,
 }
 
 impl Step {
@@ -75,7 +78,7 @@ impl Step {
         match self {
             Self::Lint | Self::Test | Self::E2e | Self::Sim => Tier::Default,
             Self::Alone | Self::Kernel => Tier::Ci,
-            Self::Deny | Self::Nics => Tier::Full,
+            Self::Deny | Self::Nics | Self::Arm64 => Tier::Full,
         }
     }
 }
@@ -229,6 +232,12 @@ fn test_under_qemu(args: &Args, built: &Built, report: &mut Report) {
         });
         skipped.into_iter().flatten().for_each(|nics| report.note(nics));
     }
+    if args.selects(Step::Arm64) {
+        report.step("arm64", "a cross build, on an emulated arm64 kernel", || {
+            let arm64 = Built::by(build::release_for(Arch::Arm64)?.arg("--test=kernel"))?;
+            run_virtual_machines(Command::new(built.program(LAB)?).arg("kernels").arg(arm64.test("kernel")?), &arm64)
+        });
+    }
 }
 
 /// Runs a command of `lab`. Returns a line for each machine that it had to skip.
@@ -249,7 +258,7 @@ fn note_left_out(args: &Args, runner: &Runner<'_>, report: &mut Report) -> Resul
     }
     if args.tier() < Tier::Full {
         let count = runner.list(&format!("not {}", Tier::Ci.filter()))?.len();
-        report.note(format!("left out: {count} long tests, more kernels, NICs, cargo-deny; --full adds them"));
+        report.note(format!("left out: {count} long tests, more kernels, NICs, arm64, cargo-deny; --full adds them"));
     }
     Ok(())
 }

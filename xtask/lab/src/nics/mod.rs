@@ -13,6 +13,7 @@ use std::{env, thread};
 use anyhow::{Context as _, Result, ensure};
 use checks::{Outcome, check_mode};
 use testbed::Testbed;
+use xtask::arch::Arch;
 use xtask::step;
 
 use crate::kernel::KERNEL_ENV;
@@ -87,7 +88,7 @@ impl Mode {
 /// This host is not x86-64, no kernel can be fetched, or a test fails.
 pub fn check(product: &Path) -> Result<Vec<String>> {
     ensure!(env::consts::ARCH == "x86_64", "the emulated NICs are for x86_64");
-    let archive = Archive::open()?;
+    let archive = Archive::open(Arch::Amd64)?;
     let kernel = match env::var_os(KERNEL_ENV) {
         Some(image) => Kernel::at(PathBuf::from(image)),
         None => archive.newest(SERIES, FLAVOUR)?,

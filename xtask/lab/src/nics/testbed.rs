@@ -20,11 +20,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use xtask::arch::Arch;
 
 use super::Nic;
 use crate::testbed::{Between, Host, Lab, Process, Role, Topology, VIPS4, vip4};
 use crate::traffic::HTTP_PORT;
-use crate::vm::{Initramfs, Kernel, Machine, SERVE, Shell};
+use crate::vm::{Initramfs, Kernel, Machine, SERVE, Shell, Userspace};
 
 /// Time limit for the boot and for each command. On a busy machine, an emulated CPU takes minutes to load the data plane.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
@@ -113,7 +114,7 @@ impl Testbed {
             devices.extend(nic_device(&lab, number, nic)?);
         }
         let mut command = lab.host("bridge")?.command(qemu);
-        command.args(Machine { kernel, initramfs: &archive, devices: &devices }.args());
+        command.args(Machine { arch: Arch::Amd64, kernel, initramfs: &archive, devices: &devices }.args());
         let machine = lab.spawn("bridge", "machine", command)?;
         let shell = Shell::connect(&socket, COMMAND_TIMEOUT).with_context(|| machine.log_tail())?;
         Ok(Self { lab, machine, shell })
@@ -222,7 +223,7 @@ fn nic_device(lab: &Lab, number: usize, nic: &Nic) -> Result<[String; 4]> {
 }
 
 fn initramfs(lab: &Lab, kernel: &Kernel, product: &Path, nics: &[Nic; 2]) -> Result<std::path::PathBuf> {
-    let initramfs = Initramfs::new(lab.directory().join("root"))?;
+    let initramfs = Initramfs::new(lab.directory().join("root"), Userspace::of_host())?;
     initramfs.program(product, "redirector")?;
     initramfs.installed("ip")?;
     initramfs.installed("ethtool")?;

@@ -1,16 +1,18 @@
-//! Downloads and unpacks Debian's kernels and emulator without installing them. Uses separate package lists, so the
+//! Downloads and unpacks Debian's kernels, emulator and arm64 programs without installing them. Uses separate package lists, so the
 //! machine's remain unchanged.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
+use xtask::arch::Arch;
 use xtask::step;
 
 use super::kernel::entries;
-use super::{Kernel, QEMU};
+use super::{Kernel, QEMU, Userspace};
 
 /// Small archives with all kernels from 6.1, and with an emulator for Debian 12. The main archives are larger and have
 /// older kernels.
@@ -19,16 +21,26 @@ Types: deb
 URIs: http://deb.debian.org/debian
 Suites: bookworm-backports trixie-backports
 Components: main
-Architectures: amd64
 Signed-By: /usr/share/keyrings/debian-archive-keyring.gpg
 
 Types: deb
 URIs: http://deb.debian.org/debian-security
 Suites: bookworm-security trixie-security
 Components: main
-Architectures: amd64
 Signed-By: /usr/share/keyrings/debian-archive-keyring.gpg
 ";
+
+/// The archive for the programs of another architecture. Their C library must be at least as new as the cross compiler's.
+const USERSPACE_SOURCE: &str = "
+Types: deb
+URIs: http://deb.debian.org/debian
+Suites: trixie
+Components: main
+Signed-By: /usr/share/keyrings/debian-archive-keyring.gpg
+";
+
+/// What the lab and the product need in a virtual machine.
+const USERSPACE_PACKAGES: [&str; 4] = ["busybox-static", "iproute2", "libgcc-s1", "util-linux"];
 
 /// Directory of the downloads. All checkouts share it.
 const CACHE: &str = "/var/cache/redirector/kernels";
@@ -38,6 +50,7 @@ const EMULATOR: &str = "qemu-system-x86/bookworm-backports";
 
 /// Debian's package archive, and a cache of kernels.
 pub struct Archive {
+    arch: Arch,
     folder: PathBuf,
     /// Names of all kernel packages in the archive.
     packages: BTreeSet<String>,
@@ -50,16 +63,17 @@ impl Archive {
     ///
     /// # Errors
     /// The cache directory cannot be created, locked or written.
-    pub fn open() -> Result<Self> {
-        let folder = PathBuf::from(CACHE);
+    pub fn open(arch: Arch) -> Result<Self> {
+        let folder = Path::new(CACHE).join(arch.debian_name());
         let lists = folder.join("lists/partial");
         fs::create_dir_all(&lists).with_context(|| format!("create {}", lists.display()))?;
         let path = folder.join("lock");
         let lock = File::create(&path).with_context(|| format!("create {}", path.display()))?;
         lock.lock().with_context(|| format!("lock {}", path.display()))?;
-        let mut archive = Self { folder, packages: BTreeSet::new(), _lock: lock };
+        let mut archive = Self { arch, folder, packages: BTreeSet::new(), _lock: lock };
         let sources = archive.folder.join("debian.sources");
-        fs::write(&sources, SOURCES).with_context(|| format!("write {}", sources.display()))?;
+        let text = if arch == Arch::HOST { SOURCES.to_owned() } else { [SOURCES, USERSPACE_SOURCE].concat() };
+        fs::write(&sources, text).with_context(|| format!("write {}", sources.display()))?;
         let listed = step::read(archive.apt("apt-get").args(["-qq", "update"])).and_then(|_| {
             step::read(archive.apt("apt-cache").args(["search", "--names-only", "^linux-(image|binary|modules)-[0-9]"]))
         });
@@ -75,8 +89,8 @@ impl Archive {
         Ok(archive)
     }
 
-    /// Returns the newest kernel of these series, such as `6.12`, that has modules. The flavour is `cloud-amd64` or
-    /// `amd64`.
+    /// Returns the newest kernel of these series, such as `6.12`, that has modules. The flavour is the end of its release,
+    /// such as `cloud-amd64`.
     ///
     /// # Errors
     /// Neither the archive nor the cache has such a kernel, or it cannot be downloaded and unpacked.
@@ -116,6 +130,24 @@ impl Archive {
         Ok(root.join("usr/bin").join(QEMU))
     }
 
+    /// Returns programs for an architecture that is not this machine's.
+    ///
+    /// # Errors
+    /// Their packages cannot be downloaded or unpacked.
+    pub fn userspace(&self) -> Result<Userspace> {
+        let root = self.folder.join("userspace");
+        if !root.exists() {
+            let mut install = self.apt("apt-get");
+            install.args(["install", "--simulate", "--no-install-recommends"]).args(USERSPACE_PACKAGES);
+            let plan = step::read(&mut install)?;
+            let with_dependencies = plan.lines().filter_map(|line| line.strip_prefix("Inst ")?.split(' ').next());
+            let packages: Vec<String> = with_dependencies.map(str::to_owned).collect();
+            // Programs look for their loader in /lib.
+            self.unpack(&packages, &root, |tree| Ok(symlink("usr/lib", tree.join("lib"))?))?;
+        }
+        Ok(Userspace { arch: self.arch, root })
+    }
+
     /// Unpacks a kernel and runs `depmod` for its modules, which the package's installation would do.
     fn fetch(&self, release: &str, root: &Path) -> Result<()> {
         let packages = self.packages_of(release).with_context(|| format!("Debian's archive has no Linux {release}"))?;
@@ -131,7 +163,7 @@ impl Archive {
     /// Downloads packages and unpacks them to the new directory `root`. `finish` completes the files before that
     /// directory appears.
     fn unpack(&self, packages: &[String], root: &Path, finish: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
-        println!("  fetching {}", packages.join(" and "));
+        println!("  fetching {}", packages.join(", "));
         let unfinished = self.folder.join("unfinished");
         if unfinished.exists() {
             fs::remove_dir_all(&unfinished).with_context(|| format!("remove {}", unfinished.display()))?;
@@ -155,6 +187,9 @@ impl Archive {
             "Dir::Etc::sourceparts=/dev/null".into(),
             format!("Dir::State::lists={folder}/lists"),
             format!("Dir::Cache={folder}"),
+            "Dir::State::status=/dev/null".into(),
+            format!("APT::Architecture={}", self.arch.debian_name()),
+            format!("APT::Architectures={}", self.arch.debian_name()),
             "APT::Sandbox::User=root".into(),
         ] {
             apt.args(["-o", &option]);

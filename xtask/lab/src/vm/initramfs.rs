@@ -1,7 +1,5 @@
 //! Initramfs of a virtual machine: busybox, programs with their libraries, kernel modules, and a script to run.
 
-use std::collections::BTreeSet;
-use std::env;
 use std::fs::{self, File, Permissions};
 use std::io::Write as _;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -9,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
+use xtask::arch::Arch;
 use xtask::step;
 
 use super::Kernel;
@@ -33,9 +32,29 @@ echo "ENDED$?"
 busybox poweroff -f
 "#;
 
+/// A tree of installed programs and their libraries.
+pub struct Userspace {
+    pub arch: Arch,
+    pub root: PathBuf,
+}
+
+impl Userspace {
+    /// Returns that of this machine.
+    pub fn of_host() -> Self {
+        Self { arch: Arch::HOST, root: "/".into() }
+    }
+
+    fn find(&self, program: &str) -> Result<PathBuf> {
+        let folders = ["usr/local/sbin", "usr/local/bin", "usr/sbin", "usr/bin", "sbin", "bin"];
+        let mut places = folders.into_iter().map(|folder| self.root.join(folder).join(program));
+        places.find(|path| path.is_file()).with_context(|| format!("found no {program} in {}", self.root.display()))
+    }
+}
+
 /// An initramfs under construction.
 pub struct Initramfs {
     root: PathBuf,
+    userspace: Userspace,
 }
 
 impl Initramfs {
@@ -43,7 +62,7 @@ impl Initramfs {
     ///
     /// # Errors
     /// The directory cannot be replaced or filled, or busybox is not installed.
-    pub fn new(root: PathBuf) -> Result<Self> {
+    pub fn new(root: PathBuf, userspace: Userspace) -> Result<Self> {
         if root.exists() {
             fs::remove_dir_all(&root).with_context(|| format!("remove {}", root.display()))?;
         }
@@ -51,8 +70,8 @@ impl Initramfs {
             fs::create_dir_all(root.join(folder)).with_context(|| format!("create {folder} in {}", root.display()))?;
         }
         symlink("/run", root.join("var/run")).context("link /var/run to /run")?;
-        let initramfs = Self { root };
-        initramfs.program(&which("busybox")?, "busybox")?;
+        let initramfs = Self { root, userspace };
+        initramfs.installed("busybox")?;
         initramfs.script("init", &INIT.replace("ENDED", ENDED))?;
         Ok(initramfs)
     }
@@ -62,16 +81,17 @@ impl Initramfs {
     /// # Errors
     /// `strip` fails, or the libraries cannot be listed or copied.
     pub fn program(&self, path: &Path, name: &str) -> Result<()> {
-        step::run(Command::new("strip").arg("-o").arg(self.root.join("bin").join(name)).arg(path))?;
-        libraries(path)?.iter().try_for_each(|library| self.copy(library, library))
+        let Userspace { arch, root } = &self.userspace;
+        arch.strip(path, &self.root.join("bin").join(name))?;
+        arch.libraries(path, root)?.iter().try_for_each(|library| self.copy(&root.join(library), library))
     }
 
-    /// Adds an installed program of this machine.
+    /// Adds a program of its userspace.
     ///
     /// # Errors
     /// The program is not installed, or [`Self::program`] fails.
     pub fn installed(&self, name: &str) -> Result<()> {
-        self.program(&which(name)?, name)
+        self.program(&self.userspace.find(name)?, name)
     }
 
     /// Adds kernel modules and their dependencies, to load at boot.
@@ -144,19 +164,4 @@ impl Initramfs {
         fs::create_dir_all(folder).with_context(|| format!("create {}", folder.display()))?;
         Ok(path)
     }
-}
-
-/// Returns the shared libraries of an executable, with the loader. Empty if it is linked statically.
-fn libraries(executable: &Path) -> Result<BTreeSet<PathBuf>> {
-    let output = Command::new("ldd").arg(executable).output().context("run ldd")?;
-    let text = String::from_utf8_lossy(&output.stdout);
-    let words = text.lines().filter_map(|line| line.split_whitespace().find(|word| word.starts_with('/')));
-    Ok(words.map(PathBuf::from).collect())
-}
-
-fn which(program: &str) -> Result<PathBuf> {
-    let path = env::var_os("PATH").unwrap_or_default();
-    let system = ["/usr/sbin", "/sbin"].map(PathBuf::from);
-    let mut places = env::split_paths(&path).chain(system).map(|directory| directory.join(program));
-    places.find(|host_path| host_path.is_file()).with_context(|| format!("found no {program} on PATH"))
 }

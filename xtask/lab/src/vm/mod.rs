@@ -15,12 +15,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 pub use debian::Archive;
-pub use initramfs::Initramfs;
+pub use initramfs::{Initramfs, Userspace};
 pub use kernel::Kernel;
 pub use shell::{SERVE, Shell};
+use xtask::arch::Arch;
 
 /// A virtual machine with one emulated CPU, since hardware virtualisation is not available everywhere.
 pub struct Machine<'a> {
+    pub arch: Arch,
     pub kernel: &'a Kernel,
     /// Archive from [`Initramfs::pack`].
     pub initramfs: &'a Path,
@@ -28,35 +30,23 @@ pub struct Machine<'a> {
     pub devices: &'a [String],
 }
 
-/// Name of the emulator in distributions.
+/// Name of the emulator of amd64 in distributions.
 pub const QEMU: &str = "qemu-system-x86_64";
 
-const BASE: [&str; 16] = [
-    "-machine",
-    "accel=tcg",
-    "-cpu",
-    "max",
-    "-smp",
-    "1",
-    "-m",
-    "1G",
-    "-no-reboot",
-    "-nodefaults",
-    "-display",
-    "none",
-    "-serial",
-    "stdio",
-    "-append",
-    "console=ttyS0 quiet panic=-1",
-];
+const BASE: &str = "-accel tcg -smp 1 -m 1G -no-reboot -nodefaults -display none -serial stdio";
 
 impl Machine<'_> {
     /// Returns the emulator's arguments. The machine's console is its standard output.
     pub fn args(&self) -> impl Iterator<Item = &OsStr> {
+        let board = match self.arch {
+            Arch::Amd64 => ["-machine", "pc", "-cpu", "max", "-append", "console=ttyS0 quiet panic=-1"],
+            // The CPU of common servers. `max` would spend most of its time on pointer authentication.
+            Arch::Arm64 => ["-machine", "virt", "-cpu", "neoverse-n1", "-append", "console=ttyAMA0 quiet panic=-1"],
+        };
         let image = [OsStr::new("-kernel"), self.kernel.image.as_os_str()];
         let initramfs = [OsStr::new("-initrd"), self.initramfs.as_os_str()];
         let devices = self.devices.iter().map(OsStr::new);
-        BASE.iter().map(OsStr::new).chain(image).chain(initramfs).chain(devices)
+        BASE.split(' ').chain(board).map(OsStr::new).chain(image).chain(initramfs).chain(devices)
     }
 
     /// Boots the machine, calls `show` with every line of its console, and waits for the halt.
@@ -64,16 +54,17 @@ impl Machine<'_> {
     /// # Errors
     /// qemu cannot be started, the script fails or does not finish, or the machine does not halt in time.
     pub fn run(&self, timeout: Duration, show: impl FnMut(&str)) -> Result<()> {
-        let mut qemu = Command::new(QEMU)
+        let program = format!("qemu-system-{}", self.arch.linux_name());
+        let mut qemu = Command::new(&program)
             .args(self.args())
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .spawn()
-            .with_context(|| format!("run {QEMU}"))?;
+            .with_context(|| format!("run {program}"))?;
         let status = read_console(&mut qemu, timeout, show);
         // Fails if qemu has already ended.
         let _ = qemu.kill();
-        qemu.wait().with_context(|| format!("wait for {QEMU}"))?;
+        qemu.wait().with_context(|| format!("wait for {program}"))?;
         match status?.as_deref() {
             Some("0") => Ok(()),
             Some(status) => bail!("the script on Linux {} ended with status {status}", self.kernel.release),

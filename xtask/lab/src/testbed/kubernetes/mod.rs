@@ -18,6 +18,7 @@ use anyhow::{Context as _, Result, ensure};
 pub use control_plane::{API_PORT, CONTROL_PLANE};
 use serde_json::Value;
 pub use workers::Pod;
+use xtask::arch::Arch;
 use xtask::build::Profile;
 use xtask::setup::{self, Purpose};
 use xtask::{controller, package, step};
@@ -43,7 +44,7 @@ impl Kubernetes {
     /// A program is missing, or does not become ready.
     pub fn up(topology: &Topology) -> Result<Self> {
         setup::install_programs(Purpose::KubernetesDemo)?;
-        let site = Self { controller: controller::build(Profile::Dev)?, lab: Lab::up(topology)? };
+        let site = Self { controller: controller::build(Profile::Dev, Arch::HOST)?, lab: Lab::up(topology)? };
         site.start_control_plane()?;
         site.start_workers()?;
         site.install_chart()?;
