@@ -109,7 +109,7 @@ fn datagrams_are_balanced(cluster: &Cluster, mut files: SiteFiles) -> Result<()>
 fn unload_undoes_the_setup(cluster: &Cluster) -> Result<()> {
     let host = cluster.lab.host("n2")?;
     let setup = || {
-        let script = "ip -o address show dev lo scope global | wc -l; cd /proc/sys/net/ipv4/conf/eth0; cat arp_ignore arp_announce";
+        let script = "ip -o address show dev lo | grep -vc -e 127.0.0.1/ -e ' ::1/'; cd /proc/sys/net/ipv4/conf/eth0; cat arp_ignore arp_announce";
         step::read(host.command("sh").args(["-c", script]))
             .map(|text| text.split_whitespace().collect::<Vec<_>>().join(" "))
     };
