@@ -68,9 +68,11 @@ impl LongConnections {
             let stream = connect(target, Some(source), timeout.max(OPEN_TIMEOUT))?;
             let ends = (stream.local_addr()?, target);
             let input = upgrade(stream, target)?;
-            input.get_ref().set_read_timeout(Some(timeout))?;
-            input.get_ref().set_write_timeout(Some(timeout))?;
-            let connection = Connection { number, ends, input, backend: String::new() };
+            let mut connection = Connection { number, ends, input, backend: String::new() };
+            // A fault may follow at once. The report must still know the backend of each connection.
+            ensure!(connection.exchange_line(0)?, "connection {connection} got wrong bytes at its first line");
+            connection.input.get_ref().set_read_timeout(Some(timeout))?;
+            connection.input.get_ref().set_write_timeout(Some(timeout))?;
             let stop = open.stop.clone();
             let lines = open.lines.clone();
             let thread = thread::Builder::new().stack_size(STACK_BYTES);
@@ -146,7 +148,7 @@ impl fmt::Display for Connection {
 impl Connection {
     fn exchange(mut self, interval: Duration, stop: &AtomicBool, lines: &AtomicU64) -> Outcome {
         let mut outcome = Outcome::default();
-        for sequence in 0_u64.. {
+        for sequence in 1_u64.. {
             let started = Instant::now();
             match self.exchange_line(sequence) {
                 Ok(true) => {}
