@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use lab::testbed::Topology;
 use lab::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream};
 use redirector::api::view::Backend;
@@ -14,6 +14,9 @@ use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, targets, wait_unt
 
 /// What may pass until flows have left a dead backend. Two seconds on an idle machine, see `backends.md`.
 const LIMIT: Duration = Duration::from_secs(8);
+
+/// So many that n1 tracks one on b1 in each of the four pools, whichever ports the client draws.
+const CONNECTIONS: usize = 200;
 
 /// Returns the entries of b1 in all pools.
 fn entries_of_b1(cluster: &Cluster, node: &str) -> Result<Vec<Backend>> {
@@ -34,13 +37,14 @@ fn flows_leave_a_removed_backend_when_it_dies() -> Result<()> {
     let tcp = targets(&cluster.config, HTTP_PORT);
     let (flows, connections) = cluster.lab.client().run(|| -> Result<_> {
         let flows = Stream::new(200, &udp, 24).start()?;
-        Ok((flows, LongConnections::open(&tcp, 24, Duration::from_millis(200), WAIT_TIMEOUT)?))
+        Ok((flows, LongConnections::open(&tcp, CONNECTIONS, Duration::from_millis(500), WAIT_TIMEOUT)?))
     })??;
 
     cluster.config.pool.iter_mut().for_each(|pool| pool.backend.retain(|backend| backend.name != "b1"));
     cluster.apply()?;
+    let mut pools = Vec::new();
     wait_until("b1 is shown as removed, with its flows", || {
-        let pools = entries_of_b1(&cluster, "n1")?;
+        pools = entries_of_b1(&cluster, "n1")?;
         let is_removed = |backend: &Backend| {
             let health = backend.health.as_ref();
             let reason = health.and_then(|health| health.reason.as_deref()).unwrap_or_default();
@@ -49,7 +53,8 @@ fn flows_leave_a_removed_backend_when_it_dies() -> Result<()> {
                 && reason.contains("left")
         };
         Ok(pools.len() == cluster.config.pool.len() && pools.iter().all(is_removed))
-    })?;
+    })
+    .with_context(|| format!("{pools:#?}"))?;
     // The next agents' configuration never had b1.
     for node in cluster.lab.nodes() {
         cluster.lab.kill_agent(&node)?;

@@ -132,7 +132,8 @@ fn migration_lasts_until_old_flows_end() -> Result<()> {
     let mut cluster = Cluster::up(&topology, three_backends(&topology, &["l2"]))?;
     let web = targets(&cluster.config, HTTP_PORT);
     let client = cluster.lab.client();
-    let long = client.run(|| LongConnections::open(&web, 32, Duration::from_millis(150), WAIT_TIMEOUT))??;
+    // So many that each of the four pools has one on b1.
+    let long = client.run(|| LongConnections::open(&web, 120, Duration::from_millis(150), WAIT_TIMEOUT))??;
     drain(&mut cluster, "b1");
     cluster.apply()?;
     let all = migrating(&cluster, "n1", "")?;
