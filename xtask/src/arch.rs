@@ -75,8 +75,7 @@ impl Arch {
         let compiler = ebpf::Toolchain::find()?.compiler.root;
         let triple = format!("{}-unknown-linux-gnu", self.linux_name());
         let mut cargo = step::cargo_at(compiler.join("bin/cargo"));
-        // Without `test`, packages and tests would each compile all dependencies.
-        cargo.args(["build", "-Zbuild-std=std,test", "--target", &triple]);
+        cargo.args(["build", "-Zbuild-std", "--target", &triple]);
         cargo.arg(format!("--config=target.{triple}.linker='{}'", self.tool("gcc")));
         cargo.env("RUSTC", compiler.join("bin/rustc")).env("RUSTC_BOOTSTRAP", "1");
         Ok(cargo)

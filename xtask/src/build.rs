@@ -47,17 +47,13 @@ impl Profile {
     pub fn cargo(self, command: &[&str]) -> Command {
         let mut cargo = step::cargo();
         // `suite` depends on the product and the lab.
-        cargo.args(command).args(["--locked", "--package=suite"]);
+        cargo.args(command).args(["--locked", "--package=suite"]).args(self.flags());
         if self == Self::Release {
-            cargo.arg("--release");
             return cargo;
         }
 
         // `packets` adds the dependencies of unit tests.
         cargo.arg("--package=packets");
-        if self == Self::Optimised {
-            cargo.args(["--config", ".cargo/optimised.toml"]);
-        }
         // Clippy is the compiler, since `cargo clippy` would process all crates a second time.
         if has_clippy() {
             cargo.env("RUSTC_WORKSPACE_WRAPPER", "clippy-driver");
@@ -76,13 +72,22 @@ impl Profile {
         }
         Built::by(&mut cargo)
     }
-}
 
-/// Returns the command that builds the product for an architecture, as users get it. The caller may add tests of the suite.
-pub(crate) fn release_for(arch: Arch) -> Result<Command> {
-    let mut cargo = arch.cargo_build()?;
-    cargo.args(["--locked", "--release", "--package=suite", "--package", REDIRECTOR.package, "--bin", REDIRECTOR.name]);
-    Ok(cargo)
+    /// Returns the command that builds the product for an architecture. The caller may add tests of the suite.
+    pub(crate) fn product_for(self, arch: Arch) -> Result<Command> {
+        let mut cargo = arch.cargo_build()?;
+        cargo.args(["--locked", "--package=suite"]).args(self.flags());
+        cargo.args(["--package", REDIRECTOR.package, "--bin", REDIRECTOR.name]);
+        Ok(cargo)
+    }
+
+    fn flags(self) -> &'static [&'static str] {
+        match self {
+            Self::Dev => &[],
+            Self::Optimised => &["--config", ".cargo/optimised.toml"],
+            Self::Release => &["--release"],
+        }
+    }
 }
 
 pub(crate) fn has_clippy() -> bool {

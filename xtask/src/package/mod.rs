@@ -14,7 +14,7 @@ pub use kubernetes::{chart, image};
 use tree::{Tree, copy, write};
 
 use crate::arch::Arch;
-use crate::build::{self, Built, Profile, REDIRECTOR};
+use crate::build::{Built, Profile, REDIRECTOR};
 use crate::setup::{self, Purpose};
 use crate::{controller, step, user};
 
@@ -76,7 +76,7 @@ fn product(arch: Arch) -> Result<PathBuf> {
     }
     // A cross build needs the BPF toolchain from its start.
     setup::command(Purpose::Build)?;
-    Ok(Built::by(&mut build::release_for(arch)?)?.program(REDIRECTOR)?.to_owned())
+    Ok(Built::by(&mut Profile::Release.product_for(arch)?)?.program(REDIRECTOR)?.to_owned())
 }
 
 /// Builds the package for Debian and Ubuntu in the directory `output`. Returns its path.

@@ -15,7 +15,7 @@ use nextest::Runner;
 use tier::{PROMISES, Tier};
 
 use crate::arch::Arch;
-use crate::build::{self, Built, LAB, REDIRECTOR, SIM};
+use crate::build::{Built, LAB, REDIRECTOR, SIM};
 use crate::setup::{self, Purpose};
 use crate::step::{self, Report};
 use crate::{sim, user};
@@ -68,7 +68,7 @@ enum Step {
     Kernel,
     /// The product with emulated NICs.
     Nics,
-    /// Every BPF program, and the release build of the product, on an emulated arm64 kernel.
+    /// Every BPF program, and the product, on an emulated arm64 kernel.
     Arm64,
 }
 
@@ -234,7 +234,7 @@ fn test_under_qemu(args: &Args, built: &Built, report: &mut Report) {
     }
     if args.selects(Step::Arm64) {
         report.step("arm64", "a cross build, on an emulated arm64 kernel", || {
-            let arm64 = Built::by(build::release_for(Arch::Arm64)?.arg("--test=kernel"))?;
+            let arm64 = Built::by(args.tier().profile().product_for(Arch::Arm64)?.arg("--test=kernel"))?;
             run_virtual_machines(Command::new(built.program(LAB)?).arg("kernels").arg(arm64.test("kernel")?), &arm64)
         });
     }
