@@ -10,7 +10,8 @@ use crate::arch::Arch;
 use crate::build::{Built, CONTROLLER, Profile, has_clippy};
 use crate::step;
 
-const MANIFEST: &str = "--manifest-path=redirector/kubernetes/Cargo.toml";
+/// Makes cargo work on the controller's workspace.
+pub(crate) const MANIFEST: &str = "--manifest-path=redirector/kubernetes/Cargo.toml";
 
 /// Returns the path of the controller: that in `REDIRECTOR_KUBERNETES_BIN`, or of a new build.
 ///

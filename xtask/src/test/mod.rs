@@ -18,7 +18,7 @@ use crate::arch::Arch;
 use crate::build::{Built, LAB, REDIRECTOR, SIM};
 use crate::setup::{self, Purpose};
 use crate::step::{self, Report};
-use crate::{sim, user};
+use crate::{controller, sim, user};
 
 /// The tests of the simulation use the seeds before this one.
 const FIRST_SEED: u64 = 5;
@@ -167,7 +167,8 @@ fn lint(args: &Args, built: &Built, report: &mut Report) {
     }
     if args.selects(Step::Deny) {
         report.step("deny", "licences, duplicates and sources of the dependencies", || {
-            step::run(step::cargo().args(["deny", "--workspace", "check", "licenses", "bans", "sources"]))
+            step::run(step::cargo().args(["deny", "--workspace", "check", "licenses", "bans", "sources"]))?;
+            step::run(step::cargo().args(["deny", controller::MANIFEST, "check", "licenses", "sources"]))
         });
     }
 }
