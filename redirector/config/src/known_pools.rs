@@ -23,7 +23,8 @@ pub fn read_changes(text: &str, own: &Config, own_text: &str) -> Option<Config> 
     let known: HashMap<&str, &Arc<PoolConfig>, RandomState> =
         known.iter().map(|part| part.text).zip(&own.pools).collect();
     let (pools, next_others): (Vec<_>, Vec<_>) = parts(text)?.into_iter().partition(is_pool);
-    let has_same_others = others == next_others;
+    // With source NAT, the services also depend on the pools.
+    let has_same_others = others == next_others && own.snat_services().next().is_none();
     let others = if has_same_others { Vec::new() } else { next_others };
     let new_pools = pools.iter().filter(|part| !known.contains_key(part.text));
     let unknown: String = others.iter().chain(new_pools).map(|part| part.text).collect();
@@ -39,6 +40,7 @@ pub fn read_changes(text: &str, own: &Config, own_text: &str) -> Option<Config> 
             config = Config { confirm_within: Duration::ZERO, ..own.clone() };
         }
         config.pools = pools.map(|pool| pool.or_else(|| new.next())).collect::<Option<_>>()?;
+        config.complete_snat();
         let config = config.with_local_names();
         validate::check(&config, notes);
         new.next().is_none().then_some(config)
@@ -83,6 +85,25 @@ mod tests {
             let known = config.pools.iter().filter(|pool| own.pools.iter().any(|own| Arc::ptr_eq(own, pool))).count();
             let same = pools.iter().filter(|pool| [("one", 1), ("two", 2), ("three", 3)].contains(pool)).count();
             assert_eq!(known, same, "{pools:?}");
+        }
+    }
+
+    #[test]
+    fn services_are_stateful_exactly_while_their_pool_has_source_nat() {
+        let site = |port: u16, mode: &str| {
+            format!(
+                "[[member]]\nname = 'n1'\naddress = '192.0.2.2'\ninterface = 'eth0'\nsource = '192.0.2.102'\n\
+                 [[vip]]\naddress = '192.0.2.1'\n\
+                 [[service]]\nname = 'web'\nvip = '192.0.2.1'\nprotocol = 'tcp'\nports = {port}\npool = 'web'\n\
+                 [[pool]]\nname = 'web'\nmode = '{mode}'\n[[pool.backend]]\nname = 'b'\naddress = '192.0.2.3'\n"
+            )
+        };
+        for (old_mode, port, mode) in [("snat", 81, "snat"), ("l2", 80, "snat"), ("snat", 80, "l2")] {
+            let before = site(80, old_mode);
+            let own = parse("own", &["[node]\nname = 'n1'\n", NODE, &before].concat()).unwrap();
+            let config = read_changes(&site(port, mode), &own, &before).unwrap();
+            assert_eq!(config.services[0].stateful, mode == "snat", "from {old_mode} to {mode}");
+            assert_eq!(config, merge("whole", &site(port, mode), &own).unwrap());
         }
     }
 
