@@ -334,8 +334,18 @@ fn quoted6<F: Frame>(frame: &F, packet: &mut Packet, at: usize) -> StageResult<(
         return Err(Reason::IcmpBadQuote);
     }
     let client = Address { words: ip.dst };
-    let quoted = Tuple { src: client, dst: packet.tuple.dst, sport: 0, dport: 0, protocol: ip.next };
-    quoted_ports(frame, packet, at + 40, quoted)
+    let mut quoted = Tuple { src: client, dst: packet.tuple.dst, sport: 0, dport: 0, protocol: ip.next };
+    let mut ports_at = at + 40;
+    // The sender of a long datagram fragments it, and learns a smaller MTU only from the error about its first fragment.
+    if ip.next == protocol::FRAGMENT {
+        let fragment: Extension = frame.read(ports_at).ok_or(Reason::IcmpBadQuote)?;
+        if u16::from_be(fragment.detail) >> 3 != 0 {
+            return Err(Reason::IcmpBadQuote);
+        }
+        quoted.protocol = fragment.next;
+        ports_at += size_of::<Extension>();
+    }
+    quoted_ports(frame, packet, ports_at, quoted)
 }
 
 /// Completes the tuple of a quoted packet, whose transport header is at `at`. Its source port is the service's port.
