@@ -6,13 +6,12 @@ use divan::counter::ItemsCount;
 use divan::{Bencher, black_box};
 use redirector_base::node::NodeId;
 use redirector_cluster::flow_sync::key::FlowKey;
-use redirector_cluster::flow_sync::wire::{Batch, BatchWriter, FlowCopy, Header};
+use redirector_cluster::flow_sync::wire::{Batch, BatchWriter, FlowCopy, Header, Source};
 use redirector_ebpf::flow_hash::{FlowHash, HashKey};
 use redirector_ebpf::heartbeat::{Heartbeat, HeartbeatKind};
 use redirector_ebpf::packet::{Address, Tuple, protocol};
 use redirector_ebpf::tables::flow::FlowState;
 use redirector_ebpf::tables::liveness::NodeStatus;
-use redirector_ebpf::tables::snat::Binding;
 use redirector_ebpf::tables::{HeartbeatConfig, NodeSet};
 use redirector_policy::maglev::Member;
 use redirector_policy::{maglev, slots};
@@ -75,7 +74,7 @@ fn copy(number: u32) -> FlowCopy {
         age: 200,
         version: 9,
         origin: NodeId(1),
-        binding: Binding::NONE,
+        source: Source::NONE,
     }
 }
 

@@ -4,7 +4,7 @@ use etherparse::{PacketBuilder, VlanId};
 use redirector_ebpf::bench::TEMPLATE;
 use redirector_ebpf::reason::{Reason, XdpAction};
 
-use self::Segment::{Ack, Fin, Syn};
+use self::Segment::{Ack, Fin, Syn, SynAck};
 use self::Target::{Any, Floors, Packets};
 use crate::node::{CLIENT_MAC, NODE_MAC};
 
@@ -55,10 +55,11 @@ pub(crate) enum Target {
     Any,
 }
 
-/// A TCP packet of a client.
+/// A TCP packet of a client, or a backend's SYN-ACK.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Segment {
     Syn,
+    SynAck,
     Ack,
     Fin,
 }
@@ -227,9 +228,10 @@ impl Cell {
         let payload = vec![0; TEMPLATE - headers];
         // Source NAT assures a flow only if its client acknowledges the reply.
         let next_sequence = 1 + payload.len() as u32;
-        let tcp = builder.tcp(from, to, 1, 1000);
+        let tcp = builder.tcp(from, to, u32::from(self.segments[0] != SynAck), 1000);
         let tcp = match self.segments[0] {
             Syn => tcp.syn(),
+            SynAck => tcp.syn().ack(next_sequence),
             Ack => tcp.ack(next_sequence),
             Fin => tcp.ack(next_sequence).fin(),
         };

@@ -161,11 +161,13 @@ impl Bench {
 
     /// Opens flows with source NAT, each by a whole handshake.
     fn bind(&mut self, flows: u64) -> Result<()> {
+        // The replies need consecutive ports.
+        self.node.free_source_ports();
         let events_before = self.node.read_events();
         self.run_packets(self.run_of(&SNAT_REQUEST.with(&Segment::Syn), flows, 0), flows * 4)?;
         let opened = self.node.maps.flows.iter(&self.node.desired.node.hash_key);
         self.first_binding = opened.map(|flow| flow.record.binding.port()).min().context("no flow was opened")?;
-        for cell in [SNAT_REPLY, SNAT_REQUEST] {
+        for cell in [SNAT_REPLY.with(&Segment::SynAck), SNAT_REQUEST] {
             self.run_packets(self.run_of(&cell, flows, 0), flows * 4)?;
         }
         let assured = self.node.read_events() - events_before;

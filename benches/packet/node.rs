@@ -12,13 +12,15 @@ use redirector_dataplane::bpf::batch;
 use redirector_dataplane::desired;
 use redirector_dataplane::desired::{DesiredTables, HostInterface};
 use redirector_dataplane::maps::address::mac_word;
+use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_dataplane::maps::{Maps, install};
 use redirector_dataplane::program::{attach, load};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowState};
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::service::WHOLE_SHARE;
-use redirector_ebpf::tables::{LocalNode, MaglevEntry, PathMonitorConfig, PoolOverride, Slot};
+use redirector_ebpf::tables::snat::ClaimState;
+use redirector_ebpf::tables::{LocalNode, LocalStatus, MaglevEntry, PathMonitorConfig, PoolOverride, Slot};
 use redirector_policy::backend::ServiceId;
 
 /// The kernel's index of the node's interface, in the namespace of the cells.
@@ -144,6 +146,13 @@ impl Node {
         Ok(self.maps.reasons.get(&(reason as u32), 0)?.iter().sum())
     }
 
+    /// Empties the port table of source NAT, with its cursors.
+    pub(crate) fn free_source_ports(&self) {
+        for claim in (0..).map_while(|place| self.maps.flows.port_claims(place)).flat_map(|claims| &claims.claims) {
+            claim.take(claim.state(), ClaimState::default(), 0);
+        }
+    }
+
     /// Removes all flows from the table, or only those that are not established.
     pub(crate) fn sweep(&mut self, established_too: bool) {
         let key = self.desired.node.hash_key;
@@ -159,6 +168,7 @@ fn fill(directory: &Path, config: &Config, interface: u32) -> Result<(Maps, Desi
     let mut maps = Maps::open(directory)?;
     let desired = desired::compile(config, [7; 16], &links, maps.registry()?)?;
     install::install(&mut maps, &desired)?;
+    maps.liveness.condition().synced_at.store(LocalStatus::SYNCED_LONG_AGO);
     // The agent's default: passive checks sample all flows.
     maps.path_health.set_rules(&PathMonitorConfig { sampling: 1, ..PathMonitorConfig::default() })?;
     for (id, hop) in &desired.neighbours {

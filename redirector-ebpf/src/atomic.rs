@@ -146,7 +146,43 @@ impl SharedU64 {
     #[cfg(not(target_arch = "bpf"))]
     #[inline(always)]
     fn atomic(&self) -> &AtomicU64 {
+        #[cfg(feature = "interleave")]
+        interleave::scheduling_point(self.0.get());
         // SAFETY: the word is aligned and lives as long as `self`; all writers use whole-word accesses.
         unsafe { AtomicU64::from_ptr(self.0.get()) }
+    }
+}
+
+/// Scheduling points for a model checker, which runs the packet path of several CPUs in every order.
+#[cfg(all(feature = "interleave", not(target_arch = "bpf")))]
+pub mod interleave {
+    extern crate std;
+
+    use core::cell::Cell;
+
+    /// A function that gets the address of the word that is about to be read or written.
+    pub type Hook = fn(*mut u64);
+
+    std::thread_local! {
+        static HOOK: Cell<Option<Hook>> = const { Cell::new(None) };
+    }
+
+    /// Sets the function that this thread calls before each access to shared memory.
+    pub fn set_hook(hook: Option<Hook>) {
+        HOOK.set(hook);
+    }
+
+    /// Returns whether this thread has a hook.
+    #[inline]
+    pub fn is_active() -> bool {
+        HOOK.get().is_some()
+    }
+
+    /// Calls this thread's hook, if it has one.
+    #[inline]
+    pub fn scheduling_point(word: *mut u64) {
+        if let Some(hook) = HOOK.get() {
+            hook(word);
+        }
     }
 }

@@ -144,6 +144,12 @@ impl FlowHash {
         Self::of_sum(key[11].wrapping_add(parts))
     }
 
+    /// The same hash, with the slot that all flows of this tuple's client share.
+    #[inline(always)]
+    pub fn with_slot_of_client(self, key: &HashKey, tuple: &Tuple, v6: bool) -> Self {
+        Self { position: Self::of_parts(key, tuple, v6, hash_by::CLIENT).position, ..self }
+    }
+
     #[inline(always)]
     fn of_sum(sum: u64) -> Self {
         Self { sum, position: mix(sum, POSITION.0, POSITION.1) }

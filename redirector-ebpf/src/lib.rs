@@ -34,4 +34,4 @@ pub mod pipeline;
 pub mod reason;
 pub mod siphash;
 pub mod tables;
-mod verifier;
+pub mod verifier;

@@ -87,7 +87,9 @@ reasons! {
     SnatCheckReply "snat-check-reply" Pass "The reply to a health check from this node's source address.";
     SnatUnknownReply "snat-unknown-reply" Drop "A packet to a source address that belongs to no flow.";
     SnatNoBinding "snat-no-binding" Drop "A client's packet that opens no flow, and whose source port is unknown.";
-    SnatNotReady "snat-not-ready" Drop "A new flow, while this node lacks a source address or its earlier flows.";
+    SnatNotReady "snat-not-ready" Drop "A new flow, while this node has no source address that it may use.";
+    SnatOutOfState "snat-out-of-state" Drop "A segment that belongs to an earlier connection on its source port.";
+    SnatContention "snat-contention" Drop "Another CPU took the flow's entry or source port at the same moment.";
     NoBackend "no-backend" Drop "The Maglev entry has no backend, or one of another pool.";
     NoPath "no-path" Drop "The backend has no path.";
     NextHopUnresolved "next-hop-unresolved" Drop "The next hop's MAC address is unknown.";
@@ -124,6 +126,7 @@ reasons! {
     SnatPortsExhausted "snat-ports-exhausted" Pass "A new flow was rejected: no source port is free for its backend.";
     SnatNoFlowEntry "snat-no-flow-entry" Pass "A new flow with source NAT was rejected: it could not be inserted.";
     SnatPortReused "snat-port-reused" Pass "A new flow got the source port of a half-open or just closed one.";
+    SnatBackendReset "snat-backend-reset" Pass "A backend got a reset for a connection that no client has any more.";
     FlowRedispatched "flow-redispatched" Pass "A new flow got another backend, since its own is suspect or closed.";
 }
 

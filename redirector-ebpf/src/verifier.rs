@@ -5,7 +5,7 @@
 /// The verifier follows each combination of known values separately. It treats values from a map's memory as unknown.
 /// So paths that differ only in such values are checked once.
 #[inline(always)]
-pub(crate) fn barrier_ref<T>(target: &mut T) -> &mut T {
+pub fn barrier_ref<T>(target: &mut T) -> &mut T {
     #[cfg(target_arch = "bpf")]
     {
         let mut pointer: *mut T = target;

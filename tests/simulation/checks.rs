@@ -341,6 +341,13 @@ impl World {
             if !live || first_alive(&memory.desired.slots[slot], &memory.desired.alive) != other.id.0 {
                 return None;
             }
+            // The entry of a finished connection outlasts its source port, and no node can use it then.
+            let place = flow.port_place(&hash, &memory.desired.node.snat_sources, &memory.desired.registry);
+            let has_lost_port =
+                place.is_some_and(|place| !memory.flows.ports(&hash, &idle, time).is_held_by(&flow, place));
+            if flow.binding().is_finished() && has_lost_port {
+                return None;
+            }
             let copy = theirs.tables.memory.flows.find(&hash, &flow.record.tuple, flow.v6);
             let copied = copy.and_then(|copy| theirs.backend(copy.entry.backend()));
             let own = plane.backend(flow.entry.backend());

@@ -154,6 +154,8 @@ impl Plane {
         };
         // The slow path needs no cache, and an empty one is never stale.
         memory.service_cache = memory.desired.service_cache();
+        // As in the kernel's new maps.
+        memory.condition.synced_at.store(0);
         memory.pools.clear();
         memory.tables.clear();
         if bug == InjectedBug::Unmarked {

@@ -8,6 +8,7 @@ use std::rc::Rc;
 use fixtures::random::Random;
 use redirector_cluster::raft::log::disk::{Batch, Disk, Key, Memory};
 use redirector_config::ConfigVersion;
+use redirector_ebpf::tables::snat::PortRange;
 use redirector_policy::state::Content;
 
 /// The saved configuration.
@@ -120,7 +121,7 @@ impl SimulatedDisk {
     /// Returns an incarnation greater than all earlier ones. On an erased disk, only the clock ensures that.
     pub fn next_incarnation(&self, seconds: u64) -> u32 {
         let mut rest = self.rest.borrow_mut();
-        rest.incarnation = (seconds as u32).max(rest.incarnation + 1);
+        rest.incarnation = PortRange::next_incarnation(rest.incarnation, seconds as u32);
         rest.incarnation
     }
 }

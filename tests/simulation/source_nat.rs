@@ -182,6 +182,7 @@ fn connection_of_a_dead_node_closes_cleanly() -> Result {
     site.run_for(1)?;
     site.kill_node(2);
     site.settle()?;
+    assert_eq!(site.reply(flow, Reply::Data), SERVED, "the node learns the sequence numbers from it");
     assert_eq!(site.send(flow, Segment::Fin), SERVED);
     assert_eq!(site.reply(flow, Reply::Fin), SERVED);
     assert_eq!(site.reply(flow, Reply::Fin), SERVED, "the first FIN may have been lost");

@@ -138,7 +138,8 @@ pub(crate) static SERVICES: HashMap<ServiceKey, Service, 16384, NO_PREALLOC> = H
 #[btf_map]
 pub(crate) static PORT_RANGES: LpmTrie<[u32; 2], Service, 65536> = LpmTrie::new();
 
-/// Clients of services and canaries: the list's number, followed by a prefix. The value is 1 for IPv6. Written by the agent.
+/// Clients of services and canaries, and the backends of source NAT: the list's number, followed by a prefix. The value is
+/// 1 for IPv6. Written by the agent.
 #[btf_map]
 pub(crate) static CLIENTS: LpmTrie<[u32; 5], u8, CLIENT_PREFIXES> = LpmTrie::new();
 
@@ -157,6 +158,10 @@ pub(crate) static ROUTE_RANGES: Array<RouteRanges, 2> = Array::new();
 /// Recent routes of translated replies. Written by XDP.
 #[btf_map]
 pub(crate) static ROUTE_CACHE: PerCpuArray<CachedRoute, { 1 << ROUTE_CACHE_BITS }> = PerCpuArray::new();
+
+/// When a translated reply last went to a next hop, in monotonic nanoseconds, by `next_hop_place`. Written by XDP.
+#[btf_map]
+pub(crate) static NEXT_HOP_USE: Array<SharedU64, { redirector_ebpf::tables::NEXT_HOP_PLACES }> = Array::new();
 
 /// Pool overrides, by service. Written by the agent.
 #[btf_map]
@@ -296,7 +301,7 @@ pub(crate) static FLOW_RECORDS4: Array<FlowRecord4, { 1 << 20 }, MMAPABLE> = Arr
 #[btf_map]
 pub(crate) static FLOW_RECORDS6: Array<FlowRecord6, { 1 << 18 }, MMAPABLE> = Array::new();
 
-/// The flows that have the source ports of source NAT. Written by XDP, and by the agent for replicated flows.
+/// The claims on the source ports of source NAT. Written by XDP, and by the agent for replicated and expired flows.
 #[btf_map]
 pub(crate) static SNAT_PORTS: Array<PortClaims, PORT_TABLE_SIZE, MMAPABLE> = Array::new();
 

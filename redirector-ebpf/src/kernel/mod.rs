@@ -19,6 +19,7 @@ use log::ErrorKind;
 use redirector_ebpf::abi::program;
 use redirector_ebpf::reason::{Reason, Verdict, XdpAction};
 use redirector_ebpf::tables::Tables as _;
+use redirector_ebpf::verifier::barrier_ref;
 use redirector_ebpf::{decap, pipeline};
 use subprograms::tail_call;
 use tables::{BackendTables, MapTables};
@@ -119,7 +120,11 @@ pub(crate) fn redirector_nat_reply(ctx: XdpContext) -> u32 {
     let context = unsafe { &mut *context };
     match pipeline::nat::reply::run(&mut XdpFrame::new(&ctx), &MapTables::new(&ctx), context) {
         Some(Verdict { reason: Reason::NatReplyUnresolved, .. }) => unsent_reply::hand_over(&ctx),
-        Some(verdict) => xdp_action(verdict),
+        // Read again: for the reasons that it knows here, LLVM emits a jump out of the program that the verifier rejects.
+        Some(verdict) => {
+            context.verdict = verdict;
+            xdp_action(barrier_ref(context).verdict)
+        }
         None => xdp_action(tail_call(&ctx, program::SLOW_PATH)),
     }
 }

@@ -8,12 +8,15 @@ use aya_ebpf::helpers::generated::bpf_fib_lookup as fib_lookup;
 use aya_ebpf::programs::XdpContext;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::packet::headers::Mac;
-use redirector_ebpf::tables::Route;
+use redirector_ebpf::tables::{Route, next_hop_place};
 
 use super::maps::{self, CachedRoute, ROUTE_CACHE_BITS};
 
 /// How long a route is used without asking the kernel again. A lookup costs more than all the rest of a packet.
 const LIFETIME_NS: u64 = 20_000_000;
+
+/// Resolution of the times in `NEXT_HOP_USE`. All CPUs share them, so they must seldom change.
+const USE_RESOLUTION_NS: u64 = 250_000_000;
 
 /// The kernel's index of the loopback, in every network namespace.
 const LOOPBACK: u32 = 1;
@@ -77,6 +80,20 @@ pub(super) fn look_up_cached(ctx: &XdpContext, address: &Address, v6: bool, ifin
     let route = look_up(ctx, None, address, v6, ifindex);
     if route.is_direct() {
         *cached = CachedRoute { address: *address, v6: v6.into(), until_ns: now + LIFETIME_NS, route };
+        record_use(now);
     }
     route
+}
+
+/// Records that the next hop of the last lookup is in use. The kernel does not notice that, so the agent verifies its
+/// MAC address.
+#[inline(always)]
+fn record_use(now: u64) -> Option<()> {
+    // SAFETY: all fields of the union are integers. A lookup replaces the destination by its gateway, if it has one.
+    let next_hop = Address { words: unsafe { maps::FIB_LOOKUP.get(0)?.__bindgen_anon_4.ipv6_dst } };
+    let used_at = maps::NEXT_HOP_USE.get(next_hop_place(&next_hop))?;
+    if now > used_at.load() + USE_RESOLUTION_NS {
+        used_at.store(now);
+    }
+    Some(())
 }

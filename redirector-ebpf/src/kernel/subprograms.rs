@@ -1,15 +1,19 @@
 //! BPF subprograms: functions that are rarely needed, or whose stack must not be part of the whole program's.
 
+use core::ffi::c_void;
+
+use aya_ebpf::helpers::generated::bpf_loop;
 use aya_ebpf::programs::XdpContext;
 use redirector_ebpf::abi::program;
 use redirector_ebpf::packet::Frame;
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
 use redirector_ebpf::pipeline::{
-    PacketContext, admission, canary, headless, mark, neighbour, path, redispatch, reroute,
+    PacketContext, admission, canary, headless, mark, neighbour, path, redispatch, reroute, snat,
 };
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::trace::switch;
 use redirector_ebpf::tables::{ForwardedBy, Tables, XdpInterface};
+use redirector_ebpf::verifier::barrier_ref;
 
 use super::frame::XdpFrame;
 use super::log::{self, ErrorKind};
@@ -88,6 +92,29 @@ fn note_context(ctx: &XdpContext) -> u32 {
 fn is_client_allowed(ctx: &XdpContext) -> u32 {
     let Some(context) = maps::PACKET_CONTEXT.get(0) else { return 0 };
     admission::is_client_allowed(&MapTables::new(ctx), context).into()
+}
+
+/// Checks the mode of a backend. Not inlined, so that its branches end here.
+#[inline(never)]
+fn is_snat_backend(ctx: &XdpContext, backend: u32) -> u32 {
+    snat::translates(&MapTables::new(ctx), backend as u16).into()
+}
+
+/// Changes the current packet's slot. Not inlined, since few services need it.
+#[inline(never)]
+fn select_slot_by_client(ctx: &XdpContext) -> u32 {
+    let Some(context) = maps::PACKET_CONTEXT.get_ptr_mut(0) else { return 0 };
+    // SAFETY: a per-CPU value, which the caller has lent for this call.
+    snat::select_slot_by_client(&MapTables::new(ctx), unsafe { &mut *context });
+    0
+}
+
+/// The body of the search for a source port. Returns 1 to end the loop.
+extern "C" fn try_next_port(_: u64, ctx: *const XdpContext) -> u64 {
+    let Some(context) = maps::PACKET_CONTEXT.get_ptr_mut(0) else { return 1 };
+    // SAFETY: the caller of the loop has lent both values.
+    let goes_on = unsafe { snat::try_next_port(&MapTables::new(&*ctx), &mut *context) };
+    (!goes_on).into()
 }
 
 /// Calls a shared program. Returns only if that is missing.
@@ -196,6 +223,26 @@ impl Subprograms for MapTables<'_> {
     #[inline(always)]
     fn snat<F: Frame>(&self, _: &mut F, _: &mut PacketContext) -> Verdict {
         tail_call(self.ctx, program::SNAT)
+    }
+
+    #[inline(always)]
+    fn is_snat_backend(&self, backend: u16) -> bool {
+        is_snat_backend(self.ctx, backend.into()) != 0
+    }
+
+    #[inline(always)]
+    fn select_slot_by_client(&self, context: &mut PacketContext) {
+        select_slot_by_client(self.ctx);
+        barrier_ref(context);
+    }
+
+    #[inline(always)]
+    fn search_ports(&self, context: &mut PacketContext) {
+        let ctx: *const XdpContext = self.ctx;
+        barrier_ref(context);
+        // SAFETY: the callback has the signature that the helper expects, and `ctx` is on this program's stack.
+        unsafe { bpf_loop(snat::TRIES, try_next_port as *mut c_void, ctx.cast_mut().cast(), 0) };
+        barrier_ref(context);
     }
 
     #[inline(always)]

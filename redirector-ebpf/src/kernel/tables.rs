@@ -8,10 +8,10 @@ use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::decap::{DecapParams, DecapTables};
 use redirector_ebpf::packet::{Address, Tuple};
 use redirector_ebpf::reason::Reason;
-use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, Timestamp};
+use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, SharedRecord, Timestamp};
 use redirector_ebpf::tables::liveness::{TimerState, link};
 use redirector_ebpf::tables::path::alive;
-use redirector_ebpf::tables::snat::{Binding, PortClaims};
+use redirector_ebpf::tables::snat::PortClaims;
 use redirector_ebpf::tables::{
     Backend, Bucket, ClosedService, DeniedKey, ForwardedBy, FragmentKey, HeartbeatConfig, HeldVip, LinkRx, LinkTx,
     LocalNode, LocalStatus, MaglevEntry, NatKey, NatSource, NeighbourKey, NodeSet, Path, PathMonitorConfig,
@@ -284,21 +284,19 @@ impl Tables for MapTables<'_> {
     }
 
     #[inline(always)]
-    fn store_binding(&self, v6: bool, index: u32, binding: Binding) {
-        if v6 {
-            if let Some(target) = maps::FLOW_RECORDS6.get_ptr_mut(index) {
-                // SAFETY: one aligned word of an array value.
-                unsafe { (*target).binding = binding }
-            }
-        } else if let Some(target) = maps::FLOW_RECORDS4.get_ptr_mut(index) {
-            // SAFETY: as above.
-            unsafe { (*target).binding = binding }
-        }
+    fn shared_record(&self, v6: bool, index: u32) -> Option<&SharedRecord> {
+        let since = if v6 {
+            &raw const maps::FLOW_RECORDS6.get(index)?.since
+        } else {
+            &raw const maps::FLOW_RECORDS4.get(index)?.since
+        };
+        // SAFETY: the last two aligned words of an array value, which lives as long as the program runs.
+        Some(unsafe { &*since.cast() })
     }
 
     #[inline(always)]
-    fn port_claims(&self, index: u32) -> Option<&PortClaims> {
-        maps::SNAT_PORTS.get(index)
+    fn port_claims(&self, place: u32) -> Option<&PortClaims> {
+        maps::SNAT_PORTS.get(place)
     }
 
     #[inline(always)]

@@ -135,6 +135,15 @@ pub fn unwrap_to<F: Frame>(frame: &mut F, inner: usize, v6: bool) -> Option<()> 
     frame.write(0, ethernet)
 }
 
+/// Returns the length of the IP headers in the quote of an ICMP error, which starts at offset `quote`.
+#[inline(always)]
+pub fn quoted_header_length<F: Frame>(frame: &F, quote: usize, v6: bool) -> Option<usize> {
+    if !v6 {
+        return Some(usize::from(frame.read::<u8>(quote)? & 0xf) * 4);
+    }
+    Some(if frame.read::<u8>(quote + 6)? == protocol::FRAGMENT { 48 } else { 40 })
+}
+
 /// An IPv4 or IPv6 address as in the packet, in four words. An IPv4 address is the first word; the others are zero.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]

@@ -1,6 +1,6 @@
 //! What the stages know about a packet.
 
-use super::snat::PortSearch;
+use super::snat::SnatContext;
 use crate::flow_hash::FlowHash;
 use crate::forward_header::UnverifiedForward;
 use crate::heartbeat::Heartbeat;
@@ -59,10 +59,8 @@ pub struct PacketContext {
     pub binding: Binding,
     /// With a binding: the tuple that it gets.
     pub translated: Tuple,
-    /// With source NAT: the index of its flow's record.
-    pub flow_index: u32,
-    /// The state of the search for a source port.
-    pub port_search: PortSearch,
+    /// The state of the source NAT stage.
+    pub snat: SnatContext,
 }
 
 /// The state of a checksum over a packet. It is in a map, whose values the verifier does not track. So all iterations

@@ -351,27 +351,40 @@ fn find_free_way(node: &LocalNode, location: &FlowLocation<'_>, now: Timestamp) 
         ambiguous = barrier_var(u64::from(location.tag), ambiguous);
         way += 1;
     }
-    let way = if empty != 0 { empty - 1 } else { find_evictable(node, location, now)? };
-    let way = way as usize & (WAYS - 1);
-    Some((way, FlowEntry(location.bucket.word(way).load()), ambiguous != 0))
+    if empty != 0 {
+        return Some(((empty - 1) as usize & (WAYS - 1), FlowEntry(0), ambiguous != 0));
+    }
+    let best = find_evictable(node, location, now)?;
+    let way = best as usize & (WAYS - 1);
+    // A packet on another CPU may have assured or refreshed the entry since.
+    let entry = FlowEntry(location.bucket.word(way).load());
+    (eviction_order(entry, way, now) == best % (1 << PRIORITY)).then_some((way, entry, ambiguous != 0))
 }
 
-/// Returns the way to evict in a full bucket: an expired entry, else an unassured one, else a handshake without a request
-/// or an expired entry that may be half-closed. Among equals, it is the one that was idle longest.
+/// The lowest bit of the priority in an entry's rank for eviction. The bits below are its [`eviction_order`].
+const PRIORITY: u32 = 17;
+
+/// Returns idle time, assured bit and way of an entry as one number.
+#[inline(always)]
+fn eviction_order(entry: FlowEntry, way: usize, now: Timestamp) -> u64 {
+    entry.idle_wrapping(now) << 4 | u64::from(entry.is_assured()) << 3 | way as u64
+}
+
+/// Returns the rank of the entry to evict in a full bucket: an expired entry, else an unassured one, else a handshake
+/// without a request or an expired entry that may be half-closed. Among equals, it is the one that was idle longest.
 #[inline(always)]
 fn find_evictable(node: &LocalNode, location: &FlowLocation<'_>, now: Timestamp) -> Option<u64> {
-    // The best candidate so far. Priority, idle time and way are one number, so that one comparison is enough.
+    // The best candidate so far. Its rank is one number, so that one comparison is enough.
     let mut best = 0;
     let mut way = 0;
     while way < WAYS {
         let entry = FlowEntry(location.bucket.word(way).load());
         let priority =
             if entry.expired(&node.idle, now) { entry.expired_priority() } else { entry.eviction_priority() };
-        let candidate =
-            barrier_var(u64::from(location.tag), priority << 16 | entry.idle_wrapping(now) << 3 | way as u64);
+        let candidate = barrier_var(u64::from(location.tag), priority << PRIORITY | eviction_order(entry, way, now));
         best = barrier_var(u64::from(location.tag), if candidate > best { candidate } else { best });
         way += 1;
     }
     // The request of a young handshake may still come.
-    if best < (1 << 16 | REQUEST_DELAY_S << 3) { None } else { Some(best) }
+    if best < (1 << PRIORITY | REQUEST_DELAY_S << 4) { None } else { Some(best) }
 }

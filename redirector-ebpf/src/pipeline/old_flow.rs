@@ -10,6 +10,8 @@
 //! | down, unreachable; fenced | moves | reset | moves | moves |
 //! | down, rehashed | moves | moves | moves | moves |
 //!
+//! With source NAT, the agent writes a rehashed backend as unreachable.
+//!
 //! A flow may move to a backend that is closed, paused or fenced too. Then its client is rejected.
 //!
 //! "Not tracked" is about flows that may be older than the pool's last change. Later unknown flows are new.

@@ -25,6 +25,8 @@ pub enum Reply {
     Reject,
     /// A TCP reset in place of a backend that is down. All its clients need one at once.
     FlowReset,
+    /// A TCP reset to a backend, for a connection that has lost its source port.
+    BackendReset,
     /// Fragmentation needed (IPv4) or packet too big (IPv6), with the MTU.
     TooBig(u16),
     /// Time exceeded, for traceroute.
@@ -46,6 +48,7 @@ impl Reply {
             Self::Reject => 1,
             Self::FlowReset => 3,
             Self::TimeExceeded => 4,
+            Self::BackendReset => 5,
             Self::TooBig(mtu) => 2 | u32::from(mtu) << 16,
         }
     }
@@ -58,6 +61,7 @@ impl Reply {
             1 => Self::Reject,
             3 => Self::FlowReset,
             4 => Self::TimeExceeded,
+            5 => Self::BackendReset,
             _ => Self::TooBig((word >> 16) as u16),
         }
     }
@@ -77,7 +81,7 @@ pub fn send<F: Frame, T: Tables>(
     context: &mut PacketContext,
     reply: Reply,
 ) -> StageResult<Verdict> {
-    if !matches!(reply, Reply::Echo | Reply::FlowReset)
+    if !matches!(reply, Reply::Echo | Reply::FlowReset | Reply::BackendReset)
         && !admission::try_acquire(tables.rate_limit(RateLimit::Replies), node.replies, tables.now())
     {
         return Err(match reply {
@@ -88,9 +92,9 @@ pub fn send<F: Frame, T: Tables>(
     }
     context.verdict.reason = match (reply, context.packet.tuple.protocol) {
         (Reply::Echo, _) => Reason::IcmpEchoReplySent,
-        (Reply::Reject | Reply::FlowReset, protocol::TCP) => Reason::TcpResetSent,
+        (Reply::Reject | Reply::FlowReset | Reply::BackendReset, protocol::TCP) => Reason::TcpResetSent,
         (Reply::Reject, protocol::UDP) => Reason::IcmpUnreachableSent,
-        (Reply::Reject | Reply::FlowReset, _) => return Err(Reason::NoServiceDrop),
+        (Reply::Reject | Reply::FlowReset | Reply::BackendReset, _) => return Err(Reason::NoServiceDrop),
         (Reply::TooBig(_), _) => Reason::IcmpTooBigSent,
         (Reply::TimeExceeded, _) => Reason::IcmpTimeExceededSent,
     };
@@ -98,7 +102,7 @@ pub fn send<F: Frame, T: Tables>(
     let context = barrier_ref(context);
     match reply {
         Reply::Echo => echo(frame, &context.packet)?,
-        Reply::Reject | Reply::FlowReset if context.packet.tuple.protocol == protocol::TCP => {
+        Reply::Reject | Reply::FlowReset | Reply::BackendReset if context.packet.tuple.protocol == protocol::TCP => {
             reset(frame, &context.packet)?;
             if reply == Reply::FlowReset {
                 tables.count(Reason::FlowReset);

@@ -18,13 +18,12 @@ use crate::flow_hash::{DestinationHash, FlowHash};
 use crate::forward_header;
 use crate::packet::{Frame, Packet, PacketKind};
 use crate::reason::{Reason, StageResult, Verdict};
-use crate::tables::flow::FlowEntry;
 use crate::tables::path::{alive, kind};
 use crate::tables::service::{option, unmatched};
 use crate::tables::{
     BackendState, DenyReason, ForwardedBy, LocalNode, Path, Service, Vip, XdpInterface, service_cache,
 };
-use crate::verifier::{barrier_ref, barrier_var};
+use crate::verifier::barrier_ref;
 
 /// Decides where a packet goes, and sends it there. Counts the verdict, and stores the details in `context`.
 #[inline(always)]
@@ -128,7 +127,12 @@ fn choose_destination<F: Frame, T: Subprograms>(
     if service.has(option::RESTRICTED) && !tables.is_client_allowed(context) {
         return Err(Reason::ClientNotAllowed);
     }
+    if service.has(option::PAIRED) {
+        tables.select_slot_by_client(context);
+    }
     let destination = serve(tables, node, &service, context)?;
+    // Without the barrier, the packet's kind stays on the stack during the whole decision.
+    let context = barrier_ref(context);
     if matches!(context.packet.kind, PacketKind::FirstFragment) {
         fragment::store_decision(tables, context, &destination);
     }
@@ -231,14 +235,9 @@ fn serve<T: Subprograms>(
     let (decision, is_new_flow) = follow_backend_state(tables, service, &lookup, &context.packet, decision);
     context.is_new_flow = is_new_flow;
     let is_forwarded = || !context.forwarded_by(tables).is_none();
-    // Without the barrier, LLVM tests the bit before the variant. Other variants have a pointer there, which verifiers
-    // up to Linux 6.18 reject.
-    let is_assured = |entry: FlowEntry| FlowEntry(barrier_var(context.hash.position_bits(), entry.0)).is_assured();
     let update = match decision {
-        // Source NAT has stricter rules for assuring a flow.
-        Decision::Known(_, FoundFlow { entry, .. })
-            if !is_assured(entry) && snat::path_to(tables, entry.backend()).is_some() =>
-        {
+        // Source NAT sees both directions, and updates the entry by stricter rules.
+        Decision::Known(_, FoundFlow { entry, .. }) if tables.is_snat_backend(entry.backend()) => {
             Decision::Untracked(entry.backend())
         }
         _ => decision,
@@ -387,6 +386,10 @@ fn send_on_path<F: Frame, T: Subprograms>(
     // The fragments of a packet take the same way, and have one tag.
     let hash = match packet.kind {
         PacketKind::FirstFragment => FlowHash::of_fragment(&node.hash_key, &packet.tuple, packet.v6),
+        // The receiver checks the tag before it knows the service.
+        _ if context.service.is_some_and(|service| service.has(option::PAIRED)) => {
+            FlowHash::of(&node.hash_key, &packet.tuple, packet.v6)
+        }
         _ => context.hash,
     };
     let forward = if path.kind == kind::HOP {

@@ -47,6 +47,13 @@ pub trait Subprograms: Tables {
     fn translate<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict;
     /// [`snat::run`](super::snat::run). In XDP it is a program of its own, too.
     fn snat<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict;
+    /// [`snat::translates`](super::snat::translates).
+    fn is_snat_backend(&self, backend: u16) -> bool;
+    /// [`snat::select_slot_by_client`](super::snat::select_slot_by_client).
+    fn select_slot_by_client(&self, context: &mut PacketContext);
+    /// Calls [`snat::try_next_port`](super::snat::try_next_port) until it returns false. In XDP that is a `bpf_loop`, whose
+    /// body the verifier checks once.
+    fn search_ports(&self, context: &mut PacketContext);
     /// [`is_client_allowed`](super::admission::is_client_allowed).
     fn is_client_allowed(&self, context: &PacketContext) -> bool;
     /// Records the decision for `trace`, if it matches the filter.

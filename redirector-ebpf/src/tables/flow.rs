@@ -453,6 +453,40 @@ pub struct FlowRecord6 {
     pub binding: Binding,
 }
 
+/// The last two words of a [`FlowRecord4`] or [`FlowRecord6`], which source NAT changes during a flow.
+#[repr(C)]
+pub struct SharedRecord {
+    /// Time of the flow's first packet, monotonic nanoseconds.
+    pub since: SharedU64,
+    version_and_binding: SharedU64,
+}
+
+impl SharedRecord {
+    const BINDING: u32 = if cfg!(target_endian = "little") { 32 } else { 0 };
+
+    /// Returns its offset in a record of this type.
+    pub const fn offset_in<R>() -> usize {
+        size_of::<R>() - size_of::<Self>()
+    }
+
+    /// Returns the binding.
+    #[inline(always)]
+    pub fn binding(&self) -> Binding {
+        Binding((self.version_and_binding.load() >> Self::BINDING) as u32)
+    }
+
+    /// Replaces the binding if it is still `old`. Returns whether it did.
+    #[inline(always)]
+    pub fn replace_binding(&self, old: Binding, new: Binding) -> bool {
+        let version = self.version_and_binding.load() & !(u64::from(u32::MAX) << Self::BINDING);
+        let word = |binding: Binding| version | u64::from(binding.0) << Self::BINDING;
+        self.version_and_binding.compare_exchange(word(old), word(new))
+    }
+}
+
+const _: () = assert!(core::mem::offset_of!(FlowRecord4, since) == SharedRecord::offset_in::<FlowRecord4>());
+const _: () = assert!(core::mem::offset_of!(FlowRecord6, since) == SharedRecord::offset_in::<FlowRecord6>());
+
 impl FlowRecord4 {
     /// Converts a record to its IPv4 form.
     #[inline(always)]

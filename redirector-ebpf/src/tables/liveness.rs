@@ -72,11 +72,21 @@ pub struct LocalStatus {
     pub drill_until: SharedU64,
     /// When the drill last dropped a client's packet, monotonic nanoseconds. XDP writes it.
     pub last_loss: SharedU64,
-    /// 1: the maps are new, and a peer has not sent its flows yet. Source NAT allocates no port then.
+    /// 1: the maps are new, and a reachable peer has not sent its flows yet. Source NAT leaves new flows to a peer then.
     pub lacks_flows: SharedU64,
+    /// When all members with a source address had sent their flows to these maps, monotonic nanoseconds; 0: not yet.
+    pub synced_at: SharedU64,
+    /// When each of these members was last in sync with this node, in monotonic seconds, by its position.
+    pub peers_synced_s: [SharedU64; super::snat::SOURCES],
+    /// Until when each of this node's source addresses gets no new UDP flow, since another member had it before. In
+    /// monotonic seconds, by [`super::snat::address_index`].
+    pub taken_over_until_s: [SharedU64; 2 * super::snat::ADDRESSES],
 }
 
 impl LocalStatus {
+    /// A value of `synced_at` for maps that have no earlier incarnation, as in tests and benchmarks.
+    pub const SYNCED_LONG_AGO: u64 = 1;
+
     /// Whether a drill keeps the node unreachable at this time.
     #[inline(always)]
     pub fn is_in_drill(&self, now: u64) -> bool {
@@ -378,7 +388,7 @@ macro_rules! words {
 }
 
 words! {
-    LocalStatus = 9, LinkTx = 4 + REMEMBERED, LinkRx = 16 + REMEMBERED, TrackedPeerCell = 2, SuspectLatch = 3,
+    LocalStatus = 22, LinkTx = 4 + REMEMBERED, LinkRx = 16 + REMEMBERED, TrackedPeerCell = 2, SuspectLatch = 3,
     TimerState = 33,
 }
 super::no_padding! { HeartbeatConfig = 32 + 24 + 4 + 4 + 2 + 2 + 4 }

@@ -32,7 +32,7 @@ pub use nat::{NatKey, NatSource};
 pub use passive_check::PathTcpStats;
 pub use path::{Backend, BackendState, ClosedService, NeighbourKey, Path, SegmentId, XdpInterface};
 pub use path_monitor::{PathMonitorConfig, PathMonitorRx, PathMonitorTx};
-pub use route::{Route, RouteRange, RouteRanges};
+pub use route::{NEXT_HOP_PLACES, Route, RouteRange, RouteRanges, next_hop_place};
 pub use service::{MaglevEntry, Pool, PoolOverride, Service, ServiceKey, Vip};
 pub use service_cache::ServiceCacheSet;
 
@@ -68,7 +68,7 @@ pub trait Tables {
     /// The service with the narrowest port range that contains `key.port`.
     fn service_range(&self, key: &ServiceKey) -> Option<Service>;
     /// Whether a list has a prefix with this client's address. `list` is a service's id, perhaps with
-    /// [`service::CANARY_CLIENTS`].
+    /// [`service::CANARY_CLIENTS`], or [`service::SNAT_BACKENDS`].
     fn lists_client(&self, list: u32, client: &Address) -> bool;
     /// The source for replies from this port of a backend.
     fn nat_source(&self, key: &NatKey) -> Option<&NatSource>;
@@ -116,10 +116,10 @@ pub trait Tables {
     fn store_record(&self, v6: bool, index: u32, record: &flow::FlowRecord);
     /// The record at this index. It may belong to an older flow.
     fn record(&self, v6: bool, index: u32) -> Option<flow::FlowRecord>;
-    /// Replaces the binding in the record at this index.
-    fn store_binding(&self, v6: bool, index: u32, binding: snat::Binding);
-    /// The claims on a source port, by [`snat::Binding::index`].
-    fn port_claims(&self, index: u32) -> Option<&snat::PortClaims>;
+    /// The words of the record at this index that change during its flow.
+    fn shared_record(&self, v6: bool, index: u32) -> Option<&flow::SharedRecord>;
+    /// The claims on a source port, by [`snat::Places::of`].
+    fn port_claims(&self, place: u32) -> Option<&snat::PortClaims>;
     /// Sends an event to the agent: a packet changed the entry at this index to `entry`.
     fn emit_flow_event(&self, v6: bool, index: u32, entry: flow::FlowEntry);
     /// Loads the record at this index into the CPU cache, since it will be compared or written.
@@ -439,7 +439,7 @@ macro_rules! no_padding {
 pub(crate) use no_padding;
 
 no_padding! {
-    LocalNode = 96 + 16 + 32 + 4 * 6 + 16 + 8 + 8 + 36 * snat::SOURCES,
+    LocalNode = 96 + 16 + 32 + 4 * 6 + 16 + 8 + 8 + size_of::<snat::SnatSources>(),
     Slot = 16,
     NodeSet = 32,
     Traffic = 24,

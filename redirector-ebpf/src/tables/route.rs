@@ -53,6 +53,17 @@ impl Route {
     }
 }
 
+/// Number of places in `NEXT_HOP_USE`. Next hops that share a place only cause needless ARP or ND requests.
+pub const NEXT_HOP_PLACES: usize = 1 << 12;
+
+/// Returns the place of a next hop in `NEXT_HOP_USE`.
+#[inline(always)]
+pub fn next_hop_place(address: &Address) -> u32 {
+    let [a, b, c, d] = address.words;
+    // Fibonacci hashing, in host order, since neighbours differ in their last bytes.
+    u32::from_be(a ^ b ^ c ^ d).wrapping_mul(0x9e37_79b9) >> (u32::BITS - NEXT_HOP_PLACES.ilog2())
+}
+
 /// Addresses that no route or rule tells apart, and that have one next hop.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -96,6 +96,10 @@ pub mod option {
     pub const DSCP: u8 = 1;
     /// Only some client prefixes may use it.
     pub const RESTRICTED: u8 = 2;
+    /// With source NAT: each UDP request gets one reply, after which the flow's source port may be reused.
+    pub const ONE_REPLY: u8 = 4;
+    /// With source NAT: the client's address selects the slot, so all its flows get the same node's source address.
+    pub const PAIRED: u8 = 8;
 }
 
 impl Service {
@@ -126,6 +130,9 @@ pub const WHOLE_SHARE: u16 = 10_000;
 
 /// Added to a service's id, it names the list of clients that its canary gets.
 pub const CANARY_CLIENTS: u32 = 1 << 16;
+
+/// The list that has the addresses of all backends in mode `snat`, beside the lists of clients.
+pub const SNAT_BACKENDS: u32 = 1 << 17;
 
 /// A service whose flows are not all where its pool's Maglev table puts them. It has moved to another pool, has a canary,
 /// its backup serves, or it avoids backends that the table still has. All its flows are tracked then.

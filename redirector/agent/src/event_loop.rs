@@ -22,7 +22,7 @@ use super::reconcile::{Node as _, Part, reconcile};
 use super::request::peer::Gate;
 use super::request::{AgentResponse, Handle, Request, Snapshot, StatusPeers};
 use super::upgrade::Ending;
-use super::{Agent, data_dir, handle};
+use super::{Agent, data_dir, handle, reply_next_hops};
 use crate::vip::Vips;
 
 /// Interval of checks that repair what an event may have missed.
@@ -80,8 +80,8 @@ pub async fn run<S>(
     let requests = requests.with_peers(transport.map(|transport| StatusPeers { transport }));
     node.start_signing(&requests);
     let _server = serve(&node.config.running, requests.clone())?;
-    let [mut tick, mut checks, mut repair, mut refresh] =
-        [TICK_INTERVAL, CHECK_INTERVAL, REPAIR_INTERVAL, REFRESH_INTERVAL].map(timer);
+    let [mut tick, mut checks, mut repair, mut refresh, mut verify] =
+        [TICK_INTERVAL, CHECK_INTERVAL, REPAIR_INTERVAL, REFRESH_INTERVAL, reply_next_hops::INTERVAL].map(timer);
     tracing::info!(node = node.config.running.node.name, version = %node.config.saved.version, "agent started");
     node.events.event_log.note(Kind::Agent, None, "the agent has started");
     systemd::ready();
@@ -145,6 +145,7 @@ pub async fn run<S>(
                 }
             }
             _ = refresh.tick() => node.data_plane.refresh_next_hops().await,
+            _ = verify.tick() => node.reply_next_hops.verify(&node.data_plane.desired).await,
             signal = signals.next(), if is_settled => match signal {
                 ProcessSignal::Stop => {
                     systemd::stopping();
@@ -213,6 +214,7 @@ async fn run_checks(node: &mut Agent) {
     node.veths.update(&node.config.running, &node.data_plane.desired.host_interfaces, node.data_plane.mode()).await;
     node.data_plane.check_host_filter().await;
     node.update_flow_scan();
+    node.port_usage.update(&node.config.running, &node.data_plane.desired, &node.data_plane.last_scan);
     node.check_programs().await;
     node.update_upgrade();
     node.cluster.update_membership();

@@ -64,7 +64,7 @@ fn status(node: &Agent, status: Status) -> AgentResponse {
         Status::History => AgentResponse::History { history: Box::new(node.history()) },
         Status::Clock => AgentResponse::Clock { now: Moment::now() },
         Status::Backends => {
-            let backends = node.backends.status(&node.data_plane.desired, &liveness.paths);
+            let backends = node.backends.status(&node.data_plane.desired, &liveness.paths, &node.port_usage);
             AgentResponse::Backends { backends, configured: configured_backends(node) }
         }
     }

@@ -27,8 +27,10 @@ mod join;
 mod link_watch;
 pub mod logging;
 pub mod member;
+mod port_usage;
 pub mod rates;
 pub mod reconcile;
+mod reply_next_hops;
 pub mod request;
 mod start;
 mod unsent_replies;
@@ -61,6 +63,7 @@ pub use member::invalid_input::InvalidInputStats;
 use member::raft_client::ConsensusClient;
 pub use member::raft_client::Durability;
 pub use member::status::{ConsensusStatus, LogStatus, MemberStatus, Tolerance};
+use port_usage::PortUsageWatch;
 use reconcile::configuration::{Finished, Prepared};
 use reconcile::installer::DataPlane;
 use reconcile::{Part, Parts};
@@ -76,6 +79,7 @@ pub use redirector_health::shedding::shedder::LoadStatus;
 pub use redirector_policy::backend::drain::DrainStatus;
 use redirector_policy::planner::NodeReport;
 use redirector_policy::vip::liveness::ClusterLiveness;
+use reply_next_hops::NextHopVerifier;
 pub use request::{AgentResponse, Handle, PeerResponse, Request, Status};
 pub use start::load_alone;
 use tokio::task::JoinSet;
@@ -99,7 +103,9 @@ struct Agent {
     host_policy: PolicyWatch,
     dns: DnsWatch,
     replies: ReplyWatch,
+    port_usage: PortUsageWatch,
     reply_sender: ReplySender,
+    reply_next_hops: NextHopVerifier,
     _route_ranges: RangeWatch,
     veths: VethWatch,
     events: EventRecorder,

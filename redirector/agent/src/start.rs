@@ -27,8 +27,10 @@ use super::events::EventRecorder;
 use super::history::{Observer, record_off_time};
 use super::host::HostHealth;
 use super::member::{Cluster, connections};
+use super::port_usage::PortUsageWatch;
 use super::reconcile::installer::DataPlane;
 use super::reconcile::{Part, Parts};
+use super::reply_next_hops::NextHopVerifier;
 use super::unsent_replies::ReplySender;
 use super::upgrade::Upgrade;
 use super::{Agent, Handle, credentials, join};
@@ -45,6 +47,7 @@ impl Agent {
         config.check_files();
         config.note_members();
         let reply_sender = ReplySender::start(&data_plane.directory)?;
+        let reply_next_hops = NextHopVerifier::open(&data_plane.directory)?;
         let route_ranges = RangeWatch::start(&data_plane.directory)?;
         let host = HostHealth::start(&config.running, breakers, disk)?;
         let mut cluster = Cluster::start(&config, &data_plane, &host, &event_log)?;
@@ -65,7 +68,9 @@ impl Agent {
             host_policy: PolicyWatch::default(),
             dns: DnsWatch::default(),
             replies: ReplyWatch::default(),
+            port_usage: PortUsageWatch::default(),
             reply_sender,
+            reply_next_hops,
             _route_ranges: route_ranges,
             veths: VethWatch::default(),
             events: EventRecorder::new(event_log),

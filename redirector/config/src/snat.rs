@@ -6,9 +6,18 @@ use std::net::IpAddr;
 use crate::{Advertise, Config, DefaultAction, Echo, MemberConfig, Mode, Prefix, ServiceConfig, VipConfig};
 
 impl MemberConfig {
-    /// Returns its source address in the family of `like`.
+    /// Returns its first source address in the family of `like`.
     pub fn source_for(&self, like: IpAddr) -> Option<IpAddr> {
-        self.sources.iter().copied().find(|source| source.is_ipv6() == like.is_ipv6())
+        self.sources_for(like).next()
+    }
+
+    /// Returns the position of a source address among those of its family. Flows store it in place of the address.
+    pub fn source_position(&self, source: IpAddr) -> Option<usize> {
+        self.sources_for(source).position(|own| own == source)
+    }
+
+    fn sources_for(&self, like: IpAddr) -> impl Iterator<Item = IpAddr> {
+        self.sources.iter().copied().filter(move |source| source.is_ipv6() == like.is_ipv6())
     }
 }
 
@@ -18,7 +27,7 @@ impl Config {
         self.members.iter().find(|member| vip.is_single() && member.sources.contains(&vip.address()))
     }
 
-    /// Returns this node's source address in the family of `like`.
+    /// Returns this node's first source address in the family of `like`. Health checks come from it.
     pub fn own_source(&self, like: IpAddr) -> Option<IpAddr> {
         self.members.iter().find(|member| member.id == self.node.id)?.source_for(like)
     }

@@ -61,6 +61,17 @@ groups:
           summary: "The agent at {{ $labels.instance }} cannot be scraped."
           runbook_url: "{{ $externalLabels.redirector_docs }}troubleshooting.md#agent-down"
 
+      # From 83 %, the clients with the most flows are rejected.
+      - alert: RedirectorSnatPortsLow
+        expr: redirector_backend_snat_port_usage_ratio > 0.8
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its {{ $labels.protocol }} source ports
+            for {{ $labels.pool }}/{{ $labels.backend }}.
+          runbook_url: "{{ $externalLabels.redirector_docs }}troubleshooting.md#snat-exhausted"
+
       - alert: RedirectorCertificateExpiring
         expr: redirector_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         for: 1h

@@ -37,6 +37,7 @@ const VOLATILE: &[&str] = &[
     "MONITOR_RX",
     "RECENT_SYNS",
     "ROUTE_RANGES",
+    "NEXT_HOP_USE",
     "PATH_TCP_STATS",
     "link-",
 ];

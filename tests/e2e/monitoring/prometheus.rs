@@ -83,10 +83,12 @@ fn empty_panels(cluster: &Cluster) -> Result<Vec<String>> {
 
 /// A misspelt name in a rule or a query is no error for Prometheus.
 fn ensure_shipped_files_name_real_metrics(metrics: &str) -> Result<()> {
+    // The first is a label. Only sites with source NAT have the second, so `sites::snat` checks it.
+    let absent = ["redirector_docs", "redirector_backend_snat_port_usage_ratio"];
     for file in ["alerts.yml", "dashboard.json"] {
         let text = fs::read_to_string(shipped(file))?;
         let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
-        for name in words.filter(|word| word.starts_with("redirector_") && *word != "redirector_docs") {
+        for name in words.filter(|word| word.starts_with("redirector_") && !absent.contains(word)) {
             ensure!(metrics.lines().any(|line| line.split(['{', ' ']).next() == Some(name)), "{file}: no {name}");
         }
     }

@@ -150,6 +150,7 @@ impl Kernel {
         installed.applied.store(status.applied.load());
         installed.slots.store(status.slots.load());
         installed.pools.store(status.pools.load());
+        installed.synced_at.store(status.synced_at.load());
         for (node, interface) in
             (0..=u8::MAX).flat_map(|node| (0..INTERFACES_MAX as u8).map(move |interface| (node, interface)))
         {

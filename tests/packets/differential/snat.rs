@@ -2,8 +2,10 @@
 
 use std::net::SocketAddr;
 
+use etherparse::icmpv4::DestUnreachableHeader::FragmentationNeeded;
+use etherparse::{Icmpv4Type, Icmpv6Type, Ipv4Header};
 use fixtures::node::{self, mac, mac_of};
-use fixtures::packet::{Packet, tcp, too_big, udp};
+use fixtures::packet::{Layer, Packet, tcp, tcp_between, too_big, udp};
 use redirector_dataplane::maps::address::ip;
 use redirector_ebpf::reason::Reason;
 
@@ -21,13 +23,40 @@ fn flows() -> impl Iterator<Item = ([&'static str; 4], Build)> {
     ENDS.into_iter().flat_map(|ends| [(ends, tcp as Build), (ends, udp)])
 }
 
-/// Opens the flow of a packet, and returns the source that its backend sees.
+/// Opens the flow of a packet, with a handshake for TCP, and returns the source that its backend sees.
 fn open(site: &Site, packet: Packet) -> String {
     let v6 = packet.src.is_ipv6();
-    let tuple = site.run(&packet.syn_if_tcp().bytes(), Reason::Served).context.translated;
+    let tuple = site.run(&packet.clone().syn_if_tcp().bytes(), Reason::Served).context.translated;
     let source = SocketAddr::new(ip(&tuple.src, v6), u16::from_be(tuple.sport));
     assert_eq!(source.ip().to_string(), if v6 { "2001:db8::101" } else { "10.0.0.101" });
+    if matches!(packet.layer, Layer::Tcp(_)) {
+        let backend = SocketAddr::new(ip(&tuple.dst, v6), u16::from_be(tuple.dport));
+        let syn_ack = tcp_between(backend, source).sized(0).flags(|tcp| {
+            tcp.syn = true;
+            tcp.sequence_number = 1_999;
+            tcp.acknowledgment_number = 1_001;
+        });
+        site.send(&syn_ack.bytes(), Reason::NatReply);
+        site.send(&packet.bytes(), Reason::Served);
+    }
     source.to_string()
+}
+
+/// Returns the frame of a reply as it leaves: routers may fragment a short IPv4 packet, so it gets an identification too.
+fn fragmentable(packet: &Packet, received: &[u8]) -> Vec<u8> {
+    let mut frame = packet.bytes();
+    let l3 = 14 + 4 * packet.tags.len();
+    if packet.src.is_ipv4() && frame.len() - l3 <= 1_280 {
+        let (mut header, _) = Ipv4Header::from_slice(&frame[l3..]).unwrap();
+        header.dont_fragment = false;
+        if header.identification == 0 {
+            header.identification = u16::from_be_bytes([received[l3 + 4], received[l3 + 5]]);
+            assert_ne!(header.identification, 0);
+        }
+        header.header_checksum = header.calc_header_checksum();
+        frame[l3..][..20].copy_from_slice(&header.to_bytes());
+    }
+    frame
 }
 
 /// Returns the identification of an untagged fragment.
@@ -47,10 +76,15 @@ fn snat_translates_both_directions_with_right_checksums() {
         ] {
             for len in [0, 1, 33, 1_400] {
                 let input = input.clone().sized(len);
-                let expected = output.clone().sized(len).bytes();
-                assert_eq!(site.send(&input.bytes(), reason), expected, "{len} bytes");
-                assert_eq!(site.send(&unfinished(&input), reason), expected, "{len} bytes, unfinished");
-                assert_eq!(site.send(&input.tags(&[7]).bytes(), reason), expected, "{len} bytes, tagged");
+                let output = output.clone().sized(len);
+                for (frame, how) in
+                    [(input.bytes(), "plain"), (unfinished(&input), "unfinished"), (input.tags(&[7]).bytes(), "tagged")]
+                {
+                    let received = site.send(&frame, reason);
+                    let expected =
+                        if reason == Reason::Served { output.bytes() } else { fragmentable(&output, &received) };
+                    assert_eq!(received, expected, "{len} bytes, {how}");
+                }
             }
             let fragments = input.sized(3_000).fragments(9, 1_200);
             let translated: Vec<_> = fragments.iter().map(|fragment| site.send(fragment, reason)).collect();
@@ -90,17 +124,57 @@ fn snat_translates_icmp_errors_and_their_quotes() {
 }
 
 #[test]
+fn error_about_a_first_fragment_of_ipv6_reaches_its_sender() {
+    let site = site();
+    let [client, vip, backend, router] = ENDS[1];
+    let source = open(&site, udp(client, vip));
+    let error = |from: &str, about: Packet| {
+        let fragment = &about.clone().sized(3_000).fragments(9, 1_400)[0];
+        Packet { payload: fragment[14..][..200].to_vec(), ..too_big(from, &about) }
+    };
+    let expected = sent(error(&socket(&source).ip().to_string(), udp(backend, &source)), mac_of(socket(backend).ip()));
+    assert_eq!(site.send(&error(router, udp(vip, client)).bytes(), Reason::Served), expected.bytes());
+    let expected = sent(error(&socket(vip).ip().to_string(), udp(client, vip)), GATEWAY);
+    assert_eq!(site.send(&error(router, udp(&source, backend)).bytes(), Reason::NatReply), expected.bytes());
+}
+
+#[test]
+fn backend_never_learns_an_mtu_below_1280() {
+    let site = site();
+    let host = |end: &str| socket(end).ip().to_string();
+    let with_mtu = |error: Packet, mtu: u16| {
+        let layer = match error.layer {
+            Layer::Icmp4(_) => {
+                Layer::Icmp4(Icmpv4Type::DestinationUnreachable(FragmentationNeeded { next_hop_mtu: mtu }))
+            }
+            _ => Layer::Icmp6(Icmpv6Type::PacketTooBig { mtu: mtu.into() }),
+        };
+        Packet { layer, ..error }
+    };
+    for ([client, vip, backend, router], build) in flows() {
+        let source = open(&site, build(client, vip));
+        for (reported, passed) in [(0, 1_280), (576, 1_280), (1_281, 1_281)] {
+            let error = with_mtu(too_big(router, &build(vip, client)), reported);
+            let expected = with_mtu(too_big(&host(&source), &build(backend, &source)), passed);
+            assert_eq!(site.send(&error.bytes(), Reason::Served), sent(expected, mac_of(socket(backend).ip())).bytes());
+        }
+    }
+}
+
+#[test]
 fn snat_reply_follows_the_route_to_its_client() {
     let site = site();
     let [_, vip, backend, _] = ENDS[0];
     let client = format!("{TAGGED_CLIENT}:9");
     let reply = udp(backend, &open(&site, udp(&client, vip)));
-    assert_eq!(site.send(&reply.bytes(), Reason::NatReply), sent(udp(vip, &client), GATEWAY).tags(&[12]).bytes());
+    let expected = sent(udp(vip, &client), GATEWAY).tags(&[12]).sized(1_300);
+    assert_eq!(site.send(&reply.sized(1_300).bytes(), Reason::NatReply), expected.bytes());
 
     for (client, reason) in [("10.0.0.99:9", Reason::NatReplyUnresolved), ("10.0.0.1:9", Reason::NatReplyViaKernel)] {
-        let reply = udp(backend, &open(&site, udp(client, vip)));
-        assert_eq!(site.send(&reply.bytes(), reason), udp(vip, client).bytes());
-        assert_eq!(site.send(&unfinished(&reply), reason), unfinished(&udp(vip, client)));
+        let reply = udp(backend, &open(&site, udp(client, vip))).sized(1_300);
+        let expected = udp(vip, client).sized(1_300);
+        assert_eq!(site.send(&reply.bytes(), reason), expected.bytes());
+        assert_eq!(site.send(&unfinished(&reply), reason), unfinished(&expected));
     }
 }
 
@@ -109,10 +183,9 @@ fn packet_to_a_source_address_without_a_flow_reaches_no_client() {
     let site = site();
     let [client, vip, backend, _] = ENDS[0];
     let source = open(&site, tcp(client, vip));
-    // The first two are in the backend's row.
-    for stranger in [tcp("10.0.0.19:8080", &source), tcp("10.0.0.11:8088", &source), udp(backend, &source)] {
-        site.send(&stranger.bytes(), Reason::SnatUnknownReply);
-    }
+    site.send(&tcp("10.0.0.19:8080", &source).bytes(), Reason::SnatUnknownReply);
+    site.send(&tcp("10.0.0.11:8088", &source).bytes(), Reason::TcpResetSent);
+    site.send(&udp(backend, &source).bytes(), Reason::IcmpUnreachableSent);
     site.send(&tcp(backend, "10.0.0.101:1024").bytes(), Reason::SnatCheckReply);
     for of_peer in [tcp(backend, "10.0.0.102:1024"), tcp(backend, "10.0.0.102:5000")] {
         assert_eq!(site.send(&of_peer.bytes(), Reason::Forwarded), sent(of_peer, mac(2, 0)).bytes());

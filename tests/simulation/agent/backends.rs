@@ -47,6 +47,7 @@ impl Agent {
         let draining = self.backends.drains.countable(now).map(|id| id.0).collect();
         let owners = plane.slots().iter().map(|slot| first_alive(slot, &memory.desired.alive));
         let task = ScanTask::new(&self.desired, draining, owners.map(|owner| owner == self.desired.node.id).collect());
+        let task = task.with_alive(plane.tables.memory.desired.alive);
 
         let scan = FlowScan::run(task, &plane.tables, &memory.flows).expect("reads from memory do not fail");
         self.reconciler.set_old_flows(&scan, &plane.tables, &self.desired).expect("reads from memory do not fail");

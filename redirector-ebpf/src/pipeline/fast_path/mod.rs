@@ -111,7 +111,8 @@ fn serve<F: Frame, T: Subprograms>(
         kind::LOCAL => Link::new(0, 0),
         _ => return None,
     };
-    if node.reply_to_denied != 0 && node.limits_new_flows() {
+    // The slow path gives the flows of a paired service another slot.
+    if service.has(option::PAIRED) || node.reply_to_denied != 0 && node.limits_new_flows() {
         return None;
     }
     if path.kind == kind::NAT && nat::unfinished::is_unfinished(frame, &parse::with_offsets(frame, packet)) {

@@ -1,7 +1,7 @@
 //! Replaces one address and port of a packet, and updates its checksums (RFC 3022, section 4).
 
 use crate::packet::checksum::{after_change, difference};
-use crate::packet::{Address, Frame, Packet, PacketKind, protocol};
+use crate::packet::{Address, Frame, Packet, PacketKind, protocol, quoted_header_length};
 
 /// The end of a flow that is translated.
 #[derive(Clone, Copy)]
@@ -32,7 +32,7 @@ pub(super) fn packet<F: Frame>(frame: &mut F, packet: &Packet, side: Side, to: &
         // The quoted packet went the other way (RFC 5508, section 4.2).
         PacketKind::Error => {
             let quote = l4 + 8;
-            let header = if packet.v6 { 40 } else { usize::from(frame.read::<u8>(quote)? & 0xf) * 4 };
+            let header = quoted_header_length(frame, quote, packet.v6)?;
             let inner = address(frame, quote, packet.v6, side.other(), to)?;
             let transport = port(frame, quote + header, end, packet.tuple.protocol, side.other(), to_port, inner)?;
             // An IPv4 header keeps its sum, and only ICMPv6 has a pseudo-header.

@@ -1,195 +1,239 @@
-//! A flow with a binding, and what its packets tell about its state.
+//! A flow that has its port, and the change that a packet makes to its claim, record and entry.
 //!
-//! Source NAT sees both directions, so it asks for more than the [flow stage](crate::pipeline::flow) before a flow may
-//! keep a port:
-//!
-//! | flow | is assured by | has finished after |
-//! |---|---|---|
-//! | TCP | the client's acknowledgement of the backend's last segment | a RST, or both FINs |
-//! | UDP | the client's later datagram, or a reply [`STREAM_AGE_NS`] after the first one | its timeout |
+//! Other CPUs and the agent may evict the flow or take its port at any time. So each step reads them again, and each
+//! write is a compare-and-swap.
 
 use crate::atomic::SharedU64;
-use crate::packet::headers::Tcp;
-use crate::packet::{Frame, Packet, PacketKind, protocol, tcp};
-use crate::tables::Tables;
-use crate::tables::flow::{FlowEntry, FlowState, WAYS};
-use crate::tables::snat::{Binding, Claim};
+use crate::packet::protocol;
+use crate::pipeline::context::PacketContext;
+use crate::pipeline::flow;
+use crate::reason::{Reason, StageResult};
+use crate::tables::flow::{FlowEntry, FlowState, SharedRecord, TAG_MAX, Timestamp, WAYS};
+use crate::tables::snat::{Binding, Claim, ClaimState, Phase, REST_S, SequenceNumbers};
+use crate::tables::{LocalNode, Tables};
+use crate::verifier::barrier_ref;
 
-/// An earlier reply does not assure a UDP flow. Otherwise each DNS query would be replicated, and keep its port for
-/// minutes.
-const STREAM_AGE_NS: u64 = 1_000_000_000;
+/// What happens to a packet and its flow.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Action {
+    /// It passes, and restarts the flow's timeout.
+    #[default]
+    Refresh,
+    /// It passes, but does not show that the flow is alive.
+    Pass,
+    /// It passes as the first packet of the client's next flow, which keeps the port.
+    Restart,
+    /// It passes, and the client's next connection is established.
+    Renew,
+    Drop,
+    /// Its sender gets a RST.
+    Reset,
+}
 
-/// A flow in the flow table, as it was read.
+/// A flow's state after a packet. It starts as the present state, and the rules of the protocol change it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Update {
+    pub(super) action: Action,
+    pub(super) phase: Phase,
+    pub(super) numbers: SequenceNumbers,
+    pub(super) binding: Binding,
+    pub(super) is_assured: bool,
+    /// What the rules have seen.
+    old_state: ClaimState,
+    old_numbers: SequenceNumbers,
+    old_binding: Binding,
+}
+
+/// The entry and the record of the packet's flow.
 #[derive(Clone, Copy)]
 pub(super) struct BoundFlow<'a> {
     word: &'a SharedU64,
-    pub(super) v6: bool,
-    /// Index of its record.
-    pub(super) index: u32,
+    record: &'a SharedRecord,
     pub(super) entry: FlowEntry,
-    /// [`Binding::NONE`] until it gets a port.
-    pub(super) binding: Binding,
-    since: u64,
 }
 
 impl<'a> BoundFlow<'a> {
-    /// Reads the flow whose record has this index.
+    /// Reads the flow that the context names.
+    ///
+    /// # Errors
+    /// [`Reason::SnatContention`] if it has been evicted.
     #[inline(always)]
-    pub(super) fn at<T: Tables>(tables: &'a T, v6: bool, index: u32) -> Option<Self> {
-        let word = tables.bucket(v6, index / WAYS as u32)?.word(index as usize);
+    pub(super) fn read<T: Tables>(tables: &'a T, context: &PacketContext) -> StageResult<Self> {
+        let index = context.snat.flow_index;
+        let bucket = tables.bucket(context.packet.v6, index / WAYS as u32).ok_or(Reason::SnatContention)?;
+        let word = bucket.word(index as usize);
         let entry = FlowEntry(word.load());
-        if entry.is_empty() {
-            return None;
+        if entry.is_empty() || entry.tag() != (context.snat.fingerprint >> 32) as u32 & TAG_MAX {
+            return Err(Reason::SnatContention);
         }
-        let record = tables.record(v6, index)?;
-        Some(Self { word, v6, index, entry, binding: record.binding, since: record.since })
+        let record = tables.shared_record(context.packet.v6, index).ok_or(Reason::SnatContention)?;
+        Ok(Self { word, record, entry })
     }
 
-    /// Reads the flow of a claim, if it still has this port.
+    /// Returns its binding; [`Binding::NONE`] until it gets a port.
     #[inline(always)]
-    pub(super) fn of_claim<T: Tables>(tables: &'a T, claim: Claim, port: Binding) -> Option<Self> {
-        Self::at(tables, claim.is_v6(), claim.index()).filter(|flow| flow.binding.has_port_of(port))
-    }
-
-    /// Returns the word with the claim on its port, if that names this flow.
-    #[inline(always)]
-    pub(super) fn claim<T: Tables>(&self, tables: &'a T) -> Option<&'a SharedU64> {
-        let word = tables.port_claims(self.binding.index())?.of(self.binding.member())?;
-        Claim(word.load()).is_of(self.v6, self.index).then_some(word)
+    pub(super) fn binding(&self) -> Binding {
+        self.record.binding()
     }
 
     /// Nanoseconds since its first packet.
     #[inline(always)]
     pub(super) fn age_ns(&self, now: u64) -> u64 {
-        now.saturating_sub(self.since)
+        now.saturating_sub(self.record.since.load())
     }
 
-    /// Replaces its entry, unless a packet on another CPU has changed it. Returns whether it did.
+    /// Removes the flow, unless a packet on another CPU has changed its entry.
     #[inline(always)]
-    pub(super) fn replace_entry(&self, entry: FlowEntry) -> bool {
-        self.word.compare_exchange(self.entry.0, entry.0)
+    pub(super) fn remove(&self) {
+        self.word.compare_exchange(self.entry.0, 0);
     }
 
-    /// Removes the flow, with the same condition.
+    /// Records the packet as the first one of its flow, whose binding changes from `old` to `new`. The entry may be that
+    /// of an earlier connection.
     #[inline(always)]
-    pub(super) fn remove(&self) -> bool {
-        self.replace_entry(FlowEntry(0))
-    }
-
-    /// Follows a packet of the client. The flow stage has refreshed an assured entry already.
-    #[inline(always)]
-    pub(super) fn track_request<F: Frame, T: Tables>(&self, frame: &F, tables: &'a T, packet: &Packet) -> Option<()> {
-        if !has_transport_header(packet) {
-            return None;
+    pub(super) fn begin(&self, context: &PacketContext, old: Binding, new: Binding, now: Timestamp) -> StageResult<()> {
+        let state = flow::first_state(&context.packet);
+        let first = FlowEntry::first(self.entry.tag(), context.backend, state, self.entry.ambiguous(), now);
+        if !self.word.compare_exchange(self.entry.0, first.0) || !self.record.replace_binding(old, new) {
+            return Err(Reason::SnatContention);
         }
-        if self.entry.is_assured() {
-            return self.track_end(tables, packet, tcp::RST);
-        }
-        let now = tables.timestamp();
-        if packet.tuple.protocol != protocol::TCP {
-            return if self.entry.can_assure(now) { self.assure(tables, FlowState::UdpStream) } else { None };
-        }
-        // The flow keeps its port. A client resets the backend's old connection in TIME_WAIT, and repeats its SYN.
-        if packet.is_rst() {
-            self.replace_entry(self.entry.refreshed(FlowState::Closing, false, now));
-            return None;
-        }
-
-        // The sender of a forged handshake has not seen the backend's sequence number.
-        let claim = Claim(self.claim(tables)?.load());
-        let segment: Tcp = frame.read(packet.l4.into())?;
-        if segment.flags & (tcp::SYN | tcp::ACK) != tcp::ACK || claim.expecting(u32::from_be(segment.ack)) != claim {
-            return None;
-        }
-        self.assure(tables, if segment.flags & tcp::FIN == 0 { FlowState::Established } else { FlowState::Closing })
-    }
-
-    /// Follows a packet of the backend.
-    #[inline(always)]
-    pub(super) fn track_reply<F: Frame, T: Tables>(&self, frame: &F, tables: &'a T, packet: &Packet) -> Option<()> {
-        if !has_transport_header(packet) {
-            return None;
-        }
-        let now = tables.timestamp();
-        if self.entry.is_assured() {
-            if packet.tcp_flags & tcp::SYN != 0 {
-                return self.renew(tables);
-            }
-            let entry = match packet.tcp_flags & tcp::RST {
-                0 => self.entry.restamped(now),
-                _ => self.entry.refreshed(FlowState::Closing, true, now),
-            };
-            let is_stored = entry != self.entry && self.replace_entry(entry);
-            if is_stored && entry.ends_long_pause(self.entry, &tables.node()?.idle) {
-                self.replicate(tables, entry);
-            }
-            return self.track_end(tables, packet, tcp::FIN | tcp::RST);
-        }
-        if packet.tuple.protocol != protocol::TCP {
-            let is_stream = self.age_ns(now.now) >= STREAM_AGE_NS;
-            return if is_stream { self.assure(tables, FlowState::UdpStream) } else { None };
-        }
-        // The sequence number of a RST is the acknowledgement number that the client has chosen.
-        if packet.is_rst() {
-            return None;
-        }
-
-        let word = self.claim(tables)?;
-        let claim = Claim(word.load());
-        let segment: Tcp = frame.read(packet.l4.into())?;
-        word.compare_exchange(claim.0, claim.expecting(packet.next_sequence(&segment)).0);
-        Some(())
-    }
-
-    /// Begins the client's next connection, which the backend has accepted. Another node has seen the FIN of the last
-    /// one, and its replica must not close this one.
-    #[inline(always)]
-    fn renew<T: Tables>(&self, tables: &'a T) -> Option<()> {
-        tables.store_binding(self.v6, self.index, self.binding.renewed());
-        self.assure(tables, FlowState::Established)
-    }
-
-    #[inline(always)]
-    fn assure<T: Tables>(&self, tables: &'a T, state: FlowState) -> Option<()> {
-        let entry = self.entry.refreshed(state, true, tables.timestamp());
-        if !self.replace_entry(entry) {
-            return None;
-        }
-        self.replicate(tables, entry);
-        self.stamp_claim(tables)
-    }
-
-    /// Notes a FIN or RST. With one of the flags in `ending`, the backend sends no more data.
-    #[inline(always)]
-    fn track_end<T: Tables>(&self, tables: &'a T, packet: &Packet, ending: u8) -> Option<()> {
-        if packet.tcp_flags & (tcp::FIN | tcp::RST) == 0 {
-            return None;
-        }
-        if packet.tcp_flags & ending != 0 && !self.binding.has_ended() {
-            tables.store_binding(self.v6, self.index, self.binding.ended());
-            self.replicate(tables, self.entry);
-        }
-        self.stamp_claim(tables)
-    }
-
-    #[inline(always)]
-    fn stamp_claim<T: Tables>(&self, tables: &'a T) -> Option<()> {
-        let word = self.claim(tables)?;
-        let claim = Claim(word.load());
-        word.compare_exchange(claim.0, claim.stamped(tables.timestamp().seconds).0);
-        Some(())
-    }
-
-    #[inline(always)]
-    fn replicate<T: Tables>(&self, tables: &T, entry: FlowEntry) {
-        if tables.node().is_some_and(|node| node.emit_flow_events != 0) {
-            tables.emit_flow_event(self.v6, self.index, entry);
-        }
+        self.record.since.store(now.now);
+        Ok(())
     }
 }
 
-/// Whether the packet has a TCP or UDP header of its own.
+/// Returns the claim on the port in the context.
 #[inline(always)]
-pub(super) fn has_transport_header(packet: &Packet) -> bool {
-    matches!(packet.kind, PacketKind::Unfragmented | PacketKind::FirstFragment)
+pub(super) fn claim<'a, T: Tables>(tables: &'a T, context: &PacketContext) -> Option<&'a Claim> {
+    tables.port_claims(context.snat.place)?.of(context.snat.member)
+}
+
+/// Starts the update of the packet's flow. `None` unless the port in the context still belongs to this flow.
+#[inline(always)]
+pub(super) fn start_update<T: Tables>(tables: &T, context: &mut PacketContext, binding: Binding) -> Option<()> {
+    let claim = claim(tables, context)?;
+    let state = claim.state();
+    if !is_own(claim, state, context) || state.remaining_s(tables.timestamp().seconds) == 0 {
+        return None;
+    }
+    let numbers = claim.numbers();
+    let update = &mut context.snat.update;
+    update.action = Action::Refresh;
+    update.is_assured = false;
+    update.phase = state.phase();
+    update.old_state = state;
+    update.numbers = numbers;
+    update.old_numbers = numbers;
+    update.binding = binding;
+    update.old_binding = binding;
+    Some(())
+}
+
+#[inline(always)]
+fn is_own(claim: &Claim, state: ClaimState, context: &PacketContext) -> bool {
+    state.is_of(context.packet.v6, context.snat.flow_index) && claim.has_fingerprint(context.snat.fingerprint)
+}
+
+/// Writes the update of a packet that passes.
+///
+/// # Errors
+/// [`Reason::SnatContention`] if the flow has lost its entry or its port since the update began.
+#[inline(always)]
+pub(super) fn commit<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> StageResult<()> {
+    let claim = claim(tables, context).ok_or(Reason::SnatContention)?;
+    let update = &mut context.snat.update;
+    if update.numbers != update.old_numbers {
+        claim.replace_numbers(update.old_numbers, update.numbers);
+    }
+    if update.action == Action::Pass {
+        return Ok(());
+    }
+    if matches!(update.action, Action::Restart | Action::Renew) {
+        update.binding = update.binding.renewed();
+    }
+    hold_port(tables, node, claim, barrier_ref(context))?;
+
+    let context = barrier_ref(context);
+    let update = &context.snat.update;
+    if update.action == Action::Restart {
+        BoundFlow::read(tables, context)?.begin(context, update.old_binding, update.binding, tables.timestamp())
+    } else if update.is_assured {
+        refresh_entry(tables, node, context)
+    } else {
+        Ok(())
+    }
+}
+
+/// Writes the phase and the deadline to the claim.
+#[inline(always)]
+fn hold_port<T: Tables>(tables: &T, node: &LocalNode, claim: &Claim, context: &PacketContext) -> StageResult<()> {
+    let update = &context.snat.update;
+    let is_tcp = context.packet.tuple.protocol == protocol::TCP;
+    let now_s = tables.timestamp().seconds;
+    let timeout_s = timeout_s(node, update, is_tcp);
+    let old = update.old_state;
+    // A datagram for an earlier flow may have extended the claim, and that must last.
+    let is_extended = !is_tcp && update.phase == Phase::OPEN;
+    let new = if is_extended { old.extended(timeout_s, now_s) } else { old.held_for(timeout_s, now_s) };
+    let new = new.with_phase(update.phase);
+    if new == old || claim.replace_state(old, new) {
+        return Ok(());
+    }
+
+    // The other direction or the agent was faster. The count of UDP replies is unknown now.
+    let current = claim.state();
+    let phase = if is_tcp { update.phase } else { Phase::OPEN };
+    let phase = if is_tcp && phase == old.phase() { current.phase() } else { phase };
+    let new = current.extended(timeout_s, now_s).with_phase(phase);
+    if is_own(claim, current, context) && claim.replace_state(current, new) {
+        return Ok(());
+    }
+    Err(Reason::SnatContention)
+}
+
+#[inline(always)]
+fn timeout_s(node: &LocalNode, update: &Update, is_tcp: bool) -> u64 {
+    let of = |state: FlowState| u64::from(node.idle[state as usize]);
+    if update.phase.is_finished() {
+        REST_S
+    } else if update.phase.is_handshake() {
+        of(FlowState::SynSent)
+    } else if !is_tcp {
+        if update.is_assured { of(FlowState::UdpStream) } else { of(FlowState::UdpNew) }
+    } else if update.binding.end_flags() != 0 {
+        of(FlowState::Closing)
+    } else {
+        of(FlowState::Established)
+    }
+}
+
+/// Writes the binding and the entry of an assured flow, and reports what its replicas must learn.
+#[inline(always)]
+fn refresh_entry<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> StageResult<()> {
+    let flow = BoundFlow::read(tables, context)?;
+    let update = &context.snat.update;
+    let has_new_binding = update.binding != update.old_binding;
+    if has_new_binding && !flow.record.replace_binding(update.old_binding, update.binding) {
+        // TCP repeats a FIN or a SYN-ACK.
+        return Err(Reason::SnatContention);
+    }
+
+    let now = tables.timestamp();
+    let before = flow.entry;
+    let after = if context.packet.tuple.protocol != protocol::TCP {
+        before.refreshed(FlowState::UdpStream, true, now)
+    } else if before.is_assured() && before.is_closed() && update.action != Action::Renew {
+        before.restamped(now)
+    } else if update.binding.end_flags() != 0 {
+        before.refreshed(FlowState::Closing, true, now)
+    } else {
+        before.refreshed(FlowState::Established, true, now)
+    };
+    // If another CPU is faster, the flow's next packet changes the entry.
+    let is_stored = after != before && flow.word.compare_exchange(before.0, after.0);
+    let is_news = is_stored && (after.needs_replication(before) || after.ends_long_pause(before, &node.idle));
+    if node.emit_flow_events != 0 && (is_news || has_new_binding) {
+        tables.emit_flow_event(context.packet.v6, context.snat.flow_index, after);
+    }
+    Ok(())
 }

@@ -8,26 +8,57 @@
 //! A node allocates [`ports`] only on its own address, so no partition makes two nodes choose the same one. It translates
 //! every binding that it knows, so a replicated flow outlives the node that has bound it.
 //!
+//! **A backend's packet reaches only the client whose flow it belongs to.** A backend may keep its side of a flow that
+//! the nodes have lost, so each protocol needs a rule for the port's next client:
+//!
+//! - [`tcp`]: a new flow gets nothing before the response to its own SYN.
+//! - [`udp`]: a port is not reused until its backend has sent nothing for the whole timeout.
+//!
 //! This stage runs between the slow path's decision and the transmit stage. It only finds the new tuple. The packet is
 //! [rewritten](super::nat::translate) last.
 
 mod bound_flow;
+mod fragments;
+mod mtu;
 mod ports;
 mod reply;
 mod request;
+mod tcp;
+mod udp;
 
-pub use ports::PortSearch;
+use bound_flow::Update;
+use ports::PortSearch;
+pub use ports::{TRIES, try_next_port};
+use tcp::Segment;
 
 use super::context::PacketContext;
 use super::destination::Destination;
 use super::reroute::other_owner;
+use super::slow_path;
 use super::subprograms::Subprograms;
-use super::{fragment, slow_path};
-use crate::packet::{Frame, PacketKind};
+use crate::packet::{Frame, Packet, PacketKind};
 use crate::reason::{Reason, StageResult, Verdict};
 use crate::tables::path::kind;
-use crate::tables::{ForwardedBy, FragmentKey, LocalNode, Path, Tables};
+use crate::tables::{ForwardedBy, LocalNode, Path, Tables};
 use crate::verifier::barrier_ref;
+
+/// What the steps of this stage pass on. It is in a map, so the verifier checks each step once for all earlier branches.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SnatContext {
+    /// Index of the flow's record.
+    flow_index: u32,
+    /// The flow's hash, as in its claim.
+    fingerprint: u64,
+    /// The place of the flow's port in the port table.
+    place: u32,
+    /// The member whose port it is.
+    member: u8,
+    /// The backend in the entry of a reply's flow.
+    backend: u16,
+    segment: Segment,
+    update: Update,
+    search: PortSearch,
+}
 
 /// Whether the packet needs this stage on the way to the destination in its context.
 #[inline(always)]
@@ -41,8 +72,23 @@ pub(super) fn is_needed<T: Tables>(tables: &T, context: &PacketContext) -> bool 
 
 /// Returns a path to this backend, if it is in mode `snat`. All its paths have the same address and port.
 #[inline(always)]
-pub(super) fn path_to<T: Tables>(tables: &T, backend: u16) -> Option<&Path> {
+fn path_to<T: Tables>(tables: &T, backend: u16) -> Option<&Path> {
     tables.path(tables.backend(backend)?.paths[0]).filter(|path| path.kind == kind::SNAT)
+}
+
+/// Whether this backend is in mode `snat`.
+#[inline(always)]
+pub fn translates<T: Tables>(tables: &T, backend: u16) -> bool {
+    path_to(tables, backend).is_some()
+}
+
+/// Gives the packet the slot that all flows of its client share, for a [paired](crate::tables::service::option::PAIRED)
+/// service.
+#[inline(always)]
+pub fn select_slot_by_client<T: Tables>(tables: &T, context: &mut PacketContext) {
+    if let Some(node) = tables.node() {
+        context.hash = context.hash.with_slot_of_client(&node.hash_key, &context.packet.tuple, context.packet.v6);
+    }
 }
 
 /// Finds the new tuple of a request or a reply, or another destination for it. Then sends it, and counts the verdict.
@@ -64,15 +110,16 @@ pub fn run<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut Pa
 }
 
 #[inline(always)]
-fn choose_destination<F: Frame, T: Tables>(
+fn choose_destination<F: Frame, T: Subprograms>(
     frame: &mut F,
     tables: &T,
     context: &mut PacketContext,
 ) -> StageResult<Destination> {
     let node = tables.node().ok_or(Reason::TablesMissing)?;
     if context.packet.is_fragment() {
-        share_ports_between_fragments(tables, context)?;
+        fragments::share_ports(frame, tables, context)?;
     }
+    tcp::read_segment(frame, barrier_ref(context));
     let context = barrier_ref(context);
     match Destination::from_word(context.destination) {
         Destination::Client => reply::choose_destination(frame, tables, node, context),
@@ -80,24 +127,10 @@ fn choose_destination<F: Frame, T: Tables>(
     }
 }
 
-/// Gives later fragments the protocol and the ports of the first one, so that they find the same flow.
+/// Whether the packet has a TCP or UDP header of its own.
 #[inline(always)]
-fn share_ports_between_fragments<T: Tables>(tables: &T, context: &mut PacketContext) -> StageResult<()> {
-    let key = FragmentKey { is_for_ports: 1, ..fragment::key(context) };
-    let tuple = &mut context.packet.tuple;
-    if matches!(context.packet.kind, PacketKind::FirstFragment) {
-        let word = u64::from(tuple.protocol) << 32 | u64::from(tuple.dport) << 16 | u64::from(tuple.sport);
-        tables.store_fragment(&key, word);
-        return Ok(());
-    }
-    let word = tables.fragment(&key);
-    if word == 0 {
-        return Err(Reason::FragmentWithoutFirst);
-    }
-    tuple.sport = word as u16;
-    tuple.dport = (word >> 16) as u16;
-    tuple.protocol = (word >> 32) as u8;
-    Ok(())
+fn has_transport_header(packet: &Packet) -> bool {
+    matches!(packet.kind, PacketKind::Unfragmented | PacketKind::FirstFragment)
 }
 
 /// Whether this node has lost its maps, and still lacks the flows that its peers have kept.

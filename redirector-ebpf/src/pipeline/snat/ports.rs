@@ -1,118 +1,170 @@
-//! Allocates source ports on this node's address.
+//! Allocates source ports on this node's addresses.
 //!
-//! Ports are used in a circle, so that each rests as long as possible: a backend keeps a closed connection in TIME_WAIT,
-//! and may ignore another client's SYN from its port. If the next port is not free, the search tries random ones.
+//! Ports are used in a circle, so that each rests as long as possible. If the next port is not free, the search tries
+//! random ones, and then the reserve. Each client may use only its own small part of the reserve. So when ports run out,
+//! the clients that have most of them are refused first, and the others are still served.
 
-use super::bound_flow::BoundFlow;
-use crate::atomic::SharedU64;
-use crate::packet::protocol;
+use crate::flow_hash::{FlowHash, hash_by};
+use crate::packet::{Address, Tuple, protocol};
 use crate::pipeline::context::PacketContext;
-use crate::reason::Reason;
-use crate::tables::snat::{Binding, CHECK_PORTS, Claim, FLOW_PORTS, find};
+use crate::pipeline::subprograms::Subprograms;
+use crate::reason::{Reason, StageResult};
+use crate::tables::flow::FlowState;
+use crate::tables::snat::{Claim, ClaimState, Phase, Places, PortRange, REST_S};
 use crate::tables::{LocalNode, Tables};
 use crate::verifier::barrier_ref;
 
-/// Ports that are tried before a flow is rejected. If 80 % are busy, this happens to one flow in 1,300.
-const TRIES: u32 = 32;
+/// Common ports that are tried. If 80 % are busy, one flow in 1,300 finds none.
+const COMMON_TRIES: u32 = 32;
 
-/// Ports that are tried before one is taken that is not free. Each costs up to three cache misses.
+/// Ports that are tried in all, with those of the reserve.
+pub const TRIES: u32 = COMMON_TRIES + 24;
+
+/// Ports that are tried before one is taken that is not free. Each costs a cache miss.
 const TRIES_FOR_FREE: u32 = 4;
 
-/// TIME_WAIT of Linux.
-const TIME_WAIT_S: u64 = 60;
+/// A client's network, /24 or /48, may use this part of the reserve. Each of its addresses may use this part of that.
+const SHARE_DIVISOR: u32 = 4;
 
-/// A finished connection keeps its port this long, until its peers know of the end. A single datagram does too, for its
-/// reply.
-const MIN_HOLD_S: u64 = 2;
+/// A handshake that has not ended after this many seconds is probably forged.
+const HANDSHAKE_S: u64 = 2;
 
 /// How well a port suits a new flow, the worst first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u32)]
 enum Availability {
-    /// Its flow is open.
+    /// Its backend or a peer may still send for another client.
     #[default]
     Busy,
-    /// Its client may still wait: its handshake is young, or it has closed only its own direction long ago.
+    /// Taking it delays a client: its handshake is young, or its backend is in TIME_WAIT and will ignore this SYN.
     Doubtful,
-    /// Its connection has finished within [`TIME_WAIT_S`].
-    TimeWait,
-    /// Its flow was not assured in time, as in a flood.
+    /// Its flow has finished within [`REST_S`].
+    Resting,
+    /// Its handshake has not ended in time, as in a flood.
     Abandoned,
-    /// It has no flow.
+    /// Its claim has expired.
     Free,
 }
 
 /// The state of a search. It is in a map, so that all iterations look the same to the verifier.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct PortSearch {
+pub(super) struct PortSearch {
+    /// Where the ports of the flow's backend are.
+    pub(super) places: Places,
+    range: PortRange,
     /// Selects the next port.
     position: u32,
-    /// Distance between two ports that are tried.
+    /// Distance between two positions.
     stride: u32,
-    best: Binding,
-    availability: Availability,
-    row: u8,
-    has_lost_member: bool,
+    /// Hashes of the client's network and address.
+    network: u64,
+    client: u64,
+    tries: u32,
+    /// The port that is tried.
+    port: u16,
+    best_port: u16,
+    best: Availability,
 }
 
-/// Gives the packet's flow a port of this row. `None`: all that were tried are busy.
+/// Claims a port for the packet's flow, in this phase. Returns the port, and writes its place to the context. `None`: all
+/// that were tried are busy.
+///
+/// # Errors
+/// [`Reason::SnatContention`] if another CPU takes the port first.
 #[inline(always)]
-pub(super) fn allocate<T: Tables>(
+pub(super) fn allocate<T: Subprograms>(
     tables: &T,
     node: &LocalNode,
     context: &mut PacketContext,
-    row: u8,
-) -> Option<Binding> {
-    context.port_search = PortSearch {
-        position: advance_cursor(tables, row)?,
-        stride: context.hash.flow_bits() as u32 | 1,
-        best: Binding::NONE,
-        availability: Availability::Busy,
-        row,
-        has_lost_member: has_lost_member(tables, node)?,
-    };
-    let mut tries = 0;
-    while tries < TRIES {
-        try_next_port(tables, node, barrier_ref(context));
-        tries += 1;
-        let enough = if tries < TRIES_FOR_FREE { Availability::Free } else { Availability::TimeWait };
-        if barrier_ref(context).port_search.availability >= enough {
-            break;
-        }
+    phase: Phase,
+) -> StageResult<Option<u16>> {
+    context.snat.update.phase = phase;
+    start_search(tables, node, barrier_ref(context)).ok_or(Reason::TablesMissing)?;
+    tables.search_ports(context);
+    if barrier_ref(context).snat.search.best == Availability::Busy {
+        return Ok(None);
     }
-    take_best_port(tables, node, barrier_ref(context))
+    take_best_port(tables, node, context).ok_or(Reason::SnatContention)?;
+    Ok(Some(context.snat.search.best_port))
 }
 
-/// Returns the position in the circle of a row. It is stored in place of a claim on port 0.
 #[inline(always)]
-fn advance_cursor<T: Tables>(tables: &T, row: u8) -> Option<u32> {
-    let cursor = &tables.port_claims(Binding::new(0, row, 0).index())?.words[0];
+fn start_search<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> Option<()> {
+    let packet = &context.packet;
+    let search = &mut context.snat.search;
+    let incarnation = tables.heartbeat_config()?.incarnation;
+    let is_booting = PortRange::is_booting(tables.local_status()?, &node.idle, packet.tuple.protocol, tables.now());
+    search.range = if is_booting { PortRange::boot(incarnation) } else { PortRange::MAIN };
+
     // Backends may still have the connections that this node has lost with its maps. So new maps start elsewhere.
-    let start = tables.heartbeat_config()?.incarnation.wrapping_mul(0x9e37_79b9);
-    Some((cursor.increment() as u32).wrapping_add(start))
-}
+    let cursor = tables.port_claims(search.places.cursor())?.claims[0].advance_cursor();
+    search.position = cursor.wrapping_add(incarnation.wrapping_mul(0x9e37_79b9));
+    search.stride = context.snat.fingerprint as u32 | 1;
+    search.best = Availability::Busy;
+    search.tries = 0;
 
-#[inline(always)]
-fn has_lost_member<T: Tables>(tables: &T, node: &LocalNode) -> Option<bool> {
-    let alive = tables.alive()?;
-    let is_lost = |member: u8| member != 0 && member != node.id && !alive.is_alive(member);
-    Some(find(&node.snat_sources.0, |source| is_lost(source.member)).is_some())
-}
-
-#[inline(always)]
-fn try_next_port<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> Option<()> {
-    let search = &mut context.port_search;
-    let port = Binding::new(node.id, search.row, CHECK_PORTS.end + (search.position % FLOW_PORTS) as u16);
-    search.position = search.position.wrapping_add(search.stride);
-
-    let claim = Claim(tables.port_claims(port.index())?.of(node.id).map_or(0, SharedU64::load));
-    let holder = BoundFlow::of_claim(tables, claim, port);
-    let availability = availability(tables, node, context, claim, holder.as_ref());
-    if availability > context.port_search.availability {
-        context.port_search.availability = availability;
-        context.port_search.best = port;
-    }
+    let [first, second, ..] = packet.tuple.src.words;
+    let network = if packet.v6 {
+        [first, second & 0xffff_0000_u32.to_be(), 0, 0]
+    } else {
+        [first & 0xffff_ff00_u32.to_be(), 0, 0, 0]
+    };
+    let hash = |src: Address| {
+        FlowHash::of_parts(&node.hash_key, &Tuple { src, sport: 0, ..packet.tuple }, true, hash_by::CLIENT_PORT)
+    };
+    search.network = hash(Address { words: network }).position_bits();
+    search.client = hash(packet.tuple.src).flow_bits();
     Some(())
+}
+
+impl PortSearch {
+    #[inline(always)]
+    fn common_port(&self) -> u16 {
+        (self.range.first + self.position.checked_rem(self.range.common).unwrap_or(0)) as u16
+    }
+
+    /// Returns a port of the client's part of the reserve.
+    #[inline(always)]
+    fn reserve_port(&self) -> u16 {
+        let PortRange { first, common, reserve } = self.range;
+        let in_network = select(self.client, self.position, reserve / SHARE_DIVISOR);
+        (first + common + select(self.network, in_network, reserve)) as u16
+    }
+}
+
+/// Maps any `position` to one of the numbers below `size`, a power of two. Each `hash` reaches its own share of them.
+#[inline(always)]
+fn select(hash: u64, position: u32, size: u32) -> u32 {
+    let in_share = position & (size / SHARE_DIVISOR).wrapping_sub(1);
+    (hash as u32).wrapping_add(in_share.wrapping_mul((hash >> 32) as u32 | 1)) & size.wrapping_sub(1)
+}
+
+/// Tries one port. Returns whether the search goes on.
+#[inline(always)]
+pub fn try_next_port<T: Tables>(tables: &T, context: &mut PacketContext) -> bool {
+    let search = &mut context.snat.search;
+    search.port = if search.tries < COMMON_TRIES { search.common_port() } else { search.reserve_port() };
+    search.position = search.position.wrapping_add(search.stride);
+    search.tries += 1;
+
+    let availability = availability_of_port(tables, barrier_ref(context)).unwrap_or(Availability::Busy);
+    let search = &mut context.snat.search;
+    if availability > search.best {
+        search.best = availability;
+        search.best_port = search.port;
+    }
+    let enough = if search.tries < TRIES_FOR_FREE { Availability::Free } else { Availability::Resting };
+    search.best < enough && search.tries < TRIES
+}
+
+#[inline(always)]
+fn availability_of_port<T: Tables>(tables: &T, context: &PacketContext) -> Option<Availability> {
+    let node = tables.node()?;
+    let search = &context.snat.search;
+    match tables.port_claims(search.places.of(search.port))?.of(node.id) {
+        Some(claim) => availability(tables, node, context, claim, claim.state()),
+        None => Some(Availability::Free),
+    }
 }
 
 #[inline(always)]
@@ -120,53 +172,53 @@ fn availability<T: Tables>(
     tables: &T,
     node: &LocalNode,
     context: &PacketContext,
-    claim: Claim,
-    holder: Option<&BoundFlow<'_>>,
-) -> Availability {
-    if claim.is_reserved() && context.port_search.has_lost_member {
-        return Availability::Busy;
-    }
-    let now = tables.timestamp();
-    let Some(flow) = holder else {
-        let is_resting = claim.is_assured() && claim.age_s(now.seconds) < TIME_WAIT_S;
-        return if is_resting { Availability::TimeWait } else { Availability::Free };
-    };
-
-    if !flow.entry.is_assured() {
-        if flow.age_ns(now.now) >= MIN_HOLD_S * 1_000_000_000 {
-            return Availability::Abandoned;
-        }
-        // Otherwise a fast SYN flood would use up the ports. But the reply to a datagram would reach another client.
-        let is_tcp = context.packet.tuple.protocol == protocol::TCP;
-        return if is_tcp { Availability::Doubtful } else { Availability::Busy };
-    }
-    if flow.binding.is_finished(flow.entry) && flow.entry.idle(now) >= MIN_HOLD_S {
-        return Availability::TimeWait;
-    }
-    if flow.entry.expired(&node.idle, now) { Availability::Doubtful } else { Availability::Busy }
+    claim: &Claim,
+    state: ClaimState,
+) -> Option<Availability> {
+    let now_s = tables.timestamp().seconds;
+    let phase = state.phase();
+    Some(if state.is_held(now_s) || state.is_reserved(tables.local_status()?, now_s) {
+        Availability::Busy
+    } else if state.remaining_s(now_s) == 0 {
+        Availability::Free
+    } else if phase.is_handshake() {
+        // The backend has sent no data yet. If these were kept, a SYN flood would use up the ports.
+        let is_old = state.is_older_than(HANDSHAKE_S, node.idle[FlowState::SynSent as usize].into(), now_s);
+        if is_old { Availability::Abandoned } else { Availability::Doubtful }
+    } else if phase == Phase::TIME_WAIT && !context.snat.segment.ends_time_wait(claim.numbers()) {
+        Availability::Doubtful
+    } else {
+        Availability::Resting
+    })
 }
 
-/// Takes the best port from its flow, if it has one. `None` also if another CPU is faster.
+/// Takes the best port from its flow, if it has one. `None` if another CPU is faster.
 #[inline(always)]
-fn take_best_port<T: Tables>(tables: &T, node: &LocalNode, context: &PacketContext) -> Option<Binding> {
-    let port = context.port_search.best;
-    if !port.is_bound() {
+fn take_best_port<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> Option<()> {
+    context.snat.place = context.snat.search.places.of(context.snat.search.best_port);
+    context.snat.member = node.id;
+    let context = barrier_ref(context);
+    let claim = tables.port_claims(context.snat.place)?.for_member(node.id, &node.snat_sources)?;
+    let old = claim.state();
+    let best = context.snat.search.best;
+    // The claim may have changed since the search, or a peer's replica may have taken an unused one.
+    let is_still_best = if old.member() == node.id {
+        availability(tables, node, context, claim, old)? >= best
+    } else {
+        node.snat_sources.of(old.member()).is_none()
+    };
+    if !is_still_best {
         return None;
     }
-    let claims = tables.port_claims(port.index())?;
-    let is_unused = |word: &SharedU64| !node.snat_sources.has_member(Claim(word.load()).member());
-    let word = claims.of(node.id).or_else(|| find(&claims.words, is_unused))?;
-    let claim = Claim(word.load());
-    if let Some(holder) = BoundFlow::of_claim(tables, claim, port) {
-        // Its handshake may have ended since the search.
-        if availability(tables, node, context, claim, Some(&holder)) == Availability::Busy || !holder.remove() {
-            return None;
-        }
+    if best != Availability::Free {
         tables.count(Reason::SnatPortReused);
     }
 
-    // The record comes first. Without it, another CPU would take the new claim for an outdated one.
-    let v6 = context.packet.v6;
-    tables.store_binding(v6, context.flow_index, port);
-    word.compare_exchange(claim.0, Claim::new(node.id, v6, context.flow_index).0).then_some(port)
+    let now_s = tables.timestamp().seconds;
+    let is_tcp = context.packet.tuple.protocol == protocol::TCP;
+    let phase = context.snat.update.phase;
+    let timeout = if is_tcp { node.idle[FlowState::SynSent as usize] } else { node.idle[FlowState::UdpNew as usize] };
+    let timeout_s = if phase.is_finished() { REST_S } else { timeout.into() };
+    let new = ClaimState::new(node.id, now_s).with_flow(context.packet.v6, context.snat.flow_index);
+    claim.take(old, new.with_phase(phase).held_for(timeout_s, now_s), context.snat.fingerprint).then_some(())
 }

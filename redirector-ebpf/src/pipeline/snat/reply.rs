@@ -11,10 +11,11 @@
 //!
 //! A SYN-ACK always goes to the member, which needs it to assure the flow.
 
-use super::bound_flow::BoundFlow;
-use super::{lacks_flows, leave_to_peer, path_to};
-use crate::packet::headers::Tcp;
-use crate::packet::{Frame, Packet, PacketKind, Tuple, tcp};
+use super::bound_flow::{self, Action, BoundFlow};
+use super::{has_transport_header, lacks_flows, leave_to_peer, mtu, path_to, tcp, udp};
+use crate::flow_hash::FlowHash;
+use crate::packet::tcp::SYN;
+use crate::packet::{Frame, Packet, PacketKind, protocol};
 use crate::pipeline::context::PacketContext;
 use crate::pipeline::destination::Destination;
 use crate::pipeline::drill;
@@ -23,7 +24,8 @@ use crate::pipeline::transmit::{self, Link};
 use crate::reason::{Reason, StageResult, Verdict};
 use crate::tables::liveness::{NodeStatus, link, state};
 use crate::tables::nat::REPLY_COUNTER;
-use crate::tables::snat::{self, Binding, CHECK_PORTS, Claim};
+use crate::tables::service::SNAT_BACKENDS;
+use crate::tables::snat::{Binding, CHECK_PORTS, ClaimState, Phase, PortRange, ReplyKey};
 use crate::tables::{ForwardedBy, LocalNode, Route, Tables};
 use crate::verifier::barrier_ref;
 
@@ -35,33 +37,39 @@ pub(super) fn choose_destination<F: Frame, T: Tables>(
     node: &LocalNode,
     context: &mut PacketContext,
 ) -> StageResult<Destination> {
-    let packet = &context.packet;
-    let member = node.snat_sources.member_of(&packet.tuple.dst, packet.v6).ok_or(Reason::SnatUnknownReply)?;
-    let is_check = CHECK_PORTS.contains(&u16::from_be(packet.tuple.dport));
-    if is_check && member == node.id {
+    let Packet { tuple, v6, .. } = &context.packet;
+    context.snat.member = node.snat_sources.member_of(&tuple.dst, *v6).ok_or(Reason::SnatUnknownReply)?;
+    let context = barrier_ref(context);
+    let is_check = CHECK_PORTS.contains(&u16::from_be(context.packet.tuple.dport));
+    if is_check && context.snat.member == node.id {
         return Err(pass_to_checks(frame));
     }
     if !is_check && node.is_in_drill != 0 {
         return Err(drill::lose_packet(tables));
     }
 
-    let flow = find_flow(tables, context, member);
-    if member != node.id && !context.forwarded_by.is_final() {
-        let may_translate = flow.is_some_and(|flow| may_translate_replica(frame, tables, &context.packet, &flow));
-        if !may_translate {
-            context.owner = member;
-            return Ok(Destination::Node(ForwardedBy::forwarded(node.id), Reason::Forwarded));
-        }
+    let has_flow = find_flow(tables, node, barrier_ref(context)).is_some();
+    let context = barrier_ref(context);
+    let is_for_member = context.snat.member != node.id && !context.forwarded_by.is_final();
+    if is_for_member && !(has_flow && may_translate_replica(tables, context)) {
+        context.owner = context.snat.member;
+        return Ok(Destination::Node(ForwardedBy::forwarded(node.id), Reason::Forwarded));
     }
-    let Some(flow) = flow else {
-        let peer = if lacks_flows(tables) { leave_to_peer(tables, node, context) } else { None };
-        return peer.ok_or(Reason::SnatUnknownReply);
-    };
+    if !has_flow {
+        return refuse_unknown_reply(tables, node, context);
+    }
 
-    context.binding = flow.binding;
-    context.backend = flow.entry.backend();
-    flow.track_reply(frame, tables, &context.packet);
-    route_to_client(frame, tables, barrier_ref(context))
+    track(tables, barrier_ref(context))?;
+    let context = barrier_ref(context);
+    match context.snat.update.action {
+        Action::Drop => return Err(Reason::SnatOutOfState),
+        Action::Reset => return reset_backend(tables, &context.packet),
+        _ => bound_flow::commit(tables, node, context)?,
+    }
+    let context = barrier_ref(context);
+    context.binding = context.snat.update.binding;
+    context.backend = context.snat.backend;
+    route_to_client(frame, tables, context)
 }
 
 /// Gives the frame a foreign MAC address. The checks' packet sockets still get it, but a host that forwards does not
@@ -72,47 +80,147 @@ fn pass_to_checks<F: Frame>(frame: &mut F) -> Reason {
     Reason::SnatCheckReply
 }
 
-/// Returns the flow of a reply to this member's address, and writes the reply's new tuple to the context.
+/// Finds the flow of a reply, starts its update, and writes the reply's new tuple to the context.
 #[inline(always)]
-fn find_flow<'a, T: Tables>(tables: &'a T, context: &mut PacketContext, member: u8) -> Option<BoundFlow<'a>> {
+fn find_flow<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> Option<()> {
+    let tuple = &context.packet.tuple;
+    let key = ReplyKey { source: tuple.dst, backend: tuple.src, backend_port: tuple.sport, protocol: tuple.protocol };
+    context.snat.place = key.places(&node.hash_key).of(u16::from_be(tuple.dport));
+    let context = barrier_ref(context);
+    context.snat.flow_index = bound_flow::claim(tables, context)?.state().index();
+
+    // Another CPU may replace the record during the copy. So the copy is checked, and the record is not read again.
+    let context = barrier_ref(context);
+    context.translated = tables.record(context.packet.v6, context.snat.flow_index)?.tuple.reversed();
+    let context = barrier_ref(context);
+    context.snat.fingerprint =
+        FlowHash::of(&node.hash_key, &context.translated.reversed(), context.packet.v6).flow_bits();
+
+    let context = barrier_ref(context);
+    let flow = BoundFlow::read(tables, context).ok()?;
+    context.snat.backend = flow.entry.backend();
+    bound_flow::start_update(tables, context, flow.binding())?;
+    has_reply_tuple(tables, node, barrier_ref(context))?.then_some(())
+}
+
+/// Whether the flow that was found has the packet's tuple. Ports of other backends and addresses share its place.
+#[inline(always)]
+fn has_reply_tuple<T: Tables>(tables: &T, node: &LocalNode, context: &PacketContext) -> Option<bool> {
     let Packet { tuple, v6, .. } = &context.packet;
-    let port = Binding::new(member, snat::row(&tuple.src, tuple.sport, tuple.protocol), u16::from_be(tuple.dport));
-    let claim = Claim(tables.port_claims(port.index())?.of(member)?.load());
-    let flow = BoundFlow::of_claim(tables, claim, port)?;
-    context.translated = tables.record(flow.v6, flow.index)?.tuple.reversed();
-    // Another CPU may have evicted the flow meanwhile. The tuple would then be that of another client.
-    barrier_ref(&mut context.translated);
-    if !tables.record(flow.v6, flow.index)?.binding.has_port_of(port) {
-        return None;
+    let binding = context.snat.update.binding;
+    let path = path_to(tables, context.snat.backend)?;
+    Some(
+        binding.port().to_be() == tuple.dport
+            && context.translated.protocol == tuple.protocol
+            && path.backend_port(context.translated.sport) == tuple.sport
+            && path.remote.same(&tuple.src)
+            && node.snat_sources.address_of(binding, *v6)?.same(&tuple.dst),
+    )
+}
+
+/// Applies the rules of the packet's protocol to the update in its context.
+#[inline(always)]
+fn track<T: Tables>(tables: &T, context: &mut PacketContext) -> StageResult<()> {
+    let flow = BoundFlow::read(tables, context)?;
+    let packet = &context.packet;
+    let segment = &context.snat.segment;
+    let update = &mut context.snat.update;
+    if !has_transport_header(packet) {
+        let is_about_syn = matches!(packet.kind, PacketKind::Error) && tcp::quotes_syn(update, segment);
+        update.action = if update.phase == Phase::SYN_SENT && !is_about_syn { Action::Drop } else { Action::Pass };
+    } else if packet.tuple.protocol != protocol::TCP {
+        udp::track_reply(update, &flow, tables.timestamp());
+    } else if update.binding.as_of(flow.entry).has(Binding::ABORTED) && packet.tcp_flags & SYN == 0 {
+        update.action = Action::Reset;
+    } else {
+        tcp::track_reply(update, segment);
+    }
+    Ok(())
+}
+
+/// Ends the backend's side of a connection that no client has any more.
+#[inline(always)]
+fn reset_backend<T: Tables>(tables: &T, packet: &Packet) -> StageResult<Destination> {
+    if !matches!(packet.kind, PacketKind::Unfragmented) || packet.is_rst() {
+        return Err(Reason::SnatOutOfState);
+    }
+    tables.count(Reason::SnatBackendReset);
+    Ok(Destination::Reply(Reply::BackendReset))
+}
+
+/// Handles a reply without a flow. Its backend has kept a flow that this node has lost, and is told so.
+#[inline(always)]
+fn refuse_unknown_reply<T: Tables>(
+    tables: &T,
+    node: &LocalNode,
+    context: &mut PacketContext,
+) -> StageResult<Destination> {
+    if lacks_flows(tables)
+        && let Some(peer) = leave_to_peer(tables, node, context)
+    {
+        return Ok(peer);
+    }
+    let context = barrier_ref(context);
+    let packet = &context.packet;
+    // Any other host could put all ports into quarantine.
+    if context.snat.member != node.id
+        || !has_transport_header(packet)
+        || !tables.lists_client(SNAT_BACKENDS, &packet.tuple.src)
+    {
+        return Err(Reason::SnatUnknownReply);
+    }
+    if packet.tuple.protocol == protocol::UDP {
+        quarantine_port(tables, node, context);
     }
 
-    // Any other host of this row could otherwise send to the client.
-    let Tuple { sport: vip_port, protocol, .. } = context.translated;
-    let path = path_to(tables, flow.entry.backend())?;
-    let is_from_backend = path.remote.same(&tuple.src) && path.backend_port(vip_port) == tuple.sport;
-    (is_from_backend && flow.v6 == *v6 && protocol == tuple.protocol).then_some(flow)
+    let context = barrier_ref(context);
+    let is_plain = matches!(context.packet.kind, PacketKind::Unfragmented) && !context.packet.is_rst();
+    if is_plain && may_peer_have_flow(tables, context) == Some(false) {
+        return Ok(Destination::Reply(Reply::Reject));
+    }
+    Err(Reason::SnatUnknownReply)
+}
+
+/// Keeps a UDP port from new flows for as long as its backend sends to it.
+#[inline(always)]
+fn quarantine_port<T: Tables>(tables: &T, node: &LocalNode, context: &PacketContext) -> Option<()> {
+    let claim = tables.port_claims(context.snat.place)?.for_member(node.id, &node.snat_sources)?;
+    let now_s = tables.timestamp().seconds;
+    let old = claim.state();
+    let kept = if old.member() != node.id {
+        node.snat_sources.of(old.member()).is_none().then_some(ClaimState::new(node.id, now_s))?
+    } else if old.remaining_s(now_s) == 0 {
+        old.without_flow()
+    } else {
+        old
+    };
+    let timeout_s = PortRange::udp_timeout_s(&node.idle);
+    claim.replace_state(old, kept.with_phase(Phase::OPEN).extended(timeout_s, now_s)).then_some(())
+}
+
+/// Whether a peer may have the flow of an unknown reply. It must survive then, until that peer can send it.
+#[inline(always)]
+fn may_peer_have_flow<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool> {
+    let status = tables.local_status()?;
+    let now_s = tables.timestamp().seconds;
+    let is_reserved = bound_flow::claim(tables, context).is_some_and(|claim| claim.state().is_reserved(status, now_s));
+    Some(is_reserved || status.synced_at.load() == 0)
 }
 
 /// Whether this node may translate a reply in place of the member that has bound its flow.
 #[inline(always)]
-fn may_translate_replica<F: Frame, T: Tables>(frame: &F, tables: &T, packet: &Packet, flow: &BoundFlow<'_>) -> bool {
-    let member = flow.binding.member();
-    if packet.tcp_flags & tcp::SYN != 0 {
+fn may_translate_replica<T: Tables>(tables: &T, context: &PacketContext) -> bool {
+    let packet = &context.packet;
+    let member = context.snat.member;
+    if packet.tcp_flags & SYN != 0 {
         return false;
     }
-    if !flow.binding.is_finished(flow.entry) {
+    if !context.snat.update.binding.is_finished() {
         return is_serving(tables, member) != Some(true);
     }
     // Behind a partition, the member may have given the port away. That client's data must not reach this one.
     let is_dead = tables.alive().is_some_and(|alive| !alive.is_alive(member));
-    is_dead && is_empty_segment(frame, packet)
-}
-
-#[inline(always)]
-fn is_empty_segment<F: Frame>(frame: &F, packet: &Packet) -> bool {
-    let Some(segment) = frame.read::<Tcp>(packet.l4.into()) else { return false };
-    let data_start = u32::from(packet.l4) + u32::from(segment.data_offset >> 4) * 4;
-    matches!(packet.kind, PacketKind::Unfragmented) && data_start == u32::from(packet.l3) + u32::from(packet.l3_len)
+    is_dead && matches!(packet.kind, PacketKind::Unfragmented) && context.snat.segment.is_empty()
 }
 
 /// Whether a peer is alive, and neither syncs nor drains.
@@ -147,6 +255,7 @@ fn route_to_client<F: Frame, T: Tables>(
         }
     }
     tables.count_backend(context.backend, REPLY_COUNTER, packet.l3_len.into());
+    mtu::allow_fragmentation(frame, packet);
 
     if !route.is_direct() {
         // Without a route, the client may be this host. The agent sends the other replies, since forwarding may be off.

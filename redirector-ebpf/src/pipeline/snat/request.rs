@@ -1,71 +1,78 @@
 //! Packets of clients: finds the binding of their flow, or makes one.
 
-use super::bound_flow::{BoundFlow, has_transport_header};
-use super::{lacks_flows, leave_to_peer, ports};
+use super::bound_flow::{self, Action, BoundFlow};
+use super::{has_transport_header, lacks_flows, leave_to_peer, mtu, ports, tcp, udp};
 use crate::flow_hash::FlowHash;
-use crate::packet::{Frame, Packet, PacketKind, Tuple, protocol};
+use crate::packet::{Frame, Packet, PacketKind, protocol};
 use crate::pipeline::context::PacketContext;
 use crate::pipeline::destination::{Destination, reject};
-use crate::pipeline::reroute::other_owner;
-use crate::pipeline::{flow, owner};
+use crate::pipeline::subprograms::Subprograms;
+use crate::pipeline::{flow, maglev, owner};
 use crate::reason::{Reason, StageResult};
-use crate::tables::flow::{FlowEntry, FlowRecord};
-use crate::tables::snat::{self, Binding, Claim};
-use crate::tables::{LocalNode, Path, Tables};
-use crate::verifier::barrier_ref;
+use crate::tables::service::option;
+use crate::tables::snat::{Binding, Phase, ReplyKey, address_index};
+use crate::tables::{LocalNode, Tables};
+use crate::verifier::{barrier_ref, store_volatile};
 
 /// How long an unknown connection may wait for its replica. Then it is reset, or its client would retransmit for minutes.
 const REPLICA_TIMEOUT_NS: u64 = 2_000_000_000;
 
 /// Writes the new tuple of a client's packet to its context, unless the packet gets another destination.
 #[inline(always)]
-pub(super) fn choose_destination<F: Frame, T: Tables>(
-    frame: &F,
+pub(super) fn choose_destination<F: Frame, T: Subprograms>(
+    frame: &mut F,
     tables: &T,
     node: &LocalNode,
     context: &mut PacketContext,
 ) -> StageResult<Destination> {
-    let path = tables.path(context.path).ok_or(Reason::NoPath)?;
-    let Some(index) = find_flow(tables, node, context) else {
-        if !opens_flow(&context.packet) {
-            return leave_to_peer(tables, node, context).ok_or(Reason::SnatNoBinding);
-        }
-        tables.count(Reason::SnatNoFlowEntry);
-        return reject(&context.packet);
-    };
-    context.flow_index = index;
-    if let Some(destination) = ensure_binding(tables, node, path, barrier_ref(context))? {
+    if let Some(destination) = find_flow(tables, node, context)? {
+        return Ok(destination);
+    }
+    if use_binding(tables, node, barrier_ref(context)).is_none()
+        && let Some(destination) = bind(tables, node, barrier_ref(context))?
+    {
         return Ok(destination);
     }
 
+    track(tables, barrier_ref(context))?;
     let context = barrier_ref(context);
-    let flow = current_flow(tables, context)?;
-    let Packet { tuple, v6, .. } = &context.packet;
-    context.binding = flow.binding;
-    context.translated = Tuple {
-        src: *node.snat_sources.address_of(flow.binding.member(), *v6).ok_or(Reason::SnatNoBinding)?,
-        dst: path.remote,
-        sport: flow.binding.port().to_be(),
-        dport: path.backend_port(tuple.dport),
-        protocol: tuple.protocol,
-    };
-    flow.track_request(frame, tables, &context.packet);
+    match context.snat.update.action {
+        Action::Drop => return Err(Reason::SnatOutOfState),
+        Action::Reset => return reject(&context.packet),
+        _ => bound_flow::commit(tables, node, context)?,
+    }
+    let context = barrier_ref(context);
+    context.binding = context.snat.update.binding;
+    context.translated.sport = context.binding.port().to_be();
+    mtu::limit_reported_mtu(frame, &context.packet);
     Ok(Destination::Backend)
 }
 
-/// Returns the index of the flow's record, and writes its slot to the context.
+/// Writes the flow's index and fingerprint to the context. Returns another destination if the flow has no entry.
 #[inline(always)]
-fn find_flow<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> Option<u32> {
+fn find_flow<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> StageResult<Option<Destination>> {
     let packet = &context.packet;
     // The context of a later fragment has a hash without ports.
     let hash = FlowHash::of(&node.hash_key, &packet.tuple, packet.v6);
-    context.slot = hash.slot(node.slot_mask);
-    flow::find_exactly(tables, &flow::locate(tables, packet, hash).ok()?, packet)
-}
+    context.snat.fingerprint = hash.flow_bits();
+    if matches!(packet.kind, PacketKind::LaterFragment) {
+        context.slot = hash.slot(node.slot_mask);
+    }
+    let location = flow::locate(tables, packet, hash)?;
+    if let Some(index) = flow::find_exactly(tables, &location, packet) {
+        context.snat.flow_index = index;
+        return Ok(None);
+    }
 
-#[inline(always)]
-fn current_flow<'a, T: Tables>(tables: &'a T, context: &PacketContext) -> StageResult<BoundFlow<'a>> {
-    BoundFlow::at(tables, context.packet.v6, context.flow_index).ok_or(Reason::SnatNoBinding)
+    if !opens_flow(packet) {
+        return leave_to_peer(tables, node, barrier_ref(context)).map(Some).ok_or(Reason::SnatNoBinding);
+    }
+    // Another CPU has taken or evicted the new entry. The client's next try finds room.
+    if flow::has_room(tables, node, &location) {
+        return Err(Reason::SnatContention);
+    }
+    tables.count(Reason::SnatNoFlowEntry);
+    reject(packet).map(Some)
 }
 
 #[inline(always)]
@@ -73,83 +80,109 @@ fn opens_flow(packet: &Packet) -> bool {
     has_transport_header(packet) && (packet.is_syn() || packet.tuple.protocol == protocol::UDP)
 }
 
-/// Makes sure that the flow has a binding for this path. Returns another destination for the packet if it cannot.
+/// Starts the flow's update. `None` if the flow has no port for its present backend: it is new, has moved, or has expired.
 #[inline(always)]
-fn ensure_binding<T: Tables>(
-    tables: &T,
-    node: &LocalNode,
-    path: &Path,
-    context: &mut PacketContext,
-) -> StageResult<Option<Destination>> {
-    let flow = current_flow(tables, context)?;
-    let Packet { tuple, v6, .. } = &context.packet;
-    let row = snat::row(&path.remote, path.backend_port(tuple.dport), tuple.protocol);
-    // The flow may have moved to another backend, or its member may have been removed.
-    let fits = flow.binding.row() == row && node.snat_sources.address_of(flow.binding.member(), *v6).is_some();
-    if fits && flow.entry.is_assured() {
-        return Ok(None);
-    }
-
+fn use_binding<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> Option<()> {
+    let flow = BoundFlow::read(tables, context).ok()?;
+    let binding = flow.binding();
     // A flow that opens again keeps its port, unless that is a peer's: the peer may give it to another client.
-    if fits
-        && flow.binding.member() == node.id
-        && let Some(word) = flow.claim(tables)
-    {
-        let claim = Claim(word.load());
-        if opens_flow(&context.packet) && (claim.is_assured() || context.has_new_entry) {
-            word.compare_exchange(claim.0, claim.renewed().0);
-            begin_flow(tables, context, flow.binding.renewed())?;
-        }
-        return Ok(None);
+    if !flow.entry.is_assured() && binding.member() != node.id {
+        return None;
     }
-    bind(tables, node, barrier_ref(context), row)
+    context.binding = binding;
+    set_addresses(tables, node, barrier_ref(context))?;
+    let context = barrier_ref(context);
+    let binding = context.binding;
+    context.snat.place = context.snat.search.places.of(binding.port());
+    context.snat.member = binding.member();
+    bound_flow::start_update(tables, barrier_ref(context), binding)
 }
 
-/// As [`ensure_binding`], for a flow that has no usable binding.
+/// Writes the new tuple without its source port to the context, and the places of its ports. The binding in the context
+/// selects the source address.
 #[inline(always)]
-fn bind<T: Tables>(
-    tables: &T,
-    node: &LocalNode,
-    context: &mut PacketContext,
-    row: u8,
-) -> StageResult<Option<Destination>> {
-    let is_ready = may_allocate(tables, node, context) == Some(true);
+fn set_addresses<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> Option<()> {
+    let Packet { tuple, v6, .. } = &context.packet;
+    let path = tables.path(context.path)?;
+    let translated = &mut context.translated;
+    // A plain copy would be a call to `memmove`.
+    store_volatile(&mut translated.src, *node.snat_sources.address_of(context.binding, *v6)?);
+    store_volatile(&mut translated.dst, path.remote);
+    translated.dport = path.backend_port(tuple.dport);
+    translated.protocol = tuple.protocol;
+
+    let context = barrier_ref(context);
+    let translated = &context.translated;
+    let key = ReplyKey {
+        source: translated.src,
+        backend: translated.dst,
+        backend_port: translated.dport,
+        protocol: translated.protocol,
+    };
+    context.snat.search.places = key.places(&node.hash_key);
+    Some(())
+}
+
+/// Gives a flow a port, and starts its update. Returns another destination for the packet if it cannot.
+#[inline(always)]
+fn bind<T: Subprograms>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> StageResult<Option<Destination>> {
+    context.binding = Binding::NONE;
+    let addresses = node.snat_sources.of(node.id).map_or(0, |source| source.count(context.packet.v6));
     let opens_flow = opens_flow(&context.packet);
     // The next owner has served the slot while this node was away. Its newest connections have no replicas yet.
-    if (!is_ready || !opens_flow || is_fragment_of_peer(tables, node, context))
+    if (addresses == 0 || !opens_flow || lacks_flows(tables) || is_fragment_of_peer(tables, node, context))
         && let Some(destination) = leave_to_peer(tables, node, context)
     {
-        current_flow(tables, context)?.remove();
+        BoundFlow::read(tables, context)?.remove();
         return Ok(Some(destination));
-    }
-    if !is_ready {
-        return Err(Reason::SnatNotReady);
     }
     if !opens_flow {
         return reset_lost_connection(tables, context).map(Some);
     }
 
-    let previous = current_flow(tables, context)?.binding;
-    let Some(binding) = ports::allocate(tables, node, context, row) else {
-        current_flow(tables, context)?.remove();
+    let address = choose_address(tables, node, context, addresses).ok_or(Reason::SnatNotReady)?;
+    context.binding = Binding::new(node.id, address, 0);
+    set_addresses(tables, node, barrier_ref(context)).ok_or(Reason::SnatNotReady)?;
+    let is_tcp = context.packet.tuple.protocol == protocol::TCP;
+    let phase = if is_tcp { Phase::SYN_SENT } else { udp::first_phase(has_one_reply(context)) };
+    let port = ports::allocate(tables, node, context, phase)?;
+
+    let context = barrier_ref(context);
+    let flow = BoundFlow::read(tables, context)?;
+    let Some(port) = port else {
+        flow.remove();
         tables.count(Reason::SnatPortsExhausted);
         return reject(&context.packet).map(Some);
     };
-    begin_flow(tables, barrier_ref(context), binding.succeeding(previous))?;
+    let previous = flow.binding();
+    let binding = Binding::new(node.id, context.binding.address(), port).succeeding(previous);
+    flow.begin(context, previous, binding, tables.timestamp())?;
+    bound_flow::start_update(tables, barrier_ref(context), binding).ok_or(Reason::SnatContention)?;
     Ok(None)
 }
 
-/// Whether this node may allocate a port. A node that lacks its flows does not know which of its ports they use.
+/// Returns the number of one of this node's source addresses. Flows that get the same backend by the service's hash also
+/// get the same address (RFC 4787, REQ-2).
 #[inline(always)]
-fn may_allocate<T: Tables>(tables: &T, node: &LocalNode, context: &PacketContext) -> Option<bool> {
-    let v6 = context.packet.v6;
-    let address = node.snat_sources.address_of(node.id, v6)?;
-    if !lacks_flows(tables) {
-        return Some(true);
+fn choose_address<T: Tables>(tables: &T, node: &LocalNode, context: &PacketContext, addresses: u8) -> Option<u8> {
+    let Packet { tuple, v6, .. } = &context.packet;
+    let hash = maglev::entry_hash(context.service.as_ref()?, &node.hash_key, tuple, *v6, context.hash);
+    let chosen = hash.entropy().checked_rem(addresses.into())? as u8;
+    if tuple.protocol == protocol::TCP {
+        return Some(chosen);
     }
-    // The last node must serve. A peer that still served these flows would have kept the address.
-    let is_alone = other_owner(tables.slot(context.slot)?, tables.alive()?, node.id, 0) == 0;
-    Some(is_alone && tables.held_vip(address, v6).is_some())
+    // Backends may still send to the flows of the member that had an address before.
+    let taken_over_until_s = &tables.local_status()?.taken_over_until_s;
+    let now_s = tables.timestamp().seconds;
+    if taken_over_until_s[address_index(chosen, *v6)].load() <= now_s {
+        return Some(chosen);
+    }
+    (taken_over_until_s[address_index(0, *v6)].load() <= now_s).then_some(0)
+}
+
+#[inline(always)]
+fn has_one_reply(context: &PacketContext) -> bool {
+    context.service.as_ref().is_some_and(|service| service.has(option::ONE_REPLY))
 }
 
 /// Whether a fragment has come here although its flow has another owner. Only the owner may bind the flow, or the
@@ -160,29 +193,33 @@ fn is_fragment_of_peer<T: Tables>(tables: &T, node: &LocalNode, context: &Packet
     context.packet.is_fragment() && owner::first_alive(slot, alive) != node.id
 }
 
-/// Records the packet as the first one of its flow, with this binding. The entry may be that of an earlier connection.
-#[inline(always)]
-fn begin_flow<T: Tables>(tables: &T, context: &PacketContext, binding: Binding) -> StageResult<()> {
-    let flow = current_flow(tables, context)?;
-    let packet = &context.packet;
-    let now = tables.timestamp();
-    let state = flow::first_state(packet);
-    flow.replace_entry(FlowEntry::first(flow.entry.tag(), context.backend, state, flow.entry.ambiguous(), now));
-
-    let service = context.service.map_or(0, |service| service.id);
-    let record = FlowRecord { tuple: packet.tuple, service, since: now.now, version: context.version as u32, binding };
-    tables.store_record(packet.v6, flow.index, &record);
-    Ok(())
-}
-
 /// Drops a packet whose source port is unknown, or resets its connection if no replica has come in time.
 #[inline(always)]
 fn reset_lost_connection<T: Tables>(tables: &T, context: &PacketContext) -> StageResult<Destination> {
-    let flow = current_flow(tables, context)?;
+    let flow = BoundFlow::read(tables, context)?;
     let is_segment = matches!(context.packet.kind, PacketKind::Unfragmented);
     if !is_segment || flow.age_ns(tables.timestamp().now) < REPLICA_TIMEOUT_NS {
         return Err(Reason::SnatNoBinding);
     }
     flow.remove();
     reject(&context.packet)
+}
+
+/// Applies the rules of the packet's protocol to the update in its context.
+#[inline(always)]
+fn track<T: Tables>(tables: &T, context: &mut PacketContext) -> StageResult<()> {
+    let flow = BoundFlow::read(tables, context)?;
+    let has_one_reply = has_one_reply(context);
+    let packet = &context.packet;
+    let update = &mut context.snat.update;
+    if !has_transport_header(packet) {
+        update.action = if update.phase == Phase::SYN_SENT { Action::Drop } else { Action::Pass };
+    } else if packet.tuple.protocol != protocol::TCP {
+        udp::track_request(update, &flow, has_one_reply, tables.timestamp());
+    } else if update.binding.as_of(flow.entry).has(Binding::ABORTED) && !packet.is_syn() {
+        update.action = if packet.is_rst() { Action::Pass } else { Action::Reset };
+    } else {
+        tcp::track_request(update, &context.snat.segment, flow.entry.is_assured());
+    }
+    Ok(())
 }

@@ -1,5 +1,7 @@
 //! What `get backends` shows.
 
+use std::collections::BTreeMap;
+
 use redirector_base::clock::Time;
 use redirector_dataplane::desired::DesiredTables;
 use redirector_health::backend::checker::Paths;
@@ -10,6 +12,7 @@ use redirector_policy::state::SLOW_START_STEPS;
 use serde::{Deserialize, Serialize};
 
 use super::Backends;
+use crate::port_usage::PortUsageWatch;
 
 /// State of a backend, for `get backends`.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
@@ -25,15 +28,25 @@ pub struct BackendStatus {
     pub drain: Option<DrainStatus>,
     /// Time without a working path, in ms.
     pub state_age_ms: Option<u64>,
+    /// In mode `snat`, the share of this node's source ports for it that is in use, from 0 to 1, by protocol. It is an
+    /// estimate, and some seconds old.
+    pub snat_port_usage: BTreeMap<String, f64>,
 }
 
 impl Backends {
-    pub(crate) fn status(&self, desired: &DesiredTables, paths: &Paths) -> Vec<BackendStatus> {
+    pub(crate) fn status(&self, desired: &DesiredTables, paths: &Paths, ports: &PortUsageWatch) -> Vec<BackendStatus> {
         let now = Time::now();
-        self.policy.records().keys().filter_map(|id| self.status_of(*id, desired, paths, now)).collect()
+        self.policy.records().keys().filter_map(|id| self.status_of(*id, desired, paths, ports, now)).collect()
     }
 
-    fn status_of(&self, id: BackendId, desired: &DesiredTables, paths: &Paths, now: Time) -> Option<BackendStatus> {
+    fn status_of(
+        &self,
+        id: BackendId,
+        desired: &DesiredTables,
+        paths: &Paths,
+        ports: &PortUsageWatch,
+        now: Time,
+    ) -> Option<BackendStatus> {
         let record = self.policy.records().get(&id)?;
         let own_paths = &desired.registry.backends.get(&id.0)?.paths;
         let state = match self.phase(id, now)? {
@@ -47,7 +60,7 @@ impl Backends {
             _ => paths.why_closed(own_paths).or_else(|| why_in_rotation(record)),
         };
         let state_age_ms = record.failure.map(|failure| (now - failure.since).as_millis() as u64);
-        Some(BackendStatus { backend: id.0, state, reason, drain, state_age_ms })
+        Some(BackendStatus { backend: id.0, state, reason, drain, state_age_ms, snat_port_usage: ports.of(id.0) })
     }
 }
 

@@ -136,16 +136,25 @@ pub(super) fn changed_translations(now: &Config, next: &Config) -> Vec<String> {
     if now.pools.iter().all(|pool| pool.mode != Mode::Snat) {
         return warnings;
     }
-    for MemberConfig { id, name, sources, .. } in &now.members {
-        let kept = next.members.iter().find(|member| member.id == *id).map_or(&[][..], |member| &member.sources);
-        for source in sources.iter().filter(|source| !kept.contains(source)) {
-            warnings.push(format!(
-                "open connections from {source}, the source address of {name}, end: to keep them, drain {name} first, and \
-                 wait until `redirector get flows -o wide` shows none"
-            ));
-        }
+    for member in &now.members {
+        let changed = next.members.iter().find(|other| other.id == member.id);
+        warnings.extend(member.sources.iter().filter_map(|source| changed_source(*source, member, changed)));
     }
     warnings
+}
+
+/// Returns a warning if a member loses a source address, or has it at another position, which its flows store.
+fn changed_source(source: IpAddr, now: &MemberConfig, next: Option<&MemberConfig>) -> Option<String> {
+    let name = &now.name;
+    let drain = format!("drain {name} first, and wait until `redirector get flows -o wide` shows none");
+    match next.and_then(|next| next.source_position(source)) {
+        None => Some(format!("open connections from {source}, a source address of {name}, end: to keep them, {drain}")),
+        position if position == now.source_position(source) => None,
+        Some(_) => Some(format!(
+            "open connections from {source} end, because it changes its position in `source` of {name}: to keep \
+             them, add and remove addresses only at the end, or {drain}"
+        )),
+    }
 }
 
 /// Checks that a version that awaits its confirmation is only confirmed or undone: the deadline would undo any other
@@ -298,6 +307,35 @@ mod tests {
         ] {
             let warnings = changed_translations(&site(now), &site(next)).concat();
             assert!(words.map_or(warnings.is_empty(), |words| warnings.contains(words)), "{next:?}: {warnings}");
+        }
+    }
+
+    #[test]
+    fn source_addresses_that_lose_their_position_are_warned_of() {
+        let site = |sources: &[&str]| {
+            let text = format!(
+                "node = {{ name = 'n1' }}
+                 interface = [{{ name = 'eth0' }}]
+                 member = [{{ name = 'n1', address = '192.0.2.1', interface = 'eth0', source = {sources:?} }}]
+                 pool = [{{ name = 'web', mode = 'snat', dns = 'web.example.org' }}]"
+            );
+            redirector_config::parse("test", &text).unwrap()
+        };
+        let [a, b, c, new, v6] = ["192.0.2.105", "192.0.2.106", "192.0.2.107", "192.0.2.101", "2001:db8::101"];
+        for (next, removed, moved) in [
+            (&[a, b, c, new][..], &[][..], &[][..]),
+            (&[v6, a, b, c], &[], &[]),
+            (&[a, b], &[c], &[]),
+            (&[a, new, c], &[b], &[]),
+            (&[a, c], &[b], &[c]),
+            (&[b, a, c], &[], &[a, b]),
+            (&[new, a, b, c], &[], &[a, b, c]),
+        ] {
+            let warnings = changed_translations(&site(&[a, b, c]), &site(next));
+            let has = |words: String| warnings.iter().any(|warning| warning.contains(&words));
+            assert_eq!(warnings.len(), removed.len() + moved.len(), "{next:?}: {warnings:?}");
+            assert!(removed.iter().all(|source| has(format!("from {source}, a source"))), "{warnings:?}");
+            assert!(moved.iter().all(|source| has(format!("from {source} end, because"))), "{warnings:?}");
         }
     }
 }

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::file;
 use redirector_config::{Config, ConfigVersion, ManagedObjects, ResolvedBackends};
+use redirector_ebpf::tables::snat::PortRange;
 use redirector_policy::codec;
 use redirector_policy::state::{ClusterState, Content, HeartbeatKeys, History};
 use serde::{Deserialize, Serialize};
@@ -288,7 +289,7 @@ fn contents(data: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Returns an incarnation greater than all earlier ones of this host. It is the time in seconds, or the last
-/// incarnation plus one if the clock was set back.
+/// incarnation plus one if the clock was set back. It is raised so that it selects the next boot range of source NAT.
 ///
 /// # Errors
 /// Fails if the disk fails.
@@ -306,7 +307,7 @@ pub(crate) fn next_incarnation(data: &Path, event_log: &EventLog) -> io::Result<
         Err(error) => return Err(error),
     };
     let clock = std::time::UNIX_EPOCH.elapsed().map_or(1, |time| time.as_secs() as u32);
-    let next = clock.max(last.saturating_add(1));
+    let next = PortRange::next_incarnation(last, clock);
     write_with_checksum(&path, next.to_string().as_bytes(), PUBLIC)?;
     Ok(next)
 }

@@ -54,7 +54,7 @@ pub(crate) struct DropWatch {
     had_clients: bool,
     has_wrong_heartbeats: bool,
     has_unreadable_frames: bool,
-    snat: SnatWatch,
+    pub(super) snat: SnatWatch,
 }
 
 impl DropWatch {
@@ -118,7 +118,7 @@ impl DropWatch {
                 format!("the driver of {interface} drops the frames that XDP sends: {dropped} within {INTERVAL:?}");
             ClusterProblem::on_node(ProblemKind::DriverDrops, node, cause, &format!("redirector doctor {interface}"))
         });
-        losses.chain(unreadable).chain(self.snat.problems(node))
+        losses.chain(unreadable)
     }
 }
 

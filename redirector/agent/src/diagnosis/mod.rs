@@ -79,6 +79,7 @@ impl Agent {
         problems.extend(self.veths.problem(me));
         problems.extend(self.host_policy_problems());
         problems.extend(self.drops.problems(me));
+        problems.extend(self.snat_problems());
         problems.extend(self.health_problems());
         problems.extend(self.local_check_problem());
         problems.extend(self.backend_problems());

@@ -1,36 +1,24 @@
-//! Watches the new flows that source NAT rejects, and says what to add.
+//! Watches the new flows that source NAT rejects, and says what to change.
 
 use std::time::Duration;
 
 use redirector_base::clock::Time;
+use redirector_config::{Config, Protocol};
+use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::reason::Reason;
+use redirector_ebpf::tables::LocalStatus;
+use redirector_ebpf::tables::snat::PortRange;
 
 use super::{ClusterProblem, ProblemKind};
+use crate::Agent;
+
+const MAIN_PORTS: u32 = PortRange::MAIN.size();
+const BOOT_PORTS: u32 = PortRange::boot(0).size();
 
 /// How long a rejection counts. An operator looks only after a request has failed.
 const LIFETIME: Duration = Duration::from_secs(60);
 
-/// Something that each flow needs.
-struct Shortage {
-    /// Counts the flows that did not get it.
-    reason: Reason,
-    advice: &'static str,
-    command: &'static str,
-}
-
-const SHORTAGES: [Shortage; 2] = [
-    Shortage {
-        reason: Reason::SnatPortsExhausted,
-        advice: "its source address has no free port for a backend: add backends, or a node with another source address",
-        command: "redirector get backends",
-    },
-    Shortage {
-        reason: Reason::SnatNoFlowEntry,
-        advice: "it cannot track them: raise `flows4` or `flows6` in [map_sizes], or `flow_inserts_per_second` if that is set",
-        command: "redirector get stats",
-    },
-];
-
+/// The flows that were rejected for one reason.
 #[derive(Debug, Default)]
 struct Rejections {
     /// The counter at the last sample.
@@ -40,52 +28,158 @@ struct Rejections {
     grown_at: Time,
 }
 
-/// The rejections for each of [`SHORTAGES`].
+impl Rejections {
+    fn update(&mut self, total: u64, now: Time) {
+        let before = self.total.replace(total).unwrap_or(total);
+        if total > before {
+            self.recent += total - before;
+            self.grown_at = now;
+        } else if now - self.grown_at >= LIFETIME {
+            self.recent = 0;
+        }
+    }
+
+    /// Returns the problem of the node with this name, if it has rejected flows lately.
+    fn problem(&self, node: &str, advice: impl FnOnce() -> Advice) -> Option<ClusterProblem> {
+        let Advice { text, command } = (self.recent > 0).then(advice)?;
+        let cause = format!("it has rejected {} new flows in mode `snat`, because {text}", self.recent);
+        Some(ClusterProblem::on_node(ProblemKind::SnatExhausted, node, cause, command))
+    }
+}
+
+/// Why flows are rejected, and what to do.
+struct Advice {
+    text: String,
+    command: &'static str,
+}
+
+/// The rejections for lack of each thing that a flow needs.
 #[derive(Debug, Default)]
-pub(super) struct SnatWatch([Rejections; SHORTAGES.len()]);
+pub(super) struct SnatWatch {
+    ports: Rejections,
+    flow_entries: Rejections,
+}
 
 impl SnatWatch {
     /// Takes a sample. `count` returns the counter of a reason.
     pub(super) fn update(&mut self, count: impl Fn(&Reason) -> u64, now: Time) {
-        for (rejections, shortage) in self.0.iter_mut().zip(&SHORTAGES) {
-            let total = count(&shortage.reason);
-            let before = rejections.total.replace(total).unwrap_or(total);
-            if total > before {
-                rejections.recent += total - before;
-                rejections.grown_at = now;
-            } else if now - rejections.grown_at >= LIFETIME {
-                rejections.recent = 0;
-            }
-        }
+        self.ports.update(count(&Reason::SnatPortsExhausted), now);
+        self.flow_entries.update(count(&Reason::SnatNoFlowEntry), now);
     }
 
-    /// Returns the problems of the node with this name.
-    pub(super) fn problems(&self, node: &str) -> impl Iterator<Item = ClusterProblem> {
-        let present = self.0.iter().zip(&SHORTAGES).filter(|(rejections, _)| rejections.recent > 0);
-        present.map(move |(rejections, shortage)| {
-            let cause =
-                format!("it has rejected {} new flows in mode `snat`, because {}", rejections.recent, shortage.advice);
-            ClusterProblem::on_node(ProblemKind::SnatExhausted, node, cause, shortage.command)
-        })
+    /// Returns the problems of this node. `synced_at` is [`LocalStatus::synced_at`].
+    fn problems(&self, config: &Config, synced_at: u64, now: Time) -> Vec<ClusterProblem> {
+        let node = &config.node.name;
+        let ports = self.ports.problem(node, || port_advice(config, synced_at, now));
+        ports.into_iter().chain(self.flow_entries.problem(node, flow_entry_advice)).collect()
     }
+}
+
+impl Agent {
+    pub(super) fn snat_problems(&self) -> Vec<ClusterProblem> {
+        let synced_at = self.cluster.liveness.maps.condition().synced_at.load();
+        self.drops.snat.problems(&self.config.running, synced_at, Time::now())
+    }
+}
+
+fn flow_entry_advice() -> Advice {
+    let text =
+        "it cannot track them: raise `flows4` or `flows6` in [map_sizes], or `flow_inserts_per_second` if that is set";
+    Advice { text: text.to_owned(), command: "redirector get stats" }
+}
+
+/// Explains a lack of ports. The counter does not say of which protocol, so the advice follows the services.
+fn port_advice(config: &Config, synced_at: u64, now: Time) -> Advice {
+    if synced_at == 0 {
+        let text = format!(
+            "after its start it has only {BOOT_PORTS} ports for each backend and source address, until all members \
+             have sent it their flows: bring the missing member back, or remove it"
+        );
+        return Advice { text, command: "redirector get nodes" };
+    }
+
+    let udp_services = || config.snat_services().filter(|service| service.protocol == Protocol::Udp);
+    let timeouts = &config.flow_timeouts;
+    let boot_time_left = match synced_at {
+        LocalStatus::SYNCED_LONG_AGO => Duration::ZERO,
+        _ => Time::from_nanos(synced_at) + timeouts.udp_stream.max(timeouts.udp) - now,
+    };
+    let text = if udp_services().next().is_some() && !boot_time_left.is_zero() {
+        format!(
+            "after its start it has only {BOOT_PORTS} UDP ports for each backend and source address: it gets all \
+             {MAIN_PORTS} in {} s",
+            boot_time_left.as_millis().div_ceil(1000)
+        )
+    } else if udp_services().any(|service| !service.one_reply) {
+        let udp_s = timeouts.udp.as_secs().max(1);
+        format!(
+            "a source address has only {MAIN_PORTS} ports for each backend, which with the `udp` timeout of {udp_s} s \
+             is about {} new UDP flows a second: set `one_reply` if each request gets one reply, shorten that \
+             timeout, or add addresses to `source`, or backends",
+            round_down(u64::from(MAIN_PORTS) / udp_s)
+        )
+    } else {
+        format!("a source address has only {MAIN_PORTS} ports for each backend: add addresses to `source`, or backends")
+    };
+    Advice { text, command: "redirector get backends -o wide" }
+}
+
+/// Rounds down to two significant digits.
+fn round_down(number: u64) -> u64 {
+    let unit = 10u64.pow(number.checked_ilog10().unwrap_or(0).saturating_sub(1));
+    number / unit * unit
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn site(protocol: &str, timeouts: &str) -> Config {
+        let text = format!(
+            "node = {{ name = 'n1' }}
+             interface = [{{ name = 'eth0' }}]
+             flow_timeouts = {{ {timeouts} }}
+             member = [{{ name = 'n1', address = '192.0.2.1', interface = 'eth0', source = '192.0.2.101' }}]
+             vip = [{{ address = '192.0.2.10' }}]
+             service = [{{ name = 'one', vip = '192.0.2.10', protocol = '{protocol}', ports = 1812, pool = 'one' }}]
+             pool = [{{ name = 'one', mode = 'snat' }}]"
+        );
+        redirector_config::parse("test", &text).unwrap()
+    }
+
     #[test]
     fn recent_rejections_say_what_to_add() {
-        for (reason, advice) in [(Reason::SnatPortsExhausted, "add backends"), (Reason::SnatNoFlowEntry, "flows4")] {
+        let config = site("tcp", "");
+        for (reason, advice) in [(Reason::SnatPortsExhausted, "or backends"), (Reason::SnatNoFlowEntry, "flows4")] {
             let mut watch = SnatWatch::default();
             for (seconds, total, rejected) in [(100, 7, 0), (102, 10, 3), (104, 12, 5), (160, 12, 5), (164, 12, 0)] {
-                watch.update(|counted| if *counted == reason { total } else { 0 }, Time::from_secs(seconds));
-                let causes: Vec<String> = watch.problems("n1").map(|problem| problem.cause).collect();
-                assert_eq!(causes.len(), usize::from(rejected > 0), "at {seconds} s");
-                assert!(
-                    causes.iter().all(|cause| cause.contains(&format!(" {rejected} new")) && cause.contains(advice))
-                );
+                let now = Time::from_secs(seconds);
+                watch.update(|counted| if *counted == reason { total } else { 0 }, now);
+                let problems = watch.problems(&config, LocalStatus::SYNCED_LONG_AGO, now);
+                assert_eq!(problems.len(), usize::from(rejected > 0), "at {seconds} s");
+                for ClusterProblem { cause, .. } in problems {
+                    assert!(cause.contains(&format!(" {rejected} new")) && cause.contains(advice), "{cause}");
+                }
             }
+        }
+    }
+
+    #[test]
+    fn advice_on_ports_follows_the_range_in_use_and_the_timeouts() {
+        let at = |seconds| Time::from_secs(seconds).as_nanos();
+        let long_ago = LocalStatus::SYNCED_LONG_AGO;
+        for (protocol, timeouts, synced_at, words) in [
+            ("tcp", "", 0, "only 8192 ports for each backend and source address, until all members"),
+            ("udp", "", 0, "bring the missing member back"),
+            ("tcp", "", at(90), "only 47104 ports for each backend: add addresses"),
+            ("udp", "", at(90), "only 8192 UDP ports for each backend and source address: it gets all 47104 in 170 s"),
+            ("udp", "udp_stream = '60s'", at(90), "in 50 s"),
+            ("udp", "udp_stream = '60s'", at(40), "30 s is about 1500 new UDP flows a second: set `one_reply`"),
+            ("udp", "udp = '2s'", long_ago, "timeout of 2 s is about 23000 new"),
+            ("udp", "udp = '2m'", long_ago, "timeout of 120 s is about 390 new"),
+        ] {
+            let advice = port_advice(&site(protocol, timeouts), synced_at, Time::from_secs(100));
+            assert!(advice.text.contains(words), "{}", advice.text);
         }
     }
 }

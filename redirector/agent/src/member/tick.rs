@@ -28,18 +28,18 @@ pub fn run_tick(
             if awaited.is_some() { Default::default() } else { extra_replica_services(committed, desired) };
         let (slots, digest, committed) =
             awaited.unwrap_or_else(|| (&desired.slots, maps.condition().slots.load(), committed));
-        let snat_members = desired.node.snat_sources.members();
         flow_sync.set_targets(SyncInput {
             slots,
             digest,
             alive: maps.alive(),
             committed,
             extra_replica_services,
-            snat_members,
+            snat_sources: desired.node.snat_sources,
         });
     }
     maps.condition().agent.store(time.as_nanos());
     let mut delivered = flow_sync.and_then(|flow_sync| flow_sync.delivered());
+    controller.update_port_sync(maps.condition(), &desired.node, delivered.as_ref(), time);
     if let (Some(delivered), Some(reconciler)) = (&mut delivered, &reconciler) {
         let ahead = controller.ahead(maps, reconciler.known());
         delivered.to.retain(|peer| !reconciler.blocks_new_peers() && !ahead.contains(peer));

@@ -589,8 +589,15 @@ impl DataPlane {
         let is_short = self.desired.pools.values().any(|pool| pool.rules.settle < Duration::from_secs(30));
         let is_urgent = is_migrating && is_short || !draining.is_empty();
         let is_served = |slot| [0, self.desired.node.id].contains(&first_alive(slot, alive));
-        let task = || ScanTask::new(&self.desired, draining, self.desired.slots.iter().map(is_served).collect());
-        self.flow_scanner.as_ref()?.exchange(is_urgent, task)
+        let task = || {
+            ScanTask::new(&self.desired, draining, self.desired.slots.iter().map(is_served).collect())
+                .with_alive(*alive)
+        };
+        let mut scan = self.flow_scanner.as_ref()?.exchange(is_urgent, task)?;
+        if let Err(error) = Tickler::reset(&self.directory, &self.desired, std::mem::take(&mut scan.resets)) {
+            tracing::error!(%error, "cannot reset the connections that have ended");
+        }
+        Some(scan)
     }
 
     /// Deletes what the last scan found to be unused. Returns whether fewer paths need checks.

@@ -23,14 +23,18 @@ pub(super) fn open_bound(interface: u32, ethertype: i32, filter: &[SockFilter]) 
     if !filter.is_empty() {
         socket.attach_filter(filter)?;
     }
+    socket.bind(&socket_address(interface, ethertype))?;
+    Ok(socket)
+}
+
+/// Returns the address of a packet socket for an interface and ethertype.
+pub fn socket_address(interface: u32, ethertype: i32) -> SockAddr {
     let mut storage = SockAddrStorage::zeroed();
     // SAFETY: the storage has room for any address. Family and length are those of a `sockaddr_ll`.
-    let address = unsafe {
+    unsafe {
         *storage.view_as() = link_address(interface, ethertype);
         SockAddr::new(storage, size_of::<libc::sockaddr_ll>() as u32)
-    };
-    socket.bind(&address)?;
-    Ok(socket)
+    }
 }
 
 fn link_address(interface: u32, ethertype: i32) -> libc::sockaddr_ll {

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use netlink_packet_core::ParseableParametrized as _;
 use netlink_packet_route::RouteNetlinkMessage;
@@ -16,6 +17,9 @@ use super::Error;
 use super::connection::{Connection, execute};
 use super::wire::{self, Message, Request};
 
+/// The unit of the ages that the kernel reports (`USER_HZ`).
+const CLOCK_TICK: Duration = Duration::from_millis(10);
+
 /// An entry of the neighbour table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Neighbour {
@@ -29,6 +33,9 @@ pub struct Neighbour {
     pub state: NeighbourState,
     /// Whether the kernel refreshes it without traffic.
     pub managed: bool,
+    /// Time since the last proof that the neighbour has this MAC address.
+    #[serde(skip)]
+    pub unconfirmed_for: Duration,
 }
 
 /// The kernel's state of a neighbour entry (NUD).
@@ -167,17 +174,19 @@ pub(super) fn neighbour(message: Message<'_>) -> Option<Neighbour> {
     let mut address = None;
     let mut mac = None;
     let mut managed = false;
+    let mut unconfirmed_for = Duration::MAX;
     for attribute in attributes {
         match NeighbourAttribute::parse_with_param(&attribute, header.family) {
             Ok(NeighbourAttribute::Destination(NeighbourAddress::Inet(v4))) => address = Some(v4.into()),
             Ok(NeighbourAttribute::Destination(NeighbourAddress::Inet6(v6))) => address = Some(v6.into()),
             Ok(NeighbourAttribute::LinkLayerAddress(bytes)) => mac = bytes.try_into().ok(),
             Ok(NeighbourAttribute::ExtFlags(flags)) => managed = flags.contains(NeighbourExtFlags::Managed),
+            Ok(NeighbourAttribute::CacheInfo(ages)) => unconfirmed_for = CLOCK_TICK * ages.confirmed,
             _ => {}
         }
     }
     let state = NeighbourState::of(header.state);
     // A failed entry may still hold its old MAC address.
     let mac = mac.filter(|_| state.is_usable());
-    Some(Neighbour { index: header.ifindex, address: address?, mac, state, managed })
+    Some(Neighbour { index: header.ifindex, address: address?, mac, state, managed, unconfirmed_for })
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use redirector_base::node::NodeId;
 use redirector_ebpf::abi::RANKS;
 use redirector_ebpf::pipeline::owner::first_alive;
+use redirector_ebpf::tables::snat::SnatSources;
 use redirector_ebpf::tables::{NodeSet, Slot};
 
 /// Seconds by which two nodes' times for the same last packet may differ. Each node truncates its clock to seconds.
@@ -27,9 +28,9 @@ pub struct View {
     /// Services whose flows also go to nodes outside the ranks, as extra replicas. A node that hears no owner serves
     /// all packets itself, and the Maglev tables do not tell the backends of these flows.
     pub extra_replica_services: BTreeSet<u16>,
-    /// Members with an address for source NAT. They need all flows, also while they have no slots: they get the replies
-    /// to their address, and must know which of their ports are in use.
-    pub snat_members: NodeSet,
+    /// The addresses for source NAT. Their members need all flows, also while they have no slots: they get the replies to
+    /// their address, and must know which of their ports are in use.
+    pub snat_sources: SnatSources,
 }
 
 impl View {
@@ -76,8 +77,9 @@ impl SlotSet {
     /// Returns the slots whose flows `peer` needs from this node.
     pub(super) fn wanted(view: &View, me: NodeId, peer: NodeId) -> Self {
         let mut words = vec![0; view.slots.len().div_ceil(64)];
-        let is_wanted =
-            |slot: &Slot| view.snat_members.contains(peer.0) || needs_copy(slot, &view.alive, view.copies(), me, peer);
+        let is_wanted = |slot: &Slot| {
+            view.snat_sources.of(peer.0).is_some() || needs_copy(slot, &view.alive, view.copies(), me, peer)
+        };
         for (index, _) in view.slots.iter().enumerate().filter(|(_, slot)| is_wanted(slot)) {
             words[index / 64] |= 1 << (index % 64);
         }

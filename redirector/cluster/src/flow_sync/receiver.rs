@@ -8,7 +8,8 @@ use std::sync::Arc;
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_dataplane::desired::ids::Registry;
-use redirector_dataplane::flows::{Flow, InsertResult};
+use redirector_dataplane::flows::{Flow, InsertResult, PortHolder, Ports};
+use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
 use redirector_ebpf::tables::names::kind;
 use redirector_policy::codec::FrameError;
@@ -21,7 +22,7 @@ use super::key::FlowKey;
 use super::placement::{FlowClaim, MergeDecision, View, merge, needs_copy};
 use super::replicated_flows::{PeerCopy, ReplicatedFlows};
 use super::store::Flows;
-use super::wire::{Batch, BatchError, BatchStatus, FlowCopy, Header, Response};
+use super::wire::{Batch, BatchError, BatchStatus, FlowCopy, Header, Response, Source};
 
 const SECOND: u64 = 1_000_000_000;
 /// Packet times in flow entries are seconds modulo this.
@@ -136,10 +137,13 @@ impl FlowReceiver {
             let names = (services[usize::from(copy.service)], backends[usize::from(copy.backend)]);
             let outcome = match names {
                 _ if refuses_extra_replicas && self.is_new_extra_replica(copy, flows) => FlowOutcome::Missed,
-                (Some(service), Some(backend)) if copy.binding.is_bound() => {
+                (Some(service), Some(backend)) if !copy.source.binding.is_bound() => {
+                    self.apply_flow(from, copy, service, backend, flows, now)
+                }
+                // Until this node knows the members, it would take another member's claim for an unused one.
+                (Some(service), Some(backend)) if self.view.snat_sources.of(copy.source.binding.member()).is_some() => {
                     self.apply_bound_flow(from, copy, service, backend, flows, now)
                 }
-                (Some(service), Some(backend)) => self.apply_flow(from, copy, service, backend, flows, now),
                 _ => {
                     self.counters.unknown_names += 1;
                     verdict = BatchStatus::UnknownNames;
@@ -201,23 +205,49 @@ impl FlowReceiver {
         flows: &impl Flows,
         now: Time,
     ) -> FlowOutcome {
-        if let Some(holder) = flows.port_holder(copy.binding)
-            && holder.record.tuple != copy.key.tuple()
-            && !bindings::takes_port(&own_binding(self.own.node, &holder, now), &peer_binding(from, copy))
-        {
+        let Some(ports) = flows.ports(now) else { return FlowOutcome::Missed };
+        let Source { binding, place } = copy.source;
+        let member = binding.member();
+        let seen = ports.state_at(member, place);
+        if !self.gets_port(from, copy, &ports, now) {
             self.counters.kept += 1;
             return FlowOutcome::Accepted;
         }
-        let connection = || flows.find(&copy.key).filter(|flow| flow.record.binding.is_same_connection(copy.binding));
-        // Requests and replies may pass different nodes. So the older state may be the one with the backend's FIN.
-        let has_ended = copy.binding.has_ended() || connection().is_some_and(|flow| flow.record.binding.has_ended());
+        let connection = || flows.find(&copy.key).filter(|flow| flow.record.binding.is_same_connection(binding));
+        let before = connection();
         let outcome = self.apply_flow(from, copy, service, backend, flows, now);
+        let Some(flow) = connection().filter(|flow| flow.entry.is_assured()) else { return outcome };
 
-        let Some(flow) = connection() else { return outcome };
-        if has_ended && !flow.record.binding.has_ended() {
-            flows.end_binding(&flow);
+        // Requests and replies may pass different nodes. So the older state may be the one with the backend's FIN.
+        let end_flags = binding.end_flags() | before.map_or(0, |flow| flow.binding().end_flags());
+        let Some(flow) = ports.end(&flow, end_flags) else { return FlowOutcome::Missed };
+        let sources = &self.view.snat_sources;
+        let has_port = before.is_some() && ports.refresh(&flow, place) || ports.take(&flow, place, sources, seen);
+        if !has_port {
+            return FlowOutcome::Missed;
         }
-        if flows.claim_port(&flow, now) { outcome } else { FlowOutcome::Missed }
+        if member == self.own.node.0
+            && !binding.is_finished()
+            && let Some(position) = sources.position_of(from.0)
+        {
+            ports.add_replica(&flow, place, position);
+        }
+        outcome
+    }
+
+    /// Returns whether a peer's flow gets its port on this node. Another flow may have it, and then one is outdated.
+    fn gets_port(&self, from: NodeId, copy: &FlowCopy, ports: &Ports<'_>, now: Time) -> bool {
+        let member = copy.source.binding.member();
+        let fingerprint = FlowHash::of(&self.own.hash_key, &copy.key.tuple(), copy.key.v6()).flow_bits();
+        match ports.holder(member, copy.source.place) {
+            PortHolder::Nobody => true,
+            _ if ports.was_held_by(fingerprint, member, copy.source.place) => true,
+            PortHolder::Flow(holder) => {
+                bindings::takes_port(&own_binding(self.own.node, &holder, now), &peer_binding(from, copy))
+            }
+            // This node has given the port to a later client, whose backend may still reply.
+            PortHolder::Evicted => member != self.own.node.0,
+        }
     }
 
     /// Stores one flow. `service` and `backend` are ids on this node.
@@ -239,7 +269,7 @@ impl FlowReceiver {
         }
         let since = now.as_nanos().saturating_sub(u64::from(copy.age) * SECOND);
         let record =
-            FlowRecord { tuple: copy.key.tuple(), service, since, version: copy.version, binding: copy.binding };
+            FlowRecord { tuple: copy.key.tuple(), service, since, version: copy.version, binding: copy.source.binding };
         // Adding the wrap-around period keeps the time positive shortly after boot.
         let last = now.as_nanos() + STAMPS * SECOND - idle * SECOND;
         let entry =
@@ -291,7 +321,7 @@ impl FlowReceiver {
             }
         }
         let held = PeerCopy {
-            digest: PeerCopy::digest(backend, copy.binding),
+            digest: PeerCopy::digest(backend, copy.source.binding),
             state: copy.state as u8,
             stamp: (last / SECOND % STAMPS) as u16,
         };
@@ -372,7 +402,7 @@ fn own_binding(me: NodeId, flow: &Flow, now: Time) -> BindingClaim {
 fn peer_binding(peer: NodeId, copy: &FlowCopy) -> BindingClaim {
     BindingClaim {
         node: peer,
-        binding: copy.binding,
+        binding: copy.source.binding,
         age: copy.age.into(),
         idle: copy.idle.into(),
         is_closed: copy.state == FlowState::Closing,

@@ -24,7 +24,7 @@ use super::placement::{SKEW, SlotSet, View};
 use super::receiver::ResolvedConflict;
 use super::replicated_flows::{Origin, PeerCopy, ReplicatedFlows};
 use super::store::Flows;
-use super::wire::{BatchStatus, BatchWriter, FlowCopy, Header, NotWritten, Response};
+use super::wire::{BatchStatus, BatchWriter, FlowCopy, Header, NotWritten, Response, Source};
 
 /// Flow table positions that one tick scans per peer.
 const PLACES_A_TICK: u64 = 1 << 14;
@@ -71,6 +71,8 @@ pub struct FlowSender {
     /// Parts of [`ReplicatedFlows`] that were cleaned in this round.
     cleaned_parts: usize,
     last_tick: Option<Time>,
+    /// Flows whose source ports may no longer need their reservation for a replica.
+    finished: Vec<FlowKey>,
 }
 
 impl FlowSender {
@@ -89,6 +91,7 @@ impl FlowSender {
             place_remainder: 0,
             cleaned_parts: 0,
             last_tick: None,
+            finished: Vec::new(),
         }
     }
 
@@ -205,6 +208,9 @@ impl FlowSender {
                 if flow.is_correction || peer.wanted.holds(flow.key.slot(&self.own.hash_key, mask)) {
                     self.live.holds(&flow.key, from, *held);
                 }
+                if FlowState::from_bits(held.state) == FlowState::Closing && !self.view.snat_sources.is_empty() {
+                    self.finished.push(flow.key);
+                }
                 peer.acknowledge(flow, now);
             }
             return peer.finish_sync_if_delivered();
@@ -282,8 +288,8 @@ impl FlowSender {
         for _ in 0..positions {
             if let Some((key, flow)) = find_assured(flows, self.place, now) {
                 self.refresh_flow(flows, key, &flow, now);
-                if self.may_lost_peer_use_port(&key, &flow) {
-                    flows.reserve_port(&flow);
+                if self.has_own_finished_binding(&flow) {
+                    self.finished.push(key);
                 }
             }
             self.place += 1;
@@ -329,15 +335,38 @@ impl FlowSender {
         }
     }
 
-    /// Returns whether a disconnected peer has a replica of a flow with one of this node's source ports. In a partition it
-    /// may serve the flow for longer than this node keeps it.
-    fn may_lost_peer_use_port(&self, key: &FlowKey, flow: &Flow) -> bool {
-        if flow.record.binding.member() != self.own.node.0 {
-            return false;
+    fn has_own_finished_binding(&self, flow: &Flow) -> bool {
+        flow.binding().member() == self.own.node.0 && flow.binding().is_finished()
+    }
+
+    /// Releases a source port of this node from the replicas that know of the end of its flow.
+    fn release_port(&self, key: &FlowKey, flows: &impl Flows, names: &Registry, now: Time) -> Option<()> {
+        let flow = flows.find(key).filter(|flow| self.has_own_finished_binding(flow))?;
+        let place = flow.port_place(&self.own.hash_key, &self.view.snat_sources, names)?;
+        let finished = PeerCopy::of(flow.entry, flow.binding(), now);
+        for (position, peer) in self.view.snat_sources.0.iter().enumerate() {
+            if self.live.held(key, NodeId(peer.member)).is_some_and(|copy| copy.digest == finished.digest) {
+                flows.ports(now)?.remove_replica(&flow, place, position);
+            }
         }
-        let knows_end = |copy: PeerCopy| flow.is_finished() && FlowState::from_bits(copy.state) == FlowState::Closing;
-        let mut lost_peers = self.peers.iter().filter(|(_, peer)| !peer.is_connected());
-        lost_peers.any(|(&id, _)| self.live.held(key, id).is_some_and(|copy| !knows_end(copy)))
+        Some(())
+    }
+
+    /// Returns the place of a flow's source port for a copy to this peer; 0 without source NAT. A port of this node is
+    /// reserved for the replica first. `None` if the flow has lost its port, and must not be sent.
+    fn reserve_port(&self, to: NodeId, flow: &Flow, flows: &impl Flows, names: &Registry, now: Time) -> Option<u32> {
+        let binding = flow.binding();
+        if !binding.is_bound() {
+            return Some(0);
+        }
+        let sources = &self.view.snat_sources;
+        let ports = flows.ports(now)?;
+        let place =
+            flow.port_place(&self.own.hash_key, sources, names).filter(|place| ports.is_held_by(flow, *place))?;
+        if binding.member() != self.own.node.0 || binding.is_finished() {
+            return Some(place);
+        }
+        ports.add_replica(flow, place, sources.position_of(to.0)?).then_some(place)
     }
 
     fn collect_garbage_until(&mut self, part: usize) {
@@ -347,6 +376,9 @@ impl FlowSender {
 
     /// Returns the batches to send now.
     pub fn poll_batches(&mut self, flows: &impl Flows, names: &Registry, now: Time) -> Vec<Outgoing> {
+        for key in std::mem::take(&mut self.finished) {
+            self.release_port(&key, flows, names, now);
+        }
         let mut peers = std::mem::take(&mut self.peers);
         let free = peers.iter_mut().filter(|(_, peer)| peer.is_free(now));
         let batches = free.filter_map(|(&to, peer)| self.batch(to, peer, flows, names, now)).collect();
@@ -410,10 +442,14 @@ impl FlowSender {
             if !wanted || !needs_update(flows, &flow, held, now) {
                 continue;
             }
+            let Some(port_place) = self.reserve_port(to, &flow, flows, names, now) else {
+                peer.counters.missed += u64::from(flow.binding().end_flags() == 0);
+                continue;
+            };
             let service = names.name(kind::SERVICE, u32::from(flow.record.service)).unwrap_or_default();
             let backend = names.name(kind::BACKEND, u32::from(flow.entry.backend())).unwrap_or_default();
-            match writer.push(&copy_of(key, &flow, origin, now), service, backend) {
-                Ok(()) => sent.push((waiting, PeerCopy::of(flow.entry, flow.record.binding, now))),
+            match writer.push(&copy_of(key, &flow, origin, port_place, now), service, backend) {
+                Ok(()) => sent.push((waiting, PeerCopy::of(flow.entry, flow.binding(), now))),
                 // The next refresh round finds flows again whose names are not known yet.
                 Err(NotWritten::Name | NotWritten::State) => peer.counters.missed += 1,
                 Err(NotWritten::Full) => {
@@ -452,13 +488,13 @@ fn needs_update(flows: &impl Flows, flow: &Flow, held: Option<PeerCopy>, now: Ti
     let behind = held.idle(now).saturating_sub(flow.entry.idle(now.as_nanos()));
     // The replica of a flow that has become idle falls no further behind, but would expire before the flow does.
     let expires_early = behind > SKEW && held.idle(now) >= limit / 2;
-    held.digest != PeerCopy::digest(flow.entry.backend(), flow.record.binding)
+    held.digest != PeerCopy::digest(flow.entry.backend(), flow.binding())
         || held.state != flow.entry.state_bits()
         || behind >= (limit / REFRESH_PART).max(1)
         || expires_early
 }
 
-fn copy_of(key: FlowKey, flow: &Flow, origin: Origin, now: Time) -> FlowCopy {
+fn copy_of(key: FlowKey, flow: &Flow, origin: Origin, port_place: u32, now: Time) -> FlowCopy {
     FlowCopy {
         key,
         state: flow.state(),
@@ -468,7 +504,6 @@ fn copy_of(key: FlowKey, flow: &Flow, origin: Origin, now: Time) -> FlowCopy {
         age: (now - Time::from_nanos(flow.record.since)).as_secs().min(u64::from(u32::MAX)) as u32,
         version: origin.version(flow.record.version),
         origin: origin.node,
-        // The state does not tell a reset from a FIN.
-        binding: if flow.is_finished() { flow.record.binding.ended() } else { flow.record.binding },
+        source: Source { binding: flow.binding(), place: port_place },
     }
 }

@@ -6,12 +6,11 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
-use aya::maps::{Array, HashMap, Map, MapData, MapError};
+use aya::maps::{Array, MapData};
 use redirector_dataplane::desired::ids::Registry;
 use redirector_dataplane::flows::FlowTables;
-use redirector_dataplane::maps::{MapsError, name_text, read};
+use redirector_dataplane::maps::{MapsError, open_array, open_registry, read};
 use redirector_ebpf::tables::LocalNode;
-use redirector_ebpf::tables::names::{Name, NameKey};
 use redirector_transport::quic::Transport;
 
 use super::counters::Counters;
@@ -35,7 +34,7 @@ pub(super) const TICK: Duration = Duration::from_millis(5);
 /// Interval of the threads while nothing happens. The first change is found a little later, well within the allowed lag.
 pub(super) const IDLE_TICK: Duration = Duration::from_millis(12);
 
-/// Settings from the maps: names and idle timeouts.
+/// Settings from the maps: names, the backends' addresses, and idle timeouts.
 pub(super) struct Known {
     pub(super) names: Registry,
     pub(super) idle: [u16; 8],
@@ -94,18 +93,8 @@ impl Shared {
 
 /// Reads names, idle timeouts and the description of this node from the maps.
 pub(super) fn look_up(directory: &Path) -> Result<(Known, LocalNode), MapsError> {
-    fn open<T: TryFrom<Map, Error = MapError>>(
-        directory: &Path,
-        name: &'static str,
-        wrap: fn(MapData) -> Map,
-    ) -> Result<T, MapsError> {
-        let error = |source| MapsError::Open { directory: directory.to_owned(), name, source };
-        MapData::from_pin(directory.join(name)).and_then(|map| T::try_from(wrap(map))).map_err(error)
-    }
-    let node: Array<MapData, LocalNode> = open(directory, "LOCAL_NODE", Map::Array)?;
+    let node: Array<MapData, LocalNode> = open_array(directory, "LOCAL_NODE")?;
     let node = node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
-    let names: HashMap<MapData, NameKey, Name> = open(directory, "NAMES", Map::HashMap)?;
-    let named = names.iter().map(|entry| entry.map(|(key, name)| (key, name_text(&name))));
-    let named = named.collect::<Result<Vec<_>, _>>().map_err(read("NAMES"))?;
-    Ok((Known { names: Registry::new(named), idle: node.idle }, node))
+    let names = open_registry(directory)?;
+    Ok((Known { names, idle: node.idle }, node))
 }

@@ -3,10 +3,9 @@
 use std::sync::Arc;
 
 use redirector_base::clock::Time;
-use redirector_dataplane::flows::{Flow, FlowInsert, FlowTables, InsertResult};
+use redirector_dataplane::flows::{Flow, FlowInsert, FlowTables, InsertResult, Ports};
 use redirector_ebpf::flow_hash::HashKey;
-use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, Timestamp};
-use redirector_ebpf::tables::snat::Binding;
+use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord};
 
 use super::key::FlowKey;
 
@@ -35,21 +34,10 @@ pub trait Flows {
     /// Idle timeouts in seconds, indexed by the number of the flow state.
     fn idle(&self) -> &[u16; 8];
 
-    /// Returns the flow that has a port of source NAT. The defaults from here on are for tables without ports.
-    fn port_holder(&self, _port: Binding) -> Option<Flow> {
+    /// Returns the port table of source NAT, if there is one.
+    fn ports(&self, _now: Time) -> Option<Ports<'_>> {
         None
     }
-
-    /// See [`FlowTables::claim_port`].
-    fn claim_port(&self, _flow: &Flow, _now: Time) -> bool {
-        true
-    }
-
-    /// See [`FlowTables::reserve_port`].
-    fn reserve_port(&self, _flow: &Flow) {}
-
-    /// See [`FlowTables::end_binding`].
-    fn end_binding(&self, _flow: &Flow) {}
 }
 
 /// The pinned flow tables, and the settings of this node that they need.
@@ -95,19 +83,7 @@ impl Flows for Mapped {
         &self.idle
     }
 
-    fn port_holder(&self, port: Binding) -> Option<Flow> {
-        self.tables.port_holder(&self.hash_key, port)
-    }
-
-    fn claim_port(&self, flow: &Flow, now: Time) -> bool {
-        self.tables.claim_port(&self.hash_key, flow, Timestamp::at(now.as_nanos()).seconds)
-    }
-
-    fn reserve_port(&self, flow: &Flow) {
-        self.tables.reserve_port(flow);
-    }
-
-    fn end_binding(&self, flow: &Flow) {
-        self.tables.end_binding(flow);
+    fn ports(&self, now: Time) -> Option<Ports<'_>> {
+        Some(self.tables.ports(&self.hash_key, &self.idle, now.as_nanos()))
     }
 }

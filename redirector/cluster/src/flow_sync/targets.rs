@@ -6,6 +6,7 @@ use redirector_base::node::NodeId;
 use redirector_dataplane::desired::DesiredTables;
 use redirector_ebpf::abi::RANKS;
 use redirector_ebpf::tables::names::kind;
+use redirector_ebpf::tables::snat::SnatSources;
 use redirector_ebpf::tables::{NodeSet, Slot};
 use redirector_policy::state::{ClusterState, MigrationPhase};
 
@@ -57,8 +58,8 @@ pub struct SyncInput<'a> {
     pub committed: CommittedView<'a>,
     /// See [`View::extra_replica_services`].
     pub extra_replica_services: BTreeSet<u16>,
-    /// See [`View::snat_members`].
-    pub snat_members: NodeSet,
+    /// See [`View::snat_sources`].
+    pub snat_sources: SnatSources,
 }
 
 /// Returns the services that have a pool override, or whose pool migrates. None in a cluster whose nodes all fit into
@@ -86,7 +87,7 @@ pub trait FlowSync {
 /// Decides which nodes need copies of flows, and remembers the last decision.
 #[derive(Debug, Default)]
 pub struct SyncTargets {
-    seen: Option<(NodeSet, u64, bool, BTreeSet<u16>, NodeSet)>,
+    seen: Option<(NodeSet, u64, bool, BTreeSet<u16>, SnatSources)>,
 }
 
 impl SyncTargets {
@@ -101,18 +102,18 @@ impl SyncTargets {
     /// cluster, the first two `alive` ranks need them. Until this node knows the committed state, it assumes all ranks.
     /// Otherwise it could report a peer as in sync too early.
     pub fn view(&mut self, input: SyncInput<'_>) -> Option<View> {
-        let SyncInput { slots, digest, alive, committed, extra_replica_services, snat_members } = input;
+        let SyncInput { slots, digest, alive, committed, extra_replica_services, snat_sources } = input;
         let (alive, to_all_ranks) = match committed {
             CommittedView::Nothing => (alive, false),
             CommittedView::Unknown => (alive, true),
             CommittedView::On(state) => (present(state), true),
         };
-        let view = Some((alive, digest, to_all_ranks, extra_replica_services.clone(), snat_members));
+        let view = Some((alive, digest, to_all_ranks, extra_replica_services.clone(), snat_sources));
         if self.seen == view {
             return None;
         }
         self.seen = view;
-        Some(View { slots: slots.to_vec(), alive, to_all_ranks, extra_replica_services, snat_members })
+        Some(View { slots: slots.to_vec(), alive, to_all_ranks, extra_replica_services, snat_sources })
     }
 }
 

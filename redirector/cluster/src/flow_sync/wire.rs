@@ -9,7 +9,7 @@ use postcard::ser_flavors::Size;
 use redirector_base::node::NodeId;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::flow::FlowState;
-use redirector_ebpf::tables::snat::{Binding, CHECK_PORTS};
+use redirector_ebpf::tables::snat::{Binding, CHECK_PORTS, Places};
 use redirector_policy::codec;
 use redirector_policy::codec::{FrameError, Kind};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -76,13 +76,35 @@ pub struct FlowCopy {
     /// Node that chose the backend.
     pub origin: NodeId,
     /// Its source with source NAT.
-    #[serde(with = "BindingWord")]
-    pub binding: Binding,
+    pub source: Source,
 }
 
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "Binding")]
-struct BindingWord(u32);
+/// The source port of a flow. It is encoded as one number, which takes one byte without source NAT.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "u64", into = "u64")]
+pub struct Source {
+    /// The flow's binding.
+    pub binding: Binding,
+    /// The place of its port in the port table. The receiver may not have the same addresses yet.
+    pub place: u32,
+}
+
+impl Source {
+    /// That of a flow without source NAT.
+    pub const NONE: Self = Self { binding: Binding::NONE, place: 0 };
+}
+
+impl From<u64> for Source {
+    fn from(word: u64) -> Self {
+        Self { binding: Binding(word as u32), place: (word >> 32) as u32 }
+    }
+}
+
+impl From<Source> for u64 {
+    fn from(source: Source) -> Self {
+        Self::from(source.place) << 32 | Self::from(source.binding.0)
+    }
+}
 
 /// A batch of flows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -149,8 +171,9 @@ fn is_name(name: &str) -> bool {
 impl FlowCopy {
     /// Returns whether a member can have allocated its port, if it has one.
     fn has_valid_binding(&self) -> bool {
-        let binding = self.binding;
-        !binding.is_bound() || is_node(NodeId(binding.member())) && binding.port() >= CHECK_PORTS.end
+        let Source { binding, place } = self.source;
+        let is_valid_port = binding.port() >= CHECK_PORTS.end && Places::is_valid(place);
+        !binding.is_bound() || is_node(NodeId(binding.member())) && is_valid_port
     }
 
     /// Returns whether an assured flow of this protocol can have this state.

@@ -18,7 +18,7 @@ use redirector_policy::slots::target;
 use redirector_policy::state::{LogIndex, Pool, PoolWeights};
 
 use crate::flow_sync::key::FlowKey;
-use crate::flow_sync::wire::{BATCH_BYTES_MAX, Batch, BatchStatus, BatchWriter, FlowCopy, Header, Response};
+use crate::flow_sync::wire::{BATCH_BYTES_MAX, Batch, BatchStatus, BatchWriter, FlowCopy, Header, Response, Source};
 
 /// Client and service of an IPv4 flow and of an IPv6 flow.
 const FLOWS: [(&str, &str); 2] =
@@ -63,7 +63,7 @@ fn flow_batches_keep_their_format() {
             age: 700,
             version: 8,
             origin: NodeId(9),
-            binding: Binding::new(9, 10, 11_000),
+            source: Source { binding: Binding::new(9, 2, 11_000), place: 120_000 },
         }
     });
     flows.iter().for_each(|flow| writer.push(flow, "www", "web/a").unwrap());

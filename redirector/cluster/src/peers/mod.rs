@@ -3,6 +3,7 @@
 
 mod eligibility;
 mod headless;
+mod port_sync;
 mod readiness;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,6 +29,7 @@ use redirector_policy::vip::liveness::{ClusterLiveness, Eligibility};
 use siphasher::sip::SipHasher24;
 use siphasher::sip128::SipHasher24 as SipHasher128;
 
+use self::port_sync::PortSync;
 use self::readiness::{FLOWS, Readiness, is_up_as};
 use super::flow_sync::targets::{CommittedView, FlowSyncStatus};
 
@@ -47,6 +49,7 @@ pub struct LivenessController {
     me: NodeId,
     incarnation: u32,
     readiness: Readiness,
+    port_sync: PortSync,
     own: SelfState,
     drains: bool,
     condition: SelfReport,
@@ -119,6 +122,7 @@ impl LivenessController {
             me,
             incarnation: 0,
             readiness: Readiness::default(),
+            port_sync: PortSync::default(),
             own: SelfState::Syncing,
             drains: false,
             condition: SelfReport::default(),
@@ -178,7 +182,6 @@ impl LivenessController {
             self.readiness.starting_since = Some(host.time);
             maps.condition().lacks_flows.store(u64::from(!self.allowed.is_empty()));
         }
-        self.readiness.probes_sources = readiness::probes_sources(config);
         self.incarnation = watch.incarnation;
         self.min_shed_level = config.limits.min_shed_level;
         self.interval = watch.interval;

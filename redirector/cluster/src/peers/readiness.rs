@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
-use redirector_config::{Advertise, Config};
 use redirector_dataplane::maps::peers::LivenessTables;
 use redirector_ebpf::tables::NodeSet;
 use redirector_ebpf::tables::liveness::{LinkRx, NodeStatus};
@@ -28,8 +27,6 @@ pub(super) struct Readiness {
     pub(super) starting_since: Option<Time>,
     /// Whether the node could serve at the last call, which an earlier agent may have made.
     pub(super) served: bool,
-    /// Whether this node has source addresses, and probes for all of them before it holds them.
-    pub(super) probes_sources: bool,
     /// Since when the node has waited to learn the committed state.
     unaware_since: Option<Time>,
     /// Since when the node has waited for flows of its peers.
@@ -69,8 +66,8 @@ impl LivenessController {
         (must_wait, needs_flows)
     }
 
-    /// Lets source NAT allocate ports in new maps, once all reachable peers have sent their flows. There is no time limit:
-    /// a port in use would get a second client, and the peers can bind this node's new flows.
+    /// Lets source NAT bind new flows in new maps, once all reachable peers have sent their flows. Until then, an unknown
+    /// flow may have a binding there.
     pub(super) fn update_lacks_flows(
         &mut self,
         maps: &impl LivenessTables,
@@ -79,10 +76,6 @@ impl LivenessController {
     ) {
         let lacks_flows = &maps.condition().lacks_flows;
         if lacks_flows.load() == 0 || self.is_starting(time) {
-            return;
-        }
-        // The peers may serve behind a partition. XDP then allocates only if none of them has kept the source address.
-        if self.readiness.probes_sources && !self.allowed.is_empty() && self.heard(maps, time).next().is_none() {
             return;
         }
         if delivered.is_none_or(|delivered| self.heard(maps, time).all(|(node, _)| delivered.from.contains(&node))) {
@@ -206,13 +199,6 @@ impl LivenessController {
         }
         false
     }
-}
-
-/// Returns [`Readiness::probes_sources`].
-pub(super) fn probes_sources(config: &Config) -> bool {
-    let is_own = |address| config.member_with_source(address).is_some_and(|member| member.id == config.node.id);
-    let mut sources = config.vips.iter().filter(|vip| is_own(vip.address)).peekable();
-    sources.peek().is_some() && sources.all(|vip| vip.advertise == Advertise::Arp)
 }
 
 /// Returns whether the committed state lists a node as up, with this incarnation. With a newer incarnation, it has lost

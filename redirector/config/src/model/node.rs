@@ -377,7 +377,8 @@ pub struct MemberConfig {
     pub forward: Forward,
     /// Share of the slots, relative to the other nodes.
     pub weight: u32,
-    /// The addresses from which backends in mode `snat` get its packets, at most one of each family. Each is also a VIP.
+    /// The addresses from which backends in mode `snat` get its packets. Each is also a VIP. Those of IPv4 come first.
+    /// Within a family they have the order of the text, because a flow stores the position of its address.
     #[serde(rename = "source", default, skip_serializing_if = "Vec::is_empty")]
     pub sources: Vec<IpAddr>,
     /// Further links to it. Heartbeats use all links. Packets use one of these while the first link is unreachable.

@@ -138,6 +138,9 @@ pub struct ServiceConfig {
     pub stateful: bool,
     /// The parts of a flow by which a backend is chosen.
     pub hash: HashBy,
+    /// Whether each UDP request gets one reply, so that source NAT can reuse its port once that has come.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub one_reply: bool,
     /// The prefixes of the clients that may use it. Empty: all may.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub clients: Vec<Prefix>,

@@ -9,6 +9,7 @@
 use std::net::IpAddr;
 
 use redirector_base::node::NodeId;
+use redirector_ebpf::tables::snat;
 
 use super::pools::weight;
 use super::reader::Reader;
@@ -79,16 +80,20 @@ fn member(mut r: Reader<'_>) -> MemberConfig {
 }
 
 fn sources(r: &mut Reader<'_>) -> Vec<IpAddr> {
-    let fix = "write one unused address of each family, as in source = [\"192.0.2.101\", \"2001:db8::101\"]";
+    let fix = "write an unused address, or a list as in source = [\"192.0.2.101\", \"2001:db8::101\"]";
     let mut sources = match r.item("source") {
         Some(item) if item.is_list() => item.list(fix, |one| one.parsed(values::address)).unwrap_or_default(),
         Some(item) => item.parsed(values::address).into_iter().collect(),
         None => Vec::new(),
     };
-    sources.sort_unstable();
+    // The sort must be stable: a flow stores the position of its address within the family.
+    sources.sort_by_key(IpAddr::is_ipv6);
 
-    if sources.windows(2).any(|pair| pair[0].is_ipv6() == pair[1].is_ipv6()) {
-        r.wrong("source", InvalidValue::new("the member has two source addresses of one family", fix));
+    if sources.chunk_by(|one, next| one.is_ipv6() == next.is_ipv6()).any(|family| family.len() > snat::ADDRESSES) {
+        let message = format!("the member has more than {} source addresses of one family", snat::ADDRESSES);
+        r.wrong("source", InvalidValue::new(message, "remove the last ones; more backends or nodes add ports too"));
+    } else if let Some((_, source)) = sources.iter().enumerate().find(|(at, source)| sources[..*at].contains(source)) {
+        r.wrong("source", InvalidValue::new(format!("{source} is listed twice"), "list each address once"));
     }
     if sources.iter().any(|source| matches!(source, IpAddr::V6(v6) if v6.is_unicast_link_local())) {
         r.wrong("source", InvalidValue::new("a link-local address cannot be a source address", fix));

@@ -317,7 +317,7 @@ fn service(mut r: Reader<'_>) -> ServiceConfig {
     let vip = r.parsed("vip", values::vip);
     let protocol = r.choice("protocol");
     let pool = r.parsed("pool", values::name);
-    let service = ServiceConfig {
+    let mut service = ServiceConfig {
         name: r.must("name", name, String::new(), "add a name, unique among the services"),
         vip: r.must("vip", vip, NOWHERE.into(), "add the address of a [[vip]]"),
         protocol: r.must("protocol", protocol, Protocol::Tcp, "add protocol = \"tcp\", \"udp\" or \"icmp\""),
@@ -326,12 +326,28 @@ fn service(mut r: Reader<'_>) -> ServiceConfig {
         priority_from_dscp: r.flag("priority_from_dscp").unwrap_or(false),
         stateful: r.flag("stateful").unwrap_or(false),
         hash: r.choice("hash").unwrap_or(HashBy::Flow),
+        one_reply: false,
         clients: clients(&mut r),
         pool: r.must("pool", pool, String::new(), "add the name of a [[pool]]"),
         canary: r.table("canary").map(canary::canary),
     };
+    service.one_reply = one_reply(&mut r, protocol, &service.ports);
     r.done();
     service
+}
+
+/// Reads `one_reply`. Only DNS has it by default: with a wrong guess, a second reply could reach the port's next client.
+fn one_reply(r: &mut Reader<'_>, protocol: Option<Protocol>, ports: &[PortRange]) -> bool {
+    const DNS: PortRange = PortRange { first: 53, last: 53 };
+
+    let written = r.flag("one_reply");
+    if protocol == Some(Protocol::Udp) {
+        return written.unwrap_or(ports == [DNS]);
+    }
+    if written.is_some() && protocol.is_some() {
+        r.wrong("one_reply", InvalidValue::new("\"one_reply\" is for UDP services only", "remove it"));
+    }
+    false
 }
 
 fn clients(r: &mut Reader<'_>) -> Vec<Prefix> {

@@ -61,6 +61,37 @@ fn text_without_members_keeps_their_sources() {
 }
 
 #[test]
+fn several_sources_keep_their_order_within_a_family() {
+    let written = ["10.0.0.109", "2001:db8::109", "10.0.0.103", "2001:db8::103", "10.0.0.107", "10.0.0.105"];
+    let written = written.map(|address| address.parse().unwrap());
+    let action = EditAction::Set(member_text::source_field(&written).into_iter().collect());
+    let text = ObjectEdit { kind: ObjectKind::Member, name: "n1".to_owned(), action }.apply(&site()).unwrap();
+    let config = parse("test", &text).unwrap();
+
+    assert_eq!(written.map(|source| config.members[0].source_position(source)), [0, 0, 1, 1, 2, 3].map(Some));
+    assert_eq!(config.own_source([10, 0, 0, 21].into()), Some(written[0]));
+    assert!(written.iter().all(|source| vip(&config, &source.to_string()).nodes == ["n1"]));
+    let committed = member_text::with_members(SERVICES, &config);
+    assert_eq!(parse("test", &[NODE, KEYS, &committed].concat()).unwrap(), config);
+}
+
+#[test]
+fn only_dns_has_one_reply_by_default() {
+    for (keys, expected) in [
+        ("'udp', ports = 53", true),
+        ("'udp', ports = 53, one_reply = false", false),
+        ("'udp', ports = [53, 69]", false),
+        ("'udp', ports = '53-69'", false),
+        ("'udp', ports = 123", false),
+        ("'udp', ports = 123, one_reply = true", true),
+        ("'tcp', ports = 53", false),
+    ] {
+        let config = parse("test", &site().replace(", port = 5432", "").replace("'tcp', ports = 5001", keys)).unwrap();
+        assert_eq!(config.services[1].one_reply, expected, "{keys}");
+    }
+}
+
+#[test]
 fn service_is_stateful_if_any_of_its_pools_has_source_nat() {
     let site = site().replace("vip = '2001:db8::10'", "vip = '192.0.2.10'");
     for (from, to, expected) in [
@@ -106,7 +137,10 @@ fn each_mistake_is_reported_once_at_its_field() {
         ("10.0.0.102", "192.0.2.2", "member[1].source", "the address of node n2"),
         ("10.0.0.102", "10.0.0.21", "member[1].source", "the address of backend db/b1"),
         ("10.0.0.102", "10.0.0.101", "member[1].source", "also the source address of n1"),
-        ("2001:db8::101", "10.0.0.103", "member[0].source", "of one family"),
+        ("'2001:db8::101'", "'10.0.1.1', '10.0.1.2', '10.0.1.3', '10.0.1.4'", "member[0].source", "more than 4"),
+        ("2001:db8::101", "10.0.0.101", "member[0].source", "listed twice"),
+        ("'10.0.0.102'", "['10.0.0.102', '10.0.0.101']", "member[1].source", "also the source address of n1"),
+        ("ports = 5001", "ports = 53, one_reply = true", "service[1].one_reply", "UDP services only"),
         ("2001:db8::101", "fe80::1", "member[0].source", "link-local"),
         ("2001:db8::101", "2001:db8::10", "service[2].vip", "source address of n1"),
         ("vip = [", "vip = [{ address = '10.0.0.96/28' }, ", "vip[0].address", "source address of n1"),

@@ -9,8 +9,10 @@ use aya::Pod;
 use aya::maps::MapData;
 use memmap2::{MmapOptions, MmapRaw};
 use redirector_ebpf::atomic::SharedU64;
+#[cfg(feature = "interleave")]
+use redirector_ebpf::atomic::interleave;
 use redirector_ebpf::tables::PathTcpStats;
-use redirector_ebpf::tables::flow::Bucket;
+use redirector_ebpf::tables::flow::{Bucket, SharedRecord};
 use redirector_ebpf::tables::liveness::{LinkRx, LinkTx, LocalStatus, SuspectLatch, TimerState, TrackedPeerCell};
 use redirector_ebpf::tables::path_monitor::{PathMonitorRx, PathMonitorTx};
 use redirector_ebpf::tables::snat::PortClaims;
@@ -73,6 +75,15 @@ impl<V: Pod> Mapped<V> {
     /// Copies a value. If XDP writes it at the same time, the copy is a mix of the old and the new value.
     pub(crate) fn read(&self, index: usize) -> Option<V> {
         let place = self.at(index)?;
+        #[cfg(feature = "interleave")]
+        if interleave::is_active() {
+            let mut value = std::mem::MaybeUninit::<V>::uninit();
+            // SAFETY: `place` is within the mapping, all of `value` is written, and any bytes are a valid `Pod`.
+            return Some(unsafe {
+                copy_by_words(place, value.as_mut_ptr(), place);
+                value.assume_init()
+            });
+        }
         // SAFETY: within the mapping, and any bytes are a valid `Pod`.
         let value = unsafe { place.read_volatile() };
         // A later check of the copy must not read older memory than the copy did.
@@ -80,14 +91,42 @@ impl<V: Pod> Mapped<V> {
         Some(value)
     }
 
+    /// Returns the last words of a value, which several writers change.
+    pub(crate) fn tail<W: Shared>(&self, index: usize) -> Option<&W> {
+        const { assert!(size_of::<W>() <= size_of::<V>() && size_of::<V>() == Self::STRIDE) };
+        // SAFETY: aligned words within the mapping, which lives as long as `self`. Any bytes are a valid `Pod`.
+        Some(unsafe { &*self.at(index)?.byte_add(size_of::<V>() - size_of::<W>()).cast() })
+    }
+
     /// Replaces a value, unless `index` is too large.
     pub(crate) fn write(&self, index: usize, value: V) {
         if let Some(place) = self.at(index) {
+            #[cfg(feature = "interleave")]
+            if interleave::is_active() {
+                // SAFETY: `place` is within the mapping.
+                return unsafe { copy_by_words(&raw const value, place, place) };
+            }
             // A flow's record must not become visible before its entry.
             fence(Ordering::Release);
             // SAFETY: within the mapping. Readers take copies only.
             unsafe { place.write_volatile(value) };
         }
+    }
+}
+
+/// Copies a value with a scheduling point before each word, so that a model checker sees it half written.
+/// `shared` is the end of the copy that is in the mapping.
+///
+/// # Safety
+/// `from` and `to` must be valid for a `V`, and must not overlap.
+#[cfg(feature = "interleave")]
+unsafe fn copy_by_words<V>(from: *const V, to: *mut V, shared: *mut V) {
+    const WORD: usize = size_of::<u64>();
+    for offset in (0..size_of::<V>()).step_by(WORD) {
+        interleave::scheduling_point(shared.wrapping_byte_add(offset).cast());
+        let len = WORD.min(size_of::<V>() - offset);
+        // SAFETY: these bytes are within both values.
+        unsafe { from.cast::<u8>().add(offset).copy_to_nonoverlapping(to.cast::<u8>().add(offset), len) };
     }
 }
 
@@ -123,6 +162,8 @@ unsafe impl Shared for [PathTcpStats; 4] {}
 unsafe impl Shared for Bucket {}
 // SAFETY: words.
 unsafe impl Shared for PortClaims {}
+// SAFETY: words.
+unsafe impl Shared for SharedRecord {}
 
 impl<V: Shared> Mapped<V> {
     /// Returns the value at `index`.

@@ -31,8 +31,8 @@ use redirector_config::{Config, HeartbeatTiming, PassiveCheckMode, Prefix, Proto
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::names::{NameKey, kind as named};
 use redirector_ebpf::tables::{
-    Backend, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, NodeSet, Path, SegmentId, Service, ServiceKey,
-    Slot, Vip, XdpInterface,
+    Backend, BackendState, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, NodeSet, Path, SegmentId, Service,
+    ServiceKey, Slot, Vip, XdpInterface, path,
 };
 use redirector_policy::backend::catalog::{BackendId, Canary, Catalog, PoolRules};
 use redirector_policy::backend::overlay::Overlay;
@@ -397,6 +397,10 @@ impl DesiredTables {
     pub fn effective_backend(&self, id: u16) -> Option<Backend> {
         let backend = self.backends.get(&id).or_else(|| self.registry.backends.get(&id))?;
         let state = self.overlay.states.get(&BackendId(id)).map_or(backend.state, |state| *state as u32);
+        // Another backend cannot continue a connection with source NAT. It is reset, so that the old one learns of its end.
+        let is_snat = || self.registry.paths.get(&backend.paths[0]).is_some_and(|path| path.kind == path::kind::SNAT);
+        let is_lost = state == BackendState::Rehashed as u32 && is_snat();
+        let state = if is_lost { BackendState::Unreachable as u32 } else { state };
         let closed_services = match self.overlay.closed.get(&BackendId(id)) {
             Some(services) => services.iter().fold(0, |bits, service| bits | Backend::service_bit(service.0)),
             None => backend.closed_services,

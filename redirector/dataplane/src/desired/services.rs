@@ -80,6 +80,7 @@ impl DesiredTables {
             self.vips.insert(vip.address, vip_entry);
         }
         self.vips.extend(own_addresses(config, links).into_iter().map(|address| (address, Vip::default())));
+        let with_snat: HashSet<&String> = config.snat_services().map(|service| &service.name).collect();
         for service in &config.services {
             // The validation of the configuration ensures that VIP and pool exist.
             let (Some(vip), Some(pool)) =
@@ -94,12 +95,13 @@ impl DesiredTables {
             // The connections of a backend can be reset at a switch only if they are known.
             let has_one_active = self.pools.get(&(pool as u16)).is_some_and(|pool| pool.rules.has_one_active);
             let is_stateful = service.stateful || has_one_active && service.protocol == Protocol::Tcp;
+            let snat_options = if with_snat.contains(&service.name) { snat_options(service) } else { 0 };
             let service_entry = Service {
                 id,
                 pool: pool as u16,
                 class: service.priority as u8,
                 tracking: if is_stateful { tracking::STATEFUL } else { 0 },
-                options: options(service),
+                options: options(service) | snat_options,
                 hash_by: match service.hash {
                     HashBy::Flow => hash_by::FLOW,
                     HashBy::Client => hash_by::CLIENT,
@@ -138,7 +140,7 @@ impl DesiredTables {
         Ok(())
     }
 
-    fn list_clients(&mut self, list: u32, clients: &[Prefix]) {
+    pub(super) fn list_clients(&mut self, list: u32, clients: &[Prefix]) {
         self.clients.extend(clients.iter().map(|prefix| {
             let [a, b, c, d] = address(prefix.address()).words;
             ((u32::BITS + u32::from(prefix.length()), [list, a, b, c, d]), u8::from(prefix.address().is_ipv6()))
@@ -149,6 +151,12 @@ impl DesiredTables {
 fn options(service: &ServiceConfig) -> u8 {
     let dscp = if service.priority_from_dscp { option::DSCP } else { 0 };
     dscp | if service.clients.is_empty() { 0 } else { option::RESTRICTED }
+}
+
+/// Returns the further options of a service that may use a pool in mode `snat`.
+fn snat_options(service: &ServiceConfig) -> u8 {
+    let one_reply = if service.one_reply { option::ONE_REPLY } else { 0 };
+    one_reply | if service.hash == HashBy::Client { option::PAIRED } else { 0 }
 }
 
 /// Returns the smallest set of 16-bit port prefixes that covers a range, as (port, prefix length).
@@ -164,4 +172,39 @@ fn port_prefixes(range: PortRange) -> Vec<(u16, u32)> {
         first += 1 << bits;
     }
     prefixes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::desired::ids::Registry;
+    use crate::desired::{HostInterface, compile};
+
+    #[test]
+    fn only_services_that_may_use_source_nat_get_its_options() {
+        for (keys, expected) in [
+            ("ports = 53, pool = 'snat'", option::ONE_REPLY),
+            ("ports = 53, pool = 'snat', one_reply = false, hash = 'client-port'", 0),
+            ("ports = 69, pool = 'snat', hash = 'client'", option::PAIRED),
+            ("ports = 53, pool = 'backed', hash = 'client'", option::ONE_REPLY | option::PAIRED),
+            ("ports = 53, pool = 'direct', hash = 'client'", 0),
+        ] {
+            let text = format!(
+                "node = {{ name = 'n1' }}
+                 interface = [{{ name = 'eth0' }}]
+                 member = [{{ name = 'n1', address = '192.0.2.1', interface = 'eth0', source = '192.0.2.101' }}]
+                 vip = [{{ address = '192.0.2.10' }}]
+                 service = [{{ name = 'one', vip = '192.0.2.10', protocol = 'udp', {keys} }}]
+                 pool = [
+                     {{ name = 'snat', mode = 'snat' }}, {{ name = 'backed', backup = 'snat' }}, {{ name = 'direct' }},
+                 ]"
+            );
+            let config = redirector_config::parse("test", &text).unwrap();
+            let addresses = vec![[192, 0, 2, 1].into()];
+            let link = HostInterface { index: 2, mac: [2; 6], mtu: 1500, addresses, is_reachable: true, vlan: None };
+            let desired = compile(&config, [0; 16], &[("eth0".to_owned(), link)].into(), Registry::default()).unwrap();
+            let options: Vec<u8> = desired.services.values().map(|service| service.options).collect();
+            assert_eq!(options, [expected], "{keys}");
+        }
+    }
 }

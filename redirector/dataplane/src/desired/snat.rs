@@ -2,11 +2,12 @@
 
 use std::net::IpAddr;
 
-use redirector_config::Config;
-use redirector_ebpf::tables::service::unmatched;
+use redirector_config::{Config, Prefix};
+use redirector_ebpf::tables::path::kind;
+use redirector_ebpf::tables::service::{SNAT_BACKENDS, unmatched};
 
 use super::DesiredTables;
-use crate::maps::address::address;
+use crate::maps::address::{address, ip};
 
 /// Returns the source addresses that need no holder, so that checks from them need no fallback.
 pub(super) fn routed_sources(config: &Config) -> Vec<IpAddr> {
@@ -15,29 +16,26 @@ pub(super) fn routed_sources(config: &Config) -> Vec<IpAddr> {
 }
 
 impl DesiredTables {
-    /// Lists the source addresses, and marks their VIPs. It does so without such a pool too: a removed one may have flows.
+    /// Lists the source addresses and the backends, and marks the addresses' VIPs. It does so without such a pool too: a
+    /// removed one may have flows.
     pub(super) fn add_snat_sources(&mut self, config: &Config) {
-        let members = config.members.iter().filter(|member| !member.sources.is_empty());
-        for (entry, member) in self.node.snat_sources.0.iter_mut().zip(members) {
-            entry.member = member.id.0;
+        for member in &config.members {
             for &source in &member.sources {
-                match source {
-                    IpAddr::V4(_) => entry.v4 = address(source),
-                    IpAddr::V6(_) => entry.v6 = address(source),
-                }
+                self.node.snat_sources.add(member.id.0, address(source), source.is_ipv6());
                 // An address that this host has got since then stays with its kernel.
                 if let Some(vip) = self.vips.get_mut(&source.into()).filter(|vip| vip.id != 0) {
                     vip.unmatched = unmatched::SNAT;
                 }
             }
         }
+        let paths = self.paths.values().filter(|path| path.kind == kind::SNAT);
+        let backends: Vec<Prefix> = paths.map(|path| ip(&path.remote, path.outer_v6 != 0).into()).collect();
+        self.list_clients(SNAT_BACKENDS, &backends);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use redirector_ebpf::tables::path::kind;
-
     use super::*;
     use crate::desired::ids::Registry;
     use crate::desired::{HostInterface, compile};
@@ -75,7 +73,7 @@ mod tests {
         let path = desired.paths.values().next().unwrap();
         assert_eq!((path.kind, path.remote, path.remote_port), (kind::SNAT, address(ip("10.0.0.21")), 8080u16.to_be()));
         assert_eq!(desired.neighbours[&path.neighbour].address, ip("192.0.2.254"));
-        assert_eq!(desired.node.snat_sources.address_of(1, false), Some(&address(ip("192.0.2.101"))));
+        assert_eq!(desired.node.snat_sources.addresses_of(1, false), [address(ip("192.0.2.101"))]);
         assert_eq!(desired.vips[&ip("192.0.2.101").into()].unmatched, unmatched::SNAT);
         assert!(desired.services.values().all(|service| service.is_stateful()));
         assert!(desired.nat_sources.is_empty() && desired.local_vips().is_empty());

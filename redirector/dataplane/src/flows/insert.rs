@@ -5,10 +5,7 @@ use redirector_ebpf::packet::Tuple;
 use redirector_ebpf::pipeline::flow::preferred;
 use redirector_ebpf::tables::flow::{Bucket, FlowEntry, FlowRecord, WAYS};
 
-use super::{CompactRecord, Flow, FlowTables, Table};
-
-/// Attempts to insert a flow while packets change its bucket.
-const ATTEMPTS: usize = 8;
+use super::{ATTEMPTS, CompactRecord, Flow, FlowTables, Table, is_being_written};
 
 /// The result of inserting a flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +50,7 @@ impl<R: CompactRecord> Table<R> {
             let entry = FlowEntry(word.load());
             let fit = match entry {
                 entry if entry.is_empty() => 4 + u64::from(way == preferred(tag)),
+                entry if is_being_written(entry, now) => 0,
                 entry if entry.expired(idle, now) => entry.expired_priority(),
                 entry => 2 * u64::from(!entry.is_assured()),
             };
@@ -90,7 +88,8 @@ impl<R: CompactRecord> Table<R> {
                     None => return InsertResult::Full,
                 },
             };
-            if result == InsertResult::Inserted && old.is_assured() && !old.expired(copy.idle, copy.now) {
+            let is_in_use = old.is_assured() && !old.expired(copy.idle, copy.now) || is_being_written(old, copy.now);
+            if result == InsertResult::Inserted && is_in_use {
                 continue;
             }
             let new = entry(tag);

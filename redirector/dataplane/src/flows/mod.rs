@@ -1,7 +1,8 @@
 //! The flow tables, mapped into memory, so that reading, sweeping and filling them needs no system call per flow.
 
-mod bindings;
+mod expiry;
 mod insert;
+mod ports;
 pub mod scan;
 pub mod scan_thread;
 
@@ -9,12 +10,15 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::path::Path as FilePath;
 
+pub use expiry::Reset;
 pub use insert::{FlowInsert, InsertResult};
+pub use ports::{PortHolder, PortUsage, Ports};
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::flow_hash::{FlowHash, HashKey};
 use redirector_ebpf::packet::Tuple;
 use redirector_ebpf::tables::flow::{
-    Bucket, FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, FlowState, WAYS, all_buckets, main_buckets, spare_bucket,
+    Bucket, FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, FlowState, SharedRecord, WAYS, all_buckets, main_buckets,
+    spare_bucket,
 };
 use redirector_ebpf::tables::flow_event::{EVENT_VERSION, FlowEvent};
 use redirector_ebpf::tables::snat::{PORT_TABLE_SIZE, PortClaims, SnatSources};
@@ -23,6 +27,13 @@ use super::bpf::mmap::Mapped;
 use super::bpf::pinned::MapsError;
 use super::bpf::read_pod;
 use super::maps::address::ip;
+
+/// Attempts to change a word while packets change it too.
+const ATTEMPTS: usize = 8;
+
+/// XDP writes a new entry before its record. So the record of an entry that is younger than this, in milliseconds, may
+/// still be that of the previous flow.
+const RECORD_DELAY_MS: u64 = 10;
 
 /// A flow, as read from a flow table.
 #[derive(Clone, Copy, Debug)]
@@ -50,8 +61,8 @@ impl Flow {
 
     /// Returns the address and port that its backend sees in place of the client's, if it has a binding.
     pub fn translated_source(&self, sources: &SnatSources) -> Option<SocketAddr> {
-        let binding = Some(self.record.binding).filter(|binding| binding.is_bound())?;
-        Some(SocketAddr::new(ip(sources.address_of(binding.member(), self.v6)?, self.v6), binding.port()))
+        let binding = self.record.binding;
+        Some(SocketAddr::new(ip(sources.address_of(binding, self.v6)?, self.v6), binding.port()))
     }
 
     /// Returns the flow's state.
@@ -256,6 +267,11 @@ impl FlowTables {
         }
     }
 
+    /// Returns the words of a record that packets also change.
+    pub(super) fn shared_record(&self, v6: bool, index: u32) -> Option<&SharedRecord> {
+        if v6 { self.v6.records.tail(index as usize) } else { self.v4.records.tail(index as usize) }
+    }
+
     /// Writes the record of an entry.
     pub(super) fn set_record(&self, v6: bool, index: u32, record: &FlowRecord) {
         if v6 {
@@ -353,7 +369,13 @@ pub fn is_over(entry: FlowEntry, record: Option<&FlowRecord>, idle: &[u16; 8], n
         return entry.expired(idle, now);
     }
     let limit = u64::from(idle[usize::from(entry.state_bits() & 7)]);
-    record.is_some_and(|record| now.saturating_sub(record.since) / 1_000_000_000 > limit)
+    !is_being_written(entry, now)
+        && record.is_some_and(|record| now.saturating_sub(record.since) / 1_000_000_000 > limit)
+}
+
+/// Returns whether XDP may still be writing the record of an entry.
+fn is_being_written(entry: FlowEntry, now: u64) -> bool {
+    !entry.is_empty() && !entry.is_assured() && entry.idle(now) < RECORD_DELAY_MS
 }
 
 /// Decodes an event from the ring buffer. `None` if it is too short, or from another version of the program.

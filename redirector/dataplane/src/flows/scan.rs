@@ -1,24 +1,25 @@
 //! A scan of the flow tables for everything that needs all flows: timeouts, migrations, drains, and ids that can be
 //! released. With millions of flows it takes long, so it is done in parts.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
-use std::time::Duration;
 
-use redirector_ebpf::flow_hash::{FlowHash, HashKey};
+use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowState};
-use redirector_ebpf::tables::{Backend, MaglevEntry, Pool};
+use redirector_ebpf::tables::{LocalNode, MaglevEntry, NodeSet, Pool};
 use redirector_policy::backend::catalog::{BackendId, Catalog, PoolId, PoolSpec, ServiceId};
 use redirector_policy::backend::drain::DrainScan;
 use redirector_policy::backend::overlay::Overlay;
 use redirector_policy::flow_expiry::{EntryNeed, FlowExpiry};
 use redirector_policy::maglev::idle_entries::ScannedEntry;
 
-use super::{Flow, FlowCounts, FlowTables, is_over};
+use super::expiry::Expiry;
+use super::{Flow, FlowCounts, FlowTables, Reset, is_over};
 use crate::bpf::pinned::MapsError;
 use crate::desired::DesiredTables;
+use crate::desired::ids::Registry;
 use crate::maps::committed::ClusterTables;
 
 /// A closed flow counts until it has sent no packet for this many seconds. Its client may have closed only its own
@@ -28,10 +29,9 @@ const CLOSED_S: u64 = 3;
 /// What a scan needs to know.
 #[derive(Clone, Debug)]
 pub struct ScanTask {
-    hash_key: HashKey,
-    slot_mask: u32,
-    idle: [u16; 8],
-    backends: Arc<HashMap<u16, Backend>>,
+    node: LocalNode,
+    registry: Registry,
+    alive: NodeSet,
     /// The parts of a flow by which each service chooses backends, if not by all.
     hash_by: HashMap<u16, u8>,
     catalog: Arc<Catalog>,
@@ -48,10 +48,9 @@ impl ScanTask {
     /// Creates a task. The scan counts the flows of `draining` backends in slots that this node `serves`.
     pub fn new(desired: &DesiredTables, draining: BTreeSet<u16>, serves: Vec<bool>) -> Self {
         Self {
-            hash_key: desired.node.hash_key,
-            slot_mask: desired.node.slot_mask,
-            idle: desired.node.idle,
-            backends: desired.registry.backends.clone(),
+            node: desired.node,
+            registry: desired.registry.clone(),
+            alive: desired.alive,
             hash_by: desired.hash_by(),
             catalog: desired.catalog.clone(),
             overlay: desired.overlay.clone(),
@@ -61,11 +60,17 @@ impl ScanTask {
         }
     }
 
+    /// Sets the nodes that are alive now, in place of those of the desired tables.
+    #[must_use]
+    pub fn with_alive(self, alive: NodeSet) -> Self {
+        Self { alive, ..self }
+    }
+
     /// Returns the index of a flow's entry in a Maglev table of this size.
     fn maglev_index(&self, flow: &Flow, size: usize) -> usize {
         let hash = match self.hash_by.get(&flow.record.service) {
-            Some(by) => FlowHash::of_parts(&self.hash_key, &flow.record.tuple, flow.v6, *by),
-            None => FlowHash::of(&self.hash_key, &flow.record.tuple, flow.v6),
+            Some(by) => FlowHash::of_parts(&self.node.hash_key, &flow.record.tuple, flow.v6, *by),
+            None => FlowHash::of(&self.node.hash_key, &flow.record.tuple, flow.v6),
         };
         hash.maglev_index(size as u32) as usize
     }
@@ -77,9 +82,9 @@ impl ScanTask {
 
     /// Returns whether a flow's packets would still reach its backend without its entry.
     fn need(&self, flow: &Flow, tables: &MaglevTables) -> EntryNeed {
-        // A source port cannot be computed again. But source NAT also sees when the backend closes.
+        // With source NAT, an entry is closed only after the backend has sent its FIN.
         if flow.record.binding.is_bound() {
-            return if flow.is_finished() { EntryNeed::Redundant } else { EntryNeed::Needed(Duration::MAX) };
+            return EntryNeed::Redundant;
         }
         let service = ServiceId(flow.record.service);
         let backend = BackendId(flow.entry.backend());
@@ -111,17 +116,16 @@ impl ScanTask {
         {
             result.in_place.remove(&service);
         }
-        if let Some(pool) = self.backends.get(&backend).and_then(|backend| result.migrating.get_mut(&backend.pool)) {
+        if let Some(pool) =
+            self.registry.backends.get(&backend).and_then(|backend| result.migrating.get_mut(&backend.pool))
+        {
             let index = self.maglev_index(flow, pool.entries.len());
             let scanned = &mut pool.entries[index];
             scanned.has_old_flows |= backend != scanned.entry.backend();
         }
         if let Some(served) = result.drains.served.get_mut(&BackendId(backend)) {
-            let slot = FlowHash::of(&self.hash_key, &flow.record.tuple, flow.v6).slot(self.slot_mask);
-            let is_half_closed = flow.record.binding.is_bound() && flow.entry.is_assured() && !flow.is_finished();
-            let is_open = !flow.entry.is_closed()
-                || is_half_closed
-                || flow.entry.is_assured() && flow.entry.idle_s(time) < CLOSED_S;
+            let slot = FlowHash::of(&self.node.hash_key, &flow.record.tuple, flow.v6).slot(self.node.slot_mask);
+            let is_open = !flow.entry.is_closed() || flow.entry.is_assured() && flow.entry.idle_s(time) < CLOSED_S;
             *served += u64::from(is_open && self.serves.get(slot as usize) == Some(&true));
         }
     }
@@ -147,6 +151,8 @@ pub struct ScanResult {
     pub in_place: BTreeSet<ServiceId>,
     /// The flows of draining backends.
     pub drains: DrainScan,
+    /// The connections with source NAT that the scan has ended.
+    pub resets: Vec<Reset>,
 }
 
 /// A migrating pool, as it was at the start of the scan.
@@ -190,7 +196,7 @@ impl FlowScan {
         let mut scan = Self {
             part: 0,
             tables: MaglevTables::new(),
-            expiry: FlowExpiry { timeouts: task.idle, fill_percent: flows.fill_percent() },
+            expiry: FlowExpiry { timeouts: task.node.idle, fill_percent: flows.fill_percent() },
             // A service with a pool override may have flows on any backend.
             is_counted: vec![!task.overlay.pool_overrides.is_empty(); backend_ids],
             is_used: vec![false; backend_ids],
@@ -252,18 +258,23 @@ impl FlowScan {
         };
         let has_dropped_open_flow = Cell::new(false);
         let has_expired_pickups = Cell::new(false);
+        let ScanTask { node, registry, overlay, alive, .. } = &*task;
+        let connections = Expiry { flows, node, registry, overlay, alive, now: time };
+        let resets = RefCell::new(Vec::new());
         let deleted = flows.sweep(
             (*part, Self::PARTS),
-            &task.hash_key,
-            |entry| is_counted[usize::from(entry.backend())] || may_go(entry),
+            &task.node.hash_key,
+            |entry| is_counted[usize::from(entry.backend())] || may_go(entry) || connections.is_due(entry),
             |entry, flow| match flow {
+                Some(flow) if Expiry::applies_to(flow) => connections.is_over(flow, &mut resets.borrow_mut()),
+                Some(flow) if connections.is_answered(flow) => true,
                 _ if task.overlay.drained.contains(&BackendId(entry.backend())) => true,
                 Some(flow) if may_go(entry) => {
-                    has_dropped_open_flow.update(|before| before || !entry.expired(&task.idle, time));
+                    has_dropped_open_flow.update(|before| before || !entry.expired(&task.node.idle, time));
                     entry.idle(time) > expiry.idle_limit_s(entry, task.need(flow, tables))
                 }
                 _ => {
-                    let is_over = is_over(entry, flow.map(|flow| &flow.record), &task.idle, time);
+                    let is_over = is_over(entry, flow.map(|flow| &flow.record), &task.node.idle, time);
                     if is_over && task.is_pickup_on_draining_backend(entry) {
                         has_expired_pickups.set(true);
                     }
@@ -279,6 +290,7 @@ impl FlowScan {
             },
         );
         result.deleted += deleted;
+        result.resets.append(&mut resets.into_inner());
         result.is_incomplete |= has_dropped_open_flow.get();
         result.drains.has_expired_pickups |= has_expired_pickups.get();
         *part += 1;

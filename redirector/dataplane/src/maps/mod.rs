@@ -180,20 +180,7 @@ impl Maps {
     /// # Errors
     /// Fails if the names, paths or backends cannot be read.
     pub fn registry(&self) -> Result<Registry, MapsError> {
-        let names = batch::read_hash::<NameKey, Name>(&self.all_names, "NAMES")?;
-        let mut registry = Registry::new(names.iter().map(|(key, name)| (*key, name_text(name))));
-        let ids = |kind: u32| names.iter().filter(move |(key, _)| key.kind == kind).map(|(key, _)| key.id as u16);
-        let used = |kind: u32| ids(kind).max().map_or(0, |last| u32::from(last) + 1);
-        let paths: Vec<Path> = batch::read_array(&self.all_paths, used(kind::PATH), "PATHS")?;
-        let path = |id: u16| Some((id, *paths.get(usize::from(id))?));
-        registry.paths = Arc::new(ids(kind::PATH).filter_map(path).collect());
-        let backends: Vec<Backend> = batch::read_array(&self.all_backends, used(kind::BACKEND), "BACKENDS")?;
-        let backend = |id: u16| Some((id, *backends.get(usize::from(id))?));
-        registry.backends = Arc::new(ids(kind::BACKEND).filter_map(backend).collect());
-        if registry.has_repeated_names(kind::PATH) {
-            registry.prefer_used_paths();
-        }
-        Ok(registry)
+        read_registry(&self.all_names, &self.all_backends, &self.all_paths)
     }
 
     /// Returns the alive words of all paths, by id.
@@ -268,6 +255,31 @@ impl Maps {
             Err(source) => Err(read("SLOTS")(source)),
         }
     }
+}
+
+/// As [`Maps::registry`], for a thread that needs no other map. `directory` has the pins.
+///
+/// # Errors
+/// Fails if a map cannot be opened or read.
+pub fn open_registry(directory: &FilePath) -> Result<Registry, MapsError> {
+    read_registry(&open_data(directory, "NAMES")?, &open_data(directory, "BACKENDS")?, &open_data(directory, "PATHS")?)
+}
+
+fn read_registry(names: &MapData, backends: &MapData, paths: &MapData) -> Result<Registry, MapsError> {
+    let names = batch::read_hash::<NameKey, Name>(names, "NAMES")?;
+    let mut registry = Registry::new(names.iter().map(|(key, name)| (*key, name_text(name))));
+    let ids = |kind: u32| names.iter().filter(move |(key, _)| key.kind == kind).map(|(key, _)| key.id as u16);
+    let used = |kind: u32| ids(kind).max().map_or(0, |last| u32::from(last) + 1);
+    let paths: Vec<Path> = batch::read_array(paths, used(kind::PATH), "PATHS")?;
+    let path = |id: u16| Some((id, *paths.get(usize::from(id))?));
+    registry.paths = Arc::new(ids(kind::PATH).filter_map(path).collect());
+    let backends: Vec<Backend> = batch::read_array(backends, used(kind::BACKEND), "BACKENDS")?;
+    let backend = |id: u16| Some((id, *backends.get(usize::from(id))?));
+    registry.backends = Arc::new(ids(kind::BACKEND).filter_map(backend).collect());
+    if registry.has_repeated_names(kind::PATH) {
+        registry.prefer_used_paths();
+    }
+    Ok(registry)
 }
 
 /// Reads all values of an array.

@@ -199,7 +199,7 @@ pub fn keep_route_lookups(directory: &Path, sources: &SnatSources) -> Result<(),
     if sources.is_empty() {
         return Ok(());
     }
-    let has_family = |v6| sources.0.iter().any(|source| sources.address_of(source.member, v6).is_some());
+    let has_family = |v6| sources.0.iter().any(|source| source.count(v6) > 0);
     let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
     if has_family(false) && !FORWARDING.is_right()? {
         prepare(directory, &[FORWARDING])?;
@@ -565,7 +565,6 @@ mod tests {
     use std::time::Duration;
 
     use redirector_base::net::packet_socket::PacketSocket;
-    use redirector_ebpf::tables::snat::SnatSource;
 
     use super::*;
     use crate::maps::address::address;
@@ -615,7 +614,8 @@ mod tests {
             let pins = Path::new("/sys/fs/bpf");
             let [v4, v6] = ["192.0.2.101", "2001:db8::101"].map(|source| address(source.parse().unwrap()));
             let mut sources = SnatSources::default();
-            sources.0[0] = SnatSource { member: 1, v4, v6, ..SnatSource::default() };
+            sources.add(1, v4, false);
+            sources.add(1, v6, true);
             keep_route_lookups(pins, &sources).unwrap();
             assert_eq!(settings(), before.replace("lo/forwarding:0", "lo/forwarding:1"));
             undo(pins).unwrap();

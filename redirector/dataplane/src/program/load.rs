@@ -45,6 +45,7 @@ pub const PINNED: &[&str] = &[
     "NAT_SOURCES",
     "CLOSED_SERVICES",
     "ROUTE_RANGES",
+    "NEXT_HOP_USE",
     "POOL_OVERRIDES",
     "POOLS",
     "MAGLEV_TABLES",

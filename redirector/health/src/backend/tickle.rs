@@ -1,6 +1,7 @@
-//! Ends the connections of a fenced backend at both ends, also those that are waiting.
+//! Ends connections at both ends, also those that are waiting: those of a fenced backend, and those that source NAT has
+//! given up.
 //!
-//! A reset needs the exact sequence number (RFC 5961, section 3), which a node does not track. So each end gets a
+//! A reset needs the exact sequence number (RFC 5961, section 3), which only source NAT tracks. Otherwise each end gets a
 //! *tickle ACK*, as in CTDB and Pacemaker's portblock. TCP responds to a segment outside its window with an ACK that has
 //! the right numbers (RFC 9293, section 3.10.7.4):
 //!
@@ -11,9 +12,10 @@
 //!
 //! A tickle cannot harm a connection that works. A firewall that checks TCP windows drops it.
 
+use std::collections::HashSet;
 use std::collections::hash_map::{Entry, HashMap};
 use std::net::{IpAddr, SocketAddr};
-use std::path::{Path as FilePath, PathBuf};
+use std::path::Path as FilePath;
 use std::time::Duration;
 use std::{io, thread};
 
@@ -22,7 +24,7 @@ use etherparse::TcpHeader;
 use redirector_base::clock::now;
 use redirector_base::net::packet_socket::PacketSocket;
 use redirector_dataplane::desired::DesiredTables;
-use redirector_dataplane::flows::Flow;
+use redirector_dataplane::flows::{Flow, Reset};
 use redirector_dataplane::maps::Maps;
 use redirector_dataplane::maps::address::ip;
 use redirector_ebpf::packet::protocol;
@@ -37,6 +39,9 @@ use crate::path_frame::{FrameAddresses, Payload, octets, write_payload};
 /// 500 ms, and the backend's tickle works only after the client's.
 const PAUSES_MS: [u64; 5] = [100, 600, 600, 2000, 5000];
 
+/// The same for connections that source NAT has given up. The second round replaces a lost segment.
+const RESET_PAUSES_MS: [u64; 2] = [0, 600];
+
 /// Connections for each millisecond. Their responses must not flood the nodes.
 const BURST: usize = 64;
 
@@ -47,7 +52,6 @@ const ETHERNET_HEADER_BYTES: usize = 14;
 
 /// The tickles for some backends.
 pub struct Tickler {
-    directory: PathBuf,
     node: LocalNode,
     /// The paths of each backend.
     paths: HashMap<BackendId, Vec<Path>>,
@@ -65,6 +69,31 @@ impl Tickler {
         desired: &DesiredTables,
         backends: impl Iterator<Item = BackendId>,
     ) -> io::Result<()> {
+        Self::spawn(directory, desired, backends, |tickler, maps| {
+            // Also closed flows: a client that has got its reset has left an open connection on the backend.
+            let flows = maps.flows.iter(&tickler.node.hash_key).filter(|flow| tickler.is_affected(flow));
+            let resets: Vec<Reset> = flows.map(|flow| Reset { flow, numbers: None }).collect();
+            tickler.send(&resets, &PAUSES_MS, maps)
+        })
+    }
+
+    /// As [`Self::start`], for connections that a scan of the flow table has ended.
+    ///
+    /// # Errors
+    /// The thread cannot start.
+    pub fn reset(directory: &FilePath, desired: &DesiredTables, resets: Vec<Reset>) -> io::Result<()> {
+        let backends: HashSet<BackendId> = resets.iter().map(|reset| BackendId(reset.flow.entry.backend())).collect();
+        Self::spawn(directory, desired, backends.into_iter(), move |tickler, maps| {
+            tickler.send(&resets, &RESET_PAUSES_MS, maps)
+        })
+    }
+
+    fn spawn(
+        directory: &FilePath,
+        desired: &DesiredTables,
+        backends: impl Iterator<Item = BackendId>,
+        run: impl FnOnce(&Self, &Maps) -> Result<()> + Send + 'static,
+    ) -> io::Result<()> {
         let registry = &desired.registry;
         let mut paths = HashMap::new();
         for backend in backends {
@@ -75,31 +104,28 @@ impl Tickler {
             return Ok(());
         }
 
-        let tickler =
-            Self { directory: directory.to_owned(), node: desired.node, paths, interfaces: desired.interfaces.clone() };
+        let directory = directory.to_owned();
+        let tickler = Self { node: desired.node, paths, interfaces: desired.interfaces.clone() };
         thread::Builder::new().name("tickle".to_owned()).spawn(move || {
-            if let Err(error) = tickler.run() {
-                tracing::error!("cannot reset the idle connections of a fenced backend: {error:#}");
+            if let Err(error) = Maps::open(&directory).map_err(Into::into).and_then(|maps| run(&tickler, &maps)) {
+                tracing::error!("cannot reset idle connections: {error:#}");
             }
         })?;
         Ok(())
     }
 
-    fn run(&self) -> Result<()> {
-        let maps = Maps::open(&self.directory)?;
-        // Also closed flows: a client that has got its reset has left an open connection on the backend.
-        let flows: Vec<Flow> = maps.flows.iter(&self.node.hash_key).filter(|flow| self.is_affected(flow)).collect();
-        if flows.is_empty() {
+    /// Sends a segment to both ends of each connection after each pause.
+    fn send(&self, resets: &[Reset], pauses_ms: &[u64], maps: &Maps) -> Result<()> {
+        if resets.is_empty() {
             return Ok(());
         }
-
         let mut sockets = Sockets::default();
-        for pause in PAUSES_MS {
+        for &pause in pauses_ms {
             thread::sleep(Duration::from_millis(pause));
-            for burst in flows.chunks(BURST) {
-                for flow in burst {
-                    sockets.tickle_client(flow)?;
-                    self.tickle_backend(flow, &maps, &mut sockets)?;
+            for burst in resets.chunks(BURST) {
+                for Reset { flow, numbers } in burst {
+                    sockets.tickle_client(flow, numbers.map(|numbers| numbers.backend))?;
+                    self.tickle_backend(flow, numbers.map(|numbers| numbers.client), maps, &mut sockets)?;
                 }
                 thread::sleep(Duration::from_millis(1));
             }
@@ -115,8 +141,13 @@ impl Tickler {
     }
 
     /// Uses all paths, since none of them may count as alive.
-    fn tickle_backend(&self, flow: &Flow, maps: &Maps, sockets: &mut Sockets) -> Result<()> {
-        let source = flow.translated_source(&self.node.snat_sources).unwrap_or(flow.source());
+    fn tickle_backend(&self, flow: &Flow, sequence: Option<u32>, maps: &Maps, sockets: &mut Sockets) -> Result<()> {
+        let source = match flow.translated_source(&self.node.snat_sources) {
+            Some(source) => source,
+            // Its source address was removed.
+            None if flow.record.binding.is_bound() => return Ok(()),
+            None => flow.source(),
+        };
         for path in &self.paths[&BackendId(flow.entry.backend())] {
             let interface =
                 if path.kind == kind::LOCAL { LOOPBACK } else { self.interfaces[usize::from(path.interface)] };
@@ -125,7 +156,8 @@ impl Tickler {
                 target_mac: octets(maps.neighbours.get(&path.neighbour, 0)?),
                 ..FrameAddresses::over(path, interface.mac, source.ip(), target.ip())
             };
-            sockets.on_interface(interface.ifindex)?.send(&mut [tickle(&addresses, source.port(), target.port())]);
+            let frame = tickle(&addresses, source.port(), target.port(), sequence);
+            sockets.on_interface(interface.ifindex)?.send(&mut [frame]);
         }
         Ok(())
     }
@@ -147,7 +179,7 @@ impl Sockets {
     }
 
     /// Sends in the name of the VIP, by the kernel's route to the client.
-    fn tickle_client(&mut self, flow: &Flow) -> io::Result<()> {
+    fn tickle_client(&mut self, flow: &Flow, sequence: Option<u32>) -> io::Result<()> {
         let client = flow.source();
         let socket = match if client.is_ipv6() { &mut self.v6 } else { &mut self.v4 } {
             Some(socket) => socket,
@@ -155,7 +187,7 @@ impl Sockets {
             none => none.insert(Socket::new(Domain::for_address(client), Type::RAW, Some(libc::IPPROTO_RAW.into()))?),
         };
         let addresses = FrameAddresses::over(&Path::default(), 0, flow.destination().ip(), client.ip());
-        let frame = tickle(&addresses, flow.destination().port(), client.port());
+        let frame = tickle(&addresses, flow.destination().port(), client.port(), sequence);
         let to = SocketAddr::new(client.ip(), 0).into();
         // A client without a route must not stop the others.
         if let Err(error) = socket.send_to_with_flags(&frame[ETHERNET_HEADER_BYTES..], &to, libc::MSG_DONTWAIT) {
@@ -175,9 +207,13 @@ fn as_translated(service: SocketAddr, path: &Path) -> SocketAddr {
     }
 }
 
-/// Returns the frame of an ACK whose numbers are zero.
-fn tickle(addresses: &FrameAddresses, source_port: u16, destination_port: u16) -> Vec<u8> {
-    let bytes = &TcpHeader { ack: true, ..TcpHeader::new(source_port, destination_port, 0, u16::MAX) }.to_bytes();
+/// Returns the frame of a RST with this sequence number. Without one, it is an ACK whose numbers are zero.
+fn tickle(addresses: &FrameAddresses, source_port: u16, destination_port: u16, sequence: Option<u32>) -> Vec<u8> {
+    let header = match sequence {
+        Some(sequence) => TcpHeader { rst: true, ..TcpHeader::new(source_port, destination_port, sequence, 0) },
+        None => TcpHeader { ack: true, ..TcpHeader::new(source_port, destination_port, 0, u16::MAX) },
+    };
+    let bytes = &header.to_bytes();
     let payload =
         Payload { protocol: protocol::TCP, traffic_class: 0, ttl: 64, identification: 0, bytes, checksum_at: 16 };
     let mut frame = Vec::new();

@@ -247,6 +247,7 @@ mod tests {
             mac: None,
             state,
             managed: true,
+            unconfirmed_for: Duration::ZERO,
         };
         let mut neighbours = Neighbours::default();
         let incomplete = [entry(&one, NeighbourState::Incomplete), entry(&other, NeighbourState::Incomplete)];

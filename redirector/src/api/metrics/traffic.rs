@@ -105,6 +105,9 @@ pub(super) fn backends(out: &mut Encoder, backends: &[Backend]) -> fmt::Result {
     t.counter("backend_packets", "Packets sent to a backend.", |row| row.packets)?;
     t.counter("backend_bytes", "Bytes sent to a backend.", |row| row.bytes)?;
     t.counter("backend_connections", "New connections sent to a backend.", |row| row.connections)?;
+    t.gauges("backend_snat_port_usage_ratio", "Share of this node's source ports for it in use.", "protocol", |row| {
+        row.health.iter().flat_map(|health| &health.snat_port_usage).map(|(protocol, ratio)| (protocol, *ratio))
+    })?;
     // Only backends behind NAT have them.
     let mut t = out.table(backends.iter().filter(|row| row.reply_packets > 0), ["pool", "backend"], labels);
     t.counter("backend_reply_packets", "Replies of a backend that were translated.", |row| row.reply_packets)?;

@@ -31,7 +31,7 @@ pub(super) fn read(maps: &Maps, names: &Names, query: &Query) -> Result<MemoryTa
         let word = maps.neighbours.get(&id, 0).map_err(reading("NEIGHBOURS"))?;
         tables.neighbours.borrow_mut().insert(id, word);
     }
-    let tracked = copy_flow(maps, &node.hash_key, query, &mut tables);
+    let tracked = copy_flow(maps, names, &node.hash_key, query, &mut tables);
     let packet = Packet { v6: query.v6(), tuple: query.tuple(), ..Packet::default() };
     let vip = service::find_vip(&tables, &packet).ok();
     let Some(service) = vip.and_then(|vip| service::find(&tables, &vip, &packet)) else { return Ok(tables) };
@@ -60,7 +60,7 @@ pub(super) fn read(maps: &Maps, names: &Names, query: &Query) -> Result<MemoryTa
 
 /// Copies the flow's two buckets, and returns the backends in them. The copy has no other bucket. Flow tags do not
 /// depend on the number of buckets.
-fn copy_flow(maps: &Maps, key: &HashKey, query: &Query, tables: &mut MemoryTables) -> Vec<u16> {
+fn copy_flow(maps: &Maps, names: &Names, key: &HashKey, query: &Query, tables: &mut MemoryTables) -> Vec<u16> {
     let v6 = query.v6();
     let mut backends = Vec::new();
     for (index, flows) in (0..).zip(maps.flows.buckets(key, &query.tuple(), v6)) {
@@ -71,14 +71,14 @@ fn copy_flow(maps: &Maps, key: &HashKey, query: &Query, tables: &mut MemoryTable
         }
     }
 
-    // Without its claim, the pipeline would treat a half-open flow as one that has lost its port.
-    if let Some(copy) = tables.flows.find(key, &query.tuple(), v6).filter(|copy| copy.record.binding.is_bound())
-        && maps
-            .flows
-            .port_holder(key, copy.record.binding)
-            .is_some_and(|holder| holder.record.tuple == copy.record.tuple)
+    // Without its claim, the pipeline would treat the flow as one that has lost its port.
+    let LocalNode { idle, snat_sources, .. } = &tables.desired.node;
+    if let Some(flow) = maps.flows.find(key, &query.tuple(), v6)
+        && let Some(place) = flow.port_place(key, snat_sources, &names.registry)
+        && maps.flows.ports(key, idle, now()).is_held_by(&flow, place)
+        && let Some(copy) = tables.flows.find(key, &query.tuple(), v6)
     {
-        tables.flows.claim_port(key, &copy, 0);
+        tables.flows.ports(key, idle, now()).take(&copy, place, snat_sources, None);
     }
     backends
 }

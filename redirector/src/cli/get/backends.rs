@@ -88,12 +88,13 @@ fn entries<'a>(backends: &'a [Backend], drains: &'a [Drain], paths: &'a [Path]) 
 }
 
 impl Row for Rated<'_, Backend> {
-    const HEADER: &'static str =
-        "POOL NAME STATE ADDRESS WEIGHT SHARE ENTRIES ENTRIES-MIGRATING PATHS-ALIVE CONN/S FLOWS PACKETS BYTES REASON";
-    const WIDE: &'static str = "ENTRIES ENTRIES-MIGRATING PATHS-ALIVE PACKETS BYTES";
+    const HEADER: &'static str = "POOL NAME STATE ADDRESS WEIGHT SHARE ENTRIES ENTRIES-MIGRATING PATHS-ALIVE CONN/S \
+                                  FLOWS PACKETS BYTES SNAT-PORTS REASON";
+    const WIDE: &'static str = "ENTRIES ENTRIES-MIGRATING PATHS-ALIVE PACKETS BYTES SNAT-PORTS";
 
     fn cells(&self) -> Vec<String> {
         let backend = self.row;
+        let port_usage = backend.health.iter().flat_map(|health| health.snat_port_usage.values().copied());
         vec![
             backend.pool.clone(),
             backend.name.clone(),
@@ -108,6 +109,7 @@ impl Row for Rated<'_, Backend> {
             backend.flows.to_string(),
             backend.packets.to_string(),
             backend.bytes.to_string(),
+            cell(port_usage.reduce(f64::max).map(|ratio| format!("{:.0}%", ratio * 100.0))),
             cell(backend.health.as_ref().and_then(|health| health.reason.as_ref())),
         ]
     }

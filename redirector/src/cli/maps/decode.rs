@@ -25,7 +25,7 @@ use redirector_ebpf::tables::flow::WAYS;
 use redirector_ebpf::tables::held_vip::HeldVip;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::alive;
-use redirector_ebpf::tables::service::CANARY_CLIENTS;
+use redirector_ebpf::tables::service::{CANARY_CLIENTS, SNAT_BACKENDS, option};
 use redirector_ebpf::tables::service_cache::ServiceCacheEntry;
 use redirector_ebpf::tables::{
     Backend, BackendState, ForwardedBy, FragmentKey, LocalNode, MaglevEntry, NeighbourKey, NodeSet, Path, Pool,
@@ -122,6 +122,9 @@ impl Decoder {
                 let [list, words @ ..] = key.data();
                 let length = key.prefix_len().saturating_sub(u32::BITS);
                 let prefix = format!("{}/{length}", ip(&Address { words }, v6 != 0));
+                if list == SNAT_BACKENDS {
+                    return entry(prefix, json!({"backend_of": "snat"}));
+                }
                 let field = if list & CANARY_CLIENTS == 0 { "service" } else { "canary_of" };
                 entry(prefix, json!({field: names.service(list as u16)}))
             })?,
@@ -226,10 +229,10 @@ impl Decoder {
             "SNAT_PORTS" => {
                 let bound = self.flows(false).chain(self.flows(true)).filter(|flow| flow.record.binding.is_bound());
                 Box::new(bound.map(|flow| {
-                    let binding = flow.record.binding;
-                    let member = names.node(NodeId(binding.member()));
-                    let key = format!("{member} row {} port {}", binding.row(), binding.port());
-                    entry(key, json!({"client": flow.source(), "vip": flow.destination()}))
+                    let member = names.node(NodeId(flow.record.binding.member()));
+                    let source = flow.translated_source(&self.node.snat_sources);
+                    let key = source.map_or("-".to_owned(), |source| source.to_string());
+                    entry(key, json!({"member": member, "client": flow.source(), "vip": flow.destination()}))
                 }))
             }
             "FRAGMENTS" => hash("FRAGMENTS", maps.fragments.iter(), |key, decision| self.fragment(&key, decision))?,
@@ -237,6 +240,10 @@ impl Decoder {
                 let names = ["new-flows", "inserts", "replies"];
                 Some(json!({"name": names.get(index as usize), "full_at_ns": values}))
             })?,
+            "NEXT_HOP_USE" => {
+                let times = open_array(&self.directory, "NEXT_HOP_USE")?;
+                array("NEXT_HOP_USE", times.iter(), |_, time: u64| (time != 0).then(|| json!({"used_at_ns": time})))?
+            }
             "SOURCE_LIMITS" => {
                 let cells = Array::try_from(Map::Array(self.pin("SOURCE_LIMITS")?))?;
                 array("SOURCE_LIMITS", cells.iter(), |_, word: u64| (word != 0).then(|| json!({"full_at_ns": word})))?
@@ -354,6 +361,7 @@ impl Decoder {
         json!({
             "name": self.names.service(line.id), "id": line.id, "pool": self.names.pool(line.pool),
             "class": class(line.class), "stateful": line.is_stateful(), "has_override": line.has_override(),
+            "one_reply": line.has(option::ONE_REPLY), "paired": line.has(option::PAIRED),
         })
     }
 

@@ -35,7 +35,7 @@ pub(super) fn entries(maps: &LivenessMaps, names: &Names, name: &str) -> Result<
                 "node_status": node_status(&status.node_status), "applied": status.applied.load(),
                 "slots_digest": status.slots.load(),
                 "pools_digest": status.pools.load(), "agent_us_ago": ago(&status.agent),
-                "sent_us_ago": ago(&status.sender),
+                "sent_us_ago": ago(&status.sender), "synced_us_ago": ago(&status.synced_at),
             });
             vec![entry(0, value)]
         }

@@ -36,7 +36,7 @@ pub(in crate::cli) struct Init {
     force: bool,
     #[command(flatten)]
     network: Network,
-    /// An unused address from which backends in mode `snat` get this node's packets. Repeat it for the other family.
+    /// An unused address from which backends in mode `snat` get this node's packets. Give up to four of each family.
     #[arg(long = "source", value_name = "ADDRESS")]
     sources: Vec<IpAddr>,
     /// How long certificates are valid. Members renew them after half of this time [default: 365d].

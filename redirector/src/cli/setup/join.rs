@@ -42,7 +42,7 @@ pub(in crate::cli) struct Join {
     replace: bool,
     #[command(flatten)]
     network: Network,
-    /// An unused address from which backends in mode `snat` get this node's packets. Repeat it for the other family.
+    /// An unused address from which backends in mode `snat` get this node's packets. Give up to four of each family.
     #[arg(long = "source", value_name = "ADDRESS", conflicts_with = "witness")]
     sources: Vec<IpAddr>,
     #[command(flatten)]

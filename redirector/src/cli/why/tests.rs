@@ -11,7 +11,7 @@ use redirector_ebpf::packet::{Frame as _, protocol};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
 use redirector_ebpf::tables::names::{NameKey, kind};
 use redirector_ebpf::tables::path::{self, RESOLVED, alive};
-use redirector_ebpf::tables::snat::{self, Binding, SnatSource};
+use redirector_ebpf::tables::snat::{Binding, ReplyKey};
 use redirector_ebpf::tables::{
     Backend, LocalNode, MaglevEntry, NodeSet, Path, Pool, Service, ServiceKey, Slot, Vip, XdpInterface,
 };
@@ -181,8 +181,8 @@ fn flow_with_source_nat_shows_what_its_backend_sees() {
         let mut tables = tables(slot([1, 2, 0, 0]), MaglevEntry::new(1, 1, false));
         let paths = Arc::make_mut(&mut tables.desired.paths);
         paths.insert(1, Path { kind: path::kind::SNAT, remote, remote_port: 8080u16.to_be(), ..paths[&1] });
-        for (member, source) in (1..=2).zip(&mut tables.desired.node.snat_sources.0) {
-            *source = SnatSource { member, v4: address([10, 77, 3, member].into()), ..SnatSource::default() };
+        for member in 1..=2 {
+            tables.desired.node.snat_sources.add(member, address([10, 77, 3, member].into()), false);
         }
         tables
     };
@@ -195,9 +195,15 @@ fn flow_with_source_nat_shows_what_its_backend_sees() {
     let (_, tag) = FlowHash::of(&tables.desired.node.hash_key, &tuple, false).entry(0);
     let entry =
         FlowEntry::first(tag, 1, FlowState::Established, false, now).refreshed(FlowState::Established, true, now);
-    let binding = Binding::new(2, snat::row(&remote, 8080u16.to_be(), protocol::TCP), 40_000);
+    let binding = Binding::new(2, 0, 40_000);
     tables.set_bucket(false, 0, [entry.0, 0, 0, 0, 0, 0, 0, 0]);
     tables.set_tuple(false, 0, FlowRecord { tuple, service: 1, since: now, version: 9, binding });
+    let node = &tables.desired.node;
+    let source = address([10, 77, 3, 2].into());
+    let key = ReplyKey { source, backend: remote, backend_port: 8080u16.to_be(), protocol: protocol::TCP };
+    let flow = tables.flows.find(&node.hash_key, &tuple, false).unwrap();
+    let ports = tables.flows.ports(&node.hash_key, &[3600; 8], now);
+    assert!(ports.take(&flow, key.places(&node.hash_key).of(40_000), &node.snat_sources, None));
     let known = ask(&tables, &web(false));
     assert!(known.verdict == "served" && known.text().contains("source becomes 10.77.3.2:40000"), "{}", known.text());
 }

@@ -1,4 +1,4 @@
-//! Frames that announce a VIP or probe for it.
+//! Frames that announce a VIP, probe for it, or ask for a neighbour's MAC address.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -17,6 +17,8 @@ const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 
 /// Hop limit of all neighbour discovery. A smaller one shows that a packet has passed a router (RFC 4861, section 7.1).
 const HOP_LIMIT: u8 = 255;
+/// Option with the MAC address of a solicitation's sender (RFC 4861, section 4.6.1).
+const OPTION_SOURCE_MAC: u8 = 1;
 /// Option with the MAC address of an advertisement's target (RFC 4861, section 4.6.1).
 const OPTION_TARGET_MAC: u8 = 2;
 /// Option with a nonce (RFC 3971, section 5.3.2).
@@ -62,6 +64,24 @@ pub fn marked_probe(vip: IpAddr, mac: Mac, mark: [u8; 6]) -> Vec<u8> {
             icmp6(mac, Ipv6Addr::UNSPECIFIED, solicited_node(vip), Icmpv6Type::NeighborSolicitation, &body)
         }
     }
+}
+
+/// Returns an ARP request or a neighbour solicitation for `target`, as the kernel sends it. The reply updates the kernel's
+/// neighbour entry. With a `known` MAC address, only that host gets the frame. `None` if the families differ.
+pub fn request(source: IpAddr, mac: Mac, target: IpAddr, known: Option<Mac>) -> Option<Vec<u8>> {
+    let mut frame = match (source, target) {
+        (IpAddr::V4(source), IpAddr::V4(target)) => arp(ArpOperation::REQUEST, (mac, source), (NO_MAC, target)),
+        (IpAddr::V6(source), IpAddr::V6(target)) => {
+            let body = [&target.octets()[..], &[OPTION_SOURCE_MAC, 1], &mac].concat();
+            let destination = if known.is_some() { target } else { solicited_node(target) };
+            icmp6(mac, source, destination, Icmpv6Type::NeighborSolicitation, &body)
+        }
+        _ => return None,
+    };
+    if let Some(known) = known {
+        frame[..known.len()].copy_from_slice(&known);
+    }
+    Some(frame)
 }
 
 /// Returns the address that a frame claims for another MAC address than `own`, if there is one.

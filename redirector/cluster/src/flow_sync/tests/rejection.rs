@@ -3,14 +3,13 @@
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_ebpf::tables::flow::FlowState;
-use redirector_ebpf::tables::snat::Binding;
 use redirector_policy::codec::FrameError;
 
 use super::world::{CLUSTER, Node, SECOND, World, key};
 use crate::flow_sync::Received;
 use crate::flow_sync::counters::SyncState;
 use crate::flow_sync::receiver::BatchOutcome;
-use crate::flow_sync::wire::{BatchError, BatchStatus, BatchWriter, FlowCopy, Header, Response};
+use crate::flow_sync::wire::{BatchError, BatchStatus, BatchWriter, FlowCopy, Header, Response, Source};
 
 const HEADER: Header =
     Header { cluster: CLUSTER, sender: NodeId(1), incarnation: 9, sequence: 5, receiver: 2, complete: true, as_of: 1 };
@@ -25,7 +24,7 @@ fn flow(port: u16) -> FlowCopy {
         age: 60,
         version: 4,
         origin: NodeId(1),
-        binding: Binding::NONE,
+        source: Source::NONE,
     }
 }
 

@@ -36,7 +36,8 @@ fn flow() -> impl Strategy<Value = FlowCopy> {
             let tuple = Tuple { src: address(src), dst: address(dst), sport, dport, protocol };
             let binding =
                 if sport < CHECK_PORTS.end { Binding::NONE } else { Binding::new(origin.0, dport as u8, sport) };
-            FlowCopy { key: FlowKey::new(&tuple, v6), state, service, backend, idle, age, version, origin, binding }
+            let source = Source { binding, place: binding.port().into() };
+            FlowCopy { key: FlowKey::new(&tuple, v6), state, service, backend, idle, age, version, origin, source }
         },
     )
 }
@@ -173,7 +174,7 @@ fn sample_flow() -> FlowCopy {
         age: 2,
         version: 5,
         origin: NodeId(1),
-        binding: Binding::NONE,
+        source: Source::NONE,
     }
 }
 

@@ -18,13 +18,13 @@ use redirector_ebpf::pipeline::{
     PacketContext, admission, canary, headless, mark, nat, neighbour, path, redispatch, reroute, snat, transmit_packet,
 };
 use redirector_ebpf::reason::{Reason, Verdict};
-use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, WAYS};
+use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, SharedRecord, WAYS};
 use redirector_ebpf::tables::flow_event::FlowEvent;
 use redirector_ebpf::tables::liveness::{HeartbeatConfig, LINKS, LinkRx, LinkTx, LocalStatus};
 use redirector_ebpf::tables::passive_check::SYN_RECORDS;
 use redirector_ebpf::tables::path::{RESOLVED, alive};
 use redirector_ebpf::tables::path_monitor::{PathMonitorConfig, PathMonitorRx, PathMonitorTx};
-use redirector_ebpf::tables::snat::{Binding, PortClaims};
+use redirector_ebpf::tables::snat::PortClaims;
 use redirector_ebpf::tables::{
     BUDGETS, Backend, Bucket, ClosedService, DeniedKey, ForwardedBy, FragmentKey, HeldVip, LocalNode, MaglevEntry,
     NatKey, NatSource, NeighbourKey, NodeSet, Path, PathTcpStats, Pool, PoolOverride, RateLimit, Route, SegmentId,
@@ -137,6 +137,7 @@ impl MemoryTables {
             sources: (0..SOURCE_CELLS).map(|_| SharedU64::new(0)).collect(),
             desired,
         };
+        tables.condition.synced_at.store(LocalStatus::SYNCED_LONG_AGO);
         for (&id, pool) in tables.desired.pools.iter() {
             let maglev_entries = redirector_policy::maglev::migration::fresh(&redirector_policy::maglev::build(
                 &pool.members,
@@ -322,14 +323,12 @@ impl Tables for MemoryTables {
         self.flows.record(v6, index)
     }
 
-    fn store_binding(&self, v6: bool, index: u32, binding: Binding) {
-        if let Some(record) = self.flows.record(v6, index) {
-            self.set_tuple(v6, index, FlowRecord { binding, ..record });
-        }
+    fn shared_record(&self, v6: bool, index: u32) -> Option<&SharedRecord> {
+        self.flows.shared_record(v6, index)
     }
 
-    fn port_claims(&self, index: u32) -> Option<&PortClaims> {
-        self.flows.port_claims(index)
+    fn port_claims(&self, place: u32) -> Option<&PortClaims> {
+        self.flows.port_claims(place)
     }
 
     fn emit_flow_event(&self, v6: bool, index: u32, entry: FlowEntry) {
@@ -472,6 +471,18 @@ impl Subprograms for MemoryTables {
 
     fn snat<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict {
         snat::run(frame, self, context)
+    }
+
+    fn is_snat_backend(&self, backend: u16) -> bool {
+        snat::translates(self, backend)
+    }
+
+    fn select_slot_by_client(&self, context: &mut PacketContext) {
+        snat::select_slot_by_client(self, context);
+    }
+
+    fn search_ports(&self, context: &mut PacketContext) {
+        while snat::try_next_port(self, context) {}
     }
 
     fn is_client_allowed(&self, context: &PacketContext) -> bool {

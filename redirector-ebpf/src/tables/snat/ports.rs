@@ -1,0 +1,211 @@
+//! The ranges of source ports, and the place of each port in the port table.
+//!
+//! | ports | used by |
+//! |---|---|
+//! | 1,024 to 2,047 | health checks |
+//! | 2,048 to 49,151 | flows: the *main range* |
+//! | 49,152 to 65,535 | flows of a node that does not know yet which ports it used before: two *boot ranges* |
+//!
+//! The last ports of each range are its *reserve*, of which one client gets only a small part.
+
+use core::ops::Range;
+
+use crate::flow_hash::{FlowHash, HashKey};
+use crate::packet::{Address, Tuple, protocol};
+use crate::tables::LocalStatus;
+use crate::tables::flow::FlowState;
+
+/// Source ports of health checks. No flow gets one.
+pub const CHECK_PORTS: Range<u16> = 1024..2048;
+
+/// Number of boot ranges. A node's incarnations use them in turn.
+const BOOT_RANGES: u32 = 2;
+
+const BOOT_FIRST: u32 = 49_152;
+const BOOT_PORTS: u32 = 8192;
+const BOOT_RESERVE: u32 = 1024;
+const MAIN_RESERVE: u32 = 8192;
+
+/// Places of one protocol for the common ports of the main range.
+const COMMON_PLACES: u32 = 1 << 18;
+
+/// Places for its reserve. They stay available when one client has filled the others.
+const RESERVE_PLACES: u32 = 1 << 15;
+
+/// The same for each boot range. In a shared place, a new flow would displace one that only the peers still know.
+const BOOT_COMMON_PLACES: u32 = 1 << 15;
+const BOOT_RESERVE_PLACES: u32 = 1 << 12;
+
+const MAIN_PLACES: u32 = COMMON_PLACES + RESERVE_PLACES;
+const BOOT_PLACES: u32 = BOOT_COMMON_PLACES + BOOT_RESERVE_PLACES;
+
+/// Each protocol has its own places, so that forged datagrams cannot use up the ports of connections.
+const PROTOCOL_PLACES: u32 = MAIN_PLACES + BOOT_RANGES * BOOT_PLACES;
+
+/// Further places, which hold the allocator's cursors in place of claims.
+const CURSORS: u32 = 256;
+
+/// Number of places in the port table.
+pub const PORT_TABLE_SIZE: usize = (2 * PROTOCOL_PLACES + CURSORS) as usize;
+
+// Two ports of one backend must never share a place.
+const _: () = assert!(BOOT_FIRST <= COMMON_PLACES && MAIN_RESERVE <= RESERVE_PLACES);
+const _: () = assert!(BOOT_PORTS <= BOOT_COMMON_PLACES && BOOT_RESERVE <= BOOT_RESERVE_PLACES);
+
+/// The ports that a node may allocate.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PortRange {
+    /// The first port.
+    pub first: u32,
+    /// Number of ports that any client may get.
+    pub common: u32,
+    /// Number of ports in the reserve behind them. A power of two.
+    pub reserve: u32,
+}
+
+impl PortRange {
+    /// The main range.
+    pub const MAIN: Self = Self {
+        first: CHECK_PORTS.end as u32,
+        common: BOOT_FIRST - MAIN_RESERVE - CHECK_PORTS.end as u32,
+        reserve: MAIN_RESERVE,
+    };
+
+    /// Returns the boot range of an incarnation.
+    #[inline(always)]
+    pub const fn boot(incarnation: u32) -> Self {
+        Self {
+            first: BOOT_FIRST + incarnation % BOOT_RANGES * BOOT_PORTS,
+            common: BOOT_PORTS - BOOT_RESERVE,
+            reserve: BOOT_RESERVE,
+        }
+    }
+
+    /// Returns the first incarnation after `last` that is at least `least`, and has the next boot range.
+    pub fn next_incarnation(last: u32, least: u32) -> u32 {
+        let next = last.saturating_add(1);
+        next.saturating_add(least.saturating_sub(next).next_multiple_of(BOOT_RANGES))
+    }
+
+    /// Whether a node must use its boot range at the monotonic time `now`. `idle` has the timeouts of flows.
+    ///
+    /// Until all peers have sent their flows, any port of the main range may be in use behind a partition. UDP flows
+    /// without a replica stay unknown even then, and their backends may send until they would have expired.
+    #[inline(always)]
+    pub fn is_booting(status: &LocalStatus, idle: &[u16; 8], protocol: u8, now: u64) -> bool {
+        let quarantine_ns = if protocol == protocol::TCP { 0 } else { Self::udp_timeout_s(idle) * 1_000_000_000 };
+        match status.synced_at.load() {
+            0 => true,
+            LocalStatus::SYNCED_LONG_AGO => false,
+            synced_at => now < synced_at + quarantine_ns,
+        }
+    }
+
+    /// Returns how long a backend may send for a UDP flow about which nothing is known.
+    #[inline(always)]
+    pub fn udp_timeout_s(idle: &[u16; 8]) -> u64 {
+        idle[FlowState::UdpStream as usize].max(idle[FlowState::UdpNew as usize]).into()
+    }
+
+    /// Number of all its ports.
+    #[inline(always)]
+    pub const fn size(&self) -> u32 {
+        self.common + self.reserve
+    }
+}
+
+/// The tuple of a backend's replies, without the source port that they go to. Each key has all ports for itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct ReplyKey {
+    /// The member's source address.
+    pub source: Address,
+    /// The backend's address.
+    pub backend: Address,
+    /// The backend's port, in network order.
+    pub backend_port: u16,
+    /// IP protocol number: TCP or UDP.
+    pub protocol: u8,
+}
+
+impl ReplyKey {
+    /// Returns where its ports are in the port table. All nodes compute the same.
+    #[inline(always)]
+    pub fn places(&self, hash_key: &HashKey) -> Places {
+        let Self { source, backend, backend_port, protocol } = *self;
+        let tuple = Tuple { src: backend, dst: source, sport: backend_port, dport: 0, protocol };
+        // The unused words of an IPv4 address are zero, so the hash needs no family.
+        let bits = FlowHash::of(hash_key, &tuple, true).position_bits();
+        Places {
+            region: if protocol == protocol::TCP { 0 } else { PROTOCOL_PLACES },
+            offset: bits as u32,
+            stride: (bits >> 32) as u32 | 1,
+        }
+    }
+}
+
+/// The places of the ports of one [`ReplyKey`].
+///
+/// They are scattered over the table. So a backend that uses all its ports occupies a seventh of the places of any other
+/// one, and never all of them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Places {
+    region: u32,
+    offset: u32,
+    /// Odd, so that no two ports get the same place.
+    stride: u32,
+}
+
+impl Places {
+    /// Returns the place of a port, which is in host order.
+    #[inline(always)]
+    pub const fn of(&self, port: u16) -> u32 {
+        let port = port as u32;
+        let scattered = self.offset.wrapping_add(port.wrapping_mul(self.stride));
+        if port < BOOT_FIRST - MAIN_RESERVE {
+            return self.region + scattered % COMMON_PLACES;
+        }
+        if port < BOOT_FIRST {
+            return self.region + COMMON_PLACES + scattered % RESERVE_PLACES;
+        }
+        let first = self.region + MAIN_PLACES + (port - BOOT_FIRST) / BOOT_PORTS * BOOT_PLACES;
+        if port % BOOT_PORTS < BOOT_PORTS - BOOT_RESERVE {
+            first + scattered % BOOT_COMMON_PLACES
+        } else {
+            first + BOOT_COMMON_PLACES + scattered % BOOT_RESERVE_PLACES
+        }
+    }
+
+    /// Returns the place of the allocator's cursor. Several keys may share it.
+    #[inline(always)]
+    pub const fn cursor(&self) -> u32 {
+        2 * PROTOCOL_PLACES + self.offset % CURSORS
+    }
+
+    /// Whether a number is the place of a port.
+    pub const fn is_valid(place: u32) -> bool {
+        place < 2 * PROTOCOL_PLACES
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::{HashMap, HashSet};
+
+    use super::*;
+
+    #[test]
+    fn ports_of_one_key_and_ranges_of_any_keys_share_no_place() {
+        let mut range_of_place = HashMap::new();
+        for key in 1..=20_u32 {
+            let places = Places { region: 0, offset: key.wrapping_mul(0x9e37_79b9), stride: key * 7918 + 1 };
+            let mut used = HashSet::new();
+            for range in [PortRange::MAIN, PortRange::boot(0), PortRange::boot(1)] {
+                for port in range.first..range.first + range.size() {
+                    let place = places.of(port as u16);
+                    assert!(place < PROTOCOL_PLACES && used.insert(place), "port {port}");
+                    assert_eq!(*range_of_place.entry(place).or_insert(range), range, "port {port}");
+                }
+            }
+        }
+    }
+}

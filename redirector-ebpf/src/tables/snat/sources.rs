@@ -1,0 +1,114 @@
+//! The members' source addresses.
+
+use super::{Binding, SOURCES, find};
+use crate::packet::Address;
+use crate::tables::{NodeSet, no_padding};
+use crate::verifier::barrier_var;
+
+/// Greatest number of source addresses of a member in one family.
+pub const ADDRESSES: usize = 4;
+
+/// Returns the index of a member's source address among those of both families. `number` counts within its family.
+#[inline(always)]
+pub fn address_index(number: u8, v6: bool) -> usize {
+    barrier_var(number.into(), u64::from(number) * 2 + u64::from(v6)) as usize % (2 * ADDRESSES)
+}
+
+/// The source addresses of a member.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SnatSource {
+    /// For IPv4, then for IPv6. Unused ones are zero.
+    addresses: [[Address; ADDRESSES]; 2],
+    /// The number of addresses in each family.
+    counts: [u8; 2],
+    /// The member's id; 0: this position is unused.
+    pub member: u8,
+    pad: u8,
+}
+
+impl SnatSource {
+    /// Returns the index of a family in the arrays.
+    #[inline(always)]
+    fn family(&self, v6: bool) -> usize {
+        // The compiler turns the flag into an offset, and the verifier does not know that it is at most 1.
+        barrier_var(self.member.into(), v6.into()) as usize & 1
+    }
+
+    /// Returns the number of its addresses in a family.
+    #[inline(always)]
+    pub fn count(&self, v6: bool) -> u8 {
+        self.counts[self.family(v6)]
+    }
+}
+
+/// The source addresses of all members. A member's index is its *position*.
+#[repr(transparent)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SnatSources(pub [SnatSource; SOURCES]);
+
+impl SnatSources {
+    /// Appends a source address of a member. Ignores what exceeds [`SOURCES`] or [`ADDRESSES`], which a valid
+    /// configuration does not.
+    pub fn add(&mut self, member: u8, address: Address, v6: bool) {
+        let Some(source) = self.0.iter_mut().find(|source| source.member == member || source.member == 0) else {
+            return;
+        };
+        source.member = member;
+        let count = &mut source.counts[usize::from(v6)];
+        if let Some(unused) = source.addresses[usize::from(v6)].get_mut(usize::from(*count)) {
+            *unused = address;
+            *count += 1;
+        }
+    }
+
+    /// Whether no member has a source address.
+    pub fn is_empty(&self) -> bool {
+        self.0.iter().all(|source| source.member == 0)
+    }
+
+    /// Returns the members that have a source address.
+    pub fn members(&self) -> NodeSet {
+        let mut members = NodeSet::default();
+        self.0.iter().for_each(|source| members.set(source.member, source.member != 0));
+        members
+    }
+
+    /// Returns the position of a member.
+    pub fn position_of(&self, member: u8) -> Option<usize> {
+        self.0.iter().position(|source| member != 0 && source.member == member)
+    }
+
+    /// Returns the entry of a member.
+    #[inline(always)]
+    pub fn of(&self, member: u8) -> Option<&SnatSource> {
+        find(&self.0, |source| source.member == member).filter(|_| member != 0)
+    }
+
+    /// Returns a member's source addresses in one family.
+    pub fn addresses_of(&self, member: u8, v6: bool) -> &[Address] {
+        let Some(source) = self.of(member) else { return &[] };
+        source.addresses[usize::from(v6)].get(..source.count(v6).into()).unwrap_or_default()
+    }
+
+    /// Returns the source address of a binding. `None` if its member no longer has it.
+    #[inline(always)]
+    pub fn address_of(&self, binding: Binding, v6: bool) -> Option<&Address> {
+        let source = self.of(binding.member())?;
+        let number = barrier_var(binding.0.into(), binding.address().into()) as usize % ADDRESSES;
+        let address = &source.addresses[source.family(v6)][number];
+        (address.words[0] != 0).then_some(address)
+    }
+
+    /// Returns the member with this source address.
+    #[inline(always)]
+    pub fn member_of(&self, address: &Address, v6: bool) -> Option<u8> {
+        let has_address = |source: &SnatSource| {
+            let [a, b, c, d] = &source.addresses[source.family(v6)];
+            a.same(address) || b.same(address) || c.same(address) || d.same(address)
+        };
+        Some(find(&self.0, has_address)?.member)
+    }
+}
+
+no_padding! { SnatSource = 2 * 16 * ADDRESSES + 4 }

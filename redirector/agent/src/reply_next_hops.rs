@@ -1,0 +1,210 @@
+//! Verifies the MAC addresses of the clients and routers to which XDP sends translated replies.
+//!
+//! XDP reads the kernel's neighbour entries, but the kernel verifies an entry only when it sends a packet itself. It also
+//! misses a client's request for a VIP. So a host that has changed its MAC address would never get a reply again.
+//!
+//! ```text
+//! XDP ─ NEXT_HOP_USE ─► agent ─ ARP request or solicitation ─► next hop ─ reply ─► the kernel updates its entry
+//! ```
+//!
+//! A request goes to the known MAC address first, and to the whole segment only if that gets no reply. The agent never
+//! writes an entry, so lost requests do no harm. Entries that XDP does not use age and expire as usual.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use aya::maps::{Array, MapData};
+use redirector_base::clock::Time;
+use redirector_base::net::arp_nd::packet::{self, Mac};
+use redirector_base::net::packet_socket;
+use redirector_base::netlink::{self, Neighbour, NeighbourState};
+use redirector_dataplane::desired::{DesiredTables, HostInterface};
+use redirector_dataplane::maps::address::address;
+use redirector_dataplane::maps::open_array;
+use redirector_ebpf::tables::next_hop_place;
+use socket2::{Socket, Type};
+
+/// Interval of the rounds. It is also the time that a next hop has for its reply.
+pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a confirmed entry needs no request. A next hop that replies gets one in every second round.
+const CONFIRMATION_LIFETIME: Duration = Duration::from_millis(1_500);
+
+/// How long a next hop counts as in use after a reply of XDP. One lost reply is enough to get both kinds of request.
+const USE_LIFETIME: Duration = Duration::from_secs(3);
+
+/// Most requests to known MAC addresses in a round. More than 200 next hops in use take turns.
+const UNICASTS_MAX: usize = 100;
+
+/// Most requests to a whole segment in a round.
+const BROADCASTS_MAX: usize = 10;
+
+/// Sends the requests.
+pub(crate) struct NextHopVerifier {
+    used_at_ns: Array<MapData, u64>,
+    /// Opened for the first request. It stays open, since closing a packet socket blocks.
+    socket: Option<Socket>,
+    schedule: Schedule,
+}
+
+impl NextHopVerifier {
+    /// Opens the map of the data plane with these pins.
+    ///
+    /// # Errors
+    /// The map cannot be opened.
+    pub(crate) fn open(directory: &Path) -> Result<Self> {
+        Ok(Self { used_at_ns: open_array(directory, "NEXT_HOP_USE")?, socket: None, schedule: Schedule::default() })
+    }
+
+    /// Runs one round, if this node translates replies.
+    pub(crate) async fn verify(&mut self, desired: &DesiredTables) {
+        if desired.node.has_nat == 0 && desired.node.snat_sources.is_empty() {
+            return;
+        }
+        if let Err(error) = self.send_requests(desired).await {
+            tracing::debug!("cannot verify the next hops of translated replies: {error:#}");
+        }
+    }
+
+    async fn send_requests(&mut self, desired: &DesiredTables) -> Result<()> {
+        let interfaces: BTreeMap<u32, &HostInterface> =
+            desired.host_interfaces.values().map(|interface| (interface.index, interface)).collect();
+        let mut due = netlink::neighbours().await?;
+        let now = Time::now();
+        due.retain(|entry| interfaces.contains_key(&entry.index) && is_unconfirmed(entry) && self.is_used(entry, now));
+
+        for Request { index, target, known } in self.schedule.next_round(due, now) {
+            let interface = interfaces[&index];
+            let source = source_for(target, &interface.addresses);
+            let Some(frame) = packet::request(source, interface.mac, target, known) else { continue };
+            if let Err(error) = self.socket()?.send_to(&frame, &packet_socket::socket_address(index, 0)) {
+                tracing::debug!(next_hop = %target, %error, "cannot send an ARP or ND request");
+            }
+        }
+        Ok(())
+    }
+
+    fn is_used(&self, entry: &Neighbour, now: Time) -> bool {
+        let used_at_ns = self.used_at_ns.get(&next_hop_place(&address(entry.address)), 0);
+        used_at_ns.is_ok_and(|time| time != 0 && now < Time::from_nanos(time) + USE_LIFETIME)
+    }
+
+    fn socket(&mut self) -> Result<&Socket> {
+        let socket = match self.socket.take() {
+            Some(socket) => socket,
+            None => packet_socket::open(Type::RAW.nonblocking(), 0).context("cannot open a packet socket")?,
+        };
+        Ok(self.socket.insert(socket))
+    }
+}
+
+/// Returns whether the kernel has learnt an entry's MAC address, and has no recent proof of it.
+fn is_unconfirmed(entry: &Neighbour) -> bool {
+    use NeighbourState::{Delay, Probe, Reachable, Stale};
+    matches!(entry.state, Reachable | Stale | Delay | Probe) && entry.unconfirmed_for >= CONFIRMATION_LIFETIME
+}
+
+/// Returns the own address that has the longest prefix in common with `target`, since some hosts ignore requests from
+/// other subnets. Without one, an ARP request becomes a probe (RFC 5227).
+fn source_for(target: IpAddr, own: &[IpAddr]) -> IpAddr {
+    let bits = |address: IpAddr| match address {
+        IpAddr::V4(address) => address.to_bits().into(),
+        IpAddr::V6(address) => address.to_bits(),
+    };
+    let candidates = own.iter().copied().filter(|own| own.is_ipv4() == target.is_ipv4());
+    candidates.min_by_key(|own| bits(*own) ^ bits(target)).unwrap_or(Ipv4Addr::UNSPECIFIED.into())
+}
+
+/// An ARP request or a neighbour solicitation.
+#[derive(Debug, PartialEq, Eq)]
+struct Request {
+    /// Index of the interface.
+    index: u32,
+    target: IpAddr,
+    /// `None`: the request goes to the whole segment.
+    known: Option<Mac>,
+}
+
+/// Selects the requests of each round. It uses no clock or socket.
+#[derive(Default)]
+struct Schedule {
+    /// Time of the last request to each next hop that has not replied, by interface index and address.
+    asked_at: BTreeMap<(u32, IpAddr), Time>,
+}
+
+impl Schedule {
+    /// Returns the requests for the entries that are in use and unconfirmed. Those that have waited longest go first.
+    fn next_round(&mut self, due: Vec<Neighbour>, now: Time) -> Vec<Request> {
+        let key = |entry: &Neighbour| (entry.index, entry.address);
+        let (mut unanswered, mut unasked): (Vec<_>, Vec<_>) =
+            due.into_iter().partition(|entry| self.asked_at.contains_key(&key(entry)));
+        self.asked_at = unanswered.iter().map(|entry| (key(entry), self.asked_at[&key(entry)])).collect();
+        unanswered.sort_by_key(|entry| self.asked_at[&key(entry)]);
+        unasked.sort_by_key(|entry| Reverse(entry.unconfirmed_for));
+
+        let request = |entry: &Neighbour, known| Request { index: entry.index, target: entry.address, known };
+        let broadcasts = unanswered.iter().take(BROADCASTS_MAX).map(|entry| request(entry, None));
+        let unicasts = unasked.iter().take(UNICASTS_MAX).map(|entry| request(entry, entry.mac));
+        let requests: Vec<Request> = broadcasts.chain(unicasts).collect();
+        self.asked_at.extend(requests.iter().map(|request| ((request.index, request.target), now)));
+        requests
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    const MAC: Mac = [2, 0, 0, 0, 0, 1];
+
+    fn entries(count: u32) -> Vec<Neighbour> {
+        let entry = |number| Neighbour {
+            index: 2,
+            address: Ipv4Addr::from_bits(0x0a00_0000 + number).into(),
+            mac: Some(MAC),
+            state: NeighbourState::Stale,
+            managed: false,
+            unconfirmed_for: Duration::from_secs(60),
+        };
+        (0..count).map(entry).collect()
+    }
+
+    #[test]
+    fn segment_is_asked_only_after_an_unanswered_request() {
+        let mut schedule = Schedule::default();
+        // Whether the entry is due in a round, and where its request goes.
+        let rounds = [(1, vec![Some(MAC)]), (0, vec![]), (1, vec![Some(MAC)]), (1, vec![None]), (1, vec![None])];
+        for (second, (due, expected)) in (0..).zip(rounds) {
+            let requests = schedule.next_round(entries(due), Time::from_secs(second));
+            assert_eq!(requests.iter().map(|request| request.known).collect::<Vec<_>>(), expected, "round {second}");
+        }
+    }
+
+    #[test]
+    fn unreachable_next_hops_take_turns_within_the_limits() {
+        let mut schedule = Schedule::default();
+        let mut broadcast_for = BTreeSet::new();
+        for second in 0..40 {
+            let requests = schedule.next_round(entries(300), Time::from_secs(second));
+            let (unicasts, broadcasts): (Vec<_>, Vec<_>) = requests.iter().partition(|request| request.known.is_some());
+            assert!(unicasts.len() <= UNICASTS_MAX && broadcasts.len() <= BROADCASTS_MAX, "round {second}");
+            broadcast_for.extend(broadcasts.iter().map(|request| request.target));
+        }
+        assert_eq!(broadcast_for.len(), 300);
+    }
+
+    #[test]
+    fn request_comes_from_the_subnet_of_its_target() {
+        let ip = |text: &str| text.parse::<IpAddr>().unwrap();
+        let own = ["192.0.2.1", "198.51.100.1", "2001:db8::1", "fe80::1"].map(ip);
+        for (target, source) in [("198.51.100.9", own[1]), ("2001:db8::9", own[2]), ("fe80::9", own[3])] {
+            assert_eq!(source_for(ip(target), &own), source);
+        }
+    }
+}

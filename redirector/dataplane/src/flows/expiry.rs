@@ -1,0 +1,117 @@
+//! When the flow scan deletes flows with source NAT.
+//!
+//! If it only deleted a TCP connection, both ends would keep it, with its locks and its login. So the port's member resets them, and
+//! keeps the entry for a while as finished. Its replicas then end too, which frees the port.
+
+use redirector_ebpf::packet::protocol;
+use redirector_ebpf::tables::flow::{FlowEntry, FlowState, Timestamp};
+use redirector_ebpf::tables::snat::{Binding, SequenceNumbers};
+use redirector_ebpf::tables::{BackendState, LocalNode, NodeSet};
+use redirector_policy::backend::catalog::BackendId;
+use redirector_policy::backend::overlay::Overlay;
+
+use super::{Flow, FlowTables};
+use crate::desired::ids::Registry;
+
+/// A connection whose ends the agent must reset.
+#[derive(Clone, Copy, Debug)]
+pub struct Reset {
+    /// Its flow.
+    pub flow: Flow,
+    /// Its sequence numbers, if this node has seen them.
+    pub numbers: Option<SequenceNumbers>,
+}
+
+/// What the rules need to know.
+pub(super) struct Expiry<'a> {
+    pub(super) flows: &'a FlowTables,
+    pub(super) node: &'a LocalNode,
+    pub(super) registry: &'a Registry,
+    pub(super) overlay: &'a Overlay,
+    pub(super) alive: &'a NodeSet,
+    /// Monotonic nanoseconds.
+    pub(super) now: u64,
+}
+
+impl Expiry<'_> {
+    /// Returns whether an assured entry needs [`Self::is_over`], and so its record.
+    pub(super) fn is_due(&self, entry: FlowEntry) -> bool {
+        let may_have_ended = || entry.is_closed() || entry.expired(&self.node.idle, self.now) || self.is_drained(entry);
+        !self.node.snat_sources.is_empty() && may_have_ended()
+    }
+
+    /// Returns whether these rules apply to a flow: it is a connection with source NAT that one end may still have.
+    pub(super) fn applies_to(flow: &Flow) -> bool {
+        let binding = flow.record.binding;
+        flow.record.tuple.protocol == protocol::TCP
+            && flow.entry.is_assured()
+            && binding.is_bound()
+            && !binding.has(Binding::ENDED)
+    }
+
+    /// Returns whether a connection is deleted now. If it has ended, this adds it to `resets`.
+    pub(super) fn is_over(&self, flow: &Flow, resets: &mut Vec<Reset>) -> bool {
+        let is_drained = self.is_drained(flow.entry);
+        let is_expired = flow.entry.expired(&self.node.idle, self.now);
+        let is_aborted = flow.binding().has(Binding::ABORTED);
+        if is_aborted && !is_drained && self.is_unreachable(flow.entry) {
+            // Only its client has got a reset. The backend gets one when it is back.
+            return flow.entry.idle(self.now) > self.node.idle[FlowState::Established as usize].into();
+        }
+
+        let member = flow.record.binding.member();
+        let is_own = member == self.node.id;
+        let must_reset = if is_aborted || is_drained {
+            is_own || !self.alive.is_alive(member)
+        } else {
+            is_expired && is_own && !self.may_live_on_lost_peer(flow)
+        };
+        if !must_reset {
+            return is_expired || is_drained;
+        }
+        resets.extend(self.abort(flow));
+        is_drained
+    }
+
+    /// Returns whether a UDP flow has got all its replies. Thousands of them would evict the flows that still wait.
+    pub(super) fn is_answered(&self, flow: &Flow) -> bool {
+        if flow.entry.state() != FlowState::UdpNew || !flow.record.binding.is_bound() {
+            return false;
+        }
+        let ports = self.flows.ports(&self.node.hash_key, &self.node.idle, self.now);
+        let state = self.place(flow).and_then(|place| ports.state_of(flow, place));
+        state.is_some_and(|state| state.phase().is_finished() && !state.is_held(Timestamp::at(self.now).seconds))
+    }
+
+    fn is_drained(&self, entry: FlowEntry) -> bool {
+        self.overlay.drained.contains(&BackendId(entry.backend()))
+    }
+
+    fn is_unreachable(&self, entry: FlowEntry) -> bool {
+        matches!(self.overlay.state(BackendId(entry.backend())), BackendState::Unreachable | BackendState::Rehashed)
+    }
+
+    fn place(&self, flow: &Flow) -> Option<u32> {
+        flow.port_place(&self.node.hash_key, &self.node.snat_sources, self.registry)
+    }
+
+    /// Returns whether a peer behind a partition may serve a connection that looks idle here.
+    fn may_live_on_lost_peer(&self, flow: &Flow) -> bool {
+        let ports = self.flows.ports(&self.node.hash_key, &self.node.idle, self.now);
+        let Some(state) = self.place(flow).and_then(|place| ports.state_of(flow, place)) else { return false };
+        let mut peers = self.node.snat_sources.0.iter().enumerate();
+        peers.any(|(position, peer)| state.has_replica(position) && !self.alive.is_alive(peer.member))
+    }
+
+    /// Marks a connection as ended. `None` if a packet has changed it: the next scan decides again.
+    fn abort(&self, flow: &Flow) -> Option<Reset> {
+        let ports = self.flows.ports(&self.node.hash_key, &self.node.idle, self.now);
+        let ended = ports.end(flow, Binding::ABORTED | Binding::ENDED)?;
+        let place = self.place(flow);
+        let numbers = place.and_then(|place| ports.numbers_of(flow, place));
+        if let Some(place) = place {
+            ports.refresh(&ended, place);
+        }
+        Some(Reset { flow: ended, numbers })
+    }
+}

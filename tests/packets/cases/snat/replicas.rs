@@ -1,0 +1,119 @@
+//! Which node translates a flow, and how its replicas keep its port.
+
+use redirector_ebpf::tables::liveness::{NodeStatus, link, state};
+
+use super::*;
+
+/// The position of node 2 among the members with a source address.
+const PEER: usize = 1;
+
+impl Node {
+    /// Connects, and records that node 2 has a replica.
+    fn connect_with_replica(&self, client: SocketAddr) -> SocketAddr {
+        let source = self.connect(client).unwrap();
+        let flow = self.flow(client).unwrap();
+        assert!(self.ports().add_replica(&flow, self.place(&flow), PEER));
+        source
+    }
+
+    fn sync_with_peer(&self) {
+        self.0.condition.peers_synced_s[PEER].store(self.0.now.get() / 1_000_000_000);
+    }
+}
+
+#[test]
+fn peer_translates_a_replica_unless_its_member_serves() {
+    let first = Node::new(1);
+    let mut second = Node::new(2);
+    let source = first.connect(client(1)).unwrap();
+    second.store_replica(&first.flow(client(1)).unwrap());
+    for (state, client) in [(state::DRAINING, Some(client(1))), (state::ACTIVE, None)] {
+        second.0.heard[link(1, 0) as usize].node_status.store(NodeStatus { state, ..NodeStatus::default() }.word());
+        assert_eq!(second.client_of(reply(source)), client);
+    }
+
+    second.0.desired.alive.set(1, false);
+    assert_eq!(second.client_of(reply(source)), Some(client(1)));
+    assert_eq!(second.source_of(request(client(1))), Some(source));
+    second.close(client(1), source);
+    assert_eq!(second.connect(client(1)).unwrap().ip().to_string(), "10.0.0.102");
+}
+
+#[test]
+fn replica_believes_no_client_before_it_has_seen_the_backend() {
+    let first = Node::new(1);
+    let mut second = Node::new(2);
+    let source = first.connect(client(1)).unwrap();
+    second.store_replica(&first.flow(client(1)).unwrap());
+    second.0.desired.alive.set(1, false);
+    second.send(numbered(request(client(1)), 0, 0));
+    assert_eq!(second.source_of(rst(numbered(request(client(1)), 0, 0))), Some(source));
+    assert!(!second.is_finished(client(1)));
+
+    second.send(reply(source));
+    second.send(rst(request(client(1))));
+    assert!(second.is_finished(client(1)));
+}
+
+#[test]
+fn port_is_reused_only_when_the_replica_knows_of_the_end() {
+    let node = Node::new(1);
+    let source = node.connect_with_replica(client(0));
+    node.close(client(0), source);
+    node.wait_s(20);
+    node.sync_with_peer();
+    assert!(!node.flood(1, syn).contains(&source));
+
+    let flow = node.flow(client(0)).unwrap();
+    node.ports().remove_replica(&flow, node.place(&flow), PEER);
+    node.wait_s(70);
+    assert!(node.flood(100_000, syn).contains(&source));
+}
+
+#[test]
+fn connection_with_a_replica_behind_a_partition_keeps_its_port_and_is_not_reset() {
+    let mut node = Node::new(1);
+    let source = node.connect_with_replica(client(0));
+    node.sync_with_peer();
+    node.0.desired.alive.set(2, false);
+    assert!(node.wait_s(7_600).is_empty() && node.flow(client(0)).is_none());
+    assert_eq!(node.reason(reply(source)), Reason::SnatUnknownReply);
+    for days in [0, 20] {
+        node.wait_s(days * 86_400);
+        assert!(!node.flood(1, syn).contains(&source));
+    }
+
+    node.wait_s(70);
+    node.sync_with_peer();
+    assert!(node.flood(100_000, syn).contains(&source));
+}
+
+#[test]
+fn node_without_its_flows_leaves_packets_to_a_peer() {
+    let node = Node::new(1);
+    node.0.condition.lacks_flows.store(1);
+    node.0.condition.synced_at.store(0);
+    let unknown = || reply("10.0.0.101:5000".parse().unwrap());
+    assert_eq!(node.reason(syn(client(1))), Reason::ForwardedFinal);
+    assert_eq!(node.reason(unknown()), Reason::ForwardedFinal);
+    assert_eq!(node.reason(unknown().final_from(2)), Reason::SnatUnknownReply);
+    assert!(node.source_of(syn(client(1)).final_from(2)).unwrap().port() >= 49_152);
+}
+
+#[test]
+fn unknown_connection_is_reset_if_no_replica_comes() {
+    assert_eq!(Node::new(1).reason(request(client(1))), Reason::ForwardedFinal);
+    let second = Node::new(2);
+    assert_eq!(second.reason(request(client(1)).final_from(1)), Reason::SnatNoBinding);
+    second.wait_s(2);
+    assert!(second.send(request(client(1)).final_from(1)).notes.contains(&Reason::FlowReset));
+}
+
+#[test]
+fn fragments_return_to_the_owner_that_binds_their_flow() {
+    let second = Node::new(2);
+    for fragment in udp_between(client(1), VIP).from(mac(1, 0)).to(mac(2, 0)).sized(3_000).fragments(9, 1_200) {
+        let done = node::send(&second.0, &fragment);
+        assert_eq!((done.verdict.reason, done.context.owner), (Reason::ForwardedFinal, 1));
+    }
+}
