@@ -9,9 +9,11 @@ mod garbage_collection;
 mod heartbeats;
 mod jumbo;
 mod kernel;
+mod linux;
 mod routes;
 mod sites;
 mod snat;
+mod two_cpus;
 
 use std::collections::HashSet;
 use std::sync::Arc;

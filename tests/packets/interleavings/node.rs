@@ -1,0 +1,267 @@
+//! A node with two CPUs and an agent, whose flow table has a single bucket.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::{Mutex, MutexGuard};
+
+use fixtures::node;
+use fixtures::packet::{Packet, tcp_between, udp_between};
+use redirector_dataplane::flows::scan::{FlowScan, ScanResult, ScanTask};
+use redirector_dataplane::flows::{Flow, FlowInsert, InsertResult};
+use redirector_dataplane::maps::address::{address, ip};
+use redirector_dataplane::maps::in_memory::MemoryTables;
+use redirector_ebpf::packet::protocol;
+use redirector_ebpf::reason::{Reason, XdpAction};
+use redirector_ebpf::tables::Tables as _;
+use redirector_ebpf::tables::flow::WAYS;
+use redirector_ebpf::tables::snat::{Claim, ClaimState, Phase, Places, PortRange, ReplyKey, SequenceNumbers};
+
+/// A client of the services in `fixtures/snat.toml`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Client {
+    pub(crate) address: SocketAddr,
+    protocol: u8,
+}
+
+impl Client {
+    pub(crate) fn tcp(number: u8) -> Self {
+        let address = SocketAddr::new(Ipv4Addr::new(192, 0, 2, number).into(), 40_000 + u16::from(number));
+        Self { address, protocol: protocol::TCP }
+    }
+
+    pub(crate) fn udp(number: u8) -> Self {
+        Self { protocol: protocol::UDP, ..Self::tcp(number) }
+    }
+
+    /// The same client with IPv6. Both words of its address differ from those of other clients.
+    pub(crate) fn v6(self) -> Self {
+        let port = self.address.port();
+        Self { address: SocketAddr::new(Ipv6Addr::new(0x3fff, 0, 0, port, 0, 0, 0, port).into(), port), ..self }
+    }
+
+    /// Returns the VIP, the backend, and the source address of node 1.
+    fn ends(self) -> [SocketAddr; 3] {
+        let v4 = ["198.51.100.1:80", "10.0.0.11:8080", "10.0.0.101:0"];
+        let v6 = ["[2001:db8:100::1]:80", "[2001:db8::11]:8080", "[2001:db8::101]:0"];
+        (if self.address.is_ipv6() { v6 } else { v4 }).map(|end| end.parse().expect("an address"))
+    }
+
+    /// Builds a packet without data. Both ends of a connection start at the same number, far from other clients'.
+    fn packet(self, from: SocketAddr, to: SocketAddr) -> Packet {
+        let build = if self.protocol == protocol::TCP { tcp_between } else { udp_between };
+        let next = u32::from(self.address.port()) << 26 | 1;
+        build(from, to).sized(0).flags(|tcp| (tcp.sequence_number, tcp.acknowledgment_number) = (next, next))
+    }
+
+    /// Its SYN or datagram.
+    pub(crate) fn first(self) -> Packet {
+        self.next().syn_if_tcp().flags(|tcp| tcp.sequence_number -= 1)
+    }
+
+    /// Its ACK or datagram.
+    pub(crate) fn next(self) -> Packet {
+        self.packet(self.address, self.ends()[0])
+    }
+
+    /// The backend's SYN-ACK or datagram for it.
+    pub(crate) fn first_reply(self, source: SocketAddr) -> Packet {
+        self.next_reply(source).flags(|tcp| {
+            tcp.syn = true;
+            tcp.sequence_number -= 1;
+        })
+    }
+
+    /// The backend's ACK or datagram for it.
+    pub(crate) fn next_reply(self, source: SocketAddr) -> Packet {
+        self.packet(self.ends()[1], source)
+    }
+}
+
+/// What has become of a client's packet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Request {
+    /// The backend got it from this source.
+    Served(SocketAddr),
+    Dropped(Reason),
+    /// The node has answered it, or left it to its peer.
+    Refused(Reason),
+}
+
+impl Request {
+    pub(crate) fn source(self) -> Option<SocketAddr> {
+        match self {
+            Self::Served(source) => Some(source),
+            Self::Dropped(_) | Self::Refused(_) => None,
+        }
+    }
+}
+
+/// One CPU's view of the tables. The lock only lets it move between threads.
+pub(crate) struct Cpu(Mutex<MemoryTables>);
+
+impl Cpu {
+    fn new(id: u8) -> Self {
+        let mut config = node::snat_configuration(id);
+        config.map_sizes.flows4 = WAYS as u32;
+        let mut tables = node::tables(&config);
+        tables.desired.slots.iter_mut().for_each(|slot| slot.ranks = [id, 0, 0, 0]);
+        tables.desired.node.emit_flow_events = 1;
+        Self(Mutex::new(tables))
+    }
+
+    fn tables(&self) -> MutexGuard<'_, MemoryTables> {
+        self.0.try_lock().expect("one thread uses each CPU")
+    }
+
+    pub(crate) fn advance_s(&self, seconds: u64) {
+        self.tables().now.update(|now| now + seconds * 1_000_000_000);
+    }
+
+    pub(crate) fn request(&self, packet: &Packet) -> Request {
+        let done = node::send(&self.tables(), &packet.bytes());
+        let tuple = done.context.translated;
+        match done.verdict.reason {
+            Reason::Served => Request::Served(socket(ip(&tuple.src, packet.src.is_ipv6()), tuple.sport)),
+            reason if reason.action() == XdpAction::Drop => Request::Dropped(reason),
+            reason => Request::Refused(reason),
+        }
+    }
+
+    /// Sends a backend's packet, and returns whether it has reached the client. Panics if it has reached another one.
+    #[track_caller]
+    pub(crate) fn reply(&self, client: Client, packet: &Packet) -> bool {
+        let done = node::send(&self.tables(), &packet.bytes());
+        if !matches!(done.verdict.reason, Reason::NatReply | Reason::NatReplyUnresolved | Reason::NatReplyViaKernel) {
+            return false;
+        }
+        let tuple = done.context.translated;
+        assert_eq!(socket(ip(&tuple.dst, packet.src.is_ipv6()), tuple.dport), client.address, "a reply has leaked");
+        true
+    }
+
+    /// Sends a client's first packet and the reply to it. Returns its source if both have passed.
+    pub(crate) fn open(&self, client: Client) -> Option<SocketAddr> {
+        let source = self.request(&client.first()).source()?;
+        self.reply(client, &client.first_reply(source)).then_some(source)
+    }
+
+    /// Sends a client's later packet, and returns whether that has assured its flow.
+    pub(crate) fn assure(&self, client: Client) -> bool {
+        self.tables().flow_events.borrow_mut().clear();
+        self.request(&client.next());
+        self.tables().flow_events.borrow().iter().any(|event| event.entry.is_assured())
+    }
+
+    /// Returns whether packets pass in both directions of a flow with this source.
+    #[track_caller]
+    pub(crate) fn has_flow(&self, client: Client, source: SocketAddr) -> bool {
+        self.reply(client, &client.next_reply(source)) && self.request(&client.next()) == Request::Served(source)
+    }
+
+    /// Scans the flows, as the agent does.
+    pub(crate) fn scan(&self) -> ScanResult {
+        let tables = self.tables();
+        let task = ScanTask::new(&tables.desired, BTreeSet::new(), Vec::new());
+        FlowScan::run(task, &*tables, &tables.flows).expect("tables in memory can be read")
+    }
+
+    /// Stores a peer's flow and claims its port, as the agent does. Returns whether both succeeded.
+    pub(crate) fn insert_replica(&self, replica: &Flow) -> bool {
+        let tables = self.tables();
+        let node = &tables.desired.node;
+        let now = tables.now.get();
+        let ports = tables.flows.ports(&node.hash_key, &node.idle, now);
+        let place = replica.port_place(&node.hash_key, &node.snat_sources, &tables.desired.registry);
+        let place = place.expect("the flow has a port");
+        let seen = ports.state_at(replica.record.binding.member(), place);
+
+        let insert = FlowInsert { record: &replica.record, v6: replica.v6, idle: &node.idle, now };
+        if tables.flows.insert(&node.hash_key, &insert, |_| replica.entry, |_| true) == InsertResult::Full {
+            return false;
+        }
+        let stored = tables.flows.find(&node.hash_key, &replica.record.tuple, replica.v6);
+        stored.is_some_and(|flow| ports.take(&flow, place, &node.snat_sources, seen))
+    }
+
+    /// Sets the allocator of a client's ports back to its first port, as after a full circle.
+    pub(crate) fn rewind_ports(&self, client: Client) {
+        let tables = self.tables();
+        let cursor = claim(&tables, places(&tables, client).cursor());
+        cursor.replace_numbers(cursor.numbers(), SequenceNumbers::default());
+    }
+
+    /// Gives all unused ports of a client's backend to flows that last.
+    pub(crate) fn use_up_ports(&self, client: Client) {
+        let tables = self.tables();
+        let places = places(&tables, client);
+        let now_s = tables.timestamp().seconds;
+        let busy = ClaimState::new(tables.desired.node.id, now_s).with_phase(Phase::OPEN).held_for(3_600, now_s);
+        for port in (PortRange::MAIN.first..).take(PortRange::MAIN.size() as usize) {
+            claim(&tables, places.of(port as u16)).replace_state(ClaimState::default(), busy);
+        }
+    }
+}
+
+fn socket(address: IpAddr, network_port: u16) -> SocketAddr {
+    SocketAddr::new(address, u16::from_be(network_port))
+}
+
+fn places(tables: &MemoryTables, client: Client) -> Places {
+    let [_, backend, source] = client.ends();
+    let key = ReplyKey {
+        source: address(source.ip()),
+        backend: address(backend.ip()),
+        backend_port: backend.port().to_be(),
+        protocol: client.protocol,
+    };
+    key.places(&tables.desired.node.hash_key)
+}
+
+fn claim(tables: &MemoryTables, place: u32) -> &Claim {
+    &tables.flows.port_claims(place).expect("a place of the port table").claims[0]
+}
+
+/// Two CPUs with the same flow tables. The agent may run on either.
+pub(crate) struct Node(pub(crate) Cpu, pub(crate) Cpu);
+
+impl Node {
+    pub(crate) fn new() -> Self {
+        let node = Self(Cpu::new(1), Cpu::new(1));
+        node.1.tables().flows = node.0.tables().flows.clone();
+        node
+    }
+
+    /// Creates a node whose buckets have assured flows in all ways but one. So new flows compete for that way.
+    pub(crate) fn crowded() -> Self {
+        let node = Self::new();
+        for client in (200..).take(WAYS - 1).map(Client::tcp) {
+            node.connect(client);
+            node.connect(client.v6());
+        }
+        node
+    }
+
+    /// Opens and assures a TCP connection, and returns its source.
+    pub(crate) fn connect(&self, client: Client) -> SocketAddr {
+        let source = self.0.open(client).expect("the flow opens");
+        assert!(self.0.assure(client));
+        source
+    }
+
+    pub(crate) fn advance_s(&self, seconds: u64) {
+        self.0.advance_s(seconds);
+        self.1.advance_s(seconds);
+    }
+}
+
+/// Returns a connection of node 2, and its source.
+pub(crate) fn flow_of_peer(client: Client) -> (Flow, SocketAddr) {
+    let peer = Cpu::new(2);
+    let send = |packet: Packet| packet.to(node::mac(2, 0));
+    let source = peer.request(&send(client.first())).source().expect("the flow opens");
+    assert!(peer.reply(client, &send(client.first_reply(source))));
+    peer.request(&send(client.next()));
+    let tables = peer.tables();
+    let flow = tables.flows.iter(&tables.desired.node.hash_key).find(|flow| flow.entry.is_assured());
+    (flow.expect("the flow is assured"), source)
+}
