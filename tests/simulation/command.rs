@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use clap::{Parser, ValueEnum as _};
 use simulation::injected_bugs::InjectedBug;
-use simulation::sites::Kind;
+use simulation::sites::{Kind, endpoints};
 use simulation::standby::{self, Flaw};
 use simulation::{replay, run};
 
@@ -51,7 +51,13 @@ fn main() -> ExitCode {
         if seed >= first + seeds {
             return;
         }
-        let result = if sites { simulation::sites::run(seed, kind) } else { run(seed, episodes, InjectedBug::None) };
+        let result = if !sites {
+            run(seed, episodes, InjectedBug::None)
+        } else if endpoints::is_chosen(seed, kind) {
+            endpoints::run(seed)
+        } else {
+            simulation::sites::run(seed, kind)
+        };
         match result {
             Ok(summary) => {
                 seconds.fetch_add(summary.virtual_seconds, Ordering::Relaxed);

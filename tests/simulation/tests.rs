@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
 use simulation::injected_bugs::InjectedBug;
-use simulation::sites::Kind;
+use simulation::sites::{Kind, endpoints};
 use simulation::standby::{self, Flaw};
 use simulation::{replay, run};
 
@@ -48,6 +48,18 @@ fn site_seeds_that_have_found_bugs_pass() {
         (789, Kind::Tier, "a check expects the replica of a flow that has only just become assured"),
     ] {
         simulation::sites::run(seed, Some(kind)).unwrap_or_else(|failure| panic!("seed {seed}, {bug}:\n{failure}"));
+    }
+}
+
+#[test]
+fn clients_with_real_tcp_stacks_get_only_their_own_data() {
+    for (seed, flood) in [
+        (101, "a scan of all ports meets sockets that the backend has kept"),
+        (117, "queries from one network use up the ports while replies are slow"),
+        (127, "one network hoards connections"),
+        (143, "queries with one reply reuse ports"),
+    ] {
+        endpoints::run(seed).unwrap_or_else(|failure| panic!("seed {seed}, {flood}:\n{failure}"));
     }
 }
 

@@ -66,6 +66,8 @@ pub struct Service {
     pub is_stateful: bool,
     /// Whether it has `hash = "client"`.
     pub is_sticky: bool,
+    /// Whether it has `one_reply = true`.
+    pub has_one_reply: bool,
 }
 
 /// Returns the port of the service with this index.
@@ -100,7 +102,8 @@ impl Layout {
     /// Adds a service, and returns its index. It is stateless if the kind of site allows that.
     pub fn add_service(&mut self, pool: usize, protocol: Protocol) -> usize {
         let name = format!("s{}", self.services.len());
-        self.services.push(Service { name, pool, protocol, is_stateful: self.kind == Kind::Snat, is_sticky: false });
+        let is_stateful = self.kind == Kind::Snat;
+        self.services.push(Service { name, pool, protocol, is_stateful, is_sticky: false, has_one_reply: false });
         self.services.len() - 1
     }
 
@@ -169,7 +172,8 @@ impl Layout {
                 text += &format!("source = '{}'\n", source_address(id));
             }
         }
-        for (index, Service { name, pool, protocol, is_stateful, is_sticky }) in self.services.iter().enumerate() {
+        for (index, service) in self.services.iter().enumerate() {
+            let Service { name, pool, protocol, is_stateful, is_sticky, has_one_reply } = service;
             text += &format!(
                 "[[service]]\nname = '{name}'\nvip = '{VIP}'\nprotocol = '{}'\nports = {}\npool = '{}'\n\
                  stateful = {is_stateful}\nhash = '{}'\n",
@@ -178,6 +182,7 @@ impl Layout {
                 self.pools[*pool].name,
                 if *is_sticky { "client" } else { "flow" },
             );
+            text.extend(has_one_reply.then_some("one_reply = true\n"));
         }
         text.extend(self.pools.iter().map(|pool| self.pool_text(pool)));
         text

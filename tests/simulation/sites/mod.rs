@@ -6,6 +6,7 @@
 //! Hours pass in leaps: all clocks jump ahead, and the cluster runs for a moment after each leap.
 
 mod clients;
+pub mod endpoints;
 mod episodes;
 mod invariants;
 mod layout;

@@ -1,0 +1,298 @@
+//! Draws a site from a seed, its faults, and a flood during or after one of them.
+
+use fixtures::random::Random;
+use redirector_base::node::NodeId;
+use redirector_config::Protocol;
+use redirector_policy::state::Command;
+
+use super::hostile::{Attack, Flood};
+use super::{Endpoints, FLOODED_TCP, FLOODED_UDP};
+use crate::host::Host;
+use crate::sites::{Health, Kind, LEAP_MAX, Layout, SETTLING_TIME, STEP, ServerId, Site};
+use crate::{Failure, SECOND, Summary, catch_panic};
+
+const EPISODES: usize = 3;
+
+/// A flood of this size tries each port of a source address.
+const ALL_PORTS: usize = 66_000;
+
+/// A flood of this size tries each port that a node uses after a reboot.
+const BOOT_PORTS: usize = 10_000;
+
+/// UDP streams outlast a leap of this length.
+const SHORT_LEAP: u64 = 10 * SECOND;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Episode {
+    TimePasses,
+    ForgedSegments,
+    BackendIsUnreachable(ServerId),
+    BackendIsRemoved(ServerId),
+    BackendDrains(ServerId),
+    AgentDies,
+    AllNodesReboot,
+    NodeDies,
+    NodeDiesAfterItsAgent,
+    NodeIsIsolated,
+    NodeRebootsIntoPartition,
+    NodeDrains,
+}
+
+/// Returns whether a seed for sites of this kind, or of any, runs with real TCP stacks. Odd seeds with
+/// source NAT do.
+pub fn is_chosen(seed: u64, kind: Option<Kind>) -> bool {
+    seed % 2 == 1 && Layout::draw(&mut Random::new(seed), kind).kind == Kind::Snat
+}
+
+/// Runs a seed. A panic counts as a failure.
+///
+/// # Errors
+/// The first violated invariant.
+pub fn run(seed: u64) -> Result<Summary, Failure> {
+    catch_panic(|| {
+        // The first number has chosen the kind of site, so it is not random among these seeds.
+        let mut random = Random::new(Random::new(seed).number());
+        let flood = draw_flood(&mut random);
+        let mut endpoints = Endpoints::new(Site::start(draw_layout(flood, &mut random), seed)?);
+        let Layout { nodes, flows, .. } = endpoints.site.layout;
+        endpoints.site.world.log(format_args!("real TCP stacks: {nodes} nodes, {flows} flows"));
+
+        // New nodes use few ports for some minutes.
+        if !random.once_in(4) {
+            endpoints.leap(LEAP_MAX)?;
+        }
+        endpoints.advance(SETTLING_TIME)?;
+        let flooded_episode = random.below(EPISODES);
+        for number in 0..EPISODES {
+            let episode = draw_episode(nodes, &mut random);
+            let node = NodeId(1 + random.below(nodes.into()) as u8);
+            endpoints.run_episode(episode, node, (number == flooded_episode).then_some(flood))?;
+        }
+        endpoints.check_connections_work()?;
+
+        let world = endpoints.site.world;
+        Ok(Summary {
+            virtual_seconds: world.now / SECOND,
+            episodes: EPISODES,
+            digest: world.checks.digest,
+            ..world.summary
+        })
+    })
+}
+
+/// Most floods are small, since a large one takes longer than the rest of its run.
+fn draw_flood(random: &mut Random) -> Flood {
+    use Attack::{Hoard, Query, Scan};
+    let (flows, attack) = if random.once_in(4) {
+        (ALL_PORTS, random.pick(&[Scan, Scan, Scan, Query, Query, Query, Hoard]))
+    } else {
+        (BOOT_PORTS, random.pick(&[Scan, Query]))
+    };
+    Flood { attack, flows, is_distributed: attack != Hoard && random.once_in(2) }
+}
+
+fn draw_layout(flood: Flood, random: &mut Random) -> Layout {
+    // Each further node makes a run much slower, above all with a large flow table.
+    let sizes = if flood.flows == ALL_PORTS { &[1, 2, 2, 2, 3][..] } else { &[1, 2, 2, 2, 3, 3, 4] };
+    let mut layout = Layout::new(Kind::Snat, random.pick(sizes), 2);
+    layout.add_service(0, Protocol::Udp);
+    for service in &mut layout.services {
+        service.is_sticky = random.once_in(4);
+    }
+    let flooded_pool = layout.add_pool([1]);
+    assert_eq!(layout.add_service(flooded_pool, Protocol::Tcp), FLOODED_TCP);
+    assert_eq!(layout.add_service(flooded_pool, Protocol::Udp), FLOODED_UDP);
+    layout.services[FLOODED_UDP].has_one_reply = random.once_in(3);
+    for pool in &mut layout.pools {
+        pool.port = Some(8080);
+    }
+
+    // In a small table, a flood evicts flows. Hoarded connections would fill it, and nodes would shed load.
+    if flood.attack == Attack::Hoard || random.once_in(3) {
+        layout.flows = flood.table_size();
+    }
+    layout
+}
+
+fn draw_episode(nodes: u8, random: &mut Random) -> Episode {
+    use Episode::*;
+    let server = random.pick(&[1, 1, 2]);
+    let mut episodes = vec![TimePasses, ForgedSegments, ForgedSegments, AgentDies, AllNodesReboot];
+    episodes.extend([BackendIsUnreachable(server); 2]);
+    episodes.push(random.pick(&[BackendIsRemoved(server), BackendDrains(server)]));
+    if nodes > 1 {
+        episodes.extend([NodeDies, NodeDiesAfterItsAgent, NodeIsIsolated, NodeRebootsIntoPartition, NodeDrains]);
+    }
+    random.pick(&episodes)
+}
+
+impl Endpoints {
+    fn run_episode(&mut self, episode: Episode, node: NodeId, mut flood: Option<Flood>) -> Result<(), Failure> {
+        self.site.world.log(format_args!("{episode:?} (n{node})"));
+        self.has_fault = !matches!(episode, Episode::TimePasses | Episode::ForgedSegments);
+        self.begin(episode, node)?;
+        let is_isolated = matches!(episode, Episode::NodeIsIsolated | Episode::NodeRebootsIntoPartition);
+        if let Some(flood) = flood.take_if(|_| is_isolated && self.site.world.random.once_in(2)) {
+            self.flood_and_wait(flood, node)?;
+        }
+        self.end(episode, node)?;
+        if self.has_fault {
+            self.advance(SETTLING_TIME)?;
+            self.has_fault = false;
+        }
+        self.advance(2 * SECOND)?;
+        match flood {
+            Some(flood) => self.flood_and_wait(flood, node),
+            None => Ok(()),
+        }
+    }
+
+    /// The slow replies must come while the flood still has its ports.
+    fn flood_and_wait(&mut self, flood: Flood, node: NodeId) -> Result<(), Failure> {
+        self.flood(flood, node)?;
+        self.advance(if flood.flows == ALL_PORTS { 15 * SECOND } else { 3 * SECOND })
+    }
+
+    fn begin(&mut self, episode: Episode, node: NodeId) -> Result<(), Failure> {
+        match episode {
+            Episode::TimePasses => self.pass_time(&[40, 200, 1800, 8000]),
+            Episode::ForgedSegments => {
+                self.forge_segments();
+                self.advance(3 * SECOND)?;
+                self.pass_time(&[0, 40, 70])
+            }
+            Episode::BackendIsUnreachable(server) => {
+                self.note_disturbance();
+                self.end_promises(|client| client.server == Some(server));
+                self.site.set_health(server, Health::Dead);
+                let seconds = self.site.world.random.pick(&[2, 9, 12]);
+                self.advance(seconds * SECOND)?;
+                self.pass_time(&[0, 0, 40, 200])
+            }
+            Episode::BackendIsRemoved(server) => {
+                self.end_promises(|client| client.server == Some(server) && client.service < FLOODED_TCP);
+                self.change(|layout| layout.pools[0].servers.retain(|other| *other != server))?;
+                self.pass_time(&[0, 40, 200])
+            }
+            Episode::BackendDrains(server) => self.change(|layout| layout.pools[0].draining = [server].into()),
+            _ => {
+                self.note_disturbance();
+                self.begin_node_fault(episode, node)
+            }
+        }
+    }
+
+    fn begin_node_fault(&mut self, episode: Episode, node: NodeId) -> Result<(), Failure> {
+        match episode {
+            Episode::AgentDies => {
+                self.site.kill_agent(node.0);
+                self.advance(3 * SECOND)
+            }
+            Episode::AllNodesReboot => {
+                self.end_promises(|_| true);
+                self.site.world.nodes().for_each(|node| self.site.kill_node(node.0));
+                self.advance(2 * SECOND)
+            }
+            Episode::NodeDiesAfterItsAgent => {
+                self.site.kill_agent(node.0);
+                self.advance(2 * SECOND)?;
+                self.begin_node_fault(Episode::NodeDies, node)
+            }
+            Episode::NodeDies => {
+                self.site.kill_node(node.0);
+                self.advance(SETTLING_TIME)?;
+                self.pass_time(&[0, 0, 40, 200])
+            }
+            Episode::NodeIsIsolated => {
+                self.isolate(node);
+                self.advance(SETTLING_TIME)?;
+                self.pass_time(&[0, 40, 200, 8000])
+            }
+            Episode::NodeRebootsIntoPartition => {
+                // The node may serve without any flows, and then resets the connections that reach it.
+                self.end_promises(|_| true);
+                self.site.kill_node(node.0);
+                self.isolate(node);
+                self.advance(2 * SECOND)?;
+                self.site.start_node(node.0);
+                self.advance(12 * SECOND)
+            }
+            Episode::NodeDrains => {
+                self.site.note_node_trouble(format_args!("n{node} drains"));
+                self.site.world.propose_command(&Command::Drain(node));
+                self.advance(SETTLING_TIME)?;
+                self.pass_time(&[0, 70])
+            }
+            _ => unreachable!("{episode:?} is no fault of a node"),
+        }
+    }
+
+    fn end(&mut self, episode: Episode, node: NodeId) -> Result<(), Failure> {
+        match episode {
+            Episode::TimePasses | Episode::ForgedSegments => Ok(()),
+            Episode::BackendIsUnreachable(server) => {
+                self.site.set_health(server, Health::Up);
+                Ok(())
+            }
+            Episode::BackendIsRemoved(server) => self.change(|layout| layout.pools[0].servers.push(server)),
+            Episode::BackendDrains(_) => self.change(|layout| layout.pools[0].draining.clear()),
+            Episode::NodeDrains => {
+                self.site.world.propose_command(&Command::Undrain(node));
+                self.repair_nodes()
+            }
+            _ => self.repair_nodes(),
+        }
+    }
+
+    fn isolate(&mut self, node: NodeId) {
+        if self.site.world.random.once_in(2) {
+            self.site.isolate(node.0);
+        } else {
+            self.site.isolate_by_firewall(node.0);
+        }
+    }
+
+    fn repair_nodes(&mut self) -> Result<(), Failure> {
+        self.note_disturbance();
+        self.site.agents_died_at.clear();
+        self.site.world.heal();
+        self.site.run_checks();
+        self.advance_until("the cluster is whole", |site| site.world.has_recovered())?;
+        self.site.note_node_trouble("all nodes are repaired");
+        self.note_disturbance();
+        Ok(())
+    }
+
+    /// Changes the first pool, and waits until that is committed.
+    fn change(&mut self, change: impl FnOnce(&mut Layout)) -> Result<(), Failure> {
+        self.note_disturbance();
+        change(&mut self.site.layout);
+        (0..FLOODED_TCP).for_each(|service| self.site.note_trouble(service));
+
+        let world = &mut self.site.world;
+        let changes = world.summary.changes;
+        let host = world.hosts.iter().position(Host::is_agent_running).expect("an agent runs");
+        world.propose(host, self.site.layout.text(NodeId(1)));
+        self.advance_until("the change is committed", |site| site.world.summary.changes > changes)?;
+        self.advance(3 * SECOND)
+    }
+
+    /// Lets one of these numbers of seconds pass, in leaps.
+    fn pass_time(&mut self, choices_s: &[u64]) -> Result<(), Failure> {
+        let time = self.site.world.random.pick(choices_s) * SECOND;
+        let leap = if time < LEAP_MAX { SHORT_LEAP } else { LEAP_MAX };
+        self.site.world.log(format_args!("{} s pass", time / SECOND));
+        (0..time.div_ceil(leap)).try_for_each(|_| self.leap(leap))
+    }
+
+    fn advance_until(&mut self, what: &str, holds: impl Fn(&Site) -> bool) -> Result<(), Failure> {
+        for _ in 0..60 * SECOND / STEP {
+            self.step()?;
+            if holds(&self.site) {
+                return Ok(());
+            }
+        }
+        let status = self.site.world.cluster_status();
+        Err(self.site.world.failure(format!("not within a minute: {what}\n{status}")))
+    }
+}

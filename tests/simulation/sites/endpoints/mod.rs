@@ -1,0 +1,193 @@
+//! Sites with source NAT whose clients and backends have a real TCP stack.
+//!
+//! ```text
+//! clients, hostile ◄──► network: the pipelines of the site's nodes ◄──► backends
+//! ```
+//!
+//! - Every byte that reaches a client was written for it. Nothing excuses a violation.
+//! - Honest clients get what was promised to them, whatever hostile clients do: see `clients::Promise`.
+//!
+//! The resets that agents send for ended connections are all lost here, since no invariant may depend on them.
+
+mod backends;
+mod clients;
+mod episodes;
+mod hostile;
+mod network;
+mod packet;
+mod stack;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+
+use backends::Backends;
+use clients::{Client, Promise};
+pub use episodes::{is_chosen, run};
+use hostile::Scanner;
+
+use super::layout::port;
+use super::{STEP, Site};
+use crate::{Failure, SECOND, VIP};
+
+/// The services that floods go to. Their only backend also serves the other services, from the same port.
+const FLOODED_TCP: usize = 2;
+const FLOODED_UDP: usize = 3;
+
+/// A further client makes a random one vanish.
+const CLIENTS_MAX: usize = 150;
+
+/// The longest time between two retransmissions.
+const RETRANSMIT_TIMEOUT_MAX: u64 = 60 * SECOND;
+
+/// A site with its clients and backends.
+struct Endpoints {
+    site: Site,
+    clients: BTreeMap<SocketAddrV4, Client>,
+    backends: Backends,
+    scanner: Scanner,
+    /// Whether a fault is active. New connections may then get no replica, or have a backend that is about to go.
+    has_fault: bool,
+    /// Until then, a flood may leave no room for new flows.
+    crowded_until: u64,
+    /// The source addresses and ports that the client in `SIM_FLOW` has had.
+    traced_ports: BTreeSet<SocketAddrV4>,
+}
+
+impl Endpoints {
+    fn new(site: Site) -> Self {
+        Self {
+            site,
+            clients: BTreeMap::new(),
+            backends: Backends::default(),
+            scanner: Scanner::default(),
+            has_fault: false,
+            crowded_until: 0,
+            traced_ports: BTreeSet::new(),
+        }
+    }
+
+    fn advance(&mut self, time: u64) -> Result<(), Failure> {
+        (0..time / STEP).try_for_each(|_| self.step())
+    }
+
+    /// Lets all clocks jump ahead, and runs for a moment.
+    fn leap(&mut self, time: u64) -> Result<(), Failure> {
+        self.note_disturbance();
+        // Flow sync must not leap over the latest packets.
+        let world = &mut self.site.world;
+        world.advance(STEP)?;
+        world.now += time;
+        world.last_disturbance = world.now;
+        self.advance(3 * STEP)
+    }
+
+    fn step(&mut self) -> Result<(), Failure> {
+        self.site.advance(STEP)?;
+        self.draw_client();
+
+        let now = self.site.world.now;
+        let mut packets = Vec::new();
+        self.backends.run(now, &mut packets);
+        for client in self.clients.values_mut() {
+            client.run(now, &mut packets);
+        }
+        self.exchange(packets);
+
+        self.check_promises();
+        self.remove_ended_clients();
+        match self.site.world.checks.violation.take() {
+            Some(violation) => Err(self.site.world.failure(violation)),
+            None => Ok(()),
+        }
+    }
+
+    fn draw_client(&mut self) {
+        let world = &mut self.site.world;
+        if self.clients.len() >= CLIENTS_MAX
+            && let Some(&address) = self.clients.keys().nth(world.random.below(CLIENTS_MAX))
+        {
+            self.clients.remove(&address);
+        }
+
+        world.opened += 1;
+        let address = Ipv4Addr::from_bits(Ipv4Addr::new(100, 64, 0, 0).to_bits() + world.opened as u32);
+        let address = SocketAddrV4::new(address, 40_000);
+        let service = world.random.below(self.site.layout.services.len());
+        let client = Client::draw(address, service, &self.site.layout, world.now, &mut world.random);
+        self.add_client(client);
+    }
+
+    fn add_client(&mut self, mut client: Client) {
+        let has_room = self.site.world.now >= self.crowded_until;
+        if has_room && self.site.is_calm(client.service) && self.site.servers.faulty().is_empty() {
+            client.expect_service();
+        }
+        self.clients.insert(client.address(), client);
+    }
+
+    fn remove_ended_clients(&mut self) {
+        let has_ended = |_: &SocketAddrV4, client: &mut Client| client.has_finished() || client.is_reset();
+        for (_, client) in self.clients.extract_if(.., has_ended).collect::<Vec<_>>() {
+            let world = &mut self.site.world;
+            if let Some(successor) = client.successor(world.now, &mut world.random) {
+                self.add_client(successor);
+            }
+        }
+    }
+
+    /// Ends the promises that hold only while the site is calm.
+    fn note_disturbance(&mut self) {
+        self.end_promises(|client| client.promise == Promise::WhileCalm);
+    }
+
+    fn end_promises(&mut self, is_affected: impl Fn(&Client) -> bool) {
+        for client in self.clients.values_mut().filter(|client| is_affected(client)) {
+            client.promise = Promise::None;
+        }
+    }
+
+    fn check_promises(&mut self) {
+        let world = &mut self.site.world;
+        for client in self.clients.values_mut() {
+            match client.promise {
+                Promise::WhileCalm if client.is_reset() || client.is_starved(world.now) => {
+                    world.checks.fail(format_args!("a calm site does not serve {client}"));
+                }
+                Promise::Lasting if client.is_reset() => {
+                    world.checks.fail(format_args!("a replicated connection was reset: {client}"));
+                }
+                _ if !self.has_fault => client.note_replication(world.now),
+                _ => {}
+            }
+        }
+    }
+
+    /// Each connection with a lasting promise must get a reply. The site must have no fault.
+    fn check_connections_work(&mut self) -> Result<(), Failure> {
+        let asked_at = self.site.world.now;
+        let mut waiting = Vec::new();
+        for client in self.clients.values_mut().filter(|client| client.promise == Promise::Lasting) {
+            client.wake(asked_at);
+            waiting.push(client.address());
+        }
+
+        self.site.world.log(format_args!("{} replicated connections must work", waiting.len()));
+
+        // Both ends may have backed off during a fault, and a node may wait before it resets a connection.
+        for _ in 0..3 {
+            self.advance(3 * STEP)?;
+            self.leap(RETRANSMIT_TIMEOUT_MAX)?;
+            waiting.retain(|address| self.clients.get(address).is_some_and(|one| one.served_at <= Some(asked_at)));
+            if waiting.is_empty() {
+                return Ok(());
+            }
+        }
+        Err(self.site.world.failure(format!("a replicated connection hangs: {}", self.clients[&waiting[0]])))
+    }
+}
+
+/// Returns the address of the service with this index.
+fn target(service: usize) -> SocketAddrV4 {
+    let IpAddr::V4(vip) = VIP else { unreachable!("the VIP has IPv4") };
+    SocketAddrV4::new(vip, port(service))
+}

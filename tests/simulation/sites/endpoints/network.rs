@@ -1,0 +1,174 @@
+//! Carries packets between clients, nodes and backends. A packet takes no time, and only a fault loses it.
+
+use std::net::{IpAddr, SocketAddr, SocketAddrV4};
+
+use fixtures::node;
+use fixtures::packet::ROUTER;
+use redirector_base::node::NodeId;
+use redirector_ebpf::packet::protocol;
+use redirector_ebpf::reason::Reason;
+
+use super::backends::server_at;
+use super::packet::{Packet, finish_checksum, flow_tuple};
+use super::{Endpoints, hostile};
+use crate::data_plane::Done;
+use crate::sites::Health;
+
+const ETHERNET_HEADER_LEN: usize = 14;
+const ETHER_TYPE_IPV4: [u8; 2] = [0x08, 0x00];
+
+/// A packet is forwarded twice at most, and once more for a reroute.
+const NODES_ON_ROUTE_MAX: usize = 4;
+
+/// No exchange needs this many packets in a row, each of which responds to the one before.
+const ROUNDS_MAX: usize = 100;
+
+impl Endpoints {
+    /// Delivers packets, and all responses to them.
+    pub(super) fn exchange(&mut self, mut packets: Vec<Packet>) {
+        for _ in 0..ROUNDS_MAX {
+            if packets.is_empty() {
+                return;
+            }
+            for packet in std::mem::take(&mut packets) {
+                if let Some(arrived) = self.carry(&packet) {
+                    self.deliver(&arrived, &mut packets);
+                }
+            }
+        }
+        if let Some(packet) = packets.first() {
+            self.site.world.checks.fail(format_args!("an exchange does not end: {packet}"));
+        }
+    }
+
+    /// Takes a packet through the nodes. Returns what leaves them and arrives: its translation, or a RST to its sender.
+    pub(super) fn carry(&mut self, packet: &Packet) -> Option<Packet> {
+        let entry = self.entry_node(packet)?;
+        if packet.tcp.is_none() {
+            self.backends.note_seen(packet, self.site.world.now);
+        }
+        self.carry_by(entry, packet)
+    }
+
+    /// As [`Self::carry`], for a packet that enters at this node.
+    pub(super) fn carry_by(&mut self, entry: NodeId, packet: &Packet) -> Option<Packet> {
+        let from = if self.is_backend(packet.source) { node::mac_of((*packet.source.ip()).into()) } else { ROUTER };
+        let frame = [&node::mac(entry.0, 0)[..], &from, &ETHER_TYPE_IPV4, &packet.bytes].concat();
+        let mut route = vec![entry];
+        let done = self.run_nodes(frame, &mut route);
+
+        let reason = done.as_ref().map(|done| done.reason);
+        let left = done.and_then(sent_packet);
+        if let Some(left) = &left {
+            self.record_assured_flow(route[route.len() - 1], packet, left);
+        }
+        if self.is_traced(packet) || left.as_ref().is_some_and(|left| self.is_traced(left)) {
+            self.trace(packet, left.as_ref(), format_args!("by {route:?}: {reason:?}"));
+        }
+        left.filter(|left| !self.is_unreachable(left.destination))
+    }
+
+    /// The router spreads clients over the nodes that serve. Backends send to the last announcer of a source address.
+    fn entry_node(&self, packet: &Packet) -> Option<NodeId> {
+        let world = &self.site.world;
+        if self.is_backend(packet.source) {
+            let holder = world.segment.announcer((*packet.destination.ip()).into())?;
+            let is_open = world.hosts[usize::from(holder) - 1].forwards() && !self.is_unreachable(packet.source);
+            return is_open.then_some(holder);
+        }
+        let mut serving = world.hosts.iter().filter(|host| host.forwards() && host.is_serving);
+        let place = (packet.source.ip().to_bits() as usize).checked_rem(serving.clone().count())?;
+        serving.nth(place).map(|host| host.id)
+    }
+
+    /// Returns the result of the last node on a frame's route. `None`: it was lost between two nodes.
+    fn run_nodes(&mut self, mut frame: Vec<u8>, route: &mut Vec<NodeId>) -> Option<Done> {
+        let world = &mut self.site.world;
+        world.summary.packets += 1;
+        while let Some(&at) = route.last().filter(|_| route.len() <= NODES_ON_ROUTE_MAX) {
+            let host = &mut world.hosts[usize::from(at) - 1];
+            let time = host.time(world.now);
+            let done = host.plane.as_mut()?.run(&frame, time);
+            if !matches!(done.reason, Reason::Forwarded | Reason::ForwardedFinal) {
+                return Some(done);
+            }
+            let next = NodeId(done.context.owner);
+            route.push(next);
+            if !world.network.is_open(at, next) {
+                return None;
+            }
+            frame = done.bytes;
+        }
+        panic!("a packet circles: {route:?}");
+    }
+
+    /// The checks of the cluster give a flow time for its replication, from when it became assured.
+    fn record_assured_flow(&mut self, node: NodeId, entered: &Packet, left: &Packet) {
+        let (client, service) = if self.is_backend(entered.source) {
+            (left.destination, left.source)
+        } else {
+            (entered.source, entered.destination)
+        };
+        if !hostile::is_hostile(client) {
+            let protocol = if entered.tcp.is_some() { protocol::TCP } else { protocol::UDP };
+            let world = &mut self.site.world;
+            world.hosts[usize::from(node) - 1].record_assured_flow(&flow_tuple(client, service, protocol), world.now);
+        }
+    }
+
+    /// Hands a packet to the host that it addresses.
+    pub(super) fn deliver(&mut self, packet: &Packet, output: &mut Vec<Packet>) {
+        let now = self.site.world.now;
+        if self.is_backend(packet.destination) {
+            return self.backends.receive(packet, now, &mut self.site.world.random, output);
+        }
+
+        // A client can capture what its stack discards.
+        let checks = &mut self.site.world.checks;
+        if let Some(reply) = packet.messages().find(|reply| reply.client.address != packet.destination) {
+            let owner = reply.client.address;
+            return checks.fail(format_args!("leak: a reply of b{} for {owner} arrives as {packet}", reply.server));
+        }
+        if hostile::is_hostile(packet.destination) {
+            output.extend(self.scanner.respond(packet));
+        } else if let Some(client) = self.clients.get_mut(&packet.destination)
+            && let Err(reply) = client.receive(packet, now, output)
+        {
+            checks.fail(format_args!("leak: {client} reads {reply:?}"));
+        }
+    }
+
+    pub(super) fn is_backend(&self, address: SocketAddrV4) -> bool {
+        self.site.layout.server_address(server_at(address)) == IpAddr::V4(*address.ip())
+    }
+
+    fn is_unreachable(&self, address: SocketAddrV4) -> bool {
+        self.is_backend(address) && self.site.servers.health(server_at(address)) == Health::Dead
+    }
+
+    /// Returns whether a packet has the address in `SIM_FLOW`, or a source port that this client has had.
+    fn is_traced(&self, packet: &Packet) -> bool {
+        let Some(SocketAddr::V4(traced)) = self.site.traced else { return false };
+        [packet.source, packet.destination].iter().any(|end| *end == traced || self.traced_ports.contains(end))
+    }
+
+    fn trace(&mut self, packet: &Packet, left: Option<&Packet>, way: std::fmt::Arguments<'_>) {
+        let Some(left) = left else { return self.site.world.log(format_args!("{packet} {way}")) };
+        if self.site.traced == Some(packet.source.into()) && self.is_backend(left.destination) {
+            self.traced_ports.insert(left.source);
+        }
+        self.site.world.log(format_args!("{packet} {way}: {left}"));
+    }
+}
+
+/// Returns the TCP or UDP packet that a node sends on.
+fn sent_packet(done: Done) -> Option<Packet> {
+    let mut bytes = done.bytes.get(ETHERNET_HEADER_LEN..)?.to_vec();
+    match done.reason {
+        Reason::Served | Reason::NatReply | Reason::TcpResetSent | Reason::ReplyViaKernel => {}
+        // These nodes know no routes to clients. So the agent sends their replies, and finishes the checksums.
+        Reason::NatReplyUnresolved => finish_checksum(&mut bytes),
+        _ => return None,
+    }
+    Packet::parse(bytes)
+}
