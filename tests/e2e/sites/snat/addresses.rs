@@ -1,0 +1,195 @@
+//! The addresses of clients on two nodes: the source addresses that backends see, and MAC addresses that change.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use lab::testbed::{Lab, Role, client_addresses, source_addresses, vip4, vip6};
+
+use super::servers::{read_greeting, start_greeter};
+use super::site::{self, Cases, Service, advertised, member, vip};
+use crate::harness::backends::TRY;
+use crate::harness::consensus::wait_until_redundant;
+use crate::harness::examples::{apply_host_profiles, wait_until_all_is_well, with_logs};
+use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, wait_at_most, wait_until};
+
+const SNAT_PORT: u16 = 8000;
+const NAT_PORT: u16 = 8001;
+/// Two services with `hash = "client"`, as the control and data ports of passive FTP.
+const PAIRED_PORTS: [u16; 2] = [8021, 8022];
+
+/// With this many connections, each node almost certainly translates one.
+const CONNECTIONS: usize = 16;
+
+/// Time limit for serving a new MAC address. The kernel trusts a confirmed entry for at least 15 s.
+const NEW_MAC_TIMEOUT: Duration = Duration::from_secs(10);
+
+fn vips() -> [IpAddr; 2] {
+    [vip4(1).into(), vip6(1).into()]
+}
+
+/// The VIPs through which the backend in mode `nat` replies.
+fn gateways() -> [IpAddr; 2] {
+    [vip4(254).into(), vip6(254).into()]
+}
+
+/// Returns a service for each mode and family.
+fn services() -> Vec<Service> {
+    let snat = Role::Backend(1).addresses().map(|backend| Service::new("tcp", backend, SNAT_PORT));
+    let nat = Role::Backend(2).addresses().map(|it| Service { mode: "nat", ..Service::new("tcp", it, NAT_PORT) });
+    snat.into_iter().chain(nat).collect()
+}
+
+fn cluster_file(sources_of_n1: &[IpAddr]) -> String {
+    let paired = |port| Service { hash: "client", ..Service::new("tcp", Role::Backend(1).v4().into(), port) };
+    let mut text = member(1, sources_of_n1) + &member(2, &source_addresses(2));
+    text.extend(vips().into_iter().chain(gateways()).map(|address| advertised(address, "arp")));
+    text.extend(services().iter().chain(&PAIRED_PORTS.map(paired)).map(Service::tables));
+    text
+}
+
+#[test]
+fn clients_keep_their_source_address_and_may_change_their_mac_address() -> Result<()> {
+    let cluster = site::build("snataddr", 2, cluster_file(&source_addresses(1)))?;
+    apply_host_profiles(&cluster.lab, &[])?;
+    cluster.lab.enable_forwarding()?;
+    with_logs(&cluster.lab, run(&cluster))
+}
+
+fn run(cluster: &Cluster) -> Result<()> {
+    let lab = &cluster.lab;
+    let mut servers = vec![start_greeter(&lab.host("b2")?, NAT_PORT, 0)?];
+    for port in PAIRED_PORTS.into_iter().chain([SNAT_PORT]) {
+        servers.push(start_greeter(&lab.host("b1")?, port, 0)?);
+    }
+    let clients = add_clients(lab)?;
+    lab.start_agents()?;
+    wait_until_all_is_well(lab)?;
+    wait_until_redundant(cluster)?;
+
+    let mut cases = Cases::default();
+    cases.run("a node uses both of its source addresses", || second_source_is_used(cluster));
+    cases.run("a client has one source address", || each_client_has_one_source(lab));
+    cases.run("a new MAC address is served", || new_mac_is_served(lab, &clients, &[mac_change(1)]));
+    cases.run("a new MAC address is served without a request for the VIP", || {
+        // A change of the MAC address deletes even permanent entries.
+        let mut lines = vec![mac_change(2)];
+        for vip in vips() {
+            let holder = lab.topology().find(&lab.holder(vip)?).context("the holder is no host")?;
+            lines.push(format!("neighbour replace {vip} lladdr {} dev eth0 nud permanent", holder.mac()));
+        }
+        new_mac_is_served(lab, &clients, &lines)
+    });
+    cases.finish()
+}
+
+/// Returns the source addresses that the backend sees for connections of a client.
+fn seen_sources(lab: &Lab, client: IpAddr, ports: &[u16]) -> Result<BTreeSet<IpAddr>> {
+    let see = |port: &u16| Ok(read_greeting(client, vip(*port), REPLY_TIMEOUT)?.seen_source);
+    lab.client().run(|| ports.iter().cycle().take(CONNECTIONS).map(see).collect())?
+}
+
+fn second_source_is_used(cluster: &Cluster) -> Result<()> {
+    let [first, v6] = source_addresses(1);
+    let second = source_addresses(11)[0];
+    site::apply(cluster, cluster_file(&[first, second, v6]))?;
+    wait_until_all_is_well(&cluster.lab)?;
+
+    let expected = BTreeSet::from([first, second, source_addresses(2)[0]]);
+    let mut seen = BTreeSet::new();
+    let all_are_used = wait_until(&format!("the backend sees {expected:?}"), || {
+        seen.extend(seen_sources(&cluster.lab, Role::Client.v4().into(), &[SNAT_PORT])?);
+        Ok(seen == expected)
+    });
+    all_are_used.with_context(|| format!("it sees {seen:?}"))
+}
+
+/// RFC 4787, REQ-2.
+fn each_client_has_one_source(lab: &Lab) -> Result<()> {
+    let clients = client_addresses(vip4(1).into());
+    let mut all = BTreeSet::new();
+    let mut split = 0;
+    for client in &clients {
+        let seen = seen_sources(lab, *client, &PAIRED_PORTS)?;
+        split += usize::from(seen.len() > 1);
+        all.extend(seen);
+    }
+    let figures = format!("{split} of {} clients have several of the source addresses {all:?}", clients.len());
+    ensure!(split == 0 && all.len() > 1, "{figures}");
+    println!("{figures}");
+    Ok(())
+}
+
+/// An address of the lab's client that uses one service.
+struct Client {
+    source: IpAddr,
+    /// The nodes' next hop towards the source. No other client has it, so each needs its own repair.
+    next_hop: IpAddr,
+    target: SocketAddr,
+}
+
+/// Gives each service a client in the nodes' subnet, and one for which the lab's client is the router.
+fn add_clients(lab: &Lab) -> Result<Vec<Client>> {
+    let mut clients = Vec::new();
+    for (number, service) in (1..).zip(services()) {
+        let target = service.target();
+        let addresses = client_addresses(target.ip());
+        let near = addresses[usize::from(number)];
+        let router = addresses[usize::from(number) + 10];
+        let far: IpAddr = match target {
+            SocketAddr::V4(_) => Ipv4Addr::new(198, 51, 100, number).into(),
+            SocketAddr::V6(_) => Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, number.into()).into(),
+        };
+        lab.client().ip(&[format!("address add {far} dev lo")])?;
+        for node in lab.nodes() {
+            lab.host(&node)?.ip(&[format!("route add {far} via {router}")])?;
+        }
+        let gateway = gateways()[usize::from(target.is_ipv6())];
+        lab.host("b2")?.ip(&[near, far].map(|client| format!("route add {client} via {gateway}")))?;
+        clients.push(Client { source: near, next_hop: near, target });
+        clients.push(Client { source: far, next_hop: router, target });
+    }
+    Ok(clients)
+}
+
+/// Returns the `ip` line that gives the client a new MAC address. Linux does not announce it.
+fn mac_change(number: u8) -> String {
+    format!("link set eth0 address 02:00:00:77:99:{number:02x}")
+}
+
+fn new_mac_is_served(lab: &Lab, clients: &[Client], change: &[String]) -> Result<()> {
+    // The nodes start with confirmed entries, whatever an earlier case has left.
+    let flush: Vec<String> = clients.iter().map(|client| format!("neighbour flush to {}", client.next_hop)).collect();
+    lab.nodes().iter().try_for_each(|node| lab.host(node)?.ip(&flush))?;
+    wait_until_served(lab, clients, WAIT_TIMEOUT).context("before the change")?;
+
+    lab.client().ip(change)?;
+    let changed = Instant::now();
+    wait_until_served(lab, clients, NEW_MAC_TIMEOUT)?;
+    println!("all {} clients are served {:.1?} after the change", clients.len(), changed.elapsed());
+    Ok(())
+}
+
+/// Waits until each client has had [`CONNECTIONS`] connections in a row.
+fn wait_until_served(lab: &Lab, clients: &[Client], limit: Duration) -> Result<()> {
+    let wait = |client: &Client| {
+        let connects = |_| read_greeting(client.source, client.target, TRY).is_ok();
+        wait_at_most(limit, "the client is served", || Ok((0..CONNECTIONS).all(connects)))
+    };
+    let unserved: Vec<String> = lab.client().run(|| {
+        thread::scope(|scope| {
+            let waits: Vec<_> = clients.iter().map(|client| (client, scope.spawn(move || wait(client)))).collect();
+            let mut unserved = Vec::new();
+            for (client, thread) in waits {
+                if thread.join().expect("waiting does not panic").is_err() {
+                    unserved.push(format!("{} to {}", client.source, client.target));
+                }
+            }
+            unserved
+        })
+    })?;
+    ensure!(unserved.is_empty(), "after {limit:?}, connections still fail from {}", unserved.join(", "));
+    Ok(())
+}

@@ -1,0 +1,180 @@
+//! Small servers for backends, and their clients. They keep up with floods, and show what the backend sees.
+
+use std::collections::HashSet;
+use std::io::{Read as _, Write as _};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+use std::{slice, thread};
+
+use anyhow::{Context as _, Result, ensure};
+use lab::testbed::Host;
+use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover, set_socket_recv_buffer_size_force};
+use socket2::{Domain, SockRef, Socket, Type};
+
+use crate::harness::REPLY_TIMEOUT;
+use crate::harness::servers::wait_for_connection;
+
+/// The start of all data that only one client may get.
+pub(super) const PRIVATE: &str = "private";
+
+/// Interval of the private datagrams to each client.
+const STREAM_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Receive buffer for floods. A frame that has passed XDP counts as a page.
+pub(super) const FLOOD_BUFFER_BYTES: usize = 32 << 20;
+
+const BACKLOG: i32 = 4096;
+
+/// A thread that repeats a step until this value is dropped.
+pub(super) struct Worker {
+    is_over: Arc<AtomicBool>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Worker {
+    fn start(mut step: impl FnMut() + Send + 'static) -> Self {
+        let is_over = Arc::<AtomicBool>::default();
+        let seen = is_over.clone();
+        let thread = thread::spawn(move || {
+            while !seen.load(Ordering::Relaxed) {
+                step();
+            }
+        });
+        Self { is_over, thread: Some(thread) }
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        self.is_over.store(true, Ordering::Relaxed);
+        self.thread.take().map(JoinHandle::join);
+    }
+}
+
+/// Starts a TCP server that sends its client's address and `padding` spaces, and closes the connection.
+pub(super) fn start_greeter(host: &Host, port: u16, padding: usize) -> Result<Worker> {
+    let listener = host.run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)))??;
+    SockRef::from(&listener).listen(BACKLOG)?;
+    listener.set_nonblocking(true)?;
+    let padding = " ".repeat(padding);
+    Ok(Worker::start(move || match listener.accept() {
+        Ok((mut stream, client)) => {
+            // Clients report what they miss.
+            let _ = stream.set_write_timeout(Some(REPLY_TIMEOUT));
+            let _ = stream.write_all(format!("{}{padding}", client.ip().to_canonical()).as_bytes());
+        }
+        Err(_) => wait_for_connection(slice::from_ref(&listener)),
+    }))
+}
+
+/// The response of a server of [`start_greeter`].
+pub(super) struct Greeting {
+    /// The client's address, as the backend sees it.
+    pub(super) seen_source: IpAddr,
+    pub(super) padding: usize,
+}
+
+/// Connects from an address of this network namespace, and reads the greeting.
+pub(super) fn read_greeting(source: IpAddr, target: SocketAddr, timeout: Duration) -> Result<Greeting> {
+    let socket = Socket::new(Domain::for_address(target), Type::STREAM, None)?;
+    socket.bind(&SocketAddr::new(source, 0).into())?;
+    socket.connect_timeout(&target.into(), timeout).with_context(|| format!("from {source} to {target}"))?;
+    socket.set_read_timeout(Some(timeout))?;
+    let mut text = String::new();
+    TcpStream::from(socket).read_to_string(&mut text).with_context(|| format!("from {source} to {target}"))?;
+    let address = text.trim_end();
+    Ok(Greeting { seen_source: address.parse()?, padding: text.len() - address.len() })
+}
+
+/// A UDP server for IPv4. It echoes datagrams at once, except [`PRIVATE`] ones. As a QUIC server, it never fragments.
+pub(super) struct DatagramServer {
+    state: Arc<DatagramState>,
+    _worker: Worker,
+}
+
+#[derive(Default)]
+struct DatagramState {
+    is_streaming: AtomicBool,
+    private_requests: AtomicUsize,
+    /// The sources of the echoed datagrams.
+    sources: Mutex<HashSet<SocketAddr>>,
+}
+
+impl DatagramServer {
+    pub(super) fn start(host: &Host, port: u16) -> Result<Self> {
+        let socket = host.run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)))??;
+        socket.set_read_timeout(Some(STREAM_INTERVAL))?;
+        set_socket_recv_buffer_size_force(&socket, FLOOD_BUFFER_BYTES)?;
+        set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::DO)?;
+
+        let shared = Arc::<DatagramState>::default();
+        let state = shared.clone();
+        let mut private: Vec<(SocketAddr, Vec<u8>)> = Vec::new();
+        let mut streamed_at = Instant::now();
+        let mut buffer = [0; 1500];
+        let worker = Worker::start(move || {
+            // Clients report the replies that they miss. Health checks are empty.
+            match socket.recv_from(&mut buffer) {
+                Ok((length, source)) if buffer[..length].starts_with(PRIVATE.as_bytes()) => {
+                    private.push((source, buffer[..length].to_vec()));
+                    state.private_requests.store(private.len(), Ordering::Relaxed);
+                }
+                Ok((length @ 1.., source)) => {
+                    state.sources.lock().unwrap_or_else(PoisonError::into_inner).insert(source);
+                    let _ = socket.send_to(&buffer[..length], source);
+                }
+                _ => {}
+            }
+            if state.is_streaming.load(Ordering::Relaxed) && streamed_at.elapsed() >= STREAM_INTERVAL {
+                streamed_at = Instant::now();
+                private.iter().for_each(|(source, text)| drop(socket.send_to(text, source)));
+            }
+        });
+        Ok(Self { state: shared, _worker: worker })
+    }
+
+    /// Starts to echo each private datagram, again and again.
+    pub(super) fn start_streams(&self) {
+        self.state.is_streaming.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the number of private datagrams that have arrived.
+    pub(super) fn private_requests(&self) -> usize {
+        self.state.private_requests.load(Ordering::Relaxed)
+    }
+
+    /// Returns how many ports of this address have sent other datagrams.
+    pub(super) fn ports_of(&self, address: IpAddr) -> usize {
+        let sources = self.state.sources.lock().unwrap_or_else(PoisonError::into_inner);
+        sources.iter().filter(|source| source.ip() == address).count()
+    }
+}
+
+/// A client that has sent one datagram to a [`DatagramServer`].
+pub(super) struct DatagramClient {
+    socket: UdpSocket,
+    request: String,
+}
+
+impl DatagramClient {
+    /// Sends the request from an address of this network namespace.
+    pub(super) fn send(source: IpAddr, target: SocketAddr, request: String) -> Result<Self> {
+        let socket = UdpSocket::bind((source, 0))?;
+        socket.connect(target)?;
+        socket.send(request.as_bytes())?;
+        Ok(Self { socket, request })
+    }
+
+    /// Waits for the echo of the request.
+    pub(super) fn receive(&self, timeout: Duration) -> Result<()> {
+        let mut buffer = [0; 1500];
+        self.socket.set_read_timeout(Some(timeout))?;
+        let length = self.socket.recv(&mut buffer).context("no reply")?;
+        let reply = String::from_utf8_lossy(&buffer[..length]);
+        ensure!(reply == self.request, "the reply to `{}` is `{reply}`", self.request);
+        Ok(())
+    }
+}
