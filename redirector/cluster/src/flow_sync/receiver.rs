@@ -232,7 +232,8 @@ impl FlowReceiver {
         {
             ports.add_replica(&flow, place, position);
         }
-        outcome
+        // A packet that met the entry before its claim has removed it. The sender must not count it as delivered.
+        if connection().is_some() { outcome } else { FlowOutcome::Missed }
     }
 
     /// Returns whether a peer's flow gets its port on this node. Another flow may have it, and then one is outdated.
