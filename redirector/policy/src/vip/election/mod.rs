@@ -38,8 +38,8 @@ use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_ebpf::tables::NodeSet;
 
-use self::rules::has_quorum;
 pub use self::rules::{ShouldHold, should_hold};
+use self::rules::{has_quorum, hears_holder};
 use super::plan::HolderPlan;
 use crate::vip::liveness::{ClusterLiveness, Eligibility};
 
@@ -283,7 +283,8 @@ impl VipStateMachine {
     pub fn watched(&self) -> BTreeSet<IpAddr> {
         let is_next = |ranks: &[NodeId]| {
             let mut able = ranks.iter().filter(|node| **node == self.me || self.view.can_take_over(**node));
-            able.nth(1) == Some(&self.me)
+            // A node that is cut off from the holder would take over a working VIP, and could not forward to the holder.
+            able.nth(1) == Some(&self.me) && hears_holder(&self.view, self.me, ranks)
         };
         let watched = self.vips.iter().filter(|(_, (ranks, state))| *state == VipState::Standby && is_next(ranks));
         watched.map(|(vip, _)| *vip).collect()

@@ -26,11 +26,7 @@ pub fn should_hold(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> Shou
     let mut all_are_out = true;
     let mut one_has_failed = false;
     for &node in better.iter().filter(|node| view.members.contains(node)) {
-        let has_failed = if quorum {
-            is_quorum(view, |member| suspects(view, me, member, node))
-        } else {
-            !view.alive.is_alive(node.0)
-        };
+        let has_failed = has_failed(view, me, node);
         let is_out = has_failed || view.ineligible.contains(node.0);
         if !is_out && !view.without_agent.contains(node.0) {
             return ShouldHold::Other;
@@ -40,6 +36,23 @@ pub fn should_hold(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> Shou
     }
     // Clients may have the address of the failed node, and a node without an agent announces nothing.
     if quorum && (all_are_out || one_has_failed) { ShouldHold::Mine } else { ShouldHold::Perhaps }
+}
+
+/// Returns whether node `me` gets the heartbeats of the node that should hold a VIP. If not, the fault is between these
+/// two, since a majority still gets them.
+pub(super) fn hears_holder(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> bool {
+    let is_out =
+        |node: NodeId| !view.members.contains(&node) || has_failed(view, me, node) || view.ineligible.contains(node.0);
+    ranks.iter().find(|node| !is_out(**node)).is_some_and(|holder| view.alive.is_alive(holder.0))
+}
+
+/// Returns whether a majority suspects a node. Without a quorum in sight, the view of node `me` decides.
+fn has_failed(view: &ClusterLiveness, me: NodeId, node: NodeId) -> bool {
+    if has_quorum(view) {
+        is_quorum(view, |member| suspects(view, me, member, node))
+    } else {
+        !view.alive.is_alive(node.0)
+    }
 }
 
 /// Returns whether a member is known to suspect a node.

@@ -445,3 +445,14 @@ fn first_successor_holds_temporarily_until_the_holder_answers() {
     machine.handle_plan(&HolderPlan::from([(VIP, vec![NodeId(1), NodeId(3), ME])]), now);
     assert_eq!(machine.watched(), [].into());
 }
+
+#[test]
+fn node_that_is_cut_off_from_the_holder_does_not_watch_it() {
+    let now = Time::now();
+    let mut machine = machine(Standby, now);
+    machine.handle_plan(&HolderPlan::from([(VIP, vec![NodeId(1), NodeId(3), ME])]), now);
+    machine.handle_view(view(&[2, 3], &[1, 2, 3]), now);
+    assert_eq!(machine.watched(), [].into(), "only this node suspects it");
+    machine.handle_view(view(&[2, 3], &[2, 3]), now);
+    assert_eq!(machine.watched(), [VIP].into(), "the majority suspects it, so node 3 is the holder");
+}
