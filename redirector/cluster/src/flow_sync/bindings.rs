@@ -41,7 +41,9 @@ pub(super) fn merge(mine: &BindingClaim, theirs: &BindingClaim) -> MergeDecision
         }
     }
     // Their connection is the client's previous one, unless this SYN was a duplicate. The handshake will show.
-    if mine.is_opening && mine.age <= RECENT && !theirs.binding.succeeds(mine.binding) {
+    // A younger connection cannot be the previous one: the client has repeated its SYN, and that node has served it.
+    let may_be_previous = theirs.age >= mine.age && !theirs.binding.succeeds(mine.binding);
+    if mine.is_opening && mine.age <= RECENT && may_be_previous {
         return MergeDecision::Unclear;
     }
 
@@ -99,6 +101,12 @@ mod tests {
     #[test]
     fn replica_does_not_interrupt_a_handshake() {
         assert_eq!(merge(&BindingClaim { is_opening: true, ..claim(2, 2, 3000) }, &claim(1, 1, 3000)), Unclear);
+    }
+
+    #[test]
+    fn connection_of_a_repeated_syn_replaces_the_first_handshake() {
+        let first = BindingClaim { is_opening: true, age: 3, ..claim(2, 2, 3000) };
+        assert_eq!(merge(&first, &BindingClaim { age: 2, ..claim(1, 1, 3000) }), ConflictLost);
     }
 
     #[test]
