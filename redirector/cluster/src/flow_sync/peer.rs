@@ -31,6 +31,12 @@ const BACKOFF: Duration = Duration::from_millis(50);
 const REFUSED: Duration = Duration::from_secs(5);
 /// Time for a peer that has returned to install the committed configuration. That may take an election.
 const CATCH_UP: Duration = Duration::from_secs(10);
+/// Interval at which flows are sent again that the peer has missed.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Retries of a missed flow. They outlast a handshake that blocks its replica. Then the refresh rounds take over.
+const RETRIES: u8 = 16;
+/// Most flows that wait for a retry. A peer with a full table misses all flows, and must not get each of them many times.
+const MISSED_MAX: usize = 1024;
 /// Most credit that a full sync can save up while it cannot continue.
 const CREDIT_MAX: Duration = Duration::from_millis(100);
 /// Longest lag that the histogram records, in µs.
@@ -49,9 +55,16 @@ pub(super) struct Pending {
     pub(super) queued: Time,
     /// Send the flow although the peer needs no copy: the peer had chosen another backend.
     pub(super) is_correction: bool,
+    /// How often the peer has missed it.
+    pub(super) misses: u8,
 }
 
 impl Pending {
+    /// Creates the queue entry of a flow that no event has reported.
+    pub(super) fn new(key: FlowKey, now: Time) -> Self {
+        Self { key, changed: None, queued: now, is_correction: false, misses: 0 }
+    }
+
     /// Returns when the peer should have learned about the flow.
     fn since(&self) -> Time {
         self.changed.map_or(self.queued, |changed| changed.min(self.queued))
@@ -75,6 +88,8 @@ pub(super) struct FullSync {
     credited: Option<Time>,
     /// Set at the end of the scan: the peer is in sync after this many of its flows are delivered.
     until: Option<u64>,
+    /// Whether the missed flows have been queued again after the scan.
+    has_retried: bool,
 }
 
 impl FullSync {
@@ -111,6 +126,9 @@ pub(super) struct Peer {
     pub(super) pending: VecDeque<Pending>,
     pending_max: usize,
     queued: u64,
+    /// Flows that wait for a retry, and when that is due.
+    missed: Vec<Pending>,
+    retry_at: Time,
     pub(super) flight: Option<InFlightBatch>,
     pub(super) sequence: u64,
     /// Last sync status that the peer received, and when.
@@ -136,6 +154,8 @@ impl Peer {
             pending: VecDeque::new(),
             pending_max,
             queued: 0,
+            missed: Vec::new(),
+            retry_at: Time::ZERO,
             flight: None,
             sequence: 0,
             last_status: None,
@@ -171,6 +191,7 @@ impl Peer {
         self.flight = None;
         self.queued -= self.pending.len() as u64;
         self.pending.clear();
+        self.missed.clear();
     }
 
     pub(super) fn set_incarnation(&mut self, incarnation: u64, now: Time) {
@@ -181,7 +202,7 @@ impl Peer {
     }
 
     /// Repeats the full sync of a peer that has returned with an old configuration. It would otherwise count as in sync,
-    /// and serve without the flows of backends that have changed since. Later misses are left to the refresh rounds.
+    /// and serve without the flows of backends that have changed since. Later misses are left to the retries.
     pub(super) fn handle_unknown_names(&mut self, now: Time) {
         if now - self.returned_at < CATCH_UP {
             self.resynchronise();
@@ -221,25 +242,57 @@ impl Peer {
         }
     }
 
+    /// Schedules a retry for a flow that could not be sent or stored. Most causes are brief, such as a race with a packet.
+    pub(super) fn handle_miss(&mut self, flow: Pending, now: Time) {
+        self.counters.missed += u64::from(flow.misses == 0);
+        if flow.misses >= RETRIES || self.missed.len() >= MISSED_MAX {
+            return;
+        }
+        if self.missed.is_empty() {
+            self.retry_at = now + RETRY_INTERVAL;
+        }
+        self.missed.push(Pending { misses: flow.misses + 1, ..flow });
+    }
+
+    /// Queues the missed flows again, if their retry is due.
+    pub(super) fn retry_if_due(&mut self, now: Time) {
+        if now >= self.retry_at {
+            self.retry(now);
+        }
+    }
+
+    fn retry(&mut self, now: Time) {
+        for flow in std::mem::take(&mut self.missed) {
+            // The wait for a retry is no backlog, which would make this node shed load.
+            self.push(Pending { changed: None, queued: now, ..flow });
+        }
+    }
+
     fn in_flight(&self) -> usize {
         self.flight.as_ref().map_or(0, |flight| flight.flows.len())
     }
 
-    pub(super) fn end_walk(&mut self) {
+    pub(super) fn end_walk(&mut self, now: Time) {
         if let Some(full_sync) = &mut self.full_sync {
             full_sync.until = Some(self.queued);
         }
-        self.finish_sync_if_delivered();
+        self.finish_sync_if_delivered(now);
     }
 
-    /// Marks the peer in sync after all flows found by the scan are delivered.
-    pub(super) fn finish_sync_if_delivered(&mut self) {
+    /// Marks the peer in sync after all flows found by the scan are delivered, and the missed ones were sent again.
+    pub(super) fn finish_sync_if_delivered(&mut self, now: Time) {
         let delivered = self.queued - (self.pending.len() + self.in_flight()) as u64;
-        if self.full_sync.is_some_and(|full_sync| full_sync.until.is_some_and(|until| delivered >= until)) {
-            self.full_sync = None;
-            if self.sync_again {
-                self.restart();
-            }
+        let is_delivered = |full_sync: &FullSync| full_sync.until.is_some_and(|until| delivered >= until);
+        let Some(full_sync) = self.full_sync.filter(is_delivered) else { return };
+        // A peer that is in sync resets the backends of the connections that it lacks.
+        if !self.missed.is_empty() && !full_sync.has_retried {
+            self.retry(now);
+            self.full_sync = Some(FullSync { until: Some(self.queued), has_retried: true, ..full_sync });
+            return;
+        }
+        self.full_sync = None;
+        if self.sync_again {
+            self.restart();
         }
     }
 

@@ -152,7 +152,7 @@ impl FlowSender {
         // The flow's service is not known before its batch is written.
         let may_need = |peer: &Peer| peer.wanted.holds(slot) || !self.view.extra_replica_services.is_empty();
         for peer in self.peers.values_mut().filter(|peer| peer.is_connected() && may_need(peer)) {
-            peer.push(Pending { key, changed: Some(changed), queued: now, is_correction: false });
+            peer.push(Pending { changed: Some(changed), ..Pending::new(key, now) });
         }
     }
 
@@ -163,7 +163,7 @@ impl FlowSender {
         let slot = self.slot(&key);
         let needs_result = |id: NodeId, peer: &Peer| peer.is_connected() && (id == teller || peer.wanted.holds(slot));
         for (&id, peer) in self.peers.iter_mut().filter(|(id, peer)| needs_result(**id, peer)) {
-            peer.push(Pending { key, changed: None, queued: now, is_correction: id == teller });
+            peer.push(Pending { is_correction: id == teller, ..Pending::new(key, now) });
         }
     }
 
@@ -201,7 +201,7 @@ impl FlowSender {
             let missed: HashSet<u16> = response.missed.into_iter().collect();
             for (place, (flow, held)) in flight.flows.iter().enumerate() {
                 if missed.contains(&(place as u16)) {
-                    peer.counters.missed += 1;
+                    peer.handle_miss(*flow, now);
                     continue;
                 }
                 // A record of an extra replica would replace that of an owner.
@@ -213,7 +213,7 @@ impl FlowSender {
                 }
                 peer.acknowledge(flow, now);
             }
-            return peer.finish_sync_if_delivered();
+            return peer.finish_sync_if_delivered(now);
         }
         peer.put_back(flight);
         match response.verdict {
@@ -240,7 +240,7 @@ impl FlowSender {
         self.resync_rate.flows_per_second = flows_per_second;
     }
 
-    /// Continues the full syncs and the refresh round, as far as time and limits allow.
+    /// Continues the retries, the full syncs and the refresh round, as far as time and limits allow.
     pub fn handle_tick(&mut self, flows: &impl Flows, now: Time) {
         self.restart_outdated_syncs();
         self.refresh_copies(flows, now);
@@ -249,6 +249,7 @@ impl FlowSender {
         let live = &self.live;
         let mask = self.mask();
         for (&id, peer) in &mut self.peers {
+            peer.retry_if_due(now);
             let Some(mut full_sync) = peer.full_sync.filter(|full_sync| full_sync.is_scanning()) else { continue };
             full_sync.add_credit(now);
             let end = (full_sync.place + PLACES_A_TICK).min(flows.places());
@@ -263,14 +264,14 @@ impl FlowSender {
                         if !full_sync.take_credit(pace.flows_per_second) {
                             break;
                         }
-                        peer.push(Pending { key, changed: None, queued: now, is_correction: false });
+                        peer.push(Pending::new(key, now));
                     }
                 }
                 full_sync.place += 1;
             }
             peer.full_sync = Some(full_sync);
             if full_sync.place >= flows.places() {
-                peer.end_walk();
+                peer.end_walk(now);
             }
         }
     }
@@ -320,17 +321,16 @@ impl FlowSender {
         // A flow's record has room for three copies. So a node outside the ranks leaves the other owners to the first.
         let owner = self.view.owner(slot);
         let is_refreshed = |id: NodeId, peer: &Peer| peer.state() == SyncState::InSync && (!is_outside || id == owner);
-        let pending = || Pending { key, changed: None, queued: now, is_correction: false };
         let mut is_outdated = false;
         for (&id, peer) in self.peers.iter_mut().filter(|(id, peer)| is_refreshed(**id, peer)) {
             if peer.wanted.holds(slot) && needs_update(flows, flow, self.live.held(&key, id), now) {
-                peer.push(pending());
+                peer.push(Pending::new(key, now));
                 is_outdated = true;
             }
         }
         if is_outdated && self.view.extra_replica_services.contains(&flow.record.service) {
             for peer in self.peers.values_mut().filter(|peer| peer.is_connected() && !peer.wanted.holds(slot)) {
-                peer.push(pending());
+                peer.push(Pending::new(key, now));
             }
         }
     }
@@ -443,15 +443,16 @@ impl FlowSender {
                 continue;
             }
             let Some(port_place) = self.reserve_port(to, &flow, flows, names, now) else {
-                peer.counters.missed += u64::from(flow.binding().end_flags() == 0);
+                if flow.binding().end_flags() == 0 {
+                    peer.handle_miss(waiting, now);
+                }
                 continue;
             };
             let service = names.name(kind::SERVICE, u32::from(flow.record.service)).unwrap_or_default();
             let backend = names.name(kind::BACKEND, u32::from(flow.entry.backend())).unwrap_or_default();
             match writer.push(&copy_of(key, &flow, origin, port_place, now), service, backend) {
                 Ok(()) => sent.push((waiting, PeerCopy::of(flow.entry, flow.binding(), now))),
-                // The next refresh round finds flows again whose names are not known yet.
-                Err(NotWritten::Name | NotWritten::State) => peer.counters.missed += 1,
+                Err(NotWritten::Name | NotWritten::State) => peer.handle_miss(waiting, now),
                 Err(NotWritten::Full) => {
                     peer.pending.push_front(waiting);
                     break;
@@ -459,7 +460,7 @@ impl FlowSender {
             }
         }
         if sent.is_empty() {
-            peer.finish_sync_if_delivered();
+            peer.finish_sync_if_delivered(now);
         }
         sent
     }

@@ -259,6 +259,43 @@ fn flow_with_unknown_names_is_sent_again_until_names_are_known() {
 }
 
 #[test]
+fn missed_flow_is_sent_again_within_a_second() {
+    let mut world = World::new(2);
+    world.run(SECOND);
+    for port in 0..20 {
+        world.node(NodeId(2)).flows.refusals.set(1);
+        world.record(NodeId(1), port, 1, FlowState::Established);
+        world.run(SECOND);
+        world.assert_same();
+    }
+    assert_eq!(world.counters(NodeId(1), NodeId(2)).missed, 20);
+}
+
+#[test]
+fn full_sync_repeats_missed_flows_before_it_ends() {
+    let mut world = World::new(2);
+    world.connect(NodeId(1), NodeId(2), false);
+    (0..10).for_each(|port| world.record(NodeId(1), port, 1, FlowState::Established));
+    world.node(NodeId(2)).flows.refusals.set(3);
+    world.connect(NodeId(1), NodeId(2), true);
+    for _ in 0..100 {
+        world.run(5 * MILLISECOND);
+        let is_complete = world.complete(NodeId(2)).contains(&NodeId(1));
+        assert!(!is_complete || world.node(NodeId(2)).flows.len() == 10);
+    }
+    assert!(world.complete(NodeId(2)).contains(&NodeId(1)));
+}
+
+#[test]
+fn peer_with_a_full_table_gets_in_sync() {
+    let mut world = World::new(2);
+    world.node(NodeId(2)).flows.refusals.set(usize::MAX);
+    (0..3_000).for_each(|port| world.record_unheard(NodeId(1), port, 1));
+    world.run(6 * SECOND);
+    assert!(world.complete(NodeId(2)).contains(&NodeId(1)));
+}
+
+#[test]
 fn next_rank_gets_copies_after_an_owner_fails() {
     let mut world = World::new(3);
     (0..600).for_each(|port| world.record(NodeId(1), port, 1, FlowState::Established));

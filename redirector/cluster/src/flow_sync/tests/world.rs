@@ -1,6 +1,6 @@
 //! Simulated nodes and the network between them.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,6 +43,8 @@ const IDLE: [u16; 8] = [0, 40, 7_200, 40, 40, 40, 40, 0];
 pub(super) struct Table {
     places: RefCell<Vec<Flow>>,
     by_key: RefCell<HashMap<FlowKey, usize>>,
+    /// Number of the next inserts that fail.
+    pub(super) refusals: Cell<usize>,
 }
 
 impl Table {
@@ -85,6 +87,9 @@ impl Flows for Table {
         entry: &dyn Fn(u32) -> FlowEntry,
         takes: &dyn Fn(&Flow) -> bool,
     ) -> InsertResult {
+        if self.refusals.replace(self.refusals.get().saturating_sub(1)) > 0 {
+            return InsertResult::Full;
+        }
         let key = FlowKey::new(&record.tuple, false);
         let put = match self.find(&key) {
             Some(flow) if !takes(&flow) => return InsertResult::Kept,
