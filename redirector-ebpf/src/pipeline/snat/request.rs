@@ -133,7 +133,11 @@ fn bind<T: Subprograms>(tables: &T, node: &LocalNode, context: &mut PacketContex
     if (addresses == 0 || !opens_flow || lacks_flows(tables) || is_fragment_of_peer(tables, node, context))
         && let Some(destination) = leave_to_peer(tables, node, context)
     {
-        BoundFlow::read(tables, context)?.remove();
+        // An assured entry may be a replica whose claim the agent is about to write. Its sender would not send it again.
+        let flow = BoundFlow::read(tables, context)?;
+        if !flow.entry.is_assured() {
+            flow.remove();
+        }
         return Ok(Some(destination));
     }
     if !opens_flow {

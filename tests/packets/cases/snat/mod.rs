@@ -170,11 +170,19 @@ impl Node {
     }
 
     fn store_replica(&self, flow: &Flow) {
+        self.store_entry(flow);
+        self.store_claim(flow);
+    }
+
+    fn store_entry(&self, flow: &Flow) {
         let node = &self.0.desired.node;
         let copy = FlowInsert { record: &flow.record, v6: false, idle: &node.idle, now: self.0.now.get() };
         self.0.flows.insert(&node.hash_key, &copy, |_| flow.entry, |_| true);
+    }
+
+    fn store_claim(&self, flow: &Flow) {
         let replica = self.flow(flow.source()).unwrap();
-        assert!(self.ports().take(&replica, self.place(&replica), &node.snat_sources, None));
+        assert!(self.ports().take(&replica, self.place(&replica), &self.0.desired.node.snat_sources, None));
     }
 
     /// Sends a packet from more clients than there are ports. Returns the sources that they got.

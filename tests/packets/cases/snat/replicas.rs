@@ -101,6 +101,19 @@ fn node_without_its_flows_leaves_packets_to_a_peer() {
 }
 
 #[test]
+fn replica_survives_a_packet_that_arrives_before_its_claim() {
+    let before_reboot = Node::new(1);
+    let source = before_reboot.connect(client(1)).unwrap();
+    let flow = before_reboot.flow(client(1)).unwrap();
+
+    let node = Node::new(1);
+    node.store_entry(&flow);
+    assert_eq!(node.reason(request(client(1))), Reason::ForwardedFinal);
+    node.store_claim(&flow);
+    assert_eq!(node.client_of(reply(source)), Some(client(1)));
+}
+
+#[test]
 fn unknown_connection_is_reset_if_no_replica_comes() {
     assert_eq!(Node::new(1).reason(request(client(1))), Reason::ForwardedFinal);
     let second = Node::new(2);
