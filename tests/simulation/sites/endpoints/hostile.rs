@@ -8,8 +8,10 @@ use redirector_base::node::NodeId;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::pipeline::owner::first_alive;
+use redirector_ebpf::tables::Tables as _;
 use smoltcp::wire::{TcpControl, TcpSeqNumber};
 
+use super::clients::Promise;
 use super::packet::{Header, Identity, Message, Packet, flow_tuple};
 use super::{Endpoints, FLOODED_TCP, FLOODED_UDP, target};
 use crate::{Failure, SECOND};
@@ -110,7 +112,7 @@ impl Endpoints {
         let mut sources = (0..8 * flood.flows as u32).map(|number| flood.source(number));
         let mut passed = 0;
         for _ in 0..flood.flows / FLOWS_PER_STEP {
-            // In a fuller table, some buckets are full, and evict the flows that are not assured.
+            // In a fuller table, many buckets have no room for a new flow.
             let may_evict = passed + FLOWS_PER_STEP > self.site.layout.flows * 3 / 8;
             if flood.is_distributed || may_evict {
                 self.note_disturbance();
@@ -123,10 +125,28 @@ impl Endpoints {
                     Attack::Scan | Attack::Hoard => self.send_syn(flood.attack, source, node),
                 });
             }
+            self.excuse_evicted_flows(node);
             self.step()?;
         }
         self.site.world.log(format_args!("{passed} flows of the flood have reached the backend"));
         Ok(())
+    }
+
+    /// Ends the promise to each UDP client whose entry a full bucket has evicted. A single datagram may be forged, so its
+    /// entry goes first. The client loses its reply, but nobody else may get it.
+    fn excuse_evicted_flows(&mut self, node: NodeId) {
+        let Some(plane) = &self.site.world.hosts[usize::from(node) - 1].plane else { return };
+        let tables = &plane.tables.memory;
+        for client in self.clients.values_mut().filter(|client| client.stack.is_none()) {
+            let tuple = flow_tuple(client.address(), client.target, protocol::UDP);
+            let (index, tag) = FlowHash::of(&plane.hash_key(), &tuple, false).entry(tables.bucket_mask(false));
+            let bucket = tables.bucket(false, index).expect("the index fits the mask");
+            // A flow that has found no port leaves the way empty that it has taken.
+            let is_crowded = bucket.entries.iter().filter(|entry| entry.load() == 0).count() <= 1;
+            if is_crowded && !bucket.has_tag(tag) {
+                client.promise = Promise::None;
+            }
+        }
     }
 
     /// Returns the owner of a flow by the tables of a node. Flows of other owners would only cost time.
