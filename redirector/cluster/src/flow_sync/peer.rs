@@ -227,6 +227,8 @@ impl Peer {
     pub(super) fn restart(&mut self) {
         self.counters.full_syncs += 1;
         self.full_sync = Some(FullSync::default());
+        // The scan finds them again.
+        self.missed.clear();
         self.sync_again = false;
         self.last_status = None;
     }
@@ -245,7 +247,8 @@ impl Peer {
     /// Schedules a retry for a flow that could not be sent or stored. Most causes are brief, such as a race with a packet.
     pub(super) fn handle_miss(&mut self, flow: Pending, now: Time) {
         self.counters.missed += u64::from(flow.misses == 0);
-        if flow.misses >= RETRIES || self.missed.len() >= MISSED_MAX {
+        // Retries that overflow the queue would start one full sync after another.
+        if flow.misses >= RETRIES || self.missed.len() >= MISSED_MAX.min(self.pending_max / 4) {
             return;
         }
         if self.missed.is_empty() {
