@@ -38,6 +38,18 @@ fn client_that_hoards_ports_is_refused_first() {
 }
 
 #[test]
+fn site_with_many_ipv6_subnets_gets_a_quarter_of_the_reserve() {
+    let node = Node::new(1);
+    let is_served = |site: u16, subnet: u16| {
+        let client = SocketAddr::from(([0x2001, 0xdb8, site, subnet, 0, 0, 0, 1], 40_000));
+        node.reason(udp_between(client, "[2001:db8:100::1]:80".parse().unwrap())) == Reason::Served
+    };
+    let hoarded = (0..2 * PORTS.size() as u16).filter(|subnet| is_served(0xa, *subnet)).count();
+    assert_eq!(hoarded as u32, PORTS.common + PORTS.reserve / 4);
+    assert!((0..20).all(|subnet| is_served(0xb, subnet)));
+}
+
+#[test]
 fn rejected_flow_is_counted_and_leaves_other_backends_their_ports() {
     let mut config = node::snat_configuration(1);
     let mut pool = PoolConfig::clone(&config.pools[0]);
