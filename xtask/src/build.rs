@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
 use crate::arch::Arch;
-use crate::{ebpf, step, user};
+use crate::{ebpf, prebuilt, step, user};
 
 /// How the workspace is compiled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub struct Program {
 pub const REDIRECTOR: Program = Program { package: "redirector", name: "redirector" };
 /// The example application for hot standby.
 pub const CALL_SERVER: Program = Program { package: "redirector-client", name: "call-server" };
-/// Lab, demo, chaos and benchmarks. It builds without the BPF toolchain.
+/// Lab, demo, chaos and benchmarks.
 pub const LAB: Program = Program { package: "lab", name: "lab" };
 /// The controller for Kubernetes. Only [`crate::controller`] can build it.
 pub(crate) const CONTROLLER: Program = Program { package: "redirector-kubernetes", name: "redirector-kubernetes" };
@@ -171,11 +171,14 @@ impl Executable {
     }
 }
 
-/// Builds one of the BPF objects and returns its path.
+/// Returns the path of one of the BPF objects: the checked-in one, or a new one if the sources have changed.
 ///
 /// # Errors
-/// If the BPF toolchain is missing, or the build fails.
+/// If it must be compiled, and the BPF toolchain is missing or the build fails.
 pub fn bpf_object(object: &str) -> Result<PathBuf> {
+    if prebuilt::is_current(step::workspace())? {
+        return Ok(prebuilt::path(step::workspace(), object));
+    }
     let target = step::target();
     let toolchain = ebpf::Toolchain::find()?;
     let _lock = user::with_file_rights(|| ebpf::lock(&target))?;

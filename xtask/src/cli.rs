@@ -2,7 +2,7 @@
 
 use clap::Parser;
 
-use crate::{launch, package, setup, sim, test};
+use crate::{launch, package, refresh, setup, sim, test};
 
 /// Development of Redirector.
 #[derive(Parser)]
@@ -14,8 +14,8 @@ pub enum Command {
         #[arg(long = "for", value_enum, default_value_t = setup::Purpose::Test)]
         purpose: setup::Purpose,
     },
-    /// Build only the BPF object, and print its path.
-    BuildEbpf,
+    /// Compile the BPF objects, and replace the checked-in ones. Do this after a change of redirector-ebpf.
+    BuildEbpf(refresh::Args),
     /// Build a .deb, an .rpm and a tarball. They get the binary in REDIRECTOR_BIN, or else a release build.
     ///
     /// Also build the image and the Helm chart of the controller for Kubernetes.

@@ -1,4 +1,4 @@
-//! Builds the BPF object: finds a compiler and a linker, then runs cargo.
+//! Compiles a BPF object: finds a compiler and a linker, then runs cargo.
 //!
 //! `redirector/object/build.rs` includes this file too, so it uses only the standard library and `anyhow`.
 
@@ -11,16 +11,19 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 
 /// Advice for every error that a missing tool causes.
 pub const SETUP_HINT: &str =
-    "run `cargo xtask setup --for build`: it installs missing tools, or prints the commands to do so";
+    "run `cargo xtask setup --for ebpf`: it installs missing tools, or prints the commands to do so";
 
 /// Directory or rustup name of the toolchain to use. Overrides the search.
 pub const TOOLCHAIN_ENV: &str = "REDIRECTOR_EBPF_TOOLCHAIN";
 
-/// A ready object, for packagers whose machines lack the BPF toolchain.
+/// Path of an object to embed, whatever the sources are.
 pub const OBJECT_ENV: &str = "REDIRECTOR_EBPF_OBJECT";
 
 /// Where Debian's `rustc-web` and `rust-web-src` put their files.
 pub const SYSTEM: &str = "/usr";
+
+/// The source of the standard library, in a toolchain.
+const RUST_SOURCE: &str = "lib/rustlib/src/rust";
 
 /// A compiler that can build `core` for BPF, and a linker that reads what it emits.
 #[derive(Debug)]
@@ -78,7 +81,7 @@ pub fn compilers() -> Result<Vec<Compiler>> {
 
 impl Compiler {
     fn at(root: PathBuf) -> Result<Self> {
-        let core = root.join("lib/rustlib/src/rust/library/core/src/lib.rs");
+        let core = root.join(RUST_SOURCE).join("library/core/src/lib.rs");
         ensure!(core.is_file(), "no source of `core` in {}", root.display());
         let cargo = root.join("bin/cargo");
         ensure!(cargo.is_file(), "no {}", cargo.display());
@@ -117,10 +120,18 @@ pub fn linker_for(llvm: u32) -> Result<PathBuf> {
     Err(why)
 }
 
+/// The crate of the BPF programs, and its directory in the workspace.
+pub const PACKAGE: &str = "redirector-ebpf";
 /// Name of the object with the data plane.
 pub const OBJECT: &str = "redirector-ebpf";
 /// Name of the object with the benchmark's programs.
 pub const BENCH_OBJECT: &str = "redirector-bench";
+
+/// The architecture selects only aya's types for registers and `char`, which XDP does not use. So one object serves amd64
+/// and arm64. The linker makes BTF from the debug information.
+pub const RUSTFLAGS: [&str; 3] = ["--cfg=bpf_target_arch=\"x86_64\"", "-Cdebuginfo=2", "-Clink-arg=--btf"];
+
+const TRIPLE: &str = "bpfel-unknown-none";
 
 /// Builds an object and returns its path. Uses its own target directory below `target`, which all profiles share: the
 /// cargo that runs the build script holds the lock of `target`. `command` makes the command for a program.
@@ -135,21 +146,21 @@ pub fn build(
     command: fn(PathBuf) -> Command,
 ) -> Result<PathBuf> {
     let target = target.join("ebpf");
-    let triple = if cfg!(target_endian = "big") { "bpfeb-unknown-none" } else { "bpfel-unknown-none" };
-    let arch = format!("--cfg=bpf_target_arch=\"{}\"", env::consts::ARCH);
     let Toolchain { compiler, linker } = toolchain;
+    let mut flags = RUSTFLAGS.map(str::to_owned).to_vec();
+    flags.extend(path_remappings(workspace, compiler));
     let path = env::join_paths(linker.parent().map(PathBuf::from).into_iter().chain(search_path()))?;
     let mut cargo = command(compiler.root.join("bin/cargo"));
     cargo
         .args(["build", "--quiet", "--release", "-Zbuild-std=core"])
-        .args(["--package", "redirector-ebpf", "--bin", object, "--target", triple, "--target-dir"])
+        .args(["--package", PACKAGE, "--bin", object, "--target", TRIPLE, "--target-dir"])
         .arg(&target)
         .current_dir(workspace)
         .env("PATH", path)
         .env("RUSTC", compiler.root.join("bin/rustc"))
         // Without this, a stable compiler does not build `core` and rejects the feature for BPF assembly.
         .env("RUSTC_BOOTSTRAP", "1")
-        .env("CARGO_ENCODED_RUSTFLAGS", [&arch, "-Cdebuginfo=2", "-Clink-arg=--btf"].join("\x1f"));
+        .env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
     // An outer cargo, clippy or rustup sets the first five for its own compiler. Incremental builds double the number
     // of verified instructions.
     for variable in
@@ -161,7 +172,29 @@ pub fn build(
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "building the eBPF programs with {} failed\n{stderr}", compiler.root.display());
     eprint!("{stderr}");
-    Ok(target.join(triple).join("release").join(object))
+    Ok(target.join(TRIPLE).join("release").join(object))
+}
+
+/// Returns the flags that keep this machine's paths out of an object, so that every checkout compiles to the same bytes.
+///
+/// Our own paths become relative. The linker then still finds the files, and copies their lines to the BTF, from where the
+/// verifier quotes them.
+fn path_remappings(workspace: &Path, compiler: &Compiler) -> Vec<String> {
+    // The last match wins, and the other directories may lie in the workspace.
+    let mut places = vec![(workspace.to_owned(), "."), (compiler.root.join(RUST_SOURCE), "/rust")];
+    let registries = fs::read_dir(cargo_home().join("registry/src")).into_iter().flatten().flatten();
+    places.extend(registries.map(|registry| (registry.path(), "/crates")));
+
+    let mut flags = Vec::new();
+    for (place, name) in places {
+        // The compiler sees a directory both with and without its symbolic links resolved.
+        let spellings = [place.canonicalize().ok(), Some(place)].into_iter().flatten();
+        let absolute = spellings.filter(|path| path.is_absolute());
+        flags.extend(absolute.map(|path| format!("--remap-path-prefix={}={name}", path.display())));
+    }
+    // The flags must not depend on how the caller spells the workspace, or cargo would compile `core` again.
+    flags.dedup();
+    flags
 }
 
 /// Blocks other builds of the object, so that no build copies a partly written file, or uses a partly installed toolchain.

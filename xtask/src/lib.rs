@@ -11,6 +11,8 @@ pub mod controller;
 pub mod ebpf;
 pub mod launch;
 pub mod package;
+pub mod prebuilt;
+pub mod refresh;
 pub mod setup;
 pub mod sim;
 pub mod step;

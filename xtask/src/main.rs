@@ -5,12 +5,12 @@ use std::process::ExitCode;
 
 use clap::Parser as _;
 use xtask::cli::Command;
-use xtask::{build, ebpf, launch, package, setup, sim, step, test};
+use xtask::{launch, package, refresh, setup, sim, step, test};
 
 fn main() -> ExitCode {
     step::exit_code(match Command::parse() {
         Command::Setup { purpose } => setup::command(purpose),
-        Command::BuildEbpf => build::bpf_object(ebpf::OBJECT).map(|path| println!("{}", path.display())),
+        Command::BuildEbpf(args) => refresh::command(&args),
         Command::Package(args) => package::command(&args),
         Command::Test(args) => test::command(&args),
         Command::Sim(args) => sim::command(&args),

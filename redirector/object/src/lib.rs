@@ -1,4 +1,4 @@
-//! Builds and embeds the BPF object. Only this crate needs the BPF toolchain, so the others compile beside it.
+//! Embeds the BPF object. The build takes it from `prebuilt/`, and compiles it only if its sources have changed.
 #![deny(missing_docs, unsafe_code)]
 
 /// The BPF object: the XDP programs and their maps.

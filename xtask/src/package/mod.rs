@@ -75,7 +75,7 @@ fn product(arch: Arch) -> Result<PathBuf> {
         return Ok(binary);
     }
     // A cross build needs the BPF toolchain from its start.
-    setup::command(Purpose::Build)?;
+    setup::command(if arch == Arch::HOST { Purpose::Build } else { Purpose::Arm64 })?;
     Ok(Built::by(&mut Profile::Release.product_for(arch)?)?.program(REDIRECTOR)?.to_owned())
 }
 

@@ -14,7 +14,7 @@ pub use programs::Purpose;
 use programs::{PROGRAMS, Program, Source};
 
 use crate::ebpf::{self, Compiler, Toolchain};
-use crate::{step, user};
+use crate::{prebuilt, step, user};
 
 /// Why the demo, the tests and the benchmarks need root.
 pub const WHY_ROOT: &str = "install missing packages, load BPF programs and create network namespaces";
@@ -42,7 +42,7 @@ pub fn command(purpose: Purpose) -> Result<()> {
 /// # Errors
 /// The installation or `build` fails. If both do, the error is that of the installation.
 pub fn install_during<T>(purpose: Purpose, build: impl FnOnce() -> Result<T>) -> Result<T> {
-    let lacks_toolchain = env::var_os(ebpf::OBJECT_ENV).is_none() && Toolchain::find().is_err();
+    let lacks_toolchain = needs_toolchain(purpose)? && Toolchain::find().is_err();
     // This process starts again under sudo, which must not happen during the build.
     if lacks_toolchain && is_installed("apt-get") {
         user::become_root("install the BPF toolchain")?;
@@ -71,6 +71,14 @@ pub fn install_during<T>(purpose: Purpose, build: impl FnOnce() -> Result<T>) ->
         installer.join().unwrap_or_else(|panic| resume_unwind(panic))?;
         built
     })
+}
+
+/// Returns whether BPF programs get compiled: because `purpose` asks for it, or because their sources have changed.
+fn needs_toolchain(purpose: Purpose) -> Result<bool> {
+    if purpose.includes(Purpose::Ebpf) {
+        return Ok(true);
+    }
+    Ok(env::var_os(ebpf::OBJECT_ENV).is_none() && !prebuilt::is_current(step::workspace())?)
 }
 
 /// Installs what `purpose` needs, except for the BPF toolchain.

@@ -8,8 +8,10 @@ const KUBERNETES_SERVER: &str = "kubernetes-server=1.34";
 /// What to prepare the machine for. Each includes the build.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Purpose {
-    /// Build everything.
+    /// Build everything. That needs no tool until the sources of the BPF objects change.
     Build,
+    /// Compile the BPF objects.
+    Ebpf,
     /// Run the demo, the lab and chaos.
     Demo,
     /// Run the demo of hot standby.
@@ -38,9 +40,11 @@ impl Purpose {
     /// Returns whether this purpose needs all programs of the other.
     pub(super) fn includes(self, other: Self) -> bool {
         let smaller: &[Self] = match self {
-            Self::Build | Self::Demo | Self::Package | Self::Arm64 => &[],
+            Self::Build | Self::Ebpf | Self::Demo | Self::Package => &[],
+            // A cross build compiles the standard library with the BPF toolchain.
+            Self::Arm64 => &[Self::Ebpf],
             Self::StandbyDemo | Self::KubernetesDemo | Self::StandbyChaos | Self::Test | Self::Bench => &[Self::Demo],
-            Self::Ci => &[Self::Test, Self::StandbyDemo, Self::StandbyChaos, Self::Package],
+            Self::Ci => &[Self::Test, Self::StandbyDemo, Self::StandbyChaos, Self::Package, Self::Ebpf],
             Self::LongTests => &[Self::Ci],
             Self::Full => &[Self::LongTests, Self::Arm64],
         };

@@ -16,6 +16,7 @@ use tier::{PROMISES, Tier};
 
 use crate::arch::Arch;
 use crate::build::{Built, LAB, REDIRECTOR, SIM};
+use crate::refresh::{self, Comparison, Objects};
 use crate::setup::{self, Purpose};
 use crate::step::{self, Report};
 use crate::{controller, sim, user};
@@ -52,8 +53,10 @@ pub struct Args {
 /// The steps after the build, in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Step {
-    /// The code is formatted, and neither the compiler nor clippy warns.
+    /// The code is formatted, neither the compiler nor clippy warns, and the checked-in BPF objects are current.
     Lint,
+    /// The sources compile to the same bytes as the checked-in BPF objects have.
+    Objects,
     /// Licences, duplicates and sources of the dependencies.
     Deny,
     /// Unit, packet, property, differential and namespace tests.
@@ -77,7 +80,7 @@ impl Step {
     fn tier(self) -> Tier {
         match self {
             Self::Lint | Self::Test | Self::E2e | Self::Sim => Tier::Default,
-            Self::Alone | Self::Kernel => Tier::Ci,
+            Self::Objects | Self::Alone | Self::Kernel => Tier::Ci,
             Self::Deny | Self::Nics | Self::Arm64 => Tier::Full,
         }
     }
@@ -119,25 +122,36 @@ pub fn command(args: &Args) -> Result<()> {
 
     let tier = args.tier();
     let mut report = Report::default();
-    let built = report.step("build", "the product and all tests", || {
-        let mut cargo = tier.profile().cargo(&["build", "--workspace", "--bins", "--tests"]);
-        if tier != Tier::Default {
-            cargo.arg("--bench=*");
-        }
-        setup::install_during(tier.purpose(), || Built::by(&mut cargo))
-    });
-    let Some(built) = built else { return report.finish() };
+    let built =
+        report.step("build", "the product and all tests", || setup::install_during(tier.purpose(), || build(args)));
+    let Some((built, objects)) = built else { return report.finish() };
 
     let runner = Runner::new(tier, built.program(REDIRECTOR)?)?;
     if !args.names.is_empty() {
         report.step("test", &args.names.join(", "), || test_by_name(&args.names, &runner));
     }
     lint(args, &built, &mut report);
+    if let Some(objects) = objects {
+        compare_objects(objects, &mut report);
+    }
     test_on_host(args, &built, &runner, &mut report);
     test_under_qemu(args, &built, &mut report);
     note_left_out(args, &runner, &mut report)?;
     runner.print_summary();
     report.finish()
+}
+
+/// Builds all programs and tests. If their step is selected, the BPF objects compile meanwhile: they use only one CPU.
+fn build(args: &Args) -> Result<(Built, Option<Result<Objects>>)> {
+    let mut cargo = args.tier().profile().cargo(&["build", "--workspace", "--bins", "--tests"]);
+    if args.tier() != Tier::Default {
+        cargo.arg("--bench=*");
+    }
+    thread::scope(|scope| {
+        let compiler = args.selects(Step::Objects).then(|| scope.spawn(Objects::compile));
+        let built = Built::by(&mut cargo)?;
+        Ok((built, compiler.map(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))))
+    })
 }
 
 /// Runs the unit tests of one crate. The crates that depend on it are not compiled.
@@ -155,14 +169,19 @@ fn test_by_name(names: &[String], runner: &Runner<'_>) -> Result<()> {
             setup::install_programs(beyond)?;
         }
     }
+    // These tests build a release with other BPF programs.
+    if !runner.list(&format!("({filter}) & test(/^upgrades::long::/)"))?.is_empty() {
+        setup::command(Purpose::Ebpf)?;
+    }
     runner.run(&filter)
 }
 
 fn lint(args: &Args, built: &Built, report: &mut Report) {
     if args.selects(Step::Lint) {
-        report.step("lint", "formatted, and no warnings", || {
+        report.step("lint", "formatted, no warnings, and current BPF objects", || {
             step::run(step::cargo().args(["fmt", "--all", "--check"]))?;
-            built.check_warnings()
+            built.check_warnings()?;
+            refresh::ensure_current(step::workspace())
         });
     }
     if args.selects(Step::Deny) {
@@ -170,6 +189,14 @@ fn lint(args: &Args, built: &Built, report: &mut Report) {
             step::run(step::cargo().args(["deny", "--workspace", "check", "licenses", "bans", "sources"]))?;
             step::run(step::cargo().args(["deny", controller::MANIFEST, "check", "licenses", "sources"]))
         });
+    }
+}
+
+fn compare_objects(objects: Result<Objects>, report: &mut Report) {
+    let comparison = report
+        .step("objects", "the checked-in BPF objects come from the sources", || objects?.compare(step::workspace()));
+    if let Some(Comparison::Inconclusive(why)) = comparison {
+        report.note(why);
     }
 }
 
@@ -255,7 +282,9 @@ fn note_left_out(args: &Args, runner: &Runner<'_>, report: &mut Report) -> Resul
     }
     if args.tier() < Tier::Ci {
         let count = runner.list(&format!("{} - {}", Tier::Ci.filter(), Tier::Default.filter()))?.len();
-        report.note(format!("left out: {count} cluster tests, two kernels, lint of the benches; CI=true adds them"));
+        report.note(format!(
+            "left out: {count} cluster tests, two kernels, compiling BPF, lint of benches; CI=true adds them"
+        ));
     }
     if args.tier() < Tier::Full {
         let count = runner.list(&format!("not {}", Tier::Ci.filter()))?.len();

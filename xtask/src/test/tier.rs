@@ -39,7 +39,7 @@ const LONG_TESTS: &str = "test(/(^|::)long::/) | test(=known_bugs_are_found)";
 pub(super) enum Tier {
     /// Lint, all tests without a cluster, the simulation, and [`PROMISES`].
     Default,
-    /// Also all other cluster tests, and two kernels.
+    /// Also all other cluster tests, two kernels, and a rebuild of the BPF objects.
     Ci,
     /// Also the long tests, all kernels and NICs, and the rules for dependencies.
     Full,
