@@ -66,7 +66,7 @@ pub fn lab(args: &Args) -> Result<()> {
     if !is_up || args.asks_for_help() {
         return without_product();
     }
-    with_product(Purpose::Demo, Profile::Dev)
+    with_product(if args.has("--disks") { Purpose::Chaos } else { Purpose::Demo }, Profile::Dev)
 }
 
 /// Runs `cargo xtask chaos`.
@@ -78,7 +78,7 @@ pub fn chaos(args: &Args) -> Result<()> {
         return without_product();
     }
     let has_group = args.has("standby") || args.has("--site=standby");
-    with_product(if has_group { Purpose::StandbyChaos } else { Purpose::Demo }, Profile::Dev)
+    with_product(if has_group { Purpose::StandbyChaos } else { Purpose::Chaos }, Profile::Dev)
 }
 
 /// Runs `cargo xtask bench`. Measurements that need other programs install them.

@@ -35,12 +35,16 @@ pub struct Args {
     no_kubernetes: bool,
 }
 
-/// Builds all packages, and prints their paths and sizes.
+/// Builds all packages for which this machine has the tools, and prints their paths and sizes.
 ///
 /// # Errors
-/// A tool cannot be installed, the product or a package cannot be built, or the output cannot be written.
+/// A tool for a cross build cannot be installed, the product or a package cannot be built, or the output cannot be
+/// written.
 pub fn command(args: &Args) -> Result<()> {
-    setup::install_programs(Purpose::Package)?;
+    // The tarball needs none of the tools for the other packages.
+    if let Err(why) = setup::install_programs(Purpose::Package) {
+        println!("setup: {why:#}");
+    }
     if args.target != Arch::HOST {
         ensure!(args.target == Arch::Arm64, "only arm64 can be cross-built: run this command on an amd64 machine");
         setup::install_programs(Purpose::Arm64)?;
@@ -50,9 +54,14 @@ pub fn command(args: &Args) -> Result<()> {
     let output = args.output.clone();
     let output = output.unwrap_or_else(|| step::target().join("package"));
     user::with_file_rights(|| fs::create_dir_all(&output)).with_context(|| format!("create {}", output.display()))?;
-    let mut packages = Vec::new();
-    for build in [deb, rpm, tarball] {
-        packages.push(build(&binary, scratch.path())?);
+    let mut packages = vec![tarball(&binary, scratch.path())?];
+    match setup::find("dpkg-deb") {
+        Some(_) => packages.push(deb(&binary, scratch.path())?),
+        None => println!("left out the .deb: dpkg-deb is missing"),
+    }
+    match setup::find("rpmbuild") {
+        Some(_) => packages.push(rpm(&binary, scratch.path())?),
+        None => println!("left out the .rpm: rpmbuild is missing"),
     }
     if !args.no_kubernetes {
         packages.push(image(&controller::build(Profile::Release, args.target)?, scratch.path())?);

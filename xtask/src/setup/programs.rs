@@ -12,8 +12,10 @@ pub enum Purpose {
     Build,
     /// Compile the BPF objects.
     Ebpf,
-    /// Run the demo, the lab and chaos.
+    /// Run the demo and the lab.
     Demo,
+    /// Run chaos, and the lab with disks.
+    Chaos,
     /// Run the demo of hot standby.
     StandbyDemo,
     /// Run the demo and the long tests of Kubernetes.
@@ -43,7 +45,8 @@ impl Purpose {
             Self::Build | Self::Ebpf | Self::Demo | Self::Package => &[],
             // A cross build compiles the standard library with the BPF toolchain.
             Self::Arm64 => &[Self::Ebpf],
-            Self::StandbyDemo | Self::KubernetesDemo | Self::StandbyChaos | Self::Test | Self::Bench => &[Self::Demo],
+            Self::Chaos | Self::StandbyDemo | Self::KubernetesDemo | Self::Bench => &[Self::Demo],
+            Self::StandbyChaos | Self::Test => &[Self::Chaos],
             Self::Ci => &[Self::Test, Self::StandbyDemo, Self::StandbyChaos, Self::Package, Self::Ebpf],
             Self::LongTests => &[Self::Ci],
             Self::Full => &[Self::LongTests, Self::Arm64],
@@ -94,7 +97,7 @@ pub(super) const PROGRAMS: &[Program] = &[
     debian("ip", "iproute2", Purpose::Demo, "creates the lab's network namespaces"),
     debian("ethtool", "ethtool", Purpose::Demo, "disables offloads that change packets before XDP sees them"),
     debian("nft", "nftables", Purpose::Demo, "partitions the lab's hosts"),
-    debian("mkfs.ext4", "e2fsprogs", Purpose::Demo, "formats the disks of the lab's hosts"),
+    debian("mkfs.ext4", "e2fsprogs", Purpose::Chaos, "formats the disks of the lab's hosts"),
     debian("sipp", "sip-tester", Purpose::StandbyDemo, "makes the calls in the demo of hot standby"),
     debian("initdb", "postgresql", Purpose::StandbyChaos, "creates the databases of chaos and of an example"),
     debian("strip", "binutils", Purpose::Package, "removes the symbols from the packaged binary"),
@@ -150,3 +153,17 @@ pub(super) const PROGRAMS: &[Program] = &[
     cargo("fsx", "0.3.2", Purpose::Ci, "exercises the replicated directory"),
     cargo("cargo-deny", "0.22.3", Purpose::Full, "checks the licences of dependencies"),
 ];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn demo_needs_three_programs_and_no_bpf_toolchain() {
+        let needed = PROGRAMS.iter().filter(|program| Purpose::Demo.includes(program.purpose));
+        assert_eq!(needed.map(|program| program.name).collect::<Vec<_>>(), ["ip", "ethtool", "nft"]);
+        for purpose in [Purpose::Build, Purpose::Demo, Purpose::Package, Purpose::Test, Purpose::Bench] {
+            assert!(!purpose.includes(Purpose::Ebpf), "{purpose:?}");
+        }
+    }
+}
