@@ -18,7 +18,7 @@ use crate::{ebpf, prebuilt, step, user};
 pub enum Profile {
     /// For the demo, the lab and the default tier of tests. It compiles fastest.
     Dev,
-    /// As `Dev`, with an optimised product: for clusters that run side by side, and for emulated CPUs.
+    /// With an optimised product: for clusters that run side by side, and for emulated CPUs.
     Optimised,
     /// For packages and benchmarks.
     Release,
@@ -83,7 +83,7 @@ impl Profile {
 
     fn flags(self) -> &'static [&'static str] {
         match self {
-            Self::Dev => &[],
+            Self::Dev => &["--config", ".cargo/quick.toml"],
             Self::Optimised => &["--config", ".cargo/optimised.toml"],
             Self::Release => &["--release"],
         }
