@@ -20,7 +20,7 @@ const FOLDERS: [&str; 8] =
     ["redirector/", "redirector-ebpf/", "tests/", "xtask/", "benches/", "examples/", "packaging/", "docs/"];
 
 fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
+    xtask::step::workspace()
 }
 
 fn read(path: impl AsRef<Path>) -> String {
