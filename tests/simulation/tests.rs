@@ -67,6 +67,7 @@ fn clients_with_real_tcp_stacks_get_only_their_own_data() {
 const MAX_SEEDS: u64 = 400;
 
 #[test]
+#[ignore = "takes many minutes"]
 fn known_bugs_are_found() {
     let next = AtomicU64::new(0);
     let look = || {

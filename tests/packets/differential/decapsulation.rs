@@ -60,6 +60,7 @@ fn timeless(reason: Reason, mut frame: Vec<u8>) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn decap_program_gives_same_results_as_host_code() {
     assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
     let host = Backend::default();

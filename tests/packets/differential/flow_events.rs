@@ -23,6 +23,7 @@ fn timeless(event: &FlowEvent) -> FlowEvent {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn flow_event_is_emitted_when_flow_becomes_assured_or_closes() {
     assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
     let config = node::configuration(1);
@@ -110,6 +111,7 @@ fn event_of_a_removed_flow_does_not_name_the_next_flow_in_its_place() {
 
 /// If the agent does not read the ring buffer, XDP counts the events that do not fit. So the agent notices the loss.
 #[test]
+#[ignore = "needs root"]
 fn full_ring_buffer_loses_events_but_no_packets() {
     assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
     const FLOWS: u16 = 40_000;

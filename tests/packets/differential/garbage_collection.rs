@@ -16,6 +16,7 @@ use super::kernel::Kernel;
 
 /// Flows of a migrating entry may still be on a backend that the configuration no longer has.
 #[test]
+#[ignore = "needs root"]
 fn removed_backend_keeps_its_id_while_migrating_entries_use_it() {
     assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
     let mut config = node::configuration(1);
@@ -41,6 +42,7 @@ fn removed_backend_keeps_its_id_while_migrating_entries_use_it() {
 
 /// Other nodes forward packets to a removed node until its alive bit is off. That is the last step of a removal.
 #[test]
+#[ignore = "needs root"]
 fn next_hop_of_removed_node_stays_until_its_alive_bit_is_off() {
     assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
     let mut config = node::configuration(1);

@@ -193,6 +193,7 @@ fn compare(host: &MemoryTables, kernel: &Kernel, counted: &mut [u64], frame: &[u
 }
 
 #[test]
+#[ignore = "needs root"]
 fn program_handles_heartbeats_as_host_code_does() {
     assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
     let mut reached = HashSet::new();

@@ -15,6 +15,7 @@ use super::kernel::Kernel;
 const SIZES: [usize; 5] = [1_500, 3_400, 3_600, 5_000, 8_000];
 
 #[test]
+#[ignore = "needs root"]
 fn jumbo_packets_are_sent_like_others() {
     assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
     let config = node::configuration(1);
@@ -43,6 +44,7 @@ fn jumbo_packets_are_sent_like_others() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn frame_with_its_headers_in_a_fragment_passes_to_the_kernel() -> Result<()> {
     assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
     let config = node::configuration(1);

@@ -40,8 +40,7 @@ const PACKETS: usize = 15_000;
 const SEED_ENV: &str = "SEED";
 const SEEDS_ENV: &str = "SEEDS";
 
-const NOT_ROOT: &str =
-    "running BPF programs needs root: `sudo -E env PATH=$PATH cargo test -p suite --test differential`";
+const NOT_ROOT: &str = "running BPF programs needs root: run `cargo xtask test`";
 
 /// Changes the node's tables at random.
 fn randomize(tables: &mut MemoryTables, random: &mut Random) {
@@ -169,7 +168,7 @@ fn compare(seed: u64, reached: &mut HashSet<&'static str>) -> usize {
         let frame = source.frame();
         host.now.set(coarse_time());
         send(&host, &kernel, &mut counted, &frame).unwrap_or_else(|difference| {
-            let again = format!("{SEED_ENV}={seed} cargo test -p suite --test differential");
+            let again = format!("{SEED_ENV}={seed} cargo xtask test program_gives_same_results");
             panic!("seed {seed}, packet {at}: {difference}\nframe  {frame:02x?}\nagain: {again}")
         });
     }
@@ -205,6 +204,7 @@ fn fields((v6, entry): (bool, FlowEntry)) -> (bool, u32, u16, bool) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn program_gives_same_results_as_host_code() {
     assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
     let started = Instant::now();

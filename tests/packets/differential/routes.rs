@@ -63,6 +63,7 @@ pub(crate) fn routes() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn reply_follows_kernel_route() {
     assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
     let config = node::configuration(1);
@@ -108,6 +109,7 @@ fn wait_until(condition: impl Fn() -> bool) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn clients_share_a_route_lookup_until_a_route_or_rule_divides_them() {
     assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
     let config = node::parse(include_str!("sites.toml"));

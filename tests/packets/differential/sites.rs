@@ -92,6 +92,7 @@ pub(crate) fn error(from: &str, about: &Packet) -> Packet {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn nat_translates_both_directions_with_right_checksums() {
     let site = Site::new();
     for ([client, vip, backend, _], build) in
@@ -133,6 +134,7 @@ fn nat_translates_both_directions_with_right_checksums() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn nat_reply_gets_the_tag_of_its_route() {
     let site = Site::new();
     let client = format!("{TAGGED_CLIENT}:9");
@@ -143,6 +145,7 @@ fn nat_reply_gets_the_tag_of_its_route() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn nat_keeps_the_meaning_of_udp_checksums() {
     let site = Site::new();
     let mut without = udp("192.0.2.7:40000", "198.51.100.1:80").bytes();
@@ -155,6 +158,7 @@ fn nat_keeps_the_meaning_of_udp_checksums() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn nat_translates_icmp_errors_and_their_quotes() {
     let site = Site::new();
     for [client, vip, backend, router] in ENDS {
@@ -177,6 +181,7 @@ fn nat_translates_icmp_errors_and_their_quotes() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn other_packets_of_a_nat_backend_go_to_the_kernel_unchanged() {
     let site = Site::new();
     for packet in [
@@ -196,6 +201,7 @@ fn other_packets_of_a_nat_backend_go_to_the_kernel_unchanged() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn packet_for_a_backend_on_a_node_is_balanced_once() {
     let site = Site::new();
     for (here, there) in [
@@ -222,6 +228,7 @@ fn packet_for_a_backend_on_a_node_is_balanced_once() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn service_drops_clients_that_it_does_not_list() {
     let site = Site::new();
     for (packet, reason) in [

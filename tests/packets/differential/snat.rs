@@ -66,6 +66,7 @@ fn fragment_id(frame: &[u8]) -> u32 {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn snat_translates_both_directions_with_right_checksums() {
     let site = site();
     for ([client, vip, backend, _], build) in flows() {
@@ -94,6 +95,7 @@ fn snat_translates_both_directions_with_right_checksums() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn snat_keeps_the_fragments_of_two_clients_apart() {
     let site = site();
     let ids = ["192.0.2.7:9", "192.0.2.8:9"].map(|client| {
@@ -104,6 +106,7 @@ fn snat_keeps_the_fragments_of_two_clients_apart() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn snat_translates_icmp_errors_and_their_quotes() {
     let site = site();
     let host = |end: &str| socket(end).ip().to_string();
@@ -124,6 +127,7 @@ fn snat_translates_icmp_errors_and_their_quotes() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn error_about_a_first_fragment_of_ipv6_reaches_its_sender() {
     let site = site();
     let [client, vip, backend, router] = ENDS[1];
@@ -139,6 +143,7 @@ fn error_about_a_first_fragment_of_ipv6_reaches_its_sender() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn backend_never_learns_an_mtu_below_1280() {
     let site = site();
     let host = |end: &str| socket(end).ip().to_string();
@@ -162,6 +167,7 @@ fn backend_never_learns_an_mtu_below_1280() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn snat_reply_follows_the_route_to_its_client() {
     let site = site();
     let [_, vip, backend, _] = ENDS[0];
@@ -179,6 +185,7 @@ fn snat_reply_follows_the_route_to_its_client() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn packet_to_a_source_address_without_a_flow_reaches_no_client() {
     let site = site();
     let [client, vip, backend, _] = ENDS[0];

@@ -156,6 +156,7 @@ impl Outcome {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn snat_on_two_cpus_rejects_no_client_and_mixes_up_no_reply() -> Result<()> {
     assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
     let allowed = sched_getaffinity(None)?;

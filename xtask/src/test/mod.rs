@@ -158,7 +158,7 @@ fn build(args: &Args) -> Result<(Built, Option<Result<Objects>>)> {
 fn test_crate(args: &Args, package: &str) -> Result<()> {
     let mut cargo = args.tier().profile().cargo(&["test", "--no-run", "--lib", "--package", package]);
     let built = setup::install_during(Purpose::Build, || Built::by(&mut cargo))?;
-    step::run(Command::new(built.test(&package.replace('-', "_"))?).args(&args.names))
+    step::run(Command::new(built.test(&package.replace('-', "_"))?).arg("--include-ignored").args(&args.names))
 }
 
 fn test_by_name(names: &[String], runner: &Runner<'_>) -> Result<()> {

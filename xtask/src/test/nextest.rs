@@ -132,6 +132,8 @@ impl<'a> Runner<'a> {
     fn command(&self, action: &str, filter: &str) -> Result<Command> {
         let mut nextest = Command::new(setup::find("cargo-nextest").context("cargo-nextest is not installed")?);
         nextest.current_dir(step::workspace()).args(["nextest", action, "--color=never", "--filterset", filter]);
+        // Tests that need root or many minutes are ignored only for the sake of plain `cargo test`.
+        nextest.arg("--run-ignored=all");
         nextest.arg("--cargo-metadata").arg(self.metadata.path().join("cargo.json"));
         nextest.arg("--binaries-metadata").arg(self.metadata.path().join("binaries.json"));
         Ok(nextest)

@@ -15,7 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs a test in its own namespace, and passes it the host at the other end of its veth.
 fn with_veth<F: Future<Output = ()>>(test: impl FnOnce(Far) -> F + Send) {
-    assert!(crate::process::is_root(), "needs root: sudo -E env \"PATH=$PATH\" cargo test -p redirector-base netlink");
+    assert!(crate::process::is_root(), "needs root: run `cargo xtask test netlink`");
     let (stop, stopped) = mpsc::channel::<()>();
     let (number, far) = mpsc::channel();
     thread::scope(|scope| {
@@ -85,6 +85,7 @@ async fn wait_for(what: &str, wanted: impl Fn(&Neighbour) -> bool) -> Neighbour 
 }
 
 #[test]
+#[ignore = "needs root"]
 fn interfaces_are_described() {
     with_veth(|_| async {
         let near = interface("near").await.expect("it was just made");
@@ -98,6 +99,7 @@ fn interfaces_are_described() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn unknown_interface_error_suggests_similar_names() {
     with_veth(|_| async {
         let says = |error: Error| error.to_string();
@@ -109,6 +111,7 @@ fn unknown_interface_error_suggests_similar_names() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn managed_neighbours_are_refreshed_without_traffic() {
     with_veth(|far| async move {
         // Shorten the timers that take half a minute by default.
@@ -145,6 +148,7 @@ fn managed_neighbours_are_refreshed_without_traffic() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn permanent_entries_are_not_changed() {
     with_veth(|_| async {
         ip("neighbour add 10.0.0.9 lladdr 02:00:00:00:00:09 dev near nud permanent");
@@ -155,6 +159,7 @@ fn permanent_entries_are_not_changed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn rejected_request_names_the_operation() {
     with_veth(|_| async {
         let error = keep_neighbour(4_000_000, address(FAR4)).await.expect_err("there is no such interface");
@@ -163,6 +168,7 @@ fn rejected_request_names_the_operation() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn changes_are_reported() {
     with_veth(|far| async move {
         let mut watch = watch().expect("a watch");
@@ -195,6 +201,7 @@ fn changes_are_reported() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn watch_reports_overflow_and_continues() {
     with_veth(|_| async {
         let mut watch = watch().expect("a watch");
@@ -220,6 +227,7 @@ fn watch_reports_overflow_and_continues() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn routes_and_features_are_read() {
     with_veth(|_| async {
         ip("link set lo up");
@@ -240,6 +248,7 @@ fn routes_and_features_are_read() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn only_own_routes_are_added_and_deleted() {
     with_veth(|_| async {
         let own = [(address("192.0.2.1"), 32), (address("2001:db8::1"), 128), (address("198.51.100.0"), 28)];
@@ -266,6 +275,7 @@ fn only_own_routes_are_added_and_deleted() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn kernel_sends_only_the_routes_of_one_table() {
     with_veth(|_| async {
         ip("link set lo up");
@@ -284,6 +294,7 @@ fn kernel_sends_only_the_routes_of_one_table() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn received_and_dropped_packets_are_counted() {
     with_veth(|_| async {
         ip("link add here type veth peer name there");
@@ -312,6 +323,7 @@ fn received_and_dropped_packets_are_counted() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn next_hop_without_reply_is_reported() {
     with_veth(|_| async {
         const UNREACHABLE: &str = "10.0.0.77";
@@ -333,6 +345,7 @@ fn next_hop_without_reply_is_reported() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn addresses_and_prefixes_on_loopback_keep_their_protocol() {
     with_veth(async |_| {
         ip("link set lo up");
@@ -356,6 +369,7 @@ fn addresses_and_prefixes_on_loopback_keep_their_protocol() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn shared_address_is_not_chosen_as_a_source() {
     with_veth(|_| async {
         for line in

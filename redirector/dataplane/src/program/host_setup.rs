@@ -596,6 +596,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn route_lookups_change_only_lo_and_keep_advertised_routes() {
         let test = || {
             redirector_base::namespace::create_network().expect("needs root");

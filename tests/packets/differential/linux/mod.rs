@@ -86,6 +86,7 @@ fn run(seed: u64) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn snat_delivers_only_what_linux_masquerading_delivers() {
     assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));

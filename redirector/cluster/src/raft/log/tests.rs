@@ -248,6 +248,7 @@ fn damaged_file_never_gives_wrong_records() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn write_fails_while_file_system_is_full() -> anyhow::Result<()> {
     let scratch = tempfile::tempdir().unwrap();
     let directory = scratch.path().to_owned();
@@ -278,6 +279,7 @@ fn write_fails_while_file_system_is_full() -> anyhow::Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn small_writes_go_on_while_other_files_fill_the_file_system() {
     let scratch = tempfile::tempdir().unwrap();
     let directory = scratch.path().to_owned();

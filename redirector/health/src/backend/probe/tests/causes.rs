@@ -10,6 +10,7 @@ use socket2::Type;
 use super::*;
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn failure_has_a_cause() {
     let unresponsive = |kind| {
         let socket = mute(kind, SocketAddr::new(LOCAL, 0)).unwrap();

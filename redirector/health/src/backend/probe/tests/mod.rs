@@ -391,6 +391,7 @@ async fn sip_probe_checks_the_status() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn icmp_probe_works_for_ipv4_and_ipv6() {
     let mut target = target(ProbeKind::Icmp, Duration::from_secs(10));
     assert_eq!(ask_once(&target).await, Ok(()));

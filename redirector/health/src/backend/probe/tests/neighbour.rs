@@ -48,6 +48,7 @@ fn packet_sockets() -> BTreeSet<String> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn neighbour_probes_share_the_sockets_of_their_interface() {
     with_veth(async || {
         let answering = (1..=100).map(|host| IpAddr::from([10, 9, 0, host])).chain([FAR6.into()]);
@@ -74,6 +75,7 @@ fn neighbour_probes_share_the_sockets_of_their_interface() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn neighbour_probes_continue_when_their_interface_returns() {
     with_veth(async || {
         let breakers = Breakers::default();
