@@ -33,7 +33,8 @@ impl ConfigFiles {
         let read = |path: &Path| Ok(NamedText { name: path.display().to_string(), text: text_of(path)? });
         let node = read(path)?;
         let beside = path.with_file_name(CLUSTER_FILE);
-        let is_split = text::is_of_node(&node.text) && beside.exists();
+        // An empty file is no node file. Otherwise `apply` would take the cluster file beside it in its place.
+        let is_split = text::is_of_node(&node.text) && !text::is_shared(&node.text) && beside.exists();
         let cluster = if is_split { Some(read(&beside)?) } else { None };
         Ok(Self { node, cluster })
     }
@@ -60,7 +61,7 @@ impl ConfigFiles {
             return Ok(());
         }
         let message = match self.cluster {
-            None if !text.trim().is_empty() => format!("{name} has no shared tables, and {CLUSTER_FILE} is missing"),
+            None if !text::is_shared(text) => format!("{name} has no shared tables, and {CLUSTER_FILE} is missing"),
             _ => format!("{name} is empty"),
         };
         Err(Diagnostics::unread(
