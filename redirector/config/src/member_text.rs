@@ -1,15 +1,15 @@
 //! Members and witnesses in the text of a configuration.
 //!
-//! An operator's text may leave them out, and has no ids. A committed text must say all: a host that joins reads it
-//! before it has any other state.
+//! An operator's text may leave out some or all, and has no ids. A committed text must say all: a host that joins reads
+//! it before it has any other state.
 
 use std::net::IpAddr;
 
 use redirector_base::node::NodeId;
 use toml_edit::{DocumentMut, TomlError, Value};
 
-use crate::text::has_table;
-use crate::{Config, EditAction, Forward, InterfaceName, MemberConfig, ObjectEdit, ObjectKind};
+use crate::text::{MEMBERS, Part, has_table, parts, tables};
+use crate::{Config, EditAction, Forward, InterfaceName, MemberConfig, ObjectEdit, ObjectKind, WitnessConfig};
 
 /// Adds to the text of a configuration what it has taken from the running one: the members and witnesses, and each id
 /// that is not that of its name.
@@ -19,9 +19,7 @@ pub fn with_members(text: &str, config: &Config) -> String {
         complete.extend(config.members.iter().map(member_table));
     }
     if !config.witnesses.is_empty() && !has_table(text, "witness") {
-        for witness in &config.witnesses {
-            complete += &format!("\n[[witness]]\nname = \"{}\"\naddress = \"{}\"\n", witness.name, witness.address);
-        }
+        complete.extend(config.witnesses.iter().map(witness_table));
     }
 
     for (id, name) in config.named_voters().filter(|(id, name)| *id != NodeId::of_name(name)) {
@@ -31,6 +29,54 @@ pub fn with_members(text: &str, config: &Config) -> String {
         complete = edit.apply(&complete).unwrap_or(complete);
     }
     complete
+}
+
+/// An operator's text, with the running members and witnesses that it did not list.
+#[derive(Debug, PartialEq, Eq)]
+pub struct CompletedText {
+    /// The text with their tables.
+    pub text: String,
+    /// Their names.
+    pub unlisted: Vec<String>,
+}
+
+/// Adds the running members and witnesses to a text that lists only some of them. Hosts join by commands, so no file
+/// keeps up with them. They keep their order, which is the default preference of floating VIPs.
+///
+/// Other texts stay as they are. One without members keeps all when it is parsed. One that has only unknown members is
+/// probably the file of another cluster. One with an unusual layout may have no place for further tables.
+pub fn keep_unlisted(text: &str, running: &Config) -> CompletedText {
+    let parts = tables(text).and_then(|_| parts(text)).unwrap_or_default();
+    let names: Vec<Option<String>> = parts.iter().map(member_name).collect();
+    let is_listed = |name: &str| names.iter().flatten().any(|listed| listed == name);
+    let (listed, unlisted): (Vec<_>, Vec<_>) =
+        running.named_voters().map(|(_, name)| name.to_owned()).partition(|name| is_listed(name));
+    if listed.is_empty() || unlisted.is_empty() {
+        return CompletedText { text: text.to_owned(), unlisted: Vec::new() };
+    }
+
+    let mut text = String::new();
+    let mut missing = running.members.iter().enumerate().filter(|(_, member)| !is_listed(&member.name)).peekable();
+    for (part, name) in parts.iter().zip(&names) {
+        let position = running.members.iter().position(|member| Some(&member.name) == name.as_ref());
+        while let Some((_, member)) = missing.next_if(|(earlier, _)| Some(*earlier) < position) {
+            text += member_table(member).trim_start();
+            text += "\n";
+        }
+        text += part.text;
+    }
+    text.extend(missing.map(|(_, member)| member_table(member)));
+    text.extend(running.witnesses.iter().filter(|witness| !is_listed(&witness.name)).map(witness_table));
+    CompletedText { text, unlisted }
+}
+
+/// Returns the name in a `[[member]]` or `[[witness]]`. `None` for other tables.
+fn member_name(part: &Part<'_>) -> Option<String> {
+    if !MEMBERS.contains(&part.table) {
+        return None;
+    }
+    let document: DocumentMut = part.text.parse().ok()?;
+    Some(document.get(part.table)?.get(0)?.get("name")?.as_str()?.to_owned())
 }
 
 /// Removes the members and witnesses from a text, in any notation, and with their comments.
@@ -66,6 +112,10 @@ fn member_table(member: &MemberConfig) -> String {
         table += &link_fields(link.address, &link.interface, link.next_hop, link.vlan);
     }
     table
+}
+
+fn witness_table(WitnessConfig { name, id: _, address }: &WitnessConfig) -> String {
+    format!("\n[[witness]]\nname = \"{name}\"\naddress = \"{address}\"\n")
 }
 
 fn link_fields(address: IpAddr, interface: &InterfaceName, next_hop: IpAddr, vlan: u16) -> String {

@@ -7,7 +7,7 @@ use toml::de::DeTable;
 use toml_edit::{DocumentMut, TomlError};
 
 use crate::ConfigVersion;
-pub use crate::member_text::{remove_members, with_members};
+pub use crate::member_text::{CompletedText, keep_unlisted, remove_members, with_members};
 
 /// The tables that belong to one node. Nodes and backends read them from their own files only.
 pub(super) const OWN: [&str; 7] = ["node", "cluster", "map_sizes", "interface", "bfd", "hook", "decap"];
@@ -28,7 +28,7 @@ const SHARED: [&str; 11] = [
 ];
 
 /// The shared tables that list the hosts.
-const MEMBERS: [&str; 2] = ["member", "witness"];
+pub(super) const MEMBERS: [&str; 2] = ["member", "witness"];
 
 /// Begin of the line that says which version a text is.
 const VERSION: &str = "# Version ";
@@ -162,7 +162,7 @@ fn is_indented(before: &str) -> bool {
 
 /// Returns the names of the top-level tables without parsing the text, which takes long for a large one. `None` if only a
 /// parser can find them.
-fn tables(text: &str) -> Option<Vec<&str>> {
+pub(super) fn tables(text: &str) -> Option<Vec<&str>> {
     let parts = parts(text)?;
     let (first, tables) = parts.split_first()?;
     // Before the first header, tables can also be written as values.

@@ -58,6 +58,29 @@ fn text_without_members_keeps_the_running_ones() {
 }
 
 #[test]
+fn text_with_some_members_keeps_the_others_in_their_order() {
+    let witness = "[[witness]]\nname = 'far'\naddress = '192.0.2.9'\nid = 9\n";
+    let running = merged(&(members(&["north", "south", "east"]) + witness), &node("name = 'north', id = 1"));
+    let south = "[[member]]\nname = 'south'\naddress = '192.0.2.2'\ninterface = 'eth0'\n";
+    for (text, unlisted) in [
+        (members(&["north"]), &["south", "east", "far"][..]),
+        (south.to_owned(), &["north", "east", "far"]),
+        (members(&["north", "south", "east"]), &["far"]),
+        (witness.to_owned(), &["north", "south", "east"]),
+    ] {
+        let completed = text::keep_unlisted(&(text + SERVICES), &running);
+        let next = merged(&completed.text, &running);
+        assert_eq!(completed.unlisted, unlisted);
+        assert_eq!((&next.members, &next.witnesses), (&running.members, &running.witnesses), "{}", completed.text);
+    }
+
+    let inline = "member = [{ name = 'north', address = '192.0.2.1', interface = 'eth0' }]";
+    for text in [SERVICES, &members(&["stranger"]), inline] {
+        assert_eq!(text::keep_unlisted(text, &running).text, text);
+    }
+}
+
+#[test]
 fn member_keeps_an_id_that_is_not_that_of_its_name() {
     let text = members(&["north", "south"]);
     let of_north = merged(&text, &node("name = 'north', id = 1"));
