@@ -106,7 +106,7 @@ pub(crate) async fn respond(node: &mut Agent, query: Query) {
             node.host.load_shedder.learn(&node.config.running);
             done(node, version, Vec::new())
         }
-        Request::Diff { name, text } => match node.review(&name, &text).await {
+        Request::Diff { name, text } => match node.review_file(&name, &text).await {
             Ok((changes, warnings)) => {
                 let node = node.config.running.node.name.clone();
                 return drop(tokio::spawn(async move {
@@ -125,7 +125,7 @@ pub(crate) async fn respond(node: &mut Agent, query: Query) {
             Err(error) => wrong(error),
         },
         Request::Apply { name, text, expect, confirm, force } => {
-            let change = node.apply(&name, &text, expect, confirm, force, &by).await;
+            let change = node.apply_file(&name, &text, expect, confirm, force, &by).await;
             return respond_to_change(node, change.map(|change| (change, Warnings::default())), by, response);
         }
         Request::Edit { edits, expect, force } => {

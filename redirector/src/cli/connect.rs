@@ -37,7 +37,7 @@ pub(super) struct ApplyOptions {
 /// The flag of commands that can remove services.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(super) struct Force {
-    /// Allow the change to remove all services, or a service that has had traffic in the last minute.
+    /// Allow the change to remove a floating VIP, all services, or a service that has had traffic in the last minute.
     #[arg(long)]
     pub(super) force: bool,
 }

@@ -10,7 +10,7 @@ use redirector_ebpf::tables::ForwardedBy;
 use crate::harness::consensus::{have_applied_config, nodes, slot_tables_match_on, wait_until_member};
 use crate::harness::traffic::ensure_unbroken;
 use crate::harness::views::values_of;
-use crate::harness::{Cluster, all_service_kinds, wait_until};
+use crate::harness::{Cluster, all_service_kinds, output_text, wait_until};
 
 /// Initial members. `n4` joins and leaves.
 const INITIAL: [&str; 3] = ["n1", "n2", "n3"];
@@ -116,9 +116,13 @@ fn node_joins_changes_weight_and_leaves_without_loss() -> Result<()> {
     wait_for_members(&cluster, &[1, 1, 1, 2])?;
     wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
 
-    // Two nodes at once would leave their slots to the others before these have their flows.
-    let rejected = apply_weights(&mut cluster, "n1", &[1, 1]).unwrap_err().to_string();
-    ensure!(rejected.contains("no [[member]] for n3 and n4"), "{rejected}");
+    // A file removes no member.
+    cluster.config.members = members_with(&[1, 1]);
+    cluster.lab.configure(&cluster.config)?;
+    for command in [&["apply", &cluster.lab.config_file("n1").display().to_string()][..], &["reload"]] {
+        let output = output_text(&cluster.run("n1", command)?);
+        ensure!(output.contains("does not list stay: n3, n4") && !output.contains("- member"), "{output}");
+    }
     cluster.config.members = members_with(&[1, 1, 1, 2]);
     cluster.lab.configure(&cluster.config)?;
 

@@ -3,12 +3,12 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use lab::testbed::{Topology, vip4};
+use lab::testbed::{Role, Topology, vip4};
 
-use super::join::{add_web_service, blank_hosts, join};
+use super::join::{add_web_service, blank_hosts, join, path};
 use crate::harness::consensus::nodes;
 use crate::harness::examples::with_logs;
-use crate::harness::{Cluster, wait_until};
+use crate::harness::{Cluster, output_text, wait_until};
 
 /// The lab's hosts, and their names in the cluster.
 const NAMES: [(&str, &str); 3] = [("n1", "north"), ("n2", "south"), ("n3", "west")];
@@ -40,6 +40,7 @@ fn manage_by_names(cluster: &Cluster) -> Result<()> {
     add_node(cluster, "n3", 3)?;
     let output = cluster.run_ok("n2", &["apply", &file])?;
     ensure!(!output.contains("member"), "{output}");
+    partial_files_remove_nothing(cluster, &services, &floating)?;
     let output = cluster.run_ok("n3", &["rollback", "1", "--dry-run"])?;
     ensure!(output.contains("- vip") && !output.contains("member"), "{output}");
     let output = cluster.run_ok("n3", &["rollback"])?;
@@ -56,6 +57,32 @@ fn manage_by_names(cluster: &Cluster) -> Result<()> {
     wait_until("the dead node has its name", || {
         Ok(nodes(cluster, "n1")?.iter().any(|node| node["name"] == "west" && node["alive"] == false))
     })
+}
+
+/// `services` and `floating` together are the running configuration, without its members.
+fn partial_files_remove_nothing(cluster: &Cluster, services: &str, floating: &str) -> Result<()> {
+    let apply = |text: &str, flags: &[&str]| -> Result<(bool, String)> {
+        let file = path(cluster, "n1", "next.toml");
+        fs::write(&file, text)?;
+        let output = cluster.run("n1", &[&["apply", &file.display().to_string()], flags].concat())?;
+        Ok((output.status.success(), output_text(&output)))
+    };
+    // The file that `init` has written lists only the first node.
+    let of_init = fs::read_to_string(path(cluster, "n1", "cluster.toml"))?;
+    let (is_applied, output) = apply(&format!("{of_init}\n{floating}"), &[])?;
+    ensure!(is_applied && output.contains("0 changes") && output.contains("stay: south, west"), "{output}");
+
+    let inline = format!("member = [{{ name = 'north', address = '{}', interface = 'eth0' }}]", Role::Node(1).v4());
+    for (text, flags, why) in [
+        (&*format!("{inline}\n{services}"), &["--force"][..], "only `redirector remove member` removes a member"),
+        (&of_init, &[], "lacks the floating VIP"),
+        // The cluster file beside it is not meant.
+        ("", &["--force"], "next.toml is empty"),
+    ] {
+        let (is_applied, output) = apply(text, flags)?;
+        ensure!(!is_applied && output.contains(why), "`{why}` is not in: {output}");
+    }
+    Ok(())
 }
 
 /// Lets a host join, and waits until that many nodes vote.

@@ -1,10 +1,13 @@
 //! Nodes that the configuration cuts off or removes can return, and never form a second cluster.
 
+use std::process::Command;
 use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Context as _, Result, ensure};
 use lab::testbed::{Config, Cut, Topology};
+use serde_json::json;
+use xtask::step;
 
 use crate::harness::consensus::{nodes, wait_until_member};
 use crate::harness::{Cluster, output_text, wait_until};
@@ -26,10 +29,14 @@ fn with_next_hop(text: &str, next_hop: &str) -> String {
     lines.collect()
 }
 
-/// Returns the text without a member.
-fn without_member(text: &str, id: u8) -> String {
-    let is_other = |table: &&str| !table.starts_with(&format!("[member]]\nname = \"n{id}\"\n"));
-    text.split("\n[").filter(is_other).collect::<Vec<_>>().join("\n[")
+/// Removes several members in one change, which only the API can.
+fn remove_at_once(cluster: &Cluster, names: &[&str]) -> Result<String> {
+    let edits: Vec<_> =
+        names.iter().map(|name| json!({ "kind": "member", "name": name, "action": "remove" })).collect();
+    let body = json!({ "edits": edits }).to_string();
+    let mut curl = Command::new("curl");
+    curl.args(["-sS", "-X", "PATCH", "-d", &body, "http://localhost/v1/config", "--unix-socket"]);
+    step::read(curl.arg(cluster.lab.directory().join("n1/run/n1.sock")))
 }
 
 #[test]
@@ -101,43 +108,33 @@ fn removed_node_forms_no_second_cluster_and_can_return() -> Result<()> {
 }
 
 #[test]
-fn members_leave_and_join_after_the_confirmation() -> Result<()> {
+fn member_joins_only_after_the_confirmation() -> Result<()> {
     let topology = Topology { backends: 2, ..Topology::for_test("trial") };
     let cluster = Cluster::up(&topology, Config::standard(&topology))?;
-    let file = |name: &str, text: &str| -> Result<String> {
-        let path = cluster.lab.config_file("n1").with_file_name(name);
-        fs::write(&path, text)?;
-        Ok(path.display().to_string())
-    };
     let all = cluster.run_ok("n1", &["get", "config"])?;
-    let all = all.split_once('\n').context("the line with the version")?.1.to_owned();
-    let two = file("two.toml", &without_member(&all, 3))?;
-    let all = file("all.toml", &all)?;
+    let all = all.split_once('\n').context("the line with the version")?.1;
+    let all = cluster.lab.write_file("all.toml", all)?.display().to_string();
     let is_member = || -> Result<bool> {
         Ok(nodes(&cluster, "n1")?.iter().any(|node| node["name"] == "n3" && !node["cluster_state"].is_null()))
     };
-    let is_removed =
-        || -> Result<bool> { Ok(cluster.run_ok("n3", &["get", "nodes"])?.contains("no [[member]] for it")) };
-
-    // Nobody confirms, and no node can reach another.
-    cluster.run_ok("n1", &["apply", &two, "--revert-after", "5s"])?;
-    wait_until("n3 knows that it is removed", is_removed)?;
-    cluster.lab.partition(&["n1"], &["n2", "n3"], Cut::BothWays)?;
-    cluster.lab.partition(&["n2"], &["n3"], Cut::BothWays)?;
     let lists_n3 = |node: &str| -> Result<bool> {
         Ok(cluster.run_ok(node, &["get", "config"])?.contains("[[member]]\nname = \"n3\"\n"))
     };
-    wait_until("the others have returned to the old version", || Ok(lists_n3("n1")? && lists_n3("n2")?))?;
-    cluster.lab.heal()?;
-    cluster.lab.wait_until_healthy()?;
 
-    cluster.run_ok("n1", &["apply", &two, "--revert-after", "10m"])?;
-    wait_until("n3 knows that it is removed", is_removed)?;
-    // Longer than a removal takes.
-    thread::sleep(Duration::from_secs(3));
-    ensure!(is_member()?, "n3 has left before the confirmation");
-    cluster.run_ok("n2", &["apply", "--confirm"])?;
-    wait_until("n3 has left", || Ok(!is_member()?))?;
+    cluster.run_ok("n1", &["set", "backend", "stateless4/b1", "weight=2"])?;
+    cluster.run_ok("n1", &["remove", "member", "n3"])?;
+    let output = cluster.run_err("n1", &["rollback"])?;
+    ensure!(output.contains("a rollback cannot bring a member back"), "{output}");
+
+    // Nobody confirms, and no node can reach another.
+    cluster.run_ok("n1", &["apply", &all, "--revert-after", "5s"])?;
+    cluster.lab.partition(&["n1"], &["n2", "n3"], Cut::BothWays)?;
+    cluster.lab.partition(&["n2"], &["n3"], Cut::BothWays)?;
+    wait_until("the members have returned to the old version", || Ok(!lists_n3("n1")? && !lists_n3("n2")?))?;
+    cluster.lab.heal()?;
+    wait_until("the old version is committed", || {
+        Ok(cluster.run_ok("n1", &["get", "history"])?.contains("missing confirmation"))
+    })?;
 
     cluster.run_ok("n1", &["apply", &all, "--revert-after", "10m"])?;
     wait_until("n3 asks to join", || Ok(cluster.run_ok("n3", &["get", "nodes"])?.contains("joins the cluster")))?;
@@ -156,6 +153,9 @@ fn two_drained_nodes_can_be_removed_while_one_of_them_leads() -> Result<()> {
         let nodes = nodes(&cluster, "n1")?;
         Ok(nodes.iter().find(|node| node["is_leader"] == true).and_then(|node| Some(node["name"].as_str()?.to_owned())))
     };
+    // They would leave their slots to the others before these have their flows.
+    let output = remove_at_once(&cluster, &["n3", "n4"])?;
+    ensure!(output.contains("removes n3 and n4, which serve"), "{output}");
     ["n3", "n4"].iter().try_for_each(|node| cluster.run_ok("n1", &["drain", node]).map(drop))?;
     wait_until("n3 or n4 leads", || {
         let Some(name) = leader()? else { return Ok(false) };
@@ -167,10 +167,8 @@ fn two_drained_nodes_can_be_removed_while_one_of_them_leads() -> Result<()> {
         cluster.lab.start_agent(&name)?;
         Ok(false)
     })?;
-    let all = cluster.run_ok("n1", &["get", "config"])?;
-    let path = cluster.lab.config_file("n1").with_file_name("two.toml");
-    fs::write(&path, without_member(&without_member(&all, 3), 4))?;
-    cluster.run_ok("n1", &["apply", &path.display().to_string()])?;
+    let output = remove_at_once(&cluster, &["n3", "n4"])?;
+    ensure!(output.contains("- member n3") && output.contains("- member n4"), "{output}");
 
     // It is safe to stop them now.
     ["n3", "n4"].iter().try_for_each(|node| cluster.lab.kill(node).map(drop))?;

@@ -10,6 +10,7 @@ use anyhow::{Context as _, Result};
 use redirector_base::breaker::Breaker;
 use redirector_base::clock::Time;
 use redirector_cluster::peers;
+use redirector_config::text::{self, CompletedText};
 use redirector_config::{Config, ConfigVersion, Diagnostics, Key, XdpMode};
 use redirector_dataplane::desired::host_addresses::decide_advertise;
 use redirector_policy::access::KeyHash;
@@ -136,6 +137,12 @@ impl ActiveConfig {
         self.read(text, || Ok((redirector_config::merge(name, text, &self.running)?, false)))
     }
 
+    /// Adds the members that a file does not list. Those that an unconfirmed version adds do not count yet, so the
+    /// earlier file still undoes that version.
+    pub(super) fn keep_unlisted(&self, file: &str) -> CompletedText {
+        text::keep_unlisted(file, self.before_unconfirmed().as_ref().unwrap_or(&self.configured))
+    }
+
     /// Reads a text, unless it is the last one.
     fn read(
         &self,
@@ -163,10 +170,10 @@ impl ActiveConfig {
     pub(super) fn shared_text(&self, text: &str) -> String {
         let last_read = self.last_read.lock().unwrap_or_else(PoisonError::into_inner);
         if last_read.as_ref().is_some_and(|last| last.is_shared && last.text == text) {
-            redirector_config::text::without_version(text.trim_start()).to_owned()
+            text::without_version(text.trim_start()).to_owned()
         } else {
             // The text is valid TOML, since it was parsed.
-            redirector_config::text::shared(text).unwrap_or_default()
+            text::shared(text).unwrap_or_default()
         }
     }
 

@@ -128,8 +128,8 @@ impl ActiveConfig {
     fn compare_with_base(&self, file: &NamedText) -> Result<Option<Edits>, ApplyError> {
         let (text, base) = without_old_members(&file.text, self.base_of(&file.text), &self.saved.content.text);
         // The base may name an interface that this node has no more.
-        let base = base.and_then(|base| self.merge(&file.name, &base).ok());
-        let next = self.merge(&file.name, &text)?;
+        let base = base.and_then(|base| self.merge(&file.name, &self.keep_unlisted(&base).text).ok());
+        let next = self.merge(&file.name, &self.keep_unlisted(&text).text)?;
         let running = Config { confirm_within: Duration::ZERO, ..self.configured.clone() };
         match compare(base.as_ref(), &next, &running) {
             Comparison::Applied => Ok(None),

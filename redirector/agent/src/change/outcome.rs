@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use redirector_base::netlink;
 use redirector_cluster::raft::driver::ProposeError;
 use redirector_cluster::raft::node::BootstrapError;
-use redirector_config::{ConfigVersion, Diagnostics, EditError, ManagedError};
+use redirector_config::{ConfigVersion, Diagnostics, EditError, ManagedError, Prefix};
 use redirector_dataplane::desired::CompileError;
 use redirector_dataplane::maps::MapsError;
 use redirector_dataplane::program::host_setup::HostSetupError;
@@ -200,10 +200,22 @@ pub enum ApplyError {
          with `--force`"
     )]
     RemovesBackends(String),
+    /// The configuration lacks members, and nobody has asked to remove them.
+    #[error(
+        "nothing was changed: the configuration does not list {0}, and only `redirector remove member` removes a \
+         member. To keep the running members, delete all members and witnesses from the file"
+    )]
+    OmitsMembers(String),
+    /// A file lacks a floating VIP.
+    #[error(
+        "the file lacks the floating VIP {0}, whose connections would break: if you intend that, run `redirector remove \
+         vip {0}` first"
+    )]
+    OmitsFloatingVip(Prefix),
     /// Several nodes would stop to serve at the same time.
     #[error(
-        "the file has no [[member]] for {0}, which serve: remove one node at a time. After `redirector drain`, several \
-         can be removed at once"
+        "the change removes {0}, which serve: remove one node at a time. After `redirector drain`, several can be \
+         removed at once"
     )]
     RemovesNodes(String),
     /// The configuration would leave the voters without a quorum.
@@ -294,6 +306,11 @@ pub enum HistoryError {
          `redirector get history`"
     )]
     NeverConfirmed(ConfigVersion),
+    #[error(
+        "the last change has removed {0}, and a rollback cannot bring a member back: `redirector get nodes` on {0} says \
+         how it returns. To undo an earlier change, name a version of `redirector get history`"
+    )]
+    RemovedMember(String),
     #[error("{node} does not use version {newest} yet: run `redirector apply --confirm` on another node")]
     Behind { node: String, newest: ConfigVersion },
     #[error("version {0} needs no confirmation")]

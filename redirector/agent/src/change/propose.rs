@@ -7,7 +7,7 @@ use std::time::Duration;
 use redirector_base::netlink;
 use redirector_cluster::raft::driver::ProposeError;
 use redirector_cluster::raft::node::{BootstrapError, ProposalError};
-use redirector_config::{Config, ConfigFiles, ConfigVersion, ObjectEdit, text};
+use redirector_config::{Config, ConfigFiles, ConfigVersion, EditAction, ObjectEdit, ObjectKind, text};
 use redirector_dataplane::desired::host_addresses;
 use redirector_dataplane::maps::committed;
 use redirector_ebpf::tables::names::kind;
@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 
 use super::outcome::{Applied, ApplyError, Change, PendingChange, summary};
 use super::preflight::{ConfigRequest, ConfigResponse};
-use super::rules;
+use super::rules::{self, Removals};
 use super::store::SavedConfig;
 use super::warnings::Warnings;
 use crate::Agent;
@@ -30,14 +30,12 @@ use crate::reconcile::routes;
 use crate::request::peer::Caller;
 
 impl Agent {
-    /// Proposes a configuration to the cluster. All nodes apply it after the decision. They return to the version before
-    /// unless somebody confirms it within the time `confirm`. `force` allows it to remove all services, or some that have
-    /// traffic. `by` says who asked for it.
+    /// Proposes an operator's file, which may be stale or partial. The members that it does not list stay. `force`
+    /// allows it to remove floating VIPs, all services, or some that have traffic.
     ///
     /// # Errors
-    /// Fails if the text is invalid, `expect` is not the running version, a safety check rejects the change, or this
-    /// host cannot run it. The running configuration stays.
-    pub(crate) async fn apply(
+    /// Fails if the file lacks a floating VIP, or [`Self::apply`] rejects it. The running configuration stays.
+    pub(crate) async fn apply_file(
         &mut self,
         name: &str,
         text: &str,
@@ -46,9 +44,31 @@ impl Agent {
         force: bool,
         by: &str,
     ) -> Result<Change, ApplyError> {
+        let text = self.config.keep_unlisted(text).text;
+        if !force {
+            rules::check_floating_vips(&self.config.configured, &self.config.parse(name, &text)?)?;
+        }
+        self.apply(name, &text, expect, confirm, Removals { force, members: &[] }, by).await
+    }
+
+    /// Proposes a configuration to the cluster. All nodes apply it after the decision. They return to the version before
+    /// unless somebody confirms it within the time `confirm`. `by` says who asked for it.
+    ///
+    /// # Errors
+    /// Fails if the text is invalid, `expect` is not the running version, a safety check rejects the change, or this
+    /// host cannot run it. The running configuration stays.
+    pub(super) async fn apply(
+        &mut self,
+        name: &str,
+        text: &str,
+        expect: Option<ConfigVersion>,
+        confirm: Option<Duration>,
+        removals: Removals<'_>,
+        by: &str,
+    ) -> Result<Change, ApplyError> {
         let mut next = self.config.parse(name, text)?;
         next.confirm_within = confirm.unwrap_or_default();
-        let mut change = self.change(&next, text, expect, force, by)?;
+        let mut change = self.change(&next, text, expect, removals, by)?;
         self.check_compatibility(&next).await?;
         if let Change::Asked(pending) = &mut change {
             pending.disk = Some(self.config.writer.for_test_write(&self.config.saved));
@@ -76,7 +96,8 @@ impl Agent {
             return Err(ApplyError::NoMembers);
         }
         let (_, warnings) = self.review(NAME, &text).await?;
-        Ok((self.apply(NAME, &text, Some(version), None, force, by).await?, warnings))
+        let members: Vec<&str> = edits.iter().filter(|edit| removes_member(edit)).map(|edit| &*edit.name).collect();
+        Ok((self.apply(NAME, &text, Some(version), None, Removals { force, members: &members }, by).await?, warnings))
     }
 
     /// Reads the certificates again, and proposes the operator's file if it has edits that are not applied. Also returns
@@ -84,7 +105,7 @@ impl Agent {
     ///
     /// # Errors
     /// Fails if the files are invalid or change this node's own tables, if the file would undo a change that was made
-    /// elsewhere, or if [`Self::apply`] rejects it. The running configuration stays.
+    /// elsewhere, or if [`Self::apply_file`] rejects it. The running configuration stays.
     pub(crate) async fn reload(&mut self, by: &str) -> Result<(Change, Warnings), ApplyError> {
         self.cluster.renew_certificate(&self.config.running);
         let files = ConfigFiles::read(&self.config.files.node_file)?;
@@ -92,28 +113,36 @@ impl Agent {
         let file = files.shared();
         let version = self.config.saved.running_version();
         let Some(edits) = self.config.find_edits(&files)? else {
-            let known = self.config.warning_if_behind(file).into_iter().collect();
+            let unlisted = rules::unlisted_members(&file.name, &self.config.keep_unlisted(&file.text).unlisted);
+            let known = self.config.warning_if_behind(file).into_iter().chain(unlisted).collect();
             return Ok((Change::Done(Applied::unchanged(version)), Warnings { known, hops: Vec::new() }));
         };
         // A node file may have both kinds of tables. Its own ones are checked.
         let text = redirector_config::text::shared(&edits.text).unwrap_or(edits.text);
-        let (_, warnings) = self.review(&file.name, &text).await?;
-        Ok((self.apply(&file.name, &text, Some(version), None, false, by).await?, warnings))
+        let (_, warnings) = self.review_file(&file.name, &text).await?;
+        Ok((self.apply_file(&file.name, &text, Some(version), None, false, by).await?, warnings))
     }
 
-    /// Validates a change on this node and prepares its proposal.
+    /// Validates a change on this node and prepares its proposal. Each new configuration passes here.
     pub(crate) fn change(
         &self,
         next: &Config,
         text: &str,
         expected: Option<ConfigVersion>,
-        force: bool,
+        Removals { force, members }: Removals<'_>,
         by: &str,
     ) -> Result<Change, ApplyError> {
         self.cluster.check_membership()?;
         let now = &self.config.configured;
         let version = self.config.saved.version;
-        rules::check_members(now, next, self.cluster.state().as_deref())?;
+        // The members are checked against this node's version. A newer one may have a host that has just joined.
+        let expected = expected.or((self.config.saved.is_committed && !now.members.is_empty()).then_some(version));
+        rules::check_members(now, next)?;
+        // If the cluster has another version, consensus rejects the change, and the client may try again.
+        let is_expected = |committed| expected.is_none_or(|expected| expected == committed);
+        if let Some(state) = self.cluster.state().filter(|state| is_expected(state.config.version)) {
+            rules::check_removed_members(&state, next, members)?;
+        }
         self.cluster.check_remaining_voters(next)?;
         rules::check_confirmation(now, next, self.config.before_unconfirmed().as_ref())?;
         self.config.check_own_tables(next)?;
@@ -121,15 +150,11 @@ impl Agent {
             self.check_services(next)?;
         }
         let content = Content::of(next, &self.config.shared_text(text));
-        // The members are those of this node's version. A newer one may have a host that has just joined.
-        let keeps_members =
-            self.config.saved.is_committed && !now.members.is_empty() && !text::has_table(text, "member");
-        let expected = expected.or(keeps_members.then_some(version));
         let changes = self.config.changes_to(next);
         let consensus = self.cluster.consensus.as_ref().filter(|consensus| consensus.state().is_some());
         let configuration = self.cluster.config_peers(next).map(|peers| (self.check_request(&content, force), peers));
         let is_known = self.config.saved.is_committed && !self.config.is_provisional || consensus.is_none();
-        let proposal = if is_known && changes.is_empty() && expected.is_none_or(|expected| expected == version) {
+        let proposal = if is_known && changes.is_empty() && is_expected(version) {
             let Some(consensus) = consensus else { return Ok(Change::Done(Applied::unchanged(version))) };
             if !consensus.overview().status.has_quorum {
                 return Err(ProposeError::NotTaken(ProposalError::NoQuorum).into());
@@ -149,11 +174,19 @@ impl Agent {
         ConfigRequest::Check { base: state.config.version, change, force }
     }
 
+    /// As [`Self::review`], for what [`Self::apply_file`] would apply.
+    pub(crate) async fn review_file(&self, name: &str, text: &str) -> Result<(Vec<String>, Warnings), ApplyError> {
+        let completed = self.config.keep_unlisted(text);
+        let (changes, mut warnings) = self.review(name, &completed.text).await?;
+        warnings.known.extend(rules::unlisted_members(name, &completed.unlisted));
+        Ok((changes, warnings))
+    }
+
     /// Returns what a configuration would change, and what an operator should know before applying it.
     ///
     /// # Errors
     /// The configuration is invalid, or the kernel's list of interfaces cannot be read.
-    pub(crate) async fn review(&self, name: &str, text: &str) -> Result<(Vec<String>, Warnings), ApplyError> {
+    pub(super) async fn review(&self, name: &str, text: &str) -> Result<(Vec<String>, Warnings), ApplyError> {
         let next = self.config.parse(name, text)?;
         let interfaces = netlink::interfaces().await?;
         let addresses: Vec<_> = interfaces.iter().flat_map(|interface| interface.addresses.clone()).collect();
@@ -230,7 +263,7 @@ impl Agent {
     pub(crate) fn propose_lost_version(&mut self) {
         let has_cluster = self.cluster.followed().is_some();
         let Some(text) = self.config.lost_text_to_propose().filter(|_| has_cluster) else { return };
-        match self.change(&self.config.configured, &text, None, false, "repair of the Raft log") {
+        match self.change(&self.config.configured, &text, None, Removals::default(), "repair of the Raft log") {
             Ok(Change::Asked(pending_change)) => {
                 let (response, pending_proposal) = oneshot::channel();
                 self.config.pending_proposal = Some(pending_proposal);
@@ -349,4 +382,9 @@ impl Agent {
             if ca.is_some() { "a new CA, new certificates, and a new heartbeat key" } else { "a new heartbeat key" };
         Ok(PendingChange::of(consensus.proposal(Some(Command::RotateKeys { salt, ca })), what.to_owned()))
     }
+}
+
+fn removes_member(edit: &ObjectEdit) -> bool {
+    matches!(edit.kind, ObjectKind::Member | ObjectKind::Witness)
+        && matches!(edit.action, EditAction::Remove | EditAction::Forget)
 }

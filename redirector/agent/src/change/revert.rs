@@ -5,6 +5,7 @@ use redirector_policy::raft_status::Role;
 
 use super::confirm::Step;
 use super::outcome::{ApplyError, Change, PendingChange};
+use super::rules::Removals;
 use super::store::SavedConfig;
 use crate::Agent;
 use crate::member::commands;
@@ -32,7 +33,9 @@ impl Agent {
         tracing::warn!(%version, "nobody has confirmed the version in time: returning to the one before");
         if step == Step::Propose {
             let next = self.config.config_of(&before).map_err(ApplyError::from);
-            match next.and_then(|next| self.change(&next, &before.content.text, Some(version), true, NOT_CONFIRMED)) {
+            let removals = Removals { force: true, members: &[] };
+            match next.and_then(|next| self.change(&next, &before.content.text, Some(version), removals, NOT_CONFIRMED))
+            {
                 Ok(change) => drop(tokio::spawn(change.log("the unconfirmed version is undone"))),
                 Err(error) => tracing::error!("cannot propose it: {:#}", anyhow::Error::new(error)),
             }

@@ -6,6 +6,7 @@ use redirector_config::{Config, ConfigVersion, text};
 use redirector_policy::state::Content;
 
 use super::outcome::{ApplyError, Change, HistoryError};
+use super::rules::Removals;
 use super::store::SavedConfig;
 use super::warnings::Warnings;
 use crate::Agent;
@@ -34,7 +35,7 @@ impl Agent {
         let running = &self.config.configured;
         let text = text_to_restore(&content.text, &content.objects.with_own(running), running);
         let (_, warnings) = self.review(&name, &text).await?;
-        Ok((self.apply(&name, &text, Some(present), None, force, by).await?, warnings))
+        Ok((self.apply(&name, &text, Some(present), None, Removals { force, members: &[] }, by).await?, warnings))
     }
 
     /// Proposes to keep the running version, which awaits its confirmation.
@@ -52,7 +53,7 @@ impl Agent {
             return Err(error.into());
         }
         let text = self.config.saved.content.text.clone();
-        self.apply("the confirmed version", &text, Some(present), None, false, by).await
+        self.apply("the confirmed version", &text, Some(present), None, Removals::default(), by).await
     }
 }
 
@@ -84,6 +85,11 @@ fn changes_anything(earlier: &Content, running: &Config) -> bool {
     !redirector_config::diff(&earlier, running).is_empty()
 }
 
+/// Returns the name of a member or witness that an earlier version has, and the running one lacks.
+fn removed_member<'a>(earlier: &'a Content, running: &Config) -> Option<&'a str> {
+    earlier.objects.names().find(|(id, _)| running.voters().all(|(kept, _)| kept != *id)).map(|(_, name)| name)
+}
+
 /// Returns the last version before the running one that differs from it. A confirmation or a join makes no difference.
 fn last_other(saved: &SavedConfig, running: &Config) -> Result<ConfigVersion, HistoryError> {
     let mut record = saved.before().ok_or(HistoryError::NoOther)?;
@@ -92,6 +98,10 @@ fn last_other(saved: &SavedConfig, running: &Config) -> Result<ConfigVersion, Hi
         return Ok(record.running_version());
     }
     while !changes_anything(&record.content, running) {
+        // The operator means to undo the removal, and not the change before it.
+        if let Some(name) = removed_member(&record.content, running).filter(|_| !record.history.is_unconfirmed()) {
+            return Err(HistoryError::RemovedMember(name.to_owned()));
+        }
         record = record.before().ok_or(HistoryError::NoOther)?;
     }
     if record.history.is_unconfirmed() {

@@ -5,19 +5,28 @@ use std::net::IpAddr;
 
 use redirector_base::netlink::Interface;
 use redirector_base::node::name;
-use redirector_config::{Config, MemberConfig, Mode, ServiceConfig};
+use redirector_config::{Advertise, Config, MemberConfig, Mode, ServiceConfig};
 use redirector_dataplane::desired::DesiredTables;
 use redirector_ebpf::tables::names::kind;
 use redirector_policy::state::{ClusterState, MemberState};
 
 use super::outcome::{ApplyError, summary};
 
-/// Checks which members a change removes. `now` is the running configuration.
+/// What the operator has allowed a change to remove.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Removals<'a> {
+    /// Whether it may remove all services, or some that have traffic.
+    pub(super) force: bool,
+    /// Names of the members and witnesses that it may remove. `force` allows none.
+    pub(super) members: &'a [&'a str],
+}
+
+/// Checks that members stay who they are. `now` is the running configuration.
 ///
 /// # Errors
-/// [`ApplyError::NoMembers`] if the change removes all members. [`ApplyError::RemovesNodes`] if it removes more than
-/// one node that is up, draining or syncing. [`ApplyError::RenamesMember`] if a host gets another name or id.
-pub(super) fn check_members(now: &Config, next: &Config, state: Option<&ClusterState>) -> Result<(), ApplyError> {
+/// [`ApplyError::NoMembers`] if the change removes all members. [`ApplyError::RenamesMember`] if a host gets another
+/// name or id.
+pub(super) fn check_members(now: &Config, next: &Config) -> Result<(), ApplyError> {
     if next.members.is_empty() && !now.members.is_empty() {
         return Err(ApplyError::NoMembers);
     }
@@ -34,8 +43,24 @@ pub(super) fn check_members(now: &Config, next: &Config, state: Option<&ClusterS
             return Err(ApplyError::RenamesMember(name.unwrap_or_default().to_owned()));
         }
     }
+    Ok(())
+}
+
+/// Checks that a change removes only the members that the operator has named. It compares with the committed state,
+/// since this node may run something else. A host that is listed, but has not entered the cluster yet, is no member.
+///
+/// # Errors
+/// [`ApplyError::OmitsMembers`] if the change removes another member or witness, whether that responds or not.
+/// [`ApplyError::RemovesNodes`] if it removes more than one node that is up, draining or syncing.
+pub(super) fn check_removed_members(state: &ClusterState, next: &Config, named: &[&str]) -> Result<(), ApplyError> {
+    let is_removed = |id| state.members.contains_key(&id) && next.voters().all(|(listed, _)| listed != id);
+    let omitted = state.config.content.objects.names().filter(|(id, name)| is_removed(*id) && !named.contains(name));
+    let omitted: Vec<&str> = omitted.map(|(_, name)| name).collect();
+    if !omitted.is_empty() {
+        return Err(ApplyError::OmitsMembers(omitted.join(" and ")));
+    }
+
     // A removed node goes on alone with its flows. The others take its slots over, but not those of several nodes.
-    let Some(state) = state else { return Ok(()) };
     let serves = |member: MemberState| matches!(member, MemberState::Up | MemberState::Draining | MemberState::Syncing);
     let removed = state
         .members
@@ -43,6 +68,18 @@ pub(super) fn check_members(now: &Config, next: &Config, state: Option<&ClusterS
         .filter(|(id, member)| serves(member.state()) && !next.members.iter().any(|member| member.id == **id));
     let removed: Vec<String> = removed.map(|(&id, _)| state.name(id)).collect();
     if removed.len() > 1 { Err(ApplyError::RemovesNodes(removed.join(" and "))) } else { Ok(()) }
+}
+
+/// Checks that a file keeps all floating VIPs. They have no service whose traffic would protect them.
+///
+/// # Errors
+/// [`ApplyError::OmitsFloatingVip`].
+pub(super) fn check_floating_vips(now: &Config, next: &Config) -> Result<(), ApplyError> {
+    let mut floating = now.vips.iter().filter(|vip| vip.advertise == Advertise::Floating);
+    match floating.find(|vip| next.vips.iter().all(|kept| kept.address != vip.address)) {
+        Some(vip) => Err(ApplyError::OmitsFloatingVip(vip.address)),
+        None => Ok(()),
+    }
 }
 
 /// Checks that a change removes neither all services nor one that has traffic. A service that only gets another name
@@ -89,6 +126,14 @@ pub(super) fn new_next_hops(now: &Config, next: &Config, interfaces: &[Interface
         Some(((interface.index, member.next_hop), member.name.clone()))
     };
     next.members.iter().filter(is_new).filter_map(of_interface).collect()
+}
+
+/// Returns a warning if a file has left members out. The operator may have meant to remove them.
+pub(super) fn unlisted_members(file: &str, unlisted: &[String]) -> Option<String> {
+    let names = unlisted.join(", ");
+    (!unlisted.is_empty()).then(|| {
+        format!("members that {file} does not list stay: {names}. Only `redirector remove member` removes one")
+    })
 }
 
 /// Returns what an operator has to do for each node that a change removes. A change that removes all is refused.
@@ -181,7 +226,7 @@ mod tests {
     use std::time::Duration;
 
     use redirector_base::node::NodeId;
-    use redirector_policy::state::{Member, ServingState};
+    use redirector_policy::state::{Content, Member, ServingState};
 
     use super::*;
 
@@ -195,7 +240,7 @@ mod tests {
         redirector_config::parse("redirector.toml", &text).unwrap()
     }
 
-    /// Returns the state of a cluster with these nodes.
+    /// Returns the state of a cluster that lists three nodes, of which these have entered it.
     fn state(nodes: &[(NodeId, ServingState)]) -> ClusterState {
         let member = |serving_state| Member {
             address: String::new(),
@@ -208,7 +253,9 @@ mod tests {
         };
         let members: BTreeMap<NodeId, Member> =
             nodes.iter().map(|&(id, serving_state)| (id, member(serving_state))).collect();
-        ClusterState { members, ..ClusterState::default() }
+        let mut state = ClusterState { members, ..ClusterState::default() };
+        state.config.content = Content::of(&config(&[NodeId(1), NodeId(2), NodeId(3)]), "");
+        state
     }
 
     #[test]
@@ -216,14 +263,27 @@ mod tests {
         use ServingState::{Down, Up};
         let all_up = state(&[(NodeId(1), Up), (NodeId(2), Up), (NodeId(3), Up)]);
         let one_down = state(&[(NodeId(1), Up), (NodeId(2), Down), (NodeId(3), Up)]);
-        let check = |members: &[NodeId], state| {
-            check_members(&config(&[NodeId(1), NodeId(2), NodeId(3)]), &config(members), Some(state))
-        };
+        let check = |members: &[NodeId], state| check_removed_members(state, &config(members), &["n2", "n3"]);
         check(&[NodeId(1), NodeId(2)], &all_up).unwrap();
         check(&[NodeId(1)], &one_down).unwrap();
         let rejected = check(&[NodeId(1)], &all_up).unwrap_err().to_string();
         assert!(rejected.contains("n2 and n3"), "{rejected}");
-        assert!(matches!(check(&[], &all_up), Err(ApplyError::NoMembers)));
+        assert!(matches!(check_members(&config(&[NodeId(1)]), &config(&[])), Err(ApplyError::NoMembers)));
+    }
+
+    #[test]
+    fn only_a_member_that_is_named_can_be_removed() {
+        use ServingState::{Down, Up};
+        let next = config(&[NodeId(1), NodeId(2)]);
+        let two = [(NodeId(1), Up), (NodeId(2), Up)];
+        for third in [Up, Down] {
+            let state = state(&[two[0], two[1], (NodeId(3), third)]);
+            check_removed_members(&state, &next, &["n3"]).unwrap();
+            let checked = check_removed_members(&state, &next, &["n2"]);
+            assert!(matches!(checked, Err(ApplyError::OmitsMembers(name)) if name == "n3"));
+        }
+        // So a version that adds a member can be undone until it is confirmed.
+        check_removed_members(&state(&two), &next, &[]).unwrap();
     }
 
     #[test]
@@ -235,7 +295,7 @@ mod tests {
             let mut next = now.clone();
             let address = [192, 0, 2, last].into();
             next.members[1] = MemberConfig { name: name.to_owned(), id: NodeId(id), address, ..now.members[1].clone() };
-            assert_eq!(check_members(&now, &next, None).is_ok(), is_allowed, "{name} {id} {address}");
+            assert_eq!(check_members(&now, &next).is_ok(), is_allowed, "{name} {id} {address}");
         }
     }
 

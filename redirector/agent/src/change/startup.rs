@@ -55,8 +55,15 @@ impl Startup {
 
         // After an interface has got another name, for example, only a running agent can commit that name.
         tracing::error!(%mistakes, "the committed configuration is incompatible with this node, using the file for now");
-        let mut running = redirector_config::load(node_file)?;
-        decide_advertise(&mut running, &saved.content.objects.with_own(&own).vips);
+        let committed = saved.content.objects.with_own(&own);
+        let files = ConfigFiles::read(node_file)?;
+        let NamedText { name, text: file } = files.shared();
+        let mut running = redirector_config::merge(name, &text::keep_unlisted(file, &committed).text, &committed)?;
+        // The node would serve beside the members that it lacks, and remove them as soon as it leads.
+        if committed.voters().any(|(id, _)| running.voters().all(|(listed, _)| listed != id)) {
+            return Err(mistakes);
+        }
+        decide_advertise(&mut running, &committed.vips);
         Ok(Self { running, saved, is_provisional: true, first_file: None })
     }
 
@@ -142,5 +149,25 @@ mod tests {
     #[test]
     fn file_is_provisional_if_the_committed_configuration_does_not_fit() {
         assert_eq!(start(Some(IN_FILE), Some((UNFIT, true))), Some(('1', 7, true)));
+    }
+
+    #[test]
+    fn provisional_file_keeps_the_committed_members() {
+        let own = "[node]\nname = 'n1'\n[cluster]\nca = 'a'\ncertificate = 'b'\nprivate_key = 'c'\n\
+                   key = '000102030405060708090a0b0c0d0e0f'\n[[interface]]\nname = 'eth0'\n";
+        let member = |id| format!("[[member]]\nname = 'n{id}'\naddress = '198.51.100.{id}'\ninterface = 'eth0'\n");
+        let text = member(1) + &member(2) + UNFIT;
+        let config = redirector_config::parse("test", &[own, &NODE.replace("eth0", "eth1"), &text].concat()).unwrap();
+        let saved = SavedConfig { content: Content::of(&config, &text), is_committed: true, ..SavedConfig::default() };
+
+        let directory = tempfile::tempdir().unwrap();
+        let node_file = directory.path().join("node.toml");
+        fs::write(&node_file, own).unwrap();
+        let inline = "member = [{ name = 'n1', address = '198.51.100.1', interface = 'eth0' }]";
+        for (file, members) in [(&*member(1), Some(2)), (IN_FILE, Some(2)), (inline, None)] {
+            fs::write(node_file.with_file_name(CLUSTER_FILE), file).unwrap();
+            let startup = Startup::select(&node_file, Some(saved.clone())).ok();
+            assert_eq!(startup.map(|startup| startup.running.members.len()), members, "{file}");
+        }
     }
 }
