@@ -1,5 +1,6 @@
 //! Reads TOML into the types of a configuration, and reports each error with its place.
 
+mod advice;
 pub(crate) mod diagnostic;
 pub(crate) mod files;
 mod listener;

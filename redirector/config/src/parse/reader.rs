@@ -3,7 +3,6 @@
 //! A [`Reader`] reads one table. Each getter also records the name of its field, so [`Reader::done`] knows which fields
 //! are unknown without a second list of names. In tests the getters also record their types, for the guide.
 
-use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 use std::rc::Rc;
@@ -13,6 +12,7 @@ use clap::ValueEnum;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
+use super::advice::{self, UnknownField};
 use super::diagnostic::DiagnosticCollector;
 #[cfg(test)]
 use super::recorder::{self, ValueKind};
@@ -159,19 +159,11 @@ impl<'a> Reader<'a> {
 
     /// Reports the fields that no getter has read.
     pub(crate) fn done(self) {
-        for (key, _) in self.table.iter().filter(|(key, _)| !self.known.contains(&key.get_ref().as_ref())) {
+        for (key, value) in self.table.iter().filter(|(key, _)| !self.known.contains(&key.get_ref().as_ref())) {
             let path = self.path(key.get_ref());
-            let fix = match nearest(key.get_ref(), &self.known) {
-                Some(name) => format!("did you mean {name:?}?"),
-                None => {
-                    let tables = tables_for(key.get_ref(), &header(&self.path));
-                    let elsewhere: String = tables.iter().map(|table| format!("move it to {table}, or ")).collect();
-                    // Two getters may read the same field.
-                    let mut listed = BTreeSet::new();
-                    let known: Vec<&str> = self.known.iter().copied().filter(|name| listed.insert(*name)).collect();
-                    format!("{elsewhere}remove it; valid fields: {}", known.join(", "))
-                }
-            };
+            let has_tables = value.get_ref().is_table() || value.get_ref().is_array();
+            let field = UnknownField { name: key.get_ref(), table: &header(&self.path), has_tables };
+            let fix = field.advice(&self.known);
             self.notes.report_at(key.span(), &path, format!("unknown field {:?}", key.get_ref()), fix);
         }
     }
@@ -251,8 +243,8 @@ impl<'a> Item<'a> {
         self.parsed(|text| match choices().find(|(_, value)| value.get_name() == text) {
             Some((choice, _)) => Ok(choice.clone()),
             None => {
-                let names: Vec<String> = choices().map(|(_, value)| format!("{:?}", value.get_name())).collect();
-                let fix = format!("write one of {}", names.join(", "));
+                let names: Vec<String> = choices().map(|(_, value)| value.get_name().to_owned()).collect();
+                let fix = advice::for_value(text, &names);
                 Err(InvalidValue::new(format!("{text:?} is not a valid value"), fix))
             }
         })
@@ -288,73 +280,4 @@ fn path(table: &str, name: &str) -> String {
 fn header(path: &str) -> String {
     let names = path.split('.').map(|part| part.split('[').next().unwrap_or(part));
     names.collect::<Vec<_>>().join(".")
-}
-
-/// Returns the headers of the tables for which a field in the table `here` was probably meant.
-///
-/// A plain word such as `port` or `password` means something else in each table. So it is only misplaced if the table is
-/// around or inside this one. A name of several words that only one table has is misplaced anywhere.
-fn tables_for(name: &str, here: &str) -> BTreeSet<&'static str> {
-    let mut tables = tables_with(name);
-    let is_unique = tables.len() == 1 && name.contains('_');
-    let is_inside = |inner: &str, outer: &str| outer.is_empty() || inner.starts_with(&format!("{outer}."));
-    tables.retain(|header| {
-        let table = header.trim_matches(['[', ']']);
-        let is_table_itself = table != here && table.ends_with(&format!(".{name}"));
-        is_unique && table != here || is_table_itself || is_inside(table, here) || is_inside(here, table)
-    });
-    tables
-}
-
-/// Returns the headers of the tables that have a field or table of this name. The full example shows every field of each
-/// table, some of them as comments.
-fn tables_with(name: &str) -> BTreeSet<&'static str> {
-    let mut header = "";
-    let mut headers = BTreeSet::new();
-    for line in include_str!("../../../example.toml").lines().map(|line| line.trim_start_matches("# ")) {
-        if line.starts_with('[') {
-            header = line.split(' ').next().unwrap_or(line);
-            if header.trim_matches(['[', ']']).ends_with(&format!(".{name}")) {
-                headers.insert(header);
-            }
-        } else if line.strip_prefix(name).is_some_and(|rest| rest.starts_with(" = ")) {
-            headers.insert(header);
-        }
-    }
-    headers
-}
-
-/// Returns the known name that was probably meant: at most one letter in three differs.
-fn nearest<'k>(name: &str, known: &[&'k str]) -> Option<&'k str> {
-    let distance = |known: &&str| strsim::damerau_levenshtein(name, known);
-    known.iter().copied().min_by_key(distance).filter(|best| distance(best) <= best.len().div_ceil(3))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn hint_names_only_tables_in_which_the_field_means_the_same() {
-        for (name, here, expected) in [
-            ("password", "pool.probe", ""),
-            ("timeout", "pool.backend", ""),
-            ("weight", "service", ""),
-            ("weight", "pool.backend.path", "[[pool.backend]]"),
-            ("vlan", "pool.backend", "[[pool.backend.path]]"),
-            ("mode", "pool.health", "[[pool]]"),
-            ("panic_threshold", "pool.probe", "[pool.health]"),
-            ("path", "member", "[[pool.backend.path]]"),
-        ] {
-            assert_eq!(Vec::from_iter(tables_for(name, here)).join(" "), expected, "{name} in {here}");
-        }
-    }
-
-    #[test]
-    fn hint_lists_each_field_once() {
-        let text = "[[interface]]\nname = \"eth0\"\n[[pool]]\nname = \"p\"\n\
-                    backend = [{ name = \"b\", address = \"10.0.0.1\", colour = 1 }]\n";
-        let mistakes = crate::parse("test", text).unwrap_err();
-        assert_eq!(mistakes.list()[0].fix.matches("weight").count(), 1, "{mistakes}");
-    }
 }
