@@ -3,8 +3,6 @@
 
 use std::process::ExitCode;
 
-use clap::Parser as _;
-
 fn main() -> ExitCode {
-    redirector::cli::main(redirector::cli::Arguments::parse())
+    redirector::cli::main(redirector::cli::Arguments::from_env())
 }

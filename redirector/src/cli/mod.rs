@@ -28,6 +28,7 @@ mod relocate;
 mod run;
 mod set;
 mod setup;
+mod spelling;
 mod status;
 mod supervise;
 mod target;
