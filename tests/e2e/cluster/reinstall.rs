@@ -97,6 +97,8 @@ fn first_of_two_is_replaced(cluster: &Cluster, blank_file: &str) -> Result<()> {
     wait_until_redundant(cluster, &["n1", "n2"])?;
 
     reinstall(cluster, "n1", blank_file)?;
+    // New hardware has another MAC address, and the peer still sends to the old one.
+    cluster.lab.host("n1")?.ip(&["link set eth0 address 02:00:00:77:99:01"])?;
     let output = cluster.run_err("n1", &["init"])?;
     ensure!(
         output.contains("belongs to a cluster that still runs") && !path(cluster, "n1", "ca.key").exists(),

@@ -1,20 +1,30 @@
 //! Notices a cluster that still counts this host as its member.
 //!
 //! A reinstalled host has neither keys nor addresses of its peers. But the peers keep sending heartbeats to it, and keep
-//! dialling its agent.
+//! dialling its agent. If the host has a new MAC address, they send to the old one until their neighbour entries
+//! expire, which takes up to a minute. So it announces its addresses while it listens.
 
 use std::net::{IpAddr, UdpSocket};
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail};
 use redirector_base::clock::Time;
+use redirector_base::net::arp_nd::packet::announcement_len;
+use redirector_base::net::arp_nd::socket::Segment;
+use redirector_base::netlink::{self, Interface};
+use redirector_dataplane::desired::host_addresses::is_reachable;
 use redirector_ebpf::abi::HEARTBEAT_PORT;
 use redirector_ebpf::heartbeat::{self, Heartbeat, HeartbeatKind};
 use redirector_transport::quic;
 
+use crate::cli::run::runtime;
+
 /// How long to listen. A witness sends no heartbeats, and up to 3.5 s pass between two packets of its dials.
 const LISTEN_TIME: Duration = Duration::from_secs(4);
+
+/// An announcement may be lost, so it is repeated.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -23,7 +33,8 @@ const QUIC_INITIAL_BYTES: usize = 1200;
 
 /// Fails if a member of a cluster sends to this host.
 pub(super) fn ensure_none(agent_port: u16) -> Result<()> {
-    let Some(peer) = listen(agent_port) else { return Ok(()) };
+    let interfaces = runtime()?.block_on(netlink::interfaces())?;
+    let Some(peer) = listen(agent_port, &segments(&interfaces)?) else { return Ok(()) };
     bail!(
         "nothing was changed: this host belongs to a cluster that still runs, since {peer} keeps calling it. To return it \
          to that cluster:\n  \
@@ -34,13 +45,18 @@ pub(super) fn ensure_none(agent_port: u16) -> Result<()> {
 }
 
 /// Returns the first member that is heard.
-fn listen(agent_port: u16) -> Option<IpAddr> {
+fn listen(agent_port: u16, segments: &[(&Interface, Segment)]) -> Option<IpAddr> {
     // A port is in use if an agent runs here. The other one still shows a cluster.
     let bind = |port| quic::bind(port).and_then(|socket| socket.set_nonblocking(true).map(|()| socket)).ok();
     let heartbeats = bind(HEARTBEAT_PORT);
     let dials = bind(agent_port);
     let deadline = Time::now() + LISTEN_TIME;
+    let mut next_announcement = Time::now();
     while Time::now() < deadline {
+        if Time::now() >= next_announcement {
+            segments.iter().for_each(|(interface, segment)| announce(interface, segment));
+            next_announcement = Time::now() + ANNOUNCE_INTERVAL;
+        }
         let by_heartbeat = heartbeats.as_ref().and_then(|socket| sender(socket, is_heartbeat_of_peer));
         let peer = by_heartbeat.or_else(|| sender(dials.as_ref()?, is_dial));
         if peer.is_some() {
@@ -49,6 +65,29 @@ fn listen(agent_port: u16) -> Option<IpAddr> {
         thread::sleep(POLL_INTERVAL);
     }
     None
+}
+
+/// Returns the interfaces at which members may reach this host, each with its sockets.
+fn segments(interfaces: &[Interface]) -> Result<Vec<(&Interface, Segment)>> {
+    let has_neighbours =
+        |interface: &&Interface| is_reachable(interface) && interface.carrier && interface.mac != [0; 6];
+    let mut segments = Vec::new();
+    for interface in interfaces.iter().filter(has_neighbours).filter(|interface| !interface.addresses.is_empty()) {
+        let segment = Segment::open(&interface.name, interface.mac)
+            .with_context(|| format!("cannot look for a cluster on {}: try `sudo`", interface.name))?;
+        segments.push((interface, segment));
+    }
+    Ok(segments)
+}
+
+/// Updates the neighbour entries of peers and routers, by gratuitous ARP and unsolicited neighbour advertisements.
+fn announce(interface: &Interface, segment: &Segment) {
+    for &(address, _) in &interface.addresses {
+        for frame in 0..announcement_len(address) {
+            // A frame that cannot be sent is like a lost one.
+            let _ = segment.announce(address, frame);
+        }
+    }
 }
 
 /// Reads one datagram, and returns its sender if it passes the check. Members send from the port that they send to.
