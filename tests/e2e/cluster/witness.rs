@@ -55,6 +55,7 @@ fn cluster_with_witness_survives_any_single_failure() -> Result<()> {
     ensure!(seen.len() == 3 && seen.iter().all(|one| one["state"] == "reached"), "the witness shows {seen:?}");
     let rejected = cluster.run_err(HOST, &["apply", &cluster.lab.config_file(HOST).display().to_string()])?;
     ensure!(rejected.contains("is a witness"), "{rejected}");
+    ensure!(cluster.run_err(HOST, &["init"])?.contains("is a witness"));
     wait_until("a node is the Raft leader", || Ok(consensus_status(&cluster, "n1")?["leader"] != ID))?;
 
     let traffic = cluster.start_workload()?;

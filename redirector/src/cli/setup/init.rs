@@ -58,6 +58,9 @@ impl Init {
             }
             self.write_files(files, backup.as_ref())?;
         } else if !files.cluster_has("ca_key") {
+            let config = self.node.config()?;
+            // The unit of a node would start beside that of the witness at each boot.
+            ensure!(!config.is_witness(), "{} is a witness, which only votes: run this on a node", config.node.name);
             // The operator has written the files of all members.
             service::start(&self.node, MemberRole::Node)?;
             let agent = self.node.agent()?;
