@@ -1,8 +1,9 @@
 //! `backup`: saves the cluster's committed state in a file, for `init --from`.
 
-use std::path::PathBuf;
+use std::fs;
+use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use redirector_base::file;
 use redirector_base::file::SECRET;
 use redirector_policy::state::backup;
@@ -11,7 +12,8 @@ use super::target::Node;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Backup {
-    /// File to write. An existing file is replaced. It contains the cluster's key if the configuration does.
+    /// File to write. It replaces only an earlier backup of this cluster. It contains the cluster's key if the
+    /// configuration does.
     #[arg(value_name = "FILE")]
     file: PathBuf,
     #[command(flatten)]
@@ -22,9 +24,59 @@ impl Backup {
     pub(super) fn run(self) -> Result<()> {
         let sealed = self.node.agent()?.client().backup()?;
         let backup = backup::Backup::open(&sealed)?;
+        ensure_replaceable(&self.file, &backup)?;
         let name = self.file.display();
         file::replace(&self.file, &sealed, SECRET).with_context(|| format!("cannot write {name}"))?;
         println!("{name}: cluster {}, version {}, {} members", backup.cluster, backup.version, backup.members.len());
         Ok(())
+    }
+}
+
+/// Fails if a file has anything but an earlier backup. After a reinstallation, a timer would else replace the last good
+/// backup by that of an empty cluster.
+fn ensure_replaceable(file: &Path, new: &backup::Backup) -> Result<()> {
+    if !fs::metadata(file).is_ok_and(|found| found.len() > 0) {
+        return Ok(());
+    }
+    let name = file.display();
+    let advice = "choose another file, or remove this one";
+    let bytes = fs::read(file).with_context(|| format!("cannot read {name}"))?;
+    let old =
+        backup::Backup::open(&bytes).ok().with_context(|| format!("{name} exists, and is no backup: {advice}"))?;
+    ensure!(
+        old.cluster == new.cluster && old.version <= new.version,
+        "{name} has version {} of cluster {}, and this node has version {} of cluster {}: {advice}",
+        old.version,
+        old.cluster,
+        new.version,
+        new.cluster
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use redirector_config::ConfigVersion;
+    use redirector_policy::state::ClusterState;
+
+    use super::*;
+
+    #[test]
+    fn only_an_earlier_backup_of_the_cluster_is_replaced() {
+        let backup = |cluster, version| backup::Backup {
+            version: ConfigVersion(version),
+            ..backup::Backup::of(cluster, &ClusterState::default())
+        };
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (old, is_replaced) in [
+            (Vec::new(), true),
+            (backup(1, 5).seal().unwrap(), true),
+            (backup(1, 6).seal().unwrap(), false),
+            (backup(2, 4).seal().unwrap(), false),
+            (b"[[vip]]".to_vec(), false),
+        ] {
+            fs::write(&file, old).unwrap();
+            assert_eq!(ensure_replaceable(file.path(), &backup(1, 5)).is_ok(), is_replaced);
+        }
     }
 }
