@@ -3,18 +3,23 @@
 //! A file lists the VIPs, and a unit applies it before the network starts. So no network manager has to know them.
 
 use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, io};
 
-use anyhow::{Context as _, Result, ensure};
-use redirector_base::file;
+use anyhow::{Context as _, Result, bail, ensure};
+use redirector_base::netlink::Destination;
 use redirector_base::process::has_capabilities;
+use redirector_base::{file, netlink};
 use redirector_config::Prefix;
+use redirector_dataplane::desired::host_addresses::is_reachable;
 use redirector_dataplane::program::host_setup;
 use redirector_dataplane::program::host_setup::FormerSettings;
 use rustix::thread::CapabilitySet;
 use serde::{Deserialize, Serialize};
+
+use super::run::runtime;
 
 /// The file that the unit reads.
 const FILE: &str = "/etc/redirector/backend.json";
@@ -55,6 +60,7 @@ impl PrepareBackend {
         if !self.vips.is_empty() && self.vips.iter().all(|vip| saved.vips.contains(vip)) {
             println!("these VIPs were saved already");
         }
+        runtime()?.block_on(ensure_host_stays_reachable(&self.vips))?;
         saved.vips.extend(&self.vips);
         ensure!(!saved.vips.is_empty(), "no VIP is saved: write `redirector prepare-backend VIP`");
         let is_new = !self.vips.is_empty();
@@ -118,4 +124,31 @@ impl PrepareBackend {
         ensure!(output.status.success(), "cannot {verb} {UNIT}: {}", error.trim().trim_end_matches('.'));
         Ok(())
     }
+}
+
+/// Fails if a VIP is this host's router, or a prefix around its own address. The host would take its neighbours'
+/// addresses for its own, and be cut off after each boot too.
+async fn ensure_host_stays_reachable(vips: &[Prefix]) -> Result<()> {
+    /// Addresses for documentation (RFC 5737, RFC 3849). Only a default route leads there.
+    const FAR_AWAY: [IpAddr; 2] =
+        [IpAddr::V4(Ipv4Addr::new(203, 0, 113, 255)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1))];
+
+    if vips.is_empty() {
+        return Ok(());
+    }
+    let routes = netlink::look_up_routes(&FAR_AWAY.map(|address| Destination { address, interface: None })).await?;
+    let routers = routes.into_iter().filter_map(|route| route?.gateway);
+    let interfaces = netlink::interfaces().await?;
+    let own = interfaces.iter().filter(|interface| is_reachable(interface)).flat_map(|interface| &interface.addresses);
+    // A VIP may still be on an interface, for example while keepalived runs.
+    let own = own.map(|(address, _)| *address).filter(|address| !vips.contains(&Prefix::from(*address)));
+    for (address, what) in routers.map(|router| (router, "router")).chain(own.map(|own| (own, "own address"))) {
+        if let Some(vip) = vips.iter().find(|vip| vip.contains(address)) {
+            bail!(
+                "nothing was changed: {vip} covers {address}, this host's {what}, and would cut the host off. Name only \
+                 the addresses that clients connect to"
+            );
+        }
+    }
+    Ok(())
 }

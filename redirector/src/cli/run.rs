@@ -1,8 +1,10 @@
 //! `run`, `reload`, `load`, `unload`: start and remove the data plane.
 
+use std::fs;
 use std::os::unix::process::CommandExt as _;
+use std::path::Path;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use redirector_agent::history::note_data_plane;
 use redirector_agent::upgrade::Ending;
 use redirector_agent::{logging, upgrade};
@@ -123,6 +125,7 @@ fn attach_pass(interface: &str, mode: XdpMode) -> Result<()> {
 pub(super) fn unload(target: &Target) -> Result<()> {
     require_capabilities()?;
     let pins = target.pins()?;
+    ensure_only_own_pins(&pins)?;
     let directory = load::directory(&pins);
     // A running agent would keep the maps open.
     let _held = if directory.exists() { Some(pin_lock::hold(&directory)?) } else { None };
@@ -137,6 +140,28 @@ pub(super) fn unload(target: &Target) -> Result<()> {
         } else {
             println!("{interface}: {offload} was on before XDP was attached: ethtool -K {interface} {offload} on")
         }
+    }
+    Ok(())
+}
+
+/// Fails unless a directory has nothing but the pins of data planes. `unload` deletes what is below it, and a parent
+/// such as `/sys/fs/bpf` also has the pins of other programs.
+fn ensure_only_own_pins(pins: &Path) -> Result<()> {
+    /// From `linux/magic.h`.
+    const BPF_FS_MAGIC: u32 = 0xcafe_4a11;
+
+    // `unload` itself reports a missing directory.
+    let Ok(entries) = fs::read_dir(pins) else { return Ok(()) };
+    let is_bpf = rustix::fs::statfs(pins).is_ok_and(|found| found.f_type as u32 == BPF_FS_MAGIC);
+    for entry in entries {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        let is_version = name.strip_prefix('v').is_some_and(|number| number.parse::<u32>().is_ok());
+        ensure!(
+            is_bpf && is_version,
+            "nothing was changed: {} has `{name}`, which is no data plane. Name the `pin_dir` of a node, such as \
+             /sys/fs/bpf/redirector",
+            pins.display()
+        );
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `prepare-backend` and `reload`, without systemd.
+//! `prepare-backend`, `unload` and `reload`, without systemd.
 
 use std::fs;
 use std::process::Command;
@@ -14,6 +14,7 @@ fn backend_is_prepared_and_reload_reports_its_result() -> Result<()> {
     let topology = Topology { nodes: 1, backends: 1, ..Topology::for_test("prepare") };
     let cluster = Cluster::up(&topology, all_service_kinds(&topology, &["l2"]))?;
     backend_is_prepared_and_restored(&cluster)?;
+    unload_spares_other_files(&cluster)?;
     reload_reports_its_result(&cluster)
 }
 
@@ -51,8 +52,23 @@ fn backend_is_prepared_and_restored(cluster: &Cluster) -> Result<()> {
         step::read(&mut prepare(args)?)?;
         ensure!(state()? == expected, "after `prepare-backend {args}`: {}", state()?);
     }
+    shell("ip route replace 203.0.113.0/24 via 10.77.1.1")?;
+    for (vip, why) in [("10.77.1.1", "this host's router"), ("10.77.3.0/24", "this host's own address")] {
+        let output = prepare(vip)?.output()?;
+        ensure!(!output.status.success() && output_text(&output).contains(why), "{output:?}");
+    }
     let again = prepare("--undo")?.output()?;
     ensure!(!again.status.success() && output_text(&again).contains("nothing to undo"), "{again:?}");
+    Ok(())
+}
+
+fn unload_spares_other_files(cluster: &Cluster) -> Result<()> {
+    let directory = cluster.lab.directory().join("other");
+    let file = directory.join("v1/file");
+    fs::create_dir_all(directory.join("v1"))?;
+    fs::write(&file, "")?;
+    let output = Command::new(binary()?).args(["unload", "--pins"]).arg(&directory).output()?;
+    ensure!(output_text(&output).contains("is no data plane") && file.exists(), "{output:?}");
     Ok(())
 }
 
