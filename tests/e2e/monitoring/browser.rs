@@ -96,6 +96,12 @@ impl Browser {
         wait_at_most(TIMEOUT, "the page is new", || Ok(self.evaluate("window.isOld").is_ok_and(|it| it.is_null())))
     }
 
+    /// Gives the page the screen of a phone.
+    pub(super) fn use_phone(&mut self) -> Result<()> {
+        let screen = json!({"width": 390, "height": 844, "deviceScaleFactor": 1, "mobile": true});
+        self.call("Emulation.setDeviceMetricsOverride", screen).map(drop)
+    }
+
     /// Runs JavaScript in the page, and returns its result.
     pub(super) fn evaluate(&mut self, script: &str) -> Result<Value> {
         let mut result = self.call("Runtime.evaluate", json!({"expression": script, "returnByValue": true}))?;

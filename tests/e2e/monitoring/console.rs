@@ -43,7 +43,25 @@ fn console_shows_a_dead_node_and_says_when_it_is_stale() -> Result<()> {
     page.wait_for_text("#stale", "The agent of n1 does not respond")?;
     cluster.lab.resume("n1")?;
     page.wait_for("#stale", "nothing", str::is_empty)?;
+    ensure_tables_fit_a_phone(&mut page)?;
     ensure!(page.errors.is_empty(), "{:#?}", page.errors);
+    Ok(())
+}
+
+/// All cells of a row but its reason are on one line, and none is cut off.
+fn ensure_tables_fit_a_phone(page: &mut Browser) -> Result<()> {
+    let misplaced = "[...document.querySelectorAll('#states :is(th, td):not(.reason)')]
+        .filter((cell) => cell.offsetWidth > 0)
+        .filter((cell) => cell.offsetTop != cell.parentElement.firstChild.offsetTop
+            || cell.scrollWidth > cell.clientWidth)
+        .map((cell) => cell.innerText)";
+    page.use_phone()?;
+    for tab in ["services", "vips", "nodes", "backends"] {
+        page.evaluate(&format!("document.querySelector('[data-tab={tab}]').click()"))?;
+        let cells = page.evaluate(misplaced)?;
+        ensure!(cells.as_array().is_some_and(Vec::is_empty), "these cells of {tab} do not fit: {cells}");
+    }
+    ensure!(page.evaluate("document.documentElement.scrollWidth")? == 390, "the page is wider than the screen");
     Ok(())
 }
 

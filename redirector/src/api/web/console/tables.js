@@ -9,6 +9,7 @@ const name = (text) => h("b", text);
 const state = ["State", (row) => badge(row.state)];
 const reason = ["Reason", (row) => row.reason, "reason"];
 const packets = ["Packets/s", (row) => short(row.packets), "number"];
+const extraPackets = packets.with(2, "number extra");
 const connections = ["Connections/s", (row) => short(row.connections), "number"];
 const bits = ["Traffic", (row) => short(row.bytes == null ? null : row.bytes * 8, "bit/s"), "number extra"];
 const number = (title, of) => [title, (row) => of(row) ?? "–", "number extra"];
@@ -30,7 +31,7 @@ const TABLES = {
   services: ["Services", [
     ["Service", (row) => name(row.name)], state,
     ["Address", (row) => `${row.vip} ${row.protocol} ${row.ports.join(",")}`, "extra"],
-    ["Pool", (row) => row.pool, "extra"], connections, packets, bits, number("Up this year", availability), reason,
+    ["Pool", (row) => row.pool, "extra"], connections, extraPackets, bits, number("Up this year", availability), reason,
   ]],
   vips: ["VIPs", [
     ["VIP", (row) => name(row.address)], state, ["Holder", (row) => row.holder ?? "–", "extra"],
@@ -46,7 +47,7 @@ const TABLES = {
   backends: ["Backends", [
     ["Backend", (row) => name(row.id)], state, ["Address", (row) => row.address, "extra"],
     number("Share", (row) => `${row.share} %`), number("Paths", (row) => `${row.paths_alive} of ${row.paths}`),
-    connections, packets, bits, reason,
+    connections, extraPackets, bits, reason,
   ]],
 };
 
