@@ -1,6 +1,6 @@
 //! The flows that this node tracks, filtered and in pages.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 
 use redirector_base::clock::now;
@@ -14,6 +14,7 @@ use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::pipeline::{owner, path};
 use redirector_ebpf::tables::flow::WAYS;
 use redirector_ebpf::tables::names::kind;
+use redirector_ebpf::tables::service::option;
 use redirector_ebpf::tables::{NodeSet, Slot};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -174,6 +175,8 @@ pub(crate) struct FlowReader {
     alive: NodeSet,
     backends: HashMap<u16, OnBackend>,
     services: HashMap<u16, String>,
+    /// Services whose flows have the slot of their client.
+    paired: HashSet<u16>,
     nodes: Vec<String>,
     now: u64,
 }
@@ -183,11 +186,13 @@ impl FlowReader {
         let local = LocalMaps::open(source)?;
         let registry = &local.names.registry;
         let services = registry.of(kind::SERVICE).into_iter().map(|(id, name)| (id as u16, name.to_owned())).collect();
+        let paired = local.maps.services()?.into_iter().filter(|service| service.has(option::PAIRED));
         Ok(Self {
             slots: local.maps.slots()?,
             alive: local.maps.alive.get(&0, 0).map_err(read("ALIVE_NODES"))?,
             backends: backends(&local)?,
             services,
+            paired: paired.map(|service| service.id).collect(),
             nodes: (0..=u8::MAX).map(|id| local.names.node(NodeId(id))).collect(),
             now: now(),
             local,
@@ -221,7 +226,11 @@ impl FlowReader {
     fn listed(&self, flow: &TrackedFlow) -> Option<Flow> {
         let node = &self.local.node;
         let backend = self.backends.get(&flow.entry.backend())?;
-        let slot = FlowHash::of(&node.hash_key, &flow.record.tuple, flow.v6).slot(node.slot_mask);
+        let mut hash = FlowHash::of(&node.hash_key, &flow.record.tuple, flow.v6);
+        if self.paired.contains(&flow.record.service) {
+            hash = hash.with_slot_of_client(&node.hash_key, &flow.record.tuple, flow.v6);
+        }
+        let slot = hash.slot(node.slot_mask);
         let owner = match self.slots.get(slot as usize).map_or(0, |slot| owner::first_alive(slot, &self.alive)) {
             0 => node.id,
             owner => owner,
