@@ -118,7 +118,7 @@ enum Command {
     /// Show nodes, services, backends, flows, events, incidents and more.
     #[command(subcommand, infer_subcommands = true)]
     Get(get::Get),
-    /// Show the contents of the BPF maps.
+    /// Show services, slots and flows as the BPF maps have them, or any single map. The agent need not run.
     #[command(subcommand)]
     Maps(maps::Maps),
     /// Explain where a flow goes, and why.

@@ -70,7 +70,7 @@ use redirector_ebpf::tables::{LocalNode, Traffic};
 pub use redirector_health::bfd::{BfdState, BfdStatus};
 pub use redirector_policy::backend::path_state::{CheckResult, PathState};
 pub use services::{CanaryRule, Service};
-pub(crate) use services::{ranges, services};
+pub(crate) use services::{port_range, ranges, services, services_in_maps};
 pub(crate) use shares::KnownShares;
 pub use slots::Owner;
 pub(crate) use slots::owners;

@@ -11,7 +11,7 @@ use redirector_ebpf::tables::{Service as MapService, ServiceKey, Traffic};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::names::{class, protocol};
+use super::names::{Names, class, protocol};
 use super::{LocalMaps, Source, all};
 use crate::api::{AgentResponse, Problem, Status};
 
@@ -59,34 +59,39 @@ type Ports = (u16, u16);
 /// Returns all services.
 pub(crate) fn services(source: &dyn Source) -> Result<Vec<Service>, Problem> {
     let local = LocalMaps::open(source)?;
+    let mut services = services_in_maps(&local.maps, &local.names)?;
+    if let Some(AgentResponse::Services { down }) = source.status_soon(Status::Services) {
+        services.iter_mut().for_each(|service| service.is_up = Some(!down.contains(&service.name)));
+    }
+    Ok(services)
+}
+
+/// Returns all services, without the agent's part.
+pub(crate) fn services_in_maps(maps: &Maps, names: &Names) -> Result<Vec<Service>, MapsError> {
     // The key is name, VIP and protocol, which is also the order of the list.
     let mut found: BTreeMap<(String, u32, u8), (MapService, Vec<Ports>)> = BTreeMap::new();
-    let single = all(local.maps.services.iter(), "SERVICES")?.into_iter().map(|(key, service)| (key, 64, service));
-    for (key, bits, service) in single.chain(ranges(&local.maps)?) {
-        let identity = (local.names.service(service.id), key.vip, key.protocol);
-        found.entry(identity).or_insert((service, Vec::new())).1.push(range(&key, bits));
+    let single = all(maps.services.iter(), "SERVICES")?.into_iter().map(|(key, service)| (key, 64, service));
+    for (key, bits, service) in single.chain(ranges(maps)?) {
+        let identity = (names.service(service.id), key.vip, key.protocol);
+        found.entry(identity).or_insert((service, Vec::new())).1.push(port_range(&key, bits));
     }
-    let down = match source.status_soon(Status::Services) {
-        Some(AgentResponse::Services { down }) => Some(down),
-        _ => None,
-    };
     let mut services = Vec::new();
     for ((name, vip, number), (service, ports)) in found {
-        let traffic = local.maps.service_traffic.get(&u32::from(service.id), 0).map_err(read("SERVICE_TRAFFIC"))?;
+        let traffic = maps.service_traffic.get(&u32::from(service.id), 0).map_err(read("SERVICE_TRAFFIC"))?;
         let traffic = Traffic::sum(traffic.iter().copied());
         let protocol = protocol(number);
-        let pool = local.maps.pools.get(&u32::from(service.pool), 0).map_err(read("POOLS"))?;
+        let pool = maps.pools.get(&u32::from(service.pool), 0).map_err(read("POOLS"))?;
         services.push(Service {
-            is_up: down.as_ref().map(|down| !down.contains(&name)),
+            is_up: None,
             name,
-            vip: local.names.vip(vip),
+            vip: names.vip(vip),
             protocol: protocol.to_owned(),
             ports: if protocol == "icmp" { Vec::new() } else { merged(ports) },
             priority: class(service.class).to_owned(),
             stateful: service.is_stateful(),
             has_override: service.has_override(),
-            pool: local.names.pool(service.pool),
-            canary: canary_rule(&local, &service)?,
+            pool: names.pool(service.pool),
+            canary: canary_rule(maps, names, &service)?,
             is_panic_mode: pool.is_panic_mode != 0,
             packets: traffic.packets,
             bytes: traffic.bytes,
@@ -107,7 +112,7 @@ pub(crate) fn ranges(maps: &Maps) -> Result<Vec<(ServiceKey, u32, MapService)>, 
 }
 
 /// Returns the ports that a key with this prefix length matches.
-fn range(key: &ServiceKey, bits: u32) -> Ports {
+pub(crate) fn port_range(key: &ServiceKey, bits: u32) -> Ports {
     let first = u16::from_be(key.port);
     let free = 64 - bits.clamp(48, 64);
     (first, first | ((1u32 << free) - 1) as u16)
@@ -128,15 +133,15 @@ fn merged(mut ports: Vec<Ports>) -> Vec<String> {
 }
 
 /// Reads the canary of a service from the maps.
-fn canary_rule(local: &LocalMaps, service: &MapService) -> Result<Option<CanaryRule>, MapsError> {
+fn canary_rule(maps: &Maps, names: &Names, service: &MapService) -> Result<Option<CanaryRule>, MapsError> {
     if !service.has_override() {
         return Ok(None);
     }
-    let pool_override = local.maps.pool_overrides.get(&service.id.into(), 0).map_err(read("POOL_OVERRIDES"))?;
+    let pool_override = maps.pool_overrides.get(&service.id.into(), 0).map_err(read("POOL_OVERRIDES"))?;
     if pool_override.canary_pool == 0 {
         return Ok(None);
     }
-    let listed = all(local.maps.clients.iter(), "CLIENTS")?.into_iter().filter_map(|(key, v6)| {
+    let listed = all(maps.clients.iter(), "CLIENTS")?.into_iter().filter_map(|(key, v6)| {
         let [list, words @ ..] = key.data();
         let length = key.prefix_len().saturating_sub(u32::BITS);
         let is_listed = list == u32::from(service.id) | CANARY_CLIENTS;
@@ -146,7 +151,7 @@ fn canary_rule(local: &LocalMaps, service: &MapService) -> Result<Option<CanaryR
     clients.sort_unstable();
     // After a canary ends, the pool override still names its pool.
     Ok((pool_override.canary_share != 0 || !clients.is_empty()).then(|| CanaryRule {
-        pool: local.names.pool(pool_override.canary_pool),
+        pool: names.pool(pool_override.canary_pool),
         share_parts: pool_override.canary_share,
         clients: clients.iter().map(Prefix::to_string).collect(),
     }))
@@ -157,7 +162,7 @@ mod tests {
     use proptest::prelude::*;
     use redirector_ebpf::tables::ServiceKey;
 
-    use super::{merged, range};
+    use super::{merged, port_range};
 
     fn key(port: u16) -> ServiceKey {
         ServiceKey { vip: 1, protocol: 6, pad: 0, port: port.to_be() }
@@ -165,9 +170,9 @@ mod tests {
 
     #[test]
     fn key_matches_the_ports_below_its_prefix() {
-        assert_eq!(range(&key(80), 64), (80, 80));
-        assert_eq!(range(&key(0), 48), (0, u16::MAX));
-        assert_eq!(range(&key(5004), 62), (5004, 5007));
+        assert_eq!(port_range(&key(80), 64), (80, 80));
+        assert_eq!(port_range(&key(0), 48), (0, u16::MAX));
+        assert_eq!(port_range(&key(5004), 62), (5004, 5007));
     }
 
     #[test]

@@ -1,70 +1,103 @@
-//! `maps list`: all maps, their sizes and how full they are.
+//! `maps list`: all maps by purpose, with their meaning, fill and memory.
 
 use std::fs;
 use std::os::fd::{AsFd as _, AsRawFd as _};
 
-use anyhow::{Context as _, Result};
-use aya::maps::{MapData, MapInfo, MapType};
-use redirector_dataplane::program::load;
+use anyhow::Result;
+use aya::maps::{MapData, MapType};
 use serde::Serialize;
 
-use super::decode::{Decoder, NAMES};
-use crate::cli::output::{Row, cell};
+use super::catalog::{GROUPS, Map};
+use super::decode::{Decoder, Scope};
+use super::table::{Table, bytes};
+use crate::cli::output::{Output, cell};
 use crate::cli::target::Target;
 
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct List {
+    #[command(flatten)]
+    target: Target,
+    #[command(flatten)]
+    output: Output,
+}
+
 #[derive(Serialize)]
-pub(super) struct Line {
-    name: String,
+struct Line {
+    name: &'static str,
+    group: &'static str,
+    meaning: &'static str,
     #[serde(rename = "type")]
     kind: String,
     key_bytes: u32,
     value_bytes: u32,
-    /// Number of entries. Of arrays, only those that are not all zero count. `None` for maps of maps.
+    /// Entries in use. `None` for a ring buffer with unread records, since only its reader can count them.
     used: Option<usize>,
-    max_entries: u32,
-    /// Memory use, as the kernel reports it.
+    /// Room for entries. For a ring buffer, in bytes.
+    max_entries: usize,
+    /// Memory as the kernel reports it, with the tables that the map holds.
     memory_bytes: Option<u64>,
 }
 
-impl Row for Line {
-    const HEADER: &'static str = "NAME TYPE KEY VALUE USED MAX MEMORY";
+impl List {
+    pub(super) fn run(self) -> Result<()> {
+        let decoder = Decoder::open(&self.target, Scope::default())?;
+        let mut lines = Vec::new();
+        for (group, maps) in GROUPS {
+            for map in maps {
+                lines.push(Line::read(&decoder, group, map)?);
+            }
+        }
+        self.output.one(&lines, || self.text(&lines))
+    }
 
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.name.clone(),
-            self.kind.clone(),
-            self.key_bytes.to_string(),
-            self.value_bytes.to_string(),
-            cell(self.used),
-            self.max_entries.to_string(),
-            cell(self.memory_bytes.map(memory)),
-        ]
+    fn text(&self, lines: &[Line]) -> String {
+        let mut table = Table::new(["MAP", "TYPE", "KEY", "VALUE", "USED", "MAX", "MEMORY", "MEANING"]);
+        for group in lines.chunk_by(|one, next| one.group == next.group) {
+            table.text(format!("\n{}", group[0].group));
+            group.iter().for_each(|line| table.row(line.cells()));
+        }
+        if !self.output.is_wide() {
+            for heading in ["TYPE", "KEY", "VALUE"] {
+                table.hide(heading);
+            }
+        }
+        let memory = bytes(lines.iter().filter_map(|line| line.memory_bytes).sum());
+        table.text(format!("\n{} maps, {memory}. `redirector maps dump NAME` shows one of them.", lines.len()));
+        table.text("`redirector maps services`, `maps slots` and `maps flows` join those that belong together.");
+        table.render()
     }
 }
 
-pub(super) fn list(target: &Target) -> Result<Vec<Line>> {
-    let directory = load::directory(&target.pins()?);
-    let decoder = Decoder::open(target)?;
-    let mut lines = Vec::new();
-    for name in NAMES {
-        let path = directory.join(name);
-        let map = MapData::from_pin(&path).with_context(|| format!("cannot open {}", path.display()))?;
-        let info = map.info()?;
-        lines.push(Line {
-            name: (*name).to_owned(),
+impl Line {
+    fn read(decoder: &Decoder, group: &'static str, map: &Map) -> Result<Self> {
+        let pinned = decoder.pin(map.name)?;
+        let info = pinned.info()?;
+        let fill = (map.decode)(decoder)?.fill;
+        Ok(Self {
+            name: map.name,
+            group,
+            meaning: map.meaning,
             kind: info.map_type().map_or_else(|_| "unknown".to_owned(), kind),
             key_bytes: info.key_size(),
             value_bytes: info.value_size(),
-            used: if holds_maps(&info) { None } else { Some(decoder.entries(name)?.count()) },
-            max_entries: info.max_entries(),
-            memory_bytes: memlock(&map),
-        });
+            used: fill.used,
+            max_entries: fill.capacity.unwrap_or(info.max_entries() as usize),
+            memory_bytes: memlock(&pinned).map(|own| own + fill.inner_bytes as u64),
+        })
     }
-    Ok(lines)
-}
 
-fn holds_maps(info: &MapInfo) -> bool {
-    matches!(info.map_type(), Ok(MapType::ArrayOfMaps | MapType::HashOfMaps))
+    fn cells(&self) -> [String; 8] {
+        [
+            format!("  {}", self.name),
+            self.kind.clone(),
+            self.key_bytes.to_string(),
+            self.value_bytes.to_string(),
+            self.used.map_or_else(|| ">0".to_owned(), |used| used.to_string()),
+            self.max_entries.to_string(),
+            cell(self.memory_bytes.map(bytes)),
+            self.meaning.to_owned(),
+        ]
+    }
 }
 
 /// Returns the name of a type as in bpftool.
@@ -85,14 +118,6 @@ fn memlock(map: &MapData) -> Option<u64> {
     info.lines().find_map(|line| line.strip_prefix("memlock:"))?.trim().parse().ok()
 }
 
-fn memory(bytes: u64) -> String {
-    match bytes {
-        0..1024 => format!("{bytes} B"),
-        1024..1_048_576 => format!("{:.1} KiB", bytes as f64 / 1024.0),
-        _ => format!("{:.1} MiB", bytes as f64 / 1_048_576.0),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -101,10 +126,5 @@ mod tests {
     fn types_have_the_names_of_bpftool() {
         assert_eq!(kind(MapType::PerCpuArray), "per_cpu_array");
         assert_eq!(kind(MapType::Hash), "hash");
-    }
-
-    #[test]
-    fn memory_is_printed_with_a_unit() {
-        assert_eq!((memory(64), memory(1536), memory(3 << 20)), ("64 B".into(), "1.5 KiB".into(), "3.0 MiB".into()));
     }
 }

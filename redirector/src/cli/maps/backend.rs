@@ -1,0 +1,203 @@
+//! Backends, each joined from the maps that have a part of it.
+
+use std::net::SocketAddr;
+
+use anyhow::Result;
+use redirector_dataplane::maps::address::ip;
+use redirector_dataplane::maps::read;
+use redirector_ebpf::tables::names::kind as named;
+use redirector_ebpf::tables::path::{alive, kind};
+use redirector_ebpf::tables::{BackendState, Path as MapPath, Traffic};
+use serde::Serialize;
+
+use super::decode::Decoder;
+use super::entry::percent;
+use crate::api::view::names::{Names, mac, mode};
+
+/// A backend, as packets find it.
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct Backend {
+    #[serde(skip)]
+    pub(super) id: u16,
+    /// `pool/name`.
+    pub(super) name: String,
+    pub(super) pool: String,
+    /// The end of its first path.
+    pub(super) address: Option<String>,
+    pub(super) health: Health,
+    /// Entries of the pool's Maglev table that send new flows to it.
+    pub(super) maglev_entries: usize,
+    /// Their part of that table. The maps do not have the weight that it follows from.
+    pub(super) share_percent: f64,
+    /// Services that are down on it while others work.
+    pub(super) closed_services: Vec<String>,
+    /// Its flows in this node's flow tables.
+    pub(super) flows: usize,
+    #[serde(flatten)]
+    pub(super) counters: Counters,
+    pub(super) paths: Vec<Path>,
+}
+
+/// The committed state of a backend, and whether a path to it is alive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Health {
+    Up,
+    Suspect,
+    Draining,
+    Down,
+    Closed,
+    Fenced,
+    Paused,
+}
+
+/// A path to a backend.
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct Path {
+    pub(super) rank: usize,
+    pub(super) mode: &'static str,
+    pub(super) interface: String,
+    pub(super) vlan: Option<u16>,
+    /// `None` for a backend on this node.
+    pub(super) next_hop: Option<String>,
+    /// The next hop's MAC address, if it is resolved.
+    pub(super) mac: Option<String>,
+    pub(super) state: PathState,
+    #[serde(flatten)]
+    pub(super) counters: Counters,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum PathState {
+    /// The first path that is alive.
+    InUse,
+    Alive,
+    Down,
+    NoCarrier,
+}
+
+/// What this node has sent.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub(super) struct Counters {
+    /// `None` where they are not counted.
+    pub(super) connections: Option<u64>,
+    pub(super) packets: u64,
+    pub(super) bytes: u64,
+}
+
+impl Health {
+    fn of(state: BackendState, paths: &[Path]) -> Self {
+        match state {
+            BackendState::Active if paths.iter().any(Path::is_alive) => Self::Up,
+            BackendState::Active => Self::Suspect,
+            BackendState::Draining => Self::Draining,
+            BackendState::Unhealthy | BackendState::Refusing | BackendState::Unreachable | BackendState::Rehashed => {
+                Self::Down
+            }
+            BackendState::Closed => Self::Closed,
+            BackendState::Fenced => Self::Fenced,
+            BackendState::Paused => Self::Paused,
+        }
+    }
+}
+
+impl Path {
+    pub(super) fn is_alive(&self) -> bool {
+        matches!(self.state, PathState::InUse | PathState::Alive)
+    }
+}
+
+/// Returns all backends, sorted by name.
+pub(super) fn read_all(decoder: &Decoder) -> Result<Vec<Backend>> {
+    let Decoder { maps, names, node, .. } = decoder;
+    let shares = shares(decoder)?;
+    let traffic = decoder.backend_traffic()?;
+    let alive_words = maps.alive_paths()?;
+    let flows = maps.flows.count(&node.hash_key);
+    let closed: Vec<_> = maps.closed_services.keys().collect::<Result<_, _>>().map_err(read("CLOSED_SERVICES"))?;
+
+    let mut backends = Vec::new();
+    for (&id, row) in names.registry.backends.iter() {
+        let [by_rank @ .., _replies] = traffic.get(usize::from(id)).copied().unwrap_or_default();
+        let Traffic { packets, bytes, connections } = Traffic::sum(by_rank);
+        let paths = paths(decoder, row.paths.into_iter().zip(by_rank), &alive_words)?;
+        let share = if row.rejects_new_flows() { Share::default() } else { shares[usize::from(id)] };
+        let closed = closed.iter().filter(|closed| closed.backend == id);
+        backends.push(Backend {
+            id,
+            name: names.backend_if(id).unwrap_or_default(),
+            pool: names.backend(id).0,
+            address: names.registry.paths.get(&row.paths[0]).map(|path| far_end(names, path)),
+            health: Health::of(BackendState::from_number(row.state), &paths),
+            maglev_entries: share.entries,
+            share_percent: percent(share.entries, share.table_size),
+            closed_services: closed.map(|closed| names.service(closed.service)).collect(),
+            flows: flows.on(id),
+            counters: Counters { connections: Some(connections), packets, bytes },
+            paths,
+        });
+    }
+    backends.sort_by(|one, other| one.name.cmp(&other.name));
+    Ok(backends)
+}
+
+/// A backend's part of its pool's Maglev table.
+#[derive(Clone, Copy, Default)]
+struct Share {
+    entries: usize,
+    table_size: usize,
+}
+
+/// Returns the shares of all backends, by id.
+fn shares(Decoder { maps, names, .. }: &Decoder) -> Result<Vec<Share>> {
+    let mut shares = vec![Share::default(); usize::from(u16::MAX) + 1];
+    for (id, _) in names.registry.of(named::POOL) {
+        let entries = maps.maglev_entries(&maps.pools.get(&id, 0).map_err(read("POOLS"))?)?;
+        for entry in &entries {
+            let share = &mut shares[usize::from(entry.backend())];
+            *share = Share { entries: share.entries + 1, table_size: entries.len() };
+        }
+    }
+    Ok(shares)
+}
+
+/// Returns the paths with these ids and counters, which are in the order of their ranks.
+fn paths(decoder: &Decoder, ranks: impl Iterator<Item = (u16, Traffic)>, alive_words: &[u64]) -> Result<Vec<Path>> {
+    let Decoder { maps, names, .. } = decoder;
+    let mut paths = Vec::new();
+    for (rank, (id, traffic)) in (1..).zip(ranks) {
+        let Some(path) = names.registry.paths.get(&id) else { continue };
+        let state = match alive_words.get(usize::from(id)).copied() {
+            Some(alive::ON) if paths.iter().any(Path::is_alive) => PathState::Alive,
+            Some(alive::ON) => PathState::InUse,
+            Some(alive::UNPLUGGED) => PathState::NoCarrier,
+            _ => PathState::Down,
+        };
+        paths.push(Path {
+            rank,
+            mode: mode(path.kind),
+            interface: names.interface(path.interface),
+            vlan: (path.vlan != 0).then_some(path.vlan),
+            next_hop: (path.neighbour != 0).then(|| names.neighbour(path.neighbour)),
+            mac: mac(maps.neighbours.get(&path.neighbour, 0).map_err(read("NEIGHBOURS"))?),
+            state,
+            counters: Counters { connections: None, packets: traffic.packets, bytes: traffic.bytes },
+        });
+    }
+    Ok(paths)
+}
+
+/// Returns where a path ends: at the end of its tunnel, at the translated address, or else at its next hop.
+pub(super) fn far_end(names: &Names, path: &MapPath) -> String {
+    let remote = ip(&path.remote, path.outer_v6 != 0);
+    if path.is_translated() && path.remote_port != 0 {
+        SocketAddr::new(remote, u16::from_be(path.remote_port)).to_string()
+    } else if path.is_translated() || path.is_tunnel() {
+        remote.to_string()
+    } else if path.kind == kind::LOCAL {
+        "this node".to_owned()
+    } else {
+        names.neighbour(path.neighbour)
+    }
+}

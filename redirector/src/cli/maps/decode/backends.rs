@@ -1,0 +1,136 @@
+//! Decodes the maps of pools and backends.
+
+use std::net::IpAddr;
+
+use anyhow::Result;
+use redirector_base::clock::now;
+use redirector_config::CanaryShare;
+use redirector_dataplane::bpf::batch::read_array;
+use redirector_dataplane::maps::address::ip;
+use redirector_ebpf::tables::{BackendState, MaglevEntry, Pool, PoolOverride};
+
+use super::{Contents, Decoder, Fill, all, nonzero};
+use crate::api::view::names::protocol;
+use crate::cli::maps::backend;
+use crate::cli::maps::endpoint::{Endpoint, Ports, join_ports};
+use crate::cli::maps::entry::entry;
+
+pub(in crate::cli::maps) fn pools(decoder: &Decoder) -> Result<Contents<'_>> {
+    Ok(Contents::sorted(decoder.array::<Pool>("POOLS")?.into_iter().map(|(id, pool)| {
+        entry!(pool: decoder.names.pool(id as u16) =>
+            maglev_entries: pool.maglev_entries, panic_mode: pool.is_panic_mode != 0,
+            migrating_for_s: seconds_until(pool.migrating_until))
+        .at(id)
+    })))
+}
+
+/// Decodes all Maglev tables. One that no pool uses is named by its number.
+pub(in crate::cli::maps) fn maglev_tables(decoder: &Decoder) -> Result<Contents<'_>> {
+    let Decoder { maps, names, .. } = decoder;
+    let pools = decoder.array::<Pool>("POOLS")?;
+    let mut tables = Vec::new();
+    let mut inner_bytes = 0;
+    for number in 0..maps.pool_tables.len() {
+        let Ok(table) = maps.pool_tables.get(&number, 0) else { continue };
+        let entries: Vec<MaglevEntry> = read_array(&table, table.info()?.max_entries(), "MAGLEV_TABLES")?;
+        // The kernel pads the values of an array to eight bytes.
+        inner_bytes += entries.len() * size_of::<u64>();
+
+        let user = pools.iter().find(|(_, pool)| u32::from(pool.table) == number && pool.maglev_entries != 0);
+        let pool = user.map_or_else(|| format!("#{number}"), |(id, _)| names.pool(*id as u16));
+        let words = (0..).zip(entries.iter().map(|entry| entry.0)).collect();
+        let contents = decoder.runs(words, move |index, word| {
+            let entry = MaglevEntry(word);
+            entry!(pool: &pool, entry: index =>
+                backend: names.backend_if(entry.backend()),
+                migrating_from: names.backend_if(entry.previous_backend()).filter(|_| entry.is_migrating()))
+        });
+        tables.push(contents);
+    }
+    let fill = Fill { used: Some(tables.len()), capacity: None, inner_bytes };
+    let count = tables.iter().map(|table| table.count).sum();
+    Ok(Contents { fill, ..Contents::new(count, tables.into_iter().flat_map(|table| table.entries)) })
+}
+
+pub(in crate::cli::maps) fn pool_overrides(decoder: &Decoder) -> Result<Contents<'_>> {
+    let names = &decoder.names;
+    let pool = |id: u16| nonzero(id).map(|id| names.pool(id));
+    // An entry stays after its service has lost the flag, but no packet reads it then.
+    let services = decoder.maps.services()?;
+    let is_valid = |id: u32| services.iter().any(|service| u32::from(service.id) == id && service.has_override());
+    let overrides = decoder.array::<PoolOverride>("POOL_OVERRIDES")?.into_iter().filter(|(id, _)| is_valid(*id));
+    Ok(Contents::sorted(overrides.map(|(id, row)| {
+        let substitutes: Vec<_> = row.substitutes.into_iter().filter_map(|id| names.backend_if(id)).collect();
+        entry!(service: names.service(id as u16) =>
+            previous_pool: pool(row.previous_pool), backup_pool: pool(row.backup_pool),
+            canary_pool: pool(row.canary_pool),
+            canary_percent: (row.canary_pool != 0).then(|| CanaryShare(row.canary_share).percent()),
+            migrating_for_s: seconds_until(row.migrating_until), substitutes: substitutes)
+        .at(id)
+    })))
+}
+
+pub(in crate::cli::maps) fn backends(decoder: &Decoder) -> Result<Contents<'_>> {
+    Ok(Contents::of(backend::read_all(decoder)?.into_iter().map(|backend| {
+        let state = decoder.names.registry.backends.get(&backend.id).map(|row| BackendState::from_number(row.state));
+        let state = state.filter(|state| *state != BackendState::Active);
+        let alive = backend.paths.iter().filter(|path| path.is_alive()).count();
+        entry!(backend: &backend.name =>
+            address: &backend.address, mode: backend.paths.first().map(|path| path.mode), health: backend.health,
+            state: state.map(|state| format!("{state:?}").to_lowercase()), share_percent: backend.share_percent,
+            paths_alive: format!("{alive}/{}", backend.paths.len()), flows: backend.flows,
+            connections: backend.counters.connections, packets: backend.counters.packets,
+            bytes: backend.counters.bytes, closed_services: &backend.closed_services)
+        .at(backend.id.into())
+    })))
+}
+
+pub(in crate::cli::maps) fn closed_services(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
+    let closed = all(maps.closed_services.keys(), "CLOSED_SERVICES")?.into_iter();
+    Ok(Contents::sorted(
+        closed.map(|key| entry!(backend: names.backend_if(key.backend), service: names.service(key.service) =>)),
+    ))
+}
+
+/// The translation of a backend's replies, without their port.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Translation {
+    backend: u16,
+    protocol: u8,
+    address: IpAddr,
+    vip: IpAddr,
+    /// The VIP's port minus the backend's.
+    offset: u16,
+}
+
+pub(in crate::cli::maps) fn nat_sources(decoder: &Decoder) -> Result<Contents<'_>> {
+    let mut sources: Vec<(Translation, Ports)> = Vec::new();
+    for (key, source) in all(decoder.maps.nat_sources.iter(), "NAT_SOURCES")? {
+        let port = u16::from_be(key.port);
+        let translation = Translation {
+            backend: source.backend,
+            protocol: key.protocol,
+            address: ip(&key.address, key.v6 != 0),
+            vip: ip(&source.vip, key.v6 != 0),
+            offset: u16::from_be(source.port).wrapping_sub(port),
+        };
+        sources.push((translation, (port, port)));
+    }
+    sources.sort_unstable();
+    if decoder.scope.collapses_runs {
+        join_ports(&mut sources);
+    }
+    Ok(Contents::of(sources.into_iter().map(|(translation, (first, last))| {
+        let endpoint = |address: IpAddr, offset: u16| {
+            let ports = Some((first.wrapping_add(offset), last.wrapping_add(offset)));
+            Endpoint { prefix: address.into(), ports }.to_string()
+        };
+        entry!(protocol: protocol(translation.protocol), reply_from: endpoint(translation.address, 0) =>
+            vip: endpoint(translation.vip, translation.offset), backend: decoder.names.backend_if(translation.backend))
+    })))
+}
+
+/// Returns the seconds until a monotonic time. `None` if it has passed.
+fn seconds_until(time_ns: u64) -> Option<u64> {
+    time_ns.checked_sub(now()).map(|left| left / 1_000_000_000)
+}

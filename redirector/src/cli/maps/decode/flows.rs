@@ -1,0 +1,98 @@
+//! Decodes the maps of flows and fragments.
+
+use anyhow::Result;
+use redirector_base::clock::now;
+use redirector_base::node::NodeId;
+use redirector_config::Prefix;
+use redirector_dataplane::flows::Flow;
+use redirector_dataplane::maps::address::ip;
+use redirector_ebpf::tables::flow::WAYS;
+
+use super::{Contents, Decoder, all, nonzero};
+use crate::api::view::names::{protocol, state};
+use crate::cli::maps::entry::{Entry, entry};
+
+pub(in crate::cli::maps) fn entries4(decoder: &Decoder) -> Result<Contents<'_>> {
+    Ok(table::<false>(decoder, flow_entry))
+}
+
+pub(in crate::cli::maps) fn entries6(decoder: &Decoder) -> Result<Contents<'_>> {
+    Ok(table::<true>(decoder, flow_entry))
+}
+
+pub(in crate::cli::maps) fn records4(decoder: &Decoder) -> Result<Contents<'_>> {
+    Ok(table::<false>(decoder, flow_record))
+}
+
+pub(in crate::cli::maps) fn records6(decoder: &Decoder) -> Result<Contents<'_>> {
+    Ok(table::<true>(decoder, flow_record))
+}
+
+pub(in crate::cli::maps) fn snat_ports(decoder: &Decoder) -> Result<Contents<'_>> {
+    Ok(flows(decoder, |flow| flow.record.binding.is_bound(), snat_port))
+}
+
+/// Decodes the flows of one address family.
+fn table<const V6: bool>(decoder: &Decoder, decode: fn(&Decoder, &Flow) -> Entry) -> Contents<'_> {
+    let (capacity4, capacity6) = decoder.maps.flows.capacity();
+    let mut contents = flows(decoder, |flow| flow.v6 == V6, decode);
+    contents.fill.capacity = Some(if V6 { capacity6 } else { capacity4 });
+    contents
+}
+
+fn flows(decoder: &Decoder, is_in_map: fn(&Flow) -> bool, decode: fn(&Decoder, &Flow) -> Entry) -> Contents<'_> {
+    let Decoder { maps, node, scope, .. } = decoder;
+    let is_in_scope = |flow: &Flow| {
+        scope.prefixes.iter().all(|prefix: &Prefix| {
+            let sockets = [Some(flow.source()), Some(flow.destination()), flow.translated_source(&node.snat_sources)];
+            sockets.into_iter().flatten().any(|socket| prefix.contains(socket.ip()))
+        })
+    };
+    let flows = || maps.flows.iter(&node.hash_key).filter(is_in_map).filter(is_in_scope);
+    Contents::new(flows().count(), flows().map(move |flow| decode(decoder, &flow)))
+}
+
+fn flow_entry(decoder: &Decoder, flow: &Flow) -> Entry {
+    // The stamp of an entry that is not assured wraps after 8 s, but no packet has refreshed it.
+    let idle_s = if flow.entry.is_assured() { flow.entry.idle(now()).min(age_s(flow)) } else { age_s(flow) };
+    entry!(protocol: protocol(flow.record.tuple.protocol), client: flow.source(), vip: flow.destination() =>
+        backend: decoder.names.backend_if(flow.entry.backend()), state: state(flow.entry), idle_s: idle_s,
+        assured: flow.entry.is_assured(), ambiguous: flow.entry.ambiguous().then_some(true))
+    .at(index(flow))
+}
+
+fn flow_record(decoder: &Decoder, flow: &Flow) -> Entry {
+    entry!(protocol: protocol(flow.record.tuple.protocol), client: flow.source(), vip: flow.destination() =>
+        service: decoder.names.service(flow.record.service), age_s: age_s(flow),
+        snat_source: flow.translated_source(&decoder.node.snat_sources), slot_version: flow.record.version)
+    .at(index(flow))
+}
+
+fn snat_port(Decoder { names, node, .. }: &Decoder, flow: &Flow) -> Entry {
+    entry!(protocol: protocol(flow.record.tuple.protocol), source: flow.translated_source(&node.snat_sources) =>
+        client: flow.source(), backend: names.backend_if(flow.entry.backend()),
+        node: names.node(NodeId(flow.record.binding.member())), vip: flow.destination())
+}
+
+fn index(flow: &Flow) -> u32 {
+    let (bucket, way) = flow.place;
+    bucket * WAYS as u32 + way as u32
+}
+
+fn age_s(flow: &Flow) -> u64 {
+    now().saturating_sub(flow.record.since) / 1_000_000_000
+}
+
+pub(in crate::cli::maps) fn fragments(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
+    Ok(Contents::sorted(all(maps.fragments.iter(), "FRAGMENTS")?.into_iter().map(|(key, word)| {
+        // An IPv4 address uses one word of four.
+        let v6 = key.src.words[1..] != [0; 3] || key.dst.words[1..] != [0; 3];
+        // Replies of backends and packets without a service have one of the upper bits.
+        let decision = (word >> 59 == 0 && key.is_for_ports == 0).then_some(word);
+        entry!(protocol: nonzero(key.protocol).map(protocol), source: ip(&key.src, v6),
+            destination: ip(&key.dst, v6), identification: key.id =>
+            service: decision.map(|word| names.service((word >> 16) as u16)),
+            backend: decision.and_then(|word| names.backend_if((word >> 32) as u16)),
+            node: decision.and_then(|word| names.node_if(NodeId((word >> 49) as u8))))
+    })))
+}

@@ -1,0 +1,95 @@
+//! Decodes the maps of interfaces, their programs, next hops and routes.
+
+use anyhow::Result;
+use redirector_base::clock::now;
+use redirector_dataplane::maps::address::{address, ip};
+use redirector_dataplane::maps::open_array;
+use redirector_dataplane::maps::route_ranges::address_at;
+use redirector_dataplane::program::load::SHARED_PROGRAMS;
+use redirector_ebpf::tables::names::kind;
+use redirector_ebpf::tables::path::PERMANENT;
+use redirector_ebpf::tables::{RouteRanges, XdpInterface, next_hop_place};
+
+use super::{Contents, Decoder, Fill, all, nonzero};
+use crate::api::view::names::mac;
+use crate::cli::maps::entry::entry;
+
+pub(in crate::cli::maps) fn attached(decoder: &Decoder) -> Result<Contents<'_>> {
+    let interfaces = decoder.array::<XdpInterface>("INTERFACES")?.into_iter().filter(|(_, row)| row.ifindex != 0);
+    Ok(Contents::of(interfaces.map(|(id, row)| {
+        entry!(interface: decoder.names.interface(id as u8) => ifindex: row.ifindex, mac: mac(row.mac), mtu: row.mtu)
+            .at(id)
+    })))
+}
+
+pub(in crate::cli::maps) fn redirect_targets(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
+    Ok(Contents::of((0..maps.devices.len()).filter_map(|id| {
+        let device = maps.devices.get(id, 0).ok()?;
+        Some(entry!(interface: names.interface(id as u8) => ifindex: device.if_index).at(id))
+    })))
+}
+
+pub(in crate::cli::maps) fn vlans(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
+    Ok(Contents::sorted(all(maps.vlans.iter(), "VLANS")?.into_iter().map(|(segment, row)| {
+        entry!(interface: names.interface(segment.interface()), vlan: segment.vlan() =>
+            ifindex: row.ifindex, mac: mac(row.mac), mtu: row.mtu)
+    })))
+}
+
+pub(in crate::cli::maps) fn by_ifindex(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
+    Ok(Contents::sorted(all(maps.ifindex_to_id.iter(), "IFINDEX_TO_ID")?.into_iter().map(|(ifindex, segment)| {
+        entry!(ifindex: ifindex => interface: names.interface(segment.interface()), vlan: nonzero(segment.vlan()))
+    })))
+}
+
+pub(in crate::cli::maps) fn programs(decoder: &Decoder) -> Result<Contents<'_>> {
+    // Reading an entry returns the program's id.
+    let programs = open_array::<u32>(&decoder.directory, "PROGRAMS")?;
+    Ok(Contents::sorted(SHARED_PROGRAMS.into_iter().filter_map(|(place, name)| {
+        let id = programs.get(&place, 0).ok()?;
+        Some(entry!(program: name => kernel_id: id).at(place))
+    })))
+}
+
+pub(in crate::cli::maps) fn neighbours(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
+    let words = all(maps.neighbours.iter(), "NEIGHBOURS")?;
+    Ok(Contents::sorted(names.registry.of(kind::NEIGHBOUR).into_iter().filter_map(|(id, _)| {
+        let (next_hop, interface) = names.registry.next_hop(id)?;
+        let word = *words.get(id as usize)?;
+        let entry = entry!(next_hop: next_hop, interface: interface =>
+            mac: mac(word).unwrap_or_else(|| "unresolved".to_owned()), permanent: word & PERMANENT != 0);
+        Some(entry.at(id))
+    })))
+}
+
+pub(in crate::cli::maps) fn neighbour_ids(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
+    Ok(Contents::sorted(all(maps.neighbour_ids.iter(), "NEIGHBOUR_IDS")?.into_iter().map(|(key, id)| {
+        let interface = names.registry.next_hop(id).map(|(_, interface)| interface);
+        entry!(next_hop: ip(&key.address, true).to_canonical(), interface: interface => ifindex: key.ifindex, number: id)
+    })))
+}
+
+/// Decodes the ranges of both address families, unless they have expired.
+pub(in crate::cli::maps) fn route_ranges(decoder: &Decoder) -> Result<Contents<'_>> {
+    let mut entries = Vec::new();
+    for (family, RouteRanges { until_ns, ranges }) in decoder.array::<RouteRanges>("ROUTE_RANGES")? {
+        let v6 = family != 0;
+        let at = |position| ip(&address_at(position, v6), v6);
+        entries.extend(ranges.iter().filter(|range| range.count != 0 && now() < until_ns).map(|range| {
+            entry!(from: at(range.first), before: at(range.first.wrapping_add(range.count)) =>
+                routed_like: ip(&range.sample, v6))
+        }));
+    }
+    let capacity = Some(2 * RouteRanges::default().ranges.len());
+    Ok(Contents { fill: Fill { used: Some(entries.len()), capacity, inner_bytes: 0 }, ..Contents::of(entries) })
+}
+
+/// Decodes the times. A place is a hash, so only the next hops in other maps can be named.
+pub(in crate::cli::maps) fn next_hop_use(decoder: &Decoder) -> Result<Contents<'_>> {
+    let registry = &decoder.names.registry;
+    let known: Vec<_> = registry.of(kind::NEIGHBOUR).into_iter().filter_map(|(id, _)| registry.next_hop(id)).collect();
+    Ok(Contents::of(decoder.array::<u64>("NEXT_HOP_USE")?.into_iter().map(|(place, time)| {
+        let next_hop = known.iter().map(|(hop, _)| *hop).find(|hop| next_hop_place(&address(*hop)) == place);
+        entry!(hash: place => used_ago_us: now().saturating_sub(time) / 1000, next_hop: next_hop).at(place)
+    })))
+}

@@ -1,0 +1,197 @@
+//! Decodes the maps into entries, with names and addresses in place of ids. The catalog names a function for each map.
+
+pub(super) mod backends;
+pub(super) mod counters;
+pub(super) mod flows;
+pub(super) mod interfaces;
+pub(super) mod limits;
+pub(super) mod nodes;
+pub(super) mod paths;
+pub(super) mod services;
+
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::os::fd::AsFd as _;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use aya::Pod;
+use aya::maps::{MapData, MapError};
+use redirector_base::clock::{now, timespec};
+use redirector_config::Prefix;
+use redirector_dataplane::bpf::batch::read_array;
+use redirector_dataplane::maps::{Maps, read};
+use redirector_dataplane::program::load;
+use redirector_ebpf::atomic::SharedU64;
+use redirector_ebpf::tables::{LocalNode, Traffic};
+use rustix::event::{PollFd, PollFlags, poll};
+use serde_json::Value;
+
+use super::entry::{Entry, Field, entry, percent};
+use crate::api::view::names::Names;
+use crate::cli::target::Target;
+
+/// Ranges of indices that a collapsed entry names.
+const RANGES_SHOWN: usize = 3;
+
+/// Decodes one map.
+pub(super) type Decode = fn(&Decoder) -> Result<Contents<'_>>;
+
+/// A node's maps, and the names of the objects in them.
+pub(super) struct Decoder {
+    directory: PathBuf,
+    scope: Scope,
+    pub(super) maps: Maps,
+    pub(super) node: LocalNode,
+    pub(super) names: Names,
+}
+
+/// Which entries the caller wants. By default: each one by itself.
+#[derive(Default)]
+pub(super) struct Scope {
+    /// Whether entries that differ only in their index or port become one.
+    pub(super) collapses_runs: bool,
+    /// Only flows with an address in each of these are decoded, since decoding a million takes seconds.
+    pub(super) prefixes: Vec<Prefix>,
+}
+
+/// The entries of a map. Those of large maps are decoded while they are read.
+pub(super) struct Contents<'a> {
+    pub(super) entries: Box<dyn Iterator<Item = Entry> + 'a>,
+    /// The number of `entries`.
+    pub(super) count: usize,
+    pub(super) fill: Fill,
+}
+
+/// How full a map is.
+#[derive(Default)]
+pub(super) struct Fill {
+    /// `None`: it is not empty, but its entries cannot be counted.
+    pub(super) used: Option<usize>,
+    /// Room for entries, if that is not the size of the map.
+    pub(super) capacity: Option<usize>,
+    /// Size of the tables in a map of maps.
+    pub(super) inner_bytes: usize,
+}
+
+impl<'a> Contents<'a> {
+    fn new(count: usize, entries: impl Iterator<Item = Entry> + 'a) -> Self {
+        Self { entries: Box::new(entries), count, fill: Fill { used: Some(count), ..Fill::default() } }
+    }
+
+    /// Returns these entries in their order.
+    fn of(entries: impl IntoIterator<Item = Entry>) -> Self {
+        let entries: Vec<Entry> = entries.into_iter().collect();
+        Self::new(entries.len(), entries.into_iter())
+    }
+
+    /// Returns these entries in the order of their keys.
+    fn sorted(entries: impl IntoIterator<Item = Entry>) -> Self {
+        let mut entries: Vec<Entry> = entries.into_iter().collect();
+        entries.sort_by_cached_key(Entry::key_text);
+        Self::of(entries)
+    }
+}
+
+impl Decoder {
+    pub(super) fn open(target: &Target, scope: Scope) -> Result<Self> {
+        let directory = load::directory(&target.pins()?);
+        let maps = target.maps()?;
+        let names = Names::read(&maps)?;
+        let node = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
+        Ok(Self { directory, scope, maps, node, names })
+    }
+
+    pub(super) fn pin(&self, name: &str) -> Result<MapData> {
+        let path = self.directory.join(name);
+        MapData::from_pin(&path).with_context(|| format!("cannot open {}", path.display()))
+    }
+
+    /// Returns the traffic of all backends by id: that of each path, and then its translated replies.
+    pub(super) fn backend_traffic(&self) -> Result<Vec<[Traffic; 4]>> {
+        let sum = |cpus: &[[Traffic; 4]]| std::array::from_fn(|rank| Traffic::sum(cpus.iter().map(|cpu| cpu[rank])));
+        Ok(self.maps.backend_traffic.sums(sum)?)
+    }
+
+    /// Describes a ring buffer. Reading its records would take them from the agent or from `trace`.
+    pub(super) fn ring(&self, name: &str) -> Result<Contents<'_>> {
+        let ring = self.pin(name)?;
+        let descriptor = ring.fd().as_fd();
+        let is_empty = poll(&mut [PollFd::new(&descriptor, PollFlags::IN)], Some(&timespec(Duration::ZERO)))? == 0;
+        let entry = entry!(=> has_unread_records: !is_empty, size_bytes: ring.info()?.max_entries());
+        Ok(Contents { fill: Fill { used: is_empty.then_some(0), ..Fill::default() }, ..Contents::of([entry]) })
+    }
+
+    /// Returns the values of an array that are not all zero, with their indices. The array must not be per CPU.
+    fn array<V: Pod + Default + PartialEq>(&self, name: &'static str) -> Result<Vec<(u32, V)>> {
+        let map = self.pin(name)?;
+        let info = map.info()?;
+        ensure!(info.value_size() as usize == size_of::<V>(), "map {name} is of another version of this program");
+        let values = read_array(&map, info.max_entries(), name)?;
+        Ok((0..).zip(values).filter(|(_, value)| *value != V::default()).collect())
+    }
+
+    /// Decodes values with their indices. `decode` gets the index, or the indices of all equal values if runs are
+    /// collapsed. Hashing scatters equal values, so they need not be neighbours.
+    fn runs<'a, V: Copy + Eq + Hash + 'a>(
+        &self,
+        values: Vec<(u32, V)>,
+        decode: impl Fn(Value, V) -> Entry + 'a,
+    ) -> Contents<'a> {
+        let total = values.len();
+        if !self.scope.collapses_runs {
+            return Contents::new(total, values.into_iter().map(move |(id, value)| decode(id.into(), value).at(id)));
+        }
+        let mut indices: HashMap<V, Vec<u32>> = HashMap::new();
+        for (index, value) in values {
+            indices.entry(value).or_default().push(index);
+        }
+        let mut runs: Vec<(V, Vec<u32>)> = indices.into_iter().collect();
+        runs.sort_by_key(|(_, indices)| indices[0]);
+        let collapsed = move |(value, indices): (V, Vec<u32>)| {
+            let mut entry = decode(ranges(&indices).into(), value);
+            let share = percent(indices.len(), total);
+            entry.value.splice(0..0, [Field::new("count", indices.len()), Field::new("share_percent", share)]);
+            entry
+        };
+        Contents::new(runs.len(), runs.into_iter().map(collapsed))
+    }
+}
+
+/// Formats the first ranges of ascending indices: `0-3,7,9,…`.
+fn ranges(indices: &[u32]) -> String {
+    let mut ranges = indices.chunk_by(|index, next| index + 1 == *next).map(|run| match run {
+        [first, .., last] => format!("{first}-{last}"),
+        _ => run[0].to_string(),
+    });
+    let shown = ranges.by_ref().take(RANGES_SHOWN).collect::<Vec<_>>().join(",");
+    if ranges.next().is_some() { shown + ",…" } else { shown }
+}
+
+/// Collects the entries of a map.
+fn all<T>(entries: impl Iterator<Item = Result<T, MapError>>, name: &'static str) -> Result<Vec<T>> {
+    Ok(entries.collect::<Result<_, _>>().map_err(read(name))?)
+}
+
+/// Returns the microseconds since a monotonic time. `None` if it is 0, which means never.
+pub(super) fn age_us(time: &SharedU64) -> Option<u64> {
+    nonzero(time.load()).map(|time| now().saturating_sub(time) / 1000)
+}
+
+/// Returns a value unless it is 0, which means none in the maps.
+fn nonzero<T: Default + PartialEq>(value: T) -> Option<T> {
+    (value != T::default()).then_some(value)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_first_ranges_are_named() {
+        assert_eq!(ranges(&(0..16_384).collect::<Vec<_>>()), "0-16383");
+        assert_eq!(ranges(&[0, 1, 2, 7, 9]), "0-2,7,9");
+        assert_eq!(ranges(&[0, 2, 4, 6]), "0,2,4,…");
+    }
+}

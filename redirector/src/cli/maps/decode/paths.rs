@@ -1,0 +1,127 @@
+//! Decodes the maps of paths, path monitors and passive checks. The heartbeat key is secret, and left out.
+
+use std::collections::BTreeMap;
+
+use anyhow::Result;
+use redirector_base::node::NodeId;
+use redirector_dataplane::maps::address::ip;
+use redirector_dataplane::maps::paths::Counts;
+use redirector_ebpf::abi::{INTERFACES_MAX, PATHS};
+use redirector_ebpf::tables::Path;
+use redirector_ebpf::tables::names::kind;
+use redirector_ebpf::tables::path::{alive as word, kind as carried};
+use redirector_ebpf::tables::path_monitor::{MONITORS, NO_MONITOR, TrackedPath};
+
+use super::{Contents, Decoder, age_us, nonzero};
+use crate::api::view::names::{Names, mode};
+use crate::cli::maps::backend::far_end;
+use crate::cli::maps::entry::{Entry, Field, entry};
+
+pub(in crate::cli::maps) fn to_backends(decoder: &Decoder) -> Result<Contents<'_>> {
+    let names = &decoder.names;
+    let paths = decoder.array::<Path>("PATHS")?.into_iter();
+    Ok(Contents::sorted(paths.map(|(id, row)| path(names, Field::new("path", names.path(id as u16)), &row).at(id))))
+}
+
+pub(in crate::cli::maps) fn to_peers(decoder: &Decoder) -> Result<Contents<'_>> {
+    let names = &decoder.names;
+    Ok(Contents::of(decoder.array::<Path>("PEER_PATHS")?.into_iter().map(|(link, row)| {
+        let node = names.node(NodeId((link as usize / INTERFACES_MAX) as u8));
+        path(names, Field::new("node", node), &row).at(link)
+    })))
+}
+
+fn path(names: &Names, key: Field, path: &Path) -> Entry {
+    let entry = entry!(=>
+        mode: mode(path.kind), address: far_end(names, path), interface: names.interface(path.interface),
+        vlan: nonzero(path.vlan), next_hop: nonzero(path.neighbour).map(|id| names.neighbour(id)), mtu: path.mtu,
+        tunnel_source: path.is_tunnel().then(|| ip(&path.local, path.outer_v6 != 0)),
+        tunnel_port: matches!(path.kind, carried::GUE | carried::HOP).then(|| u16::from_be(path.remote_port)),
+        source_bits: nonzero(path.source_bits));
+    Entry { key: vec![key], ..entry }
+}
+
+pub(in crate::cli::maps) fn alive(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
+    let words = maps.alive_paths()?;
+    Ok(Contents::sorted(names.registry.of(kind::PATH).into_iter().map(|(id, name)| {
+        let state = words.get(id as usize).copied();
+        entry!(path: name => alive: state == Some(word::ON), carrier: state != Some(word::UNPLUGGED)).at(id)
+    })))
+}
+
+/// Returns the tracked paths with their positions in the list.
+fn tracked_paths(decoder: &Decoder) -> impl Iterator<Item = (u32, TrackedPath)> {
+    let maps = &decoder.maps.path_health;
+    (0..maps.rows()).map(|row| (row as u32, maps.tracked_path(row))).filter(|(_, tracked)| tracked.path != 0)
+}
+
+pub(in crate::cli::maps) fn tracked(decoder: &Decoder) -> Result<Contents<'_>> {
+    Ok(Contents::sorted(tracked_paths(decoder).map(|(row, tracked)| {
+        entry!(path: decoder.names.path(tracked.path) =>
+            carrier: !tracked.has_no_carrier, alive_epoch: tracked.alive_epoch,
+            monitor: (tracked.monitor != NO_MONITOR).then_some(tracked.monitor))
+        .at(row)
+    })))
+}
+
+pub(in crate::cli::maps) fn latches(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
+    Ok(Contents::sorted(names.registry.of(kind::PATH).into_iter().filter_map(|(id, name)| {
+        let latch = maps.path_health.latch(id as u16);
+        let epoch = nonzero(latch.alive_epoch.load())?;
+        Some(entry!(path: name => suspected_ago_us: age_us(&latch.at), alive_epoch: epoch).at(id))
+    })))
+}
+
+pub(in crate::cli::maps) fn monitor_config(decoder: &Decoder) -> Result<Contents<'_>> {
+    let rules = decoder.maps.path_health.rules()?;
+    Ok(Contents::of([entry!(=> tracked_paths: rules.paths, key_number: nonzero(rules.key_id))]))
+}
+
+/// Returns the monitors that have sent a request, each with the paths that share it.
+fn monitors(decoder: &Decoder) -> BTreeMap<u16, Vec<String>> {
+    let used = (0..MONITORS as u16).filter(|id| decoder.maps.path_health.sent(*id).sequence.load() != 0);
+    let mut monitors: BTreeMap<u16, Vec<String>> = used.map(|id| (id, Vec::new())).collect();
+    for (_, tracked) in tracked_paths(decoder) {
+        if let Some(paths) = monitors.get_mut(&tracked.monitor) {
+            paths.push(decoder.names.path(tracked.path));
+        }
+    }
+    monitors
+}
+
+pub(in crate::cli::maps) fn monitor_tx(decoder: &Decoder) -> Result<Contents<'_>> {
+    Ok(Contents::of(monitors(decoder).into_iter().map(|(id, paths)| {
+        let sent = decoder.maps.path_health.sent(id);
+        entry!(monitor: id =>
+            requests: sent.sequence.load(), interval_us: sent.interval.load() / 1000,
+            reply_timeout_us: sent.reply_timeout_ns.load() / 1000, multiplier: sent.multiplier.load(), paths: paths)
+        .at(id.into())
+    })))
+}
+
+pub(in crate::cli::maps) fn monitor_rx(decoder: &Decoder) -> Result<Contents<'_>> {
+    Ok(Contents::of(monitors(decoder).into_iter().filter_map(|(id, paths)| {
+        let heard = decoder.maps.path_health.heard(id);
+        let age_us = age_us(&heard.at)?;
+        Some(entry!(monitor: id => last_reply: heard.answered.load(), heard_ago_us: age_us, paths: paths).at(id.into()))
+    })))
+}
+
+pub(in crate::cli::maps) fn tcp_stats(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
+    let paths = names.registry.backends.keys().flat_map(|id| (0..PATHS as u8).map(|rank| (*id, rank)));
+    Ok(Contents::sorted(paths.filter_map(|(id, rank)| {
+        let Counts { syns, retransmits, resets } = nonzero(maps.path_health.signals(id, rank))?;
+        Some(entry!(path: names.path_of(id, rank) => syns: syns, retransmits: retransmits, resets: resets))
+    })))
+}
+
+/// Decodes the paths of the recent SYNs. The rest of a cell is a hash, and a time that wraps.
+pub(in crate::cli::maps) fn recent_syns(decoder: &Decoder) -> Result<Contents<'_>> {
+    let mut cells = Vec::new();
+    for record in decoder.maps.path_health.syn_records() {
+        let (cell, record) = record?;
+        let (_, path, _) = record.parts(0);
+        cells.extend((record.word() != 0).then_some((cell, path)));
+    }
+    Ok(decoder.runs(cells, |cell, path| entry!(cell: cell => path: decoder.names.path_of(path >> 2, path as u8 & 3))))
+}

@@ -1,0 +1,169 @@
+//! Decodes the maps of VIPs and services.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+
+use anyhow::Result;
+use redirector_base::node::NodeId;
+use redirector_config::Prefix;
+use redirector_dataplane::maps::address::{address, ip};
+use redirector_ebpf::flow_hash::DestinationHash;
+use redirector_ebpf::packet::{Address, Tuple};
+use redirector_ebpf::tables::held_vip::HeldVip;
+use redirector_ebpf::tables::service::{CANARY_CLIENTS, SNAT_BACKENDS, option};
+use redirector_ebpf::tables::service_cache::{ServiceCacheSet, reply_filter_bit, vip_filter_bit};
+use redirector_ebpf::tables::{Service, ServiceKey, Vip};
+
+use super::{Contents, Decoder, Fill, all};
+use crate::api::view::names::{class, echo, protocol, unmatched};
+use crate::api::view::{port_range, ranges, vip_lines};
+use crate::cli::maps::endpoint::{Endpoint, Ports, join_ports};
+use crate::cli::maps::entry::{Entry, entry};
+
+/// A service on one VIP and protocol.
+#[derive(PartialEq)]
+struct Listener {
+    vip: Prefix,
+    protocol: u8,
+    service: Service,
+}
+
+pub(in crate::cli::maps) fn vips4(decoder: &Decoder) -> Result<Contents<'_>> {
+    vips(decoder, |vip| vip.is_single() && vip.address().is_ipv4())
+}
+
+pub(in crate::cli::maps) fn vips6(decoder: &Decoder) -> Result<Contents<'_>> {
+    vips(decoder, |vip| vip.is_single() && vip.address().is_ipv6())
+}
+
+pub(in crate::cli::maps) fn prefixes4(decoder: &Decoder) -> Result<Contents<'_>> {
+    vips(decoder, |vip| !vip.is_single() && vip.address().is_ipv4())
+}
+
+pub(in crate::cli::maps) fn prefixes6(decoder: &Decoder) -> Result<Contents<'_>> {
+    vips(decoder, |vip| !vip.is_single() && vip.address().is_ipv6())
+}
+
+fn vips(decoder: &Decoder, is_in_map: fn(&Prefix) -> bool) -> Result<Contents<'_>> {
+    let Decoder { maps, names, node, .. } = decoder;
+    let decode = |(prefix, vip): (Prefix, Vip)| {
+        let member = node.snat_sources.member_of(&address(prefix.address()), prefix.address().is_ipv6());
+        entry!(vip: prefix.to_string() =>
+            default_action: unmatched(vip.unmatched), icmp_echo: echo(vip.echo), has_port_ranges: vip.ranges & 1 == 1,
+            has_local_backend: vip.is_local != 0, snat_source_of: member.and_then(|id| names.node_if(NodeId(id))))
+    };
+    Ok(Contents::of(vip_lines(maps)?.into_iter().filter(|(prefix, _)| is_in_map(prefix)).map(decode)))
+}
+
+pub(in crate::cli::maps) fn held4(decoder: &Decoder) -> Result<Contents<'_>> {
+    let vips = all(decoder.maps.held4.iter(), "HELD_VIPS4")?;
+    Ok(Contents::sorted(vips.into_iter().map(|(vip, word)| held(decoder, ip(&Address::v4(vip), false), word))))
+}
+
+pub(in crate::cli::maps) fn held6(decoder: &Decoder) -> Result<Contents<'_>> {
+    let vips = all(decoder.maps.held6.iter(), "HELD_VIPS6")?;
+    Ok(Contents::sorted(vips.into_iter().map(|(vip, word)| held(decoder, ip(&vip, true), word))))
+}
+
+fn held(Decoder { maps, names, .. }: &Decoder, vip: IpAddr, word: u32) -> Entry {
+    let ifindex = HeldVip(word).ifindex();
+    let interface = maps.ifindex_to_id.get(&ifindex, 0).ok().map(|segment| names.interface(segment.interface()));
+    entry!(vip: vip => interface: interface, ifindex: ifindex, evicted: HeldVip(word) == HeldVip::EVICTED)
+}
+
+pub(in crate::cli::maps) fn on_one_port(decoder: &Decoder) -> Result<Contents<'_>> {
+    let services = all(decoder.maps.services.iter(), "SERVICES")?;
+    by_key(decoder, services.into_iter().map(|(key, service)| (key, u64::BITS, service)))
+}
+
+pub(in crate::cli::maps) fn on_port_ranges(decoder: &Decoder) -> Result<Contents<'_>> {
+    by_key(decoder, ranges(&decoder.maps)?.into_iter())
+}
+
+/// Decodes services by their key, and its prefix length.
+fn by_key(decoder: &Decoder, services: impl Iterator<Item = (ServiceKey, u32, Service)>) -> Result<Contents<'_>> {
+    let vips: HashMap<u32, Prefix> =
+        vip_lines(&decoder.maps)?.into_iter().map(|(prefix, vip)| (vip.id, prefix)).collect();
+    // A service is written before its VIP. Until then no packet finds it.
+    let listener = |(key, bits, service): (ServiceKey, u32, Service)| {
+        Some((Listener { vip: *vips.get(&key.vip)?, protocol: key.protocol, service }, port_range(&key, bits)))
+    };
+    Ok(listeners(decoder, services.filter_map(listener).collect()))
+}
+
+pub(in crate::cli::maps) fn cache(decoder: &Decoder) -> Result<Contents<'_>> {
+    let sets = decoder.maps.service_cache()?;
+    let ways = || sets.iter().flat_map(|set| set.ways);
+    let cached = ways().filter(|way| way.sort != 0).map(|way| {
+        let vip = ip(&way.vip, way.is_v6()).into();
+        (Listener { vip, protocol: (way.sort >> 16) as u8, service: way.service }, way.ports.into())
+    });
+    let contents = listeners(decoder, cached.collect());
+    let inner_bytes = sets.len() * size_of::<ServiceCacheSet>();
+    let fill = Fill { used: contents.fill.used, capacity: Some(ways().count()), inner_bytes };
+    Ok(Contents { fill, ..contents })
+}
+
+fn listeners(decoder: &Decoder, mut listeners: Vec<(Listener, Ports)>) -> Contents<'_> {
+    listeners.sort_by_key(|(listener, ports)| (listener.vip, listener.protocol, *ports));
+    if decoder.scope.collapses_runs {
+        join_ports(&mut listeners);
+    }
+    Contents::of(listeners.into_iter().map(|(Listener { vip, protocol: number, service }, ports)| {
+        let address = Endpoint { prefix: vip, ports: matches!(protocol(number), "tcp" | "udp").then_some(ports) };
+        entry!(protocol: protocol(number), address: address.to_string() =>
+            service: decoder.names.service(service.id), pool: decoder.names.pool(service.pool),
+            stateful: service.is_stateful(), priority: class(service.class), options: options(&service))
+    }))
+}
+
+fn options(service: &Service) -> Vec<&'static str> {
+    let options = [
+        ("override", service.has_override()),
+        ("dscp", service.has(option::DSCP)),
+        ("restricted", service.has(option::RESTRICTED)),
+        ("one-reply", service.has(option::ONE_REPLY)),
+        ("paired", service.has(option::PAIRED)),
+    ];
+    options.into_iter().filter_map(|(name, is_set)| is_set.then_some(name)).collect()
+}
+
+pub(in crate::cli::maps) fn clients(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
+    Ok(Contents::sorted(all(maps.clients.iter(), "CLIENTS")?.into_iter().map(|(key, v6)| {
+        let [list, words @ ..] = key.data();
+        let prefix = Prefix::around(ip(&Address { words }, v6 != 0), key.prefix_len().saturating_sub(u32::BITS) as u8);
+        let role = match list {
+            SNAT_BACKENDS => "snat-backend",
+            _ if list & CANARY_CLIENTS != 0 => "canary-client",
+            _ => "allowed-client",
+        };
+        let service = (list != SNAT_BACKENDS).then(|| names.service(list as u16));
+        entry!(service: service, prefix: prefix.to_string() => role: role)
+    })))
+}
+
+/// Decodes the words of the filter. A bit is a hash, so its addresses are found by hashing those in other maps.
+pub(in crate::cli::maps) fn filter(decoder: &Decoder) -> Result<Contents<'_>> {
+    let key = &decoder.node.hash_key;
+    let mut addresses: HashMap<u32, Vec<IpAddr>> = HashMap::new();
+    for vip in vip_lines(&decoder.maps)?.into_keys().filter(Prefix::is_single).map(|vip| vip.address()) {
+        let hash = DestinationHash::of(key, &Tuple { dst: address(vip), ..Tuple::default() }, vip.is_ipv6());
+        addresses.entry(vip_filter_bit(hash).0).or_default().push(vip);
+    }
+    for path in decoder.names.registry.paths.values().filter(|path| path.is_translated()) {
+        let backend = ip(&path.remote, path.outer_v6 != 0);
+        let known = addresses.entry(reply_filter_bit(key, &path.remote, backend.is_ipv6()).0).or_default();
+        if !known.contains(&backend) {
+            known.push(backend);
+        }
+    }
+
+    // A VIP prefix sets all bits, and those words are collapsed.
+    let words = decoder
+        .array::<u64>("VIP_FILTER")?
+        .into_iter()
+        .map(|(index, word)| (index, (word.count_ones(), addresses.contains_key(&index).then_some(index))));
+    Ok(decoder.runs(words.collect(), move |word, (bits, known)| {
+        entry!(word: word => bits_set: bits, addresses: known.and_then(|index| addresses.get(&index)))
+    }))
+}

@@ -1,0 +1,84 @@
+//! An address or prefix with its ports, as in `192.0.2.1:80` and `[2001:db8::/64]:5000-5999`.
+
+use std::fmt;
+
+use redirector_config::Prefix;
+
+/// The first and the last port of a range.
+pub(super) type Ports = (u16, u16);
+
+/// Addresses, perhaps with ports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Endpoint {
+    pub(super) prefix: Prefix,
+    pub(super) ports: Option<Ports>,
+}
+
+impl Endpoint {
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        if let Ok(prefix) = text.parse() {
+            return Some(Self { prefix, ports: None });
+        }
+        let (host, ports) = text.rsplit_once(':')?;
+        let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
+        let prefix = host.trim_matches(['[', ']']).parse().ok()?;
+        Some(Self { prefix, ports: Some((first.parse().ok()?, last.parse().ok()?)) })
+    }
+
+    /// Returns whether both have an address and a port in common. No ports count as all ports.
+    pub(super) fn overlaps(&self, other: &Self) -> bool {
+        let has_common_port = match (self.ports, other.ports) {
+            (Some(own), Some(other)) => own.0 <= other.1 && other.0 <= own.1,
+            _ => true,
+        };
+        has_common_port
+            && (self.prefix.contains(other.prefix.address()) || other.prefix.contains(self.prefix.address()))
+    }
+}
+
+impl fmt::Display for Endpoint {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let host = self.prefix.to_string();
+        formatter.write_str(&match self.ports {
+            None => host,
+            Some((first, last)) if first == last => with_ports(&host, first),
+            Some((first, last)) => with_ports(&host, format_args!("{first}-{last}")),
+        })
+    }
+}
+
+/// Appends ports to an address or prefix. IPv6 gets brackets.
+pub(super) fn with_ports(host: &str, ports: impl fmt::Display) -> String {
+    if host.contains(':') { format!("[{host}]:{ports}") } else { format!("{host}:{ports}") }
+}
+
+/// Joins neighbours in a sorted list if they are equal but for their ports, and those are consecutive.
+pub(super) fn join_ports<T: PartialEq>(entries: &mut Vec<(T, Ports)>) {
+    entries.dedup_by(|(next, (first, last)), (kept, (_, end))| {
+        let follows = next == kept && end.checked_add(1) == Some(*first);
+        if follows {
+            *end = *last;
+        }
+        follows
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endpoint_is_read_as_it_is_written() {
+        for text in ["192.0.2.1", "192.0.2.0/24:80", "2001:db8::1", "[2001:db8::1]:80", "[2001:db8::/64]:5000-5999"] {
+            assert_eq!(Endpoint::parse(text).unwrap().to_string(), text);
+        }
+        assert!(["web/b1", "80", "192.0.2.1:x"].into_iter().all(|text| Endpoint::parse(text).is_none()));
+    }
+
+    #[test]
+    fn only_consecutive_ports_of_equal_entries_are_joined() {
+        let mut entries = vec![('a', (1, 1)), ('a', (2, 3)), ('a', (4, 4)), ('a', (6, 6)), ('b', (7, u16::MAX))];
+        join_ports(&mut entries);
+        assert_eq!(entries, [('a', (1, 4)), ('a', (6, 6)), ('b', (7, u16::MAX))]);
+    }
+}

@@ -1,0 +1,165 @@
+//! `maps flows`: how full the flow tables are, what they hold, and the newest flows.
+
+use std::collections::BTreeMap;
+
+use anyhow::Result;
+use serde::Serialize;
+
+use super::{Earlier, Options, Origin, View, counted};
+use crate::api::view::{Flow, FlowFilter, FlowReader};
+use crate::cli::maps::decode::Decoder;
+use crate::cli::maps::entry::percent;
+use crate::cli::maps::table::Table;
+use crate::cli::output::{Output, cell, duration, wrap};
+
+/// Flows that are shown unless the user asks for another number: one screen.
+const LIMIT_DEFAULT: usize = 20;
+
+/// Width of the labels of the first lines.
+const LABEL: usize = 8;
+
+#[derive(Debug, clap::Args)]
+#[command(mut_arg("limit", |limit| limit.help("Show at most this many flows [default: 20]")))]
+#[command(mut_arg("after", |after| after.hide(true)))]
+pub(in crate::cli) struct Flows {
+    #[command(flatten)]
+    filter: FlowFilter,
+    #[command(flatten)]
+    options: Options,
+}
+
+#[derive(Serialize)]
+struct FlowsView {
+    #[serde(flatten)]
+    origin: Origin,
+    ipv4: Fill,
+    ipv6: Fill,
+    /// The number of flows that match the filter.
+    matching: usize,
+    by_state: BTreeMap<String, usize>,
+    /// This node has copies of the flows that other nodes own.
+    by_owner: BTreeMap<String, usize>,
+    /// Stateless services. Their flows are tracked only while a Maglev entry is migrating.
+    untracked: Vec<String>,
+    /// The newest of the flows that match.
+    flows: Vec<Flow>,
+}
+
+#[derive(Serialize)]
+struct Fill {
+    used: usize,
+    capacity: usize,
+}
+
+impl Flows {
+    pub(in crate::cli::maps) fn run(self) -> Result<()> {
+        self.options.show(|decoder| self.read(decoder))
+    }
+
+    fn read(&self, decoder: &Decoder) -> Result<FlowsView> {
+        let reader = FlowReader::open(&self.options.target)?;
+        let limit = self.filter.limit.unwrap_or(LIMIT_DEFAULT);
+        let mut by_state = BTreeMap::new();
+        let mut by_owner = BTreeMap::new();
+        let mut flows = Vec::new();
+        for (_, flow) in reader.flows(&self.filter)? {
+            *by_state.entry(flow.state.clone()).or_default() += 1;
+            *by_owner.entry(flow.owner.clone()).or_default() += 1;
+            flows.push(flow);
+            // A table may have millions.
+            if flows.len() > limit.saturating_mul(2) {
+                keep_newest(&mut flows, limit);
+            }
+        }
+        keep_newest(&mut flows, limit);
+
+        let counts = decoder.maps.flows.count(&decoder.node.hash_key);
+        let (capacity4, capacity6) = decoder.maps.flows.capacity();
+        Ok(FlowsView {
+            origin: Origin::read(decoder),
+            ipv4: Fill { used: counts.v4, capacity: capacity4 },
+            ipv6: Fill { used: counts.v6, capacity: capacity6 },
+            matching: by_state.values().sum(),
+            by_state,
+            by_owner,
+            untracked: reader.untracked(&self.filter)?,
+            flows,
+        })
+    }
+}
+
+fn keep_newest(flows: &mut Vec<Flow>, limit: usize) {
+    flows.sort_by_key(|flow| flow.since_s);
+    flows.truncate(limit);
+}
+
+impl View for FlowsView {
+    fn text(&self, output: Output, _: Option<&Earlier<Self>>) -> String {
+        let mut text = format!("{}: {}\n", self.origin, counted(self.matching, "tracked flow"));
+        text += &labelled("tables", &format!("IPv4 {}, IPv6 {}", self.ipv4.text(), self.ipv6.text()));
+        if self.matching > 0 {
+            text += &labelled("states", &counts(&self.by_state));
+            text += &labelled("owners", &counts(&self.by_owner));
+        }
+        if !self.flows.is_empty() {
+            text += &format!("\n{}", self.table(output));
+        }
+        if self.flows.len() < self.matching {
+            let (shown, all) = (self.flows.len(), self.matching);
+            text += &format!("The newest {shown} of {all} are shown. --limit N shows more, and --help has filters.\n");
+        }
+        if !self.untracked.is_empty() {
+            let services = counted(self.untracked.len(), "stateless service");
+            text += &format!("Flows of {services} are tracked only while their pool changes.\n");
+        }
+        text
+    }
+}
+
+impl FlowsView {
+    fn table(&self, output: Output) -> String {
+        let mut table =
+            Table::new("PROTO CLIENT VIP SERVICE SNAT-SOURCE BACKEND PATH OWNER SLOT STATE AGE IDLE".split(' '));
+        for flow in &self.flows {
+            table.row([
+                flow.protocol.clone(),
+                flow.source.to_string(),
+                flow.destination.to_string(),
+                flow.service.clone(),
+                cell(flow.translated_source),
+                format!("{}/{}", flow.pool, flow.backend),
+                cell((flow.path != 0).then_some(flow.path)),
+                flow.owner.clone(),
+                flow.slot.to_string(),
+                flow.state.clone(),
+                seconds(flow.since_s),
+                seconds(flow.idle_s),
+            ]);
+        }
+        if !output.is_wide() {
+            for heading in ["SERVICE", "PATH", "SLOT"] {
+                table.hide(heading);
+            }
+            table.fit(["AGE", "IDLE", "PROTO", "OWNER", "VIP", "STATE"]);
+        }
+        table.render()
+    }
+}
+
+impl Fill {
+    fn text(&self) -> String {
+        format!("{} of {} ({:.1}%)", self.used, self.capacity, percent(self.used, self.capacity))
+    }
+}
+
+fn seconds(seconds: u64) -> String {
+    if seconds == 0 { "0s".to_owned() } else { duration(seconds * 1000) }
+}
+
+fn labelled(label: &str, text: &str) -> String {
+    wrap(&format!("{label:LABEL$}"), &" ".repeat(LABEL), text)
+}
+
+fn counts(counts: &BTreeMap<String, usize>) -> String {
+    counts.iter().map(|(name, count)| format!("{name} {count}")).collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,139 @@
+//! Views that join the maps which belong together, and `--watch` for all of them.
+
+mod flows;
+mod services;
+mod slots;
+
+use std::fmt;
+use std::io::{self, IsTerminal as _};
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Result, ensure};
+pub(super) use flows::Flows;
+use redirector_base::clock::{Time, timespec};
+use redirector_base::node::NodeId;
+use redirector_dataplane::maps::peers::LivenessTables as _;
+use redirector_ebpf::peer_liveness::AGENT_TIMEOUT;
+use rustix::event::{PollFd, PollFlags, poll};
+use serde::Serialize;
+pub(super) use services::Services;
+pub(super) use slots::Slots;
+
+use super::decode::{Decoder, Scope, age_us};
+use crate::cli::output::{Output, Reader};
+use crate::cli::target::Target;
+
+/// Moves a terminal's cursor to the top, and clears the screen.
+const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
+
+/// What some maps hold at one moment.
+trait View: Serialize {
+    /// Whether `--watch` replaces it on a terminal. Otherwise each one is printed below the last.
+    const IS_REDRAWN: bool = true;
+
+    /// Formats it. With `--watch`, all but the first get the one that was printed before.
+    fn text(&self, output: Output, earlier: Option<&Earlier<Self>>) -> String;
+
+    /// Returns whether `--watch` must print it after this one.
+    fn is_news(&self, _earlier: &Self) -> bool {
+        true
+    }
+}
+
+/// The view that `--watch` has printed last.
+struct Earlier<V: ?Sized> {
+    read_at: Time,
+    view: V,
+}
+
+/// Arguments of all views.
+#[derive(Debug, clap::Args)]
+struct Options {
+    /// Repeat at this interval until Ctrl-C. With `-o json`, each result is one line [default: 1s].
+    #[arg(long, value_name = "TIME", value_parser = interval, num_args = 0..=1, default_missing_value = "1s")]
+    watch: Option<Duration>,
+    #[command(flatten)]
+    target: Target,
+    #[command(flatten)]
+    output: Output,
+}
+
+fn interval(text: &str) -> Result<Duration> {
+    let time = redirector_config::parse_duration(text)?;
+    ensure!(time >= Duration::from_millis(100), "write at least 100ms");
+    Ok(time)
+}
+
+impl Options {
+    /// Prints a view once, or until the reader is gone.
+    fn show<V: View>(&self, read: impl Fn(&Decoder) -> Result<V>) -> Result<()> {
+        // The maps are opened each time, since they may have been unloaded or replaced.
+        let read = || read(&Decoder::open(&self.target, Scope::default())?);
+        let Some(interval) = self.watch else {
+            let view = read()?;
+            return self.output.one(&view, || view.text(self.output, None));
+        };
+
+        let clear = if V::IS_REDRAWN && io::stdout().is_terminal() { CLEAR_SCREEN } else { "" };
+        let mut earlier: Option<Earlier<V>> = None;
+        loop {
+            let view = read()?;
+            let read_at = Time::now();
+            if earlier.as_ref().is_none_or(|earlier| view.is_news(&earlier.view)) {
+                let time = humantime::format_rfc3339_millis(SystemTime::now());
+                let text = || format!("{clear}{time}  {}", view.text(self.output, earlier.as_ref()));
+                if self.output.line(&view, text)? == Reader::Gone {
+                    return Ok(());
+                }
+                earlier = Some(Earlier { read_at, view });
+            }
+            if wait(interval) == Reader::Gone {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// Sleeps, unless the reader closes the pipe. A view without news writes nothing, and would never notice that.
+fn wait(time: Duration) -> Reader {
+    match poll(&mut [PollFd::new(&io::stdout(), PollFlags::empty())], Some(&timespec(time))) {
+        Ok(1..) => Reader::Gone,
+        _ => Reader::There,
+    }
+}
+
+/// The node whose maps a view shows.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+struct Origin {
+    node: String,
+    /// Whether its agent has written to the maps in the last seconds.
+    has_agent: bool,
+    /// Whether it leaves new flows to a peer, since it has no agent.
+    is_headless: bool,
+}
+
+impl Origin {
+    fn read(Decoder { maps, names, node, .. }: &Decoder) -> Self {
+        Self {
+            node: names.node(NodeId(node.id)),
+            has_agent: age_us(&maps.liveness.condition().agent).is_some_and(|age_us| age_us < AGENT_TIMEOUT / 1000),
+            is_headless: node.is_headless != 0,
+        }
+    }
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let remark = match (self.has_agent, self.is_headless) {
+            (_, true) => " (no agent, headless forwarding)",
+            (false, false) => " (no agent)",
+            (true, false) => "",
+        };
+        write!(formatter, "node {}{remark}", self.node)
+    }
+}
+
+/// Formats a number with its noun: `1 flow`, `2 flows`.
+fn counted(number: usize, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}

@@ -1,0 +1,168 @@
+//! `maps slots`: which node owns the slots, by the slot table and the alive bits together.
+
+use std::collections::BTreeMap;
+
+use anyhow::Result;
+use redirector_base::node::NodeId;
+use redirector_dataplane::maps::peers::LivenessTables as _;
+use redirector_ebpf::pipeline::owner::first_alive;
+use redirector_ebpf::tables::{NodeSet, Slot};
+use serde::Serialize;
+
+use super::{Earlier, Options, Origin, View, counted};
+use crate::api::view::names::Names;
+use crate::cli::maps::decode::Decoder;
+use crate::cli::maps::entry::percent;
+use crate::cli::maps::table::Table;
+use crate::cli::output::{Output, yes};
+
+/// Successors that a node shows without `-o wide`.
+const SUCCESSORS_SHOWN: usize = 3;
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct Slots {
+    #[command(flatten)]
+    options: Options,
+}
+
+#[derive(PartialEq, Serialize)]
+struct SlotsView {
+    #[serde(flatten)]
+    origin: Origin,
+    slots: usize,
+    /// Slots whose nodes are all suspect or down.
+    unowned: usize,
+    nodes: Vec<Owner>,
+}
+
+/// A node, and its numbers of slots.
+#[derive(Debug, Default, PartialEq, Serialize)]
+struct Owner {
+    name: String,
+    alive: bool,
+    /// Slots in which it is the first node that is alive.
+    owns: usize,
+    primary: usize,
+    secondary: usize,
+    /// The nodes that own its slots if it is not alive, and how many each of them.
+    successors: BTreeMap<String, usize>,
+}
+
+impl Slots {
+    pub(in crate::cli::maps) fn run(self) -> Result<()> {
+        self.options.show(SlotsView::read)
+    }
+}
+
+impl SlotsView {
+    fn read(decoder: &Decoder) -> Result<Self> {
+        let Decoder { maps, names, node, .. } = decoder;
+        let slots = maps.slots()?;
+        let members = NodeId::all().filter(|id| id.0 == node.id || maps.liveness.tracked_peer(*id).is_some());
+        let nodes = owners(names, members, &slots, &maps.liveness.alive());
+        let unowned = slots.len() - nodes.iter().map(|node| node.owns).sum::<usize>();
+        Ok(Self { origin: Origin::read(decoder), slots: slots.len(), unowned, nodes })
+    }
+}
+
+/// Counts the slots of the members, and of all other nodes in the table.
+fn owners(names: &Names, members: impl Iterator<Item = NodeId>, slots: &[Slot], alive: &NodeSet) -> Vec<Owner> {
+    let mut owners: BTreeMap<u8, Owner> = members.map(|id| (id.0, Owner::default())).collect();
+    for slot in slots {
+        let [primary, secondary, ..] = slot.ranks;
+        let owner = first_alive(slot, alive);
+        owners.entry(primary).or_default().primary += 1;
+        owners.entry(secondary).or_default().secondary += 1;
+        owners.entry(owner).or_default().owns += 1;
+
+        let mut without_owner = *alive;
+        without_owner.set(owner, false);
+        let next = (owner, first_alive(slot, &without_owner));
+        let taken_over = (primary != owner).then_some((primary, owner));
+        for (node, successor) in [next].into_iter().chain(taken_over) {
+            if let Some(successor) = names.node_if(NodeId(successor)) {
+                *owners.entry(node).or_default().successors.entry(successor).or_default() += 1;
+            }
+        }
+    }
+    owners.remove(&NodeId::NONE.0);
+    let named = |(id, owner)| Owner { name: names.node(NodeId(id)), alive: alive.is_alive(id), ..owner };
+    owners.into_iter().map(named).collect()
+}
+
+impl View for SlotsView {
+    const IS_REDRAWN: bool = false;
+
+    fn text(&self, output: Output, earlier: Option<&Earlier<Self>>) -> String {
+        let mut table = Table::new(["NODE", "ALIVE", "OWNS", "SHARE", "CHANGE", "PRIMARY", "SECONDARY", "FAILOVER"]);
+        for node in &self.nodes {
+            let before = earlier.and_then(|earlier| earlier.view.nodes.iter().find(|old| old.name == node.name));
+            let change = before.map_or(0, |before| node.owns as isize - before.owns as isize);
+            table.row([
+                node.name.clone(),
+                yes(node.alive),
+                node.owns.to_string(),
+                format!("{:.1}%", percent(node.owns, self.slots)),
+                if change == 0 { String::new() } else { format!("{change:+}") },
+                node.primary.to_string(),
+                node.secondary.to_string(),
+                node.failover(output),
+            ]);
+        }
+        if self.unowned > 0 {
+            table.text(format!("{} without a live node: any node serves them", counted(self.unowned, "slot")));
+        }
+        format!("{}: {}\n{}", self.origin, counted(self.slots, "slot"), table.render())
+    }
+
+    fn is_news(&self, earlier: &Self) -> bool {
+        self != earlier
+    }
+}
+
+impl Owner {
+    /// Says where its slots would go, or where they have gone.
+    fn failover(&self, output: Output) -> String {
+        let shown = if output.is_wide() { usize::MAX } else { SUCCESSORS_SHOWN };
+        let mut parts: Vec<_> =
+            self.successors.iter().take(shown).map(|(node, slots)| format!("{node} {slots}")).collect();
+        if self.successors.len() > shown {
+            parts.push("…".to_owned());
+        }
+        match self.alive {
+            _ if parts.is_empty() => String::new(),
+            true => format!("would go to {}", parts.join(", ")),
+            false => format!("taken over by {}", parts.join(", ")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use redirector_dataplane::desired::ids::Registry;
+
+    use super::*;
+
+    /// Returns what each of four members owns while these nodes are alive.
+    fn owned(alive_nodes: &[u8]) -> Vec<String> {
+        let slots =
+            [[1, 2, 3, 0], [2, 1, 3, 0], [2, 3, 1, 0], [3, 2, 1, 0]].map(|ranks| Slot { ranks, ..Slot::default() });
+        let mut alive = NodeSet::default();
+        alive_nodes.iter().for_each(|node| alive.set(*node, true));
+        let owners = owners(&Names::new(Registry::default()), (1..=4).map(NodeId), &slots, &alive);
+        owners.iter().map(|node| format!("{}: {}", node.owns, node.failover(Output::default()))).collect()
+    }
+
+    #[test]
+    fn slots_of_a_suspect_node_go_to_the_next_live_ones() {
+        assert_eq!(
+            owned(&[1, 2, 3, 4]),
+            ["1: would go to n2 1", "2: would go to n1 1, n3 1", "1: would go to n2 1", "0: "]
+        );
+        assert_eq!(
+            owned(&[1, 3]),
+            ["2: would go to n3 2", "0: taken over by n1 1, n3 1", "2: would go to n1 2", "0: "]
+        );
+        assert_eq!(owned(&[]), ["0: "; 4]);
+    }
+}
