@@ -94,6 +94,10 @@ fn drain_text(backend: &str, state: DrainState) -> String {
 /// Repeats an event in the agent's own log.
 fn trace(event: &Event, text: &str) {
     match event {
+        // The usual cause is a mistake in the set-up, which `status` names.
+        Event::PanicStarted { pool, healthy_percent: 0 } => {
+            tracing::error!(pool, "no backend passes its checks: `redirector status` says why; panic mode on");
+        }
         Event::PanicStarted { pool, healthy_percent } => {
             tracing::error!(pool, healthy_percent, "panic mode on: too few backends are healthy, using all of them");
         }

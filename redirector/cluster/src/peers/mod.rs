@@ -378,7 +378,10 @@ impl LivenessController {
         self.update_lacks_flows(maps, delivered, time);
         let own = self.detector.own(!must_wait);
         if own != self.own {
-            tracing::info!(from = ?self.own, to = ?own, "this node's state changed");
+            // Only peers act on this state.
+            if !self.allowed.is_empty() {
+                tracing::info!(from = ?self.own, to = ?own, "this node's state changed");
+            }
             self.own = own;
         }
         let drains = |state: &ClusterState| state.members.get(&self.me).is_some_and(|member| member.draining);

@@ -86,6 +86,10 @@ impl Thread {
                 }
                 Effect::LogEvent(event) => {
                     match &event {
+                        // A single node always elects itself.
+                        Event::Role { .. } if self.coordinator.overview().status.peers.len() < 2 => {
+                            tracing::debug!("{event}")
+                        }
                         Event::Role { .. } | Event::Repaired { .. } | Event::Refetched { .. } | Event::DiskWorks => {
                             tracing::info!("{event}")
                         }
