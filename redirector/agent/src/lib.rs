@@ -81,7 +81,7 @@ use redirector_policy::planner::NodeReport;
 use redirector_policy::vip::liveness::ClusterLiveness;
 use reply_next_hops::NextHopVerifier;
 pub use request::{AgentResponse, Handle, PeerResponse, Request, Status};
-pub use start::load_alone;
+pub use start::{Loaded, load_alone};
 use tokio::task::JoinSet;
 use unsent_replies::ReplySender;
 use upgrade::Upgrade;

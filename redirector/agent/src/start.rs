@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
+use redirector_base::bpf::link::Mode;
 use redirector_base::breaker::{Breaker, Breakers};
 use redirector_base::clock::Time;
 use redirector_base::event_log::{EventLog, Kind};
@@ -44,7 +45,7 @@ impl Agent {
         let breakers = Breakers::default();
         let disk = breakers.breaker("data directory", DISK);
         let (mut config, data_plane, event_log) = load(node_file, mode, &breakers, &disk).await?;
-        config.check_files();
+        tracing::info!(interfaces = data_plane.nics().join(", "), mode = %data_plane.mode(), "XDP program attached");
         config.note_members();
         let reply_sender = ReplySender::start(&data_plane.directory)?;
         let reply_next_hops = NextHopVerifier::open(&data_plane.directory)?;
@@ -106,14 +107,28 @@ impl Agent {
     }
 }
 
+/// A data plane that was loaded without an agent.
+#[derive(Debug)]
+pub struct Loaded {
+    /// The configuration in its maps.
+    pub config: Config,
+    /// The interfaces that have the XDP program.
+    pub nics: Vec<String>,
+    /// Their XDP mode.
+    pub mode: Mode,
+    /// `false` if it has replaced the programs of one that was forwarding.
+    pub is_new: bool,
+}
+
 /// Loads the data plane of a configuration without an agent.
 ///
 /// # Errors
 /// Fails if the configuration is unreadable or invalid, or the data plane cannot be loaded.
-pub async fn load_alone(path: &Path, mode: Option<XdpMode>) -> Result<()> {
+pub async fn load_alone(path: &Path, mode: Option<XdpMode>) -> Result<Loaded> {
     let breakers = Breakers::default();
     let disk = breakers.breaker("data directory", DISK);
-    load(path, mode, &breakers, &disk).await.map(drop)
+    let (config, data_plane, _) = load(path, mode, &breakers, &disk).await?;
+    Ok(Loaded { config: config.running, nics: data_plane.nics(), mode: data_plane.mode(), is_new: data_plane.is_new })
 }
 
 /// Selects the configuration, and loads its data plane.
@@ -134,7 +149,8 @@ async fn load(
     let on_disk = store::read(&data, &event_log)
         .with_context(|| format!("cannot read what is committed in {}", data.display()))?;
     let was_committed = on_disk.as_ref().is_some_and(|on_disk| on_disk.is_committed);
-    let config = ActiveConfig::start(Startup::select(node_file, on_disk.clone())?, node_file, mode, disk.clone())?;
+    let startup = Startup::select(node_file, on_disk.clone())?;
+    let mut config = ActiveConfig::start(startup, node_file, mode, disk.clone())?;
     set_names(&config.running.names());
     if was_committed {
         connections::wait_for_place(&config.running).await?;
@@ -155,6 +171,11 @@ async fn load(
     {
         // Forwarding does not depend on the disk. The next start gets the same result.
         tracing::error!(data = %data.display(), %error, "cannot save the running configuration: free disk space");
+    }
+    config.check_files();
+    // An operator who has edited the file expects this start to use it.
+    if let Some(problem) = config.file_problem() {
+        tracing::warn!("{}; next, with the agent running: {}", problem.cause, problem.next);
     }
     Ok((config, data_plane, event_log))
 }

@@ -60,13 +60,14 @@ pub(super) fn group() -> Option<u32> {
 }
 
 /// Lets a group connect to the socket in `directory`. The group may also enter the directory, unless that holds more
-/// than sockets, or an operator has chosen its permissions.
+/// than sockets and links, or an operator has chosen its permissions.
 pub(super) fn admit(group: u32, directory: &Path, socket: &Path) -> io::Result<()> {
     chown(socket, None, Some(group))?;
     fs::set_permissions(socket, Permissions::from_mode(0o660))?;
-    let is_socket =
-        |file: io::Result<fs::DirEntry>| file.and_then(|file| file.file_type()).is_ok_and(|kind| kind.is_socket());
-    if fs::metadata(directory)?.mode() & 0o777 == 0o700 && fs::read_dir(directory)?.all(is_socket) {
+    let has_no_content = |file: io::Result<fs::DirEntry>| {
+        file.and_then(|file| file.file_type()).is_ok_and(|kind| kind.is_socket() || kind.is_symlink())
+    };
+    if fs::metadata(directory)?.mode() & 0o777 == 0o700 && fs::read_dir(directory)?.all(has_no_content) {
         chown(directory, None, Some(group))?;
         fs::set_permissions(directory, Permissions::from_mode(0o750))?;
     }

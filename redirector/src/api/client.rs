@@ -31,7 +31,7 @@ pub enum ClientError {
     #[error(transparent)]
     Rejected(#[from] Problem),
     /// No agent listens.
-    #[error("no agent responds at {}: start it with `systemctl start redirector`", .0.display())]
+    #[error("no agent responds at {}: start it with `systemctl start redirector` or `redirector run`", .0.display())]
     NoAgent(PathBuf, #[source] io::Error),
     /// The user may not connect.
     #[error("{} needs root or the group {GROUP}: try `sudo redirector …`", .0.display())]

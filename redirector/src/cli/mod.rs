@@ -9,6 +9,7 @@ mod canary;
 mod capacity;
 mod cluster;
 mod config;
+mod config_link;
 mod connect;
 mod convert;
 mod decap;
@@ -47,7 +48,7 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 /// Exit status if a committed change is not applied on all live nodes.
 const NOT_APPLIED: u8 = 3;
 
-/// Balance TCP, UDP and ICMP flows in XDP, on a cluster of nodes that are all active.
+/// Balance TCP, UDP and ICMP flows in XDP, with connections that survive the death of a node.
 #[derive(Debug, Parser)]
 #[command(name = "redirector", version, max_term_width = 100, help_template = help::template())]
 pub struct Arguments {

@@ -74,6 +74,10 @@ impl PrepareBackend {
         if is_new {
             match self.switch_unit("enable") {
                 Ok(()) => println!("{UNIT} repeats this at each boot; `redirector prepare-backend --undo` ends it"),
+                // sd_booted(3) looks for this directory too.
+                Err(_) if self.file == Path::new(FILE) && !Path::new("/run/systemd/system").is_dir() => {
+                    println!("this host has no systemd: run `redirector prepare-backend` at each boot")
+                }
                 Err(error) => eprintln!(
                     "warning: {error:#}. Run `redirector prepare-backend --file {}` at each boot",
                     self.file.display()

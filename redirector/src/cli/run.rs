@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, bail, ensure};
 use redirector_agent::history::note_data_plane;
 use redirector_agent::upgrade::Ending;
-use redirector_agent::{logging, upgrade};
+use redirector_agent::{Loaded, logging, upgrade};
 use redirector_base::netlink;
 use redirector_config::{LogFormat, XdpMode};
 use redirector_dataplane::bpf::pin_lock;
@@ -15,8 +15,8 @@ use redirector_dataplane::program::offloads::Restored;
 use redirector_dataplane::program::{attach, load};
 use redirector_transport::quic::Identity;
 
-use super::decap;
 use super::target::{Node, Target, interface_pins, require_capabilities};
+use super::{config_link, decap, output};
 use crate::api;
 use crate::api::Request;
 
@@ -58,16 +58,21 @@ pub(super) struct Run {
 
 impl Run {
     pub(super) fn run(self) -> Result<()> {
-        let path = self.node.path();
+        let node = self.node.prefer_default();
+        let path = node.path();
         if self.witness {
             let witness = redirector_agent::witness::run(path, |config, agent| api::listen(path, config, agent));
-            return run_member(&self.node, witness);
+            return run_member(&node, witness);
         }
         require_capabilities()?;
         if self.decap {
             return decap::run(path, self.mode.unwrap_or(XdpMode::Auto), self.log_format.unwrap_or_default());
         }
-        run_member(&self.node, redirector_agent::run(path, self.mode, |config, agent| api::listen(path, config, agent)))
+        let agent = redirector_agent::run(path, self.mode, |config, agent| {
+            config_link::write(path, &config.node);
+            api::listen(path, config, agent)
+        });
+        run_member(&node, agent)
     }
 }
 
@@ -100,12 +105,34 @@ pub(super) struct Load {
 impl Load {
     pub(super) fn run(self) -> Result<()> {
         require_capabilities()?;
-        let _log = logging::start(self.node.log_format());
+        let node = self.node.prefer_default();
+        let _log = logging::start(node.log_format());
         match self.pass {
             Some(interface) => attach_pass(&interface, self.mode.unwrap_or(XdpMode::Auto)),
-            None => runtime()?.block_on(redirector_agent::load_alone(self.node.path(), self.mode)),
+            None => load_data_plane(node.path(), self.mode),
         }
     }
+}
+
+fn load_data_plane(file: &Path, mode: Option<XdpMode>) -> Result<()> {
+    let Loaded { config, nics, mode, is_new } = runtime()?.block_on(redirector_agent::load_alone(file, mode))?;
+    let is_found = config_link::write(file, &config.node);
+
+    let nics = nics.join(", ");
+    let done = if is_new { "attached" } else { "replaced" };
+    let services = count(config.services.len(), "service");
+    let backends = count(config.pools.iter().map(|pool| pool.backends.len()).sum(), "backend");
+    let pins = config.node.pin_dir.display();
+    let flag = if is_found { String::new() } else { format!(" --config {}", file.display()) };
+    output::print(format_args!(
+        "{nics}: XDP program {done} in {mode} mode\n\
+         maps: {services} and {backends}, pinned in {pins}\n\
+         next: `redirector run{flag}` starts the agent, which announces the VIPs and checks the backends\n"
+    ))
+}
+
+fn count(number: usize, noun: &str) -> String {
+    if number == 1 { format!("1 {noun}") } else { format!("{number} {noun}s") }
 }
 
 fn attach_pass(interface: &str, mode: XdpMode) -> Result<()> {
@@ -132,8 +159,9 @@ pub(super) fn unload(target: &Target) -> Result<()> {
     let Some(offloads) = attach::unload(&pins)? else { bail!("nothing is loaded at {}", pins.display()) };
     if let Some(settings) = target.settings()? {
         note_data_plane(&settings.data_dir);
+        config_link::remove(&settings).context("the data plane is unloaded, but its link in /run remains")?;
     }
-    println!("{}: detached and removed", pins.display());
+    println!("XDP program detached, and {} removed", pins.display());
     for Restored { interface, offload, is_on } in offloads {
         if is_on {
             println!("{interface}: {offload} is on again, as before XDP was attached")

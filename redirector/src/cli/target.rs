@@ -4,6 +4,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use redirector_agent::PeerResponse;
@@ -14,6 +15,7 @@ use redirector_dataplane::maps::Maps;
 use redirector_dataplane::program::load;
 use serde::de::DeserializeOwned;
 
+use super::config_link;
 use super::connect::NodeAgent;
 use crate::api::view::Source;
 use crate::api::{AgentResponse, Client, Problem, Status};
@@ -22,28 +24,37 @@ use crate::api::{AgentResponse, Client, Problem, Status};
 pub(super) const CONFIG: &str = "/etc/redirector/node.toml";
 
 /// Default directory of the control socket.
-const RUN_DIR: &str = "/run/redirector";
+pub(super) const RUN_DIR: &str = "/run/redirector";
 
 /// Default directory of pinned maps.
 const PINS: &str = "/sys/fs/bpf/redirector";
 
+/// The configuration of a command without `--config`. It stays the same while the command runs.
+static FOUND_CONFIG: LazyLock<PathBuf> = LazyLock::new(|| config_link::read().unwrap_or_else(|| CONFIG.into()));
+
 /// A node with its configuration.
 #[derive(Debug, Default, clap::Args)]
 pub(super) struct Node {
-    /// The node's configuration file [default: /etc/redirector/node.toml].
+    /// The node's configuration file [default: that of the loaded data plane, or /etc/redirector/node.toml].
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 }
 
 impl Node {
     pub(super) fn path(&self) -> &Path {
-        self.config.as_deref().unwrap_or(Path::new(CONFIG))
+        self.config.as_deref().unwrap_or(&FOUND_CONFIG)
     }
 
-    /// Reads the node's own tables, and the committed shared ones. `None` if there is no file at the default path.
+    /// Prefers the default file to that of the loaded data plane. After a trial by hand, the unit must start the node that
+    /// it starts after a reboot.
+    pub(super) fn prefer_default(self) -> Self {
+        Self { config: self.config.or_else(|| Path::new(CONFIG).exists().then(|| CONFIG.into())) }
+    }
+
+    /// Reads the node's own tables, and the committed shared ones. `None` if no file is given or found.
     pub(super) fn config_if_any(&self) -> Result<Option<Config>> {
         match self.config {
-            None if !Path::new(CONFIG).exists() => Ok(None),
+            None if !self.path().exists() => Ok(None),
             _ => Ok(Some(load_running(self.path())?)),
         }
     }
@@ -52,11 +63,11 @@ impl Node {
         self.config_if_any()?.with_context(missing)
     }
 
-    /// Reads the node's own settings, which takes no time in a large configuration. `None` if there is no file at the
-    /// default path.
+    /// Reads the node's own settings, which takes no time in a large configuration. `None` if no file is given or
+    /// found.
     pub(super) fn settings(&self) -> Result<Option<NodeConfig>> {
         match self.config {
-            None if !Path::new(CONFIG).exists() => Ok(None),
+            None if !self.path().exists() => Ok(None),
             _ => Ok(Some(redirector_config::load_node(self.path())?)),
         }
     }
@@ -72,12 +83,20 @@ impl Node {
 
     /// Returns whether this user may not read the default configuration. It may hold the cluster's key.
     pub(super) fn is_unreadable(&self) -> bool {
-        self.config.is_none() && fs::File::open(CONFIG).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
+        self.config.is_none()
+            && fs::File::open(self.path()).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
     }
 
-    /// Returns a client of the node's API, also for a user who may not read the configuration.
+    /// Returns a client of the node's API, also if the configuration is missing or this user may not read it.
     pub(super) fn client(&self) -> Result<Client> {
-        if self.is_unreadable() { only_socket(Path::new(RUN_DIR)).map(Client::new) } else { Ok(self.agent()?.client()) }
+        let by_socket = || only_socket(Path::new(RUN_DIR)).map(Client::new);
+        if self.is_unreadable() {
+            return by_socket();
+        }
+        match self.settings()? {
+            Some(settings) => Ok(NodeAgent(settings).client()),
+            None => by_socket().ok().with_context(missing),
+        }
     }
 }
 
@@ -96,7 +115,10 @@ fn only_socket(directory: &Path) -> Result<PathBuf> {
 }
 
 fn missing() -> String {
-    format!("there is no {CONFIG}: write --config FILE, or set this host up by `redirector init` or `redirector join`")
+    format!(
+        "found no loaded node, and there is no {CONFIG}: write --config FILE, or set this host up by `redirector init` \
+         or `redirector join`"
+    )
 }
 
 /// Arguments of all commands that read a node's maps.

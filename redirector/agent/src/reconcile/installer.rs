@@ -211,8 +211,6 @@ impl DataPlane {
         install::install(&mut maps, &desired)?;
         desired.forget_old_names();
         claim.hand_over(&directory, &programs)?;
-        let interfaces: Vec<&str> = config.interfaces.iter().map(|interface| interface.name.as_str()).collect();
-        tracing::info!(interfaces = interfaces.join(", "), %mode, "attached");
         if !config.node.local_clients {
             local_clients::remove(&directory).context("cannot undo `local_clients`")?;
         }
@@ -500,6 +498,12 @@ impl DataPlane {
         let interface = self.interface(index)?;
         self.programs.changed(index);
         Some(interface as u8)
+    }
+
+    /// Returns the names of the interfaces that have the XDP program. A VLAN uses that of its NIC.
+    pub(crate) fn nics(&self) -> Vec<String> {
+        let nics = self.desired.host_interfaces.iter().filter(|(_, link)| link.vlan.is_none());
+        nics.map(|(name, _)| name.clone()).collect()
     }
 
     /// Returns the XDP mode of all interfaces.
