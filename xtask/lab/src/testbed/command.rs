@@ -1,5 +1,6 @@
 //! `cargo xtask lab`.
 
+use std::env;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -10,7 +11,7 @@ use anyhow::{Context, Result, bail};
 use clap::Subcommand;
 use xtask::user;
 
-use super::{Config, Fabric, Fault, FaultKind, LISTENER, Lab, Role, Topology, bring_up, down, vip4};
+use super::{Config, Fabric, Fault, FaultKind, GUIDE_HOSTS, LISTENER, Lab, Role, Topology, bring_up, down, vip4};
 
 /// The faults that `lab fault` has injected, one per line, so that `lab heal` can undo them.
 const FAULTS_FILE: &str = "faults.jsonl";
@@ -31,13 +32,13 @@ enum Action {
         #[command(flatten)]
         lab: Name,
     },
-    /// Run a command on a host: `c1`, `n1`, `b1`, `bridge` or `r1`
+    /// Run a command or a shell on a host: `c1`, `n1`, `b1`, `bridge`, `r1`, or one of `up --guide`
     Exec {
         #[command(flatten)]
         lab: Name,
         host: String,
-        /// The command and its arguments
-        #[arg(last = true, required = true)]
+        /// The command and its arguments [default: a shell]
+        #[arg(last = true)]
         command: Vec<OsString>,
     },
     /// Show a lab's hosts and their processes
@@ -135,6 +136,9 @@ struct Up {
     /// Start only network and servers, no agents
     #[arg(long)]
     bare: bool,
+    /// Start the blank hosts of the README and the guides: lb1 to lb3, web1, web2 and client
+    #[arg(long, conflicts_with_all = ["nodes", "backends", "routed", "fabrics", "disks", "mtu", "arp", "bare"])]
+    guide: bool,
 }
 
 /// Runs `cargo xtask lab`.
@@ -144,6 +148,7 @@ struct Up {
 pub fn command(args: Args) -> Result<()> {
     user::become_root("use network namespaces and BPF programs")?;
     match args.action {
+        Action::Up(args) if args.guide => up_for_guides(&args.lab.name),
         Action::Up(args) => up(args),
         Action::Down { lab } => down(&lab.name),
         Action::Exec { lab, host, command } => exec(&lab.name, &host, &command),
@@ -199,10 +204,28 @@ fn up(args: Up) -> Result<()> {
     Ok(())
 }
 
-fn exec(lab: &str, host: &str, command: &[OsString]) -> Result<()> {
-    let (program, args) = command.split_first().context("name a command to run")?;
-    let error = Lab::open(lab)?.host(host)?.command(program).args(args).exec();
-    Err(error).with_context(|| format!("cannot run {}", program.display()))
+fn up_for_guides(name: &str) -> Result<()> {
+    let mut lab = Lab::up(&Topology { backends: 2, mtu: 1500, ..Topology::new(name) })?;
+    GUIDE_HOSTS.iter().try_for_each(|host| lab.boot_guide_host(host))?;
+    lab.serve_in_processes()?;
+    lab.keep()?;
+    print_status(&lab)?;
+    println!("\nweb1 and web2 run a web server, and `redirector` is installed on all hosts");
+    println!("open a shell: cargo xtask lab exec --name {name} lb1");
+    println!("take it down: cargo xtask lab down --name {name}");
+    Ok(())
+}
+
+fn exec(lab: &str, host: &str, words: &[OsString]) -> Result<()> {
+    let lab = Lab::open(lab)?;
+    let shell = ["bash", "--norc"].map(OsString::from);
+    let (program, args) = words.split_first().unwrap_or((&shell[0], &shell[1..]));
+    let mut command = match lab.guide_hosts().iter().find(|known| known.name == host) {
+        Some(host) => lab.guide_command(host, program)?,
+        None => lab.host(host)?.command(program),
+    };
+    command.args(args).env("PS1", format!("{host}# ")).envs(env::var_os("TERM").map(|term| ("TERM", term)));
+    Err(command.exec()).with_context(|| format!("cannot run {}", program.display()))
 }
 
 fn status(name: &str) -> Result<()> {
@@ -214,6 +237,11 @@ fn print_status(lab: &Lab) -> Result<()> {
     let processes = lab.processes()?;
     // `println!` would panic if the reader closes the pipe.
     let mut out = std::io::stdout().lock();
+    let guide_hosts = lab.guide_hosts();
+    if !guide_hosts.is_empty() {
+        writeln!(out, "{:<8}IPv4", "host")?;
+        return Ok(guide_hosts.iter().try_for_each(|host| writeln!(out, "{:<8}{}", host.name, host.address))?);
+    }
     writeln!(out, "{:<8}{:<14}{:<14}runs", "host", "IPv4", "IPv6")?;
     for role in std::iter::once(Role::Fabric).chain(topology.hosts()) {
         let name = role.name(topology.fabric);

@@ -24,6 +24,7 @@ mod disk;
 mod fabric;
 mod fault;
 mod group;
+mod guide;
 mod heal;
 mod host;
 mod host_faults;
@@ -62,6 +63,7 @@ pub use container::Container;
 pub use fabric::{Impairment, Place};
 pub use fault::{Fault, FaultKind};
 pub use group::{Disks, GROUP, GroupOptions, GroupSite, Instance, SIP_PORT};
+pub use guide::{GUIDE_HOSTS, GuideHost};
 pub use host::Host;
 pub use json::Json;
 pub use listener::{HttpReply, LISTENER};
@@ -240,11 +242,13 @@ impl Lab {
     /// Starts the servers of all backends as processes that outlive this one. They run the current executable, so only
     /// `xtask` can call this.
     pub(crate) fn serve_in_processes(&self) -> Result<()> {
+        let guide_hosts = self.guide_hosts();
         let program = env::current_exe().context("cannot find the path of this program")?;
         let mut servers = Vec::new();
         for name in self.backends() {
             let mut command = self.host(&name)?.command(&program);
-            command.args(["serve", "--name", &name]);
+            let guide_host = guide_hosts.iter().find(|host| host.lab_host == name);
+            command.args(["serve", "--name", guide_host.map_or(&name, |host| host.name)]);
             servers.push(self.spawn(&name, "server", command)?);
         }
         for (name, server) in self.backends().iter().zip(&servers) {

@@ -1,0 +1,90 @@
+//! Hosts with the names and addresses of the README and the guides, on which their commands work as written.
+//!
+//! Each host has its own `/etc`, `/var/lib`, `/run` and BPF file system, so that all default paths apply. It has neither a
+//! package manager nor systemd. The product's binary is in its `PATH`.
+
+use std::ffi::OsStr;
+use std::process::Command;
+use std::{env, fs};
+
+use anyhow::{Context as _, Result};
+
+use super::{Lab, Process, binary};
+
+/// A host of a guide.
+#[derive(Clone, Copy, Debug)]
+pub struct GuideHost {
+    /// Its name in the guide, such as `lb1`.
+    pub name: &'static str,
+    /// The host of the lab that it runs on, such as `n1`.
+    pub lab_host: &'static str,
+    pub address: &'static str,
+}
+
+/// The hosts of the README and of `getting-started.md`.
+pub const GUIDE_HOSTS: [GuideHost; 6] = [
+    GuideHost { name: "lb1", lab_host: "n1", address: "192.0.2.1" },
+    GuideHost { name: "lb2", lab_host: "n2", address: "192.0.2.2" },
+    GuideHost { name: "lb3", lab_host: "n3", address: "192.0.2.3" },
+    GuideHost { name: "web1", lab_host: "b1", address: "192.0.2.21" },
+    GuideHost { name: "web2", lab_host: "b2", address: "192.0.2.22" },
+    GuideHost { name: "client", lab_host: "c1", address: "192.0.2.100" },
+];
+
+/// Makes a clean host of a namespace, and keeps it. Its arguments are the name, the address and the binary. It undoes the
+/// settings that the lab makes for backends: a guide must not depend on them.
+const BOOT: &str = r#"
+echo "$1" > /proc/sys/kernel/hostname
+ip address flush dev eth0 scope global
+ip address add "$2/24" dev eth0
+for setting in ipv4/conf/all/arp_ignore ipv4/conf/all/arp_announce; do
+    echo 0 > /proc/sys/net/$setting
+done
+mount -t tmpfs tmpfs /run
+mount -t tmpfs tmpfs /var/lib
+mount -t bpf bpf /sys/fs/bpf
+mkdir /run/bin /run/etc /run/home /run/work
+mount -t overlay -o lowerdir=/etc,upperdir=/run/etc,workdir=/run/work overlay /etc
+mkdir -p /etc/redirector
+mount -t tmpfs -o mode=755 tmpfs /etc/redirector
+ln -s "$3" /run/bin/redirector
+exec sleep infinity
+"#;
+
+impl Lab {
+    /// Turns a host of the lab into a host of a guide.
+    ///
+    /// # Errors
+    /// The product is not built, the lab has no such host, or a step of the boot fails.
+    pub fn boot_guide_host(&self, host: &GuideHost) -> Result<()> {
+        let mut boot = self.host(host.lab_host)?.command("unshare");
+        boot.args(["--mount", "--uts", "sh", "-ec", BOOT, "boot", host.name, host.address]);
+        boot.arg(binary()?.canonicalize()?);
+        let keeper = self.spawn(host.lab_host, host.name, boot)?;
+        let program = format!("/proc/{}/comm", keeper.pid);
+        keeper.wait_until("it has booted", || Ok(fs::read_to_string(&program)? == "sleep\n"))
+    }
+
+    /// Returns those of [`GUIDE_HOSTS`] that this lab has.
+    pub(super) fn guide_hosts(&self) -> Vec<GuideHost> {
+        GUIDE_HOSTS.into_iter().filter(|host| self.keeper(host).is_ok()).collect()
+    }
+
+    /// Returns a command that runs on a host of a guide, in an empty home directory.
+    ///
+    /// # Errors
+    /// The host was not booted.
+    pub fn guide_command(&self, host: &GuideHost, program: impl AsRef<OsStr>) -> Result<Command> {
+        let path = env::var("PATH").context("cannot read PATH")?;
+        let mut command = Command::new("nsenter");
+        command.args(["--target", &self.keeper(host)?.pid.to_string(), "--net", "--mount", "--uts"]);
+        command.args(["env", "--chdir=/run/home"]).arg(program);
+        command.env_clear().env("PATH", format!("/run/bin:{path}")).env("HOME", "/run/home");
+        Ok(command)
+    }
+
+    /// Returns the process that keeps a host's mounts and name.
+    fn keeper(&self, host: &GuideHost) -> Result<Process> {
+        self.process(&format!("{}-{}", host.lab_host, host.name))
+    }
+}
