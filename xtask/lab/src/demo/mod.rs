@@ -33,8 +33,6 @@ use crate::testbed::{self, Config, Lab, Topology};
 use crate::traffic::{HTTP_PORT, Load, LoadReport, Response};
 
 const LAB: &str = "demo";
-/// 10 ms × 3.
-const HEARTBEATS: &str = "fast";
 /// Requests to each of the four services.
 const REQUESTS_EACH: u32 = 300;
 const PER_SECOND: u32 = 400;
@@ -86,8 +84,7 @@ pub fn command(args: Args) -> Result<()> {
         None => {}
     }
     let topology = Topology::new(LAB);
-    let heartbeat = Some(HEARTBEATS.to_owned());
-    let config = Config { heartbeat, ..Config::standard(&topology).with_echo().with_holders() };
+    let config = Config::standard(&topology).with_echo().with_holders();
     let mut lab = run_step("lab: a client, 3 nodes and 3 backends in network namespaces", || {
         testbed::bring_up(&topology, &config, false)
     })?;
