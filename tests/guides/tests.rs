@@ -12,7 +12,7 @@ use markdown::Page;
 
 const DOCS: &str = "redirector/docs";
 /// A newcomer reads no more than this.
-const README_LINES_MAX: usize = 150;
+const README_LINES_MAX: usize = 120;
 /// A name with one of these endings is a file of the repository.
 const ENDINGS: [&str; 5] = [".rs", ".md", ".svg", ".png", ".yml"];
 /// So is a path that starts with one of these folders.
@@ -191,11 +191,13 @@ fn list_of_commands_is_complete() {
 fn readme_is_short_and_leads_to_every_guide() {
     let text = read("README.md");
     assert!(text.lines().count() <= README_LINES_MAX, "it has {} lines", text.lines().count());
-    let links = Page::parse(&text).links;
-    let is_linked = |guide: &PathBuf| links.iter().any(|link| Path::new(link) == guide);
+    let index = Path::new(DOCS).join("README.md");
+    assert!(Page::parse(&text).links.iter().any(|link| Path::new(link) == index), "it does not lead to the index");
+    let links = Page::parse(&read(&index)).links;
+    let is_linked = |guide: &PathBuf| *guide == index || links.iter().any(|link| index.with_file_name(link) == *guide);
     let missing: Vec<PathBuf> =
         guides().into_keys().filter(|path| path.starts_with(DOCS) && !is_linked(path)).collect();
-    assert!(missing.is_empty(), "its index lacks {missing:?}");
+    assert!(missing.is_empty(), "the index lacks {missing:?}");
 }
 
 #[test]

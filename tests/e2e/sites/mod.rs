@@ -10,5 +10,6 @@ mod getting_started;
 mod keepalived;
 mod local_clients;
 mod nat;
+mod readme;
 mod snat;
 mod two_servers;

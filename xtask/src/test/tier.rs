@@ -5,11 +5,13 @@ use crate::setup::Purpose;
 
 /// The cluster tests of the default tier: one for each promise of the README.
 pub(super) const PROMISES: &[&str] = &[
+    // Its first section works as it is written.
+    "sites::readme::first_section_serves_a_request_and_prints_what_it_shows",
     // Connections survive the death of a node.
     "nodes::failures::silent_node_failure_breaks_no_connection",
     // Flows that need state are copied.
     "connections::replicated::replicated_flows_survive_failure_of_any_node",
-    // All nodes are active, for IPv4 and IPv6.
+    // Every node can serve, for IPv4 and IPv6.
     "traffic::services::all_services_reply",
     // A cluster with one command on each host.
     "sites::getting_started::getting_started_leads_to_a_redundant_cluster_that_serves",
