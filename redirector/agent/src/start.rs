@@ -12,6 +12,7 @@ use redirector_base::netlink;
 use redirector_base::node::set_names;
 use redirector_config::{Config, XdpMode};
 use redirector_dataplane::desired::host_addresses;
+use redirector_dataplane::maps::install;
 use redirector_dataplane::maps::route_ranges::RangeWatch;
 use redirector_health::doctor::latency_check;
 use tokio::task::JoinSet;
@@ -127,7 +128,13 @@ pub struct Loaded {
 pub async fn load_alone(path: &Path, mode: Option<XdpMode>) -> Result<Loaded> {
     let breakers = Breakers::default();
     let disk = breakers.breaker("data directory", DISK);
-    let (config, data_plane, _) = load(path, mode, &breakers, &disk).await?;
+    let (config, mut data_plane, _) = load(path, mode, &breakers, &disk).await?;
+    if data_plane.is_new {
+        // Commands read the names of nodes from the maps, and no agent has written them yet.
+        let mut names = config.running.names();
+        names.insert(config.running.node.id, config.running.node.name.clone());
+        install::node_names(&mut data_plane.maps, &mut data_plane.desired.registry, &names)?;
+    }
     Ok(Loaded { config: config.running, nics: data_plane.nics(), mode: data_plane.mode(), is_new: data_plane.is_new })
 }
 
