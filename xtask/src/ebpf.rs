@@ -127,8 +127,8 @@ pub const OBJECT: &str = "redirector-ebpf";
 /// Name of the object with the benchmark's programs.
 pub const BENCH_OBJECT: &str = "redirector-bench";
 
-/// The architecture selects only aya's types for registers and `char`, which XDP does not use. So one object serves amd64
-/// and arm64. The linker makes BTF from the debug information.
+/// The architecture selects only aya's types for registers and `char`, which XDP does not use. So one object serves
+/// amd64 and arm64. The linker makes BTF from the debug information.
 pub const RUSTFLAGS: [&str; 3] = ["--cfg=bpf_target_arch=\"x86_64\"", "-Cdebuginfo=2", "-Clink-arg=--btf"];
 
 const TRIPLE: &str = "bpfel-unknown-none";
@@ -175,10 +175,10 @@ pub fn build(
     Ok(target.join(TRIPLE).join("release").join(object))
 }
 
-/// Returns the flags that keep this machine's paths out of an object, so that every checkout compiles to the same bytes.
+/// Returns the flags that keep this machine's paths out of an object, so that all checkouts give the same bytes.
 ///
-/// Our own paths become relative. The linker then still finds the files, and copies their lines to the BTF, from where the
-/// verifier quotes them.
+/// Our own paths become relative. The linker then still finds the files, and copies their lines to the BTF, from
+/// where the verifier quotes them.
 fn path_remappings(workspace: &Path, compiler: &Compiler) -> Vec<String> {
     // The last match wins, and the other directories may lie in the workspace.
     let mut places = vec![(workspace.to_owned(), "."), (compiler.root.join(RUST_SOURCE), "/rust")];

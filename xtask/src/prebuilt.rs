@@ -1,6 +1,6 @@
 //! The checked-in BPF objects, and the hash that ties them to their sources.
 //!
-//! With them a build needs no BPF toolchain, and every user runs the instructions that the tested kernels have accepted.
+//! With them a build needs no BPF toolchain, and users run the instructions that the tested kernels have accepted.
 //! `redirector/object/build.rs` includes this file too.
 
 use std::collections::BTreeSet;
@@ -55,7 +55,7 @@ impl Stamp {
     pub fn write(&self, workspace: &Path) -> Result<()> {
         let Self { sources, toolchain } = self;
         let text = format!(
-            "# What the objects in this folder were compiled from, and with. `cargo xtask build-ebpf` writes them all.\n\
+            "# What these objects were compiled from, and with. `cargo xtask build-ebpf` writes this folder.\n\
              sources = \"{sources}\"\n\
              toolchain = \"{toolchain}\"\n"
         );
@@ -194,12 +194,12 @@ version = "2.0.1"
             ("redirector-ebpf/src/pipeline/owner.rs", "fn other() {}", false),
             ("redirector-ebpf/src/pipeline/new.rs", "", false),
             ("redirector-ebpf/Cargo.toml", "[features]", false),
-            ("Cargo.lock", &LOCK_FILE.replace("0.2.1", "0.2.2"), false),
-            ("Cargo.lock", &LOCK_FILE.replace("2.0.1", "2.0.2"), false),
+            ("Cargo.lock", LOCK_FILE.replace("0.2.1", "0.2.2").as_str(), false),
+            ("Cargo.lock", LOCK_FILE.replace("2.0.1", "2.0.2").as_str(), false),
             ("redirector/object/prebuilt/stamp.toml", "", false),
             ("redirector-ebpf/src/pipeline/.owner.rs.swp", "", true),
-            ("Cargo.lock", &LOCK_FILE.replace("0.14.0", "0.15.0"), true),
-            ("Cargo.lock", &LOCK_FILE.replace("1.0.1", "1.0.2"), true),
+            ("Cargo.lock", LOCK_FILE.replace("0.14.0", "0.15.0").as_str(), true),
+            ("Cargo.lock", LOCK_FILE.replace("1.0.1", "1.0.2").as_str(), true),
         ] {
             let workspace = workspace();
             fs::write(workspace.path().join(file), text).unwrap();

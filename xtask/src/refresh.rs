@@ -123,8 +123,9 @@ impl Objects {
 
 /// Returns the versions of all tools that shape an object. Cargo mixes the host into the names of symbols too.
 fn describe(toolchain: &Toolchain, objcopy: &Path) -> Result<String> {
+    let rustc = toolchain.compiler.root.join("bin/rustc");
     let mut parts = Vec::new();
-    for tool in [&toolchain.compiler.root.join("bin/rustc"), &toolchain.linker, objcopy] {
+    for tool in [rustc.as_path(), toolchain.linker.as_path(), objcopy] {
         let text = step::read(Command::new(tool).arg("--version"))?;
         // LLVM's tools print lines without a number first.
         let version = text.lines().find(|line| line.contains(|letter: char| letter.is_ascii_digit()));
