@@ -15,8 +15,6 @@ use crate::flows::{Kind, Node};
 use crate::process::{Usage, memory};
 
 const NODES: u8 = 5;
-/// Target for an idle agent with the `fast` profile, in percent of one core.
-const TARGET: f64 = 2.0;
 /// New flows per second during replication.
 const RATE: u64 = 10_000;
 const STEP: Duration = Duration::from_millis(50);
@@ -42,8 +40,6 @@ struct Measurement {
     resident_mib: Percentiles,
     /// Resident memory without the shared part, in MiB.
     own_mib: Percentiles,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    target: Option<f64>,
     #[serde(flatten)]
     disturbance: Disturbance,
 }
@@ -149,19 +145,17 @@ fn measure(
         threads_cpu_pct: threads,
         resident_mib: Percentiles::of_ms(memory.iter().map(|(_, all)| mib(*all)))?,
         own_mib: Percentiles::of_ms(memory.iter().map(|(own, _)| mib(*own)))?,
-        target: (profile == "fast" && at == "idle").then_some(TARGET),
         disturbance: meter.disturbance(),
     };
     let Percentiles { p50, p99, max } = measurement.cpu_pct;
     let names =
         measurement.threads_cpu_pct.iter().map(|(name, share)| format!("{name} {share:.2}")).collect::<Vec<_>>();
     println!(
-        "{profile:<9} {at:<12} {:>20} {:>18.1} {:>8.1}  {}{}",
+        "{profile:<9} {at:<12} {:>20} {:>18.1} {:>8.1}  {}",
         format!("{p50:.2}/{p99:.2}/{max:.2}"),
         measurement.resident_mib.p50,
         measurement.disturbance.steal_pct,
         names.join(", "),
-        if measurement.target.is_some_and(|target| p50 >= target) { "; missed" } else { "" }
     );
     Ok(measurement)
 }

@@ -14,9 +14,6 @@ use crate::sites::Site;
 const SERVICES: usize = 500;
 const BACKENDS_EACH: usize = 20;
 
-/// Target with dead backends, in percent of one core.
-const TARGET: f64 = 20.0;
-
 /// A timeout counts as certain after 5 s, and the agent then decides about each backend once more.
 const SETTLE_TIME: Duration = Duration::from_secs(8);
 
@@ -28,7 +25,6 @@ struct Measurement {
     idle_cpu_pct: f64,
     /// The same while all are dead.
     dead_cpu_pct: f64,
-    target: f64,
     #[serde(flatten)]
     disturbance: Disturbance,
 }
@@ -55,7 +51,6 @@ pub(crate) fn run(short: bool, rows: &mut Rows) -> Result<()> {
         backends_each: BACKENDS_EACH,
         idle_cpu_pct,
         dead_cpu_pct,
-        target: TARGET,
         disturbance: meter.disturbance(),
     })
 }

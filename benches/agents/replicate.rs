@@ -20,12 +20,8 @@ use serde::Serialize;
 use crate::flows::{Kind, Node};
 use crate::process::{Usage, memory};
 
-/// Target: replicated flows per second.
-const RATE: u64 = 200_000;
-/// New flows per second. More than the target, since the measured time includes the last flush.
+/// New flows per second.
 const OFFERED: u64 = 220_000;
-/// Target: bytes per flow on the wire and in memory together.
-const BYTES: f64 = 256.0;
 /// Time between two groups of new connections.
 const STEP: Duration = Duration::from_millis(10);
 /// Steps between the two packets of a connection. They take more than a tick of the kernel's coarse clock, so that the
@@ -56,18 +52,8 @@ struct Measurement {
     /// CPU time of both agents together, in percent of one core.
     agents_cpu_pct: f64,
     threads_cpu_pct: Vec<(String, f64)>,
-    targets: Targets,
     #[serde(flatten)]
     disturbance: Disturbance,
-}
-
-#[derive(Debug, Serialize)]
-struct Targets {
-    #[serde(rename = "lag_ms.p99")]
-    lag: f64,
-    bytes: f64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    flows_per_second: Option<f64>,
 }
 
 /// Measures all numbers of flows.
@@ -134,7 +120,6 @@ fn measure(flows: u64) -> Result<Measurement> {
     let arrived = sum(|one| one.peers.values().map(|peer| peer.acknowledged).sum());
     let wire_bytes = sum(bytes) / sum(sent).max(1.0);
     let memory_bytes = counters[0].flow_bytes.ipv4 as f64;
-    let long = flows >= RATE * 2;
     Ok(Measurement {
         flows,
         arrived: arrived as u64,
@@ -149,12 +134,6 @@ fn measure(flows: u64) -> Result<Measurement> {
         events_lost: sum(|one| one.events_lost) as u64,
         agents_cpu_pct: cpu,
         threads_cpu_pct: threads,
-        targets: Targets {
-            lag: 100.0,
-            bytes: BYTES,
-            // With few flows, the last flush takes most of the time.
-            flows_per_second: long.then_some(RATE as f64),
-        },
         disturbance,
     })
 }

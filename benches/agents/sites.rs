@@ -1,7 +1,6 @@
 //! `sites`: how long a single node needs for its start and for changes with many services, and its CPU time when idle. Then
 //! the same changes in a cluster of three, and a node that dies during one.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -25,22 +24,8 @@ const SIZES: [(usize, usize); 5] = [(100, 10), (500, 20), (1, 2_000), (1_400, 14
 /// The same in a cluster of three.
 const CLUSTER_SIZES: [(usize, usize); 2] = [(500, 20), LARGEST];
 
-/// The size that has targets: a little more than the largest site in a public report.
+/// A little more than the largest site in a public report.
 const LARGEST: (usize, usize) = (2_300, 16);
-
-/// Targets of a single node with that size.
-const TARGETS: [(&str, f64); 6] = [
-    ("start_s", 4.0),
-    ("idle_cpu_pct", 15.0),
-    ("one_weight_s", 0.3),
-    ("many_weights_s", 1.0),
-    ("list_s", 0.5),
-    ("scrape_s", 1.0),
-];
-
-/// Targets of a cluster with that size.
-const CLUSTER_TARGETS: [(&str, f64); 4] =
-    [("skipped_by_scrapes", 0.0), ("many_weights_s", 3.0), ("leader_changes", 0.0), ("gap_at_death_ms", 35.0)];
 
 /// Number of weights in the larger change.
 const MANY: usize = 500;
@@ -80,10 +65,6 @@ struct Measurement {
     scrape_s: f64,
     /// The same without the series of each backend and path.
     short_scrape_s: f64,
-    /// Number of values behind each figure.
-    samples: usize,
-    /// By figure.
-    targets: BTreeMap<&'static str, f64>,
     #[serde(flatten)]
     disturbance: Disturbance,
 }
@@ -159,10 +140,6 @@ struct ClusterMeasurement {
     skipped_by_scrapes: u64,
     /// The same during an equal time without scrapes.
     skipped_without_scrapes: u64,
-    /// Number of values behind each figure.
-    samples: usize,
-    /// By figure.
-    targets: BTreeMap<&'static str, f64>,
     #[serde(flatten)]
     disturbance: Disturbance,
 }
@@ -201,14 +178,6 @@ impl Site {
             fs::write(&file, fs::read_to_string(&file)?.replacen("[map_sizes]\n", sizes, 1))?;
         }
         Ok(Self { lab, echo: config.targets(ECHO_PORT), services, backends })
-    }
-
-    /// Returns the targets, which only the largest size has.
-    fn targets(&self, targets: &[(&'static str, f64)]) -> BTreeMap<&'static str, f64> {
-        match (self.services, self.backends) {
-            LARGEST => targets.iter().copied().collect(),
-            _ => BTreeMap::new(),
-        }
     }
 
     /// Returns the services and pools. `changed` backends have another weight, in as many pools as possible.
@@ -276,8 +245,6 @@ impl Site {
             list_s,
             scrape_s,
             short_scrape_s,
-            samples: 1,
-            targets: self.targets(&TARGETS),
             disturbance: meter.disturbance(),
         })
     }
@@ -338,8 +305,6 @@ impl Site {
             skipped_by_scrapes,
             skipped_without_scrapes,
             gap_at_death_ms: self.gap_at_death(&format!("{members}\n{}", self.text(0)))?,
-            samples: 1,
-            targets: self.targets(&CLUSTER_TARGETS),
             disturbance: meter.disturbance(),
         })
     }

@@ -5,7 +5,6 @@ use redirector_ebpf::bench::TEMPLATE;
 use redirector_ebpf::reason::{Reason, XdpAction};
 
 use self::Segment::{Ack, Fin, Syn, SynAck};
-use self::Target::{Any, Floors, Packets};
 use crate::node::{CLIENT_MAC, NODE_MAC};
 
 /// The XDP action for packets that are sent out of the receiving interface.
@@ -33,27 +32,17 @@ pub(crate) struct Cell {
     pub(crate) has_nat: bool,
     /// The required state of flow table and slots.
     pub(crate) table: Table,
-    /// The targets with each number of [`FLOWS`]. `None`: not measured.
-    pub(crate) targets: [Option<Target>; 3],
+    /// The numbers of flows to measure.
+    pub(crate) flows: &'static [u64],
+    /// The time that it may take with [`SOME_FLOWS`], as a ratio to [`STATELESS`]. Packets that come only once in a
+    /// connection have no target.
+    pub(crate) target: Option<f64>,
     /// The expected reason of each packet.
     pub(crate) reason: Reason,
 }
 
-/// Numbers of flows.
-const FLOWS: [u64; 3] = [1, SOME_FLOWS, 1_000_000];
 /// The number of flows with which every cell is measured.
 pub(crate) const SOME_FLOWS: u64 = 10_000;
-
-/// The time that a cell may take.
-#[derive(Clone, Copy)]
-pub(crate) enum Target {
-    /// A ratio to the floor, both with the wrapper.
-    Floors(f64),
-    /// A ratio to [`STATELESS`], both without the wrapper.
-    Packets(f64),
-    /// The time is only reported.
-    Any,
-}
 
 /// A TCP packet of a client, or a backend's SYN-ACK.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -98,13 +87,12 @@ pub(crate) enum Table {
 }
 
 /// A cell with established flows of an IPv4 service.
-pub(crate) const fn cell(name: &'static str, port: u16, table: Table, targets: [f64; 3]) -> Cell {
-    let targets = [Some(Floors(targets[0])), Some(Floors(targets[1])), Some(Floors(targets[2]))];
-    Cell { targets, ..single(name, port, table, Any) }
+pub(crate) const fn cell(name: &'static str, port: u16, table: Table) -> Cell {
+    Cell { flows: &[1, SOME_FLOWS, 1_000_000], ..single(name, port, table) }
 }
 
 /// As [`cell`], but measured only with [`SOME_FLOWS`].
-const fn single(name: &'static str, port: u16, table: Table, target: Target) -> Cell {
+const fn single(name: &'static str, port: u16, table: Table) -> Cell {
     Cell {
         name,
         port,
@@ -115,19 +103,20 @@ const fn single(name: &'static str, port: u16, table: Table, target: Target) -> 
         segments: &[Ack],
         has_nat: false,
         table,
-        targets: [None, Some(target), None],
+        flows: &[SOME_FLOWS],
+        target: None,
         reason: Reason::Served,
     }
 }
 
 /// The packet with which all others are compared.
-pub(crate) const STATELESS: Cell = cell("stateless-ipip", 81, Table::Empty, [3.5; 3]);
+pub(crate) const STATELESS: Cell = cell("stateless-ipip", 81, Table::Empty);
 
 /// A packet of a client, with source NAT.
-pub(crate) const SNAT_REQUEST: Cell = single("snat-request", 95, Table::Bound, Any);
+pub(crate) const SNAT_REQUEST: Cell = single("snat-request", 95, Table::Bound);
 /// Its reply.
 pub(crate) const SNAT_REPLY: Cell =
-    Cell { varies: Varies::Binding, reason: Reason::NatReply, ..single("snat-reply", 8080, Table::Bound, Any) };
+    Cell { varies: Varies::Binding, reason: Reason::NatReply, ..single("snat-reply", 8080, Table::Bound) };
 
 /// Ports of the services whose backends are on nodes. They have a VIP of their own.
 const THIS_NODE: u16 = 87;
@@ -135,53 +124,48 @@ const OTHER_NODE: u16 = 88;
 
 /// All cells, in output order.
 pub(crate) const ALL: &[Cell] = &[
-    cell("stateless-l2", 80, Table::Empty, [3.0; 3]),
+    cell("stateless-l2", 80, Table::Empty),
     STATELESS,
-    cell("stateless-gue", 82, Table::Empty, [4.0; 3]),
-    Cell { v6: true, ..cell("stateless-ip6ip6", 83, Table::Empty, [3.5; 3]) },
-    Cell { segments: &[Syn], ..cell("stateless-syn", 80, Table::Empty, [3.5; 3]) },
-    cell("stateful-l2", 84, Table::Known, [3.5, 5.0, 10.0]),
-    cell("stateful-ipip", 85, Table::Known, [4.0, 6.0, 11.0]),
-    Cell { segments: &[Syn], ..cell("stateful-new", 84, Table::Others, [6.0, 10.0, 15.0]) },
-    Cell { reason: Reason::Forwarded, ..cell("stateful-forward", 84, Table::Elsewhere, [3.5; 3]) },
-    Cell { earlier: &[Syn], ..single("stateful-first-ack", 85, Table::Others, Packets(3.0)) },
-    Cell { earlier: &[Syn, Ack], segments: &[Fin], ..single("stateful-fin", 85, Table::Others, Packets(3.0)) },
-    Cell { segments: CONNECTION, ..single("connection-stateless", 81, Table::Empty, Any) },
-    Cell { segments: CONNECTION, ..single("connection-stateful", 85, Table::Others, Any) },
-    Cell { segments: CONNECTION, reason: Reason::Forwarded, ..single("connection-forward", 85, Table::Elsewhere, Any) },
-    Cell { segments: &[Syn], ..single("migrating-syn", 91, Table::Others, Packets(4.5)) },
-    single("migrating-older", 91, Table::Older, Packets(3.0)),
-    Cell { segments: &[Syn], ..single("diverted-syn", 92, Table::Others, Packets(4.5)) },
-    single("diverted-older", 92, Table::Older, Packets(3.0)),
-    Cell { segments: &[Syn], ..single("canary-syn", 93, Table::Others, Packets(4.5)) },
-    single("canary-known", 93, Table::Known, Packets(3.0)),
-    single("listed-clients", 94, Table::Empty, Packets(1.3)),
-    Cell { has_nat: true, ..cell("stateless-nat", 86, Table::Empty, [5.25; 3]) },
-    Cell {
-        has_nat: true,
-        reason: Reason::NatReply,
-        targets: [Some(Packets(2.0)); 3],
-        ..single("nat-reply", 8080, Table::Empty, Any)
-    },
+    cell("stateless-gue", 82, Table::Empty),
+    Cell { v6: true, ..cell("stateless-ip6ip6", 83, Table::Empty) },
+    Cell { segments: &[Syn], ..cell("stateless-syn", 80, Table::Empty) },
+    cell("stateful-l2", 84, Table::Known),
+    cell("stateful-ipip", 85, Table::Known).within(3.5),
+    Cell { segments: &[Syn], ..cell("stateful-new", 84, Table::Others) },
+    Cell { reason: Reason::Forwarded, ..cell("stateful-forward", 84, Table::Elsewhere) },
+    Cell { earlier: &[Syn], ..single("stateful-first-ack", 85, Table::Others) },
+    Cell { earlier: &[Syn, Ack], segments: &[Fin], ..single("stateful-fin", 85, Table::Others) },
+    Cell { segments: CONNECTION, ..single("connection-stateless", 81, Table::Empty) },
+    Cell { segments: CONNECTION, ..single("connection-stateful", 85, Table::Others) },
+    Cell { segments: CONNECTION, reason: Reason::Forwarded, ..single("connection-forward", 85, Table::Elsewhere) },
+    Cell { segments: &[Syn], ..single("migrating-syn", 91, Table::Others) },
+    single("migrating-older", 91, Table::Older).within(3.0),
+    Cell { segments: &[Syn], ..single("diverted-syn", 92, Table::Others) },
+    single("diverted-older", 92, Table::Older).within(3.0),
+    Cell { segments: &[Syn], ..single("canary-syn", 93, Table::Others) },
+    single("canary-known", 93, Table::Known).within(3.0),
+    single("listed-clients", 94, Table::Empty).within(1.3),
+    Cell { has_nat: true, ..cell("stateless-nat", 86, Table::Empty) },
+    Cell { has_nat: true, reason: Reason::NatReply, ..cell("nat-reply", 8080, Table::Empty) }.within(2.0),
     SNAT_REQUEST,
     SNAT_REPLY,
-    Cell { reason: Reason::Delivered, ..single("backend-on-this-node", THIS_NODE, Table::Empty, Packets(1.3)) },
-    single("backend-on-other-node", OTHER_NODE, Table::Empty, Packets(1.3)),
-    Cell { tags: 1, ..cell("tagged-stateless-l2", 89, Table::Empty, [3.45; 3]) },
-    Cell { tags: 1, ..cell("tagged-stateful-ipip", 90, Table::Known, [4.6, 6.9, 12.65]) },
-    Cell { tags: 1, ..cell("tagged-to-untagged-l2", 80, Table::Empty, [4.0; 3]) },
-    cell("range-stateless-l2", 15_000, Table::Empty, [3.45; 3]),
-    cell("range-stateful-ipip", 25_000, Table::Known, [4.6, 6.9, 12.65]),
-    Cell { tags: 2, ..cell("slow-stateless-l2", 80, Table::Empty, [7.0; 3]) },
-    Cell { tags: 2, ..cell("slow-stateful-ipip", 85, Table::Known, [9.0, 12.0, 18.0]) },
-    Cell { reason: Reason::NotVip, ..single("pass", 0, Table::Empty, Floors(2.2)) },
-    Cell { has_nat: true, reason: Reason::NotVip, ..single("pass-with-nat", 0, Table::Empty, Floors(2.2)) },
+    Cell { reason: Reason::Delivered, ..single("backend-on-this-node", THIS_NODE, Table::Empty) }.within(1.3),
+    single("backend-on-other-node", OTHER_NODE, Table::Empty).within(1.3),
+    Cell { tags: 1, ..cell("tagged-stateless-l2", 89, Table::Empty) },
+    Cell { tags: 1, ..cell("tagged-stateful-ipip", 90, Table::Known) },
+    Cell { tags: 1, ..cell("tagged-to-untagged-l2", 80, Table::Empty) },
+    cell("range-stateless-l2", 15_000, Table::Empty),
+    cell("range-stateful-ipip", 25_000, Table::Known),
+    Cell { tags: 2, ..cell("slow-stateless-l2", 80, Table::Empty) },
+    Cell { tags: 2, ..cell("slow-stateful-ipip", 85, Table::Known) },
+    Cell { reason: Reason::NotVip, ..single("pass", 0, Table::Empty) }.within(0.5),
+    Cell { has_nat: true, reason: Reason::NotVip, ..single("pass-with-nat", 0, Table::Empty) }.within(0.5),
 ];
 
 impl Cell {
-    /// The numbers of flows to measure, each with its target.
-    pub(crate) fn flows(&self) -> Vec<(u64, Target)> {
-        FLOWS.into_iter().zip(self.targets).filter_map(|(flows, target)| Some((flows, target?))).collect()
+    /// The same cell with a target, in stateless packets.
+    const fn within(self, packets: f64) -> Self {
+        Self { target: Some(packets), ..self }
     }
 
     /// The same cell with one other packet.

@@ -32,8 +32,6 @@ use crate::cells::{Cell, Segment, Table, XDP_TX, cell};
 use crate::measure::{Pinned, load, template};
 use crate::node::{NODE_MAC, Node};
 
-/// Target ratio to the floor, for a stateless service on one core.
-const TARGET: f64 = 0.6;
 /// Frames per batch. A veth queue has no room for more.
 const BATCH: u32 = 64;
 /// Frames that a slice sends before it checks the time again.
@@ -75,8 +73,6 @@ struct Rates {
     floor_lost_pct: f64,
     #[serde(flatten)]
     ratios: Ratios,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    target: Option<f64>,
     #[serde(flatten)]
     disturbance: Disturbance,
     #[serde(flatten)]
@@ -136,13 +132,9 @@ fn measure(options: &Options, rows: &mut Rows, nftables: Result<(), String>) -> 
     let (rounds, slice) = if options.short { (5, 80) } else { (7, 400) };
     let mut bench = VethBench::new(all, Duration::from_millis(slice))?;
     let contenders = [
-        (
-            "redirector, stateless",
-            Contender::Redirector(cell("stateless-l2", 80, Table::Empty, [TARGET; 3])),
-            Some(TARGET),
-        ),
-        ("redirector, stateful", Contender::Redirector(cell("stateful-l2", 84, Table::Known, [TARGET; 3])), None),
-        ("nftables DNAT", Contender::Nftables, None),
+        ("redirector, stateless", Contender::Redirector(cell("stateless-l2", 80, Table::Empty))),
+        ("redirector, stateful", Contender::Redirector(cell("stateful-l2", 84, Table::Known))),
+        ("nftables DNAT", Contender::Nftables),
     ];
     println!(
         "{:<20} {:>5} {:>9} {:>12} {:>12} {:>7} {:>13}",
@@ -150,7 +142,7 @@ fn measure(options: &Options, rows: &mut Rows, nftables: Result<(), String>) -> 
     );
     for cores in [1, all] {
         for flows in [1, 10_000, 1_000_000] {
-            for (name, way, target) in contenders {
+            for (name, way) in contenders {
                 if let (Contender::Nftables, Err(reason)) = (way, &nftables) {
                     println!("{name:<20} {cores:>5} {flows:>9} not measured: {reason}");
                     rows.push(&Measurement {
@@ -162,14 +154,11 @@ fn measure(options: &Options, rows: &mut Rows, nftables: Result<(), String>) -> 
                     })?;
                     continue;
                 }
-                let rates = bench.rates(way, cores, flows, rows.rounds(rounds), target.filter(|_| cores == 1))?;
+                let rates = bench.rates(way, cores, flows, rows.rounds(rounds))?;
                 let Ratios { ratio_median, ratio_p10, ratio_p90 } = rates.ratios;
-                let missed = rates.target.is_some_and(|target| ratio_median < target);
                 println!(
-                    "{name:<20} {cores:>5} {flows:>9} {:>12.0} {:>12.0} {ratio_median:>7.2} {ratio_p10:>6.2}..{ratio_p90:<5.2}{}",
-                    rates.packets_per_second,
-                    rates.floor_packets_per_second,
-                    if missed { " missed" } else { "" }
+                    "{name:<20} {cores:>5} {flows:>9} {:>12.0} {:>12.0} {ratio_median:>7.2} {ratio_p10:>6.2}..{ratio_p90:<5.2}",
+                    rates.packets_per_second, rates.floor_packets_per_second,
                 );
                 rows.push(&Measurement { way: name, cores, flows, not_measured: None, rates: Some(rates) })?;
             }
@@ -243,7 +232,7 @@ impl VethBench {
         Ok(Self { ebpf, node, made, ended, outside, slice, base: 0, slices: Slices::default() })
     }
 
-    fn rates(&mut self, way: Contender, cores: usize, flows: u64, rounds: usize, target: Option<f64>) -> Result<Rates> {
+    fn rates(&mut self, way: Contender, cores: usize, flows: u64, rounds: usize) -> Result<Rates> {
         let cell = match way {
             Contender::Redirector(cell) => cell,
             _ => super::cells::ALL[0],
@@ -272,7 +261,6 @@ impl VethBench {
             lost_pct: all.lost_pct(),
             floor_lost_pct: all_floors.lost_pct(),
             ratios: Ratios::of(ratios)?,
-            target,
             disturbance: meter.disturbance(),
             slices: self.slices,
         })

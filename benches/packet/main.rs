@@ -12,22 +12,21 @@
 //!
 //! All times come from `BPF_PROG_TEST_RUN`: no driver, no DMA, warm instruction cache.
 //!
-//! The first argument `forward`, `scale` or `rewrite` selects another benchmark. See its module.
+//! The first argument `forward` or `scale` selects another benchmark. See its module.
 
 mod cells;
 mod forward;
 mod measure;
 mod node;
-mod rewrite;
 mod scale;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use cells::{Cell, SOME_FLOWS, Target};
+use cells::{Cell, SOME_FLOWS};
 use lab::bench::machine::{Disturbance, DisturbanceMeter, Slices};
 use lab::bench::percentiles::{Ratios, median};
 use lab::bench::rows::Rows;
@@ -55,9 +54,12 @@ struct Measurement {
     disturbance: Disturbance,
     #[serde(flatten)]
     slices: Slices,
-    /// The target ratio to the floor.
-    target: Option<f64>,
+    /// By figure.
+    targets: BTreeMap<&'static str, f64>,
 }
+
+/// The figure to which a cell's target applies.
+const TARGET_FIGURE: &str = "packets_median";
 
 /// The command line options.
 struct Options {
@@ -124,7 +126,6 @@ const ROUNDS_SHORT: usize = 5;
 fn other(name: &str) -> Option<fn(&Options, &mut Rows) -> Result<()>> {
     match name {
         "forward" => Some(forward::run),
-        "rewrite" => Some(rewrite::run),
         "scale" => Some(scale::run),
         _ => None,
     }
@@ -167,9 +168,8 @@ fn cells(options: &Options, rows: &mut Rows) -> Result<()> {
         "cell", "flows", "ns", "floor ns", "wrapper ns", "ratio", "p10..p90", "packets", "target"
     );
     for cell in cells::ALL.iter().filter(|cell| options.selects(cell.name)) {
-        for (flows, target) in
-            cell.flows().into_iter().filter(|(flows, _)| options.flows.is_none_or(|only| only == *flows))
-        {
+        for &flows in cell.flows.iter().filter(|flows| options.flows.is_none_or(|only| only == **flows)) {
+            let target = cell.target.filter(|_| flows == SOME_FLOWS);
             let rounds = measure(&mut bench, cell, flows, rows.rounds(options.rounds))?;
             let figure = rounds.figure(cell.name.to_owned(), flows, target)?;
             figure.show();
@@ -199,17 +199,9 @@ struct Rounds {
 }
 
 impl Rounds {
-    fn figure(&self, cell: String, flows: u64, target: Target) -> Result<Measurement> {
+    fn figure(&self, cell: String, flows: u64, target: Option<f64>) -> Result<Measurement> {
         let of_each = |ns: &Vec<f64>| median(ns.iter().copied());
         let net = self.own.iter().zip(&self.wrapper).map(|(own, wrapper)| (own - wrapper).max(0.0));
-        let target = match target {
-            Target::Floors(ratio) => Some(ratio),
-            Target::Packets(count) => {
-                let ratio = |round: usize| (self.wrapper[round] + count * self.stateless[round]) / self.floor[round];
-                Some((median((0..self.own.len()).map(ratio))? * 100.0).round() / 100.0)
-            }
-            Target::Any => None,
-        };
         Ok(Measurement {
             cell,
             flows,
@@ -222,15 +214,15 @@ impl Rounds {
             ratios: Ratios::of(self.own.iter().zip(&self.floor).map(|(own, floor)| own / floor))?,
             disturbance: self.disturbance,
             slices: self.slices,
-            target,
+            targets: target.map(|target| (TARGET_FIGURE, target)).into_iter().collect(),
         })
     }
 }
 
 impl Measurement {
     fn show(&self) {
-        let verdict = match self.target {
-            Some(target) if self.ratios.ratio_median <= target => format!("≤ {target:.2}"),
+        let verdict = match self.targets.get(TARGET_FIGURE) {
+            Some(&target) if self.packets_median <= target => format!("≤ {target:.2}"),
             Some(target) => format!("> {target:.2} !"),
             None => "–".to_owned(),
         };
@@ -272,11 +264,11 @@ fn measure(bench: &mut Bench, cell: &Cell, flows: u64, rounds: usize) -> Result<
 fn cluster(measured: &HashMap<&str, Rounds>) -> Result<Vec<Measurement>> {
     let mut figures = Vec::new();
     for nodes in [3, 8, 64] {
-        if let Some(stateless) = measured.get("stateless-l2") {
-            figures.push(stateless.figure(format!("cluster-{nodes}-stateless"), SOME_FLOWS, Target::Any)?);
+        if let Some(stateless) = measured.get("stateless-ipip") {
+            figures.push(stateless.figure(format!("cluster-{nodes}-stateless"), SOME_FLOWS, None)?);
         }
         for (name, served, forwarded) in [
-            ("stateful", "stateful-l2", "stateful-forward"),
+            ("stateful", "stateful-ipip", "stateful-forward"),
             ("connection", "connection-stateful", "connection-forward"),
         ] {
             let (Some(stateful), Some(forward)) = (measured.get(served), measured.get(forwarded)) else { continue };
@@ -284,7 +276,7 @@ fn cluster(measured: &HashMap<&str, Rounds>) -> Result<Vec<Measurement>> {
             let own = stateful.own.iter().zip(&forward.own).map(|(own, hop)| own + share * hop).collect();
             let wrapper = stateful.wrapper.iter().zip(&forward.wrapper).map(|(own, hop)| own + share * hop).collect();
             let rounds = Rounds { own, wrapper, ..stateful.clone() };
-            figures.push(rounds.figure(format!("cluster-{nodes}-{name}"), SOME_FLOWS, Target::Any)?);
+            figures.push(rounds.figure(format!("cluster-{nodes}-{name}"), SOME_FLOWS, None)?);
         }
     }
     Ok(figures)

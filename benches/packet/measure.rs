@@ -53,20 +53,11 @@ pub(crate) struct Pinned {
 }
 
 impl Pinned {
-    /// Pins at ordinary priority.
-    pub(crate) fn on(cpu: usize) -> Result<Self> {
-        Self::with(cpu, libc::SCHED_OTHER, 0)
-    }
-
     /// Pins at real-time priority, ahead of all ordinary threads on this CPU.
     ///
     /// Use it only while packets run. A real-time thread may wait in the kernel for an ordinary thread of its CPU, for
     /// example when a process starts or ends. That thread would never run.
     pub(crate) fn alone_on(cpu: usize) -> Result<Self> {
-        Self::with(cpu, libc::SCHED_FIFO, 1)
-    }
-
-    fn with(cpu: usize, policy: i32, priority: i32) -> Result<Self> {
         let error = || host_error("a pinned or real-time thread", std::io::Error::last_os_error());
         let cpu = cpu % std::thread::available_parallelism()?.get();
         // SAFETY: a zeroed `cpu_set_t` is a valid empty set.
@@ -76,7 +67,7 @@ impl Pinned {
         // SAFETY: the set has room for more CPUs than the host has.
         unsafe { libc::CPU_SET(cpu, &mut set) };
         let pinned = Self { before };
-        ensure!(schedule(&set, policy, priority), error());
+        ensure!(schedule(&set, libc::SCHED_FIFO, 1), error());
         Ok(pinned)
     }
 }

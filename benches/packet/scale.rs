@@ -51,24 +51,23 @@ pub(crate) fn run(options: &Options, rows: &mut Rows) -> Result<()> {
     for flows in steps(&[1, 10, 100, 1_000, 10_000, 100_000, 1_000_000, 4_000_000], &[1, 1_000, 100_000, 1_000_000]) {
         // Use twice as many flow entries as flows, as an operator would.
         let mut bench = load(&Size { flows, ..Size::LEAST })?;
-        scale.measure(&mut bench, "flows", flows, &cell("stateless", 80, Table::Empty, [0.0; 3]), flows)?;
-        scale.measure(&mut bench, "flows", flows, &cell("stateful", 84, Table::Known, [0.0; 3]), flows)?;
+        scale.measure(&mut bench, "flows", flows, &cell("stateless", 80, Table::Empty), flows)?;
+        scale.measure(&mut bench, "flows", flows, &cell("stateful", 84, Table::Known), flows)?;
     }
     for services in steps(&[1, 10, 100, 1_000, 10_000], &[1, 1_000]) {
         let mut bench = load(&Size { services, ..Size::LEAST })?;
-        let cell = Cell { varies: Varies::Port, ..cell("stateless", 1_000, Table::Empty, [0.0; 3]) };
+        let cell = Cell { varies: Varies::Port, ..cell("stateless", 1_000, Table::Empty) };
         scale.measure(&mut bench, "services", services, &cell, services)?;
     }
     for backends in steps(&[1, 4, 16, 64, 256, 1_024, 4_096], &[1, 64, 1_024]) {
         let mut bench = load(&Size { backends, ..Size::LEAST })?;
-        scale.measure(&mut bench, "backends", backends, &cell("stateless", 80, Table::Empty, [0.0; 3]), FLOWS)?;
+        scale.measure(&mut bench, "backends", backends, &cell("stateless", 80, Table::Empty), FLOWS)?;
     }
     for nodes in steps(&[2, 3, 4, 8, 16, 32, 64], &[3, 8, 64]) {
         let mut bench = load(&Size { nodes, ..Size::LEAST })?;
-        scale.measure(&mut bench, "nodes", nodes, &cell("stateless", 80, Table::Empty, [0.0; 3]), FLOWS)?;
-        let at_owner =
-            scale.measure(&mut bench, "nodes", nodes, &cell("stateful", 84, Table::Known, [0.0; 3]), FLOWS)?;
-        let entering = cell("stateful, entering", 84, Table::Shared, [0.0; 3]);
+        scale.measure(&mut bench, "nodes", nodes, &cell("stateless", 80, Table::Empty), FLOWS)?;
+        let at_owner = scale.measure(&mut bench, "nodes", nodes, &cell("stateful", 84, Table::Known), FLOWS)?;
+        let entering = cell("stateful, entering", 84, Table::Shared);
         let entering = scale.measure(&mut bench, "nodes", nodes, &entering, FLOWS)?;
         scale.whole_cluster(nodes, &at_owner, &entering)?;
     }
