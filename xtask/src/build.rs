@@ -20,7 +20,7 @@ pub enum Profile {
     Dev,
     /// With an optimised product: for clusters that run side by side, and for emulated CPUs.
     Optimised,
-    /// For packages and benchmarks.
+    /// For packages, and `bench --release`.
     Release,
 }
 

@@ -30,6 +30,6 @@ pub enum Command {
     Lab(launch::Args),
     /// Inject random faults into real clusters, and check what clients see. Prints how to replay a failure.
     Chaos(launch::Args),
-    /// Measure the packet path, replication, agents and failover, and compare them with alternatives.
+    /// Measure the cost of a packet, the rate beside other balancers, and the gap of a failover.
     Bench(launch::Args),
 }

@@ -89,7 +89,8 @@ pub fn bench(args: &Args) -> Result<()> {
     if args.asks_for_help() || args.has("--from") {
         return without_product();
     }
-    with_product(Purpose::Demo, Profile::Release)
+    let profile = if args.has("--release") { Profile::Release } else { Profile::Optimised };
+    with_product(Purpose::Demo, profile)
 }
 
 fn with_product(purpose: Purpose, profile: Profile) -> Result<()> {

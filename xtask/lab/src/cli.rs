@@ -10,7 +10,7 @@ use crate::{bench, chaos, demo, testbed, traffic};
 #[derive(Parser)]
 #[command(name = "cargo xtask", bin_name = "cargo xtask")]
 pub enum Command {
-    /// Measure the packet path, replication, agents and failover, and compare them with alternatives.
+    /// Measure the cost of a packet, the rate beside other balancers, and the gap of a failover.
     Bench(bench::Args),
     /// Inject random faults into real clusters, and check what clients see. Prints how to replay a failure.
     Chaos(chaos::Args),

@@ -87,6 +87,7 @@ pub fn undisturbed<T, D: PartialEq>(
     }
 }
 
+/// Describes CPUs and kernel.
 pub fn describe() -> String {
     let cpus = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let model = cpus.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": ").map(|(_, name)| name));

@@ -1,5 +1,7 @@
-//! `cargo xtask bench`: measures forwarding, replication and failover, and compares them with a minimal program and
-//! with alternatives.
+//! `cargo xtask bench`: how fast is Redirector, compared with what, and how long does a failover take?
+//!
+//! Each measurement yields rows of JSON. The module `report` turns them into the screen, the page and the README's
+//! figures.
 
 mod compare;
 mod failover;
@@ -7,49 +9,61 @@ pub mod machine;
 pub mod percentiles;
 mod report;
 pub mod rows;
+mod run;
 mod snat_death;
 mod standby;
 mod suite;
 
-use std::env;
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::ValueEnum;
-use report::{Results, Summary};
+use report::{Results, Screen};
 use rows::Rows;
+use run::Run;
 use suite::Suite;
+use xtask::build::Profile;
 use xtask::setup::{self, Purpose};
-use xtask::step::{self, Report};
-use xtask::user;
-
-use crate::testbed;
+use xtask::step;
 
 /// Options of `cargo xtask bench`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// Measurements to run. Default: a short version of all
+    /// Measurements to run, at full length. Default: the main parts of the first three, in under 5 minutes
     #[arg(value_enum, value_name = "NAME")]
     names: Vec<Name>,
-    /// Run the short version, with fewer rounds and steps
-    #[arg(long)]
+    /// Run all measurements, most of them in their short version
+    #[arg(long, conflicts_with = "names")]
+    all: bool,
+    /// Run the short version of the named measurements, with fewer rounds and steps
+    #[arg(long, requires = "names")]
     short: bool,
-    /// Write the results to this file: a list for a single measurement, else an object of lists
+    /// Rounds of `packet` and `compare`, and deaths of `host-death`
+    #[arg(long, value_name = "N")]
+    rounds: Option<NonZeroUsize>,
+    /// Measure the release build. It takes long to compile, and has the same XDP program
+    #[arg(long)]
+    release: bool,
+    /// Write the guide "Benchmarks", its plots and the figures of the README from the results
+    #[arg(long, conflicts_with = "names")]
+    publish: bool,
+    /// Write the results to this file. Default: bench.json in the target directory
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// Write a self-contained page with plots to this file
-    #[arg(long, value_name = "FILE")]
-    html: Option<PathBuf>,
-    /// Write each plot to a file in this directory
-    #[arg(long, value_name = "DIRECTORY")]
-    plots: Option<PathBuf>,
     /// Compare with the results in this file. Exit with status 1 if anything got worse
     #[arg(long, value_name = "FILE")]
     compare: Option<PathBuf>,
     /// Read the results from this file instead of measuring
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["short", "json"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["names", "all", "json"])]
     from: Option<PathBuf>,
+    /// Only cells whose name starts with this. May be repeated
+    #[arg(long = "cell", value_name = "NAME", help_heading = "Options of packet")]
+    cells: Vec<String>,
+    /// Only this number of flows
+    #[arg(long, value_parser = ["1", "10000", "1000000"], help_heading = "Options of packet")]
+    flows: Option<String>,
     #[command(flatten)]
     failover: failover::Args,
     #[command(flatten)]
@@ -57,17 +71,19 @@ pub struct Args {
 }
 
 /// The measurements, in the order in which they run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Name {
-    /// Time per packet of the loaded program, relative to a minimal program.
+    /// Time per packet of the loaded program.
     Packet,
-    /// Packets per second over a veth pair, relative to a minimal program and to nftables DNAT.
+    /// Real clients and servers behind Redirector and other balancers.
+    Compare,
+    /// Gap and broken connections when the VIP holder dies, beside keepalived.
+    HostDeath,
+    /// Packets per second over a veth pair, beside a minimal program and nftables DNAT.
     Forward,
     /// Replicated flows per second, replication lag, and bytes per flow.
     Replicate,
-    /// Time from a committed membership change to the new slot table in the data plane.
-    Rewrite,
-    /// Time per packet, and memory, by number of flows, services, backends and nodes. Then `sites`.
+    /// Time per packet, and memory, by number of flows, services, backends and nodes.
     Scale,
     /// Start, changes and idle CPU time of a node with up to 2,300 services and 36,800 backends.
     Sites,
@@ -75,60 +91,98 @@ enum Name {
     DeadBackends,
     /// CPU and memory of agents, idle and during replication.
     Cpu,
-    /// Interruption of a stream by faults, compared with keepalived.
+    /// Interruption of a stream by each kind of fault.
     Failover,
-    /// Real clients and servers behind Redirector, HAProxy, nginx, nftables and IPVS. Then `host-death`.
-    Compare,
-    /// Gap and broken connections when the active host dies, compared with keepalived and HAProxy.
-    HostDeath,
     /// Source NAT: the youngest connections that the death of a node breaks.
     SnatDeath,
-    /// Hot standby: time from a host's death to the first response, time until there is a standby again, and the cost
-    /// of checkpoints and of file writes.
+    /// Hot standby: the gap of a failover, and the cost of checkpoints and of file writes.
     Standby,
 }
+
+/// How much of a measurement runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Scope {
+    /// What the screen shows.
+    Overview,
+    /// Fewer rounds and steps.
+    Short,
+    Full,
+}
+
+/// The measurements that answer the three questions.
+const OVERVIEW: [Name; 3] = [Name::Packet, Name::Compare, Name::HostDeath];
+
+/// Seconds after which the short version of `forward` or `scale` takes fewer rounds.
+const SHORT_WITHIN_S: &str = "60";
 
 impl Name {
     /// Returns the cargo bench that contains it, if any.
     fn bench(self) -> Option<&'static str> {
         match self {
-            Self::Packet | Self::Forward | Self::Rewrite | Self::Scale => Some("packet"),
+            Self::Packet | Self::Forward | Self::Scale => Some("packet"),
             Self::Replicate | Self::Sites | Self::DeadBackends | Self::Cpu => Some("agents"),
             Self::Failover | Self::Compare | Self::HostDeath | Self::SnatDeath | Self::Standby => None,
         }
     }
+}
 
-    /// Returns the time after which a short version takes fewer rounds. `None`: it always takes the fewest.
-    fn time(self) -> Option<Duration> {
-        match self {
-            Self::Packet | Self::Scale => Some(Duration::from_secs(40)),
-            Self::Forward => Some(Duration::from_secs(80)),
-            Self::Rewrite => Some(Duration::from_secs(30)),
-            _ => None,
+impl Args {
+    fn selected(&self) -> Vec<Name> {
+        let named = if self.names.is_empty() { &OVERVIEW[..] } else { &self.names };
+        Name::value_variants().iter().copied().filter(|name| self.all || named.contains(name)).collect()
+    }
+
+    fn scope(&self, name: Name) -> Scope {
+        // With `--all`, the screen must have as many rounds as without.
+        if self.short || (self.all && name != Name::Packet) {
+            Scope::Short
+        } else if self.all || !self.names.is_empty() {
+            Scope::Full
+        } else {
+            Scope::Overview
         }
     }
 
-    /// Runs it, and writes its rows to `file`.
-    fn measure(self, suite: &Suite, options: &Args, short: bool, file: &Path) -> Result<()> {
-        let Some(bench) = self.bench() else {
-            let mut rows = Rows::new(Some(file.into()), None);
-            return match self {
-                Self::Compare => compare::run(&options.comparison, short, &mut rows),
-                Self::HostDeath => failover::host_death::run(&options.failover, short, &mut rows),
-                Self::SnatDeath => snat_death::run(short, &mut rows),
-                Self::Standby => standby::run(short, &mut rows),
-                _ => failover::run(&options.failover, short, &mut rows),
-            };
-        };
+    /// Returns the arguments of the cargo bench that contains a measurement.
+    fn for_bench(&self, name: Name) -> Vec<String> {
+        let scope = self.scope(name);
         // The bench `packet` runs this measurement by default.
-        let mut args = Vec::from_iter((self != Self::Packet).then(|| name_of(self)));
-        if short {
-            args.push("--short".to_owned());
-            if let Some(time) = self.time() {
-                args.extend(["--within".to_owned(), time.as_secs().to_string()]);
+        let mut arguments = Vec::from_iter((name != Name::Packet).then(|| name_of(name)));
+        arguments.extend((scope == Scope::Short).then(|| "--short".to_owned()));
+
+        let mut add = |flag: &str, value: &str| arguments.extend([flag.to_owned(), value.to_owned()]);
+        match name {
+            Name::Packet => {
+                if scope == Scope::Overview {
+                    add("--flows", &report::FLOWS.to_string());
+                    report::PACKETS.iter().for_each(|packet| add("--cell", packet.cell));
+                }
+                self.cells.iter().for_each(|cell| add("--cell", cell));
+                self.flows.iter().for_each(|flows| add("--flows", flows));
+                self.rounds.iter().for_each(|rounds| add("--rounds", &rounds.to_string()));
             }
+            Name::Forward | Name::Scale if scope == Scope::Short => add("--within", SHORT_WITHIN_S),
+            _ => {}
         }
-        suite.run(bench, &args, file)
+        arguments
+    }
+
+    /// Runs a measurement, which writes its rows to `file`.
+    fn measure(&self, name: Name, suite: &Suite, file: &Path) -> Result<()> {
+        let scope = self.scope(name);
+        if let Some(bench) = name.bench() {
+            return suite.run(bench, &self.for_bench(name), scope, file);
+        }
+        let mut rows = Rows::new(Some(file.into()), None);
+        let rounds = self.rounds.map(usize::from);
+        let short = scope != Scope::Full;
+        match name {
+            Name::Compare => compare::run(&self.comparison, scope, rounds, &mut rows),
+            Name::HostDeath => failover::host_death::run(&self.failover, rounds, &mut rows),
+            Name::SnatDeath => snat_death::run(short, &mut rows),
+            Name::Standby => standby::run(short, &mut rows),
+            _ => failover::run(&self.failover, short, &mut rows),
+        }
     }
 }
 
@@ -137,95 +191,64 @@ fn name_of(value: impl ValueEnum) -> String {
     value.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
 }
 
-/// Describes the run: command, commit and date.
-fn describe_run(short: bool) -> String {
-    let arguments: Vec<String> = env::args().skip(1).collect();
-    let read = |program: &str, arguments: &[&str]| {
-        let output = user::command(program).args(arguments).current_dir(step::workspace()).output().ok()?;
-        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
-    };
-    let commit = read("git", &["describe", "--always", "--dirty"]).unwrap_or_else(|| "no commit".to_owned());
-    let day = read("date", &["-u", "+%F"]).unwrap_or_default();
-    let version = if short { "the short version" } else { "at full length" };
-    format!("`cargo xtask {}` ({version}), {commit}, {day}", arguments.join(" "))
-}
-
-/// Returns the name of the measurement if there is only one.
-fn only(names: &[Name]) -> Option<String> {
-    match names {
-        [name] => Some(name_of(*name)),
-        _ => None,
-    }
-}
-
-/// Installs missing tools, runs the measurements, and writes the requested files.
+/// Installs missing tools, runs the measurements, and shows their results.
 ///
 /// # Errors
-/// The installation, the build or a measurement fails, a file of results cannot be read or written, or a result is
-/// worse than in the file of `--compare`.
+/// The installation, the build or a measurement fails, a file cannot be read or written, or a result is worse than in
+/// the file of `--compare`.
 pub fn command(args: Args) -> Result<()> {
-    if let Some(file) = &args.from {
-        return finish(&args, &Results::of(file, only(&args.names).as_deref())?);
+    // A wrong file must not cost a whole run.
+    let earlier = args.compare.as_deref().map(Results::read).transpose()?;
+    if args.publish {
+        report::check_readme(step::workspace())?;
     }
-    let short = args.short || args.names.is_empty();
-    let mut names = if args.names.is_empty() { Name::value_variants().to_vec() } else { args.names.clone() };
-    if names.contains(&Name::Scale) {
-        names.push(Name::Sites);
+
+    let results = match &args.from {
+        Some(file) => Results::read(file)?,
+        None => measure_all(&args)?,
+    };
+    print!("\n{}", Screen(&results));
+    ensure!(results.run.failed.is_empty(), "these measurements failed: {}", results.run.failed.join(", "));
+
+    if args.publish {
+        println!();
+        report::publish(&results, step::workspace())?.iter().for_each(|file| println!("wrote {file}"));
     }
-    if names.contains(&Name::Compare) && args.comparison.has_all_balancers() {
-        names.push(Name::HostDeath);
+    if let Some(earlier) = &earlier {
+        let worse = results.compare(earlier);
+        ensure!(worse == 0, "{worse} results are worse than in the earlier run");
     }
-    names.sort();
-    names.dedup();
-    if let Some(file) = &args.compare {
-        // A wrong file must not cost a whole run.
-        Results::of(file, only(&names).as_deref())?;
-    }
+    Ok(())
+}
+
+/// Runs the selected measurements, and saves the results after each. Continues after a failure.
+fn measure_all(args: &Args) -> Result<Results> {
+    let names = args.selected();
     if names.iter().any(|name| matches!(name, Name::Failover | Name::Compare | Name::HostDeath)) {
         setup::install_programs(Purpose::Bench)?;
     }
-    let machine = machine::describe();
-    println!("on {machine}");
-    let suite = Suite::build()?;
-    testbed::BUILT_BINARY.get_or_init(|| suite.redirector.clone());
+    let profile = if args.release { Profile::Release } else { Profile::Optimised };
+    let suite = Suite::build(profile, names.iter().filter_map(|name| name.bench()))?;
 
+    let json = args.json.clone().unwrap_or_else(|| step::target().join("bench.json"));
     let directory = tempfile::tempdir().context("cannot make a temporary directory")?;
-    let mut results = Results::default();
-    let mut report = Report::default();
+    let mut results = Results::new(Run::describe(profile));
     let started = Instant::now();
-    results.describe(&format!("On {machine}, by {}", describe_run(short)));
-    for (at, measurement) in names.iter().enumerate() {
-        let name = &name_of(*measurement);
-        let file = directory.path().join(name);
-        let progress = format!("{} of {}, {:.0} s so far", at + 1, names.len(), started.elapsed().as_secs_f64());
-        report.step(name, &progress, || {
-            Results::how(name).iter().for_each(|how| println!("{how}"));
-            let measured = measurement.measure(&suite, &args, short, &file);
-            // Keep the rows from before a failure.
-            if measured.is_ok() || file.exists() {
-                results.read(name, &file)?;
-            }
-            measured
-        });
-        if let Some(json) = &args.json {
-            results.write(json)?;
+    for (at, &measurement) in names.iter().enumerate() {
+        let name = name_of(measurement);
+        let file = directory.path().join(&name);
+        println!("[{} of {}] {name}, after {} s", at + 1, names.len(), results.run.seconds);
+        if let Err(error) = args.measure(measurement, &suite, &file) {
+            println!("  FAILED: {error:#}");
+            results.run.failed.push(name.clone());
         }
+        // A failure keeps the rows from before it.
+        if file.exists() {
+            results.add(&name, &file)?;
+        }
+        results.run.seconds = started.elapsed().as_secs();
+        results.write(&json)?;
     }
-    report.finish().and(finish(&args, &results))
-}
-
-/// Prints the summary, writes page and plots, and compares with earlier results.
-fn finish(args: &Args, results: &Results) -> Result<()> {
-    print!("{}", Summary(results));
-    if let Some(file) = &args.html {
-        results.page(file)?;
-    }
-    if let Some(directory) = &args.plots {
-        results.plots(directory)?;
-    }
-    if let Some(file) = &args.compare {
-        let worse = results.compare(file)?;
-        ensure!(worse == 0, "{worse} results are worse than in {}", file.display());
-    }
-    Ok(())
+    println!("all figures are in {}", json.display());
+    Ok(results)
 }

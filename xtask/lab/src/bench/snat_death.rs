@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::machine::{Disturbance, DisturbanceMeter};
 use super::percentiles::Percentiles;
-use super::rows::Rows;
+use super::rows::{ROUNDS_MIN, Rows};
 use crate::testbed::{Config, Lab, Topology, vip4};
 use crate::traffic::{HTTP_PORT, KeptConnection};
 
@@ -59,9 +59,9 @@ struct Established {
     at: Instant,
 }
 
-/// Kills a node of a new cluster eleven times, or once in the short version.
+/// Kills a node of a new cluster eleven times, or three times in the short version.
 pub(super) fn run(short: bool, rows: &mut Rows) -> Result<()> {
-    let kills = if short { 1 } else { 11 };
+    let kills = if short { ROUNDS_MIN } else { 11 };
     let meter = DisturbanceMeter::start();
     let mut each = Vec::new();
     for number in 1..=kills {

@@ -1,8 +1,8 @@
 //! Runs measurements that load BPF programs. They are cargo benches of the package `suite`, since the lab does not link
 //! the product. Each writes its rows to a file.
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
+use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -10,6 +10,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use xtask::build::{Built, CALL_SERVER, Profile, REDIRECTOR};
 use xtask::step;
 
+use super::Scope;
 use crate::testbed;
 
 /// Time after which a bench counts as hung.
@@ -17,25 +18,31 @@ const TIMEOUT: Duration = Duration::from_secs(3600);
 
 const POLL: Duration = Duration::from_millis(50);
 
-/// The release build of the benches and the product.
-pub(super) struct Suite {
-    benches: Built,
-    pub(super) redirector: PathBuf,
-}
+/// The product, and the cargo benches that a run needs.
+pub(super) struct Suite(Built);
 
 impl Suite {
-    /// Builds what is not built yet.
-    pub(super) fn build() -> Result<Self> {
-        let redirector = Profile::Release.build(&[REDIRECTOR, CALL_SERVER])?.program(REDIRECTOR)?.to_owned();
-        let benches = Built::by(&mut Profile::Release.cargo(&["build", "--bench=packet", "--bench=agents"]))?;
-        Ok(Self { benches, redirector })
+    /// Builds what is not built yet. Labs then run this build of the product.
+    pub(super) fn build(profile: Profile, benches: impl Iterator<Item = &'static str>) -> Result<Self> {
+        let redirector = profile.build(&[REDIRECTOR, CALL_SERVER])?.program(REDIRECTOR)?.to_owned();
+        testbed::BUILT_BINARY.get_or_init(|| redirector);
+
+        let targets: Vec<String> = benches.map(|bench| format!("--bench={bench}")).collect();
+        if targets.is_empty() {
+            return Ok(Self(Built::default()));
+        }
+        Built::by(profile.cargo(&["build"]).args(targets)).map(Self)
     }
 
     /// Runs the bench `target`, which writes its rows to `json`.
-    pub(super) fn run(&self, target: &str, args: &[String], json: &Path) -> Result<()> {
+    pub(super) fn run(&self, target: &str, args: &[String], scope: Scope, json: &Path) -> Result<()> {
         testbed::mount_bpffs()?;
-        let mut bench = Command::new(self.benches.test(target)?);
-        bench.current_dir(step::workspace()).env("REDIRECTOR_BIN", &self.redirector);
+        let mut bench = Command::new(self.0.test(target)?);
+        bench.current_dir(step::workspace()).env("REDIRECTOR_BIN", testbed::binary()?);
+        if scope == Scope::Overview {
+            // The screen at the end has its figures.
+            bench.stdout(Stdio::null());
+        }
         run_with_timeout(bench.args(args).arg("--json").arg(json), TIMEOUT)
     }
 }

@@ -235,6 +235,11 @@ impl Workload {
         Ok((self.finish_stream()?, self.long.finish()))
     }
 
+    /// Ends all traffic, and returns the results of the long connections. Each waits for its last reply first.
+    pub fn finish_long(self) -> LongReport {
+        self.long.finish()
+    }
+
     fn finish_stream(&mut self) -> Result<StreamReport> {
         self.stream.take().context("the workload has no stream")?.finish()
     }

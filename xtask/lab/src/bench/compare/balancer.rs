@@ -31,30 +31,40 @@ pub(super) enum Balancer {
 }
 
 impl Balancer {
+    /// In the order of the results.
     pub(super) const ALL: [Self; 9] = [
         Self::Direct,
         Self::Redirector,
+        Self::Local,
+        Self::Nat,
+        Self::Snat,
+        Self::Nftables,
         Self::Haproxy,
         Self::Nginx,
-        Self::Nftables,
         Self::Ipvs,
-        Self::Nat,
-        Self::Local,
-        Self::Snat,
     ];
 
+    /// Those of the default run.
+    pub(super) const MAIN: [Self; 5] = [Self::Redirector, Self::Snat, Self::Nftables, Self::Haproxy, Self::Ipvs];
+
+    /// Returns its name, with the method: only with DSR do the replies bypass the balancer.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Direct => "direct",
-            Self::Redirector => "Redirector",
-            Self::Haproxy => "HAProxy",
-            Self::Nginx => "nginx stream",
-            Self::Nftables => "nftables DNAT",
-            Self::Ipvs => "IPVS",
+            Self::Redirector => "Redirector, DSR",
+            Self::Haproxy => "HAProxy, TCP proxy",
+            Self::Nginx => "nginx, proxy",
+            Self::Nftables => "nftables, source NAT",
+            Self::Ipvs => "IPVS, DSR",
             Self::Nat => "Redirector, NAT",
-            Self::Local => "Redirector, local",
+            Self::Local => "Redirector, local backend",
             Self::Snat => "Redirector, source NAT",
         }
+    }
+
+    /// Returns the peer whose rate is its target.
+    pub(super) fn peer(self) -> Option<Self> {
+        matches!(self, Self::Redirector | Self::Snat).then_some(Self::Haproxy)
     }
 
     /// Returns the address that clients use.

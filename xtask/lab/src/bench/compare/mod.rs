@@ -12,6 +12,8 @@ mod balancer;
 mod servers;
 mod workload;
 
+use std::collections::BTreeMap;
+
 use anyhow::{Context as _, Result};
 pub(super) use balancer::start_haproxy;
 use balancer::{Balancer, NAT_BACKEND};
@@ -19,43 +21,47 @@ use serde::Serialize;
 use serde_json::json;
 use workload::{Sample, Workload};
 
+use super::Scope;
 use super::machine::{Disturbance, DisturbanceMeter};
 use super::percentiles::{Ratios, median};
-use super::rows::{ROUNDS_MIN, Rows};
+use super::rows::Rows;
 use crate::testbed::{Lab, Topology};
 
 /// Rounds of the full version, and the seconds of each run.
 const FULL: (usize, u32) = (7, 2);
-/// The same for the short version. The clients take whole seconds.
-const SHORT: (usize, u32) = (ROUNDS_MIN, 1);
+/// The same for shorter versions. The clients take whole seconds.
+const SHORT: (usize, u32) = (5, 1);
 
 /// Options of `bench compare`.
 #[derive(clap::Args, Debug)]
 #[group(id = "comparison")]
 #[command(next_help_heading = "Options of compare")]
 pub(super) struct Args {
-    /// Balancers to measure beside a direct connection. Default: all, and then `host-death`
+    /// Balancers to measure beside a direct connection
     #[arg(long = "balancer", value_enum, value_name = "NAME", value_delimiter = ',')]
     balancers: Vec<Balancer>,
-    /// Workloads to run. Default: all
+    /// Workloads to run
     #[arg(long = "workload", value_enum, value_name = "NAME", value_delimiter = ',')]
     workloads: Vec<Workload>,
 }
 
 impl Args {
-    pub(super) fn has_all_balancers(&self) -> bool {
-        self.balancers.is_empty()
-    }
-
     /// Returns the selected balancers. The first one is direct.
-    fn balancers(&self) -> Vec<Balancer> {
-        let is_selected =
-            |one: &Balancer| *one == Balancer::Direct || self.has_all_balancers() || self.balancers.contains(one);
-        Balancer::ALL.into_iter().filter(is_selected).collect()
+    fn balancers(&self, scope: Scope) -> Vec<Balancer> {
+        let selected: &[Balancer] = match (self.balancers.as_slice(), scope) {
+            ([], Scope::Overview) => &Balancer::MAIN,
+            ([], _) => &Balancer::ALL,
+            (named, _) => named,
+        };
+        Balancer::ALL.into_iter().filter(|one| *one == Balancer::Direct || selected.contains(one)).collect()
     }
 
-    fn workloads(&self) -> &[Workload] {
-        if self.workloads.is_empty() { &Workload::ALL } else { &self.workloads }
+    fn workloads(&self, scope: Scope) -> &[Workload] {
+        match (self.workloads.as_slice(), scope) {
+            ([], Scope::Overview) => &Workload::MAIN,
+            ([], _) => &Workload::ALL,
+            (named, _) => named,
+        }
     }
 }
 
@@ -74,6 +80,10 @@ struct Row {
     cpu_us: Figure,
     /// Requests without a good reply, in all rounds.
     failed: u64,
+    /// Median ratio of its rate to that of [`Balancer::peer`] in the same round.
+    rate_to_peer: Option<f64>,
+    /// By figure.
+    targets: BTreeMap<&'static str, f64>,
     #[serde(flatten)]
     disturbance: Disturbance,
 }
@@ -96,8 +106,11 @@ impl Figure {
     }
 }
 
-/// Measures the selected workloads through the selected balancers.
-pub(super) fn run(args: &Args, short: bool, rows: &mut Rows) -> Result<()> {
+/// Measures the selected workloads through the selected balancers. `rounds` replaces the number of the scope.
+pub(super) fn run(args: &Args, scope: Scope, rounds: Option<usize>, rows: &mut Rows) -> Result<()> {
+    let (planned, seconds) = if scope == Scope::Full { FULL } else { SHORT };
+    let length = (rounds.unwrap_or(planned), seconds);
+
     // With one backend, direct does the same work as the others.
     let lab =
         Lab::up(&Topology { nodes: Balancer::ALL.len() as u8 - 1, backends: 1, ..Topology::for_test("compare") })?;
@@ -105,20 +118,20 @@ pub(super) fn run(args: &Args, short: bool, rows: &mut Rows) -> Result<()> {
     lab.host(servers::HOST)?.ip(&[format!("address add {NAT_BACKEND}/16 dev eth0")])?;
     servers::start(&lab, servers::HOST, &[&Balancer::ALL.map(Balancer::address)[..], &[NAT_BACKEND]].concat())?;
     let mut missing = Vec::new();
-    for balancer in args.balancers() {
+    for balancer in args.balancers(scope) {
         match balancer.missing_in_kernel(&lab)? {
             Some(reason) => missing.push((balancer, reason)),
             None => balancer.start(&lab).with_context(|| format!("cannot start {}", balancer.name()))?,
         }
     }
-    for &workload in args.workloads() {
-        let mut balancers = args.balancers();
+    for &workload in args.workloads(scope) {
+        let mut balancers = args.balancers(scope);
         let mut missing = missing.clone();
         if workload == Workload::Dns && balancers.contains(&Balancer::Haproxy) {
             missing.push((Balancer::Haproxy, "HAProxy does not balance UDP"));
         }
         balancers.retain(|balancer| missing.iter().all(|(other, _)| other != balancer));
-        measure(&lab, workload, &balancers, if short { SHORT } else { FULL }, rows)?;
+        measure(&lab, workload, &balancers, length, rows)?;
         for (balancer, reason) in missing {
             rows.push(&json!({"workload": workload.name(), "balancer": balancer.name(), "not_measured": reason}))?;
         }
@@ -134,7 +147,7 @@ fn measure(
     (rounds, seconds): (usize, u32),
     rows: &mut Rows,
 ) -> Result<()> {
-    println!("{}: {rounds} rounds of {seconds} s", workload.name());
+    println!("  {}: {rounds} rounds of {seconds} s", workload.name());
     let meter = DisturbanceMeter::start();
     let mut samples = vec![Vec::new(); balancers.len()];
     for round in 0..rounds {
@@ -146,7 +159,10 @@ fn measure(
     }
     for (balancer, own) in balancers.iter().zip(&samples) {
         let figure = |value| Figure::of(own, &samples[0], value);
-        let row = Row {
+        let peer = balancers.iter().position(|other| Some(*other) == balancer.peer());
+        let ratios = peer.map(|peer| own.iter().zip(&samples[peer]).map(|(own, peer)| own.rate / peer.rate));
+        let rate_to_peer = ratios.map(median).transpose()?;
+        rows.push(&Row {
             workload: workload.name(),
             balancer: balancer.name(),
             samples: rounds,
@@ -155,14 +171,10 @@ fn measure(
             p99_ms: figure(|sample| sample.p99_ms)?,
             cpu_us: figure(|sample| Some(sample.cpu_us))?.context("no CPU time")?,
             failed: own.iter().map(|sample| sample.failed).sum(),
+            rate_to_peer,
+            targets: rate_to_peer.map(|_| ("rate_to_peer", 1.0)).into_iter().collect(),
             disturbance: meter.disturbance(),
-        };
-        let Ratios { ratio_median, ratio_p10, ratio_p90 } = row.rate.share;
-        println!(
-            "  {:<22} {:>8.0} {}/s, {ratio_median:.2} of direct ({ratio_p10:.2}..{ratio_p90:.2}), {} failed",
-            row.balancer, row.rate.median, row.unit, row.failed
-        );
-        rows.push(&row)?;
+        })?;
     }
     Ok(())
 }

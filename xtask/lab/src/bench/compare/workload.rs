@@ -69,13 +69,16 @@ struct ClientReport {
 impl Workload {
     pub(super) const ALL: [Self; 5] = [Self::KeepAlive, Self::NewConnections, Self::Dns, Self::Upload, Self::Download];
 
+    /// Those of the default run. A download would flatter DSR.
+    pub(super) const MAIN: [Self; 3] = [Self::KeepAlive, Self::NewConnections, Self::Upload];
+
     pub(super) fn name(self) -> &'static str {
         match self {
-            Self::KeepAlive => "keep-alive",
-            Self::NewConnections => "new connections",
+            Self::KeepAlive => "HTTP, keep-alive",
+            Self::NewConnections => "HTTP, new connections",
             Self::Dns => "DNS",
-            Self::Upload => "upload",
-            Self::Download => "download",
+            Self::Upload => "TCP upload",
+            Self::Download => "TCP download",
         }
     }
 

@@ -10,7 +10,7 @@ use fastrand::Rng;
 use super::fault_run::FaultRun;
 use super::figures::Kill;
 use super::scenario::{Scenario, Testbed};
-use super::{Args, Profile, TestSystem};
+use super::{Args, TestSystem};
 use crate::bench::name_of;
 use crate::testbed::{Config, Fault, Lab, Topology, VIPS4, VIPS6, client_addresses, vip4, vip6};
 use crate::traffic::{ECHO_PORT, HTTP_PORT, Stream};
@@ -33,10 +33,10 @@ pub(super) struct Cluster {
 
 impl Cluster {
     /// Brings up a cluster, and waits until all paths are alive.
-    pub(super) fn up(args: &Args, testbed: Testbed, profile: Profile) -> Result<Self> {
+    pub(super) fn up(args: &Args, testbed: Testbed) -> Result<Self> {
         let between = testbed == Testbed::Fabrics;
         let topology = Topology { nodes: args.nodes, between, ..Topology::new(format!("{LAB}{}", std::process::id())) };
-        let heartbeat = Some(name_of(profile));
+        let heartbeat = Some(name_of(args.profile));
         let mut config = Config { heartbeat, ..Config::standard(&topology).with_echo() };
         // Packets of moved slots go to the previous owner first, for as long as new flows may be idle. Shorten this
         // time, since the next fault waits for it.
@@ -56,7 +56,7 @@ impl Cluster {
         lab.start_decaps()?;
         lab.start_agents()?;
         lab.wait_for_paths()?;
-        Ok(Self { lab, web: config.targets(HTTP_PORT), rate: args.rate, flows: args.flows })
+        Ok(Self { lab, web: config.targets(HTTP_PORT), rate: args.rate, flows: args.stream_flows })
     }
 
     /// Routes the VIPs to a random node other than the victim.
@@ -67,18 +67,19 @@ impl Cluster {
         self.lab.steer(VIPS6, &[&ingress])?;
         Ok(victim)
     }
+}
 
-    fn repair(&self, fault: &Fault) -> Result<()> {
-        fault.heal(&self.lab)?;
-        self.lab.wait_until_healthy()?;
-        // The next victim must own slots.
-        self.lab.wait_for_voters()?;
-        self.lab.wait_for_paths()
-    }
+/// Ends a fault, and waits until the cluster is ready for the next one.
+pub(super) fn repair(lab: &Lab, fault: &Fault) -> Result<()> {
+    fault.heal(lab)?;
+    lab.wait_until_healthy()?;
+    // The next victim must own slots.
+    lab.wait_for_voters()?;
+    lab.wait_for_paths()
 }
 
 impl TestSystem for Cluster {
-    fn inject(&mut self, scenario: Scenario, number: u32, connections: usize, random: &mut Rng) -> Result<Kill> {
+    fn inject(&mut self, scenario: Scenario, number: u32, random: &mut Rng) -> Result<Kill> {
         // Alternate between IPv4 and IPv6.
         let vip = if number.is_multiple_of(2) { IpAddr::from(vip6(STATEFUL_VIP)) } else { vip4(STATEFUL_VIP).into() };
         let victim = match scenario {
@@ -103,8 +104,9 @@ impl TestSystem for Cluster {
         };
         let flows = (0..self.flows).map(flow).collect::<Result<_>>()?;
         let stream = Stream { per_second: self.rate, flows };
+        let connections = scenario.connections();
         let run = FaultRun { lab: &self.lab, node: &victim, stream: &stream, web: &self.web, connections };
         let fault = scenario.fault(&victim);
-        run.measure(random, &fault, || self.repair(&fault))
+        run.measure(random, &fault, || repair(&self.lab, &fault))
     }
 }

@@ -91,7 +91,7 @@ impl Outcome {
             return_lost: Percentiles::of_counts(each.iter().map(|kill| kill.return_lost))?,
             lateness_ms_max: each.iter().map(|kill| kill.lateness_ms).fold(0.0, f64::max),
             steal_pct: each.iter().map(|kill| kill.steal_pct).sum::<f64>() / each.len().max(1) as f64,
-            targets: scenario.targets(profile).iter().copied().collect(),
+            targets: scenario.targets().iter().copied().collect(),
             each,
         })
     }

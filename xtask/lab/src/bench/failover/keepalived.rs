@@ -1,8 +1,8 @@
 //! keepalived instead of Redirector, with the same lab, stream and fault.
 //!
-//! Every node forwards the VIP's packets to a backend by a hash of the flow, as IPVS with direct routing does: nftables
-//! rewrites the destination MAC at ingress. So no state is lost with a node, and the gap is only that of VRRP. With
-//! HAProxy, only the UDP stream takes this way.
+//! Every node forwards the VIP's packets to a backend by a stateless hash of the flow: nftables rewrites the destination
+//! MAC at ingress. So no state is lost with a node, and the gap is only that of VRRP. With HAProxy, only the UDP stream
+//! takes this way.
 
 use std::net::SocketAddr;
 use std::thread;
@@ -14,16 +14,21 @@ use xtask::step;
 
 use super::fault_run::FaultRun;
 use super::figures::Kill;
+use super::host_death::Site;
 use super::scenario::Scenario;
 use super::{Args, TestSystem};
 use crate::bench::compare::start_haproxy;
 use crate::testbed::{Lab, Role, Topology, vip4};
 use crate::traffic::{ECHO_PORT, HTTP_PORT, Stream, ask};
 
-const LAB: &str = "keepalived";
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(30);
 const REPLY_TIMEOUT: Duration = Duration::from_millis(200);
 const POLL: Duration = Duration::from_millis(20);
+
+/// The backend of each hash bucket.
+const TWO_BACKENDS: [u8; 6] = [1, 2, 1, 2, 1, 2];
+/// The same with a third backend. It moves as few flows as any stateless hash can.
+const THREE_BACKENDS: [u8; 6] = [1, 2, 1, 2, 3, 3];
 
 /// Timing of VRRP.
 #[derive(Clone, Copy, Debug)]
@@ -52,7 +57,9 @@ pub(super) struct Keepalived {
 impl Keepalived {
     /// Brings the nodes up and waits until one holds the VIP.
     pub(super) fn up(args: &Args, vrrp: Vrrp, tcp: TcpBalancer) -> Result<Self> {
-        let topology = Topology { nodes: args.nodes, ..Topology::new(format!("{LAB}{}", std::process::id())) };
+        // Both kinds may be up at once.
+        let name = if tcp == TcpBalancer::Haproxy { "haproxy" } else { "keepalived" };
+        let topology = Topology { nodes: args.nodes, ..Topology::for_test(name) };
         let mut lab = Lab::up(&topology)?;
         lab.serve_realtime()?;
         let vip = vip4(1);
@@ -61,13 +68,20 @@ impl Keepalived {
         }
         lab.route_vips_on_link()?;
         for (node, number) in lab.nodes().iter().zip(1..) {
-            lab.host(node)?.feed("nft", "nftables", &["-f", "-"], &balance(&topology, number, tcp))?;
             lab.write_file(&format!("{node}-keepalived.conf"), &configuration(&topology, number, vrrp))?;
         }
-        let system = Self { lab, tcp, rate: args.rate, flows: args.flows };
+        let system = Self { lab, tcp, rate: args.rate, flows: args.stream_flows };
+        system.balance(&TWO_BACKENDS)?;
         system.lab.nodes().iter().try_for_each(|node| system.start(node))?;
         system.holder()?;
         Ok(system)
+    }
+
+    /// Replaces the rules of all nodes.
+    fn balance(&self, buckets: &[u8]) -> Result<()> {
+        self.lab.nodes().iter().zip(1..).try_for_each(|(node, number)| {
+            self.lab.host(node)?.feed("nft", "nftables", &["-f", "-"], &rules(number, buckets, self.tcp))
+        })
     }
 
     fn start(&self, node: &str) -> Result<()> {
@@ -77,7 +91,22 @@ impl Keepalived {
         self.lab.start_keepalived(node)
     }
 
-    /// Waits until one node holds the VIP and the client has its MAC. Returns that node.
+    fn holds(&self, node: &str) -> Result<bool> {
+        let addresses = step::read(self.lab.host(node)?.command("ip").args(["-o", "address", "show", "dev", "eth0"]))?;
+        Ok(addresses.contains(&format!(" {}/32 ", vip4(1))))
+    }
+
+    fn log(&self, node: &str) -> String {
+        self.lab.process(&format!("{node}-keepalived")).map(|process| process.log_tail()).unwrap_or_default()
+    }
+}
+
+impl Site for Keepalived {
+    fn lab(&self) -> &Lab {
+        &self.lab
+    }
+
+    /// Waits until one node holds the VIP and the client has its MAC.
     fn holder(&self) -> Result<String> {
         let deadline = Instant::now() + HOLDER_TIMEOUT;
         loop {
@@ -103,15 +132,6 @@ impl Keepalived {
         }
     }
 
-    fn holds(&self, node: &str) -> Result<bool> {
-        let addresses = step::read(self.lab.host(node)?.command("ip").args(["-o", "address", "show", "dev", "eth0"]))?;
-        Ok(addresses.contains(&format!(" {}/32 ", vip4(1))))
-    }
-
-    fn log(&self, node: &str) -> String {
-        self.lab.process(&format!("{node}-keepalived")).map(|process| process.log_tail()).unwrap_or_default()
-    }
-
     /// Restarts a killed node as a backup, without the VIP.
     fn revive(&self, node: &str) -> Result<()> {
         self.lab.host(node)?.ip(&[format!("address flush dev eth0 to {}/32", vip4(1))])?;
@@ -121,13 +141,18 @@ impl Keepalived {
         ensure!(holder != node, "{node} holds the VIP again despite `nopreempt`");
         Ok(())
     }
+
+    fn add_backend(&self) -> Result<()> {
+        self.balance(&THREE_BACKENDS)
+    }
 }
 
 impl TestSystem for Keepalived {
-    fn inject(&mut self, scenario: Scenario, _: u32, connections: usize, random: &mut Rng) -> Result<Kill> {
+    fn inject(&mut self, scenario: Scenario, _: u32, random: &mut Rng) -> Result<Kill> {
         let holder = self.holder()?;
         let web = [(vip4(1), HTTP_PORT).into()];
         let stream = Stream::new(self.rate, &[SocketAddr::from((vip4(1), ECHO_PORT))], self.flows as usize);
+        let connections = scenario.connections();
         let run = FaultRun { lab: &self.lab, node: &holder, stream: &stream, web: &web, connections };
         run.measure(random, &scenario.fault(&holder), || self.revive(&holder))
     }
@@ -136,11 +161,11 @@ impl TestSystem for Keepalived {
 /// Returns the nftables rules that forward the VIP's packets to the backends. All nodes have them, but only the holder
 /// gets such packets. Without a fixed seed, hashes would differ between nodes. The source MAC becomes the node's, since
 /// otherwise the bridge learns the client's MAC at the node's port.
-fn balance(topology: &Topology, node: u8, tcp: TcpBalancer) -> String {
-    let backends = (0..topology.backends).map(|index| format!("{index} : {}", Role::Backend(index + 1).mac()));
+fn rules(node: u8, buckets: &[u8], tcp: TcpBalancer) -> String {
+    let backends = buckets.iter().enumerate().map(|(at, backend)| format!("{at} : {}", Role::Backend(*backend).mac()));
     let backends = backends.collect::<Vec<_>>().join(", ");
     let vip = vip4(1);
-    let number = topology.backends;
+    let number = buckets.len();
     let own = Role::Node(node).mac();
     let protocols: &[&str] = if tcp == TcpBalancer::Nftables { &["udp", "tcp"] } else { &["udp"] };
     let rules = protocols.iter().map(|protocol| {
@@ -150,7 +175,13 @@ fn balance(topology: &Topology, node: u8, tcp: TcpBalancer) -> String {
         )
     });
     let hook = "type filter hook ingress device eth0 priority 0;";
-    format!("table netdev balance {{ chain ingress {{ {hook} {} }}; }}", rules.collect::<String>())
+    let rules: String = rules.collect();
+    // One transaction replaces the table, whether it exists or not.
+    format!(
+        "add table netdev balance
+        delete table netdev balance
+        table netdev balance {{ chain ingress {{ {hook} {rules} }}; }}"
+    )
 }
 
 /// Returns the configuration of a node. `nopreempt` makes the VIP move only once per fault. Priorities are far apart,

@@ -22,7 +22,7 @@ use keepalived::{Keepalived, TcpBalancer, Vrrp};
 use scenario::{Scenario, Testbed};
 
 use super::name_of;
-use super::rows::Rows;
+use super::rows::{ROUNDS_MIN, Rows};
 
 /// Options of `bench failover`.
 #[derive(clap::Args, Debug)]
@@ -32,7 +32,7 @@ pub(super) struct Args {
     /// Heartbeat profile: `standard` (100 ms × 3), `fast` (10 ms × 3) or `extreme` (3 ms × 3)
     #[arg(long, value_enum, default_value = "fast")]
     profile: Profile,
-    /// Runs of each fault. Default: 50, or 1 in a short version
+    /// Runs of each fault. Default: 50, or 3 in a short version
     #[arg(long)]
     kills: Option<u32>,
     /// Faults to inject. Default: all
@@ -43,7 +43,7 @@ pub(super) struct Args {
     rate: u32,
     /// Number of flows that share this rate. Fewer flows measure gaps more precisely
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
-    flows: u32,
+    stream_flows: u32,
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(2..=32))]
     nodes: u8,
@@ -61,13 +61,13 @@ enum Profile {
 
 /// A running system for fault injection.
 trait TestSystem {
-    /// Injects the fault once under this many open connections, and returns the results.
-    fn inject(&mut self, scenario: Scenario, number: u32, connections: usize, random: &mut Rng) -> Result<Kill>;
+    /// Injects the fault once, and returns the results.
+    fn inject(&mut self, scenario: Scenario, number: u32, random: &mut Rng) -> Result<Kill>;
 }
 
 /// Runs all faults, and prints the results.
 pub(super) fn run(args: &Args, short: bool, rows: &mut Rows) -> Result<()> {
-    let kills = args.kills.unwrap_or(if short { 1 } else { 50 });
+    let kills = args.kills.unwrap_or(if short { ROUNDS_MIN as u32 } else { 50 });
     ensure!(kills > 0, "--kills 0 measures nothing");
     let seed = args.seed.unwrap_or_else(|| fastrand::u64(..1_000_000));
     println!("failover: profile {}, {kills} kills each, seed {seed}", name_of(args.profile));
@@ -118,7 +118,7 @@ fn system_for<'a>(args: &Args, testbed: Testbed, up: &'a mut Up) -> Result<&'a m
 fn bring_up(args: &Args, testbed: Testbed) -> Result<Box<dyn TestSystem>> {
     Ok(match testbed {
         Testbed::Keepalived => Box::new(Keepalived::up(args, Vrrp::Fastest, TcpBalancer::Nftables)?),
-        _ => Box::new(Cluster::up(args, testbed, args.profile)?),
+        _ => Box::new(Cluster::up(args, testbed)?),
     })
 }
 
@@ -140,9 +140,7 @@ fn run_scenario(
             *up = None;
         }
         let system = system_for(args, scenario.testbed(), up)?;
-        let kill = system
-            .inject(scenario, number, scenario.connections(), &mut random)
-            .with_context(|| format!("run {number} of {kills}"))?;
+        let kill = system.inject(scenario, number, &mut random).with_context(|| format!("run {number} of {kills}"))?;
         println!("  {number:>3} of {kills}: {kill}");
         results.push(kill);
     }

@@ -1,6 +1,5 @@
 //! The scenarios. Each is a fault, the role of its victim, a testbed, and the targets to meet.
 
-use super::Profile;
 use crate::testbed::{Between, Fault, FaultKind};
 
 /// Scenarios, in the order in which they run. Those of the same testbed follow each other.
@@ -60,18 +59,13 @@ impl Scenario {
         matches!(self, Self::Owner | Self::VipHolder | Self::Leader | Self::Carrier | Self::Path)
     }
 
-    /// Returns the targets by figure: gaps in milliseconds, losses in datagrams.
-    pub(super) fn targets(self, profile: Profile) -> &'static [(&'static str, f64)] {
-        match (self, profile) {
-            (Self::Owner | Self::Leader, Profile::Fast) => &[("gap_ms.p99", 35.0)],
-            (Self::Owner | Self::Leader, Profile::Extreme) => &[("gap_ms.p99", 12.0)],
-            (Self::VipHolder, Profile::Fast) => &[("gap_ms.p99", 45.0)],
-            (Self::VipHolder, Profile::Extreme) => &[("gap_ms.p99", 20.0)],
-            (Self::Path, Profile::Fast) => {
-                &[("gap_ms.p99", 45.0), ("broken_connections", 0.0), ("return_lost.max", 0.0)]
-            }
-            (Self::Agent | Self::Restart | Self::Replace | Self::Drain, _) => &[("lost.max", 0.0)],
-            _ => &[],
+    /// Returns the targets by figure. Gaps have none, since they depend on the machine.
+    pub(super) fn targets(self) -> &'static [(&'static str, f64)] {
+        match self {
+            Self::Path => &[("broken_connections", 0.0), ("return_lost.max", 0.0)],
+            Self::Agent | Self::Restart | Self::Replace | Self::Drain => &[("lost.max", 0.0)],
+            Self::Owner | Self::Leader | Self::Carrier | Self::VipHolder => &[("broken_connections", 0.0)],
+            Self::Keepalived => &[],
         }
     }
 

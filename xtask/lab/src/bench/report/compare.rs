@@ -38,9 +38,7 @@ pub(super) fn changes(now: &Results, before: &Results) -> Vec<Change> {
             changes.extend(shape.figures.iter().filter_map(|figure| {
                 let now = shape::figure(row, figure.path)?;
                 let before = shape::figure(old, figure.path)?;
-                let target = super::targets(shape, row).into_iter().find(|(_, target)| target.figure == figure.label);
-                let meets =
-                    |value| target.as_ref().is_none_or(|(_, target)| target.is_met_by(value, figure.more_is_better));
+                let meets = |value| figure.target(row).is_none_or(|target| figure.meets(value, target));
                 let now_missed = meets(before) && !meets(now);
                 change(shape, shape.label(row), figure, before, now, now_missed)
             }));

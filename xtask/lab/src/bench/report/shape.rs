@@ -12,8 +12,6 @@ pub(super) struct Shape {
     /// Fields that identify a row.
     pub(super) keys: &'static [&'static str],
     pub(super) figures: &'static [Figure],
-    /// Index of the figure to which a row's field `target` applies.
-    pub(super) target: usize,
 }
 
 /// A measured value of a row.
@@ -25,6 +23,17 @@ pub(super) struct Figure {
     pub(super) more_is_better: bool,
     /// Relative and absolute change up to which a difference is noise. `None`: not compared.
     pub(super) noise: Option<(f64, f64)>,
+}
+
+impl Figure {
+    /// Returns its target in a row: a ratio to a peer or to a stateless packet, or a count of zero.
+    pub(super) fn target(&self, row: &Value) -> Option<f64> {
+        row["targets"][self.path].as_f64()
+    }
+
+    pub(super) fn meets(&self, value: f64, target: f64) -> bool {
+        if self.more_is_better { value >= target } else { value <= target }
+    }
 }
 
 const fn less(path: &'static str, label: &'static str, part: f64, least: f64) -> Figure {
@@ -43,39 +52,38 @@ const fn shown(path: &'static str, label: &'static str) -> Figure {
 pub(super) const ALL: &[Shape] = &[
     Shape {
         name: "compare",
-        title: "Beside other balancers",
-        how: "Runs wrk, dnsperf and iperf3 against one backend, through each balancer in turn. Each result is divided \
-              by that without a balancer in the same round. All hosts share this machine's CPUs, and CPU time is that \
-              of all. They are joined by veth without offloads.",
+        title: "Rate, latency and CPU time beside other balancers",
+        how: "wrk and dnsperf keep 64 requests open, and iperf3 sends four streams. The servers are nginx, NSD and iperf3. \
+              HAProxy has a thread for each CPU, `splice-auto` and the `tcp-smart` options. nftables does DNAT and \
+              masquerades. CPU time is that of the whole machine.",
         keys: &["workload", "balancer"],
         figures: &[
             shown("rate.median", "requests/s or Mbit/s"),
             more("rate.ratio_median", "rate, share of direct", 0.25, 0.1),
-            shown("rate.ratio_p10", "p10"),
-            shown("rate.ratio_p90", "p90"),
+            Figure { more_is_better: true, ..shown("rate_to_peer", "rate, ratio to HAProxy") },
             shown("p99_ms.median", "p99 ms"),
-            shown("p99_ms.ratio_median", "p99, share of direct"),
             shown("cpu_us.median", "CPU µs each"),
-            less("cpu_us.ratio_median", "CPU, share of direct", 0.25, 0.1),
+            less("cpu_us.ratio_median", "CPU, ratio to direct", 0.25, 0.1),
             shown("failed", "failed"),
             shown("steal_pct", "steal %"),
         ],
-        target: 0,
     },
     Shape {
         name: "host-death",
-        title: "Death of the active host",
-        how: "Kills the VIP holder silently under 200 open TCP connections. Gap: the longest time without a reply to a \
-              UDP stream through the VIP. Beside HAProxy, nftables forwards that stream.",
-        keys: &["system"],
+        title: "Death of the VIP holder",
+        how: "Each system has three nodes and one VIP. Redirector's service is stateless, with DSR. The gap is that of a \
+              UDP stream, which nftables forwards beside HAProxy. Systems with default settings run side by side, \
+              since they mostly wait. The others run alone.",
+        keys: &["system", "settings"],
         figures: &[
-            shown("kills", "kills"),
+            shown("kills", "deaths"),
             less("gap_ms.p50", "gap ms p50", 0.5, 5.0),
             shown("gap_ms.max", "max"),
-            less("broken_connections", "connections broken", 0.0, 0.5),
-            shown("connections", "of"),
+            shown("gap_to_peer", "gap, ratio to keepalived"),
+            shown("wait_max_ms", "longest wait of a connection, ms"),
+            less("connections.broken", "broken", 0.0, 0.5),
+            shown("after_pool_change.broken", "broken after a pool change"),
         ],
-        target: 0,
     },
     Shape {
         name: "snat-death",
@@ -90,31 +98,24 @@ pub(super) const ALL: &[Shape] = &[
             shown("broken.max", "max"),
             shown("oldest_ms.max", "oldest broken, ms"),
             shown("steal_pct", "steal %"),
-            shown("load", "load"),
         ],
-        target: 2,
     },
     Shape {
         name: "packet",
         title: "Time per packet",
         how: "Runs the loaded program with BPF_PROG_TEST_RUN: no driver, no DMA, warm caches. The floor is a program \
-              that swaps two MAC addresses. Both run alternately, in the same wrapper.",
+              that swaps two MAC addresses. Both run alternately, in the same wrapper. A row of a cluster is the sum \
+              over all its nodes.",
         keys: &["cell", "flows"],
         figures: &[
-            less("ratio_median", "ratio", 0.10, 0.15),
+            less("ratio_median", "ratio to the floor", 0.10, 0.15),
             shown("ratio_p10", "p10"),
             shown("ratio_p90", "p90"),
-            shown("ns_median", "ns"),
             less("net_ns_median", "ns without the wrapper", 0.10, 4.0),
             shown("packets_median", "in stateless packets"),
-            shown("floor_ns_median", "floor ns"),
-            shown("wrapper_ns_median", "wrapper ns"),
-            shown("slices_dropped", "slices dropped"),
             shown("slices_disturbed", "disturbed slices kept"),
             shown("steal_pct", "steal %"),
-            shown("load", "load"),
         ],
-        target: 0,
     },
     Shape {
         name: "forward",
@@ -130,12 +131,9 @@ pub(super) const ALL: &[Shape] = &[
             shown("floor_packets_per_second", "floor packets/s"),
             shown("lost_pct", "frames lost %"),
             shown("floor_lost_pct", "floor's lost %"),
-            shown("slices_dropped", "slices dropped"),
             shown("slices_disturbed", "disturbed slices kept"),
             shown("steal_pct", "steal %"),
-            shown("load", "load"),
         ],
-        target: 0,
     },
     Shape {
         name: "failover",
@@ -147,10 +145,9 @@ pub(super) const ALL: &[Shape] = &[
         figures: &[
             shown("kills", "kills"),
             less("gap_ms.p50", "gap ms p50", 0.25, 3.0),
-            less("gap_ms.p99", "p99", 0.25, 5.0),
-            shown("gap_ms.max", "max"),
+            less("gap_ms.max", "max", 0.25, 5.0),
             less("lost.p50", "lost p50", 0.25, 5.0),
-            less("lost.max", "max", 0.25, 10.0),
+            less("lost.max", "lost max", 0.25, 10.0),
             shown("first_ms.p50", "first at new owner, ms p50"),
             shown("duplicated", "duplicated"),
             shown("reordered", "reordered"),
@@ -161,7 +158,6 @@ pub(super) const ALL: &[Shape] = &[
             shown("lateness_ms_max", "own lateness ms"),
             shown("steal_pct", "steal %"),
         ],
-        target: 2,
     },
     Shape {
         name: "standby",
@@ -182,7 +178,6 @@ pub(super) const ALL: &[Shape] = &[
             shown("floor_per_second", "floor per second"),
             more("ratio_median", "of the floor", 0.25, 0.05),
         ],
-        target: 0,
     },
     Shape {
         name: "replicate",
@@ -203,26 +198,7 @@ pub(super) const ALL: &[Shape] = &[
             less("events_lost", "events lost", 0.0, 0.5),
             less("agents_cpu_pct", "CPU % of both", 0.25, 10.0),
             shown("steal_pct", "steal %"),
-            shown("load", "load"),
         ],
-        target: 0,
-    },
-    Shape {
-        name: "rewrite",
-        title: "Time from a committed membership change to the new slot table",
-        how: "Runs the cluster's state machine and the agent's code on the maps of a loaded node. The time ends when \
-              the data plane's map has the new table. `ranks` includes the leader's computation of all owners.",
-        keys: &["change", "nodes"],
-        figures: &[
-            shown("ms.p50", "ms p50"),
-            less("ms.p99", "p99", 0.3, 1.0),
-            shown("ms.max", "max"),
-            shown("ranks_ms.p50", "of it ranks, p50"),
-            shown("returned_ms.p50", "call returned, p50"),
-            shown("steal_pct", "steal %"),
-            shown("load", "load"),
-        ],
-        target: 1,
     },
     Shape {
         name: "scale",
@@ -237,9 +213,7 @@ pub(super) const ALL: &[Shape] = &[
             shown("ns_median", "ns"),
             less("memory_bytes", "memory bytes", 0.05, 1e6),
             shown("steal_pct", "steal %"),
-            shown("load", "load"),
         ],
-        target: 0,
     },
     Shape {
         name: "sites",
@@ -259,9 +233,7 @@ pub(super) const ALL: &[Shape] = &[
             less("leader_changes", "changes of leader", 0.0, 0.0),
             less("gap_at_death_ms", "gap at a death ms", 0.5, 10.0),
             shown("steal_pct", "steal %"),
-            shown("load", "load"),
         ],
-        target: 0,
     },
     Shape {
         name: "dead-backends",
@@ -273,9 +245,7 @@ pub(super) const ALL: &[Shape] = &[
             less("dead_cpu_pct", "CPU %, all dead", 0.25, 1.0),
             shown("idle_cpu_pct", "all alive"),
             shown("steal_pct", "steal %"),
-            shown("load", "load"),
         ],
-        target: 0,
     },
     Shape {
         name: "cpu",
@@ -291,9 +261,7 @@ pub(super) const ALL: &[Shape] = &[
             shown("own_mib.p50", "of it own"),
             shown("flows_per_second", "flows/s"),
             shown("steal_pct", "steal %"),
-            shown("load", "load"),
         ],
-        target: 0,
     },
 ];
 
@@ -330,9 +298,14 @@ pub(super) fn figure(row: &Value, path: &str) -> Option<f64> {
     path.split('.').try_fold(row, |value, key| value.get(key))?.as_f64()
 }
 
-/// Returns a key of a row that is a text.
+/// Returns a figure as text, or a dash if it was not measured.
+pub(super) fn cell(row: &Value, path: &str) -> String {
+    figure(row, path).map_or_else(|| "–".to_owned(), number)
+}
+
+/// Returns a key of a row as text.
 pub(super) fn text(row: &Value, key: &str) -> String {
-    row[key].as_str().unwrap_or_default().to_owned()
+    row[key].as_str().map_or_else(|| cell(row, key), str::to_owned)
 }
 
 /// Formats a number with three significant digits and thousands separators.

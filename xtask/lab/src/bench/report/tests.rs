@@ -1,10 +1,11 @@
 use serde_json::{Value, json};
+use xtask::step;
 
 use super::compare::{Verdict, changes, missing};
 use super::*;
 
 fn results(name: &str, rows: Value) -> Results {
-    Results(BTreeMap::from([(name.to_owned(), super::rows(&rows).unwrap())]))
+    Results { measurements: [(name.to_owned(), serde_json::from_value(rows).unwrap())].into(), ..Results::default() }
 }
 
 fn verdicts(name: &str, before: Value, now: Value) -> Vec<(&'static str, Verdict)> {
@@ -15,10 +16,10 @@ fn verdicts(name: &str, before: Value, now: Value) -> Vec<(&'static str, Verdict
 #[test]
 fn change_beyond_relative_and_absolute_noise_counts() {
     let row = |ratio: f64| json!([{"cell": "stateless-l2", "flows": 1, "ratio_median": ratio}]);
-    assert_eq!(verdicts("packet", row(3.0), row(3.31)), [("ratio", Verdict::Worse)]);
-    assert_eq!(verdicts("packet", row(3.0), row(3.2)), [("ratio", Verdict::Noise)]);
-    assert_eq!(verdicts("packet", row(1.0), row(1.12)), [("ratio", Verdict::Noise)]);
-    assert_eq!(verdicts("packet", row(3.0), row(2.6)), [("ratio", Verdict::Better)]);
+    assert_eq!(verdicts("packet", row(3.0), row(3.31)), [("ratio to the floor", Verdict::Worse)]);
+    assert_eq!(verdicts("packet", row(3.0), row(3.2)), [("ratio to the floor", Verdict::Noise)]);
+    assert_eq!(verdicts("packet", row(1.0), row(1.12)), [("ratio to the floor", Verdict::Noise)]);
+    assert_eq!(verdicts("packet", row(3.0), row(2.6)), [("ratio to the floor", Verdict::Better)]);
 }
 
 #[test]
@@ -33,7 +34,7 @@ fn rows_are_compared_by_their_keys() {
     let before =
         json!([{"cell": "a", "flows": 1, "ratio_median": 3.0}, {"cell": "a", "flows": 10, "ratio_median": 9.0}]);
     let now = json!([{"cell": "a", "flows": 10, "ratio_median": 9.0}, {"cell": "b", "flows": 1, "ratio_median": 99.0}]);
-    assert_eq!(verdicts("packet", before, now), [("ratio", Verdict::Noise)]);
+    assert_eq!(verdicts("packet", before, now), [("ratio to the floor", Verdict::Noise)]);
 }
 
 #[test]
@@ -55,29 +56,8 @@ fn one_broken_connection_is_worse() {
 fn first_loss_is_worse_if_the_target_is_zero() {
     let row = |lost: u64, targets: Value| json!([{"fault": "drain", "profile": "fast", "lost": {"max": lost}, "targets": targets}]);
     let none = json!({"lost.max": 0.0});
-    assert_eq!(verdicts("failover", row(0, none.clone()), row(2, none)), [("max", Verdict::Worse)]);
-    assert_eq!(verdicts("failover", row(0, json!({})), row(2, json!({}))), [("max", Verdict::Noise)]);
-}
-
-#[test]
-fn quantile_of_few_values_gives_no_verdict() {
-    let row = |kills: u64| {
-        let gap = json!({"p50": 30.0, "p99": 31.0, "max": 31.0});
-        json!([{"fault": "owner", "profile": "fast", "kills": kills, "gap_ms": gap, "targets": {"gap_ms.p99": 35.0}}])
-    };
-    let verdict = |kills| results("failover", row(kills)).targets()[0].1.verdict();
-    assert_eq!((verdict(2), verdict(50)), (super::Verdict::TooFew, super::Verdict::Met));
-}
-
-#[test]
-fn summary_counts_only_measured_targets() {
-    let row = |kills: u64, lost: u64| json!({"kills": kills, "lost": {"max": lost}, "targets": {"lost.max": 0.0}});
-    let mut all = results("failover", json!([row(1, 0), row(1, 2), row(3, 0)]));
-    all.0.extend(results("forward", json!([{"not_measured": "no live frames"}])).0);
-    let summary = Summary(&all).to_string();
-    let end = "Targets: 1 of 2 met, 1 missed in failover\nTargets with too few values, not counted: 1\n\
-               Not measured in forward: no live frames\n";
-    assert!(summary.ends_with(end) && !summary.contains("packets/s"), "{summary}");
+    assert_eq!(verdicts("failover", row(0, none.clone()), row(2, none)), [("lost max", Verdict::Worse)]);
+    assert_eq!(verdicts("failover", row(0, json!({})), row(2, json!({}))), [("lost max", Verdict::Noise)]);
 }
 
 #[test]
@@ -92,46 +72,6 @@ fn skipped_runs_are_not_compared() {
 }
 
 #[test]
-fn targets_are_met_or_missed() {
-    let rows = json!([
-        {"change": "death", "nodes": 64, "ms": {"p50": 1.0, "p99": 5.5, "max": 6.0}, "target": 5.0},
-        {"change": "death", "nodes": 3, "ms": {"p50": 1.0, "p99": 1.5, "max": 2.0}, "target": 5.0},
-    ]);
-    let met: Vec<bool> = results("rewrite", rows).targets().iter().map(|(_, target)| target.met).collect();
-    assert_eq!(met, [false, true]);
-    let row = json!([{
-        "flows": 100_000, "flush_ms": 50, "flows_per_second": 199_000.0, "lag_ms": {"p50": 50.0, "p99": 90.0, "max": 99.0},
-        "targets": {"lag_ms.p99": 100.0, "flows_per_second": 200_000.0},
-    }]);
-    let met: Vec<_> =
-        results("replicate", row).targets().into_iter().map(|(_, target)| (target.figure, target.met)).collect();
-    assert_eq!(met, [("flows/s", false), ("p99", true)]);
-}
-
-#[test]
-fn one_measurement_is_written_as_list_and_several_as_object() {
-    let scratch = tempfile::tempdir().unwrap();
-    let directory = scratch.path().to_owned();
-    let file = directory.join("results.json");
-    let one = results("cpu", json!([{"profile": "fast", "at": "idle"}]));
-    one.write(&file).unwrap();
-    assert_eq!(one.earlier(&file).unwrap(), one);
-    let mut described = one.clone();
-    described.describe("on a machine");
-    described.write(&file).unwrap();
-    assert_eq!(described.earlier(&file).unwrap(), one, "a list contains only the rows of the measurement");
-    let mut two = one.clone();
-    two.0.extend(results("rewrite", json!([])).0);
-    assert!(two.earlier(&file).unwrap_err().to_string().contains("name the measurement"));
-    two.write(&file).unwrap();
-    assert_eq!(one.earlier(&file).unwrap(), two);
-    for invalid in ["{", "3", "{\"cpu\": 3}", "[3]"] {
-        fs::write(&file, invalid).unwrap();
-        assert!(one.earlier(&file).is_err(), "{invalid}");
-    }
-}
-
-#[test]
 fn numbers_have_separators_and_three_digits() {
     let numbers = [(1_234_567.0, "1,234,567"), (0.456, "0.46"), (12.34, "12.3"), (5.0, "5"), (-1234.0, "-1,234")];
     for (value, text) in numbers {
@@ -139,20 +79,79 @@ fn numbers_have_separators_and_three_digits() {
     }
 }
 
+/// Returns the results from which the guide was written.
+fn published() -> Results {
+    Results::read(&step::workspace().join(page::RESULTS)).unwrap()
+}
+
 #[test]
-fn page_has_all_measurements_and_no_external_resources() {
-    let mut all = results("cpu", json!([{"profile": "fast", "at": "idle", "cpu_pct": {"p50": 1.5}, "target": 2.0}]));
-    let kills = json!([{"gap_ms": 25.0}, {"gap_ms": 31.0}]);
-    all.0.extend(results("failover", json!([{"fault": "owner <&>", "profile": "fast", "kills": 2, "each": kills}])).0);
-    all.describe("On a machine, by a command");
-    let page = page::page(&all).unwrap();
-    assert!(
-        page.contains("On a machine, by a command")
-            && page.contains("CPU and memory of agents")
-            && page.contains("owner &lt;&amp;&gt;")
-            && page.contains("<svg")
-    );
-    for external in ["<script src", "<link", "@import", "url("] {
-        assert!(!page.contains(external), "{external}");
+fn screen_names_missed_targets_and_what_was_not_measured() {
+    let row = |balancer: &str, ratio: f64| json!({"workload": "DNS", "balancer": balancer, "rate_to_peer": ratio, "targets": {"rate_to_peer": 1.0}});
+    let mut all = results("compare", json!([row("fast", 1.2), row("slow", 0.8)]));
+    all.measurements.insert("forward".into(), vec![json!({"not_measured": "no live frames"})]);
+
+    let screen = Screen(&all).to_string();
+    let end = "Not measured in forward: no live frames\n\nTargets: 1 of 2 met\n  \
+               missed: DNS, slow: rate, ratio to HAProxy 0.80, target ≥ 1\n";
+    assert!(screen.ends_with(end) && !screen.contains("How fast?"), "{screen}");
+}
+
+#[test]
+fn default_run_answers_three_questions_on_one_screen() {
+    let screen = Screen(&results_of_default_run()).to_string();
+    for question in ["How fast?", "Compared with what?", "How long is a failover?"] {
+        assert!(screen.contains(question), "{screen}");
     }
+    assert!(screen.lines().count() <= 40 && screen.lines().all(|line| line.chars().count() <= 100), "{screen}");
+}
+
+/// Returns the published results without what `--all` adds to the screen, and without targets, which a run may miss.
+fn results_of_default_run() -> Results {
+    let mut results = published();
+    results.measurements.retain(|name, _| ["packet", "compare", "host-death"].contains(&name.as_str()));
+    for rows in results.measurements.values_mut() {
+        rows.retain(|row| row["workload"] != "DNS" && row["workload"] != "TCP download");
+        rows.iter_mut().for_each(|row| row["targets"] = Value::Null);
+    }
+    results
+}
+
+#[test]
+fn guide_is_that_of_the_published_results() {
+    let guide = fs::read_to_string(step::workspace().join(page::PAGE)).unwrap();
+    let fix = format!("run `cargo xtask bench --publish --from {}`", page::RESULTS);
+    assert!(page::page(&published()) == Some(guide), "{fix}");
+}
+
+#[test]
+fn further_measurements_get_a_section() {
+    let mut all = published();
+    all.measurements.insert("cpu".into(), vec![json!({"profile": "fast", "at": "idle", "cpu_pct": {"p50": 1.5}})]);
+    all.measurements.insert("forward".into(), vec![json!({"not_measured": "no live frames"})]);
+
+    let page = page::page(&all).unwrap();
+    assert!(page.contains("| profile | at | CPU % p50 |\n|---|---|--:|\n| fast | idle | 1.50 |\n"), "{page}");
+    assert!(page.contains("Not measured: no live frames."), "{page}");
+}
+
+#[test]
+fn publishing_replaces_only_the_block_of_the_readme() {
+    let root = tempfile::tempdir().unwrap();
+    let root = root.path();
+    let readme = root.join("README.md");
+    fs::create_dir_all(root.join("redirector/docs")).unwrap();
+    fs::write(&readme, "no markers\n").unwrap();
+    assert!(check_readme(root).unwrap_err().to_string().contains("<!-- bench: begin -->"));
+
+    fs::write(&readme, "before\n<!-- bench: begin -->\nold\n<!-- bench: end -->\nafter\n").unwrap();
+    assert!(publish(&results("packet", json!([])), root).is_err());
+    assert!(!root.join(page::RESULTS).exists());
+
+    let results = published();
+    publish(&results, root).unwrap();
+    let block = page::readme_block(&results).unwrap();
+    let expected = format!("before\n<!-- bench: begin -->\n{block}<!-- bench: end -->\nafter\n");
+    assert_eq!(fs::read_to_string(&readme).unwrap(), expected);
+    assert!(block.lines().count() <= 22 && block.contains(&results.run.commit), "{block}");
+    assert_eq!(page::page(&Results::read(&root.join(page::RESULTS)).unwrap()), page::page(&results));
 }

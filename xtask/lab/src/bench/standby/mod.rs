@@ -13,7 +13,7 @@ use serde_json::json;
 use xtask::step;
 
 use super::percentiles::Percentiles;
-use super::rows::Rows;
+use super::rows::{ROUNDS_MIN, Rows};
 use crate::testbed::{Disks, GROUP, GroupOptions, GroupSite};
 
 /// Time between two requests of the client.
@@ -23,12 +23,9 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// A voter delays the first lease for this long after its start.
 const VOTER_START: Duration = Duration::from_secs(3);
 
-/// Each heartbeat profile, with the aim for the median gap in ms.
-const PROFILES: [(&str, u32); 2] = [("standard", 1000), ("fast", 300)];
-
 pub(super) fn run(short: bool, rows: &mut Rows) -> Result<()> {
-    let kills = if short { 1 } else { 5 };
-    for (profile, target) in PROFILES {
+    let kills = if short { ROUNDS_MIN } else { 5 };
+    for profile in ["standard", "fast"] {
         let options = GroupOptions { heartbeat: Some(profile), disks: Disks::None, ..GroupOptions::default() };
         let site = GroupSite::up("standby", options)?;
         site.lab.nodes().iter().try_for_each(|node| site.supervise_calls(node, &[], &[]).map(drop))?;
@@ -36,10 +33,7 @@ pub(super) fn run(short: bool, rows: &mut Rows) -> Result<()> {
             let gaps = (0..kills).map(|_| kill(&site, has_all)).collect::<Result<Vec<f64>>>()?;
             let cell = format!("{profile}: {which}");
             println!("  {cell}: {gaps:.0?} ms");
-            let targets = json!({ "gap_ms.p50": target, "gap_ms.max": 1000 });
-            rows.push(
-                &json!({ "cell": cell, "kills": kills, "gap_ms": Percentiles::of_ms(gaps)?, "targets": targets }),
-            )?;
+            rows.push(&json!({ "cell": cell, "kills": kills, "gap_ms": Percentiles::of_ms(gaps)? }))?;
         }
     }
     resync::run(short, rows)?;

@@ -10,12 +10,11 @@ use serde_json::json;
 use xtask::step;
 
 use crate::bench::percentiles::Percentiles;
-use crate::bench::rows::Rows;
+use crate::bench::rows::{ROUNDS_MIN, Rows};
 use crate::testbed::{Disks, GROUP, GroupOptions, GroupSite, retry};
 
 /// Five default leases.
 const PAUSE: Duration = Duration::from_millis(2_500);
-const TARGET_MS: u32 = 1_000;
 
 /// What the replicated directory holds.
 #[derive(Clone, Copy)]
@@ -53,7 +52,7 @@ impl Contents {
 type Event = fn(&GroupSite) -> Result<Duration>;
 
 pub(super) fn run(short: bool, rows: &mut Rows) -> Result<()> {
-    let rounds = if short { 1 } else { 5 };
+    let rounds = if short { ROUNDS_MIN } else { 5 };
     for contents in [Contents::ManyFiles, Contents::SparseFile] {
         // The lab's own directory is in memory.
         let disk = tempfile::tempdir_in(step::target())?;
@@ -71,8 +70,7 @@ pub(super) fn run(short: bool, rows: &mut Rows) -> Result<()> {
             let times = (0..rounds).map(|_| Ok(event(&site)?.as_secs_f64() * 1e3)).collect::<Result<Vec<f64>>>()?;
             let cell = format!("{name}, {}", contents.name());
             println!("  standby again after a {cell}: {times:.0?} ms");
-            let targets = json!({ "standby_again_ms.p50": TARGET_MS });
-            rows.push(&json!({ "cell": cell, "standby_again_ms": Percentiles::of_ms(times)?, "targets": targets }))?;
+            rows.push(&json!({ "cell": cell, "standby_again_ms": Percentiles::of_ms(times)? }))?;
         }
         site.lab.down()?;
     }
