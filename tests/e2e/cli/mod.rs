@@ -4,6 +4,7 @@ mod api;
 mod closed_pipe;
 mod connections;
 mod long;
+mod maps;
 mod matches_traffic;
 mod output;
 mod status;

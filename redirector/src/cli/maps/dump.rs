@@ -18,6 +18,10 @@ const ROWS_DEFAULT: usize = 200;
 /// Keys of a map that are compared with one that was not found.
 const KEYS_COMPARED: usize = 10_000;
 
+/// Maps of single keys, each with the map that has whole ranges of such keys.
+const RANGE_MAPS: [(&str, &str); 3] =
+    [("SERVICES", "PORT_RANGES"), ("VIPS4", "VIP_PREFIXES4"), ("VIPS6", "VIP_PREFIXES6")];
+
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Dump {
     /// Name of the map, as shown by `maps list`.
@@ -150,6 +154,12 @@ impl Lookup {
         }
 
         let decoder = Decoder::open(&self.dump.target, Scope::default())?;
+        if let Some((_, ranges)) = RANGE_MAPS.into_iter().find(|(single, _)| *single == map.name)
+            && (catalog::find(ranges)?.decode)(&decoder)?.entries.any(|entry| key.is_part_of(&entry))
+        {
+            return Ok(format!("it is in {ranges}"));
+        }
+
         let text = self.key.join(" ");
         let keys = (map.decode)(&decoder)?.entries.take(KEYS_COMPARED).map(|entry| entry.key_text());
         let dump = format!("`redirector maps dump {}`", map.name);

@@ -8,7 +8,7 @@ use super::flow_routes::{Check, FlowRoute, FlowRoutes, count};
 use super::maps::Maps;
 use crate::testbed::{Lab, binary, vip4};
 
-/// Draws the routes by service, one example, and the packet counters.
+/// Draws the routes by service, one example, the services, and the packet counters.
 pub(super) fn draw(routes: &FlowRoutes, maps: &Maps) {
     for (index, service) in routes.services.iter().enumerate() {
         let flows: Vec<&FlowRoute> = routes.of(index).collect();
@@ -36,7 +36,9 @@ pub(super) fn draw(routes: &FlowRoutes, maps: &Maps) {
         why.lines().for_each(|line| println!("    {line}"));
         println!();
     }
-    println!("packets by reason");
+    println!("`redirector maps services`");
+    maps.services.lines().for_each(|line| println!("    {line}"));
+    println!("\npackets by reason");
     let nodes: Vec<&String> = maps.counters.keys().collect();
     let reasons = maps.counters.values().flat_map(BTreeMap::keys).collect::<BTreeSet<_>>();
     println!("    {:<24}{}", "", nodes.iter().map(|node| format!("{node:>10}")).collect::<String>());
@@ -63,7 +65,7 @@ pub(super) fn examples(lab: &Lab) -> Result<()> {
     println!("\nthe lab `{name}` stays up, and its console is at http://{}/", lab.start_console()?);
     println!("watch it while you try:");
     println!("    {exec} c1 -- curl http://{}/", vip4(1));
-    println!("    {exec} n1 -- {} get flows --limit 20 --config {}", program.display(), config.display());
+    println!("    {exec} n1 -- {} maps slots --watch --config {}", program.display(), config.display());
     println!("    cargo xtask lab fault --name {name} kill n1; cargo xtask lab heal --name {name}");
     println!("    cargo xtask lab down --name {name}");
     Ok(())

@@ -1,16 +1,16 @@
 //! Kills a node that holds a VIP and owns slots while clients use both, and brings it back.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
-use super::flow_routes::{Check, count};
-use super::maps::counters;
+use super::flow_routes::Check;
+use super::maps::{counters, slots};
 use crate::testbed::{Config, Fault, FaultKind, Lab, client_addresses, vip4};
 use crate::traffic::{ECHO_PORT, HTTP_PORT, Load, LoadReport, Stream, Workload};
 
@@ -51,17 +51,6 @@ pub(super) struct FailoverReport {
     requests_sent: u64,
     requests_ok: u64,
     errors: Vec<String>,
-}
-
-/// Part of an entry of `redirector maps dump SLOTS -o json`.
-#[derive(Debug, Deserialize)]
-struct SlotEntry {
-    value: Slot,
-}
-
-#[derive(Debug, Deserialize)]
-struct Slot {
-    ranks: Vec<String>,
 }
 
 impl FailoverReport {
@@ -203,14 +192,4 @@ impl FailoverReport {
             ),
         ]
     }
-}
-
-/// Returns how many slots each node serves, as node `by` sees it: the first alive node in a slot's list serves it.
-fn slots(lab: &Lab, by: &str) -> Result<BTreeMap<String, u64>> {
-    let alive: BTreeSet<String> =
-        lab.node_views(by)?.into_iter().filter(|node| node.alive).map(|node| node.name).collect();
-    let slots: Vec<SlotEntry> = lab.ask(by, &["maps", "dump", "SLOTS"])?;
-    let first = |slot: &'_ SlotEntry| slot.value.ranks.iter().find(|node| alive.contains(*node)).cloned();
-    let serving: Vec<String> = slots.iter().filter_map(first).collect();
-    Ok(count(serving.iter().map(String::as_str)))
 }

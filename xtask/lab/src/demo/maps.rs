@@ -1,4 +1,4 @@
-//! Reads the nodes' maps with `redirector get` and `why`, and compares them with the observed routes.
+//! Reads the nodes' maps with `redirector maps`, `get` and `why`, and compares them with the observed routes.
 
 use std::collections::BTreeMap;
 
@@ -12,6 +12,9 @@ use crate::testbed::{Flow, Lab};
 /// Flows per service that are checked with `why`. Each call starts a process.
 const EXPLAINED_FLOWS: usize = 10;
 
+/// More flows than the demo opens.
+const LISTED_FLOWS: &str = "100000";
+
 #[derive(Debug)]
 pub(super) struct Maps {
     /// Per node, the flows in its flow table, with their backends.
@@ -20,16 +23,35 @@ pub(super) struct Maps {
     explanations: Vec<(FlowRoute, Why)>,
     /// Text output of `why` for one flow.
     pub(super) why: Option<String>,
+    /// Text output of `maps services` on the first node.
+    pub(super) services: String,
     /// Per node, packets by reason.
     pub(super) counters: BTreeMap<String, BTreeMap<String, u64>>,
 }
 
-/// An entry of `redirector get flows -o json`.
+/// Part of the output of `redirector maps flows -o json`.
+#[derive(Debug, Deserialize)]
+struct Flows {
+    flows: Vec<ListedFlow>,
+}
+
 #[derive(Debug, Deserialize)]
 struct ListedFlow {
     source: std::net::SocketAddr,
     destination: std::net::SocketAddr,
     backend: String,
+}
+
+/// Part of the output of `redirector maps slots -o json`.
+#[derive(Debug, Deserialize)]
+struct Slots {
+    nodes: Vec<Owner>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Owner {
+    name: String,
+    owns: u64,
 }
 
 /// Part of the output of `redirector why -o json`.
@@ -50,7 +72,7 @@ impl Maps {
         let mut listed = BTreeMap::new();
         let mut by_reason = BTreeMap::new();
         for node in lab.nodes() {
-            let flows: Vec<ListedFlow> = lab.ask(&node, &["get", "flows"])?;
+            let Flows { flows } = lab.ask(&node, &["maps", "flows", "--limit", LISTED_FLOWS])?;
             listed.insert(
                 node.clone(),
                 flows.into_iter().map(|flow| ((flow.source, flow.destination), flow.backend)).collect(),
@@ -67,7 +89,8 @@ impl Maps {
             Some(route) => Some(step::read(&mut lab.redirector(route.entered(), &why_args(route))?)?),
             None => None,
         };
-        Ok(Self { listed, explanations, why, counters: by_reason })
+        let services = step::read(&mut lab.redirector("n1", &["maps", "services"])?)?;
+        Ok(Self { listed, explanations, why, services, counters: by_reason })
     }
 
     /// Compares the maps with the observed routes.
@@ -97,6 +120,12 @@ pub(super) fn counters(lab: &Lab, node: &str) -> Result<BTreeMap<String, u64>> {
     let Stats { mut reasons } = lab.ask(node, &["get", "stats"])?;
     reasons.retain(|_, count| *count > 0);
     Ok(reasons)
+}
+
+/// Returns how many slots each node owns, as node `by` sees it, without zeros.
+pub(super) fn slots(lab: &Lab, by: &str) -> Result<BTreeMap<String, u64>> {
+    let Slots { nodes } = lab.ask(by, &["maps", "slots"])?;
+    Ok(nodes.into_iter().filter(|node| node.owns > 0).map(|node| (node.name, node.owns)).collect())
 }
 
 /// Returns whether `why` agrees with the observed route. Flows of stateless services have no owner. If a flow entered

@@ -158,12 +158,7 @@ pub(in crate::cli::maps) fn filter(decoder: &Decoder) -> Result<Contents<'_>> {
         }
     }
 
-    // A VIP prefix sets all bits, and those words are collapsed.
-    let words = decoder
-        .array::<u64>("VIP_FILTER")?
-        .into_iter()
-        .map(|(index, word)| (index, (word.count_ones(), addresses.contains_key(&index).then_some(index))));
-    Ok(decoder.runs(words.collect(), move |word, (bits, known)| {
-        entry!(word: word => bits_set: bits, addresses: known.and_then(|index| addresses.get(&index)))
-    }))
+    Ok(Contents::of(decoder.array::<u64>("VIP_FILTER")?.into_iter().map(|(index, word)| {
+        entry!(word: index => bits_set: word.count_ones(), addresses: addresses.get(&index)).at(index)
+    })))
 }

@@ -1,0 +1,158 @@
+//! `maps` against real traffic, in several forwarding modes and both address families, also without the agent.
+
+use std::fs;
+use std::io::{BufRead as _, BufReader};
+use std::process::Stdio;
+
+use anyhow::{Context as _, Result, ensure};
+use lab::testbed::{Config, Json, Role, Topology, source_addresses};
+use lab::traffic::HTTP_PORT;
+
+use crate::harness::traffic::Idle;
+use crate::harness::{Cluster, wait_until};
+
+/// The modes of the standard pools: stateless for IPv4 and IPv6, then stateful for both.
+const MODES: [&str; 4] = ["l2", "nat", "snat", "gue"];
+
+/// Connections to the stateful services: more than `maps flows` shows.
+const CONNECTIONS: usize = 90;
+
+#[test]
+fn maps_are_readable_with_and_without_agent() -> Result<()> {
+    let topology = Topology::for_test("maps");
+    let mut config = Config::standard(&topology);
+    config.pool.iter_mut().zip(MODES).for_each(|(pool, mode)| pool.mode = mode.into());
+    let cluster = Cluster::up(&topology, config)?;
+    let mut open = Idle::open(&cluster, &cluster.config.targets(HTTP_PORT)[2..], CONNECTIONS)?;
+    ensure!(open.speak()?.is_empty(), "a connection broke");
+
+    every_map_fits_the_screen(&cluster)?;
+    flows_are_cut_and_found(&cluster)?;
+    closed_pipe_ends_a_watch(&cluster)?;
+    failed_backend_is_shown(&cluster)?;
+
+    cluster.lab.kill_agent("n1")?;
+    services_have_backends_and_counters(&cluster)?;
+    keys_are_what_the_user_knows(&cluster)?;
+    watch_shows_ownership_move(&cluster)
+}
+
+/// Runs `redirector maps` on n1.
+fn maps(cluster: &Cluster, line: &str) -> Result<String> {
+    cluster.run_ok("n1", &arguments(line))
+}
+
+fn arguments(line: &str) -> Vec<&str> {
+    ["maps"].into_iter().chain(line.split(' ')).collect()
+}
+
+/// Checks that a line of the text has all these words.
+fn ensure_line(text: &str, words: &str) -> Result<()> {
+    let has_all = |line: &str| words.split(' ').all(|word| line.split_whitespace().any(|found| found == word));
+    ensure!(text.lines().any(has_all), "no line has `{words}`:\n{text}");
+    Ok(())
+}
+
+fn every_map_fits_the_screen(cluster: &Cluster) -> Result<()> {
+    let listed: Vec<Json> = cluster.lab.ask("n1", &["maps", "list"])?;
+    let mut commands = ["list", "services", "slots", "flows"].map(String::from).to_vec();
+    for map in &listed {
+        ensure!(map["memory_bytes"].as_u64() > Some(0), "{map}");
+        commands.push(format!("dump {}", map["name"].parse::<String>()?));
+    }
+    for command in commands {
+        let text = maps(cluster, &command)?;
+        println!("$ maps {command}\n{text}");
+        ensure!(!text.is_empty() && text.lines().all(|line| line.chars().count() <= 100), "{command}:\n{text}");
+    }
+
+    // Three nodes have six orders. A slot's version may split each of them.
+    ensure!(maps(cluster, "dump SLOTS")?.lines().count() < 30);
+    ensure!(maps(cluster, "dump SLOTS --raw")?.lines().count() == 16_384);
+    ensure!(maps(cluster, "dump MAGLEV_TABLES")?.lines().count() < 50);
+    Ok(())
+}
+
+fn flows_are_cut_and_found(cluster: &Cluster) -> Result<()> {
+    let view: Json = cluster.lab.ask("n1", &arguments("flows --service stateful4 --owner n1 --limit 1"))?;
+    let [flow]: [Json; 1] = view["flows"].parse()?;
+    let client: String = flow["source"].parse()?;
+    let vip: String = flow["destination"].parse()?;
+    let source: String = flow["translated_source"].parse()?;
+    ensure!(source.starts_with(&format!("{}:", source_addresses(1)[0])), "{flow}");
+    let backend = format!("stateful4/{}", flow["backend"].parse::<String>()?);
+    ensure_line(&maps(cluster, &format!("lookup FLOWS4 tcp {client} {vip}"))?, &format!("backend {backend}"))?;
+    ensure_line(&maps(cluster, &format!("lookup SNAT_PORTS {client}"))?, &source)?;
+    ensure_line(&maps(cluster, "flows --limit 5")?, "newest 5 shown.")?;
+
+    let cut = cluster.run("n1", &arguments("dump FLOWS6 --limit 2"))?;
+    ensure!(String::from_utf8(cut.stdout)?.lines().count() == 3);
+    ensure_line(&String::from_utf8(cut.stderr)?, "2 of entries --limit")
+}
+
+/// The slots do not change, so the command writes nothing that would fail.
+fn closed_pipe_ends_a_watch(cluster: &Cluster) -> Result<()> {
+    for line in ["slots --watch", "services --watch 100ms", "dump SLOTS --raw"] {
+        let mut child = cluster.lab.redirector("n1", &arguments(line))?.stdout(Stdio::piped()).spawn()?;
+        BufReader::new(child.stdout.take().context("no pipe")?).read_line(&mut String::new())?;
+        wait_until(&format!("`maps {line}` has ended"), || Ok(child.try_wait()?.is_some()))?;
+        ensure!(child.wait()?.success(), "`maps {line}` failed");
+    }
+    Ok(())
+}
+
+fn failed_backend_is_shown(cluster: &Cluster) -> Result<()> {
+    cluster.lab.refuse("b3", "tcp dport 80 drop")?;
+    wait_until("b3 is down, and has no share", || {
+        Ok(ensure_line(&maps(cluster, "services stateless4")?, "stateless4/b3 down 0.0%").is_ok())
+    })
+}
+
+fn services_have_backends_and_counters(cluster: &Cluster) -> Result<()> {
+    let text = maps(cluster, "services")?;
+    for (pool, target) in cluster.config.pool.iter().zip(cluster.config.targets(HTTP_PORT)) {
+        ensure_line(&text, &format!("{} tcp {target}", pool.name))?;
+        ensure_line(&text, &format!("{}/b1 {} {} eth0 up", pool.name, pool.backend[0].address, pool.mode))?;
+    }
+
+    let view: Json = cluster.lab.ask("n1", &arguments("services stateful6"))?;
+    let [service]: [Json; 1] = view["services"].parse()?;
+    let backends: Vec<Json> = view["backends"].parse()?;
+    let connections: u64 = backends.iter().filter_map(|backend| backend["connections"].as_u64()).sum();
+    ensure!(connections > 0 && service["connections"].as_u64() == Some(connections), "{view}");
+    Ok(())
+}
+
+fn keys_are_what_the_user_knows(cluster: &Cluster) -> Result<()> {
+    let backend = Role::Backend(1).v4();
+    let targets = cluster.config.targets(HTTP_PORT);
+    for (key, words) in [
+        ("BACKENDS stateless4/b1".to_owned(), format!("address {backend}")),
+        (format!("BACKENDS {backend}"), "stateful4/b1 snat up".to_owned()),
+        (format!("SERVICES {}", targets[3]), "service stateful6".to_owned()),
+        (format!("VIPS4 {}", targets[0].ip()), "default-action".to_owned()),
+        ("SLOTS 16383".to_owned(), "slot 16383".to_owned()),
+    ] {
+        ensure_line(&maps(cluster, &format!("lookup {key}"))?, &words)?;
+    }
+    for (line, advice) in [
+        ("lookup BACKENDS stateles4/b1".to_owned(), "`stateless4/b1`"),
+        (format!("lookup VIPS4 {}", targets[1].ip()), "VIPS6"),
+        ("dump BACKEND".to_owned(), "BACKENDS"),
+    ] {
+        let error = cluster.run_err("n1", &arguments(&line))?;
+        ensure!(error.contains(advice), "{line}: {error}");
+    }
+    Ok(())
+}
+
+/// n1 has no agent, so only its timer moves the slots.
+fn watch_shows_ownership_move(cluster: &Cluster) -> Result<()> {
+    cluster.lab.spawn("n1", "watch", cluster.lab.redirector("n1", &arguments("slots --watch 100ms"))?)?;
+    let log = || fs::read_to_string(cluster.lab.directory().join("n1-watch.log"));
+    wait_until("n2 owns slots", || Ok(ensure_line(&log()?, "n2 yes would go").is_ok()))?;
+    cluster.lab.kill("n2")?;
+    wait_until("the others own the slots of n2", || Ok(ensure_line(&log()?, "n2 no 0 taken over n1 n3").is_ok()))?;
+    println!("{}", log()?);
+    Ok(())
+}
