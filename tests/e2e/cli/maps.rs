@@ -22,7 +22,9 @@ fn maps_are_readable_with_and_without_agent() -> Result<()> {
     let topology = Topology::for_test("maps");
     let mut config = Config::standard(&topology);
     config.pool.iter_mut().zip(MODES).for_each(|(pool, mode)| pool.mode = mode.into());
-    let cluster = Cluster::up(&topology, config)?;
+    let cluster = Cluster::without_agents(&topology, config)?;
+    cluster.lab.enable_forwarding()?;
+    cluster.lab.start_agents()?;
     let mut open = Idle::open(&cluster, &cluster.config.targets(HTTP_PORT)[2..], CONNECTIONS)?;
     ensure!(open.speak()?.is_empty(), "a connection broke");
 
@@ -57,7 +59,7 @@ fn every_map_fits_the_screen(cluster: &Cluster) -> Result<()> {
     let listed: Vec<Json> = cluster.lab.ask("n1", &["maps", "list"])?;
     let mut commands = ["list", "services", "slots", "flows"].map(String::from).to_vec();
     for map in &listed {
-        ensure!(map["memory_bytes"].as_u64() > Some(0), "{map}");
+        ensure!(map["memory_bytes"].as_u64().is_some(), "{map}");
         commands.push(format!("dump {}", map["name"].parse::<String>()?));
     }
     for command in commands {

@@ -52,11 +52,13 @@ impl Dump {
         let map = catalog::find(&self.name)?;
         let decoder = Decoder::open(&self.target, Scope { collapses_runs: self.is_table(), prefixes: Vec::new() })?;
         let contents = (map.decode)(&decoder)?;
-        if contents.count == 0 && self.is_table() {
+        // Flows expire at any time, so the count does not say whether one is left.
+        let mut entries = contents.entries.peekable();
+        if self.is_table() && entries.peek().is_none() {
             return print(format_args!("{} is empty ({})\n", map.name, map.meaning));
         }
 
-        let entries = contents.entries.take(self.limit());
+        let entries = entries.take(self.limit());
         if self.is_table() {
             self.print_table(&entries.collect::<Vec<_>>())?;
         } else {

@@ -65,7 +65,8 @@ pub(in crate::cli::maps) fn neighbours(Decoder { maps, names, .. }: &Decoder) ->
 pub(in crate::cli::maps) fn neighbour_ids(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
     Ok(Contents::sorted(all(maps.neighbour_ids.iter(), "NEIGHBOUR_IDS")?.into_iter().map(|(key, id)| {
         let interface = names.registry.next_hop(id).map(|(_, interface)| interface);
-        entry!(next_hop: ip(&key.address, true).to_canonical(), interface: interface => ifindex: key.ifindex, number: id)
+        entry!(next_hop: ip(&key.address, true).to_canonical(), interface: interface =>
+            ifindex: key.ifindex, number: id)
     })))
 }
 
