@@ -82,6 +82,8 @@ pub(super) struct Findings {
     pub(super) is_alone: bool,
     /// Whether the failures may all be this node's own fault.
     pub(super) abstains: bool,
+    /// Whether this node has just reached a first backend again, and the others may follow.
+    pub(super) is_recovering: bool,
     pub(super) is_current: bool,
     pub(super) trust: Trust,
 }
@@ -169,8 +171,10 @@ impl CheckHistory {
                 tolerated.insert(id);
             }
         }
+        let are_left_from_isolation = self.are_left_from_isolation(&failures, now);
         Findings {
-            abstains: checks.has_unconfirmed_timeout || self.are_left_from_isolation(&failures, now),
+            abstains: checks.has_unconfirmed_timeout || are_left_from_isolation,
+            is_recovering: are_left_from_isolation && has_own_fault && !checks.is_isolated && !checks.has_link_fault,
             failures,
             tolerated,
             verified: checks.verified.clone(),

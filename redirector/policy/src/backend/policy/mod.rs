@@ -91,7 +91,10 @@ impl BackendPolicy {
             None => input.installed.clone(),
         };
         self.timeouts_behind_nat = self.find_timeouts_behind_nat();
-        self.reports = self.backend_reports();
+        // If no other node has a vote, the leader would take out the backends that recover last, and move their UDP flows.
+        if !self.findings.is_recovering {
+            self.reports = self.backend_reports();
+        }
         self.summary = Arc::new(BackendSummary::new(&input, &self.decision, &self.findings, &overlay));
         (overlay != *input.installed).then_some(overlay)
     }
@@ -162,6 +165,70 @@ impl BackendPolicy {
             None if !is_verified && self.decision.committed_down.contains(&id) => CheckResult::Unhealthy,
             None if is_verified && self.decision.candidates.contains(&id) => CheckResult::Healthy,
             None => CheckResult::Unknown,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use redirector_config::DownAction;
+
+    use super::*;
+    use crate::backend::catalog::{BackendName, BackendSpec, Location, PoolId, PoolRules, PoolSpec};
+    use crate::backend::down_cause::DownCause;
+
+    /// Returns a pool with the backends b1 to b3.
+    fn catalog() -> Arc<Catalog> {
+        let rules = PoolRules {
+            on_down: DownAction::Auto,
+            panic_threshold: 50,
+            has_one_active: false,
+            probe_patience: Duration::ZERO,
+            drain_timeout: None,
+            on_drain_timeout: DownAction::Keep,
+            has_untracked_connections: false,
+            settle: Duration::ZERO,
+            idle_time: Duration::ZERO,
+            udp_settle: Duration::ZERO,
+        };
+        let backend = |id: BackendId| BackendSpec {
+            name: BackendName { pool: "web".to_owned(), backend: format!("b{}", id.0) },
+            pool: Some(PoolId(1)),
+            admin: AdminState::Active { weight: 1 },
+            location: Location::Direct,
+        };
+        let ids = [1, 2, 3].map(BackendId);
+        let pool = PoolSpec { name: "web".to_owned(), backends: ids.into(), services: Vec::new(), backup: None, rules };
+        let backends = ids.map(|id| (id, backend(id))).into();
+        Arc::new(Catalog { pools: [(PoolId(1), pool)].into(), backends, ..Catalog::default() })
+    }
+
+    #[test]
+    fn backends_that_recover_last_after_an_isolation_are_not_singled_out() {
+        let catalog = catalog();
+        let installed = Overlay::default();
+        let mut policy = BackendPolicy::new(&installed, Time::ZERO);
+        // Time, the backends that time out, and how many are reported.
+        for (ms, failed, reported) in [
+            (10_000, &[1, 2, 3][..], 3),
+            (10_100, &[2, 3], 3),
+            (10_300, &[], 0),
+            (30_000, &[1, 2, 3], 3),
+            (30_100, &[3], 3),
+            (31_000, &[3], 1),
+        ] {
+            let checks = CheckResults {
+                failed: failed.iter().map(|id| (BackendId(*id), DownCause::Unreachable)).collect(),
+                is_isolated: failed.len() == 3,
+                ..CheckResults::default()
+            };
+            let cluster = ClusterView::default();
+            let input =
+                PolicyInput { catalog: &catalog, committed: None, installed: &installed, checks: &checks, cluster };
+            policy.step(input, Time::ZERO + Duration::from_millis(ms));
+            assert_eq!(policy.reports.get("web").map_or(0, BTreeMap::len), reported, "at {ms} ms");
         }
     }
 }
