@@ -61,8 +61,8 @@ pub struct VipSettings {
     pub routers: BTreeSet<String>,
     /// VIPs that the cluster takes although a foreign host answers.
     pub preempting: BTreeSet<IpAddr>,
-    /// How the members' source addresses are announced.
-    repetitions: BTreeMap<IpAddr, Repetition>,
+    /// The member of each source address.
+    sources: BTreeMap<IpAddr, NodeId>,
     /// Timing of the state machine.
     pub timing: Timing,
 }
@@ -72,11 +72,7 @@ impl VipSettings {
     pub(crate) fn of(config: &Config, committed: &BTreeMap<String, Vec<NodeId>>) -> Self {
         let held = config.vips.iter().filter(|vip| vip.has_holder());
         let names = config.interfaces.iter().map(|interface| &interface.name);
-        let mut repetitions = BTreeMap::new();
-        for member in &config.members {
-            let repetition = if member.id == config.node.id { Repetition::OwnSource } else { Repetition::PeerSource };
-            repetitions.extend(member.sources.iter().map(|source| (*source, repetition)));
-        }
+        let sources = config.members.iter().flat_map(|member| member.sources.iter().map(|source| (*source, member.id)));
         Self {
             me: config.node.id,
             pins: load::directory(&config.node.pin_dir),
@@ -85,9 +81,21 @@ impl VipSettings {
             known_interfaces: foreign::known_interfaces(config),
             routers: names.filter(|name| net::interface::is_ipv6_router(name)).cloned().collect(),
             preempting: config.vips.iter().filter(|vip| vip.preempt).map(|vip| vip.address.address()).collect(),
-            repetitions,
+            sources: sources.collect(),
             timing: Timing::default(),
         }
+    }
+
+    /// Returns how each source address is announced, by this view of the cluster.
+    fn repetitions(&self, view: Option<&ClusterLiveness>) -> BTreeMap<IpAddr, Repetition> {
+        // A member that drains holds no address. The node that stands in for it can still forward its replies.
+        let is_draining = |member: NodeId| {
+            view.is_some_and(|view| view.alive.is_alive(member.0) && view.ineligible.contains(member.0))
+        };
+        let repetition = |member: NodeId| {
+            if member == self.me || is_draining(member) { Repetition::OwnSource } else { Repetition::PeerSource }
+        };
+        self.sources.iter().map(|(source, member)| (*source, repetition(*member))).collect()
     }
 }
 
@@ -236,7 +244,7 @@ impl VipThread {
         let floating = held.iter().copied().filter(is_floating).collect();
         let floating = FloatingHolder::new(settings.me, settings.pins.clone(), floating);
         let mut announcements = AnnouncementSchedule::new(Time::now());
-        announcements.repetitions.clone_from(&settings.repetitions);
+        announcements.repetitions = settings.repetitions(None);
         let mut worker = Self {
             settings,
             maps,
@@ -318,6 +326,7 @@ impl VipThread {
         if self.is_in_drill {
             view.eligibility = Eligibility::Draining;
         }
+        self.announcements.repetitions = self.settings.repetitions(Some(&view));
         self.floating.handle_view(&view, now);
         let actions = self.machine.handle_view(view, now);
         self.act(actions);
@@ -333,7 +342,7 @@ impl VipThread {
     fn change(&mut self, settings: VipSettings, floating: FloatingSettings, now: Time) {
         let has_changed = self.settings != settings;
         if has_changed {
-            self.announcements.repetitions.clone_from(&settings.repetitions);
+            self.announcements.repetitions = settings.repetitions(self.view.as_ref());
             self.settings = settings;
             self.open_segments();
         }
@@ -455,7 +464,7 @@ impl VipThread {
         // A lost member may still hear probes, and hold all addresses. With IPv6 its response reaches all hosts, and would
         // take the backends' replies away from a source address's member.
         if self.view.as_ref().is_some_and(|view| view.members.iter().any(|member| !view.alive.is_alive(member.0))) {
-            watched.retain(|vip| vip.is_ipv4() || !self.settings.repetitions.contains_key(vip));
+            watched.retain(|vip| vip.is_ipv4() || !self.settings.sources.contains_key(vip));
         }
         let round = self.watch.run_round(&watched, now);
         self.act(round.probes.into_iter().map(VipAction::Probe).collect());

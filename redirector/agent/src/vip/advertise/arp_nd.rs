@@ -22,7 +22,7 @@ const BATCH: usize = 25;
 /// How an address is repeated after its first five announcements.
 ///
 /// In a partition that also cuts ARP, both sides take all addresses. Either can serve a VIP, but only its member knows the
-/// new flows of a source address. So that member must have the last word.
+/// new flows of a source address. So that member must have the last word, or the node that stands in while it drains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Repetition {
     /// Once a second for ten seconds, for hosts that were not ready. Then once a minute.
