@@ -70,7 +70,7 @@ pub(super) const CASES: &[(&str, &str, &str, &str)] = &[
         "\"10.1.0.1\"\n",
         "\"10.1.0.1\"\nadvertise = \"bgp\"\n",
         "vip[0].advertise",
-        "write one of \"none\", \"arp\", \"route\"",
+        "did you mean \"route\"? Valid values: \"none\", \"arp\"",
     ),
     (
         "\"10.1.0.1\"\n",
