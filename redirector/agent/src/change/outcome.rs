@@ -188,6 +188,12 @@ pub enum ApplyError {
          and let its host join again"
     )]
     RenamesMember(String),
+    /// A node would become a witness.
+    #[error(
+        "{0} is a node, and the file lists it as a witness: correct the file, or run `redirector remove member {0}` \
+         first, and let its host join as a witness"
+    )]
+    DemotesMember(String),
     /// The configuration has no service left.
     #[error("the change removes all services: if you intend that, run the command with `--force`")]
     RemovesAllServices,

@@ -25,7 +25,7 @@ pub(crate) struct Removals<'a> {
 ///
 /// # Errors
 /// [`ApplyError::NoMembers`] if the change removes all members. [`ApplyError::RenamesMember`] if a host gets another
-/// name or id.
+/// name or id. [`ApplyError::DemotesMember`] if a node becomes a witness.
 pub(super) fn check_members(now: &Config, next: &Config) -> Result<(), ApplyError> {
     if next.members.is_empty() && !now.members.is_empty() {
         return Err(ApplyError::NoMembers);
@@ -43,7 +43,11 @@ pub(super) fn check_members(now: &Config, next: &Config) -> Result<(), ApplyErro
             return Err(ApplyError::RenamesMember(name.unwrap_or_default().to_owned()));
         }
     }
-    Ok(())
+    // It would stay a voter, but lose its slots and its source addresses.
+    match now.members.iter().find(|member| next.witnesses.iter().any(|witness| witness.id == member.id)) {
+        Some(member) => Err(ApplyError::DemotesMember(member.name.clone())),
+        None => Ok(()),
+    }
 }
 
 /// Checks that a change removes only the members that the operator has named. It compares with the committed state,
@@ -269,6 +273,15 @@ mod tests {
         let rejected = check(&[NodeId(1)], &all_up).unwrap_err().to_string();
         assert!(rejected.contains("n2 and n3"), "{rejected}");
         assert!(matches!(check_members(&config(&[NodeId(1)]), &config(&[])), Err(ApplyError::NoMembers)));
+    }
+
+    #[test]
+    fn node_cannot_become_a_witness() {
+        let now = config(&[NodeId(1), NodeId(2), NodeId(3)]);
+        let mut next = now.clone();
+        let MemberConfig { name, id, address, .. } = next.members.remove(2);
+        next.witnesses.push(redirector_config::WitnessConfig { name, id, address });
+        assert!(matches!(check_members(&now, &next), Err(ApplyError::DemotesMember(name)) if name == "n3"));
     }
 
     #[test]
