@@ -14,13 +14,14 @@ use redirector_config::{Config, XdpMode};
 use redirector_dataplane::desired::host_addresses;
 use redirector_dataplane::maps::install;
 use redirector_dataplane::maps::route_ranges::RangeWatch;
+use redirector_dataplane::program;
 use redirector_health::doctor::latency_check;
 use tokio::task::JoinSet;
 
 use super::backends::Backends;
 use super::change::active::ActiveConfig;
 use super::change::startup::{Startup, load_running};
-use super::change::store;
+use super::change::store::{self, SavedConfig};
 use super::data_dir::{self, DISK};
 use super::diagnosis::{DropWatch, PolicyWatch, ReplyWatch, VethWatch};
 use super::dns::DnsWatch;
@@ -165,6 +166,7 @@ async fn load(
         // With another node's file, it would take that node's place in the cluster.
         host_addresses::check_member(&config.running, &netlink::interfaces().await?)
             .with_context(|| format!("{name} is not the file of this host"))?;
+        ensure_services_stay(&name, &config.running, on_disk.as_ref())?;
     }
     latency_check::evaluate(&config.running)
         .map_err(|error| anyhow::anyhow!("{error}; {}", latency_check::fix(&config.running, &name)))?;
@@ -185,4 +187,16 @@ async fn load(
         tracing::warn!("{}; next, with the agent running: {}", problem.cause, problem.next);
     }
     Ok((config, data_plane, event_log))
+}
+
+/// Fails if a partial file would empty a data plane that serves. Until something is committed, each start uses the file.
+fn ensure_services_stay(file: &str, next: &Config, loaded: Option<&SavedConfig>) -> Result<()> {
+    let had_services = loaded.is_some_and(|loaded| !loaded.content.objects.with_own(next).services.is_empty());
+    let directory = program::load::directory(&next.node.pin_dir);
+    if had_services && next.services.is_empty() && directory.exists() && program::attach::is_attached(&directory)? {
+        bail!(
+            "nothing was changed: {file} has no service. To remove all that are loaded, run `redirector unload` first"
+        );
+    }
+    Ok(())
 }

@@ -29,6 +29,7 @@ fn data_plane_loads_and_unloads_without_agent() -> Result<()> {
 
 fn unload_removes_everything(cluster: &Cluster) -> Result<()> {
     cluster.run_ok("n1", &["load"])?;
+    file_without_services_is_refused(cluster)?;
     cluster.lab.client().run(|| -> Result<()> {
         for target in targets(&cluster.config, HTTP_PORT) {
             fetch(target, "/", None, REPLY_TIMEOUT)?;
@@ -47,6 +48,17 @@ fn unload_removes_everything(cluster: &Cluster) -> Result<()> {
     let error = cluster.run_err("n1", &["unload"])?;
     ensure!(error.contains("nothing is loaded"), "{error}");
     Ok(())
+}
+
+fn file_without_services_is_refused(cluster: &Cluster) -> Result<()> {
+    let file = cluster.lab.config_file("n1");
+    let good = fs::read_to_string(&file)?;
+    let mut partial: toml::Table = good.parse()?;
+    partial.remove("service").context("the file has no services")?;
+    fs::write(&file, partial.to_string())?;
+    let error = cluster.run_err("n1", &["load"])?;
+    ensure!(error.contains("has no service"), "{error}");
+    Ok(fs::write(&file, good)?)
 }
 
 /// The configuration file has `mode = "native"`.
