@@ -54,6 +54,16 @@ pub(super) fn remove(node: &Node, which: &str) -> Result<()> {
     Ok(())
 }
 
+/// As [`remove`], but fails for a node: the operator has taken it for a host without traffic.
+pub(super) fn remove_witness(node: &Node, which: &str) -> Result<()> {
+    if let Ok(member) = find_member(&node.agent()?.consensus()?.members, which)
+        && member.state != MemberState::Witness
+    {
+        bail!("{which} is a node, and no witness: `redirector remove member {which}` removes it");
+    }
+    remove(node, which)
+}
+
 /// Returns the id and name of a host that has joined, but whose agent has never started. Only the configuration knows it.
 fn find_in_configuration(node: &Node, which: &str) -> Result<Option<(NodeId, String)>> {
     let (_, text) = node.agent()?.configuration()?;

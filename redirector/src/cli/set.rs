@@ -74,7 +74,8 @@ impl Add {
 impl Remove {
     pub(super) fn run(self) -> Result<()> {
         match self.object.kind {
-            ObjectKind::Member | ObjectKind::Witness => cluster::remove(&self.node, &self.object.name),
+            ObjectKind::Member => cluster::remove(&self.node, &self.object.name),
+            ObjectKind::Witness => cluster::remove_witness(&self.node, &self.object.name),
             _ => self.object.edit(&self.node, EditAction::Remove, self.force.force),
         }
     }

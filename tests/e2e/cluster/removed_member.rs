@@ -67,6 +67,8 @@ fn removed_node_forms_no_second_cluster_and_can_return() -> Result<()> {
     let topology = Topology { backends: 2, ..Topology::for_test("leaving") };
     let config = Config { down_after: Some("1s".to_owned()), ..Config::standard(&topology) };
     let cluster = Cluster::up(&topology, config)?;
+    let output = cluster.run_err("n1", &["remove", "witness", "n3"])?;
+    ensure!(output.contains("n3 is a node, and no witness"), "{output}");
     let output = cluster.run_ok("n1", &["remove", "member", "n3"])?;
     ensure!(output.contains("- member n3") && output.contains("n3 has left the cluster"), "{output}");
 
