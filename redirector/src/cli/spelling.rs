@@ -43,8 +43,18 @@ const VIEWS: &[(&str, &str)] = &[
     ("journalctl -u redirector", "log logs"),
     ("redirector get history", "versions"),
     ("redirector get config", "configuration"),
+    ("redirector maps list", "maps"),
+    ("redirector maps slots", "slots ownership"),
     ("redirector status", "status"),
     ("redirector --version", "version"),
+];
+
+/// The same behind `maps`.
+const MAP_VIEWS: &[(&str, &str)] = &[
+    ("redirector maps services", "backends pools paths vips"),
+    ("redirector maps slots", "nodes ownership"),
+    ("redirector maps flows", "connections conns"),
+    ("redirector maps dump NAME", "show get"),
 ];
 
 /// Words for the kinds of objects in `set`, `add` and `remove`.
@@ -90,6 +100,9 @@ fn commands_for(first: &str, word: &str) -> Vec<String> {
     if first == "get" {
         return look_up(VIEWS, word);
     }
+    if first == "maps" {
+        return look_up(MAP_VIEWS, word);
+    }
     if first != word {
         return Vec::new();
     }
@@ -115,6 +128,8 @@ mod tests {
             ("get pools", "use 'redirector get backends'"),
             ("get members", "use 'redirector get nodes'"),
             ("logs", "use 'redirector get events' or 'journalctl -u redirector'"),
+            ("get slots", "use 'redirector maps slots'"),
+            ("maps backends", "use 'redirector maps services'"),
             ("services", "use 'redirector get services'"),
             ("delete backend web/b1", "use 'redirector remove'"),
             ("remove node lb3", "a similar value exists: 'member'"),
@@ -129,7 +144,9 @@ mod tests {
     #[test]
     fn each_tip_is_a_command() {
         use ErrorKind::{DisplayHelp, DisplayVersion};
-        for (command, _) in COMMANDS.iter().chain(VIEWS).filter(|(command, _)| command.starts_with("redirector ")) {
+        for (command, _) in
+            COMMANDS.iter().chain(VIEWS).chain(MAP_VIEWS).filter(|(command, _)| command.starts_with("redirector "))
+        {
             let error = Arguments::try_parse_from(command.split(' ').chain(["--help"])).unwrap_err();
             assert!(matches!(error.kind(), DisplayHelp | DisplayVersion), "{command}: {error}");
         }
