@@ -41,7 +41,7 @@ fn send(cluster: &Cluster, port: u16, reason: Reason) -> Result<()> {
 /// Returns the number of packets of each error in the agent's log that contains `text`.
 fn logged(cluster: &Cluster, text: &str) -> Result<Vec<u64>> {
     let log = fs::read_to_string(cluster.lab.directory().join("n1-agent.log"))?;
-    let lines = log.lines().filter(|line| ["ERROR", "redirector::bpf", text].iter().all(|part| line.contains(part)));
+    let lines = log.lines().filter(|line| ["ERROR", "packets=", text].iter().all(|part| line.contains(part)));
     lines.map(|line| Ok(line.rsplit_once("packets=").context("no number of packets")?.1.trim().parse()?)).collect()
 }
 
