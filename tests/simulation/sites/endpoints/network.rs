@@ -44,9 +44,6 @@ impl Endpoints {
     /// Takes a packet through the nodes. Returns what leaves them and arrives: its translation, or a RST to its sender.
     pub(super) fn carry(&mut self, packet: &Packet) -> Option<Packet> {
         let entry = self.entry_node(packet)?;
-        if packet.tcp.is_none() {
-            self.backends.note_seen(packet, self.site.world.now);
-        }
         self.carry_by(entry, packet)
     }
 
@@ -56,6 +53,13 @@ impl Endpoints {
         let frame = [&node::mac(entry.0, 0)[..], &from, &ETHER_TYPE_IPV4, &packet.bytes].concat();
         let mut route = vec![entry];
         let done = self.run_nodes(frame, &mut route);
+
+        // To a node behind a partition, a lost datagram is silence. It cannot keep the port beyond the timeout.
+        let world = &self.site.world;
+        let is_cut_off = done.is_none() && world.hosts[usize::from(route[route.len() - 1]) - 1].forwards();
+        if packet.tcp.is_none() && !is_cut_off {
+            self.backends.note_seen(packet, world.now);
+        }
 
         let reason = done.as_ref().map(|done| done.reason);
         let left = done.and_then(sent_packet);
