@@ -370,6 +370,12 @@ impl FlowEntry {
         Self(self.0 & !(0xffff << Self::BACKEND) | (backend as u64) << Self::BACKEND)
     }
 
+    /// The same word without the assured bit. It equals this entry only if that is unassured.
+    #[inline(always)]
+    pub const fn without_assured_bit(self) -> Self {
+        Self(self.0 & !(1 << Self::ASSURED))
+    }
+
     /// The same entry, marked as ambiguous.
     #[inline(always)]
     pub const fn marked_ambiguous(self) -> Self {

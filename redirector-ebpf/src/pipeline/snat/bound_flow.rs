@@ -88,6 +88,13 @@ impl<'a> BoundFlow<'a> {
         self.word.compare_exchange(self.entry.0, 0);
     }
 
+    /// As [`Self::remove`], but leaves an assured flow.
+    #[inline(always)]
+    pub(super) fn remove_unless_assured(&self) {
+        // With a branch here, LLVM shifts an undefined register that holds a pointer, which the verifier rejects.
+        self.word.compare_exchange(self.entry.without_assured_bit().0, 0);
+    }
+
     /// Records the packet as the first one of its flow, whose binding changes from `old` to `new`. The entry may be that
     /// of an earlier connection.
     #[inline(always)]

@@ -134,10 +134,7 @@ fn bind<T: Subprograms>(tables: &T, node: &LocalNode, context: &mut PacketContex
         && let Some(destination) = leave_to_peer(tables, node, context)
     {
         // An assured entry may be a replica whose claim the agent is about to write. Its sender would not send it again.
-        let flow = BoundFlow::read(tables, context)?;
-        if !flow.entry.is_assured() {
-            flow.remove();
-        }
+        BoundFlow::read(tables, context)?.remove_unless_assured();
         return Ok(Some(destination));
     }
     if !opens_flow {
