@@ -42,7 +42,7 @@ pub fn demo(args: &Args) -> Result<()> {
 
     println!("The demo runs in network namespaces on this machine. Times measured on 2 cores:");
     if !step::target().join("debug/redirector").exists() {
-        println!("    7 minutes  build, the first time only");
+        println!("    9 minutes  build, the first time only");
     }
     if args.has("kubernetes") {
         println!("    4 minutes  install Kubernetes and build its controller, the first time only");
