@@ -6,10 +6,11 @@
 //! A node that dies takes its samples with it. So its peers keep copies, which come with their regular requests.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 use redirector_dataplane::maps::{Maps, MapsError, is_loss};
@@ -213,7 +214,7 @@ pub(super) struct RateMeter(Arc<Mutex<Option<(Reading, ServedRates)>>>);
 impl RateMeter {
     /// Returns the present rates. It blocks: without a recent reading, it waits for a second one.
     pub(super) fn measure(&self, maps: &Maps) -> Result<ServedRates, MapsError> {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock();
         if let Some((_, rates)) = last.as_ref().filter(|(reading, _)| reading.at.elapsed() < SPAN_MIN) {
             return Ok(rates.clone());
         }

@@ -8,12 +8,13 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::{io, thread};
 
 use anyhow::{Context as _, Result};
 use aya::maps::{Map, MapData, RingBuf};
+use parking_lot::Mutex;
 use redirector_base::clock::{Time, timespec};
 use redirector_base::net::packet::{IpPacket, port};
 use redirector_ebpf::packet::checksum::fold;
@@ -66,7 +67,7 @@ impl ReplySender {
 
     /// Returns the last rejection, unless a later reply of its VIP was sent.
     pub(crate) fn rejection(&self) -> Option<Rejection> {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock()
     }
 }
 
@@ -83,7 +84,7 @@ fn run(mut ring: RingBuf<MapData>, rejection: &Weak<Mutex<Option<Rejection>>>) {
             finish_checksum(&mut packet);
 
             let result = sockets.send(&packet, vip, client);
-            let mut rejection = rejection.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut rejection = rejection.lock();
             let rejected = |cause| Some(Rejection { at: Time::now(), vip, client, cause });
             match result {
                 Ok(()) => *rejection = rejection.filter(|last| last.vip != vip),

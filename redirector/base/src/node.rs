@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::num::ParseIntError;
 use std::str::FromStr;
-use std::sync::{PoisonError, RwLock};
 
+use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 
 /// Id of a node or witness, 1 to 254. Maps and packets hold the bare number.
@@ -83,7 +83,7 @@ static NAMES: RwLock<BTreeMap<NodeId, String>> = RwLock::new(BTreeMap::new());
 
 /// Replaces all names.
 pub fn set_names(names: &BTreeMap<NodeId, String>) {
-    let mut known = NAMES.write().unwrap_or_else(PoisonError::into_inner);
+    let mut known = NAMES.write();
     if *known != *names {
         known.clone_from(names);
     }
@@ -91,7 +91,7 @@ pub fn set_names(names: &BTreeMap<NodeId, String>) {
 
 /// Returns the name of a node or witness.
 pub fn name(id: NodeId) -> String {
-    let names = NAMES.read().unwrap_or_else(PoisonError::into_inner);
+    let names = NAMES.read();
     names.get(&id).cloned().unwrap_or_else(|| format!("n{id}"))
 }
 

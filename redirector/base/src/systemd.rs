@@ -2,9 +2,9 @@
 //!
 //! The variable stays in the environment, so a program that replaces this one by `exec` can report too.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use sd_notify::NotifyState;
 
 /// Minimum time between two keepalives. Each one wakes systemd.
@@ -18,7 +18,7 @@ pub fn ready() {
 /// Sends a keepalive to systemd's watchdog, at most once a second. Call it from the loop that must not hang.
 pub fn watchdog() {
     static LAST: Mutex<Option<Instant>> = Mutex::new(None);
-    let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut last = LAST.lock();
     if last.is_none_or(|last| last.elapsed() >= KEEPALIVE_INTERVAL) {
         *last = Some(Instant::now());
         notify(NotifyState::Watchdog);

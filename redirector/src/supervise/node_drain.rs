@@ -252,9 +252,9 @@ impl NodeDrain {
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::sync::Mutex;
     use std::sync::atomic::{AtomicBool, Ordering};
 
+    use parking_lot::Mutex;
     use redirector_agent::request::{AgentResponse, Handle, Snapshot};
     use redirector_config::ConfigVersion;
 
@@ -324,7 +324,7 @@ mod tests {
                             AgentResponse::Draining { drains: drains.load(Ordering::SeqCst) }
                         }
                         Request::Drain { node: NodeId(7), unless_last: true } if is_last.load(Ordering::SeqCst) => {
-                            requests.lock().unwrap().push("drain in vain".into());
+                            requests.lock().push("drain in vain".into());
                             AgentResponse::Rejected {
                                 reason: "the last".into(),
                                 present: None,
@@ -333,7 +333,7 @@ mod tests {
                             }
                         }
                         Request::Drain { node: NodeId(7), unless_last: true } if is_slow.load(Ordering::SeqCst) => {
-                            requests.lock().unwrap().push("drain".into());
+                            requests.lock().push("drain".into());
                             AgentResponse::Rejected {
                                 reason: "who knows".into(),
                                 present: None,
@@ -342,12 +342,12 @@ mod tests {
                             }
                         }
                         Request::Drain { node: NodeId(7), unless_last: true } => {
-                            requests.lock().unwrap().push("drain".into());
+                            requests.lock().push("drain".into());
                             drains.store(true, Ordering::SeqCst);
                             done()
                         }
                         Request::Undrain { node: NodeId(7) } => {
-                            requests.lock().unwrap().push("undrain".into());
+                            requests.lock().push("undrain".into());
                             drains.store(false, Ordering::SeqCst);
                             done()
                         }
@@ -369,7 +369,7 @@ mod tests {
 
         /// Returns the requests since the last call.
         fn requests(&self) -> Vec<String> {
-            std::mem::take(&mut self.requests.lock().unwrap())
+            std::mem::take(&mut self.requests.lock())
         }
     }
 

@@ -2,13 +2,13 @@
 //! in the configuration. `cargo test -p suite --test e2e failover_table -- --nocapture` prints it.
 
 use std::net::SocketAddr;
-use std::sync::Mutex;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use lab::testbed::{Config, Json, Topology, client_addresses};
 use lab::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream, ask, fetch};
+use parking_lot::Mutex;
 
 use crate::harness::examples::with_logs;
 use crate::harness::loss::{CLIENTS, QUIET, last_loss};
@@ -104,7 +104,7 @@ impl Testbed {
                             let sent = Instant::now();
                             let response = fetch(*vip, "/", None, WAIT_TIMEOUT);
                             let took = if response.is_ok() { sent.elapsed() } else { WAIT_TIMEOUT };
-                            let mut longest = longest.lock().expect("no client panics");
+                            let mut longest = longest.lock();
                             *longest = took.max(*longest);
                             if fault.elapsed() > 2 * QUIET {
                                 break;
@@ -119,7 +119,7 @@ impl Testbed {
         let report = open.finish();
         let on_b1 = report.backends.get("b1").copied().unwrap_or_default();
         ensure!(on_b1 > 0 && report.broken == on_b1 && report.wrong == 0, "{report:#?}");
-        Ok([longest.into_inner().context("a client has panicked")?, Duration::from_micros(report.wait_max_us)])
+        Ok([longest.into_inner(), Duration::from_micros(report.wait_max_us)])
     }
 
     /// Connects again from ports whose connections a NAT gateway has forgotten. Returns the longest wait.

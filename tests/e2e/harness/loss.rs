@@ -1,11 +1,11 @@
 //! Measures how long new flows are lost after a fault.
 
 use std::net::SocketAddr;
-use std::sync::Mutex;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
+use parking_lot::Mutex;
 
 use crate::harness::{Cluster, WAIT_TIMEOUT};
 
@@ -32,7 +32,7 @@ pub(crate) fn last_loss(
                     for vip in vips.iter().cycle().skip(client) {
                         let sent = Instant::now();
                         let lost = is_lost(*vip);
-                        let mut last = last.lock().expect("no client panics");
+                        let mut last = last.lock();
                         if lost {
                             *last = sent.max(*last);
                         }
@@ -46,5 +46,5 @@ pub(crate) fn last_loss(
             }
         });
     })?;
-    Ok(last.into_inner().context("a client has panicked")? - fault)
+    Ok(last.into_inner() - fault)
 }

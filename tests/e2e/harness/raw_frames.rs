@@ -3,13 +3,14 @@
 use std::ffi::CString;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use anyhow::{Result, ensure};
+use parking_lot::Mutex;
 
 /// TCP flag SYN.
 pub(crate) const SYN: u8 = 0x02;
@@ -101,7 +102,7 @@ impl Tap {
                 let len = unsafe { libc::recv(socket.as_raw_fd(), frame.as_mut_ptr().cast(), FRAME_MAX, 0) };
                 match usize::try_from(len) {
                     Ok(len) if wanted(&frame[..len]) => {
-                        let mut kept = kept.lock().unwrap_or_else(PoisonError::into_inner);
+                        let mut kept = kept.lock();
                         kept.push((Instant::now(), frame[..len].to_vec()));
                     }
                     Ok(_) => {}
@@ -118,7 +119,7 @@ impl Tap {
 
     /// Returns the frames so far.
     pub(crate) fn frames(&self) -> Vec<Frame> {
-        self.frames.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.frames.lock().clone()
     }
 
     /// Ends the capture.

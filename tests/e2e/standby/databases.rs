@@ -5,7 +5,6 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
@@ -13,6 +12,7 @@ use std::{fs, thread};
 use anyhow::{Result, ensure};
 use fixtures::random::Random;
 use lab::testbed::{GroupOptions, GroupSite};
+use parking_lot::Mutex;
 use xtask::step;
 
 use super::files::{ensure_equal_copies, mount, plain};
@@ -47,7 +47,7 @@ fn increment(target: SocketAddr, acknowledged: &Mutex<Vec<u64>>, stop: &AtomicBo
         stream.get_mut().write_all(b"INCR counter\r\n")?;
         stream.read_line(&mut reply)?;
         let value = reply.trim().trim_start_matches(':').parse()?;
-        acknowledged.lock().expect("no thread panics").push(value);
+        acknowledged.lock().push(value);
         thread::sleep(Duration::from_millis(2));
     }
     Ok(())
@@ -60,7 +60,7 @@ fn sqlite_acknowledged(site: &GroupSite) -> Result<Vec<u64>> {
 
 fn kill_hosts(site: &GroupSite, deaths: usize, redis: &Mutex<Vec<u64>>) -> Result<String> {
     let mut random = Random::new(std::process::id().into());
-    let counts = || anyhow::Ok([sqlite_acknowledged(site)?.len(), redis.lock().expect("no thread panics").len()]);
+    let counts = || anyhow::Ok([sqlite_acknowledged(site)?.len(), redis.lock().len()]);
     let mut left = deaths;
     loop {
         let (active, token) = heal(site, |node| start(site, node))?;
@@ -102,7 +102,7 @@ fn ensure_no_write_is_lost(name: &str, deaths: usize) -> Result<()> {
             wait_until("SQLite writes or stops", || Ok(has_stopped() || sqlite_acknowledged(site)?.len() > before))?;
         }
         let sqlite = sqlite_acknowledged(site)?;
-        let redis = redis.into_inner()?;
+        let redis = redis.into_inner();
         for (name, values) in [("SQLite", &sqlite), ("Redis", &redis)] {
             let lost = values.windows(2).find(|pair| pair[0] >= pair[1]);
             ensure!(lost.is_none(), "{name} has lost an acknowledged write: {lost:?}");

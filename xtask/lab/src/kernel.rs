@@ -4,11 +4,11 @@
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
 use anyhow::{Context as _, Result, ensure};
+use parking_lot::Mutex;
 use xtask::arch::Arch;
 use xtask::step;
 
@@ -158,7 +158,7 @@ fn run_on_host(executable: &Path, record: bool) -> Result<Outcome> {
 /// Boots one kernel on each CPU. Returns the outcomes in the order of the kernels.
 fn run_on_all(arch: Arch, kernels: Vec<Kernel>, initramfs: &Path) -> Vec<Outcome> {
     let queue = Mutex::new(VecDeque::from_iter(kernels.into_iter().enumerate()));
-    let next = || queue.lock().ok()?.pop_front();
+    let next = || queue.lock().pop_front();
     let work = || {
         let mut outcomes = Vec::new();
         while let Some((index, kernel)) = next() {

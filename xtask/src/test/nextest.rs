@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::{fmt, fs};
 
 use anyhow::{Context as _, Result, ensure};
@@ -86,7 +86,7 @@ impl<'a> Runner<'a> {
         runs.extend(second_runs);
         let failed = runs.iter().filter(|run| !run.is_repeated && run.verdict.is_failure());
         let failed: Vec<String> = failed.map(|run| run.name.clone()).collect();
-        self.runs.lock().unwrap_or_else(PoisonError::into_inner).extend(runs);
+        self.runs.lock().expect("no thread panics while it adds its runs").extend(runs);
         ensure!(failed.is_empty(), "{}", failed.join(", "));
         Ok(())
     }
@@ -141,7 +141,7 @@ impl<'a> Runner<'a> {
 
     /// Prints the slowest tests, every run that did not pass, and the totals.
     pub(super) fn print_summary(self) {
-        let mut runs = self.runs.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let mut runs = self.runs.into_inner().expect("no thread panics while it adds its runs");
         if runs.is_empty() {
             return;
         }

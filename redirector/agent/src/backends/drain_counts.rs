@@ -2,9 +2,10 @@
 //! sum is the cluster's count.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use redirector_base::clock::Time;
 use redirector_base::node::{NodeId, name};
 use redirector_policy::access::Permission;
@@ -68,7 +69,7 @@ impl PeerDrainCounts {
 
     fn receive(&self, cluster: u32, from: NodeId, payload: &[u8], now: Time) {
         match DrainFlowCounts::open(cluster, payload) {
-            Ok(counts) => drop(self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(from, (now, counts))),
+            Ok(counts) => drop(self.0.lock().insert(from, (now, counts))),
             // A newer version may send more fields.
             Err(error) => tracing::debug!(from = name(from), %error, "cannot read a peer's flow counts"),
         }
@@ -76,7 +77,7 @@ impl PeerDrainCounts {
 
     /// Returns a peer's count of a backend, if it is recent.
     pub(crate) fn of(&self, node: NodeId, pool: &str, backend: &str, now: Time) -> Option<u64> {
-        let received = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let received = self.0.lock();
         let (at, counts) = received.get(&node)?;
         (now - *at <= VALID_FOR).then(|| counts.of(pool, backend)).flatten()
     }

@@ -3,10 +3,11 @@
 use std::borrow::Cow;
 use std::collections::hash_map::{Entry, HashMap};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result};
+use parking_lot::Mutex;
 use redirector_base::breaker::Breaker;
 use redirector_base::clock::Time;
 use redirector_cluster::peers;
@@ -116,7 +117,7 @@ impl ActiveConfig {
     /// Derives a heartbeat key. It may read the key of a CA from the disk.
     pub(crate) fn heartbeat_key(&self, seed: KeySeed) -> Key {
         let Some(ca) = seed.ca else { return peers::heartbeat_key(self.key, seed.salt) };
-        let mut secrets = self.ca_secrets.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut secrets = self.ca_secrets.lock();
         if let Entry::Vacant(entry) = secrets.entry(ca) {
             match self.running.cluster.ca_key.as_ref().and_then(|path| CaKeys::at(path).secret(ca)) {
                 Some(secret) => _ = entry.insert(secret),
@@ -150,7 +151,7 @@ impl ActiveConfig {
         read: impl FnOnce() -> Result<(Config, bool), Diagnostics>,
     ) -> Result<Config, Diagnostics> {
         let version = self.saved.version;
-        let mut last_read = self.last_read.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_read = self.last_read.lock();
         if let Some(last) = last_read.as_ref().filter(|last| last.text == text && last.version == version) {
             return Ok(last.config.clone());
         }
@@ -168,7 +169,7 @@ impl ActiveConfig {
 
     /// Returns the shared tables of a text that was read before.
     pub(super) fn shared_text(&self, text: &str) -> String {
-        let last_read = self.last_read.lock().unwrap_or_else(PoisonError::into_inner);
+        let last_read = self.last_read.lock();
         if last_read.as_ref().is_some_and(|last| last.is_shared && last.text == text) {
             text::without_version(text.trim_start()).to_owned()
         } else {
@@ -179,7 +180,7 @@ impl ActiveConfig {
 
     /// Returns what a configuration would change.
     pub(crate) fn changes_to(&self, next: &Config) -> Vec<String> {
-        let mut last_diff = self.last_diff.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_diff = self.last_diff.lock();
         if let Some(last) = last_diff.as_ref().filter(|last| last.now == self.configured && last.next == *next) {
             return last.changes.clone();
         }

@@ -3,9 +3,10 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use redirector_base::breaker::Breaker;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -51,13 +52,13 @@ impl ConfigWriter {
     /// ([`io::ErrorKind::TimedOut`]), the result is unknown; a second call with the same configuration returns it once
     /// it is known.
     pub(crate) fn commit(&self, committed: &SavedConfig) -> impl Future<Output = io::Result<()>> + Send + use<> {
-        *self.wanted.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(committed.clone()));
+        *self.wanted.lock() = Some(Arc::new(committed.clone()));
         self.clone().write()
     }
 
     /// Returns a writer whose [`Self::write`] tests the disk. It writes `running` if nothing was committed before.
     pub(crate) fn for_test_write(&self, running: &SavedConfig) -> Self {
-        self.wanted.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(|| Arc::new(running.clone()));
+        self.wanted.lock().get_or_insert_with(|| Arc::new(running.clone()));
         self.clone()
     }
 
@@ -67,7 +68,7 @@ impl ConfigWriter {
     /// See [`Self::commit`].
     pub(crate) async fn write(self) -> io::Result<()> {
         let mut file = self.file.lock().await;
-        let wanted = self.wanted.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let wanted = self.wanted.lock().clone();
         match wanted {
             Some(wanted) => file.write(&wanted).await,
             None => Ok(()),

@@ -11,11 +11,12 @@
 mod deliver;
 mod outbox;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{io, thread};
 
 use outbox::Outbox;
+use parking_lot::Mutex;
 use redirector_base::breaker::{Breaker, Breakers, Policy};
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::moment::Moment;
@@ -108,12 +109,12 @@ impl Hooks {
         for subject in subjects.into_iter().filter(|_| self.has_state) {
             let notice = self.notice(event, subject);
             for hook in self.hooks.iter().filter(|hook| hook.config.on.contains(&event)) {
-                hook.outbox().push(notice.clone());
+                hook.outbox.lock().push(notice.clone());
                 hook.has_news.notify_one();
             }
             // A hook that subscribes only to "down" must not get it as a repeat after the object is up again.
             for hook in self.hooks.iter().filter(|hook| !hook.config.on.contains(&event)) {
-                hook.outbox().forget(&notice);
+                hook.outbox.lock().forget(&notice);
             }
         }
     }
@@ -123,7 +124,8 @@ impl Hooks {
         self.has_state = true;
         let notices: Vec<Notice> = state.into_iter().map(|(event, subject)| self.notice(event, subject)).collect();
         for hook in &self.hooks {
-            hook.outbox().set_present(notices.iter().filter(|notice| hook.config.on.contains(&notice.event)).cloned());
+            let subscribed = notices.iter().filter(|notice| hook.config.on.contains(&notice.event)).cloned();
+            hook.outbox.lock().set_present(subscribed);
             hook.has_news.notify_one();
         }
     }
@@ -140,27 +142,23 @@ fn policy(timeout: Duration) -> Policy {
 }
 
 impl Hook {
-    fn outbox(&self) -> MutexGuard<'_, Outbox> {
-        self.outbox.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Delivers one notice after the other.
     async fn run(self: Arc<Self>) {
         // Only the first of many failures is logged, so that a broken hook does not fill the event log.
         let mut is_failing = false;
         loop {
-            let next = self.outbox().pop();
+            let next = self.outbox.lock().pop();
             let Some(notice) = next else {
                 tokio::select! {
                     () = self.has_news.notified() => {}
                     () = sleep(REPEAT_PAUSE), if is_failing => {
-                        is_failing = self.outbox().repeat_missed();
+                        is_failing = self.outbox.lock().repeat_missed();
                     }
                 }
                 continue;
             };
             if let Err(why) = self.deliver(&notice).await {
-                self.outbox().note_missed(&notice);
+                self.outbox.lock().note_missed(&notice);
                 if !std::mem::replace(&mut is_failing, true) {
                     let what = format!("hook {} failed, and gets the present state later: {why}", self.config.name);
                     tracing::warn!("{what}");

@@ -10,11 +10,12 @@ mod replace;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::{fs, io, thread};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use parking_lot::Mutex;
 use place::Place;
 use redirector_base::clock::Time;
 use redirector_base::event_log::{EventLog, Kind};
@@ -221,12 +222,8 @@ impl Server {
         Ok(join::within(SEND_TIMEOUT, join::send(&mut stream, &response)).await?)
     }
 
-    fn refusals(&self) -> MutexGuard<'_, Refusals> {
-        self.refusals.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn note_refusal(&self, source: IpAddr, why: &str) {
-        if self.refusals().record(source, Time::now()) {
+        if self.refusals.lock().record(source, Time::now()) {
             tracing::warn!(%source, why, "join refused");
             self.event_log.note(Kind::InvalidInput, None, format!("the host at {source} may not join: {why}"));
         }
@@ -234,7 +231,7 @@ impl Server {
 
     /// Checks the join token, and makes the host a member unless it is one.
     async fn respond(&self, authority: &Authority, source: IpAddr, request: &JoinRequest) -> Result<Welcome> {
-        let is_blocked = self.refusals().is_blocked(source, Time::now());
+        let is_blocked = self.refusals.lock().is_blocked(source, Time::now());
         ensure!(!is_blocked, "too many attempts from {source} were refused: try again in a minute");
         let token: Token = request.token.parse()?;
         token.verify(&self.own.node.data_dir)?;

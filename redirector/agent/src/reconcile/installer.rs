@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs::File;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use parking_lot::Mutex;
 use redirector_base::bpf::link::Mode;
 use redirector_base::clock::Time;
 use redirector_base::event_log::{EventLog, Kind};
@@ -254,7 +254,7 @@ impl DataPlane {
         let is_same = |checked: &Checked| {
             checked.registry == self.desired.registry.changes() && checked.links == links && checked.config == *config
         };
-        let checked = self.checked.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let checked = self.checked.lock().take();
         let desired = match checked.filter(is_same) {
             Some(checked) => checked.desired,
             None => compile(&config, key, &links, &self.desired)?,
@@ -273,7 +273,7 @@ impl DataPlane {
         let registry = self.desired.registry.changes();
         let desired = compile(&config, key, &links, &self.desired)?;
         let checked = Checked { config, links, registry, desired };
-        *self.checked.lock().unwrap_or_else(PoisonError::into_inner) = Some(checked);
+        *self.checked.lock() = Some(checked);
         Ok(())
     }
 

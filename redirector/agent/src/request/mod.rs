@@ -6,10 +6,11 @@ mod survey;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 pub use handle::Handle;
+use parking_lot::Mutex;
 use redirector_base::breaker;
 use redirector_base::clock::Time;
 use redirector_base::moment::Moment;
@@ -408,13 +409,13 @@ pub struct Snapshot(Arc<Mutex<HashMap<Status, Stored>>>);
 impl Snapshot {
     /// Stores the response to a status request.
     pub(super) fn store(&self, status: Status, response: AgentResponse) {
-        let mut responses = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut responses = self.0.lock();
         responses.insert(status, (Time::now(), Arc::new(response)));
     }
 
     /// Returns the last response, and its age.
     fn last(&self, status: Status) -> Option<(Arc<AgentResponse>, Duration)> {
-        let responses = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let responses = self.0.lock();
         responses.get(&status).map(|(at, response)| (response.clone(), at.elapsed()))
     }
 }

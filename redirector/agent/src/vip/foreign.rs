@@ -5,9 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use redirector_base::clock::Time;
 use redirector_base::net::arp_nd::packet::Mac;
 use redirector_config::{Config, Forward, MemberConfig};
@@ -58,7 +59,7 @@ pub(super) struct ForeignClaims(Arc<Mutex<BTreeMap<IpAddr, Claim>>>);
 impl ForeignClaims {
     /// Records that a foreign host has answered for a VIP, or announced it.
     pub(super) fn note(&self, vip: IpAddr, mac: Mac, now: Time) {
-        let mut claims = self.lock();
+        let mut claims = self.0.lock();
         if claims.len() < CLAIMS_MAX || claims.contains_key(&vip) {
             let first = claims.get(&vip).map_or(now, |claim| claim.first);
             claims.insert(vip, Claim { mac, first, last: now, probe_due: now + INTERVAL });
@@ -67,12 +68,12 @@ impl ForeignClaims {
 
     /// Returns when [`Self::take_probes`] must be called next.
     pub(super) fn due(&self) -> Option<Time> {
-        self.lock().values().map(|claim| claim.probe_due).min()
+        self.0.lock().values().map(|claim| claim.probe_due).min()
     }
 
     /// Returns the VIPs to probe for now, and forgets old claims.
     pub(super) fn take_probes(&self, now: Time) -> Vec<IpAddr> {
-        let mut claims = self.lock();
+        let mut claims = self.0.lock();
         let mut probes = Vec::new();
         claims.retain(|_, claim| now < claim.last + LIFETIME);
         for (vip, claim) in claims.iter_mut().filter(|(_, claim)| claim.probe_due <= now) {
@@ -85,10 +86,6 @@ impl ForeignClaims {
     /// Returns the VIPs for which a foreign host keeps answering, each with its MAC address.
     pub(super) fn lasting(&self) -> Vec<(IpAddr, Mac)> {
         let is_lasting = |(_, claim): &(&IpAddr, &Claim)| claim.last - claim.first >= DURATION_MIN;
-        self.lock().iter().filter(is_lasting).map(|(vip, claim)| (*vip, claim.mac)).collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<IpAddr, Claim>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().iter().filter(is_lasting).map(|(vip, claim)| (*vip, claim.mac)).collect()
     }
 }

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::state_machine::{BreakerCounters, BreakerState, BreakerStateMachine, CallToken, Policy, Transition};
@@ -112,13 +113,13 @@ impl Breaker {
     /// The current state.
     pub fn state(&self) -> BreakerState {
         self.look();
-        self.lock().state()
+        self.machine.lock().state()
     }
 
     /// The state, the counters and the history.
     pub fn status(&self) -> BreakerStatus {
         self.look();
-        let machine = self.lock();
+        let machine = self.machine.lock();
         let now = Time::now();
         let ago = |at: Time| (now - at).as_millis() as u64;
         let past = machine.history().map(|transition| PastTransition {
@@ -140,13 +141,9 @@ impl Breaker {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BreakerStateMachine> {
-        self.machine.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Changes the state machine and logs the new transitions.
     fn change<T>(&self, change: impl FnOnce(&mut BreakerStateMachine, Time) -> T) -> T {
-        let mut machine = self.lock();
+        let mut machine = self.machine.lock();
         // Read under the lock, so that time never goes back between callers.
         let now = Time::now();
         let before = machine.transitions;
@@ -214,7 +211,7 @@ impl Breakers {
     /// Creates a breaker in this list. It replaces one of the same name.
     pub fn breaker(&self, name: impl Into<String>, policy: Policy) -> Arc<Breaker> {
         let breaker = Arc::new(Breaker::new(name, policy));
-        self.lock().insert(breaker.name.clone(), Arc::downgrade(&breaker));
+        self.listed.lock().insert(breaker.name.clone(), Arc::downgrade(&breaker));
         breaker
     }
 
@@ -229,12 +226,8 @@ impl Breakers {
     }
 
     fn all(&self) -> Vec<Arc<Breaker>> {
-        let mut listed = self.lock();
+        let mut listed = self.listed.lock();
         listed.retain(|_, breaker| breaker.strong_count() > 0);
         listed.values().filter_map(Weak::upgrade).collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Weak<Breaker>>> {
-        self.listed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -12,9 +12,9 @@ mod sip;
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::net::UdpSocket;
-use std::sync::{Mutex, PoisonError};
 use std::{env, process, thread};
 
+use parking_lot::Mutex;
 use redirector_client::{Change, Client, Event, Mode};
 use sip::Request;
 
@@ -58,7 +58,7 @@ fn follow_supervisor(server: &Mutex<Server>) -> Result<()> {
     let mut client = Client::from_environment()?;
     for event in client.watch()? {
         let event = event?;
-        let mut server = server.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut server = server.lock();
         match event {
             Event::Promote { token } => {
                 println!("active with token {token} and {} calls", server.calls.len());
@@ -87,7 +87,7 @@ fn serve(socket: &UdpSocket, server: &Mutex<Server>, has_checkpoints: bool) -> R
     loop {
         let (length, phone) = socket.recv_from(&mut datagram)?;
         let Some(request) = Request::parse(&datagram[..length]) else { continue };
-        let mut server = server.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut server = server.lock();
         let (Some(token), Some((status, changes))) = (server.token, server.decide(&request)) else { continue };
         if has_checkpoints
             && !changes.is_empty()

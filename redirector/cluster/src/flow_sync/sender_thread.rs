@@ -16,7 +16,7 @@ use tokio::runtime::Handle;
 use super::events::Changed;
 use super::receiver::ResolvedConflict;
 use super::sender::{FlowSender, Outgoing, SendLimits};
-use super::shared::{RESYNC_RATE, Shared, TICK, lock};
+use super::shared::{RESYNC_RATE, Shared, TICK};
 use super::wire::Response;
 
 /// How long a peer may take to respond to a batch.
@@ -131,8 +131,8 @@ impl Worker {
     }
 
     fn tick(&mut self) {
-        if let Some(view) = lock(&self.shared.next_view).take() {
-            lock(&self.shared.receiver).handle_view(view.clone());
+        if let Some(view) = self.shared.next_view.lock().take() {
+            self.shared.receiver.lock().handle_view(view.clone());
             self.machine.handle_view(view);
         }
         if self.last_slow_tick.elapsed() >= SLOW_TICK {
@@ -166,9 +166,9 @@ impl Worker {
             self.update_connections();
         }
         // The counters do not match a slot table that is not applied yet.
-        let next = lock(&self.shared.next_view);
+        let next = self.shared.next_view.lock();
         if next.is_none() {
-            lock(&self.shared.counters).peers = self.machine.counters(Time::now());
+            self.shared.counters.lock().peers = self.machine.counters(Time::now());
         }
         drop(next);
         if self.names_read.elapsed() >= NAMES || self.shared.renamed.swap(false, Relaxed) {
@@ -179,7 +179,7 @@ impl Worker {
 
     fn update_connections(&mut self) {
         // Without the lock, the list could be older than the last batch, and its peer would count as disconnected.
-        let mut receiver = lock(&self.shared.receiver);
+        let mut receiver = self.shared.receiver.lock();
         let connections = self.shared.transport.connections();
         let connected: Vec<NodeId> = connections.iter().map(|(id, _)| *id).collect();
         receiver.handle_connected(&connected);

@@ -1,12 +1,13 @@
 //! State that the threads of replication share.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use aya::maps::{Array, MapData};
+use parking_lot::{Mutex, RwLock};
 use redirector_dataplane::desired::ids::Registry;
 use redirector_dataplane::flows::FlowTables;
 use redirector_dataplane::maps::{MapsError, open_array, open_registry, read};
@@ -59,18 +60,13 @@ pub(super) struct Shared {
     pub(super) stopping: AtomicBool,
 }
 
-/// Locks a mutex, even if a thread failed while holding it.
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Shared {
     pub(super) fn is_stopping(&self) -> bool {
         self.stopping.load(Relaxed)
     }
 
     pub(super) fn known(&self) -> Arc<Known> {
-        self.known.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.known.read().clone()
     }
 
     /// Returns the flow tables with the current idle timeouts.
@@ -80,7 +76,7 @@ impl Shared {
 
     pub(super) fn look_up(&self) {
         match look_up(&self.directory) {
-            Ok((known, _)) => *self.known.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(known),
+            Ok((known, _)) => *self.known.write() = Arc::new(known),
             Err(error) => {
                 tracing::error!(
                     "cannot read names and idle flow_timeouts from the maps: {:#}",

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, RwLock};
 use std::thread::{self, JoinHandle};
 
 use crossbeam::channel::{self, Sender, bounded};
+use parking_lot::{Mutex, RwLock};
 use redirector_base::clock::Time;
 use redirector_base::node::{NodeId, name};
 use redirector_base::waker::{ThreadWaker, WakingSender};
@@ -25,7 +26,7 @@ use super::receiver::{FlowReceiver, ResolvedConflict};
 use super::replicated_flows::ReplicatedFlows;
 use super::sender::SendLimits;
 use super::sender_thread::Worker;
-use super::shared::{FLUSH_INTERVAL, IDLE_TICK, RESYNC_RATE, Shared, TICK, lock, look_up};
+use super::shared::{FLUSH_INTERVAL, IDLE_TICK, RESYNC_RATE, Shared, TICK, look_up};
 
 const EVENTS: usize = 1 << 16;
 const DECIDED: usize = 1 << 12;
@@ -140,7 +141,7 @@ fn receive_batches(
     while let Some(Incoming { from, payload, reply, .. }) = next() {
         let known = shared.known();
         let flows = shared.flows(&known);
-        let outcome = lock(&shared.receiver).handle_batch(from, &payload, &flows, &known.names, Time::now());
+        let outcome = shared.receiver.lock().handle_batch(from, &payload, &flows, &known.names, Time::now());
         if let Some(error) = outcome.rejected {
             tracing::warn!(from = name(from), %error, "flow batch rejected");
         }
@@ -160,9 +161,9 @@ fn receive_batches(
 impl Replication {
     /// Applies a slot table and the alive nodes. Peers that need more slots get a full sync.
     pub fn set_view(&self, view: View) {
-        *lock(&self.shared.view_version) = view.version();
-        let mut next = lock(&self.shared.next_view);
-        outdate(&mut lock(&self.shared.counters).peers);
+        *self.shared.view_version.lock() = view.version();
+        let mut next = self.shared.next_view.lock();
+        outdate(&mut self.shared.counters.lock().peers);
         *next = Some(view);
     }
 
@@ -173,18 +174,18 @@ impl Replication {
 
     /// Returns the connected peers from which this node has all flows that it needs, for the current slot table.
     pub fn complete_from(&self) -> BTreeSet<NodeId> {
-        let version = *lock(&self.shared.view_version);
-        lock(&self.shared.receiver).complete_from(version)
+        let version = *self.shared.view_version.lock();
+        self.shared.receiver.lock().complete_from(version)
     }
 
     /// Calls `read` with the counters of each peer, without copying them.
     pub fn read_peers<T>(&self, read: impl FnOnce(&BTreeMap<NodeId, PeerCounters>) -> T) -> T {
-        read(&lock(&self.shared.counters).peers)
+        read(&self.shared.counters.lock().peers)
     }
 
     /// Returns the counters of received flows.
     pub fn received(&self) -> Received {
-        lock(&self.shared.receiver).counters
+        self.shared.receiver.lock().counters
     }
 
     /// Returns all counters. Those of peers are up to 100 ms old.
@@ -196,7 +197,7 @@ impl Replication {
             flows: self.shared.live.len() as u64,
             flow_bytes: FlowBytes::default(),
             received: self.received(),
-            peers: lock(&self.shared.counters).peers.clone(),
+            peers: self.shared.counters.lock().peers.clone(),
         }
     }
 

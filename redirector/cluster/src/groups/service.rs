@@ -1,8 +1,9 @@
 //! Connects the [`GroupVoter`] to the transport and to consensus.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use quinn::Connection;
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
@@ -78,7 +79,7 @@ impl Groups {
 impl Shared {
     /// Returns the voter, with the present state.
     fn voter(&self) -> MutexGuard<'_, GroupVoter> {
-        let mut voter = self.voter.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut voter = self.voter.lock();
         // Consensus publishes its state before its status.
         let status = self.consensus.overview().borrow().status.clone();
         let state = self.consensus.state().borrow().clone();
@@ -101,22 +102,18 @@ impl Shared {
 
     fn carry_out(self: &Arc<Self>, group: String, task: ConsensusTask) {
         match task {
-            ConsensusTask::Propose(command) if self.proposing().insert(group.clone()) => {
+            ConsensusTask::Propose(command) if self.proposing.lock().insert(group.clone()) => {
                 let shared = self.clone();
                 tokio::spawn(async move {
                     if let Err(error) = shared.consensus.propose_here(command).await {
                         tracing::debug!(group, %error, "the change of a group has failed");
                     }
-                    shared.proposing().remove(&group);
+                    shared.proposing.lock().remove(&group);
                 });
             }
             ConsensusTask::Forward(command) => self.consensus.forward(command),
             ConsensusTask::ReplaceLateLeader(ticks) => self.consensus.replace_late_leader(ticks),
             ConsensusTask::Propose(_) => {}
         }
-    }
-
-    fn proposing(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.proposing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

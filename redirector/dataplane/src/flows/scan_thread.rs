@@ -1,11 +1,12 @@
 //! The thread that scans the flow tables. It has its own access to the maps, so nothing waits for it.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use anyhow::Result;
+use parking_lot::Mutex;
 use redirector_base::clock::now;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::flow::WAYS;
@@ -41,11 +42,11 @@ pub struct LastScan(Arc<Mutex<Option<Scanned>>>);
 impl LastScan {
     /// Returns `None` until the first scan has ended.
     pub fn get(&self) -> Option<Scanned> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 
     fn set(&self, scanned: Scanned) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(scanned);
+        *self.0.lock() = Some(scanned);
     }
 }
 
@@ -58,10 +59,6 @@ struct Shared {
     /// Result of the last scan.
     result: Option<ScanResult>,
     is_urgent: bool,
-}
-
-fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl FlowScanner {
@@ -84,7 +81,7 @@ impl FlowScanner {
 
     /// Takes the result of the last scan, and starts the next one if none runs. If `is_urgent`, scans are faster.
     pub fn exchange(&self, is_urgent: bool, task: impl FnOnce() -> ScanTask) -> Option<ScanResult> {
-        let mut shared = lock(&self.shared);
+        let mut shared = self.shared.lock();
         shared.is_urgent = is_urgent;
         if std::mem::take(&mut shared.is_idle) {
             shared.task = Some(task());
@@ -97,7 +94,7 @@ impl FlowScanner {
 fn run(maps: &Arc<Maps>, shared: &Weak<Mutex<Shared>>, last: &LastScan) {
     let mut losses = Losses::read(maps);
     while let Some(waiting) = shared.upgrade() {
-        let mut state = lock(&waiting);
+        let mut state = waiting.lock();
         let task = state.task.take();
         state.is_idle = task.is_none();
         drop(state);
@@ -110,7 +107,7 @@ fn run(maps: &Arc<Maps>, shared: &Weak<Mutex<Shared>>, last: &LastScan) {
                 }
                 let is_incomplete = losses.update(maps) || result.as_ref().is_some_and(|result| result.is_incomplete);
                 if let Some(shared) = shared.upgrade() {
-                    lock(&shared).result = result.map(|result| ScanResult { is_incomplete, ..result });
+                    shared.lock().result = result.map(|result| ScanResult { is_incomplete, ..result });
                 }
             }
             Some(Err(error)) => {
@@ -127,7 +124,7 @@ fn scan(task: ScanTask, maps: &Maps, shared: &Weak<Mutex<Shared>>) -> Result<Opt
         if let Some(result) = scan.step(&maps.flows, now()) {
             return Ok(Some(result));
         }
-        let is_urgent = lock(&shared).is_urgent;
+        let is_urgent = shared.lock().is_urgent;
         drop(shared);
         thread::sleep(if is_urgent { SHORT_PAUSE } else { PAUSE });
     }

@@ -2,7 +2,6 @@
 //! maps and tables in memory.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use redirector_base::clock::now;
@@ -72,28 +71,23 @@ pub trait ClusterTables {
     fn now(&self) -> u64;
 }
 
-/// Locks the cached slot table, also if a thread panicked while it held the lock.
-fn lock<T>(slots: &Mutex<T>) -> MutexGuard<'_, T> {
-    slots.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl ClusterTables for Maps {
     fn slots(&self) -> Result<Vec<Slot>, MapsError> {
         let slots = self.slots()?;
-        *lock(&self.known_slots) = Some(slots.clone());
+        *self.known_slots.lock() = Some(slots.clone());
         Ok(slots)
     }
 
     fn known_slots(&self) -> Result<Vec<Slot>, MapsError> {
-        let slots = lock(&self.known_slots).clone();
+        let slots = self.known_slots.lock().clone();
         slots.map_or_else(|| ClusterTables::slots(self), Ok)
     }
 
     fn set_slots(&mut self, slots: &[Slot]) -> Result<(), MapsError> {
-        *lock(&self.known_slots) = None;
+        *self.known_slots.lock() = None;
         let table = batch::new_array(slots, "SLOTS")?;
         self.slots.set(0, &table, 0).map_err(written("SLOTS"))?;
-        *lock(&self.known_slots) = Some(slots.to_vec());
+        *self.known_slots.lock() = Some(slots.to_vec());
         Ok(())
     }
 

@@ -11,11 +11,12 @@ pub mod route_ranges;
 
 use std::fmt::Debug;
 use std::path::Path as FilePath;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use aya::maps::lpm_trie::LpmTrie;
 use aya::maps::xdp::DevMap;
 use aya::maps::{Array, ArrayOfMaps, HashMap, Map, MapData, MapError, PerCpuArray, PerCpuHashMap};
+use parking_lot::Mutex;
 use paths::PathMaps;
 use peers::LivenessMaps;
 use redirector_base::node::NodeId;

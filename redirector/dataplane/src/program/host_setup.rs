@@ -9,12 +9,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::{fs, io};
 
 use aya::maps::{HashMap, Map, MapData, MapError};
 use aya_obj::generated::BPF_F_NO_PREALLOC;
 use aya_obj::generated::bpf_map_type::BPF_MAP_TYPE_HASH;
+use parking_lot::Mutex;
 use redirector_base::net::interface;
 use redirector_base::netlink;
 use redirector_base::netlink::loopback::{self, LocalPrefix};
@@ -147,7 +147,7 @@ pub fn keep_arp_settings(directory: &Path, interfaces: &[String]) -> Result<(), 
             settings.extend(interfaces.iter().map(|name| of_all.on(name)).filter(|setting| setting.path().exists()));
         }
     }
-    let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _changing = CHANGING.lock();
     prepare(directory, &settings)
 }
 
@@ -174,7 +174,7 @@ fn keep_on(directory: &Path, setting: Setting<'_>, interfaces: &[String]) -> Res
     if interfaces.is_empty() && !directory.join(PIN).exists() {
         return Ok(());
     }
-    let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _changing = CHANGING.lock();
     let mut former = record(directory)?;
     for (key @ [id, index, inode], value) in former.iter().collect::<Result<Vec<_>, _>>()? {
         if id == setting.id
@@ -200,7 +200,7 @@ pub fn keep_route_lookups(directory: &Path, sources: &SnatSources) -> Result<(),
         return Ok(());
     }
     let has_family = |v6| sources.0.iter().any(|source| source.count(v6) > 0);
-    let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _changing = CHANGING.lock();
     if has_family(false) && !FORWARDING.is_right()? {
         prepare(directory, &[FORWARDING])?;
     }
@@ -233,7 +233,7 @@ pub fn keep_local_vips(directory: &Path, vips: &BTreeSet<Prefix>) -> Result<(), 
     if vips.is_empty() && !directory.join(PIN).exists() {
         return Ok(());
     }
-    let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _changing = CHANGING.lock();
     prepare(directory, if has_ipv4(vips) { &[ACCEPT_LOCAL] } else { &[] })?;
     keep(LOCAL, vips, present()?)
 }
@@ -250,7 +250,7 @@ pub fn keep_floating_vips(
     if all.is_empty() && !directory.join(PIN).exists() {
         return Ok(());
     }
-    let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _changing = CHANGING.lock();
     prepare(directory, &[])?;
     keep(FLOATING, held, present()?)
 }
@@ -289,7 +289,7 @@ pub fn keep_multicast_groups(directory: &Path, vips: &BTreeSet<(u32, Ipv6Addr)>)
     if vips.is_empty() && !directory.join(PIN).exists() {
         return Ok(());
     }
-    let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _changing = CHANGING.lock();
     prepare(directory, &[])?;
     Ok(netlink::multicast::keep_groups(vips)?)
 }
@@ -313,7 +313,7 @@ pub fn keep_filter(directory: &Path, rules: &[Rule], written: Option<u64>) -> Re
         tracing::warn!("another program has changed the nftables table `inet redirector`: writing it again");
     }
 
-    let changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
+    let changing = CHANGING.lock();
     prepare(directory, &[])?;
     // The takeover of a floating VIP must not wait for nftables.
     drop(changing);
@@ -395,7 +395,7 @@ pub(super) fn undo(directory: &Path) -> Result<(), HostSetupError> {
 
 /// Records that the agent changes this host, so that `unload` looks for the changes.
 pub(super) fn note_change(directory: &Path) -> Result<(), HostSetupError> {
-    let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _changing = CHANGING.lock();
     prepare(directory, &[])
 }
 

@@ -2,9 +2,9 @@
 
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crossbeam::atomic::AtomicCell;
+use parking_lot::{Mutex, MutexGuard};
 use redirector_base::clock::Time;
 use redirector_policy::backend::down_cause::{CheckFailure, DownCause};
 use redirector_policy::backend::path_state::CheckResult;
@@ -122,7 +122,7 @@ impl ProbeResults {
     }
 
     pub(super) fn machine(&self) -> LockedMachine<'_> {
-        let machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
+        let machine = self.machine.lock();
         LockedMachine { cause_before: cause(&machine), machine, published: &self.published }
     }
 }

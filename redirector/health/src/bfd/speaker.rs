@@ -7,11 +7,12 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use redirector_base::clock::{Time, now};
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::net;
@@ -131,7 +132,7 @@ impl Speaker {
 
     /// Returns the status of all sessions.
     pub fn statuses(&self) -> Vec<BfdStatus> {
-        self.shared.statuses.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.shared.statuses.lock().clone()
     }
 }
 
@@ -418,7 +419,7 @@ impl Work {
         let status =
             |peer: &Peer| peer.status(at, self.receive_errors.get(&(peer.settings.peer.is_ipv6(), peer.is_multihop())));
         let statuses = self.peers.iter().map(status).collect();
-        if let Ok(mut place) = self.shared.statuses.try_lock() {
+        if let Some(mut place) = self.shared.statuses.try_lock() {
             *place = statuses;
         }
     }

@@ -7,11 +7,12 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path as FilePath;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 
 use aya::maps::{Array, MapData};
+use parking_lot::Mutex;
 use redirector_base::clock::{now, sleep_until};
 use redirector_base::net;
 use redirector_base::net::packet_socket::PacketSocket;
@@ -111,12 +112,12 @@ impl HeartbeatSender {
 
     /// Replaces the plan for peers.
     pub fn set_plan(&self, plan: HeartbeatPlan) {
-        *self.shared.plan.lock().unwrap_or_else(PoisonError::into_inner) = Some(plan);
+        *self.shared.plan.lock() = Some(plan);
     }
 
     /// Replaces the plan for path monitors.
     pub fn set_far(&self, plan: PathMonitorPlan) {
-        *self.shared.far.lock().unwrap_or_else(PoisonError::into_inner) = Some(plan);
+        *self.shared.far.lock() = Some(plan);
     }
 
     /// A counter that changes when alive bits change, or what peers report.
@@ -126,12 +127,12 @@ impl HeartbeatSender {
 
     /// Sets the function to call at each such change. It runs with the sender's priority and must return quickly.
     pub fn set_watcher(&self, watcher: Watcher) {
-        *self.shared.watcher.lock().unwrap_or_else(PoisonError::into_inner) = Some(watcher);
+        *self.shared.watcher.lock() = Some(watcher);
     }
 
     /// Returns the statistics.
     pub fn stats(&self) -> HeartbeatStats {
-        self.shared.stats.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.shared.stats.lock().clone()
     }
 }
 
@@ -212,7 +213,7 @@ impl Work {
     }
 
     fn take_plan(&mut self) {
-        let Ok(mut place) = self.shared.plan.try_lock() else { return };
+        let Some(mut place) = self.shared.plan.try_lock() else { return };
         let Some(plan) = place.take() else { return };
         drop(place);
         let link = |plan: &LinkPlan| {
@@ -229,7 +230,7 @@ impl Work {
     }
 
     fn take_path_plan(&mut self) {
-        let Ok(mut place) = self.shared.far.try_lock() else { return };
+        let Some(mut place) = self.shared.far.try_lock() else { return };
         let Some(plan) = place.take() else { return };
         drop(place);
         self.open_sockets(plan.ends.iter().map(|end| end.interface));
@@ -328,7 +329,7 @@ impl Work {
     fn report_changes(&mut self) -> bool {
         let changes = self.asker.look(&self.maps);
         if changes.any {
-            if let Ok(watcher) = self.shared.watcher.try_lock()
+            if let Some(watcher) = self.shared.watcher.try_lock()
                 && let Some(watcher) = &*watcher
             {
                 watcher(&self.maps);
@@ -341,7 +342,7 @@ impl Work {
     /// Updates the statistics. `lateness` is how late the thread woke, in µs. Does nothing while the agent reads them,
     /// since this thread never waits. The next call then adds the responses.
     fn record(&mut self, lateness: u64) {
-        let Ok(mut stats) = self.shared.stats.try_lock() else { return };
+        let Some(mut stats) = self.shared.stats.try_lock() else { return };
         if std::mem::take(&mut self.has_old_stats) {
             let is_planned = |key: &(NodeId, u8)| self.links.iter().any(|link| link.key() == *key);
             stats.links.retain(|key, _| is_planned(key));

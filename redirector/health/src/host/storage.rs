@@ -3,9 +3,10 @@
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use redirector_base::breaker::{Breakers, Policy};
 use redirector_base::clock::Time;
 
@@ -54,10 +55,10 @@ impl Storage {
             while let Some(last_check) = weak.upgrade() {
                 if let Ok(permit) = breaker.acquire() {
                     let start = Time::now();
-                    lock(&last_check).started = Some(start);
+                    last_check.lock().started = Some(start);
                     let result = check(&data);
                     permit.report_result(&result);
-                    let mut last_check = lock(&last_check);
+                    let mut last_check = last_check.lock();
                     last_check.started = None;
                     match result {
                         Ok(free) => {
@@ -75,14 +76,10 @@ impl Storage {
     }
 
     pub(super) fn status(&self) -> StorageStatus {
-        let LastCheck { started, duration, failure, free } = lock(&self.last_check).clone();
+        let LastCheck { started, duration, failure, free } = self.last_check.lock().clone();
         let waited = started.map_or(Duration::ZERO, |since| since.elapsed());
         StorageStatus { fsync: duration.map(|duration| duration.max(waited)), free, failure }
     }
-}
-
-fn lock(last_check: &Mutex<LastCheck>) -> std::sync::MutexGuard<'_, LastCheck> {
-    last_check.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Writes a small file durably and returns the free space in per cent. It writes a new file before it replaces the old

@@ -1,7 +1,9 @@
 //! Keeps the last tables. Each phase of a migration needs the same ones again, and so does the audit.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::table::{Member, build};
 
@@ -24,7 +26,7 @@ impl TableCache {
         // Neither members without weight nor the order of the others change the table.
         members.retain(|member| member.weight > 0);
         members.sort_unstable_by_key(|member| (member.hash, member.id));
-        let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.0.lock();
         let key = (members, size);
         if let Some(table) = cache.tables.get(&key) {
             return table.clone();

@@ -1,8 +1,9 @@
 //! Counts the Maglev entries of each backend. Large sites have millions of entries, so each table is counted once.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use redirector_dataplane::maps::{MapsError, read};
 use redirector_ebpf::tables::MaglevEntry;
 use redirector_ebpf::tables::names::kind;
@@ -30,7 +31,7 @@ pub(crate) struct KnownShares(Arc<Mutex<HashMap<u32, Shares>>>);
 impl KnownShares {
     /// Returns the shares of all backends, by id.
     pub(super) fn read(&self, local: &LocalMaps) -> Result<HashMap<u16, Share>, MapsError> {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock();
         let mut tables = HashMap::new();
         let mut scratch = Vec::new();
         for (id, _) in local.names.registry.of(kind::POOL) {

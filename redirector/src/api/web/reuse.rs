@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, to_bytes};
@@ -13,6 +13,7 @@ use axum::http::{Method, Uri, header};
 use axum::middleware::Next;
 use axum::response::Response;
 use futures_util::stream;
+use parking_lot::Mutex;
 use redirector_base::clock::Time;
 use tokio::sync::OnceCell;
 
@@ -35,7 +36,7 @@ pub(super) struct ResponseCache(Arc<Mutex<HashMap<Uri, Arc<OnceCell<CachedRespon
 
 impl ResponseCache {
     fn place_of(&self, uri: &Uri) -> Arc<OnceCell<CachedResponse>> {
-        let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.0.lock();
         cache.retain(|_, place| match place.get() {
             Some(cached) => cached.made_at.elapsed() < FRESH,
             None => Arc::strong_count(place) > 1,

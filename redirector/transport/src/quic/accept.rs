@@ -1,7 +1,7 @@
 //! Accepts connections from peers.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, PoisonError};
 
 use quinn::{Connection, ConnectionError};
 use redirector_base::clock::Time;
@@ -97,7 +97,7 @@ async fn accept_peer(shared: &Shared, incoming: quinn::Incoming) -> Result<(Call
         if name.node == shared.own.node {
             return Err(reject(format!("{name} is the name of the node that was dialled")));
         }
-        shared.unlisted.lock().unwrap_or_else(PoisonError::into_inner).insert(name.node, Time::now());
+        shared.unlisted.lock().insert(name.node, Time::now());
         return Err(reject(format!("{name} is not a member")));
     };
     shared.keys.check(&connection).map_err(AcceptError::Rejected)?;

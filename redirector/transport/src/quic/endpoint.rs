@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, SystemTime};
 use std::{fmt, io, thread};
 
+use parking_lot::{Mutex, RwLock};
 use quinn::{Connection, Endpoint, EndpointConfig, Runtime as _, TokioRuntime};
 use redirector_base::node::{NodeId, name};
 use redirector_config::{ClusterConfig, ConfigVersion};
@@ -206,20 +207,20 @@ impl Transport {
 
     /// Returns the connected peers, sorted by id.
     pub fn connected(&self) -> Vec<NodeId> {
-        let peers = self.shared.peers.read().unwrap_or_else(PoisonError::into_inner);
+        let peers = self.shared.peers.read();
         peers.values().filter(|peer| peer.is_connected()).map(|peer| peer.id).collect()
     }
 
     /// Returns those of them that have the role of a node.
     pub fn connected_nodes(&self) -> Vec<NodeId> {
-        let peers = self.shared.peers.read().unwrap_or_else(PoisonError::into_inner);
+        let peers = self.shared.peers.read();
         peers.values().filter(|peer| peer.is_connected() && peer.role() == PeerRole::Node).map(|peer| peer.id).collect()
     }
 
     /// Returns the connected peers, sorted by id, and how many connections each has made. A new connection may lead to
     /// another agent than the last one.
     pub fn connections(&self) -> Vec<(NodeId, u64)> {
-        let peers = self.shared.peers.read().unwrap_or_else(PoisonError::into_inner);
+        let peers = self.shared.peers.read();
         peers.values().filter(|peer| peer.is_connected()).map(|peer| (peer.id, peer.connections_made())).collect()
     }
 
@@ -233,7 +234,7 @@ impl Transport {
     pub fn set_members(&self, members: Vec<Member>) {
         let mut members: BTreeMap<NodeId, Member> = members.into_iter().map(|member| (member.id, member)).collect();
         members.remove(&self.shared.own.node);
-        let mut peers = self.shared.peers.write().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.shared.peers.write();
         peers.retain(|id, peer| match members.remove(id) {
             Some(member) => {
                 peer.update(member);
@@ -265,7 +266,7 @@ impl Transport {
     /// Returns the key of this member, or the key that a peer has proved. `None` if the peer is not connected.
     pub fn key_of(&self, id: NodeId) -> Option<KeyHash> {
         if id == self.own_id() {
-            return Some(*self.shared.own_key.lock().unwrap_or_else(PoisonError::into_inner));
+            return Some(*self.shared.own_key.lock());
         }
         identify(&self.shared.peer(id)?.connection()?).ok().map(|(_, key)| key)
     }
@@ -300,15 +301,15 @@ impl Transport {
         identity.log_validity();
         let configs = tls::configs(&identity, REQUEST_STREAMS, SupportedVersions::OWN)?;
         self.shared.endpoint.set_server_config(Some(configs.server));
-        *self.shared.client.write().unwrap_or_else(PoisonError::into_inner) = configs.client;
-        *self.shared.validity.lock().unwrap_or_else(PoisonError::into_inner) = identity.validity();
-        *self.shared.own_key.lock().unwrap_or_else(PoisonError::into_inner) = identity.key_hash;
+        *self.shared.client.write() = configs.client;
+        *self.shared.validity.lock() = identity.validity();
+        *self.shared.own_key.lock() = identity.key_hash;
         Ok(())
     }
 
     /// Returns start and end of the validity of the certificate that new connections use.
     pub fn validity(&self) -> (SystemTime, SystemTime) {
-        *self.shared.validity.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.shared.validity.lock()
     }
 
     /// Returns whether that certificate is valid now.
@@ -323,7 +324,7 @@ impl Transport {
 
     /// Returns whether the cluster has other members, connected or not.
     pub fn has_peers(&self) -> bool {
-        !self.shared.peers.read().unwrap_or_else(PoisonError::into_inner).is_empty()
+        !self.shared.peers.read().is_empty()
     }
 
     /// Returns this node's id.
@@ -364,8 +365,8 @@ impl Transport {
 
     /// Returns all counters.
     pub fn counters(&self) -> Counters {
-        let peers = self.shared.peers.read().unwrap_or_else(PoisonError::into_inner);
-        let mut unlisted = self.shared.unlisted.lock().unwrap_or_else(PoisonError::into_inner);
+        let peers = self.shared.peers.read();
+        let mut unlisted = self.shared.unlisted.lock();
         unlisted.retain(|id, at| at.elapsed() < UNLISTED_TIMEOUT && !peers.contains_key(id));
         Counters {
             peers: peers.iter().map(|(&id, peer)| (id, peer.counters())).collect(),

@@ -1,8 +1,8 @@
 //! Logging of failed connections: limits repeated lines, and detects certificate errors.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quinn::ConnectionError;
 use redirector_base::clock::Time;
 
@@ -22,7 +22,7 @@ struct State {
 impl LogLimiter {
     /// Returns `Some` if a line may be logged now, with the number of lines suppressed since the last one.
     pub(super) fn due(&self) -> Option<u64> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).due_at(Time::now())
+        self.0.lock().due_at(Time::now())
     }
 }
 

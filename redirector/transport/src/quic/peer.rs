@@ -1,11 +1,12 @@
 //! State of one peer: its connections, send queues and counters.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Relaxed, Release};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quinn::{Connection, VarInt};
 use redirector_base::node::NodeId;
 use redirector_policy::access::PeerRole;
@@ -69,16 +70,16 @@ impl Peer {
     }
 
     pub(super) fn address(&self) -> SocketAddr {
-        self.member.lock().unwrap_or_else(PoisonError::into_inner).address
+        self.member.lock().address
     }
 
     pub(super) fn role(&self) -> PeerRole {
-        self.member.lock().unwrap_or_else(PoisonError::into_inner).role
+        self.member.lock().role
     }
 
     /// Sets role and address. If the address is new, the peer is dialled there, also while it is connected.
     pub(super) fn update(&self, member: Member) {
-        let before = std::mem::replace(&mut *self.member.lock().unwrap_or_else(PoisonError::into_inner), member);
+        let before = std::mem::replace(&mut *self.member.lock(), member);
         if before.address != member.address {
             self.moved.notify_one();
         }
@@ -119,10 +120,6 @@ impl Peer {
         self.current.subscribe()
     }
 
-    fn connections(&self) -> MutexGuard<'_, Connections> {
-        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds a connection and uses it for sending. Returns the connections to end with [`close_superseded`], or `None`
     /// if the peer is not a member any more.
     ///
@@ -130,7 +127,7 @@ impl Peer {
     /// If both nodes dialled at once, they may disagree about which connection is the newest. So only the node with the
     /// lower id closes the others.
     pub(super) fn add_connection(&self, connection: &Connection) -> Option<Vec<Connection>> {
-        let mut connections = self.connections();
+        let mut connections = self.connections.lock();
         // A handshake can finish after the peer was removed, too late for `retire` to close its connection.
         if connections.retired {
             connection.close(code::NOT_A_MEMBER, b"not a member any more");
@@ -146,7 +143,7 @@ impl Peer {
 
     /// Uses another connection for sending, if there is one.
     pub(super) fn deprioritize(&self, connection: &Connection) {
-        let mut connections = self.connections();
+        let mut connections = self.connections.lock();
         let of = |open: &Connection| open.stable_id() == connection.stable_id();
         if let Some(place) = connections.open.iter().position(of) {
             connections.open[..=place].rotate_right(1);
@@ -155,7 +152,7 @@ impl Peer {
     }
 
     pub(super) fn remove_connection(&self, connection: &Connection) {
-        let mut connections = self.connections();
+        let mut connections = self.connections.lock();
         connections.open.retain(|open| open.stable_id() != connection.stable_id());
         self.update_current(&connections);
     }
@@ -178,7 +175,7 @@ impl Peer {
 
     /// Ties tasks to the peer: they are aborted when it is removed.
     pub(super) fn own_tasks(&self, tasks: impl IntoIterator<Item = AbortHandle>) {
-        let mut connections = self.connections();
+        let mut connections = self.connections.lock();
         if connections.retired {
             tasks.into_iter().for_each(|task| task.abort())
         } else {
@@ -188,7 +185,7 @@ impl Peer {
 
     /// Closes all connections and aborts all tasks of a removed peer.
     pub(super) fn retire(&self, code: VarInt, reason: &[u8]) {
-        let mut connections = self.connections();
+        let mut connections = self.connections.lock();
         connections.retired = true;
         connections.tasks.drain(..).for_each(|task| task.abort());
         connections.open.drain(..).for_each(|connection| connection.close(code, reason));
@@ -196,7 +193,7 @@ impl Peer {
     }
 
     pub(super) fn count(&self, update: impl FnOnce(&mut PeerCounters)) {
-        update(&mut self.counters.lock().unwrap_or_else(PoisonError::into_inner));
+        update(&mut self.counters.lock());
     }
 
     /// Returns how many connections there were.
@@ -206,7 +203,7 @@ impl Peer {
 
     pub(super) fn counters(&self) -> PeerCounters {
         let rtt = self.connection().map(|connection| connection.rtt());
-        let counters = self.counters.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let counters = self.counters.lock().clone();
         let connections = self.connections_made();
         let rtt_us = rtt.map(|rtt| rtt.as_micros() as u64);
         let version = self.connection().as_ref().and_then(negotiated_version);

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
+use parking_lot::{Mutex, RwLock};
 use quinn::{ClientConfig, Connection, Endpoint};
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
@@ -52,17 +53,17 @@ pub(super) struct Shared {
 
 impl Shared {
     pub(super) fn peer(&self, id: NodeId) -> Option<Arc<Peer>> {
-        self.peers.read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
+        self.peers.read().get(&id).cloned()
     }
 
     /// Returns whether a member has an address. This node's supervisors dial from the loopback address.
     pub(super) fn is_member_address(&self, address: IpAddr) -> bool {
-        let peers = self.peers.read().unwrap_or_else(PoisonError::into_inner);
+        let peers = self.peers.read();
         address.is_loopback() || peers.values().any(|peer| peer.address().ip() == address)
     }
 
     pub(super) fn client(&self) -> ClientConfig {
-        self.client.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.client.read().clone()
     }
 
     pub(super) fn inbox(&self, channel: Channel) -> &mpsc::Sender<Incoming> {
@@ -70,7 +71,7 @@ impl Shared {
     }
 
     pub(super) fn end(&self) {
-        let peers = std::mem::take(&mut *self.peers.write().unwrap_or_else(PoisonError::into_inner));
+        let peers = std::mem::take(&mut *self.peers.write());
         peers.into_values().for_each(|peer| peer.retire(code::ENDED, b"the agent stops"));
         self.endpoint.close(code::ENDED, b"the agent stops");
     }

@@ -5,8 +5,8 @@
 
 use std::io;
 use std::net::UdpSocket;
-use std::sync::{PoisonError, RwLock};
 
+use parking_lot::RwLock;
 use quinn::Connection;
 use redirector_base::node::NodeId;
 
@@ -41,12 +41,12 @@ impl SupervisorCredentials {
     /// TLS rejects the identity. The old certificate then stays in use, but the new list of keys applies.
     pub fn renew(&self, identity: &Identity) -> Result<(), StartError> {
         self.keys.set(identity.member_keys.clone());
-        *self.configs.write().unwrap_or_else(PoisonError::into_inner) = tls::supervisor_configs(identity)?;
+        *self.configs.write() = tls::supervisor_configs(identity)?;
         Ok(())
     }
 
     fn configs(&self) -> Configs {
-        self.configs.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.configs.read().clone()
     }
 
     /// Opens a socket at all addresses of the host. With port 0, the kernel chooses a port.

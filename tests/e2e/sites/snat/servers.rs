@@ -3,14 +3,15 @@
 use std::collections::HashSet;
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use std::{slice, thread};
 
 use anyhow::{Context as _, Result, ensure};
 use lab::testbed::Host;
+use parking_lot::Mutex;
 use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover, set_socket_recv_buffer_size_force};
 use socket2::{Domain, SockRef, Socket, Type};
 
@@ -123,7 +124,7 @@ impl DatagramServer {
                     state.private_requests.store(private.len(), Ordering::Relaxed);
                 }
                 Ok((length @ 1.., source)) => {
-                    state.sources.lock().unwrap_or_else(PoisonError::into_inner).insert(source);
+                    state.sources.lock().insert(source);
                     let _ = socket.send_to(&buffer[..length], source);
                 }
                 _ => {}
@@ -148,7 +149,7 @@ impl DatagramServer {
 
     /// Returns how many ports of this address have sent other datagrams.
     pub(super) fn ports_of(&self, address: IpAddr) -> usize {
-        let sources = self.state.sources.lock().unwrap_or_else(PoisonError::into_inner);
+        let sources = self.state.sources.lock();
         sources.iter().filter(|source| source.ip() == address).count()
     }
 }

@@ -18,7 +18,6 @@ pub mod standby;
 
 use std::io::{IsTerminal, Write, stdout};
 use std::path::PathBuf;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -26,6 +25,7 @@ use anyhow::{Context, Result, bail};
 use failover::FailoverReport;
 use flow_routes::{Check, FlowRoutes};
 use maps::Maps;
+use parking_lot::Mutex;
 use serde::Serialize;
 use xtask::user;
 
@@ -152,14 +152,14 @@ fn send(lab: &Lab, config: &Config) -> Result<(LoadReport, Vec<Response>)> {
     let replies = Mutex::new(Vec::new());
     let received = AtomicU64::new(0);
     let record_reply = |_, response: &Response| {
-        replies.lock().expect("no thread panics while it records a reply").push(response.clone());
+        replies.lock().push(response.clone());
         progress(received.fetch_add(1, Ordering::Relaxed) + 1, u64::from(total));
     };
     let report = lab.client().run(|| load.run_until(&AtomicBool::new(false), record_reply))?;
     if stdout().is_terminal() {
         println!();
     }
-    Ok((report, replies.into_inner().expect("no thread panics while it records a reply")))
+    Ok((report, replies.into_inner()))
 }
 
 fn progress(received: u64, total: u64) {

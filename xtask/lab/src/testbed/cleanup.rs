@@ -4,10 +4,10 @@
 //! program that the lab starts would inherit the signal mask.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 
 use anyhow::{Context as _, Result};
+use parking_lot::Mutex;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use signal_hook::low_level::emulate_default_handler;
@@ -20,7 +20,7 @@ static OWNED: Mutex<Option<BTreeSet<String>>> = Mutex::new(None);
 
 /// Registers a lab that ends with this process.
 pub(super) fn own(lab: &str) -> Result<()> {
-    let mut owned = OWNED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut owned = OWNED.lock();
     let owned = match &mut *owned {
         Some(owned) => owned,
         none => {
@@ -35,7 +35,7 @@ pub(super) fn own(lab: &str) -> Result<()> {
 
 /// Unregisters a lab, since it shall outlive this process or is already down.
 pub(super) fn disown(lab: &str) {
-    if let Some(owned) = &mut *OWNED.lock().unwrap_or_else(PoisonError::into_inner) {
+    if let Some(owned) = &mut *OWNED.lock() {
         owned.remove(lab);
     }
 }
@@ -44,7 +44,7 @@ pub(super) fn disown(lab: &str) {
 pub(super) fn take_down(lab: &str) -> Result<()> {
     // After a signal, the test may fail and drop its lab. It must not remove the logs while they are copied.
     static TAKING_DOWN: Mutex<()> = Mutex::new(());
-    let _taking_down = TAKING_DOWN.lock().unwrap_or_else(PoisonError::into_inner);
+    let _taking_down = TAKING_DOWN.lock();
 
     if let Err(error) = super::logs::save_for_test(lab) {
         eprintln!("cannot save the logs of the lab `{lab}`: {error:#}");
@@ -54,7 +54,7 @@ pub(super) fn take_down(lab: &str) -> Result<()> {
 
 fn clean_up_on(mut signals: Signals) {
     for signal in signals.forever() {
-        let owned = OWNED.lock().unwrap_or_else(PoisonError::into_inner).clone().unwrap_or_default();
+        let owned = OWNED.lock().clone().unwrap_or_default();
         for lab in owned {
             eprintln!("received a signal: taking down the lab `{lab}`");
             let mut result = Ok(());

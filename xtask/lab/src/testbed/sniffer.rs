@@ -6,12 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
 use redirector_base::net::interface::index;
 use redirector_base::net::packet_socket;
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
@@ -83,7 +84,7 @@ impl Sniffer {
 
     /// Returns the last host that has received a flow's first packet so far.
     pub fn last_hop(&self, flow: &Flow) -> Option<String> {
-        self.routes.lock().unwrap_or_else(PoisonError::into_inner).get(flow)?.hops.last().cloned()
+        self.routes.lock().get(flow)?.hops.last().cloned()
     }
 
     /// Returns the routes of all frames delivered so far.
@@ -93,7 +94,7 @@ impl Sniffer {
     pub fn finish(self) -> Result<Routes> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().unwrap_or_else(|payload| std::panic::resume_unwind(payload))?;
-        Ok(self.routes.lock().unwrap_or_else(PoisonError::into_inner).clone())
+        Ok(self.routes.lock().clone())
     }
 }
 
@@ -130,7 +131,7 @@ fn record_routes(
         let Some((flow, tunnelled)) = syn_flow(frame).filter(|(flow, _)| !nodes.contains(&flow.0.ip())) else {
             continue;
         };
-        let mut routes = routes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut routes = routes.lock();
         let route = routes.entry(flow).or_default();
         if route.hops.last() != Some(host) {
             route.hops.push(host.clone());

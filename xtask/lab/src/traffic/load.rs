@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::{Response, fetch};
@@ -79,14 +79,14 @@ impl Load {
                         if let Ok(response) = &result {
                             on_response(number, response);
                         }
-                        let mut outcome = outcome.lock().expect("no thread panics while it counts");
+                        let mut outcome = outcome.lock();
                         let (report, times) = &mut *outcome;
                         report.count(result, started.elapsed(), late, times);
                     }
                 });
             }
         });
-        let (mut report, mut times) = outcome.into_inner().expect("no thread panics while it counts");
+        let (mut report, mut times) = outcome.into_inner();
         times.sort_unstable();
         let at = |share: f64| times.get((times.len() as f64 * share) as usize).copied().unwrap_or_default();
         report.median_us = at(0.5);

@@ -1,12 +1,12 @@
 //! Clients that record each request, so that it can be evaluated against the times of faults.
 
 use std::net::{SocketAddr, UdpSocket};
-use std::sync::RwLock;
 use std::sync::mpsc::Sender;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
+use parking_lot::RwLock;
 
 use super::{KeptConnection, ask, fetch};
 use crate::testbed::client_addresses;

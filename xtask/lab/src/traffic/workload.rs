@@ -8,12 +8,13 @@
 //! | writers to PostgreSQL | acknowledged writes that were lost | [`Workload::check_writes`] |
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender};
-use std::sync::{Arc, RwLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use parking_lot::RwLock;
 
 use super::recorded::{Client, IdleClient};
 use super::writers::{WriteReport, Writers};

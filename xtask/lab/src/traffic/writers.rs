@@ -4,12 +4,13 @@
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use parking_lot::Mutex;
 
 use super::postgres::PostgresSession;
 
@@ -73,19 +74,19 @@ impl Writers {
     }
 
     pub(super) fn acknowledged(&self) -> usize {
-        self.0.lock().ids.len()
+        self.0.acknowledgements.lock().ids.len()
     }
 
     /// Compares the table with the writes that were acknowledged before this call.
     pub(super) fn check(&self) -> Result<WriteReport> {
-        let ids = self.0.lock().ids.clone();
+        let ids = self.0.acknowledgements.lock().ids.clone();
         let rows = PostgresSession::open(self.0.target, TABLE_TIMEOUT)?
             .query("select id from writes where data = md5(id::text)")?;
         let found = rows.iter().map(|id| id.parse()).collect::<Result<HashSet<u64>, _>>()?;
         Ok(WriteReport {
             acknowledged: ids.len(),
             lost: ids.into_iter().filter(|id| !found.contains(id)).collect(),
-            longest_gap: std::mem::take(&mut self.0.lock().longest_gap),
+            longest_gap: std::mem::take(&mut self.0.acknowledgements.lock().longest_gap),
         })
     }
 }
@@ -97,10 +98,6 @@ impl Drop for Writers {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Acknowledgements> {
-        self.acknowledgements.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn write_until_stopped(&self) {
         while !self.is_stopped.load(Ordering::Relaxed) {
             // Faults end sessions. A write without a response may or may not have been committed.
@@ -115,7 +112,7 @@ impl Shared {
         for _ in 0..SESSION_WRITES {
             let id = self.next_id.fetch_add(1, Ordering::Relaxed);
             session.query(&format!("insert into writes values ({id}, md5('{id}'))"))?;
-            self.lock().record(id);
+            self.acknowledgements.lock().record(id);
             thread::sleep(PAUSE);
         }
         Ok(())

@@ -12,12 +12,13 @@ mod thread;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coordinator::{Coordinator, PlannerConfig};
 use crossbeam::atomic::AtomicCell;
 use crossbeam::channel::{TrySendError, bounded};
+use parking_lot::Mutex;
 use redirector_base::breaker::Breaker;
 use redirector_base::clock::Time;
 use redirector_base::node::{NodeId, name};
@@ -207,7 +208,7 @@ impl Handle {
 
     /// Returns the events. The first caller also gets those since the start.
     pub fn events(&self) -> broadcast::Receiver<Event> {
-        let first = self.first.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let first = self.first.lock().take();
         first.unwrap_or_else(|| self.events.subscribe())
     }
 

@@ -9,8 +9,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use redirector_base::clock::Time;
 use redirector_dataplane::desired::checks::CheckedHost;
 
@@ -31,13 +31,13 @@ pub(super) struct Symptoms(Mutex<HashMap<CheckedHost, BTreeMap<Symptom, Time>>>)
 
 impl Symptoms {
     pub(super) fn note(&self, host: &CheckedHost, symptom: Symptom, until: Time) {
-        let mut hosts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut hosts = self.0.lock();
         hosts.entry(host.clone()).or_default().insert(symptom, until);
     }
 
     /// Returns the symptoms that still count, and forgets the others.
     pub(super) fn present(&self, now: Time) -> HashMap<CheckedHost, Vec<Symptom>> {
-        let mut hosts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut hosts = self.0.lock();
         hosts.retain(|_, symptoms| {
             symptoms.retain(|_, until| now < *until);
             !symptoms.is_empty()

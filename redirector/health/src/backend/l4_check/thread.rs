@@ -5,11 +5,12 @@ use std::io::{self, Read as _};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path as FilePath, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use aya::maps::{Array, MapData};
+use parking_lot::Mutex;
 use redirector_base::clock::{Time, sleep_until};
 use redirector_base::net::packet_socket::PacketSocket;
 use redirector_base::net::reserved_port::ReservedPorts;
@@ -112,7 +113,7 @@ impl L4Checker {
                 let snat = SnatChecks::open(&self.directory, running.secret)?;
                 running.shared.snat.get_or_init(|| snat);
             }
-            *running.shared.plan.lock().unwrap_or_else(PoisonError::into_inner) = Some(self.checks.clone());
+            *running.shared.plan.lock() = Some(self.checks.clone());
         }
         Ok(paths)
     }
@@ -198,7 +199,7 @@ impl Work {
     }
 
     fn take_plan(&mut self) {
-        let Some(mut plan) = self.shared.plan.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
+        let Some(mut plan) = self.shared.plan.lock().take() else { return };
         let now = Time::now();
         let count = plan.len() as f64;
         let least = L4CheckTiming::least_interval(plan.values().map(HostResults::len).sum());

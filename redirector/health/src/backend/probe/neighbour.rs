@@ -7,8 +7,8 @@ use std::collections::HashMap;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::{BorrowedFd, OwnedFd};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use redirector_base::net::arp_nd::packet::Mac;
 use redirector_base::net::arp_nd::socket::Segment;
 use redirector_base::net::socket::register;
@@ -59,12 +59,12 @@ impl NeighbourProber {
     /// Closes the sockets that none of these targets needs.
     pub(super) fn retain<'a>(&self, targets: impl Iterator<Item = &'a Target>) {
         let probed: Vec<&Target> = targets.filter(|target| target.probe.request == ProbeKind::Neighbour).collect();
-        self.queues()
-            .retain(|(name, mac), _| probed.iter().any(|target| target.interface == *name && target.mac == *mac));
+        let mut queues = self.queues.lock();
+        queues.retain(|(name, mac), _| probed.iter().any(|target| target.interface == *name && target.mac == *mac));
     }
 
     fn send(&self, target: &Target) -> oneshot::Receiver<io::Result<()>> {
-        let mut queues = self.queues();
+        let mut queues = self.queues.lock();
         let queue = queues.entry((target.interface.clone(), target.mac)).or_insert_with(|| {
             let (queue, requests) = mpsc::unbounded_channel();
             tokio::spawn(serve_interface(target.interface.clone(), target.mac, requests));
@@ -74,10 +74,6 @@ impl NeighbourProber {
         // If the task has ended, the receiver reports it.
         let _ = queue.send(Request { next_hop: target.next_hop, reply });
         result
-    }
-
-    fn queues(&self) -> MutexGuard<'_, Queues> {
-        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

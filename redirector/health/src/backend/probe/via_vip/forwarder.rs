@@ -5,9 +5,10 @@ use std::fs::File;
 use std::io::{self, Read, Write as _};
 use std::net::SocketAddr;
 use std::os::fd::AsRawFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use aya::maps::{Array, MapData};
+use parking_lot::Mutex;
 use redirector_base::net::packet::{IpPacket, port};
 use redirector_base::net::packet_socket::PacketSocket;
 use redirector_base::net::socket::register;
@@ -35,7 +36,8 @@ pub(super) struct Forwarder {
     /// The interface of the namespace.
     interface: AsyncFd<File>,
     neighbours: Array<MapData, u64>,
-    routes: Mutex<HashMap<u16, Route>>,
+    /// Routes by the port of this node.
+    pub(super) routes: Mutex<HashMap<u16, Route>>,
 }
 
 impl Forwarder {
@@ -43,11 +45,6 @@ impl Forwarder {
     pub(super) fn new(interface: File, neighbours: Array<MapData, u64>) -> io::Result<Self> {
         let interface = register(interface)?;
         Ok(Self { interface, neighbours, routes: Mutex::default() })
-    }
-
-    /// Returns the routes by the port of this node.
-    pub(super) fn routes(&self) -> MutexGuard<'_, HashMap<u16, Route>> {
-        self.routes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sends all packets of the namespace.
@@ -64,7 +61,7 @@ impl Forwarder {
     /// Sends a packet over its path. Returns `None` if it has none.
     fn send(&self, packet: &[u8], frame: &mut Vec<u8>) -> Option<()> {
         let source = port(IpPacket::read(packet)?.bytes, 0)?;
-        let routes = self.routes();
+        let routes = self.routes.lock();
         let route = routes.get(&source)?;
         // Without its MAC address, the next hop does not get clients' packets, either.
         let mac = self.neighbours.get(&route.neighbour, 0).ok().filter(|word| word & RESOLVED != 0)?;
@@ -84,7 +81,7 @@ impl Forwarder {
                 (port(quoted.bytes, 0)?, SocketAddr::new(quoted.target, port(quoted.bytes, 2)?))
             }
         };
-        self.routes().get(&own).filter(|route| route.vip == vip)?;
+        self.routes.lock().get(&own).filter(|route| route.vip == vip)?;
         finish_checksum(packet)?;
         // A packet that the kernel does not accept counts as lost.
         self.interface.get_ref().write(packet).ok().map(drop)

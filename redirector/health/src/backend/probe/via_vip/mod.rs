@@ -145,7 +145,7 @@ impl VipConnector {
             getrandom::fill(&mut number)?;
             let own = PORTS.value | u16::from_ne_bytes(number) & !PORTS.mask;
             let source = SocketAddr::new(vip.source, own);
-            let mut routes = self.shared.forwarder.routes();
+            let mut routes = self.shared.forwarder.routes.lock();
             if let hash_map::Entry::Vacant(free) = routes.entry(own)
                 && let Ok(reserved) = mute(kind, source)
             {
@@ -186,6 +186,6 @@ impl VipConnection {
 
 impl Drop for VipConnection {
     fn drop(&mut self) {
-        self.shared.forwarder.routes().remove(&self.source.port());
+        self.shared.forwarder.routes.lock().remove(&self.source.port());
     }
 }
