@@ -88,7 +88,7 @@ impl Check {
             return Ok(None);
         };
         let advice = format!("run `{} upgrade check` there to see why", path.display());
-        let build = ask(&store.binary(&digest), &file).await;
+        let build = run_self_check(&store.binary(&digest), &file).await;
         let build = build.map_err(|error| anyhow::anyhow!("the new binary fails its check ({error:#}): {advice}"))?;
         ensure!(
             build.cluster_versions.contains(cluster_version),
@@ -108,8 +108,9 @@ fn copy_unless_own(store: &Store, named: Option<&Path>) -> Result<Option<Digest>
         check_trust(&path)?;
     }
     let mut binary = File::open(&path).with_context(|| format!("cannot open {}", path.display()))?;
-    let new =
-        store.keep(&mut binary).with_context(|| format!("cannot copy {} to the data directory", path.display()))?;
+    let new = store
+        .save_binary(&mut binary)
+        .with_context(|| format!("cannot copy {} to the data directory", path.display()))?;
     Ok((new != digest(Path::new(OWN_BINARY)).context("cannot read the running binary")?).then_some(new))
 }
 
@@ -137,7 +138,7 @@ pub(super) fn check_trust(path: &Path) -> Result<()> {
 }
 
 /// Runs the check of a binary. Its errors go to this agent's log only, since they may quote keys.
-async fn ask(binary: &Path, file: &Path) -> Result<Build> {
+async fn run_self_check(binary: &Path, file: &Path) -> Result<Build> {
     let mut command = Command::new(binary);
     command.args(["upgrade", "--dry-run", "-o", "json", "--config"]).arg(file).stdin(Stdio::null()).kill_on_drop(true);
     let Ok(output) = timeout(CHECK_TIMEOUT, command.output()).await else { bail!("no result in {CHECK_TIMEOUT:?}") };

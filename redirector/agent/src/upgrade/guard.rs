@@ -128,19 +128,19 @@ async fn run_trial(
 async fn watch(child: &mut Child, trial: &Trial, signals: &mut ProcessSignals) -> Result<Option<Verdict>> {
     let mut lines = BufReader::new(child.stdout.take().context("the new binary has no output")?).lines();
     // It validates itself in three steps, and is watched in two.
-    let end = Time::now() + trial.timeout.saturating_mul(3) + trial.watch.saturating_mul(2) + COMMIT_TIME;
+    let deadline = Time::now() + trial.timeout.saturating_mul(3) + trial.watch.saturating_mul(2) + COMMIT_TIME;
     let mut ticks = interval(TICK);
-    let mut heard_at = Time::now();
+    let mut last_keepalive = Time::now();
     let reason = loop {
         tokio::select! {
             Ok(Some(line)) = lines.next_line() => match serde_json::from_str::<ToGuard>(&line) {
-                Ok(ToGuard::Keepalive) => heard_at = Time::now(),
+                Ok(ToGuard::Keepalive) => last_keepalive = Time::now(),
                 Ok(ToGuard::Keep) => return Ok(Some(Verdict::Kept)),
                 Ok(ToGuard::GiveUp(reason)) => break reason,
                 Err(_) => {}
             },
             status = child.wait() => break format!("the new binary has crashed ({})", status?),
-            asked = signals.next() => match asked {
+            received = signals.next() => match received {
                 ProcessSignal::Reload => signal(child, Signal::HUP),
                 ProcessSignal::Stop => {
                     systemd::stopping();
@@ -149,11 +149,11 @@ async fn watch(child: &mut Child, trial: &Trial, signals: &mut ProcessSignals) -
             },
             _ = ticks.tick() => {
                 systemd::watchdog();
-                if heard_at.elapsed() > trial.timeout {
+                if last_keepalive.elapsed() > trial.timeout {
                     signal(child, Signal::KILL);
                     break format!("the new binary hangs: no keepalive for {:?}", trial.timeout);
                 }
-                if Time::now() > end {
+                if Time::now() > deadline {
                     break "the new binary does not finish its validation".to_owned();
                 }
             }

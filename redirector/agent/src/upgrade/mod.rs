@@ -1,4 +1,4 @@
-//! This member's part of a rolling upgrade. The leader moves the committed record on by the reports of this module.
+//! This member's part of a rolling upgrade. The leader advances the upgrade based on the reports of this module.
 //!
 //! ```text
 //! old agent ─ exec ─► guard, of the old binary ─ exec ─► agent of the binary that has won
@@ -9,7 +9,7 @@
 //!
 //! | file | part |
 //! |---|---|
-//! | `node.rs` | what a node knows about itself and its peers |
+//! | `node.rs` | whether this node and its peers are ready for the upgrade |
 //! | `turn.rs` | the steps of an agent without a guard: check, restart, and the result |
 //! | `trial.rs` | the steps of an agent on trial: validate, watch, keep or give up |
 //! | `check.rs` | the check of a binary before it runs |
@@ -52,14 +52,14 @@ const NO_QUORUM: &str = "it has no quorum";
 /// What a member knows about itself and its peers during its turn.
 #[derive(Debug, Default)]
 pub(super) struct Condition {
-    /// Why the member does not work fully now.
-    flaw: Option<String>,
+    /// Why the member is not ready, for example because it is still syncing.
+    not_ready: Option<String>,
     /// Why the other nodes cannot carry its load now.
-    shortage: Option<String>,
+    capacity_shortfall: Option<String>,
     /// Why a drain would break connections.
-    drain_harm: Option<String>,
+    drain_impact: Option<String>,
     /// Why packets would be lost while the drained node has no data plane.
-    unload_harm: Option<String>,
+    unload_impact: Option<String>,
     /// Whether another node could get its slots.
     can_drain: bool,
     /// False for a witness.
@@ -72,14 +72,14 @@ pub(super) struct Condition {
 impl Condition {
     /// Returns the condition of a witness.
     pub(super) fn of_witness(has_quorum: bool) -> Self {
-        Self { flaw: (!has_quorum).then(|| NO_QUORUM.to_owned()), ..Self::default() }
+        Self { not_ready: (!has_quorum).then(|| NO_QUORUM.to_owned()), ..Self::default() }
     }
 }
 
 /// Counters of clients' packets.
 #[derive(Clone, Copy, Debug, Default)]
 struct PacketCounts {
-    /// Packets that XDP has sent on.
+    /// Packets that XDP has forwarded.
     forwarded: u64,
     /// Packets that it has dropped for a reason that no configuration asks for.
     dropped: u64,
@@ -122,7 +122,7 @@ impl Upgrade {
         };
     }
 
-    /// Returns what the leader must know.
+    /// Returns the progress of this member's turn, for the leader.
     pub(super) fn report(&self) -> Option<TurnReport> {
         self.report.clone()
     }

@@ -1,4 +1,4 @@
-//! What a node knows about itself and its peers during its turn, and what an operator asks it for.
+//! Checks whether this node is ready for its upgrade, and proposes the operator's upgrade commands.
 
 use redirector_base::node::name;
 use redirector_config::Advertise;
@@ -13,12 +13,12 @@ use super::{Condition, NO_QUORUM, PacketCounts};
 use crate::Agent;
 use crate::change::outcome::{ApplyError, PendingChange, summary};
 
-/// The reasons of packets that go on.
+/// The reasons that count a packet as forwarded.
 const FORWARDED: [Reason; 5] =
     [Reason::Served, Reason::Delivered, Reason::NatReply, Reason::Forwarded, Reason::ForwardedFinal];
 
-/// The reasons of drops that no configuration asks for. A faulty binary may cause them.
-const FAULTS: [Reason; 12] = [
+/// Drop reasons that no configuration asks for, so they point to a faulty binary.
+const UNEXPECTED_DROPS: [Reason; 12] = [
     Reason::MalformedEthernet,
     Reason::MalformedIpv4,
     Reason::MalformedIpv6,
@@ -33,10 +33,10 @@ const FAULTS: [Reason; 12] = [
     Reason::ForwardBadAuth,
 ];
 
-/// Returns whether nodes with these loads stay below a limit when they share one more. All are in per cent.
-pub(super) fn can_carry(loads: &[u8], more: u8, limit: u8) -> bool {
-    let each = usize::from(more).div_ceil(loads.len().max(1));
-    !loads.is_empty() && loads.iter().all(|load| usize::from(*load) + each < usize::from(limit))
+/// Returns whether nodes with these `loads` stay below `limit` when they share `extra_load`. All are in per cent.
+pub(super) fn can_carry(loads: &[u8], extra_load: u8, limit: u8) -> bool {
+    let extra_per_node = usize::from(extra_load).div_ceil(loads.len().max(1));
+    !loads.is_empty() && loads.iter().all(|load| usize::from(*load) + extra_per_node < usize::from(limit))
 }
 
 impl Agent {
@@ -59,14 +59,14 @@ impl Agent {
         let sum = |reasons: &[Reason]| reasons.iter().filter_map(|reason| counts.get(*reason as usize)).sum::<u64>();
         let packet_test = || PacketTest::new(config, &data_plane.desired, &data_plane.directory);
         Condition {
-            flaw: self.flaw(state),
-            shortage: self.shortage(state),
-            drain_harm: if can_drain { self.drain_harm(state) } else { Some("this is the only node".to_owned()) },
-            unload_harm: unrouted.map(|vip| format!("a drain does not stop the routes to {}", vip.address)),
+            not_ready: self.not_ready_reason(state),
+            capacity_shortfall: self.capacity_shortfall(state),
+            drain_impact: if can_drain { self.drain_impact(state) } else { Some("this is the only node".to_owned()) },
+            unload_impact: unrouted.map(|vip| format!("a drain does not stop the routes to {}", vip.address)),
             can_drain,
             has_data_plane: true,
             packet_test: self.serves(state).then(packet_test).flatten(),
-            packets: PacketCounts { forwarded: sum(&FORWARDED), dropped: sum(&FAULTS) },
+            packets: PacketCounts { forwarded: sum(&FORWARDED), dropped: sum(&UNEXPECTED_DROPS) },
         }
     }
 
@@ -79,8 +79,8 @@ impl Agent {
         is_up && self.host.is_attached && self.cluster.liveness.controller.own() != SelfState::Syncing
     }
 
-    /// Returns why this node does not work fully.
-    fn flaw(&self, state: &ClusterState) -> Option<String> {
+    /// Returns why this node is not ready.
+    fn not_ready_reason(&self, state: &ClusterState) -> Option<String> {
         let config = &self.config.running;
         let own = self.config_response();
         let consensus = self.cluster.consensus.as_ref().filter(|consensus| consensus.overview().status.has_quorum);
@@ -104,16 +104,17 @@ impl Agent {
         }
     }
 
-    /// Returns whether this node is due to own slots, and owns none. A watch would see no packets then.
+    /// Returns whether this node should own slots, but owns none yet. A trial would see no traffic then.
     fn lacks_slots(&self, state: &ClusterState) -> bool {
         let me = self.config.running.node.id;
         let is_watched = state.watched_node() == Some(me);
-        let is_due = state.members.get(&me).is_some_and(|member| member.weight > 0 && (is_watched || !member.draining));
-        is_due && !self.data_plane.desired.slots.iter().any(|slot| slot.ranks[0] == me.0)
+        let should_own_slots =
+            state.members.get(&me).is_some_and(|member| member.weight > 0 && (is_watched || !member.draining));
+        should_own_slots && !self.data_plane.desired.slots.iter().any(|slot| slot.ranks[0] == me.0)
     }
 
     /// Returns why the other nodes cannot carry this node's load.
-    fn shortage(&self, state: &ClusterState) -> Option<String> {
+    fn capacity_shortfall(&self, state: &ClusterState) -> Option<String> {
         let config = &self.config.running;
         let liveness = &self.cluster.liveness;
         // The other nodes already carry the load of a drained node.
@@ -133,7 +134,7 @@ impl Agent {
     }
 
     /// Returns why a drain of this node would break connections. The instance of a standby group switches over first.
-    fn drain_harm(&self, state: &ClusterState) -> Option<String> {
+    fn drain_impact(&self, state: &ClusterState) -> Option<String> {
         if let Some(held) = self.floating_status().iter().find(|status| status.is_held) {
             Some(format!("this node holds the floating VIP {}", held.group.vips[0]))
         } else if self.data_plane.desired.local_pools().any(|pool| !state.groups.contains_key(pool)) {

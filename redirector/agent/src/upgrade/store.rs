@@ -103,8 +103,8 @@ impl Store {
         pin_lock::hold(&self.0)
     }
 
-    /// Copies a binary.
-    pub(super) fn keep(&self, binary: &mut File) -> io::Result<Digest> {
+    /// Copies a binary into the store, and returns its digest.
+    pub(super) fn save_binary(&self, binary: &mut File) -> io::Result<Digest> {
         fs::create_dir_all(self.0.join("next"))?;
         let next = self.0.join("next/redirector");
         let mut copy = OpenOptions::new().write(true).create(true).truncate(true).mode(0o700).open(&next)?;
@@ -135,16 +135,16 @@ impl Store {
         if digest(started)? == *installed && self.binary(copy).exists() {
             return Ok(Some(self.binary(copy)));
         }
-        self.tidy(&Record { substitute: None, ..record }).map(|()| None)
+        self.write_and_prune(&Record { substitute: None, ..record }).map(|()| None)
     }
 
     /// Forgets the trial of a turn that is over.
     pub(super) fn end_turn(&self) -> io::Result<()> {
-        if self.0.exists() { self.tidy(&Record { trial: None, ..self.read() }) } else { Ok(()) }
+        if self.0.exists() { self.write_and_prune(&Record { trial: None, ..self.read() }) } else { Ok(()) }
     }
 
     /// Stores a record, and removes all copies but its substitute.
-    fn tidy(&self, record: &Record) -> io::Result<()> {
+    fn write_and_prune(&self, record: &Record) -> io::Result<()> {
         let written = self.write(record);
         // On a full disk, the next record needs the space of the copies.
         let needed = record.substitute.as_ref().map(|substitute| self.0.join(&substitute.copy.0));

@@ -16,7 +16,7 @@ use super::check::{Build, Checked, check_trust};
 use super::node::can_carry;
 use super::process::ToGuard;
 use super::store::{Digest, FORMAT, Record, Store, Substitute, Trial, Verdict};
-use super::trial::{Observation, TrialStateMachine, excessive_drops, first_loss};
+use super::trial::{Observation, TrialStateMachine, excessive_drops, first_regression};
 use super::turn::{Action, Attempt, next_action};
 use super::{Condition, PacketCounts};
 
@@ -53,9 +53,9 @@ fn trial(old: &Digest, new: &Digest) -> Trial {
 
 #[test]
 fn node_drains_unless_that_breaks_connections() {
-    let harmed = || Condition { drain_harm: Some(why()), ..node() };
+    let harmed = || Condition { drain_impact: Some(why()), ..node() };
     let alone = || Condition { can_drain: false, ..harmed() };
-    let routed = || Condition { unload_harm: Some(why()), ..node() };
+    let routed = || Condition { unload_impact: Some(why()), ..node() };
     for (label, condition, layout, force, expected) in [
         ("an ordinary node", node(), 0, false, Some(true)),
         ("the same with other maps", node(), 1, false, Some(true)),
@@ -80,8 +80,8 @@ fn node_drains_unless_that_breaks_connections() {
 
 #[test]
 fn agent_without_a_guard_acts_by_step_and_attempt() {
-    let flawed = || Condition { flaw: Some(why()), ..node() };
-    let short = Condition { shortage: Some(why()), ..node() };
+    let flawed = || Condition { not_ready: Some(why()), ..node() };
+    let short = Condition { capacity_shortfall: Some(why()), ..node() };
     let kept = Attempt::Ended(Verdict::Kept);
     let rolled_back = Attempt::Ended(Verdict::RolledBack(why()));
     for (step, attempt, condition, expected) in [
@@ -109,7 +109,7 @@ fn agent_without_a_guard_acts_by_step_and_attempt() {
 }
 
 fn well(step: Step) -> Observation {
-    Observation { step: Some(step), is_handed_over: false, flaw: None, fault: None }
+    Observation { step: Some(step), is_handed_over: false, not_ready: None, failure: None }
 }
 
 fn run_trial(rows: Vec<(u64, Observation, ToGuard, TurnOutcome)>) {
@@ -121,7 +121,7 @@ fn run_trial(rows: Vec<(u64, Observation, ToGuard, TurnOutcome)>) {
 
 #[test]
 fn good_binary_is_watched_twice_and_kept() {
-    let flawed = |step| Observation { flaw: Some(why()), ..well(step) };
+    let flawed = |step| Observation { not_ready: Some(why()), ..well(step) };
     run_trial(vec![
         (0, flawed(Restarting), ToGuard::Keepalive, Waiting(why())),
         (59, well(Restarting), ToGuard::Keepalive, Done),
@@ -137,7 +137,7 @@ fn good_binary_is_watched_twice_and_kept() {
 
 #[test]
 fn failed_binary_gives_up_when_it_is_drained_or_cannot_be() {
-    let faulty = || (0, Observation { fault: Some(why()), ..well(Serving) }, ToGuard::Keepalive, Failed(why()));
+    let faulty = || (0, Observation { failure: Some(why()), ..well(Serving) }, ToGuard::Keepalive, Failed(why()));
     let give_up =
         |seconds, seen, reason: &str| (seconds, seen, ToGuard::GiveUp(reason.to_owned()), Failed(reason.into()));
     let drained = || Observation { is_handed_over: true, ..well(RollingBack) };
@@ -145,7 +145,7 @@ fn failed_binary_gives_up_when_it_is_drained_or_cannot_be() {
     run_trial(vec![faulty(), give_up(15, well(Keeping), "why")]);
     run_trial(vec![give_up(0, drained(), "the upgrade was stopped")]);
     run_trial(vec![give_up(0, Observation { step: None, ..drained() }, "the upgrade was stopped")]);
-    let flawed = || Observation { flaw: Some(why()), is_handed_over: true, ..well(Restarting) };
+    let flawed = || Observation { not_ready: Some(why()), is_handed_over: true, ..well(Restarting) };
     run_trial(vec![
         (0, flawed(), ToGuard::Keepalive, Waiting(why())),
         give_up(60, flawed(), "the new binary does not work after 60s: why"),
@@ -163,7 +163,7 @@ fn test_packets_must_come_as_far_as_before() {
         (of(Reach::Sent), Reaches::new(), false),
         (Reaches::new(), of(Reach::Dropped), false),
     ] {
-        assert_eq!(first_loss(&before, &now).is_some(), is_loss, "{before:?}, {now:?}");
+        assert_eq!(first_regression(&before, &now).is_some(), is_loss, "{before:?}, {now:?}");
     }
 }
 
@@ -190,7 +190,7 @@ fn start_runs_the_winner_until_another_binary_is_installed() {
     let installed = data.path().join("redirector");
     let install = |content: &str| {
         fs::write(&installed, content).unwrap();
-        store.keep(&mut File::open(&installed).unwrap()).unwrap()
+        store.save_binary(&mut File::open(&installed).unwrap()).unwrap()
     };
     let old = install("old");
     let new = install("new");

@@ -22,24 +22,24 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 const TEST_PACKETS: u16 = 4;
 const TEST_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Bad rounds in a row after which the binary has failed. A backend or a peer that dies causes fewer.
-const BAD_ROUNDS_MAX: u32 = 8;
+/// Consecutive failed rounds after which the binary has failed. A backend or a peer that dies causes fewer.
+const FAILED_ROUNDS_MAX: u32 = 8;
 
 /// The binary has failed if it drops more than this share of clients' packets, and at least this many.
 const DROPS_PERCENT_MAX: u64 = 1;
 const DROPS_MIN: u64 = 20;
 
-/// What an agent on trial knows.
+/// The input of one step of a trial.
 #[derive(Clone, Debug)]
 pub(super) struct Observation {
     /// `None`: the turn is over.
     pub(super) step: Option<Step>,
     /// Whether the node has no slots and VIPs to hand over first.
     pub(super) is_handed_over: bool,
-    /// Why it does not work fully now. That may pass.
-    pub(super) flaw: Option<String>,
-    /// Why it has failed.
-    pub(super) fault: Option<String>,
+    /// Why the node is not ready. This fails the trial only if it lasts until the timeout.
+    pub(super) not_ready: Option<String>,
+    /// Why the new binary has failed. This ends the trial.
+    pub(super) failure: Option<String>,
 }
 
 /// Decides about a trial, without I/O.
@@ -47,31 +47,31 @@ pub(super) struct Observation {
 pub(super) struct TrialStateMachine {
     watch: Duration,
     timeout: Duration,
-    flawed_since: Option<Time>,
-    /// The step, and when the agent was first without a flaw in it.
+    not_ready_since: Option<Time>,
+    /// The step, and when the agent first became ready in it.
     watched_since: Option<(Step, Time)>,
     failure: Option<(String, Time)>,
 }
 
 impl TrialStateMachine {
     pub(super) fn new(watch: Duration, timeout: Duration) -> Self {
-        Self { watch, timeout, flawed_since: None, watched_since: None, failure: None }
+        Self { watch, timeout, not_ready_since: None, watched_since: None, failure: None }
     }
 
-    /// Returns what the guard and the leader must know.
-    pub(super) fn advance(&mut self, seen: Observation, now: Time) -> (ToGuard, TurnOutcome) {
-        self.flawed_since = seen.flaw.is_some().then(|| self.flawed_since.unwrap_or(now));
+    /// Returns the message for the guard, and the outcome to report to the leader.
+    pub(super) fn advance(&mut self, observed: Observation, now: Time) -> (ToGuard, TurnOutcome) {
+        self.not_ready_since = observed.not_ready.is_some().then(|| self.not_ready_since.unwrap_or(now));
         if self.failure.is_none() {
-            self.failure = self.find_failure(&seen, now).map(|reason| (reason, now));
+            self.failure = self.find_failure(&observed, now).map(|reason| (reason, now));
         }
         if let Some((reason, since)) = &self.failure {
-            let must_wait = !seen.is_handed_over && now - *since < DRAIN_TIMEOUT;
+            let must_wait = !observed.is_handed_over && now - *since < DRAIN_TIMEOUT;
             let message = if must_wait { ToGuard::Keepalive } else { ToGuard::GiveUp(reason.clone()) };
             return (message, TurnOutcome::Failed(reason.clone()));
         }
-        let outcome = match (seen.step, seen.flaw) {
+        let outcome = match (observed.step, observed.not_ready) {
             (Some(Step::Keeping), _) => return (ToGuard::Keep, TurnOutcome::Working),
-            (_, Some(flaw)) => TurnOutcome::Waiting(flaw),
+            (_, Some(reason)) => TurnOutcome::Waiting(reason),
             (Some(step @ (Step::Watching | Step::Serving)), None) => {
                 let since = self.watched_since.filter(|(watched, _)| *watched == step).map_or(now, |(_, since)| since);
                 self.watched_since = Some((step, since));
@@ -82,20 +82,20 @@ impl TrialStateMachine {
         (ToGuard::Keepalive, outcome)
     }
 
-    fn find_failure(&self, seen: &Observation, now: Time) -> Option<String> {
-        let is_late = self.flawed_since.is_some_and(|since| now - since >= self.timeout);
-        match (seen.step, &seen.flaw) {
+    fn find_failure(&self, observed: &Observation, now: Time) -> Option<String> {
+        let has_timed_out = self.not_ready_since.is_some_and(|since| now - since >= self.timeout);
+        match (observed.step, &observed.not_ready) {
             (None | Some(Step::RollingBack), _) => Some("the upgrade was stopped".to_owned()),
-            (_, Some(flaw)) if is_late && seen.fault.is_none() => {
-                Some(format!("the new binary does not work after {:?}: {flaw}", self.timeout))
+            (_, Some(reason)) if has_timed_out && observed.failure.is_none() => {
+                Some(format!("the new binary does not work after {:?}: {reason}", self.timeout))
             }
-            _ => seen.fault.clone(),
+            _ => observed.failure.clone(),
         }
     }
 }
 
-/// Describes the first service whose test packets come less far than `before`.
-pub(super) fn first_loss(before: &Reaches, now: &Reaches) -> Option<String> {
+/// Describes the first service whose test packets do not get as far as `before`.
+pub(super) fn first_regression(before: &Reaches, now: &Reaches) -> Option<String> {
     let (service, reach) = now.iter().find(|(name, reach)| before.get(*name).is_some_and(|before| *reach < before))?;
     Some(match reach {
         Reach::Dropped => format!("its data plane drops test packets of service {service}"),
@@ -114,28 +114,28 @@ pub(super) fn excessive_drops(before: PacketCounts, now: PacketCounts) -> Option
 
 /// Sends rounds of test packets on another thread.
 #[derive(Default)]
-struct Rounds {
+struct TestRounds {
     running: Option<Receiver<io::Result<Reaches>>>,
     next_at: Time,
-    /// What was wrong in the last round.
-    loss: Option<String>,
-    bad_in_a_row: u32,
+    /// Why the last round failed.
+    last_error: Option<String>,
+    consecutive_failures: u32,
     has_passed: bool,
 }
 
-impl Rounds {
+impl TestRounds {
     fn update(&mut self, test: Option<PacketTest>, required: &Reaches, now: Time) {
         if let Some(result) = self.running.as_mut().map(Receiver::try_recv) {
-            self.loss = match result {
+            self.last_error = match result {
                 Err(TryRecvError::Empty) => return,
                 Err(TryRecvError::Closed) => Some("it cannot send test packets".to_owned()),
                 Ok(Err(error)) => Some(format!("it cannot send test packets: {error}")),
-                Ok(Ok(reaches)) => first_loss(required, &reaches),
+                Ok(Ok(reaches)) => first_regression(required, &reaches),
             };
             self.running = None;
-            match self.loss {
-                Some(_) => self.bad_in_a_row += 1,
-                None => (self.bad_in_a_row, self.has_passed, self.next_at) = (0, true, now + TEST_INTERVAL),
+            match self.last_error {
+                Some(_) => self.consecutive_failures += 1,
+                None => (self.consecutive_failures, self.has_passed, self.next_at) = (0, true, now + TEST_INTERVAL),
             }
         }
         if let Some(test) = test.filter(|_| now >= self.next_at) {
@@ -145,12 +145,12 @@ impl Rounds {
         }
     }
 
-    fn flaw(&self) -> Option<String> {
-        self.loss.clone().or_else(|| (!self.has_passed).then(|| "it sends test packets".to_owned()))
+    fn not_ready_reason(&self) -> Option<String> {
+        self.last_error.clone().or_else(|| (!self.has_passed).then(|| "it sends test packets".to_owned()))
     }
 
-    fn fault(&self) -> Option<String> {
-        self.loss.clone().filter(|_| self.bad_in_a_row >= BAD_ROUNDS_MAX)
+    fn failure(&self) -> Option<String> {
+        self.last_error.clone().filter(|_| self.consecutive_failures >= FAILED_ROUNDS_MAX)
     }
 }
 
@@ -158,41 +158,46 @@ impl Rounds {
 pub(super) struct OnTrial {
     trial: Trial,
     machine: TrialStateMachine,
-    rounds: Rounds,
+    rounds: TestRounds,
     /// The counters when test packets first passed. Earlier drops are normal while new maps are filled.
-    counted: Option<PacketCounts>,
+    baseline: Option<PacketCounts>,
 }
 
 impl OnTrial {
     pub(super) fn new(trial: Trial) -> Self {
         let machine = TrialStateMachine::new(trial.watch, trial.timeout);
-        Self { trial, machine, rounds: Rounds::default(), counted: None }
+        Self { trial, machine, rounds: TestRounds::default(), baseline: None }
     }
 
-    pub(super) fn update(&mut self, state: &ClusterState, turn: Option<Turn>, now: Condition) -> Option<TurnReport> {
+    pub(super) fn update(
+        &mut self,
+        state: &ClusterState,
+        turn: Option<Turn>,
+        condition: Condition,
+    ) -> Option<TurnReport> {
         let turn = turn.filter(|turn| turn.id == self.trial.turn);
-        let mut seen = self.observe(state, turn, now);
+        let mut observed = self.observe(state, turn, condition);
         if state.index < self.trial.asked_at {
-            seen.step = Some(Step::Restarting);
-            seen.flaw = Some("it does not get the committed state".to_owned());
+            observed.step = Some(Step::Restarting);
+            observed.not_ready = Some("it does not get the committed state".to_owned());
         }
-        let (message, outcome) = self.machine.advance(seen, Time::now());
+        let (message, outcome) = self.machine.advance(observed, Time::now());
         // If the guard has ended, the kernel ends this process too.
         let _ = serde_json::to_string(&message).map(|line| writeln!(io::stdout(), "{line}"));
         turn.map(|turn| TurnReport { turn: turn.id, step: turn.step, outcome })
     }
 
     fn observe(&mut self, state: &ClusterState, turn: Option<Turn>, condition: Condition) -> Observation {
-        let Condition { mut flaw, packet_test, packets, has_data_plane, .. } = condition;
-        let mut fault = None;
+        let Condition { mut not_ready, packet_test, packets, has_data_plane, .. } = condition;
+        let mut failure = None;
         if has_data_plane {
             self.rounds.update(packet_test, &self.trial.reaches, Time::now());
-            self.counted = self.counted.or(self.rounds.has_passed.then_some(packets));
-            flaw = flaw.or_else(|| self.rounds.flaw());
-            fault = self.rounds.fault().or_else(|| excessive_drops(self.counted?, packets));
+            self.baseline = self.baseline.or(self.rounds.has_passed.then_some(packets));
+            not_ready = not_ready.or_else(|| self.rounds.not_ready_reason());
+            failure = self.rounds.failure().or_else(|| excessive_drops(self.baseline?, packets));
         }
         let drained_by_turn = turn.filter(|turn| turn.drains).and_then(|turn| state.members.get(&turn.node));
         let is_handed_over = drained_by_turn.is_none_or(|member| member.drained);
-        Observation { step: turn.map(|turn| turn.step), is_handed_over, flaw, fault }
+        Observation { step: turn.map(|turn| turn.step), is_handed_over, not_ready, failure }
     }
 }

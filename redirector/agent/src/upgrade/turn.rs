@@ -50,11 +50,11 @@ pub(super) fn next_action(step: Step, attempt: &Attempt, condition: &Condition, 
     use TurnOutcome::{Done, Failed, Ready, RolledBack, Unchanged, Waiting};
     Action::Report(match (step, attempt) {
         (_, Attempt::Ended(Verdict::RolledBack(reason))) => RolledBack(reason.clone()),
-        (Keeping, Attempt::Ended(Verdict::Kept)) => condition.flaw.clone().map_or(Done, Waiting),
+        (Keeping, Attempt::Ended(Verdict::Kept)) => condition.not_ready.clone().map_or(Done, Waiting),
         (Watching | Serving | Keeping | RollingBack, _) | (_, Attempt::Ended(_)) => RolledBack(INTERRUPTED.to_owned()),
-        // Test packets of a node with a flaw would ask too little of the new binary.
-        (_, Attempt::NotBegun) => match &condition.flaw {
-            Some(flaw) => Waiting(flaw.clone()),
+        // The check records the baseline for test packets. On a node that is not ready, it would be too low.
+        (_, Attempt::NotBegun) => match &condition.not_ready {
+            Some(reason) => Waiting(reason.clone()),
             None => return Action::Check,
         },
         (_, Attempt::Unchanged) => Unchanged { release: Build::own().release },
@@ -66,9 +66,9 @@ pub(super) fn next_action(step: Step, attempt: &Attempt, condition: &Condition, 
                 (Restarting, Ok(_)) => return Action::Prepare,
                 (Draining, Ok(_)) => Done,
                 (_, Ok(needs_drain)) => {
-                    let shortage = condition.shortage.clone().filter(|_| needs_drain);
+                    let shortfall = condition.capacity_shortfall.clone().filter(|_| needs_drain);
                     let ready = Ready { release: build.release.clone(), needs_drain };
-                    condition.flaw.clone().or(shortage).map_or(ready, Waiting)
+                    condition.not_ready.clone().or(shortfall).map_or(ready, Waiting)
                 }
             }
         }
@@ -85,12 +85,12 @@ fn changes_layout(build: &Build, condition: &Condition) -> bool {
 /// Why connections would break.
 fn needs_drain(build: &Build, condition: &Condition, force: bool) -> Result<bool, String> {
     if !changes_layout(build, condition) {
-        return Ok(condition.can_drain && condition.drain_harm.is_none());
+        return Ok(condition.can_drain && condition.drain_impact.is_none());
     }
-    match condition.drain_harm.as_ref().or(condition.unload_harm.as_ref()) {
-        Some(harm) if !force => Err(format!(
+    match condition.drain_impact.as_ref().or(condition.unload_impact.as_ref()) {
+        Some(impact) if !force => Err(format!(
             "connections would break: release {} has another map layout, so the data plane must be unloaded, and \
-             {harm}. `redirector upgrade --force` accepts that",
+             {impact}. `redirector upgrade --force` accepts that",
             build.release
         )),
         _ => Ok(condition.can_drain),
@@ -141,9 +141,14 @@ impl OwnTurn {
         }
     }
 
-    pub(super) fn update(&mut self, state: &ClusterState, turn: Option<Turn>, now: Condition) -> Option<TurnReport> {
+    pub(super) fn update(
+        &mut self,
+        state: &ClusterState,
+        turn: Option<Turn>,
+        condition: Condition,
+    ) -> Option<TurnReport> {
         self.must_restart = false;
-        if state.index < self.asked_at || self.is_working() {
+        if state.index < self.asked_at || self.poll_job() {
             return None;
         }
         if self.turn.is_some() && self.turn != turn.map(|turn| turn.id) {
@@ -153,17 +158,17 @@ impl OwnTurn {
         let turn = turn?;
         let options = &state.rollout.as_ref()?.options;
         self.turn = Some(turn.id);
-        match next_action(turn.step, &self.attempt, &now, options.force) {
-            Action::Check => self.check(state, options, now),
-            Action::Prepare => self.prepare(state, turn, options, &now),
+        match next_action(turn.step, &self.attempt, &condition, options.force) {
+            Action::Check => self.check(state, options, condition),
+            Action::Prepare => self.prepare(state, turn, options, &condition),
             Action::Restart => self.must_restart = true,
             Action::Report(outcome) => return Some(TurnReport { turn: turn.id, step: turn.step, outcome }),
         }
         None
     }
 
-    /// Takes the result of the job. Returns whether there is none yet.
-    fn is_working(&mut self) -> bool {
+    /// Collects the result of the job. Returns whether the job is still running.
+    fn poll_job(&mut self) -> bool {
         match self.job.as_mut().map(Receiver::try_recv) {
             Some(Err(TryRecvError::Empty)) => return true,
             Some(Err(TryRecvError::Closed)) => self.attempt = Attempt::Refused("its agent has failed".to_owned()),
@@ -205,7 +210,7 @@ impl OwnTurn {
         let watch = options.watch;
         let timeout = options.timeout;
         let prepare = move || {
-            let old = store.keep(&mut File::open(OWN_BINARY)?)?;
+            let old = store.save_binary(&mut File::open(OWN_BINARY)?)?;
             let trial =
                 Trial { turn, asked_at, old: old.clone(), new, changes_layout, watch, timeout, reaches, verdict: None };
             store.choose(trial, &old, &process::installed()).map(|_| store.binary(&old))
