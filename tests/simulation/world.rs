@@ -387,7 +387,7 @@ impl World {
                 self.done_since_healed += 1;
                 self.summary.changes += 1;
             }
-            Err(ProposeError::NotTaken(ProposalError::NotLeader(leader))) if change.passed < 3 && leader != id => {
+            Err(ProposeError::NotAccepted(ProposalError::NotLeader(leader))) if change.passed < 3 && leader != id => {
                 change.passed += 1;
                 self.propose_change(usize::from(leader) - 1, number, change);
             }

@@ -322,7 +322,7 @@ fn not_applied(error: ApplyError) -> AgentResponse {
     let present = error.present();
     let is_unsure = matches!(error, ApplyError::Consensus(ProposeError::Unknown));
     let is_temporary = match error {
-        ApplyError::Consensus(ProposeError::Rejected(_) | ProposeError::NotTaken(ProposalError::TooLong)) => false,
+        ApplyError::Consensus(ProposeError::Rejected(_) | ProposeError::NotAccepted(ProposalError::TooLong)) => false,
         ApplyError::Consensus(_) | ApplyError::Disk(_) | ApplyError::Maps(_) | ApplyError::Netlink(_) => true,
         _ => false,
     };

@@ -141,7 +141,7 @@ impl Peer {
             reply => reply?,
         };
         match codec::open::<Result<CommitResult, ProposeError>>(Kind::Response, cluster, &reply)? {
-            Err(ProposeError::NotTaken(ProposalError::NotAllowed)) => Ok(Outcome::Denied),
+            Err(ProposeError::NotAccepted(ProposalError::NotAllowed)) => Ok(Outcome::Denied),
             _ => Ok(Outcome::Served),
         }
     }

@@ -97,7 +97,7 @@ impl Agent {
         self.decide_advertise_in(&mut bundles);
         self.check_host(&state.managed.changed(&bundles).check(&self.config.configured)?).await?;
 
-        let command = Command::Manage { version, revision: change.expect, bundles };
+        let command = Command::SetManagedObjects { version, revision: change.expect, bundles };
         Ok(PendingChange::of(self.cluster.consensus()?.proposal(Some(command)), "managed objects".to_owned()))
     }
 

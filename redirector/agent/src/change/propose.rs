@@ -157,7 +157,7 @@ impl Agent {
         let proposal = if is_known && changes.is_empty() && is_expected(version) {
             let Some(consensus) = consensus else { return Ok(Change::Done(Applied::unchanged(version))) };
             if !consensus.overview().status.has_quorum {
-                return Err(ProposeError::NotTaken(ProposalError::NoQuorum).into());
+                return Err(ProposeError::NotAccepted(ProposalError::NoQuorum).into());
             }
             consensus.running_version()
         } else {

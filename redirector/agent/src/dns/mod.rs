@@ -2,7 +2,7 @@
 //! backends, and none needs DNS to start.
 //!
 //! ```text
-//! TTL ends ─► task: look up ─► leave out unusable addresses ─► Command::Resolve ─► each node: disk, maps
+//! TTL ends ─► task: look up ─► leave out unusable addresses ─► Command::SetResolvedBackends ─► each node: disk, maps
 //! ```
 
 mod lookup;

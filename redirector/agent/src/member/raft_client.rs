@@ -198,7 +198,7 @@ impl ConsensusClient {
         let ConsensusOverview { status, counters, .. } = &*overview.borrow();
         let is_alone = self.transport.as_ref().is_none_or(|transport| !transport.has_peers());
         let (is_lost, lacks_config) = match self.state() {
-            None => (self.reconciler.followed().is_some() || counters.given_up > 0, false),
+            None => (self.reconciler.followed().is_some() || counters.removals > 0, false),
             // While its disk fails, a node without peers commits changes that its next start does not find.
             Some(state) if is_alone && status.role == Role::Leader && status.applied == status.last => {
                 let lacks_config = state.config.version < self.reconciler.running_version();
@@ -264,7 +264,7 @@ impl ConsensusClient {
     pub(crate) fn resolve(&self, version: ConfigVersion, pools: BTreeMap<String, Vec<BackendConfig>>) {
         let handle = self.handle.clone();
         tokio::spawn(async move {
-            if let Err(error) = handle.propose(Command::Resolve { version, pools }).await {
+            if let Err(error) = handle.propose(Command::SetResolvedBackends { version, pools }).await {
                 tracing::warn!(%error, "cannot commit the backends from DNS, will retry");
             }
         });

@@ -319,7 +319,7 @@ impl ConsensusStatus {
                 damaged: counters.damaged,
                 repaired: counters.repaired,
                 rejoins: counters.rejoins,
-                removed: counters.given_up,
+                removed: counters.removals,
                 disk_failures: counters.disk_failures,
             },
             invalid_input: InvalidInputStats::of(transport, &counters),

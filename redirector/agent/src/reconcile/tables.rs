@@ -336,7 +336,7 @@ impl Reconciler {
     pub(crate) fn done(&self) -> Option<ConfigVersion> {
         let is_complete = self.installed == self.followed.index && self.installed > LogIndex::NONE;
         let waits = |(name, pool): (&String, &Arc<state::Pool>)| {
-            let awaits_checks = !pool.joining.is_subset(&pool.out) && !self.followed.panicking.contains_key(name);
+            let awaits_checks = !pool.joining.is_subset(&pool.down) && !self.followed.pools_in_panic.contains_key(name);
             pool.phase() == MigrationPhase::Announced || awaits_checks
         };
         (is_complete && !self.followed.pools.iter().any(waits)).then_some(self.followed.config.version)

@@ -63,7 +63,7 @@ fn keys_keep_their_format() {
 fn manage_command() -> Command {
     let bundle = redirector_config::Bundle::parse("[[vip]]\naddress = '192.0.2.7'\nadvertise = 'arp'").unwrap();
     let bundles = [("new".to_owned(), Some(bundle.into())), ("old".to_owned(), None)].into();
-    Command::Manage { version: ConfigVersion::FIRST, revision: 0, bundles }
+    Command::SetManagedObjects { version: ConfigVersion::FIRST, revision: 0, bundles }
 }
 
 #[test]
@@ -201,8 +201,11 @@ fn unknown_field_is_ignored_in_a_report_but_not_in_a_command() {
     let report = NodeReport::open(CLUSTER, &seal(Kind::Report, CLUSTER.into(), r#"{"installed":4,"new":1}"#));
     assert_eq!(report, Ok(NodeReport { installed: LogIndex(4), ..NodeReport::default() }));
     let command = |json| Command::open(&seal(Kind::Command, 0, json));
-    assert_eq!(command(r#"{"Forget":{"unchanged_since":4}}"#), Ok(Command::Forget { unchanged_since: LogIndex(4) }));
-    assert!(command(r#"{"Forget":{"unchanged_since":4,"new":1}}"#).is_err());
+    assert_eq!(
+        command(r#"{"ClearPreviousOwners":{"unchanged_since":4}}"#),
+        Ok(Command::ClearPreviousOwners { unchanged_since: LogIndex(4) })
+    );
+    assert!(command(r#"{"ClearPreviousOwners":{"unchanged_since":4,"new":1}}"#).is_err());
 }
 
 #[test]
@@ -212,7 +215,7 @@ fn forwarded_proposals_keep_their_format() {
     for response in [
         Ok(CommitResult { version: ConfigVersion(4), index: LogIndex(30), durable_on: 2, of: 3 }),
         Err(ProposeError::Rejected(CommandError::Version { present: ConfigVersion(4), expected: ConfigVersion(3) })),
-        Err(ProposeError::NotTaken(ProposalError::NotLeader(NodeId(2)))),
+        Err(ProposeError::NotAccepted(ProposalError::NotLeader(NodeId(2)))),
         Err(ProposeError::Unknown),
     ] {
         golden.message(Kind::Response, &response);

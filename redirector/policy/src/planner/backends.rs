@@ -53,7 +53,7 @@ impl Planner {
                 }
             }
         }
-        (!admitted.is_empty()).then_some(Command::Admit(admitted))
+        (!admitted.is_empty()).then_some(Command::AdmitBackends(admitted))
     }
 
     /// Updates the pools in panic mode. If these are unchanged, updates the backends that are out.
@@ -87,17 +87,17 @@ impl Planner {
     fn count_votes(&mut self, view: &PlannerInput<'_>, nodes: &[NodeId], now: Time) -> Option<Command> {
         let state = view.state;
         let mut changed = BTreeMap::new();
-        let mut panicking = BTreeMap::new();
+        let mut pools_in_panic = BTreeMap::new();
         for name in self.pools_to_check(state, nodes, now)? {
             let pool = &state.pools[name];
             let out = match self.decide_pool(view, name, nodes, now) {
                 PoolDecision::Out(out) => out,
                 PoolDecision::Panic(healthy, useless) => {
-                    panicking.insert(name.clone(), self.panic_share(state, name, healthy));
+                    pools_in_panic.insert(name.clone(), self.panic_share(state, name, healthy));
                     useless
                 }
             };
-            if out != pool.out && pool.takes_change() {
+            if out != pool.down && pool.accepts_change() {
                 changed.insert(name.clone(), out);
             }
         }
@@ -107,10 +107,10 @@ impl Planner {
             self.cleaned_at = backends;
             self.forget_removed_backends(state);
         }
-        if panicking != state.panicking {
-            return Some(Command::Panic(panicking));
+        if pools_in_panic != state.pools_in_panic {
+            return Some(Command::SetPanicMode(pools_in_panic));
         }
-        (!changed.is_empty()).then_some(Command::SetOut(changed))
+        (!changed.is_empty()).then_some(Command::SetDownBackends(changed))
     }
 
     fn reports_of(&self, nodes: &[NodeId], now: Time) -> Vec<&NodeReport> {
@@ -132,7 +132,7 @@ impl Planner {
         self.are_all_healthy = true;
         let mut names = Vec::new();
         for (name, pool) in state.pools.iter().filter(|(_, pool)| pool.one_active.is_none()) {
-            if failing.contains(name) || !pool.out.is_empty() || state.panicking.contains_key(name) {
+            if failing.contains(name) || !pool.down.is_empty() || state.pools_in_panic.contains_key(name) {
                 self.are_all_healthy = false;
                 self.healthy.remove(name);
                 names.push(name);
@@ -157,7 +157,7 @@ impl Planner {
             let voters = if pool.configured.0.contains_key(backend) { nodes.len() } else { tally.removed };
             let is_down = tally.unhealthy * 2 > voters;
             // A backend that is back and only waits is no reason for panic mode either.
-            let is_back = !is_down && pool.out.contains(backend) && !view.state.panicking.contains_key(name);
+            let is_back = !is_down && pool.down.contains(backend) && !view.state.pools_in_panic.contains_key(name);
             let cause = if is_back || tally.refusing * 2 > voters {
                 DownCause::Refusing
             } else if tally.unreachable == reporters {
@@ -182,7 +182,7 @@ impl Planner {
         if active.all(|backend| self.dead.contains(&(name.to_owned(), backend.clone()))) {
             return 0;
         }
-        match state.panicking.get(name) {
+        match state.pools_in_panic.get(name) {
             // A new leader does not know yet which backends are healthy, and each change of the share would be a commit.
             Some(&committed @ 1..) => committed,
             _ => healthy,
@@ -221,13 +221,13 @@ impl Planner {
         let is_healthy = for_long(self.alive_since.get(&key), self.timeouts.back);
         if !is_healthy {
             // In panic mode no backend is out, but one that was down must be alive for as long before it is healthy.
-            return pool.out.contains(backend) || state.panicking.contains_key(name);
+            return pool.down.contains(backend) || state.pools_in_panic.contains_key(name);
         }
         // With slow start, a backend comes back with its first step, which must be committed before.
         let needs_first_step = pool.configured.0.contains_key(backend)
             && view.times.slow_starts.contains_key(name)
             && !state.slow_start.get(name).is_some_and(|steps| steps.contains_key(backend));
-        pool.out.contains(backend) && needs_first_step
+        pool.down.contains(backend) && needs_first_step
     }
 
     /// Plans slow start: the first step for backends that are out, and the next one for those that are back. A step
@@ -242,7 +242,7 @@ impl Planner {
             state.slow_start.get(pool).is_some_and(|steps| steps.contains_key(backend))
         };
         self.slow_start_since.retain(|key, _| is_in_slow_start(key));
-        for (name, pool) in state.pools.iter().filter(|(_, pool)| pool.takes_change()) {
+        for (name, pool) in state.pools.iter().filter(|(_, pool)| pool.accepts_change()) {
             let before = state.slow_start.get(name).cloned().unwrap_or_default();
             let Some(duration) = view.times.slow_starts.get(name) else {
                 if before.is_empty() {
@@ -255,7 +255,7 @@ impl Planner {
                 let since = self.slow_start_since.entry((name.clone(), backend.clone())).or_insert((step, now));
                 // In panic mode a backend that is down is not out. Its slow start does not advance either.
                 let is_down = self.dead.contains(&(name.clone(), backend.clone()));
-                if is_down || pool.out.contains(backend) || since.0 != step {
+                if is_down || pool.down.contains(backend) || since.0 != step {
                     *since = (step, now);
                 } else if pool.phase() != MigrationPhase::Announced
                     && now - since.1 >= *duration / u32::from(SLOW_START_STEPS)
@@ -264,7 +264,7 @@ impl Planner {
                 }
             }
             let is_configured = |backend: &&String| pool.configured.0.contains_key(*backend);
-            steps.extend(pool.out.iter().filter(is_configured).map(|backend| (backend.clone(), 1)));
+            steps.extend(pool.down.iter().filter(is_configured).map(|backend| (backend.clone(), 1)));
             steps.retain(|_, step| *step < SLOW_START_STEPS);
             if steps != before {
                 return Some(Command::SetSlowStart { pool: name.clone(), steps });
@@ -321,6 +321,6 @@ impl Planner {
 fn tallies(reports: &[&NodeReport], name: &str, pool: &Pool) -> BTreeMap<String, Tally> {
     let reported = reports.iter().filter_map(|report| report.backends.get(name)).flatten();
     let removed = reported.filter(|(_, report)| report.is_removed).map(|(backend, _)| backend);
-    let watched = pool.configured.0.keys().chain(removed).chain(&pool.out);
+    let watched = pool.configured.0.keys().chain(removed).chain(&pool.down);
     watched.map(|backend| (backend.clone(), Tally::of(reports, name, backend))).collect()
 }

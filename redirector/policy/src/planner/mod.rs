@@ -428,7 +428,7 @@ impl Planner {
             let is_back =
                 member.serving_state == ServingState::Down && for_long(&self.well_since, id, self.timeouts.back);
             if report.incarnation > incarnation || is_back && report.incarnation == incarnation {
-                return Some(Command::NodeReturning { id, incarnation: report.incarnation });
+                return Some(Command::NodeSyncing { id, incarnation: report.incarnation });
             }
             let is_ready = member.serving_state == ServingState::Syncing && report.incarnation == incarnation;
             let is_up =

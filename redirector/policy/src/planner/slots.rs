@@ -43,7 +43,7 @@ impl Planner {
         let is_wrong = |at: usize| state.slots[at].ranks != self.target.ranks[at];
         let first = (0..count).find(|&at| is_wrong(at) && wanted(at) != state.slots[at].ranks)?;
         let ranks: Vec<Ranks> = (first..count.min(first + count.div_ceil(MAX_FRACTION))).map(wanted).collect();
-        Some(Command::Move { first: first as u32, ranks })
+        Some(Command::MoveSlots { first: first as u32, ranks })
     }
 
     /// Returns whether a node is ranked in every slot where it should be first or second, and has the flows of all its
@@ -162,6 +162,6 @@ impl Forwarding {
         let (unchanged_since, _) = *self.changed.front().filter(|(_, at)| now - *at >= long)?;
         self.changed.pop_front();
         let is_asked = |slot: &Slot| slot.previous != NodeId::NONE && slot.since <= unchanged_since;
-        state.slots.iter().any(is_asked).then_some(Command::Forget { unchanged_since })
+        state.slots.iter().any(is_asked).then_some(Command::ClearPreviousOwners { unchanged_since })
     }
 }

@@ -143,12 +143,12 @@ fn add_candidate(view: &PlannerInput<'_>, id: NodeId, candidate: &JoinCandidate)
         _ => {}
     }
     if let Some(membership) = member.and_then(|member| member.membership) {
-        return Some(Command::Retire { id, disk: membership.disk });
+        return Some(Command::RemoveDisk { id, disk: membership.disk });
     }
     let disk = candidate.disk;
     let address = candidate.address.clone();
     if candidate.witness {
-        return Some(Command::Witness { id, disk, address });
+        return Some(Command::JoinWitness { id, disk, address });
     }
     let weight = candidate.weight;
     let incarnation = candidate.incarnation;

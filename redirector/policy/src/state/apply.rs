@@ -19,14 +19,14 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, command: &Command
     if matches!(
         command,
         Command::Apply(_)
-            | Command::Resolve { .. }
-            | Command::Manage { .. }
+            | Command::SetResolvedBackends { .. }
+            | Command::SetManagedObjects { .. }
             | Command::Drain(_)
             | Command::Undrain(_)
             | Command::Leave(_)
             | Command::RolloutStep { .. }
     ) {
-        rest_backends(state, index);
+        update_last_resort(state, index);
     }
     if matches!(command, Command::Apply(_) | Command::Leave(_) | Command::SetMemberKeys(_)) {
         revoke_keys_of_removed_members(state);
@@ -54,15 +54,17 @@ fn change(state: &mut ClusterState, index: LogIndex, command: &Command) -> Resul
         Command::StartDrill(drill) => state.start_drill(*drill, index),
         Command::ReportDrill { node, result } => state.report_drill(*node, *result),
         Command::NodeDown { id, incarnation } => down(state, index, *id, *incarnation),
-        Command::NodeReturning { id, incarnation } => returning(state, index, *id, *incarnation),
+        Command::NodeSyncing { id, incarnation } => syncing(state, index, *id, *incarnation),
         Command::NodeUp { id, incarnation } => up(state, *id, *incarnation),
-        Command::Drain(id) | Command::Undrain(id) if state.is_drained_by_rollout(*id) => Err(CommandError::InTurn(*id)),
+        Command::Drain(id) | Command::Undrain(id) if state.is_drained_by_rollout(*id) => {
+            Err(CommandError::BeingUpgraded(*id))
+        }
         Command::Drain(id) => drain(state, *id),
         Command::Undrain(id) => member(state, *id).map(|member| (member.draining, member.drained) = (false, false)),
         Command::SetWeights(weights) => set_weights(state, weights),
-        Command::Move { first, ranks } => move_slots(state, index, *first, ranks),
-        Command::Forget { unchanged_since } => {
-            slots::forget(state, |slot| slot.since <= *unchanged_since, index);
+        Command::MoveSlots { first, ranks } => move_slots(state, index, *first, ranks),
+        Command::ClearPreviousOwners { unchanged_since } => {
+            slots::clear_previous_owners(state, |slot| slot.since <= *unchanged_since, index);
             Ok(())
         }
         Command::PoolSteps(steps) => {
@@ -72,19 +74,19 @@ fn change(state: &mut ClusterState, index: LogIndex, command: &Command) -> Resul
             }
             Ok(())
         }
-        Command::SetOut(pools) => {
-            for (name, out) in pools {
+        Command::SetDownBackends(pools) => {
+            for (name, backends) in pools {
                 if let Some(pool) = state.pools.get_mut(name).map(Arc::make_mut) {
-                    pool.set_out(out, slow_start(&state.slow_start, name), index);
+                    pool.set_down(backends, slow_start(&state.slow_start, name), index);
                 }
             }
             Ok(())
         }
-        Command::Admit(pools) => {
+        Command::AdmitBackends(pools) => {
             for (name, backends) in pools {
                 if let Some(pool) = state.pools.get_mut(name).map(Arc::make_mut) {
                     pool.joining.retain(|backend| !backends.contains(backend));
-                    pool.lead(slow_start(&state.slow_start, name), index);
+                    pool.start_migration(slow_start(&state.slow_start, name), index);
                 }
             }
             Ok(())
@@ -93,7 +95,7 @@ fn change(state: &mut ClusterState, index: LogIndex, command: &Command) -> Resul
             steps.iter().for_each(|step| set_active(state, index, step));
             Ok(())
         }
-        Command::SetPreviousPools { version, .. } if *version != state.config.version => Err(CommandError::OutOfTurn),
+        Command::SetPreviousPools { version, .. } if *version != state.config.version => Err(CommandError::Outdated),
         Command::SetPreviousPools { previous_pools, .. } => {
             let all = Arc::make_mut(&mut state.previous_pools);
             for (service, previous) in previous_pools.clone() {
@@ -106,11 +108,11 @@ fn change(state: &mut ClusterState, index: LogIndex, command: &Command) -> Resul
             }
             Ok(())
         }
-        Command::Resolve { version, .. } if *version != state.config.version => Err(CommandError::OutOfTurn),
-        Command::Resolve { pools, .. } => {
+        Command::SetResolvedBackends { version, .. } if *version != state.config.version => Err(CommandError::Outdated),
+        Command::SetResolvedBackends { pools, .. } => {
             set_backends(state, index, &state.config.content.objects.clone(), state.managed.clone(), pools)
         }
-        Command::Manage { version, revision, bundles } => {
+        Command::SetManagedObjects { version, revision, bundles } => {
             if *version != state.config.version || *revision != state.managed.revision {
                 return Err(CommandError::Revision { present: state.config.version });
             }
@@ -119,10 +121,10 @@ fn change(state: &mut ClusterState, index: LogIndex, command: &Command) -> Resul
         }
         Command::SetSlowStart { pool, steps } => set_slow_start(state, index, pool, steps),
         Command::SetDrainProgress { pool, version, parts } => set_drain_progress(state, pool, *version, parts),
-        Command::Panic(pools) => {
+        Command::SetPanicMode(pools) => {
             // A pool may have been removed after the proposal.
-            state.panicking = pools.clone();
-            state.panicking.retain(|name, _| state.pools.contains_key(name));
+            state.pools_in_panic = pools.clone();
+            state.pools_in_panic.retain(|name, _| state.pools.contains_key(name));
             Ok(())
         }
         Command::RotateKeys { salt, ca } => state.rotate_keys(*salt, ca.clone(), index),
@@ -161,10 +163,10 @@ fn change(state: &mut ClusterState, index: LogIndex, command: &Command) -> Resul
             membership.map(|membership| membership.votes = true).ok_or(CommandError::Stale(*id))
         }
         Command::Demote { id, disk } => demote(state, *id, *disk),
-        Command::Retire { id, disk } => retire(state, *id, *disk),
+        Command::RemoveDisk { id, disk } => remove_disk(state, *id, *disk),
         Command::Leave(id) => leave(state, index, *id),
         Command::CompleteDrain(id) => complete_drain(state, index, *id),
-        Command::Witness { id, disk, address } => {
+        Command::JoinWitness { id, disk, address } => {
             let membership = Some(RaftMembership { disk: *disk, votes: false });
             let address = address.clone();
             let serving_state = ServingState::Witness;
@@ -279,7 +281,7 @@ fn set_pools(
     pools: &BTreeMap<String, PoolWeights>,
 ) -> Result<(), CommandError> {
     let is_blocked = |(name, pool): &(&String, &Arc<Pool>)| {
-        !pool.takes_change() && pools.get(*name).is_some_and(|definition| *definition != pool.configured)
+        !pool.accepts_change() && pools.get(*name).is_some_and(|definition| *definition != pool.configured)
     };
     if let Some((name, _)) = state.pools.iter().find(is_blocked) {
         return Err(CommandError::Unsettled(name.clone()));
@@ -289,7 +291,7 @@ fn set_pools(
         steps.retain(|backend, _| pools.get(name).is_some_and(|pool| pool.0.contains_key(backend)));
         !steps.is_empty()
     });
-    state.panicking.retain(|name, _| pools.contains_key(name));
+    state.pools_in_panic.retain(|name, _| pools.contains_key(name));
     state.drains.retain(|name, parts| {
         parts.retain(|backend, _| pools.get(name).is_some_and(|pool| pool.0.get(backend) == Some(&0)));
         !parts.is_empty()
@@ -305,7 +307,7 @@ fn set_pools(
 }
 
 /// Takes new flows from the backends on draining nodes, and gives them back to the others.
-fn rest_backends(state: &mut ClusterState, index: LogIndex) {
+fn update_last_resort(state: &mut ClusterState, index: LogIndex) {
     let objects = &state.config.content.objects;
     let members = objects.members().iter().filter(|one| state.members.get(&one.id).is_some_and(|one| one.draining));
     let addresses: Vec<IpAddr> = members.map(|member| member.address).collect();
@@ -316,7 +318,7 @@ fn rest_backends(state: &mut ClusterState, index: LogIndex) {
         if let Some(pool) = state.pools.get_mut(&config.name).filter(|pool| pool.last_resort != last_resort) {
             let pool = Arc::make_mut(pool);
             pool.last_resort = last_resort;
-            pool.lead(slow_start(&state.slow_start, &config.name), index);
+            pool.start_migration(slow_start(&state.slow_start, &config.name), index);
         }
     }
 }
@@ -333,14 +335,14 @@ fn set_slow_start(
     name: &str,
     steps: &BTreeMap<String, u8>,
 ) -> Result<(), CommandError> {
-    let pool = state.pools.get_mut(name).map(Arc::make_mut).ok_or(CommandError::OutOfTurn)?;
-    if !pool.takes_change() {
+    let pool = state.pools.get_mut(name).map(Arc::make_mut).ok_or(CommandError::Outdated)?;
+    if !pool.accepts_change() {
         return Err(CommandError::Unsettled(name.to_owned()));
     }
     // A backend may have been removed after the proposal.
     let configured = steps.iter().filter(|(backend, _)| pool.configured.0.contains_key(*backend));
     let steps: BTreeMap<String, u8> = configured.map(|(backend, step)| (backend.clone(), *step)).collect();
-    pool.lead(&steps, index);
+    pool.start_migration(&steps, index);
     if steps.is_empty() {
         state.slow_start.remove(name);
     } else {
@@ -355,10 +357,10 @@ fn set_drain_progress(
     version: ConfigVersion,
     parts: &BTreeMap<String, u8>,
 ) -> Result<(), CommandError> {
-    let pool = state.pools.get(name).ok_or(CommandError::OutOfTurn)?;
+    let pool = state.pools.get(name).ok_or(CommandError::Outdated)?;
     // A backend that starts another drain has its full time again.
     if version != state.config.version || !parts.keys().all(|backend| pool.drains(backend)) {
-        return Err(CommandError::OutOfTurn);
+        return Err(CommandError::Outdated);
     }
     if parts.is_empty() {
         state.drains.remove(name);
@@ -384,11 +386,11 @@ fn down(state: &mut ClusterState, index: LogIndex, id: NodeId, incarnation: u64)
         return Err(CommandError::Stale(id));
     }
     member.serving_state = ServingState::Down;
-    slots::take_out(state, id, index);
+    slots::remove_node(state, id, index);
     Ok(())
 }
 
-fn returning(state: &mut ClusterState, index: LogIndex, id: NodeId, incarnation: u64) -> Result<(), CommandError> {
+fn syncing(state: &mut ClusterState, index: LogIndex, id: NodeId, incarnation: u64) -> Result<(), CommandError> {
     let member = member(state, id)?;
     if member.is_witness() {
         return Err(CommandError::Witness(id));
@@ -404,7 +406,7 @@ fn returning(state: &mut ClusterState, index: LogIndex, id: NodeId, incarnation:
         return self::member(state, id).map(|member| member.serving_state = ServingState::Up);
     }
     self::member(state, id)?.serving_state = ServingState::Syncing;
-    slots::take_out(state, id, index);
+    slots::remove_node(state, id, index);
     Ok(())
 }
 
@@ -431,7 +433,7 @@ fn complete_drain(state: &mut ClusterState, index: LogIndex, id: NodeId) -> Resu
     if !member(state, id)?.draining || !state.owns_nothing(id) {
         return Err(CommandError::Stale(id));
     }
-    slots::forget(state, |slot| slot.previous == id, index);
+    slots::clear_previous_owners(state, |slot| slot.previous == id, index);
     member(state, id).map(|member| member.drained = true)
 }
 
@@ -463,7 +465,7 @@ pub(super) fn pool_step(
     since: LogIndex,
     advance: &MigrationStep,
 ) -> Result<(), CommandError> {
-    let pool = state.pools.get_mut(name).filter(|pool| pool.since == since).ok_or(CommandError::OutOfTurn)?;
+    let pool = state.pools.get_mut(name).filter(|pool| pool.since == since).ok_or(CommandError::Outdated)?;
     Arc::make_mut(pool).advance(advance, index)
 }
 
@@ -494,7 +496,7 @@ fn demote(state: &mut ClusterState, id: NodeId, disk: u128) -> Result<(), Comman
     membership.map(|membership| membership.votes = false).ok_or(CommandError::Stale(id))
 }
 
-fn retire(state: &mut ClusterState, id: NodeId, disk: u128) -> Result<(), CommandError> {
+fn remove_disk(state: &mut ClusterState, id: NodeId, disk: u128) -> Result<(), CommandError> {
     let member = member(state, id)?;
     if member.membership.is_none_or(|membership| membership.disk != disk) {
         return Err(CommandError::Stale(id));
@@ -514,9 +516,9 @@ fn leave(state: &mut ClusterState, index: LogIndex, id: NodeId) -> Result<(), Co
     state.supported_versions.remove(&id);
     // Without this, the node would keep its old log, and could not join again.
     state
-        .given_up
+        .removed_disks
         .extend(state.members.remove(&id).and_then(|member| member.membership).map(|membership| membership.disk));
-    slots::take_out(state, id, index);
+    slots::remove_node(state, id, index);
     state.vips.values_mut().for_each(|holders| holders.retain(|&holder| holder != id));
     Ok(())
 }

@@ -75,7 +75,7 @@ impl ClusterState {
     pub(super) fn step_key_rotation(&mut self, since: LogIndex, index: LogIndex) -> Result<(), CommandError> {
         let Some(rotation) = &mut self.ca_rotation else { return self.heartbeat_keys.advance(since, index) };
         if rotation.since != since {
-            return Err(CommandError::OutOfTurn);
+            return Err(CommandError::Outdated);
         }
         rotation.since = index;
         match rotation.step {

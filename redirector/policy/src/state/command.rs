@@ -35,7 +35,7 @@ pub enum Command {
     /// Marks a node down. In its slots the nodes behind it move up.
     NodeDown { id: NodeId, incarnation: u64 },
     /// Marks a node as syncing: it is back, or has lost its maps. It owns nothing until it has its flows.
-    NodeReturning { id: NodeId, incarnation: u64 },
+    NodeSyncing { id: NodeId, incarnation: u64 },
     /// Marks a node up, since it has the flows of its slots.
     NodeUp { id: NodeId, incarnation: u64 },
     /// Starts to drain a node.
@@ -45,28 +45,28 @@ pub enum Command {
     /// Sets the nodes' relative shares of the slots.
     SetWeights(BTreeMap<NodeId, u32>),
     /// Sets new ranks for consecutive slots, from `first` on.
-    Move {
+    MoveSlots {
         first: u32,
         #[serde(with = "codec::packed")]
         ranks: Vec<Ranks>,
     },
     /// Clears the previous owners of slots that have not changed since this log index.
-    Forget { unchanged_since: LogIndex },
+    ClearPreviousOwners { unchanged_since: LogIndex },
     /// Adds a disk as a learner. Its node becomes a member if it is none.
     Join { id: NodeId, disk: u128, address: String, weight: u32, incarnation: u64 },
     /// Makes a learner a voter.
     Promote { id: NodeId, disk: u128 },
     /// Removes a lost disk from Raft. Its node stays a member.
-    Retire { id: NodeId, disk: u128 },
+    RemoveDisk { id: NodeId, disk: u128 },
     /// Removes a member.
     Leave(NodeId),
     /// Completes a drain: the node owns nothing, and is no longer the previous owner of any slot.
     CompleteDrain(NodeId),
     /// Sets the backends, by pool, that get no new flows, since they are down on a majority of the nodes. All other
     /// configured backends of these pools get new flows.
-    SetOut(BTreeMap<String, BTreeSet<String>>),
+    SetDownBackends(BTreeMap<String, BTreeSet<String>>),
     /// Adds a witness's disk as a learner. A witness votes and has no data plane.
-    Witness { id: NodeId, disk: u128, address: String },
+    JoinWitness { id: NodeId, disk: u128, address: String },
     /// Sets the slow-start steps of a pool's backends, out of [`SLOW_START_STEPS`](super::SLOW_START_STEPS). All others have their full
     /// weight.
     SetSlowStart { pool: String, steps: BTreeMap<String, u8> },
@@ -74,7 +74,7 @@ pub enum Command {
     /// have used none. `version` is that of the configuration that drains them.
     SetDrainProgress { pool: String, version: ConfigVersion, parts: BTreeMap<String, u8> },
     /// Sets the pools in panic mode, each with its share of healthy backends in per cent.
-    Panic(BTreeMap<String, u8>),
+    SetPanicMode(BTreeMap<String, u8>),
     /// Starts to replace the CA, if there is a new one, and then the heartbeat key. `salt` is that of the new key.
     RotateKeys { salt: u128, ca: Option<NewCa> },
     /// Takes the next step of that rotation, if the last one was at log index `since`.
@@ -104,12 +104,12 @@ pub enum Command {
     /// `version` is that of the configuration.
     SetPreviousPools { version: ConfigVersion, previous_pools: BTreeMap<String, Option<PreviousPoolUpdate>> },
     /// Gives added backends their share, by pool, since they have passed their first checks.
-    Admit(BTreeMap<String, BTreeSet<String>>),
+    AdmitBackends(BTreeMap<String, BTreeSet<String>>),
     /// Sets the backends that the DNS names of these pools have given. `version` is that of the configuration.
-    Resolve { version: ConfigVersion, pools: BTreeMap<String, Vec<BackendConfig>> },
+    SetResolvedBackends { version: ConfigVersion, pools: BTreeMap<String, Vec<BackendConfig>> },
     /// Puts or deletes managed objects. They were checked with this `version` of the configuration, and this `revision`
     /// of the managed objects.
-    Manage { version: ConfigVersion, revision: u64, bundles: BundleChanges },
+    SetManagedObjects { version: ConfigVersion, revision: u64, bundles: BundleChanges },
     /// Starts or stops the active backends of pools with `one_active`. A pool that has changed since is skipped.
     SetActive(Vec<ActiveStep>),
     /// Changes the record of a standby group, as the instance on a node has asked.
@@ -197,7 +197,7 @@ pub enum CommandError {
     #[error("invalid ranks for the slots from {first} on")]
     Ranks { first: u32 },
     #[error("the pool has changed since this was proposed")]
-    OutOfTurn,
+    Outdated,
     #[error("pool `{0}` has too many unfinished changes: wait until old flows have ended")]
     Unsettled(String),
     #[error("{} is in Raft with another disk, which must be removed first", name(*.0))]
@@ -213,7 +213,7 @@ pub enum CommandError {
     #[error("there is no unfinished upgrade: `redirector upgrade` starts one")]
     NoUpgrade,
     #[error("{} is being upgraded, and that decides when it drains: wait, or run `redirector upgrade abort`", name(*.0))]
-    InTurn(NodeId),
+    BeingUpgraded(NodeId),
     #[error("another drill has just begun: `redirector status` shows it")]
     OtherDrill,
     #[error("there is no group {0:?}: `redirector get groups` lists them")]
@@ -262,11 +262,11 @@ impl Command {
     }
 
     /// Returns whether an operator can ask for it. All others are the leader's own.
-    pub fn is_of_operator(&self) -> bool {
+    pub fn is_operator_command(&self) -> bool {
         matches!(
             self,
             Self::Apply(_)
-                | Self::Manage { .. }
+                | Self::SetManagedObjects { .. }
                 | Self::Drain(_)
                 | Self::Undrain(_)
                 | Self::MoveVip { .. }
@@ -282,7 +282,7 @@ impl Command {
 
     /// Returns whether it changes voters or learners.
     pub fn changes_membership(&self) -> bool {
-        use Command::{Demote, Join, Leave, Promote, Retire, Witness};
-        matches!(self, Join { .. } | Witness { .. } | Promote { .. } | Demote { .. } | Retire { .. } | Leave(_))
+        use Command::{Demote, Join, JoinWitness, Leave, Promote, RemoveDisk};
+        matches!(self, Join { .. } | JoinWitness { .. } | Promote { .. } | Demote { .. } | RemoveDisk { .. } | Leave(_))
     }
 }

@@ -55,7 +55,7 @@ impl HeartbeatKeys {
     /// Takes the next step: uses the new key, then forgets the old one.
     pub(super) fn advance(&mut self, since: LogIndex, index: LogIndex) -> Result<(), CommandError> {
         if self.since != since || !self.is_changing() {
-            return Err(CommandError::OutOfTurn);
+            return Err(CommandError::Outdated);
         }
         self.previous = self.next.take().map(|next| std::mem::replace(&mut self.current, next));
         self.since = index;

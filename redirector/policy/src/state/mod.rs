@@ -97,13 +97,13 @@ pub struct ClusterState {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drill: Option<Drill>,
     /// UUIDs of the disks that an operator has removed. Their nodes must join with a new log.
-    pub given_up: BTreeSet<u128>,
+    pub removed_disks: BTreeSet<u128>,
     /// Backends in slow start, by pool, and how many of [`SLOW_START_STEPS`] steps of their weight they have.
     pub slow_start: BTreeMap<String, BTreeMap<String, u8>>,
     /// Draining backends with a timeout, by pool, and how many of [`DRAIN_PARTS`] of that time have passed.
     pub drains: BTreeMap<String, BTreeMap<String, u8>>,
     /// Pools in panic mode, with the share of healthy backends in per cent when it began.
-    pub panicking: BTreeMap<String, u8>,
+    pub pools_in_panic: BTreeMap<String, u8>,
     /// The keys with which members may connect.
     pub member_keys: MemberKeys,
     /// Set while the CA is being replaced.
@@ -376,7 +376,7 @@ impl ClusterState {
 
     /// Returns whether a pool with a failed backend, or with `one_active`, has changed after a log index.
     pub fn has_failure_since(&self, index: LogIndex) -> bool {
-        self.pools.values().any(|pool| (!pool.out.is_empty() || pool.one_active.is_some()) && pool.since > index)
+        self.pools.values().any(|pool| (!pool.down.is_empty() || pool.one_active.is_some()) && pool.since > index)
     }
 
     /// Returns a digest of the whole state.

@@ -45,7 +45,7 @@ pub struct Pool {
     pub configured: PoolWeights,
     /// Backends that are down on a majority of the nodes. They get no new flows, like draining ones, unless no other
     /// backend is left. Removed backends may be among them: then their old flows leave them.
-    pub out: BTreeSet<String>,
+    pub down: BTreeSet<String>,
     /// Added backends before their first good check. They get no flows either.
     pub joining: BTreeSet<String>,
     /// Backends on nodes that drain. They get new flows only if no other backend can.
@@ -62,7 +62,7 @@ pub struct Pool {
     pub steps: Vec<PoolChange>,
     /// Log index of the last step, or of the last failure of a backend if that is later.
     pub since: LogIndex,
-    /// Set if the pool has `one_active`. Then it has no steps, and no backend is out or joining.
+    /// Set if the pool has `one_active`. Then it has no steps, and no backend is down or joining.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub one_active: Option<OneActive>,
 }
@@ -205,12 +205,12 @@ impl Pool {
     /// Creates a pool without migrating entries.
     pub fn settled(definition: PoolWeights, since: LogIndex) -> Self {
         let configured = definition.clone();
-        let out = BTreeSet::new();
+        let down = BTreeSet::new();
         let joining = BTreeSet::new();
         let size = definition.size() as u32;
         Self {
             configured,
-            out,
+            down,
             joining,
             last_resort: BTreeSet::new(),
             removed: Vec::new(),
@@ -254,13 +254,13 @@ impl Pool {
     ) {
         self.one_active = next;
         self.since = index;
-        self.lead(slow_start, index);
+        self.start_migration(slow_start, index);
     }
 
     /// Gives a pool with `one_active` its table at once: no flow may stay on another backend, so nothing migrates. Without
     /// an active backend, the table names all backends, and each rejects its clients.
     fn replace_table(&mut self, index: LogIndex) {
-        self.out.clear();
+        self.down.clear();
         self.joining.clear();
         if let Some(drained) = self.active().filter(|backend| self.weight(backend) == 0).cloned() {
             self.one_active = Some(OneActive::Stopped(drained));
@@ -293,9 +293,9 @@ impl Pool {
         self.steps.iter().rev().find_map(PoolChange::definition).unwrap_or(&self.base)
     }
 
-    /// Returns the backends that are out and that no entry uses for new flows, now or after the present change.
+    /// Returns the backends that are down and that no entry uses for new flows, now or after the present change.
     pub fn unreferenced_backends(&self) -> impl Iterator<Item = &String> {
-        self.unnamed(self.out.iter())
+        self.unnamed(self.down.iter())
     }
 
     /// Filters `backends`: returns those that no entry uses for new flows, now or after the present change.
@@ -319,7 +319,7 @@ impl Pool {
         let before = self.steps.iter().rev().filter_map(PoolChange::definition).nth(1).unwrap_or(&self.base);
         let weight = |definition: &PoolWeights, name: &String| definition.0.get(name).copied().unwrap_or(0);
         self.phase() == MigrationPhase::Announced
-            && self.out.iter().any(|name| weight(before, name) > 0 && weight(self.latest(), name) == 0)
+            && self.down.iter().any(|name| weight(before, name) > 0 && weight(self.latest(), name) == 0)
     }
 
     /// Computes its entries with ids of its own. Also returns the backends' names by these ids.
@@ -366,39 +366,39 @@ impl Pool {
 
     /// Returns whether [`Self::change`] would change nothing, if no backend is in slow start.
     pub(super) fn follows(&self, definition: &PoolWeights) -> bool {
-        self.out.is_empty() && self.configured == *definition && self.latest() == definition
+        self.down.is_empty() && self.configured == *definition && self.latest() == definition
     }
 
     /// Sets the configured backends. Starts a migration if the table changes.
     pub(super) fn change(&mut self, definition: &PoolWeights, slow_start: &BTreeMap<String, u8>, index: LogIndex) {
         self.joining.extend(definition.0.keys().filter(|backend| !self.configured.0.contains_key(*backend)).cloned());
         self.configured.clone_from(definition);
-        self.out.retain(|backend| definition.0.contains_key(backend));
+        self.down.retain(|backend| definition.0.contains_key(backend));
         self.joining.retain(|backend| definition.0.contains_key(backend));
         if definition.0.iter().all(|(backend, weight)| *weight == 0 || self.joining.contains(backend)) {
             self.joining.clear();
         }
-        self.lead(slow_start, index);
+        self.start_migration(slow_start, index);
     }
 
-    /// Sets the backends that are out. Starts a migration if the table changes.
-    pub(super) fn set_out(&mut self, out: &BTreeSet<String>, slow_start: &BTreeMap<String, u8>, index: LogIndex) {
+    /// Sets the backends that are down. Starts a migration if the table changes.
+    pub(super) fn set_down(&mut self, down: &BTreeSet<String>, slow_start: &BTreeMap<String, u8>, index: LogIndex) {
         // A draining or removed backend has no entries, so its failure starts no migration. But it has flows, and
         // `since` shows which nodes still send them there.
-        if !out.is_subset(&self.out) {
+        if !down.is_subset(&self.down) {
             self.since = index;
         }
-        self.out.clone_from(out);
-        self.lead(slow_start, index);
+        self.down.clone_from(down);
+        self.start_migration(slow_start, index);
     }
 
     /// Returns the weights that its table should have. Weights are relative: if one backend is in slow start, the
     /// weights of all others are multiplied by [`SLOW_START_STEPS`].
     fn target(&self, slow_start: &BTreeMap<String, u8>) -> PoolWeights {
-        let has_full_weight = |name: &String| !slow_start.contains_key(name) || self.out.contains(name);
+        let has_full_weight = |name: &String| !slow_start.contains_key(name) || self.down.contains(name);
         let scale = if self.configured.0.keys().all(has_full_weight) { 1 } else { u32::from(SLOW_START_STEPS) };
         let weight = |name: &String, own: u32| match slow_start.get(name) {
-            _ if self.out.contains(name) || self.joining.contains(name) => 0,
+            _ if self.down.contains(name) || self.joining.contains(name) => 0,
             Some(&step) if scale > 1 => own.saturating_mul(step.clamp(1, SLOW_START_STEPS).into()),
             _ => own.saturating_mul(scale),
         };
@@ -415,7 +415,7 @@ impl Pool {
     }
 
     /// Starts a migration to the table that it should have, unless it has that already.
-    pub(super) fn lead(&mut self, slow_start: &BTreeMap<String, u8>, index: LogIndex) {
+    pub(super) fn start_migration(&mut self, slow_start: &BTreeMap<String, u8>, index: LogIndex) {
         if self.one_active.is_some() {
             return self.replace_table(index);
         }
@@ -442,7 +442,7 @@ impl Pool {
     }
 
     /// Returns whether it accepts a change.
-    pub(crate) fn takes_change(&self) -> bool {
+    pub(crate) fn accepts_change(&self) -> bool {
         self.steps.len() < STEPS_MAX
     }
 
@@ -459,7 +459,7 @@ impl Pool {
                 // No entry changes, so no node is behind.
                 return Ok(());
             }
-            _ => return Err(CommandError::OutOfTurn),
+            _ => return Err(CommandError::Outdated),
         }
         self.since = index;
         Ok(())

@@ -14,7 +14,7 @@ impl ClusterState {
         rename_keys(&mut state.pools, &renames.pools);
         rename_keys(&mut state.slow_start, &renames.pools);
         rename_keys(&mut state.drains, &renames.pools);
-        rename_keys(&mut state.panicking, &renames.pools);
+        rename_keys(&mut state.pools_in_panic, &renames.pools);
 
         let resolved = renames.pools.iter().map(|(old, new)| (new.clone(), self.resolved.of(old).to_vec()));
         state.resolved = self.resolved.updated(&resolved.collect(), next.pools());

@@ -48,7 +48,7 @@ pub(super) fn present(state: &ClusterState) -> [bool; 256] {
 }
 
 /// Takes a node that is down out of all slots. The nodes behind it move up.
-pub(super) fn take_out(state: &mut ClusterState, id: NodeId, index: LogIndex) {
+pub(super) fn remove_node(state: &mut ClusterState, id: NodeId, index: LogIndex) {
     let ClusterState { members, slots, .. } = state;
     let is_alive = |node: NodeId| node != id && members.get(&node).is_some_and(super::Member::is_present);
     for slot in slots.iter_mut().filter(|slot| slot.ranks.contains(&id) || slot.previous == id) {
@@ -67,7 +67,7 @@ pub(super) fn rank(state: &mut ClusterState, first: usize, ranks: &[Ranks], inde
 }
 
 /// Clears the previous owner of the slots for which `matches` returns true.
-pub(super) fn forget(state: &mut ClusterState, matches: impl Fn(&Slot) -> bool, index: LogIndex) {
+pub(super) fn clear_previous_owners(state: &mut ClusterState, matches: impl Fn(&Slot) -> bool, index: LogIndex) {
     for slot in state.slots.iter_mut().filter(|slot| slot.previous != NodeId::NONE && matches(slot)) {
         slot.previous = NodeId::NONE;
         slot.since = index;

@@ -27,7 +27,7 @@ fn cluster(nodes: u8) -> ClusterState {
         state.members.insert(id, member(id.0.into()));
     }
     let ranks = target(&state.weights(), SLOTS as usize, 1).unwrap();
-    state.apply(LogIndex(2), &Command::Move { first: 0, ranks }).unwrap();
+    state.apply(LogIndex(2), &Command::MoveSlots { first: 0, ranks }).unwrap();
     state.slots.iter_mut().for_each(|slot| slot.previous = NodeId::NONE);
     state
 }
@@ -52,7 +52,7 @@ fn managed_pool_outlives_versions_until_one_takes_its_name() {
     let mut state = cluster(1);
     let bundle = redirector_config::Bundle::parse("[[pool]]\nname = 'web'").unwrap();
     let bundles = [("one".to_owned(), Some(Arc::new(bundle)))].into();
-    let manage = Command::Manage { version: ConfigVersion::FIRST, revision: 0, bundles };
+    let manage = Command::SetManagedObjects { version: ConfigVersion::FIRST, revision: 0, bundles };
     state.apply(LogIndex(3), &manage).unwrap();
     assert_eq!(state.apply(LogIndex(4), &manage), Err(CommandError::Revision { present: ConfigVersion::FIRST }));
     assert_eq!(state.history, History::default());
@@ -91,9 +91,9 @@ fn move_keeps_live_primary_as_previous_owner() {
     let mut state = cluster(3);
     let old = state.slots[5];
     let ranks = [old.ranks[1], old.ranks[0], old.ranks[2], NodeId::NONE];
-    state.apply(LogIndex(9), &Command::Move { first: 5, ranks: vec![ranks] }).unwrap();
+    state.apply(LogIndex(9), &Command::MoveSlots { first: 5, ranks: vec![ranks] }).unwrap();
     assert_eq!(state.slots[5], Slot { ranks, previous: old.ranks[0], since: LogIndex(9) });
-    state.apply(LogIndex(10), &Command::Move { first: 5, ranks: vec![ranks] }).unwrap();
+    state.apply(LogIndex(10), &Command::MoveSlots { first: 5, ranks: vec![ranks] }).unwrap();
     assert_eq!(state.slots[5].since, LogIndex(9), "an unchanged slot keeps its index");
 
     state.apply(LogIndex(11), &Command::NodeDown { id: ranks[0], incarnation: 1 }).unwrap();
@@ -104,10 +104,12 @@ fn move_keeps_live_primary_as_previous_owner() {
 fn forget_clears_only_old_previous_owners() {
     let mut state = cluster(3);
     let [first, second, third, _] = state.slots[0].ranks;
-    state.apply(LogIndex(9), &Command::Move { first: 0, ranks: vec![[second, first, third, NodeId::NONE]] }).unwrap();
-    state.apply(LogIndex(10), &Command::Forget { unchanged_since: LogIndex(8) }).unwrap();
+    state
+        .apply(LogIndex(9), &Command::MoveSlots { first: 0, ranks: vec![[second, first, third, NodeId::NONE]] })
+        .unwrap();
+    state.apply(LogIndex(10), &Command::ClearPreviousOwners { unchanged_since: LogIndex(8) }).unwrap();
     assert_eq!(state.slots[0].previous, first);
-    state.apply(LogIndex(11), &Command::Forget { unchanged_since: LogIndex(9) }).unwrap();
+    state.apply(LogIndex(11), &Command::ClearPreviousOwners { unchanged_since: LogIndex(9) }).unwrap();
     assert_eq!((state.slots[0].previous, state.slots[0].since), (NodeId::NONE, LogIndex(11)));
 }
 
@@ -130,10 +132,10 @@ fn apply_fails_if_version_differs() {
 fn node_without_maps_owns_nothing_until_it_is_up() {
     let mut state = cluster(3);
     assert_eq!(
-        state.apply(LogIndex(5), &Command::NodeReturning { id: NodeId(2), incarnation: 1 }),
+        state.apply(LogIndex(5), &Command::NodeSyncing { id: NodeId(2), incarnation: 1 }),
         Err(CommandError::Stale(NodeId(2)))
     );
-    state.apply(LogIndex(6), &Command::NodeReturning { id: NodeId(2), incarnation: 7 }).unwrap();
+    state.apply(LogIndex(6), &Command::NodeSyncing { id: NodeId(2), incarnation: 7 }).unwrap();
     assert!(state.slots.iter().all(|slot| !slot.ranks.contains(&NodeId(2))));
     assert_eq!(state.members[&NodeId(2)].state(), MemberState::Syncing);
     assert!(state.has_two_owners_each());
@@ -153,7 +155,7 @@ fn last_voter_and_last_owner_cannot_leave() {
     state.apply(LogIndex(7), &Command::Leave(NodeId(1))).unwrap();
     assert_eq!(state.apply(LogIndex(8), &Command::Leave(NodeId(2))), Err(CommandError::LastVoter(NodeId(2))));
     assert_eq!(
-        state.apply(LogIndex(9), &Command::Retire { id: NodeId(2), disk: 2 }),
+        state.apply(LogIndex(9), &Command::RemoveDisk { id: NodeId(2), disk: 2 }),
         Err(CommandError::LastVoter(NodeId(2)))
     );
 }
@@ -165,7 +167,7 @@ fn drain_completes_only_when_node_owns_nothing() {
     state.apply(LogIndex(5), &Command::Drain(NodeId(3))).unwrap();
     assert_eq!(state.apply(LogIndex(6), &Command::CompleteDrain(NodeId(3))), Err(CommandError::Stale(NodeId(3))));
     let ranks = target(&state.weights(), SLOTS as usize, 1).unwrap();
-    state.apply(LogIndex(7), &Command::Move { first: 0, ranks }).unwrap();
+    state.apply(LogIndex(7), &Command::MoveSlots { first: 0, ranks }).unwrap();
     assert!(state.slots.iter().any(|slot| slot.previous == NodeId(3)));
     let others: Vec<NodeId> =
         state.slots.iter().map(|slot| slot.previous).filter(|&id| id != NodeId::NONE && id != NodeId(3)).collect();
@@ -182,10 +184,10 @@ fn raft_role_is_bound_to_disk() {
     let join = Command::Join { id: NodeId(2), disk: 22, address: "b".to_owned(), weight: 9, incarnation: 5 };
     assert_eq!(state.apply(LogIndex(5), &join), Err(CommandError::AlreadyJoined(NodeId(2))));
     assert_eq!(
-        state.apply(LogIndex(6), &Command::Retire { id: NodeId(2), disk: 7 }),
+        state.apply(LogIndex(6), &Command::RemoveDisk { id: NodeId(2), disk: 7 }),
         Err(CommandError::Stale(NodeId(2)))
     );
-    state.apply(LogIndex(7), &Command::Retire { id: NodeId(2), disk: 2 }).unwrap();
+    state.apply(LogIndex(7), &Command::RemoveDisk { id: NodeId(2), disk: 2 }).unwrap();
     state.apply(LogIndex(8), &join).unwrap();
     assert_eq!(state.members[&NodeId(2)].membership, Some(RaftMembership { disk: 22, votes: false }));
     assert_eq!(state.members[&NodeId(2)].weight, 1, "a member keeps its weight");
@@ -219,8 +221,8 @@ fn pool_migration_takes_its_steps_in_order() {
     apply_pools(&mut state, 4, &[("a", 1), ("ccc", 1)]);
     assert_eq!(state.pools["web"].phase(), MigrationPhase::Announced);
     assert_eq!(state.pools["web"].latest().0["ccc"], 0, "an added backend waits for its first check");
-    state.apply(LogIndex(5), &Command::Admit([("web".to_owned(), ["ccc".to_owned()].into())].into())).unwrap();
-    assert_eq!(step(&mut state, 5, MigrationStep::Settle), Err(CommandError::OutOfTurn));
+    state.apply(LogIndex(5), &Command::AdmitBackends([("web".to_owned(), ["ccc".to_owned()].into())].into())).unwrap();
+    assert_eq!(step(&mut state, 5, MigrationStep::Settle), Err(CommandError::Outdated));
     step(&mut state, 6, MigrationStep::Switch).unwrap();
     let switched = state.pools["web"].maglev_entries(id);
     let migrating: Vec<usize> = (0..switched.len()).filter(|&entry| switched[entry].is_migrating()).collect();
@@ -276,17 +278,17 @@ fn backend_has_fallen_while_no_entry_names_it() {
     let mut pool = Pool::settled(definition(&[("one", 1), ("two", 1), ("three", 1)]), LogIndex(1));
     let fallen = |pool: &Pool| pool.unreferenced_backends().cloned().collect::<Vec<_>>();
     let out = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
-    pool.set_out(&out(&["one"]), &BTreeMap::new(), LogIndex(2));
+    pool.set_down(&out(&["one"]), &BTreeMap::new(), LogIndex(2));
     assert!(fallen(&pool).is_empty(), "entries still name it");
     pool.advance(&MigrationStep::Switch, LogIndex(3)).unwrap();
     assert_eq!(fallen(&pool), ["one"]);
-    pool.set_out(&out(&["one", "two"]), &BTreeMap::new(), LogIndex(4));
+    pool.set_down(&out(&["one", "two"]), &BTreeMap::new(), LogIndex(4));
     assert_eq!(fallen(&pool), ["one"]);
     pool.advance(&MigrationStep::Switch, LogIndex(5)).unwrap();
     assert_eq!(fallen(&pool), ["one", "two"]);
-    pool.set_out(&out(&["two"]), &BTreeMap::new(), LogIndex(6));
+    pool.set_down(&out(&["two"]), &BTreeMap::new(), LogIndex(6));
     assert_eq!(fallen(&pool), ["two"], "entries will name `one` again");
-    pool.set_out(&out(&["one", "two", "three"]), &BTreeMap::new(), LogIndex(7));
+    pool.set_down(&out(&["one", "two", "three"]), &BTreeMap::new(), LogIndex(7));
     assert!(fallen(&pool).is_empty(), "if all are out, all are used");
 }
 
@@ -295,7 +297,7 @@ fn failure_of_a_backend_without_entries_outdates_earlier_tables() {
     for backend in ["draining", "removed"] {
         let mut state = cluster(1);
         apply_pools(&mut state, 3, &[("active", 1), ("draining", 0)]);
-        let out = Command::SetOut([("web".to_owned(), [backend.to_owned()].into())].into());
+        let out = Command::SetDownBackends([("web".to_owned(), [backend.to_owned()].into())].into());
         state.apply(LogIndex(4), &out).unwrap();
         assert!(state.has_failure_since(LogIndex(3)), "{backend}");
         assert!(!state.has_failure_since(LogIndex(4)), "{backend}");
@@ -312,7 +314,7 @@ fn weights_follow_slow_start_and_backends_out() {
         Command::SetSlowStart { pool: "web".to_owned(), steps }
     };
     let out = |names: &[&str]| {
-        Command::SetOut([("web".to_owned(), names.iter().map(|name| (*name).to_owned()).collect())].into())
+        Command::SetDownBackends([("web".to_owned(), names.iter().map(|name| (*name).to_owned()).collect())].into())
     };
     for (index, command, expected) in [
         (4, out(&["bb"]), [2, 0]),
@@ -335,7 +337,7 @@ fn weights_follow_slow_start_and_backends_out() {
     assert!(state.slow_start.is_empty(), "a removed backend is not in slow start");
     assert_eq!(
         state.apply(LogIndex(16), &Command::SetSlowStart { pool: "x".to_owned(), steps: [].into() }),
-        Err(CommandError::OutOfTurn)
+        Err(CommandError::Outdated)
     );
 }
 
@@ -350,7 +352,7 @@ fn drain_time_restarts_with_each_drain() {
     let version = state.config.version;
     assert_eq!(
         state.apply(LogIndex(4), &set_drain_progress(version, &[("bb", 1)])),
-        Err(CommandError::OutOfTurn),
+        Err(CommandError::Outdated),
         "the backend is not draining"
     );
     apply_pools(&mut state, 5, &[("a", 2), ("bb", 0)]);
@@ -366,7 +368,7 @@ fn drain_time_restarts_with_each_drain() {
     assert!(state.drains.is_empty() && drained(&state).is_empty());
     apply_pools(&mut state, 10, &[("a", 3), ("bb", 0)]);
     let late = state.apply(LogIndex(11), &set_drain_progress(version, &[("bb", DRAIN_PARTS)]));
-    assert_eq!(late, Err(CommandError::OutOfTurn), "the command belongs to the drain before");
+    assert_eq!(late, Err(CommandError::Outdated), "the command belongs to the drain before");
     state.apply(LogIndex(12), &set_drain_progress(state.config.version, &[("bb", 3)])).unwrap();
     assert_eq!(state.drains["web"]["bb"], 3);
     state.apply(LogIndex(13), &set_drain_progress(state.config.version, &[])).unwrap();
@@ -375,7 +377,7 @@ fn drain_time_restarts_with_each_drain() {
 
 #[test]
 fn command_is_decoded_as_encoded() {
-    let command = Command::Move { first: 3, ranks: vec![[1, 2, 3, 4].map(NodeId)] };
+    let command = Command::MoveSlots { first: 3, ranks: vec![[1, 2, 3, 4].map(NodeId)] };
     assert_eq!(Command::open(&command.seal()), Ok(command));
 }
 
@@ -384,14 +386,15 @@ fn commands() -> impl Strategy<Value = Command> {
     let rank = prop::array::uniform4((0u8..6).prop_map(NodeId));
     prop_oneof![
         (id.clone(), 1u64..3).prop_map(|(id, incarnation)| Command::NodeDown { id, incarnation }),
-        (id.clone(), 1u64..3).prop_map(|(id, incarnation)| Command::NodeReturning { id, incarnation }),
+        (id.clone(), 1u64..3).prop_map(|(id, incarnation)| Command::NodeSyncing { id, incarnation }),
         (id.clone(), 1u64..3).prop_map(|(id, incarnation)| Command::NodeUp { id, incarnation }),
         id.clone().prop_map(Command::Drain),
         id.clone().prop_map(Command::Undrain),
         id.clone().prop_map(Command::CompleteDrain),
         (id.clone(), 0u32..9).prop_map(|(id, weight)| Command::SetWeights(BTreeMap::from([(id, weight)]))),
-        (0u32..SLOTS + 9, prop::collection::vec(rank, 0..12)).prop_map(|(first, ranks)| Command::Move { first, ranks }),
-        (0u64..40).prop_map(LogIndex).prop_map(|unchanged_since| Command::Forget { unchanged_since }),
+        (0u32..SLOTS + 9, prop::collection::vec(rank, 0..12))
+            .prop_map(|(first, ranks)| Command::MoveSlots { first, ranks }),
+        (0u64..40).prop_map(LogIndex).prop_map(|unchanged_since| Command::ClearPreviousOwners { unchanged_since }),
         (id.clone(), 1u128..9).prop_map(|(id, disk)| Command::Join {
             id,
             disk,
@@ -400,7 +403,7 @@ fn commands() -> impl Strategy<Value = Command> {
             incarnation: 1
         }),
         (id.clone(), 1u128..9).prop_map(|(id, disk)| Command::Promote { id, disk }),
-        (id.clone(), 1u128..9).prop_map(|(id, disk)| Command::Retire { id, disk }),
+        (id.clone(), 1u128..9).prop_map(|(id, disk)| Command::RemoveDisk { id, disk }),
         id.prop_map(Command::Leave),
         (prop::option::of((0u64..5).prop_map(ConfigVersion)), "[ab]", 1u32..3).prop_map(|(expect, text, weight)| {
             Command::apply_text(&text, expect, BTreeMap::from([("web".to_owned(), definition(&[("a", weight)]))]))
@@ -425,7 +428,7 @@ fn commands() -> impl Strategy<Value = Command> {
         any::<u128>().prop_map(|salt| Command::RotateKeys { salt, ca: None }),
         (0u64..40).prop_map(LogIndex).prop_map(|since| Command::KeyRotationStep { since }),
         prop::collection::btree_set("[ab]", 0..3)
-            .prop_map(|out| Command::SetOut(BTreeMap::from([("web".to_owned(), out)]))),
+            .prop_map(|out| Command::SetDownBackends(BTreeMap::from([("web".to_owned(), out)]))),
     ]
 }
 
@@ -440,11 +443,11 @@ proptest! {
             Pool::settled(pool.latest().clone(), LogIndex(1)).maglev_entries(id).iter().map(|entry| entry.backend()).collect()
         };
         let mut pool = full.clone();
-        pool.set_out(&[names[0].clone()].into(), &BTreeMap::new(), LogIndex(2));
+        pool.set_down(&[names[0].clone()].into(), &BTreeMap::new(), LogIndex(2));
         let mut last = entries(&pool);
         for step in 1..=SLOW_START_STEPS {
             let slow_start = if step < SLOW_START_STEPS { [(names[0].clone(), step)].into() } else { BTreeMap::new() };
-            pool.set_out(&BTreeSet::new(), &slow_start, LogIndex(3));
+            pool.set_down(&BTreeSet::new(), &slow_start, LogIndex(3));
             let now = entries(&pool);
             let moved_between_others = last.iter().zip(&now).filter(|(old, new)| old != new && **new != 1).count();
             let share = |entries: &[u16]| entries.iter().filter(|&&one| one == 1).count();
@@ -492,7 +495,7 @@ proptest! {
                 ids.dedup();
                 prop_assert_eq!(ids.len(), count);
                 prop_assert!(new.since == old.since && new == old || new.since == index);
-                if let Command::Move { first, ranks } = command {
+                if let Command::MoveSlots { first, ranks } = command {
                     let named = (*first as usize..*first as usize + ranks.len()).contains(&number);
                     prop_assert!(named || new == old);
                 }

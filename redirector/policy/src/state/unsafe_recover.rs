@@ -35,11 +35,11 @@ impl ClusterState {
         }
         self.follow_groups(index);
         let memberships = self.members.values().filter_map(|member| member.membership);
-        self.given_up.extend(memberships.map(|membership| membership.disk));
+        self.removed_disks.extend(memberships.map(|membership| membership.disk));
         for &id in lost.iter().filter(|id| **id != me) {
             self.members.remove(&id);
             self.supported_versions.remove(&id);
-            slots::take_out(self, id, index);
+            slots::remove_node(self, id, index);
             self.vips.values_mut().for_each(|holders| holders.retain(|&holder| holder != id));
         }
         for (&id, member) in &mut self.members {

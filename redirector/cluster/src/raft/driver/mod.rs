@@ -173,7 +173,7 @@ async fn receive(mut inbox: mpsc::Receiver<Incoming>, handle: Handle) {
 async fn propose_for(handle: Handle, from: NodeId, role: PeerRole, payload: Vec<u8>, reply: oneshot::Sender<Vec<u8>>) {
     let cluster = handle.cluster.into();
     let result = match codec::open::<Command>(Kind::Ask, cluster, &payload) {
-        Ok(mut command) if role.has(Permission::Propose) && command.is_of_operator() => {
+        Ok(mut command) if role.has(Permission::Propose) && command.is_operator_command() => {
             if let Command::Apply(change) = &mut command {
                 change.origin.by = author(&change.origin.by, &handle.state.borrow().name(from));
             }
@@ -182,7 +182,7 @@ async fn propose_for(handle: Handle, from: NodeId, role: PeerRole, payload: Vec<
         Ok(_) => {
             // Fails if nobody records events.
             let _ = handle.events.send(Event::Refused(from));
-            Err(ProposeError::NotTaken(ProposalError::NotAllowed))
+            Err(ProposeError::NotAccepted(ProposalError::NotAllowed))
         }
         Err(error) => return tracing::warn!(from = name(from), %error, "cannot decode a forwarded proposal"),
     };
@@ -215,7 +215,7 @@ impl Handle {
     /// Proposes a change, on any node: the proposal is forwarded to the leader.
     ///
     /// # Errors
-    /// - [`ProposeError::NotTaken`] if no leader accepts the proposal, for example without a quorum. Transient causes
+    /// - [`ProposeError::NotAccepted`] if no leader accepts the proposal, for example without a quorum. Transient causes
     ///   are retried first.
     /// - [`ProposeError::Rejected`] if the command is invalid for the committed state.
     /// - [`ProposeError::Unknown`] if no result arrives in time. The command may still be committed.
@@ -224,13 +224,13 @@ impl Handle {
         let until = Time::now() + LEADER_TIMEOUT;
         loop {
             let mut response = self.propose_here(command.clone()).await;
-            if let Err(ProposeError::NotTaken(ProposalError::NotLeader(leader))) = response {
+            if let Err(ProposeError::NotAccepted(ProposalError::NotLeader(leader))) = response {
                 response = self.propose_at(leader, &command).await;
             }
             let why = match response {
-                Err(ProposeError::NotTaken(why)) if why.may_pass() && Time::now() < until => why,
-                Err(ProposeError::NotTaken(ProposalError::NotLeader(_))) => {
-                    return Err(ProposeError::NotTaken(ProposalError::NoQuorum));
+                Err(ProposeError::NotAccepted(why)) if why.may_pass() && Time::now() < until => why,
+                Err(ProposeError::NotAccepted(ProposalError::NotLeader(_))) => {
+                    return Err(ProposeError::NotAccepted(ProposalError::NoQuorum));
                 }
                 response => return response,
             };
@@ -244,7 +244,7 @@ impl Handle {
         let (response, answered) = oneshot::channel();
         match self.calls.try_send(Box::new(move |thread| thread.coordinator.propose(&command, response))) {
             Ok(()) => answered.await.unwrap_or(Err(ProposeError::Unknown)),
-            Err(TrySendError::Full(_)) => Err(ProposeError::NotTaken(ProposalError::Busy)),
+            Err(TrySendError::Full(_)) => Err(ProposeError::NotAccepted(ProposalError::Busy)),
             Err(TrySendError::Disconnected(_)) => Err(ProposeError::Ended),
         }
     }
@@ -252,15 +252,15 @@ impl Handle {
     async fn propose_at(&self, leader: NodeId, command: &Command) -> Result<CommitResult, ProposeError> {
         use redirector_transport::quic::RequestError::{Away, Busy, Oversized, Unknown};
         let Some(transport) = &self.transport else {
-            return Err(ProposeError::NotTaken(ProposalError::NotLeader(leader)));
+            return Err(ProposeError::NotAccepted(ProposalError::NotLeader(leader)));
         };
         let ask = codec::seal(Kind::Ask, self.cluster.into(), command);
         match transport.request(leader, Channel::Consensus, ask, RESPONSE_TIMEOUT).await {
             Ok(response) => {
                 codec::open(Kind::Response, self.cluster.into(), &response).unwrap_or(Err(ProposeError::Unknown))
             }
-            Err(Away(_) | Busy(_) | Unknown(_)) => Err(ProposeError::NotTaken(ProposalError::NotLeader(leader))),
-            Err(Oversized(_)) => Err(ProposeError::NotTaken(ProposalError::TooLong)),
+            Err(Away(_) | Busy(_) | Unknown(_)) => Err(ProposeError::NotAccepted(ProposalError::NotLeader(leader))),
+            Err(Oversized(_)) => Err(ProposeError::NotAccepted(ProposalError::TooLong)),
             Err(error) => {
                 tracing::warn!(leader = name(leader), %error, "leader did not respond to a proposal");
                 Err(ProposeError::Unknown)

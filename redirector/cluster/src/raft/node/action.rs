@@ -71,7 +71,7 @@ pub enum ProposeError {
     #[error("{0}")]
     Rejected(CommandError),
     #[error("nothing was changed: {0}")]
-    NotTaken(ProposalError),
+    NotAccepted(ProposalError),
     #[error("result unknown: the leader did not respond. It is safe to try again")]
     Unknown,
     #[error("nothing was changed: consensus is not running on this node")]

@@ -26,7 +26,7 @@ impl<D: Disk> Running<D> {
             if let Some(Pending { term, proposal, .. }) = self.pending.remove(&entry.index) {
                 let result = match outcome {
                     Some(outcome) if term == entry.term => outcome.map_err(ProposeError::Rejected),
-                    _ => Err(ProposeError::NotTaken(ProposalError::Dropped)),
+                    _ => Err(ProposeError::NotAccepted(ProposalError::Dropped)),
                 };
                 let result = result.map(|()| CommitResult {
                     version: own.state.config.version,

@@ -122,7 +122,7 @@ impl NodeCommon {
     }
 
     pub(super) fn reject(&mut self, proposal: ProposalId, why: ProposalError) {
-        self.out.push(Action::Done { proposal, result: Err(ProposeError::NotTaken(why)) });
+        self.out.push(Action::Done { proposal, result: Err(ProposeError::NotAccepted(why)) });
     }
 
     pub(super) fn disk_fails(&mut self, error: &std::io::Error) {

@@ -10,13 +10,13 @@ use crate::raft::message::number;
 pub(super) fn conf_change(state: &ClusterState, command: &Command) -> Option<ConfChangeV2> {
     let membership = |id: &NodeId| state.members.get(id).and_then(|member| member.membership);
     let (kind, membership) = match command {
-        Command::Join { id, disk, .. } | Command::Witness { id, disk, .. } => {
+        Command::Join { id, disk, .. } | Command::JoinWitness { id, disk, .. } => {
             (ConfChangeType::AddLearnerNode, number(*id, *disk))
         }
         Command::Promote { id, disk } => (ConfChangeType::AddNode, number(*id, *disk)),
         // raft-rs makes a voter a learner by this change too.
         Command::Demote { id, disk } => (ConfChangeType::AddLearnerNode, number(*id, *disk)),
-        Command::Retire { id, disk } => (ConfChangeType::RemoveNode, number(*id, *disk)),
+        Command::RemoveDisk { id, disk } => (ConfChangeType::RemoveNode, number(*id, *disk)),
         Command::Leave(id) => (ConfChangeType::RemoveNode, number(*id, membership(id)?.disk)),
         _ => return None,
     };

@@ -203,7 +203,7 @@ impl<D: Disk> RaftNode<D> {
             rejected => return self.reject(from, rejected.err().unwrap_or(FrameError::Foreign)),
         };
         self.own.heard.insert(from, self.own.tick);
-        if self.own.state.given_up.contains(&letter.disk) {
+        if self.own.state.removed_disks.contains(&letter.disk) {
             let disk = self.log().map_or(0, |log| log.identity.disk);
             self.own.send(from, disk, Body::Removed(letter.disk));
             return;

@@ -30,7 +30,7 @@ pub struct Counters {
     /// Times that the log was lost and set aside.
     pub rejoins: usize,
     /// Times that an operator had removed this disk.
-    pub given_up: usize,
+    pub removals: usize,
     pub disk_failures: u64,
     pub stopped: Option<String>,
 }

@@ -138,7 +138,7 @@ impl<D: Disk> RaftNode<D> {
             }
         };
         self.own.out.push(Action::Event(Event::Removed(from)));
-        self.own.counters.given_up += 1;
+        self.own.counters.removals += 1;
         self.own.state = Arc::default();
         self.own.out.push(Action::StateChanged);
         self.phase = Phase::Blank { disk, has_remains: true };

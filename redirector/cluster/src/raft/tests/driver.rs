@@ -158,7 +158,7 @@ async fn three_nodes_survive_loss_and_return_of_the_leader() {
     let mut overview = handle.overview();
     timeout(TIMEOUT, overview.wait_for(|overview| overview.status.role != Role::Leader)).await.unwrap().unwrap();
     let rejected = handle.propose(text("alone")).await;
-    assert_eq!(rejected, Err(ProposeError::NotTaken(ProposalError::NoQuorum)));
+    assert_eq!(rejected, Err(ProposeError::NotAccepted(ProposalError::NoQuorum)));
     cluster.end(last).await;
 }
 
@@ -181,7 +181,7 @@ async fn witness_gives_quorum_and_lost_quorum_is_recovered() {
     };
     cluster.wait_until("two nodes and a witness, and a node leads", is_whole).await;
     let refused = cluster.nodes[&NodeId(3)].0.propose(text("from the witness")).await;
-    assert_eq!(refused, Err(ProposeError::NotTaken(ProposalError::NotAllowed)));
+    assert_eq!(refused, Err(ProposeError::NotAccepted(ProposalError::NotAllowed)));
     cluster.end(NodeId(2)).await;
     let handle = |cluster: &Cluster| cluster.nodes[&NodeId(1)].0.clone();
     let mut overview = handle(&cluster).overview();
@@ -213,7 +213,7 @@ async fn witness_gives_quorum_and_lost_quorum_is_recovered() {
     cluster.wait_until("both are members again", is_whole).await;
     for id in [2, 3].map(NodeId) {
         let (handle, _) = &cluster.nodes[&id];
-        assert_eq!(handle.overview().borrow().counters.given_up, 1);
+        assert_eq!(handle.overview().borrow().counters.removals, 1);
         assert_eq!(handle.state().borrow().config.version, before);
     }
     let done = cluster.nodes[&NodeId(2)].0.propose(text("together")).await.unwrap();

@@ -69,7 +69,7 @@ impl Net {
             net.add_voter(id);
         }
         let ranks = target(&net.state(NodeId(1)).weights(), SLOTS as usize, 1).unwrap();
-        net.commit(&Command::Move { first: 0, ranks });
+        net.commit(&Command::MoveSlots { first: 0, ranks });
         for id in (2..=nodes).map(NodeId) {
             net.commit(&Command::NodeUp { id, incarnation: 1 });
         }
@@ -266,7 +266,7 @@ impl Net {
                                 durable_on: 0,
                                 of: 0,
                             },
-                            Err(ProposeError::NotTaken(why)) => ProposalResult::Rejected(why),
+                            Err(ProposeError::NotAccepted(why)) => ProposalResult::Rejected(why),
                             Err(ProposeError::Unknown | ProposeError::Ended) => ProposalResult::Unknown,
                         };
                         self.results.insert((id, proposal), result);
@@ -342,13 +342,13 @@ impl Net {
         if let Some(RaftMembership { disk, .. }) =
             self.state(leader).members.get(&id).and_then(|member| member.membership)
         {
-            self.commit(&Command::Retire { id, disk });
+            self.commit(&Command::RemoveDisk { id, disk });
         }
         let disk = stranger.disk;
         let incarnation = stranger.incarnation;
         let address = stranger.address;
         self.commit(&if stranger.witness {
-            Command::Witness { id, disk, address }
+            Command::JoinWitness { id, disk, address }
         } else {
             Command::Join { id, disk, address, weight: stranger.weight, incarnation }
         });

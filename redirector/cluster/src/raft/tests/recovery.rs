@@ -83,7 +83,7 @@ fn recovered_cluster_accepts_changes_and_old_quorum_rejoins() {
     });
     for id in [2, 3].map(NodeId) {
         assert!(net.events.contains(&(id, Event::Removed(NodeId(1)))), "{:?}", net.events);
-        assert_eq!(net.machines[&id].counters().given_up, 1);
+        assert_eq!(net.machines[&id].counters().removals, 1);
     }
     net.is_divided = false;
     add_voters(&mut net, &[2, 3].map(NodeId));
@@ -188,7 +188,7 @@ fn with_witness(seed: u64) -> Net {
     net.start(NodeId(3));
     net.machines.get_mut(&NodeId(1)).unwrap().bootstrap(|disk| super::net::genesis(NodeId(1), disk)).unwrap();
     add_voters(&mut net, &[2, 3].map(NodeId));
-    net.commit(&Command::Move { first: 0, ranks: vec![[1, 2, 0, 0].map(NodeId); super::net::SLOTS as usize] });
+    net.commit(&Command::MoveSlots { first: 0, ranks: vec![[1, 2, 0, 0].map(NodeId); super::net::SLOTS as usize] });
     net.commit(&Command::NodeUp { id: NodeId(2), incarnation: 1 });
     net.until_agreed();
     net
@@ -217,9 +217,9 @@ fn witness_votes_and_owns_nothing() {
     assert!(!state.is_node(NodeId(3)) && !state.is_present(NodeId(3)));
     for (command, refusal) in [
         (Command::Drain(NodeId(3)), CommandError::Witness(NodeId(3))),
-        (Command::NodeReturning { id: NodeId(3), incarnation: 9 }, CommandError::Witness(NodeId(3))),
+        (Command::NodeSyncing { id: NodeId(3), incarnation: 9 }, CommandError::Witness(NodeId(3))),
         (Command::NodeDown { id: NodeId(3), incarnation: 0 }, CommandError::Stale(NodeId(3))),
-        (Command::Move { first: 0, ranks: vec![[3, 1, 0, 0].map(NodeId)] }, CommandError::Ranks { first: 0 }),
+        (Command::MoveSlots { first: 0, ranks: vec![[3, 1, 0, 0].map(NodeId)] }, CommandError::Ranks { first: 0 }),
         (
             Command::PlanVips([("10.0.0.1".to_owned(), [3].map(NodeId).to_vec())].into()),
             CommandError::Unknown(NodeId(3)),

@@ -75,7 +75,7 @@ impl Decision {
         let timed_out: BTreeSet<&String> = of.state.drained(&pool.name).collect();
         for (id, backend) in input.catalog.backends_of(of.id) {
             let name = &backend.name.backend;
-            if committed.out.contains(name) {
+            if committed.down.contains(name) {
                 self.committed_down.insert(id);
             }
             if committed.joining.contains(name) || committed.one_active.is_some() {
@@ -122,8 +122,8 @@ struct CommittedPool<'a> {
 impl CommittedPool<'_> {
     fn committed_verdict(&self) -> Verdict {
         let out: BTreeSet<String> = self.committed.unreferenced_backends().cloned().collect();
-        let leaving = &self.committed.out - &out;
-        Verdict { out, leaving, shortage: self.state.panicking.get(&self.pool.name).copied() }
+        let leaving = &self.committed.down - &out;
+        Verdict { out, leaving, shortage: self.state.pools_in_panic.get(&self.pool.name).copied() }
     }
 
     /// Decides as the leader would if all nodes had this node's findings.
@@ -134,7 +134,7 @@ impl CommittedPool<'_> {
             let down = match findings.failures.get(&id) {
                 Some(failure) => Some(failure.cause),
                 // After a reboot, a dead backend has no result yet.
-                None if self.committed.out.contains(name) && !findings.verified.contains(&id) => {
+                None if self.committed.down.contains(name) && !findings.verified.contains(&id) => {
                     Some(DownCause::Unreachable)
                 }
                 None => None,

@@ -26,7 +26,7 @@ fn backend_is_out_while_down_on_quorum() {
     let pools = BTreeMap::from([("web".to_owned(), PoolWeights(names.into()))]);
     let apply = Command::apply_text("a", None, pools);
     world.state.apply(world.state.index.next(), &apply).unwrap();
-    let out = |world: &World| world.state.pools["web"].out.iter().cloned().collect::<Vec<_>>();
+    let out = |world: &World| world.state.pools["web"].down.iter().cloned().collect::<Vec<_>>();
     let find = |world: &mut World, nodes: &[NodeId], backends: &[&str]| {
         for (id, report) in &mut world.reports {
             let dead = backends.iter().filter(|_| nodes.contains(id)).map(|name| (*name).to_owned());
@@ -76,15 +76,15 @@ fn nodes_that_reach_no_backend_do_not_outvote_one_that_does() {
     find(&mut world, 2, &["one", "two"]);
     find(&mut world, 3, &["one", "two"]);
     world.settle();
-    assert!(world.state.pools["web"].out.is_empty() && world.state.panicking.is_empty());
+    assert!(world.state.pools["web"].down.is_empty() && world.state.pools_in_panic.is_empty());
 
     find(&mut world, 1, &["one"]);
     world.settle();
-    assert_eq!(world.state.pools["web"].out, ["one".to_owned()].into(), "the last node decides alone");
+    assert_eq!(world.state.pools["web"].down, ["one".to_owned()].into(), "the last node decides alone");
 
     find(&mut world, 1, &["one", "two"]);
     world.settle();
-    assert_eq!(world.state.panicking["web"], 0, "if all abstain, the backends are dead");
+    assert_eq!(world.state.pools_in_panic["web"], 0, "if all abstain, the backends are dead");
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn pool_with_endless_migration_still_takes_out_failed_backends() {
             report.backends = failing(BTreeMap::from([("web".to_owned(), names)]));
             world.pass();
         }
-        world.state.pools["web"].out.contains("one")
+        world.state.pools["web"].down.contains("one")
     };
     let previous = |world: &World| {
         let (entries, names) = world.state.pools["web"].named_entries();
@@ -381,17 +381,17 @@ fn panic_mode_uses_all_backends_and_pauses_slow_start() {
         ["one", "two", "three"].map(|name| weights[name] * u32::from(SLOW_START_STEPS) / weights["three"])
     };
     find(&mut world, 50, &[(all, "one")]);
-    assert_eq!((parts(&world), world.state.panicking.len()), ([0, 8, 8], 0));
+    assert_eq!((parts(&world), world.state.pools_in_panic.len()), ([0, 8, 8], 0));
     find(&mut world, 10, &[(all, "one"), (all, "two")]);
-    assert_eq!(world.state.panicking, BTreeMap::from([("web".to_owned(), 33)]));
+    assert_eq!(world.state.pools_in_panic, BTreeMap::from([("web".to_owned(), 33)]));
     assert_eq!(parts(&world), [1, 8, 8], "all backends are used");
     find(&mut world, 300, &[(all, "one"), (all, "two")]);
     assert_eq!(parts(&world), [1, 8, 8], "slow start is paused while the backend is down");
     // Backend `two` is back and stays so for a while. Then panic mode ends, and `one` is still down.
     find(&mut world, 15, &[(all, "one")]);
-    assert_eq!((parts(&world), world.state.panicking.len()), ([1, 8, 8], 1));
+    assert_eq!((parts(&world), world.state.pools_in_panic.len()), ([1, 8, 8], 1));
     find(&mut world, 15, &[(all, "one")]);
-    assert_eq!((parts(&world), world.state.panicking.len()), ([0, 8, 8], 0));
+    assert_eq!((parts(&world), world.state.pools_in_panic.len()), ([0, 8, 8], 0));
     find(&mut world, 30, &[]);
     assert_eq!(parts(&world), [1, 8, 8], "slow start begins again when it is back");
     find(&mut world, 200, &[]);
@@ -406,18 +406,22 @@ fn panic_threshold_counts_backends_down_on_quorum() {
         let mut world = with_slow_start(3, &["one", "two", "three", "four"], 1, 0);
         world.times = PoolTimers { panics: BTreeMap::from([("web".to_owned(), panic)]), ..PoolTimers::default() };
         find(&mut world, 50, &views);
-        let found = world.state.pools["web"].out.len();
-        let committed = world.state.panicking.get("web").copied();
+        let found = world.state.pools["web"].down.len();
+        let committed = world.state.pools_in_panic.get("web").copied();
         assert_eq!((found, committed), (out, panicking), "at {panic} %");
         // A new leader continues with the same reports. Panic mode does not end before it knows which backends are
         // healthy.
         world.planner = Planner::new(PlannerTimeouts::default());
         for _ in 0..50 {
             find(&mut world, 1, &views);
-            assert_eq!(world.state.panicking.get("web").copied(), panicking, "at {panic} %, with a new leader");
+            assert_eq!(world.state.pools_in_panic.get("web").copied(), panicking, "at {panic} %, with a new leader");
         }
         find(&mut world, 30, &views[..2]);
-        assert_eq!((world.state.pools["web"].out.len(), world.state.panicking.len()), (2, 0), "one backend is back");
+        assert_eq!(
+            (world.state.pools["web"].down.len(), world.state.pools_in_panic.len()),
+            (2, 0),
+            "one backend is back"
+        );
     }
 }
 
@@ -427,7 +431,7 @@ fn share_is_0_exactly_while_all_backends_are_down() {
     let mut world = with_slow_start(3, &["one", "two"], 1, 0);
     world.times = PoolTimers { panics: BTreeMap::from([("web".to_owned(), 60)]), ..PoolTimers::default() };
     let all: &[u8] = &[1, 2, 3];
-    let share = |world: &World| world.state.panicking.get("web").copied();
+    let share = |world: &World| world.state.pools_in_panic.get("web").copied();
     find(&mut world, 20, &[(all, "one")]);
     assert_eq!(share(&world), Some(50));
     find(&mut world, 20, &[(all, "one"), (all, "two")]);
@@ -446,14 +450,14 @@ fn second_failure_starts_panic_mode_at_once() {
     let mut world = with_slow_start(3, &["one", "two"], 1, 0);
     world.times = PoolTimers { panics: BTreeMap::from([("web".to_owned(), 50)]), ..PoolTimers::default() };
     find(&mut world, 20, &[(&[1, 2, 3], "one")]);
-    assert_eq!(world.state.pools["web"].out.len(), 1);
+    assert_eq!(world.state.pools["web"].down.len(), 1);
     for _ in 0..60 {
         find(&mut world, 1, &[(&[1, 2, 3], "one"), (&[1, 3], "two")]);
-        assert!(world.state.pools["web"].out.len() < 2, "both are out");
+        assert!(world.state.pools["web"].down.len() < 2, "both are out");
     }
-    assert_eq!((world.state.pools["web"].out.len(), world.state.panicking.len()), (0, 1));
+    assert_eq!((world.state.pools["web"].down.len(), world.state.pools_in_panic.len()), (0, 1));
     world.state.apply(world.state.index.next(), &Command::apply_text("none", None, BTreeMap::new())).unwrap();
-    assert!(world.state.panicking.is_empty(), "a removed pool is not in panic mode");
+    assert!(world.state.pools_in_panic.is_empty(), "a removed pool is not in panic mode");
     find(&mut world, 5, &[]);
 }
 

@@ -43,7 +43,7 @@ impl World {
         let mut state = ClusterState::genesis(NodeId(1), member(NodeId(1)), SLOTS, Content::default());
         state.members.extend((2..=nodes).map(NodeId).map(|id| (id, member(id))));
         let ranks = target(&state.weights(), SLOTS as usize, 1).unwrap();
-        state.apply(LogIndex(2), &Command::Move { first: 0, ranks }).unwrap();
+        state.apply(LogIndex(2), &Command::MoveSlots { first: 0, ranks }).unwrap();
         let report = NodeReport { incarnation: 1, ..NodeReport::default() };
         let reports = NodeId::up_to(nodes).map(|id| (id, report.clone())).collect();
         Self {
@@ -274,7 +274,7 @@ fn previous_owner_is_cleared_after_new_flows_expired() {
         for _ in 0..asked_for.as_millis() / 100 {
             assert_eq!(world.pass(), [], "only the previous owners may know some flows");
         }
-        assert!(matches!(world.pass()[..], [Command::Forget { .. }]));
+        assert!(matches!(world.pass()[..], [Command::ClearPreviousOwners { .. }]));
         assert!(world.state.slots.iter().all(|slot| slot.previous == NodeId::NONE));
     }
 }
@@ -371,7 +371,7 @@ fn lost_disk_is_replaced_and_unknown_node_is_not_added() {
     let mut state = world.state.clone();
     assert_eq!(next_command(&state, NodeId(9), &[]), None);
     assert!(matches!(next_command(&state, NodeId(9), &[NodeId(9)]), Some(Command::Join { id: NodeId(9), .. })));
-    for expected in ["Retire", "Join", "Promote"] {
+    for expected in ["RemoveDisk", "Join", "Promote"] {
         let command = next_command(&state, NodeId(2), &[]).unwrap();
         assert!(format!("{command:?}").starts_with(expected), "{command:?}");
         state.apply(state.index.next(), &command).unwrap();

@@ -35,7 +35,7 @@ fn active_after(world: &mut World, passes: usize) -> String {
         world.pass();
     }
     let pool = &world.state.pools["db"];
-    assert!(pool.steps.is_empty() && pool.out.is_empty() && world.state.panicking.is_empty(), "{pool:?}");
+    assert!(pool.steps.is_empty() && pool.down.is_empty() && world.state.pools_in_panic.is_empty(), "{pool:?}");
     let (entries, names) = pool.named_entries();
     if let Some(active) = pool.active() {
         assert!(entries.iter().all(|entry| names[usize::from(entry.backend())] == active && !entry.is_migrating()));

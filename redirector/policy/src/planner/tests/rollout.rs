@@ -77,7 +77,7 @@ fn each_node_drains_and_gets_a_small_share_and_the_leader_is_last() {
         }
         world.go_to(Keeping);
         assert_eq!(world.command(&Command::RaiseClusterVersion(ClusterVersion(1))), Err(CommandError::Upgrading));
-        assert_eq!(world.command(&Command::Drain(node)), Err(CommandError::InTurn(node)));
+        assert_eq!(world.command(&Command::Drain(node)), Err(CommandError::BeingUpgraded(node)));
         world.respond(TurnOutcome::Done);
     }
     assert_eq!((&world.progress().state, world.progress().upgraded.len()), (&RolloutState::Complete, 3));

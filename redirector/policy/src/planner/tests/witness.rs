@@ -10,7 +10,7 @@ fn with_witness() -> World {
     let mut world = World::of(2);
     let disk = 9;
     let address = String::new();
-    world.state.apply(LogIndex(3), &Command::Witness { id: NodeId(9), disk, address }).unwrap();
+    world.state.apply(LogIndex(3), &Command::JoinWitness { id: NodeId(9), disk, address }).unwrap();
     world.state.apply(LogIndex(4), &Command::Promote { id: NodeId(9), disk }).unwrap();
     world.reports.insert(NodeId(9), NodeReport::default());
     world.settle();
