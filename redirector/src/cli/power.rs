@@ -9,7 +9,7 @@ use redirector_dataplane::program::load;
 
 use super::drain::wait_until_drained;
 use super::target::Node;
-use crate::supervise::node_drain::OwnDrain;
+use crate::supervise::node_drain::DrainClient;
 
 /// Longest time by which the drain delays a shutdown. A UPS may be running out.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -29,7 +29,7 @@ pub(super) fn at_shutdown(node: &Node) -> Result<()> {
         println!("{} is not drained, since it has no quorum", agent.0.name);
         return Ok(());
     }
-    if let Err(error) = OwnDrain::new(&agent.0, MARKER).start() {
+    if let Err(error) = DrainClient::new(&agent.0, MARKER).start() {
         // The last node that serves is refused, which is no failure of the unit.
         println!("{} is not drained: {error:#}", agent.0.name);
         return Ok(());
@@ -39,7 +39,7 @@ pub(super) fn at_shutdown(node: &Node) -> Result<()> {
 
 pub(super) fn at_boot(node: &Node) -> Result<()> {
     let agent = node.agent()?;
-    let drain = OwnDrain::new(&agent.0, MARKER);
+    let drain = DrainClient::new(&agent.0, MARKER);
     let mut last_error = String::new();
     // After a shutdown of the whole site, the quorum may come hours later.
     while let Err(error) = drain.end() {

@@ -32,7 +32,7 @@ impl SupervisedTarget {
     }
 
     pub(crate) async fn backend(at: SocketAddr) -> Result<Self> {
-        let endpoint = HealthEndpoint::shut_at(at).await;
+        let endpoint = HealthEndpoint::new_closed(at).await;
         Ok(Self::Backend(endpoint.with_context(|| format!("cannot listen for probes at {at}"))?))
     }
 
@@ -45,21 +45,21 @@ impl SupervisedTarget {
     }
 
     /// Returns whether it is out of service when the supervisor starts.
-    fn is_out(&self) -> bool {
+    fn is_out_of_service(&self) -> bool {
         match self {
-            Self::Node(drain) => drain.is_out(),
+            Self::Node(drain) => drain.must_drain(),
             Self::Backend(_) => true,
         }
     }
 
-    /// Takes it out of service, or puts it back. Logs errors. [`Self::look`] tries again.
+    /// Takes it out of service, or puts it back. Logs errors. [`Self::poll`] tries again.
     async fn handle(&mut self, name: &str, change: ServiceChange) {
         let why = if let ServiceChange::TakeOut(why) = change { Some(why) } else { None };
         match (self, why) {
-            (Self::Node(drain), why) => drain.want(why),
+            (Self::Node(drain), why) => drain.set_reason(why),
             (Self::Backend(endpoint), Some(why)) => {
                 tracing::warn!(name, "this backend is out: {why}");
-                endpoint.shut();
+                endpoint.close();
             }
             (Self::Backend(endpoint), None) => match endpoint.open().await {
                 Ok(()) => tracing::warn!(name, "application is healthy: this backend is in service"),
@@ -68,13 +68,13 @@ impl SupervisedTarget {
         }
     }
 
-    /// Continues what could not be done at once.
-    async fn look(&mut self, name: &str, is_out: bool) {
+    /// Retries a change that has not taken effect yet.
+    async fn poll(&mut self, name: &str, is_out_of_service: bool) {
         match self {
-            Self::Node(drain) => drain.look(name).await,
+            Self::Node(drain) => drain.poll(name).await,
             // Another process may have used the address before.
             Self::Backend(endpoint) => {
-                if !is_out && !endpoint.is_open() && endpoint.open().await.is_ok() {
+                if !is_out_of_service && !endpoint.is_open() && endpoint.open().await.is_ok() {
                     tracing::warn!(name, "this backend is in service");
                 }
             }
@@ -91,23 +91,23 @@ pub(crate) async fn run(
     mut signals: ProcessSignals,
 ) {
     let mut goal = Goal::Active(Token::default());
-    let mut is_out = target.is_out();
+    let mut is_out_of_service = target.is_out_of_service();
     let mut tick = tokio::time::interval(TICK);
     while goal != Goal::Off || !application.state().is_off() {
         tokio::select! {
-            answered = target.respond() => {
-                if let Err(error) = answered {
+            result = target.respond() => {
+                if let Err(error) = result {
                     tracing::warn!(name, %error, "cannot answer a probe");
                     tokio::time::sleep(TICK).await;
                 }
             }
             _ = tick.tick() => {
                 application.step(goal, None, Time::now());
-                if let Some(change) = application.state().service_change(is_out, failures) {
-                    is_out = change != ServiceChange::PutBack;
+                if let Some(change) = application.state().service_change(is_out_of_service, failures) {
+                    is_out_of_service = change != ServiceChange::PutBack;
                     target.handle(name, change).await;
                 }
-                target.look(name, is_out).await;
+                target.poll(name, is_out_of_service).await;
             }
             () = signals.stop() => goal = Goal::Off,
         }

@@ -33,7 +33,7 @@ impl HealthEndpoint {
     ///
     /// # Errors
     /// The address does not belong to this host, or is in use.
-    pub(crate) async fn shut_at(at: SocketAddr) -> io::Result<Self> {
+    pub(crate) async fn new_closed(at: SocketAddr) -> io::Result<Self> {
         drop(TcpListener::bind(at).await?);
         Ok(Self { at, open: None, connections: Arc::new(Semaphore::new(MAX_CONNECTIONS)) })
     }
@@ -50,7 +50,7 @@ impl HealthEndpoint {
     }
 
     /// Stops listening. Waiting connections are reset.
-    pub(crate) fn shut(&mut self) {
+    pub(crate) fn close(&mut self) {
         self.open = None;
     }
 
@@ -110,12 +110,12 @@ mod tests {
     }
 
     /// Runs a test while the endpoint responds.
-    async fn while_answering<T>(door: &HealthEndpoint, test: impl Future<Output = T>) -> T {
+    async fn while_answering<T>(endpoint: &HealthEndpoint, test: impl Future<Output = T>) -> T {
         tokio::pin!(test);
         loop {
             tokio::select! {
                 done = &mut test => return done,
-                answered = door.respond() => answered.unwrap(),
+                answered = endpoint.respond() => answered.unwrap(),
             }
         }
     }
@@ -123,31 +123,32 @@ mod tests {
     #[tokio::test]
     async fn endpoint_answers_only_while_open() {
         let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-        let mut door = HealthEndpoint::shut_at(free).await.unwrap();
-        assert_eq!(while_answering(&door, ask(free, b"GET / HTTP/1.1\r\n\r\n")).await, None);
+        let mut endpoint = HealthEndpoint::new_closed(free).await.unwrap();
+        assert_eq!(while_answering(&endpoint, ask(free, b"GET / HTTP/1.1\r\n\r\n")).await, None);
         for _ in 0..2 {
-            door.open().await.unwrap();
-            assert!(door.is_open());
-            let response = while_answering(&door, ask(free, b"GET /health HTTP/1.1\r\nHost: b\r\n\r\n")).await.unwrap();
+            endpoint.open().await.unwrap();
+            assert!(endpoint.is_open());
+            let response =
+                while_answering(&endpoint, ask(free, b"GET /health HTTP/1.1\r\nHost: b\r\n\r\n")).await.unwrap();
             assert!(response.starts_with("HTTP/1.1 200 OK\r\n") && response.ends_with("\r\n\r\nwell\n"), "{response}");
-            door.shut();
-            assert_eq!(while_answering(&door, ask(free, b"GET / HTTP/1.1\r\n\r\n")).await, None);
+            endpoint.close();
+            assert_eq!(while_answering(&endpoint, ask(free, b"GET / HTTP/1.1\r\n\r\n")).await, None);
         }
         let occupied = TcpListener::bind(free).await.unwrap();
-        assert!(door.open().await.is_err() && !door.is_open());
-        assert!(HealthEndpoint::shut_at(free).await.is_err(), "an address in use is reported at once");
+        assert!(endpoint.open().await.is_err() && !endpoint.is_open());
+        assert!(HealthEndpoint::new_closed(free).await.is_err(), "an address in use is reported at once");
         drop(occupied);
-        door.open().await.unwrap();
+        endpoint.open().await.unwrap();
     }
 
     #[tokio::test]
     async fn idle_and_endless_requests_do_not_block_others() {
         let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-        let mut door = HealthEndpoint::shut_at(free).await.unwrap();
-        door.open().await.unwrap();
-        let response = while_answering(&door, ask(free, &[b'x'; MAX_REQUEST_BYTES])).await;
+        let mut endpoint = HealthEndpoint::new_closed(free).await.unwrap();
+        endpoint.open().await.unwrap();
+        let response = while_answering(&endpoint, ask(free, &[b'x'; MAX_REQUEST_BYTES])).await;
         assert!(response.is_some_and(|response| response.starts_with("HTTP/1.1 200")), "a request without an end");
-        while_answering(&door, async {
+        while_answering(&endpoint, async {
             let mut idle = Vec::new();
             for _ in 0..MAX_CONNECTIONS {
                 idle.push(TcpStream::connect(free).await.unwrap());

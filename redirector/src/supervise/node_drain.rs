@@ -22,7 +22,8 @@ use crate::api::{Changed, Client, ClientError, DrainState, Request};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-const REQUEST_PAUSE: Duration = Duration::from_secs(2);
+/// Time between two steps towards the same goal.
+const STEP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Drains one node for one supervisor.
 pub(crate) struct NodeDrain {
@@ -30,13 +31,20 @@ pub(crate) struct NodeDrain {
     drain_reason: Option<String>,
     /// Whether this supervisor started the drain, or may have.
     may_be_ours: bool,
-    agent: OwnDrain,
-    /// The request in progress, and whether the node had to drain when it was sent.
-    request: Option<(bool, JoinHandle<StepResult>)>,
-    not_before: Time,
-    failed_requests: u32,
+    client: DrainClient,
+    pending: Option<PendingStep>,
+    next_step_at: Time,
+    /// Whether the last request failed. Only the first failure of a series is logged.
+    is_failing: bool,
     /// The last success since the goal changed. Each is logged once.
-    last_done: Option<Done>,
+    last_outcome: Option<Outcome>,
+}
+
+/// A step that runs on a blocking thread.
+struct PendingStep {
+    /// Whether the node had to drain when the step began.
+    must_drain: bool,
+    task: JoinHandle<StepResult>,
 }
 
 /// The wanted state, and what this supervisor has done so far.
@@ -59,11 +67,11 @@ enum Step {
 
 impl Goal {
     /// Whether anything is left to do or to check.
-    fn is_open(self) -> bool {
+    fn needs_polling(self) -> bool {
         self.must_drain || self.may_be_ours
     }
 
-    fn step(self, drains: bool) -> Step {
+    fn next_step(self, drains: bool) -> Step {
         match (self.must_drain, self.may_be_ours, drains) {
             (true, _, false) => Step::Drain,
             (false, true, _) => Step::Undrain,
@@ -72,28 +80,32 @@ impl Goal {
     }
 }
 
-/// The result of a successful step.
+/// What a successful step has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Done {
-    /// Nothing to do.
+enum Outcome {
+    /// The node was in the wanted state already.
     Unchanged,
     Drained,
     Undrained,
 }
 
-/// Whether this supervisor may have started the current drain, and the result of the step.
-type StepResult = (bool, Result<Done>);
+/// The result of a step.
+struct StepResult {
+    /// Whether this supervisor may have started the current drain. A failed step can change this too.
+    may_be_ours: bool,
+    outcome: Result<Outcome>,
+}
 
 /// Starts and ends a drain of this node, and leaves the drains of others alone. Its calls block.
 #[derive(Clone)]
-pub(crate) struct OwnDrain {
+pub(crate) struct DrainClient {
     node: NodeId,
     api: Client,
     /// Exists while this supervisor, or an earlier one of the same name, drains the node.
     marker: Arc<DrainMarker>,
 }
 
-impl OwnDrain {
+impl DrainClient {
     /// `marker` names a file in the node's data directory.
     pub(crate) fn new(node: &NodeConfig, marker: &str) -> Self {
         Self::at(node.id, node.data_dir.join(marker), api::path(node))
@@ -105,8 +117,7 @@ impl OwnDrain {
 
     /// Drains the node, unless it drains already. Fails for the last node that serves.
     pub(crate) fn start(&self) -> Result<()> {
-        let (_, done) = self.run_step(Goal { must_drain: true, may_be_ours: self.marker.exists() });
-        done.map(drop)
+        self.run_step(Goal { must_drain: true, may_be_ours: self.marker.exists() }).outcome.map(drop)
     }
 
     /// Ends the drain if [`Self::start`] has begun it, in this process or an earlier one.
@@ -114,28 +125,28 @@ impl OwnDrain {
         if !self.marker.exists() {
             return Ok(());
         }
-        let (_, done) = self.run_step(Goal { must_drain: false, may_be_ours: true });
-        done.map(drop)
+        self.run_step(Goal { must_drain: false, may_be_ours: true }).outcome.map(drop)
     }
 
     /// Checks the node's state and does the next step.
     fn run_step(&self, goal: Goal) -> StepResult {
-        match self.drains().map(|drains| goal.step(drains)) {
+        match self.drains().map(|drains| goal.next_step(drains)) {
             Ok(Step::Nothing) => {
+                // An earlier write of the marker may have failed.
                 if goal.may_be_ours {
                     self.marker.set();
                 }
-                (goal.may_be_ours, Ok(Done::Unchanged))
+                StepResult { may_be_ours: goal.may_be_ours, outcome: Ok(Outcome::Unchanged) }
             }
             Ok(Step::Drain) => self.drain(),
             Ok(Step::Undrain) => match self.api.ask::<Changed>(&Request::Undrain { node: self.node }) {
                 Ok(_) => {
                     self.marker.clear();
-                    (false, Ok(Done::Undrained))
+                    StepResult { may_be_ours: false, outcome: Ok(Outcome::Undrained) }
                 }
-                Err(error) => (true, Err(error.into())),
+                Err(error) => StepResult { may_be_ours: true, outcome: Err(error.into()) },
             },
-            Err(error) => (goal.may_be_ours, Err(error)),
+            Err(error) => StepResult { may_be_ours: goal.may_be_ours, outcome: Err(error) },
         }
     }
 
@@ -153,10 +164,10 @@ impl OwnDrain {
             // supervisor would end it.
             Err(ClientError::Rejected(problem)) if !problem.is_unsure() => {
                 self.marker.clear();
-                (false, Err(problem.into()))
+                StepResult { may_be_ours: false, outcome: Err(problem.into()) }
             }
-            Ok(_) => (true, Ok(Done::Drained)),
-            Err(error) => (true, Err(error.into())),
+            Ok(_) => StepResult { may_be_ours: true, outcome: Ok(Outcome::Drained) },
+            Err(error) => StepResult { may_be_ours: true, outcome: Err(error.into()) },
         }
     }
 }
@@ -168,83 +179,81 @@ impl NodeDrain {
     }
 
     fn at(name: &str, node: NodeId, data: &Path, socket: PathBuf) -> Self {
-        let agent = OwnDrain::at(node, data.join(format!("supervisor-{name}.drains")), socket);
-        let may_be_ours = agent.marker.exists();
+        let client = DrainClient::at(node, data.join(format!("supervisor-{name}.drains")), socket);
+        let may_be_ours = client.marker.exists();
         Self {
-            drain_reason: may_be_ours.then(|| "it did so before the supervisor started".to_owned()),
+            drain_reason: may_be_ours.then(|| "the previous supervisor started the drain".to_owned()),
             may_be_ours,
-            agent,
-            request: None,
-            not_before: Time::now(),
-            failed_requests: 0,
-            last_done: may_be_ours.then_some(Done::Drained),
+            client,
+            pending: None,
+            next_step_at: Time::now(),
+            is_failing: false,
+            last_outcome: may_be_ours.then_some(Outcome::Drained),
         }
     }
 
     /// Whether the node must drain.
-    pub(crate) fn is_out(&self) -> bool {
+    pub(crate) fn must_drain(&self) -> bool {
         self.drain_reason.is_some()
     }
 
     /// Sets why the node must drain; `None` means that it must serve.
-    pub(crate) fn want(&mut self, why: Option<String>) {
-        self.drain_reason = why;
-        self.last_done = None;
-        self.not_before = Time::now();
+    pub(crate) fn set_reason(&mut self, reason: Option<String>) {
+        self.drain_reason = reason;
+        self.last_outcome = None;
+        self.next_step_at = Time::now();
     }
 
     /// Processes the agent's last response, and sends the next request if one is due.
-    pub(crate) async fn look(&mut self, name: &str) {
-        if let Some((must_drain, request)) = self.request.take_if(|(_, request)| request.is_finished()) {
-            // If the goal has changed since, send the next request at once.
-            if must_drain == self.is_out() {
-                self.not_before = Time::now() + REQUEST_PAUSE;
-            }
-            match request.await {
-                Ok((may_be_ours, done)) => {
-                    self.may_be_ours = may_be_ours;
-                    self.log(name, must_drain, done);
-                }
-                Err(error) => self.log(name, must_drain, Err(error.into())),
-            }
+    pub(crate) async fn poll(&mut self, name: &str) {
+        if let Some(finished) = self.pending.take_if(|pending| pending.task.is_finished()) {
+            self.finish_step(name, finished).await;
         }
-        let goal = Goal { must_drain: self.is_out(), may_be_ours: self.may_be_ours };
-        if self.request.is_some() || !goal.is_open() || Time::now() < self.not_before {
+
+        let goal = Goal { must_drain: self.must_drain(), may_be_ours: self.may_be_ours };
+        if self.pending.is_some() || !goal.needs_polling() || Time::now() < self.next_step_at {
             return;
         }
-        let agent = self.agent.clone();
-        self.request = Some((goal.must_drain, tokio::task::spawn_blocking(move || agent.run_step(goal))));
+        let client = self.client.clone();
+        let task = tokio::task::spawn_blocking(move || client.run_step(goal));
+        self.pending = Some(PendingStep { must_drain: goal.must_drain, task });
     }
 
-    /// Logs each success and each series of errors once.
-    fn log(&mut self, name: &str, must_drain: bool, done: Result<Done>) {
-        let done = match done {
-            Ok(done) => done,
-            Err(error) => {
-                self.failed_requests += 1;
-                if self.failed_requests == 1 {
-                    let what = if must_drain { "drain" } else { "serve again" };
-                    tracing::error!(
-                        name,
-                        "the agent was asked in vain to have this node {what}, and is asked again: {error:#}"
-                    );
-                }
-                return;
+    async fn finish_step(&mut self, name: &str, step: PendingStep) {
+        // If the goal has changed since, the next request goes out at once.
+        if step.must_drain == self.must_drain() {
+            self.next_step_at = Time::now() + STEP_INTERVAL;
+        }
+        let outcome = match step.task.await {
+            Ok(result) => {
+                self.may_be_ours = result.may_be_ours;
+                result.outcome
             }
+            Err(error) => Err(error.into()),
         };
-        self.failed_requests = 0;
-        let before = self.last_done.replace(done);
-        match (done, &self.drain_reason) {
-            (Done::Drained, Some(why)) if before.is_some() => {
+
+        let was_failing = std::mem::replace(&mut self.is_failing, outcome.is_err());
+        match outcome {
+            Ok(outcome) => self.log_outcome(name, outcome),
+            Err(_) if was_failing => {}
+            Err(error) => {
+                let request = if step.must_drain { "drain" } else { "undrain" };
+                tracing::error!(name, "{request} request failed, will retry: {error:#}");
+            }
+        }
+    }
+
+    fn log_outcome(&mut self, name: &str, outcome: Outcome) {
+        let previous = self.last_outcome.replace(outcome);
+        match (outcome, &self.drain_reason) {
+            (Outcome::Drained, Some(why)) if previous.is_some() => {
                 tracing::warn!(name, "drain was ended by the operator or another supervisor, node drains again: {why}");
             }
-            (Done::Drained, Some(why)) => tracing::warn!(name, "node drains: {why}"),
-            (Done::Drained, None) => tracing::warn!(name, "node drains, but its application is healthy again"),
-            (Done::Unchanged, Some(why)) if before.is_none() => {
-                tracing::warn!(name, "node already drains: {why}");
-            }
-            (Done::Unchanged, _) => {}
-            (Done::Undrained, _) => tracing::warn!(name, "application is healthy again: node no longer drains"),
+            (Outcome::Drained, Some(why)) => tracing::warn!(name, "node drains: {why}"),
+            (Outcome::Drained, None) => tracing::warn!(name, "node drains, but its application is healthy again"),
+            (Outcome::Unchanged, Some(why)) if previous.is_none() => tracing::warn!(name, "node already drains: {why}"),
+            (Outcome::Unchanged, _) => {}
+            (Outcome::Undrained, _) => tracing::warn!(name, "application is healthy again: node no longer drains"),
         }
     }
 }
@@ -263,7 +272,7 @@ mod tests {
     #[test]
     fn next_step_for_every_goal_and_node_state() {
         use Step::{Drain, Nothing, Undrain};
-        // `out` and `own`; then the step if the node serves, and if it drains.
+        // The goal; then the step if the node serves, and if it drains.
         for (must_drain, may_be_ours, serves, drains) in [
             (false, false, Nothing, Nothing),
             (false, true, Undrain, Undrain),
@@ -271,8 +280,8 @@ mod tests {
             (true, true, Drain, Nothing),
         ] {
             let goal = Goal { must_drain, may_be_ours };
-            assert_eq!((goal.step(false), goal.step(true)), (serves, drains), "{goal:?}");
-            assert_eq!(goal.is_open(), must_drain || may_be_ours);
+            assert_eq!((goal.next_step(false), goal.next_step(true)), (serves, drains), "{goal:?}");
+            assert_eq!(goal.needs_polling(), must_drain || may_be_ours);
         }
     }
 
@@ -374,14 +383,14 @@ mod tests {
     }
 
     /// Sends one request and waits for its response.
-    async fn look(drain: &mut NodeDrain) {
-        drain.not_before = Time::now();
-        drain.look("test").await;
-        while drain.request.is_some() {
-            // `not_before` prevents a second request.
+    async fn run_one_step(drain: &mut NodeDrain) {
+        drain.next_step_at = Time::now();
+        drain.poll("test").await;
+        while drain.pending.is_some() {
+            // `next_step_at` prevents a second request.
             tokio::time::sleep(Duration::from_millis(1)).await;
-            if drain.request.as_ref().is_some_and(|(_, request)| request.is_finished()) {
-                drain.look("test").await;
+            if drain.pending.as_ref().is_some_and(|pending| pending.task.is_finished()) {
+                drain.poll("test").await;
             }
         }
     }
@@ -392,27 +401,27 @@ mod tests {
 
     #[tokio::test]
     async fn node_drains_while_any_of_two_supervisors_wants_it() {
-        for first_out in [0, 1] {
-            for first_well in [0, 1] {
+        for first_failed in [0, 1] {
+            for first_recovered in [0, 1] {
                 let node = Node::start();
                 let mut supervisors = [node.supervisor("a"), node.supervisor("b")];
-                for at in [first_out, 1 - first_out] {
-                    supervisors[at].want(unhealthy());
-                    look(&mut supervisors[at]).await;
+                for at in [first_failed, 1 - first_failed] {
+                    supervisors[at].set_reason(unhealthy());
+                    run_one_step(&mut supervisors[at]).await;
                     assert!(node.drains());
                 }
                 assert_eq!(node.requests(), ["drain"], "the second finds it draining");
-                supervisors[first_well].want(None);
-                look(&mut supervisors[first_well]).await;
-                look(&mut supervisors[1 - first_well]).await;
-                assert!(node.drains(), "the other supervisor wants it out still");
-                let again: &[&str] = if first_well == first_out { &["undrain", "drain"] } else { &[] };
+                supervisors[first_recovered].set_reason(None);
+                run_one_step(&mut supervisors[first_recovered]).await;
+                run_one_step(&mut supervisors[1 - first_recovered]).await;
+                assert!(node.drains(), "the other supervisor still needs the drain");
+                let again: &[&str] = if first_recovered == first_failed { &["undrain", "drain"] } else { &[] };
                 assert_eq!(node.requests(), again);
-                supervisors[1 - first_well].want(None);
+                supervisors[1 - first_recovered].set_reason(None);
                 for supervisor in &mut supervisors {
-                    look(supervisor).await;
+                    run_one_step(supervisor).await;
                 }
-                assert!(!node.drains(), "all are well");
+                assert!(!node.drains(), "both applications are healthy");
                 assert_eq!(node.requests(), ["undrain"]);
                 assert_eq!(fs::read_dir(&node.data).unwrap().count(), 1, "nothing but the socket is left");
             }
@@ -424,21 +433,21 @@ mod tests {
         let node = Node::start();
         node.drains.store(true, Ordering::SeqCst);
         let mut supervisor = node.supervisor("a");
-        supervisor.want(unhealthy());
-        look(&mut supervisor).await;
-        supervisor.want(None);
-        look(&mut supervisor).await;
-        assert!(node.drains() && node.requests().is_empty(), "the operator's drain is none of the supervisor's");
+        supervisor.set_reason(unhealthy());
+        run_one_step(&mut supervisor).await;
+        supervisor.set_reason(None);
+        run_one_step(&mut supervisor).await;
+        assert!(node.drains() && node.requests().is_empty(), "the supervisor must not end the operator's drain");
         node.drains.store(false, Ordering::SeqCst);
-        supervisor.want(unhealthy());
-        look(&mut supervisor).await;
+        supervisor.set_reason(unhealthy());
+        run_one_step(&mut supervisor).await;
         node.drains.store(false, Ordering::SeqCst);
-        look(&mut supervisor).await;
+        run_one_step(&mut supervisor).await;
         assert!(node.drains(), "the drain is requested again after an operator has ended it");
         assert_eq!(node.requests(), ["drain", "drain"]);
         node.drains.store(false, Ordering::SeqCst);
-        supervisor.want(None);
-        look(&mut supervisor).await;
+        supervisor.set_reason(None);
+        run_one_step(&mut supervisor).await;
         assert!(node.requests() == ["undrain"] && !supervisor.may_be_ours, "it serves already");
     }
 
@@ -448,12 +457,12 @@ mod tests {
             let node = Node::start();
             node.is_slow.store(true, Ordering::SeqCst);
             let mut supervisor = node.supervisor("a");
-            supervisor.want(unhealthy());
-            look(&mut supervisor).await;
-            assert!(supervisor.may_be_ours && node.supervisor("a").is_out(), "the next supervisor knows of it too");
+            supervisor.set_reason(unhealthy());
+            run_one_step(&mut supervisor).await;
+            assert!(supervisor.may_be_ours && node.supervisor("a").must_drain(), "the next supervisor knows of it too");
             node.drains.store(is_done_before, Ordering::SeqCst);
-            supervisor.want(None);
-            look(&mut supervisor).await;
+            supervisor.set_reason(None);
+            run_one_step(&mut supervisor).await;
             assert_eq!(
                 (node.requests().as_slice(), node.drains()),
                 (["drain".to_owned(), "undrain".to_owned()].as_slice(), false)
@@ -466,17 +475,17 @@ mod tests {
     async fn next_supervisor_ends_the_drain_of_the_previous_one() {
         let node = Node::start();
         let mut supervisor = node.supervisor("a");
-        supervisor.want(unhealthy());
-        look(&mut supervisor).await;
+        supervisor.set_reason(unhealthy());
+        run_one_step(&mut supervisor).await;
         drop(supervisor);
-        assert!(!node.supervisor("b").is_out(), "another application's supervisor");
+        assert!(!node.supervisor("b").must_drain(), "another application's supervisor");
         let mut supervisor = node.supervisor("a");
-        assert!(supervisor.is_out());
-        look(&mut supervisor).await;
-        supervisor.want(None);
-        look(&mut supervisor).await;
+        assert!(supervisor.must_drain());
+        run_one_step(&mut supervisor).await;
+        supervisor.set_reason(None);
+        run_one_step(&mut supervisor).await;
         assert_eq!(node.requests(), ["drain", "undrain"]);
-        assert!(!node.supervisor("a").is_out());
+        assert!(!node.supervisor("a").must_drain());
     }
 
     #[tokio::test]
@@ -484,12 +493,12 @@ mod tests {
         let node = Node::start();
         let absent = node.data.join("absent");
         let mut supervisor = NodeDrain::at("a", NodeId(7), &absent, node.data.join("n7.sock"));
-        supervisor.want(unhealthy());
-        look(&mut supervisor).await;
+        supervisor.set_reason(unhealthy());
+        run_one_step(&mut supervisor).await;
         assert!(node.drains() && supervisor.may_be_ours);
         fs::create_dir(&absent).unwrap();
-        look(&mut supervisor).await;
-        assert!(NodeDrain::at("a", NodeId(7), &absent, node.data.join("n7.sock")).is_out());
+        run_one_step(&mut supervisor).await;
+        assert!(NodeDrain::at("a", NodeId(7), &absent, node.data.join("n7.sock")).must_drain());
         assert_eq!(node.requests(), ["drain"]);
     }
 
@@ -498,18 +507,21 @@ mod tests {
         let node = Node::start();
         node.is_last.store(true, Ordering::SeqCst);
         let mut supervisor = node.supervisor("a");
-        supervisor.want(unhealthy());
-        look(&mut supervisor).await;
-        assert!(!node.drains() && !supervisor.may_be_ours && !node.supervisor("a").is_out(), "nothing was taken out");
+        supervisor.set_reason(unhealthy());
+        run_one_step(&mut supervisor).await;
+        assert!(
+            !node.drains() && !supervisor.may_be_ours && !node.supervisor("a").must_drain(),
+            "the drain was rejected"
+        );
         // Another supervisor drains the node. This one did not start that drain.
         node.drains.store(true, Ordering::SeqCst);
-        supervisor.want(None);
-        look(&mut supervisor).await;
+        supervisor.set_reason(None);
+        run_one_step(&mut supervisor).await;
         assert_eq!(node.requests(), ["drain in vain"]);
         node.drains.store(false, Ordering::SeqCst);
         node.is_last.store(false, Ordering::SeqCst);
-        supervisor.want(unhealthy());
-        look(&mut supervisor).await;
+        supervisor.set_reason(unhealthy());
+        run_one_step(&mut supervisor).await;
         assert!(node.drains() && supervisor.may_be_ours);
     }
 }

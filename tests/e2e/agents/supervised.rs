@@ -41,9 +41,7 @@ fn node_drains_while_its_application_fails() -> Result<()> {
     };
     cluster.lab.kill_agent("n3")?;
     let supervisor = start_supervisor("guard")?;
-    wait_until("the supervisor cannot reach the agent", || {
-        Ok(supervisor.log_tail().contains("in vain to have this node drain"))
-    })?;
+    wait_until("the supervisor cannot reach the agent", || Ok(supervisor.log_tail().contains("drain request failed")))?;
     cluster.lab.start_agent("n3")?;
     wait_until("n3, whose application fails, drains", || Ok(committed_state(&cluster, "n3")?.starts_with("drain")))?;
     let log = supervisor.log_tail();
