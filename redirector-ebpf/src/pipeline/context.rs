@@ -1,6 +1,6 @@
 //! What the stages know about a packet.
 
-use super::snat::SnatContext;
+use super::snat_context::SnatContext;
 use crate::flow_hash::FlowHash;
 use crate::forward_header::UnverifiedForward;
 use crate::heartbeat::Heartbeat;

@@ -29,9 +29,11 @@ pub mod reroute;
 pub mod service;
 pub mod slow_path;
 pub mod snat;
+mod snat_context;
 pub mod subprograms;
 mod summation;
 pub mod transmit;
+mod verdict;
 
 pub use context::PacketContext;
 pub use slow_path::{process_packet, transmit_packet};

@@ -10,9 +10,9 @@ use super::destination::{Destination, select_path};
 use super::flow::FoundFlow;
 use super::reply::{self, Reply};
 use super::subprograms::Subprograms;
+use super::verdict::finish;
 use super::{
-    admission, drill, flow, fragment, headless, heartbeat, maglev, neighbour, old_flow, parse, path, service, snat,
-    transmit,
+    drill, flow, fragment, headless, heartbeat, maglev, neighbour, old_flow, parse, path, service, snat, transmit,
 };
 use crate::flow_hash::{DestinationHash, FlowHash};
 use crate::forward_header;
@@ -56,22 +56,6 @@ pub fn transmit_packet<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, cont
         return tables.translate(frame, context);
     }
     verdict
-}
-
-/// Counts and traces the verdict.
-#[inline(always)]
-pub(super) fn finish<T: Subprograms>(tables: &T, context: &mut PacketContext) -> Verdict {
-    let context = barrier_ref(context);
-    tables.count(context.verdict.reason);
-    if context.deny_reason != 0 {
-        tables.count_denied(admission::denied_key(context));
-    }
-    // Tracing is the first work that stops under load.
-    if tables.node().is_some_and(|node| node.trace != 0 && node.shed_level == 0) {
-        context.forwarded_by = context.forwarded_by(tables);
-        tables.trace(context);
-    }
-    context.verdict
 }
 
 /// Runs all stages before transmit.

@@ -7,42 +7,12 @@ use crate::atomic::SharedU64;
 use crate::packet::protocol;
 use crate::pipeline::context::PacketContext;
 use crate::pipeline::flow;
+use crate::pipeline::snat_context::{Action, Update};
 use crate::reason::{Reason, StageResult};
 use crate::tables::flow::{FlowEntry, FlowState, SharedRecord, TAG_MAX, Timestamp, WAYS};
-use crate::tables::snat::{Binding, Claim, ClaimState, Phase, REST_S, SequenceNumbers};
+use crate::tables::snat::{Binding, Claim, ClaimState, Phase, REST_S};
 use crate::tables::{LocalNode, Tables};
 use crate::verifier::barrier_ref;
-
-/// What happens to a packet and its flow.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Action {
-    /// It passes, and restarts the flow's timeout.
-    #[default]
-    Refresh,
-    /// It passes, but does not show that the flow is alive.
-    Pass,
-    /// It passes as the first packet of the client's next flow, which keeps the port.
-    Restart,
-    /// It passes, and the client's next connection is established.
-    Renew,
-    Drop,
-    /// Its sender gets a RST.
-    Reset,
-}
-
-/// A flow's state after a packet. It starts as the present state, and the rules of the protocol change it.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Update {
-    pub(super) action: Action,
-    pub(super) phase: Phase,
-    pub(super) numbers: SequenceNumbers,
-    pub(super) binding: Binding,
-    pub(super) is_assured: bool,
-    /// What the rules have seen.
-    old_state: ClaimState,
-    old_numbers: SequenceNumbers,
-    old_binding: Binding,
-}
 
 /// The entry and the record of the packet's flow.
 #[derive(Clone, Copy)]

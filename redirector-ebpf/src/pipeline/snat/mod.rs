@@ -26,39 +26,18 @@ mod request;
 mod tcp;
 mod udp;
 
-use bound_flow::Update;
-use ports::PortSearch;
 pub use ports::{TRIES, try_next_port};
-use tcp::Segment;
 
 use super::context::PacketContext;
 use super::destination::Destination;
 use super::reroute::other_owner;
-use super::slow_path;
 use super::subprograms::Subprograms;
+use super::verdict;
 use crate::packet::{Frame, Packet, PacketKind};
 use crate::reason::{Reason, StageResult, Verdict};
 use crate::tables::path::kind;
 use crate::tables::{ForwardedBy, LocalNode, Path, Tables};
 use crate::verifier::barrier_ref;
-
-/// What the steps of this stage pass on. It is in a map, so the verifier checks each step once for all earlier branches.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct SnatContext {
-    /// Index of the flow's record.
-    flow_index: u32,
-    /// The flow's hash, as in its claim.
-    fingerprint: u64,
-    /// The place of the flow's port in the port table.
-    place: u32,
-    /// The member whose port it is.
-    member: u8,
-    /// The backend in the entry of a reply's flow.
-    backend: u16,
-    segment: Segment,
-    update: Update,
-    search: PortSearch,
-}
 
 /// Whether the packet needs this stage on the way to the destination in its context.
 #[inline(always)]
@@ -96,7 +75,7 @@ pub fn select_slot_by_client<T: Tables>(tables: &T, context: &mut PacketContext)
 pub fn run<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut PacketContext) -> Verdict {
     let reason = match choose_destination(frame, tables, context) {
         Ok(Destination::Client) => {
-            slow_path::finish(tables, context);
+            verdict::finish(tables, context);
             return tables.translate(frame, context);
         }
         Ok(destination) => {
@@ -106,7 +85,7 @@ pub fn run<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut Pa
         Err(reason) => reason,
     };
     context.verdict = Verdict { reason, interface: 0 };
-    slow_path::finish(tables, context)
+    verdict::finish(tables, context)
 }
 
 #[inline(always)]

@@ -7,10 +7,11 @@
 use crate::flow_hash::{FlowHash, hash_by};
 use crate::packet::{Address, Tuple, protocol};
 use crate::pipeline::context::PacketContext;
+use crate::pipeline::snat_context::{Availability, PortSearch};
 use crate::pipeline::subprograms::Subprograms;
 use crate::reason::{Reason, StageResult};
 use crate::tables::flow::FlowState;
-use crate::tables::snat::{Claim, ClaimState, Phase, Places, PortRange, REST_S};
+use crate::tables::snat::{Claim, ClaimState, Phase, PortRange, REST_S};
 use crate::tables::{LocalNode, Tables};
 use crate::verifier::barrier_ref;
 
@@ -28,43 +29,6 @@ const SHARE_DIVISOR: u32 = 4;
 
 /// A handshake that has not ended after this many seconds is probably forged.
 const HANDSHAKE_S: u64 = 2;
-
-/// How well a port suits a new flow, the worst first.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[repr(u32)]
-enum Availability {
-    /// Its backend or a peer may still send for another client.
-    #[default]
-    Busy,
-    /// Taking it delays a client: its handshake is young, or its backend is in TIME_WAIT and will ignore this SYN.
-    Doubtful,
-    /// Its flow has finished within [`REST_S`].
-    Resting,
-    /// Its handshake has not ended in time, as in a flood.
-    Abandoned,
-    /// Its claim has expired.
-    Free,
-}
-
-/// The state of a search. It is in a map, so that all iterations look the same to the verifier.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct PortSearch {
-    /// Where the ports of the flow's backend are.
-    pub(super) places: Places,
-    range: PortRange,
-    /// Selects the next port.
-    position: u32,
-    /// Distance between two positions.
-    stride: u32,
-    /// Hashes of the client's network and address.
-    network: u64,
-    client: u64,
-    tries: u32,
-    /// The port that is tried.
-    port: u16,
-    best_port: u16,
-    best: Availability,
-}
 
 /// Claims a port for the packet's flow, in this phase. Returns the port, and writes its place to the context. `None`: all
 /// that were tried are busy.

@@ -11,7 +11,7 @@
 //!
 //! A SYN-ACK always goes to the member, which needs it to assure the flow.
 
-use super::bound_flow::{self, Action, BoundFlow};
+use super::bound_flow::{self, BoundFlow};
 use super::{has_transport_header, lacks_flows, leave_to_peer, mtu, path_to, tcp, udp};
 use crate::flow_hash::FlowHash;
 use crate::packet::tcp::SYN;
@@ -20,6 +20,7 @@ use crate::pipeline::context::PacketContext;
 use crate::pipeline::destination::Destination;
 use crate::pipeline::drill;
 use crate::pipeline::reply::Reply;
+use crate::pipeline::snat_context::Action;
 use crate::pipeline::transmit::{self, Link};
 use crate::reason::{Reason, StageResult, Verdict};
 use crate::tables::liveness::{NodeStatus, link, state};

@@ -1,11 +1,12 @@
 //! Packets of clients: finds the binding of their flow, or makes one.
 
-use super::bound_flow::{self, Action, BoundFlow};
+use super::bound_flow::{self, BoundFlow};
 use super::{has_transport_header, lacks_flows, leave_to_peer, mtu, ports, tcp, udp};
 use crate::flow_hash::FlowHash;
 use crate::packet::{Frame, Packet, PacketKind, protocol};
 use crate::pipeline::context::PacketContext;
 use crate::pipeline::destination::{Destination, reject};
+use crate::pipeline::snat_context::Action;
 use crate::pipeline::subprograms::Subprograms;
 use crate::pipeline::{flow, maglev, owner};
 use crate::reason::{Reason, StageResult};

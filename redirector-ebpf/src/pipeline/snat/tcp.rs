@@ -13,11 +13,11 @@
 //! that the other end expects (RFC 5961, section 3.2). A node learns the numbers from the backend. One that has only a
 //! replica believes no client until the backend has sent.
 
-use super::bound_flow::{Action, Update};
 use crate::packet::headers::Tcp;
 use crate::packet::tcp::{ACK, FIN, RST, SYN};
 use crate::packet::{Frame, Packet, PacketKind, protocol, quoted_header_length};
 use crate::pipeline::context::PacketContext;
+use crate::pipeline::snat_context::{Action, Segment, Update};
 use crate::tables::snat::{Binding, Phase, SequenceNumbers};
 
 /// A sequence number is plausible if it differs by less than this from the expected one.
@@ -28,18 +28,6 @@ const FIN_GAP_MAX: i32 = 1 << 15;
 
 /// Kind and length of the timestamps option (RFC 7323, section 3.2).
 const TIMESTAMPS: u16 = 0x080a_u16.to_be();
-
-/// The header fields of a segment, in host order.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Segment {
-    flags: u8,
-    seq: u32,
-    /// The number that acknowledges it.
-    end: u32,
-    ack: u32,
-    /// The sender's timestamp; 0: none.
-    timestamp: u32,
-}
 
 impl Segment {
     #[inline(always)]

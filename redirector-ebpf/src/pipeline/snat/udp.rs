@@ -3,7 +3,8 @@
 //! A datagram does not show which client it is for. So a flow keeps its port for the whole timeout after its last
 //! packet in either direction, unless its service has declared one reply for each request and all have come.
 
-use super::bound_flow::{Action, BoundFlow, Update};
+use super::bound_flow::BoundFlow;
+use crate::pipeline::snat_context::{Action, Update};
 use crate::tables::flow::Timestamp;
 use crate::tables::snat::Phase;
 
