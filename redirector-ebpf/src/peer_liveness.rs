@@ -27,8 +27,8 @@ use crate::abi::INTERFACES_MAX;
 use crate::atomic::SharedU64;
 use crate::tables::LocalNode;
 use crate::tables::liveness::{
-    HeartbeatConfig, LinkRx, LinkTx, LocalStatus, NodeStatus, SuspectLatch, TimerState, TrackedPeer, TrackedPeerCell,
-    answered_at, link,
+    AGENT_TIMEOUT, HeartbeatConfig, LinkRx, LinkTx, LocalStatus, NodeStatus, SuspectLatch, TimerState, TrackedPeer,
+    TrackedPeerCell, answered_at, link,
 };
 
 /// Nanoseconds between two rounds.
@@ -36,9 +36,6 @@ pub const ROUND: u64 = 1_000_000;
 
 /// A round is late if it starts this long after the last one, nanoseconds.
 pub const LATE: u64 = 4 * ROUND;
-
-/// The agent counts as stopped after this time without an update, nanoseconds.
-pub const AGENT_TIMEOUT: u64 = 5_000_000_000;
 
 /// A service manager restarts an agent within this time, nanoseconds.
 const AGENT_RESTART_TIME: u64 = 2_000_000_000;

@@ -392,6 +392,15 @@ impl FlowEntry {
     }
 }
 
+impl Binding {
+    /// The same binding, [aborted](Self::ABORTED) if the flow stage has reset the client of this entry.
+    #[inline(always)]
+    pub const fn as_of(self, entry: FlowEntry) -> Self {
+        let is_reset = self.is_bound() && entry.state_bits() == FlowState::Reset as u8;
+        self.with(if is_reset { Self::ABORTED } else { 0 })
+    }
+}
+
 /// The record of a flow: what is needed to list it and to replicate it.
 #[derive(Clone, Copy, Debug)]
 pub struct FlowRecord {

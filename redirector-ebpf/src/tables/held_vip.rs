@@ -3,7 +3,7 @@
 //! Without its agent, the holder of a floating VIP runs no local check. So a peer that passes its own check *evicts* it,
 //! by a probe with a mark. XDP stops answering first, and then the peer takes the VIP as after any other failure.
 
-use crate::peer_liveness::AGENT_TIMEOUT;
+use super::liveness::AGENT_TIMEOUT;
 
 /// Turns a probe into an eviction. It is the target MAC address of ARP, or the nonce of a solicitation.
 pub const EVICTION_MARK: [u8; 6] = *b"\x02evict";

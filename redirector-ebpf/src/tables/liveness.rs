@@ -19,6 +19,9 @@ pub const REMEMBERED: usize = 16;
 /// Maximum number of missed replies before a peer is suspected.
 pub const MULTIPLIER_MAX: u32 = 8;
 
+/// The agent counts as stopped after this time without an update, nanoseconds.
+pub const AGENT_TIMEOUT: u64 = 5_000_000_000;
+
 /// Number of links: the size of maps with one element per link.
 pub const LINKS: usize = crate::abi::NODES * INTERFACES_MAX;
 

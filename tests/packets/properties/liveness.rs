@@ -2,9 +2,10 @@
 
 use fixtures::timer_state::Maps;
 use proptest::prelude::*;
-use redirector_ebpf::peer_liveness::{AGENT_TIMEOUT, LATE, PeerLivenessTables as _, ROUND, round, shed_level};
+use redirector_ebpf::peer_liveness::{LATE, PeerLivenessTables as _, ROUND, round, shed_level};
 use redirector_ebpf::tables::liveness::{
-    HeartbeatConfig, LinkRx, LinkTx, LocalStatus, MULTIPLIER_MAX, NodeStatus, REMEMBERED, TrackedPeer, link, slot,
+    AGENT_TIMEOUT, HeartbeatConfig, LinkRx, LinkTx, LocalStatus, MULTIPLIER_MAX, NodeStatus, REMEMBERED, TrackedPeer,
+    link, slot,
 };
 use redirector_ebpf::tables::{LocalNode, NodeSet};
 

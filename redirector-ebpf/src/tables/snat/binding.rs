@@ -1,7 +1,7 @@
 //! The source that a flow's packets get, and how far its connection has ended. Peers get it with the flow's replica.
 
-use super::ADDRESSES;
-use crate::tables::flow::{FlowEntry, FlowState};
+/// Greatest number of source addresses of a member in one family.
+pub const ADDRESSES: usize = 4;
 
 /// The source that a flow's packets get: one of a member's addresses, and a port.
 ///
@@ -95,13 +95,6 @@ impl Binding {
     #[inline(always)]
     pub const fn with(self, end_flags: u32) -> Self {
         Self(self.0 | end_flags & Self::END_FLAGS)
-    }
-
-    /// The same binding, [aborted](Self::ABORTED) if the flow stage has reset the client of this entry.
-    #[inline(always)]
-    pub const fn as_of(self, entry: FlowEntry) -> Self {
-        let is_reset = self.is_bound() && entry.state_bits() == FlowState::Reset as u8;
-        self.with(if is_reset { Self::ABORTED } else { 0 })
     }
 
     /// Whether the client expects no more data.

@@ -1,6 +1,6 @@
 //! Claims: which flow has a source port, and until when.
 
-use super::{SOURCES, SnatSources, find};
+use super::sources::{SOURCES, SnatSources, find};
 use crate::atomic::SharedU64;
 use crate::tables::LocalStatus;
 

@@ -13,19 +13,7 @@ mod claim;
 mod ports;
 mod sources;
 
-pub use binding::Binding;
+pub use binding::{ADDRESSES, Binding};
 pub use claim::{Claim, ClaimState, Phase, PortClaims, REST_S, SequenceNumbers};
 pub use ports::{CHECK_PORTS, PORT_TABLE_SIZE, Places, PortRange, ReplyKey};
-pub use sources::{ADDRESSES, SnatSource, SnatSources, address_index};
-
-/// Greatest number of members with a source address.
-pub const SOURCES: usize = 4;
-
-/// Returns the first element that matches. Without a loop, which would cost the verifier more.
-#[inline(always)]
-fn find<T>(elements: &[T; SOURCES], matches: impl Fn(&T) -> bool) -> Option<&T> {
-    match elements {
-        [it, _, _, _] | [_, it, _, _] | [_, _, it, _] | [_, _, _, it] if matches(it) => Some(it),
-        _ => None,
-    }
-}
+pub use sources::{SOURCES, SnatSource, SnatSources, address_index};

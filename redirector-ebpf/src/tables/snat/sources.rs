@@ -1,12 +1,21 @@
 //! The members' source addresses.
 
-use super::{Binding, SOURCES, find};
+use super::binding::{ADDRESSES, Binding};
 use crate::packet::Address;
 use crate::tables::{NodeSet, no_padding};
 use crate::verifier::barrier_var;
 
-/// Greatest number of source addresses of a member in one family.
-pub const ADDRESSES: usize = 4;
+/// Greatest number of members with a source address.
+pub const SOURCES: usize = 4;
+
+/// Returns the first element that matches. Without a loop, which would cost the verifier more.
+#[inline(always)]
+pub(super) fn find<T>(elements: &[T; SOURCES], matches: impl Fn(&T) -> bool) -> Option<&T> {
+    match elements {
+        [it, _, _, _] | [_, it, _, _] | [_, _, it, _] | [_, _, _, it] if matches(it) => Some(it),
+        _ => None,
+    }
+}
 
 /// Returns the index of a member's source address among those of both families. `number` counts within its family.
 #[inline(always)]

@@ -13,7 +13,7 @@ pub(super) use flows::Flows;
 use redirector_base::clock::{Time, timespec};
 use redirector_base::node::NodeId;
 use redirector_dataplane::maps::peers::LivenessTables as _;
-use redirector_ebpf::peer_liveness::AGENT_TIMEOUT;
+use redirector_ebpf::tables::liveness::AGENT_TIMEOUT;
 use rustix::event::{PollFd, PollFlags, poll};
 use serde::Serialize;
 pub(super) use services::Services;
