@@ -1,6 +1,7 @@
 //! A blocking client of the control socket.
 
 use std::io;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -10,7 +11,10 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use redirector_agent::PeerResponse;
+use redirector_agent::{DrillOptions, PeerResponse};
+use redirector_base::node::NodeId;
+use redirector_config::ConfigVersion;
+use redirector_policy::state::backup::Backup;
 use redirector_policy::state::{RolloutOptions, RolloutRequest};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -18,8 +22,11 @@ use tokio::net::UnixStream;
 use tokio::runtime::Runtime;
 
 use super::access::GROUP;
-use super::types::{Confirmation, Draft, Edits, MovedVip, Recovery, Replacement, Rollback, Switchover, UpgradeOptions};
-use super::{AGE_HEADER, AgentResponse, Problem, Request, Status};
+use super::types::{
+    Changed, Confirmation, Draft, DrainOptions, DrainState, DrillReport, Edits, MovedVip, Recovery, Replacement,
+    Rollback, Switchover, UpgradeOptions,
+};
+use super::{AGE_HEADER, AgentResponse, Problem, Status};
 
 /// How long a client waits for the response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -53,88 +60,6 @@ pub struct Client {
     timeout: Duration,
 }
 
-/// An HTTP request.
-struct Call {
-    method: Method,
-    path: String,
-    body: Vec<u8>,
-}
-
-impl Call {
-    fn new(method: Method, path: impl Into<String>) -> Self {
-        Self { method, path: path.into(), body: Vec::new() }
-    }
-
-    fn json(self, body: &impl Serialize) -> Result<Self> {
-        Ok(Self { body: serde_json::to_vec(body)?, ..self })
-    }
-
-    /// Returns the call of the route that passes this request to the agent.
-    fn of(request: &Request) -> Result<Self> {
-        Ok(match request.clone() {
-            Request::Get { status } => {
-                let part = serde_json::to_value(status)?;
-                Self::new(Method::GET, format!("/internal/status/{}", part.as_str().unwrap_or_default()))
-            }
-            Request::Learn => Self::new(Method::POST, "/v1/capacity/reload"),
-            Request::Diff { name, text } => Self::new(Method::POST, "/v1/config/diff").json(&Draft { text, name })?,
-            Request::Apply { name, text, expect, confirm, force } => {
-                let confirm = confirm.map(|time| humantime::format_duration(time).to_string());
-                Self::new(Method::PUT, "/v1/config").json(&Replacement { text, name, expect, confirm, force })?
-            }
-            Request::Edit { edits, expect, force } => {
-                Self::new(Method::PATCH, "/v1/config").json(&Edits { edits, expect, force })?
-            }
-            Request::Managed => Self::new(Method::GET, "/v1/managed"),
-            Request::ManagedRevision => Self::new(Method::GET, "/v1/managed/revision"),
-            Request::Manage { change } => Self::new(Method::PATCH, "/v1/managed").json(&change)?,
-            Request::Reload => Self::new(Method::POST, "/v1/config/reload"),
-            Request::Rollback { version, expect, force } => {
-                Self::new(Method::POST, "/v1/config/rollback").json(&Rollback { version, expect, force })?
-            }
-            Request::Confirm { expect } => {
-                Self::new(Method::POST, "/v1/config/confirm").json(&Confirmation { expect })?
-            }
-            Request::Restart => Self::new(Method::POST, "/internal/restart"),
-            Request::Bootstrap => Self::new(Method::POST, "/v1/cluster"),
-            Request::Restore { backup } => {
-                Self { body: backup.seal()?, ..Self::new(Method::POST, "/v1/cluster/restore") }
-            }
-            Request::Backup => Self::new(Method::GET, "/v1/cluster/backup"),
-            Request::Recover { lost, only_check } => {
-                Self::new(Method::POST, "/v1/cluster/unsafe-recover").json(&Recovery { lost, only_check })?
-            }
-            Request::Drain { node, unless_last } => {
-                Self::new(Method::PUT, format!("/v1/nodes/{node}/drain?unless_last={unless_last}"))
-            }
-            Request::Draining { node } => Self::new(Method::GET, format!("/v1/nodes/{node}/drain")),
-            Request::Undrain { node } => Self::new(Method::DELETE, format!("/v1/nodes/{node}/drain")),
-            Request::Upgrade { request: RolloutRequest::Start(RolloutOptions { binary, watch, timeout, force }) } => {
-                let [watch, timeout] = [watch, timeout].map(|time| Some(humantime::format_duration(time).to_string()));
-                Self::new(Method::POST, "/v1/upgrade/start").json(&UpgradeOptions { binary, watch, timeout, force })?
-            }
-            Request::Upgrade { request: RolloutRequest::Resume } => Self::new(Method::POST, "/v1/upgrade/resume"),
-            Request::Upgrade { request: RolloutRequest::Abort } => Self::new(Method::POST, "/v1/upgrade/abort"),
-            Request::FinishUpgrade => Self::new(Method::POST, "/v1/upgrade/finish"),
-            Request::MoveVip { vip, node } => {
-                Self::new(Method::POST, format!("/v1/nodes/{node}/vips")).json(&MovedVip { address: vip })?
-            }
-            Request::Switchover { group, node, force, accept_damage } => {
-                Self::new(Method::POST, format!("/v1/nodes/{node}/groups")).json(&Switchover {
-                    group,
-                    force,
-                    accept_damage,
-                })?
-            }
-            Request::Drill { node, options } => {
-                Self::new(Method::POST, format!("/v1/nodes/{node}/drill")).json(&options)?
-            }
-            Request::ReportDrill { .. } => return Err(Problem::bad_request("only an agent reports a drill").into()),
-            Request::RotateKeys => Self::new(Method::POST, "/v1/cluster/keys"),
-        })
-    }
-}
-
 impl Client {
     /// Creates a client. It connects for each request.
     pub fn new(socket: PathBuf) -> Self {
@@ -153,15 +78,7 @@ impl Client {
     /// Fails if no agent listens, the user may not connect, the connection breaks or times out, the agent rejects the
     /// request, or the response is not the expected JSON.
     pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        Ok(serde_json::from_slice(&self.call(Call::new(Method::GET, path))?)?)
-    }
-
-    /// Sends a request by its route. The response to a change is [`super::Changed`].
-    ///
-    /// # Errors
-    /// Fails in the same cases as [`Self::get`]. After a timeout, the agent may still have carried out the request.
-    pub fn ask<T: DeserializeOwned>(&self, request: &Request) -> Result<T> {
-        Ok(serde_json::from_slice(&self.call(Call::of(request)?)?)?)
+        self.request(Method::GET, path)
     }
 
     /// Reads a path whose response has one value in a line, such as `/v1/events?follow=true`. It ends with the agent.
@@ -171,7 +88,7 @@ impl Client {
     /// expected JSON.
     pub fn follow<T: DeserializeOwned>(&self, path: &str) -> Result<impl Iterator<Item = Result<T>> + use<T>> {
         let runtime = runtime()?;
-        let mut body = self.wait(&runtime, self.send(Call::new(Method::GET, path)))?;
+        let mut body = self.wait(&runtime, self.send(Method::GET, path, Vec::new()))?;
         let mut received = Vec::new();
         Ok(std::iter::from_fn(move || {
             loop {
@@ -185,23 +102,29 @@ impl Client {
     }
 
     /// Returns a part of the agent's state.
-    pub(crate) fn status(&self, status: Status) -> Result<AgentResponse> {
-        self.ask(&Request::Get { status })
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::get`].
+    pub fn status(&self, status: Status) -> Result<AgentResponse> {
+        self.get(&format!("/internal/status/{}", path_segment(status)?))
     }
 
     /// Returns a part of the state of all other agents.
     pub(crate) fn ask_peers(&self, status: Status) -> Result<Vec<PeerResponse>> {
-        self.get(&format!("/internal/peers/{}", serde_json::to_value(status)?.as_str().unwrap_or_default()))
+        self.get(&format!("/internal/peers/{}", path_segment(status)?))
     }
 
-    /// Returns the content of a backup file.
-    pub(crate) fn backup(&self) -> Result<Bytes> {
-        self.call(Call::of(&Request::Backup)?)
+    fn request<T: DeserializeOwned>(&self, method: Method, path: &str) -> Result<T> {
+        Ok(serde_json::from_slice(&self.call(method, path, Vec::new())?)?)
+    }
+
+    fn request_with<T: DeserializeOwned>(&self, method: Method, path: &str, body: &impl Serialize) -> Result<T> {
+        Ok(serde_json::from_slice(&self.call(method, path, serde_json::to_vec(body)?)?)?)
     }
 
     /// Returns the whole body of the response.
-    fn call(&self, call: Call) -> Result<Bytes> {
-        self.wait(&runtime()?, async { collect(self.send(call).await?).await })
+    fn call(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Bytes> {
+        self.wait(&runtime()?, async { collect(self.send(method, path, body).await?).await })
     }
 
     fn wait<T>(&self, runtime: &Runtime, work: impl Future<Output = Result<T>>) -> Result<T> {
@@ -209,7 +132,7 @@ impl Client {
     }
 
     /// Sends a request, and returns the body of a successful response as it arrives.
-    async fn send(&self, Call { method, path, body }: Call) -> Result<Incoming> {
+    async fn send(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Incoming> {
         let stream = UnixStream::connect(&self.socket).await.map_err(|error| match error.kind() {
             io::ErrorKind::PermissionDenied => ClientError::Denied(self.socket.clone()),
             _ => ClientError::NoAgent(self.socket.clone(), error),
@@ -227,6 +150,105 @@ impl Client {
         }
         Ok(body)
     }
+}
+
+/// One method for each route that commands use. After a timeout, the agent may still have carried out the request.
+impl Client {
+    pub(crate) fn diff(&self, name: &str, text: &str) -> Result<Changed> {
+        self.request_with(Method::POST, "/v1/config/diff", &Draft { text: text.to_owned(), name: name.to_owned() })
+    }
+
+    pub(crate) fn apply(&self, replacement: &Replacement) -> Result<Changed> {
+        self.request_with(Method::PUT, "/v1/config", replacement)
+    }
+
+    pub(crate) fn edit(&self, edits: &Edits) -> Result<Changed> {
+        self.request_with(Method::PATCH, "/v1/config", edits)
+    }
+
+    pub(crate) fn reload(&self) -> Result<Changed> {
+        self.request(Method::POST, "/v1/config/reload")
+    }
+
+    pub(crate) fn roll_back(&self, version: Option<ConfigVersion>, force: bool) -> Result<Changed> {
+        self.request_with(Method::POST, "/v1/config/rollback", &Rollback { version, expect: None, force })
+    }
+
+    pub(crate) fn confirm(&self, expect: Option<ConfigVersion>) -> Result<Changed> {
+        self.request_with(Method::POST, "/v1/config/confirm", &Confirmation { expect })
+    }
+
+    pub(crate) fn reload_capacity(&self) -> Result<Changed> {
+        self.request(Method::POST, "/v1/capacity/reload")
+    }
+
+    pub(crate) fn restart(&self) -> Result<Changed> {
+        self.request(Method::POST, "/internal/restart")
+    }
+
+    pub(crate) fn bootstrap(&self) -> Result<Changed> {
+        self.request(Method::POST, "/v1/cluster")
+    }
+
+    /// Returns the content of a backup file.
+    pub(crate) fn backup(&self) -> Result<Bytes> {
+        self.call(Method::GET, "/v1/cluster/backup", Vec::new())
+    }
+
+    pub(crate) fn restore(&self, backup: &Backup) -> Result<Changed> {
+        Ok(serde_json::from_slice(&self.call(Method::POST, "/v1/cluster/restore", backup.seal()?)?)?)
+    }
+
+    pub(crate) fn recover(&self, recovery: &Recovery) -> Result<Changed> {
+        self.request_with(Method::POST, "/v1/cluster/unsafe-recover", recovery)
+    }
+
+    pub(crate) fn rotate_keys(&self) -> Result<Changed> {
+        self.request(Method::POST, "/v1/cluster/keys")
+    }
+
+    pub(crate) fn drain_state(&self, node: NodeId) -> Result<DrainState> {
+        self.get(&format!("/v1/nodes/{node}/drain"))
+    }
+
+    pub(crate) fn drain(&self, node: NodeId, options: DrainOptions) -> Result<Changed> {
+        self.request(Method::PUT, &format!("/v1/nodes/{node}/drain?unless_last={}", options.unless_last))
+    }
+
+    pub(crate) fn undrain(&self, node: NodeId) -> Result<Changed> {
+        self.request(Method::DELETE, &format!("/v1/nodes/{node}/drain"))
+    }
+
+    pub(crate) fn move_vip(&self, address: IpAddr, node: NodeId) -> Result<Changed> {
+        self.request_with(Method::POST, &format!("/v1/nodes/{node}/vips"), &MovedVip { address })
+    }
+
+    pub(crate) fn switch_over(&self, node: NodeId, switchover: &Switchover) -> Result<Changed> {
+        self.request_with(Method::POST, &format!("/v1/nodes/{node}/groups"), switchover)
+    }
+
+    pub(crate) fn drill(&self, node: NodeId, options: DrillOptions) -> Result<DrillReport> {
+        self.request_with(Method::POST, &format!("/v1/nodes/{node}/drill"), &options)
+    }
+
+    pub(crate) fn upgrade(&self, request: RolloutRequest) -> Result<Changed> {
+        match request {
+            RolloutRequest::Start(RolloutOptions { binary, watch, timeout, force }) => {
+                let [watch, timeout] = [watch, timeout].map(|time| Some(humantime::format_duration(time).to_string()));
+                self.request_with(Method::POST, "/v1/upgrade/start", &UpgradeOptions { binary, watch, timeout, force })
+            }
+            RolloutRequest::Resume => self.request(Method::POST, "/v1/upgrade/resume"),
+            RolloutRequest::Abort => self.request(Method::POST, "/v1/upgrade/abort"),
+        }
+    }
+
+    pub(crate) fn finish_upgrade(&self) -> Result<Changed> {
+        self.request(Method::POST, "/v1/upgrade/finish")
+    }
+}
+
+fn path_segment(status: Status) -> Result<String> {
+    Ok(serde_json::from_value(serde_json::to_value(status)?)?)
 }
 
 fn runtime() -> io::Result<Runtime> {

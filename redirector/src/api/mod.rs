@@ -24,10 +24,11 @@ use std::path::PathBuf;
 
 pub use client::{Client, ClientError};
 pub use problem::Problem;
-pub use redirector_agent::{AgentResponse, Request, Status};
+pub use redirector_agent::{AgentResponse, Status};
 use redirector_config::NodeConfig;
 pub(crate) use server::listen;
 pub use types::{Changed, Configuration, DrainState, DrillReport, Version};
+pub(crate) use types::{DrainOptions, Edits, Recovery, Replacement, Switchover};
 
 /// Header of a response that is the last known one of a busy agent. It has the age in milliseconds.
 const AGE_HEADER: &str = "redirector-age-ms";

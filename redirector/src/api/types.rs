@@ -89,15 +89,15 @@ pub(super) struct MovedVip {
 /// The instance of a standby group that should be active.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Switchover {
+pub(crate) struct Switchover {
     /// Name of the standby group.
-    pub(super) group: String,
+    pub(crate) group: String,
     /// Accept that the instance has missed changes. They are lost then.
     #[serde(default)]
-    pub(super) force: bool,
+    pub(crate) force: bool,
     /// With `force`: also accept that its files are inconsistent or damaged.
     #[serde(default)]
-    pub(super) accept_damage: bool,
+    pub(crate) accept_damage: bool,
 }
 
 /// The settings of a rolling upgrade.
@@ -129,19 +129,19 @@ pub(super) struct Draft {
 /// A configuration that replaces the running one.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Replacement {
+pub(crate) struct Replacement {
     /// The configuration as TOML.
-    pub(super) text: String,
+    pub(crate) text: String,
     /// File name, for error messages.
     #[serde(default = "unnamed")]
-    pub(super) name: String,
+    pub(crate) name: String,
     /// Apply only if this version is running.
-    pub(super) expect: Option<ConfigVersion>,
+    pub(crate) expect: Option<ConfigVersion>,
     /// Return to the version before unless an operator confirms this one within this time, such as `60s`.
-    pub(super) confirm: Option<String>,
+    pub(crate) confirm: Option<String>,
     /// Allow the change to remove all services, or a service that has had traffic in the last minute.
     #[serde(default)]
-    pub(super) force: bool,
+    pub(crate) force: bool,
 }
 
 fn unnamed() -> String {
@@ -151,13 +151,13 @@ fn unnamed() -> String {
 /// Changes of objects, which become one version.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Edits {
-    pub(super) edits: Vec<ObjectEdit>,
+pub(crate) struct Edits {
+    pub(crate) edits: Vec<ObjectEdit>,
     /// Apply only if this version is running.
-    pub(super) expect: Option<ConfigVersion>,
+    pub(crate) expect: Option<ConfigVersion>,
     /// Allow the change to remove all services, or a service that has had traffic in the last minute.
     #[serde(default)]
-    pub(super) force: bool,
+    pub(crate) force: bool,
 }
 
 /// The return to an earlier version.
@@ -184,20 +184,20 @@ pub(super) struct Confirmation {
 /// Voters that are lost for good.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Recovery {
+pub(crate) struct Recovery {
     /// Their ids.
-    pub(super) lost: BTreeSet<NodeId>,
+    pub(crate) lost: BTreeSet<NodeId>,
     /// Change nothing, and report whether it is possible.
-    pub(super) only_check: bool,
+    pub(crate) only_check: bool,
 }
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct DrainOptions {
+pub(crate) struct DrainOptions {
     /// Reject if this node sees no other node that serves.
     #[serde(default)]
-    pub(super) unless_last: bool,
+    pub(crate) unless_last: bool,
 }
 
 /// Reads a parameter as the command line does.

@@ -7,7 +7,7 @@ use redirector_config::{CanaryShare, EditAction, ObjectEdit, ObjectKind, Prefix}
 use super::connect::NodeAgent;
 use super::target::Node;
 use crate::api::view::Service;
-use crate::api::{Request, Version};
+use crate::api::{Edits, Version};
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Canary {
@@ -77,7 +77,7 @@ impl Named {
         let mut fields = fields_for(&self.canary_pool(&agent)?);
         // An empty value removes the field.
         fields.push("canary=".to_owned());
-        agent.change(&Request::Edit { edits: self.edits(fields), expect: Some(version), force: false })?.print()
+        agent.client().edit(&Edits { edits: self.edits(fields), expect: Some(version), force: false })?.print()
     }
 
     fn canary_pool(&self, agent: &NodeAgent) -> Result<String> {

@@ -12,7 +12,6 @@ use redirector_policy::state::MemberState;
 use super::output::duration;
 use super::set;
 use super::target::Node;
-use crate::api::Request;
 
 /// How often commands ask for the current state.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -84,7 +83,7 @@ impl RotateKeys {
     pub(super) fn run(self) -> Result<()> {
         let agent = self.node.agent()?;
         let cluster = self.node.config()?.cluster;
-        agent.change(&Request::RotateKeys)?;
+        agent.client().rotate_keys()?;
         let until = Time::now() + self.wait;
         while agent.consensus()?.rotates_keys {
             if Time::now() > until {

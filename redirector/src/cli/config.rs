@@ -17,7 +17,6 @@ use super::connect::{ApplyOptions, Force, NodeAgent};
 use super::output::{self, Format, Output};
 use super::set;
 use super::target::Node;
-use crate::api::Request;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Check {
@@ -139,7 +138,7 @@ impl Apply {
                 self.announce_revert();
                 set::edit(&self.node, self.options())
             }
-            None => self.node.agent()?.change(&Request::Confirm { expect: self.expect_version })?.print(),
+            None => self.node.agent()?.client().confirm(self.expect_version)?.print(),
         }
     }
 

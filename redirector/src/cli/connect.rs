@@ -11,7 +11,7 @@ use redirector_config::{ConfigVersion, NodeConfig, ObjectEdit, text};
 
 use super::output;
 use crate::api;
-use crate::api::{AgentResponse, Changed, Client, ClientError, Configuration, Problem, Request, Status};
+use crate::api::{AgentResponse, Changed, Client, ClientError, Configuration, Edits, Problem, Replacement, Status};
 
 /// How long a node may take to apply a version that the cluster has committed.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -88,13 +88,9 @@ impl NodeAgent {
 
     /// Asks what a text would change, and which version is running. Prints warnings.
     pub(super) fn diff(&self, name: &str, text: &str) -> Result<Changed> {
-        let done = self.compare(name, text)?;
+        let done = self.client().diff(name, text)?;
         done.print_warnings();
         Ok(done)
-    }
-
-    fn compare(&self, name: &str, text: &str) -> Result<Changed> {
-        self.change(&Request::Diff { name: name.to_owned(), text: text.to_owned() })
     }
 
     /// Applies a text if `version` is running, and prints the changes.
@@ -103,7 +99,7 @@ impl NodeAgent {
     /// The change is rejected, or not applied everywhere: [`NotApplied`].
     pub(super) fn apply(&self, name: &str, text: &str, version: ConfigVersion, options: ApplyOptions) -> Result<()> {
         self.diff(name, text)?;
-        self.try_apply(name, text, version, options)??.print()
+        self.try_apply(name, text, version, options)?.print()
     }
 
     /// Changes objects of the running configuration, and prints the changes. If another change comes first, changes
@@ -112,11 +108,13 @@ impl NodeAgent {
     /// # Errors
     /// As [`NodeAgent::apply`].
     pub(super) fn edit(&self, edits: Vec<ObjectEdit>, force: bool) -> Result<()> {
-        let request = Request::Edit { edits, expect: None, force };
+        let edits = Edits { edits, expect: None, force };
         let deadline = Time::now() + APPLY_TIMEOUT;
         loop {
-            match self.try_change(&request)? {
-                Err(Problem { present: Some(_), .. }) if Time::now() < deadline => thread::sleep(POLL_INTERVAL),
+            match self.client().edit(&edits) {
+                Err(ClientError::Rejected(Problem { present: Some(_), .. })) if Time::now() < deadline => {
+                    thread::sleep(POLL_INTERVAL)
+                }
                 done => return done?.print(),
             }
         }
@@ -130,15 +128,12 @@ impl NodeAgent {
     pub(super) fn apply_reviewed(&self, name: &str, text: &str, options: ApplyOptions) -> Result<()> {
         let now = self.diff(name, text)?;
         self.check_base(name, text, &now)?;
-        match self.try_apply(name, text, now.version, options)? {
-            Err(Problem { present: Some(present), .. }) => self.handle_conflict(name, text, present)?.print(),
+        match self.try_apply(name, text, now.version, options) {
+            Err(ClientError::Rejected(Problem { present: Some(present), .. })) => {
+                self.handle_conflict(name, text, present)?.print()
+            }
             done => done?.print(),
         }
-    }
-
-    /// Requests a change.
-    pub(super) fn change(&self, request: &Request) -> Result<Changed> {
-        Ok(self.try_change(request)??)
     }
 
     fn try_apply(
@@ -147,19 +142,14 @@ impl NodeAgent {
         text: &str,
         version: ConfigVersion,
         options: ApplyOptions,
-    ) -> Result<Result<Changed, Problem>> {
-        let name = name.to_owned();
-        let text = text.to_owned();
-        let expect = Some(version);
-        self.try_change(&Request::Apply { name, text, expect, confirm: options.confirm, force: options.force })
-    }
-
-    fn try_change(&self, request: &Request) -> Result<Result<Changed, Problem>> {
-        match self.client().ask(request) {
-            Ok(changed) => Ok(Ok(changed)),
-            Err(ClientError::Rejected(problem)) => Ok(Err(problem)),
-            Err(error) => Err(error.into()),
-        }
+    ) -> Result<Changed, ClientError> {
+        self.client().apply(&Replacement {
+            text: text.to_owned(),
+            name: name.to_owned(),
+            expect: Some(version),
+            confirm: options.confirm.map(|time| humantime::format_duration(time).to_string()),
+            force: options.force,
+        })
     }
 
     /// Checks that a copy of an earlier version undoes nothing that was changed since. `now` is what it would change.
@@ -175,7 +165,7 @@ impl NodeAgent {
                  `redirector apply {name} --dry-run`; {advice}"
             )
         })?;
-        let back = self.compare(&format!("version {base}"), &old.text)?.changes;
+        let back = self.client().diff(&format!("version {base}"), &old.text)?.changes;
         let undone: String =
             now.changes.iter().filter(|change| back.contains(change)).map(|change| format!("{change}\n")).collect();
         ensure!(
@@ -190,7 +180,7 @@ impl NodeAgent {
     fn handle_conflict(&self, name: &str, text: &str, present: ConfigVersion) -> Result<Changed> {
         let deadline = Time::now() + APPLY_TIMEOUT;
         let done = loop {
-            let done = self.compare(name, text)?;
+            let done = self.client().diff(name, text)?;
             if done.version >= present || Time::now() > deadline {
                 break done;
             }

@@ -13,7 +13,7 @@ use super::cluster::find_member;
 use super::connect::NodeAgent;
 use super::output::{Output, cell, duration, text_pairs, yes};
 use super::target::Node;
-use crate::api::{ClientError, DrillReport, Request};
+use crate::api::{ClientError, DrillReport};
 
 /// How much longer than the agent the command waits.
 const SLACK: Duration = Duration::from_secs(60);
@@ -70,7 +70,7 @@ impl Drill {
         let client = agent.client().within(self.duration.saturating_add(DrillReport::RETURN_TIMEOUT + SLACK));
         let ask = |node, only_check| {
             let options = DrillOptions { duration_ms: self.duration.as_millis() as u64, force: self.force, only_check };
-            client.ask::<DrillReport>(&Request::Drill { node, options })
+            client.drill(node, options)
         };
         let mut refusal = None;
         for node in self.candidates(agent)? {

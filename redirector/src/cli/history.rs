@@ -8,7 +8,6 @@ use redirector_config::ConfigVersion;
 use super::connect::Force;
 use super::output::{self, Output, Row, cell};
 use super::target::Node;
-use crate::api::Request;
 use crate::api::view::{self, Revision};
 
 #[derive(Debug, clap::Args)]
@@ -95,8 +94,7 @@ impl Rollback {
         if let (Some(version), true) = (self.version, self.dry_run) {
             return preview_rollback(&self.node, version);
         }
-        let request = Request::Rollback { version: self.version, expect: None, force: self.force.force };
-        self.node.agent()?.change(&request)?.print()
+        self.node.agent()?.client().roll_back(self.version, self.force.force)?.print()
     }
 }
 

@@ -18,7 +18,6 @@ use redirector_transport::quic::Identity;
 use super::target::{Node, Target, interface_pins, require_capabilities};
 use super::{config_link, decap, output};
 use crate::api;
-use crate::api::Request;
 
 /// Creates a single-threaded runtime, because the commands mostly wait.
 pub(super) fn runtime() -> Result<tokio::runtime::Runtime> {
@@ -80,7 +79,7 @@ impl Run {
 pub(super) fn reload(node: &Node) -> Result<()> {
     // The agent only logs an error in a certificate, and a witness does not read the other files.
     Identity::load(&node.config()?.cluster)?;
-    let done = node.agent()?.change(&Request::Reload)?;
+    let done = node.agent()?.client().reload()?;
     if !done.changes.is_empty() {
         return done.print();
     }

@@ -12,7 +12,7 @@ use super::cluster::find_member;
 use super::connect::NodeAgent;
 use super::setup::edit_vip_nodes;
 use super::target::Node;
-use crate::api::Request;
+use crate::api::Recovery;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct UnsafeRecover {
@@ -37,7 +37,7 @@ impl UnsafeRecover {
         let (staying, gone): (Vec<_>, Vec<_>) =
             lost.into_iter().partition(|member| status.candidates.contains(&member.name));
 
-        let node = agent.change(&Request::Recover { lost: ids, only_check: self.dry_run })?.node;
+        let node = agent.client().recover(&Recovery { lost: ids, only_check: self.dry_run })?.node;
         let names = self.lost.join(", ");
         if self.dry_run {
             println!(

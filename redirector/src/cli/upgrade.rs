@@ -11,7 +11,6 @@ use redirector_policy::state::{LogIndex, RolloutOptions, RolloutRequest};
 use super::connect::NodeAgent;
 use super::output::{self, Output, wrap};
 use super::target::Node;
-use crate::api::Request;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -81,7 +80,7 @@ impl Upgrade {
             }
             Some(Action::Abort(node)) => abort(&node.agent()?),
             Some(Action::Finish(node)) => {
-                let changed = node.agent()?.change(&Request::FinishUpgrade)?;
+                let changed = node.agent()?.client().finish_upgrade()?;
                 output::print(format!("{}\n", changed.changes.join("\n")))
             }
         }
@@ -94,14 +93,14 @@ fn read(agent: &NodeAgent) -> Result<UpgradeStatus> {
 
 fn start(agent: &NodeAgent, request: RolloutRequest) -> Result<()> {
     let before = read(agent)?;
-    agent.change(&Request::Upgrade { request })?;
+    agent.client().upgrade(request)?;
     output::print("the upgrade has started, and goes on without this command\n")?;
     conclude(&follow(agent, |status| status.id > before.id)?)
 }
 
 fn abort(agent: &NodeAgent) -> Result<()> {
     let before = read(agent)?;
-    agent.change(&Request::Upgrade { request: RolloutRequest::Abort })?;
+    agent.client().upgrade(RolloutRequest::Abort)?;
     let last = follow(agent, |status| status.since > before.since)?;
     output::print(format!("the upgrade is aborted: {}\n", count(&last)))
 }

@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 
 use super::drain_marker::DrainMarker;
 use crate::api;
-use crate::api::{Changed, Client, ClientError, DrainState, Request};
+use crate::api::{Client, ClientError, DrainOptions};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -139,7 +139,7 @@ impl DrainClient {
                 StepResult { may_be_ours: goal.may_be_ours, outcome: Ok(Outcome::Unchanged) }
             }
             Ok(Step::Drain) => self.drain(),
-            Ok(Step::Undrain) => match self.api.ask::<Changed>(&Request::Undrain { node: self.node }) {
+            Ok(Step::Undrain) => match self.api.undrain(self.node) {
                 Ok(_) => {
                     self.marker.clear();
                     StepResult { may_be_ours: false, outcome: Ok(Outcome::Undrained) }
@@ -151,15 +151,14 @@ impl DrainClient {
     }
 
     fn drains(&self) -> Result<bool> {
-        Ok(self.api.ask::<DrainState>(&Request::Draining { node: self.node })?.drains)
+        Ok(self.api.drain_state(self.node)?.drains)
     }
 
     fn drain(&self) -> StepResult {
         // Set the marker before the request: if no response arrives, the drain may have started.
         self.marker.set();
         // If the application fails on all nodes, the supervisors must not drain the whole cluster.
-        let request = Request::Drain { node: self.node, unless_last: true };
-        match self.api.ask::<Changed>(&request) {
+        match self.api.drain(self.node, DrainOptions { unless_last: true }) {
             // Only a definite rejection clears the marker. After any other error, the drain may have started, and no
             // supervisor would end it.
             Err(ClientError::Rejected(problem)) if !problem.is_unsure() => {
@@ -264,7 +263,7 @@ mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use parking_lot::Mutex;
-    use redirector_agent::request::{AgentResponse, Handle, Snapshot};
+    use redirector_agent::request::{AgentResponse, Handle, Request, Snapshot};
     use redirector_config::ConfigVersion;
 
     use super::*;

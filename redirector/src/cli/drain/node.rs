@@ -10,14 +10,14 @@ use redirector_base::node::NodeId;
 use redirector_policy::state::MemberState;
 
 use super::{AGENT_TIMEOUT, POLL_INTERVAL};
-use crate::api::Request;
+use crate::api::{Changed, DrainOptions};
 use crate::cli::cluster::{find_member, member};
 use crate::cli::connect::NodeAgent;
 use crate::cli::output::duration;
 
 pub(super) fn drain(agent: &NodeAgent, which: &str, wait: Duration) -> Result<()> {
     let MemberStatus { node, name, .. } = find(agent, which)?;
-    let durable = change(agent, &Request::Drain { node, unless_last: false })?;
+    let durable = durability(&agent.client().drain(node, DrainOptions { unless_last: false })?);
     println!("moving all slots and VIPs off {name}{durable}");
     if wait.is_zero() {
         return Ok(());
@@ -27,7 +27,7 @@ pub(super) fn drain(agent: &NodeAgent, which: &str, wait: Duration) -> Result<()
 
 pub(super) fn undrain(agent: &NodeAgent, which: &str) -> Result<()> {
     let MemberStatus { node, name, .. } = find(agent, which)?;
-    let durable = change(agent, &Request::Undrain { node })?;
+    let durable = durability(&agent.client().undrain(node)?);
     println!("{name} gets slots and VIPs again as soon as it has their flows{durable}");
     Ok(())
 }
@@ -39,9 +39,9 @@ fn find(agent: &NodeAgent, which: &str) -> Result<MemberStatus> {
     }
 }
 
-/// Requests a change. Returns how durable it is, as the end of a sentence.
-fn change(agent: &NodeAgent, request: &Request) -> Result<String> {
-    Ok(agent.change(request)?.durable.map_or_else(String::new, |durable| format!(": {durable}")))
+/// Returns how durable a change is, as the end of a sentence.
+fn durability(changed: &Changed) -> String {
+    changed.durable.map_or_else(String::new, |durable| format!(": {durable}"))
 }
 
 /// Waits until a draining node is safe to stop, and says so.

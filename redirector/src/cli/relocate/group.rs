@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use redirector_base::clock::Time;
 
 use super::Move;
-use crate::api::Request;
+use crate::api::Switchover;
 use crate::api::view::{GroupStatus, InstanceRole, InstanceStatus};
 use crate::cli::cluster::find_member;
 use crate::cli::connect::NodeAgent;
@@ -60,7 +60,7 @@ impl Move {
             _ => {}
         }
         let Self { force, accept_damage, .. } = self;
-        agent.change(&Request::Switchover { group: name.clone(), node: target.node, force, accept_damage })?;
+        agent.client().switch_over(target.node, &Switchover { group: name.clone(), force, accept_damage })?;
         let timeout = TIMEOUT + Duration::from_millis(before.lease_ms) * TIMEOUT_LEASES;
         let mut until = Time::now() + timeout;
         let mut has_failed = false;

@@ -7,7 +7,6 @@ use std::time::Duration;
 use anyhow::{Result, bail, ensure};
 use redirector_base::clock::Time;
 
-use crate::api::Request;
 use crate::api::view::{FloatingVip, Vip};
 use crate::cli::cluster::find_member;
 use crate::cli::connect::NodeAgent;
@@ -29,7 +28,7 @@ pub(super) fn move_to(agent: &NodeAgent, vip: IpAddr, to: &str) -> Result<()> {
     if let Some(why) = before.ineligible_reasons.get(name) {
         bail!("nothing was moved, since {name} cannot hold {vip}: {why}");
     }
-    agent.change(&Request::MoveVip { vip, node: target.node })?;
+    agent.client().move_vip(vip, target.node)?;
     let until = Time::now() + TIMEOUT;
     loop {
         let FloatingVip { holder, group, ineligible_reasons } = look_up(agent, vip)?;

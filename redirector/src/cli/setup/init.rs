@@ -21,7 +21,7 @@ use super::files::{CA, CA_KEY, NodeFiles, PRIVATE_KEY};
 use super::network::Network;
 use super::token::{self, Validity};
 use super::{live_cluster, restore, service};
-use crate::api::{AgentResponse, Changed, ClientError, Request, Status};
+use crate::api::{AgentResponse, Changed, ClientError, Status};
 use crate::cli::connect::NodeAgent;
 use crate::cli::run::runtime;
 use crate::cli::target::Node;
@@ -212,14 +212,11 @@ impl Init {
 
 /// Commits the members in the new file, as soon as a restarted agent responds.
 fn reload(agent: &NodeAgent) -> Result<()> {
-    let reloaded =
-        service::wait("the agent does not respond", || match agent.client().ask::<Changed>(&Request::Reload) {
-            Ok(_) => Some(Ok(())),
-            Err(ClientError::Rejected(problem)) if problem.status != StatusCode::SERVICE_UNAVAILABLE => {
-                Some(Err(problem))
-            }
-            Err(_) => None,
-        })?;
+    let reloaded = service::wait("the agent does not respond", || match agent.client().reload() {
+        Ok(_) => Some(Ok(())),
+        Err(ClientError::Rejected(problem)) if problem.status != StatusCode::SERVICE_UNAVAILABLE => Some(Err(problem)),
+        Err(_) => None,
+    })?;
     reloaded.context("cannot apply the new cluster file: correct that, and run `redirector init` again")
 }
 
@@ -232,13 +229,13 @@ fn has_certificate(agent: &NodeAgent) -> Option<bool> {
 /// Creates the cluster of the members that the files list, unless this node is in one. A node without peers may do that
 /// by itself at the same time.
 fn bootstrap_once(agent: &NodeAgent) -> Result<()> {
-    let Changed { node, version, warnings, .. } = match agent.change(&Request::Bootstrap) {
+    let Changed { node, version, warnings, .. } = match agent.client().bootstrap() {
         Ok(done) => done,
         Err(_) if service::is_member(agent) => {
             println!("{} is in a cluster already", agent.0.name);
             return Ok(());
         }
-        Err(error) => return Err(error),
+        Err(error) => return Err(error.into()),
     };
     warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     println!("created a cluster with {node} and its configuration, version {version}");

@@ -12,7 +12,6 @@ use redirector_policy::state::backup::Backup;
 use toml_edit::{DocumentMut, Item};
 
 use super::files::NodeFiles;
-use crate::api::Request;
 use crate::cli::connect::{ApplyOptions, NodeAgent};
 
 /// Name of the configuration in error messages.
@@ -114,7 +113,7 @@ pub(in crate::cli) fn edit_vip_nodes(text: &str, change: impl Fn(&mut Vec<String
 pub(super) fn create_cluster(agent: &NodeAgent, backup: Backup) -> Result<()> {
     let old = backup.version;
     let drained = backup.members.iter().any(|member| member.role == "drained");
-    let done = agent.change(&Request::Restore { backup })?;
+    let done = agent.client().restore(&backup)?;
     println!("created a cluster with {} from version {old} of the backup, as version {}", done.node, done.version);
     if drained {
         println!("the backup has drained nodes: they are not drained any more");

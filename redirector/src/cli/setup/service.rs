@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use redirector_base::clock::Time;
 use redirector_transport::pki::MemberRole;
 
-use crate::api::{Changed, ClientError, Request, Status};
+use crate::api::{ClientError, Status};
 use crate::cli::connect::NodeAgent;
 use crate::cli::target::{CONFIG, Node};
 
@@ -35,7 +35,7 @@ pub(super) fn is_member(agent: &NodeAgent) -> bool {
 /// Lets a running agent start again with its new files.
 pub(super) fn restart(agent: &NodeAgent) -> Result<()> {
     println!("restarting the agent; forwarding continues");
-    match agent.client().ask::<Changed>(&Request::Restart) {
+    match agent.client().restart() {
         // The agent may be faster than its response.
         Ok(_) | Err(ClientError::NoResponse(_)) => Ok(()),
         Err(error) => Err(error.into()),
