@@ -138,7 +138,7 @@ impl Node {
 
     /// Stores the current time, as the kernel timer does every millisecond.
     pub(crate) fn tick(&self) {
-        self.maps.liveness.pulse().tick(now());
+        self.maps.liveness.timer_state().tick(now());
     }
 
     /// The counter of a reason.
@@ -168,9 +168,9 @@ fn fill(directory: &Path, config: &Config, interface: u32) -> Result<(Maps, Desi
     let mut maps = Maps::open(directory)?;
     let desired = desired::compile(config, [7; 16], &links, maps.registry()?)?;
     install::install(&mut maps, &desired)?;
-    maps.liveness.condition().synced_at.store(LocalStatus::SYNCED_LONG_AGO);
+    maps.liveness.local_status().synced_at.store(LocalStatus::SYNCED_LONG_AGO);
     // The agent's default: passive checks sample all flows.
-    maps.path_health.set_rules(&PathMonitorConfig { sampling: 1, ..PathMonitorConfig::default() })?;
+    maps.path_health.set_monitor_config(&PathMonitorConfig { sampling: 1, ..PathMonitorConfig::default() })?;
     for (id, hop) in &desired.neighbours {
         let [high, low] = (*id as u16).to_be_bytes();
         let mac = [2, 0, 0, 1, high, low];

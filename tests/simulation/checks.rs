@@ -184,10 +184,11 @@ impl World {
             let version = state.config.version;
             checks.fail(format_args!("n{id}: version {version} is not what was acknowledged"));
         }
-        let applied = plane.board.condition().applied.load();
+        let applied = plane.board.local_status().applied.load();
         if applied == state.index.0 {
             let committed: Vec<Slot> = state.slots.iter().map(|slot| (*slot).into()).collect();
-            if digest(plane.slots()) != digest(&committed) || plane.board.condition().slots.load() != digest(&committed)
+            if digest(plane.slots()) != digest(&committed)
+                || plane.board.local_status().slots.load() != digest(&committed)
             {
                 checks.fail(format_args!("n{id} applied {applied}, but its slot table differs"));
             }
@@ -247,11 +248,11 @@ impl World {
     pub(super) fn check_suspicion(&mut self, at: usize, peer: NodeId) {
         let host = &self.hosts[at];
         let Some(plane) = &host.plane else { return };
-        let Ok(watch) = plane.board.watch() else { return };
+        let Ok(watch) = plane.board.heartbeat_config() else { return };
         let time = host.time(self.now);
-        let rejoined = plane.board.tracked_peer(peer).is_some_and(|(row, _)| {
-            let heard = plane.board.heard(peer, 0).incarnation.load();
-            heard != 0 && heard != plane.board.watched(row).incarnation.load()
+        let rejoined = plane.board.find_tracked_peer(peer).is_some_and(|(row, _)| {
+            let heard = plane.board.link_rx(peer, 0).incarnation.load();
+            heard != 0 && heard != plane.board.tracked_peer(row).incarnation.load()
         });
         let due = watch.multiplier as usize;
         let sent = self.checks.requests.get(&(host.id, peer));
@@ -262,14 +263,14 @@ impl World {
         });
         let is_overdue = |at: u64| time.saturating_sub(at) + MS > u64::from(watch.multiplier) * watch.interval;
         let is_witness = |other: NodeId| {
-            let heard = plane.board.heard(other, 0);
+            let heard = plane.board.link_rx(other, 0);
             other != peer
                 && heard.at.load() != 0
                 && !is_overdue(heard.at.load() + 2 * MS)
                 && heard.view[0].load() >> peer.0 & 1 == 0
         };
-        let follows_peers = is_overdue(plane.board.condition().sender.load())
-            && is_overdue(plane.board.heard(peer, 0).at.load())
+        let follows_peers = is_overdue(plane.board.local_status().sender.load())
+            && is_overdue(plane.board.link_rx(peer, 0).at.load())
             && self.hosts.iter().any(|other| is_witness(other.id));
         let id = host.id;
         let waits = self.checks.has_waiting_response(id, peer, self.now);
@@ -307,8 +308,9 @@ impl World {
         if state.is_some_and(|state| long(state.since.as_nanos())) {
             return;
         }
-        let incarnation = theirs.board.watch().map_or(0, |watch| u64::from(watch.incarnation));
-        let admitted = plane.board.tracked_peer(peer).map_or(0, |(row, _)| plane.board.watched(row).incarnation.load());
+        let incarnation = theirs.board.heartbeat_config().map_or(0, |watch| u64::from(watch.incarnation));
+        let admitted =
+            plane.board.find_tracked_peer(peer).map_or(0, |(row, _)| plane.board.tracked_peer(row).incarnation.load());
         if incarnation != admitted {
             return;
         }

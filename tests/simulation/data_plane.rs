@@ -33,37 +33,37 @@ use super::injected_bugs::InjectedBug;
 
 /// The liveness tables, which the agent and the timer share.
 pub struct Board {
-    watch: Cell<HeartbeatConfig>,
+    heartbeat_config: Cell<HeartbeatConfig>,
     alive: Cell<NodeSet>,
-    condition: Arc<LocalStatus>,
-    sent: Arc<[LinkTx]>,
-    heard: Arc<[LinkRx]>,
-    watched: Vec<TrackedPeerCell>,
+    local_status: Arc<LocalStatus>,
+    link_tx: Arc<[LinkTx]>,
+    link_rx: Arc<[LinkRx]>,
+    tracked_peers: Vec<TrackedPeerCell>,
     latches: Vec<SuspectLatch>,
     peer_egress: Vec<SharedU64>,
-    pulse: TimerState,
+    timer_state: TimerState,
 }
 
 impl LivenessTables for Board {
-    fn watch(&self) -> Result<HeartbeatConfig, MapsError> {
-        Ok(self.watch.get())
+    fn heartbeat_config(&self) -> Result<HeartbeatConfig, MapsError> {
+        Ok(self.heartbeat_config.get())
     }
 
-    fn set_watch(&mut self, watch: &HeartbeatConfig) -> Result<(), MapsError> {
-        self.watch.set(*watch);
+    fn set_heartbeat_config(&mut self, watch: &HeartbeatConfig) -> Result<(), MapsError> {
+        self.heartbeat_config.set(*watch);
         Ok(())
     }
 
-    fn condition(&self) -> &LocalStatus {
-        &self.condition
+    fn local_status(&self) -> &LocalStatus {
+        &self.local_status
     }
 
-    fn sent(&self, node: NodeId, interface: u8) -> &LinkTx {
-        &self.sent[link(node.0, interface) as usize]
+    fn link_tx(&self, node: NodeId, interface: u8) -> &LinkTx {
+        &self.link_tx[link(node.0, interface) as usize]
     }
 
-    fn heard(&self, node: NodeId, interface: u8) -> &LinkRx {
-        &self.heard[link(node.0, interface) as usize]
+    fn link_rx(&self, node: NodeId, interface: u8) -> &LinkRx {
+        &self.link_rx[link(node.0, interface) as usize]
     }
 
     fn latch(&self, node: NodeId) -> &SuspectLatch {
@@ -74,8 +74,8 @@ impl LivenessTables for Board {
         self.alive.get()
     }
 
-    fn watched(&self, row: usize) -> &TrackedPeerCell {
-        &self.watched[row]
+    fn tracked_peer(&self, row: usize) -> &TrackedPeerCell {
+        &self.tracked_peers[row]
     }
 }
 
@@ -88,23 +88,23 @@ impl PeerLivenessTables for Timer<'_> {
     }
 
     fn local_status(&self) -> Option<&LocalStatus> {
-        Some(&self.0.condition)
+        Some(&self.0.local_status)
     }
 
     fn timer_state(&self) -> Option<&TimerState> {
-        Some(&self.0.pulse)
+        Some(&self.0.timer_state)
     }
 
     fn tracked_peer(&self, index: u32) -> Option<&TrackedPeerCell> {
-        self.0.watched.get(index as usize)
+        self.0.tracked_peers.get(index as usize)
     }
 
     fn link_tx(&self, link: u32) -> Option<&LinkTx> {
-        self.0.sent.get(link as usize)
+        self.0.link_tx.get(link as usize)
     }
 
     fn link_rx(&self, link: u32) -> Option<&LinkRx> {
-        self.0.heard.get(link as usize)
+        self.0.link_rx.get(link as usize)
     }
 
     fn peer_latch(&self, node: u8) -> Option<&SuspectLatch> {
@@ -155,22 +155,22 @@ impl Plane {
         // The slow path needs no cache, and an empty one is never stale.
         memory.service_cache = memory.desired.service_cache();
         // As in the kernel's new maps.
-        memory.condition.synced_at.store(0);
+        memory.local_status.synced_at.store(0);
         memory.pools.clear();
         memory.tables.clear();
         if bug == InjectedBug::Unmarked {
             memory.peer_macs.clear();
         }
         let board = Board {
-            watch: Cell::default(),
+            heartbeat_config: Cell::default(),
             alive: Cell::default(),
-            condition: memory.condition.clone(),
-            sent: memory.sent.clone(),
-            heard: memory.heard.clone(),
-            watched: (0..NODES).map(|_| TrackedPeerCell::default()).collect(),
+            local_status: memory.local_status.clone(),
+            link_tx: memory.link_tx.clone(),
+            link_rx: memory.link_rx.clone(),
+            tracked_peers: (0..NODES).map(|_| TrackedPeerCell::default()).collect(),
             latches: (0..NODES).map(|_| SuspectLatch::default()).collect(),
             peer_egress: (0..NODES).map(|_| SharedU64::default()).collect(),
-            pulse: TimerState::default(),
+            timer_state: TimerState::default(),
         };
         Self { tables: SimulatedTables { memory, bug }, board, me: config.node.id }
     }
@@ -189,8 +189,8 @@ impl Plane {
     /// Runs one timer round. Returns the newly suspected peers.
     pub fn tick(&mut self, now: u64) -> Vec<NodeId> {
         self.tables.memory.now.set(now);
-        let watch = self.board.watch.get();
-        self.tables.memory.watch = watch;
+        let watch = self.board.heartbeat_config.get();
+        self.tables.memory.heartbeat_config = watch;
         let before = self.board.alive.get();
         let Some(words) = round(&Timer(&self.board, watch), now) else { return Vec::new() };
         if let Some(timer) = Timer(&self.board, watch).timer_state() {
@@ -206,7 +206,7 @@ impl Plane {
         self.board.alive.set(alive);
         self.tables.memory.desired.alive = alive;
         let latched = |node: &NodeId| {
-            let term = self.board.tracked_peer(*node).map_or(0, |(_, admission)| admission.alive_epoch);
+            let term = self.board.find_tracked_peer(*node).map_or(0, |(_, admission)| admission.alive_epoch);
             term != 0 && self.board.latch(*node).alive_epoch.load() == u64::from(term)
         };
         NodeId::all().filter(|node| before.is_alive(node.0) && !alive.is_alive(node.0)).filter(latched).collect()

@@ -18,22 +18,22 @@ const PEER: u8 = 2;
 #[test]
 fn requests_of_previous_agent_cause_no_suspicion() {
     let mut plane = Plane::new(&configuration(1, PEER, ForwardMode::Mac), InjectedBug::None);
-    let watch = HeartbeatConfig {
+    let heartbeat_config = HeartbeatConfig {
         interval: INTERVAL,
         reply_timeout_ns: REPLY_TIMEOUT,
         multiplier: 3,
         peers: 1,
         ..HeartbeatConfig::default()
     };
-    plane.board.set_watch(&watch).expect("writes to memory do not fail");
+    plane.board.set_heartbeat_config(&heartbeat_config).expect("writes to memory do not fail");
     plane
         .board
-        .watched(0)
+        .tracked_peer(0)
         .word
         .store(TrackedPeer { node: PEER, ports: 1, preferred_interface: 0, alive_epoch: 1 }.word());
     let mut now = 1_000 * INTERVAL;
-    let sent = plane.board.sent(NodeId(PEER), 0);
-    let heard = plane.board.heard(NodeId(PEER), 0);
+    let sent = plane.board.link_tx(NodeId(PEER), 0);
+    let heard = plane.board.link_rx(NodeId(PEER), 0);
     (1..=5).for_each(|number| slot(&sent.times, number).store(now));
     sent.sequence.store(5);
     slot(&heard.times, 1).store(now);
@@ -42,7 +42,11 @@ fn requests_of_previous_agent_cause_no_suspicion() {
     now += 100 * INTERVAL;
     let mut scheduler = HeartbeatScheduler::new(1 << 40, now);
     let link = LinkPlan { node: NodeId(PEER), path: Path::default(), interface: 1, mac: 0 };
-    scheduler.set_plan(&plane.board, HeartbeatPlan { node: NodeId(1), cluster: 7, watch, links: vec![link] }, now);
+    scheduler.set_plan(
+        &plane.board,
+        HeartbeatPlan { node: NodeId(1), cluster: 7, heartbeat_config, links: vec![link] },
+        now,
+    );
     let started = now;
     while now < started + 10 * INTERVAL {
         if scheduler.round(now).is_some() {

@@ -50,7 +50,7 @@ fn reported(view: &[u8], from: &[u8]) -> (u8, SelfState) {
     let mut alive = NodeSet::default();
     view.iter().for_each(|node| alive.set(*node, true));
     for &(node, interface) in controller.links() {
-        let rx = plane.board.heard(node, interface);
+        let rx = plane.board.link_rx(node, interface);
         rx.incarnation.store(u64::from(INCARNATION));
         rx.last_reply.store(1);
         rx.at.store(NOW);
@@ -61,7 +61,7 @@ fn reported(view: &[u8], from: &[u8]) -> (u8, SelfState) {
     let sync_status =
         FlowSyncStatus { to: [1, 2].map(NodeId).into(), from: from.iter().copied().map(NodeId).collect() };
     controller.step(&plane.board, Some(&sync_status), CommittedView::On(&committed_state()), Time::from_nanos(NOW));
-    (NodeStatus::of(plane.board.condition().node_status.load()).state, controller.own())
+    (NodeStatus::of(plane.board.local_status().node_status.load()).state, controller.own())
 }
 
 #[test]

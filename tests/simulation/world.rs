@@ -276,7 +276,7 @@ impl World {
                     let Some(plane) = &mut host.plane else { continue };
                     let done = plane.run(&bytes, time);
                     let is_replied = done.reason == Reason::HeartbeatReplied;
-                    let known = plane.board.heard(from, 0).incarnation.load();
+                    let known = plane.board.link_rx(from, 0).incarnation.load();
                     if is_replied {
                         self.network.send_frame(to, from, &done.bytes, at, &mut self.random);
                     }

@@ -275,7 +275,7 @@ impl Agent {
             Some(Err(TryRecvError::Closed)) => self.drills.next = None,
             Some(Err(TryRecvError::Empty)) | None => {}
         }
-        let until = Time::from_nanos(self.cluster.liveness.maps.condition().drill_until.load());
+        let until = Time::from_nanos(self.cluster.liveness.maps.local_status().drill_until.load());
         if until != Time::ZERO {
             self.drills.away_until = Some(until + RETURN_TIME);
             self.cluster.messaging.iter().for_each(|peers| peers.transport().set_drill_until(until.as_nanos()));
@@ -293,22 +293,22 @@ impl Agent {
 
     fn become_unreachable(&mut self, duration: Duration) {
         self.drills.next = None;
-        let condition = self.cluster.liveness.maps.condition();
+        let local_status = self.cluster.liveness.maps.local_status();
         // Otherwise the last dropped packet of an earlier drill would be logged for this one.
-        condition.last_loss.store(0);
-        condition.drill_until.store((Time::now() + duration).as_nanos());
+        local_status.last_loss.store(0);
+        local_status.drill_until.store((Time::now() + duration).as_nanos());
         self.events.publish(Event::DrillStarted { node: self.config.running.node.id, duration });
     }
 
     fn log_end_of_drill(&mut self, until: Time) {
-        let condition = self.cluster.liveness.maps.condition();
-        let last_loss = Time::from_nanos(condition.last_loss.load());
+        let local_status = self.cluster.liveness.maps.local_status();
+        let last_loss = Time::from_nanos(local_status.last_loss.load());
         let node = self.config.running.node.id;
         if last_loss != Time::ZERO {
             self.events.publish(Event::DrillLoss { node, at: last_loss.min(until) });
         }
         self.events.publish(Event::DrillEnded { node, at: until });
-        condition.drill_until.store(0);
+        local_status.drill_until.store(0);
     }
 }
 

@@ -183,7 +183,7 @@ impl Agent {
         let Cluster { liveness, messaging, .. } = cluster;
         liveness.paths.set_lossy_link(host.link_watch.suspects_loss());
         let of_host = host.measure(&config.running, data_plane, messaging.as_ref(), || liveness.heard_first());
-        liveness.controller.set_condition(backends.lower_report(of_host, &liveness.controller, Time::now()));
+        liveness.controller.set_self_report(backends.lower_report(of_host, &liveness.controller, Time::now()));
     }
 
     /// Returns what this node knows about the cluster, for VIP failover.

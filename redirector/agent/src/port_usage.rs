@@ -112,7 +112,7 @@ impl Task {
         let usage = match maps.node.get(&0, 0) {
             Ok(node) => {
                 let estimate =
-                    |key: &ReplyKey| maps.flows.port_usage(&node, maps.liveness.condition(), key, clock::now());
+                    |key: &ReplyKey| maps.flows.port_usage(&node, maps.liveness.local_status(), key, clock::now());
                 self.measure(|backend| flows.on(backend) > 0, estimate)
             }
             // The next measurement tries again.

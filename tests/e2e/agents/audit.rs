@@ -25,7 +25,7 @@ fn events(cluster: &Cluster, node: &str, kind: &str) -> Result<Vec<(Option<u64>,
 fn digests(cluster: &Cluster) -> Result<Vec<(u64, u64)>> {
     let node_digests = |node: &String| {
         let maps = cluster.maps(node)?;
-        let status = maps.liveness.condition();
+        let status = maps.liveness.local_status();
         Ok((status.slots.load(), status.pools.load()))
     };
     cluster.lab.nodes().iter().map(node_digests).collect()

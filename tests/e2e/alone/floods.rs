@@ -79,8 +79,8 @@ fn frames(kind: Kind, nodes: u8) -> Vec<Vec<u8>> {
 /// Returns the share of assured flows in a node's flow table, in per cent.
 fn fill(cluster: &Cluster, node: &str) -> Result<u64> {
     let maps = cluster.maps(node)?;
-    let (assured, places) = maps.flows.assured(0, 1, &maps.node.get(&0, 0)?.idle, now());
-    Ok(assured * 100 / places)
+    let idle = maps.node.get(&0, 0)?.idle;
+    Ok(maps.flows.sample_occupancy(0, 1, &idle, now()).percent())
 }
 
 /// Checks that 99 % of users' datagrams got replies, that no flow timed out, and that none changed its backend.

@@ -141,7 +141,7 @@ fn forged_identity(cluster: &Cluster) -> Result<Identity> {
 
 fn replace_keys(cluster: &Cluster, intruder: &Intruder) -> Result<()> {
     let read = |host, name| fs::read_to_string(path(cluster, host, name));
-    let heartbeat_keys = |node| anyhow::Ok(cluster.maps(node)?.liveness.watch()?.keys);
+    let heartbeat_keys = |node| anyhow::Ok(cluster.maps(node)?.liveness.heartbeat_config()?.keys);
     let old_ca = read("n1", "ca.crt")?;
     let old_certificate = cluster.lab.write_file("old.crt", &read("n2", "node.crt")?)?;
     let old_heartbeat_key = heartbeat_keys("n1")?[0];

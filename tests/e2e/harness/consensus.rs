@@ -31,11 +31,11 @@ pub(crate) fn slot_tables_match(cluster: &Cluster) -> Result<bool> {
 pub(crate) fn slot_tables_match_on(cluster: &Cluster, names: &[String]) -> Result<bool> {
     let maps = names.iter().map(|node| cluster.maps(node)).collect::<Result<Vec<_>>>()?;
     let tables: Vec<Vec<Slot>> = maps.iter().map(|maps| Ok(maps.slots()?)).collect::<Result<_>>()?;
-    let own_digests: Vec<u64> = maps.iter().map(|maps| maps.liveness.condition().slots.load()).collect();
+    let own_digests: Vec<u64> = maps.iter().map(|maps| maps.liveness.local_status().slots.load()).collect();
     let received_digests = maps.iter().flat_map(|maps| {
         let ids = 1..=names.len() as u8;
         ids.flat_map(move |id| {
-            (0..INTERFACES_MAX as u8).map(move |interface| maps.liveness.heard(NodeId(id), interface).slots.load())
+            (0..INTERFACES_MAX as u8).map(move |interface| maps.liveness.link_rx(NodeId(id), interface).slots.load())
         })
     });
     let is_same = |digest: u64| digest == own_digests[0];

@@ -35,6 +35,6 @@ fn node_in_drill_drops_all_but_the_traffic_of_its_host() {
         assert_ne!(usual, Reason::Drill, "{label}");
         tables.desired.node.is_in_drill = 1;
         assert_eq!(send(&tables, &input).verdict.reason, if is_dropped { Reason::Drill } else { usual }, "{label}");
-        assert_eq!(tables.condition.last_loss.load() != 0, is_loss, "{label}");
+        assert_eq!(tables.local_status.last_loss.load() != 0, is_loss, "{label}");
     }
 }

@@ -61,7 +61,7 @@ fn set_status(tables: &mut MemoryTables) {
         link_grade: 0xa5,
         agent_age: 0,
     };
-    let status = &tables.condition;
+    let status = &tables.local_status;
     status.node_status.store(node_status.word());
     status.agent.store(tables.now.get() - 42_900_000);
     status.applied.store(5);
@@ -92,11 +92,14 @@ fn request_gets_reply_to_its_sender() {
         assert_eq!((udp.source_port, udp.destination_port), (HEARTBEAT_PORT, 5_555));
 
         let reply = heartbeat_of(&done.bytes);
-        assert_eq!(reply.check(&one.watch, 7, 1), Ok(()));
+        assert_eq!(reply.check(&one.heartbeat_config, 7, 1), Ok(()));
         assert!(reply.is_reply());
         assert_eq!((reply.source(), reply.target()), (2, 1));
-        assert_eq!((reply.nonce(), reply.requester_boot_id()), (request.nonce(), one.watch.boot_id));
-        assert_eq!((reply.incarnation(), reply.boot_id()), (two.watch.incarnation, two.watch.boot_id));
+        assert_eq!((reply.nonce(), reply.requester_boot_id()), (request.nonce(), one.heartbeat_config.boot_id));
+        assert_eq!(
+            (reply.incarnation(), reply.boot_id()),
+            (two.heartbeat_config.incarnation, two.heartbeat_config.boot_id)
+        );
         assert_eq!(reply.sequence(), 20, "the sequence number of node 2's own last request");
         assert_eq!(reply.words[6], two.now.get(), "the send time");
     }
@@ -123,11 +126,11 @@ fn reply_carries_status_of_its_sender() {
     assert_eq!(NodeStatus::of(link_rx.node_status.load()), node_status);
     assert_eq!([link_rx.applied.load(), link_rx.slots.load(), link_rx.pools.load()], [5, 6 << 40, u64::MAX]);
     assert_eq!([0, 1, 2, 3].map(|word| link_rx.view[word].load()), two.desired.alive.words);
-    assert_eq!(link_rx.incarnation.load(), u64::from(two.watch.incarnation));
-    assert_eq!(link_rx.boot_id.load(), two.watch.boot_id);
+    assert_eq!(link_rx.incarnation.load(), u64::from(two.heartbeat_config.incarnation));
+    assert_eq!(link_rx.boot_id.load(), two.heartbeat_config.boot_id);
     assert_eq!((link_rx.last_reply.load(), link_rx.last_peer_request.load()), (21, 20));
     assert_eq!((link_rx.at.load(), slot(&link_rx.times, 21).load()), (one.now.get(), one.now.get()));
-    let others = one.heard.iter().enumerate().filter(|(at, _)| *at != link(2, 0) as usize);
+    let others = one.link_rx.iter().enumerate().filter(|(at, _)| *at != link(2, 0) as usize);
     assert!(
         others.flat_map(|(_, link_rx)| heartbeat::words(link_rx)).all(|word| word == 0),
         "the reply changed another link's state"
@@ -169,7 +172,7 @@ fn request_answers_the_last_one_of_its_receiver() {
             to.now.set(to.now.get() + INTERVAL / 2);
             let me = from.desired.node.id;
             let link_rx = link_rx(to, me);
-            let asked = to.sent[link(me, 0) as usize].sequence.load();
+            let asked = to.link_tx[link(me, 0) as usize].sequence.load();
             let measures = measures_round_trip(link_rx.last_peer_request.load() + 1);
             assert_eq!(is_replied(from, to), measures, "round {round}, from node {me}");
             assert_eq!(
@@ -180,7 +183,7 @@ fn request_answers_the_last_one_of_its_receiver() {
             assert_eq!(slot(&link_rx.times, asked).load(), to.now.get(), "round {round}, from node {me}");
         }
     }
-    let last = one.sent[link(2, 0) as usize].sequence.load();
+    let last = one.link_tx[link(2, 0) as usize].sequence.load();
     let measured = link_rx(&one, 2).round_trip.load() >> 32;
     assert!(measures_round_trip(measured) && last - measured < ROUND_TRIP_EVERY, "{measured} of {last}");
 }
@@ -201,12 +204,12 @@ fn second_request_without_own_one_in_between_gets_reply() {
 fn timeout_after_late_response_starts_with_next_request() {
     let (one, two) = pair_after_exchange();
     is_replied(&two, &one);
-    let asked = one.sent[link(2, 0) as usize].sequence.load();
+    let asked = one.link_tx[link(2, 0) as usize].sequence.load();
     let sent_at = one.now.get();
     let response = next_request(&two, 1);
     one.now.set(sent_at + 7 * INTERVAL);
     deliver(&one, &response);
-    let tx = &one.sent[link(2, 0) as usize];
+    let tx = &one.link_tx[link(2, 0) as usize];
     let rx = link_rx(&one, 2);
     assert_eq!((rx.last_reply.load(), slot(&rx.times, asked).load()), (asked, one.now.get()));
     assert_eq!(answered_at(INTERVAL, tx, rx), sent_at + INTERVAL);
@@ -229,7 +232,7 @@ fn request_that_answers_no_recent_one_gets_reply() {
     let (one, two) = pair_after_exchange();
     is_replied(&two, &one);
     let last_reply = link_rx(&two, 1).last_reply.load();
-    let tx = &two.sent[link(1, 0) as usize];
+    let tx = &two.link_tx[link(1, 0) as usize];
     let last = tx.sequence.load();
     let nonce_base = tx.nonce_base.load();
     for (label, nonce) in [
@@ -242,7 +245,7 @@ fn request_that_answers_no_recent_one_gets_reply() {
     ] {
         let mut request = next_request(&one, 2);
         request.set_answered_nonce(nonce);
-        request.seal(&one.watch);
+        request.seal(&one.heartbeat_config);
         assert_eq!(deliver(&two, &request).verdict.reason, Reason::HeartbeatReplied, "{label}");
         assert_eq!(link_rx(&two, 1).last_reply.load(), last_reply, "{label}");
     }
@@ -276,7 +279,7 @@ fn invalid_heartbeat_is_dropped_with_its_reason() {
         let mut bad = good;
         let shift = at % 8 * 8;
         bad.words[at / 8] = bad.words[at / 8] & !(0xff << shift) | value << shift;
-        bad.seal(&one.watch);
+        bad.seal(&one.heartbeat_config);
         assert_ignored(label, &two, &frame(Family::V4, 1, 2, &bad), reason);
     }
     for bit in 0..BYTES * 8 {
@@ -297,8 +300,8 @@ fn invalid_heartbeat_is_dropped_with_its_reason() {
 #[test]
 fn node_that_sent_no_request_knows_no_sender() {
     let (one, mut two) = pair(Family::V4);
-    two.watch = HeartbeatConfig::default();
-    two.sent[link(1, 0) as usize].sequence.store(0);
+    two.heartbeat_config = HeartbeatConfig::default();
+    two.link_tx[link(1, 0) as usize].sequence.store(0);
     assert_ignored(
         "no keys installed",
         &two,
@@ -306,8 +309,8 @@ fn node_that_sent_no_request_knows_no_sender() {
         Reason::HeartbeatUnknownSender,
     );
     let mut zero = next_request(&one, 2);
-    two.sent[link(1, 0) as usize].sequence.store(1);
-    zero.seal(&HeartbeatConfig { keys: [[0; 2]; 2], ..one.watch });
+    two.link_tx[link(1, 0) as usize].sequence.store(1);
+    zero.seal(&HeartbeatConfig { keys: [[0; 2]; 2], ..one.heartbeat_config });
     assert_ignored("sealed with an all-zero key", &two, &frame(Family::V4, 1, 2, &zero), Reason::HeartbeatBadAuth);
 }
 
@@ -323,8 +326,8 @@ fn both_keys_are_accepted_during_rotation() {
         for (other, second) in steps.iter().enumerate() {
             let (mut one, mut two) = pair(Family::V4);
             for (tables, (ids, keys)) in [(&mut one, first), (&mut two, second)] {
-                tables.watch.key_ids.copy_from_slice(ids);
-                tables.watch.keys.copy_from_slice(keys);
+                tables.heartbeat_config.key_ids.copy_from_slice(ids);
+                tables.heartbeat_config.keys.copy_from_slice(keys);
             }
             let is_accepted = second.0.contains(&first.0[0]);
             assert!(is_accepted || at.abs_diff(other) > 1, "steps {at} and {other}");
@@ -342,7 +345,7 @@ fn both_keys_are_accepted_during_rotation() {
     }
     let (one, two) = pair_after_exchange();
     let mut forged = next_request(&one, 2);
-    forged.seal(&HeartbeatConfig { keys: [new.1, old.1], ..one.watch });
+    forged.seal(&HeartbeatConfig { keys: [new.1, old.1], ..one.heartbeat_config });
     assert_ignored("key id of the other key", &two, &frame(Family::V4, 1, 2, &forged), Reason::HeartbeatBadAuth);
 }
 
@@ -376,11 +379,11 @@ fn reply_is_accepted_once_and_only_to_recent_request() {
     ] {
         let mut bad = last;
         bad.words[at] = value;
-        bad.seal(&two.watch);
+        bad.seal(&two.heartbeat_config);
         assert_ignored(label, &one, &frame(Family::V4, 2, 1, &bad), Reason::HeartbeatReplayed);
     }
     // The agent restarts with other nonces.
-    one.sent[link(2, 0) as usize].nonce_base.store(99);
+    one.link_tx[link(2, 0) as usize].nonce_base.store(99);
     assert_ignored(
         "reply to the agent before its restart",
         &one,
@@ -395,7 +398,7 @@ fn new_incarnation_is_learnt_from_replies_only() {
     let old_reply = deliver(&two, &next_request(&one, 2)).bytes;
     let old_request = next_request(&two, 1);
     two = heartbeat::node(Family::V4, 2, &[1]);
-    two.watch.incarnation += 1;
+    two.heartbeat_config.incarnation += 1;
     let before = all_link_rx(&one);
     let done = deliver(&one, &next_request(&two, 1));
     assert_eq!(done.verdict.reason, Reason::HeartbeatReplied, "a node with a new incarnation gets a reply");
@@ -427,7 +430,7 @@ fn new_incarnation_is_learnt_from_replies_only() {
 fn lower_incarnation_is_learnt_from_reply() {
     let (one, _) = pair_after_exchange();
     let mut two = heartbeat::node(Family::V4, 2, &[1]);
-    two.watch.incarnation -= 1;
+    two.heartbeat_config.incarnation -= 1;
     assert_ignored(
         "request with a lower incarnation",
         &one,

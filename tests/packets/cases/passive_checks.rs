@@ -20,14 +20,14 @@ fn sampling_node() -> MemoryTables {
 
 /// New SYNs, retransmitted SYNs and resets on a backend's path of this rank.
 fn counts(tables: &MemoryTables, name: &str, rank: usize) -> [u64; 3] {
-    let stats = &tables.signals[usize::from(backend(tables, name))][rank];
+    let stats = &tables.path_tcp_stats[usize::from(backend(tables, name))][rank];
     [&stats.syns, &stats.retransmits, &stats.resets].map(|count| count.load())
 }
 
 /// The same counters, summed over all paths.
 fn all(tables: &MemoryTables) -> [u64; 3] {
     let mut sum = [0; 3];
-    for stats in tables.signals.iter().flatten() {
+    for stats in tables.path_tcp_stats.iter().flatten() {
         let counts = [&stats.syns, &stats.retransmits, &stats.resets];
         sum.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count.load());
     }

@@ -25,7 +25,7 @@ fn request_through_each_tunnel_gets_reply_that_counts_once() {
             assert!(reply.check_path(&PATH_KEY, 5, tables.desired.node.cluster, HeartbeatKind::PathReply).is_ok());
             assert_eq!(
                 (reply.monitor(), reply.nonce(), reply.requester_boot_id()),
-                (MONITOR, request.nonce(), tables.watch.boot_id)
+                (MONITOR, request.nonce(), tables.heartbeat_config.boot_id)
             );
             assert_eq!((reply.boot_id(), reply.words[6], reply.target()), (0xb00d, NOW, 1));
 

@@ -177,7 +177,7 @@ fn eviction_ends_the_replies_only_of_a_node_without_agent() {
         for (agent_age_s, flags, keeps) in cases {
             let case = held("probe", probe(vip, NEIGHBOUR, 1)).with(|tables| {
                 tables.held.values_mut().for_each(|held| *held |= flags);
-                tables.condition.agent.store(tables.now.get() - agent_age_s * 1_000_000_000);
+                tables.local_status.agent.store(tables.now.get() - agent_age_s * 1_000_000_000);
             });
             let is_answered = |frame: &[u8]| send(&case.tables, frame).verdict.reason != Reason::OtherHost;
             assert!(is_answered(&case.input), "a plain probe evicts no holder");

@@ -62,15 +62,18 @@ impl Source {
             incarnation: random.pick(&[102, 102, 102, 102, 103, 104, 0]),
             boot_id: random.number(),
             key_ids: [random.pick(&[7, 7, 7, 9, 8]), 0],
-            keys: [host.watch.keys[random.pick(&[0, 0, 0, 1])]; 2],
-            ..host.watch
+            keys: [host.heartbeat_config.keys[random.pick(&[0, 0, 0, 1])]; 2],
+            ..host.heartbeat_config
         };
-        let config =
-            if config.key_ids[0] == 9 { HeartbeatConfig { keys: [host.watch.keys[1]; 2], ..config } } else { config };
+        let config = if config.key_ids[0] == 9 {
+            HeartbeatConfig { keys: [host.heartbeat_config.keys[1]; 2], ..config }
+        } else {
+            config
+        };
         let mut heartbeat = Heartbeat::default();
         let cluster = random.pick(&[7, 7, 7, 7, 7, 7, 8]);
         let target = random.pick(&[ME, ME, ME, ME, ME, ME, 2]);
-        let tx = &host.sent[link(from, 0) as usize];
+        let tx = &host.link_tx[link(from, 0) as usize];
         let now = random.number();
         let number = (tx.sequence.load() + 1).saturating_sub(random.pick(&[0, 1, 1, 1, 2, 3, 15, 16, 17, 18]));
         let nonce = tx.nonce_base.load() + number;
@@ -81,7 +84,12 @@ impl Source {
             heartbeat.set_sequence(*last_requests, random.number(), 0, now);
             heartbeat.set_answered_nonce(random.pick(&[nonce, nonce, nonce, 0]));
         } else {
-            let requester_boot_id = random.pick(&[host.watch.boot_id, host.watch.boot_id, host.watch.boot_id, 1]);
+            let requester_boot_id = random.pick(&[
+                host.heartbeat_config.boot_id,
+                host.heartbeat_config.boot_id,
+                host.heartbeat_config.boot_id,
+                1,
+            ]);
             heartbeat.set_head(&config, cluster, HeartbeatKind::Reply, from, target);
             heartbeat.set_sequence(self.last_requests[usize::from(from)], nonce, requester_boot_id, now);
         }
@@ -123,10 +131,10 @@ fn host() -> MemoryTables {
         link_grade: 0xa5,
         agent_age: 0,
     };
-    host.condition.node_status.store(node_status.word());
-    host.condition.applied.store(0x0102_0304_0506_0708);
-    host.condition.slots.store(u64::MAX);
-    host.condition.pools.store(1 << 63);
+    host.local_status.node_status.store(node_status.word());
+    host.local_status.applied.store(0x0102_0304_0506_0708);
+    host.local_status.slots.store(u64::MAX);
+    host.local_status.pools.store(1 << 63);
     host.desired.alive.set(200, true);
     host
 }
@@ -171,7 +179,11 @@ fn compare(host: &MemoryTables, kernel: &Kernel, counted: &mut [u64], frame: &[u
         let payload = usize::from(done.context.packet.l4) + 8;
         let word = |at: usize| u64::from_le_bytes(bytes[payload + at * 8..][..8].try_into().expect("eight bytes"));
         let reply = Heartbeat { words: std::array::from_fn(word) };
-        assert_eq!(reply.check(&host.watch, 7, reply.target()), Ok(()), "the requester must accept the reply");
+        assert_eq!(
+            reply.check(&host.heartbeat_config, 7, reply.target()),
+            Ok(()),
+            "the requester must accept the reply"
+        );
         if is_valid {
             // This also verifies all checksums.
             assert_eq!(heartbeat_of(&bytes), reply);
@@ -181,7 +193,7 @@ fn compare(host: &MemoryTables, kernel: &Kernel, counted: &mut [u64], frame: &[u
     }
     for node in [0, 1, 2, 3, 4, 5, 255] {
         let ours = heartbeat::link_rx(host, node);
-        let kernels = kernel.liveness().heard(NodeId(node), 0);
+        let kernels = kernel.liveness().link_rx(NodeId(node), 0);
         assert_eq!(
             without_times(kernels),
             without_times(ours),
@@ -207,9 +219,9 @@ fn program_handles_heartbeats_as_host_code_does() {
             reached.insert(compare(&host, &kernel, &mut counted, &frame, is_valid).name());
             if source.random.once_in(4) {
                 let peer = source.random.pick(&[2, 3, 4]);
-                let tx = &host.sent[link(peer, 0) as usize].sequence;
+                let tx = &host.link_tx[link(peer, 0) as usize].sequence;
                 tx.store(tx.load() + 1);
-                kernel.liveness().sent(NodeId(peer), 0).sequence.store(tx.load());
+                kernel.liveness().link_tx(NodeId(peer), 0).sequence.store(tx.load());
             }
             host.now.set(host.now.get() + 100_000);
         }
@@ -219,9 +231,9 @@ fn program_handles_heartbeats_as_host_code_does() {
         for (node, interface) in
             (0..=u8::MAX).flat_map(|node| (0..INTERFACES_MAX as u8).map(move |interface| (node, interface)))
         {
-            let ours = &host.heard[link(node, interface) as usize];
+            let ours = &host.link_rx[link(node, interface) as usize];
             assert_eq!(
-                without_times(kernel.liveness().heard(NodeId(node), interface)),
+                without_times(kernel.liveness().link_rx(NodeId(node), interface)),
                 without_times(ours),
                 "seed {seed}: node {node}, interface {interface}"
             );

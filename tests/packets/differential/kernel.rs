@@ -137,15 +137,15 @@ impl Kernel {
             maps.pool_tables.set(table.into(), &maglev_entries, 0).expect("put a table in place");
             maps.pools.set(u32::from(id), Pool { table, ..*pool }, 0).expect("set a pool");
         }
-        self.paths.set_rules(&host.monitor_rules).expect("configure the path monitors");
+        self.paths.set_monitor_config(&host.monitor_rules).expect("configure the path monitors");
         self.copy_heartbeat_state(host);
     }
 
     /// Copies the heartbeat configuration, this node's status and the sent requests.
     fn copy_heartbeat_state(&mut self, host: &MemoryTables) {
-        self.liveness.set_watch(&host.watch).expect("configure heartbeats");
-        let status = &host.condition;
-        let installed = self.liveness.condition();
+        self.liveness.set_heartbeat_config(&host.heartbeat_config).expect("configure heartbeats");
+        let status = &host.local_status;
+        let installed = self.liveness.local_status();
         installed.node_status.store(status.node_status.load());
         installed.applied.store(status.applied.load());
         installed.slots.store(status.slots.load());
@@ -154,8 +154,8 @@ impl Kernel {
         for (node, interface) in
             (0..=u8::MAX).flat_map(|node| (0..INTERFACES_MAX as u8).map(move |interface| (node, interface)))
         {
-            let tx = &host.sent[link(node, interface) as usize];
-            let installed_tx = self.liveness.sent(NodeId(node), interface);
+            let tx = &host.link_tx[link(node, interface) as usize];
+            let installed_tx = self.liveness.link_tx(NodeId(node), interface);
             installed_tx.nonce_base.store(tx.nonce_base.load());
             installed_tx.sequence.store(tx.sequence.load());
         }
@@ -213,7 +213,7 @@ impl Kernel {
 
     /// The passive check counters of a backend's path of this rank.
     pub(crate) fn tcp_stats(&self, backend: u16, rank: u8) -> Counts {
-        self.paths.signals(backend, rank)
+        self.paths.tcp_stats(backend, rank)
     }
 
     /// The flow events since the last call.

@@ -180,7 +180,7 @@ fn compare(seed: u64, reached: &mut HashSet<&'static str>) -> usize {
     assert_eq!(kernel.denied(), denied, "seed {seed}: denied packets by service, priority and reason");
     for (&id, rank) in host.desired.backends.keys().flat_map(|id| (0..PATHS as u8).map(move |rank| (id, rank))) {
         let kernel_stats = kernel.tcp_stats(id, rank);
-        let host_stats = &host.signals[usize::from(id)][usize::from(rank)];
+        let host_stats = &host.path_tcp_stats[usize::from(id)][usize::from(rank)];
         // Retransmissions are recognized by time, and the clocks differ.
         let host_stats = (host_stats.syns.load(), host_stats.resets.load());
         assert_eq!(

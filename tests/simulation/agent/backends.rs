@@ -37,7 +37,7 @@ impl Agent {
             plane.write_overlay(&self.desired);
         }
         let report = self.backends.lower_report(SelfReport::default(), &self.controller, Time::from_nanos(now));
-        self.controller.set_condition(report);
+        self.controller.set_self_report(report);
     }
 
     pub(super) fn scan_flows(&mut self, plane: &Plane, now: u64) {
@@ -57,8 +57,8 @@ impl Agent {
     /// The flow table is the only resource that a simulated node can run out of.
     pub(super) fn shed_load(&mut self, plane: &mut Plane, now: u64) {
         let memory = &mut plane.tables.memory;
-        let (used, places) = memory.flows.assured(0, 1, &self.desired.node.idle, now);
-        let (load, _) = Load { flows: (used * 100 / places) as u8, ..Load::default() }.greatest();
+        let occupancy = memory.flows.sample_occupancy(0, 1, &self.desired.node.idle, now);
+        let (load, _) = Load { flows: occupancy.percent() as u8, ..Load::default() }.greatest();
         self.shedding.observe(load, Time::from_nanos(now));
         memory.desired.node.shed_level = self.shedding.level();
     }

@@ -177,17 +177,17 @@ impl Agent {
             .configure(&mut plane.board, &config, &[heartbeat_key(key, 0)], &desired, host_info)
             .expect("writes to memory do not fail");
         controller.adopt(&plane.board);
-        plane.board.condition().agent.store(now);
+        plane.board.local_status().agent.store(now);
         let mut scheduler = HeartbeatScheduler::new(random.number(), now);
         scheduler.set_plan(&plane.board, plan, now);
-        let incarnation = u64::from(plane.board.watch().expect("reads from memory do not fail").incarnation);
+        let incarnation = u64::from(plane.board.heartbeat_config().expect("reads from memory do not fail").incarnation);
         let seed = u128::from(random.number()) << 64 | u128::from(random.number());
         let raft_node = RaftNode::new(commands::machine(&config, incarnation, seed), disk.clone())
             .unwrap_or_else(|error| panic!("node {me} cannot open its log: {error}"));
         let planner = commands::planner(&config, committed.as_ref().map_or(ConfigVersion::NONE, |known| known.version));
         let coordinator = Coordinator::new(raft_node, commands::timeouts(&config), planner);
         let active_version = committed.map_or(ConfigVersion::NONE, |known| known.version);
-        let applied = plane.board.condition().applied.load();
+        let applied = plane.board.local_status().applied.load();
         let reconciler = Reconciler::new(me, incarnation, Some(coordinator.state()), LogIndex(applied), active_version);
         let live = Arc::new(ReplicatedFlows::new(me));
         let own = Identity {

@@ -98,5 +98,5 @@ pub fn cluster_view(
 ) -> ClusterView {
     let alive = maps.alive();
     let voters = Voters::new(state, |id| id == me || alive.is_alive(id.0), controller.ahead(maps, Some(state.index)));
-    ClusterView { has_quorum, is_current: state.index.0 >= maps.condition().applied.load(), voters: Some(voters) }
+    ClusterView { has_quorum, is_current: state.index.0 >= maps.local_status().applied.load(), voters: Some(voters) }
 }

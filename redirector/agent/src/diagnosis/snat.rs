@@ -77,7 +77,7 @@ impl SnatWatch {
 
 impl Agent {
     pub(super) fn snat_problems(&self) -> Vec<ClusterProblem> {
-        let synced_at = self.cluster.liveness.maps.condition().synced_at.load();
+        let synced_at = self.cluster.liveness.maps.local_status().synced_at.load();
         self.drops.snat.problems(&self.config.running, synced_at, Time::now())
     }
 }

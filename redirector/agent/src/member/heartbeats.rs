@@ -141,7 +141,7 @@ impl Liveness {
         liveness.configure_heartbeats(config, keys, desired)?;
         liveness.start_error = liveness.configure_paths(config, desired).err();
         liveness.controller.adopt(&liveness.maps);
-        liveness.maps.condition().agent.store(now());
+        liveness.maps.local_status().agent.store(now());
         Ok(liveness)
     }
 
@@ -172,12 +172,12 @@ impl Liveness {
 
     /// Returns the version of the committed state in the maps.
     pub(crate) fn applied(&self) -> LogIndex {
-        LogIndex(self.maps.condition().applied.load())
+        LogIndex(self.maps.local_status().applied.load())
     }
 
     /// Returns the incarnation of this node's maps.
     pub(crate) fn incarnation(&self) -> Result<u64> {
-        Ok(self.maps.watch()?.incarnation.into())
+        Ok(self.maps.heartbeat_config()?.incarnation.into())
     }
 
     /// Returns a receiver that changes with the alive bits and with the peers' view of them.
@@ -198,7 +198,7 @@ impl Liveness {
     /// Returns when a suspect peer was last heard, and when the timer suspected it.
     pub(crate) fn contact_loss(&self, node: NodeId) -> ContactLoss {
         let links = self.controller.links().iter().filter(|(peer, _)| *peer == node);
-        let heard_at = links.map(|(_, interface)| self.maps.heard(node, *interface).at.load()).max().unwrap_or(0);
+        let heard_at = links.map(|(_, interface)| self.maps.link_rx(node, *interface).at.load()).max().unwrap_or(0);
         // The timer does not suspect a peer that becomes unreachable while it syncs. Its latch is older then.
         let suspected_at = Some(self.maps.latch(node).at.load()).filter(|at| *at >= heard_at).unwrap_or_else(now);
         let heard_at = if heard_at == 0 { suspected_at } else { heard_at };
@@ -274,7 +274,7 @@ impl Liveness {
 
     /// Sends the keepalive to XDP, and updates the paths.
     pub(crate) fn update_paths(&mut self) {
-        self.maps.condition().agent.store(now());
+        self.maps.local_status().agent.store(now());
         self.paths.step();
     }
 
@@ -289,7 +289,7 @@ impl Liveness {
         let links = self.controller.links().to_vec();
         let timeout = self.controller.timeout();
         self.sender.set_watcher(Box::new(move |maps| {
-            let seen = peers::voices(maps, &links, timeout, Time::now());
+            let seen = peers::peer_views(maps, &links, timeout, Time::now());
             let mut view = ClusterLiveness { members: base.members.clone(), eligibility: base.eligibility, ..seen };
             view.alive.words.iter_mut().zip(base.alive.words).for_each(|(word, own)| *word |= own);
             vips.view(view);

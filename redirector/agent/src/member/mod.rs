@@ -407,7 +407,7 @@ impl Cluster {
 
     /// Writes changes to the event log. `all` includes counters that need no check in each tick.
     pub(super) fn log_events(&mut self, events: &mut EventRecorder, all: bool) {
-        events.paused_rounds(self.liveness.maps.pulse().frozen.load());
+        events.paused_rounds(self.liveness.maps.timer_state().frozen.load());
         if let Some(consensus) = &mut self.consensus {
             consensus.events().iter().for_each(|event| events.consensus_event(event));
             if all {

@@ -27,7 +27,7 @@ pub fn run_tick(
         let extra_replica_services =
             if awaited.is_some() { Default::default() } else { extra_replica_services(committed, desired) };
         let (slots, digest, committed) =
-            awaited.unwrap_or_else(|| (&desired.slots, maps.condition().slots.load(), committed));
+            awaited.unwrap_or_else(|| (&desired.slots, maps.local_status().slots.load(), committed));
         flow_sync.set_targets(SyncInput {
             slots,
             digest,
@@ -37,9 +37,9 @@ pub fn run_tick(
             snat_sources: desired.node.snat_sources,
         });
     }
-    maps.condition().agent.store(time.as_nanos());
+    maps.local_status().agent.store(time.as_nanos());
     let mut delivered = flow_sync.and_then(|flow_sync| flow_sync.delivered());
-    controller.update_port_sync(maps.condition(), &desired.node, delivered.as_ref(), time);
+    controller.update_port_sync(maps.local_status(), &desired.node, delivered.as_ref(), time);
     if let (Some(delivered), Some(reconciler)) = (&mut delivered, &reconciler) {
         let ahead = controller.ahead(maps, reconciler.known());
         delivered.to.retain(|peer| !reconciler.blocks_new_peers() && !ahead.contains(peer));

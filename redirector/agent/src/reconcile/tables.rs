@@ -37,18 +37,18 @@ pub fn adopt(
     present: Vec<Slot>,
     liveness: &mut impl LivenessTables,
 ) -> Result<(), MapsError> {
-    let had_state = liveness.condition().applied.load() != 0;
+    let had_state = liveness.local_status().applied.load() != 0;
     if committed && had_state && present.len() == desired.slots.len() {
         desired.slots = present;
         desired.committed_entries = Some(BTreeMap::new());
         return Ok(());
     }
-    liveness.condition().applied.store(0);
+    liveness.local_status().applied.store(0);
     if had_state && !committed {
         // The data directory is lost, and the configuration file may be old. With a new incarnation, this node serves
         // nothing until it has joined again.
-        let watch = liveness.watch()?;
-        liveness.set_watch(&HeartbeatConfig { incarnation: 0, ..watch })?;
+        let watch = liveness.heartbeat_config()?;
+        liveness.set_heartbeat_config(&HeartbeatConfig { incarnation: 0, ..watch })?;
     }
     Ok(())
 }
@@ -305,11 +305,11 @@ impl Reconciler {
             desired.slots = state.slots.iter().map(|slot| (*slot).into()).collect();
             desired.committed_entries = Some(changed);
             committed::follow(tables, desired)?;
-            liveness.condition().slots.store(peers::digest(&desired.slots));
+            liveness.local_status().slots.store(peers::digest(&desired.slots));
             // Later calls write other changes only.
             desired.committed_entries = Some(BTreeMap::new());
         }
-        liveness.condition().applied.store(state.index.0);
+        liveness.local_status().applied.store(state.index.0);
         self.set_followed(state.clone(), is_complete);
         Ok(())
     }

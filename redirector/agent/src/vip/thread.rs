@@ -275,7 +275,7 @@ impl VipThread {
             tracing::warn!(%error, "VIP thread has no real-time priority: takeovers may take longer");
         }
         loop {
-            let is_in_drill = self.maps.liveness.condition().is_in_drill(Time::now().as_nanos());
+            let is_in_drill = self.maps.liveness.local_status().is_in_drill(Time::now().as_nanos());
             if std::mem::replace(&mut self.is_in_drill, is_in_drill) != is_in_drill {
                 self.follow_view(Time::now());
             }

@@ -36,7 +36,7 @@ impl LivenessController {
         let mut peer_links = Vec::new();
         self.faulty_peers.clear();
         for of_peer in self.links.chunk_by(|a, b| a.0 == b.0) {
-            let all = of_peer.iter().map(|&(node, interface)| (node, maps.heard(node, interface)));
+            let all = of_peer.iter().map(|&(node, interface)| (node, maps.link_rx(node, interface)));
             let Some((node, heard)) = all.max_by_key(|(_, heard)| heard.at.load()) else { continue };
             let status = NodeStatus::of(heard.node_status.load());
             let links = LinkGrade::of(status.link_grade);
@@ -64,7 +64,7 @@ impl LivenessController {
             }
         }
 
-        let SelfReport { health, shed, share, links, .. } = self.condition;
+        let SelfReport { health, shed, share, links, .. } = self.self_report;
         self.has_only_lossier_peers = are_all_lossier(&peer_links, links.gaps);
         let is_overloaded = shed > self.min_shed_level;
         let own = OwnCondition { node: self.me, health, is_critical: share == 0, is_overloaded, links };

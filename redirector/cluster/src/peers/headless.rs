@@ -9,7 +9,7 @@ use redirector_dataplane::maps::peers::LivenessTables;
 use redirector_health::heartbeat::AGENT_TIMEOUT;
 use redirector_policy::state::LogIndex;
 
-use super::readiness::FLOWS;
+use super::readiness::FLOW_SYNC_TIMEOUT;
 use super::{CommittedView, LivenessController};
 use crate::flow_sync::targets::FlowSyncStatus;
 
@@ -31,13 +31,13 @@ impl LivenessController {
             if !is_away && !before.contains_key(&node) {
                 continue;
             }
-            let heard = self.heard(maps, time).filter(|(peer, _)| *peer == node);
+            let heard = self.live_links(maps, time).filter(|(peer, _)| *peer == node);
             let applied = heard.map(|(_, heard)| heard.applied.load()).max().unwrap_or(0);
-            let has_caught_up = applied >= maps.condition().applied.load()
+            let has_caught_up = applied >= maps.local_status().applied.load()
                 && delivered.is_none_or(|delivered| delivered.to.contains(&node));
             let last_away = match before.get(&node) {
                 Some(_) if is_away => time,
-                Some(&at) if !has_caught_up && time - at < FLOWS => at,
+                Some(&at) if !has_caught_up && time - at < FLOW_SYNC_TIMEOUT => at,
                 Some(_) => continue,
                 None if !may_use_failed_backend(LogIndex(applied), desired, committed) => continue,
                 None => {

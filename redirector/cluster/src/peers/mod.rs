@@ -30,7 +30,7 @@ use siphasher::sip::SipHasher24;
 use siphasher::sip128::SipHasher24 as SipHasher128;
 
 use self::port_sync::PortSync;
-use self::readiness::{FLOWS, Readiness, is_up_as};
+use self::readiness::{FLOW_SYNC_TIMEOUT, Readiness, ReadinessState, is_up_as};
 use super::flow_sync::targets::{CommittedView, FlowSyncStatus};
 
 /// A peer whose agent is inactive for this long cannot be relied on to take a VIP over. It is less than the default
@@ -48,11 +48,11 @@ pub struct LivenessController {
     timeout: Duration,
     me: NodeId,
     incarnation: u32,
-    readiness: Readiness,
+    readiness: ReadinessState,
     port_sync: PortSync,
     own: SelfState,
     drains: bool,
-    condition: SelfReport,
+    self_report: SelfReport,
     /// A shed level up to this one is configured, and no sign of load.
     min_shed_level: u8,
     rule: EligibilityRule,
@@ -121,11 +121,11 @@ impl LivenessController {
             timeout: Duration::ZERO,
             me,
             incarnation: 0,
-            readiness: Readiness::default(),
+            readiness: ReadinessState::default(),
             port_sync: PortSync::default(),
             own: SelfState::Syncing,
             drains: false,
-            condition: SelfReport::default(),
+            self_report: SelfReport::default(),
             min_shed_level: 0,
             rule: EligibilityRule::default(),
             verdict: Verdict::Serves,
@@ -151,7 +151,7 @@ impl LivenessController {
         desired: &DesiredTables,
         host: Host<impl FnOnce() -> Result<u32>>,
     ) -> Result<HeartbeatPlan> {
-        let before = maps.watch().context("liveness")?;
+        let before = maps.heartbeat_config().context("liveness")?;
         self.allowed =
             config.members.iter().filter(|member| member.id != config.node.id).map(|member| member.id).collect();
         let mut interfaces: BTreeMap<NodeId, u16> = BTreeMap::new();
@@ -163,7 +163,7 @@ impl LivenessController {
         let nodes: Vec<NodeId> = interfaces.keys().copied().collect();
         let interval = config.liveness.heartbeat.interval;
         let key = |index: usize| keys.get(index).copied();
-        let watch = HeartbeatConfig {
+        let heartbeat_config = HeartbeatConfig {
             keys: [0, 1].map(|index| key(index).map_or([0; 2], |key| key.words())),
             boot_id: host.boot_id,
             interval: interval.as_nanos() as u64,
@@ -177,19 +177,19 @@ impl LivenessController {
             pad: 0,
             peers: maps.track_peers(&listed),
         };
-        maps.set_watch(&watch).context("liveness")?;
+        maps.set_heartbeat_config(&heartbeat_config).context("liveness")?;
         if before.incarnation == 0 {
             self.readiness.starting_since = Some(host.time);
-            maps.condition().lacks_flows.store(u64::from(!self.allowed.is_empty()));
+            maps.local_status().lacks_flows.store(u64::from(!self.allowed.is_empty()));
         }
-        self.incarnation = watch.incarnation;
+        self.incarnation = heartbeat_config.incarnation;
         self.min_shed_level = config.limits.min_shed_level;
-        self.interval = watch.interval;
-        self.timeout = config.liveness.heartbeat.timeout() + Duration::from_nanos(watch.reply_timeout_ns);
+        self.interval = heartbeat_config.interval;
+        self.timeout = config.liveness.heartbeat.timeout() + Duration::from_nanos(heartbeat_config.reply_timeout_ns);
         self.detector.set_peers(&nodes, host.time);
         self.links = desired.links.keys().copied().collect();
         self.first = desired.peers.iter().map(|(node, path)| (*node, path.interface)).collect();
-        maps.condition().slots.store(digest(&desired.slots));
+        maps.local_status().slots.store(digest(&desired.slots));
         let link = |((node, interface), path): (&(NodeId, u8), &redirector_ebpf::tables::Path)| LinkPlan {
             node: *node,
             path: *path,
@@ -197,21 +197,21 @@ impl LivenessController {
             mac: desired.interfaces[usize::from(*interface)].mac,
         };
         let links = desired.links.iter().map(link).collect();
-        Ok(HeartbeatPlan { node: config.node.id, cluster: config.cluster.id, watch, links })
+        Ok(HeartbeatPlan { node: config.node.id, cluster: config.cluster.id, heartbeat_config, links })
     }
 
     /// Continues from the maps of an earlier agent: alive peers stay alive, suspects stay suspect.
     pub fn adopt(&mut self, maps: &impl LivenessTables) {
         let has_served =
-            matches!(NodeStatus::of(maps.condition().node_status.load()).state, state::ACTIVE | state::DRAINING);
+            matches!(NodeStatus::of(maps.local_status().node_status.load()).state, state::ACTIVE | state::DRAINING);
         self.readiness.served = has_served && self.readiness.starting_since.is_none();
         for &node in &self.allowed {
-            let (Some((row, tracked_peer)), Some(peer)) = (maps.tracked_peer(node), self.detector.peer_mut(node))
+            let (Some((row, tracked_peer)), Some(peer)) = (maps.find_tracked_peer(node), self.detector.peer_mut(node))
             else {
                 continue;
             };
             if tracked_peer.alive_epoch != 0 {
-                let incarnation = maps.watched(row).incarnation.load() as u32;
+                let incarnation = maps.tracked_peer(row).incarnation.load() as u32;
                 peer.adopt(incarnation, !maps.is_marked_alive(node));
             }
         }
@@ -276,7 +276,7 @@ impl LivenessController {
 
     /// Returns this node's share of slots, in quarters. The healthiest node keeps at least one quarter.
     pub fn share(&self) -> u8 {
-        if self.hands_over { 0 } else { self.condition.share.max(1) }
+        if self.hands_over { 0 } else { self.self_report.share.max(1) }
     }
 
     /// Returns the peers that are draining, or that move everything away because of their health.
@@ -300,14 +300,14 @@ impl LivenessController {
     }
 
     /// Sets the status that the next step puts into heartbeats.
-    pub fn set_condition(&mut self, condition: SelfReport) {
-        self.condition = condition;
+    pub fn set_self_report(&mut self, self_report: SelfReport) {
+        self.self_report = self_report;
     }
 
     /// Records whether an interface has a carrier.
     pub fn carrier(&self, maps: &impl LivenessTables, interface: u8, carrier: bool) {
         for (node, _) in self.links.iter().filter(|(_, link)| *link == interface) {
-            maps.sent(*node, interface).down.store(u64::from(!carrier));
+            maps.link_tx(*node, interface).down.store(u64::from(!carrier));
         }
     }
 
@@ -362,7 +362,7 @@ impl LivenessController {
                     if !delivered.is_none_or(|delivered| delivered.to.contains(&node)) {
                         tracing::warn!(
                             node = name(node),
-                            "peer marked alive without all flows: flow sync took longer than {FLOWS:?}"
+                            "peer marked alive without all flows: flow sync took longer than {FLOW_SYNC_TIMEOUT:?}"
                         );
                     }
                     maps.set_alive(node, Some(incarnation));
@@ -374,7 +374,7 @@ impl LivenessController {
                 tracing::info!(node = name(node), from = ?before, to = ?peer.state, "peer state changed");
             }
         }
-        let (must_wait, needs_flows) = self.missing_before_serving(maps, delivered, committed, time);
+        let Readiness { must_wait, needs_flows } = self.readiness(maps, delivered, committed, time);
         self.update_lacks_flows(maps, delivered, time);
         let own = self.detector.own(!must_wait);
         if own != self.own {
@@ -386,8 +386,8 @@ impl LivenessController {
         }
         let drains = |state: &ClusterState| state.members.get(&self.me).is_some_and(|member| member.draining);
         self.drains = self.is_removed || matches!(committed, CommittedView::On(state) if drains(state));
-        let SelfReport { health, load, shed, links, .. } = self.condition;
-        self.watch_peer_versions(maps, time);
+        let SelfReport { health, load, shed, links, .. } = self.self_report;
+        self.update_outdated_peers(maps, time);
         let is_outdated = self.is_outdated(maps, time);
         self.compare_with_peers(maps, committed, time);
         self.hands_over = self.verdict != Verdict::Serves || is_outdated;
@@ -401,24 +401,28 @@ impl LivenessController {
             LinkGrade { reach: links.reach, gaps: links.gaps, is_out: self.verdict.is_link_fault() }.byte();
         let node_status =
             NodeStatus { state: own_state, health, load, shed, requests_headless, link_grade, agent_age: 0 };
-        maps.condition().node_status.store(node_status.word());
+        maps.local_status().node_status.store(node_status.word());
     }
 
     /// Returns the alive peers and the incarnations from their heartbeats.
     pub fn alive(&self, maps: &impl LivenessTables, time: Time) -> Vec<(NodeId, u64)> {
         let alive = maps.alive();
         let mut peers: BTreeMap<NodeId, u64> = BTreeMap::new();
-        for (node, heard) in self.heard(maps, time).filter(|(node, _)| alive.is_alive(node.0)) {
+        for (node, rx) in self.live_links(maps, time).filter(|(node, _)| alive.is_alive(node.0)) {
             let incarnation = peers.entry(node).or_default();
-            *incarnation = (*incarnation).max(heard.incarnation.load() & u64::from(u32::MAX));
+            *incarnation = (*incarnation).max(rx.incarnation.load() & u64::from(u32::MAX));
         }
         peers.into_iter().filter(|(_, incarnation)| *incarnation != 0).collect()
     }
 
     /// Returns the last heartbeat of each link on which one arrived within the timeout.
-    fn heard<'a>(&'a self, maps: &'a impl LivenessTables, time: Time) -> impl Iterator<Item = (NodeId, &'a LinkRx)> {
-        let heard = self.links.iter().map(|(node, interface)| (*node, maps.heard(*node, *interface)));
-        heard.filter(move |(_, heard)| time - Time::from_nanos(heard.at.load()) <= self.timeout)
+    fn live_links<'a>(
+        &'a self,
+        maps: &'a impl LivenessTables,
+        time: Time,
+    ) -> impl Iterator<Item = (NodeId, &'a LinkRx)> {
+        let links = self.links.iter().map(|(node, interface)| (*node, maps.link_rx(*node, *interface)));
+        links.filter(move |(_, rx)| time - Time::from_nanos(rx.at.load()) <= self.timeout)
     }
 
     /// Returns the peers that have applied a newer state than this node knows. That state may say that this node is
@@ -426,7 +430,7 @@ impl LivenessController {
     pub fn ahead(&self, maps: &impl LivenessTables, known: Option<LogIndex>) -> BTreeSet<NodeId> {
         let Some(known) = known else { return BTreeSet::new() };
         let ahead = |(node, interface): &(NodeId, u8)| {
-            (maps.heard(*node, *interface).applied.load() > known.0).then_some(*node)
+            (maps.link_rx(*node, *interface).applied.load() > known.0).then_some(*node)
         };
         self.links.iter().filter_map(ahead).collect()
     }
@@ -444,19 +448,20 @@ impl LivenessController {
             node_status: NodeStatus::default(),
             is_committed: true,
             on: maps.is_marked_alive(node),
-            delivered: delivered.is_none_or(|delivered| delivered.to.contains(&node)) || self.waited(node, time),
+            delivered: delivered.is_none_or(|delivered| delivered.to.contains(&node))
+                || self.has_sync_timed_out(node, time),
         };
         let mut latest = 0;
         for (_, interface) in self.links.iter().filter(|(link, _)| *link == node) {
-            let heard = maps.heard(node, *interface);
-            if heard.last_reply.load() == 0 {
+            let rx = maps.link_rx(node, *interface);
+            if rx.last_reply.load() == 0 {
                 continue;
             }
             seen.responds |= self.responds(maps, node, *interface, time);
-            if heard.at.load() >= latest {
-                latest = heard.at.load();
-                seen.incarnation = heard.incarnation.load() as u32;
-                seen.node_status = NodeStatus::of(heard.node_status.load());
+            if rx.at.load() >= latest {
+                latest = rx.at.load();
+                seen.incarnation = rx.incarnation.load() as u32;
+                seen.node_status = NodeStatus::of(rx.node_status.load());
             }
         }
         seen
@@ -464,19 +469,19 @@ impl LivenessController {
 
     /// Returns whether a peer responded on a link within the timeout.
     fn responds(&self, maps: &impl LivenessTables, node: NodeId, interface: u8, time: Time) -> bool {
-        let answered_at = answered_at(self.interval, maps.sent(node, interface), maps.heard(node, interface));
+        let answered_at = answered_at(self.interval, maps.link_tx(node, interface), maps.link_rx(node, interface));
         answered_at != 0 && time - Time::from_nanos(answered_at) <= self.timeout
     }
 
     /// Returns whether a syncing peer has waited long enough for flows.
-    fn waited(&self, node: NodeId, time: Time) -> bool {
+    fn has_sync_timed_out(&self, node: NodeId, time: Time) -> bool {
         let peer = self.detector.peers().get(&node).filter(|peer| peer.state == Peer::Syncing);
-        peer.is_some_and(|peer| time - peer.since > FLOWS)
+        peer.is_some_and(|peer| time - peer.since > FLOW_SYNC_TIMEOUT)
     }
 
     /// Returns what this node knows about the cluster, for VIP failover. `attached` says whether packets reach XDP.
     pub fn view(&self, maps: &impl LivenessTables, config: &Config, attached: bool, time: Time) -> ClusterLiveness {
-        let mut view = voices(maps, &self.links, self.timeout, time);
+        let mut view = peer_views(maps, &self.links, self.timeout, time);
         view.members.extend(config.members.iter().map(|member| member.id).chain([self.me]));
         view.alive.set(self.me.0, true);
         view.eligibility = if !attached || self.own == SelfState::Syncing {
@@ -495,13 +500,18 @@ impl LivenessController {
 }
 
 /// Returns which nodes each peer considers alive. Peers that were unreachable for the timeout are left out.
-pub fn voices(maps: &impl LivenessTables, links: &[(NodeId, u8)], timeout: Duration, time: Time) -> ClusterLiveness {
+pub fn peer_views(
+    maps: &impl LivenessTables,
+    links: &[(NodeId, u8)],
+    timeout: Duration,
+    time: Time,
+) -> ClusterLiveness {
     let mut view = ClusterLiveness { alive: maps.alive(), ..ClusterLiveness::default() };
     for (node, interface) in links {
-        let heard = maps.heard(*node, *interface);
-        let status = NodeStatus::of(heard.node_status.load());
+        let rx = maps.link_rx(*node, *interface);
+        let status = NodeStatus::of(rx.node_status.load());
         let is_out = LinkGrade::of(status.link_grade).is_out;
-        let age = time - Time::from_nanos(heard.at.load());
+        let age = time - Time::from_nanos(rx.at.load());
         if age > timeout {
             // A peer with a lossy link must not look eligible whenever some of its heartbeats are lost.
             if is_out && age <= REPORT_LIFETIME {
@@ -509,7 +519,7 @@ pub fn voices(maps: &impl LivenessTables, links: &[(NodeId, u8)], timeout: Durat
             }
             continue;
         }
-        let peer_view = NodeSet { words: std::array::from_fn(|word| heard.view[word].load()) };
+        let peer_view = NodeSet { words: std::array::from_fn(|word| rx.view[word].load()) };
         view.peers.insert(*node, peer_view);
         view.ineligible.set(node.0, status.state == state::DRAINING || is_out);
         view.without_agent.set(node.0, status.agent_age >= AGENT_LATE_MS);

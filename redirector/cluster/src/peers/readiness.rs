@@ -15,55 +15,61 @@ use super::{CommittedView, LivenessController};
 use crate::flow_sync::targets::FlowSyncStatus;
 
 /// Time limit for flow sync. After it, a syncing node serves without the missing flows.
-pub(super) const FLOWS: Duration = Duration::from_secs(10);
+pub(super) const FLOW_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a node keeps its slots and VIPs although it gets no new committed state, while a peer does.
 const OUTDATED_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state that readiness decisions keep between calls.
 #[derive(Debug, Default)]
-pub(super) struct Readiness {
+pub(super) struct ReadinessState {
     /// When the agent sent its first heartbeat with new maps.
     pub(super) starting_since: Option<Time>,
     /// Whether the node could serve at the last call, which an earlier agent may have made.
     pub(super) served: bool,
     /// Since when the node has waited to learn the committed state.
-    unaware_since: Option<Time>,
+    awaiting_state_since: Option<Time>,
     /// Since when the node has waited for flows of its peers.
-    owed_since: Option<Time>,
+    awaiting_flows_since: Option<Time>,
     /// Index of the applied state while a peer has a newer one, and since when.
     outdated: Option<(LogIndex, Time)>,
     /// For each peer that is behind this node: the index of its applied state, and since when it has been there.
     outdated_peers: BTreeMap<NodeId, (LogIndex, Time)>,
 }
 
+/// What this node still waits for.
+pub(super) struct Readiness {
+    /// It must not serve yet.
+    pub(super) must_wait: bool,
+    /// Peers that suspect it must not mark it alive yet: other nodes may have served its flows, and it needs those first.
+    /// While the cluster lists it as `up`, it still serves packets that reach it.
+    pub(super) needs_flows: bool,
+}
+
 impl LivenessController {
-    /// Returns two flags: this node must not serve yet; peers that suspect it must not mark it alive yet.
-    ///
-    /// The second is also set if other nodes may have served its flows in the meantime. The node needs these flows
-    /// first. While the cluster lists it as `up`, it still serves packets that reach it.
-    pub(super) fn missing_before_serving(
+    /// Decides whether this node is ready to serve, and starts or stops the timeouts that bound its wait.
+    pub(super) fn readiness(
         &mut self,
         maps: &impl LivenessTables,
         delivered: Option<&FlowSyncStatus>,
         committed: CommittedView<'_>,
         time: Time,
-    ) -> (bool, bool) {
+    ) -> Readiness {
         let needs_flows = self.waits_for_flows(maps, delivered, time);
         let has_begun = self.has_begun(maps, time);
         if !has_begun || !matches!(committed, CommittedView::Unknown) {
-            self.readiness.unaware_since = None;
+            self.readiness.awaiting_state_since = None;
         }
         let must_wait = match committed {
             CommittedView::On(state) => {
                 let serves = is_up_as(state, self.me, self.incarnation);
                 !serves && (self.is_starting(time) || self.hears_serving_peer(maps, state, time))
             }
-            CommittedView::Unknown if has_begun => self.waits_to_know(maps, time),
+            CommittedView::Unknown if has_begun => self.waits_for_committed_state(maps, time),
             CommittedView::Unknown | CommittedView::Nothing => self.is_starting(time) || needs_flows,
         };
         self.readiness.served = !must_wait;
-        (must_wait, needs_flows)
+        Readiness { must_wait, needs_flows }
     }
 
     /// Lets source NAT bind new flows in new maps, once all reachable peers have sent their flows. Until then, an unknown
@@ -74,11 +80,12 @@ impl LivenessController {
         delivered: Option<&FlowSyncStatus>,
         time: Time,
     ) {
-        let lacks_flows = &maps.condition().lacks_flows;
+        let lacks_flows = &maps.local_status().lacks_flows;
         if lacks_flows.load() == 0 || self.is_starting(time) {
             return;
         }
-        if delivered.is_none_or(|delivered| self.heard(maps, time).all(|(node, _)| delivered.from.contains(&node))) {
+        if delivered.is_none_or(|delivered| self.live_links(maps, time).all(|(node, _)| delivered.from.contains(&node)))
+        {
             lacks_flows.store(0);
         }
     }
@@ -86,7 +93,7 @@ impl LivenessController {
     /// Returns whether a peer that serves has applied newer committed state for long, while this node's tables stay the
     /// same. Then its agent cannot reach the others.
     pub(super) fn is_outdated(&mut self, maps: &impl LivenessTables, time: Time) -> bool {
-        let applied = LogIndex(maps.condition().applied.load());
+        let applied = LogIndex(maps.local_status().applied.load());
         let ahead = self.ahead(maps, Some(applied));
         if applied == LogIndex::NONE || !self.serving(maps).any(|(node, _)| ahead.contains(&node)) {
             self.readiness.outdated = None;
@@ -102,15 +109,15 @@ impl LivenessController {
     }
 
     /// Updates which peers have applied older state than this node.
-    pub(super) fn watch_peer_versions(&mut self, maps: &impl LivenessTables, time: Time) {
-        let own = LogIndex(maps.condition().applied.load());
-        if self.heard(maps, time).all(|(_, heard)| heard.applied.load() >= own.0) {
+    pub(super) fn update_outdated_peers(&mut self, maps: &impl LivenessTables, time: Time) {
+        let own = LogIndex(maps.local_status().applied.load());
+        if self.live_links(maps, time).all(|(_, rx)| rx.applied.load() >= own.0) {
             return self.readiness.outdated_peers.clear();
         }
         let mut applied: BTreeMap<NodeId, LogIndex> = BTreeMap::new();
-        for (node, heard) in self.heard(maps, time) {
+        for (node, rx) in self.live_links(maps, time) {
             let index = applied.entry(node).or_default();
-            *index = LogIndex(heard.applied.load()).max(*index);
+            *index = LogIndex(rx.applied.load()).max(*index);
         }
         applied.retain(|_, index| *index < own);
         let known = std::mem::take(&mut self.readiness.outdated_peers);
@@ -140,13 +147,13 @@ impl LivenessController {
 
     /// Returns whether this node or a peer has applied committed state.
     pub(super) fn has_begun(&self, maps: &impl LivenessTables, time: Time) -> bool {
-        maps.condition().applied.load() != 0 || !self.begun_peers(maps, time).is_empty()
+        maps.local_status().applied.load() != 0 || !self.begun_peers(maps, time).is_empty()
     }
 
     /// Returns the reachable peers that have applied committed state.
     pub fn begun_peers(&self, maps: &impl LivenessTables, time: Time) -> Vec<NodeId> {
         let mut begun: Vec<NodeId> =
-            self.heard(maps, time).filter(|(_, heard)| heard.applied.load() != 0).map(|(node, _)| node).collect();
+            self.live_links(maps, time).filter(|(_, rx)| rx.applied.load() != 0).map(|(node, _)| node).collect();
         begun.dedup();
         begun
     }
@@ -154,22 +161,22 @@ impl LivenessController {
     /// Returns whether a peer that serves is reachable, or a peer that has applied a newer state. This node's state may
     /// be old. If there is no such peer, this node serves.
     fn hears_serving_peer(&self, maps: &impl LivenessTables, state: &ClusterState, time: Time) -> bool {
-        let serves = |node, heard: &LinkRx| is_up_as(state, node, heard.incarnation.load() as u32);
-        self.heard(maps, time).any(|(node, heard)| serves(node, heard) || heard.applied.load() > state.index.0)
+        let serves = |node, rx: &LinkRx| is_up_as(state, node, rx.incarnation.load() as u32);
+        self.live_links(maps, time).any(|(node, rx)| serves(node, rx) || rx.applied.load() > state.index.0)
     }
 
     /// Returns whether this node must wait until it knows the committed state.
-    fn waits_to_know(&mut self, maps: &impl LivenessTables, time: Time) -> bool {
-        let since = *self.readiness.unaware_since.get_or_insert(time);
-        let is_soon = time - since < FLOWS;
-        let is_from_file = maps.condition().applied.load() == 0;
+    fn waits_for_committed_state(&mut self, maps: &impl LivenessTables, time: Time) -> bool {
+        let since = *self.readiness.awaiting_state_since.get_or_insert(time);
+        let is_within_timeout = time - since < FLOW_SYNC_TIMEOUT;
+        let is_from_file = maps.local_status().applied.load() == 0;
         match (is_from_file, self.readiness.served) {
             // The tables come from the configuration file. While a cluster is being created, a node that serves
             // continues until it has joined, but only for a limited time, since the file may be outdated.
-            (true, served) => !served || !is_soon,
+            (true, served) => !served || !is_within_timeout,
             // The node served under an earlier agent. An agent restart must not take it out of service.
             (false, true) => false,
-            (false, false) => is_soon,
+            (false, false) => is_within_timeout,
         }
     }
 
@@ -178,24 +185,24 @@ impl LivenessController {
     fn waits_for_flows(&mut self, maps: &impl LivenessTables, delivered: Option<&FlowSyncStatus>, time: Time) -> bool {
         // Only agents send flows, so waiting for a peer without one would always run into the time limit.
         let has_agent =
-            |heard: &LinkRx| u128::from(NodeStatus::of(heard.node_status.load()).agent_age) < AGENT_TIMEOUT.as_millis();
-        let voters = || self.heard(maps, time).filter(|(_, heard)| has_agent(heard));
-        let counts = |heard: &LinkRx| {
-            let view = NodeSet { words: std::array::from_fn(|word| heard.view[word].load()) };
+            |rx: &LinkRx| u128::from(NodeStatus::of(rx.node_status.load()).agent_age) < AGENT_TIMEOUT.as_millis();
+        let peers_with_agent = || self.live_links(maps, time).filter(|(_, rx)| has_agent(rx));
+        let sees_us_alive = |rx: &LinkRx| {
+            let view = NodeSet { words: std::array::from_fn(|word| rx.view[word].load()) };
             view.is_alive(self.me.0)
         };
-        let is_out = voters().any(|(_, heard)| !counts(heard));
-        let missing = |delivered: &FlowSyncStatus| voters().any(|(node, _)| !delivered.from.contains(&node));
-        if !is_out || !delivered.is_some_and(missing) {
-            self.readiness.owed_since = None;
+        let is_suspected = peers_with_agent().any(|(_, rx)| !sees_us_alive(rx));
+        let missing = |delivered: &FlowSyncStatus| peers_with_agent().any(|(node, _)| !delivered.from.contains(&node));
+        if !is_suspected || !delivered.is_some_and(missing) {
+            self.readiness.awaiting_flows_since = None;
             return false;
         }
-        let since = *self.readiness.owed_since.get_or_insert(time);
-        if time - since < FLOWS {
+        let since = *self.readiness.awaiting_flows_since.get_or_insert(time);
+        if time - since < FLOW_SYNC_TIMEOUT {
             return true;
         }
         if self.own == SelfState::Syncing {
-            tracing::warn!("flow sync took longer than {FLOWS:?}: serving without the missing flows");
+            tracing::warn!("flow sync took longer than {FLOW_SYNC_TIMEOUT:?}: serving without the missing flows");
         }
         false
     }

@@ -98,6 +98,27 @@ impl FlowCounts {
     }
 }
 
+/// How full a part of a flow table is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Occupancy {
+    /// Entries in use; at most `capacity`.
+    pub used: u64,
+    /// Entries that fit.
+    pub capacity: u64,
+}
+
+impl Occupancy {
+    /// Returns the used share in per cent.
+    pub fn percent(self) -> u64 {
+        self.used * 100 / self.capacity.max(1)
+    }
+
+    /// Compares the used shares. It cross-multiplies, so nothing is rounded.
+    fn is_fuller_than(self, other: Self) -> bool {
+        self.used * other.capacity > other.used * self.capacity
+    }
+}
+
 /// The flow table of one address family.
 struct Table<R> {
     v6: bool,
@@ -186,6 +207,14 @@ impl<R: CompactRecord> Table<R> {
         let main = self.main_buckets();
         [(0, main), (main, self.buckets.count - main)]
             .map(|(first, count)| first + count * part / parts..first + count * (part + 1) / parts)
+    }
+
+    /// Counts the selected entries in part `part` of `parts`. Spare buckets add entries, but no capacity.
+    fn occupancy(&self, part: usize, parts: usize, is_counted: &impl Fn(FlowEntry) -> bool) -> Occupancy {
+        let [main, spare] = self.part(part, parts);
+        let capacity = (main.len() * WAYS) as u64;
+        let used = self.entries(main).chain(self.entries(spare)).filter(|&(_, _, entry)| is_counted(entry)).count();
+        Occupancy { used: capacity.min(used as u64), capacity }
     }
 
     /// See [`FlowTables::sweep`].
@@ -313,34 +342,25 @@ impl FlowTables {
         (self.v4.main_buckets() * WAYS, self.v6.main_buckets() * WAYS)
     }
 
-    /// Returns (assured flows that have not expired, capacity) of part `part` of `parts`, for the fuller table.
-    pub fn assured(&self, part: usize, parts: usize, idle: &[u16; 8], now: u64) -> (u64, u64) {
-        fn count<R: CompactRecord>(
-            table: &Table<R>,
-            part: usize,
-            parts: usize,
-            idle: &[u16; 8],
-            now: u64,
-        ) -> (u64, u64) {
-            let [main, spare] = table.part(part, parts);
-            let places = (main.len() * WAYS) as u64;
-            let counts = |(.., entry): &(usize, usize, FlowEntry)| entry.is_assured() && !entry.expired(idle, now);
-            let assured = table.entries(main).chain(table.entries(spare)).filter(counts).count() as u64;
-            (assured.min(places), places)
-        }
-        // One family's table may be full while the other is empty.
-        let v4 = count(&self.v4, part, parts, idle, now);
-        let v6 = count(&self.v6, part, parts, idle, now);
-        if v4.0 * v6.1 >= v6.0 * v4.1 { v4 } else { v6 }
+    /// Counts the assured flows that have not expired, in part `part` of `parts` of the fuller table.
+    pub fn sample_occupancy(&self, part: usize, parts: usize, idle: &[u16; 8], now: u64) -> Occupancy {
+        self.occupancy(part, parts, |entry| entry.is_assured() && !entry.expired(idle, now))
     }
 
     /// Returns how much of the fuller table assured entries take, in per cent. Expired ones count too. It is estimated
     /// from some thousand buckets.
     pub(crate) fn fill_percent(&self) -> u32 {
-        const SAMPLE_PLACES: usize = 1 << 15;
+        const SAMPLE_ENTRIES: usize = 1 << 15;
         let (v4, v6) = self.capacity();
-        let (used, places) = self.assured(0, v4.min(v6).div_ceil(SAMPLE_PLACES), &[u16::MAX; 8], 0);
-        (used * 100 / places.max(1)) as u32
+        let parts = v4.min(v6).div_ceil(SAMPLE_ENTRIES);
+        self.occupancy(0, parts, |entry| entry.is_assured()).percent() as u32
+    }
+
+    /// Returns the occupancy of the fuller table, since one family's table may be full while the other is empty.
+    fn occupancy(&self, part: usize, parts: usize, is_counted: impl Fn(FlowEntry) -> bool) -> Occupancy {
+        let v4 = self.v4.occupancy(part, parts, &is_counted);
+        let v6 = self.v6.occupancy(part, parts, &is_counted);
+        if v6.is_fuller_than(v4) { v6 } else { v4 }
     }
 
     /// Deletes the flows for which `is_over` holds, in part `part` of `parts` of both tables. Calls `on_kept` with the

@@ -114,7 +114,7 @@ fn peer_paths(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError>
 /// Writes the configured alive bits if no timer is running that would write them.
 fn alive(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
     const STOPPED_NS: u64 = 1_000_000_000;
-    if now().saturating_sub(maps.liveness.pulse().last.load()) < STOPPED_NS {
+    if now().saturating_sub(maps.liveness.timer_state().last.load()) < STOPPED_NS {
         return Ok(());
     }
     maps.alive.set(0, desired.alive, 0).map_err(written("ALIVE_NODES"))

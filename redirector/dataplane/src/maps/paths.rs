@@ -16,12 +16,12 @@ use crate::bpf::pinned::{MapsError, open_array, read, written};
 
 /// State of path monitoring: configuration, heartbeat counters, the results of the kernel timer, and TCP statistics.
 pub struct PathMaps {
-    rules: Array<MapData, PathMonitorConfig>,
-    sent: Mapped<PathMonitorTx>,
-    heard: Mapped<PathMonitorRx>,
+    config: Array<MapData, PathMonitorConfig>,
+    monitor_tx: Mapped<PathMonitorTx>,
+    monitor_rx: Mapped<PathMonitorRx>,
     tracked: Mapped<SharedU64>,
     latches: Mapped<SuspectLatch>,
-    signals: Mapped<[PathTcpStats; 4]>,
+    tcp_stats: Mapped<[PathTcpStats; 4]>,
     syn_records: Array<MapData, u64>,
 }
 
@@ -32,12 +32,12 @@ impl PathMaps {
     /// Fails if a map is not pinned there, is smaller than this version needs, or cannot be mapped into memory.
     pub fn open(directory: &FilePath) -> Result<Self, MapsError> {
         Ok(Self {
-            rules: open_array(directory, "MONITOR_CONF")?,
-            sent: Mapped::of_size(directory, "MONITOR_TX", MONITORS)?,
-            heard: Mapped::of_size(directory, "MONITOR_RX", MONITORS)?,
+            config: open_array(directory, "MONITOR_CONF")?,
+            monitor_tx: Mapped::of_size(directory, "MONITOR_TX", MONITORS)?,
+            monitor_rx: Mapped::of_size(directory, "MONITOR_RX", MONITORS)?,
             tracked: Mapped::open(directory, "TRACKED_PATHS")?,
             latches: Mapped::open(directory, "PATH_LATCHES")?,
-            signals: Mapped::open(directory, "PATH_TCP_STATS")?,
+            tcp_stats: Mapped::open(directory, "PATH_TCP_STATS")?,
             syn_records: open_array(directory, "RECENT_SYNS")?,
         })
     }
@@ -46,26 +46,26 @@ impl PathMaps {
     ///
     /// # Errors
     /// [`MapsError::Use`] if the kernel rejects the lookup.
-    pub fn rules(&self) -> Result<PathMonitorConfig, MapsError> {
-        self.rules.get(&0, 0).map_err(read("MONITOR_CONF"))
+    pub fn monitor_config(&self) -> Result<PathMonitorConfig, MapsError> {
+        self.config.get(&0, 0).map_err(read("MONITOR_CONF"))
     }
 
     /// Writes the configuration of path monitors.
     ///
     /// # Errors
     /// [`MapsError::Use`] if the kernel rejects the write.
-    pub fn set_rules(&mut self, rules: &PathMonitorConfig) -> Result<(), MapsError> {
-        self.rules.set(0, rules, 0).map_err(written("MONITOR_CONF"))
+    pub fn set_monitor_config(&mut self, config: &PathMonitorConfig) -> Result<(), MapsError> {
+        self.config.set(0, config, 0).map_err(written("MONITOR_CONF"))
     }
 
     /// Returns the counters of sent heartbeats.
-    pub fn sent(&self, monitor: u16) -> &PathMonitorTx {
-        self.sent.shared(usize::from(monitor))
+    pub fn monitor_tx(&self, monitor: u16) -> &PathMonitorTx {
+        self.monitor_tx.shared(usize::from(monitor))
     }
 
     /// Returns the record of received heartbeats.
-    pub fn heard(&self, monitor: u16) -> &PathMonitorRx {
-        self.heard.shared(usize::from(monitor))
+    pub fn monitor_rx(&self, monitor: u16) -> &PathMonitorRx {
+        self.monitor_rx.shared(usize::from(monitor))
     }
 
     /// Returns a path's suspect latch.
@@ -74,8 +74,8 @@ impl PathMaps {
     }
 
     /// Returns the TCP statistics of a backend's path since the data plane was loaded. `rank` is the path's position.
-    pub fn signals(&self, backend: u16, rank: u8) -> Counts {
-        let of_rank = &self.signals.shared(usize::from(backend))[usize::from(rank & 3)];
+    pub fn tcp_stats(&self, backend: u16, rank: u8) -> Counts {
+        let of_rank = &self.tcp_stats.shared(usize::from(backend))[usize::from(rank & 3)];
         Counts { syns: of_rank.syns.load(), retransmits: of_rank.retransmits.load(), resets: of_rank.resets.load() }
     }
 
@@ -107,23 +107,23 @@ impl PathMaps {
 
     /// Returns whether enough heartbeats in a row timed out to suspect the monitor's paths.
     pub fn is_timed_out(&self, monitor: u16, now: u64) -> bool {
-        path_liveness::is_timed_out(self.sent(monitor), self.heard(monitor), now)
+        path_liveness::is_timed_out(self.monitor_tx(monitor), self.monitor_rx(monitor), now)
     }
 
     /// Returns how many heartbeats in a row got a reply, up to the last one whose reply is due. `None` if there never
     /// was a reply.
     pub fn streak(&self, monitor: u16, now: u64) -> Option<u32> {
-        let sent = self.sent(monitor);
-        let heard = self.heard(monitor);
-        let last = sent.sequence.load();
-        let answered = heard.answered.load();
+        let tx = self.monitor_tx(monitor);
+        let rx = self.monitor_rx(monitor);
+        let last = tx.sequence.load();
+        let answered = rx.answered.load();
         if answered == 0 {
             return None;
         }
-        let is_due = |number: &u64| now.saturating_sub(sent.time(*number)) >= sent.reply_timeout_ns.load();
+        let is_due = |number: &u64| now.saturating_sub(tx.time(*number)) >= tx.reply_timeout_ns.load();
         let is_answered = |number: &u64| {
-            let went = sent.time(*number);
-            went != 0 && slot(&heard.times, *number).load() >= went
+            let sent_at = tx.time(*number);
+            sent_at != 0 && slot(&rx.times, *number).load() >= sent_at
         };
         let oldest = last.saturating_sub(REMEMBERED as u64 - 1).max(1);
         let counted = (oldest..=last).rev().skip_while(|number| !is_due(number) && !is_answered(number));

@@ -22,22 +22,22 @@ pub trait LivenessTables {
     ///
     /// # Errors
     /// [`MapsError::Use`] if the kernel rejects the lookup.
-    fn watch(&self) -> Result<HeartbeatConfig, MapsError>;
+    fn heartbeat_config(&self) -> Result<HeartbeatConfig, MapsError>;
 
     /// Writes the heartbeat configuration.
     ///
     /// # Errors
     /// [`MapsError::Use`] if the kernel rejects the write.
-    fn set_watch(&mut self, watch: &HeartbeatConfig) -> Result<(), MapsError>;
+    fn set_heartbeat_config(&mut self, config: &HeartbeatConfig) -> Result<(), MapsError>;
 
     /// Returns the status that this node sends in its heartbeats.
-    fn condition(&self) -> &LocalStatus;
+    fn local_status(&self) -> &LocalStatus;
 
     /// Returns the counters of heartbeats sent to a node over an interface.
-    fn sent(&self, node: NodeId, interface: u8) -> &LinkTx;
+    fn link_tx(&self, node: NodeId, interface: u8) -> &LinkTx;
 
     /// Returns the record of heartbeats received from a node over an interface.
-    fn heard(&self, node: NodeId, interface: u8) -> &LinkRx;
+    fn link_rx(&self, node: NodeId, interface: u8) -> &LinkRx;
 
     /// Returns a node's suspect latch.
     fn latch(&self, node: NodeId) -> &SuspectLatch;
@@ -46,18 +46,19 @@ pub trait LivenessTables {
     fn alive(&self) -> NodeSet;
 
     /// Returns entry `row` of the list of tracked peers.
-    fn watched(&self, row: usize) -> &TrackedPeerCell;
+    fn tracked_peer(&self, row: usize) -> &TrackedPeerCell;
 
     /// Returns a node's entry in the list of tracked peers, with its index.
-    fn tracked_peer(&self, node: NodeId) -> Option<(usize, TrackedPeer)> {
-        let rows = (0..NODES).map(|row| (row, TrackedPeer::of(self.watched(row).word.load())));
+    fn find_tracked_peer(&self, node: NodeId) -> Option<(usize, TrackedPeer)> {
+        let rows = (0..NODES).map(|row| (row, TrackedPeer::of(self.tracked_peer(row).word.load())));
         rows.take_while(|(row, _)| *row < NODES).find(|(_, row)| row.node == node.0 && node != NodeId::NONE)
     }
 
     /// Returns whether a node was marked alive and the timer has not suspected it since. The alive bit follows in the
     /// timer's next round.
     fn is_marked_alive(&self, node: NodeId) -> bool {
-        let alive_epoch = self.tracked_peer(node).map_or(0, |(_, tracked_peer)| u64::from(tracked_peer.alive_epoch));
+        let alive_epoch =
+            self.find_tracked_peer(node).map_or(0, |(_, tracked_peer)| u64::from(tracked_peer.alive_epoch));
         alive_epoch != 0 && self.latch(node).alive_epoch.load() != alive_epoch
     }
 
@@ -65,49 +66,49 @@ pub trait LivenessTables {
     /// keep their index and alive epoch. Returns the length of the list.
     fn track_peers(&self, nodes: &[(NodeId, u16, u8)]) -> u32 {
         for row in 0..NODES {
-            let current = TrackedPeer::of(self.watched(row).word.load());
+            let current = TrackedPeer::of(self.tracked_peer(row).word.load());
             if current.node != 0 && !nodes.iter().any(|(node, ..)| *node == NodeId(current.node)) {
-                self.watched(row).word.store(0);
+                self.tracked_peer(row).word.store(0);
             }
         }
         for &(node, interfaces, preferred_interface) in nodes {
-            let free = || (0..NODES).find(|row| self.watched(*row).word.load() == 0);
-            let current = self.tracked_peer(node);
+            let free = || (0..NODES).find(|row| self.tracked_peer(*row).word.load() == 0);
+            let current = self.find_tracked_peer(node);
             let Some(row) = current.map(|(row, _)| row).or_else(free) else { continue };
             let alive_epoch = current.map_or(0, |(_, tracked_peer)| tracked_peer.alive_epoch);
-            self.watched(row)
+            self.tracked_peer(row)
                 .word
                 .store(TrackedPeer { node: node.0, ports: interfaces, preferred_interface, alive_epoch }.word());
         }
-        (0..NODES).rev().find(|row| self.watched(*row).word.load() != 0).map_or(0, |row| row as u32 + 1)
+        (0..NODES).rev().find(|row| self.tracked_peer(*row).word.load() != 0).map_or(0, |row| row as u32 + 1)
     }
 
     /// Marks a node alive with this incarnation, by writing a new alive epoch. Without an incarnation, clears its alive
     /// state.
     fn set_alive(&self, node: NodeId, incarnation: Option<u32>) {
-        let Some((row, tracked_peer)) = self.tracked_peer(node) else { return };
-        let place = self.watched(row);
+        let Some((row, tracked_peer)) = self.find_tracked_peer(node) else { return };
+        let cell = self.tracked_peer(row);
         let alive_epoch = match incarnation {
             None => 0,
             Some(incarnation) => {
-                place.incarnation.store(u64::from(incarnation));
+                cell.incarnation.store(u64::from(incarnation));
                 // The new epoch must differ from latched epochs, and from 0.
                 (self.latch(node).alive_epoch.load() as u32).max(tracked_peer.alive_epoch).wrapping_add(1).max(1)
             }
         };
-        place.word.store(TrackedPeer { alive_epoch, ..tracked_peer }.word());
+        cell.word.store(TrackedPeer { alive_epoch, ..tracked_peer }.word());
     }
 }
 
 /// The pinned maps of peer monitoring.
 pub struct LivenessMaps {
-    watch: Array<MapData, HeartbeatConfig>,
-    condition: Mapped<LocalStatus>,
-    sent: Mapped<LinkTx>,
-    heard: Mapped<LinkRx>,
-    watched: Mapped<TrackedPeerCell>,
+    heartbeat_config: Array<MapData, HeartbeatConfig>,
+    local_status: Mapped<LocalStatus>,
+    link_tx: Mapped<LinkTx>,
+    link_rx: Mapped<LinkRx>,
+    tracked_peers: Mapped<TrackedPeerCell>,
     latches: Mapped<SuspectLatch>,
-    pulse: Mapped<TimerState>,
+    timer_state: Mapped<TimerState>,
     alive: Mapped<[SharedU64; 4]>,
 }
 
@@ -118,42 +119,42 @@ impl LivenessMaps {
     /// Fails if a map is not pinned there, is smaller than this version needs, or cannot be mapped into memory.
     pub fn open(directory: &FilePath) -> Result<Self, MapsError> {
         Ok(Self {
-            watch: open_array(directory, "HEARTBEAT_CONF")?,
-            condition: Mapped::of_size(directory, "LOCAL_STATUS", 1)?,
-            sent: Mapped::of_size(directory, "LINK_TX", LINKS)?,
-            heard: Mapped::of_size(directory, "LINK_RX", LINKS)?,
-            watched: Mapped::of_size(directory, "TRACKED_PEERS", NODES)?,
+            heartbeat_config: open_array(directory, "HEARTBEAT_CONF")?,
+            local_status: Mapped::of_size(directory, "LOCAL_STATUS", 1)?,
+            link_tx: Mapped::of_size(directory, "LINK_TX", LINKS)?,
+            link_rx: Mapped::of_size(directory, "LINK_RX", LINKS)?,
+            tracked_peers: Mapped::of_size(directory, "TRACKED_PEERS", NODES)?,
             latches: Mapped::of_size(directory, "PEER_LATCHES", NODES)?,
-            pulse: Mapped::of_size(directory, "TIMER_STATE", 1)?,
+            timer_state: Mapped::of_size(directory, "TIMER_STATE", 1)?,
             alive: Mapped::of_size(directory, "ALIVE_NODES", 1)?,
         })
     }
 
     /// Returns the timer's state, which it writes in each round.
-    pub fn pulse(&self) -> &TimerState {
-        self.pulse.shared(0)
+    pub fn timer_state(&self) -> &TimerState {
+        self.timer_state.shared(0)
     }
 }
 
 impl LivenessTables for LivenessMaps {
-    fn watch(&self) -> Result<HeartbeatConfig, MapsError> {
-        self.watch.get(&0, 0).map_err(read("HEARTBEAT_CONF"))
+    fn heartbeat_config(&self) -> Result<HeartbeatConfig, MapsError> {
+        self.heartbeat_config.get(&0, 0).map_err(read("HEARTBEAT_CONF"))
     }
 
-    fn set_watch(&mut self, watch: &HeartbeatConfig) -> Result<(), MapsError> {
-        self.watch.set(0, watch, 0).map_err(written("HEARTBEAT_CONF"))
+    fn set_heartbeat_config(&mut self, config: &HeartbeatConfig) -> Result<(), MapsError> {
+        self.heartbeat_config.set(0, config, 0).map_err(written("HEARTBEAT_CONF"))
     }
 
-    fn condition(&self) -> &LocalStatus {
-        self.condition.shared(0)
+    fn local_status(&self) -> &LocalStatus {
+        self.local_status.shared(0)
     }
 
-    fn sent(&self, node: NodeId, interface: u8) -> &LinkTx {
-        self.sent.shared(link(node.0, interface) as usize)
+    fn link_tx(&self, node: NodeId, interface: u8) -> &LinkTx {
+        self.link_tx.shared(link(node.0, interface) as usize)
     }
 
-    fn heard(&self, node: NodeId, interface: u8) -> &LinkRx {
-        self.heard.shared(link(node.0, interface) as usize)
+    fn link_rx(&self, node: NodeId, interface: u8) -> &LinkRx {
+        self.link_rx.shared(link(node.0, interface) as usize)
     }
 
     fn latch(&self, node: NodeId) -> &SuspectLatch {
@@ -164,7 +165,7 @@ impl LivenessTables for LivenessMaps {
         NodeSet { words: std::array::from_fn(|at| self.alive.shared(0)[at].load()) }
     }
 
-    fn watched(&self, row: usize) -> &TrackedPeerCell {
-        self.watched.shared(row)
+    fn tracked_peer(&self, row: usize) -> &TrackedPeerCell {
+        self.tracked_peers.shared(row)
     }
 }

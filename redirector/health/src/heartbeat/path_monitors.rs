@@ -105,12 +105,12 @@ impl PathMonitors {
             .iter()
             .enumerate()
             .map(|(at, end)| {
-                let sent = self.maps.sent(end.number);
-                let heard = self.maps.heard(end.number);
+                let tx = self.maps.monitor_tx(end.number);
+                let rx = self.maps.monitor_rx(end.number);
                 // Replies to requests under the previous plan no longer count.
-                sent.nonce_base.store(self.nonce_base);
+                tx.nonce_base.store(self.nonce_base);
                 let due = now + end.interval * at as u64 / count;
-                let recorded = heard.answered.load();
+                let recorded = rx.answered.load();
                 MonitoredTarget {
                     end: end.clone(),
                     addresses: FrameAddresses::over(&end.monitor.path, end.mac, end.monitor.source, end.monitor.target),
@@ -147,7 +147,7 @@ impl PathMonitors {
                 let missed = (time - target.due) / target.end.interval;
                 target.due += (missed + 1) * target.end.interval;
                 let number = target.end.number;
-                let heartbeat = request(&self.plan, number, self.maps.sent(number), self.nonce_base, time);
+                let heartbeat = request(&self.plan, number, self.maps.monitor_tx(number), self.nonce_base, time);
                 if let (Some(target_mac), Some((_, frames))) =
                     (target.target_mac, sockets.get_mut(&target.end.interface))
                 {
@@ -172,17 +172,15 @@ impl PathMonitors {
     pub(super) fn record(&mut self, stats: &mut BTreeMap<u16, PathMonitorStats>) {
         for target in &mut self.targets {
             let number = target.end.number;
-            let sent = self.maps.sent(number);
-            let heard = self.maps.heard(number);
-            let answered = heard.answered.load();
+            let tx = self.maps.monitor_tx(number);
+            let rx = self.maps.monitor_rx(number);
+            let answered = rx.answered.load();
             if answered <= target.recorded && target.sent == 0 {
                 continue;
             }
             let stats = stats.entry(number).or_default();
             stats.sent += std::mem::take(&mut target.sent);
-            for (sent_at, replied_at) in
-                new_replies(target.recorded, answered, |number| sent.time(number), &heard.times)
-            {
+            for (sent_at, replied_at) in new_replies(target.recorded, answered, |number| tx.time(number), &rx.times) {
                 let round_trip = (replied_at - sent_at) / 1000;
                 let share = if stats.answered == 0 { 1.0 } else { 0.125 };
                 stats.answered += 1;
@@ -200,14 +198,14 @@ impl PathMonitors {
 
 /// Creates the next request of a path monitor. Its time and number are stored before it is sent, since the reply can
 /// arrive at once. It counts even if the next hop is unresolved: a path that cannot be reached must become suspect.
-fn request(plan: &PathMonitorPlan, monitor: u16, sent: &PathMonitorTx, nonce_base: u64, time: u64) -> Heartbeat {
-    let number = sent.sequence.load() + 1;
+fn request(plan: &PathMonitorPlan, monitor: u16, tx: &PathMonitorTx, nonce_base: u64, time: u64) -> Heartbeat {
+    let number = tx.sequence.load() + 1;
     let turn = [number, nonce_base.wrapping_add(number), time];
     let (key, key_id) = &plan.key;
     let mut heartbeat =
         Heartbeat::path_request(*key_id, plan.cluster, plan.node.0, plan.boot_id, u32::from(monitor), turn);
     heartbeat.seal_with(key);
-    slot(&sent.times, number).store(time);
-    sent.sequence.store(number);
+    slot(&tx.times, number).store(time);
+    tx.sequence.store(number);
     heartbeat
 }

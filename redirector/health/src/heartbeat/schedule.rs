@@ -34,7 +34,7 @@ pub struct HeartbeatPlan {
     /// The cluster's id.
     pub cluster: u32,
     /// The heartbeat configuration, as stored in the map.
-    pub watch: HeartbeatConfig,
+    pub heartbeat_config: HeartbeatConfig,
     /// The links.
     pub links: Vec<LinkPlan>,
 }
@@ -68,18 +68,18 @@ impl HeartbeatScheduler {
     /// Replaces the plan.
     pub fn set_plan(&mut self, maps: &impl LivenessTables, plan: HeartbeatPlan, time: u64) {
         for link in &plan.links {
-            let sent = maps.sent(link.node, link.path.interface);
-            if sent.nonce_base.load() != self.nonce_base {
+            let tx = maps.link_tx(link.node, link.path.interface);
+            if tx.nonce_base.load() != self.nonce_base {
                 // Responses to requests of the previous agent no longer match. So their timeout starts again.
-                sent.times.iter().for_each(|sent_at| sent_at.store(time));
-                sent.nonce_base.store(self.nonce_base);
+                tx.times.iter().for_each(|sent_at| sent_at.store(time));
+                tx.nonce_base.store(self.nonce_base);
             }
         }
         self.plan = Some(plan);
     }
 
     fn interval(&self) -> u64 {
-        self.plan.as_ref().map_or(*LOOK.start(), |plan| plan.watch.interval.max(1_000_000))
+        self.plan.as_ref().map_or(*LOOK.start(), |plan| plan.heartbeat_config.interval.max(1_000_000))
     }
 
     /// Returns how many rounds were missed if a round is due, else `None`. Missed rounds are skipped: a stall of this
@@ -113,34 +113,34 @@ impl HeartbeatScheduler {
         mut send: impl FnMut(usize, &LinkPlan, &Heartbeat),
     ) {
         let Some(plan) = &self.plan else { return };
-        let condition = maps.condition();
-        let mut node_status = NodeStatus::of(condition.node_status.load());
-        node_status.agent_age = age_ms(condition.agent.load(), time);
-        let tables = [condition.applied.load(), condition.slots.load(), condition.pools.load()];
+        let local_status = maps.local_status();
+        let mut node_status = NodeStatus::of(local_status.node_status.load());
+        node_status.agent_age = age_ms(local_status.agent.load(), time);
+        let tables = [local_status.applied.load(), local_status.slots.load(), local_status.pools.load()];
         let view = maps.alive();
         for (at, link) in plan.links.iter().enumerate() {
             let node = link.node;
             let interface = link.path.interface;
-            let sent = maps.sent(node, interface);
-            let last = sent.sequence.load();
-            let heard = maps.heard(node, interface);
-            if between && last > heard.last_reply.load() + 1 {
+            let tx = maps.link_tx(node, interface);
+            let last = tx.sequence.load();
+            let rx = maps.link_rx(node, interface);
+            if between && last > rx.last_reply.load() + 1 {
                 continue;
             }
             let number = last + 1;
             let mut heartbeat = Heartbeat::default();
-            heartbeat.set_head(&plan.watch, plan.cluster, HeartbeatKind::Request, plan.node.0, node.0);
+            heartbeat.set_head(&plan.heartbeat_config, plan.cluster, HeartbeatKind::Request, plan.node.0, node.0);
             heartbeat.set_sequence(number, self.nonce_base.wrapping_add(number), 0, time);
-            heartbeat.set_answered_nonce(heard.peer_nonce.load());
+            heartbeat.set_answered_nonce(rx.peer_nonce.load());
             heartbeat.set_status(node_status, tables, &view);
-            heartbeat.seal(&plan.watch);
+            heartbeat.seal(&plan.heartbeat_config);
             // Store both before sending, since the reply can arrive at once. A request counts even if the next hop is
             // unresolved: a peer that cannot be reached must become suspect.
-            slot(&sent.times, number).store(time);
-            sent.sequence.store(number);
+            slot(&tx.times, number).store(time);
+            tx.sequence.store(number);
             send(at, link, &heartbeat);
         }
-        condition.sender.store(time);
+        local_status.sender.store(time);
     }
 
     /// Returns what changed since the last call.
@@ -148,10 +148,10 @@ impl HeartbeatScheduler {
         let mut views = 0u64;
         let mut mix = |word: u64| views = views.rotate_left(7).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ word;
         for link in self.plan.iter().flat_map(|plan| &plan.links) {
-            let heard = maps.heard(link.node, link.path.interface);
-            heard.view.iter().for_each(|word| mix(word.load()));
+            let rx = maps.link_rx(link.node, link.path.interface);
+            rx.view.iter().for_each(|word| mix(word.load()));
             // The rest of the peer's status changes all the time.
-            mix(NodeStatus::of(heard.node_status.load()).state.into());
+            mix(NodeStatus::of(rx.node_status.load()).state.into());
         }
         let alive = maps.alive();
         let changes = Changes { alive: alive != self.alive, any: alive != self.alive || views != self.views };

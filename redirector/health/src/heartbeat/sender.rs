@@ -217,9 +217,9 @@ impl Work {
         let Some(plan) = place.take() else { return };
         drop(place);
         let link = |plan: &LinkPlan| {
-            let heard = self.maps.heard(plan.node, plan.path.interface);
-            let recorded = heard.last_reply.load();
-            let round_trip = heard.round_trip.load();
+            let rx = self.maps.link_rx(plan.node, plan.path.interface);
+            let recorded = rx.last_reply.load();
+            let round_trip = rx.round_trip.load();
             Link { plan: plan.clone(), target_mac: None, sent: 0, recorded, answered_at: 0, round_trip }
         };
         self.links = plan.links.iter().map(link).collect();
@@ -259,7 +259,7 @@ impl Work {
         self.clear_frames();
         self.monitors.ask(time, &mut self.sockets);
         self.send_frames();
-        self.maps.condition().sender.store(time);
+        self.maps.local_status().sender.store(time);
     }
 
     fn clear_frames(&mut self) {
@@ -282,8 +282,10 @@ impl Work {
         for link in &mut self.links {
             let node = link.plan.node;
             let interface = link.plan.path.interface;
-            let is_timed_out =
-                || self.maps.heard(node, interface).last_reply.load() < self.maps.sent(node, interface).sequence.load();
+            let is_timed_out = || {
+                self.maps.link_rx(node, interface).last_reply.load()
+                    < self.maps.link_tx(node, interface).sequence.load()
+            };
             if is_due || is_timed_out() {
                 let word = self.neighbours.get(&link.plan.path.neighbour, 0).unwrap_or(0);
                 link.target_mac = (word & RESOLVED != 0).then(|| octets(word));
@@ -320,7 +322,7 @@ impl Work {
             }
         });
         // In a drill, the requests count as lost. So this node finds itself isolated.
-        if !self.maps.condition().is_in_drill(time) {
+        if !self.maps.local_status().is_in_drill(time) {
             self.send_frames();
         }
     }
@@ -373,24 +375,24 @@ impl Link {
     /// Adds new responses to the statistics.
     fn record(&mut self, maps: &LivenessMaps, stats: &mut BTreeMap<(NodeId, u8), LinkStats>) {
         let (node, interface) = self.key();
-        let sent = maps.sent(node, interface);
-        let heard = maps.heard(node, interface);
-        let answered = heard.last_reply.load();
-        if slot(&heard.times, answered).load() == self.answered_at && self.sent == 0 {
+        let sent = maps.link_tx(node, interface);
+        let rx = maps.link_rx(node, interface);
+        let answered = rx.last_reply.load();
+        if slot(&rx.times, answered).load() == self.answered_at && self.sent == 0 {
             return;
         }
         let stats = stats.entry((node, interface)).or_default();
         stats.sent += std::mem::take(&mut self.sent);
         // The last recorded request may have got another response.
         let last = self.recorded.saturating_sub(1);
-        for (_, answered_at) in new_replies(last, answered, |number| sent.time(number), &heard.times) {
+        for (_, answered_at) in new_replies(last, answered, |number| sent.time(number), &rx.times) {
             if self.answered_at != 0 && answered_at > self.answered_at {
                 stats.record_gap(answered_at - self.answered_at);
             }
             self.answered_at = answered_at.max(self.answered_at);
         }
         self.recorded = answered.max(self.recorded);
-        let round_trip = heard.round_trip.load();
+        let round_trip = rx.round_trip.load();
         if round_trip != self.round_trip {
             stats.record_round_trip(u64::from(round_trip as u32));
             self.round_trip = round_trip;

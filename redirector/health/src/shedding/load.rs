@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use redirector_base::clock::Time;
+use redirector_dataplane::flows::Occupancy;
 use serde::{Deserialize, Serialize};
 
 /// The period for rates and CPU shares. In a shorter one, the kernel's ticks would distort the CPU time.
@@ -21,8 +22,8 @@ pub(crate) struct Sample {
     pub packets: u64,
     /// Ticks of each CPU: in soft interrupts, and in total.
     pub softirq: Vec<(u64, u64)>,
-    /// Assured flows and total places, in the part of the flow tables that was checked.
-    pub flows: (u64, u64),
+    /// Assured flows and capacity, in the part of the flow tables that was checked.
+    pub flows: Occupancy,
     /// Length and maximum length of the replication queue.
     pub queue: (u64, u64),
 }
@@ -68,13 +69,9 @@ impl Meter {
         {
             self.samples.pop_front();
         }
-        let sum = |part: fn(&Sample) -> (u64, u64)| {
-            let all = self.samples.iter().chain([&sample]).map(part);
-            all.fold((0, 0), |(a, b), (c, d)| (a + c, b + d))
-        };
         let mut load = Load { queue: share(sample.queue.0, sample.queue.1), ..Load::default() };
-        let (used, places) = sum(|sample| sample.flows);
-        load.flows = share(used, places);
+        let flows = || self.samples.iter().chain([&sample]).map(|sample| sample.flows);
+        load.flows = share(flows().map(|part| part.used).sum(), flows().map(|part| part.capacity).sum());
         if let Some(first) = self.samples.front() {
             let nanos = (sample.at - first.at).as_nanos() as u64;
             let packets = sample.packets.saturating_sub(first.packets);
@@ -95,7 +92,7 @@ mod tests {
 
     fn sample(ms: u64, packets: u64, softirq: &[(u64, u64)]) -> Sample {
         let at = Time::from_millis(ms);
-        Sample { at, packets, softirq: softirq.to_vec(), flows: (0, 800), queue: (0, 100) }
+        Sample { at, packets, softirq: softirq.to_vec(), flows: Occupancy { used: 0, capacity: 800 }, queue: (0, 100) }
     }
 
     #[test]
@@ -129,7 +126,11 @@ mod tests {
         let load = meter.observe(busy.clone(), 0, true);
         assert_eq!((load.softirq, load.greatest()), (90, (90, "soft interrupts")));
         assert_eq!(without.observe(busy, 0, false).softirq, 0);
-        let full = Sample { flows: (700, 800), queue: (99, 100), ..sample(200, 0, &[(11, 120), (19, 120)]) };
+        let full = Sample {
+            flows: Occupancy { used: 700, capacity: 800 },
+            queue: (99, 100),
+            ..sample(200, 0, &[(11, 120), (19, 120)])
+        };
         let load = meter.observe(full, 0, true);
         assert_eq!(
             (load.flows, load.queue, load.greatest()),

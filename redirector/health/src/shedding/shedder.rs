@@ -158,12 +158,7 @@ impl LoadShedder {
         self.part = (self.part + 1) % PARTS;
         // If `/proc/stat` cannot be read, the load does not include softirqs.
         let softirq = CpuTime::per_cpu().unwrap_or_default().iter().map(|cpu| (cpu.softirq, cpu.all)).collect();
-        Ok(Sample {
-            at: now,
-            packets,
-            softirq,
-            flows: maps.flows.assured(self.part, PARTS, &node.idle, now.as_nanos()),
-            queue,
-        })
+        let flows = maps.flows.sample_occupancy(self.part, PARTS, &node.idle, now.as_nanos());
+        Ok(Sample { at: now, packets, softirq, flows, queue })
     }
 }

@@ -250,7 +250,7 @@ fn list(local: &LocalMaps) -> Result<Vec<Node>, MapsError> {
         let seen = seen(local, id);
         let sees = if is_self { alive } else { seen.alive };
         let agent_age_ms = if is_self { own_agent_age(local) } else { seen.agent_age_ms };
-        let own_node_status = || NodeStatus::of(local.maps.liveness.condition().node_status.load());
+        let own_node_status = || NodeStatus::of(local.maps.liveness.local_status().node_status.load());
         let node_status = if is_self { agent_age_ms.map(|_| own_node_status()) } else { seen.node_status };
         nodes.push(Node {
             id,
@@ -294,13 +294,13 @@ struct Seen {
 fn seen(local: &LocalMaps, id: NodeId) -> Seen {
     let maps = &local.maps.liveness;
     let time = now();
-    let watch = maps.watch().unwrap_or_default();
+    let watch = maps.heartbeat_config().unwrap_or_default();
     let timeout = u64::from(watch.multiplier) * watch.interval + watch.reply_timeout_ns;
     let mut seen = Seen::default();
     let mut latest = 0;
-    for interface in (0..INTERFACES_MAX as u8).filter(|interface| maps.sent(id, *interface).sequence.load() != 0) {
-        let sent = maps.sent(id, interface);
-        let heard = maps.heard(id, interface);
+    for interface in (0..INTERFACES_MAX as u8).filter(|interface| maps.link_tx(id, *interface).sequence.load() != 0) {
+        let sent = maps.link_tx(id, interface);
+        let heard = maps.link_rx(id, interface);
         let answered = heard.last_reply.load();
         let replied_at = (answered != 0).then(|| slot(&heard.times, answered).load());
         let round_trip = heard.round_trip.load();
@@ -327,7 +327,7 @@ fn seen(local: &LocalMaps, id: NodeId) -> Seen {
 
 /// Returns the milliseconds since this node's agent last updated its status. `None`: it never did.
 fn own_agent_age(local: &LocalMaps) -> Option<u64> {
-    let last = local.maps.liveness.condition().agent.load();
+    let last = local.maps.liveness.local_status().agent.load();
     (last != 0).then(|| now().saturating_sub(last) / 1_000_000)
 }
 
@@ -342,10 +342,10 @@ fn state_of(
     let maps = &local.maps.liveness;
     let is_agent_unreachable = agent_age.is_some_and(|age| u128::from(age) >= AGENT_TIMEOUT.as_millis());
     if me {
-        let admitted = |id: &NodeId| maps.tracked_peer(*id).is_some_and(|(_, peer)| peer.alive_epoch != 0);
+        let admitted = |id: &NodeId| maps.find_tracked_peer(*id).is_some_and(|(_, peer)| peer.alive_epoch != 0);
         let peers: Vec<NodeId> = NodeId::all().filter(admitted).collect();
         let is_isolated = !peers.is_empty() && peers.iter().all(|peer| !alive.is_alive(peer.0));
-        return match NodeStatus::of(maps.condition().node_status.load()).state {
+        return match NodeStatus::of(maps.local_status().node_status.load()).state {
             _ if is_isolated => NodeState::Isolated,
             _ if is_agent_unreachable => NodeState::NoAgent,
             state::SYNCING => NodeState::Syncing,
@@ -354,7 +354,7 @@ fn state_of(
         };
     }
     let TrackedPeer { alive_epoch, .. } =
-        maps.tracked_peer(id).map_or_else(TrackedPeer::default, |(_, admission)| admission);
+        maps.find_tracked_peer(id).map_or_else(TrackedPeer::default, |(_, admission)| admission);
     if alive.is_alive(id.0) {
         return match seen.state {
             state::DRAINING => NodeState::Draining,

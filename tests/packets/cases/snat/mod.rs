@@ -79,12 +79,12 @@ impl Node {
     fn of(config: &Config) -> Self {
         let mut tables = node::tables(config);
         tables.desired.slots.iter_mut().for_each(|slot| slot.ranks = [1, 2, 0, 0]);
-        tables.condition.synced_at.store(u64::MAX / 2);
+        tables.local_status.synced_at.store(u64::MAX / 2);
         Self(tables)
     }
 
     fn with_main_range(self) -> Self {
-        self.0.condition.synced_at.store(LocalStatus::SYNCED_LONG_AGO);
+        self.0.local_status.synced_at.store(LocalStatus::SYNCED_LONG_AGO);
         self
     }
 

@@ -17,7 +17,7 @@ impl Node {
     }
 
     fn sync_with_peer(&self) {
-        self.0.condition.peers_synced_s[PEER].store(self.0.now.get() / 1_000_000_000);
+        self.0.local_status.peers_synced_s[PEER].store(self.0.now.get() / 1_000_000_000);
     }
 }
 
@@ -28,7 +28,7 @@ fn peer_translates_a_replica_unless_its_member_serves() {
     let source = first.connect(client(1)).unwrap();
     second.store_replica(&first.flow(client(1)).unwrap());
     for (state, client) in [(state::DRAINING, Some(client(1))), (state::ACTIVE, None)] {
-        second.0.heard[link(1, 0) as usize].node_status.store(NodeStatus { state, ..NodeStatus::default() }.word());
+        second.0.link_rx[link(1, 0) as usize].node_status.store(NodeStatus { state, ..NodeStatus::default() }.word());
         assert_eq!(second.client_of(reply(source)), client);
     }
 
@@ -91,8 +91,8 @@ fn connection_with_a_replica_behind_a_partition_keeps_its_port_and_is_not_reset(
 #[test]
 fn node_without_its_flows_leaves_packets_to_a_peer() {
     let node = Node::new(1);
-    node.0.condition.lacks_flows.store(1);
-    node.0.condition.synced_at.store(0);
+    node.0.local_status.lacks_flows.store(1);
+    node.0.local_status.synced_at.store(0);
     let unknown = || reply("10.0.0.101:5000".parse().unwrap());
     assert_eq!(node.reason(syn(client(1))), Reason::ForwardedFinal);
     assert_eq!(node.reason(unknown()), Reason::ForwardedFinal);

@@ -68,7 +68,7 @@ impl AuditLoop {
         maps: &mut Maps,
         event_log: &EventLog,
     ) {
-        let condition = liveness.maps.condition();
+        let local_status = liveness.maps.local_status();
         let mut result = match self.audit.check(reconciler, desired, maps) {
             Ok(result) => result,
             Err(error) => return tracing::error!("cannot read the tables: {:#}", anyhow::Error::new(error)),
@@ -79,8 +79,8 @@ impl AuditLoop {
                 event_log.note(Kind::Mismatch, None, format!("the maps are wrong: {what}"));
             }
             // Heartbeats report the actual tables, so that peers see the difference too.
-            condition.slots.store(result.slots);
-            condition.pools.store(result.pools);
+            local_status.slots.store(result.slots);
+            local_status.pools.store(result.pools);
             let repaired = self.audit.repair(reconciler, desired, maps);
             let checked = repaired.and_then(|()| self.audit.check(reconciler, desired, maps));
             result = match checked {
@@ -93,23 +93,23 @@ impl AuditLoop {
                 event_log.note(Kind::Mismatch, None, "the maps still differ from the committed state, will retry")
             }
         }
-        condition.slots.store(result.slots);
-        condition.pools.store(result.pools);
+        local_status.slots.store(result.slots);
+        local_status.pools.store(result.pools);
     }
 
     fn compare_digests(&mut self, consensus: &ConsensusClient, liveness: &Liveness, me: NodeId, event_log: &EventLog) {
         let maps = &liveness.maps;
         let status = consensus.overview().status;
-        let condition = maps.condition();
+        let local_status = maps.local_status();
         let own = TableDigests {
-            applied: LogIndex(condition.applied.load()),
-            slots: condition.slots.load(),
-            pools: condition.pools.load(),
+            applied: LogIndex(local_status.applied.load()),
+            slots: local_status.slots.load(),
+            pools: local_status.pools.load(),
         };
         let mut peers = BTreeMap::new();
         let mut latest: BTreeMap<NodeId, u64> = BTreeMap::new();
         for &(node, interface) in liveness.controller.links() {
-            let heard = maps.heard(node, interface);
+            let heard = maps.link_rx(node, interface);
             let at = heard.at.load();
             if liveness.hears(at) && latest.get(&node).is_none_or(|known| *known < at) {
                 latest.insert(node, at);

@@ -78,13 +78,13 @@ pub struct MemoryTables {
     /// New connections, by service and backend.
     pub connections: RefCell<HashMap<(u16, u16), u64>>,
     /// Configuration of peer heartbeats.
-    pub watch: HeartbeatConfig,
+    pub heartbeat_config: HeartbeatConfig,
     /// The status that this node sends in its heartbeats.
-    pub condition: Arc<LocalStatus>,
+    pub local_status: Arc<LocalStatus>,
     /// Heartbeat requests sent, by link.
-    pub sent: Arc<[LinkTx]>,
+    pub link_tx: Arc<[LinkTx]>,
     /// Heartbeats received, by link.
-    pub heard: Arc<[LinkRx]>,
+    pub link_rx: Arc<[LinkRx]>,
     /// Both flow tables.
     pub flows: Arc<FlowTables>,
     /// Configuration of path monitors.
@@ -94,7 +94,7 @@ pub struct MemoryTables {
     /// Heartbeats received, by path monitor.
     pub monitor_heard: Vec<PathMonitorRx>,
     /// TCP statistics for the passive check, by backend and path rank.
-    pub signals: Vec<[PathTcpStats; 4]>,
+    pub path_tcp_stats: Vec<[PathTcpStats; 4]>,
     evicted: RefCell<HashSet<IpAddr>>,
     syn_records: Vec<SharedU64>,
     fragments: RefCell<HashMap<FragmentKey, u64>>,
@@ -122,22 +122,22 @@ impl MemoryTables {
             counted: RefCell::default(),
             denied: RefCell::default(),
             connections: RefCell::default(),
-            watch: HeartbeatConfig::default(),
-            condition: Arc::default(),
-            sent: (0..LINKS).map(|_| LinkTx::default()).collect(),
-            heard: (0..LINKS).map(|_| LinkRx::default()).collect(),
+            heartbeat_config: HeartbeatConfig::default(),
+            local_status: Arc::default(),
+            link_tx: (0..LINKS).map(|_| LinkTx::default()).collect(),
+            link_rx: (0..LINKS).map(|_| LinkRx::default()).collect(),
             flows: Arc::new(FlowTables::in_memory(buckets)),
             monitor_rules: PathMonitorConfig::default(),
             monitor_sent: (0..MONITORS).map(|_| PathMonitorTx::default()).collect(),
             monitor_heard: (0..MONITORS).map(|_| PathMonitorRx::default()).collect(),
-            signals: (0..BACKENDS).map(|_| Default::default()).collect(),
+            path_tcp_stats: (0..BACKENDS).map(|_| Default::default()).collect(),
             syn_records: (0..SYN_RECORDS).map(|_| SharedU64::new(0)).collect(),
             fragments: RefCell::default(),
             budgets: [const { SharedU64::new(0) }; BUDGETS as usize],
             sources: (0..SOURCE_CELLS).map(|_| SharedU64::new(0)).collect(),
             desired,
         };
-        tables.condition.synced_at.store(LocalStatus::SYNCED_LONG_AGO);
+        tables.local_status.synced_at.store(LocalStatus::SYNCED_LONG_AGO);
         for (&id, pool) in tables.desired.pools.iter() {
             let maglev_entries = redirector_policy::maglev::migration::fresh(&redirector_policy::maglev::build(
                 &pool.members,
@@ -360,19 +360,19 @@ impl Tables for MemoryTables {
     }
 
     fn heartbeat_config(&self) -> Option<&HeartbeatConfig> {
-        Some(&self.watch)
+        Some(&self.heartbeat_config)
     }
 
     fn local_status(&self) -> Option<&LocalStatus> {
-        Some(&self.condition)
+        Some(&self.local_status)
     }
 
     fn link_tx(&self, link: u32) -> Option<&LinkTx> {
-        self.sent.get(link as usize)
+        self.link_tx.get(link as usize)
     }
 
     fn link_rx(&self, link: u32) -> Option<&LinkRx> {
-        self.heard.get(link as usize)
+        self.link_rx.get(link as usize)
     }
 
     fn monitor_config(&self) -> Option<&PathMonitorConfig> {
@@ -388,7 +388,7 @@ impl Tables for MemoryTables {
     }
 
     fn path_tcp_stats(&self, backend: u16, rank: u8) -> Option<&PathTcpStats> {
-        self.signals.get(usize::from(backend)).map(|ranks| &ranks[usize::from(rank & 3)])
+        self.path_tcp_stats.get(usize::from(backend)).map(|ranks| &ranks[usize::from(rank & 3)])
     }
 
     fn syn_record(&self, cell: u32) -> Option<&SharedU64> {

@@ -17,7 +17,7 @@ impl Paths {
     /// Returns the last success of the check that has failed first. `None` if the path works.
     fn failed_after(&self, watch: &Watch, service: Option<u16>) -> Option<Time> {
         let is_timed_out = watch.health.is_out_for(PathFault::Unreachable);
-        let heartbeat = watch.monitor.filter(|_| is_timed_out).map(|monitor| self.maps.heard(monitor).at.load());
+        let heartbeat = watch.monitor.filter(|_| is_timed_out).map(|monitor| self.maps.monitor_rx(monitor).at.load());
         let times = [
             watch.services.failed_after(service),
             watch.probed.as_ref().and_then(|probe| probe.failed_after()),

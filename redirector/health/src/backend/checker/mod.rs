@@ -212,7 +212,7 @@ impl Paths {
         self.checked = CheckedPaths::of(self.paths.iter().map(|(&id, watch)| (id, &watch.flows)));
         let sampling = if self.checked.is_empty() { 0 } else { self.rules.sampling.max(1) };
         self.rules = PathMonitorConfig { key: key.0, paths: rows, key_id: key.1, sampling, pad: [0; 2] };
-        self.maps.set_rules(&self.rules).context("paths")?;
+        self.maps.set_monitor_config(&self.rules).context("paths")?;
         self.has_news = true;
         // Adopted paths that are out count before the first step.
         self.classify_paths();
@@ -228,7 +228,7 @@ impl Paths {
 
     /// Writes a path monitor's interval, in ns, and what follows from it to the maps.
     fn set_timing(&self, monitor: u16, interval: u64, multiplier: u32) {
-        let sent = self.maps.sent(monitor);
+        let sent = self.maps.monitor_tx(monitor);
         let reply_timeout = Duration::from_nanos(interval / u64::from(REPLY_TIMEOUT_DIVISOR)).max(REPLY_TIMEOUT_MIN);
         sent.interval.store(interval);
         sent.reply_timeout_ns.store(reply_timeout.as_nanos() as u64);
@@ -250,7 +250,7 @@ impl Paths {
         }
         let used = desired.watched.values().filter_map(|watched| watched.monitor.as_ref());
         let numbers = monitor_ids::numbers(&self.monitors, used);
-        numbers.new.into_iter().for_each(|number| self.maps.heard(number).answered.store(0));
+        numbers.new.into_iter().for_each(|number| self.maps.monitor_rx(number).answered.store(0));
         self.monitors = numbers.of;
         if numbers.without != 0 {
             tracing::warn!(
@@ -271,7 +271,7 @@ impl Paths {
         }
         watch.alive_epoch = self.maps.tracked_path(watch.row).alive_epoch;
         if watch.alive_epoch == 0 || latch.alive_epoch.load() == u64::from(watch.alive_epoch) {
-            let answered = watch.monitor.is_some_and(|monitor| self.maps.heard(monitor).answered.load() != 0);
+            let answered = watch.monitor.is_some_and(|monitor| self.maps.monitor_rx(monitor).answered.load() != 0);
             let why = PathFault::from_number(latch.why.load()).or(answered.then_some(PathFault::Unreachable));
             watch.health.adopt_fallen(clock, &watch.rules, why);
         }
@@ -425,7 +425,7 @@ impl Paths {
         let sampling = if self.checked.is_empty() { 0 } else { counters::sampling_rate(self.rules.sampling, opened) };
         if sampling != self.rules.sampling {
             self.rules.sampling = sampling;
-            if let Err(error) = self.maps.set_rules(&self.rules) {
+            if let Err(error) = self.maps.set_monitor_config(&self.rules) {
                 tracing::error!("cannot set the sampling rate of passive checks: {:#}", anyhow::Error::new(error));
             }
         }

@@ -57,7 +57,7 @@ impl Flows {
     ) -> Self {
         let (backend, rank, entry) = path_rank;
         let others = entry.paths.into_iter().filter(|other| ![0, path].contains(other)).collect();
-        let signals = Signals::new(now, maps.signals(backend, rank));
+        let signals = Signals::new(now, maps.tcp_stats(backend, rank));
         Self { backend, rank, pool: entry.pool, passive, others, signals }
     }
 
@@ -103,7 +103,7 @@ impl Flows {
 
     /// Reads the counters, and adds the recent counts to those of the pool.
     pub(crate) fn tick(&mut self, maps: &PathMaps, pools: &mut BTreeMap<u16, Counts>) {
-        self.signals.tick(maps.signals(self.backend, self.rank));
+        self.signals.tick(maps.tcp_stats(self.backend, self.rank));
         let pool = pools.entry(self.pool).or_default();
         *pool = *pool + self.signals.recent();
     }
@@ -182,7 +182,7 @@ impl CheckedPaths {
 
     /// Removes and returns the paths that have to be evaluated. [`Self::put_back`] takes them again.
     pub(crate) fn take_active(&mut self, maps: &PathMaps) -> Vec<u16> {
-        let has_changed = |quiet: &mut QuietPath| maps.signals(quiet.backend, quiet.rank) != quiet.counted;
+        let has_changed = |quiet: &mut QuietPath| maps.tcp_stats(quiet.backend, quiet.rank) != quiet.counted;
         self.active.extend(self.quiet.extract_if(.., has_changed).map(|quiet| quiet.path));
         std::mem::take(&mut self.active)
     }

@@ -55,7 +55,7 @@ pub(in crate::cli::maps) fn slots(decoder: &Decoder) -> Result<Contents<'_>> {
 
 pub(in crate::cli::maps) fn alive(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
     let alive = maps.liveness.alive();
-    let known = NodeId::all().filter(|node| alive.is_alive(node.0) || maps.liveness.tracked_peer(*node).is_some());
+    let known = NodeId::all().filter(|node| alive.is_alive(node.0) || maps.liveness.find_tracked_peer(*node).is_some());
     let contents = Contents::of(known.map(|node| entry!(node: names.node(node) => alive: alive.is_alive(node.0))));
     let fill = Fill { used: Some(members(names, &alive).len()), capacity: Some(NodeId::all().count()), inner_bytes: 0 };
     Ok(Contents { fill, ..contents })
@@ -80,7 +80,7 @@ pub(in crate::cli::maps) fn macs(Decoder { maps, names, .. }: &Decoder) -> Resul
 }
 
 pub(in crate::cli::maps) fn heartbeat_config(decoder: &Decoder) -> Result<Contents<'_>> {
-    let config = decoder.maps.liveness.watch()?;
+    let config = decoder.maps.liveness.heartbeat_config()?;
     Ok(Contents::of([entry!(=>
         interval_us: config.interval / 1000, multiplier: config.multiplier,
         reply_timeout_us: config.reply_timeout_ns / 1000, peers: config.peers, incarnation: config.incarnation,
@@ -88,7 +88,7 @@ pub(in crate::cli::maps) fn heartbeat_config(decoder: &Decoder) -> Result<Conten
 }
 
 pub(in crate::cli::maps) fn local_status(decoder: &Decoder) -> Result<Contents<'_>> {
-    let local = decoder.maps.liveness.condition();
+    let local = decoder.maps.liveness.local_status();
     let status = NodeStatus::of(local.node_status.load());
     Ok(Contents::of([entry!(=>
         state: state_name(status.state), health: status.health, load_percent: status.load, shed_level: status.shed,
@@ -105,7 +105,7 @@ fn links() -> impl Iterator<Item = (NodeId, u8)> {
 
 pub(in crate::cli::maps) fn link_tx(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
     Ok(Contents::of(links().filter_map(|(node, interface)| {
-        let sent = maps.liveness.sent(node, interface);
+        let sent = maps.liveness.link_tx(node, interface);
         let requests = nonzero(sent.sequence.load())?;
         Some(entry!(node: names.node(node), interface: names.interface(interface) =>
             requests: requests, carrier: sent.down.load() == 0))
@@ -114,7 +114,7 @@ pub(in crate::cli::maps) fn link_tx(Decoder { maps, names, .. }: &Decoder) -> Re
 
 pub(in crate::cli::maps) fn link_rx(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
     Ok(Contents::of(links().filter_map(|(node, interface)| {
-        let heard = maps.liveness.heard(node, interface);
+        let heard = maps.liveness.link_rx(node, interface);
         let age_us = age_us(&heard.at)?;
         let status = NodeStatus::of(heard.node_status.load());
         let view = NodeSet { words: heard.view.each_ref().map(|word| word.load()) };
@@ -131,7 +131,7 @@ pub(in crate::cli::maps) fn link_rx(Decoder { maps, names, .. }: &Decoder) -> Re
 
 pub(in crate::cli::maps) fn tracked(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
     Ok(Contents::sorted((0..NODES).filter_map(|row| {
-        let cell = maps.liveness.watched(row);
+        let cell = maps.liveness.tracked_peer(row);
         let peer = TrackedPeer::of(cell.word.load());
         let node = names.node_if(NodeId(peer.node))?;
         let used = (0..INTERFACES_MAX as u8).filter(|interface| peer.ports >> interface & 1 == 1);
@@ -154,12 +154,12 @@ pub(in crate::cli::maps) fn latches(Decoder { maps, names, .. }: &Decoder) -> Re
 
 /// Describes the timer by its effect, since the kernel hides the content of its map.
 pub(in crate::cli::maps) fn timer(decoder: &Decoder) -> Result<Contents<'_>> {
-    let is_running = age_us(&decoder.maps.liveness.pulse().last).is_some_and(|age| age < TIMER_STOPPED_US);
+    let is_running = age_us(&decoder.maps.liveness.timer_state().last).is_some_and(|age| age < TIMER_STOPPED_US);
     Ok(Contents::of([entry!(=> is_running: is_running, interval_us: ROUND / 1000)]))
 }
 
 pub(in crate::cli::maps) fn timer_state(decoder: &Decoder) -> Result<Contents<'_>> {
-    let timer = decoder.maps.liveness.pulse();
+    let timer = decoder.maps.liveness.timer_state();
     Ok(Contents::of([entry!(=>
         last_round_ago_us: age_us(&timer.last), rounds: timer.rounds.load(), late_rounds: timer.late.load(),
         paused_rounds: timer.frozen.load(), gap_max_us: timer.gap_max.load() / 1000)]))

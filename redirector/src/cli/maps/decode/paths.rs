@@ -73,13 +73,13 @@ pub(in crate::cli::maps) fn latches(Decoder { maps, names, .. }: &Decoder) -> Re
 }
 
 pub(in crate::cli::maps) fn monitor_config(decoder: &Decoder) -> Result<Contents<'_>> {
-    let rules = decoder.maps.path_health.rules()?;
+    let rules = decoder.maps.path_health.monitor_config()?;
     Ok(Contents::of([entry!(=> tracked_paths: rules.paths, key_number: nonzero(rules.key_id))]))
 }
 
 /// Returns the monitors that have sent a request, each with the paths that share it.
 fn monitors(decoder: &Decoder) -> BTreeMap<u16, Vec<String>> {
-    let used = (0..MONITORS as u16).filter(|id| decoder.maps.path_health.sent(*id).sequence.load() != 0);
+    let used = (0..MONITORS as u16).filter(|id| decoder.maps.path_health.monitor_tx(*id).sequence.load() != 0);
     let mut monitors: BTreeMap<u16, Vec<String>> = used.map(|id| (id, Vec::new())).collect();
     for (_, tracked) in tracked_paths(decoder) {
         if let Some(paths) = monitors.get_mut(&tracked.monitor) {
@@ -91,7 +91,7 @@ fn monitors(decoder: &Decoder) -> BTreeMap<u16, Vec<String>> {
 
 pub(in crate::cli::maps) fn monitor_tx(decoder: &Decoder) -> Result<Contents<'_>> {
     Ok(Contents::of(monitors(decoder).into_iter().map(|(id, paths)| {
-        let sent = decoder.maps.path_health.sent(id);
+        let sent = decoder.maps.path_health.monitor_tx(id);
         entry!(monitor: id =>
             requests: sent.sequence.load(), interval_us: sent.interval.load() / 1000,
             reply_timeout_us: sent.reply_timeout_ns.load() / 1000, multiplier: sent.multiplier.load(), paths: paths)
@@ -101,7 +101,7 @@ pub(in crate::cli::maps) fn monitor_tx(decoder: &Decoder) -> Result<Contents<'_>
 
 pub(in crate::cli::maps) fn monitor_rx(decoder: &Decoder) -> Result<Contents<'_>> {
     Ok(Contents::of(monitors(decoder).into_iter().filter_map(|(id, paths)| {
-        let heard = decoder.maps.path_health.heard(id);
+        let heard = decoder.maps.path_health.monitor_rx(id);
         let age_us = age_us(&heard.at)?;
         Some(entry!(monitor: id => last_reply: heard.answered.load(), heard_ago_us: age_us, paths: paths).at(id.into()))
     })))
@@ -110,7 +110,7 @@ pub(in crate::cli::maps) fn monitor_rx(decoder: &Decoder) -> Result<Contents<'_>
 pub(in crate::cli::maps) fn tcp_stats(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
     let paths = names.registry.backends.keys().flat_map(|id| (0..PATHS as u8).map(|rank| (*id, rank)));
     Ok(Contents::sorted(paths.filter_map(|(id, rank)| {
-        let Counts { syns, retransmits, resets } = nonzero(maps.path_health.signals(id, rank))?;
+        let Counts { syns, retransmits, resets } = nonzero(maps.path_health.tcp_stats(id, rank))?;
         Some(entry!(path: names.path_of(id, rank) => syns: syns, retransmits: retransmits, resets: resets))
     })))
 }

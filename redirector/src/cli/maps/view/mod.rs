@@ -116,7 +116,7 @@ impl Origin {
     fn read(Decoder { maps, names, node, .. }: &Decoder) -> Self {
         Self {
             node: names.node(NodeId(node.id)),
-            has_agent: age_us(&maps.liveness.condition().agent).is_some_and(|age_us| age_us < AGENT_TIMEOUT / 1000),
+            has_agent: age_us(&maps.liveness.local_status().agent).is_some_and(|age_us| age_us < AGENT_TIMEOUT / 1000),
             is_headless: node.is_headless != 0,
         }
     }

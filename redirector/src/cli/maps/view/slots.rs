@@ -58,7 +58,7 @@ impl SlotsView {
     fn read(decoder: &Decoder) -> Result<Self> {
         let Decoder { maps, names, node, .. } = decoder;
         let slots = maps.slots()?;
-        let members = NodeId::all().filter(|id| id.0 == node.id || maps.liveness.tracked_peer(*id).is_some());
+        let members = NodeId::all().filter(|id| id.0 == node.id || maps.liveness.find_tracked_peer(*id).is_some());
         let nodes = owners(names, members, &slots, &maps.liveness.alive());
         let unowned = slots.len() - nodes.iter().map(|node| node.owns).sum::<usize>();
         Ok(Self { origin: Origin::read(decoder), slots: slots.len(), unowned, nodes })
