@@ -1,71 +1,98 @@
-//! Converts notify scripts and mail to the hooks of one node.
+//! Converts keepalived's notify scripts and mail alerts to the hooks of one node.
 
 use super::instances::Group;
+use super::mail::MailAlerts;
 use super::scripts::{self, shell_word};
-use super::site::{DEFAULT_INTERFACE, Hook, LocalCheck, Probe, ProbeRequest, Role, Site, Vip};
+use super::site::{DEFAULT_INTERFACE, EventPair, Hook, LocalCheck, Probe, ProbeRequest, Role, Site, Vip};
 use super::statement::{Fate, Statement};
 
-const MAIL: &str =
-    "notification_email|notification_email_from|smtp_server|smtp_connect_timeout|smtp_helo_name|no_email_faults";
-const ALERT: &str = "smtp_alert|smtp_alert_vrrp|smtp_alert_checker";
+const SERVICE_EVENTS: EventPair = EventPair { up: "service-up", down: "service-down" };
+const BACKEND_EVENTS: EventPair = EventPair { up: "backend-up", down: "backend-down" };
+const VIP_EVENTS: EventPair = EventPair { up: "vip-acquired", down: "vip-released" };
 
-/// The hooks of one node.
+/// Collects the hooks of one node.
 pub(super) struct Hooks<'a> {
     node: &'a Statement,
     hooks: Vec<Hook>,
-    /// The events for which keepalived sends mail.
-    mail_events: Vec<&'static str>,
-    /// The `smtp_alert` lines outside of `global_defs`.
-    alerts: Vec<&'a Statement>,
+    mail: MailAlerts<'a>,
 }
 
 impl<'a> Hooks<'a> {
     pub(super) fn new(node: &'a Statement) -> Self {
-        Self { node, hooks: Vec::new(), mail_events: Vec::new(), alerts: Vec::new() }
+        Self { node, hooks: Vec::new(), mail: MailAlerts::new(node) }
     }
 
+    /// Adds the scripts and mail alerts of a `virtual_server`.
     pub(super) fn add_virtual_server(&mut self, block: &'a Statement, service: &str) {
-        let scripts = ["quorum_up", "quorum_down"].map(|keyword| self.script(block, keyword, ""));
-        self.add(["service-up", "service-down"], service, scripts.map(Vec::from_iter));
-        self.add_mail(block, ["service-up", "service-down"], self.default_alert("checker").unwrap_or(false));
+        let on_up = self.script(block, "quorum_up", "");
+        let on_down = self.script(block, "quorum_down", "");
+        self.add_hook(SERVICE_EVENTS, service, on_up.as_slice(), on_down.as_slice());
+
+        let is_on_by_default = self.mail.global_switch("smtp_alert_checker").unwrap_or(false);
+        self.mail.add(block, SERVICE_EVENTS, is_on_by_default);
     }
 
+    /// Adds the scripts and mail alerts of a `real_server`.
     pub(super) fn add_real_server(&mut self, block: &'a Statement, backend: &str) {
-        let scripts = ["notify_up", "notify_down"].map(|keyword| self.script(block, keyword, ""));
-        self.add(["backend-up", "backend-down"], backend, scripts.map(Vec::from_iter));
-        self.add_mail(block, ["backend-up", "backend-down"], self.default_alert("checker").unwrap_or(true));
+        let on_up = self.script(block, "notify_up", "");
+        let on_down = self.script(block, "notify_down", "");
+        self.add_hook(BACKEND_EVENTS, backend, on_up.as_slice(), on_down.as_slice());
+
+        // Only for real servers does keepalived send mail without any `smtp_alert`.
+        let is_on_by_default = self.mail.global_switch("smtp_alert_checker").unwrap_or(true);
+        self.mail.add(block, BACKEND_EVENTS, is_on_by_default);
     }
 
-    /// Adds the scripts of a VRRP group. They follow its floating VIP, or else its first one.
+    /// Adds the scripts and mail alerts of a VRRP group. They follow its floating VIP, or else its first one.
     pub(super) fn add_group(&mut self, site: &Site, group: &Group<'a>) {
         let vips = group.addresses.iter().filter_map(|own| site.vips.iter().find(|vip| vip.address == own.address));
         let Some(vip) = vips.min_by_key(|vip| !matches!(vip.role, Role::Floating { .. })) else { return };
-        let is_healthy = health_test(site, vip, group.id);
+        let health_test = health_test(site, vip, group.id);
+        let is_on_by_default = self.mail.global_switch("smtp_alert_vrrp").unwrap_or(false);
+
         for block in group.blocks() {
-            let kind = if block.word(0) == "vrrp_instance" { "INSTANCE" } else { "GROUP" };
-            let arguments = |state| format!(" {kind} {} {state} {}", shell_word(block.word(1)), group.priority());
-            let notify =
-                |state| block.all("notify").first().and_then(|_| self.script(block, "notify", &arguments(state)));
-            let acquired = [self.script(block, "notify_master", ""), notify("MASTER")];
-            let released = [self.release_script(block, &is_healthy), notify("BACKUP")];
-            let scripts = [acquired, released].map(|scripts| scripts.into_iter().flatten().collect());
-            self.add(["vip-acquired", "vip-released"], &vip.address.to_string(), scripts);
-            self.add_mail(block, ["vip-acquired", "vip-released"], self.default_alert("vrrp").unwrap_or(false));
+            let mut on_acquired = Vec::new();
+            on_acquired.extend(self.script(block, "notify_master", ""));
+            on_acquired.extend(self.notify_script(block, group, "MASTER"));
+
+            let mut on_released = Vec::new();
+            on_released.extend(self.release_script(block, &health_test));
+            on_released.extend(self.notify_script(block, group, "BACKUP"));
+
+            self.add_hook(VIP_EVENTS, &vip.address.to_string(), &on_acquired, &on_released);
+            self.mail.add(block, VIP_EVENTS, is_on_by_default);
         }
     }
 
-    /// Returns the command for a released VIP. The event does not tell a fault from another cause, so it checks again.
-    fn release_script(&self, block: &Statement, is_healthy: &str) -> Option<String> {
-        let [backup, fault] = ["notify_backup", "notify_fault"].map(|keyword| self.script(block, keyword, ""));
-        let Some(fault) = fault else { return backup };
-        Some(format!("if {is_healthy}; then {}; else {fault}; fi", backup.as_deref().unwrap_or(":")))
+    /// Returns all hooks, including the one that sends mail.
+    pub(super) fn finish(mut self) -> Vec<Hook> {
+        self.hooks.extend(self.mail.into_hook());
+        self.hooks
     }
 
-    /// Returns the script of a keyword as a command for the shell. keepalived uses the first of several.
+    /// Returns the generic `notify` script, with the arguments that keepalived passes on a transition to `state`.
+    fn notify_script(&self, block: &Statement, group: &Group<'_>, state: &str) -> Option<String> {
+        if block.all("notify").is_empty() {
+            return None;
+        }
+        let kind = if block.word(0) == "vrrp_instance" { "INSTANCE" } else { "GROUP" };
+        let arguments = format!(" {kind} {} {state} {}", shell_word(block.word(1)), group.priority());
+        self.script(block, "notify", &arguments)
+    }
+
+    /// Returns the command for a released VIP. keepalived has one script for BACKUP and one for FAULT, but there is only
+    /// one event, so the command runs `health_test` to choose between them.
+    fn release_script(&self, block: &Statement, health_test: &str) -> Option<String> {
+        let backup = self.script(block, "notify_backup", "");
+        let Some(fault) = self.script(block, "notify_fault", "") else { return backup };
+        Some(format!("if {health_test}; then {}; else {fault}; fi", backup.as_deref().unwrap_or(":")))
+    }
+
+    /// Returns the script of a keyword as a shell command. keepalived uses the first of several.
     fn script(&self, block: &Statement, keyword: &str, arguments: &str) -> Option<String> {
         let lines = block.all(keyword);
-        let (line, further) = lines.split_first()?;
-        further.iter().for_each(|line| line.mark(Fate::Unneeded, "keepalived runs only the first one"));
+        let (line, duplicates) = lines.split_first()?;
+        duplicates.iter().for_each(|line| line.mark(Fate::Unneeded, "keepalived runs only the first one"));
         let script = scripts::script(line)? + arguments;
         if !arguments.is_empty() {
             line.mark(Fate::Changed, "it gets the state BACKUP also after a fault");
@@ -75,81 +102,24 @@ impl<'a> Hooks<'a> {
         Some(as_user(user.as_deref(), &scripts::command(&script)))
     }
 
-    /// Adds one hook for both events of a subject, so that their scripts keep their order.
-    fn add(&mut self, events: [&'static str; 2], subject: &str, scripts: [Vec<String>; 2]) {
-        let mut on = Vec::new();
+    /// Adds one hook for both events of a subject, so that their scripts run in the order of the events.
+    fn add_hook(&mut self, pair: EventPair, subject: &str, on_up: &[String], on_down: &[String]) {
+        let mut events = Vec::new();
         let mut cases = String::new();
-        for (event, scripts) in events.into_iter().zip(scripts).filter(|(_, scripts)| !scripts.is_empty()) {
-            on.push(event);
-            cases += &format!("{event}@{subject}) {};; ", scripts.join("; "));
-        }
-        if !on.is_empty() {
-            let script = format!("case $REDIRECTOR_EVENT@$REDIRECTOR_SUBJECT in {cases}esac");
-            self.hooks.push(Hook { name: "notify", events: on, script });
-        }
-    }
-
-    /// Returns the last statement of `global_defs` with such a keyword.
-    fn global(&self, keywords: &str) -> Option<&'a Statement> {
-        self.node.all("global_defs").into_iter().flat_map(|globals| globals.all(keywords)).next_back()
-    }
-
-    fn default_alert(&self, kind: &str) -> Option<bool> {
-        self.global(&format!("smtp_alert_{kind}")).or_else(|| self.global("smtp_alert")).map(Statement::is_on)
-    }
-
-    fn add_mail(&mut self, block: &'a Statement, events: [&'static str; 2], default: bool) {
-        let alerts = block.all("smtp_alert");
-        if alerts.last().copied().map_or(default, Statement::is_on) && !self.mail_events.contains(&events[0]) {
-            self.mail_events.extend(events);
-        }
-        self.alerts.extend(alerts);
-    }
-
-    /// Returns all hooks, with the one that sends mail.
-    pub(super) fn finish(mut self) -> Vec<Hook> {
-        let script = self.mail_script();
-        let globals = self.node.all("global_defs");
-        let lines = globals.iter().flat_map(|globals| [globals.all(MAIL), globals.all(ALERT)].concat());
-        for line in lines.chain(self.alerts.iter().copied()) {
-            match (&script, line.word(0)) {
-                (None, _) => line.mark_all_unneeded("no mail is sent: that needs a server, a recipient and smtp_alert"),
-                (Some(_), "smtp_helo_name" | "no_email_faults") => {
-                    line.mark(Fate::Lost, "the hook for mail lacks this")
-                }
-                (Some(_), _) => line.mark_used(),
+        for (event, commands) in [(pair.up, on_up), (pair.down, on_down)] {
+            if !commands.is_empty() {
+                events.push(event);
+                cases += &format!("{event}@{subject}) {};; ", commands.join("; "));
             }
         }
-        self.hooks.extend(script.map(|script| Hook { name: "mail", events: self.mail_events, script }));
-        self.hooks
-    }
-
-    fn mail_script(&self) -> Option<String> {
-        let server = self.global("smtp_server")?;
-        let recipients = &self.global("notification_email")?.block;
-        if self.mail_events.is_empty() || recipients.is_empty() {
-            return None;
+        if !events.is_empty() {
+            let script = format!("case $REDIRECTOR_EVENT@$REDIRECTOR_SUBJECT in {cases}esac");
+            self.hooks.push(Hook { name: "notify", events, script });
         }
-        server.mark(Fate::Changed, "a [[hook]] sends the mail with curl, and names the event in the subject");
-        let host = if server.word(1).contains(':') { format!("[{}]", server.word(1)) } else { server.word(1).into() };
-        let url = format!("smtp://{host}:{}", server.words.get(2).map_or("25", String::as_str));
-        let from = self.global("notification_email_from").map_or("redirector@localhost", |line| line.word(1));
-        let timeout = self.global("smtp_connect_timeout").and_then(Statement::argument).unwrap_or(30u32);
-        let mut curl =
-            format!("curl -sS -T - --connect-timeout {timeout} {} --mail-from {}", shell_word(&url), shell_word(from));
-        for recipient in recipients {
-            recipient.mark_used();
-            curl.extend(recipient.words.iter().map(|address| format!(" --mail-rcpt {}", shell_word(address))));
-        }
-        Some(format!(
-            "[ $REDIRECTOR_IS_REPEAT = true ] || printf 'From: %s\\r\\nSubject: %s: %s %s\\r\\n\\r\\n' {} \
-             $REDIRECTOR_NODE $REDIRECTOR_EVENT $REDIRECTOR_SUBJECT | {curl}",
-            shell_word(from)
-        ))
     }
 }
 
-/// Returns a command for the shell that fails if keepalived would be in the state FAULT.
+/// Returns a shell command that fails if keepalived would be in the state FAULT.
 fn health_test(site: &Site, vip: &Vip, node: usize) -> String {
     let carrier = scripts::carrier_test(site.local_name(node, vip.interface.as_deref().unwrap_or(DEFAULT_INTERFACE)));
     match &vip.role {
@@ -163,7 +133,7 @@ fn health_test(site: &Site, vip: &Vip, node: usize) -> String {
     }
 }
 
-/// Returns a command for the shell. Hooks run as root, and a script must not gain rights.
+/// Returns a shell command that runs as `user`. Hooks run as root, and a converted script must not gain privileges.
 fn as_user(user: Option<&str>, command: &[String]) -> String {
     let command = command.iter().map(|word| shell_word(word)).collect::<Vec<_>>().join(" ");
     match user {

@@ -11,6 +11,7 @@ mod election;
 mod hooks;
 mod instances;
 mod lvs;
+mod mail;
 mod members;
 mod notes;
 mod scripts;

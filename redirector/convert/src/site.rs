@@ -137,6 +137,13 @@ pub(super) struct Hook {
     pub(super) script: String,
 }
 
+/// The two hook events of one kind of subject.
+#[derive(Clone, Copy)]
+pub(super) struct EventPair {
+    pub(super) up: &'static str,
+    pub(super) down: &'static str,
+}
+
 impl Site {
     /// Returns the name in the cluster file for an interface of a node.
     pub(super) fn shared_name<'a>(&'a self, node: usize, local: &'a str) -> &'a str {
