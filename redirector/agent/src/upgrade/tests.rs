@@ -23,17 +23,27 @@ use super::{Condition, PacketCounts};
 const WATCH: Duration = Duration::from_secs(30);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn why() -> String {
+/// Stands for any text that the code under test only passes on.
+fn reason() -> String {
     "why".to_owned()
 }
 
-fn node() -> Condition {
+fn ready_node() -> Condition {
     Condition { can_drain: true, has_data_plane: true, ..Condition::default() }
 }
 
-/// Returns a checked binary whose map layout is this many versions newer.
-fn checked(newer_by: u32) -> Attempt {
-    let build = Build { map_layout: Build::own().map_layout + newer_by, ..Build::own() };
+#[derive(Clone, Copy, Debug)]
+enum MapLayout {
+    Same,
+    Changed,
+}
+
+/// Returns a new binary that has passed its check.
+fn checked(layout: MapLayout) -> Attempt {
+    let mut build = Build::own();
+    if matches!(layout, MapLayout::Changed) {
+        build.map_layout += 1;
+    }
     Attempt::Checked(Checked { digest: Digest(String::new()), build, reaches: Reaches::new() })
 }
 
@@ -47,128 +57,171 @@ fn trial(old: &Digest, new: &Digest) -> Trial {
         watch: WATCH,
         timeout: TIMEOUT,
         reaches: [("web".to_owned(), Reach::Answered)].into(),
-        verdict: Some(Verdict::RolledBack(why())),
+        verdict: Some(Verdict::RolledBack(reason())),
+    }
+}
+
+/// How a member goes through its upgrade.
+#[derive(Debug, PartialEq, Eq)]
+enum Plan {
+    DrainFirst,
+    RestartInPlace,
+    NeedsForce,
+}
+
+fn plan(condition: &Condition, layout: MapLayout, force: bool) -> Plan {
+    match next_action(Checking, &checked(layout), condition, force) {
+        Action::Report(Ready { needs_drain: true, .. }) => Plan::DrainFirst,
+        Action::Report(Ready { needs_drain: false, .. }) => Plan::RestartInPlace,
+        Action::Report(Failed(text)) if text.contains("and why. `redirector upgrade --force`") => Plan::NeedsForce,
+        other => panic!("unexpected action: {other:?}"),
     }
 }
 
 #[test]
 fn node_drains_unless_that_breaks_connections() {
-    let harmed = || Condition { drain_impact: Some(why()), ..node() };
-    let alone = || Condition { can_drain: false, ..harmed() };
-    let routed = || Condition { unload_impact: Some(why()), ..node() };
-    for (label, condition, layout, force, expected) in [
-        ("an ordinary node", node(), 0, false, Some(true)),
-        ("the same with other maps", node(), 1, false, Some(true)),
-        ("a holder of a floating VIP", harmed(), 0, false, Some(false)),
-        ("the same with other maps", harmed(), 1, false, None),
-        ("the same by force", harmed(), 1, true, Some(true)),
-        ("a single node", alone(), 0, false, Some(false)),
-        ("the same with other maps", alone(), 1, false, None),
-        ("the same by force", alone(), 1, true, Some(false)),
-        ("static routes", routed(), 0, false, Some(true)),
-        ("the same with other maps", routed(), 1, false, None),
-        ("a witness", Condition::of_witness(true), 1, false, Some(false)),
+    use Plan::{DrainFirst, NeedsForce, RestartInPlace};
+
+    let vip_holder = Condition { drain_impact: Some(reason()), ..ready_node() };
+    let single_node = Condition { can_drain: false, drain_impact: Some(reason()), ..ready_node() };
+    let static_routes = Condition { unload_impact: Some(reason()), ..ready_node() };
+    let witness = Condition::of_witness(true);
+
+    // The plan with the same map layout, with a changed one, and with a changed one and `--force`.
+    for (label, condition, same, changed, forced) in [
+        ("ordinary node", ready_node(), DrainFirst, DrainFirst, DrainFirst),
+        ("holder of a floating VIP", vip_holder, RestartInPlace, NeedsForce, DrainFirst),
+        ("single node", single_node, RestartInPlace, NeedsForce, RestartInPlace),
+        ("static routes", static_routes, DrainFirst, NeedsForce, DrainFirst),
+        ("witness", witness, RestartInPlace, RestartInPlace, RestartInPlace),
     ] {
-        let found = match next_action(Checking, &checked(layout), &condition, force) {
-            Action::Report(Ready { needs_drain, .. }) => Some(needs_drain),
-            Action::Report(Failed(reason)) if reason.contains("and why. `redirector upgrade --force`") => None,
-            other => panic!("{label}: {other:?}"),
-        };
-        assert_eq!(found, expected, "{label}");
+        assert_eq!(plan(&condition, MapLayout::Same, false), same, "{label}, same layout");
+        assert_eq!(plan(&condition, MapLayout::Changed, false), changed, "{label}, changed layout");
+        assert_eq!(plan(&condition, MapLayout::Changed, true), forced, "{label}, forced");
     }
 }
 
 #[test]
 fn agent_without_a_guard_acts_by_step_and_attempt() {
-    let flawed = || Condition { not_ready: Some(why()), ..node() };
-    let short = Condition { capacity_shortfall: Some(why()), ..node() };
+    let syncing = || Condition { not_ready: Some(reason()), ..ready_node() };
+    let overloaded = Condition { capacity_shortfall: Some(reason()), ..ready_node() };
     let kept = Attempt::Ended(Verdict::Kept);
-    let rolled_back = Attempt::Ended(Verdict::RolledBack(why()));
+    let rolled_back = Attempt::Ended(Verdict::RolledBack(reason()));
     for (step, attempt, condition, expected) in [
-        (Checking, Attempt::NotBegun, node(), Action::Check),
-        (Checking, Attempt::NotBegun, flawed(), Action::Report(Waiting(why()))),
-        (Checking, checked(0), short, Action::Report(Waiting(why()))),
-        (Checking, Attempt::Refused(why()), node(), Action::Report(Failed(why()))),
-        (Draining, Attempt::NotBegun, node(), Action::Check),
-        (Draining, checked(0), node(), Action::Report(Done)),
-        (Restarting, checked(0), node(), Action::Prepare),
-        (Restarting, Attempt::Prepared("guard".into()), node(), Action::Restart),
-        (Restarting, rolled_back.clone(), node(), Action::Report(RolledBack(why()))),
-        (Keeping, rolled_back, node(), Action::Report(RolledBack(why()))),
-        (Keeping, kept.clone(), flawed(), Action::Report(Waiting(why()))),
-        (Keeping, kept, node(), Action::Report(Done)),
+        (Checking, Attempt::NotBegun, ready_node(), Action::Check),
+        (Checking, Attempt::NotBegun, syncing(), Action::Report(Waiting(reason()))),
+        (Checking, checked(MapLayout::Same), overloaded, Action::Report(Waiting(reason()))),
+        (Checking, Attempt::Refused(reason()), ready_node(), Action::Report(Failed(reason()))),
+        (Draining, Attempt::NotBegun, ready_node(), Action::Check),
+        (Draining, checked(MapLayout::Same), ready_node(), Action::Report(Done)),
+        (Restarting, checked(MapLayout::Same), ready_node(), Action::Prepare),
+        (Restarting, Attempt::Prepared("guard".into()), ready_node(), Action::Restart),
+        (Restarting, rolled_back.clone(), ready_node(), Action::Report(RolledBack(reason()))),
+        (Keeping, rolled_back, ready_node(), Action::Report(RolledBack(reason()))),
+        (Keeping, kept.clone(), syncing(), Action::Report(Waiting(reason()))),
+        (Keeping, kept, ready_node(), Action::Report(Done)),
     ] {
         assert_eq!(next_action(step, &attempt, &condition, false), expected, "{step:?}, {attempt:?}");
     }
     for step in [Watching, Serving, Keeping, RollingBack] {
-        for attempt in [Attempt::NotBegun, checked(0), Attempt::Prepared("guard".into())] {
-            let action = next_action(step, &attempt, &node(), false);
+        for attempt in [Attempt::NotBegun, checked(MapLayout::Same), Attempt::Prepared("guard".into())] {
+            let action = next_action(step, &attempt, &ready_node(), false);
             assert!(matches!(action, Action::Report(RolledBack(_))), "{step:?}, {attempt:?}: {action:?}");
         }
     }
 }
 
-fn well(step: Step) -> Observation {
+fn healthy(step: Step) -> Observation {
     Observation { step: Some(step), is_handed_over: false, not_ready: None, failure: None }
 }
 
+fn not_ready(step: Step) -> Observation {
+    Observation { not_ready: Some(reason()), ..healthy(step) }
+}
+
+fn failed(step: Step) -> Observation {
+    Observation { failure: Some(reason()), ..healthy(step) }
+}
+
+fn drained(observed: Observation) -> Observation {
+    Observation { is_handed_over: true, ..observed }
+}
+
+/// Runs a trial. A row has the time in seconds, the input, and the expected message to the guard and outcome.
 fn run_trial(rows: Vec<(u64, Observation, ToGuard, TurnOutcome)>) {
     let mut machine = TrialStateMachine::new(WATCH, TIMEOUT);
-    for (seconds, seen, message, outcome) in rows {
-        assert_eq!(machine.advance(seen, Time::from_secs(seconds)), (message, outcome), "after {seconds} s");
+    for (seconds, observed, message, outcome) in rows {
+        assert_eq!(machine.advance(observed, Time::from_secs(seconds)), (message, outcome), "after {seconds} s");
     }
 }
 
 #[test]
 fn good_binary_is_watched_twice_and_kept() {
-    let flawed = |step| Observation { not_ready: Some(why()), ..well(step) };
     run_trial(vec![
-        (0, flawed(Restarting), ToGuard::Keepalive, Waiting(why())),
-        (59, well(Restarting), ToGuard::Keepalive, Done),
-        (60, flawed(Watching), ToGuard::Keepalive, Waiting(why())),
-        (70, well(Watching), ToGuard::Keepalive, Working),
-        (99, well(Watching), ToGuard::Keepalive, Working),
-        (100, well(Watching), ToGuard::Keepalive, Done),
-        (101, well(Serving), ToGuard::Keepalive, Working),
-        (131, well(Serving), ToGuard::Keepalive, Done),
-        (132, well(Keeping), ToGuard::Keep, Working),
+        (0, not_ready(Restarting), ToGuard::Keepalive, Waiting(reason())),
+        (59, healthy(Restarting), ToGuard::Keepalive, Done),
+        (60, not_ready(Watching), ToGuard::Keepalive, Waiting(reason())),
+        (70, healthy(Watching), ToGuard::Keepalive, Working),
+        (99, healthy(Watching), ToGuard::Keepalive, Working),
+        (100, healthy(Watching), ToGuard::Keepalive, Done),
+        (101, healthy(Serving), ToGuard::Keepalive, Working),
+        (131, healthy(Serving), ToGuard::Keepalive, Done),
+        (132, healthy(Keeping), ToGuard::Keep, Working),
     ]);
 }
 
 #[test]
-fn failed_binary_gives_up_when_it_is_drained_or_cannot_be() {
-    let faulty = || (0, Observation { failure: Some(why()), ..well(Serving) }, ToGuard::Keepalive, Failed(why()));
-    let give_up =
-        |seconds, seen, reason: &str| (seconds, seen, ToGuard::GiveUp(reason.to_owned()), Failed(reason.into()));
-    let drained = || Observation { is_handed_over: true, ..well(RollingBack) };
-    run_trial(vec![faulty(), (1, well(RollingBack), ToGuard::Keepalive, Failed(why())), give_up(2, drained(), "why")]);
-    run_trial(vec![faulty(), give_up(15, well(Keeping), "why")]);
-    run_trial(vec![give_up(0, drained(), "the upgrade was stopped")]);
-    run_trial(vec![give_up(0, Observation { step: None, ..drained() }, "the upgrade was stopped")]);
-    let flawed = || Observation { not_ready: Some(why()), is_handed_over: true, ..well(Restarting) };
+fn failed_binary_gives_up_once_it_is_drained() {
     run_trial(vec![
-        (0, flawed(), ToGuard::Keepalive, Waiting(why())),
-        give_up(60, flawed(), "the new binary does not work after 60s: why"),
+        (0, failed(Serving), ToGuard::Keepalive, Failed(reason())),
+        (1, healthy(RollingBack), ToGuard::Keepalive, Failed(reason())),
+        (2, drained(healthy(RollingBack)), ToGuard::GiveUp(reason()), Failed(reason())),
     ]);
 }
 
 #[test]
-fn test_packets_must_come_as_far_as_before() {
-    let of = |reach| Reaches::from([("web".to_owned(), reach)]);
-    for (before, now, is_loss) in [
-        (of(Reach::Answered), of(Reach::Answered), false),
-        (of(Reach::Answered), of(Reach::Sent), true),
-        (of(Reach::Sent), of(Reach::Passed), true),
-        (of(Reach::Dropped), of(Reach::Dropped), false),
-        (of(Reach::Sent), Reaches::new(), false),
-        (Reaches::new(), of(Reach::Dropped), false),
-    ] {
-        assert_eq!(first_regression(&before, &now).is_some(), is_loss, "{before:?}, {now:?}");
+fn failed_binary_gives_up_when_its_drain_times_out() {
+    run_trial(vec![
+        (0, failed(Serving), ToGuard::Keepalive, Failed(reason())),
+        (15, healthy(Keeping), ToGuard::GiveUp(reason()), Failed(reason())),
+    ]);
+}
+
+#[test]
+fn stopped_upgrade_ends_the_trial() {
+    let text = "the upgrade was stopped";
+    for step in [Some(RollingBack), None] {
+        let observed = Observation { step, ..drained(healthy(RollingBack)) };
+        run_trial(vec![(0, observed, ToGuard::GiveUp(text.to_owned()), Failed(text.to_owned()))]);
     }
 }
 
 #[test]
-fn drops_count_by_number_and_share() {
+fn binary_that_never_becomes_ready_times_out() {
+    let text = "the new binary does not work after 60s: why";
+    run_trial(vec![
+        (0, drained(not_ready(Restarting)), ToGuard::Keepalive, Waiting(reason())),
+        (60, drained(not_ready(Restarting)), ToGuard::GiveUp(text.to_owned()), Failed(text.to_owned())),
+    ]);
+}
+
+#[test]
+fn test_packets_must_get_as_far_as_before() {
+    let web = |reach| Reaches::from([("web".to_owned(), reach)]);
+    for (before, now, is_regression) in [
+        (web(Reach::Answered), web(Reach::Answered), false),
+        (web(Reach::Answered), web(Reach::Sent), true),
+        (web(Reach::Sent), web(Reach::Passed), true),
+        (web(Reach::Dropped), web(Reach::Dropped), false),
+        (web(Reach::Sent), Reaches::new(), false),
+        (Reaches::new(), web(Reach::Dropped), false),
+    ] {
+        assert_eq!(first_regression(&before, &now).is_some(), is_regression, "{before:?}, {now:?}");
+    }
+}
+
+#[test]
+fn drops_are_excessive_only_above_both_count_and_share() {
     let before = PacketCounts { forwarded: 1000, dropped: 500 };
     for (forwarded, dropped, is_excessive) in [(0, 19, false), (0, 20, true), (9900, 100, false), (9900, 101, true)] {
         let now = PacketCounts { forwarded: before.forwarded + forwarded, dropped: before.dropped + dropped };
@@ -177,7 +230,7 @@ fn drops_count_by_number_and_share() {
 }
 
 #[test]
-fn others_must_stay_below_the_first_shed_level() {
+fn other_nodes_must_stay_below_the_first_shed_level() {
     for (loads, own, expected) in [(&[][..], 0, false), (&[30], 39, true), (&[30], 40, false), (&[10, 49], 40, true)] {
         assert_eq!(can_carry(loads, own, 70), expected, "{loads:?}, {own}");
     }
@@ -194,13 +247,19 @@ fn start_runs_the_winner_until_another_binary_is_installed() {
     };
     let old = install("old");
     let new = install("new");
+
+    // After a rollback, the saved old binary runs in place of the installed one.
     assert_eq!(store.choose(trial(&old, &new), &old, &installed).unwrap(), store.binary(&old));
     store.end_turn().unwrap();
     assert_eq!(store.substitute(&installed).unwrap(), Some(store.binary(&old)));
     assert!(store.read().trial.is_none() && !store.binary(&new).exists());
+
+    // Installing another binary ends the substitution.
     let fixed = install("fixed");
     assert_eq!(store.substitute(&installed).unwrap(), None);
     assert!(store.read() == Record::default() && !store.binary(&old).exists());
+
+    // A winner that is the installed binary needs no substitute.
     assert_eq!(store.choose(trial(&old, &fixed), &fixed, &installed).unwrap(), installed);
     assert_eq!(store.substitute(&installed).unwrap(), None);
 }
@@ -232,7 +291,7 @@ fn named_binary_needs_its_name_and_safe_permissions() {
 }
 
 #[test]
-fn what_two_releases_share_matches_its_golden_file() {
+fn formats_shared_between_releases_match_their_golden_file() {
     let old = Digest("01".to_owned());
     let new = Digest("02".to_owned());
     let record = Record { trial: Some(trial(&old, &new)), substitute: Some(Substitute { installed: new, copy: old }) };
@@ -240,7 +299,7 @@ fn what_two_releases_share_matches_its_golden_file() {
     let mut golden = Golden::default();
     golden.line(file::seal(FORMAT, &record).unwrap().trim_end());
     golden.line(serde_json::to_string(&build).unwrap());
-    for message in [ToGuard::Keepalive, ToGuard::Keep, ToGuard::GiveUp(why())] {
+    for message in [ToGuard::Keepalive, ToGuard::Keep, ToGuard::GiveUp(reason())] {
         golden.line(serde_json::to_string(&message).unwrap());
     }
     golden.check("upgrade.txt");
