@@ -43,17 +43,20 @@ pub use edit::{EditAction, EditError, ObjectEdit, ObjectKind};
 pub use fuzz::fuzz;
 pub use known_pools::read_changes;
 pub use managed::{Bundle, BundleChanges, ManagedError, ManagedObjects};
-pub use member_text::source_field;
+pub use member_text::{CompletedText, keep_unlisted, remove_members, source_field, with_members};
 pub use model::bfd::{BfdAuthKind, BfdConfig, BfdKey, KEY_MAX};
 pub use model::canary::{CanaryConfig, CanaryShare};
 pub use model::checks::{DownAction, L4CheckTiming, PassiveCheckMode, PoolHealthConfig};
 use model::decap;
 pub use model::decap::DecapConfig;
 pub use model::group::{GroupConfig, LEASE_MAX};
+pub use model::heartbeat_timing::HeartbeatTiming;
 pub use model::hook::{HookAction, HookConfig, HookEvent};
 pub use model::host::{DenyAction, HealthConfig, SheddingConfig};
 pub use model::interface_name::InterfaceName;
+pub use model::key::Key;
 pub use model::node::*;
+pub use model::port_range::PortRange;
 pub use model::prefix::Prefix;
 pub use model::probe::{
     Bytes, ProbeConfig, ProbeKind, ProbeTarget, QueryType, ResponseCode, StatusRange, Statuses, TcpStep,

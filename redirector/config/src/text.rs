@@ -7,7 +7,6 @@ use toml::de::DeTable;
 use toml_edit::{DocumentMut, TomlError};
 
 use crate::ConfigVersion;
-pub use crate::member_text::{CompletedText, keep_unlisted, remove_members, with_members};
 
 /// The tables that belong to one node. Nodes and backends read them from their own files only.
 pub(super) const OWN: [&str; 7] = ["node", "cluster", "map_sizes", "interface", "bfd", "hook", "decap"];

@@ -88,7 +88,7 @@ impl Check {
         if redirector_config::text::is_shared(&text)
             && let Some(own) = self.node.config_if_any()?
         {
-            let text = redirector_config::text::keep_unlisted(&text, &own).text;
+            let text = redirector_config::keep_unlisted(&text, &own).text;
             return Ok(redirector_config::merge(&file.display().to_string(), &text, &own));
         }
         Ok(redirector_config::load(file))

@@ -11,8 +11,7 @@ use parking_lot::Mutex;
 use redirector_base::breaker::Breaker;
 use redirector_base::clock::Time;
 use redirector_cluster::peers;
-use redirector_config::text::{self, CompletedText};
-use redirector_config::{Config, ConfigVersion, Diagnostics, Key, XdpMode};
+use redirector_config::{CompletedText, Config, ConfigVersion, Diagnostics, Key, XdpMode, text};
 use redirector_dataplane::desired::host_addresses::decide_advertise;
 use redirector_policy::access::KeyHash;
 use redirector_policy::state::KeySeed;
@@ -141,7 +140,7 @@ impl ActiveConfig {
     /// Adds the members that a file does not list. Those that an unconfirmed version adds do not count yet, so the
     /// earlier file still undoes that version.
     pub(super) fn keep_unlisted(&self, file: &str) -> CompletedText {
-        text::keep_unlisted(file, self.before_unconfirmed().as_ref().unwrap_or(&self.configured))
+        redirector_config::keep_unlisted(file, self.before_unconfirmed().as_ref().unwrap_or(&self.configured))
     }
 
     /// Reads a text, unless it is the last one.

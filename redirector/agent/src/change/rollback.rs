@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use redirector_config::{Config, ConfigVersion, text};
+use redirector_config::{Config, ConfigVersion, remove_members};
 use redirector_policy::state::Content;
 
 use super::outcome::{ApplyError, Change, HistoryError};
@@ -69,7 +69,7 @@ fn keeps_members(earlier: &Config, running: &Config) -> bool {
 pub fn text_to_restore(text: &str, earlier: &Config, running: &Config) -> String {
     if keeps_members(earlier, running) {
         // If the text is not TOML, `apply` reports that.
-        text::remove_members(text).unwrap_or_else(|_| text.to_owned())
+        remove_members(text).unwrap_or_else(|_| text.to_owned())
     } else {
         text.to_owned()
     }

@@ -58,7 +58,8 @@ impl Startup {
         let committed = saved.content.objects.with_own(&own);
         let files = ConfigFiles::read(node_file)?;
         let NamedText { name, text: file } = files.shared();
-        let mut running = redirector_config::merge(name, &text::keep_unlisted(file, &committed).text, &committed)?;
+        let mut running =
+            redirector_config::merge(name, &redirector_config::keep_unlisted(file, &committed).text, &committed)?;
         // The node would serve beside the members that it lacks, and remove them as soon as it leads.
         if committed.voters().any(|(id, _)| running.voters().all(|(listed, _)| listed != id)) {
             return Err(mistakes);

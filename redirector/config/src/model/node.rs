@@ -1,7 +1,6 @@
 //! The settings of a node and its cluster. Names are those of the file, and `example.toml` explains each.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -13,10 +12,9 @@ use redirector_base::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::text_form;
-use crate::parse::values;
 use crate::{
-    BfdConfig, DecapConfig, HealthConfig, HookConfig, InterfaceName, PoolConfig, ServiceConfig, SheddingConfig,
-    VipConfig,
+    BfdConfig, DecapConfig, HealthConfig, HeartbeatTiming, HookConfig, InterfaceName, Key, PoolConfig, ServiceConfig,
+    SheddingConfig, VipConfig,
 };
 
 /// Time limit for the confirmation of a version. An operator needs some seconds to look at the result.
@@ -155,44 +153,6 @@ impl Default for LivenessConfig {
     }
 }
 
-/// Timing of heartbeats between two nodes. Clusters commit the names of the presets, so their values must not change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HeartbeatTiming {
-    /// Time between two requests to a peer on a link.
-    pub interval: Duration,
-    /// Unanswered requests on each link after which a peer is suspect.
-    pub multiplier: u32,
-}
-
-impl HeartbeatTiming {
-    /// For any host.
-    pub const STANDARD: Self = Self { interval: Duration::from_millis(100), multiplier: 3 };
-    /// For hosts with dedicated CPUs.
-    pub const FAST: Self = Self { interval: Duration::from_millis(10), multiplier: 3 };
-    /// For hosts that `doctor` has approved.
-    pub const EXTREME: Self = Self { interval: Duration::from_millis(3), multiplier: 3 };
-
-    /// Returns how long a peer may be unreachable before it is suspect.
-    pub fn timeout(&self) -> Duration {
-        self.interval * self.multiplier
-    }
-}
-
-impl fmt::Display for HeartbeatTiming {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match *self {
-            Self::STANDARD => f.write_str("standard"),
-            Self::FAST => f.write_str("fast"),
-            Self::EXTREME => f.write_str("extreme"),
-            Self { interval, multiplier } => {
-                write!(f, "{} x {multiplier}", humantime::format_duration(interval))
-            }
-        }
-    }
-}
-
-text_form::implement!(HeartbeatTiming, values::heartbeats);
-
 /// Paths of the PEM files that identify a node. They differ on each node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct IdentityFiles {
@@ -202,46 +162,6 @@ pub struct IdentityFiles {
     pub certificate: PathBuf,
     /// Its private key.
     pub private_key: PathBuf,
-}
-
-/// The cluster's secret. Output and serialisation show a fingerprint instead.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Key(
-    /// The secret itself.
-    pub [u8; 16],
-);
-
-impl Key {
-    /// Returns the key as the two words that authentication tags are computed with.
-    pub fn words(&self) -> [u64; 2] {
-        let [low, high] = [&self.0[..8], &self.0[8..]];
-        [low, high].map(|half| half.iter().rev().fold(0u64, |word, byte| word << 8 | u64::from(*byte)))
-    }
-
-    /// Returns the key number that heartbeats carry, 1 to 255. It is a hash of the key.
-    pub fn number(&self) -> u8 {
-        let digest = siphasher::sip::SipHasher24::new_with_key(&self.0).hash(b"redirector heartbeat key number");
-        (digest % 255) as u8 + 1
-    }
-}
-
-impl fmt::Display for Key {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let digest = siphasher::sip::SipHasher24::new_with_key(&self.0).hash(b"redirector cluster key");
-        write!(f, "fingerprint {:08x}", digest >> 32)
-    }
-}
-
-impl fmt::Debug for Key {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Key({self})")
-    }
-}
-
-impl Serialize for Key {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
-    }
 }
 
 /// Sizes of the maps in entries, powers of two. They are fixed when the maps are created.
@@ -471,6 +391,13 @@ impl Config {
     pub fn voters(&self) -> impl Iterator<Item = (NodeId, IpAddr)> {
         let nodes = self.members.iter().map(|member| (member.id, member.address));
         nodes.chain(self.witnesses.iter().map(|witness| (witness.id, witness.address)))
+    }
+}
+
+impl VipConfig {
+    /// Returns the ids of `nodes`, in their order.
+    pub fn node_ids(&self, config: &Config) -> Vec<NodeId> {
+        self.nodes.iter().filter_map(|name| config.id_of(name)).collect()
     }
 }
 

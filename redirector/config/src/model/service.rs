@@ -1,16 +1,13 @@
 //! The settings of VIPs, services and pools. Names are those of the file, and `example.toml` explains each.
 
-use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use redirector_base::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::text_form;
-use crate::parse::values;
-use crate::{CanaryConfig, Config, GroupConfig, InterfaceName, PoolHealthConfig, Prefix, ProbeConfig, ProbeKind};
+use crate::{CanaryConfig, GroupConfig, InterfaceName, PoolHealthConfig, PortRange, Prefix, ProbeConfig, ProbeKind};
 
 /// A virtual address, or a prefix of virtual addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,16 +61,6 @@ impl VipConfig {
     pub fn has_one_active(&self) -> bool {
         let is_request = |probe: &ProbeConfig| !matches!(probe.request, ProbeKind::Command { .. });
         self.one_active.unwrap_or_else(|| self.probe.as_ref().is_some_and(is_request))
-    }
-
-    /// Returns the ids of `nodes`, in their order.
-    pub fn node_ids(&self, config: &Config) -> Vec<NodeId> {
-        self.nodes.iter().filter_map(|name| config.id_of(name)).collect()
-    }
-
-    /// Returns the interface on which its holder answers.
-    pub fn interface_on<'a>(&'a self, config: &'a Config) -> &'a str {
-        self.interface.as_deref().unwrap_or(config.first_interface())
     }
 }
 
@@ -176,37 +163,6 @@ pub enum Protocol {
     /// ICMP of the VIP's family.
     Icmp,
 }
-
-/// A range of ports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct PortRange {
-    /// The first port.
-    pub first: u16,
-    /// The last port, not less than the first.
-    pub last: u16,
-}
-
-impl PortRange {
-    /// Every port.
-    pub(crate) const ANY: Self = Self { first: 0, last: u16::MAX };
-
-    /// Returns whether the ranges have a port in common.
-    pub(crate) fn overlaps(&self, other: &Self) -> bool {
-        self.first <= other.last && other.first <= self.last
-    }
-}
-
-impl fmt::Display for PortRange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match *self {
-            Self::ANY => f.write_str("any"),
-            Self { first, last } if first == last => write!(f, "{first}"),
-            Self { first, last } => write!(f, "{first}-{last}"),
-        }
-    }
-}
-
-text_form::implement!(PortRange, values::ports);
 
 /// Priorities, the most important first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
@@ -340,10 +296,5 @@ impl PathConfig {
     /// Returns its next hop, unless a route gives it another one.
     pub fn next_hop(&self) -> IpAddr {
         self.next_hop.unwrap_or(self.remote)
-    }
-
-    /// Returns the name of its interface on the node with this configuration, unless a route gives it another one.
-    pub fn interface_on<'a>(&'a self, config: &'a Config) -> &'a str {
-        self.interface.as_deref().unwrap_or_else(|| config.first_interface())
     }
 }

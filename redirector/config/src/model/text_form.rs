@@ -4,6 +4,8 @@
 use serde::de::Error as _;
 use serde::{Deserialize as _, Deserializer};
 
+use super::heartbeat_timing::HeartbeatTiming;
+use super::port_range::PortRange;
 use super::prefix::Prefix;
 use crate::parse::values;
 use crate::parse::values::InvalidValue;
@@ -26,6 +28,8 @@ macro_rules! text_form {
 }
 pub(super) use text_form as implement;
 
+text_form!(HeartbeatTiming, values::heartbeats);
+text_form!(PortRange, values::ports);
 text_form!(Prefix, values::prefix);
 
 pub(super) fn parse<'de, D: Deserializer<'de>, T>(

@@ -51,10 +51,10 @@ fn text_without_members_keeps_the_running_ones() {
     assert_eq!(next.vips[0].node_ids(&next), [NodeId::of_name("south"), NodeId(1)]);
 
     // A host that joins knows nothing but the committed text.
-    let committed = text::with_members(SERVICES, &next);
+    let committed = with_members(SERVICES, &next);
     assert_eq!(Objects::of(&merged(&committed, &node("name = 'south'"))), Objects::of(&next), "{committed}");
-    assert_eq!(text::with_members(&committed, &next), committed);
-    assert_eq!(text::remove_members(&committed).unwrap().trim(), SERVICES);
+    assert_eq!(with_members(&committed, &next), committed);
+    assert_eq!(remove_members(&committed).unwrap().trim(), SERVICES);
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn text_with_some_members_keeps_the_others_in_their_order() {
         (members(&["north", "south", "east"]), &["far"]),
         (witness.to_owned(), &["north", "south", "east"]),
     ] {
-        let completed = text::keep_unlisted(&(text + SERVICES), &running);
+        let completed = keep_unlisted(&(text + SERVICES), &running);
         let next = merged(&completed.text, &running);
         assert_eq!(completed.unlisted, unlisted);
         assert_eq!((&next.members, &next.witnesses), (&running.members, &running.witnesses), "{}", completed.text);
@@ -76,7 +76,7 @@ fn text_with_some_members_keeps_the_others_in_their_order() {
 
     let inline = "member = [{ name = 'north', address = '192.0.2.1', interface = 'eth0' }]";
     for text in [SERVICES, &members(&["stranger"]), inline] {
-        assert_eq!(text::keep_unlisted(text, &running).text, text);
+        assert_eq!(keep_unlisted(text, &running).text, text);
     }
 }
 
@@ -84,7 +84,7 @@ fn text_with_some_members_keeps_the_others_in_their_order() {
 fn member_keeps_an_id_that_is_not_that_of_its_name() {
     let text = members(&["north", "south"]);
     let of_north = merged(&text, &node("name = 'north', id = 1"));
-    let of_south = merged(&text::with_members(&text, &of_north), &node("name = 'south'"));
+    let of_south = merged(&with_members(&text, &of_north), &node("name = 'south'"));
     assert_eq!(merged(&text, &of_south).id_of("north"), Some(NodeId(1)));
 }
 

@@ -19,7 +19,7 @@ use foldhash::fast::RandomState;
 
 use super::parse::diagnostic::DiagnosticCollector;
 use super::*;
-use crate::model::interface_name::LocalNames;
+use crate::model::local_names::LocalNames;
 
 /// Reports what is wrong with the configuration as a whole.
 pub(super) fn check(config: &Config, notes: &DiagnosticCollector) {

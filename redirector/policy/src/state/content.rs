@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use redirector_config::text::with_members;
-use redirector_config::{Config, Diagnostics, ObjectChanges, Objects};
+use redirector_config::{Config, Diagnostics, ObjectChanges, Objects, with_members};
 use serde::{Deserialize, Serialize};
 
 use super::TextChange;
