@@ -6,17 +6,18 @@
 //!
 //! They leave as packets of this host. So they need no forwarding, and only the firewall's output rules apply.
 
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use std::{io, thread};
 
 use anyhow::{Context as _, Result};
 use aya::maps::{Map, MapData, RingBuf};
 use parking_lot::Mutex;
 use redirector_base::clock::{Time, timespec};
 use redirector_base::net::packet::{IpPacket, port};
+use redirector_base::worker;
 use redirector_ebpf::packet::checksum::fold;
 use redirector_ebpf::packet::protocol;
 use rustix::event::{PollFd, PollFlags, poll};
@@ -60,8 +61,7 @@ impl ReplySender {
         let ring = map.and_then(|map| RingBuf::try_from(Map::RingBuf(map))).context("cannot open UNSENT_REPLIES")?;
         let rejection = Arc::default();
         let shared = Arc::downgrade(&rejection);
-        let thread = thread::Builder::new().name("replies".to_owned());
-        thread.spawn(move || run(ring, &shared)).context("cannot start the thread for replies")?;
+        worker::spawn("replies", move || run(ring, &shared)).context("cannot start the thread for replies")?;
         Ok(Self(rejection))
     }
 

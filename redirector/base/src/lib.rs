@@ -1,4 +1,4 @@
-//! What Redirector needs from the operating system: clock, files, sockets, netlink and signals.
+//! What Redirector needs from the operating system: clock, files, sockets, netlink, threads and signals.
 //!
 //! This crate knows nothing of services or clusters, and builds without the BPF toolchain.
 //!
@@ -25,6 +25,7 @@ pub mod sandbox;
 pub mod signals;
 pub mod systemd;
 pub mod waker;
+pub mod worker;
 
 /// Returns the error of a call to the C library that has returned a negative number.
 fn checked<T: Default + PartialOrd>(result: T) -> std::io::Result<T> {

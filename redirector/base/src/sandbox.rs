@@ -6,12 +6,12 @@
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::{fs, io, thread};
+use std::{fs, io};
 
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
 
-use crate::namespace;
 use crate::process::kill_with_parent;
+use crate::{namespace, worker};
 
 /// A PID namespace with its own `/proc`. The kernel kills its processes when this is dropped, or this process ends.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ impl Sandbox {
         let (commands, waiting) = channel::<Command>();
         let (started, children) = channel();
         // Namespaces belong to a thread, so one thread starts all processes.
-        thread::Builder::new().name("sandbox".to_owned()).spawn(move || {
+        worker::spawn("sandbox", move || {
             // The sandbox may have been dropped.
             let _ = started.send(start_init());
             for mut command in waiting {

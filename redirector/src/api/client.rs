@@ -13,6 +13,7 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use redirector_agent::{DrillOptions, PeerResponse};
 use redirector_base::node::NodeId;
+use redirector_base::worker;
 use redirector_config::ConfigVersion;
 use redirector_policy::state::backup::Backup;
 use redirector_policy::state::{RolloutOptions, RolloutRequest};
@@ -87,7 +88,7 @@ impl Client {
     /// Fails if the agent cannot be reached in time, or rejects the request. An item is an error if its line is not the
     /// expected JSON.
     pub fn follow<T: DeserializeOwned>(&self, path: &str) -> Result<impl Iterator<Item = Result<T>> + use<T>> {
-        let runtime = runtime()?;
+        let runtime = worker::runtime()?;
         let mut body = self.wait(&runtime, self.send(Method::GET, path, Vec::new()))?;
         let mut received = Vec::new();
         Ok(std::iter::from_fn(move || {
@@ -124,7 +125,7 @@ impl Client {
 
     /// Returns the whole body of the response.
     fn call(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Bytes> {
-        self.wait(&runtime()?, async { collect(self.send(method, path, body).await?).await })
+        self.wait(&worker::runtime()?, async { collect(self.send(method, path, body).await?).await })
     }
 
     fn wait<T>(&self, runtime: &Runtime, work: impl Future<Output = Result<T>>) -> Result<T> {
@@ -249,10 +250,6 @@ impl Client {
 
 fn path_segment(status: Status) -> Result<String> {
     Ok(serde_json::from_value(serde_json::to_value(status)?)?)
-}
-
-fn runtime() -> io::Result<Runtime> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
 async fn collect(body: Incoming) -> Result<Bytes> {

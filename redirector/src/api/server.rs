@@ -4,7 +4,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, io, thread};
+use std::{fs, io};
 
 use anyhow::{Context as _, Result, bail};
 use axum::http::StatusCode;
@@ -13,6 +13,7 @@ use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use redirector_agent::Handle;
+use redirector_base::worker;
 use redirector_config::{Config, NodeConfig};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Semaphore;
@@ -53,9 +54,7 @@ pub(crate) fn listen(file: &Path, config: &Config, agent: Handle) -> Result<Sock
         let _entered = runtime.enter();
         UnixListener::from_std(listener)?
     };
-    thread::Builder::new()
-        .name("control".to_owned())
-        .spawn(move || runtime.block_on(Server::new(served, owner).accept(listener)))
+    worker::spawn("control", move || runtime.block_on(Server::new(served, owner).accept(listener)))
         .context("cannot start the thread of the control socket")?;
     Ok(socket)
 }

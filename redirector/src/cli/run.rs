@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use redirector_agent::history::note_data_plane;
 use redirector_agent::upgrade::Ending;
 use redirector_agent::{Loaded, logging, upgrade};
-use redirector_base::netlink;
+use redirector_base::{netlink, worker};
 use redirector_config::{LogFormat, XdpMode};
 use redirector_dataplane::bpf::pin_lock;
 use redirector_dataplane::program::offloads::Restored;
@@ -21,7 +21,7 @@ use crate::api;
 
 /// Creates a single-threaded runtime, because the commands mostly wait.
 pub(super) fn runtime() -> Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the runtime")
+    worker::runtime().context("cannot start the runtime")
 }
 
 /// Runs an agent or a witness. During an upgrade, another binary takes this process over.

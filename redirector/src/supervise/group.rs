@@ -9,6 +9,7 @@ use std::{fs, thread};
 
 use anyhow::{Context as _, Result, bail};
 use redirector_base::node::NodeId;
+use redirector_base::worker;
 use redirector_config::{ClusterConfig, Config, IdentityFiles};
 use redirector_transport::quic::{Identity, SupervisorCredentials, member_keys_file};
 
@@ -51,7 +52,7 @@ pub(crate) fn credentials(cluster: &ClusterConfig) -> Result<Arc<SupervisorCrede
             }
         }
     };
-    thread::Builder::new().name("certificate".to_owned()).spawn(renew).context("cannot start a thread")?;
+    worker::spawn("certificate", renew).context("cannot start a thread")?;
     Ok(credentials)
 }
 

@@ -10,12 +10,12 @@
 //! | edits | changes that the file would undo | fails |
 
 use std::collections::{HashMap, HashSet};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
-use std::{io, thread};
 
-use redirector_base::file;
+use redirector_base::{file, worker};
 use redirector_config::{Change, Config, ConfigFiles, ConfigVersion, Kind, NamedText, What, diff, text};
 
 use super::active::ActiveConfig;
@@ -55,7 +55,7 @@ impl OperatorFiles {
         let (writer, notes) = mpsc::channel();
         let data = data.to_owned();
         let members_file = node_file.with_file_name(MEMBERS_FILE);
-        thread::Builder::new().name("applied-file".to_owned()).spawn(move || {
+        worker::spawn("applied-file", move || {
             for note in notes {
                 let (path, written) = match note {
                     Note::Base(text) => (&data, store::write_applied_file(&data, &text)),

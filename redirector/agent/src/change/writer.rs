@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use redirector_base::breaker::Breaker;
+use redirector_base::worker;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
@@ -105,7 +106,7 @@ impl Writing {
         let data = data.to_owned();
         let disk = disk.clone();
         let record = what.clone();
-        std::thread::Builder::new().name("record".into()).spawn(move || {
+        worker::spawn("record", move || {
             // The agent may have stopped.
             let _ = tell.send(disk.call(|| store::write(&data, &record)));
         })?;

@@ -7,13 +7,13 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::thread;
 use std::time::Duration;
 
 use crossbeam::channel::{RecvTimeoutError, Sender, bounded};
 use redirector_base::event_log::EventLog;
 use redirector_base::file::SECRET;
 use redirector_base::moment::Moment;
+use redirector_base::worker;
 use redirector_config::Config;
 
 use super::{OffTime, store};
@@ -68,7 +68,7 @@ pub(super) struct LastSeenWriter {
 impl LastSeenWriter {
     pub(super) fn start(data: PathBuf) -> io::Result<Self> {
         let (running, ended) = bounded(0);
-        thread::Builder::new().name("last-seen".to_owned()).spawn(move || {
+        worker::spawn("last-seen", move || {
             for count in (0..WRITES_PER_SYNC).cycle() {
                 if count == 0 {
                     note_data_plane(&data);

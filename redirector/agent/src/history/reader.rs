@@ -1,11 +1,12 @@
 //! Reads the event log for a [`NodeHistory`]. One thread does it, so a disk that hangs holds up no more than that.
 
+use std::io;
 use std::path::{Path, PathBuf};
-use std::{io, thread};
 
 use crossbeam::channel::{Sender, bounded};
 use redirector_base::event_log::{self, Entry, Kind, LoggedEvent};
 use redirector_base::node::name;
+use redirector_base::worker;
 
 use super::{NodeHistory, PastEvent};
 use crate::request::{AgentResponse, Reply, unavailable};
@@ -23,7 +24,7 @@ pub(super) struct EventReader(Sender<(NodeHistory, Reply)>);
 impl EventReader {
     pub(super) fn start(data: PathBuf) -> io::Result<Self> {
         let (requests, waiting) = bounded::<(NodeHistory, Reply)>(REQUESTS_MAX);
-        thread::Builder::new().name("history".to_owned()).spawn(move || {
+        worker::spawn("history", move || {
             for (history, reply) in waiting.iter().filter(|(_, reply)| !reply.is_closed()) {
                 // The client may have disconnected.
                 let _ = reply.send(match read_events(&data) {

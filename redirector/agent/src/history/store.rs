@@ -8,7 +8,7 @@ use std::{fs, io, thread};
 use crossbeam::channel::{Receiver, Sender, bounded};
 use redirector_base::breaker::Breaker;
 use redirector_base::event_log::{EventLog, Kind};
-use redirector_base::file;
+use redirector_base::{file, worker};
 
 use super::outage_log::OutageLog;
 
@@ -56,7 +56,7 @@ impl OutageLogWriter {
         let (next, waiting) = bounded::<OutageLog>(1);
         let (running, ended) = bounded(0);
         let outage_logs = waiting.clone();
-        thread::Builder::new().name("availability".to_owned()).spawn(move || {
+        worker::spawn("availability", move || {
             let _running = running;
             for outage_log in &outage_logs {
                 // The circuit breaker logs failures.

@@ -11,9 +11,9 @@
 mod deliver;
 mod outbox;
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{io, thread};
 
 use outbox::Outbox;
 use parking_lot::Mutex;
@@ -21,6 +21,7 @@ use redirector_base::breaker::{Breaker, Breakers, Policy};
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::moment::Moment;
 use redirector_base::node::name;
+use redirector_base::worker;
 use redirector_config::{Config, HookConfig, HookEvent};
 use redirector_policy::event::Event;
 use serde::{Deserialize, Serialize};
@@ -78,10 +79,10 @@ impl Hooks {
         };
         let hooks: Vec<Arc<Hook>> = config.hooks.iter().map(hook).map(Arc::new).collect();
         if !hooks.is_empty() {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             let hooks = hooks.clone();
-            let run = async { hooks.into_iter().map(Hook::run).collect::<JoinSet<()>>().join_all().await };
-            thread::Builder::new().name("hooks".to_owned()).spawn(move || runtime.block_on(run))?;
+            worker::spawn_async("hooks", async move || {
+                hooks.into_iter().map(Hook::run).collect::<JoinSet<()>>().join_all().await;
+            })?;
         }
         Ok(Self { node: config.node.name.clone(), hooks, has_state: false })
     }

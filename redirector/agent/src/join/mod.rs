@@ -12,7 +12,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use std::{fs, io, thread};
+use std::{fs, io};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use parking_lot::Mutex;
@@ -20,6 +20,7 @@ use place::Place;
 use redirector_base::clock::Time;
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::node::NodeId;
+use redirector_base::worker;
 use redirector_cluster::raft::driver;
 use redirector_config::{Config, ConfigVersion, ObjectEdit};
 use redirector_policy::access::KeyHash;
@@ -115,10 +116,7 @@ pub(super) fn start(
     };
     // A host may join as soon as the agent is ready.
     let listener = bind(cluster.agent_port).ok();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    thread::Builder::new()
-        .name("join".to_owned())
-        .spawn(move || runtime.block_on(Arc::new(server).accept(listener)))?;
+    worker::spawn_async("join", async move || Arc::new(server).accept(listener).await)?;
     Ok(())
 }
 

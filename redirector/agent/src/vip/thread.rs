@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use redirector_base::clock::{Time, timespec};
 use redirector_base::event_log::EventLog;
-use redirector_base::net;
 use redirector_base::net::arp_nd::socket::Segment;
 use redirector_base::node::NodeId;
 use redirector_base::real_time::be_real_time;
+use redirector_base::{net, worker};
 use redirector_config::Config;
 use redirector_dataplane::maps::address::{address, mac_bytes};
 use redirector_dataplane::maps::peers::LivenessTables as _;
@@ -202,12 +202,12 @@ pub(super) fn start(
     // The standard receiver spins while a sender is in the middle of a send. At real-time priority, it would starve that
     // sender. This one sleeps.
     let (sender, inputs) = unbounded_channel();
-    let mut worker = VipThread::new(settings, maps, event_log, changes)?;
-    let actions = worker.floating.configure(floating, Time::now());
-    worker.act(actions);
+    let mut vip_thread = VipThread::new(settings, maps, event_log, changes)?;
+    let actions = vip_thread.floating.configure(floating, Time::now());
+    vip_thread.act(actions);
     let woken = wake.clone();
-    let claims = worker.claims.clone();
-    let thread = std::thread::Builder::new().name("vip".into()).spawn(move || worker.run(inputs, &woken))?;
+    let claims = vip_thread.claims.clone();
+    let thread = worker::spawn("vip", move || vip_thread.run(inputs, &woken))?;
     Ok(Handle { inner: Arc::new(Inner { inputs: Some(sender), wake, thread: Some(thread) }), claims })
 }
 
@@ -245,7 +245,7 @@ impl VipThread {
         let floating = FloatingHolder::new(settings.me, settings.pins.clone(), floating);
         let mut announcements = AnnouncementSchedule::new(Time::now());
         announcements.repetitions = settings.repetitions(None);
-        let mut worker = Self {
+        let mut vip_thread = Self {
             settings,
             maps,
             machine,
@@ -261,12 +261,12 @@ impl VipThread {
             event_log,
             changes,
         };
-        let is_removed = |vip: &IpAddr| !worker.settings.interfaces.contains_key(vip);
+        let is_removed = |vip: &IpAddr| !vip_thread.settings.interfaces.contains_key(vip);
         for vip in held.into_iter().filter(is_removed).collect::<Vec<_>>() {
-            worker.release(vip)?;
+            vip_thread.release(vip)?;
         }
-        worker.open_segments();
-        Ok(worker)
+        vip_thread.open_segments();
+        Ok(vip_thread)
     }
 
     fn run(&mut self, mut inputs: UnboundedReceiver<Input>, wake: &OwnedFd) {

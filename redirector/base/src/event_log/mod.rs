@@ -34,6 +34,7 @@ use serde::{Deserialize, Serialize};
 use crate::breaker::Breaker;
 use crate::moment::Moment;
 use crate::node::NodeId;
+use crate::worker;
 
 /// Size of the queue, and the maximum number of events that the thread holds.
 const QUEUE_LENGTH: usize = 1024;
@@ -168,8 +169,7 @@ impl EventLog {
         let counts = Arc::<Counts>::default();
         let file = File::new(data);
         let counted = counts.clone();
-        let thread = std::thread::Builder::new().name("event log".to_owned());
-        match thread.spawn(move || write(file, &waiting, &counted, &breaker)) {
+        match worker::spawn("event log", move || write(file, &waiting, &counted, &breaker)) {
             Ok(_) => Self { inputs: Some(inputs), counts },
             Err(error) => {
                 tracing::error!(%error, "cannot start the event log thread: events are not stored");

@@ -12,6 +12,7 @@ use parking_lot::{Mutex, RwLock};
 use redirector_base::clock::Time;
 use redirector_base::node::{NodeId, name};
 use redirector_base::waker::{ThreadWaker, WakingSender};
+use redirector_base::worker;
 use redirector_dataplane::flows::FlowTables;
 use redirector_dataplane::maps::MapsError;
 use redirector_transport::quic::{Incoming, Transport};
@@ -99,26 +100,20 @@ pub fn start(
         batch_bytes: BATCH_BYTES,
     };
     let waiting = changed.clone();
-    let worker = Worker::new(shared.clone(), pace, runtime.clone(), changed, decided, waker);
-    let thread = |name: &str, work: Box<dyn FnOnce() + Send>| {
-        thread::Builder::new().name(name.to_owned()).spawn(work).map_err(StartError::Thread)
-    };
+    let sender = Worker::new(shared.clone(), pace, runtime.clone(), changed, decided, waker);
     let mut replication =
         Replication { shared: shared.clone(), threads: Vec::new(), inbox_ends: Some(ending), waiting };
     let ring_shared = shared.clone();
-    replication.threads.push(thread(
-        "flow-events",
-        Box::new(move || {
-            while !ring_shared.is_stopping() {
-                let any = ring.drain(&events, &ring_shared.heard, &ring_shared.tables, &own.hash_key);
-                thread::sleep(if any { TICK } else { IDLE_TICK });
-            }
-        }),
-    )?);
-    replication.threads.push(thread("flow-copies", Box::new(move || worker.run()))?);
-    replication
-        .threads
-        .push(thread("flow-inbox", Box::new(move || receive_batches(&shared, &runtime, inbox, ended, &deciding)))?);
+    let drain_ring = move || {
+        while !ring_shared.is_stopping() {
+            let any = ring.drain(&events, &ring_shared.heard, &ring_shared.tables, &own.hash_key);
+            thread::sleep(if any { TICK } else { IDLE_TICK });
+        }
+    };
+    let receive = move || receive_batches(&shared, &runtime, inbox, ended, &deciding);
+    replication.threads.push(worker::spawn("flow-events", drain_ring).map_err(StartError::Thread)?);
+    replication.threads.push(worker::spawn("flow-copies", move || sender.run()).map_err(StartError::Thread)?);
+    replication.threads.push(worker::spawn("flow-inbox", receive).map_err(StartError::Thread)?);
     Ok(replication)
 }
 

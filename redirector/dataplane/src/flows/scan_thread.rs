@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::Result;
 use parking_lot::Mutex;
 use redirector_base::clock::now;
+use redirector_base::worker;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::flow::WAYS;
 
@@ -70,7 +71,7 @@ impl FlowScanner {
         let maps = Arc::new(Maps::open(directory)?);
         let shared = Arc::<Mutex<Shared>>::default();
         let weak = Arc::downgrade(&shared);
-        let thread = thread::Builder::new().name("flow scan".to_owned()).spawn(move || run(&maps, &weak, &last))?;
+        let thread = worker::spawn("flow scan", move || run(&maps, &weak, &last))?;
         Ok(Self { shared, thread })
     }
 

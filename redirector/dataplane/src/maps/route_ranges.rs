@@ -14,6 +14,7 @@ use anyhow::{Context as _, Result};
 use aya::maps::{Array, MapData};
 use redirector_base::clock::Time;
 use redirector_base::netlink::route_prefixes::{self, NextChange, RoutedPrefix};
+use redirector_base::worker;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::tables::{LocalNode, RouteRange, RouteRanges};
 
@@ -49,8 +50,7 @@ impl RangeWatch {
             ranges: open_array(directory, "ROUTE_RANGES")?,
             handle: Arc::downgrade(&alive),
         };
-        let thread = thread::Builder::new().name("route-ranges".to_owned());
-        thread.spawn(move || writer.run()).context("cannot start the thread for routes")?;
+        worker::spawn("route-ranges", move || writer.run()).context("cannot start the thread for routes")?;
         Ok(Self { _alive: alive })
     }
 }

@@ -23,6 +23,7 @@ use anyhow::Result;
 use etherparse::TcpHeader;
 use redirector_base::clock::now;
 use redirector_base::net::packet_socket::PacketSocket;
+use redirector_base::worker;
 use redirector_dataplane::desired::DesiredTables;
 use redirector_dataplane::flows::{Flow, Reset};
 use redirector_dataplane::maps::Maps;
@@ -106,7 +107,7 @@ impl Tickler {
 
         let directory = directory.to_owned();
         let tickler = Self { node: desired.node, paths, interfaces: desired.interfaces.clone() };
-        thread::Builder::new().name("tickle".to_owned()).spawn(move || {
+        worker::spawn("tickle", move || {
             if let Err(error) = Maps::open(&directory).map_err(Into::into).and_then(|maps| run(&tickler, &maps)) {
                 tracing::error!("cannot reset idle connections: {error:#}");
             }

@@ -8,8 +8,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{self, JoinHandle};
+use std::thread;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -17,6 +16,7 @@ use redirector_base::clock::{Time, now};
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::net;
 use redirector_base::real_time::be_real_time;
+use redirector_base::worker::{StopFlag, Worker};
 use redirector_config::BfdConfig;
 use redirector_policy::backend::path_state::CheckResult;
 use serde::{Deserialize, Serialize};
@@ -91,15 +91,9 @@ pub struct BfdStatus {
 
 /// Running BFD sessions. Dropping it disables the sessions and informs the peers.
 pub struct Speaker {
-    shared: Arc<Shared>,
+    _worker: Worker,
+    statuses: Arc<Mutex<Vec<BfdStatus>>>,
     results: watch::Receiver<Vec<CheckResult>>,
-    thread: Option<JoinHandle<()>>,
-}
-
-#[derive(Default)]
-struct Shared {
-    statuses: Mutex<Vec<BfdStatus>>,
-    stop: AtomicBool,
 }
 
 impl Speaker {
@@ -108,11 +102,11 @@ impl Speaker {
     /// # Errors
     /// Fails if the kernel provides no random numbers, or the thread cannot start.
     pub fn start(peers: &[BfdConfig], event_log: EventLog) -> Result<Self, StartError> {
-        let shared = Arc::new(Shared::default());
+        let statuses = Arc::default();
         let (results_sender, results) = watch::channel(vec![CheckResult::Unknown; peers.len()]);
         let peers = peers.iter().enumerate().map(|(at, settings)| Peer::new(at, settings)).collect::<Result<_, _>>();
         let mut work = Work {
-            shared: shared.clone(),
+            statuses: Arc::clone(&statuses),
             results_sender,
             event_log,
             peers: peers.map_err(StartError::Random)?,
@@ -120,8 +114,8 @@ impl Speaker {
             receive_errors: BTreeMap::new(),
             reopen: 0,
         };
-        let thread = thread::Builder::new().name("bfd".to_owned()).spawn(move || work.run());
-        Ok(Self { shared, results, thread: Some(thread.map_err(StartError::Thread)?) })
+        let worker = Worker::spawn("bfd", move |stop| work.run(stop)).map_err(StartError::Thread)?;
+        Ok(Self { _worker: worker, statuses, results })
     }
 
     /// Returns the check results of all sessions, in the order of the configuration. The receiver is notified of
@@ -132,17 +126,7 @@ impl Speaker {
 
     /// Returns the status of all sessions.
     pub fn statuses(&self) -> Vec<BfdStatus> {
-        self.shared.statuses.lock().clone()
-    }
-}
-
-impl Drop for Speaker {
-    fn drop(&mut self) {
-        self.shared.stop.store(true, Ordering::Relaxed);
-        if let Some(thread) = self.thread.take() {
-            // The thread stops within 100 ms. If it has panicked, that is logged already.
-            let _ = thread.join();
-        }
+        self.statuses.lock().clone()
     }
 }
 
@@ -276,7 +260,7 @@ impl Peer {
 }
 
 struct Work {
-    shared: Arc<Shared>,
+    statuses: Arc<Mutex<Vec<BfdStatus>>>,
     results_sender: watch::Sender<Vec<CheckResult>>,
     event_log: EventLog,
     peers: Vec<Peer>,
@@ -287,12 +271,12 @@ struct Work {
 }
 
 impl Work {
-    fn run(&mut self) {
+    fn run(&mut self, stop: &StopFlag) {
         if let Err(error) = be_real_time() {
             tracing::warn!(%error, "BFD thread has no real-time priority: sessions may go down by mistake");
         }
         let mut publish = 0;
-        while !self.shared.stop.load(Ordering::Relaxed) {
+        while !stop.is_set() {
             let time = now();
             if time >= self.reopen {
                 self.reopen = time + REOPEN_NS;
@@ -419,7 +403,7 @@ impl Work {
         let status =
             |peer: &Peer| peer.status(at, self.receive_errors.get(&(peer.settings.peer.is_ipv6(), peer.is_multihop())));
         let statuses = self.peers.iter().map(status).collect();
-        if let Some(mut place) = self.shared.statuses.try_lock() {
+        if let Some(mut place) = self.statuses.try_lock() {
             *place = statuses;
         }
     }

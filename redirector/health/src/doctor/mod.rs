@@ -22,13 +22,13 @@ mod tests;
 pub mod veth;
 mod wakeup_latency;
 
-use std::{io, panic, thread};
+use std::io;
 
 pub use driver_drops::driver_drops;
 pub use host::Host;
 pub use interface::{Controller, Interface, Program};
 pub use kernel_features::KernelFeature;
-use redirector_base::netlink;
+use redirector_base::{netlink, worker};
 use redirector_dataplane::desired::local_clients::{CLIENT_END, XDP_END};
 use serde::Serialize;
 pub use wakeup_latency::WakeupLatency;
@@ -140,11 +140,10 @@ pub fn gather(interface: Option<&str>, mode: TestMode) -> Result<Facts, Error> {
 
 /// Runs `work` on its own thread, which shares this thread's network namespace. This also works inside another runtime.
 fn block_on<T: Send>(work: impl AsyncFnOnce() -> Result<T, netlink::Error> + Send) -> Result<T, Error> {
-    let run = || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().map_err(Error::Runtime)?;
+    worker::in_new_thread(|| {
+        let runtime = worker::runtime().map_err(Error::Runtime)?;
         Ok(runtime.block_on(work())?)
-    };
-    thread::scope(|scope| scope.spawn(run).join().unwrap_or_else(|payload| panic::resume_unwind(payload)))
+    })
 }
 
 fn is_relevant(interface: &netlink::Interface, all: &[netlink::Interface]) -> bool {

@@ -8,8 +8,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path as FilePath;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{self, JoinHandle};
 
 use aya::maps::{Array, MapData};
 use parking_lot::Mutex;
@@ -18,6 +16,7 @@ use redirector_base::net;
 use redirector_base::net::packet_socket::PacketSocket;
 use redirector_base::node::NodeId;
 use redirector_base::real_time::be_real_time;
+use redirector_base::worker::{StopFlag, Worker};
 use redirector_dataplane::maps;
 use redirector_dataplane::maps::MapsError;
 use redirector_dataplane::maps::address::ip;
@@ -56,9 +55,9 @@ pub enum StartError {
 
 /// The running heartbeat sender. Dropping it ends the thread.
 pub struct HeartbeatSender {
+    _worker: Worker,
     shared: Arc<Shared>,
     changes: watch::Receiver<u64>,
-    thread: Option<JoinHandle<()>>,
 }
 
 struct Shared {
@@ -66,7 +65,6 @@ struct Shared {
     far: Mutex<Option<PathMonitorPlan>>,
     stats: Mutex<HeartbeatStats>,
     watcher: Mutex<Option<Watcher>>,
-    stop: AtomicBool,
 }
 
 /// Called in the sender thread when alive bits change, or what peers report.
@@ -87,7 +85,6 @@ impl HeartbeatSender {
             far: Mutex::new(None),
             stats: Mutex::new(HeartbeatStats::default()),
             watcher: Mutex::new(None),
-            stop: AtomicBool::new(false),
         });
         let (changed, changes) = watch::channel(0);
         let mut work = Work {
@@ -106,8 +103,8 @@ impl HeartbeatSender {
             reread: 0,
             reread_monitors: 0,
         };
-        let thread = thread::Builder::new().name("heartbeats".to_owned()).spawn(move || work.run());
-        Ok(Self { shared, changes, thread: Some(thread.map_err(StartError::Thread)?) })
+        let worker = Worker::spawn("heartbeats", move |stop| work.run(stop)).map_err(StartError::Thread)?;
+        Ok(Self { _worker: worker, shared, changes })
     }
 
     /// Replaces the plan for peers.
@@ -133,16 +130,6 @@ impl HeartbeatSender {
     /// Returns the statistics.
     pub fn stats(&self) -> HeartbeatStats {
         self.shared.stats.lock().clone()
-    }
-}
-
-impl Drop for HeartbeatSender {
-    fn drop(&mut self) {
-        self.shared.stop.store(true, Ordering::Relaxed);
-        if let Some(thread) = self.thread.take() {
-            // The thread ends within an interval. If it panicked, the panic is already logged.
-            let _ = thread.join();
-        }
     }
 }
 
@@ -178,7 +165,7 @@ struct Work {
 }
 
 impl Work {
-    fn run(&mut self) {
+    fn run(&mut self, stop: &StopFlag) {
         match be_real_time() {
             Ok(()) => self.is_real_time = true,
             Err(error) => {
@@ -186,7 +173,7 @@ impl Work {
             }
         }
         let mut due = now();
-        while !self.shared.stop.load(Ordering::Relaxed) {
+        while !stop.is_set() {
             sleep_until(due);
             let time = now();
             let lateness = (time.saturating_sub(due) / 1000).max(1);

@@ -9,6 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use redirector_base::breaker::{Breakers, Policy};
 use redirector_base::clock::Time;
+use redirector_base::worker;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 
@@ -51,7 +52,7 @@ impl Storage {
         let weak = Arc::downgrade(&last_check);
         let data = data.to_owned();
         let breaker = breakers.breaker("storage probe", POLICY);
-        std::thread::Builder::new().name("storage".into()).spawn(move || {
+        worker::spawn("storage", move || {
             while let Some(last_check) = weak.upgrade() {
                 if let Ok(permit) = breaker.acquire() {
                     let start = Time::now();

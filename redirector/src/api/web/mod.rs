@@ -17,7 +17,6 @@ mod reuse;
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -25,6 +24,7 @@ use axum::{Extension, Router, middleware};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use redirector_base::worker;
 use redirector_config::NodeConfig;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
@@ -68,9 +68,7 @@ pub(super) fn start(node: &NodeConfig, served: Served) -> Result<()> {
         .thread_keep_alive(Duration::from_secs(90))
         .enable_all()
         .build()?;
-    thread::Builder::new()
-        .name("http".to_owned())
-        .spawn(move || runtime.block_on(async { accept(bind(address).await, routes).await }))
+    worker::spawn("http", move || runtime.block_on(async { accept(bind(address).await, routes).await }))
         .context("cannot start the thread of the HTTP listener")?;
     Ok(())
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use redirector_base::clock::Time;
+use redirector_base::worker;
 
 use super::store;
 
@@ -40,7 +41,7 @@ impl DiskCheck {
     pub(crate) fn start(directory: &Path, file: File) -> io::Result<Self> {
         let last = Arc::<Mutex<Last>>::default();
         let results = Arc::downgrade(&last);
-        thread::Builder::new().name("disk check".to_owned()).spawn(move || {
+        worker::spawn("disk check", move || {
             while let Some(last) = results.upgrade() {
                 last.lock().started_at = Some(Time::now());
                 let result = check(&file);

@@ -5,13 +5,13 @@
 
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
+use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use std::{io, thread};
 
 use fuser::{
     BsdFileFlags, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo,
@@ -19,6 +19,7 @@ use fuser::{
     ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, Session, SessionACL, TimeOrNow, WriteFlags,
 };
 use parking_lot::Mutex;
+use redirector_base::worker;
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::{UnmountFlags, unmount};
 
@@ -54,7 +55,7 @@ impl Mount {
         config.n_threads = Some(THREADS);
         let directory = Directory { files, listings: Mutex::default(), last_listing: AtomicU64::new(0) };
         let session = Session::new(directory, path, &config)?;
-        thread::Builder::new().name("fuse".to_owned()).spawn(move || {
+        worker::spawn("fuse", move || {
             if let Err(error) = session.run() {
                 tracing::error!(%error, "the replicated directory has failed");
             }

@@ -25,11 +25,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, mpsc};
-use std::thread;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use redirector_base::clock::Time;
+use redirector_base::worker;
 use rustix::io::Errno;
 use store::{Status, Store};
 use sync::SyncRequest;
@@ -124,8 +124,8 @@ impl Files {
 
         let weak = Arc::downgrade(&files);
         let upkeep = Upkeep::new(&files, storage);
-        thread::Builder::new().name("sync".to_owned()).spawn(move || sync::serve(&weak, &requests))?;
-        thread::Builder::new().name("upkeep".to_owned()).spawn(move || upkeep.run())?;
+        worker::spawn("sync", move || sync::serve(&weak, &requests))?;
+        worker::spawn("upkeep", move || upkeep.run())?;
         Ok(files)
     }
 

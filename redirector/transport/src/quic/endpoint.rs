@@ -6,16 +6,17 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use std::time::{Duration, SystemTime};
-use std::{fmt, io, thread};
+use std::{fmt, io};
 
 use parking_lot::{Mutex, RwLock};
 use quinn::{Connection, Endpoint, EndpointConfig, Runtime as _, TokioRuntime};
 use redirector_base::node::{NodeId, name};
+use redirector_base::worker;
 use redirector_config::{ClusterConfig, ConfigVersion};
 use redirector_policy::access::{KeyHash, MemberKeys, PeerRole};
 use redirector_policy::version::SupportedVersions;
 use socket2::{Domain, Socket, Type};
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::Handle;
 use tokio::sync::{broadcast, mpsc, oneshot};
 use tokio::time::timeout;
 
@@ -88,7 +89,7 @@ pub fn start(
     let failed = |source| StartError::Socket { port, source };
     let socket = bind(port).map_err(failed)?;
     let port = socket.local_addr().map_err(failed)?.port();
-    let runtime = Builder::new_current_thread().enable_all().build().map_err(StartError::Thread)?;
+    let runtime = worker::runtime().map_err(StartError::Thread)?;
     let handle = runtime.handle().clone();
     // The endpoint starts its tasks in the current runtime.
     let entered = handle.enter();
@@ -130,7 +131,7 @@ pub fn start(
             let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
         });
     };
-    thread::Builder::new().name("transport".to_owned()).spawn(run).map_err(StartError::Thread)?;
+    worker::spawn("transport", run).map_err(StartError::Thread)?;
     drop(entered);
     let transport = Transport { _end: Arc::new(End { shared: shared.clone(), _thread }), shared };
     transport.set_members(members);

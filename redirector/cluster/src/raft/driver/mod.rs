@@ -23,6 +23,7 @@ use redirector_base::breaker::Breaker;
 use redirector_base::clock::Time;
 use redirector_base::node::{NodeId, name};
 use redirector_base::waker::{ThreadWaker, WakingSender};
+use redirector_base::worker;
 use redirector_policy::access::{PeerRole, Permission, author};
 use redirector_policy::codec;
 use redirector_policy::codec::Kind;
@@ -142,7 +143,7 @@ pub fn start(
         ended: None,
     };
     let calls = WakingSender::new(calls, waker.clone());
-    std::thread::Builder::new().name("consensus".to_owned()).spawn(move || thread.run(&waiting, &waker))?;
+    worker::spawn("consensus", move || thread.run(&waiting, &waker))?;
     let first = Arc::new(Mutex::new(Some(first)));
     let handle = Handle { calls, transport, cluster, state, overview, events, progress, first };
     if let (Some(inbox), Some(transport)) = (inbox, &handle.transport) {

@@ -6,7 +6,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path as FilePath, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use aya::maps::{Array, MapData};
@@ -14,6 +13,7 @@ use parking_lot::Mutex;
 use redirector_base::clock::{Time, sleep_until};
 use redirector_base::net::packet_socket::PacketSocket;
 use redirector_base::net::reserved_port::ReservedPorts;
+use redirector_base::worker::{StopFlag, Worker};
 use redirector_config::L4CheckTiming;
 use redirector_dataplane::desired::checks::{CheckedHost, CheckedService, L4Checks};
 use redirector_dataplane::maps;
@@ -60,16 +60,15 @@ pub(crate) struct L4Checker {
 }
 
 struct Running {
+    _worker: Worker,
     shared: Arc<Shared>,
     secret: Secret,
-    handle: Option<JoinHandle<()>>,
 }
 
 #[derive(Default)]
 struct Shared {
     /// The new plan, until the thread takes it.
     plan: Mutex<Option<Plan>>,
-    stop: AtomicBool,
     is_link_lossy: AtomicBool,
     symptoms: Symptoms,
     snat: OnceLock<SnatChecks>,
@@ -150,18 +149,8 @@ impl Running {
             first_host: 0,
             dropped_at: None,
         };
-        let handle = thread::Builder::new().name("l4-checks".to_owned()).spawn(move || work.run())?;
-        Ok(Self { shared, secret, handle: Some(handle) })
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        self.shared.stop.store(true, Ordering::Relaxed);
-        if let Some(handle) = self.handle.take() {
-            // The thread ends within a round. If it panicked, the panic is already logged.
-            let _ = handle.join();
-        }
+        let worker = Worker::spawn("l4-checks", move |stop| work.run(stop))?;
+        Ok(Self { _worker: worker, shared, secret })
     }
 }
 
@@ -184,9 +173,9 @@ struct Work {
 }
 
 impl Work {
-    fn run(&mut self) {
+    fn run(&mut self, stop: &StopFlag) {
         let mut due = Time::now();
-        while !self.shared.stop.load(Ordering::Relaxed) {
+        while !stop.is_set() {
             sleep_until(due.as_nanos());
             self.take_plan();
             // With the real time, a request would often miss its round by some microseconds.

@@ -1,12 +1,11 @@
 //! A network namespace for the sockets of probes. It has no name, and ends with this process.
 
 use std::fs::{self, File};
+use std::io;
 use std::net::IpAddr;
-use std::{io, thread};
 
 use redirector_base::namespace::{create_network, enter_network};
-use redirector_base::{net, netlink};
-use tokio::runtime::Builder;
+use redirector_base::{net, netlink, worker};
 
 use super::StartError;
 
@@ -30,7 +29,7 @@ impl Namespace {
     pub(super) fn create() -> Result<(Self, File), StartError> {
         let host = File::open(CURRENT).map_err(StartError::Namespace)?;
         // A thread of its own, because it stays in the namespace.
-        let created = in_new_thread(|| -> Result<_, StartError> {
+        let created = worker::in_new_thread(|| -> Result<_, StartError> {
             create_network().map_err(StartError::Namespace)?;
             // Each probe leaves a closed connection. If it kept its port for a minute, ports would run out.
             fs::write("/proc/sys/net/ipv4/tcp_max_tw_buckets", "0").map_err(StartError::Namespace)?;
@@ -45,7 +44,7 @@ impl Namespace {
 
     /// Adds an address. Responses to it reach the namespace's sockets.
     pub(super) fn add_address(&self, address: IpAddr) -> Result<(), StartError> {
-        in_new_thread(|| {
+        worker::in_new_thread(|| {
             enter_network(&self.own).map_err(StartError::Namespace)?;
             wait_for(netlink::add_address(self.interface, address))
         })
@@ -66,10 +65,6 @@ impl Namespace {
 
 /// Waits for a request to the kernel, which responds at once.
 fn wait_for(request: impl Future<Output = Result<(), netlink::Error>>) -> Result<(), StartError> {
-    let runtime = Builder::new_current_thread().enable_all().build().map_err(StartError::Namespace)?;
+    let runtime = worker::runtime().map_err(StartError::Namespace)?;
     Ok(runtime.block_on(request)?)
-}
-
-fn in_new_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
-    thread::scope(|scope| scope.spawn(work).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
