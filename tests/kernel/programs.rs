@@ -50,7 +50,7 @@ fn all_programs_load_run_and_stay_within_budget() {
 }
 
 fn check_budget(costs: &Costs) {
-    let budget = budget::budget().expect("the budget is well formed");
+    let budget = budget::budget().expect("the budget is well formed and within its cap");
     assert!(
         costs.keys().eq(budget.keys()),
         "the budget lists other programs; update it with `cargo xtask test --record`"

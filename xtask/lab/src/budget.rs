@@ -3,12 +3,16 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use serde::{Deserialize, Serialize};
 use xtask::{step, user};
 
 /// Embedded, since tests also run in virtual machines without the source tree.
 const BUDGET: &str = include_str!("../../budget.toml");
+
+/// Most verified instructions that the budget may allow a program. Without a cap, the budget follows the code until a
+/// kernel rejects the program at its limit of one million.
+const VERIFIED_INSTRUCTIONS_MAX: u32 = 400_000;
 
 /// If this is set, tests do not compare costs with the budget: `--record` is about to replace it.
 pub const RECORD_ENV: &str = "REDIRECTOR_RECORD_BUDGET";
@@ -29,26 +33,50 @@ pub type Costs = BTreeMap<String, Cost>;
 /// Returns the budget of the time when this program was built.
 ///
 /// # Errors
-/// `xtask/budget.toml` was malformed at build time.
+/// `xtask/budget.toml` was malformed at build time, or above the cap on verified instructions.
 pub fn budget() -> Result<Costs> {
-    toml::from_str(BUDGET).context("read xtask/budget.toml")
+    parse(BUDGET).context("read xtask/budget.toml")
+}
+
+fn parse(text: &str) -> Result<Costs> {
+    let budget: Costs = toml::from_str(text)?;
+    check_cap(&budget)?;
+    Ok(budget)
 }
 
 /// Writes these costs as the new budget, plus an eighth for verified instructions, since untested kernels count
 /// differently.
 ///
 /// # Errors
-/// `xtask/budget.toml` cannot be written.
+/// The budget would be above the cap on verified instructions, or `xtask/budget.toml` cannot be written.
 pub fn record(costs: &Costs) -> Result<()> {
-    let with_margin = |instructions: u32| (instructions + instructions / 8).next_multiple_of(100);
-    let budget = costs
-        .iter()
-        .map(|(name, cost)| (name, Cost { verified_instructions: with_margin(cost.verified_instructions), ..*cost }));
-    let text = toml::to_string(&budget.collect::<BTreeMap<_, _>>()).context("write the budget as TOML")?;
+    let text = toml::to_string(&budget_for(costs)?).context("write the budget as TOML")?;
     let path = step::workspace().join("xtask/budget.toml");
     let text =
         format!("# What each BPF program may cost on any kernel; written by `cargo xtask test --record`.\n\n{text}");
     user::write(&path, &text)
+}
+
+fn budget_for(costs: &Costs) -> Result<Costs> {
+    let mut budget = costs.clone();
+    for cost in budget.values_mut() {
+        let measured = cost.verified_instructions;
+        cost.verified_instructions = (measured + measured / 8).next_multiple_of(100);
+    }
+    check_cap(&budget)?;
+    Ok(budget)
+}
+
+fn check_cap(budget: &Costs) -> Result<()> {
+    for (program, cost) in budget {
+        let instructions = cost.verified_instructions;
+        ensure!(
+            instructions <= VERIFIED_INSTRUCTIONS_MAX,
+            "the budget of {program}, {instructions} verified instructions with its margin, is above the fixed cap \
+             of {VERIFIED_INSTRUCTIONS_MAX}: simplify the program, or move a part of it behind a tail call"
+        );
+    }
+    Ok(())
 }
 
 impl Cost {
@@ -80,6 +108,21 @@ impl Cost {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn budget_above_the_cap_is_neither_recorded_nor_read() {
+        let costs = |verified_instructions| {
+            Costs::from([("redirector_slow".to_owned(), Cost { stack_bytes: 448, verified_instructions })])
+        };
+        assert_eq!(budget_for(&costs(355_500)).unwrap(), costs(400_000));
+        let error = budget_for(&costs(355_600)).unwrap_err().to_string();
+        assert!(error.contains("redirector_slow, 400100") && error.contains("cap of 400000"), "{error}");
+
+        let file = |instructions| toml::to_string(&costs(instructions)).unwrap();
+        assert_eq!(parse(&file(400_000)).unwrap(), costs(400_000));
+        assert!(parse(&file(400_001)).is_err());
+        budget().unwrap();
+    }
 
     #[test]
     fn cost_line_is_parsed_and_other_lines_are_ignored() {
