@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use redirector_base::clock::Time;
+use redirector_base::error::with_causes;
 use redirector_base::event_log::Kind;
 use redirector_base::moment::Moment;
 use redirector_base::node::name;
@@ -326,5 +327,5 @@ fn not_applied(error: ApplyError) -> AgentResponse {
         ApplyError::Consensus(_) | ApplyError::Disk(_) | ApplyError::Maps(_) | ApplyError::Netlink(_) => true,
         _ => false,
     };
-    AgentResponse::Rejected { reason: format!("{:#}", anyhow::Error::new(error)), present, is_unsure, is_temporary }
+    AgentResponse::Rejected { reason: with_causes(&error), present, is_unsure, is_temporary }
 }

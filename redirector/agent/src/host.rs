@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use redirector_base::breaker::{Breaker, BreakerState, Breakers};
 use redirector_base::clock::Time;
+use redirector_base::error::with_causes;
 use redirector_base::netlink::Received;
 use redirector_cluster::peers::SelfReport;
 use redirector_config::{Config, HealthConfig};
@@ -127,7 +128,7 @@ impl HostHealth {
         let time = Time::now();
         let queue = messaging.and_then(PeerMessaging::queue).unwrap_or_default();
         if let Err(error) = self.load_shedder.observe(config, &mut data_plane.maps, queue, time) {
-            tracing::error!("cannot update the shed level: {:#}", anyhow::Error::new(error));
+            tracing::error!("cannot update the shed level: {}", with_causes(&error));
         }
         self.rates.update(&data_plane.maps, self.load_shedder.load());
         if self.ticked_at != Time::ZERO {

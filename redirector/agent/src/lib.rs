@@ -68,6 +68,7 @@ use reconcile::configuration::{Finished, Prepared};
 use reconcile::installer::DataPlane;
 use reconcile::{Part, Parts};
 use redirector_base::clock::Time;
+use redirector_base::error::with_causes;
 use redirector_base::netlink;
 use redirector_config::ConfigVersion;
 use redirector_dataplane::maps::peers::LivenessTables as _;
@@ -293,7 +294,7 @@ impl Agent {
             && let Err(error) =
                 consensus.reconciler.set_old_flows(&scan, &self.data_plane.maps, &self.data_plane.desired)
         {
-            tracing::error!("cannot check migrating Maglev entries for old flows: {:#}", anyhow::Error::new(error));
+            tracing::error!("cannot check migrating Maglev entries for old flows: {}", with_causes(&error));
         }
         self.backends.handle_scan(&scan, Time::now());
         if self.data_plane.collect_garbage(&scan) {
@@ -316,8 +317,7 @@ impl Agent {
     /// Stops load shedding, BFD, consensus and the connections to peers.
     async fn end(&mut self) {
         if let Err(error) = self.host.load_shedder.restore_minimum(&self.config.running, &mut self.data_plane.maps) {
-            let error = anyhow::Error::new(error);
-            tracing::error!("cannot reset the shed level, the kernel timer will do it: {error:#}");
+            tracing::error!("cannot reset the shed level, the kernel timer will do it: {}", with_causes(&error));
         }
         self.cluster.end().await;
     }

@@ -10,6 +10,7 @@ pub mod boot;
 pub mod bpf;
 pub mod breaker;
 pub mod clock;
+pub mod error;
 pub mod event_log;
 pub mod file;
 pub mod kill_timer;

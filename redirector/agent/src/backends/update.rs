@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use redirector_base::clock::Time;
+use redirector_base::error::with_causes;
 use redirector_base::node::NodeId;
 use redirector_config::Config;
 use redirector_dataplane::maps::committed;
@@ -50,7 +51,7 @@ impl Agent {
         if late.any(|id| controller.detector().peers().get(&id).is_some_and(is_back))
             && let Err(error) = committed::expect_old_flows(&mut self.data_plane.maps, &self.data_plane.desired)
         {
-            tracing::error!("cannot keep the UDP flows of a late peer: {:#}", anyhow::Error::new(error));
+            tracing::error!("cannot keep the UDP flows of a late peer: {}", with_causes(&error));
         }
     }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use redirector_base::clock::Time;
+use redirector_base::error::with_causes;
 use redirector_base::event_log::Kind;
 use redirector_config::{ConfigVersion, EditAction, ObjectEdit, ObjectKind};
 use redirector_policy::raft_status::Role;
@@ -45,7 +46,7 @@ impl Agent {
                     event_log.note(Kind::Service, None, what);
                 }
                 Err(error) => {
-                    tracing::error!(service, "cannot abort the canary, will retry: {:#}", anyhow::Error::new(error));
+                    tracing::error!(service, "cannot abort the canary, will retry: {}", with_causes(&error));
                 }
             }
         });

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use redirector_base::error::with_causes;
 use redirector_base::netlink;
 use redirector_cluster::raft::driver::ProposeError;
 use redirector_cluster::raft::node::BootstrapError;
@@ -58,8 +59,10 @@ impl Change {
         match applied {
             Ok(applied) => tracing::info!(version = %applied.version, changes = applied.changes.len(), "{what}"),
             Err(error) => {
-                let error = anyhow::Error::new(error);
-                tracing::error!("the change is not applied, keeping the running configuration: {error:#}");
+                tracing::error!(
+                    "the change is not applied, keeping the running configuration: {}",
+                    with_causes(&error)
+                );
             }
         }
     }

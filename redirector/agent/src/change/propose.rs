@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use redirector_base::error::with_causes;
 use redirector_base::netlink;
 use redirector_cluster::raft::driver::ProposeError;
 use redirector_cluster::raft::node::{BootstrapError, ProposalError};
@@ -236,7 +237,7 @@ impl Agent {
         let mut response = self.config_response();
         if let ConfigRequest::Check { base, change, force } = &request {
             let checked = self.check_for_peer(*base, change, *force).await;
-            response.problem = checked.err().map(|error| format!("{:#}", anyhow::Error::new(error)));
+            response.problem = checked.err().map(|error| with_causes(&error));
         }
         caller.responder(&request).send(&response);
     }
@@ -276,16 +277,17 @@ impl Agent {
                             tracing::info!(%version, "the running configuration is committed again")
                         }
                         Err(error) => {
-                            let error = anyhow::Error::new(error);
-                            tracing::error!("cannot commit the running configuration, will retry: {error:#}");
+                            tracing::error!(
+                                "cannot commit the running configuration, will retry: {}",
+                                with_causes(&error)
+                            );
                         }
                     }
                 });
             }
             Ok(Change::Done(_)) => self.config.lost = None,
             Err(error) => {
-                let error = anyhow::Error::new(error);
-                tracing::error!("cannot propose the running configuration: {error:#}");
+                tracing::error!("cannot propose the running configuration: {}", with_causes(&error));
                 self.config.lost = None;
             }
         }

@@ -1,6 +1,7 @@
 //! Returns from versions that nobody has confirmed in time. `confirm.rs` decides when.
 
 use redirector_base::clock::Time;
+use redirector_base::error::with_causes;
 use redirector_policy::raft_status::Role;
 
 use super::confirm::Step;
@@ -37,10 +38,10 @@ impl Agent {
             match next.and_then(|next| self.change(&next, &before.content.text, Some(version), removals, NOT_CONFIRMED))
             {
                 Ok(change) => drop(tokio::spawn(change.log("the unconfirmed version is undone"))),
-                Err(error) => tracing::error!("cannot propose it: {:#}", anyhow::Error::new(error)),
+                Err(error) => tracing::error!("cannot propose it: {}", with_causes(&error)),
             }
         } else if let Err(error) = self.return_alone(before).await {
-            tracing::error!("cannot apply it: {:#}", anyhow::Error::new(error));
+            tracing::error!("cannot apply it: {}", with_causes(&error));
         }
     }
 

@@ -14,6 +14,7 @@ use std::time::Duration;
 pub(super) use lookup::is_srv;
 use lookup::{DnsAnswer, LookupError};
 use redirector_base::clock::Time;
+use redirector_base::error::with_causes;
 use redirector_config::{BackendConfig, Config, ConfigVersion, DnsRecord, PoolConfig, ResolvedBackends};
 use redirector_policy::raft_status::Role;
 use tokio::task::JoinSet;
@@ -194,6 +195,6 @@ impl Agent {
         }
         let next = committed.updated(answers, &self.config.running.pools).add_to(&self.config.running);
         let checked = self.data_plane.check(&next, self.config.key).await;
-        checked.map_err(|error| format!("{:#}", anyhow::Error::new(error)))
+        checked.map_err(|error| with_causes(&error))
     }
 }

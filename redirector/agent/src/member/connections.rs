@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use redirector_base::error::with_causes;
 use redirector_base::netlink;
 use redirector_base::node::NodeId;
 use redirector_base::signals::{ProcessSignal, ProcessSignals};
@@ -112,7 +113,7 @@ impl PeerMessaging {
         let is_alone = config.members.len() < 2 && !config.accepts_joins();
         let replication = if config.replication.enabled && !is_alone {
             flow_sync::start(directory, transport.clone(), inboxes.flows)
-                .map_err(|error| tracing::error!("cannot start flow replication: {:#}", anyhow::Error::new(error)))
+                .map_err(|error| tracing::error!("cannot start flow replication: {}", with_causes(&error)))
                 .ok()
         } else {
             None

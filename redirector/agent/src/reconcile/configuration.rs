@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use redirector_base::clock::Time;
+use redirector_base::error::with_causes;
 use redirector_base::event_log::Kind;
 use redirector_base::netlink;
 use redirector_cluster::raft::node::BootstrapError;
@@ -237,7 +238,7 @@ impl Agent {
             match timeout(BOOTSTRAP_TIMEOUT, bootstrap).await {
                 Ok(Ok(()) | Err(BootstrapError::Begun)) => {}
                 Ok(Err(error)) => {
-                    tracing::error!("no backend can be taken out yet, will retry: {:#}", anyhow::Error::new(error));
+                    tracing::error!("no backend can be taken out yet, will retry: {}", with_causes(&error));
                 }
                 Err(_) => tracing::error!("no backend can be taken out yet: the disk does not respond"),
             }
@@ -262,7 +263,7 @@ impl Agent {
             Ok(Finished::Committed(prepared)) => self.prepared = Some(prepared),
             Ok(Finished::Returned(prepared)) => {
                 if let Err(error) = self.finish_return(*prepared).await {
-                    tracing::error!("cannot apply the previous version: {:#}", anyhow::Error::new(error));
+                    tracing::error!("cannot apply the previous version: {}", with_causes(&error));
                 }
             }
         }

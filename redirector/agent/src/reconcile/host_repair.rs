@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use redirector_base::clock::Time;
+use redirector_base::error::with_causes;
 
 use crate::Agent;
 
@@ -33,7 +34,7 @@ impl HostRepair {
         let result = node.data_plane.restore_local_vips();
         let was_failing = std::mem::replace(&mut self.is_failing, result.is_err());
         if !was_failing && let Err(error) = result {
-            tracing::error!("cannot restore the VIPs of this host, will retry: {:#}", anyhow::Error::new(error));
+            tracing::error!("cannot restore the VIPs of this host, will retry: {}", with_causes(&error));
         }
         node.data_plane.keep_local_clients().await;
         if let Some(vips) = &mut node.vips {

@@ -10,6 +10,7 @@ use anyhow::{Context as _, Result};
 use parking_lot::Mutex;
 use redirector_base::bpf::link::Mode;
 use redirector_base::clock::Time;
+use redirector_base::error::with_causes;
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::netlink;
 use redirector_base::netlink::Neighbour;
@@ -373,7 +374,7 @@ impl DataPlane {
             self.end_fenced_connections(before);
         }
         if let Err(error) = result {
-            tracing::error!("cannot write the states of backends, will retry: {:#}", anyhow::Error::new(error));
+            tracing::error!("cannot write the states of backends, will retry: {}", with_causes(&error));
         }
     }
 
@@ -610,7 +611,7 @@ impl DataPlane {
         match install::collect_garbage(&mut self.maps, &mut self.desired, scan) {
             Ok(GcStats { deleted: 0, released: 0 }) => {}
             Ok(done) => tracing::debug!(flows = done.deleted, ids = done.released, "garbage collected"),
-            Err(error) => tracing::error!("garbage collection failed, will retry: {:#}", anyhow::Error::new(error)),
+            Err(error) => tracing::error!("garbage collection failed, will retry: {}", with_causes(&error)),
         }
         self.desired.watched.len() < checked
     }

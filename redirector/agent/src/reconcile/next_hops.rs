@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use redirector_base::clock::Time;
+use redirector_base::error::with_causes;
 use redirector_base::netlink;
 use redirector_base::netlink::{Kept, Neighbour, NeighbourState};
 use redirector_config::Config;
@@ -184,8 +185,7 @@ fn take_over_all(maps: &mut Maps, hops: &BTreeMap<u32, &NextHop>, neighbours: &[
     for (&id, hop) in hops {
         let Some(word) = words.get(&(hop.interface, hop.address)) else { continue };
         if let Err(error) = install::set_neighbour(maps, id, *word, hop.peer) {
-            let error = anyhow::Error::new(error);
-            tracing::error!("cannot write the MAC address of {}: {error:#}", hop.address);
+            tracing::error!("cannot write the MAC address of {}: {}", hop.address, with_causes(&error));
         }
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use redirector_base::clock::Time;
+use redirector_base::error::with_causes;
 use redirector_base::node::{self, NodeId};
 use redirector_dataplane::maps::install;
 use redirector_dataplane::maps::peers::LivenessTables as _;
@@ -94,7 +95,7 @@ impl Node for Agent {
         // The maps keep a backend that a configuration loses, so this repeats what the other nodes went through.
         for config in [complete, running.into_owned()] {
             if let Err(error) = self.install_variant(&config, state).await {
-                tracing::error!("cannot serve the flows of removed backends: {:#}", anyhow::Error::new(error));
+                tracing::error!("cannot serve the flows of removed backends: {}", with_causes(&error));
             }
         }
         true
@@ -122,8 +123,7 @@ impl Node for Agent {
         match self.install_for_changed_interfaces().await {
             Ok(has_changed) => has_changed,
             Err(error) => {
-                let error = anyhow::Error::new(error);
-                tracing::error!("cannot use the changed interfaces of this host, will retry: {error:#}");
+                tracing::error!("cannot use the changed interfaces of this host, will retry: {}", with_causes(&error));
                 false
             }
         }
@@ -183,7 +183,7 @@ impl Agent {
     fn use_names(&mut self, names: &BTreeMap<NodeId, String>) {
         let DataPlane { maps, desired, .. } = &mut self.data_plane;
         if let Err(error) = install::node_names(maps, &mut desired.registry, names) {
-            tracing::error!("cannot write the names of nodes: {:#}", anyhow::Error::new(error));
+            tracing::error!("cannot write the names of nodes: {}", with_causes(&error));
         }
         node::set_names(names);
     }

@@ -13,6 +13,7 @@ pub use handle::Handle;
 use parking_lot::Mutex;
 use redirector_base::breaker;
 use redirector_base::clock::Time;
+use redirector_base::error::with_causes;
 use redirector_base::moment::Moment;
 use redirector_base::node::NodeId;
 use redirector_config::{ConfigVersion, ObjectEdit};
@@ -383,7 +384,7 @@ pub(super) fn unavailable(reason: &str) -> AgentResponse {
 }
 
 pub(super) fn wrong(error: impl std::error::Error + Send + Sync + 'static) -> AgentResponse {
-    rejected(format!("{:#}", anyhow::Error::new(error)))
+    rejected(with_causes(&error))
 }
 
 /// Takes the response to a request.

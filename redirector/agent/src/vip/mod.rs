@@ -44,6 +44,7 @@ use floating::{FloatingSettings, LocalChecks, LocalGroup};
 pub use held_vips::held;
 pub(crate) use held_vips::note_restart;
 use redirector_base::breaker::{Breaker, Breakers, Policy};
+use redirector_base::error::with_causes;
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::net::arp_nd::packet::Mac;
 use redirector_base::netlink::AttachedMode;
@@ -223,7 +224,7 @@ impl Vips {
         }
         let result = host_setup::keep_multicast_groups(&settings.pins, &groups);
         if let (false, Err(error)) = (std::mem::replace(&mut self.lacks_groups, result.is_err()), result) {
-            tracing::warn!("cannot join the multicast groups of VIPs, will retry: {:#}", anyhow::Error::new(error));
+            tracing::warn!("cannot join the multicast groups of VIPs, will retry: {}", with_causes(&error));
         }
     }
 
@@ -261,7 +262,7 @@ impl Vips {
         match held {
             Ok((0, 0)) => {}
             Ok((added, removed)) => tracing::info!(added, removed, "routes to VIPs changed"),
-            Err(error) => return tracing::error!("cannot update the routes to VIPs: {:#}", anyhow::Error::new(error)),
+            Err(error) => return tracing::error!("cannot update the routes to VIPs: {}", with_causes(&error)),
         }
         self.announces = any;
     }

@@ -13,6 +13,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use redirector_base::clock::{Time, timespec};
+use redirector_base::error::with_causes;
 use redirector_base::event_log::EventLog;
 use redirector_base::net::arp_nd::socket::Segment;
 use redirector_base::node::NodeId;
@@ -406,7 +407,7 @@ impl VipThread {
 
     fn apply(&mut self, what: &str, vip: IpAddr, act: fn(&mut Self, IpAddr) -> Result<(), MapsError>) {
         if let Err(error) = act(self, vip) {
-            tracing::error!("cannot {what} VIP {vip}: {:#}", anyhow::Error::new(error));
+            tracing::error!("cannot {what} VIP {vip}: {}", with_causes(&error));
         }
     }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use aya::maps::{Array, MapData};
 use parking_lot::{Mutex, RwLock};
+use redirector_base::error::with_causes;
 use redirector_dataplane::desired::ids::Registry;
 use redirector_dataplane::flows::FlowTables;
 use redirector_dataplane::maps::{MapsError, open_array, open_registry, read};
@@ -78,10 +79,7 @@ impl Shared {
         match look_up(&self.directory) {
             Ok((known, _)) => *self.known.write() = Arc::new(known),
             Err(error) => {
-                tracing::error!(
-                    "cannot read names and idle flow_timeouts from the maps: {:#}",
-                    anyhow::Error::new(error)
-                );
+                tracing::error!("cannot read names and idle flow_timeouts from the maps: {}", with_causes(&error));
             }
         }
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::Result;
 use parking_lot::Mutex;
 use redirector_base::clock::now;
+use redirector_base::error::with_causes;
 use redirector_base::worker;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::flow::WAYS;
@@ -112,7 +113,7 @@ fn run(maps: &Arc<Maps>, shared: &Weak<Mutex<Shared>>, last: &LastScan) {
                 }
             }
             Some(Err(error)) => {
-                tracing::error!("cannot scan the flow tables, will retry: {:#}", anyhow::Error::new(error));
+                tracing::error!("cannot scan the flow tables, will retry: {}", with_causes(&error));
             }
         }
     }

@@ -16,6 +16,7 @@ use std::{fs, io};
 use aya::programs::{ProgramFd, ProgramInfo, Xdp, loaded_programs};
 use aya_obj::programs::XdpAttachType;
 use redirector_base::bpf::link::{Link, Mode, passing_program};
+use redirector_base::error::with_causes;
 use redirector_base::netlink;
 use redirector_base::netlink::AttachedMode;
 use redirector_config::XdpMode;
@@ -396,8 +397,7 @@ pub fn unload(all: &Path) -> Result<Option<Vec<Restored>>, LoadError> {
         links.iter().try_for_each(|pin| detach(pin))?;
         restored.extend(restore_offloads(&version, |_| true));
         if let Err(error) = host_setup::undo(&version) {
-            let error = anyhow::Error::new(error);
-            tracing::warn!("VIPs or ARP settings may remain, check `ip address show lo`: {error:#}");
+            tracing::warn!("VIPs or ARP settings may remain, check `ip address show lo`: {}", with_causes(&error));
         }
         others.iter().try_for_each(|pin| remove(pin))?;
         remove(&version)?;

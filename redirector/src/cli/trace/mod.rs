@@ -16,6 +16,7 @@ use capture::Capture;
 use filter::{AddressFilter, Filter};
 use record::TraceRecord;
 use records::Records;
+use redirector_base::error::with_causes;
 use redirector_base::signals::ProcessSignals;
 use redirector_dataplane::maps::{Maps, MapsError, read, written};
 use redirector_dataplane::program::load;
@@ -145,7 +146,7 @@ impl TraceFlag {
 impl Drop for TraceFlag {
     fn drop(&mut self) {
         if let Err(error) = self.set(false) {
-            eprintln!("redirector: cannot stop tracing: {:#}", anyhow::Error::new(error));
+            eprintln!("redirector: cannot stop tracing: {}", with_causes(&error));
         }
     }
 }

@@ -6,6 +6,7 @@ mod rules;
 use std::collections::BTreeMap;
 
 use redirector_base::clock::Time;
+use redirector_base::error::with_causes;
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::node::{NodeId, name};
 use redirector_dataplane::desired::DesiredTables;
@@ -71,7 +72,7 @@ impl AuditLoop {
         let local_status = liveness.maps.local_status();
         let mut result = match self.audit.check(reconciler, desired, maps) {
             Ok(result) => result,
-            Err(error) => return tracing::error!("cannot read the tables: {:#}", anyhow::Error::new(error)),
+            Err(error) => return tracing::error!("cannot read the tables: {}", with_causes(&error)),
         };
         if !result.wrong.is_empty() {
             for what in &result.wrong {
@@ -85,7 +86,7 @@ impl AuditLoop {
             let checked = repaired.and_then(|()| self.audit.check(reconciler, desired, maps));
             result = match checked {
                 Ok(result) => result,
-                Err(error) => return tracing::error!("cannot repair the tables: {:#}", anyhow::Error::new(error)),
+                Err(error) => return tracing::error!("cannot repair the tables: {}", with_causes(&error)),
             };
             if result.wrong.is_empty() {
                 event_log.note(Kind::Repair, None, "the maps were rewritten from the committed state")

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use redirector_base::clock::Time;
+use redirector_base::error::with_causes;
 use redirector_base::netlink::subnet::SubnetAddress;
 use redirector_base::node::NodeId;
 use redirector_config::Prefix;
@@ -196,7 +197,7 @@ impl FloatingHolder {
         }
         self.retry_at = result.is_err().then(|| now + HOST_RETRY);
         if let Err(error) = result {
-            tracing::error!("this node cannot hold floating VIPs, will retry: {:#}", anyhow::Error::new(error));
+            tracing::error!("this node cannot hold floating VIPs, will retry: {}", with_causes(&error));
         }
     }
 }

@@ -20,6 +20,7 @@ use std::sync::Arc;
 pub(super) use holder::FloatingHolder;
 use last_resort::LastResorts;
 use redirector_base::breaker::Breakers;
+use redirector_base::error::with_causes;
 use redirector_base::net;
 use redirector_base::netlink::subnet::SubnetAddress;
 use redirector_config::{Config, Prefix, VipConfig};
@@ -189,7 +190,7 @@ impl LocalChecks {
         };
         let results = self.prober.configure(vips.iter().filter_map(target).collect(), &self.breakers);
         let results = results.unwrap_or_else(|error| {
-            tracing::error!("cannot start the local checks of VIPs, will retry: {:#}", anyhow::Error::new(error));
+            tracing::error!("cannot start the local checks of VIPs, will retry: {}", with_causes(&error));
             BTreeMap::new()
         });
         let local = |group: FloatingGroup| {

@@ -17,6 +17,7 @@ use path::{Watch, name, tracked_path};
 use redirector_base::boot::boot_id;
 use redirector_base::breaker::Breakers;
 use redirector_base::clock::Time;
+use redirector_base::error::with_causes;
 use redirector_config::Config;
 use redirector_dataplane::desired::{DesiredTables, PathMonitor};
 use redirector_dataplane::maps::paths::PathMaps;
@@ -426,7 +427,7 @@ impl Paths {
         if sampling != self.rules.sampling {
             self.rules.sampling = sampling;
             if let Err(error) = self.maps.set_monitor_config(&self.rules) {
-                tracing::error!("cannot set the sampling rate of passive checks: {:#}", anyhow::Error::new(error));
+                tracing::error!("cannot set the sampling rate of passive checks: {}", with_causes(&error));
             }
         }
     }

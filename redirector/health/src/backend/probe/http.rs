@@ -9,6 +9,7 @@ use hyper::client::conn::{http1, http2};
 use hyper::header::{CONTENT_TYPE, HOST, USER_AGENT};
 use hyper::{Method, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use redirector_base::error::with_causes;
 use redirector_config::Statuses;
 use redirector_policy::backend::down_cause::CheckFailure;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -211,11 +212,5 @@ fn http_error(error: hyper::Error) -> CheckFailure {
     if error.is_incomplete_message() {
         return CheckFailure::unhealthy("HTTP error: the server closed the connection before the end of the headers");
     }
-    let mut why = error.to_string();
-    let mut source = std::error::Error::source(&error);
-    while let Some(error) = source {
-        why = format!("{why}: {error}");
-        source = error.source();
-    }
-    CheckFailure::unhealthy(format!("HTTP error: {why}"))
+    CheckFailure::unhealthy(format!("HTTP error: {}", with_causes(&error)))
 }
