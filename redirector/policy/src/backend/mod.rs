@@ -9,10 +9,12 @@
 //! [`BackendPolicy::step`] runs all of this from `findings` on. [`record`] has a drawing of a backend's states.
 
 pub mod catalog;
+mod decision;
 pub mod down_cause;
 pub mod drain;
 mod drain_estimate;
 pub mod findings;
+mod input;
 pub mod overlay;
 pub mod path_state;
 mod policy;
@@ -24,4 +26,5 @@ pub mod summary;
 pub mod trust;
 
 pub use catalog::{BackendId, PoolId, ServiceId};
-pub use policy::{BackendPolicy, PolicyInput};
+pub use input::PolicyInput;
+pub use policy::BackendPolicy;

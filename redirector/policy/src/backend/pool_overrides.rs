@@ -20,9 +20,9 @@ use redirector_ebpf::tables::service::SUBSTITUTES;
 use redirector_ebpf::tables::{BackendState, PoolOverride};
 
 use super::catalog::{AdminState, BackendId, Catalog, PoolId, ServiceId, ServiceSpec};
+use super::decision::Decision;
 use super::findings::Findings;
 use super::overlay::Overlay;
-use super::policy::Decision;
 use super::record::{PoolMode, Rotation};
 use crate::maglev;
 use crate::state::{ClusterState, Member};

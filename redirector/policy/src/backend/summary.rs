@@ -7,9 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::catalog::ServiceId;
+use super::decision::Decision;
 use super::findings::Findings;
+use super::input::PolicyInput;
 use super::overlay::Overlay;
-use super::policy::{Decision, PolicyInput};
 use super::record::{BackendPhase, BackendRecord, PoolMode, Rotation};
 use crate::event::Event;
 

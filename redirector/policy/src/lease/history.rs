@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::record::Token;
+use super::token::Token;
 
 /// A history with more gaps joins its oldest ones.
 const GAPS_MAX: usize = 64;

@@ -19,9 +19,11 @@ use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 
 use super::history::Position;
-use super::message::{Renewal, Response, View};
-use super::record::{Change, CopyId, Force, Holder, Step, Successor, Token};
+use super::message::{Renewal, Response};
+use super::record::{Change, CopyId, Force, Holder, Step, Successor};
 use super::recovery::{Condition, Copies, FileState, recoverable};
+use super::token::Token;
+use super::view::View;
 
 /// Time between requests while a decision is due, and the longest one otherwise.
 const HURRY: Duration = Duration::from_millis(10);

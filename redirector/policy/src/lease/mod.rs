@@ -21,11 +21,15 @@ mod record;
 mod recovery;
 #[cfg(test)]
 mod tests;
+mod token;
+mod view;
 mod voter;
 
 pub use history::{History, Origin, Position};
 pub use instance::{Activity, Deadlines, Duty, Follower, Instance, Local};
-pub use message::{Host, Progress, Renewal, Report, Request, Response, View};
-pub use record::{Change, CopyId, Force, GroupRecord, Holder, Refusal, Step, Successor, Token};
+pub use message::{Progress, Renewal, Report, Request, Response};
+pub use record::{Change, CopyId, Force, GroupRecord, Holder, Refusal, Step, Successor};
 pub use recovery::{Condition, Copies, FileState, NoRecovery, recoverable};
+pub use token::Token;
+pub use view::{Host, View};
 pub use voter::Voter;

@@ -7,13 +7,10 @@ use redirector_base::node::{NodeId, name};
 use serde::{Deserialize, Serialize};
 
 use super::history::{Origin, Position};
+use super::token::Token;
 
 /// Voters assume at least this lease. It covers the usual leases also if a group was removed and added again.
 const ASSUMED_LEASE: Duration = Duration::from_secs(3);
-
-/// A fencing token: the log index of a claim. 0: there has been none.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Token(pub u64);
 
 /// Identifies one copy of the application's state. It changes with each start of a supervisor.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,8 +9,8 @@ use redirector_base::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::history::Position;
-use super::message::View;
 use super::record::{CopyId, GroupRecord};
+use super::view::View;
 
 /// Whether the files of a copy are a state that the application has written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

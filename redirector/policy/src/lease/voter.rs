@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
 
-use super::message::{Renewal, View};
-use super::record::Token;
+use super::message::Renewal;
+use super::token::Token;
+use super::view::View;
 
 /// What a voter has promised.
 #[derive(Debug)]

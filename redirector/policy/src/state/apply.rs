@@ -7,9 +7,9 @@ use std::sync::Arc;
 use redirector_base::node::NodeId;
 use redirector_config::{BackendConfig, ConfigVersion, ManagedObjects, Objects, Renames};
 
-use super::command::{ActiveStep, Command, CommandError, ConfigChange, MigrationStep, PoolStep, PreviousPoolUpdate};
-use super::pool::{OneActive, Pool, PoolWeights};
-use super::{ClusterState, Member, PreviousPool, RaftMembership, ServingState, VipMove, slots};
+use super::command::{ActiveStep, Command, ConfigChange, PoolStep, PreviousPoolUpdate};
+use super::pool::{MigrationStep, OneActive, Pool, PoolWeights};
+use super::{ClusterState, CommandError, Member, PreviousPool, RaftMembership, ServingState, VipMove, slots};
 use crate::slots::Ranks;
 use crate::state::LogIndex;
 

@@ -3,16 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use redirector_base::node::{NodeId, name};
+use redirector_base::node::NodeId;
 use redirector_config::{BackendConfig, BundleChanges, ConfigVersion};
 use serde::{Deserialize, Serialize};
 
-use super::pool::{EntrySelection, OneActive};
+use super::pool::{MigrationStep, OneActive};
 use super::{ContentChange, Drill, DrillResult, NewCa, Origin, RolloutProgress, RolloutRequest};
 use crate::access::KeyHash;
 use crate::codec;
 use crate::codec::{FrameError, Kind};
-use crate::lease::{Change, Refusal, Successor};
+use crate::lease::{Change, Successor};
 use crate::slots::Ranks;
 use crate::state::LogIndex;
 use crate::version::{ClusterVersion, SupportedVersions};
@@ -160,70 +160,6 @@ pub struct PoolStep {
     /// Log index of the step before this one.
     pub since: LogIndex,
     pub advance: MigrationStep,
-}
-
-/// The next step of a pool's migration.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum MigrationStep {
-    /// The entries name their new backends.
-    Switch,
-    /// All flows of these entries are on their current backend.
-    Agree(EntrySelection),
-    /// The migration of the entries in the last [`MigrationStep::Agree`] ends.
-    Settle,
-    /// All steps so far become one. No entry changes.
-    Fold,
-}
-
-/// Why a command is invalid and changes nothing.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
-pub enum CommandError {
-    #[error("the active version is {present}, not {expected}: check `redirector apply FILE --dry-run` again")]
-    Version { present: ConfigVersion, expected: ConfigVersion },
-    #[error("another change came first: read the managed objects again")]
-    Revision { present: ConfigVersion },
-    #[error("the change was made for another configuration: try again")]
-    OtherConfig,
-    #[error("{} is not a member of the cluster", name(*.0))]
-    Unknown(NodeId),
-    /// The command is outdated: the node has another incarnation, disk or state now.
-    #[error("the state of {} has changed since this was proposed", name(*.0))]
-    Stale(NodeId),
-    #[error("{} is the last voter: the cluster cannot work without it", name(*.0))]
-    LastVoter(NodeId),
-    #[error("{} is the last node that owns slots: undrain or add another one first", name(*.0))]
-    LastOwner(NodeId),
-    #[error("invalid ranks for the slots from {first} on")]
-    Ranks { first: u32 },
-    #[error("the pool has changed since this was proposed")]
-    Outdated,
-    #[error("pool `{0}` has too many unfinished changes: wait until old flows have ended")]
-    Unsettled(String),
-    #[error("{} is in Raft with another disk, which must be removed first", name(*.0))]
-    AlreadyJoined(NodeId),
-    #[error("{} cannot change between node and witness: remove it by `redirector remove member` first", name(*.0))]
-    OtherKind(NodeId),
-    #[error("{} is a witness and cannot own slots", name(*.0))]
-    Witness(NodeId),
-    #[error("the keys are being replaced: wait until all members have taken each step")]
-    KeyIsChanging,
-    #[error("an upgrade is running: `redirector upgrade follow` shows it, and `redirector upgrade abort` ends it")]
-    Upgrading,
-    #[error("there is no unfinished upgrade: `redirector upgrade` starts one")]
-    NoUpgrade,
-    #[error("{} is being upgraded, and that decides when it drains: wait, or run `redirector upgrade abort`", name(*.0))]
-    BeingUpgraded(NodeId),
-    #[error("another drill has just begun: `redirector status` shows it")]
-    OtherDrill,
-    #[error("there is no group {0:?}: `redirector get groups` lists them")]
-    NoGroup(String),
-    #[error("the group {group:?} has no instance on {node}", group = .0, node = name(*.1))]
-    NoInstance(String, NodeId),
-    #[error(transparent)]
-    Group(#[from] Refusal),
-    #[error("{} supports only {supported}, not cluster version {version}: upgrade it first", name(*node))]
-    UnsupportedVersion { node: NodeId, supported: SupportedVersions, version: ClusterVersion },
 }
 
 impl Command {

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::command::CommandError;
+use super::CommandError;
 use crate::access::KeyHash;
 use crate::state::LogIndex;
 

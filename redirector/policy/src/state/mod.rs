@@ -13,6 +13,7 @@ mod command;
 mod content;
 mod cut;
 mod drill;
+mod error;
 mod groups;
 mod heartbeat_keys;
 mod history;
@@ -32,14 +33,16 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 pub use ca_rotation::{CaRotation, CaStep, NewCa};
-pub use command::{ActiveStep, Command, CommandError, ConfigChange, MigrationStep, PoolStep, PreviousPoolUpdate};
+pub use command::{ActiveStep, Command, ConfigChange, PoolStep, PreviousPoolUpdate};
 pub use content::{Content, ContentChange};
 pub use drill::{Drill, DrillResult};
+pub use error::CommandError;
 pub use heartbeat_keys::{HeartbeatKeys, KeySeed};
 pub use history::{History, Origin};
 pub use log_index::LogIndex;
 pub use pool::{
-    DRAIN_PARTS, EntrySelection, EntrySet, MigrationPhase, OneActive, Pool, PoolChange, PoolWeights, SLOW_START_STEPS,
+    DRAIN_PARTS, EntrySelection, EntrySet, MigrationPhase, MigrationStep, OneActive, Pool, PoolChange, PoolWeights,
+    SLOW_START_STEPS,
 };
 use redirector_base::node::NodeId;
 use redirector_config::{ConfigVersion, ManagedObjects, ResolvedBackends};

@@ -13,7 +13,7 @@ use redirector_config::{BackendConfig, BackendState, ManagedObjects, Objects, Po
 use redirector_ebpf::tables::MaglevEntry;
 use serde::{Deserialize, Serialize};
 
-use super::{CommandError, MigrationStep};
+use super::CommandError;
 use crate::maglev::{Member, TableCache, migration, stable_hash};
 use crate::state::LogIndex;
 use crate::{codec, maglev};
@@ -107,6 +107,19 @@ pub enum EntrySelection {
 /// A set of entries, one bit each.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntrySet(#[serde(with = "codec::packed")] Vec<u8>);
+
+/// The next step of a pool's migration.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MigrationStep {
+    /// The entries name their new backends.
+    Switch,
+    /// All flows of these entries are on their current backend.
+    Agree(EntrySelection),
+    /// The migration of the entries in the last [`MigrationStep::Agree`] ends.
+    Settle,
+    /// All steps so far become one. No entry changes.
+    Fold,
+}
 
 /// State of a pool's migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

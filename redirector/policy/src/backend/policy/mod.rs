@@ -1,17 +1,17 @@
 //! The one function from configuration, committed state, check results and time to what the maps shall hold.
 
-mod decision;
 mod queries;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-pub(super) use decision::Decision;
 use redirector_base::clock::Time;
 use redirector_ebpf::tables::BackendState;
 
 use super::catalog::{AdminState, BackendId, Catalog, ServiceId};
-use super::findings::{CheckHistory, CheckResults, ClusterView, Findings};
+use super::decision::Decision;
+use super::findings::{CheckHistory, Findings};
+use super::input::PolicyInput;
 use super::overlay::Overlay;
 use super::path_state::CheckResult;
 use super::pool_overrides::OverrideTracker;
@@ -19,21 +19,6 @@ use super::record::{BackendRecord, Rotation};
 use super::summary::BackendSummary;
 use crate::planner::{BackendReport, BackendReports, NodeReport};
 use crate::state::{ClusterState, LogIndex};
-
-/// Input of [`BackendPolicy::step`].
-#[derive(Clone, Copy)]
-pub struct PolicyInput<'a> {
-    /// The running configuration. A changed one must be another allocation.
-    pub catalog: &'a Arc<Catalog>,
-    /// `None` until this node has read or received a committed state.
-    pub committed: Option<&'a ClusterState>,
-    /// What the maps hold now.
-    pub installed: &'a Overlay,
-    /// The results of this node's checks.
-    pub checks: &'a CheckResults,
-    /// This node's place in the cluster.
-    pub cluster: ClusterView,
-}
 
 /// This node's rules for its backends.
 ///
@@ -105,7 +90,8 @@ impl BackendPolicy {
         self.overrides.handle_scan(&self.catalog, in_place, is_incomplete, now);
     }
 
-    /// Returns the backends for which [`CheckResults::verified`] matters, in ascending order.
+    /// Returns the backends for which [`CheckResults::verified`](super::findings::CheckResults::verified) matters, in
+    /// ascending order.
     pub fn awaited(&self) -> impl Iterator<Item = BackendId> {
         self.decision.committed_down.union(&self.decision.candidates).copied()
     }
@@ -178,6 +164,7 @@ mod tests {
     use super::*;
     use crate::backend::catalog::{BackendName, BackendSpec, Location, PoolId, PoolRules, PoolSpec};
     use crate::backend::down_cause::DownCause;
+    use crate::backend::findings::{CheckResults, ClusterView};
 
     /// Returns a pool with the backends b1 to b3.
     fn catalog() -> Arc<Catalog> {

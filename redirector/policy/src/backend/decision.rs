@@ -5,27 +5,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use redirector_config::DownAction;
 use redirector_ebpf::tables::BackendState;
 
-use super::PolicyInput;
-use crate::backend::catalog::{AdminState, BackendId, BackendSpec, Catalog, PoolId, PoolSpec};
-use crate::backend::down_cause::DownCause;
-use crate::backend::findings::Findings;
-use crate::backend::pool_verdict::{Backend, PoolDecision, evaluate};
-use crate::backend::record::{BackendRecord, PoolMode, Rotation};
-use crate::backend::trust::Trust;
+use super::catalog::{AdminState, BackendId, BackendSpec, Catalog, PoolId, PoolSpec};
+use super::down_cause::DownCause;
+use super::findings::Findings;
+use super::input::PolicyInput;
+use super::pool_verdict::{Backend, PoolDecision, evaluate};
+use super::record::{BackendRecord, PoolMode, Rotation};
+use super::trust::Trust;
 use crate::state::{ClusterState, Pool};
 
 /// The decision about all backends and pools.
 #[derive(Debug, Default)]
-pub(in crate::backend) struct Decision {
-    pub(in crate::backend) records: BTreeMap<BackendId, BackendRecord>,
+pub(super) struct Decision {
+    pub(super) records: BTreeMap<BackendId, BackendRecord>,
     /// The pools with too few healthy backends.
-    pub(in crate::backend) pool_modes: BTreeMap<PoolId, PoolMode>,
+    pub(super) pool_modes: BTreeMap<PoolId, PoolMode>,
     /// Pools whose Maglev tables name backends that are down, and cannot change without a quorum.
-    pub(in crate::backend) frozen_pools: BTreeSet<PoolId>,
+    pub(super) frozen_pools: BTreeSet<PoolId>,
     /// Backends that are out in the committed state. Each needs a good check to come back.
-    pub(in crate::backend) committed_down: BTreeSet<BackendId>,
+    pub(super) committed_down: BTreeSet<BackendId>,
     /// Backends that the leader uses only after a good check: added ones, and those of pools with `one_active`.
-    pub(in crate::backend) candidates: BTreeSet<BackendId>,
+    pub(super) candidates: BTreeSet<BackendId>,
 }
 
 /// Which backends of a pool are down.

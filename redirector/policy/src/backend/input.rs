@@ -1,0 +1,23 @@
+//! All that the backend policy reads in one step.
+
+use std::sync::Arc;
+
+use super::catalog::Catalog;
+use super::findings::{CheckResults, ClusterView};
+use super::overlay::Overlay;
+use crate::state::ClusterState;
+
+/// Input of [`BackendPolicy::step`](super::BackendPolicy::step).
+#[derive(Clone, Copy)]
+pub struct PolicyInput<'a> {
+    /// The running configuration. A changed one must be another allocation.
+    pub catalog: &'a Arc<Catalog>,
+    /// `None` until this node has read or received a committed state.
+    pub committed: Option<&'a ClusterState>,
+    /// What the maps hold now.
+    pub installed: &'a Overlay,
+    /// The results of this node's checks.
+    pub checks: &'a CheckResults,
+    /// This node's place in the cluster.
+    pub cluster: ClusterView,
+}

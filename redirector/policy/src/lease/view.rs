@@ -1,0 +1,38 @@
+//! The part of the committed state that voters send to an instance. Its layout is frozen as that of all messages is.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use redirector_base::node::NodeId;
+use serde::{Deserialize, Serialize};
+
+use super::record::GroupRecord;
+
+/// What an instance needs from the committed state.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct View {
+    /// The group's record.
+    pub record: GroupRecord,
+    /// Length of the lease.
+    pub lease: Duration,
+    /// UDP port at which its supervisors listen for each other.
+    pub port: u16,
+    /// The voters, with the addresses of their agents.
+    pub voters: BTreeMap<NodeId, SocketAddr>,
+    /// The nodes that run an instance.
+    pub hosts: BTreeMap<NodeId, Host>,
+}
+
+/// A node that runs an instance.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Host {
+    /// Its name.
+    pub name: String,
+    /// Its address.
+    pub address: IpAddr,
+    /// Whether it drains or does not serve. Its instance is active only if no other one can be.
+    pub is_last_resort: bool,
+    /// Whether it is a last resort because its node or its backend drains. Otherwise it may only have booted.
+    pub is_draining: bool,
+}
