@@ -9,7 +9,7 @@ use std::process::Command;
 use std::{fs, io};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use redirector_base::netlink::Destination;
+use redirector_base::netlink::{Destination, Interface};
 use redirector_base::process::has_capabilities;
 use redirector_base::{file, netlink};
 use redirector_config::Prefix;
@@ -130,8 +130,8 @@ impl PrepareBackend {
     }
 }
 
-/// Fails if a VIP is this host's router, or a prefix around its own address. The host would take its neighbours'
-/// addresses for its own, and be cut off after each boot too.
+/// Fails if a VIP is or covers this host's router or one of its own addresses. The host could be cut off, and again after
+/// each boot.
 async fn ensure_host_stays_reachable(vips: &[Prefix]) -> Result<()> {
     /// Addresses for documentation (RFC 5737, RFC 3849). Only a default route leads there.
     const FAR_AWAY: [IpAddr; 2] =
@@ -141,18 +141,65 @@ async fn ensure_host_stays_reachable(vips: &[Prefix]) -> Result<()> {
         return Ok(());
     }
     let routes = netlink::look_up_routes(&FAR_AWAY.map(|address| Destination { address, interface: None })).await?;
-    let routers = routes.into_iter().filter_map(|route| route?.gateway);
+    let routers: Vec<IpAddr> = routes.into_iter().filter_map(|route| route?.gateway).collect();
     let interfaces = netlink::interfaces().await?;
-    let own = interfaces.iter().filter(|interface| is_reachable(interface)).flat_map(|interface| &interface.addresses);
-    // A VIP may still be on an interface, for example while keepalived runs.
-    let own = own.map(|(address, _)| *address).filter(|address| !vips.contains(&Prefix::from(*address)));
-    for (address, what) in routers.map(|router| (router, "router")).chain(own.map(|own| (own, "own address"))) {
-        if let Some(vip) = vips.iter().find(|vip| vip.contains(address)) {
+    vips.iter().try_for_each(|vip| check_vip(*vip, &routers, &interfaces))
+}
+
+fn check_vip(vip: Prefix, routers: &[IpAddr], interfaces: &[Interface]) -> Result<()> {
+    const FIX: &str = "Name only the addresses that clients connect to";
+
+    // `--undo` would remove it from lo.
+    ensure!(!vip.address().is_loopback(), "nothing was changed: {vip} is a loopback address. {FIX}");
+    if let Some(router) = routers.iter().find(|router| vip.contains(**router)) {
+        bail!("nothing was changed: {vip} covers {router}, this host's router, and would cut the host off. {FIX}");
+    }
+    for Interface { name, addresses, .. } in interfaces.iter().filter(|interface| is_reachable(interface)) {
+        let Some((own, _)) = addresses.iter().find(|(own, _)| vip.contains(*own)) else { continue };
+        if vip.is_single() {
             bail!(
-                "nothing was changed: {vip} covers {address}, this host's {what}, and would cut the host off. Name only \
-                 the addresses that clients connect to"
+                "nothing was changed: {vip} is this host's own address on {name}, and a backend must not answer ARP or \
+                 ND for a VIP. {FIX}. If it is such an address, remove it from {name} first"
             );
         }
+        bail!("nothing was changed: {vip} covers {own}, this host's own address, and would cut the host off. {FIX}");
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(vip: &str) -> Result<()> {
+        let interface = |name: &str, address: &str| Interface {
+            name: name.to_owned(),
+            addresses: vec![(address.parse().unwrap(), 24)],
+            ..Interface::default()
+        };
+        let interfaces =
+            [interface("lo", "192.0.2.10"), interface("eth0", "192.0.2.21"), interface("eth1", "2001:db8::21")];
+        check_vip(vip.parse().unwrap(), &[IpAddr::from([192, 0, 2, 1])], &interfaces)
+    }
+
+    #[test]
+    fn address_that_the_host_needs_is_no_vip() {
+        for (vip, why) in [
+            ("192.0.2.21", "own address on eth0"),
+            ("2001:db8::21", "own address on eth1"),
+            ("192.0.2.16/28", "covers 192.0.2.21"),
+            ("192.0.2.1", "router"),
+            ("127.0.0.1", "loopback"),
+            ("::1", "loopback"),
+        ] {
+            let error = check(vip).unwrap_err().to_string();
+            assert!(error.contains(why), "{vip}: {error}");
+        }
+    }
+
+    #[test]
+    fn vip_may_be_on_lo_already() {
+        check("192.0.2.10").unwrap();
+        check("192.0.2.11").unwrap();
+    }
 }
