@@ -20,7 +20,7 @@ use redirector_config::{Change, Config, ConfigFiles, ConfigVersion, Kind, NamedT
 
 use super::active::ActiveConfig;
 use super::outcome::{ApplyError, summary};
-use super::{MEMBERS_FILE, store};
+use super::{MEMBERS_FILE, rules, store};
 use crate::diagnosis::{ClusterProblem, ProblemKind};
 
 /// What the agent remembers about the operator's files.
@@ -87,6 +87,8 @@ pub(super) struct Edits {
     /// The text to apply.
     pub(super) text: String,
     changes: Vec<String>,
+    /// Whether `reload` may refuse them, for example since they remove a service.
+    may_be_refused: bool,
 }
 
 impl ActiveConfig {
@@ -133,7 +135,10 @@ impl ActiveConfig {
         let running = Config { confirm_within: Duration::ZERO, ..self.configured.clone() };
         match compare(base.as_ref(), &next, &running) {
             Comparison::Applied => Ok(None),
-            Comparison::Edited(changes) => Ok(Some(Edits { text, changes })),
+            Comparison::Edited(changes) => {
+                let may_be_refused = !rules::is_allowed(&self.configured, &next);
+                Ok(Some(Edits { text, changes, may_be_refused }))
+            }
             Comparison::Undoes(undone) => Err(ApplyError::Undoes { file: file.name.clone(), undone }),
         }
     }
@@ -195,9 +200,11 @@ impl ActiveConfig {
         let edits = if is_missing { Ok(None) } else { self.find_edits(files) };
         match self.check_own_files().and(edits) {
             Ok(None) => None,
-            Ok(Some(Edits { changes, .. })) => {
-                let cause = format!("{} has edits that are not applied: {}", files.shared().name, summary(&changes));
-                Some(self.problem(cause, "redirector reload"))
+            Ok(Some(Edits { changes, may_be_refused, .. })) => {
+                let file = &files.shared().name;
+                let cause = format!("{file} has edits that are not applied: {}", summary(&changes));
+                let next = if may_be_refused { dry_run(file) } else { "redirector reload".to_owned() };
+                Some(self.problem(cause, &next))
             }
             Err(error) => Some(self.problem_of(&error)),
         }
@@ -212,22 +219,32 @@ impl ActiveConfig {
             ),
             ApplyError::Undoes { file, undone } => self.problem(
                 format!("{file} has edits that are not applied, and would undo other changes: {}", summary(undone)),
-                "redirector reload",
+                &dry_run(file),
             ),
             ApplyError::Provisional { file, version } => self.problem(
                 format!("it runs {file}, since the committed version {version} does not fit its node file"),
                 &format!("redirector apply {file}"),
             ),
             // The whole error would quote the file, which may have keys.
-            ApplyError::Mistakes(mistakes) => self
-                .problem(format!("{}, so it is not applied: correct it first", mistakes.place()), "redirector reload"),
-            other => self.problem(other.to_string(), "redirector reload"),
+            ApplyError::Mistakes(mistakes) => {
+                // `check` accepts an empty file.
+                let has_line = mistakes.list().iter().any(|mistake| mistake.line > 0);
+                let command = if has_line { "redirector check" } else { "ls -l" };
+                let cause = format!("{}, so it is not applied", mistakes.place());
+                self.problem(cause, &format!("{command} {}", mistakes.file()))
+            }
+            other => self.problem(other.to_string(), &format!("redirector check {node_file}")),
         }
     }
 
     fn problem(&self, cause: String, command: &str) -> ClusterProblem {
         ClusterProblem::on_node(ProblemKind::FileNotApplied, &self.running.node.name, cause, command)
     }
+}
+
+/// Returns the command that shows what a file would change.
+fn dry_run(file: &str) -> String {
+    format!("redirector apply {file} --dry-run")
 }
 
 /// Returns a file and its base without their members and witnesses, if the operator has not edited these and the cluster

@@ -118,6 +118,16 @@ pub(super) fn check_services(
     if emptied.is_empty() { Ok(()) } else { Err(ApplyError::RemovesBackends(summary(&emptied))) }
 }
 
+/// Returns whether the rules above allow a change, whichever services have traffic, and no confirmation is due.
+pub(super) fn is_allowed(now: &Config, next: &Config) -> bool {
+    let keeps_members = now.voters().all(|(id, _)| next.voters().any(|(kept, _)| kept == id));
+    keeps_members
+        && now.confirm_within.is_zero()
+        && check_members(now, next).is_ok()
+        && check_floating_vips(now, next).is_ok()
+        && check_services(now, next, |_| true).is_ok()
+}
+
 /// Returns the next hops of other nodes that a change adds, by interface index and address, with the node's name. It
 /// leaves out those with a `vlan`, for which the host may have no interface.
 pub(super) fn new_next_hops(now: &Config, next: &Config, interfaces: &[Interface]) -> Vec<((u32, IpAddr), String)> {
@@ -331,6 +341,11 @@ mod tests {
         assert!(matches!(check(with(&[("idle", 81)])), Err(ApplyError::RemovesTraffic(name)) if name == "busy"));
         assert!(matches!(check(with(&[])), Err(ApplyError::RemovesAllServices)));
         check_services(&with(&[]), &with(&[]), |_| true).unwrap();
+
+        let one = with(&[("busy", 80)]);
+        let both = with(&[("busy", 80), ("idle", 81)]);
+        assert!(is_allowed(&one, &both));
+        assert!(!is_allowed(&both, &one), "another node may have traffic for it");
 
         let mut emptied = with(&[("busy", 80), ("idle", 81)]);
         std::sync::Arc::make_mut(&mut emptied.pools[0]).backends.clear();

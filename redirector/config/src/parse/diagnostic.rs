@@ -60,6 +60,11 @@ impl Diagnostics {
         Self { file: file.to_owned(), text: String::new(), list: vec![mistake] }
     }
 
+    /// The name of the file.
+    pub fn file(&self) -> &str {
+        &self.file
+    }
+
     /// The errors. There is at least one.
     pub fn list(&self) -> &[Diagnostic] {
         &self.list
