@@ -138,7 +138,8 @@ pub fn parse(name: &str, text: &str) -> Result<Config, Diagnostics> {
 /// only these.
 ///
 /// # Errors
-/// As [`merge`] if the text has only shared tables. Otherwise as [`parse()`].
+/// As [`merge`] if the text has only shared tables. Otherwise as [`parse()`], and if `own` is in a cluster and the text
+/// has no `[cluster]`.
 pub fn parse_any(name: &str, text: &str, own: &Config) -> Result<(Config, bool), Diagnostics> {
     checked(name, text, |mut root, notes, is_complete| {
         let is_shared = !text::OWN.iter().any(|table| root.has(table));
@@ -147,9 +148,14 @@ pub fn parse_any(name: &str, text: &str, own: &Config) -> Result<(Config, bool),
         } else {
             sections::config(&mut root, FilePath::new(name).parent(), Some(own))
         };
+        let is_of_single_node = !is_shared && !root.has("cluster");
         root.done();
         if is_complete {
-            validate::check(&config, notes);
+            if is_of_single_node && own.cluster.identity.is_some() {
+                validate::foreign::report_single_node(notes);
+            } else {
+                validate::check_against(&config, own, notes);
+            }
         }
         (config, is_shared)
     })
@@ -167,7 +173,7 @@ pub fn merge(name: &str, text: &str, own: &Config) -> Result<Config, Diagnostics
         let config = sections::shared(&mut root, own);
         root.done();
         if is_complete {
-            validate::check(&config, notes);
+            validate::check_against(&config, own, notes);
         }
         config
     })

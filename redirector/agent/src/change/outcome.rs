@@ -260,7 +260,10 @@ pub enum ApplyError {
     )]
     Unconfirmed,
     /// A section that only `run` reads has changed.
-    #[error("`[{0}]` cannot change while the node runs: edit the file that `run` reads, and restart")]
+    #[error(
+        "`[{0}]` differs from that of this running node. To change it, edit the file that `run` reads, and restart. To \
+         apply a file of another node, delete [node], [[interface]] and its other own tables from it"
+    )]
     Own(&'static str),
     /// This host cannot run the configuration.
     #[error(transparent)]

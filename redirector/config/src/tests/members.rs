@@ -81,6 +81,18 @@ fn text_with_some_members_keeps_the_others_in_their_order() {
 }
 
 #[test]
+fn file_of_another_site_gets_one_error_that_says_so() {
+    let running = merged(&members(&["north", "south"]), &node("name = 'north'"));
+    for (text, why) in [
+        (include_str!("../../../example-small.toml").to_owned(), "is for a single node"),
+        (members(&["west"]), "lists only west, but this cluster has north, south"),
+    ] {
+        let mistakes = parse_any("lb.toml", &text, &running).unwrap_err();
+        assert!(matches!(mistakes.list(), [only] if only.message.contains(why)), "{mistakes}");
+    }
+}
+
+#[test]
 fn member_keeps_an_id_that_is_not_that_of_its_name() {
     let text = members(&["north", "south"]);
     let of_north = merged(&text, &node("name = 'north', id = 1"));

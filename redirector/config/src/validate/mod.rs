@@ -4,6 +4,7 @@ pub(crate) mod addresses;
 mod canary;
 pub(crate) mod detection_time;
 mod floating;
+pub(crate) mod foreign;
 mod group;
 mod nat;
 mod snat;
@@ -20,6 +21,15 @@ use foldhash::fast::RandomState;
 use super::parse::diagnostic::DiagnosticCollector;
 use super::*;
 use crate::model::local_names::LocalNames;
+
+/// As [`check`], for a configuration that would replace `running`.
+pub(super) fn check_against(config: &Config, running: &Config, notes: &DiagnosticCollector) {
+    if !notes.has_mistakes() && foreign::has_only_unknown_members(config, running) {
+        foreign::report_unknown_members(config, running, notes);
+    } else {
+        check(config, notes);
+    }
+}
 
 /// Reports what is wrong with the configuration as a whole.
 pub(super) fn check(config: &Config, notes: &DiagnosticCollector) {
