@@ -62,9 +62,14 @@ impl KeepaliveListener {
     /// Opens both sockets. Replaces files that an earlier supervisor left there.
     ///
     /// # Errors
-    /// A socket cannot be created; the error names its path.
+    /// Another supervisor listens there, or a socket cannot be created; the error names its path.
     pub(crate) fn listen(datagrams: &Path, lines: &Path) -> io::Result<Self> {
         let at = |path: &Path, error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
+        // The other supervisor would miss all keepalives, kill its healthy application, and drain the node.
+        if UnixDatagram::unbound()?.connect(datagrams).is_ok() {
+            let why = "another supervisor of this name runs: stop it, or choose another --name";
+            return Err(at(datagrams, io::Error::new(ErrorKind::AddrInUse, why)));
+        }
         for path in [datagrams, lines] {
             match fs::remove_file(path) {
                 Err(error) if error.kind() != ErrorKind::NotFound => return Err(at(path, error)),
@@ -224,6 +229,17 @@ mod tests {
         let nowhere = KeepaliveListener::listen(&sock, Path::new("/proc/none/lines")).unwrap_err();
         assert!(nowhere.to_string().starts_with("/proc/none/lines: "), "{nowhere}");
         assert!(!sock.exists(), "the first socket is removed too");
+    }
+
+    #[test]
+    fn second_listener_leaves_the_sockets_of_the_first() {
+        let directory = tempfile::tempdir().unwrap();
+        let (sock, lines) = places(&directory);
+        let mut first = KeepaliveListener::listen(&sock, &lines).unwrap();
+        assert_eq!(KeepaliveListener::listen(&sock, &lines).unwrap_err().kind(), ErrorKind::AddrInUse);
+        assert!(!first.heard(), "the attempt is no keepalive");
+        UnixDatagram::unbound().unwrap().send_to(b"WATCHDOG=1", &sock).unwrap();
+        assert!(first.heard());
     }
 
     #[test]
