@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use redirector_config::{Config, DecapConfig, parse_duration};
+use redirector_config::{DecapConfig, parse_duration};
 use redirector_health::doctor;
 use redirector_health::doctor::{Finding, Level, TestMode, backend};
 
@@ -64,11 +64,19 @@ impl Doctor {
             facts.host.heartbeat = config.liveness.heartbeat;
         }
         // `run` requires the measurement for heartbeats as fast as `extreme`.
-        if let (Some(Config { node, .. }), Some(wakeups)) = (config, facts.host.wakeups)
+        if let (Some(config), Some(wakeups)) = (config, facts.host.wakeups)
             && !self.dry_run
         {
-            let saved = doctor::latency_check::save(&node.data_dir, wakeups);
-            saved.with_context(|| format!("cannot save the measured timer latency in {}", node.data_dir.display()))?;
+            let data = &config.node.data_dir;
+            let saved = doctor::latency_check::save(data, wakeups);
+            saved.with_context(|| format!("cannot save the measured timer latency in {}", data.display()))?;
+            // A node that serves would else fail only at its next restart.
+            if doctor::latency_check::evaluate(&config).is_err() {
+                eprintln!(
+                    "warning: with this timer latency, the agent does not start and accepts no change: run `redirector \
+                     doctor` again when the host is less busy, or set heartbeat = \"fast\""
+                );
+            }
         }
         report(&doctor::evaluate(&facts), &self.output)
     }
