@@ -62,7 +62,7 @@ pub(super) fn prepare(data: &Path) -> io::Result<()> {
         let mode = metadata.permissions().mode();
         if is_own && metadata.is_file() && mode & OTHERS != 0 {
             fs::set_permissions(file.path(), Permissions::from_mode(mode & !OTHERS))?;
-            tracing::warn!(file = %file.path().display(), "other users could read the file, which has keys: corrected");
+            tracing::warn!(file = %file.path().display(), "key file was open to other users: permissions fixed");
         }
     }
     let mode = fs::metadata(data)?.permissions().mode();

@@ -160,7 +160,7 @@ impl HostHealth {
         for (metric, value, verdict) in self.metrics.observe(readings, now) {
             let details = self.metrics.details(metric);
             match verdict {
-                Severity::Good => tracing::info!(metric, value, "health metric is good again"),
+                Severity::Good => tracing::info!(metric, value, "health metric recovered"),
                 Severity::Poor => tracing::warn!(metric, value, details, "health metric is poor"),
                 Severity::Bad => tracing::error!(metric, value, details, "health metric is bad"),
             }

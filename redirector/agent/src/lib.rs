@@ -129,10 +129,10 @@ struct Agent {
     must_restart: bool,
 }
 
-/// The last full tick, if it had no news.
+/// Set while nothing changes, so that ticks can skip the peers.
 struct Quiet {
     since: Time,
-    /// How many changes of paths the leader knew then.
+    /// The count of path changes at that tick. A higher count ends the quiet period.
     path_changes: u64,
 }
 

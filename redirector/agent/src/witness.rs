@@ -93,7 +93,7 @@ pub async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Handle) ->
     let mut events = witness.handle.events();
     let mut decisions = witness.handle.state();
     let mut checks = interval(CHECK_INTERVAL);
-    tracing::info!(witness = witness.config.node.name, "voting");
+    tracing::info!(witness = witness.config.node.name, "witness started");
     recorder.event_log.note(Kind::Agent, None, "the witness votes");
     systemd::ready();
     let ending = loop {

@@ -77,7 +77,7 @@ fn bind(node: &NodeConfig) -> Result<std::os::unix::net::UnixListener> {
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).context("cannot set the socket's permissions")?;
     // A witness without root cannot give its files to every group.
     if let Some(Err(error)) = access::group().map(|group| access::admit(group, &node.run_dir, &path)) {
-        tracing::warn!(%error, "cannot let the group {GROUP} use {}", path.display());
+        tracing::warn!(%error, "cannot give the group {GROUP} access to {}", path.display());
     }
     Ok(listener)
 }

@@ -58,7 +58,7 @@ impl SupervisedTarget {
         match (self, why) {
             (Self::Node(drain), why) => drain.set_reason(why),
             (Self::Backend(endpoint), Some(why)) => {
-                tracing::warn!(name, "this backend is out: {why}");
+                tracing::warn!(name, "backend taken out of service: {why}");
                 endpoint.close();
             }
             (Self::Backend(endpoint), None) => match endpoint.open().await {
@@ -112,5 +112,5 @@ pub(crate) async fn run(
             () = signals.stop() => goal = Goal::Off,
         }
     }
-    tracing::info!(name, "stopped with its application");
+    tracing::info!(name, "application and supervisor stopped");
 }

@@ -148,7 +148,10 @@ fn check_failure_and_recovery(cluster: &Cluster, unresponsive: &AtomicBool) -> R
     unresponsive.store(true, Ordering::Relaxed);
     wait_until("b1 gets no flows while its application hangs", || only_these_serve(&["b2", "b3"]))?;
     let supervisor = cluster.lab.process("b1-guard")?.log_tail();
-    ensure!(supervisor.contains("no liveness check") && supervisor.contains("this backend is out"), "{supervisor}");
+    ensure!(
+        supervisor.contains("no liveness check") && supervisor.contains("backend taken out of service"),
+        "{supervisor}"
+    );
     let backends = cluster.run_ok("n1", &["get", "backends", "-o", "wide"])?;
     ensure!(backends.contains("its probes fail") && backends.contains("Connection refused"), "{backends}");
     let without = load()?;

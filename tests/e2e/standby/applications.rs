@@ -105,8 +105,7 @@ fn group_comes_back_after_a_full_directory_and_after_a_boot() -> Result<()> {
         let (first, _) = heal(site, start)?;
         let filled = fs::write(mount(site, &first).join("filler"), vec![1; 64 << 20]);
         ensure!(filled.as_ref().is_err_and(|error| error.raw_os_error() == Some(libc::ENOSPC)), "{filled:?}");
-        let starts =
-            || anyhow::Ok((site.output("n1")? + &site.output("n2")?).matches("the application serves").count());
+        let starts = || anyhow::Ok((site.output("n1")? + &site.output("n2")?).matches("application is active").count());
         let before = starts()?;
         site.lab.write_file(&format!("{first}-crash"), "")?;
         wait_until("the application is started again", || Ok(starts()? > before))?;

@@ -249,8 +249,8 @@ mod long {
             let (active, _) = site.wait_until_redundant()?;
             wait_for_hosts(&site.lab, &[site.target], &[&active], Instant::now())?;
             let logs = site.output("n1")? + &site.output("n2")?;
-            let handovers = logs.matches("has handed over").count();
-            ensure!((1..=2).contains(&handovers) && !logs.contains("has lost the lease"), "{handovers} handovers");
+            let handovers = logs.matches("lease handed over").count();
+            ensure!((1..=2).contains(&handovers) && !logs.contains("lease lost"), "{handovers} handovers");
             ensure_no_overlap(site, handovers + 1)
         })
     }

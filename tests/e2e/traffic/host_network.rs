@@ -119,7 +119,7 @@ fn new_interface_gets_xdp(cluster: &mut Cluster) -> Result<()> {
     wait_until_served(cluster)?;
     wait_until("all is well", || Ok(cluster.run("n1", &["status"])?.status.success()))?;
     let events = cluster.run_ok("n1", &["get", "events"])?;
-    ensure!(events.contains("eth0 was created again"), "{events}");
+    ensure!(events.contains("eth0 was recreated"), "{events}");
     dead_backend_is_noticed(cluster)
 }
 

@@ -187,6 +187,6 @@ fn program_that_a_driver_lost_is_attached_again() -> Result<()> {
     cluster.lab.host("n1")?.ip(&["link set eth0 mtu 1550"])?;
     wait_until("requests are served again", || Ok(ensure_requests_succeed(&cluster).is_ok()))?;
     let events = cluster.run_ok("n1", &["get", "events"])?;
-    ensure!(events.contains("eth0: the driver no longer ran the XDP program, attached it again"), "{events}");
+    ensure!(events.contains("eth0: the driver dropped the XDP program, reattached it"), "{events}");
     Ok(())
 }

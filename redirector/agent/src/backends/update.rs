@@ -51,7 +51,10 @@ impl Agent {
         if late.any(|id| controller.detector().peers().get(&id).is_some_and(is_back))
             && let Err(error) = committed::expect_old_flows(&mut self.data_plane.maps, &self.data_plane.desired)
         {
-            tracing::error!("cannot keep the UDP flows of a late peer: {}", with_causes(&error));
+            tracing::error!(
+                "cannot pin the UDP flows of a peer with outdated tables, they may change backends: {}",
+                with_causes(&error)
+            );
         }
     }
 

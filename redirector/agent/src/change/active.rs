@@ -121,7 +121,9 @@ impl ActiveConfig {
             match self.running.cluster.ca_key.as_ref().and_then(|path| CaKeys::at(path).secret(ca)) {
                 Some(secret) => _ = entry.insert(secret),
                 // A new node passes through the keys of earlier CAs while it reads the log.
-                None => tracing::warn!("the heartbeat key is of another CA: if peers reject it, restore `ca_key`"),
+                None => tracing::warn!(
+                    "heartbeat key derives from another CA: if peers reject the heartbeats, restore `ca_key`"
+                ),
             }
         }
         peers::heartbeat_key(self.key, seed.salt ^ secrets.get(&ca).unwrap_or(&0))
@@ -228,7 +230,7 @@ impl ActiveConfig {
     /// Proposes the running configuration again, since the log of this node without peers has lost it.
     pub(crate) fn propose_again(&mut self) {
         let version = self.saved.version;
-        tracing::warn!(%version, "the Raft log has lost the running configuration, which is committed again");
+        tracing::warn!(%version, "running configuration is missing from the Raft log, proposing it again");
         self.saved.is_committed = false;
         self.lost = Some(self.saved.content.text.to_string());
     }

@@ -62,7 +62,7 @@ impl OperatorFiles {
                     Note::Members(text) => (&members_file, file::replace(&members_file, text.as_bytes(), file::SECRET)),
                 };
                 if let Err(error) = written {
-                    tracing::warn!(path = %path.display(), %error, "cannot save a copy of what is applied");
+                    tracing::warn!(path = %path.display(), %error, "cannot save a copy of the running configuration");
                 }
             }
         })?;

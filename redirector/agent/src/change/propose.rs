@@ -274,7 +274,7 @@ impl Agent {
                     let _ = response.send(decided.is_ok());
                     match decided {
                         Ok(Applied { version, .. }) => {
-                            tracing::info!(%version, "the running configuration is committed again")
+                            tracing::info!(%version, "running configuration restored to the Raft log")
                         }
                         Err(error) => {
                             tracing::error!(

@@ -29,19 +29,19 @@ impl Agent {
             return;
         }
         let Some(before) = self.config.saved.before() else {
-            return tracing::error!(%version, "cannot undo the unconfirmed version: the history has none before it");
+            return tracing::error!(%version, "cannot revert the unconfirmed version: the history has no earlier one");
         };
-        tracing::warn!(%version, "nobody has confirmed the version in time: returning to the one before");
+        tracing::warn!(%version, "version not confirmed in time, reverting to the previous one");
         if step == Step::Propose {
             let next = self.config.config_of(&before).map_err(ApplyError::from);
             let removals = Removals { force: true, members: &[] };
             match next.and_then(|next| self.change(&next, &before.content.text, Some(version), removals, NOT_CONFIRMED))
             {
-                Ok(change) => drop(tokio::spawn(change.log("the unconfirmed version is undone"))),
-                Err(error) => tracing::error!("cannot propose it: {}", with_causes(&error)),
+                Ok(change) => drop(tokio::spawn(change.log("unconfirmed version reverted"))),
+                Err(error) => tracing::error!("cannot propose the revert: {}", with_causes(&error)),
             }
         } else if let Err(error) = self.return_alone(before).await {
-            tracing::error!("cannot apply it: {}", with_causes(&error));
+            tracing::error!("cannot revert on this node: {}", with_causes(&error));
         }
     }
 
@@ -65,6 +65,6 @@ impl Agent {
         let change = "- the unconfirmed version".to_owned();
         let origin = commands::origin(config, NOT_CONFIRMED, change.clone());
         let change = PendingChange::of(consensus.propose(&saved.content, origin, Some(saved.version)), change);
-        tokio::spawn(Change::Asked(Box::new(change)).log("the unconfirmed version is undone"));
+        tokio::spawn(Change::Asked(Box::new(change)).log("unconfirmed version reverted"));
     }
 }

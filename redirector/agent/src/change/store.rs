@@ -298,7 +298,7 @@ pub(crate) fn next_incarnation(data: &Path, event_log: &EventLog) -> io::Result<
     let parse = |bytes: &[u8]| str::from_utf8(content(bytes)?).ok()?.trim().parse().ok();
     let last = match fs::read(&path) {
         Ok(bytes) => parse(&bytes).unwrap_or_else(|| {
-            let what = "the stored incarnation is damaged: the next one depends on the clock alone";
+            let what = "the stored incarnation is damaged: deriving the next one from the clock";
             tracing::error!(file = %path.display(), "{what}");
             event_log.note(Kind::Damage, None, what);
             0

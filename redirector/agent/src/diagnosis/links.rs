@@ -47,7 +47,7 @@ impl Agent {
         }
         let what = match self.link_problem().filter(|_| is_out) {
             Some(problem) => format!("this node has a faulty link: {}", problem.cause),
-            None => "this node takes traffic again: no peer has a better link".to_owned(),
+            None => "this node accepts traffic again: no peer has a better link".to_owned(),
         };
         tracing::warn!("{what}");
         self.events.event_log.note(Kind::Own, None, what);

@@ -81,6 +81,6 @@ async fn inspect(name: &str, index: u32, mode: XdpMode) -> Option<Veth> {
         tracing::warn!("the peer of the veth {name} has no XDP program, so it loses all that XDP sends; run: {fix}");
     }
     let sampler = ChecksumSampler::open(index)
-        .inspect_err(|error| tracing::warn!(interface = name, %error, "cannot look for unfinished checksums"));
+        .inspect_err(|error| tracing::warn!(interface = name, %error, "cannot sample packets for checksum offload"));
     Some(Veth { peer, sampler: sampler.ok()?, unfinished_at: None, has_warned: false })
 }

@@ -176,7 +176,7 @@ impl Agent {
             return Err(rejections.swap_remove(0));
         }
         if backends != self.config.saved.resolved.of(&pool.name) && !rejections.is_empty() {
-            tracing::warn!(pool = pool.name, "addresses from DNS are left out: {}", super::summary(&rejections));
+            tracing::warn!(pool = pool.name, "ignoring unusable addresses from DNS: {}", super::summary(&rejections));
         }
         if let Some(name) = self.dns.names.get_mut(&pool.name) {
             name.usable = rejections.is_empty().then(|| (records, backends.clone()));

@@ -38,7 +38,7 @@ fn write(data: &Path) -> io::Result<File> {
 /// Notes in a data directory that the data plane has forwarded until now. After a failure, an earlier note counts.
 pub fn note_data_plane(data: &Path) {
     if let Err(error) = write(data).and_then(|file| file.sync_data()) {
-        tracing::debug!(data = %data.display(), %error, "cannot note that the data plane runs");
+        tracing::debug!(data = %data.display(), %error, "cannot save the data plane's last-seen time");
     }
 }
 
@@ -55,7 +55,7 @@ pub(crate) fn record_off_time(config: &Config, event_log: &EventLog) {
     let mut outage_log = store::read(data, event_log);
     outage_log.off_times.push(OffTime { start, length_ms, node, peers });
     if let Err(error) = store::write(data, &outage_log) {
-        tracing::warn!(data = %data.display(), %error, "cannot record for how long this node was off");
+        tracing::warn!(data = %data.display(), %error, "cannot record this node's downtime in the outage log");
     }
     note_data_plane(data);
 }

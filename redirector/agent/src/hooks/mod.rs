@@ -161,7 +161,7 @@ impl Hook {
             if let Err(why) = self.deliver(&notice).await {
                 self.outbox.lock().note_missed(&notice);
                 if !std::mem::replace(&mut is_failing, true) {
-                    let what = format!("hook {} failed, and gets the present state later: {why}", self.config.name);
+                    let what = format!("hook {} failed, will resend the current state: {why}", self.config.name);
                     tracing::warn!("{what}");
                     self.event_log.note(Kind::Hook, None, what);
                 }

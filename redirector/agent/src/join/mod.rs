@@ -210,7 +210,7 @@ impl Server {
             self.respond(&authority, source, &request).await.map_err(|error| format!("{error:#}"));
         match &response {
             Ok(Welcome { id, name, .. }) => {
-                let what = format!("the host at {source} has got the certificate of {} {name}", request.role);
+                let what = format!("certificate of {} {name} issued to the host at {source}", request.role);
                 tracing::info!("{what}");
                 self.event_log.note(Kind::Agent, Some(*id), what);
             }

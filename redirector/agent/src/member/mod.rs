@@ -223,7 +223,7 @@ impl Cluster {
         let Some(consensus) = &self.consensus else { return };
         let is_removed = self.is_unlisted || consensus.is_refused();
         if is_removed && !self.liveness.controller.is_removed() {
-            tracing::warn!("this node is not in the cluster any more: stop its agent, and run `redirector unload`");
+            tracing::warn!("this node is no longer a cluster member: stop its agent, and run `redirector unload`");
         }
         self.liveness.controller.set_removed(is_removed);
         // A leader with a lossy link would delay every commit, also those that move its slots.

@@ -238,9 +238,14 @@ impl Agent {
             match timeout(BOOTSTRAP_TIMEOUT, bootstrap).await {
                 Ok(Ok(()) | Err(BootstrapError::Begun)) => {}
                 Ok(Err(error)) => {
-                    tracing::error!("no backend can be taken out yet, will retry: {}", with_causes(&error));
+                    tracing::error!(
+                        "cannot bootstrap Raft, so failed backends are not ejected yet; will retry: {}",
+                        with_causes(&error)
+                    );
                 }
-                Err(_) => tracing::error!("no backend can be taken out yet: the disk does not respond"),
+                Err(_) => tracing::error!(
+                    "cannot bootstrap Raft, so failed backends are not ejected yet: disk write timed out"
+                ),
             }
             Finished::Bootstrap
         });
@@ -276,11 +281,11 @@ impl Agent {
             return Ok(false);
         };
         if addresses.is_empty() {
-            tracing::info!("this host's interfaces or routes have changed");
+            tracing::info!("interfaces or routes changed, recomputing the tables");
         } else {
             let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
             let addresses = addresses.join(", ");
-            tracing::warn!(addresses, "VIPs cover addresses of this host, which gets their packets itself");
+            tracing::warn!(addresses, "VIP overlaps a local address: its packets go to the kernel");
         }
         let mut desired = self.data_plane.compile(&self.config.with_resolved(), self.config.key).await?;
         desired.slots.clone_from(&self.data_plane.desired.slots);

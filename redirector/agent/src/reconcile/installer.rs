@@ -542,7 +542,7 @@ impl DataPlane {
             let name = &interface.name;
             match attach::reattach(&self.directory, interface, self.attachments.mode) {
                 Ok(()) => {
-                    let what = format!("{name}: the driver no longer ran the XDP program, attached it again");
+                    let what = format!("{name}: the driver dropped the XDP program, reattached it");
                     tracing::warn!("{what}");
                     event_log.note(Kind::Repair, None, what);
                 }
@@ -600,7 +600,7 @@ impl DataPlane {
         };
         let mut scan = self.flow_scanner.as_ref()?.exchange(is_urgent, task)?;
         if let Err(error) = Tickler::reset(&self.directory, &self.desired, std::mem::take(&mut scan.resets)) {
-            tracing::error!(%error, "cannot reset the connections that have ended");
+            tracing::error!(%error, "cannot send TCP resets for ended source NAT connections");
         }
         Some(scan)
     }

@@ -73,7 +73,7 @@ pub(crate) async fn keep(hops: impl Iterator<Item = &NextHop>) -> Vec<NextHop> {
             // The agent asks again when the interface is back.
             Err(netlink::Error::Rejected { source, .. }) if source.raw_os_error() == Some(libc::ENODEV) => {}
             Err(error) => {
-                tracing::warn!(next_hop = %hop.address, %error, "the kernel does not keep this next hop resolved");
+                tracing::warn!(next_hop = %hop.address, %error, "cannot add a managed neighbour, polling it instead");
                 by_agent.push(hop.clone());
             }
         }
@@ -94,7 +94,7 @@ pub(crate) async fn unreachable(hosts: BTreeSet<(u32, IpAddr)>) -> BTreeSet<(u32
         match netlink::keep_neighbour(interface, address).await {
             Ok(Kept::ByOperator) => {}
             Ok(_) => asked.extend((!kept.contains(&(interface, address))).then_some((interface, address))),
-            Err(error) => tracing::debug!(%address, %error, "cannot ask this next hop"),
+            Err(error) => tracing::debug!(%address, %error, "cannot start to resolve the next hop"),
         }
     }
     let hosts = wait_for_responses(hosts).await;
@@ -122,7 +122,7 @@ pub(super) async fn release(before: &BTreeMap<u32, NextHop>, now: &BTreeMap<u32,
             && unused.contains(&(index, address))
             && let Err(error) = netlink::drop_neighbour(index, address).await
         {
-            tracing::warn!(next_hop = %address, %error, "the kernel keeps this unused next hop resolved");
+            tracing::warn!(next_hop = %address, %error, "cannot delete an unused managed neighbour");
         }
     }
 }

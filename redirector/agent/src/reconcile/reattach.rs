@@ -158,11 +158,11 @@ impl Attachments {
         for interface in &new {
             let name = &interface.name;
             if let Err(error) = attach::reattach(directory, interface, self.mode) {
-                tracing::error!("{name} was created again and has no XDP program, will retry: {error}");
+                tracing::error!("{name} was recreated, cannot attach XDP to it, will retry: {error}");
                 continue;
             }
             self.indices.insert(name.clone(), Some(interface.index));
-            let what = format!("{name} was created again: attached its XDP program");
+            let what = format!("{name} was recreated: XDP program reattached");
             tracing::warn!("{what}");
             event_log.note(Kind::Repair, None, what);
         }

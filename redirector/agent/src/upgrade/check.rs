@@ -144,7 +144,7 @@ async fn run_self_check(binary: &Path, file: &Path) -> Result<Build> {
     let Ok(output) = timeout(CHECK_TIMEOUT, command.output()).await else { bail!("no result in {CHECK_TIMEOUT:?}") };
     let output = output.with_context(|| format!("cannot run {}", binary.display()))?;
     if !output.status.success() {
-        tracing::error!("the new binary fails its check: {}", String::from_utf8_lossy(&output.stderr).trim());
+        tracing::error!("new binary failed its self-check: {}", String::from_utf8_lossy(&output.stderr).trim());
         bail!("{}", output.status);
     }
     serde_json::from_slice(&output.stdout).context("unknown output")

@@ -62,7 +62,7 @@ fn find_substitute(store: &Store) -> Result<Option<Ending>> {
         None
     });
     Ok(substitute.map(|copy| {
-        tracing::warn!(copy = %copy.display(), "the last upgrade has not kept the installed binary: running another");
+        tracing::warn!(copy = %copy.display(), "installed binary not kept by the last upgrade: running a saved copy");
         Ending::replace(&copy, Role::Chosen)
     }))
 }
@@ -90,7 +90,7 @@ async fn guard(store: &Store, node: &NodeConfig) -> Result<Ending> {
     let winner = match &verdict {
         Verdict::Kept => trial.new.clone(),
         Verdict::RolledBack(reason) => {
-            tracing::error!("returning to the old binary: {reason}");
+            tracing::error!("rolling back to the old binary: {reason}");
             trial.old.clone()
         }
     };

@@ -255,7 +255,7 @@ impl Vips {
         self.announces |= any;
         let permit = match self.routing.acquire() {
             Ok(permit) => permit,
-            Err(open) => return tracing::debug!(%open, "routes to VIPs not checked"),
+            Err(open) => return tracing::debug!(%open, "VIP route update skipped: circuit breaker is open"),
         };
         let held = route::hold(&wanted).await;
         permit.report_result(&held);

@@ -99,7 +99,7 @@ async fn accept(listener: TcpListener, routes: Router) {
                 connections.retain(|connection| !connection.is_finished());
                 connections.push_back(tokio::spawn(serve(client, routes.clone())));
             }
-            Err(error) => tracing::debug!(%error, "cannot accept a client of the HTTP listener"),
+            Err(error) => tracing::debug!(%error, "cannot accept an HTTP connection"),
         }
         // If new clients were rejected instead, a few idle ones could lock Prometheus out.
         if connections.len() > CONNECTIONS_MAX
@@ -119,6 +119,6 @@ async fn serve(client: TcpStream, routes: Router) {
         .keep_alive(false)
         .serve_connection(TokioIo::new(client), TowerToHyperService::new(routes));
     if !matches!(timeout(CONNECTION_TIMEOUT, connection).await, Ok(Ok(()))) {
-        tracing::debug!("a client of the HTTP listener was too slow, or has disconnected");
+        tracing::debug!("HTTP client timed out or disconnected");
     }
 }

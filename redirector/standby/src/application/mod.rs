@@ -120,14 +120,14 @@ impl Application {
     pub fn step(&mut self, goal: Goal, kill_at: Option<Time>, now: Time) {
         let before = self.lifecycle.activity();
         if self.lifecycle.may_act() && kill_at.is_some_and(|kill_at| now >= kill_at) {
-            tracing::error!("the lease ends, and the application has not stopped: killing it");
+            tracing::error!("lease is about to expire and the application is still active: killing it");
         }
         if let Some(why) = self.lifecycle.step(&mut self.runner, goal, kill_at, now) {
             tracing::error!(last_failed_probe = self.runner.sign.failure(), "{why}");
         }
         match self.lifecycle.activity() {
             activity if activity == before => {}
-            Activity::Serving => tracing::info!("the application serves"),
+            Activity::Serving => tracing::info!("application is active"),
             Activity::Idle => tracing::info!("the application is no longer active"),
             Activity::Changing | Activity::Demoting | Activity::Stuck => {}
         }
@@ -193,7 +193,11 @@ impl Runner for HostRunner {
             && let Err(error) = fs::remove_file(marker)
             && error.kind() != ErrorKind::NotFound
         {
-            tracing::warn!(file = %marker.display(), %error, "cannot remove: the next supervisor runs --demote again");
+            tracing::warn!(
+                file = %marker.display(),
+                %error,
+                "cannot remove the promotion marker: the next supervisor runs --demote again"
+            );
         }
         Ok(true)
     }

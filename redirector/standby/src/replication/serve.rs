@@ -57,7 +57,7 @@ async fn serve(
     let standby = match timeout(2 * HANDSHAKE_TIMEOUT, greet(incoming, &replica, &view)).await {
         Ok(Ok(standby)) => standby,
         // The standby logs the reason.
-        Ok(Err(error)) => return tracing::debug!(%address, %error, "a connection is not taken"),
+        Ok(Err(error)) => return tracing::debug!(%address, %error, "replication connection rejected"),
         Err(_) => return,
     };
     drop(place);

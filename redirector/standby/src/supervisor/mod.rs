@@ -234,7 +234,7 @@ impl Supervisor {
         if problem != self.problem {
             match &problem {
                 Some(problem) => tracing::error!("{problem}"),
-                None => tracing::info!("this instance has no problem any more"),
+                None => tracing::info!("instance is healthy again"),
             }
             self.problem.clone_from(&problem);
         }

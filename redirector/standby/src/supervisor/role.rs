@@ -50,7 +50,7 @@ impl Role {
     fn be_source(&mut self, host: &Host, instance: &Instance, view: &View, me: NodeId) {
         let valid_until = instance.deadlines().stop;
         let source = self.source.get_or_insert_with(|| {
-            tracing::info!(token = view.record.token.0, "this instance has the lease");
+            tracing::info!(token = view.record.token.0, "lease acquired");
             let others = view.record.in_sync.keys().copied().filter(|node| *node != me);
             let source = Source::new(view.record.token, view.record.origin, valid_until, others);
             host.replica.writer.replace(Some(source.clone()));
@@ -77,9 +77,9 @@ impl Role {
         }
         if let Some(source) = self.source.take() {
             if self.flushed_at.take().is_some_and(|number| source.is_replicated(number)) {
-                tracing::info!(token = source.token.0, "this instance has handed over")
+                tracing::info!(token = source.token.0, "lease handed over")
             } else {
-                tracing::error!(token = source.token.0, "this instance has lost the lease")
+                tracing::error!(token = source.token.0, "lease lost")
             }
             source.end();
         }

@@ -124,7 +124,7 @@ impl AuditLoop {
                 }
                 Finding::Differs { node, applied, is_mine } => {
                     let what = format!("its tables differ from this node's at log index {applied}");
-                    tracing::error!(node = name(node), %applied, is_mine, "tables differ");
+                    tracing::error!(node = name(node), %applied, is_mine, "table digests differ from a peer's");
                     event_log.note(Kind::Mismatch, Some(node), what);
                     if is_mine && status.role == Role::Leader {
                         event_log.note(

@@ -129,7 +129,7 @@ impl FloatingHolder {
     ) -> Vec<VipAction> {
         for (first, (local, machine)) in &mut self.groups {
             if machine.is_held() && local.group.vips.iter().copied().any(&is_evicted) {
-                tracing::warn!(vip = %first, "floating VIP was left to a peer while the agent was inactive");
+                tracing::warn!(vip = %first, "XDP released the floating VIP to a peer while the agent was inactive");
                 machine.handle_eviction(now);
             }
         }

@@ -271,7 +271,7 @@ impl Store {
     fn set_aside(&self, path: &Path, place: &Path) -> io::Result<()> {
         let target = place.join(path);
         if !place.exists() {
-            tracing::warn!(directory = %place.display(), "replaced files are set aside");
+            tracing::warn!(directory = %place.display(), "setting replaced files aside for review");
         }
         fs::create_dir_all(target.parent().unwrap_or(place))?;
         self.plain.move_out(path, &target)
