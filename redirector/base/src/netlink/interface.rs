@@ -3,15 +3,16 @@
 use std::net::IpAddr;
 
 use netlink_packet_core::{Parseable as _, ParseableParametrized as _};
-use netlink_packet_route::address::{AddressAttribute, AddressHeader, AddressMessage};
+use netlink_packet_route::address::AddressMessage;
 use netlink_packet_route::link::{LinkAttribute, LinkExtentMask, LinkFlags, LinkHeader, LinkMessage, LinkXdp};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::protocols::NETLINK_ROUTE;
 use serde::Serialize;
 
+use super::Error;
+use super::address::{SUBNET_PROTOCOL, address, protocol};
 use super::connection::{Connection, query_blocking};
 use super::wire::{self, Message, Request};
-use super::{Error, loopback, subnet};
 
 /// A network interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -183,19 +184,5 @@ fn attached(attribute: wire::Attribute<'_>) -> Option<Attached> {
 
 /// Skips floating VIPs: they leave this host at any time, so nothing may use them as its address.
 fn own_address(message: Message<'_>) -> Option<(u32, IpAddr, u8)> {
-    address(message).filter(|_| loopback::protocol(message) != Some(subnet::PROTOCOL))
-}
-
-pub(super) fn address(message: Message<'_>) -> Option<(u32, IpAddr, u8)> {
-    let (header, attributes) = message.split(AddressHeader::parse)?;
-    let mut address = None;
-    for attribute in attributes {
-        match AddressAttribute::parse(&attribute) {
-            // On a point-to-point link, `Address` is the peer's address and `Local` the interface's own.
-            Ok(AddressAttribute::Local(own)) => address = Some(own),
-            Ok(AddressAttribute::Address(own)) if address.is_none() => address = Some(own),
-            _ => {}
-        }
-    }
-    Some((header.index, address?, header.prefix_len))
+    address(message).filter(|_| protocol(message) != Some(SUBNET_PROTOCOL))
 }

@@ -7,20 +7,17 @@ use std::net::IpAddr;
 
 use netlink_packet_core::DefaultNla;
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::address::{
-    AddressAttribute, AddressHeader, AddressHeaderFlags, AddressMessage, AddressScope, CacheInfo,
-};
+use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope, CacheInfo};
 use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteScope, RouteType};
 
+use super::Error;
+use super::address::{IFA_PROTO, address, protocol};
 use super::connection::query_blocking;
 use super::route::{destination, list_table, or_empty};
 use super::wire::{self, Message, Request};
-use super::{Error, interface};
 
 /// Index of `lo` in every network namespace.
 pub(crate) const LOOPBACK: u32 = 1;
-/// The attribute with an address's protocol number, since Linux 5.18.
-const IFA_PROTO: u16 = 11;
 /// Metric of a local route to a single address. With the default, it would replace the kernel's route for that address.
 const SINGLE_METRIC: u32 = 4200;
 
@@ -129,12 +126,6 @@ pub(super) fn remove(request: &Request) -> Result<(), Error> {
     }
 }
 
-/// Returns the protocol number in the message of an address.
-pub(super) fn protocol(message: Message<'_>) -> Option<u8> {
-    let (_, mut attributes) = message.split(AddressHeader::parse)?;
-    attributes.find(|attribute| attribute.kind() == IFA_PROTO)?.value().first().copied()
-}
-
 fn full_length(address: IpAddr) -> u8 {
     if address.is_ipv4() { 32 } else { 128 }
 }
@@ -146,7 +137,7 @@ fn full_length(address: IpAddr) -> u8 {
 pub fn addresses() -> Result<Vec<LocalPrefix>, Error> {
     let request = Request::dump("list addresses", RouteNetlinkMessage::GetAddress(AddressMessage::default()));
     query_blocking(&request, |message| {
-        let (_, address, _) = interface::address(message).filter(|(index, ..)| *index == LOOPBACK)?;
+        let (_, address, _) = address(message).filter(|(index, ..)| *index == LOOPBACK)?;
         let protocol = protocol(message).unwrap_or(0);
         Some(LocalPrefix { address, length: full_length(address), protocol, is_route: false })
     })

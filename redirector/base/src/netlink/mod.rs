@@ -18,6 +18,7 @@
 //! needed. `rtnetlink` decodes all, so one attribute that a newer kernel changed fails the whole dump. It also queues
 //! events without limit. Here the kernel's socket buffer is the limit, and [`Event::Missed`] reports its overflow.
 
+mod address;
 mod connection;
 mod features;
 pub mod interface;

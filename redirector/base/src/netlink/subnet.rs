@@ -6,13 +6,11 @@ use std::net::IpAddr;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::AddressMessage;
 
+use super::Error;
+use super::address::{SUBNET_PROTOCOL, address, protocol};
 use super::connection::query_blocking;
 use super::loopback::{self, LocalPrefix};
 use super::wire::Request;
-use super::{Error, interface};
-
-/// Protocol number of such addresses.
-pub(super) const PROTOCOL: u8 = 205;
 
 /// An address of an interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +44,7 @@ impl SubnetAddress {
 
     fn message(&self) -> AddressMessage {
         let Self { index, address, length } = *self;
-        let mut message = LocalPrefix { address, length, protocol: PROTOCOL, is_route: false }.as_address();
+        let mut message = LocalPrefix { address, length, protocol: SUBNET_PROTOCOL, is_route: false }.as_address();
         message.header.index = index;
         message
     }
@@ -67,10 +65,10 @@ pub struct Addresses {
 /// The netlink socket fails, the kernel rejects the dump, or its tables change during every attempt to read them.
 pub fn addresses() -> Result<Addresses, Error> {
     let request = Request::dump("list addresses", RouteNetlinkMessage::GetAddress(AddressMessage::default()));
-    let all = query_blocking(&request, |message| Some((interface::address(message)?, loopback::protocol(message))))?;
+    let all = query_blocking(&request, |message| Some((address(message)?, protocol(message))))?;
     let mut addresses = Addresses::default();
     for ((index, address, length), protocol) in all {
-        let list = if protocol == Some(PROTOCOL) { &mut addresses.vips } else { &mut addresses.others };
+        let list = if protocol == Some(SUBNET_PROTOCOL) { &mut addresses.vips } else { &mut addresses.others };
         list.push(SubnetAddress { index, address, length });
     }
     Ok(addresses)

@@ -1,0 +1,35 @@
+//! Reads the kernel's messages about addresses.
+
+use std::net::IpAddr;
+
+use netlink_packet_core::Parseable as _;
+use netlink_packet_route::address::{AddressAttribute, AddressHeader};
+
+use super::wire::Message;
+
+/// The attribute with an address's protocol number, since Linux 5.18.
+pub(super) const IFA_PROTO: u16 = 11;
+
+/// Protocol number of the floating VIPs that [`subnet`](super::subnet) puts on interfaces.
+pub(super) const SUBNET_PROTOCOL: u8 = 205;
+
+/// Returns the index of the interface, the address and its prefix length.
+pub(super) fn address(message: Message<'_>) -> Option<(u32, IpAddr, u8)> {
+    let (header, attributes) = message.split(AddressHeader::parse)?;
+    let mut address = None;
+    for attribute in attributes {
+        match AddressAttribute::parse(&attribute) {
+            // On a point-to-point link, `Address` is the peer's address and `Local` the interface's own.
+            Ok(AddressAttribute::Local(own)) => address = Some(own),
+            Ok(AddressAttribute::Address(own)) if address.is_none() => address = Some(own),
+            _ => {}
+        }
+    }
+    Some((header.index, address?, header.prefix_len))
+}
+
+/// Returns the protocol number in the message of an address.
+pub(super) fn protocol(message: Message<'_>) -> Option<u8> {
+    let (_, mut attributes) = message.split(AddressHeader::parse)?;
+    attributes.find(|attribute| attribute.kind() == IFA_PROTO)?.value().first().copied()
+}
