@@ -20,10 +20,10 @@ mod tests;
 use std::time::Duration;
 
 pub use detector::{AGENT_TIMEOUT, FailureDetector, Observation, Peer, PeerAction, PeerState, SelfState};
-pub use path_monitors::{MonitorTarget, PathMonitorPlan, PathMonitorStats};
+pub use path_monitors::{MonitorTarget, PathMonitorPlan};
 pub use schedule::{Changes, HeartbeatPlan, HeartbeatScheduler, LinkPlan};
 pub use sender::{HeartbeatSender, StartError, Watcher};
-pub use stats::{LatencyBuckets, LatencySummary};
+pub use stats::{LatencyBuckets, LatencySummary, PathMonitorStats};
 
 /// Time limit for a heartbeat reply, as a fraction of the interval.
 pub const REPLY_TIMEOUT_DIVISOR: u32 = 4;

@@ -11,9 +11,8 @@ use redirector_ebpf::heartbeat::Heartbeat;
 use redirector_ebpf::tables::liveness::slot;
 use redirector_ebpf::tables::path::RESOLVED;
 use redirector_ebpf::tables::path_monitor::PathMonitorTx;
-use serde::{Deserialize, Serialize};
 
-use super::stats::new_replies;
+use super::stats::{PathMonitorStats, new_replies};
 use crate::path_frame;
 use crate::path_frame::{FrameAddresses, octets};
 
@@ -45,21 +44,6 @@ pub struct PathMonitorPlan {
     pub key: ([u64; 2], u8),
     /// The path monitors.
     pub ends: Vec<MonitorTarget>,
-}
-
-/// Statistics of a path monitor.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct PathMonitorStats {
-    /// Requests sent.
-    pub sent: u64,
-    /// Valid replies.
-    pub answered: u64,
-    /// Smoothed round trip as in TCP (RFC 6298), in microseconds.
-    pub round_trip_us: f64,
-    /// The longest round trip, in microseconds.
-    pub round_trip_max_us: u64,
-    /// The longest time between two replies, in microseconds.
-    pub gap_max_us: u64,
 }
 
 /// Sockets by interface, each with the frames to send next.

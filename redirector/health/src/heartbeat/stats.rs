@@ -8,8 +8,6 @@ use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::tables::liveness::{REMEMBERED, slot};
 use serde::{Deserialize, Serialize};
 
-use super::PathMonitorStats;
-
 /// The longest time that a histogram can hold, in microseconds.
 const LONGEST_US: u64 = 60_000_000;
 
@@ -90,6 +88,21 @@ pub struct HeartbeatStats {
     pub sender: SenderStats,
     /// By path monitor id.
     pub monitors: BTreeMap<u16, PathMonitorStats>,
+}
+
+/// Statistics of a path monitor.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct PathMonitorStats {
+    /// Requests sent.
+    pub sent: u64,
+    /// Valid replies.
+    pub answered: u64,
+    /// Smoothed round trip as in TCP (RFC 6298), in microseconds.
+    pub round_trip_us: f64,
+    /// The longest round trip, in microseconds.
+    pub round_trip_max_us: u64,
+    /// The longest time between two replies, in microseconds.
+    pub gap_max_us: u64,
 }
 
 /// Summary of a histogram, in microseconds.

@@ -24,6 +24,7 @@
 //! The responses come to this node's own address. XDP passes them to the kernel, where a packet socket sees them before
 //! firewalls and reverse path filters do. So the data plane has no part in this, and needs no maps for it.
 
+mod error;
 mod host;
 mod host_check;
 mod own_host;

@@ -17,8 +17,7 @@ use redirector_dataplane::desired::checks::{CHECK_TTL, CheckedHost};
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::Path;
 
-use super::packet::{self, Request, Response, Secret};
-use super::thread::RESPONSE_MAX;
+use super::packet::{self, RESPONSE_MAX, Request, Response, Secret};
 use crate::backend::responses;
 use crate::path_frame::{FrameAddresses, Payload, octets, write_payload};
 

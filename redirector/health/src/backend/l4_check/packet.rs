@@ -12,6 +12,9 @@ use redirector_ebpf::tables::snat::CHECK_PORTS;
 use crate::backend::responses::Ports;
 use crate::path_frame::{FrameAddresses, Payload, write_payload};
 
+/// Greatest length of a response that is read: an ICMP error quotes the headers of the request.
+pub(super) const RESPONSE_MAX: usize = 160;
+
 /// Identifies responses: the ports that requests come from, and a random number. Together with a host's id, it
 /// gives the sequence numbers and IP identifications of the host's requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,8 +13,8 @@ use redirector_dataplane::maps::Maps;
 use redirector_dataplane::maps::address::address;
 use socket2::Socket;
 
-use super::packet::Secret;
-use super::thread::{RESPONSE_MAX, StartError};
+use super::error::StartError;
+use super::packet::{RESPONSE_MAX, Secret};
 use crate::backend::responses;
 
 /// What these checks need besides that of all others. Each packet socket costs the host time, so other sites open none.

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use super::error::StartError;
 use aya::maps::{Array, MapData};
 use parking_lot::Mutex;
 use redirector_base::clock::{Time, sleep_until};
@@ -17,7 +18,6 @@ use redirector_base::worker::{StopFlag, Worker};
 use redirector_config::L4CheckTiming;
 use redirector_dataplane::desired::checks::{CheckedHost, CheckedService, L4Checks};
 use redirector_dataplane::maps;
-use redirector_dataplane::maps::MapsError;
 use redirector_ebpf::tables::path::RESOLVED;
 use socket2::Socket;
 
@@ -25,7 +25,7 @@ use super::ServiceResults;
 use super::host::{Frames, Host, Sockets, is_neighbour, own_address};
 use super::host_check::{HostCheck, HostResults, OwnLoss, new_results};
 use super::own_host::{LOOPBACK, OwnHost};
-use super::packet::{self, Request, Response, ResponseKind, Secret};
+use super::packet::{self, RESPONSE_MAX, Request, Response, ResponseKind, Secret};
 use super::snat::SnatChecks;
 use super::symptoms::{Symptom, Symptoms};
 use crate::backend::responses;
@@ -37,20 +37,6 @@ const ROUND: Duration = Duration::from_millis(50);
 /// Most checks in one round, and most of them for one host. This leaves room for repeated checks.
 const ROUND_CHECKS_MAX: usize = 400;
 const HOST_CHECKS_MAX: usize = 64;
-
-/// Greatest length of a response that is read: an ICMP error quotes the headers of the request.
-pub(super) const RESPONSE_MAX: usize = 160;
-
-/// The checks cannot start.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum StartError {
-    /// The map of next hops cannot be opened.
-    #[error(transparent)]
-    Maps(#[from] MapsError),
-    /// A socket or the thread cannot be created.
-    #[error("cannot check services through their paths: {0}")]
-    Io(#[from] io::Error),
-}
 
 /// All L4 checks of this node. Dropping it ends the thread.
 pub(crate) struct L4Checker {

@@ -1,0 +1,16 @@
+//! Why the checks cannot start.
+
+use std::io;
+
+use redirector_dataplane::maps::MapsError;
+
+/// The checks cannot start.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StartError {
+    /// The map of next hops cannot be opened.
+    #[error(transparent)]
+    Maps(#[from] MapsError),
+    /// A socket or the thread cannot be created.
+    #[error("cannot check services through their paths: {0}")]
+    Io(#[from] io::Error),
+}
