@@ -7,6 +7,7 @@
 //! | [`quic`] | messages and requests between members that have certificates |
 #![deny(missing_docs, unsafe_code)]
 
+mod crypto;
 pub mod join;
 pub mod pki;
 pub mod quic;

@@ -16,6 +16,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::sign::CertifiedKey;
 
+use crate::crypto::provider;
 use crate::pki;
 use crate::pki::{Certificate, NodeName};
 
@@ -112,7 +113,7 @@ impl Identity {
         let content = |what| pki::Error::Content { path: certificate.clone(), what };
         let leaf = Certificate::from_der(&chain[0]).map_err(content)?;
         let name = leaf.node.ok_or_else(|| IdentityError::Nameless(certificate.clone()))?;
-        let key = CertifiedKey::from_der(chain, read_key(private_key)?, &super::tls::provider()).map_err(|source| {
+        let key = CertifiedKey::from_der(chain, read_key(private_key)?, &provider()).map_err(|source| {
             IdentityError::Key { key: private_key.clone(), certificate: certificate.clone(), source }
         })?;
         let foreign = |source| IdentityError::Foreign { certificate: certificate.clone(), ca: ca.clone(), source };
@@ -227,7 +228,7 @@ fn verify_issuer(
     leaf: &Certificate,
 ) -> Result<(), rustls::Error> {
     let other = |error: &dyn fmt::Display| rustls::Error::General(error.to_string());
-    let verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), super::tls::provider())
+    let verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider())
         .build()
         .map_err(|error| other(&error))?;
     let server = ServerName::try_from(name.to_string()).map_err(|error| other(&error))?;

@@ -7,12 +7,12 @@ use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use quinn::{Connection, IdleTimeout, TransportConfig, VarInt};
 use redirector_policy::version::{ClusterVersion, SupportedVersions};
 use rustls::client::Resumption;
-use rustls::crypto::CryptoProvider;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::SingleCertAndKey;
 
 use super::clock::Clock;
 use super::{Identity, StartError};
+use crate::crypto::provider;
 
 /// Protocol name for ALPN (RFC 7301), before the version.
 const PROTOCOL: &str = "redirector/";
@@ -39,10 +39,6 @@ const SEND_WINDOW: u64 = 8 << 20;
 
 /// Most bytes of datagrams that wait in each direction. Only supervisors use them.
 const DATAGRAM_BUFFER: usize = 16 << 10;
-
-pub(super) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
-}
 
 #[derive(Clone)]
 pub(super) struct Configs {

@@ -8,6 +8,7 @@ use redirector_base::node::NodeId;
 use redirector_policy::version::{ClusterVersion, SupportedVersions};
 
 use super::*;
+use crate::crypto::provider;
 use crate::quic::frame::{HEADER, Kind, PAYLOAD_MAX, VERSION, header};
 use crate::quic::tls;
 
@@ -106,7 +107,7 @@ fn signed(authority: &Authority, wanted: rcgen::CertificateParams) -> Identity {
     fs::write(&files.private_key, key.serialize_pem()).unwrap();
     let chain = pki::pem(&files.certificate).unwrap();
     let der = rustls::pki_types::PrivateKeyDer::try_from(key.serialize_der()).unwrap();
-    let key = rustls::sign::CertifiedKey::from_der(chain, der, &tls::provider()).unwrap();
+    let key = rustls::sign::CertifiedKey::from_der(chain, der, &provider()).unwrap();
     identity.key = Arc::new(key);
     identity
 }
