@@ -13,7 +13,7 @@ use redirector_dataplane::desired;
 use redirector_dataplane::desired::{DesiredTables, HostInterface};
 use redirector_dataplane::maps::address::mac_word;
 use redirector_dataplane::maps::peers::LivenessTables as _;
-use redirector_dataplane::maps::{Maps, install};
+use redirector_dataplane::maps::{Maps, install, services};
 use redirector_dataplane::program::{attach, load};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowState};
@@ -88,7 +88,7 @@ impl Node {
         self.maps.pool_tables.set(pool.table.into(), &table, 0)?;
 
         self.desired.set_overlay(changed);
-        Ok(install::vips_and_services(&mut self.maps, &self.desired)?)
+        Ok(services::vips_and_services(&mut self.maps, &self.desired)?)
     }
 
     /// Empties the ring buffer of flow events, as the agent does. Returns the number of all events so far.

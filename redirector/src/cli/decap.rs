@@ -14,7 +14,7 @@ use redirector_base::{netlink, systemd};
 use redirector_config::{DecapConfig as Settings, LogFormat, Prefix, XdpMode};
 use redirector_dataplane::bpf::pin_lock;
 use redirector_dataplane::maps::address::{mac_word, mapped};
-use redirector_dataplane::maps::install;
+use redirector_dataplane::maps::update::update_trie;
 use redirector_dataplane::program::{attach, load};
 use redirector_ebpf::decap::DecapParams as Own;
 
@@ -87,7 +87,7 @@ async fn follow_addresses(mut watch: Watch, maps: &mut [AddressMap]) {
 
 async fn update_addresses(maps: &mut [AddressMap]) -> Result<()> {
     let addresses = keys(&own_addresses().await?);
-    Ok(maps.iter_mut().try_for_each(|map| install::update_trie(map, &addresses, "DECAP_ADDRESSES"))?)
+    Ok(maps.iter_mut().try_for_each(|map| update_trie(map, &addresses, "DECAP_ADDRESSES"))?)
 }
 
 async fn own_addresses() -> Result<Vec<Prefix>> {
@@ -119,7 +119,7 @@ fn attach(
         [("DECAP_SOURCES", &settings.sources[..]), ("DECAP_VIPS", &settings.vips), ("DECAP_ADDRESSES", addresses)]
     {
         let map = ebpf.map_mut(name).with_context(|| format!("the object has no map {name}"))?;
-        install::update_trie(&mut LpmTrie::try_from(map)?, &keys(prefixes), name)?;
+        update_trie(&mut LpmTrie::try_from(map)?, &keys(prefixes), name)?;
     }
     let mode = attach::attach(load::program(&mut ebpf, "redirector_decap")?, directory, interface, mode)?;
     let map = ebpf.take_map("DECAP_ADDRESSES").context("the object has no map DECAP_ADDRESSES")?;

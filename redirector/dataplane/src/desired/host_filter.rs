@@ -18,7 +18,7 @@ use redirector_ebpf::packet::protocol;
 
 use super::checks::{CHECK_TTL, Expected};
 use super::pools::checked_services;
-use super::{DesiredTables, Links, probe_target, protocol_number, source};
+use super::{DesiredTables, Links, pairs, probe_target, protocol_number, source};
 
 const TCP_SYN: u8 = 0x02;
 const TCP_RST: u8 = 0x04;
@@ -358,8 +358,4 @@ fn probes(config: &Config, desired: &DesiredTables) -> HashMap<IpAddr, Vec<Port>
         }
     }
     probes
-}
-
-pub(super) fn pairs(prefixes: impl IntoIterator<Item = Prefix>) -> Vec<(IpAddr, u8)> {
-    prefixes.into_iter().map(|prefix| (prefix.address(), prefix.length())).collect()
 }

@@ -21,8 +21,7 @@ use redirector_ebpf::tables::Path;
 use redirector_ebpf::tables::path::kind;
 
 use super::checks::CHECK_TTL;
-use super::host_filter::pairs;
-use super::{CompileError, DesiredTables, Links, source};
+use super::{CompileError, DesiredTables, Links, pairs, source};
 use crate::maps::address::address;
 
 /// The end of the veth pair into which the VIPs are routed.

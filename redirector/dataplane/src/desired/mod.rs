@@ -383,6 +383,11 @@ pub fn compile_after(
     Ok(desired)
 }
 
+/// Returns prefixes as netlink takes them: address and length.
+fn pairs(prefixes: impl IntoIterator<Item = Prefix>) -> Vec<(IpAddr, u8)> {
+    prefixes.into_iter().map(|prefix| (prefix.address(), prefix.length())).collect()
+}
+
 /// Returns the IP protocol number of a service's protocol.
 pub(crate) fn protocol_number(protocol: Protocol) -> u8 {
     match protocol {

@@ -1,15 +1,10 @@
 //! Writes the desired tables to the maps. Entries are written before others refer to them, and deleted after, so every
 //! packet sees consistent tables.
 
-use std::borrow::BorrowMut;
 use std::collections::{BTreeMap, BTreeSet, HashMap as Table, HashSet};
-use std::hash::Hash;
-use std::net::IpAddr;
 use std::sync::Arc;
 
-use aya::Pod;
-use aya::maps::lpm_trie::{Key, LpmTrie};
-use aya::maps::{HashMap, MapData, MapError};
+use aya::maps::MapError;
 use redirector_base::clock::now;
 use redirector_base::node::NodeId;
 use redirector_ebpf::abi::{CLIENT_PREFIXES, INTERFACES_MAX, VLANS_MAX};
@@ -20,12 +15,11 @@ use redirector_ebpf::tables::nat::NAT_PORTS;
 use redirector_ebpf::tables::path::{PERMANENT, RESOLVED, alive};
 use redirector_ebpf::tables::{Backend, DeniedKey, DenyReason, ForwardedBy, LocalNode, Path, Pool, SegmentId};
 
-use super::address::address;
+use super::services::{vips_and_services, widen_vip_filter};
+use super::update::update;
 use super::{Maps, MapsError, committed, name_of, overlay, read, written};
-use crate::bpf::batch;
 use crate::desired::DesiredTables;
 use crate::desired::ids::Registry;
-use crate::desired::service_cache::ServiceCache;
 use crate::flows::scan::ScanResult;
 
 /// Writes the desired tables to the maps.
@@ -208,114 +202,6 @@ fn interfaces(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError>
     let old: Vec<u32> = maps.ifindex_to_id.keys().flatten().filter(|index| !segments.contains_key(index)).collect();
     old.iter().try_for_each(|index| maps.ifindex_to_id.remove(index)).map_err(written("IFINDEX_TO_ID"))?;
     update(&mut maps.ifindex_to_id, &segments, "IFINDEX_TO_ID")
-}
-
-/// Writes the VIPs and services, with their pool overrides.
-///
-/// # Errors
-/// Fails if the kernel rejects a read or a write, or cannot create the service cache. Earlier writes are not undone.
-pub fn vips_and_services(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
-    for (&id, pool_override) in &desired.overlay.pool_overrides {
-        maps.pool_overrides.set(id.0.into(), pool_override, 0).map_err(written("POOL_OVERRIDES"))?;
-    }
-    // A service's clients are listed as long as it has the flag.
-    for ((bits, data), value) in &desired.clients {
-        maps.clients.insert(&Key::new(*bits, *data), value, 0).map_err(written("CLIENTS"))?;
-    }
-    update(&mut maps.services, &desired.services, "SERVICES")?;
-    let ranges: Table<_, _> =
-        desired.ranges.iter().map(|((key, bits), service)| ((*bits, key.words()), *service)).collect();
-    update_trie(&mut maps.ranges, &ranges, "PORT_RANGES")?;
-    let mut vips4 = Table::new();
-    let mut vips6 = Table::new();
-    let mut prefixes4 = Table::new();
-    let mut prefixes6 = Table::new();
-    for (prefix, vip) in &desired.vips {
-        let words = address(prefix.address());
-        let bits = u32::from(prefix.length());
-        match (prefix.address(), prefix.is_single()) {
-            (IpAddr::V4(_), true) => drop(vips4.insert(words.words[0], *vip)),
-            (IpAddr::V6(_), true) => drop(vips6.insert(words, *vip)),
-            (IpAddr::V4(_), false) => drop(prefixes4.insert((bits, words.words[0]), *vip)),
-            (IpAddr::V6(_), false) => drop(prefixes6.insert((bits, words.words), *vip)),
-        }
-    }
-    let ServiceCache { cells, vip_filter } = desired.service_cache();
-    // Addresses outside the VIP filter bypass the service lookup, so a VIP is added to it first and removed last.
-    let present = widen_vip_filter(maps, &vip_filter)?;
-    update(&mut maps.vips4, &vips4, "VIPS4")?;
-    update(&mut maps.vips6, &vips6, "VIPS6")?;
-    update_trie(&mut maps.prefixes4, &prefixes4, "VIP_PREFIXES4")?;
-    update_trie(&mut maps.prefixes6, &prefixes6, "VIP_PREFIXES6")?;
-    if maps.service_cache()? != cells {
-        let table = batch::new_array_of_size(&cells, "SERVICE_CACHE")?;
-        maps.service_cache.set(0, &table, 0).map_err(written("SERVICE_CACHE"))?;
-    }
-    update_trie(&mut maps.clients, &desired.clients, "CLIENTS")?;
-    set_vip_filter(maps, &present, |word| vip_filter[word])
-}
-
-/// Adds bits to the VIP filter. Returns its words before that.
-fn widen_vip_filter(maps: &mut Maps, added: &[u64]) -> Result<Vec<u64>, MapsError> {
-    let present: Vec<u64> = maps.vip_filter.iter().collect::<Result<_, _>>().map_err(read("VIP_FILTER"))?;
-    set_vip_filter(maps, &present, |word| present[word] | added[word])?;
-    Ok(present)
-}
-
-fn set_vip_filter(maps: &mut Maps, present: &[u64], target: impl Fn(usize) -> u64) -> Result<(), MapsError> {
-    let differ = (0..present.len()).filter(|word| target(*word) != present[*word]);
-    differ
-        .into_iter()
-        .try_for_each(|word| maps.vip_filter.set(word as u32, target(word), 0))
-        .map_err(written("VIP_FILTER"))
-}
-
-/// Updates a hash map to `target`: writes new and changed entries, then deletes the others.
-pub(super) fn update<K, V>(
-    map: &mut HashMap<MapData, K, V>,
-    target: &Table<K, V>,
-    name: &'static str,
-) -> Result<(), MapsError>
-where
-    K: Pod + Eq + Hash,
-    V: Pod + PartialEq,
-{
-    for (key, value) in target {
-        // Unchanged entries are not rewritten, because packets look them up at the same time.
-        if map.get(key, 0).ok().as_ref() != Some(value) {
-            map.insert(key, value, 0).map_err(written(name))?;
-        }
-    }
-    let present: Vec<K> = map.keys().collect::<Result<_, MapError>>().map_err(read(name))?;
-    for key in present.iter().filter(|key| !target.contains_key(key)) {
-        map.remove(key).map_err(written(name))?;
-    }
-    Ok(())
-}
-
-/// Updates a prefix map to `target`, whose keys are (prefix length, data).
-///
-/// # Errors
-/// [`MapsError::Use`] if a prefix cannot be inserted, listed or removed. New prefixes are inserted first, so the map
-/// needs room for both old and new ones.
-pub fn update_trie<M, K, V>(
-    map: &mut LpmTrie<M, K, V>,
-    target: &Table<(u32, K), V>,
-    name: &'static str,
-) -> Result<(), MapsError>
-where
-    M: BorrowMut<MapData>,
-    K: Pod + Eq + Hash,
-    V: Pod,
-{
-    for ((bits, data), value) in target {
-        map.insert(&Key::new(*bits, *data), value, 0).map_err(written(name))?;
-    }
-    let present: Vec<Key<K>> = map.keys().collect::<Result<_, MapError>>().map_err(read(name))?;
-    for key in present.iter().filter(|key| !target.contains_key(&(key.prefix_len(), key.data()))) {
-        map.remove(key).map_err(written(name))?;
-    }
-    Ok(())
 }
 
 /// Deletes the names of removed configuration. Backends, paths and next hops stay until no packet uses them: see

@@ -8,6 +8,8 @@ pub mod overlay;
 pub mod paths;
 pub mod peers;
 pub mod route_ranges;
+pub mod services;
+pub mod update;
 
 use std::fmt::Debug;
 use std::path::Path as FilePath;

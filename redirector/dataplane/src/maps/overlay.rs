@@ -8,7 +8,9 @@ use redirector_policy::backend::overlay::{ClosedServices, Overlay};
 use redirector_policy::backend::{BackendId, PoolId, ServiceId};
 
 use super::committed::ClusterTables;
-use super::{Maps, MapsError, install, read, written};
+use super::services::vips_and_services;
+use super::update::update;
+use super::{Maps, MapsError, read, written};
 use crate::desired::DesiredTables;
 
 /// Reads what an earlier agent has left in the maps, and new tables must take over.
@@ -73,7 +75,7 @@ pub fn write_changes(maps: &mut Maps, desired: &DesiredTables, before: &Overlay)
     )?;
     write_panic_modes(maps, desired, &overlay.panic_pools ^ &before.panic_pools)?;
     if overlay.pool_overrides != before.pool_overrides || overlay.on_backup != before.on_backup {
-        install::vips_and_services(maps, desired)?;
+        vips_and_services(maps, desired)?;
     }
     Ok(())
 }
@@ -86,7 +88,7 @@ pub fn write_all(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsErr
     write_closed(maps, &desired.overlay)?;
     write_backends(maps, desired, desired.catalog.backends.keys().copied().collect())?;
     write_panic_modes(maps, desired, desired.catalog.pools.keys().copied().collect())?;
-    install::vips_and_services(maps, desired)
+    vips_and_services(maps, desired)
 }
 
 pub(super) fn write_closed(maps: &mut Maps, overlay: &Overlay) -> Result<(), MapsError> {
@@ -94,7 +96,7 @@ pub(super) fn write_closed(maps: &mut Maps, overlay: &Overlay) -> Result<(), Map
     for (&BackendId(backend), services) in &overlay.closed {
         target.extend(services.iter().map(|&ServiceId(service)| (ClosedService { backend, service }, 1)));
     }
-    install::update(&mut maps.closed_services, &target, "CLOSED_SERVICES")
+    update(&mut maps.closed_services, &target, "CLOSED_SERVICES")
 }
 
 fn write_backends(maps: &mut Maps, desired: &DesiredTables, backends: BTreeSet<BackendId>) -> Result<(), MapsError> {

@@ -23,7 +23,7 @@ use redirector_config::XdpMode;
 
 use super::load::LoadError;
 use super::offloads::{self, Bits, Restored};
-use super::{host_setup, other_program};
+use super::{host_setup, local_clients, other_program};
 
 /// Interfaces to which a program could be attached. Dropping this detaches the program from interfaces that were new.
 #[must_use]
@@ -396,7 +396,7 @@ pub fn unload(all: &Path) -> Result<Option<Vec<Restored>>, LoadError> {
         let (links, others): (Vec<_>, Vec<_>) = pins(&version)?.into_iter().partition(|pin| is_link(pin));
         links.iter().try_for_each(|pin| detach(pin))?;
         restored.extend(restore_offloads(&version, |_| true));
-        if let Err(error) = host_setup::undo(&version) {
+        if let Err(error) = host_setup::undo(&version).and_then(|()| local_clients::remove(&version)) {
             tracing::warn!("VIPs or ARP settings may remain, check `ip address show lo`: {}", with_causes(&error));
         }
         others.iter().try_for_each(|pin| remove(pin))?;

@@ -389,8 +389,7 @@ pub(super) fn undo(directory: &Path) -> Result<(), HostSetupError> {
     }
     netlink::multicast::keep_groups(&BTreeSet::new())?;
     keep_subnets(directory, &[])?;
-    nftables::remove(Table::HostFilter)?;
-    super::local_clients::remove(directory)
+    Ok(nftables::remove(Table::HostFilter)?)
 }
 
 /// Records that the agent changes this host, so that `unload` looks for the changes.

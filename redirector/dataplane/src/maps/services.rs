@@ -1,0 +1,73 @@
+//! Writes the VIPs and services, with the filter and the cache in front of them.
+
+use std::collections::HashMap as Table;
+use std::net::IpAddr;
+
+use aya::maps::lpm_trie::Key;
+
+use super::address::address;
+use super::update::{update, update_trie};
+use super::{Maps, MapsError, read, written};
+use crate::bpf::batch;
+use crate::desired::DesiredTables;
+use crate::desired::service_cache::ServiceCache;
+
+/// Writes the VIPs and services, with their pool overrides.
+///
+/// # Errors
+/// Fails if the kernel rejects a read or a write, or cannot create the service cache. Earlier writes are not undone.
+pub fn vips_and_services(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
+    for (&id, pool_override) in &desired.overlay.pool_overrides {
+        maps.pool_overrides.set(id.0.into(), pool_override, 0).map_err(written("POOL_OVERRIDES"))?;
+    }
+    // A service's clients are listed as long as it has the flag.
+    for ((bits, data), value) in &desired.clients {
+        maps.clients.insert(&Key::new(*bits, *data), value, 0).map_err(written("CLIENTS"))?;
+    }
+    update(&mut maps.services, &desired.services, "SERVICES")?;
+    let ranges: Table<_, _> =
+        desired.ranges.iter().map(|((key, bits), service)| ((*bits, key.words()), *service)).collect();
+    update_trie(&mut maps.ranges, &ranges, "PORT_RANGES")?;
+    let mut vips4 = Table::new();
+    let mut vips6 = Table::new();
+    let mut prefixes4 = Table::new();
+    let mut prefixes6 = Table::new();
+    for (prefix, vip) in &desired.vips {
+        let words = address(prefix.address());
+        let bits = u32::from(prefix.length());
+        match (prefix.address(), prefix.is_single()) {
+            (IpAddr::V4(_), true) => drop(vips4.insert(words.words[0], *vip)),
+            (IpAddr::V6(_), true) => drop(vips6.insert(words, *vip)),
+            (IpAddr::V4(_), false) => drop(prefixes4.insert((bits, words.words[0]), *vip)),
+            (IpAddr::V6(_), false) => drop(prefixes6.insert((bits, words.words), *vip)),
+        }
+    }
+    let ServiceCache { cells, vip_filter } = desired.service_cache();
+    // Addresses outside the VIP filter bypass the service lookup, so a VIP is added to it first and removed last.
+    let present = widen_vip_filter(maps, &vip_filter)?;
+    update(&mut maps.vips4, &vips4, "VIPS4")?;
+    update(&mut maps.vips6, &vips6, "VIPS6")?;
+    update_trie(&mut maps.prefixes4, &prefixes4, "VIP_PREFIXES4")?;
+    update_trie(&mut maps.prefixes6, &prefixes6, "VIP_PREFIXES6")?;
+    if maps.service_cache()? != cells {
+        let table = batch::new_array_of_size(&cells, "SERVICE_CACHE")?;
+        maps.service_cache.set(0, &table, 0).map_err(written("SERVICE_CACHE"))?;
+    }
+    update_trie(&mut maps.clients, &desired.clients, "CLIENTS")?;
+    set_vip_filter(maps, &present, |word| vip_filter[word])
+}
+
+/// Adds bits to the VIP filter. Returns its words before that.
+pub(super) fn widen_vip_filter(maps: &mut Maps, added: &[u64]) -> Result<Vec<u64>, MapsError> {
+    let present: Vec<u64> = maps.vip_filter.iter().collect::<Result<_, _>>().map_err(read("VIP_FILTER"))?;
+    set_vip_filter(maps, &present, |word| present[word] | added[word])?;
+    Ok(present)
+}
+
+fn set_vip_filter(maps: &mut Maps, present: &[u64], target: impl Fn(usize) -> u64) -> Result<(), MapsError> {
+    let differ = (0..present.len()).filter(|word| target(*word) != present[*word]);
+    differ
+        .into_iter()
+        .try_for_each(|word| maps.vip_filter.set(word as u32, target(word), 0))
+        .map_err(written("VIP_FILTER"))
+}
