@@ -1,12 +1,12 @@
 //! `canary`: tries another pool with some new flows of a service. Each step is a change of the configuration.
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use clap::ArgGroup;
 use redirector_config::{CanaryShare, EditAction, ObjectEdit, ObjectKind, Prefix};
 
 use super::connect::NodeAgent;
 use super::target::Node;
-use crate::api::view::Service;
+use crate::api::view::{self, Service};
 use crate::api::{Edits, Version};
 
 #[derive(Debug, clap::Subcommand)]
@@ -47,8 +47,11 @@ impl Canary {
     pub(super) fn run(self) -> Result<()> {
         match self {
             Self::Start(start) => start.named.node.agent()?.edit(start.named.edits(vec![start.field()]), false),
-            Self::Promote(named) => named.end(|pool| vec![format!("pool={pool:?}")]),
-            Self::Abort(named) => named.end(|_| Vec::new()),
+            Self::Promote(named) => named.end(|agent, pool| {
+                ensure_pool_serves(agent, &named.service)?;
+                Ok(vec![format!("pool={pool:?}")])
+            }),
+            Self::Abort(named) => named.end(|_, _| Ok(Vec::new())),
         }
     }
 }
@@ -70,11 +73,11 @@ impl Named {
     }
 
     /// Removes the canary, and sets the fields that `fields_for` returns for its pool.
-    fn end(&self, fields_for: impl FnOnce(&str) -> Vec<String>) -> Result<()> {
+    fn end(&self, fields_for: impl FnOnce(&NodeAgent, &str) -> Result<Vec<String>>) -> Result<()> {
         let agent = self.node.agent()?;
         // A canary that the leader aborts in between must not be promoted.
         let Version { version, .. } = agent.client().get("/v1/version")?;
-        let mut fields = fields_for(&self.canary_pool(&agent)?);
+        let mut fields = fields_for(&agent, &self.canary_pool(&agent)?)?;
         // An empty value removes the field.
         fields.push("canary=".to_owned());
         agent.client().edit(&Edits { edits: self.edits(fields), expect: Some(version), force: false })?.print()
@@ -88,4 +91,14 @@ impl Named {
         let canary = service.canary.map(|canary| canary.pool);
         canary.with_context(|| format!("{name} has no canary: `redirector get history` shows whether one was aborted"))
     }
+}
+
+/// Fails if no backend of a service's canary gets new flows. The service's own pool hides that until the promotion.
+fn ensure_pool_serves(agent: &NodeAgent, service: &str) -> Result<()> {
+    let canaries: Vec<view::Canary> = agent.client().get("/v1/canaries")?;
+    ensure!(
+        canaries.iter().any(|one| one.service == service && one.canary.healthy_backends > 0),
+        "nothing was changed: the canary has no healthy backend, so {service} would be down: see `redirector get backends`"
+    );
+    Ok(())
 }
