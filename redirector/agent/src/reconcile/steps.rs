@@ -9,6 +9,7 @@ use redirector_base::error::with_causes;
 use redirector_base::node::{self, NodeId};
 use redirector_dataplane::maps::install;
 use redirector_dataplane::maps::peers::LivenessTables as _;
+use redirector_ebpf::tables::names::kind;
 use redirector_policy::state::ClusterState;
 
 use super::installer::DataPlane;
@@ -37,14 +38,14 @@ impl Node for Agent {
         }
         let state = self.cluster.state();
         if state.is_none() {
-            self.use_names(&self.config.running.names());
+            self.use_names(self.config.running.names());
             self.form_cluster_of_one();
         }
         state
     }
 
     fn use_members(&mut self, state: &ClusterState) -> bool {
-        self.use_names(&state.all_names());
+        self.use_names(state.all_names());
         self.cluster.connect_members(&self.config.running);
         if state.heartbeat_keys == self.config.saved.heartbeat_keys {
             return false;
@@ -180,11 +181,38 @@ impl Node for Agent {
 
 impl Agent {
     /// Lets log lines and commands use these names of nodes.
-    fn use_names(&mut self, names: &BTreeMap<NodeId, String>) {
+    fn use_names(&mut self, mut names: BTreeMap<NodeId, String>) {
+        let own = &self.config.running.node;
+        names.entry(own.id).or_insert_with(|| own.name.clone());
         let DataPlane { maps, desired, .. } = &mut self.data_plane;
-        if let Err(error) = install::node_names(maps, &mut desired.registry, names) {
+        add_former_names(&mut names, &desired.registry.of(kind::NODE));
+        if let Err(error) = install::node_names(maps, &mut desired.registry, &names) {
             tracing::error!("cannot write the names of nodes: {}", with_causes(&error));
         }
-        node::set_names(names);
+        node::set_names(&names);
+    }
+}
+
+/// Keeps the name of a removed node, until another node gets its id or its name. Old events refer to that node, and its
+/// agent may still try to connect.
+fn add_former_names(names: &mut BTreeMap<NodeId, String>, former: &[(u32, &str)]) {
+    for &(id, name) in former {
+        if let Ok(id) = u8::try_from(id)
+            && names.values().all(|current| current != name)
+        {
+            names.entry(NodeId(id)).or_insert_with(|| name.to_owned());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removed_node_keeps_its_name_until_its_id_or_name_is_reused() {
+        let mut names = BTreeMap::from([(NodeId(1), "north".to_owned()), (NodeId(2), "south".to_owned())]);
+        add_former_names(&mut names, &[(1, "north"), (2, "east"), (3, "west"), (4, "south")]);
+        assert_eq!(names.into_values().collect::<Vec<_>>(), ["north", "south", "west"]);
     }
 }
