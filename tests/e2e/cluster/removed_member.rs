@@ -80,6 +80,10 @@ fn removed_node_forms_no_second_cluster_and_can_return() -> Result<()> {
     wait_until("n3 knows that it is no member", || {
         Ok(cluster.run_ok("n3", &["get", "nodes"])?.contains("not a member: to return this node"))
     })?;
+    wait_until("its status blames no peer", || {
+        let status = output_text(&cluster.run("n3", &["status"])?);
+        Ok(status.contains("node-removed: n3") && !status.contains("n1"))
+    })?;
     let file = cluster.lab.config_file("n3");
     is_refused(&["apply", &file.display().to_string()], "not a member of the cluster any more")?;
     is_refused(&["init"], "a cluster")?;

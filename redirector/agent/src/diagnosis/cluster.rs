@@ -1,6 +1,7 @@
 //! Problems of certificates, of connections to peers, and of consensus.
 
 use std::collections::BTreeMap;
+use std::mem;
 use std::time::UNIX_EPOCH;
 
 use redirector_base::node::{NodeId, name};
@@ -98,7 +99,15 @@ fn certificate_problem(me: &str, unit: &str, transport: &Transport) -> Option<Cl
 impl Agent {
     pub(super) fn consensus_problems(&self) -> Vec<ClusterProblem> {
         let own = self.config_response();
-        let Some(status) = self.consensus_status(&own) else { return Vec::new() };
+        let Some(mut status) = self.consensus_status(&own) else { return Vec::new() };
+        // Peers also refuse a new node that is not added yet.
+        if self.cluster.liveness.controller.is_removed() && status.version != ConfigVersion::NONE {
+            let cause = "it was removed from the cluster: stop its agent and unload it, or let it join again";
+            let next = "systemctl stop redirector; redirector unload";
+            return vec![self.own_problem(ProblemKind::NodeRemoved, cause, next)];
+        }
+        // A node with a quorum knows all members, so the host that dials it is at fault.
+        let strangers = if status.quorum { mem::take(&mut status.unlisted) } else { Vec::new() };
         if let Some(cause) = status.exclusions().into_iter().next() {
             return vec![self.own_problem(ProblemKind::NotAMember, cause, "redirector get nodes")];
         }
@@ -107,7 +116,7 @@ impl Agent {
             let cause = "there is no cluster yet, so no change is possible".to_owned();
             return vec![of_cluster(ProblemKind::NoCluster, cause, "redirector init   # on one node")];
         }
-        let mut problems = Vec::new();
+        let mut problems: Vec<ClusterProblem> = strangers.iter().map(|node| stranger_problem(node)).collect();
         if let Some(problem) = own.problem {
             let cause = format!("it stays at version {}: {problem}", own.version);
             problems.push(self.own_problem(ProblemKind::ConfigNotApplied, cause, "redirector get events"));
@@ -134,6 +143,11 @@ impl Agent {
         }
         problems
     }
+}
+
+fn stranger_problem(node: &str) -> ClusterProblem {
+    let cause = "its agent tries to connect, but it is not a member: it was removed, or is not added yet";
+    ClusterProblem::on_node(ProblemKind::NotAMember, node, cause, "redirector status")
 }
 
 /// Returns why the cluster is less redundant than it is built to be, if it is.

@@ -55,6 +55,7 @@ kinds! {
     VipNotHeld "vip-not-held" "No node answers ARP or ND for a VIP.";
     BfdDown "bfd-down" "A BFD session with a router is not up.";
     NotAMember "not-a-member" "A node takes no part in the cluster.";
+    NodeRemoved "node-removed" "A node was removed from the cluster, and its agent still runs.";
     NoCluster "no-cluster" "No cluster was created yet.";
     NoQuorum "no-quorum" "A node has no quorum.";
     ConfigNotApplied "config-not-applied" "A node cannot use the newest configuration, or could not store the next one.";

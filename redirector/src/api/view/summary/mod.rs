@@ -152,6 +152,9 @@ pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
         Some(AgentResponse::Findings { findings }) => *findings,
         _ => findings_without_agent(&me, &nodes, &vips),
     };
+    if let Some(summary) = summary_if_removed(&own) {
+        return Ok(Survey { summary, nodes, services, vips, backends });
+    }
     let certificate_expires_at_s = own.certificate_expires_at_s;
     let (mut reports, mut unanswered) = sort_responses(responses);
     reports.insert(me.clone(), own);
@@ -188,6 +191,13 @@ pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
         problems,
     };
     Ok(Survey { summary, nodes, services, vips, backends })
+}
+
+/// Returns the summary of a node that was removed. Its former peers ignore it, so it would blame them for all else.
+fn summary_if_removed(own: &Findings) -> Option<Summary> {
+    let removal = own.problems.iter().find(|problem| problem.kind == ProblemKind::NodeRemoved)?;
+    let node = removal.subject.clone();
+    Some(Summary { node, has_agent: true, problems: vec![removal.clone()], ..Summary::default() })
 }
 
 /// Returns the findings of the peers that have responded, and a problem for each other one.

@@ -19,7 +19,7 @@ pub enum ClusterHealth {
     Degraded,
     /// A service is down.
     Down,
-    /// The agent does not respond, so the state of the services is unknown.
+    /// The agent does not respond or its node was removed, so the state of the services is unknown.
     Unknown,
 }
 
@@ -72,6 +72,10 @@ impl Summary {
         if !self.has_agent {
             return (ClusterHealth::Unknown, format!("unknown: the agent of {} does not respond", self.node));
         }
+        if self.problems.iter().any(|problem| problem.kind == ProblemKind::NodeRemoved && problem.subject == self.node)
+        {
+            return (ClusterHealth::Unknown, format!("unknown: {} was removed from the cluster", self.node));
+        }
         // Effects come last, and clients know the service better than its group.
         if let Some(last) = self.problems.iter().rfind(|problem| problem.kind.is_outage()) {
             let mut same = self.problems.iter().filter(|problem| problem.kind == last.kind);
@@ -89,13 +93,13 @@ impl Summary {
 
 #[cfg(test)]
 mod tests {
-    use redirector_agent::diagnosis::lost_redundancy;
+    use redirector_agent::diagnosis::{Findings, lost_redundancy};
     use redirector_agent::{ConsensusStatus, MemberStatus};
     use redirector_config::ConfigVersion;
     use redirector_policy::state::MemberState::{self, Drained, Up, Witness};
     use serde_json::json;
 
-    use super::super::{Reports, join};
+    use super::super::{Reports, join, summary_if_removed};
     use super::*;
 
     fn consensus(states: &[MemberState], redundant: bool, has_spare_voter: bool) -> ConsensusStatus {
@@ -155,5 +159,15 @@ mod tests {
         let down = summary(&healthy, &[ProblemKind::BackendDown, ProblemKind::ServiceDown]);
         assert_eq!(down.verdict().headline, "down: web is not served");
         assert_eq!(Summary { has_agent: false, ..down }.verdict().state, ClusterHealth::Unknown);
+    }
+
+    #[test]
+    fn removed_node_reports_only_its_removal() {
+        let problems =
+            [ProblemKind::BackendDown, ProblemKind::NodeRemoved].map(|kind| ClusterProblem::new(kind, "lb3", "", ""));
+        let summary = summary_if_removed(&Findings { problems: problems.into(), ..Findings::default() }).unwrap();
+        assert_eq!(summary.problems.len(), 1);
+        assert_eq!(summary.verdict().headline, "unknown: lb3 was removed from the cluster");
+        assert!(summary_if_removed(&Findings::default()).is_none());
     }
 }
