@@ -85,7 +85,7 @@ fn file_of_another_site_gets_one_error_that_says_so() {
     let running = merged(&members(&["north", "south"]), &node("name = 'north'"));
     for (text, why) in [
         (include_str!("../../../example-small.toml").to_owned(), "is for a single node"),
-        (members(&["west"]), "lists only west, but this cluster has north, south"),
+        (members(&["east"]), "lists only east, but this cluster has north, south"),
     ] {
         let mistakes = parse_any("lb.toml", &text, &running).unwrap_err();
         assert!(matches!(mistakes.list(), [only] if only.message.contains(why)), "{mistakes}");
