@@ -7,10 +7,10 @@ use anyhow::{Context as _, Result, bail};
 use redirector_agent::MemberStatus;
 use redirector_base::clock::Time;
 use redirector_base::node::NodeId;
+use redirector_config::{EditAction, ObjectEdit, ObjectKind};
 use redirector_policy::state::MemberState;
 
 use super::output::duration;
-use super::set;
 use super::target::Node;
 
 /// How often commands ask for the current state.
@@ -41,7 +41,7 @@ pub(super) fn remove(node: &Node, which: &str) -> Result<()> {
     if id == agent.0.id {
         bail!("{name} cannot remove itself: run the command on another node");
     }
-    set::remove_member(node, &name)?;
+    remove_from_configuration(node, &name)?;
     let until = Time::now() + LEAVE_TIMEOUT;
     while member(&agent.consensus()?.members, id).is_some() {
         if Time::now() > until {
@@ -61,6 +61,12 @@ pub(super) fn remove_witness(node: &Node, which: &str) -> Result<()> {
         bail!("{which} is a node, and no witness: `redirector remove member {which}` removes it");
     }
     remove(node, which)
+}
+
+/// Removes a member or witness from the configuration.
+fn remove_from_configuration(node: &Node, name: &str) -> Result<()> {
+    let forget = |kind| ObjectEdit { kind, name: name.to_owned(), action: EditAction::Forget };
+    node.agent()?.edit(vec![forget(ObjectKind::Member), forget(ObjectKind::Witness)], false)
 }
 
 /// Returns the id and name of a host that has joined, but whose agent has never started. Only the configuration knows it.

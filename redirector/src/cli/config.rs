@@ -97,7 +97,7 @@ impl Check {
 
 /// Returns the addresses of this host. None if they cannot be read: then only warnings are missing.
 fn host_addresses() -> Vec<(IpAddr, u8)> {
-    let interfaces = super::run::runtime().map(|runtime| runtime.block_on(netlink::interfaces()));
+    let interfaces = super::runtime::runtime().map(|runtime| runtime.block_on(netlink::interfaces()));
     let interfaces = interfaces.ok().and_then(Result::ok).unwrap_or_default();
     interfaces.into_iter().flat_map(|interface| interface.addresses).collect()
 }

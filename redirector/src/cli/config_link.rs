@@ -8,7 +8,11 @@ use std::{fs, io};
 
 use redirector_config::NodeConfig;
 
-use super::target::{CONFIG, RUN_DIR};
+/// Default path of the configuration.
+pub(super) const CONFIG: &str = "/etc/redirector/node.toml";
+
+/// Default directory of the control socket.
+pub(super) const RUN_DIR: &str = "/run/redirector";
 
 /// Name of the link in the default `run_dir`.
 const LINK: &str = "config";

@@ -18,7 +18,7 @@ use redirector_dataplane::maps::update::update_trie;
 use redirector_dataplane::program::{attach, load};
 use redirector_ebpf::decap::DecapParams as Own;
 
-use super::run::runtime;
+use super::runtime::runtime;
 use super::target::interface_pins;
 
 /// Removes tunnel headers as the `[decap]` table of a file says, until a signal comes.

@@ -27,6 +27,7 @@ mod power;
 mod prepare_backend;
 mod relocate;
 mod run;
+mod runtime;
 mod set;
 mod setup;
 mod spelling;

@@ -19,7 +19,7 @@ use redirector_dataplane::program::host_setup::FormerSettings;
 use rustix::thread::CapabilitySet;
 use serde::{Deserialize, Serialize};
 
-use super::run::runtime;
+use super::runtime::runtime;
 
 /// The file that the unit reads.
 const FILE: &str = "/etc/redirector/backend.json";

@@ -8,21 +8,17 @@ use anyhow::{Context as _, Result, bail, ensure};
 use redirector_agent::history::note_data_plane;
 use redirector_agent::upgrade::Ending;
 use redirector_agent::{Loaded, logging, upgrade};
-use redirector_base::{netlink, worker};
+use redirector_base::netlink;
 use redirector_config::{LogFormat, XdpMode};
 use redirector_dataplane::bpf::pin_lock;
 use redirector_dataplane::program::offloads::Restored;
 use redirector_dataplane::program::{attach, load};
 use redirector_transport::quic::Identity;
 
+use super::runtime::runtime;
 use super::target::{Node, Target, interface_pins, require_capabilities};
 use super::{config_link, decap, output};
 use crate::api;
-
-/// Creates a single-threaded runtime, because the commands mostly wait.
-pub(super) fn runtime() -> Result<tokio::runtime::Runtime> {
-    worker::runtime().context("cannot start the runtime")
-}
 
 /// Runs an agent or a witness. During an upgrade, another binary takes this process over.
 fn run_member(node: &Node, member: impl Future<Output = Result<Ending>>) -> Result<()> {

@@ -81,12 +81,6 @@ impl Remove {
     }
 }
 
-/// Removes a member or witness from the configuration.
-pub(super) fn remove_member(node: &Node, name: &str) -> Result<()> {
-    let forget = |kind| ObjectEdit { kind, name: name.to_owned(), action: EditAction::Forget };
-    node.agent()?.edit(vec![forget(ObjectKind::Member), forget(ObjectKind::Witness)], false)
-}
-
 /// Applies what the user makes of the running configuration in an editor.
 pub(super) fn edit(node: &Node, options: ApplyOptions) -> Result<()> {
     let agent = node.agent()?;

@@ -17,7 +17,7 @@ use redirector_standby::{Application, LivenessCheck as _, Program, Settings, Sta
 use rustix::process::Signal;
 use rustix::thread::CapabilitySet;
 
-use super::run::runtime;
+use super::runtime::runtime;
 use super::target::Node;
 use crate::supervise::alone::{self, SupervisedTarget};
 use crate::supervise::liveness_check::LivenessCheck;

@@ -15,16 +15,10 @@ use redirector_dataplane::maps::Maps;
 use redirector_dataplane::program::load;
 use serde::de::DeserializeOwned;
 
-use super::config_link;
+use super::config_link::{self, CONFIG, RUN_DIR};
 use super::connect::NodeAgent;
 use crate::api::view::Source;
 use crate::api::{AgentResponse, Client, Problem, Status};
-
-/// Default path of the configuration.
-pub(super) const CONFIG: &str = "/etc/redirector/node.toml";
-
-/// Default directory of the control socket.
-pub(super) const RUN_DIR: &str = "/run/redirector";
 
 /// Default directory of pinned maps.
 const PINS: &str = "/sys/fs/bpf/redirector";

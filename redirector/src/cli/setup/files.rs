@@ -12,7 +12,8 @@ use redirector_policy::access::MemberKeys;
 use redirector_transport::quic::store_member_keys;
 use toml_edit::{ArrayOfTables, DocumentMut, Item, Table, Value};
 
-use super::join::DEFAULT_PORT;
+/// The default of `agent_port`.
+pub(super) const DEFAULT_PORT: u16 = 4201;
 
 /// Names of the files beside the node file.
 pub(super) const CA: &str = "ca.crt";

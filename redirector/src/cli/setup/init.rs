@@ -23,7 +23,7 @@ use super::token::{self, Validity};
 use super::{live_cluster, restore, service};
 use crate::api::{AgentResponse, Changed, ClientError, Status};
 use crate::cli::connect::NodeAgent;
-use crate::cli::run::runtime;
+use crate::cli::runtime::runtime;
 use crate::cli::target::Node;
 
 #[derive(Debug, clap::Args)]

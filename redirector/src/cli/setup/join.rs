@@ -13,15 +13,12 @@ use redirector_transport::join::{JoinRequest, Welcome};
 use redirector_transport::pki::{Certificate, MemberRole, Token};
 use redirector_transport::{join, pki};
 
-use super::files::{CA, CA_KEY, NodeFiles, PRIVATE_KEY, hex};
+use super::files::{CA, CA_KEY, DEFAULT_PORT, NodeFiles, PRIVATE_KEY, hex};
 use super::network::Network;
 use super::service;
 use crate::cli::connect::NodeAgent;
-use crate::cli::run::runtime;
+use crate::cli::runtime::runtime;
 use crate::cli::target::Node;
-
-/// The default of `agent_port`.
-pub(super) const DEFAULT_PORT: u16 = 4201;
 
 const DAY_S: u64 = 24 * 3600;
 

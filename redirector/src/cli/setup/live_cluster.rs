@@ -18,7 +18,7 @@ use redirector_ebpf::abi::HEARTBEAT_PORT;
 use redirector_ebpf::heartbeat::{self, Heartbeat, HeartbeatKind};
 use redirector_transport::quic;
 
-use crate::cli::run::runtime;
+use crate::cli::runtime::runtime;
 
 /// How long to listen. A witness sends no heartbeats, and up to 3.5 s pass between two packets of its dials.
 const LISTEN_TIME: Duration = Duration::from_secs(4);

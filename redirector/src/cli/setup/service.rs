@@ -10,8 +10,9 @@ use redirector_base::clock::Time;
 use redirector_transport::pki::MemberRole;
 
 use crate::api::{ClientError, Status};
+use crate::cli::config_link::CONFIG;
 use crate::cli::connect::NodeAgent;
-use crate::cli::target::{CONFIG, Node};
+use crate::cli::target::Node;
 
 /// How long an agent may take to start and join. A slow host needs half a minute to verify the BPF programs.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);

@@ -8,7 +8,7 @@ use redirector_config::Config;
 use redirector_transport::pki;
 use redirector_transport::pki::{Authority, MemberRole, Token};
 
-use super::join::DEFAULT_PORT;
+use super::files::DEFAULT_PORT;
 use crate::cli::output;
 use crate::cli::target::Node;
 

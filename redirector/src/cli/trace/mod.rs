@@ -23,7 +23,7 @@ use redirector_dataplane::program::load;
 use redirector_ebpf::tables::trace::{PackedTrace, switch};
 
 use super::output::{Output, Reader};
-use super::run::runtime;
+use super::runtime::runtime;
 use super::target::Target;
 use crate::api::view::names::Names;
 
