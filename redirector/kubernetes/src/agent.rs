@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -16,8 +15,8 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::net::UnixStream;
 
+use crate::committed::Committed;
 use crate::plan::Change;
-use crate::range::AddressRange;
 
 /// Time limit for a response. A commit waits for the disks of a quorum.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -34,20 +33,6 @@ pub(crate) struct AgentStatus {
     /// Version of the operator's configuration.
     version: u64,
     pub(crate) is_leader: bool,
-}
-
-/// What the cluster has committed.
-#[derive(Default, Deserialize)]
-pub(crate) struct Committed {
-    pub(crate) bundles: BTreeMap<String, CommittedBundle>,
-    /// The addresses that the operator's configuration uses.
-    pub(crate) reserved: Vec<AddressRange>,
-}
-
-#[derive(Deserialize)]
-pub(crate) struct CommittedBundle {
-    pub(crate) text: String,
-    pub(crate) vips: Vec<IpAddr>,
 }
 
 pub(crate) enum Decision {

@@ -11,6 +11,7 @@
 
 mod agent;
 mod commit;
+mod committed;
 mod plan;
 mod range;
 mod report;

@@ -12,7 +12,7 @@ use kube::runtime::events::{Event, EventType, Recorder};
 use kube::{Api, Client, Resource as _, ResourceExt as _};
 use serde_json::json;
 
-use crate::agent::Committed;
+use crate::committed::Committed;
 use crate::plan::{Problems, Services, published_addresses};
 
 /// Time limit for the writes of one round. The next round goes on with the rest, after newer changes of endpoints.
