@@ -45,8 +45,9 @@ mod tests {
     use redirector_policy::lease::{Origin, Position, Token};
 
     use super::*;
+    use crate::files::entry::{Attributes, Entry, EntryKind};
     use crate::files::store::{Store, files_in};
-    use crate::stream::operation::{Attributes, Entry, EntryKind, FileChange, Section, SyncTarget};
+    use crate::stream::operation::{FileChange, Section, SyncTarget};
 
     /// Returns a stream with each kind of operation, and with attempts to leave the directory.
     fn stream() -> Vec<u8> {

@@ -16,7 +16,8 @@ use rustix::io::Errno;
 use super::store::plain;
 use super::tree::Place;
 use super::{Files, State};
-use crate::stream::operation::{Attributes, Entry, EntryKind, FileChange, Operation, Timestamp};
+use crate::files::entry::{Attributes, Entry, EntryKind, Timestamp};
+use crate::stream::operation::{FileChange, Operation};
 use crate::stream::source::{NoLease, Source};
 
 /// The rest of a call that has made its change here, and waits for a disk or for the standbys.

@@ -26,7 +26,7 @@ use rustix::mount::{UnmountFlags, unmount};
 use super::Files;
 use super::calls::{Inode, now, since_1970};
 use super::store;
-use crate::stream::operation::{Attributes, EntryKind, Timestamp};
+use crate::files::entry::{Attributes, EntryKind, Timestamp};
 
 const NAME: &str = "redirector";
 

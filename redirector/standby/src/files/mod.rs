@@ -9,6 +9,7 @@
 
 mod calls;
 pub(crate) mod disk_check;
+pub(crate) mod entry;
 pub(crate) mod fuse;
 mod repair;
 pub(crate) mod resync;

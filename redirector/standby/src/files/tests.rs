@@ -10,7 +10,8 @@ use super::resync::Response;
 use super::store::files_in;
 use super::tree::ROOT;
 use super::*;
-use crate::stream::operation::{Attributes, Operation};
+use crate::files::entry::Attributes;
+use crate::stream::operation::Operation;
 use crate::stream::source::Link;
 
 fn place(name: &str) -> Place {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use redirector_policy::lease::{History, Position, Token};
 use serde::{Deserialize, Serialize};
 
+use crate::files::entry::{Attributes, Entry, Timestamp};
 use crate::files::store::checksums::Checksums;
 
 /// One step of the stream.
@@ -110,32 +111,3 @@ pub(crate) enum FileChange {
         to: OsString,
     },
 }
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Entry {
-    pub(crate) path: OsString,
-    pub(crate) kind: EntryKind,
-    pub(crate) attributes: Attributes,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum EntryKind {
-    File,
-    Directory,
-    /// With its target.
-    Symlink(OsString),
-}
-
-/// `None` leaves an attribute as it is.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Attributes {
-    pub(crate) size: Option<u64>,
-    /// Permission bits.
-    pub(crate) mode: Option<u32>,
-    pub(crate) user: Option<u32>,
-    pub(crate) group: Option<u32>,
-    pub(crate) modified: Option<Timestamp>,
-}
-
-/// Seconds since 1970, and nanoseconds.
-pub(crate) type Timestamp = (i64, i64);

@@ -12,7 +12,7 @@ use rustix::io::Errno;
 
 use super::checksums::{BLOCK, EXTENT, checksum, units};
 use super::{Store, plain};
-use crate::stream::operation::Timestamp;
+use crate::files::entry::Timestamp;
 
 /// A read, with the checksums that it must find. It can run without the store.
 pub(crate) struct CheckedRead {

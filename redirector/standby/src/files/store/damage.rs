@@ -12,7 +12,7 @@ use rustix::io::Errno;
 use super::checksums::{BLOCK, EXTENT, checksum};
 use super::manifest::{moved, take_subtree};
 use super::{Store, plain};
-use crate::stream::operation::EntryKind;
+use crate::files::entry::EntryKind;
 
 /// Stands for the checksum of a block that the disk cannot read.
 const UNREADABLE: u64 = u64::MAX;

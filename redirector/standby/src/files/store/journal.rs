@@ -18,7 +18,8 @@ use redirector_base::file;
 use redirector_policy::lease::History;
 use serde::{Deserialize, Serialize};
 
-use crate::stream::operation::{EntryKind, RecoveredFiles};
+use crate::files::entry::EntryKind;
+use crate::stream::operation::RecoveredFiles;
 
 const FORMAT: &[u8] = b"redirector-manifest-1\n";
 

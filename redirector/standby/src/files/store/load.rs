@@ -15,7 +15,8 @@ use super::manifest::{Item, Manifest, take_subtree};
 use super::plain::Plain;
 use super::unverified::{Author, Unverified};
 use super::{Store, files_in};
-use crate::stream::operation::{Attributes, Entry, EntryKind, RecoveredFiles};
+use crate::files::entry::{Attributes, Entry, EntryKind};
+use crate::stream::operation::RecoveredFiles;
 
 /// What the journal promises for one entry.
 struct Promise {

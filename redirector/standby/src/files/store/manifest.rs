@@ -11,7 +11,7 @@ use serde::Serialize;
 use twox_hash::XxHash3_64;
 
 use super::checksums::Checksums;
-use crate::stream::operation::{Attributes, EntryKind};
+use crate::files::entry::{Attributes, EntryKind};
 
 /// Entries are compared in this many buckets, by the hash of their paths.
 pub(crate) const BUCKETS: usize = 4096;

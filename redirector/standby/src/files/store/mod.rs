@@ -42,7 +42,8 @@ use rustix::fs::{OFlags, StatVfs};
 use rustix::io::Errno;
 use unverified::Unverified;
 
-use crate::stream::operation::{Attributes, Entry, FileChange};
+use crate::files::entry::{Attributes, Entry};
+use crate::stream::operation::FileChange;
 
 /// The directory leaves this many bytes of its file system free, or a twentieth if that is less. The cluster's log may
 /// be on the same disk, and without it no standby can be promoted.

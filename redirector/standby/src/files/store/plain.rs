@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{self as at, AtFlags, Gid, Mode, OFlags, ResolveFlags, Timespec, Timestamps, UTIME_OMIT, Uid};
 use rustix::io::Errno;
 
-use crate::stream::operation::{Attributes, Entry, EntryKind, Timestamp};
+use crate::files::entry::{Attributes, Entry, EntryKind, Timestamp};
 
 /// The extended attribute of the files that the standby group has created. Its value is the inode number, so it is not
 /// valid on a copy of the file. Unlike a record in the journal, it reaches the disk together with the file, and costs

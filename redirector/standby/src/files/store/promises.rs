@@ -14,7 +14,8 @@ use super::checksums::EXTENT;
 use super::journal::{Extents, Record};
 use super::manifest::Item;
 use super::{Store, plain};
-use crate::stream::operation::{EntryKind, SyncTarget};
+use crate::files::entry::EntryKind;
+use crate::stream::operation::SyncTarget;
 
 /// A sync of the disk. It runs without the store, so that other calls go on.
 pub(crate) struct Flush {

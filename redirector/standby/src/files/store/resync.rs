@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 
 use super::Store;
 use super::manifest::BUCKETS;
-use crate::stream::operation::{Differences, Entry, EntryKind, ListedEntry, Listing, RecoveredFiles, Summary};
+use crate::files::entry::{Entry, EntryKind};
+use crate::stream::operation::{Differences, ListedEntry, Listing, RecoveredFiles, Summary};
 
 /// What a standby must change. All lists have parents before their children.
 #[derive(Default)]

@@ -6,7 +6,8 @@ use tempfile::TempDir;
 
 use super::checksums::{BLOCK, EXTENT};
 use super::*;
-use crate::stream::operation::{EntryKind, SyncTarget};
+use crate::files::entry::EntryKind;
+use crate::stream::operation::SyncTarget;
 
 /// Returns the store of a first holder.
 fn begun() -> (TempDir, Store) {
