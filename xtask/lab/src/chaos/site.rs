@@ -4,11 +4,11 @@ use std::time::Instant;
 use std::{fmt, thread};
 
 use anyhow::{Result, ensure};
+use serde::Deserialize;
 use xtask::step;
 
 use super::layout::Layout;
 use super::router::{self, Router};
-use super::status::Status;
 use crate::testbed::{Config, Fabric, Fault, FaultKind, HostProfile, Json, Lab, Topology, retry};
 use crate::traffic::{ECHO_PORT, HTTP_PORT, Server};
 
@@ -48,6 +48,22 @@ impl fmt::Display for Shape {
         let nics = if self.has_two_nics { " with two NICs" } else { "" };
         write!(f, "{} nodes{witness}{nics}, {}", self.nodes, if self.is_routed { "ECMP" } else { "ARP" })
     }
+}
+
+/// The output of `status` on one node.
+#[derive(Debug, Deserialize)]
+pub(super) struct Status {
+    pub(super) node: String,
+    pub(super) problems: Vec<Problem>,
+    #[serde(skip, default = "Instant::now")]
+    pub(super) asked_at: Instant,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Problem {
+    pub(super) kind: String,
+    pub(super) subject: String,
+    pub(super) cause: String,
 }
 
 /// A running cluster.

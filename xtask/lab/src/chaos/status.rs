@@ -5,8 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use serde::Deserialize;
-
+use super::site::{Problem, Status};
 use super::verdict::Episode;
 use crate::testbed::{Fault, FaultKind as Kind};
 
@@ -15,22 +14,6 @@ pub(super) const DIAGNOSIS_TIME: Duration = Duration::from_secs(5);
 
 /// Problems that name who suffers from a fault, and not who has it.
 const EFFECTS: [&str; 2] = ["no-quorum", "not-redundant"];
-
-/// The output of `status` on one node.
-#[derive(Debug, Deserialize)]
-pub(super) struct Status {
-    pub(super) node: String,
-    pub(super) problems: Vec<Problem>,
-    #[serde(skip, default = "Instant::now")]
-    pub(super) asked_at: Instant,
-}
-
-#[derive(Debug, Deserialize)]
-pub(super) struct Problem {
-    kind: String,
-    subject: String,
-    cause: String,
-}
 
 impl Problem {
     /// Returns the node or backend that it blames: `b1` for the subject `blue/b1`.

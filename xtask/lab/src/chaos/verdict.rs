@@ -9,8 +9,7 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use super::layout::Layout;
-use super::site::Shape;
-use super::status::Status;
+use super::site::{Shape, Status};
 use crate::testbed::{Fault, FaultKind as Kind};
 use crate::traffic::{Observation, Pattern, RESPONSE_TIMEOUT};
 

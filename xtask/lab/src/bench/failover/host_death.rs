@@ -11,6 +11,7 @@ use serde::Serialize;
 use xtask::step;
 
 use super::keepalived::{Keepalived, TcpBalancer, Vrrp};
+use super::site::Site;
 use super::{Args, MAX_FAULTS_PER_SYSTEM, Profile, cluster};
 use crate::bench::name_of;
 use crate::bench::percentiles::Percentiles;
@@ -25,17 +26,6 @@ const DEATH_DELAY_MS: std::ops::Range<u64> = 0..1_000;
 
 /// The backend that a pool change adds.
 const NEW_BACKEND: u8 = 3;
-
-/// Nodes with one VIP, in front of two backends.
-pub(super) trait Site {
-    fn lab(&self) -> &Lab;
-    /// Returns the node that holds the VIP.
-    fn holder(&self) -> Result<String>;
-    /// Starts a killed node, and waits until it can take over.
-    fn revive(&self, node: &str) -> Result<()>;
-    /// Adds a third backend on all nodes.
-    fn add_backend(&self) -> Result<()>;
-}
 
 #[derive(Clone, Copy)]
 enum System {

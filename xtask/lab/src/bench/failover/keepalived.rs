@@ -14,8 +14,8 @@ use xtask::step;
 
 use super::fault_run::FaultRun;
 use super::figures::Kill;
-use super::host_death::Site;
 use super::scenario::Scenario;
+use super::site::Site;
 use super::{Args, TestSystem};
 use crate::bench::compare::start_haproxy;
 use crate::testbed::{Lab, Role, Topology, vip4};

@@ -10,6 +10,7 @@ mod figures;
 pub(super) mod host_death;
 mod keepalived;
 mod scenario;
+mod site;
 
 use std::io;
 
