@@ -40,6 +40,26 @@ fn removed_backend_keeps_its_id_while_migrating_entries_use_it() {
     assert!(kernel.collect_garbage(&mut remaining).released > 0, "the id was not released after the migration");
 }
 
+/// A process that adopts a data plane does not know what its maps hold, so it must not take them for empty.
+#[test]
+#[ignore = "needs root"]
+fn tables_without_services_remove_the_loaded_ones() {
+    const XDP_PASS: u32 = 2;
+
+    assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
+    let mut config = node::configuration(1);
+    let mut kernel = Kernel::load(&config, &node::tables(&config));
+    let frame = tcp("192.0.2.7:40000", "198.51.100.1:443").bytes();
+    assert_ne!(kernel.run(&frame).0, XDP_PASS);
+
+    config.services.clear();
+    config.vips.clear();
+    let key = config.cluster.key.expect("the configuration has a key").0;
+    let empty = compile(&config, key, &node::links(&config), kernel.registry()).expect("the configuration compiles");
+    kernel.install(&empty);
+    assert_eq!(kernel.run(&frame).0, XDP_PASS);
+}
+
 /// Other nodes forward packets to a removed node until its alive bit is off. That is the last step of a removal.
 #[test]
 #[ignore = "needs root"]

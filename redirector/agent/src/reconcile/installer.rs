@@ -341,8 +341,7 @@ impl DataPlane {
             host_setup::keep_local_vips(&self.directory, &(&local_vips | &earlier))?;
         }
         // After a failed write, nobody knows what the maps hold.
-        let before =
-            if std::mem::replace(&mut self.is_incomplete, true) { &DesiredTables::default() } else { &self.desired };
+        let before = if std::mem::replace(&mut self.is_incomplete, true) { None } else { Some(&self.desired) };
         install::install_after(&mut self.maps, &desired, before)?;
         self.is_incomplete = false;
         if !earlier.is_subset(&local_vips) {

@@ -27,14 +27,19 @@ use crate::flows::scan::ScanResult;
 /// # Errors
 /// [`MapsError`] if the kernel rejects a write.
 pub fn install(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
-    install_after(maps, desired, &DesiredTables::default())
+    install_after(maps, desired, None)
 }
 
-/// As [`install`], for maps that hold the tables `before`: does not write paths, backends, VIPs and services that are the same.
+/// As [`install`], for maps that hold the tables `before`: skips paths, backends, VIPs and services that are the same.
+/// `None` means that the maps may hold anything. Then even an empty table is written, which deletes the old entries.
 ///
 /// # Errors
 /// Fails if the kernel rejects a read or a write. The maps may hold parts of both tables then.
-pub fn install_after(maps: &mut Maps, desired: &DesiredTables, before: &DesiredTables) -> Result<(), MapsError> {
+pub fn install_after(
+    maps: &mut Maps,
+    desired: &DesiredTables,
+    before: Option<&DesiredTables>,
+) -> Result<(), MapsError> {
     names(maps, desired)?;
     neighbour_ids(maps, desired)?;
     interfaces(maps, desired)?;
@@ -46,42 +51,61 @@ pub fn install_after(maps: &mut Maps, desired: &DesiredTables, before: &DesiredT
         .map_err(written("LOCAL_NODE"))?;
     alive(maps, desired)?;
     committed::slots(maps, desired)?;
-    if desired.nat_sources != before.nat_sources {
+    if before.is_none_or(|before| desired.nat_sources != before.nat_sources) {
         // Replies from outside the filter would reach the kernel untranslated.
         widen_vip_filter(maps, &desired.vip_filter())?;
         update(&mut maps.nat_sources, &desired.nat_sources, "NAT_SOURCES")?;
     }
-    if desired.paths != before.paths {
+    if before.is_none_or(|before| desired.paths != before.paths) {
         paths(maps, desired, before)?;
     }
-    let has_same_backends = desired.backends == before.backends
-        && desired.overlay == before.overlay
-        && Arc::ptr_eq(&desired.registry.backends, &before.registry.backends);
-    if !has_same_backends {
-        overlay::write_closed(maps, &desired.overlay)?;
-        for &id in desired.registry.backends.keys() {
-            let backend = desired.effective_backend(id);
-            if let Some(backend) = backend.filter(|_| before.effective_backend(id) != backend) {
-                maps.backends.set(u32::from(id), backend, 0).map_err(written("BACKENDS"))?;
-            }
-        }
+    if before.is_none_or(|before| !has_same_backends(desired, before)) {
+        backends(maps, desired, before)?;
     }
     committed::pools(maps, desired)?;
-    overlay::write_panic_modes(maps, desired, &desired.overlay.panic_pools ^ &before.overlay.panic_pools)?;
-    let has_same_services = desired.vips == before.vips
-        && desired.services == before.services
-        && desired.ranges == before.ranges
-        && desired.clients == before.clients
-        && desired.overlay.pool_overrides == before.overlay.pool_overrides;
-    if !has_same_services {
+    let changed_pools = match before {
+        Some(before) => &desired.overlay.panic_pools ^ &before.overlay.panic_pools,
+        None => desired.catalog.pools.keys().copied().collect(),
+    };
+    overlay::write_panic_modes(maps, desired, changed_pools)?;
+    if before.is_none_or(|before| !has_same_services(desired, before)) {
         vips_and_services(maps, desired)?;
     }
     remove_old_names(maps, desired)
 }
 
+fn has_same_backends(desired: &DesiredTables, before: &DesiredTables) -> bool {
+    desired.backends == before.backends
+        && desired.overlay == before.overlay
+        && Arc::ptr_eq(&desired.registry.backends, &before.registry.backends)
+}
+
+fn has_same_services(desired: &DesiredTables, before: &DesiredTables) -> bool {
+    desired.vips == before.vips
+        && desired.services == before.services
+        && desired.ranges == before.ranges
+        && desired.clients == before.clients
+        && desired.overlay.pool_overrides == before.overlay.pool_overrides
+}
+
+/// Writes the closed services, and the backends that differ from those of `before`.
+fn backends(maps: &mut Maps, desired: &DesiredTables, before: Option<&DesiredTables>) -> Result<(), MapsError> {
+    overlay::write_closed(maps, &desired.overlay)?;
+    for &id in desired.registry.backends.keys() {
+        let Some(backend) = desired.effective_backend(id) else { continue };
+        if before.and_then(|before| before.effective_backend(id)) != Some(backend) {
+            maps.backends.set(u32::from(id), backend, 0).map_err(written("BACKENDS"))?;
+        }
+    }
+    Ok(())
+}
+
 /// Writes the paths to backends that `before` does not have.
-fn paths(maps: &mut Maps, desired: &DesiredTables, before: &DesiredTables) -> Result<(), MapsError> {
-    for (&id, path) in desired.paths.iter().filter(|(id, path)| before.paths.get(id) != Some(path)) {
+fn paths(maps: &mut Maps, desired: &DesiredTables, before: Option<&DesiredTables>) -> Result<(), MapsError> {
+    for (&id, path) in desired.paths.iter() {
+        if before.is_some_and(|before| before.paths.get(&id) == Some(path)) {
+            continue;
+        }
         if maps.paths.get(&u32::from(id), 0).map_err(read("PATHS"))? != *path {
             maps.paths.set(u32::from(id), path, 0).map_err(written("PATHS"))?;
             maps.path_alive.set(u32::from(id), alive::ON, 0).map_err(written("PATH_ALIVE"))?;
