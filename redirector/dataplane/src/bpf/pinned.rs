@@ -7,10 +7,14 @@ use aya::maps::{Array, Map, MapData, MapError};
 /// A pinned map is missing or cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum MapsError {
-    /// The map cannot be opened.
-    #[error(
-        "no data plane is loaded at {directory} (map {name}); `systemctl start redirector` or `redirector load` loads it"
-    )]
+    /// The directory has no data plane.
+    #[error("no data plane is loaded at {directory}: run `systemctl start redirector` or `redirector load`")]
+    NotLoaded {
+        /// The directory of the pins.
+        directory: PathBuf,
+    },
+    /// The map cannot be opened, or has another layout.
+    #[error("cannot open map {name} in {directory}")]
     Open {
         /// The directory of the pins.
         directory: PathBuf,
@@ -68,14 +72,21 @@ where
 
 /// Opens a pinned map without a type.
 pub(crate) fn open_data(directory: &FilePath, name: &'static str) -> Result<MapData, MapsError> {
-    let error = |source| MapsError::Open { directory: directory.to_owned(), name, source };
-    MapData::from_pin(directory.join(name)).map_err(error)
+    MapData::from_pin(directory.join(name)).map_err(|source| {
+        let directory = directory.to_owned();
+        // Every data plane has this map. If only another one is missing, a different build has loaded it.
+        match directory.join("LOCAL_NODE").try_exists() {
+            Ok(false) => MapsError::NotLoaded { directory },
+            _ => MapsError::Open { directory, name, source },
+        }
+    })
 }
 
 /// Opens a pinned array.
 ///
 /// # Errors
-/// [`MapsError::Open`] if the pin is missing or inaccessible, or if the map's values do not have the size of `V`.
+/// [`MapsError::NotLoaded`], or [`MapsError::Open`] if the pin is missing or inaccessible, or if the map's values do
+/// not have the size of `V`.
 pub fn open_array<V: aya::Pod>(directory: &FilePath, name: &'static str) -> Result<Array<MapData, V>, MapsError> {
     open(directory, name, Map::Array)
 }
@@ -93,6 +104,13 @@ pub fn written(name: &'static str) -> impl Fn(MapError) -> MapsError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn missing_data_plane_is_reported_without_the_system_call() {
+        let error = open_data(FilePath::new("/no/such/pins"), "NAMES").unwrap_err();
+        let printed = format!("{:#}", anyhow::Error::new(error));
+        assert!(printed.starts_with("no data plane is loaded") && printed.ends_with("`redirector load`"), "{printed}");
+    }
 
     #[test]
     fn error_prints_its_cause_once() {
