@@ -1,12 +1,13 @@
 //! The flows that this node tracks, filtered and in pages.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
 
 use redirector_base::clock::now;
 use redirector_base::node::NodeId;
 use redirector_config::Prefix;
 use redirector_dataplane::desired::DesiredTables;
+use redirector_dataplane::desired::ids::word;
 use redirector_dataplane::flows::Flow as TrackedFlow;
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_dataplane::maps::{MapsError, read};
@@ -122,13 +123,21 @@ impl FlowFilter {
             && is(&self.state, &flow.state)
     }
 
-    /// Rejects values that no flow can have.
-    fn check(&self, names: &Names) -> Result<(), Problem> {
+    /// Rejects values that no flow can have. `owners` are the names of the nodes.
+    fn check(&self, names: &Names, owners: &[&str]) -> Result<(), Problem> {
+        let known = |kind: u32| -> Vec<&str> { names.registry.of(kind).into_iter().map(|(_, name)| name).collect() };
         if let Some(service) = &self.service {
-            names.require(kind::SERVICE, service)?;
+            require(kind::SERVICE, service, &known(kind::SERVICE))?;
+        }
+        if let Some(backend) = &self.backend {
+            let mut backends = known(kind::BACKEND);
+            if !backend.contains('/') {
+                backends = backends.into_iter().filter_map(|name| Some(name.split_once('/')?.1)).collect();
+            }
+            require(kind::BACKEND, backend, &backends)?;
         }
         if let Some(owner) = &self.owner {
-            names.node_id(owner)?;
+            require(kind::NODE, owner, owners)?;
         }
         if self.path.is_some_and(|rank| !(1..=3).contains(&rank)) {
             return Err(Problem::bad_request("`path` is a rank from 1 to 3"));
@@ -139,6 +148,19 @@ impl FlowFilter {
             Err(Problem::bad_request(format!("`state` is one of {}", STATES.join(", "))))
         }
     }
+}
+
+/// Fails unless a name is one of the known ones of its kind. The error names the most similar one.
+fn require(kind: u32, name: &str, known: &[&str]) -> Result<(), Problem> {
+    if known.contains(&name) {
+        return Ok(());
+    }
+    let noun = word(kind);
+    let advice = match known.iter().min_by_key(|other| strsim::damerau_levenshtein(name, other)) {
+        Some(nearest) => format!("the most similar is `{nearest}`, and `redirector get {noun}s` lists all"),
+        None => "the data plane has none".to_owned(),
+    };
+    Err(Problem::not_found(format!("no {noun} is called `{name}`: {advice}")))
 }
 
 /// Returns one page of flows.
@@ -201,12 +223,20 @@ impl FlowReader {
 
     /// Returns the flows that match, each with its position. It ignores the filter's limit.
     pub(crate) fn flows(&self, filter: &FlowFilter) -> Result<impl Iterator<Item = (u64, Flow)>, Problem> {
-        filter.check(&self.local.names)?;
+        filter.check(&self.local.names, &self.owners())?;
         let tracked = self.local.maps.flows.iter(&self.local.node.hash_key);
         Ok(tracked
             .filter(|flow| filter.after.is_none_or(|after| position(flow) > after))
             .filter_map(|flow| Some((position(&flow), self.listed(&flow)?)))
             .filter(|(_, flow)| filter.takes(flow)))
+    }
+
+    /// Returns the names of this node, of the named members, and of all nodes in the slot table.
+    fn owners(&self) -> Vec<&str> {
+        let named = self.local.names.registry.of(kind::NODE).into_iter().map(|(id, _)| id as u8);
+        let ranked = self.slots.iter().flat_map(|slot| slot.ranks);
+        let ids: BTreeSet<u8> = named.chain(ranked).chain([self.local.node.id]).collect();
+        ids.into_iter().filter(|id| *id != NodeId::NONE.0).map(|id| self.nodes[usize::from(id)].as_str()).collect()
     }
 
     /// Returns the stateless services that the filter includes.
@@ -277,6 +307,8 @@ fn backends(local: &LocalMaps) -> Result<HashMap<u16, OnBackend>, MapsError> {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+    use redirector_dataplane::desired::ids::Registry;
+    use redirector_ebpf::tables::names::NameKey;
 
     use super::*;
 
@@ -330,6 +362,25 @@ mod tests {
             assert!(!takes(line), "{line}");
         }
         assert!(takes("--state established") && !takes("--state closing") && !takes("--source 2001:db8::/32"));
+    }
+
+    #[test]
+    fn unknown_name_is_an_error_with_the_most_similar_one() {
+        let objects = [(kind::SERVICE, 1, "web"), (kind::BACKEND, 1, "web/alpha"), (kind::BACKEND, 2, "dns/beta")];
+        let names = Names::new(Registry::new(objects.map(|(kind, id, name)| (NameKey { kind, id }, name.to_owned()))));
+        let check = |line: &str| parse(line).unwrap().check(&names, &["lb1"]);
+        for line in ["--service web", "--backend beta", "--backend web/alpha", "--owner lb1"] {
+            assert!(check(line).is_ok(), "{line}");
+        }
+        for (line, nearest) in [
+            ("--service wbe", "`web`"),
+            ("--backend bta", "`beta`"),
+            ("--backend web/alfa", "`web/alpha`"),
+            ("--owner n7", "`lb1`"),
+        ] {
+            let error = check(line).unwrap_err().error;
+            assert!(error.contains(nearest), "{line}: {error}");
+        }
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Names for the numbers in the maps.
 
 use redirector_base::node::NodeId;
-use redirector_dataplane::desired::ids::{Registry, word};
+use redirector_dataplane::desired::ids::Registry;
 use redirector_dataplane::maps::{Maps, MapsError};
 use redirector_ebpf::packet::headers::Mac;
 use redirector_ebpf::packet::protocol as number;
@@ -10,8 +10,6 @@ use redirector_ebpf::tables::flow::FlowState;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::{RESOLVED, kind as carried};
 use redirector_ebpf::tables::service::{echo as ping, unmatched as policy};
-
-use crate::api::Problem;
 
 /// Names of all objects that have a number in the maps.
 #[derive(Debug)]
@@ -42,14 +40,6 @@ impl Names {
     /// Returns the name of a node. 0 means none.
     pub(crate) fn node_if(&self, id: NodeId) -> Option<String> {
         (id != NodeId::NONE).then(|| self.node(id))
-    }
-
-    /// Returns the id of a node by its name.
-    pub(crate) fn node_id(&self, name: &str) -> Result<NodeId, Problem> {
-        match NodeId::all().find(|id| self.node(*id) == name) {
-            Some(id) => Ok(id),
-            None => Err(Problem::not_found(format!("no node is called `{name}`; `redirector get nodes` lists them"))),
-        }
     }
 
     pub(crate) fn vip(&self, id: u32) -> String {
@@ -100,17 +90,6 @@ impl Names {
         }
         let name = self.name(kind::NEIGHBOUR, id);
         name.split_once('%').map_or(name.clone(), |(address, _)| address.to_owned())
-    }
-
-    /// Returns the id of an object, or an error if there is none with this kind and name.
-    pub(crate) fn require(&self, kind: u32, name: &str) -> Result<u32, Problem> {
-        match self.registry.id(kind, name) {
-            Some(id) => Ok(id),
-            None => Err(Problem::not_found(format!(
-                "no {0} is called `{name}`; `redirector get {0}s` lists them",
-                word(kind)
-            ))),
-        }
     }
 }
 
