@@ -90,9 +90,19 @@ fn with_tip(mut error: clap::Error, first: &str) -> clap::Error {
                 error.insert(ContextKind::SuggestedValue, ContextValue::String(kind));
             }
         }
+        (ErrorKind::UnknownArgument, ..) if is_file_without_flag(&error, first) => {
+            let tip = format!("use 'redirector {first} --config FILE'");
+            error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+        }
         _ => {}
     }
     error
+}
+
+/// Returns whether the unknown argument is probably a node's file. `check` and `apply` take theirs without a flag.
+fn is_file_without_flag(error: &clap::Error, first: &str) -> bool {
+    ["load", "run", "unload"].contains(&first)
+        && matches!(error.get(ContextKind::InvalidArg), Some(ContextValue::String(word)) if !word.starts_with('-'))
 }
 
 /// Returns the commands that a user may mean by an unknown subcommand.
@@ -133,6 +143,8 @@ mod tests {
             ("services", "use 'redirector get services'"),
             ("delete backend web/b1", "use 'redirector remove'"),
             ("remove node lb3", "a similar value exists: 'member'"),
+            ("load lb.toml", "use 'redirector load --config FILE'"),
+            ("run lb.toml", "use 'redirector run --config FILE'"),
             ("stauts", "'status'"),
         ] {
             let words: Vec<&str> = ["redirector"].into_iter().chain(line.split(' ')).collect();
