@@ -38,11 +38,13 @@ pub(super) struct Backend {
     pub(super) paths: Vec<Path>,
 }
 
-/// The committed state of a backend, and whether a path to it is alive.
+/// The committed state of a backend, and whether a path to it works.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Health {
     Up,
+    /// The path in use has no MAC address for its next hop, so XDP drops the packets.
+    Unresolved,
     Suspect,
     Draining,
     Down,
@@ -89,8 +91,11 @@ pub(super) struct Counters {
 impl Health {
     fn of(state: BackendState, paths: &[Path]) -> Self {
         match state {
-            BackendState::Active if paths.iter().any(Path::is_alive) => Self::Up,
-            BackendState::Active => Self::Suspect,
+            BackendState::Active => match paths.iter().find(|path| path.is_alive()) {
+                Some(in_use) if in_use.next_hop.is_some() && in_use.mac.is_none() => Self::Unresolved,
+                Some(_) => Self::Up,
+                None => Self::Suspect,
+            },
             BackendState::Draining => Self::Draining,
             BackendState::Unhealthy | BackendState::Refusing | BackendState::Unreachable | BackendState::Rehashed => {
                 Self::Down
@@ -199,5 +204,35 @@ pub(super) fn far_end(names: &Names, path: &MapPath) -> String {
         "this node".to_owned()
     } else {
         names.neighbour(path.neighbour)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn path(state: PathState, next_hop: Option<&str>, mac: Option<&str>) -> Path {
+        Path {
+            rank: 1,
+            mode: "l2",
+            interface: "eth0".to_owned(),
+            vlan: None,
+            next_hop: next_hop.map(str::to_owned),
+            mac: mac.map(str::to_owned),
+            state,
+            counters: Counters::default(),
+        }
+    }
+
+    #[test]
+    fn backend_is_up_only_if_its_path_in_use_is_resolved() {
+        let resolved = |state| path(state, Some("192.0.2.1"), Some("02:00:00:00:00:01"));
+        let unresolved = |state| path(state, Some("192.0.2.2"), None);
+        let health = |paths: &[Path]| Health::of(BackendState::Active, paths);
+        assert_eq!(health(&[unresolved(PathState::InUse), resolved(PathState::Alive)]), Health::Unresolved);
+        assert_eq!(health(&[unresolved(PathState::Down), resolved(PathState::InUse)]), Health::Up);
+        assert_eq!(health(&[unresolved(PathState::Down)]), Health::Suspect);
+        // A backend on this node has no next hop.
+        assert_eq!(health(&[path(PathState::InUse, None, None)]), Health::Up);
     }
 }
