@@ -3,7 +3,7 @@
 //! The maps count the traffic of a backend for all services of its pool together. So the services of a pool come first,
 //! and its backends follow once.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use anyhow::{Result, ensure};
 use serde::Serialize;
@@ -42,6 +42,8 @@ struct Service {
     vip: String,
     protocol: String,
     ports: Vec<String>,
+    /// The forwarding modes of its backends. They differ if some run on nodes.
+    modes: BTreeSet<&'static str>,
     stateful: bool,
     pool: String,
     canary: Option<CanaryRule>,
@@ -113,7 +115,8 @@ impl Service {
         };
         let Listed { name, vip, protocol, ports, stateful, pool, canary, connections, packets, bytes, .. } = listed;
         let counters = Counters { connections, packets, bytes };
-        Self { name, vip, protocol, ports, stateful, pool, canary, health, counters }
+        let modes = backends.iter().filter_map(|backend| backend.paths.first()).map(|path| path.mode).collect();
+        Self { name, vip, protocol, ports, modes, stateful, pool, canary, health, counters }
     }
 
     fn row(&self, output: Output) -> Vec<String> {
@@ -122,9 +125,15 @@ impl Service {
             ranges if ranges <= RANGES_SHOWN || output.is_wide() => with_ports(&self.vip, self.ports.join(",")),
             _ => with_ports(&self.vip, self.ports[..RANGES_SHOWN].join(",") + ",…"),
         };
-        let mode = if self.stateful { "stateful" } else { "stateless" };
-        let cells = [self.name.clone(), format!("{} {address}", self.protocol), mode.to_owned(), name(self.health)];
+        let cells = [self.name.clone(), format!("{} {address}", self.protocol), self.mode(), name(self.health)];
         row(cells, None, self.counters)
+    }
+
+    /// Says how its packets are forwarded, and whether its flows are tracked: `snat stateful`.
+    fn mode(&self) -> String {
+        let modes = self.modes.iter().copied().collect::<Vec<_>>().join("/");
+        let tracking = if self.stateful { "stateful" } else { "stateless" };
+        if modes.is_empty() { tracking.to_owned() } else { format!("{modes} {tracking}") }
     }
 }
 
@@ -157,8 +166,12 @@ impl ServicesView {
             }
             backends.get(pool).into_iter().flatten().for_each(|backend| add_backend(&mut table, backend, output));
         }
-        if !output.is_wide() {
-            table.fit([counters[2], "FLOWS", counters[0]]);
+        let hidden = if output.is_wide() { Vec::new() } else { table.fit([counters[2], "FLOWS", counters[0]]) };
+        // A node that only holds replicas has flows but no connections, which looks like a fault.
+        if !hidden.contains(&"FLOWS") && self.backends.iter().any(|backend| backend.flows > 0) {
+            let connections = counters[0];
+            table
+                .text(format!("FLOWS includes replicas of other nodes' flows. {connections} counts only this node's."));
         }
         table.render()
     }
