@@ -69,6 +69,13 @@ impl Table {
         optional.into_iter().filter(|heading| self.width() > LINE_MAX && self.hide(heading)).collect()
     }
 
+    /// Adds a line that names the columns which [`Self::fit`] has hidden, if there are any.
+    pub(super) fn note_hidden(&mut self, hidden: &[&str]) {
+        if !hidden.is_empty() {
+            self.text(format!("-o wide also shows {}", hidden.join(", ")));
+        }
+    }
+
     fn width(&self) -> usize {
         let shown = self.columns.iter().filter(|column| column.is_shown());
         shown.map(|column| column.width + GAP).sum::<usize>().saturating_sub(GAP)

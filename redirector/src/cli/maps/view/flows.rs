@@ -140,7 +140,9 @@ impl FlowsView {
             for heading in ["SERVICE", "PATH", "SLOT"] {
                 table.hide(heading);
             }
-            table.fit(["AGE", "IDLE", "PROTO", "OWNER", "VIP", "STATE"]);
+            // An IPv6 address with its port needs up to 47 columns, so only one of the three may fit.
+            let hidden = table.fit(["AGE", "SNAT-SOURCE", "IDLE", "OWNER", "VIP", "STATE"]);
+            table.note_hidden(&hidden);
         }
         table.render()
     }
@@ -162,4 +164,44 @@ fn labelled(label: &str, text: &str) -> String {
 
 fn counts(counts: &BTreeMap<String, usize>) -> String {
     counts.iter().map(|(name, count)| format!("{name} {count}")).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::output::LINE_MAX;
+
+    #[test]
+    fn flow_with_long_ipv6_addresses_fits_the_screen() {
+        let address = "[2001:db8:1111:2222:3333:4444:5555:6666]:50000";
+        let flow = Flow {
+            source: address.parse().unwrap(),
+            destination: address.parse().unwrap(),
+            protocol: "udp".into(),
+            service: "dns".into(),
+            backend: "b1".into(),
+            pool: "dns".into(),
+            path: 1,
+            owner: "n1".into(),
+            slot: 123,
+            state: "udp-stream".into(),
+            assured: true,
+            idle_s: 0,
+            since_s: 12,
+            translated_source: address.parse().ok(),
+        };
+        let view = FlowsView {
+            origin: Origin { node: "n1".into(), has_agent: true, is_headless: false },
+            ipv4: Fill { used: 0, capacity: 8 },
+            ipv6: Fill { used: 1, capacity: 8 },
+            matching: 1,
+            by_state: BTreeMap::new(),
+            by_owner: BTreeMap::new(),
+            untracked: Vec::new(),
+            flows: vec![flow],
+        };
+        let text = view.table(Output::default());
+        assert!(text.lines().all(|line| line.len() <= LINE_MAX), "{text}");
+        assert!(text.starts_with("PROTO") && text.contains("udp-stream") && text.contains("-o wide"), "{text}");
+    }
 }

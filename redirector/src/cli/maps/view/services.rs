@@ -173,6 +173,7 @@ impl ServicesView {
             table
                 .text(format!("FLOWS includes replicas of other nodes' flows. {connections} counts only this node's."));
         }
+        table.note_hidden(&hidden);
         table.render()
     }
 

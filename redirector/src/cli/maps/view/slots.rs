@@ -112,6 +112,10 @@ impl View for SlotsView {
         if self.unowned > 0 {
             table.text(format!("{} without a live node: any node serves them", counted(self.unowned, "slot")));
         }
+        if !output.is_wide() {
+            let hidden = table.fit(["SECONDARY", "PRIMARY"]);
+            table.note_hidden(&hidden);
+        }
         format!("{}: {}\n{}", self.origin, counted(self.slots, "slot"), table.render())
     }
 
