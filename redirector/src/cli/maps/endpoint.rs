@@ -16,7 +16,8 @@ pub(super) struct Endpoint {
 
 impl Endpoint {
     pub(super) fn parse(text: &str) -> Option<Self> {
-        if let Ok(prefix) = text.parse() {
+        let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
+        if let Ok(prefix) = bare.parse() {
             return Some(Self { prefix, ports: None });
         }
         let (host, ports) = text.rsplit_once(':')?;
@@ -72,6 +73,7 @@ mod tests {
         for text in ["192.0.2.1", "192.0.2.0/24:80", "2001:db8::1", "[2001:db8::1]:80", "[2001:db8::/64]:5000-5999"] {
             assert_eq!(Endpoint::parse(text).unwrap().to_string(), text);
         }
+        assert_eq!(Endpoint::parse("[2001:db8::1]").unwrap().to_string(), "2001:db8::1");
         assert!(["web/b1", "80", "192.0.2.1:x"].into_iter().all(|text| Endpoint::parse(text).is_none()));
     }
 
