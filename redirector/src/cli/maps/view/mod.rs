@@ -5,7 +5,7 @@ mod services;
 mod slots;
 
 use std::fmt;
-use std::io::{self, IsTerminal as _};
+use std::io::{self, IsTerminal as _, Write as _};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Result, ensure};
@@ -73,23 +73,38 @@ impl Options {
             let view = read()?;
             return self.output.one(&view, || view.text(self.output, None));
         };
+        self.repeat(interval, read)
+    }
 
+    /// Prints a view until the reader is gone. Only the first read must succeed: later, the data plane may be unloaded
+    /// for a while, or a table may be replaced while it is read.
+    fn repeat<V: View>(&self, interval: Duration, read: impl Fn() -> Result<V>) -> Result<()> {
         let clear = if V::IS_REDRAWN && io::stdout().is_terminal() { CLEAR_SCREEN } else { "" };
         let mut earlier: Option<Earlier<V>> = None;
+        let mut result: Result<V> = Ok(read()?);
         loop {
-            let view = read()?;
             let read_at = Time::now();
-            if earlier.as_ref().is_none_or(|earlier| view.is_news(&earlier.view)) {
-                let time = humantime::format_rfc3339_millis(SystemTime::now());
-                let text = || format!("{clear}{time}  {}", view.text(self.output, earlier.as_ref()));
-                if self.output.line(&view, text)? == Reader::Gone {
-                    return Ok(());
+            let time = humantime::format_rfc3339_millis(SystemTime::now());
+            match result {
+                Ok(view) if earlier.as_ref().is_none_or(|earlier| view.is_news(&earlier.view)) => {
+                    let text = || format!("{clear}{time}  {}", view.text(self.output, earlier.as_ref()));
+                    if self.output.line(&view, text)? == Reader::Gone {
+                        return Ok(());
+                    }
+                    earlier = Some(Earlier { read_at, view });
                 }
-                earlier = Some(Earlier { read_at, view });
+                // Only the first of several failures is reported. New maps have new counters, so rates start again.
+                Err(error) if earlier.is_some() => {
+                    earlier = None;
+                    // `eprintln!` would panic if the reader closes the pipe early.
+                    let _ = writeln!(io::stderr(), "{time}  cannot read the maps, will retry: {error:#}");
+                }
+                _ => {}
             }
             if wait(interval) == Reader::Gone {
                 return Ok(());
             }
+            result = read();
         }
     }
 }
