@@ -135,7 +135,8 @@ pub(super) fn table(out: &mut impl Write, outcomes: &[Outcome]) -> io::Result<()
         let back = return_lost.max;
         writeln!(
             out,
-            "{fault:<12}{kills:>6}  {gap:>24}  {lost:>18}  {broken:>12}  {back:>14}  {lateness_ms_max:>7.1}  {steal_pct:>7.1}"
+            "{fault:<12}{kills:>6}  {gap:>24}  {lost:>18}  {broken:>12}  {back:>14}  \
+             {lateness_ms_max:>7.1}  {steal_pct:>7.1}"
         )?;
     }
     Ok(())

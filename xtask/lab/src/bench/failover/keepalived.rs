@@ -1,8 +1,8 @@
 //! keepalived instead of Redirector, with the same lab, stream and fault.
 //!
-//! Every node forwards the VIP's packets to a backend by a stateless hash of the flow: nftables rewrites the destination
-//! MAC at ingress. So no state is lost with a node, and the gap is only that of VRRP. With HAProxy, only the UDP stream
-//! takes this way.
+//! Every node forwards the VIP's packets to a backend by a stateless hash of the flow: nftables rewrites the
+//! destination MAC at ingress. So no state is lost with a node, and the gap is only that of VRRP. With HAProxy, only
+//! the UDP stream takes this way.
 
 use std::net::SocketAddr;
 use std::thread;

@@ -73,8 +73,8 @@ With DSR, replies bypass the balancer, so compare the proxy with source NAT.{not
 
 ![Requests and throughput as a share of a direct connection]({CHART})
 
-A stateless packet takes {ns} ns in XDP. One of a tracked flow takes {tracked} times as long, or {cluster} times with the hop \
-between three nodes.
+A stateless packet takes {ns} ns in XDP. One of a tracked flow takes {tracked} times as long, or {cluster} times \
+with the hop between three nodes.
 Source NAT takes {request} times as long for a request, and {reply} times for a reply.
 ",
         date = run.date,
@@ -164,7 +164,8 @@ In each round, a workload runs through every balancer in turn, and without one.
 ![The same shares as bars](benchmarks.svg)
 
 - With DSR, replies bypass the balancer. They pass through source NAT and proxies, so compare those with each other.
-- Each balancer is a single host in front of one backend. A cluster also pays for the hop, and for copies of tracked flows.
+- Each balancer is a single host in front of one backend. A cluster also pays for the hop, and for copies \
+of tracked flows.
 - The links are veth pairs without segmentation offload. A NIC with it lowers the cost of streams through the others.
 - No balancer is faster than a direct connection. A share above 1 shows the noise of the machine.
 {notes}"

@@ -53,9 +53,9 @@ pub(super) const ALL: &[Shape] = &[
     Shape {
         name: "compare",
         title: "Rate, latency and CPU time beside other balancers",
-        how: "wrk and dnsperf keep 64 requests open, and iperf3 sends four streams. The servers are nginx, NSD and iperf3. \
-              HAProxy has a thread for each CPU, `splice-auto` and the `tcp-smart` options. nftables does DNAT and \
-              masquerades. CPU time is that of the whole machine.",
+        how: "wrk and dnsperf keep 64 requests open, and iperf3 sends four streams. The servers are nginx, NSD and \
+              iperf3. HAProxy has a thread for each CPU, `splice-auto` and the `tcp-smart` options. nftables does \
+              DNAT and masquerades. CPU time is that of the whole machine.",
         keys: &["workload", "balancer"],
         figures: &[
             shown("rate.median", "requests/s or Mbit/s"),
@@ -71,9 +71,9 @@ pub(super) const ALL: &[Shape] = &[
     Shape {
         name: "host-death",
         title: "Death of the VIP holder",
-        how: "Each system has three nodes and one VIP. Redirector's service is stateless, with DSR. The gap is that of a \
-              UDP stream, which nftables forwards beside HAProxy. Systems with default settings run side by side, \
-              since they mostly wait. The others run alone.",
+        how: "Each system has three nodes and one VIP. Redirector's service is stateless, with DSR. The gap is that \
+              of a UDP stream, which nftables forwards beside HAProxy. Systems with default settings run side by \
+              side, since they mostly wait. The others run alone.",
         keys: &["system", "settings"],
         figures: &[
             shown("kills", "deaths"),
@@ -162,11 +162,11 @@ pub(super) const ALL: &[Shape] = &[
     Shape {
         name: "standby",
         title: "Hot standby",
-        how: "Runs the example call server on two nodes, with a witness. Gap: from the silent death of the active host to \
-              the first response of the other one. A commit has 256 bytes, and its floor is a UDP round trip between the \
-              nodes. The floor of file writes is the same disk without replication. Both copies share that disk and \
-              this machine's CPUs. Standby again: from the start of a switchover, or from the end of a pause of the \
-              standby, until `get groups` shows a standby.",
+        how: "Runs the example call server on two nodes, with a witness. Gap: from the silent death of the active \
+              host to the first response of the other one. A commit has 256 bytes, and its floor is a UDP round trip \
+              between the nodes. The floor of file writes is the same disk without replication. Both copies share \
+              that disk and this machine's CPUs. Standby again: from the start of a switchover, or from the end of a \
+              pause of the standby, until `get groups` shows a standby.",
         keys: &["cell"],
         figures: &[
             less("gap_ms.p50", "gap ms p50", 0.25, 20.0),
@@ -218,8 +218,8 @@ pub(super) const ALL: &[Shape] = &[
     Shape {
         name: "sites",
         title: "Many services",
-        how: "Starts real agents with this many services and backends, with default checks, and times the commands that \
-              an operator runs. In a cluster, a change counts as done when it is applied on all nodes.",
+        how: "Starts real agents with this many services and backends, with default checks, and times the commands \
+              that an operator runs. In a cluster, a change counts as done when it is applied on all nodes.",
         keys: &["nodes", "services", "backends_each"],
         figures: &[
             less("start_s", "start s", 0.25, 0.5),
@@ -238,8 +238,8 @@ pub(super) const ALL: &[Shape] = &[
     Shape {
         name: "dead-backends",
         title: "CPU time with dead backends",
-        how: "Starts one agent with default checks. Then the host of all its backends drops every packet. The measurement \
-              begins when the agent has taken them all out.",
+        how: "Starts one agent with default checks. Then the host of all its backends drops every packet. The \
+              measurement begins when the agent has taken them all out.",
         keys: &["services", "backends_each"],
         figures: &[
             less("dead_cpu_pct", "CPU %, all dead", 0.25, 1.0),

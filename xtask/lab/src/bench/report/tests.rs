@@ -54,7 +54,11 @@ fn one_broken_connection_is_worse() {
 
 #[test]
 fn first_loss_is_worse_if_the_target_is_zero() {
-    let row = |lost: u64, targets: Value| json!([{"fault": "drain", "profile": "fast", "lost": {"max": lost}, "targets": targets}]);
+    let row = |lost: u64, targets: Value| {
+        json!([{
+            "fault": "drain", "profile": "fast", "lost": {"max": lost}, "targets": targets,
+        }])
+    };
     let none = json!({"lost.max": 0.0});
     assert_eq!(verdicts("failover", row(0, none.clone()), row(2, none)), [("lost max", Verdict::Worse)]);
     assert_eq!(verdicts("failover", row(0, json!({})), row(2, json!({}))), [("lost max", Verdict::Noise)]);
@@ -86,7 +90,11 @@ fn published() -> Results {
 
 #[test]
 fn screen_names_missed_targets_and_what_was_not_measured() {
-    let row = |balancer: &str, ratio: f64| json!({"workload": "DNS", "balancer": balancer, "rate_to_peer": ratio, "targets": {"rate_to_peer": 1.0}});
+    let row = |balancer: &str, ratio: f64| {
+        json!({
+            "workload": "DNS", "balancer": balancer, "rate_to_peer": ratio, "targets": {"rate_to_peer": 1.0},
+        })
+    };
     let mut all = results("compare", json!([row("fast", 1.2), row("slow", 0.8)]));
     all.measurements.insert("forward".into(), vec![json!({"not_measured": "no live frames"})]);
 

@@ -43,7 +43,8 @@ pub(super) fn run(short: bool, rows: &mut Rows) -> Result<()> {
         let round_trips = median(pairs.iter().map(|(rate, floor)| floor * clients as f64 / rate))?;
         let floor = median(pairs.iter().map(|(_, floor)| *floor))?;
         println!(
-            "  commits, {cell}: {per_second:.0} a second, {latency_us:.0} µs each, {round_trips:.1} round trips of {:.0} µs",
+            "  commits, {cell}: {per_second:.0} a second, {latency_us:.0} µs each, \
+             {round_trips:.1} round trips of {:.0} µs",
             1e6 / floor
         );
         rows.push(&json!({
