@@ -169,9 +169,7 @@ impl ServicesView {
         let hidden = if output.is_wide() { Vec::new() } else { table.fit([counters[2], "FLOWS", counters[0]]) };
         // A node that only holds replicas has flows but no connections, which looks like a fault.
         if !hidden.contains(&"FLOWS") && self.backends.iter().any(|backend| backend.flows > 0) {
-            let connections = counters[0];
-            table
-                .text(format!("FLOWS includes replicas of other nodes' flows. {connections} counts only this node's."));
+            table.text(format!("FLOWS includes replicas of peers' flows. {} counts only this node's.", counters[0]));
         }
         table.note_hidden(&hidden);
         table.render()
