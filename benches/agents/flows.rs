@@ -12,7 +12,7 @@ use etherparse::PacketBuilder;
 use lab::testbed::{Lab, Role, vip4};
 use lab::traffic::HTTP_PORT;
 use redirector::api;
-use redirector::api::{AgentResponse, Status};
+use redirector_agent::request::NodesStatus;
 use redirector_cluster::flow_sync::Counters;
 use redirector_config::Config;
 use redirector_dataplane::program::load;
@@ -95,21 +95,14 @@ impl Node {
 
     /// The Raft commit index that the node knows, and whether the cluster survives the loss of any one node.
     pub(crate) fn consensus(&self) -> Result<(u64, bool)> {
-        match api::Client::new(api::path(&self.config.node)).status(Status::Nodes)? {
-            AgentResponse::Nodes { consensus: Some(status), .. } => Ok((status.commit.0, status.redundant)),
-            AgentResponse::Nodes { .. } => bail!("the agent does not run Raft"),
-            other => bail!("unexpected reply from the agent: {other:?}"),
-        }
+        let nodes: NodesStatus = api::Client::new(api::path(&self.config.node)).status()?;
+        let status = nodes.consensus.context("the agent does not run Raft")?;
+        Ok((status.commit.0, status.redundant))
     }
 
     /// The agent's replication counters.
     pub(crate) fn counters(&self) -> Result<Counters> {
-        match api::Client::new(api::path(&self.config.node)).status(Status::Replication)? {
-            AgentResponse::Replication { counters } => {
-                serde_json::from_value(counters).context("invalid replication counters from the agent")
-            }
-            other => bail!("unexpected reply from the agent: {other:?}"),
-        }
+        Ok(api::Client::new(api::path(&self.config.node)).status()?)
     }
 }
 

@@ -25,7 +25,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 
 use super::change::outcome::{ApplyError, PendingChange, summary};
 use super::request::peer::{CallError, Caller, call};
-use super::request::{AgentResponse, Reply, rejected, unavailable, wrong};
+use super::request::{Changed, Rejection, Reply, send};
 use super::{Agent, ConsensusStatus, LivenessStatus};
 
 /// How long a drill may keep a node unreachable.
@@ -64,6 +64,16 @@ pub struct DrillRequest {
     pub options: DrillOptions,
     /// Who asks for it.
     pub by: String,
+}
+
+/// The response to a [`DrillRequest`].
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(tag = "response", rename_all = "lowercase")]
+pub enum DrillResponse {
+    /// The drill is committed, or its check has passed.
+    Done(Changed),
+    /// There is no drill.
+    Rejected(Rejection),
 }
 
 /// Why a drill is refused.
@@ -116,7 +126,7 @@ pub fn rejection_reason(consensus: &ConsensusStatus, liveness: &LivenessStatus) 
 
 impl Agent {
     /// Begins a drill of any node. The response comes [`LEAD_TIME`] before the node becomes unreachable.
-    pub(super) fn start_drill(&mut self, node: NodeId, options: DrillOptions, by: String, response: Reply) {
+    pub(super) fn start_drill(&mut self, node: NodeId, options: DrillOptions, by: String, reply: Reply<Changed>) {
         let started = self.check_drill(node, options).and_then(|()| {
             if node == self.config.running.node.id {
                 self.start_own_drill(options, by)
@@ -126,21 +136,20 @@ impl Agent {
         });
         tokio::spawn(async move {
             let outcome = match started {
-                Ok(task) => task.await.unwrap_or_else(wrong),
-                Err(error) => wrong(error),
+                Ok(task) => task.await.unwrap_or_else(|error| Err(Rejection::from_error(error))),
+                Err(error) => Err(Rejection::from_error(error)),
             };
-            // The client may have disconnected.
-            let _ = response.send(outcome);
+            send(reply, outcome);
         });
     }
 
     /// Responds to another agent that asks for a drill of this node.
     pub(super) fn serve_drill_request(&mut self, request: DrillRequest, caller: Caller) {
-        let (response, answered) = oneshot::channel();
-        self.start_drill(self.config.running.node.id, request.options, author(&request.by, &name(caller.id)), response);
+        let (reply, response) = oneshot::channel();
+        self.start_drill(self.config.running.node.id, request.options, author(&request.by, &name(caller.id)), reply);
         tokio::spawn(async move {
-            if let Ok(response) = answered.await {
-                caller.responder(&request).send(&response);
+            if let Ok(result) = response.await {
+                caller.responder(&request).send(&result.map_or_else(DrillResponse::Rejected, DrillResponse::Done));
             }
         });
     }
@@ -176,10 +185,12 @@ impl Agent {
         let transport = self.cluster.messaging.as_ref().ok_or(ApplyError::NoCluster)?.transport().clone();
         Ok(tokio::spawn(async move {
             match call(&transport, node, request, RESPONSE_TIMEOUT).await {
-                Ok(response) => response,
-                Err(error @ CallError::Denied(_)) => wrong(error),
+                Ok(DrillResponse::Done(changed)) => Ok(changed),
+                Ok(DrillResponse::Rejected(rejection)) => Err(rejection),
+                Err(error @ CallError::Denied(_)) => Err(Rejection::from_error(error)),
                 Err(error) => {
-                    unavailable(&format!("{} does not respond, and may become unreachable: {error}", name(node)))
+                    let reason = format!("{} does not respond, and may become unreachable: {error}", name(node));
+                    Err(Rejection::temporary(reason))
                 }
             }
         }))
@@ -189,16 +200,9 @@ impl Agent {
         let node = self.config.running.node.id;
         let version = self.config.saved.version;
         let warnings = self.drill_warnings(options.force)?;
-        let done = AgentResponse::Done {
-            node: name(node),
-            version,
-            changes: vec![],
-            warnings,
-            durable: None,
-            lagging: vec![],
-        };
+        let done = Changed { warnings, ..Changed::nothing(name(node), version) };
         if options.only_check {
-            return Ok(tokio::spawn(async { done }));
+            return Ok(tokio::spawn(async { Ok(done) }));
         }
         // An earlier drill may still await its commit, so `check_drill` has not seen it.
         if self.drills.next.is_some() {
@@ -214,8 +218,8 @@ impl Agent {
         Ok(tokio::spawn(async move {
             match tokio::time::timeout(COMMIT_TIMEOUT, proposal.decide(std::future::ready(()))).await {
                 Ok(Ok(_)) => {}
-                Ok(Err(error)) => return rejected(format!("no drill: {error}")),
-                Err(_) => return unavailable("no drill: the cluster has not committed it in time"),
+                Ok(Err(error)) => return Err(Rejection::permanent(format!("no drill: {error}"))),
+                Err(_) => return Err(Rejection::temporary("no drill: the cluster has not committed it in time")),
             }
             event_log.note(Kind::Change, None, format!("{by} asked for: a drill of {}", name(node)));
             tokio::spawn(async move {
@@ -223,7 +227,7 @@ impl Agent {
                 // The agent may have stopped.
                 let _ = begin.send(Duration::from_millis(duration_ms));
             });
-            done
+            Ok(done)
         }))
     }
 
@@ -313,4 +317,4 @@ impl Agent {
 }
 
 /// The task that responds to a request for a drill.
-type Started = tokio::task::JoinHandle<AgentResponse>;
+type Started = tokio::task::JoinHandle<Result<Changed, Rejection>>;

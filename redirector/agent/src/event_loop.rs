@@ -20,7 +20,7 @@ use super::member::connections::PeerMessaging;
 use super::reconcile::host_repair::HostRepair;
 use super::reconcile::{Node as _, Part, reconcile};
 use super::request::peer::Gate;
-use super::request::{AgentResponse, Handle, Request, Snapshot, StatusPeers};
+use super::request::{Changed, Handle, Operation, Rejection, Snapshot, StatusPeers};
 use super::upgrade::Ending;
 use super::{Agent, data_dir, handle, reply_next_hops};
 use crate::vip::Vips;
@@ -106,8 +106,8 @@ pub async fn run<S>(
                     handle_netlink_event(&mut node, Event::Missed).await;
                 }
             },
-            Some(query) = requested.recv(), if is_settled => {
-                handle::respond(&mut node, query).await;
+            Some(message) = requested.recv(), if is_settled => {
+                handle::respond(&mut node, message).await;
                 node.parts.mark(Part::Vips);
             }
             Some(peer_request) = next_peer_request(&mut peer_requests), if is_settled => {
@@ -252,14 +252,13 @@ async fn handle_netlink_event(node: &mut Agent, event: Event) {
 
 /// Handles `SIGHUP`. Only the log gets the result.
 async fn reload(agent: Handle) {
-    match agent.ask(Request::Reload, "SIGHUP".to_owned()).await {
-        AgentResponse::Done { version, changes, warnings, .. } => {
+    match agent.execute(Operation::Reload, "SIGHUP".to_owned()).await {
+        Ok(Changed { version, changes, warnings, .. }) => {
             warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
             tracing::info!(%version, changes = changes.len(), "configuration reloaded");
         }
-        AgentResponse::Rejected { reason, .. } => {
+        Err(Rejection { reason, .. }) => {
             tracing::error!("cannot apply the files, keeping the running configuration: {reason}");
         }
-        _ => {}
     }
 }

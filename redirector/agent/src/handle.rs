@@ -3,13 +3,11 @@
 use std::net::IpAddr;
 
 use redirector_base::clock::Time;
-use redirector_base::error::with_causes;
 use redirector_base::event_log::Kind;
 use redirector_base::moment::Moment;
-use redirector_base::node::name;
+use redirector_base::node::{NodeId, name};
 use redirector_cluster::raft::driver::ProposeError;
 use redirector_cluster::raft::node::ProposalError;
-use redirector_config::ConfigVersion;
 use redirector_policy::lease::Force;
 use redirector_policy::state::backup::Backup;
 
@@ -18,55 +16,60 @@ use super::change::warnings::Warnings;
 use super::member::connections::PeerMessaging;
 use super::rates::ServedRates;
 use super::request::peer::{Caller, PeerRequest};
-use super::request::{AgentResponse, Handle, Query, Reply, Request, Snapshot, Status, rejected, wrong};
+use super::request::{
+    BackendsStatus, Changed, Configuration, Handle, Message, NodesStatus, Operation, RatesStatus, Rejection, Reply,
+    ServicesStatus, Snapshot, Status, StatusResponse, send,
+};
 use super::{Agent, credentials};
 
 /// Pause before the next snapshot, as a multiple of the time that the last one took. So they take half a percent of a core.
 const PUBLISH_PAUSE: u32 = 200;
 
-fn status(node: &Agent, status: Status) -> AgentResponse {
+fn status(node: &Agent, status: Status) -> StatusResponse {
     let config = &node.config;
     let liveness = &node.cluster.liveness;
     match status {
-        Status::Version => done(node, config.saved.version, Vec::new()),
-        Status::Configuration => AgentResponse::Configuration {
+        Status::Version => StatusResponse::Version(unchanged(node)),
+        Status::Configuration => StatusResponse::Configuration(Configuration {
             version: config.saved.running_version(),
             text: config.saved.content.text.to_string(),
-        },
-        Status::Nodes => AgentResponse::Nodes {
+        }),
+        Status::Nodes => StatusResponse::Nodes(NodesStatus {
             liveness: Some(liveness.status()),
             consensus: node.consensus_status(&node.config_response()).map(Box::new),
-        },
+        }),
         Status::Replication => match node.cluster.messaging.as_ref().and_then(PeerMessaging::counters) {
             Some(counters) => {
-                AgentResponse::Replication { counters: serde_json::to_value(counters).unwrap_or_default() }
+                StatusResponse::Replication { counters: serde_json::to_value(counters).unwrap_or_default() }
             }
-            None => rejected("this node does not replicate flows".to_owned()),
+            None => StatusResponse::Rejected(Rejection::permanent("this node does not replicate flows")),
         },
         Status::Health => {
-            AgentResponse::Health { health: node.host.status(&config.running, liveness.controller.hands_over()) }
+            StatusResponse::Health { health: node.host.status(&config.running, liveness.controller.hands_over()) }
         }
-        Status::Breakers => AgentResponse::Breakers { breakers: node.host.breakers.statuses() },
+        Status::Breakers => StatusResponse::Breakers { breakers: node.host.breakers.statuses() },
         // The handle adds what takes longer.
         Status::Rates => {
             let lost = node.cluster.peer_versions.rates.lost(Time::now()).map(|(peer, samples)| (name(peer), samples));
-            AgentResponse::Rates {
+            StatusResponse::Rates(RatesStatus {
                 history: node.host.rates.samples(),
                 lost: lost.collect(),
                 served: ServedRates::default(),
-            }
+            })
         }
-        Status::Findings => AgentResponse::Findings { findings: Box::new(node.findings()) },
-        Status::Bfd => AgentResponse::Bfd { sessions: liveness.sessions() },
-        Status::Paths => AgentResponse::Paths { paths: liveness.path_status() },
-        Status::Services => AgentResponse::Services { down: node.backends.policy.summary().down_services.clone() },
-        Status::Failovers => AgentResponse::Failovers { times: node.events.failover_times.clone() },
-        Status::Floating => AgentResponse::Floating { groups: node.floating_status() },
-        Status::History => AgentResponse::History { history: Box::new(node.history()) },
-        Status::Clock => AgentResponse::Clock { now: Moment::now() },
+        Status::Findings => StatusResponse::Findings { findings: Box::new(node.findings()) },
+        Status::Bfd => StatusResponse::Bfd { sessions: liveness.sessions() },
+        Status::Paths => StatusResponse::Paths { paths: liveness.path_status() },
+        Status::Services => {
+            StatusResponse::Services(ServicesStatus { down: node.backends.policy.summary().down_services.clone() })
+        }
+        Status::Failovers => StatusResponse::Failovers { times: node.events.failover_times.clone() },
+        Status::Floating => StatusResponse::Floating { groups: node.floating_status() },
+        Status::History => StatusResponse::History { history: Box::new(node.history()) },
+        Status::Clock => StatusResponse::Clock { now: Moment::now() },
         Status::Backends => {
             let backends = node.backends.status(&node.data_plane.desired, &liveness.paths, &node.port_usage);
-            AgentResponse::Backends { backends, configured: configured_backends(node) }
+            StatusResponse::Backends(BackendsStatus { backends, configured: configured_backends(node) })
         }
     }
 }
@@ -86,147 +89,116 @@ pub(super) fn publish(node: &Agent, snapshot: &Snapshot) -> Time {
     started + started.elapsed() * PUBLISH_PAUSE
 }
 
-fn done(node: &Agent, version: ConfigVersion, changes: Vec<String>) -> AgentResponse {
-    let node = node.config.running.node.name.clone();
-    AgentResponse::Done { node, version, changes, warnings: Vec::new(), durable: None, lagging: Vec::new() }
+fn unchanged(node: &Agent) -> Changed {
+    Changed::nothing(node.config.running.node.name.clone(), node.config.saved.version)
 }
 
-/// Responds to a request. If the cluster has to decide, a separate task responds later.
-pub(crate) async fn respond(node: &mut Agent, query: Query) {
-    let Query { request, user, response } = query;
-    let by = format!("{user} on {}", node.config.running.node.name);
-    if matches!(request, Request::Get { status: Status::Findings }) {
-        node.config.check_files();
+/// Responds to a call of the agent's [`Handle`].
+pub(crate) async fn respond(node: &mut Agent, message: Message) {
+    match message {
+        Message::Status(Status::History, reply) => {
+            // The observed time must reach until now.
+            node.observe(false);
+            node.observer.respond_with_events(node.history(), reply);
+        }
+        Message::Status(part, reply) => {
+            if part == Status::Findings {
+                node.config.check_files();
+            }
+            send(reply, status(node, part));
+        }
+        Message::Execute { operation, user, reply } => execute(node, operation, &user, reply).await,
+        Message::IsDraining(id, reply) => send(reply, is_draining(node, id)),
+        Message::Managed(reply) => send(reply, Ok(node.managed_view())),
+        Message::ManagedRevision(reply) => send(reply, Ok(node.managed_revision())),
+        Message::Backup(reply) => send(reply, backup(node)),
     }
-    let version = node.config.saved.version;
-    let cluster = &node.cluster;
-    let now = match request {
-        Request::Get { status: Status::History } => return respond_with_events(node, response),
-        Request::Get { status: kind } => status(node, kind),
-        Request::Learn => {
+}
+
+fn is_draining(node: &Agent, id: NodeId) -> Result<bool, Rejection> {
+    let state = node.cluster.state().ok_or_else(|| Rejection::from_error(ApplyError::NoCluster))?;
+    Ok(state.members.get(&id).is_some_and(|member| member.draining))
+}
+
+fn backup(node: &Agent) -> Result<Backup, Rejection> {
+    let state = node.cluster.state().ok_or_else(|| Rejection::from_error(ApplyError::NoCluster))?;
+    Ok(Backup::of(node.config.running.cluster.id, &state))
+}
+
+/// Carries out an operation. If the cluster has to decide, a separate task responds later.
+async fn execute(node: &mut Agent, operation: Operation, user: &str, reply: Reply<Changed>) {
+    let by = format!("{user} on {}", node.config.running.node.name);
+    let change = match operation {
+        Operation::Apply { name, text, expect, confirm, force } => {
+            node.apply_file(&name, &text, expect, confirm, force, &by).await.map(without_warnings)
+        }
+        Operation::Edit { edits, expect, force } => node.edit(&edits, expect, force, &by).await,
+        Operation::Reload => node.reload(&by).await,
+        Operation::Rollback { version, expect, force } => node.roll_back(version, expect, force, &by).await,
+        Operation::Confirm { expect } => node.confirm(expect, &by).await.map(without_warnings),
+        Operation::Manage { change } => node.manage(change).await.map(proposed),
+        Operation::Drain { unless_last: true, .. } if !node.cluster.liveness.others_serve() => {
+            let reason = "cannot drain the last node: no other node is alive and serves";
+            return send(reply, Err(Rejection::permanent(reason)));
+        }
+        Operation::Drain { node: id, .. } => node.cluster.drain(id, true).map(proposed),
+        Operation::Undrain { node: id } => node.cluster.drain(id, false).map(proposed),
+        Operation::Upgrade { request } => node.request_upgrade(request).map(proposed),
+        Operation::FinishUpgrade => node.finish_upgrade().map(proposed),
+        Operation::MoveVip { vip, node: id } => node.move_vip(vip, id).map(proposed),
+        Operation::Switchover { group, node: id, force, accept_damage } => {
+            node.cluster.switch_over(group, id, Force::from_options(force, accept_damage)).map(proposed)
+        }
+        Operation::ReportDrill { node: id, result } => node.report_drill(id, result).map(proposed),
+        Operation::RotateKeys => node.rotate_keys().map(proposed),
+        Operation::Drill { node: id, options } => return node.start_drill(id, options, by, reply),
+        Operation::Diff { name, text } => return diff(node, &name, &text, reply).await,
+        Operation::ReloadCapacity => {
             node.host.load_shedder.learn(&node.config.running);
-            done(node, version, Vec::new())
+            return send(reply, Ok(unchanged(node)));
         }
-        Request::Diff { name, text } => match node.review_file(&name, &text).await {
-            Ok((changes, warnings)) => {
-                let node = node.config.running.node.name.clone();
-                return drop(tokio::spawn(async move {
-                    let warnings = warnings.collect().await;
-                    // The client may have disconnected.
-                    let _ = response.send(AgentResponse::Done {
-                        node,
-                        version,
-                        changes,
-                        warnings,
-                        durable: None,
-                        lagging: Vec::new(),
-                    });
-                }));
-            }
-            Err(error) => wrong(error),
-        },
-        Request::Apply { name, text, expect, confirm, force } => {
-            let change = node.apply_file(&name, &text, expect, confirm, force, &by).await;
-            return respond_to_change(node, change.map(|change| (change, Warnings::default())), by, response);
-        }
-        Request::Edit { edits, expect, force } => {
-            let change = node.edit(&edits, expect, force, &by).await;
-            return respond_to_change(node, change, by, response);
-        }
-        Request::Managed => AgentResponse::Managed { view: node.managed_view() },
-        Request::ManagedRevision => AgentResponse::ManagedRevision { revision: node.managed_revision() },
-        Request::Manage { change } => {
-            let pending = node.manage(change).await;
-            return respond_when_committed(node, pending, Warnings::default(), by, response);
-        }
-        Request::Reload => {
-            let change = node.reload(&by).await;
-            return respond_to_change(node, change, by, response);
-        }
-        Request::Rollback { version, expect, force } => {
-            let change = node.roll_back(version, expect, force, &by).await;
-            return respond_to_change(node, change, by, response);
-        }
-        Request::Confirm { expect } => {
-            let change = node.confirm(expect, &by).await;
-            return respond_to_change(node, change.map(|change| (change, Warnings::default())), by, response);
-        }
-        Request::Draining { node: id } => match cluster.state() {
-            Some(state) => {
-                AgentResponse::Draining { drains: state.members.get(&id).is_some_and(|member| member.draining) }
-            }
-            None => wrong(ApplyError::NoCluster),
-        },
-        Request::Drain { unless_last: true, .. } if !cluster.liveness.others_serve() => {
-            rejected("cannot drain the last node: no other node is alive and serves".to_owned())
-        }
-        Request::Drain { node: id, .. } => {
-            return respond_when_committed(node, cluster.drain(id, true), Warnings::default(), by, response);
-        }
-        Request::Undrain { node: id } => {
-            return respond_when_committed(node, cluster.drain(id, false), Warnings::default(), by, response);
-        }
-        Request::Upgrade { request } => {
-            return respond_when_committed(node, node.request_upgrade(request), Warnings::default(), by, response);
-        }
-        Request::FinishUpgrade => {
-            return respond_when_committed(node, node.finish_upgrade(), Warnings::default(), by, response);
-        }
-        Request::MoveVip { vip, node: id } => {
-            return respond_when_committed(node, node.move_vip(vip, id), Warnings::default(), by, response);
-        }
-        Request::Switchover { group, node: id, force, accept_damage } => {
-            let force = Force::from_options(force, accept_damage);
-            return respond_when_committed(
-                node,
-                cluster.switch_over(group, id, force),
-                Warnings::default(),
-                by,
-                response,
-            );
-        }
-        Request::Drill { node: id, options } => return node.start_drill(id, options, by, response),
-        Request::ReportDrill { node: id, result } => {
-            return respond_when_committed(node, node.report_drill(id, result), Warnings::default(), by, response);
-        }
-        Request::RotateKeys => {
-            return respond_when_committed(node, node.rotate_keys(), Warnings::default(), by, response);
-        }
-        Request::Restart => {
+        Operation::Restart => {
             node.must_restart = true;
-            done(node, version, Vec::new())
+            return send(reply, Ok(unchanged(node)));
         }
-        Request::Bootstrap => match node.bootstrap() {
-            Ok(bootstrap) => {
-                let mut done = done(node, version, Vec::new());
-                if let AgentResponse::Done { warnings, .. } = &mut done {
-                    warnings.extend(cluster.bootstrap_warning(&node.config.running));
-                }
-                return respond_when_done(bootstrap, done, response);
-            }
-            Err(error) => wrong(error),
-        },
-        Request::Restore { backup } => match node.restore(&backup).await {
-            Ok(restore) => {
-                let version = backup.version.max(version).next();
-                return respond_when_done(restore, done(node, version, Vec::new()), response);
-            }
-            Err(error) => wrong(error),
-        },
-        Request::Backup => match cluster.state() {
-            Some(state) => AgentResponse::Backup { backup: Backup::of(node.config.running.cluster.id, &state) },
-            None => wrong(ApplyError::NoCluster),
-        },
-        Request::Recover { lost, only_check } => match cluster.check_lost(&lost).and_then(|()| cluster.consensus()) {
-            Ok(consensus) => {
-                let recovery = consensus.recover(lost, only_check);
-                return respond_when_done(recovery, done(node, version, Vec::new()), response);
-            }
-            Err(error) => wrong(error),
-        },
+        Operation::Bootstrap => {
+            let bootstrap = node.bootstrap();
+            let warnings = node.cluster.bootstrap_warning(&node.config.running).into_iter().collect();
+            return respond_when_done(bootstrap, Changed { warnings, ..unchanged(node) }, reply);
+        }
+        Operation::Restore { backup } => {
+            let version = backup.version.max(node.config.saved.version).next();
+            let restore = node.restore(&backup).await;
+            return respond_when_done(restore, Changed { version, ..unchanged(node) }, reply);
+        }
+        Operation::Recover { lost, only_check } => {
+            let consensus = node.cluster.check_lost(&lost).and_then(|()| node.cluster.consensus());
+            let recovery = consensus.map(|consensus| consensus.recover(lost, only_check));
+            return respond_when_done(recovery, unchanged(node), reply);
+        }
     };
-    // The client may have disconnected.
-    let _ = response.send(now);
+    respond_to_change(node, change, by, reply);
+}
+
+fn without_warnings(change: Change) -> (Change, Warnings) {
+    (change, Warnings::default())
+}
+
+fn proposed(pending: PendingChange) -> (Change, Warnings) {
+    without_warnings(Change::Asked(Box::new(pending)))
+}
+
+/// Responds with what a configuration would change, as soon as its warnings are collected.
+async fn diff(node: &Agent, name: &str, text: &str, reply: Reply<Changed>) {
+    let (changes, warnings) = match node.review_file(name, text).await {
+        Ok(review) => review,
+        Err(error) => return send(reply, Err(Rejection::from_error(error))),
+    };
+    let unchanged = unchanged(node);
+    tokio::spawn(async move {
+        let warnings = warnings.collect().await;
+        send(reply, Ok(Changed { changes, warnings, ..unchanged }));
+    });
 }
 
 /// Responds to a request that has passed the gate.
@@ -246,80 +218,50 @@ pub(super) async fn respond_to_peer(node: &mut Agent, handle: &Handle, request: 
     }
 }
 
-/// Responds to a change of the configuration: at once, or when the cluster has decided.
-fn respond_to_change(node: &Agent, change: Result<(Change, Warnings), ApplyError>, by: String, response: Reply) {
-    let now = match change {
-        Ok((Change::Done(Applied { version, changes, .. }), warnings)) => AgentResponse::Done {
-            node: node.config.running.node.name.clone(),
-            version,
-            changes,
-            warnings: warnings.known,
-            durable: None,
-            lagging: Vec::new(),
-        },
-        Ok((Change::Asked(asked), warnings)) => {
-            return respond_when_committed(node, Ok(*asked), warnings, by, response);
+/// Responds to a change: at once, or when the cluster has decided.
+fn respond_to_change(node: &Agent, change: Result<(Change, Warnings), ApplyError>, by: String, reply: Reply<Changed>) {
+    match change {
+        Ok((Change::Done(Applied { version, changes, .. }), warnings)) => {
+            send(reply, Ok(Changed { version, changes, warnings: warnings.known, ..unchanged(node) }));
         }
-        Err(error) => not_applied(error),
-    };
-    // The client may have disconnected.
-    let _ = response.send(now);
+        Ok((Change::Asked(pending), warnings)) => respond_when_committed(node, *pending, warnings, by, reply),
+        Err(error) => send(reply, Err(not_applied(error))),
+    }
 }
 
-/// Responds with the node's history when its events are read from the disk.
-fn respond_with_events(node: &mut Agent, response: Reply) {
-    // The observed time must reach until now.
-    node.observe(false);
-    node.observer.respond_with_events(node.history(), response);
-}
-
-/// Responds when `work` is done.
+/// Responds with `done` when `work` is done, or at once if it could not start.
 fn respond_when_done<E: std::error::Error + Send + Sync + 'static>(
-    work: impl Future<Output = Result<(), E>> + Send + 'static,
-    done: AgentResponse,
-    response: Reply,
+    work: Result<impl Future<Output = Result<(), E>> + Send + 'static, ApplyError>,
+    done: Changed,
+    reply: Reply<Changed>,
 ) {
+    let work = match work {
+        Ok(work) => work,
+        Err(error) => return send(reply, Err(Rejection::from_error(error))),
+    };
     tokio::spawn(async move {
-        // The client may have disconnected.
-        let _ = response.send(work.await.map_or_else(wrong, |()| done));
+        let result = work.await;
+        send(reply, result.map(|()| done).map_err(Rejection::from_error));
     });
 }
 
 /// Responds when the cluster has decided.
-fn respond_when_committed(
-    node: &Agent,
-    asked: Result<PendingChange, ApplyError>,
-    warnings: Warnings,
-    by: String,
-    response: Reply,
-) {
+fn respond_when_committed(node: &Agent, pending: PendingChange, warnings: Warnings, by: String, reply: Reply<Changed>) {
     let event_log = node.events.event_log.clone();
     let node = node.config.running.node.name.clone();
     tokio::spawn(async move {
         let warnings = warnings.collect().await;
-        let decided = match asked {
-            Ok(asked) => asked.decide().await,
-            Err(error) => Err(error),
-        };
-        if let Ok(Applied { version, changes, .. }) = &decided {
-            event_log.note(Kind::Change, None, format!("{by} asked for: {}; version {version}", summary(changes)));
+        match pending.decide().await {
+            Ok(Applied { version, changes, durability, lagging }) => {
+                event_log.note(Kind::Change, None, format!("{by} asked for: {}; version {version}", summary(&changes)));
+                send(reply, Ok(Changed { node, version, changes, warnings, durable: durability, lagging }));
+            }
+            Err(error) => send(reply, Err(not_applied(error))),
         }
-        // The client may have disconnected.
-        let _ = response.send(decided.map_or_else(
-            not_applied,
-            |Applied { version, changes, durability: durable, lagging }| AgentResponse::Done {
-                node,
-                version,
-                changes,
-                warnings,
-                durable,
-                lagging,
-            },
-        ));
     });
 }
 
-fn not_applied(error: ApplyError) -> AgentResponse {
+fn not_applied(error: ApplyError) -> Rejection {
     let present = error.present();
     let is_unsure = matches!(error, ApplyError::Consensus(ProposeError::Unknown));
     let is_temporary = match error {
@@ -327,5 +269,5 @@ fn not_applied(error: ApplyError) -> AgentResponse {
         ApplyError::Consensus(_) | ApplyError::Disk(_) | ApplyError::Maps(_) | ApplyError::Netlink(_) => true,
         _ => false,
     };
-    AgentResponse::Rejected { reason: with_causes(&error), present, is_unsure, is_temporary }
+    Rejection { present, is_unsure, is_temporary, ..Rejection::from_error(error) }
 }

@@ -81,7 +81,7 @@ pub use redirector_policy::backend::drain::DrainStatus;
 use redirector_policy::planner::NodeReport;
 use redirector_policy::vip::liveness::ClusterLiveness;
 use reply_next_hops::NextHopVerifier;
-pub use request::{AgentResponse, Handle, PeerResponse, Request, Status};
+pub use request::{Handle, PeerResponse, Status};
 pub use start::{Loaded, load_alone};
 use tokio::task::JoinSet;
 use unsent_replies::ReplySender;

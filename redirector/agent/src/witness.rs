@@ -38,7 +38,9 @@ use super::member::commands;
 use super::member::connections::members;
 use super::member::status::ConsensusStatus;
 use super::request::peer::{Gate, PeerRequest};
-use super::request::{self, AgentResponse, Reply, Request, Snapshot, Status, rejected};
+use super::request::{
+    self, Changed, Message, NodesStatus, Operation, Rejection, Snapshot, Status, StatusResponse, send,
+};
 use super::upgrade::{Condition, Ending, Upgrade};
 
 /// Interval of checks for new events.
@@ -82,7 +84,7 @@ pub async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Handle) ->
     };
     let data = &config.node.data_dir;
     data_dir::prepare(data).with_context(|| format!("cannot prepare the data directory {}", data.display()))?;
-    let (handle, mut queries) = request::Handle::new(Snapshot::default());
+    let (handle, mut messages) = request::Handle::new(Snapshot::default());
     let _server = serve(&config, handle.clone())?;
     let breakers = Breakers::default();
     let mut recorder = EventRecorder::new(EventLog::start(&config.node.data_dir, breakers.breaker("event log", DISK)));
@@ -98,7 +100,7 @@ pub async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Handle) ->
     systemd::ready();
     let ending = loop {
         tokio::select! {
-            Some(query) = queries.recv() => witness.handle_request(query.request, query.response),
+            Some(message) = messages.recv() => witness.respond(message),
             Some(peer_request) = peer_requests.recv() => {
                 // All other requests are for nodes.
                 if let Some((PeerRequest::Status(status), caller)) = gate.admit(peer_request) {
@@ -228,38 +230,49 @@ impl Witness {
         ConsensusStatus::of(overview, &self.state(), &self.transport.counters(), |_| true, true, |_| true)
     }
 
-    fn handle_request(&self, request: Request, response: Reply) {
-        let name = self.config.node.name.clone();
-        if matches!(request, Request::Reload) {
-            self.transport.renew(&self.config.cluster);
-        }
-        let now = match request {
-            Request::Get { status: Status::Version } | Request::Reload => AgentResponse::Done {
-                node: name,
-                version: self.version,
-                changes: Vec::new(),
-                warnings: Vec::new(),
-                durable: None,
-                lagging: Vec::new(),
-            },
-            Request::Get { status: Status::Nodes } => {
-                AgentResponse::Nodes { liveness: None, consensus: Some(Box::new(self.status())) }
+    fn respond(&self, message: Message) {
+        match message {
+            Message::Status(part, reply) => send(reply, self.status_response(part)),
+            Message::Execute { operation: Operation::Reload, reply, .. } => {
+                self.transport.renew(&self.config.cluster);
+                send(reply, Ok(Changed::nothing(self.config.node.name.clone(), self.version)));
             }
-            Request::Get { status: Status::Findings } => AgentResponse::Findings {
+            Message::Backup(reply) => send(reply, self.backup()),
+            Message::Execute { reply, .. } => send(reply, Err(self.only_votes())),
+            Message::IsDraining(_, reply) => send(reply, Err(self.only_votes())),
+            Message::Managed(reply) => send(reply, Err(self.only_votes())),
+            Message::ManagedRevision(reply) => send(reply, Err(self.only_votes())),
+        }
+    }
+
+    fn status_response(&self, part: Status) -> StatusResponse {
+        let name = &self.config.node.name;
+        match part {
+            Status::Version => StatusResponse::Version(Changed::nothing(name.clone(), self.version)),
+            Status::Nodes => {
+                StatusResponse::Nodes(NodesStatus { liveness: None, consensus: Some(Box::new(self.status())) })
+            }
+            Status::Findings => StatusResponse::Findings {
                 findings: Box::new(Findings {
                     groups: self.groups.status(),
-                    ..Findings::of_transport(&name, "redirector-witness", &self.transport, &BTreeMap::new())
+                    ..Findings::of_transport(name, "redirector-witness", &self.transport, &BTreeMap::new())
                 }),
             },
-            Request::Get { status: Status::Breakers } => AgentResponse::Breakers { breakers: self.breakers.statuses() },
-            Request::Backup if self.version == ConfigVersion::NONE => {
-                rejected(format!("{name} has not joined a cluster yet: there is nothing to back up"))
-            }
-            Request::Backup => AgentResponse::Backup { backup: Backup::of(self.config.cluster.id, &self.state()) },
-            _ => rejected(format!("{name} is a witness, which only votes: run this on a node")),
-        };
-        // The client may have disconnected.
-        let _ = response.send(now);
+            Status::Breakers => StatusResponse::Breakers { breakers: self.breakers.statuses() },
+            _ => StatusResponse::Rejected(self.only_votes()),
+        }
+    }
+
+    fn backup(&self) -> Result<Backup, Rejection> {
+        if self.version == ConfigVersion::NONE {
+            let reason = format!("{} has not joined a cluster yet: there is nothing to back up", self.config.node.name);
+            return Err(Rejection::permanent(reason));
+        }
+        Ok(Backup::of(self.config.cluster.id, &self.state()))
+    }
+
+    fn only_votes(&self) -> Rejection {
+        Rejection::permanent(format!("{} is a witness, which only votes: run this on a node", self.config.node.name))
     }
 
     async fn end(&self) {

@@ -11,7 +11,8 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use redirector_agent::{DrillOptions, PeerResponse};
+use redirector_agent::DrillOptions;
+use redirector_agent::request::{PeerResponse, Status, StatusPart, StatusResponse};
 use redirector_base::node::NodeId;
 use redirector_base::worker;
 use redirector_config::ConfigVersion;
@@ -27,7 +28,7 @@ use super::types::{
     Changed, Confirmation, Draft, DrainOptions, DrainState, DrillReport, Edits, MovedVip, Recovery, Replacement,
     Rollback, Switchover, UpgradeOptions,
 };
-use super::{AGE_HEADER, AgentResponse, Problem, Status};
+use super::{AGE_HEADER, Problem};
 
 /// How long a client waits for the response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -106,7 +107,12 @@ impl Client {
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::get`].
-    pub fn status(&self, status: Status) -> Result<AgentResponse> {
+    pub fn status<T: StatusPart>(&self) -> Result<T> {
+        Ok(self.status_response(T::STATUS)?.into_part::<T>().map_err(Problem::from)?)
+    }
+
+    /// As [`Self::status`], for callers that pass the response on.
+    pub(crate) fn status_response(&self, status: Status) -> Result<StatusResponse> {
         self.get(&format!("/internal/status/{}", path_segment(status)?))
     }
 

@@ -24,7 +24,6 @@ use std::path::PathBuf;
 
 pub use client::{Client, ClientError};
 pub use problem::Problem;
-pub use redirector_agent::{AgentResponse, Status};
 use redirector_config::NodeConfig;
 pub(crate) use server::listen;
 pub use types::{Changed, Configuration, DrainState, DrillReport, Version};

@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use redirector_agent::AgentResponse;
+use redirector_agent::request::Rejection;
 use redirector_config::ConfigVersion;
 use redirector_dataplane::maps::MapsError;
 use serde::{Deserialize, Serialize};
@@ -48,13 +48,8 @@ impl Problem {
     }
 }
 
-/// For a response that is not the wanted one.
-impl From<AgentResponse> for Problem {
-    fn from(response: AgentResponse) -> Self {
-        let AgentResponse::Rejected { reason, present, is_unsure, is_temporary } = response else {
-            let error = "unexpected response: the agent is of another version, so run `redirector upgrade`";
-            return Self::new(StatusCode::INTERNAL_SERVER_ERROR, error);
-        };
+impl From<Rejection> for Problem {
+    fn from(Rejection { reason, present, is_unsure, is_temporary }: Rejection) -> Self {
         let status = match present {
             Some(_) => StatusCode::CONFLICT,
             None if is_unsure => StatusCode::GATEWAY_TIMEOUT,

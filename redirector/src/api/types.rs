@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::str::FromStr;
 use std::time::Duration;
 
-use redirector_agent::{Durability, LaggingNode};
+pub use redirector_agent::request::{Changed, Configuration, Version};
 use redirector_base::node::NodeId;
 use redirector_config::{ConfigVersion, ObjectEdit};
 use redirector_policy::state::DrillResult;
@@ -16,41 +16,6 @@ use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::view::Incident;
-
-/// A node and its configuration version.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct Version {
-    /// Name of the node.
-    pub node: String,
-    /// The running version.
-    pub version: ConfigVersion,
-}
-
-/// The running configuration.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct Configuration {
-    /// Its version.
-    pub version: ConfigVersion,
-    /// The tables that all nodes share, as TOML.
-    pub text: String,
-}
-
-/// The changes that the agent has made, or would make.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct Changed {
-    /// Name of the node that responds.
-    pub node: String,
-    /// The running version.
-    pub version: ConfigVersion,
-    /// One text for each change.
-    pub changes: Vec<String>,
-    /// What an operator should know about the changes.
-    pub warnings: Vec<String>,
-    /// Number of voters that have the change on disk. `None` if nothing had to be committed.
-    pub durable: Option<Durability>,
-    /// Nodes on which the change is not applied.
-    pub lagging: Vec<LaggingNode>,
-}
 
 /// Whether a node is taken out of service.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]

@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result, ensure};
 use clap::ArgGroup;
 use redirector_config::{CanaryShare, EditAction, ObjectEdit, ObjectKind, Prefix};
 
-use super::connect::NodeAgent;
+use super::connect::{NodeAgent, print_changes};
 use super::target::Node;
 use crate::api::view::{self, Service};
 use crate::api::{Edits, Version};
@@ -80,7 +80,7 @@ impl Named {
         let mut fields = fields_for(&agent, &self.canary_pool(&agent)?)?;
         // An empty value removes the field.
         fields.push("canary=".to_owned());
-        agent.client().edit(&Edits { edits: self.edits(fields), expect: Some(version), force: false })?.print()
+        print_changes(agent.client().edit(&Edits { edits: self.edits(fields), expect: Some(version), force: false })?)
     }
 
     fn canary_pool(&self, agent: &NodeAgent) -> Result<String> {

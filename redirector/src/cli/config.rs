@@ -13,7 +13,7 @@ use redirector_health::backend::probe::authorities;
 use redirector_health::doctor::latency_check;
 use redirector_transport::quic::Identity;
 
-use super::connect::{ApplyOptions, Force, NodeAgent};
+use super::connect::{ApplyOptions, Force, NodeAgent, print_changes, print_preview};
 use super::output::{self, Format, Output};
 use super::set;
 use super::target::Node;
@@ -138,14 +138,14 @@ impl Apply {
                 self.announce_revert();
                 set::edit(&self.node, self.options())
             }
-            None => self.node.agent()?.client().confirm(self.expect_version)?.print(),
+            None => print_changes(self.node.agent()?.client().confirm(self.expect_version)?),
         }
     }
 
     fn preview(&self, file: &Path) -> Result<()> {
         let files = ConfigFiles::read(file)?;
         let NamedText { name, text } = files.shared();
-        self.agent(file)?.diff(name, text)?.print_preview()
+        print_preview(&self.agent(file)?.diff(name, text)?)
     }
 
     fn apply(&self, file: &Path) -> Result<()> {

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use redirector_agent::change::store;
+use redirector_agent::request::NodesStatus;
 use redirector_agent::{ConsensusStatus, LaggingNode};
 use redirector_base::clock::Time;
 use redirector_config::{ConfigVersion, NodeConfig, ObjectEdit, text};
 
 use super::output;
 use crate::api;
-use crate::api::{AgentResponse, Changed, Client, ClientError, Configuration, Edits, Problem, Replacement, Status};
+use crate::api::{Changed, Client, ClientError, Configuration, Edits, Problem, Replacement};
 
 /// How long a node may take to apply a version that the cluster has committed.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -58,25 +59,20 @@ pub(super) struct NotApplied {
 }
 
 impl NodeAgent {
-    /// Returns a part of the agent's state.
-    pub(super) fn status(&self, status: Status) -> Result<AgentResponse> {
-        Ok(self.client().status(status)?)
-    }
-
-    /// As [`NodeAgent::status`], with a short time limit, for commands that also work without the agent.
-    pub(super) fn status_soon(&self, status: Status) -> Option<AgentResponse> {
-        self.client().within(STATUS_TIMEOUT).status(status).ok()
-    }
-
     pub(super) fn client(&self) -> Client {
         Client::new(api::path(&self.0))
     }
 
+    /// Returns a client with a short time limit, for commands that also work without the agent.
+    pub(super) fn quick_client(&self) -> Client {
+        self.client().within(STATUS_TIMEOUT)
+    }
+
     /// Returns the state of consensus.
     pub(super) fn consensus(&self) -> Result<ConsensusStatus> {
-        match self.status(Status::Nodes)? {
-            AgentResponse::Nodes { consensus: Some(consensus), .. } => Ok(*consensus),
-            _ => bail!("consensus does not run on this node: the agent's log says why"),
+        match self.client().status::<NodesStatus>()?.consensus {
+            Some(consensus) => Ok(*consensus),
+            None => bail!("consensus does not run on this node: the agent's log says why"),
         }
     }
 
@@ -89,7 +85,7 @@ impl NodeAgent {
     /// Asks what a text would change, and which version is running. Prints warnings.
     pub(super) fn diff(&self, name: &str, text: &str) -> Result<Changed> {
         let done = self.client().diff(name, text)?;
-        done.print_warnings();
+        print_warnings(&done);
         Ok(done)
     }
 
@@ -99,7 +95,7 @@ impl NodeAgent {
     /// The change is rejected, or not applied everywhere: [`NotApplied`].
     pub(super) fn apply(&self, name: &str, text: &str, version: ConfigVersion, options: ApplyOptions) -> Result<()> {
         self.diff(name, text)?;
-        self.try_apply(name, text, version, options)?.print()
+        print_changes(self.try_apply(name, text, version, options)?)
     }
 
     /// Changes objects of the running configuration, and prints the changes. If another change comes first, changes
@@ -115,7 +111,7 @@ impl NodeAgent {
                 Err(ClientError::Rejected(Problem { present: Some(_), .. })) if Time::now() < deadline => {
                     thread::sleep(POLL_INTERVAL)
                 }
-                done => return done?.print(),
+                done => return print_changes(done?),
             }
         }
     }
@@ -130,9 +126,9 @@ impl NodeAgent {
         self.check_base(name, text, &now)?;
         match self.try_apply(name, text, now.version, options) {
             Err(ClientError::Rejected(Problem { present: Some(present), .. })) => {
-                self.handle_conflict(name, text, present)?.print()
+                print_changes(self.handle_conflict(name, text, present)?)
             }
-            done => done?.print(),
+            done => print_changes(done?),
         }
     }
 
@@ -201,37 +197,33 @@ impl NodeAgent {
     }
 }
 
-impl Changed {
-    pub(super) fn print_warnings(&self) {
-        self.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-    }
+pub(super) fn print_warnings(changed: &Changed) {
+    changed.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+}
 
-    /// Prints the changes of a dry run.
-    pub(super) fn print_preview(&self) -> Result<()> {
-        output::print(output::changes(&self.changes, format_args!("to version {} on {}", self.version, self.node)))
-    }
+/// Prints the changes of a dry run.
+pub(super) fn print_preview(changed: &Changed) -> Result<()> {
+    output::print(output::changes(&changed.changes, format_args!("to version {} on {}", changed.version, changed.node)))
+}
 
-    /// Prints the changes, and where they are not applied.
-    pub(super) fn print(self) -> Result<()> {
-        self.print_warnings();
-        let Self { version, changes, durable, lagging, .. } = self;
-        let durable = durable.map_or_else(String::new, |durable| format!(", {durable}"));
-        let (down, lagging): (Vec<_>, Vec<_>) = lagging.into_iter().partition(|node| node.is_down);
-        let applied_note = if lagging.is_empty() { " is applied on all live nodes" } else { "" };
-        let mut lines: String = changes.iter().map(|change| format!("{change}\n")).collect();
-        let count = match changes.len() {
-            1 => "1 change".to_owned(),
-            count => format!("{count} changes"),
-        };
-        lines += &format!("committed: {count}, version {version}{applied_note}{durable}\n");
-        lines.extend(
-            down.iter().map(|LaggingNode { node, .. }| format!("{node} is down, and gets it when it is back\n")),
-        );
-        output::print(lines)?;
-        if lagging.is_empty() {
-            return Ok(());
-        }
-        let nodes = lagging.iter().map(|LaggingNode { node, reason, .. }| format!("\n  {node}: {reason}")).collect();
-        Err(NotApplied { version, nodes }.into())
+/// Prints the changes, and where they are not applied.
+pub(super) fn print_changes(changed: Changed) -> Result<()> {
+    print_warnings(&changed);
+    let Changed { version, changes, durable, lagging, .. } = changed;
+    let durable = durable.map_or_else(String::new, |durable| format!(", {durable}"));
+    let (down, lagging): (Vec<_>, Vec<_>) = lagging.into_iter().partition(|node| node.is_down);
+    let applied_note = if lagging.is_empty() { " is applied on all live nodes" } else { "" };
+    let mut lines: String = changes.iter().map(|change| format!("{change}\n")).collect();
+    let count = match changes.len() {
+        1 => "1 change".to_owned(),
+        count => format!("{count} changes"),
+    };
+    lines += &format!("committed: {count}, version {version}{applied_note}{durable}\n");
+    lines.extend(down.iter().map(|LaggingNode { node, .. }| format!("{node} is down, and gets it when it is back\n")));
+    output::print(lines)?;
+    if lagging.is_empty() {
+        return Ok(());
     }
+    let nodes = lagging.iter().map(|LaggingNode { node, reason, .. }| format!("\n  {node}: {reason}")).collect();
+    Err(NotApplied { version, nodes }.into())
 }

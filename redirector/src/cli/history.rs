@@ -5,7 +5,7 @@
 use anyhow::Result;
 use redirector_config::ConfigVersion;
 
-use super::connect::Force;
+use super::connect::{Force, print_changes, print_preview};
 use super::output::{self, Output, Row, cell};
 use super::target::Node;
 use crate::api::view::{self, Revision};
@@ -94,7 +94,7 @@ impl Rollback {
         if let (Some(version), true) = (self.version, self.dry_run) {
             return preview_rollback(&self.node, version);
         }
-        self.node.agent()?.client().roll_back(self.version, self.force.force)?.print()
+        print_changes(self.node.agent()?.client().roll_back(self.version, self.force.force)?)
     }
 }
 
@@ -110,5 +110,5 @@ fn preview_rollback(node: &Node, version: ConfigVersion) -> Result<()> {
         // Only whether it awaits a confirmation matters.
         running.confirm_within = *redirector_config::CONFIRMATION.start();
     }
-    agent.diff(&name, &redirector_agent::change::text_to_restore(&text, &earlier, &running))?.print_preview()
+    print_preview(&agent.diff(&name, &redirector_agent::change::text_to_restore(&text, &earlier, &running))?)
 }

@@ -15,6 +15,7 @@ use redirector_dataplane::program::offloads::Restored;
 use redirector_dataplane::program::{attach, load};
 use redirector_transport::quic::Identity;
 
+use super::connect::{print_changes, print_warnings};
 use super::runtime::runtime;
 use super::target::{Node, Target, interface_pins, require_capabilities};
 use super::{config_link, decap, output};
@@ -77,9 +78,9 @@ pub(super) fn reload(node: &Node) -> Result<()> {
     Identity::load(&node.config()?.cluster)?;
     let done = node.agent()?.client().reload()?;
     if !done.changes.is_empty() {
-        return done.print();
+        return print_changes(done);
     }
-    done.print_warnings();
+    print_warnings(&done);
     println!("nothing to apply: version {} stays", done.version);
     Ok(())
 }

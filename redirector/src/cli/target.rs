@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use redirector_agent::PeerResponse;
 use redirector_agent::change::load_running;
+use redirector_agent::request::{PeerResponse, Status, StatusResponse};
 use redirector_base::node::NodeId;
 use redirector_config::{Config, LogFormat, NodeConfig};
 use redirector_dataplane::maps::Maps;
@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use super::config_link::{self, CONFIG, RUN_DIR};
 use super::connect::NodeAgent;
 use crate::api::view::Source;
-use crate::api::{AgentResponse, Client, Problem, Status};
+use crate::api::{Client, Problem};
 
 /// Default directory of pinned maps.
 const PINS: &str = "/sys/fs/bpf/redirector";
@@ -179,18 +179,18 @@ impl Source for Target {
         Ok(Self::maps(self)?)
     }
 
-    fn status(&self, status: Status) -> Result<AgentResponse, Problem> {
+    fn request_status(&self, status: Status) -> Result<StatusResponse, Problem> {
         if self.pins.is_some() {
             return Err(anyhow!("the agent answers this: write --config FILE instead of --pins, to find it").into());
         }
-        Ok(self.node.agent()?.status(status)?)
+        Ok(self.node.agent()?.client().status_response(status).map_err(anyhow::Error::new)?)
     }
 
-    fn status_soon(&self, status: Status) -> Option<AgentResponse> {
-        NodeAgent(self.settings().ok()??).status_soon(status)
+    fn request_status_soon(&self, status: Status) -> Option<StatusResponse> {
+        NodeAgent(self.settings().ok()??).quick_client().status_response(status).ok()
     }
 
-    fn ask_peers(&self, status: Status) -> Result<Vec<PeerResponse>, Problem> {
+    fn request_peers(&self, status: Status) -> Result<Vec<PeerResponse>, Problem> {
         Ok(self.node.client()?.ask_peers(status).map_err(anyhow::Error::new)?)
     }
 

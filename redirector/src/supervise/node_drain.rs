@@ -263,7 +263,7 @@ mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use parking_lot::Mutex;
-    use redirector_agent::request::{AgentResponse, Handle, Request, Snapshot};
+    use redirector_agent::request::{Changed, Handle, Message, Operation, Rejection, Snapshot};
     use redirector_config::ConfigVersion;
 
     use super::*;
@@ -302,7 +302,7 @@ mod tests {
             let mut config = redirector_config::parse("example", include_str!("../../example-small.toml")).unwrap();
             config.node.run_dir = data.clone();
             config.node.name = "n7".into();
-            let (handle, mut queries) = Handle::new(Snapshot::default());
+            let (handle, mut messages) = Handle::new(Snapshot::default());
             let server = api::listen(Path::new("example"), &config, handle).unwrap();
             let node = Self {
                 _directory: directory,
@@ -318,50 +318,38 @@ mod tests {
             let is_slow = node.is_slow.clone();
             std::thread::spawn(move || {
                 let _server = server;
-                while let Some(query) = queries.blocking_recv() {
-                    let done = || AgentResponse::Done {
-                        node: "n7".into(),
-                        version: ConfigVersion(1),
-                        changes: Vec::new(),
-                        warnings: Vec::new(),
-                        durable: None,
-                        lagging: Vec::new(),
+                while let Some(message) = messages.blocking_recv() {
+                    let (operation, reply) = match message {
+                        Message::IsDraining(NodeId(7), reply) => {
+                            reply.send(Ok(drains.load(Ordering::SeqCst))).unwrap();
+                            continue;
+                        }
+                        Message::Execute { operation, reply, .. } => (operation, reply),
+                        other => panic!("{other:?}"),
                     };
-                    let response = match query.request {
-                        Request::Draining { node: NodeId(7) } => {
-                            AgentResponse::Draining { drains: drains.load(Ordering::SeqCst) }
-                        }
-                        Request::Drain { node: NodeId(7), unless_last: true } if is_last.load(Ordering::SeqCst) => {
+                    let done = Changed::nothing("n7".into(), ConfigVersion(1));
+                    let response = match operation {
+                        Operation::Drain { node: NodeId(7), unless_last: true } if is_last.load(Ordering::SeqCst) => {
                             requests.lock().push("drain in vain".into());
-                            AgentResponse::Rejected {
-                                reason: "the last".into(),
-                                present: None,
-                                is_unsure: false,
-                                is_temporary: false,
-                            }
+                            Err(Rejection::permanent("the last"))
                         }
-                        Request::Drain { node: NodeId(7), unless_last: true } if is_slow.load(Ordering::SeqCst) => {
+                        Operation::Drain { node: NodeId(7), unless_last: true } if is_slow.load(Ordering::SeqCst) => {
                             requests.lock().push("drain".into());
-                            AgentResponse::Rejected {
-                                reason: "who knows".into(),
-                                present: None,
-                                is_unsure: true,
-                                is_temporary: false,
-                            }
+                            Err(Rejection { is_unsure: true, ..Rejection::permanent("who knows") })
                         }
-                        Request::Drain { node: NodeId(7), unless_last: true } => {
+                        Operation::Drain { node: NodeId(7), unless_last: true } => {
                             requests.lock().push("drain".into());
                             drains.store(true, Ordering::SeqCst);
-                            done()
+                            Ok(done)
                         }
-                        Request::Undrain { node: NodeId(7) } => {
+                        Operation::Undrain { node: NodeId(7) } => {
                             requests.lock().push("undrain".into());
                             drains.store(false, Ordering::SeqCst);
-                            done()
+                            Ok(done)
                         }
                         other => panic!("{other:?}"),
                     };
-                    query.response.send(response).unwrap();
+                    reply.send(response).unwrap();
                 }
             });
             node

@@ -207,7 +207,7 @@ mod tests {
     use redirector_transport::quic::DialFailure;
 
     use super::*;
-    use crate::AgentResponse;
+    use crate::request::StatusResponse;
     use crate::request::peer::PeerReply;
 
     #[test]
@@ -224,7 +224,7 @@ mod tests {
             certificate_expires_at_s: Some(1_800_000_000),
         };
         let mut golden = Golden::default();
-        golden.message(Kind::PeerReply, &PeerReply::Done(AgentResponse::Findings { findings: Box::new(findings) }));
+        golden.message(Kind::PeerReply, &PeerReply::Done(StatusResponse::Findings { findings: Box::new(findings) }));
         golden.check("findings.txt");
     }
 }

@@ -9,7 +9,7 @@ use redirector_policy::codec::Kind;
 
 use super::{NodeHistory, OutageLog, PastEvent, store};
 use crate::request::peer::{PeerReply, PeerRequest};
-use crate::{AgentResponse, Status};
+use crate::request::{Status, StatusResponse};
 
 #[test]
 fn outage_log_and_history_keep_their_format() {
@@ -34,7 +34,7 @@ fn outage_log_and_history_keep_their_format() {
     let failing = ["web".to_owned()].into();
     let history = NodeHistory { node: "n1".to_owned(), now, events, failing, has_quorum: true, outage_log };
     golden.message(Kind::PeerRequest, &PeerRequest::Status(Status::History));
-    golden.message(Kind::PeerReply, &PeerReply::Done(AgentResponse::History { history: Box::new(history) }));
-    golden.message(Kind::PeerReply, &PeerReply::Done(AgentResponse::Clock { now }));
+    golden.message(Kind::PeerReply, &PeerReply::Done(StatusResponse::History { history: Box::new(history) }));
+    golden.message(Kind::PeerReply, &PeerReply::Done(StatusResponse::Clock { now }));
     golden.check("history.txt");
 }

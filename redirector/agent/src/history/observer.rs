@@ -28,7 +28,7 @@ use super::takeovers::Takeovers;
 use crate::data_dir::DISK;
 use crate::hooks::Hooks;
 use crate::member::Cluster;
-use crate::request::Reply;
+use crate::request::StatusReply;
 use crate::{Agent, vip};
 
 /// A new agent knows the state after this time, in ms. Its checks have had their first results, and it has met the others.
@@ -100,7 +100,7 @@ impl Observer {
     }
 
     /// Adds the events on the disk to a history, and responds with it.
-    pub(crate) fn respond_with_events(&self, history: NodeHistory, response: Reply) {
+    pub(crate) fn respond_with_events(&self, history: NodeHistory, response: StatusReply) {
         self.reader.respond(history, response);
     }
 

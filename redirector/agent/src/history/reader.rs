@@ -9,7 +9,7 @@ use redirector_base::node::name;
 use redirector_base::worker;
 
 use super::{NodeHistory, PastEvent};
-use crate::request::{AgentResponse, Reply, unavailable};
+use crate::request::{Rejection, StatusReply, StatusResponse};
 
 /// Most requests that wait. Each node of a large cluster may ask at once.
 const REQUESTS_MAX: usize = 64;
@@ -19,17 +19,20 @@ const CONTEXT: [Kind; 8] =
     [Kind::Agent, Kind::Peer, Kind::Own, Kind::Bfd, Kind::Role, Kind::Consensus, Kind::DetectionPaused, Kind::Disk];
 
 /// Passes requests to the thread.
-pub(super) struct EventReader(Sender<(NodeHistory, Reply)>);
+pub(super) struct EventReader(Sender<(NodeHistory, StatusReply)>);
 
 impl EventReader {
     pub(super) fn start(data: PathBuf) -> io::Result<Self> {
-        let (requests, waiting) = bounded::<(NodeHistory, Reply)>(REQUESTS_MAX);
+        let (requests, waiting) = bounded::<(NodeHistory, StatusReply)>(REQUESTS_MAX);
         worker::spawn("history", move || {
             for (history, reply) in waiting.iter().filter(|(_, reply)| !reply.is_closed()) {
                 // The client may have disconnected.
                 let _ = reply.send(match read_events(&data) {
-                    Ok(events) => AgentResponse::History { history: Box::new(NodeHistory { events, ..history }) },
-                    Err(error) => unavailable(&format!("cannot read the event log in {}: {error}", data.display())),
+                    Ok(events) => StatusResponse::History { history: Box::new(NodeHistory { events, ..history }) },
+                    Err(error) => {
+                        let reason = format!("cannot read the event log in {}: {error}", data.display());
+                        StatusResponse::Rejected(Rejection::temporary(reason))
+                    }
                 });
             }
         })?;
@@ -37,7 +40,7 @@ impl EventReader {
     }
 
     /// Has the events added to a history. Never blocks.
-    pub(super) fn respond(&self, history: NodeHistory, reply: Reply) {
+    pub(super) fn respond(&self, history: NodeHistory, reply: StatusReply) {
         // If the queue is full, the client learns that the agent is busy.
         let _ = self.0.try_send((history, reply));
     }

@@ -36,7 +36,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
-use super::request::{AgentResponse, Handle, Request, Status};
+use super::request::{Configuration, Handle, Operation, Rejection};
 
 /// Most connections at a time. It exceeds what [`ACCEPT_PAUSE`] lets in during [`REQUEST_TIMEOUT`], so idle connections
 /// cannot take all places.
@@ -311,9 +311,9 @@ impl Server {
     }
 
     async fn configuration(&self) -> Result<(ConfigVersion, String)> {
-        match self.agent.ask(Request::Get { status: Status::Configuration }, String::new()).await {
-            AgentResponse::Configuration { version, text } => Ok((version, text)),
-            _ => bail!("the agent is stopping: try again"),
+        match self.agent.fresh_status::<Configuration>().await {
+            Ok(Configuration { version, text }) => Ok((version, text)),
+            Err(_) => bail!("the agent is stopping: try again"),
         }
     }
 
@@ -345,9 +345,9 @@ impl Server {
 
     /// Asks for the new member. It also succeeds if a later attempt may work: the caller reads the configuration again.
     async fn commit(&self, edit: ObjectEdit, version: ConfigVersion, source: IpAddr, deadline: Time) -> Result<()> {
-        let request = Request::Edit { edits: vec![edit], expect: Some(version), force: false };
-        if let AgentResponse::Rejected { reason, present, is_unsure, is_temporary } =
-            self.agent.ask(request, format!("a join from {source}")).await
+        let operation = Operation::Edit { edits: vec![edit], expect: Some(version), force: false };
+        if let Err(Rejection { reason, present, is_unsure, is_temporary }) =
+            self.agent.execute(operation, format!("a join from {source}")).await
         {
             let may_work_later = present.is_some() || is_unsure || is_temporary;
             ensure!(may_work_later && Time::now() < deadline, "the cluster cannot add it:\n{reason}");

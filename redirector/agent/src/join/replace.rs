@@ -17,8 +17,8 @@ use redirector_transport::pki::MemberRole;
 use tokio::time::sleep;
 
 use super::{RETRY_PAUSE, Server};
-use crate::diagnosis::Heard;
-use crate::request::{AgentResponse, Request, Status};
+use crate::diagnosis::{Findings, Heard};
+use crate::request::Operation;
 
 /// How long a member may seem to respond after its host has died. Its connection times out after 5 s.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -70,10 +70,10 @@ impl Server {
             "the cluster has no quorum without the former {name}. If this host replaces it, run the same command with \
              `--replace`"
         );
-        let recover = Request::Recover { lost: [id].into(), only_check: false };
-        match self.agent.ask(recover, format!("a join from {}", host.address)).await {
-            AgentResponse::Rejected { reason, .. } => bail!("{name} cannot be replaced: {reason}"),
-            _ => Ok(()),
+        let recover = Operation::Recover { lost: [id].into(), only_check: false };
+        match self.agent.execute(recover, format!("a join from {}", host.address)).await {
+            Ok(_) => Ok(()),
+            Err(rejection) => bail!("{name} cannot be replaced: {rejection}"),
         }
     }
 
@@ -92,7 +92,7 @@ impl Server {
 
     /// Returns whether the data plane of a member without a connection replies. It needs no agent for that.
     async fn answers_heartbeats(&self, name: &str) -> bool {
-        let AgentResponse::Findings { findings } = &*self.agent.status(Status::Findings).await.0 else { return true };
+        let Ok((findings, _)) = self.agent.status::<Findings>().await else { return true };
         findings.peers.iter().any(|peer| peer.name == name && matches!(peer.heard, Heard::Agent | Heard::DataPlane))
     }
 

@@ -4,12 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_base::moment::Moment;
+use redirector_base::node::NodeId;
 use redirector_dataplane::flows::scan_thread::LastScan;
+use redirector_policy::state::backup::Backup;
 use tokio::sync::{mpsc, oneshot};
 
 use super::peer::Caller;
 use super::survey::{PeerResponse, StatusPeers};
-use super::{AgentResponse, Query, Request, Snapshot, Status, unavailable};
+use super::{
+    Changed, Operation, RatesStatus, Rejection, Reply, Snapshot, Status, StatusPart, StatusReply, StatusResponse,
+};
+use crate::change::managed::{ManagedRevision, ManagedView};
 use crate::rates::{RateMeter, ServedRates};
 
 /// Most requests that wait for the agent.
@@ -22,10 +27,22 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const RELOAD_RETRIES: usize = 50;
 const RELOAD_PAUSE: Duration = Duration::from_millis(200);
 
+/// A call of a [`Handle`], with the channel for its response.
+#[derive(Debug)]
+#[expect(missing_docs, reason = "the methods of `Handle` describe them")]
+pub enum Message {
+    Status(Status, StatusReply),
+    Execute { operation: Operation, user: String, reply: Reply<Changed> },
+    IsDraining(NodeId, Reply<bool>),
+    Managed(Reply<ManagedView>),
+    ManagedRevision(Reply<ManagedRevision>),
+    Backup(Reply<Backup>),
+}
+
 /// Passes requests to a running agent or witness, from any thread.
 #[derive(Clone)]
 pub struct Handle {
-    queries: mpsc::Sender<Query>,
+    messages: mpsc::Sender<Message>,
     snapshot: Snapshot,
     peers: Option<StatusPeers>,
     /// Stays empty on a witness.
@@ -35,9 +52,9 @@ pub struct Handle {
 
 impl Handle {
     /// Returns a handle, and the queue of its requests.
-    pub fn new(snapshot: Snapshot) -> (Self, mpsc::Receiver<Query>) {
-        let (queries, queue) = mpsc::channel(QUEUE_MAX);
-        (Self { queries, snapshot, peers: None, last_scan: LastScan::default(), meter: RateMeter::default() }, queue)
+    pub fn new(snapshot: Snapshot) -> (Self, mpsc::Receiver<Message>) {
+        let (messages, queue) = mpsc::channel(QUEUE_MAX);
+        (Self { messages, snapshot, peers: None, last_scan: LastScan::default(), meter: RateMeter::default() }, queue)
     }
 
     /// Lets the handle ask other agents.
@@ -54,35 +71,93 @@ impl Handle {
         }
     }
 
-    /// Sends a request in the name of a user, and waits for the response.
-    pub async fn ask(&self, request: Request, user: String) -> AgentResponse {
+    /// Carries out an operation in the name of a user, and waits for the result.
+    ///
+    /// # Errors
+    /// Fails if the agent or the cluster rejects the operation, or if the agent is stopping.
+    pub async fn execute(&self, operation: Operation, user: String) -> Result<Changed, Rejection> {
         // If all nodes reload the same edit at once, one commits it. The others find it applied at their next attempt.
-        if matches!(request, Request::Reload) {
+        if matches!(operation, Operation::Reload) {
             for _ in 0..RELOAD_RETRIES {
-                match self.ask_once(Request::Reload, user.clone()).await {
-                    AgentResponse::Rejected { present: Some(_), .. } => tokio::time::sleep(RELOAD_PAUSE).await,
-                    response => return response,
+                match self.execute_once(Operation::Reload, user.clone()).await {
+                    Err(Rejection { present: Some(_), .. }) => tokio::time::sleep(RELOAD_PAUSE).await,
+                    result => return result,
                 }
             }
         }
-        self.ask_once(request, user).await
+        self.execute_once(operation, user).await
     }
 
-    async fn ask_once(&self, request: Request, user: String) -> AgentResponse {
-        let (response, answered) = oneshot::channel();
+    async fn execute_once(&self, operation: Operation, user: String) -> Result<Changed, Rejection> {
+        self.call(move |reply| Message::Execute { operation, user, reply }).await?
+    }
+
+    /// Returns whether the committed state drains a node.
+    ///
+    /// # Errors
+    /// Fails on a witness, without a cluster, and if the agent is stopping.
+    pub async fn is_draining(&self, node: NodeId) -> Result<bool, Rejection> {
+        self.call(move |reply| Message::IsDraining(node, reply)).await?
+    }
+
+    /// Returns the objects that a controller manages.
+    ///
+    /// # Errors
+    /// Fails on a witness, and if the agent is stopping.
+    pub async fn managed(&self) -> Result<ManagedView, Rejection> {
+        self.call(Message::Managed).await?
+    }
+
+    /// Returns the revision of the managed objects.
+    ///
+    /// # Errors
+    /// Fails on a witness, and if the agent is stopping.
+    pub async fn managed_revision(&self) -> Result<ManagedRevision, Rejection> {
+        self.call(Message::ManagedRevision).await?
+    }
+
+    /// Returns a backup of the committed state.
+    ///
+    /// # Errors
+    /// Fails without a cluster, and if the agent is stopping.
+    pub async fn backup(&self) -> Result<Backup, Rejection> {
+        self.call(Message::Backup).await?
+    }
+
+    /// Returns a part of the agent's state, and waits for it if the agent is busy.
+    ///
+    /// # Errors
+    /// Fails if the agent lacks that part, or is stopping.
+    pub async fn fresh_status<T: StatusPart>(&self) -> Result<T, Rejection> {
+        let status = T::STATUS;
+        self.call(move |reply| Message::Status(status, reply)).await?.into_part()
+    }
+
+    /// Sends a message, and waits for its response.
+    async fn call<T>(&self, message: impl FnOnce(oneshot::Sender<T>) -> Message) -> Result<T, Rejection> {
+        let (reply, response) = oneshot::channel();
         // If this fails, the channel for the response closes.
-        let _ = self.queries.send(Query { request, user, response }).await;
-        answered.await.unwrap_or_else(|_| unavailable("the agent is stopping"))
+        let _ = self.messages.send(message(reply)).await;
+        response.await.map_err(|_| Rejection::temporary("the agent is stopping"))
     }
 
     /// Returns a part of the agent's state. If the agent is busy, returns the last known one and its age.
-    pub async fn status(&self, status: Status) -> (Arc<AgentResponse>, Option<Duration>) {
-        let (response, answered) = oneshot::channel();
+    ///
+    /// # Errors
+    /// Fails if the agent lacks that part, or is busy and has no last known one.
+    pub async fn status<T: StatusPart>(&self) -> Result<(T, Option<Duration>), Rejection> {
+        let (response, age) = self.status_response(T::STATUS).await;
+        Ok((Arc::unwrap_or_clone(response).into_part()?, age))
+    }
+
+    /// As [`Self::status`], for callers that pass the response on.
+    pub async fn status_response(&self, status: Status) -> (Arc<StatusResponse>, Option<Duration>) {
+        let (reply, response) = oneshot::channel();
         // The queue is full only if the agent is busy. Then the channel for the response closes at once.
-        let _ = self.queries.try_send(Query { request: Request::Get { status }, user: String::new(), response });
-        let response = match tokio::time::timeout(STATUS_TIMEOUT, answered).await {
-            Ok(Ok(AgentResponse::Rates { history, lost, .. })) => {
-                AgentResponse::Rates { history, lost, served: self.served_rates().await }
+        let _ = self.messages.try_send(Message::Status(status, reply));
+        let response = match tokio::time::timeout(STATUS_TIMEOUT, response).await {
+            Ok(Ok(StatusResponse::Rates(rates))) => {
+                StatusResponse::Rates(RatesStatus { served: self.served_rates().await, ..rates })
             }
             Ok(Ok(response)) => response,
             _ => return self.last_status(status),
@@ -99,10 +174,10 @@ impl Handle {
     }
 
     /// Returns the last known part of the agent's state and its age, without asking the agent.
-    pub fn last_status(&self, status: Status) -> (Arc<AgentResponse>, Option<Duration>) {
+    pub fn last_status(&self, status: Status) -> (Arc<StatusResponse>, Option<Duration>) {
         match self.snapshot.last(status) {
             Some((response, age)) => (response, Some(age)),
-            None => (Arc::new(unavailable("the agent is busy")), None),
+            None => (Arc::new(StatusResponse::Rejected(Rejection::temporary("the agent is busy"))), None),
         }
     }
 
@@ -111,11 +186,11 @@ impl Handle {
         let responder = caller.responder(&status);
         if status == Status::Clock {
             // Each further step would blur the time.
-            return responder.send(&AgentResponse::Clock { now: Moment::now() });
+            return responder.send(&StatusResponse::Clock { now: Moment::now() });
         }
         let agent = self.clone();
         tokio::spawn(async move {
-            let (response, _) = agent.status(status).await;
+            let (response, _) = agent.status_response(status).await;
             // The response of a large site has megabytes, and the agent's loop runs on this thread.
             tokio::task::spawn_blocking(move || responder.send(&response));
         });
@@ -124,18 +199,33 @@ impl Handle {
 
 #[cfg(test)]
 mod tests {
+    use redirector_config::ConfigVersion;
+
     use super::*;
+    use crate::request::Version;
 
     #[tokio::test]
     async fn status_of_a_busy_agent_is_the_last_known_one() {
         let snapshot = Snapshot::default();
         let (handle, mut waiting) = Handle::new(snapshot.clone());
-        let (response, age) = handle.status(Status::Version).await;
-        assert!(format!("{response:?}").contains("the agent is busy") && age.is_none());
-        snapshot.store(Status::Version, AgentResponse::Draining { drains: true });
-        let (response, age) = handle.status(Status::Version).await;
-        assert!(matches!(*response, AgentResponse::Draining { drains: true }));
+        assert_eq!(handle.status::<Version>().await.unwrap_err().reason, "the agent is busy");
+        snapshot.store(Status::Version, StatusResponse::Version(Changed::nothing("n1".to_owned(), ConfigVersion(3))));
+        let (version, age) = handle.status::<Version>().await.unwrap();
+        assert_eq!(version.version, ConfigVersion(3));
         assert!(age.unwrap() >= STATUS_TIMEOUT);
         waiting.try_recv().unwrap();
+    }
+
+    #[test]
+    fn version_and_rejection_keep_their_format() {
+        let version =
+            r#"{"response":"done","node":"n1","version":3,"changes":[],"warnings":[],"durable":null,"lagging":[]}"#;
+        let rejected = r#"{"response":"rejected","reason":"why","present":null,"is_unsure":false,"is_temporary":true}"#;
+        let parse = |json: &str| serde_json::from_str::<StatusResponse>(json).unwrap();
+        for json in [version, rejected] {
+            assert_eq!(serde_json::to_string(&parse(json)).unwrap(), json);
+        }
+        assert_eq!(parse(version).into_part::<Version>().unwrap().node, "n1");
+        assert_eq!(parse(rejected).into_part::<Version>().unwrap_err().reason, "why");
     }
 }

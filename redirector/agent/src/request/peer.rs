@@ -18,9 +18,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use super::{AgentResponse, Status};
+use super::{Status, StatusResponse};
 pub use crate::change::preflight::{ConfigRequest, ConfigResponse};
-pub use crate::drill::DrillRequest;
+pub use crate::drill::{DrillRequest, DrillResponse};
 
 /// Least time between two events about one peer. A flood of requests would push all other events out of the log.
 const EVENT_INTERVAL: Duration = Duration::from_secs(60);
@@ -77,7 +77,7 @@ pub trait PeerQuery: Sized {
 
 impl PeerQuery for Status {
     const REQUEST: fn(Self) -> PeerRequest = PeerRequest::Status;
-    type Reply = AgentResponse;
+    type Reply = StatusResponse;
 }
 
 impl PeerQuery for ConfigRequest {
@@ -87,7 +87,7 @@ impl PeerQuery for ConfigRequest {
 
 impl PeerQuery for DrillRequest {
     const REQUEST: fn(Self) -> PeerRequest = PeerRequest::Drill;
-    type Reply = AgentResponse;
+    type Reply = DrillResponse;
 }
 
 impl PeerQuery for SigningRequest {

@@ -1,7 +1,7 @@
 //! Asks all other agents for a part of their state. Views of the whole cluster use it.
 //!
 //! ```text
-//! view ─► Handle::ask_peers ─► QUIC ═══► the peer's loop ─► task ─► its Handle::status
+//! view ─► Handle::ask_peers ─► QUIC ═══► the peer's loop ─► task ─► its Handle::status_response
 //! ```
 
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::peer::call;
-use super::{AgentResponse, Status};
+use super::{Rejection, Status, StatusPart, StatusResponse};
 
 /// How long a peer may take to respond. A busy agent sends its last known state after one second.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -28,15 +28,24 @@ const GOOD_ROUND_TRIP: Duration = Duration::from_millis(2);
 
 /// The response of another node or a witness.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct PeerResponse {
+pub struct PeerResponse<T = StatusResponse, E = String> {
     /// Its id.
     pub node: NodeId,
     /// Its name.
     pub name: String,
     /// Its response, or why there is none. A witness rejects most requests.
-    pub response: Result<AgentResponse, String>,
+    pub response: Result<T, E>,
     /// This host's monotonic time halfway between request and response, in ms. It relates the two clocks.
     pub midway_ms: u64,
+}
+
+impl PeerResponse {
+    /// Returns the part that was requested. A missing response becomes a temporary rejection.
+    pub fn into_part<T: StatusPart>(self) -> PeerResponse<T, Rejection> {
+        let Self { node, name, response, midway_ms } = self;
+        let response = response.map_err(Rejection::temporary).and_then(StatusResponse::into_part);
+        PeerResponse { node, name, response, midway_ms }
+    }
 }
 
 /// The other members of a cluster.
@@ -88,7 +97,7 @@ impl StatusPeers {
         (PeerResponse { node, name: name(node), response, midway_ms }, Duration::from_nanos(answered_at - asked_at))
     }
 
-    async fn ask_one(&self, node: NodeId, status: Status) -> Result<AgentResponse, String> {
+    async fn ask_one(&self, node: NodeId, status: Status) -> Result<StatusResponse, String> {
         let received = self.transport.datagrams_from(node);
         let is_dead = async {
             sleep(ACK_TIMEOUT).await;

@@ -14,10 +14,11 @@ use prometheus_client::collector::Collector;
 pub(super) use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
 use prometheus_client::encoding::{DescriptorEncoder, prometheus_text};
 use prometheus_client::registry::Registry;
+use redirector_agent::diagnosis::Findings;
 use serde::Deserialize;
 
+use super::Problem;
 use super::view::{self, Source};
-use super::{AgentResponse, Problem, Status};
 
 /// Parameters of `/metrics`.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
@@ -63,10 +64,8 @@ impl Views {
     pub(super) fn read(source: &dyn Source, is_witness: bool, options: ScrapeOptions) -> Result<Self, Problem> {
         let breakers = view::breakers(source).unwrap_or_default();
         if is_witness {
-            let certificate_expires_at_s = match source.status(Status::Findings)? {
-                AgentResponse::Findings { findings } => findings.certificate_expires_at_s,
-                _ => None,
-            };
+            let certificate_expires_at_s =
+                source.status::<Findings>().ok().and_then(|findings| findings.certificate_expires_at_s);
             return Ok(Self { nodes: view::nodes(source)?, breakers, certificate_expires_at_s, ..Self::default() });
         }
         let view::Survey { summary, nodes, services, vips, backends } = view::survey(source)?;

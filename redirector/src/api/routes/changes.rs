@@ -1,6 +1,5 @@
 //! Routes that pass a request to the agent: the configuration, the cluster and its members.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{self, Path, Query};
@@ -8,7 +7,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Json};
-use redirector_agent::{AgentResponse, Request, Status};
+use redirector_agent::request::{Operation, Status, StatusResponse};
 use redirector_base::node::NodeId;
 use redirector_config::{CONFIRMATION, ConfigVersion};
 use redirector_policy::state::backup::Backup;
@@ -56,18 +55,13 @@ pub(super) fn restricted() -> Routes {
         .route("/internal/peers/{part}", get(peer_statuses))
 }
 
-pub(super) async fn change(node: Node, user: User, request: Request) -> Outcome {
-    match node.agent.ask(request, user.name()).await {
-        AgentResponse::Done { node, version, changes, warnings, durable, lagging } => {
-            Ok(Json(Changed { node, version, changes, warnings, durable, lagging }))
-        }
-        other => Err(other.into()),
-    }
+pub(super) async fn change(node: Node, user: User, operation: Operation) -> Outcome {
+    Ok(Json(node.agent.execute(operation, user.name()).await?))
 }
 
 /// Starts the agent again, after `init` has given it a certificate.
 async fn restart(node: Node, user: User) -> Outcome {
-    change(node, user, Request::Restart).await
+    change(node, user, Operation::Restart).await
 }
 
 /// Returns a part of the state of all other agents, as [`status`] does for this one.
@@ -78,33 +72,25 @@ async fn peer_statuses(node: Node, Path(part): Path<Status>) -> Response {
 /// Returns a part of the agent's state as it is. Commands that read the maps themselves complete their views with it.
 /// It may change with each release, so it is not below `/v1`.
 async fn status(node: Node, Path(part): Path<Status>) -> Result<Response, Problem> {
-    let (response, age) = node.agent.status(part).await;
-    match *response {
-        AgentResponse::Rejected { .. } => Err(Arc::unwrap_or_clone(response).into()),
-        _ => Ok(with_age(Json(response).into_response(), age)),
+    let (response, age) = node.agent.status_response(part).await;
+    if let StatusResponse::Rejected(rejection) = &*response {
+        return Err(rejection.clone().into());
     }
+    Ok(with_age(Json(response).into_response(), age))
 }
 
 /// Show the node's name and the running configuration version.
 #[utoipa::path(get, path = "/v1/version", tag = "read", responses((status = OK, body = Version)))]
 async fn version(node: Node) -> Result<Response, Problem> {
-    let (response, age) = node.agent.status(Status::Version).await;
-    match Arc::unwrap_or_clone(response) {
-        AgentResponse::Done { node, version, .. } => Ok(with_age(Json(Version { node, version }).into_response(), age)),
-        other => Err(other.into()),
-    }
+    let (version, age) = node.agent.status::<Version>().await?;
+    Ok(with_age(Json(version).into_response(), age))
 }
 
 /// Show the running configuration.
 #[utoipa::path(get, path = "/v1/config", tag = "admin", responses((status = OK, body = Configuration)))]
 async fn configuration(node: Node) -> Result<Response, Problem> {
-    let (response, age) = node.agent.status(Status::Configuration).await;
-    match Arc::unwrap_or_clone(response) {
-        AgentResponse::Configuration { version, text } => {
-            Ok(with_age(Json(Configuration { version, text }).into_response(), age))
-        }
-        other => Err(other.into()),
-    }
+    let (configuration, age) = node.agent.status::<Configuration>().await?;
+    Ok(with_age(Json(configuration).into_response(), age))
 }
 
 /// Replace the configuration: all changes or none.
@@ -112,7 +98,7 @@ async fn configuration(node: Node) -> Result<Response, Problem> {
 async fn replace(node: Node, user: User, JsonBody(body): JsonBody<Replacement>) -> Outcome {
     let Replacement { text, name, expect, confirm, force } = body;
     let confirm = confirm.as_deref().map(confirmation_time).transpose()?;
-    change(node, user, Request::Apply { name, text, expect, confirm, force }).await
+    change(node, user, Operation::Apply { name, text, expect, confirm, force }).await
 }
 
 fn confirmation_time(text: &str) -> Result<Duration, Problem> {
@@ -126,19 +112,19 @@ fn confirmation_time(text: &str) -> Result<Duration, Problem> {
 /// Set, add or remove objects of the configuration: all changes or none.
 #[utoipa::path(patch, path = "/v1/config", tag = "admin", request_body = Edits, responses((status = OK, body = Changed)))]
 async fn edit(node: Node, user: User, JsonBody(Edits { edits, expect, force }): JsonBody<Edits>) -> Outcome {
-    change(node, user, Request::Edit { edits, expect, force }).await
+    change(node, user, Operation::Edit { edits, expect, force }).await
 }
 
 /// Show what a configuration would change.
 #[utoipa::path(post, path = "/v1/config/diff", tag = "admin", request_body = Draft, responses((status = OK, body = Changed)))]
 async fn diff(node: Node, user: User, JsonBody(Draft { text, name }): JsonBody<Draft>) -> Outcome {
-    change(node, user, Request::Diff { name, text }).await
+    change(node, user, Operation::Diff { name, text }).await
 }
 
 /// Apply the edits of the node's file, and read its certificates again, as after `SIGHUP`.
 #[utoipa::path(post, path = "/v1/config/reload", tag = "admin", responses((status = OK, body = Changed)))]
 async fn reload(node: Node, user: User) -> Outcome {
-    change(node, user, Request::Reload).await
+    change(node, user, Operation::Reload).await
 }
 
 /// Show the versions of the configuration. The oldest is first.
@@ -168,7 +154,7 @@ async fn roll_back(
     user: User,
     JsonBody(Rollback { version, expect, force }): JsonBody<Rollback>,
 ) -> Outcome {
-    change(node, user, Request::Rollback { version, expect, force }).await
+    change(node, user, Operation::Rollback { version, expect, force }).await
 }
 
 /// Keep the running version, which was applied with `confirm`.
@@ -177,13 +163,13 @@ async fn roll_back(
     request_body = Confirmation, responses((status = OK, body = Changed))
 )]
 async fn confirm_version(node: Node, user: User, JsonBody(Confirmation { expect }): JsonBody<Confirmation>) -> Outcome {
-    change(node, user, Request::Confirm { expect }).await
+    change(node, user, Operation::Confirm { expect }).await
 }
 
 /// Create a cluster with this node.
 #[utoipa::path(post, path = "/v1/cluster", tag = "admin", responses((status = OK, body = Changed)))]
 async fn bootstrap(node: Node, user: User) -> Outcome {
-    change(node, user, Request::Bootstrap).await
+    change(node, user, Operation::Bootstrap).await
 }
 
 /// Return the cluster's committed state, as the file of `redirector backup`.
@@ -191,11 +177,8 @@ async fn bootstrap(node: Node, user: User) -> Outcome {
     get, path = "/v1/cluster/backup", tag = "admin",
     responses((status = OK, content_type = "application/octet-stream"))
 )]
-async fn backup(node: Node, user: User) -> Result<Vec<u8>, Problem> {
-    match node.agent.ask(Request::Backup, user.name()).await {
-        AgentResponse::Backup { backup } => Ok(backup.seal().map_err(anyhow::Error::new)?),
-        other => Err(other.into()),
-    }
+async fn backup(node: Node) -> Result<Vec<u8>, Problem> {
+    Ok(node.agent.backup().await?.seal().map_err(anyhow::Error::new)?)
 }
 
 /// Create a cluster with this node from the file of a backup.
@@ -211,7 +194,7 @@ async fn restore(node: Node, user: User, request: extract::Request) -> Outcome {
         let error = format!("nothing was changed: the backup is of cluster {other}, but this node is of cluster {own}");
         return Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, error));
     }
-    change(node, user, Request::Restore { backup }).await
+    change(node, user, Operation::Restore { backup }).await
 }
 
 /// DANGER: make this node the only voter, because the quorum is lost for good.
@@ -220,13 +203,13 @@ async fn restore(node: Node, user: User, request: extract::Request) -> Outcome {
     request_body = Recovery, responses((status = OK, body = Changed))
 )]
 async fn recover(node: Node, user: User, JsonBody(Recovery { lost, only_check }): JsonBody<Recovery>) -> Outcome {
-    change(node, user, Request::Recover { lost, only_check }).await
+    change(node, user, Operation::Recover { lost, only_check }).await
 }
 
 /// Start to replace the CA, all certificates, the heartbeat key and the join tokens.
 #[utoipa::path(post, path = "/v1/cluster/keys", tag = "admin", responses((status = OK, body = Changed)))]
 async fn rotate_keys(node: Node, user: User) -> Outcome {
-    change(node, user, Request::RotateKeys).await
+    change(node, user, Operation::RotateKeys).await
 }
 
 /// Show whether a node is draining or drained.
@@ -235,10 +218,7 @@ async fn rotate_keys(node: Node, user: User) -> Outcome {
     params(("id" = NodeId, Path)), responses((status = OK, body = DrainState))
 )]
 async fn drain_state(node: Node, Path(id): Path<NodeId>) -> Result<Json<DrainState>, Problem> {
-    match node.agent.ask(Request::Draining { node: id }, String::new()).await {
-        AgentResponse::Draining { drains } => Ok(Json(DrainState { drains })),
-        other => Err(other.into()),
-    }
+    Ok(Json(DrainState { drains: node.agent.is_draining(id).await? }))
 }
 
 /// Start to move all slots and VIPs off a node.
@@ -247,7 +227,7 @@ async fn drain_state(node: Node, Path(id): Path<NodeId>) -> Result<Json<DrainSta
     params(("id" = NodeId, Path), DrainOptions), responses((status = OK, body = Changed))
 )]
 async fn drain(node: Node, user: User, Path(id): Path<NodeId>, Query(options): Query<DrainOptions>) -> Outcome {
-    change(node, user, Request::Drain { node: id, unless_last: options.unless_last }).await
+    change(node, user, Operation::Drain { node: id, unless_last: options.unless_last }).await
 }
 
 /// Give slots and VIPs to a drained node again.
@@ -256,7 +236,7 @@ async fn drain(node: Node, user: User, Path(id): Path<NodeId>, Query(options): Q
     params(("id" = NodeId, Path)), responses((status = OK, body = Changed))
 )]
 async fn undrain(node: Node, user: User, Path(id): Path<NodeId>) -> Outcome {
-    change(node, user, Request::Undrain { node: id }).await
+    change(node, user, Operation::Undrain { node: id }).await
 }
 
 /// Start to move a floating VIP to a node, with its VIP group.
@@ -265,7 +245,7 @@ async fn undrain(node: Node, user: User, Path(id): Path<NodeId>) -> Outcome {
     params(("id" = NodeId, Path)), request_body = MovedVip, responses((status = OK, body = Changed))
 )]
 async fn move_vip(node: Node, user: User, Path(id): Path<NodeId>, JsonBody(vip): JsonBody<MovedVip>) -> Outcome {
-    change(node, user, Request::MoveVip { vip: vip.address, node: id }).await
+    change(node, user, Operation::MoveVip { vip: vip.address, node: id }).await
 }
 
 /// Start to make the instance of a standby group on this node the active one.
@@ -275,11 +255,11 @@ async fn move_vip(node: Node, user: User, Path(id): Path<NodeId>, JsonBody(vip):
 )]
 async fn switch_over(node: Node, user: User, Path(id): Path<NodeId>, JsonBody(body): JsonBody<Switchover>) -> Outcome {
     let Switchover { group, force, accept_damage } = body;
-    change(node, user, Request::Switchover { group, node: id, force, accept_damage }).await
+    change(node, user, Operation::Switchover { group, node: id, force, accept_damage }).await
 }
 
 /// Read the capacity again that `redirector doctor --capacity` has saved.
 #[utoipa::path(post, path = "/v1/capacity/reload", tag = "admin", responses((status = OK, body = Changed)))]
 async fn reload_capacity(node: Node, user: User) -> Outcome {
-    change(node, user, Request::Learn).await
+    change(node, user, Operation::ReloadCapacity).await
 }

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use axum::extract::Path;
 use axum::{Extension, Json};
+use redirector_agent::DrillOptions;
 use redirector_agent::drill::{LEAD_TIME, rejection_reason};
-use redirector_agent::{AgentResponse, DrillOptions, Request, Status};
+use redirector_agent::request::{NodesStatus, Operation};
 use redirector_base::clock::Time;
 use redirector_base::moment::Moment;
 use redirector_base::node::NodeId;
@@ -44,10 +45,8 @@ async fn drill(
 
 async fn run(node: Node, user: String, id: NodeId, options: DrillOptions) -> Result<DrillReport, Problem> {
     let asked_at_ms = Moment::now().at_ms;
-    let mut report = match node.agent.ask(Request::Drill { node: id, options }, user.clone()).await {
-        AgentResponse::Done { node, warnings, .. } => DrillReport { node, warnings, result: None, incident: None },
-        other => return Err(other.into()),
-    };
+    let started = node.agent.execute(Operation::Drill { node: id, options }, user.clone()).await?;
+    let mut report = DrillReport { node: started.node, warnings: started.warnings, result: None, incident: None };
     if options.only_check {
         return Ok(report);
     }
@@ -69,17 +68,15 @@ async fn run(node: Node, user: String, id: NodeId, options: DrillOptions) -> Res
     let (detect_ms, gap_ms) = report.incident.as_ref().map_or((None, None), |one| (one.detect_ms, one.recover_ms));
     let result = DrillResult { detect_ms, gap_ms, is_redundant_again };
     report.result = Some(result);
-    if let AgentResponse::Rejected { reason, .. } =
-        node.agent.ask(Request::ReportDrill { node: id, result }, user).await
-    {
+    if let Err(reason) = node.agent.execute(Operation::ReportDrill { node: id, result }, user).await {
         report.warnings.push(format!("`redirector status` will not show this result: {reason}"));
     }
     Ok(report)
 }
 
 async fn is_redundant(node: &Node) -> bool {
-    match node.agent.ask(Request::Get { status: Status::Nodes }, String::new()).await {
-        AgentResponse::Nodes { liveness: Some(liveness), consensus: Some(consensus) } => {
+    match node.agent.fresh_status::<NodesStatus>().await {
+        Ok(NodesStatus { liveness: Some(liveness), consensus: Some(consensus) }) => {
             rejection_reason(&consensus, &liveness).is_none()
         }
         _ => false,

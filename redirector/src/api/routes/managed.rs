@@ -2,7 +2,7 @@
 
 use axum::Json;
 use redirector_agent::change::managed::{ManagedChange, ManagedRevision, ManagedView};
-use redirector_agent::{AgentResponse, Request};
+use redirector_agent::request::Operation;
 use utoipa_axum::routes;
 
 use super::changes::{Outcome, User, change};
@@ -17,10 +17,7 @@ pub(super) fn restricted() -> Routes {
 /// Show the VIPs, services and pools that a controller manages.
 #[utoipa::path(get, path = "/v1/managed", tag = "admin", responses((status = OK, body = ManagedView)))]
 async fn managed(node: Node) -> Result<Json<ManagedView>, Problem> {
-    match node.agent.ask(Request::Managed, String::new()).await {
-        AgentResponse::Managed { view } => Ok(Json(view)),
-        other => Err(other.into()),
-    }
+    Ok(Json(node.agent.managed().await?))
 }
 
 /// Put or delete bundles of managed objects: all changes or none.
@@ -28,14 +25,11 @@ async fn managed(node: Node) -> Result<Json<ManagedView>, Problem> {
     patch, path = "/v1/managed", tag = "admin", request_body = ManagedChange, responses((status = OK, body = Changed))
 )]
 async fn manage(node: Node, user: User, JsonBody(body): JsonBody<ManagedChange>) -> Outcome {
-    change(node, user, Request::Manage { change: body }).await
+    change(node, user, Operation::Manage { change: body }).await
 }
 
 /// Show the revision of the managed objects, and whether this node leads.
 #[utoipa::path(get, path = "/v1/managed/revision", tag = "admin", responses((status = OK, body = ManagedRevision)))]
 async fn managed_revision(node: Node) -> Result<Json<ManagedRevision>, Problem> {
-    match node.agent.ask(Request::ManagedRevision, String::new()).await {
-        AgentResponse::ManagedRevision { revision } => Ok(Json(revision)),
-        other => Err(other.into()),
-    }
+    Ok(Json(node.agent.managed_revision().await?))
 }

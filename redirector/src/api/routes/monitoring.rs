@@ -8,13 +8,14 @@ use axum::extract::Query;
 use axum::http::header;
 use axum::response::IntoResponse as _;
 use axum::routing::get;
+use redirector_agent::request::NodesStatus;
 use redirector_policy::state::MemberState;
 
 use super::source::{Outcome, respond};
 use super::{Node, Served};
+use crate::api::Problem;
 use crate::api::metrics::{self, ScrapeOptions};
-use crate::api::view::{self, NodeState, Source as _};
-use crate::api::{AgentResponse, Problem, Status};
+use crate::api::view::{self, NodeState, Source};
 
 /// An agent is stuck if its last known state is older than this. A large change keeps it busy for some seconds.
 const STUCK_AFTER: Duration = Duration::from_secs(30);
@@ -41,15 +42,16 @@ async fn scrape(node: Node, Query(options): Query<ScrapeOptions>) -> Outcome {
 
 /// Succeeds while the agent's loop runs, and its part in the cluster has started. A failure means that a restart may help.
 async fn healthz(node: Node) -> Outcome {
-    respond(node, |source| match (source.status(Status::Nodes)?, source.age()) {
-        (_, Some(age)) if age > STUCK_AFTER => {
-            Err(Problem::unavailable(format!("the agent has not responded for {}s: restart it", age.as_secs())))
+    respond(node, |source| {
+        let nodes: NodesStatus = <dyn Source>::status(source)?;
+        if let Some(age) = source.age().filter(|age| *age > STUCK_AFTER) {
+            let error = format!("the agent has not responded for {}s: restart it", age.as_secs());
+            return Err(Problem::unavailable(error));
         }
-        (AgentResponse::Nodes { consensus, .. }, _) => match consensus.and_then(|consensus| consensus.problem) {
+        match nodes.consensus.and_then(|consensus| consensus.problem) {
             Some(problem) => Err(Problem::unavailable(problem)),
             None => Ok("ok\n".into_response()),
-        },
-        (other, _) => Err(other.into()),
+        }
     })
     .await
 }

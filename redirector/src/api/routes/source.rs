@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use redirector_agent::{AgentResponse, PeerResponse, Status};
+use redirector_agent::request::{PeerResponse, Status, StatusResponse};
 use redirector_base::clock::thread_cpu_time;
 use redirector_base::node::NodeId;
 use redirector_config::Config;
@@ -53,11 +53,11 @@ impl Source for Inside {
         Ok(Maps::open(&load::directory(&settings.pin_dir))?)
     }
 
-    fn status(&self, status: Status) -> Result<AgentResponse, Problem> {
+    fn request_status(&self, status: Status) -> Result<StatusResponse, Problem> {
         let (response, age) = match self.age() {
             // Each request to a busy agent would take a second.
             Some(_) => self.node.agent.last_status(status),
-            None => self.runtime.block_on(self.node.agent.status(status)),
+            None => self.runtime.block_on(self.node.agent.status_response(status)),
         };
         if let Some(age) = age {
             self.age.get_or_init(|| age);
@@ -65,11 +65,11 @@ impl Source for Inside {
         Ok(Arc::unwrap_or_clone(response))
     }
 
-    fn status_soon(&self, status: Status) -> Option<AgentResponse> {
-        self.status(status).ok()
+    fn request_status_soon(&self, status: Status) -> Option<StatusResponse> {
+        self.request_status(status).ok()
     }
 
-    fn ask_peers(&self, status: Status) -> Result<Vec<PeerResponse>, Problem> {
+    fn request_peers(&self, status: Status) -> Result<Vec<PeerResponse>, Problem> {
         Ok(self.runtime.block_on(self.node.agent.ask_peers(status)))
     }
 

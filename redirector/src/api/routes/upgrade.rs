@@ -1,12 +1,11 @@
 //! Routes of a rolling upgrade.
 
 use std::ops::RangeInclusive;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
+use redirector_agent::request::{NodesStatus, Operation};
 use redirector_agent::upgrade::UpgradeStatus;
-use redirector_agent::{AgentResponse, Request, Status};
 use redirector_policy::state::{RolloutOptions, RolloutRequest};
 use utoipa_axum::routes;
 
@@ -36,11 +35,8 @@ pub(super) fn restricted() -> Routes {
 /// Show the progress of the last rolling upgrade.
 #[utoipa::path(get, path = "/v1/upgrade", tag = "read", responses((status = OK, body = UpgradeStatus)))]
 async fn upgrade_status(node: Node) -> Result<Json<UpgradeStatus>, Problem> {
-    let (response, _) = node.agent.status(Status::Nodes).await;
-    match Arc::unwrap_or_clone(response) {
-        AgentResponse::Nodes { consensus, .. } => Ok(Json(consensus.map(|status| status.upgrade).unwrap_or_default())),
-        other => Err(other.into()),
-    }
+    let (nodes, _) = node.agent.status::<NodesStatus>().await?;
+    Ok(Json(nodes.consensus.map(|status| status.upgrade).unwrap_or_default()))
 }
 
 /// Start a rolling upgrade.
@@ -57,7 +53,7 @@ async fn start_upgrade(node: Node, user: User, JsonBody(body): JsonBody<UpgradeO
     let watch = watch.map_or(Ok(usual.watch), |text| time("watch", &text, &WATCH))?;
     let timeout = timeout.map_or(Ok(usual.timeout), |text| time("timeout", &text, &TIMEOUT))?;
     let request = RolloutRequest::Start(RolloutOptions { binary, watch, timeout, force });
-    change(node, user, Request::Upgrade { request }).await
+    change(node, user, Operation::Upgrade { request }).await
 }
 
 fn time(field: &str, text: &str, range: &RangeInclusive<Duration>) -> Result<Duration, Problem> {
@@ -70,17 +66,17 @@ fn time(field: &str, text: &str, range: &RangeInclusive<Duration>) -> Result<Dur
 /// Start a stopped or aborted upgrade again.
 #[utoipa::path(post, path = "/v1/upgrade/resume", tag = "admin", responses((status = OK, body = Changed)))]
 async fn resume_upgrade(node: Node, user: User) -> Outcome {
-    change(node, user, Request::Upgrade { request: RolloutRequest::Resume }).await
+    change(node, user, Operation::Upgrade { request: RolloutRequest::Resume }).await
 }
 
 /// End the upgrade. The member whose turn it is returns to its old binary.
 #[utoipa::path(post, path = "/v1/upgrade/abort", tag = "admin", responses((status = OK, body = Changed)))]
 async fn abort_upgrade(node: Node, user: User) -> Outcome {
-    change(node, user, Request::Upgrade { request: RolloutRequest::Abort }).await
+    change(node, user, Operation::Upgrade { request: RolloutRequest::Abort }).await
 }
 
 /// Raise the cluster version, if all members support the next one.
 #[utoipa::path(post, path = "/v1/upgrade/finish", tag = "admin", responses((status = OK, body = Changed)))]
 async fn finish_upgrade(node: Node, user: User) -> Outcome {
-    change(node, user, Request::FinishUpgrade).await
+    change(node, user, Operation::FinishUpgrade).await
 }

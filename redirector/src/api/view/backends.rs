@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 
 use redirector_agent::BackendStatus;
+use redirector_agent::request::BackendsStatus;
 use redirector_dataplane::maps::MapsError;
 use redirector_ebpf::tables::Traffic;
 use redirector_ebpf::tables::path::alive;
@@ -12,7 +13,7 @@ use utoipa::ToSchema;
 
 use super::shares::Share;
 use super::{LocalMaps, Source, while_asking};
-use crate::api::{AgentResponse, Problem, Status};
+use crate::api::Problem;
 
 /// A backend of a pool.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
@@ -64,9 +65,7 @@ pub(in crate::api) fn backend_statuses(source: &dyn Source) -> HashMap<u16, Back
 
 /// As [`backend_statuses`], and returns their addresses and weights too.
 fn ask_agent(source: &dyn Source) -> (HashMap<u16, BackendStatus>, HashMap<u16, (IpAddr, u32)>) {
-    let Some(AgentResponse::Backends { backends, configured }) = source.status_soon(Status::Backends) else {
-        return Default::default();
-    };
+    let BackendsStatus { backends, configured } = source.status_soon::<BackendsStatus>().unwrap_or_default();
     (backends.into_iter().map(|status| (status.backend, status)).collect(), configured.into_iter().collect())
 }
 

@@ -1,11 +1,12 @@
 //! Draining backends, how many flows are left on them, and for how long.
 
+use redirector_agent::request::BackendsStatus;
 use redirector_agent::{BackendStatus, DrainStatus};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{LocalMaps, Source};
-use crate::api::{AgentResponse, Problem, Status};
+use crate::api::Problem;
 
 /// A draining backend.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
@@ -22,10 +23,7 @@ pub struct Drain {
 /// Returns the draining backends. It needs the agent.
 pub(crate) fn drains(source: &dyn Source) -> Result<Vec<Drain>, Problem> {
     let local = LocalMaps::open(source)?;
-    let backends = match source.status(Status::Backends)? {
-        AgentResponse::Backends { backends, .. } => backends,
-        other => return Err(other.into()),
-    };
+    let backends = source.status::<BackendsStatus>()?.backends;
     let drain = |backend: BackendStatus| {
         let (pool, name) = local.names.backend(backend.backend);
         let status = backend.drain?;

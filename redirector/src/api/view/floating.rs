@@ -13,7 +13,7 @@ use utoipa::ToSchema;
 
 use super::Source;
 use super::names::Names;
-use crate::api::{AgentResponse, Problem, Status};
+use crate::api::Problem;
 
 /// Where a floating VIP is.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
@@ -56,7 +56,7 @@ pub(crate) fn floating_vips(
 
 /// Returns what each node says. Without the agent, only this node's file and maps are known.
 fn reports(source: &dyn Source, maps: &Maps, me: NodeId) -> Result<HashMap<NodeId, Vec<FloatingStatus>>, Problem> {
-    let Some(AgentResponse::Floating { groups }) = source.status_soon(Status::Floating) else {
+    let Some(groups) = source.status_soon::<Vec<FloatingStatus>>() else {
         let held = vip::held(maps)?;
         let status = |group: FloatingGroup| FloatingStatus {
             passes_checks: None,
@@ -67,10 +67,11 @@ fn reports(source: &dyn Source, maps: &Maps, me: NodeId) -> Result<HashMap<NodeI
         let groups = source.config()?.map(|config| FloatingGroup::of(&config)).unwrap_or_default();
         return Ok([(me, groups.into_iter().map(status).collect())].into());
     };
-    let peers = if groups.is_empty() { Vec::new() } else { source.ask_peers(Status::Floating).unwrap_or_default() };
+    let peers =
+        if groups.is_empty() { Vec::new() } else { source.ask_peers::<Vec<FloatingStatus>>().unwrap_or_default() };
     let mut reports = HashMap::from([(me, groups)]);
     for peer in peers {
-        if let Ok(AgentResponse::Floating { groups }) = peer.response {
+        if let Ok(groups) = peer.response {
             reports.insert(peer.node, groups);
         }
     }

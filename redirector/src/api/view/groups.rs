@@ -6,23 +6,17 @@ use redirector_agent::diagnosis::{ClusterProblem, Findings, ProblemKind};
 use redirector_cluster::groups::{GroupStatus, InstanceRole, InstanceStatus};
 
 use super::Source;
-use crate::api::{AgentResponse, Problem, Status};
+use crate::api::Problem;
 
 /// Returns all standby groups. It needs the agent.
 pub(crate) fn groups(source: &dyn Source) -> Result<Vec<GroupStatus>, Problem> {
-    let own = match source.status(Status::Findings)? {
-        AgentResponse::Findings { findings } => findings,
-        other => return Err(other.into()),
-    };
+    let own: Findings = source.status()?;
     if own.groups.iter().all(|group| absent(group) == 0) {
         return Ok(own.groups);
     }
-    let peers = source.ask_peers(Status::Findings)?;
-    let peers = peers.iter().filter_map(|peer| match &peer.response {
-        Ok(AgentResponse::Findings { findings }) => Some(&**findings),
-        _ => None,
-    });
-    Ok(join([&*own].into_iter().chain(peers)))
+    let peers = source.ask_peers::<Findings>()?;
+    let peers = peers.iter().filter_map(|peer| peer.response.as_ref().ok());
+    Ok(join([&own].into_iter().chain(peers)))
 }
 
 fn absent(group: &GroupStatus) -> usize {

@@ -56,9 +56,9 @@ pub(crate) use paths::paths;
 pub(crate) use rates::rates;
 pub use rates::{NodeRates, Rates};
 pub use redirector_agent::HealthStatus;
-use redirector_agent::PeerResponse;
 pub use redirector_agent::diagnosis::{ClusterProblem, ProblemKind};
 pub use redirector_agent::history::{FailoverTimes, TimeHistogram};
+use redirector_agent::request::{PeerResponse, Rejection, Status, StatusPart, StatusResponse};
 pub use redirector_base::breaker::BreakerStatus;
 use redirector_base::node::NodeId;
 pub use redirector_cluster::flow_sync::Counters as Replication;
@@ -82,21 +82,21 @@ pub(crate) use summary::{Survey, summary, survey};
 pub use vips::Vip;
 pub(crate) use vips::{vip_lines, vips};
 
-use super::{AgentResponse, Problem, Status};
+use super::Problem;
 
 /// Where a view gets its data. The API is a source within the agent, and a command is one outside of it.
 pub(crate) trait Source: Sync {
     /// Opens the node's pinned maps.
     fn maps(&self) -> Result<Maps, Problem>;
 
-    /// Asks the agent for a part of its state.
-    fn status(&self, status: Status) -> Result<AgentResponse, Problem>;
+    /// Asks the agent for a part of its state. Views use the typed `status` instead.
+    fn request_status(&self, status: Status) -> Result<StatusResponse, Problem>;
 
-    /// As [`Source::status`], with a short time limit, for views that also work without the agent.
-    fn status_soon(&self, status: Status) -> Option<AgentResponse>;
+    /// As [`Source::request_status`], with a short time limit, for views that also work without the agent.
+    fn request_status_soon(&self, status: Status) -> Option<StatusResponse>;
 
     /// Asks all other nodes and witnesses for a part of their state, within two seconds. It needs this node's agent.
-    fn ask_peers(&self, status: Status) -> Result<Vec<PeerResponse>, Problem>;
+    fn request_peers(&self, status: Status) -> Result<Vec<PeerResponse>, Problem>;
 
     /// Reads the node's configuration file, if there is one.
     fn config(&self) -> Result<Option<Config>, Problem>;
@@ -120,44 +120,45 @@ pub(crate) trait Source: Sync {
     }
 }
 
+/// The requests of [`Source`], for a part that is named by its type. Generic methods would make the trait
+/// unusable as `dyn Source`.
+impl dyn Source + '_ {
+    pub(crate) fn status<T: StatusPart>(&self) -> Result<T, Problem> {
+        Ok(self.request_status(T::STATUS)?.into_part::<T>()?)
+    }
+
+    fn status_soon<T: StatusPart>(&self) -> Option<T> {
+        self.request_status_soon(T::STATUS)?.into_part().ok()
+    }
+
+    fn ask_peers<T: StatusPart>(&self) -> Result<Vec<PeerResponse<T, Rejection>>, Problem> {
+        Ok(self.request_peers(T::STATUS)?.into_iter().map(|peer| peer.into_part()).collect())
+    }
+}
+
 /// Returns this node's metrics with their thresholds, and its load. It needs the agent.
 pub(crate) fn health(source: &dyn Source) -> Result<HealthStatus, Problem> {
-    match source.status(Status::Health)? {
-        AgentResponse::Health { health } => Ok(health),
-        other => Err(other.into()),
-    }
+    source.status()
 }
 
 /// Returns the circuit breakers. It needs the agent.
 pub(crate) fn breakers(source: &dyn Source) -> Result<Vec<BreakerStatus>, Problem> {
-    match source.status(Status::Breakers)? {
-        AgentResponse::Breakers { breakers } => Ok(breakers),
-        other => Err(other.into()),
-    }
+    source.status()
 }
 
 /// Returns how long the failovers took that this agent has seen.
 pub(crate) fn failovers(source: &dyn Source) -> Result<FailoverTimes, Problem> {
-    match source.status(Status::Failovers)? {
-        AgentResponse::Failovers { times } => Ok(times),
-        other => Err(other.into()),
-    }
+    source.status()
 }
 
 /// Returns the BFD sessions. It needs the agent.
 pub(crate) fn bfd(source: &dyn Source) -> Result<Vec<BfdStatus>, Problem> {
-    match source.status(Status::Bfd)? {
-        AgentResponse::Bfd { sessions } => Ok(sessions),
-        other => Err(other.into()),
-    }
+    source.status()
 }
 
 /// Returns the counters of flow replication. It needs the agent.
 pub(crate) fn replication(source: &dyn Source) -> Result<Replication, Problem> {
-    match source.status(Status::Replication)? {
-        AgentResponse::Replication { counters } => Ok(serde_json::from_value(counters).map_err(anyhow::Error::new)?),
-        other => Err(other.into()),
-    }
+    source.status()
 }
 
 /// A node's maps, and the names of the objects in them.

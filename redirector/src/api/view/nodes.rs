@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
+use redirector_agent::request::NodesStatus;
 use redirector_agent::{ConsensusStatus, LinkStatus, LivenessStatus, MemberStatus, PeerStatus};
 use redirector_base::clock::now;
 use redirector_base::node::NodeId;
@@ -20,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{LocalMaps, Names, Source};
-use crate::api::{AgentResponse, Problem, Status};
+use crate::api::Problem;
 
 /// A node, as this node sees it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
@@ -160,10 +161,7 @@ impl Sender {
 /// Returns this node, its peers, and nodes that only slots or the cluster's votes still name. A witness has no maps, and
 /// lists the agents that it reaches.
 pub(crate) fn nodes(source: &dyn Source) -> Result<Vec<Node>, Problem> {
-    let (liveness, consensus) = match source.status_soon(Status::Nodes) {
-        Some(AgentResponse::Nodes { liveness, consensus }) => (liveness, consensus),
-        _ => (None, None),
-    };
+    let NodesStatus { liveness, consensus } = source.status_soon::<NodesStatus>().unwrap_or_default();
     let is_witness = match (&liveness, &consensus) {
         (Some(_), _) => false,
         (None, Some(_)) => true,

@@ -1,10 +1,11 @@
 //! Collects what all nodes remember about faults, and puts it on this node's wall clock.
 
 use redirector_agent::history::NodeHistory;
+use redirector_agent::request::Rejection;
 use redirector_base::moment::Moment;
 
 use super::Source;
-use crate::api::{AgentResponse, Problem, Status};
+use crate::api::Problem;
 
 /// The histories of the nodes that have responded.
 pub(super) struct ClusterHistory {
@@ -33,24 +34,21 @@ impl PlacedHistory {
 
 /// Asks all nodes. The clocks have a request of their own, since a long response would hide when it was made.
 pub(super) fn collect(source: &dyn Source) -> Result<ClusterHistory, Problem> {
-    let clocks = source.ask_peers(Status::Clock)?;
-    let peers = source.ask_peers(Status::History)?;
-    let own = match source.status(Status::History)? {
-        AgentResponse::History { history } => *history,
-        other => return Err(other.into()),
-    };
+    let clocks = source.ask_peers::<Moment>()?;
+    let peers = source.ask_peers::<NodeHistory>()?;
+    let own: NodeHistory = source.status()?;
     let now = own.now;
     let own = PlacedHistory { history: own, there: now, here_ms: now.at_ms };
     let mut all = ClusterHistory { now_ms: now.at_ms, nodes: vec![own], unanswered: Vec::new() };
     for peer in peers {
         let clock = clocks.iter().find(|clock| clock.node == peer.node).map(|clock| (&clock.response, clock.midway_ms));
         match (peer.response, clock) {
-            (Ok(AgentResponse::History { history }), Some((Ok(AgentResponse::Clock { now: there }), midway_ms))) => {
+            (Ok(history), Some((Ok(there), midway_ms))) => {
                 let here_ms = now.at_uptime(midway_ms).at_ms;
-                all.nodes.push(PlacedHistory { history: *history, there: *there, here_ms });
+                all.nodes.push(PlacedHistory { history, there: *there, here_ms });
             }
             // A witness sees no faults.
-            (Ok(AgentResponse::Rejected { is_temporary: false, .. }), _) => {}
+            (Err(Rejection { is_temporary: false, .. }), _) => {}
             _ => all.unanswered.push(peer.name),
         }
     }

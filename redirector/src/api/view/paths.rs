@@ -13,7 +13,7 @@ use utoipa::ToSchema;
 
 use super::names::mode;
 use super::{LocalMaps, Source, while_asking};
-use crate::api::{AgentResponse, Problem, Status};
+use crate::api::Problem;
 
 /// A path to a backend.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
@@ -49,7 +49,7 @@ pub(crate) fn paths(source: &dyn Source) -> Result<Vec<Path>, Problem> {
 
 /// Asks the agent for its checks of paths, by path id. Returns an empty map if it does not respond.
 pub(in crate::api) fn path_statuses(source: &dyn Source) -> HashMap<u16, PathStatus> {
-    let Some(AgentResponse::Paths { paths }) = source.status_soon(Status::Paths) else { return HashMap::new() };
+    let paths = source.status_soon::<Vec<PathStatus>>().unwrap_or_default();
     paths.into_iter().map(|status| (status.path, status)).collect()
 }
 

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use redirector_agent::PeerResponse;
 use redirector_agent::rates::{Rate, RateSample, ServedRates};
+use redirector_agent::request::{PeerResponse, RatesStatus, Rejection, Status};
 use redirector_base::node::NodeId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{LocalMaps, Source, while_asking};
-use crate::api::{AgentResponse, Problem, Status};
+use crate::api::Problem;
 
 /// Copies of one sample differ in their age by up to this.
 const SAME_SAMPLE_MS: u64 = 1000;
@@ -38,9 +38,10 @@ pub struct NodeRates {
 /// Asks all agents for their rates.
 pub(crate) fn rates(source: &dyn Source) -> Result<Rates, Problem> {
     let local = LocalMaps::open(source)?;
-    let ask_peers = || source.ask_peers(Status::Rates).unwrap_or_default();
-    let (own, peers) = while_asking(ask_peers, || source.status(Status::Rates));
-    let own = (local.names.node(NodeId(local.node.id)), Ok(own?));
+    let ask_peers = || source.ask_peers::<RatesStatus>().unwrap_or_default();
+    let (own, peers) = while_asking(ask_peers, || source.request_status(Status::Rates));
+    // A busy agent does not fail the view: it counts as unanswered.
+    let own = (local.names.node(NodeId(local.node.id)), own?.into_part::<RatesStatus>());
     let mut all = Rates::default();
     all.served.is_complete = true;
     let mut copies = Vec::new();
@@ -48,7 +49,7 @@ pub(crate) fn rates(source: &dyn Source) -> Result<Rates, Problem> {
         [own].into_iter().chain(peers.into_iter().map(|PeerResponse { name, response, .. }| (name, response)))
     {
         match response {
-            Ok(AgentResponse::Rates { history, lost, served }) => {
+            Ok(RatesStatus { history, lost, served }) => {
                 copies.extend(lost);
                 all.nodes.push(NodeRates { name, history });
                 all.served.is_complete &= served.is_complete;
@@ -56,8 +57,8 @@ pub(crate) fn rates(source: &dyn Source) -> Result<Rates, Problem> {
                 add(&mut all.served.backends, served.backends);
             }
             // A witness has no traffic.
-            Ok(AgentResponse::Rejected { is_temporary: false, .. }) => {}
-            _ => all.unanswered.push(name),
+            Err(Rejection { is_temporary: false, .. }) => {}
+            Err(_) => all.unanswered.push(name),
         }
     }
     copies.into_iter().for_each(|(name, samples)| add_past(&mut all.nodes, name, &samples));

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use redirector_agent::request::ServicesStatus;
 use redirector_config::Prefix;
 use redirector_dataplane::maps::address::ip;
 use redirector_dataplane::maps::{Maps, MapsError, read};
@@ -13,7 +14,7 @@ use utoipa::ToSchema;
 
 use super::names::{Names, class, protocol};
 use super::{LocalMaps, Source, all};
-use crate::api::{AgentResponse, Problem, Status};
+use crate::api::Problem;
 
 /// A service on one VIP and protocol.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
@@ -60,7 +61,7 @@ type Ports = (u16, u16);
 pub(crate) fn services(source: &dyn Source) -> Result<Vec<Service>, Problem> {
     let local = LocalMaps::open(source)?;
     let mut services = services_in_maps(&local.maps, &local.names)?;
-    if let Some(AgentResponse::Services { down }) = source.status_soon(Status::Services) {
+    if let Some(ServicesStatus { down }) = source.status_soon() {
         services.iter_mut().for_each(|service| service.is_up = Some(!down.contains(&service.name)));
     }
     Ok(services)

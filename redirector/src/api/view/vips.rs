@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
+use redirector_agent::request::NodesStatus;
 use redirector_agent::vip;
 use redirector_base::node::NodeId;
 use redirector_config::{ConfigVersion, Prefix};
@@ -19,7 +20,7 @@ use utoipa::ToSchema;
 
 use super::names::{echo, unmatched};
 use super::{FloatingVip, LocalMaps, Source, all, floating_vips, ranges};
-use crate::api::{AgentResponse, Problem, Status};
+use crate::api::Problem;
 
 /// A virtual address, or a prefix of them.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
@@ -79,8 +80,8 @@ pub(crate) fn vips(source: &dyn Source) -> Result<Vec<Vip>, Problem> {
 
 /// Returns the planned holders: from the agent, or from the configuration if the agent does not respond.
 fn holders(source: &dyn Source) -> Result<HolderPlan, Problem> {
-    match source.status_soon(Status::Nodes) {
-        Some(AgentResponse::Nodes { consensus: Some(consensus), .. }) if consensus.version != ConfigVersion::NONE => {
+    match source.status_soon::<NodesStatus>() {
+        Some(NodesStatus { consensus: Some(consensus), .. }) if consensus.version != ConfigVersion::NONE => {
             Ok(consensus.vips.into_iter().filter_map(|(vip, holders)| Some((vip.parse().ok()?, holders))).collect())
         }
         _ => {

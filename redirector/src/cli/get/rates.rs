@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, HashSet};
 
 use anyhow::Result;
+use redirector_agent::Status;
 use redirector_agent::rates::Rate;
 use serde::Serialize;
 
-use crate::api::Status;
 use crate::api::view::{self, Backend, Rates, Service, Source as _};
 use crate::cli::output::{Output, cell};
 use crate::cli::target::Target;
@@ -34,7 +34,7 @@ impl ConnectionRates {
     pub(super) fn measure(target: &Target) -> Self {
         // The lists also work with a stuck agent, and must not wait for it.
         let responds = target.client_without_root().is_ok_and(|client| client.is_some())
-            || target.status_soon(Status::Version).is_some();
+            || target.request_status_soon(Status::Version).is_some();
         Self(if responds { target.view("/v1/rates", view::rates).ok() } else { None })
     }
 

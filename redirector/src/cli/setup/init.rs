@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, bail, ensure};
 use axum::http::StatusCode;
 use redirector_agent::change::store;
+use redirector_agent::diagnosis::Findings;
 use redirector_agent::member::commands::is_alone;
 use redirector_base::netlink::{self, Interface};
 use redirector_base::node::NodeId;
@@ -21,7 +22,7 @@ use super::files::{CA, CA_KEY, NodeFiles, PRIVATE_KEY};
 use super::network::Network;
 use super::token::{self, Validity};
 use super::{live_cluster, restore, service};
-use crate::api::{AgentResponse, Changed, ClientError, Status};
+use crate::api::{Changed, ClientError};
 use crate::cli::connect::NodeAgent;
 use crate::cli::runtime::runtime;
 use crate::cli::target::Node;
@@ -222,7 +223,7 @@ fn reload(agent: &NodeAgent) -> Result<()> {
 
 /// Returns whether the agent uses a certificate. `None` if it does not respond.
 fn has_certificate(agent: &NodeAgent) -> Option<bool> {
-    let AgentResponse::Findings { findings } = agent.status_soon(Status::Findings)? else { return None };
+    let findings = agent.quick_client().status::<Findings>().ok()?;
     Some(findings.certificate_expires_at_s.is_some())
 }
 

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use redirector_base::clock::Time;
 use redirector_transport::pki::MemberRole;
 
-use crate::api::{ClientError, Status};
+use crate::api::{ClientError, Version};
 use crate::cli::config_link::CONFIG;
 use crate::cli::connect::NodeAgent;
 use crate::cli::target::Node;
@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns whether an agent responds.
 pub(super) fn is_running(agent: &NodeAgent) -> bool {
-    agent.status_soon(Status::Version).is_some()
+    agent.quick_client().status::<Version>().is_ok()
 }
 
 /// Returns whether the agent is a member of a cluster that accepts it.

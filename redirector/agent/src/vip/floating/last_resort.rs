@@ -12,9 +12,10 @@ use redirector_policy::vip::liveness::ClusterLiveness;
 use redirector_transport::quic::Transport;
 use tokio::task::JoinSet;
 
+use super::FloatingStatus;
 use crate::Agent;
 use crate::reconcile::Part;
-use crate::request::{AgentResponse, PeerResponse, Status, StatusPeers};
+use crate::request::{PeerResponse, Status, StatusPeers};
 
 /// Time between two requests. A peer that recovers gets the VIPs this much later.
 const ASK_INTERVAL: Duration = Duration::from_millis(500);
@@ -47,7 +48,8 @@ impl LastResorts {
         // A peer that is too busy to respond keeps its last report.
         let mut known = std::mem::take(&mut self.reports);
         for peer in self.request.try_join_next().and_then(Result::ok).unwrap_or_default() {
-            let Ok(AgentResponse::Floating { groups }) = peer.response else { continue };
+            let peer = peer.into_part::<Vec<FloatingStatus>>();
+            let Ok(groups) = peer.response else { continue };
             for status in groups {
                 if let Some(reports) = status.group.vips.first().and_then(|vip| known.get_mut(vip)) {
                     reports

@@ -15,8 +15,9 @@ use peers::Reports;
 use redirector_agent::diagnosis::{
     ClusterProblem, Findings, Heard, PeerFault, ProblemKind, keep_first, lost_redundancy,
 };
+use redirector_agent::request::{PeerResponse, Rejection};
 use redirector_agent::upgrade::UpgradeStatus;
-use redirector_agent::{ConsensusStatus, PeerResponse, Tolerance};
+use redirector_agent::{ConsensusStatus, Tolerance};
 use redirector_cluster::groups::GroupStatus;
 use redirector_config::ConfigVersion;
 use redirector_policy::state::{Drill, DrillResult, MemberState};
@@ -29,7 +30,7 @@ use super::{
     Backend, Canary, Node, NodeState, Service, Source, Vip, backends, canaries, groups, nodes, services, vips,
     while_asking,
 };
-use crate::api::{AgentResponse, Problem, Status};
+use crate::api::Problem;
 
 /// Most names in a [`StateCount`].
 const NAMES_MAX: usize = 10;
@@ -142,16 +143,13 @@ pub(crate) struct Survey {
 /// Looks at the whole cluster once.
 pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
     let objects = || Ok::<_, Problem>((nodes(source)?, services(source)?, vips(source)?, backends(source)?));
-    let own = source.status_soon(Status::Findings);
-    let has_agent = matches!(own, Some(AgentResponse::Findings { .. }));
-    let ask_peers = || if has_agent { source.ask_peers(Status::Findings).unwrap_or_default() } else { Vec::new() };
+    let own = source.status_soon::<Findings>();
+    let has_agent = own.is_some();
+    let ask_peers = || if has_agent { source.ask_peers::<Findings>().unwrap_or_default() } else { Vec::new() };
     let (objects, responses) = while_asking(ask_peers, objects);
     let (nodes, services, vips, backends) = objects?;
     let me = nodes.iter().find(|node| node.is_self).map(|node| node.name.clone()).unwrap_or_default();
-    let own = match own {
-        Some(AgentResponse::Findings { findings }) => *findings,
-        _ => findings_without_agent(&me, &nodes, &vips),
-    };
+    let own = own.unwrap_or_else(|| findings_without_agent(&me, &nodes, &vips));
     if let Some(summary) = summary_if_removed(&own) {
         return Ok(Survey { summary, nodes, services, vips, backends });
     }
@@ -201,17 +199,14 @@ fn summary_if_removed(own: &Findings) -> Option<Summary> {
 }
 
 /// Returns the findings of the peers that have responded, and a problem for each other one.
-fn sort_responses(responses: Vec<PeerResponse>) -> (Reports, Vec<ClusterProblem>) {
+fn sort_responses(responses: Vec<PeerResponse<Findings, Rejection>>) -> (Reports, Vec<ClusterProblem>) {
     let mut reports = Reports::new();
     let mut unanswered = Vec::new();
     for PeerResponse { name, response, .. } in responses {
         match response {
-            Ok(AgentResponse::Findings { findings }) => drop(reports.insert(name, *findings)),
-            other => {
-                let cause = format!(
-                    "it does not say what it sees: {}",
-                    other.map_or_else(|why| why, |other| Problem::from(other).error)
-                );
+            Ok(findings) => drop(reports.insert(name, findings)),
+            Err(reason) => {
+                let cause = format!("it does not say what it sees: {reason}");
                 unanswered.push(ClusterProblem::on_node(
                     ProblemKind::AgentDown,
                     &name,
