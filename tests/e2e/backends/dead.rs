@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lab::testbed::{Config, Json, Topology};
-use lab::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, Stream, Workload, ask};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, Stream, ask};
+use lab::workload::Workload;
 
 use crate::harness::agents::restart_all_agents;
 use crate::harness::servers::{HealthEndpoint, connect_from, forget, refuse};

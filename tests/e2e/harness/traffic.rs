@@ -6,7 +6,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use lab::traffic::{ECHO_PORT, HTTP_PORT, KeptConnection, LongReport, Stream, Workload};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, KeptConnection, LongReport, Stream};
+use lab::workload::Workload;
 
 use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, targets};
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
 use lab::testbed::{Between, Cut, Fault, FaultKind, Json, Place, Topology, VIPS4, VIPS6};
-use lab::traffic::Workload;
+use lab::workload::Workload;
 use redirector::api::view::{Node, NodeState};
 use redirector_ebpf::reason::Reason;
 

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use lab::testbed::{Config, Lab, Process, Topology, binary};
-use lab::traffic::{HTTP_PORT, Workload};
+use lab::traffic::HTTP_PORT;
+use lab::workload::Workload;
 use redirector::api::Client;
 use redirector_agent::upgrade::{MemberStep, UpgradeStatus};
 use xtask::step;

@@ -11,3 +11,4 @@ pub mod nics;
 pub mod testbed;
 pub mod traffic;
 pub mod vm;
+pub mod workload;

@@ -6,7 +6,8 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use lab::testbed::Process;
 use lab::testbed::kubernetes::{CONTROL_PLANE, Kubernetes, Pod};
-use lab::traffic::{CONNECTION_TIMEOUT, Pattern, Workload};
+use lab::traffic::{CONNECTION_TIMEOUT, Pattern};
+use lab::workload::Workload;
 use serde_json::json;
 
 use super::{apply_all, service, targets, up};

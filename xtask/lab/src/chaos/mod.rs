@@ -31,7 +31,8 @@ use verdict::{BAD_LINK_GRACE, BAD_LINKS, Episode};
 use xtask::step;
 
 use crate::testbed::{Fault, FaultKind, HostProfile};
-use crate::traffic::{CONNECTION_TIMEOUT, ECHO_PORT, HTTP_PORT, Pattern, RESPONSE_TIMEOUT, Workload};
+use crate::traffic::{CONNECTION_TIMEOUT, ECHO_PORT, HTTP_PORT, Pattern, RESPONSE_TIMEOUT};
+use crate::workload::Workload;
 
 /// Episodes in each round. Later ones meet the migrations and idle connections of earlier ones.
 const EPISODES: usize = 4;

@@ -11,7 +11,8 @@ use fastrand::Rng;
 use xtask::step;
 
 use crate::testbed::{Fault, FaultKind, GROUP, GroupOptions, GroupSite, HostProfile, Lab, postgres, retry};
-use crate::traffic::{POSTGRES_PORT, PostgresSession, Workload};
+use crate::traffic::{POSTGRES_PORT, PostgresSession};
+use crate::workload::Workload;
 
 const WRITERS: usize = 4;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

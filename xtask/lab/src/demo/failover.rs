@@ -12,7 +12,8 @@ use serde::Serialize;
 use super::flow_routes::Check;
 use super::maps::{counters, slots};
 use crate::testbed::{Config, Fault, FaultKind, Lab, client_addresses, vip4};
-use crate::traffic::{ECHO_PORT, HTTP_PORT, Load, LoadReport, Stream, Workload};
+use crate::traffic::{ECHO_PORT, HTTP_PORT, Load, LoadReport, Stream};
+use crate::workload::Workload;
 
 /// Number of the VIP of a stateful service.
 const STATEFUL_VIP: u8 = 2;

@@ -10,7 +10,8 @@ use xtask::step;
 use super::run_step;
 use crate::testbed::kubernetes::{CONTROL_PLANE, Kubernetes, Pod};
 use crate::testbed::{Topology, retry};
-use crate::traffic::{CONNECTION_TIMEOUT, ECHO_PORT, HTTP_PORT, KeptConnection, Stream, Workload};
+use crate::traffic::{CONNECTION_TIMEOUT, ECHO_PORT, HTTP_PORT, KeptConnection, Stream};
+use crate::workload::Workload;
 
 const MANIFEST: &str = "redirector/examples/kubernetes/service.yaml";
 const CONNECTIONS: usize = 120;

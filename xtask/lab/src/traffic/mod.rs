@@ -11,12 +11,11 @@ mod load;
 mod long;
 mod postgres;
 mod realtime;
-mod recorded;
+pub(crate) mod recorded;
 mod server;
 mod stream;
 mod udp;
-mod workload;
-mod writers;
+pub(crate) mod writers;
 
 use std::thread;
 
@@ -31,7 +30,6 @@ pub use recorded::{CONNECTION_TIMEOUT, Observation, Pattern, RESPONSE_TIMEOUT};
 pub use server::Server;
 pub use stream::{Stream, StreamReport, Streaming};
 pub use udp::ask;
-pub use workload::Workload;
 pub use writers::WriteReport;
 
 pub const HTTP_PORT: u16 = 80;

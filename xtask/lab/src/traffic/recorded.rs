@@ -51,7 +51,7 @@ pub struct Observation {
 }
 
 /// A client that repeats its request.
-pub(super) struct Client {
+pub(crate) struct Client {
     pattern: Pattern,
     target: SocketAddr,
     number: usize,
@@ -62,12 +62,12 @@ pub(super) struct Client {
 
 impl Client {
     /// `number` selects the client's address.
-    pub(super) fn new(pattern: Pattern, target: SocketAddr, number: usize) -> Self {
+    pub(crate) fn new(pattern: Pattern, target: SocketAddr, number: usize) -> Self {
         Self { pattern, target, number, flow: None, call: None, connection: None }
     }
 
     /// Sends requests until the receiver of the observations is dropped.
-    pub(super) fn run(mut self, observations: &Sender<Observation>, waiting: &RwLock<()>) {
+    pub(crate) fn run(mut self, observations: &Sender<Observation>, waiting: &RwLock<()>) {
         loop {
             // Only connections can wait beyond the end of a fault. Other clients never pause.
             let guard = (self.pattern == Pattern::Busy).then(|| waiting.read());
@@ -128,7 +128,7 @@ impl Client {
 
 /// A connection that has had one response, and sends only when it is woken.
 #[derive(Debug)]
-pub(super) struct IdleClient {
+pub(crate) struct IdleClient {
     connection: KeptConnection,
     opened: Instant,
     reply_timeout: Duration,
@@ -136,14 +136,14 @@ pub(super) struct IdleClient {
 }
 
 impl IdleClient {
-    pub(super) fn new(mut connection: KeptConnection, reply_timeout: Duration) -> Result<Self> {
+    pub(crate) fn new(mut connection: KeptConnection, reply_timeout: Duration) -> Result<Self> {
         connection.send()?;
         connection.receive(reply_timeout)?;
         Ok(Self { connection, opened: Instant::now(), reply_timeout, is_awake: false })
     }
 
     /// Sends a request, unless one is pending. An error shows when the response is read.
-    pub(super) fn wake(&mut self) {
+    pub(crate) fn wake(&mut self) {
         if !self.is_awake {
             let _ = self.connection.send();
             self.is_awake = true;
@@ -151,7 +151,7 @@ impl IdleClient {
     }
 
     /// Waits for the response. The time limit counts from `sent`.
-    pub(super) fn observe(&mut self, sent: Instant) -> Observation {
+    pub(crate) fn observe(&mut self, sent: Instant) -> Observation {
         self.is_awake = false;
         let flow = Some((self.connection.backend.clone(), self.opened));
         let result = match self.connection.receive(self.reply_timeout.saturating_sub(sent.elapsed())) {

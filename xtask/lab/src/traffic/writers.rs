@@ -36,7 +36,7 @@ pub struct WriteReport {
 
 /// Running clients. They end when this is dropped.
 #[derive(Debug)]
-pub(super) struct Writers(Arc<Shared>);
+pub(crate) struct Writers(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
@@ -55,7 +55,7 @@ struct Acknowledgements {
 
 impl Writers {
     /// Creates the table, and starts the clients.
-    pub(super) fn start(target: SocketAddr, count: usize) -> Result<Self> {
+    pub(crate) fn start(target: SocketAddr, count: usize) -> Result<Self> {
         PostgresSession::open(target, TABLE_TIMEOUT)?
             .query("create table if not exists writes (id bigint primary key, data text)")?;
         let acknowledgements =
@@ -73,12 +73,12 @@ impl Writers {
         Ok(Self(shared))
     }
 
-    pub(super) fn acknowledged(&self) -> usize {
+    pub(crate) fn acknowledged(&self) -> usize {
         self.0.acknowledgements.lock().ids.len()
     }
 
     /// Compares the table with the writes that were acknowledged before this call.
-    pub(super) fn check(&self) -> Result<WriteReport> {
+    pub(crate) fn check(&self) -> Result<WriteReport> {
         let ids = self.0.acknowledgements.lock().ids.clone();
         let rows = PostgresSession::open(self.0.target, TABLE_TIMEOUT)?
             .query("select id from writes where data = md5(id::text)")?;

@@ -9,7 +9,8 @@ use fastrand::Rng;
 
 use super::figures::Kill;
 use crate::testbed::{Fault, Lab};
-use crate::traffic::{Stream, Workload};
+use crate::traffic::Stream;
+use crate::workload::Workload;
 
 /// Random delay of the fault after the stream is stable, in milliseconds.
 const FAULT_DELAY_MS: std::ops::Range<u64> = 200..700;

@@ -17,7 +17,8 @@ use crate::bench::name_of;
 use crate::bench::percentiles::Percentiles;
 use crate::bench::rows::Rows;
 use crate::testbed::{Config, Fault, FaultKind, Lab, Role, Topology, retry, vip4};
-use crate::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream, Workload};
+use crate::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream};
+use crate::workload::Workload;
 
 const CONNECTIONS: usize = 100;
 

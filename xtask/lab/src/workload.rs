@@ -16,10 +16,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use parking_lot::RwLock;
 
-use super::recorded::{Client, IdleClient};
-use super::writers::{WriteReport, Writers};
-use super::{KeptConnection, LongConnections, LongReport, Observation, Pattern, Stream, StreamReport, Streaming};
 use crate::testbed::{Host, Lab};
+use crate::traffic::recorded::{Client, IdleClient};
+use crate::traffic::writers::{WriteReport, Writers};
+use crate::traffic::{
+    KeptConnection, LongConnections, LongReport, Observation, Pattern, Stream, StreamReport, Streaming,
+};
 
 /// Time between two lines of a connection while a failover is measured.
 const LINE_INTERVAL: Duration = Duration::from_millis(50);
