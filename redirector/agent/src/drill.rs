@@ -286,12 +286,12 @@ impl Agent {
             if Time::now() >= until {
                 self.log_end_of_drill(until);
             }
-        } else if self.drills.away_until.is_some_and(|end| Time::now() >= end || self.has_found_others()) {
+        } else if self.drills.away_until.is_some_and(|end| Time::now() >= end || self.has_rejoined()) {
             self.drills.away_until = None;
         }
     }
 
-    fn has_found_others(&self) -> bool {
+    fn has_rejoined(&self) -> bool {
         self.events.quorum() == Some(true) && self.cluster.liveness.others_serve()
     }
 

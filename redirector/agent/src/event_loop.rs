@@ -96,7 +96,7 @@ pub async fn run<S>(
             event = watch.next() => match event {
                 Some(event) => {
                     if matches!(event, Event::AddressesChanged | Event::Missed) {
-                        host_repair.hurry();
+                        host_repair.schedule_now();
                     }
                     handle_netlink_event(&mut node, event).await;
                 }
@@ -242,7 +242,7 @@ async fn handle_netlink_event(node: &mut Agent, event: Event) {
                 Event::AddressesChanged => {}
                 _ => node.read_interfaces().await,
             }
-            node.data_plane.distrust_next_hops();
+            node.data_plane.mark_next_hops_stale();
             node.parts.mark(Part::Interfaces);
             node.parts.mark(Part::NextHops);
         }

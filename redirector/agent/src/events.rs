@@ -35,9 +35,9 @@ pub(crate) struct EventRecorder {
     /// Whether this node has given its traffic up because of its links.
     pub(super) has_link_fault: bool,
     quorum: Option<bool>,
-    frozen: Option<u64>,
+    paused_rounds_total: Option<u64>,
     /// A pause of detection: its timer rounds so far, and the calls since the last of them.
-    freeze: Option<(u64, u32)>,
+    current_pause: Option<(u64, u32)>,
     heartbeats: Option<u64>,
     counts: BTreeMap<(&'static str, Option<NodeId>), Count>,
     /// Peers that packets do not reach over the preferred interface, and the interface in use.
@@ -49,7 +49,7 @@ pub(crate) struct EventRecorder {
 /// A counter as it was last logged.
 #[derive(Default)]
 struct Count {
-    noted: u64,
+    logged_count: u64,
     /// Calls until it may be logged again.
     pause: u32,
 }
@@ -67,7 +67,7 @@ impl EventRecorder {
 
     /// Reports the states of the peers and of this node. `services_of` returns the services that depend on a peer,
     /// or `None` if it is drained.
-    pub(super) fn states(&mut self, liveness: &Liveness, services_of: impl Fn(NodeId) -> Option<Vec<String>>) {
+    pub(super) fn observe_states(&mut self, liveness: &Liveness, services_of: impl Fn(NodeId) -> Option<Vec<String>>) {
         let (detector, own) = liveness.states();
         let removed: Vec<_> = self.peers.extract_if(.., |id, _| !detector.peers().contains_key(id)).collect();
         for (node, _) in removed {
@@ -79,7 +79,7 @@ impl EventRecorder {
             let has_served = matches!(state, PeerState::Alive | PeerState::AgentUnreachable);
             match peer.state {
                 PeerState::Suspect if has_served => match services_of(node) {
-                    Some(services) => self.suspect(node, liveness.contact_loss(node), services),
+                    Some(services) => self.publish_suspicion(node, liveness.contact_loss(node), services),
                     None => self.publish(Event::NodeStopped(node)),
                 },
                 PeerState::Alive if !has_served => {
@@ -99,9 +99,9 @@ impl EventRecorder {
     }
 
     /// Publishes the suspicion of a peer, and measures how long it took.
-    fn suspect(&mut self, node: NodeId, contact_loss: ContactLoss, services: Vec<String>) {
+    fn publish_suspicion(&mut self, node: NodeId, contact_loss: ContactLoss, services: Vec<String>) {
         self.failover_times.suspected.record(contact_loss.detect_ms());
-        let last_seen = Time::from_millis(contact_loss.heard_at_ms);
+        let last_seen = Time::from_millis(contact_loss.last_heartbeat_ms);
         let fault = Detection { last_seen, detected_at: Time::from_millis(contact_loss.suspected_at_ms), services };
         self.publish(Event::NodeSuspected { node, fault });
     }
@@ -112,7 +112,7 @@ impl EventRecorder {
     }
 
     /// Reports the interface for packets to a peer, and whether it is the preferred one.
-    pub(super) fn peer_interface(&mut self, node: NodeId, interface: &str, is_preferred: bool) {
+    pub(super) fn observe_peer_interface(&mut self, node: NodeId, interface: &str, is_preferred: bool) {
         let what = match is_preferred {
             true if self.reroutes.remove(&node).is_some() => format!("packets to it use {interface} again"),
             false if self.reroutes.get(&node).is_none_or(|before| before != interface) => {
@@ -125,9 +125,9 @@ impl EventRecorder {
     }
 
     /// Reports the number of timer rounds in which detection was paused, since the maps were created.
-    pub(super) fn paused_rounds(&mut self, rounds: u64) {
-        let new = self.frozen.replace(rounds).map_or(0, |before| rounds.saturating_sub(before));
-        self.freeze = match (self.freeze, new) {
+    pub(super) fn observe_paused_rounds(&mut self, rounds: u64) {
+        let new = self.paused_rounds_total.replace(rounds).map_or(0, |before| rounds.saturating_sub(before));
+        self.current_pause = match (self.current_pause, new) {
             (None, 0) => None,
             (None, new) => {
                 let what = "detection paused: this host stalled, or most peers became unreachable at once";
@@ -159,13 +159,13 @@ impl EventRecorder {
     }
 
     /// Reports the number of heartbeats of an unknown version that XDP has dropped since the maps were created.
-    pub(crate) fn heartbeats(&mut self, unknown: u64) {
+    pub(crate) fn observe_unknown_heartbeats(&mut self, unknown: u64) {
         let what = "heartbeats of an unknown version were dropped: upgrade this node or their sender";
         // An earlier agent has logged those before.
         let before = *self.heartbeats.get_or_insert(unknown);
-        let more = self.log_growth(Kind::InvalidInput, None, what, unknown.saturating_sub(before));
-        if more > 0 {
-            tracing::warn!("{more} {what}");
+        let increase = self.log_growth(Kind::InvalidInput, None, what, unknown.saturating_sub(before));
+        if increase > 0 {
+            tracing::warn!("{increase} {what}");
         }
     }
 
@@ -191,14 +191,14 @@ impl EventRecorder {
     }
 
     /// Reports the counters of flows from peers.
-    pub(super) fn received_flows(&mut self, received: &Received) {
+    pub(super) fn observe_received_flows(&mut self, received: &Received) {
         self.log_growth(Kind::Conflict, None, "flows had different backends on two nodes", received.conflicts);
         self.log_growth(Kind::Damage, None, "damaged batches of flows, which will be resent", received.damaged);
         self.log_growth(Kind::Damage, None, "rejected batches of flows", received.rejected);
     }
 
     /// Reports how often the supervisors on this node have repaired damaged files, by standby group.
-    pub(super) fn group_repairs(&mut self, repairs: BTreeMap<String, u32>) {
+    pub(super) fn observe_group_repairs(&mut self, repairs: BTreeMap<String, u32>) {
         for (group, count) in &repairs {
             if *count > self.repairs.get(group).copied().unwrap_or(0) {
                 let what = format!("damaged files of {group} were repaired from another host: check this node's disk");
@@ -218,29 +218,29 @@ impl EventRecorder {
             RaftEvent::Repaired { .. } | RaftEvent::Refetched { .. } => Kind::Repair,
             RaftEvent::DiskFails(_) | RaftEvent::DiskWorks => Kind::Disk,
         };
-        let about = match event {
+        let subject = match event {
             RaftEvent::OtherCluster(node)
             | RaftEvent::Removed(node)
             | RaftEvent::Refused(node)
             | RaftEvent::Newer { from: node, .. } => Some(*node),
             _ => None,
         };
-        self.event_log.note(kind, about, event.to_string());
+        self.event_log.note(kind, subject, event.to_string());
     }
 
     /// Logs by how much a counter has grown since its last line, unless that line is recent. Returns the logged growth.
     fn log_growth(&mut self, kind: Kind, node: Option<NodeId>, what: &'static str, count: u64) -> u64 {
-        let known = self.counts.entry((what, node)).or_default();
-        known.pause = known.pause.saturating_sub(1);
+        let counter = self.counts.entry((what, node)).or_default();
+        counter.pause = counter.pause.saturating_sub(1);
         // The counter of a node starts again if the node leaves and rejoins.
-        known.noted = known.noted.min(count);
-        let more = count - known.noted;
-        if more == 0 || known.pause > 0 {
+        counter.logged_count = counter.logged_count.min(count);
+        let increase = count - counter.logged_count;
+        if increase == 0 || counter.pause > 0 {
             return 0;
         }
-        *known = Count { noted: count, pause: REPEAT_AFTER };
-        self.event_log.note(kind, node, format!("{more} {what}"));
-        more
+        *counter = Count { logged_count: count, pause: REPEAT_AFTER };
+        self.event_log.note(kind, node, format!("{increase} {what}"));
+        increase
     }
 }
 
@@ -284,9 +284,9 @@ mod tests {
             for (damaged, conflicts) in [(0, 0), (2, 0), (2, 0), (3, 1)] {
                 received.damaged = damaged;
                 received.conflicts = conflicts;
-                events.received_flows(&received);
+                events.observe_received_flows(&received);
             }
-            (0..2 * REPEAT_AFTER).for_each(|_| events.received_flows(&received));
+            (0..2 * REPEAT_AFTER).for_each(|_| events.observe_received_flows(&received));
         });
         assert_eq!(lines(&text, "2 damaged batches of flows"), 1, "{text}");
         assert_eq!(lines(&text, "\"1 damaged batches of flows"), 1, "{text}");
@@ -296,19 +296,19 @@ mod tests {
     #[test]
     fn endless_events_are_logged_at_intervals() {
         let text = logged(|events| {
-            for strangers in 1..=10 * u64::from(REPEAT_AFTER) {
-                events.transport(&quic::Counters { unknown_senders: strangers, ..quic::Counters::default() });
+            for rejected in 1..=10 * u64::from(REPEAT_AFTER) {
+                events.transport(&quic::Counters { unknown_senders: rejected, ..quic::Counters::default() });
             }
         });
-        let about = "connections from non-members were rejected";
-        assert_eq!(lines(&text, about), 10, "{text}");
-        assert_eq!(lines(&text, &format!("\"{REPEAT_AFTER} {about}")), 9, "{text}");
+        let message = "connections from non-members were rejected";
+        assert_eq!(lines(&text, message), 10, "{text}");
+        assert_eq!(lines(&text, &format!("\"{REPEAT_AFTER} {message}")), 9, "{text}");
     }
 
     #[test]
     fn newer_versions_are_logged_with_peer_and_remedy() {
         let text = logged(|events| {
-            [7, 7, 9].into_iter().for_each(|unknown| events.heartbeats(unknown));
+            [7, 7, 9].into_iter().for_each(|unknown| events.observe_unknown_heartbeats(unknown));
             events.consensus_event(&RaftEvent::Newer { from: NodeId(2), found: 9, known: 2 });
         });
         assert_eq!(lines(&text, "\"2 heartbeats of an unknown version"), 1, "{text}");
@@ -327,14 +327,14 @@ mod tests {
             let peers = [(NodeId(2), peer(4, 0)), (NodeId(3), peer(0, 1))].into();
             events.transport(&quic::Counters { peers, ..quic::Counters::default() });
         });
-        let about = |node: NodeId, what: &str| {
+        let lines_about = |node: NodeId, what: &str| {
             let node = format!("\"node\":{node}");
             text.lines().filter(|line| line.contains(&node) && line.contains(what)).count()
         };
         assert_eq!(
             (
-                about(NodeId(2), "4 damaged or unreadable frames"),
-                about(NodeId(3), "1 connections failed the certificate check")
+                lines_about(NodeId(2), "4 damaged or unreadable frames"),
+                lines_about(NodeId(3), "1 connections failed the certificate check")
             ),
             (1, 1),
             "{text}"

@@ -245,7 +245,7 @@ impl Agent {
     /// Handles a change of an interface: records whether it has a carrier, and checks its XDP program soon.
     fn interface_changed(&mut self, index: u32, carrier: bool) {
         if let Some(interface) = self.data_plane.interface_changed(index) {
-            self.cluster.liveness.carrier(interface, carrier);
+            self.cluster.liveness.set_carrier(interface, carrier);
             // A node without a carrier may hand over. A new MAC address is announced when the carrier is back.
             if !carrier || self.host.links.as_ref().is_some_and(|links| !links.without_carrier.is_empty()) {
                 self.parts.mark(Part::Vips);
@@ -256,7 +256,7 @@ impl Agent {
     /// Handles the removal of an interface. Without its program, this node takes no VIPs.
     fn interface_gone(&mut self, index: u32) {
         if let Some(interface) = self.data_plane.interface_gone(index) {
-            self.cluster.liveness.carrier(interface, false);
+            self.cluster.liveness.set_carrier(interface, false);
             self.parts.mark(Part::Vips);
         }
     }
@@ -307,7 +307,8 @@ impl Agent {
     /// each tick.
     fn log_events(&mut self, all: bool) {
         self.data_plane.log.flush();
-        self.events.states(&self.cluster.liveness, |node| services_of_node(&self.config.running, &self.cluster, node));
+        self.events
+            .observe_states(&self.cluster.liveness, |node| services_of_node(&self.config.running, &self.cluster, node));
         self.log_link_fault();
         self.cluster.log_events(&mut self.events, all);
         self.data_plane.log_events(&mut self.events, all);

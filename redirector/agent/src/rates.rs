@@ -197,7 +197,7 @@ fn rates(counts: &[Traffic], before: &[Traffic], span: Duration) -> Vec<(u16, Ra
 
 /// A service also counts the packets that this node forwards, and their owner counts them again. So the services of a pool
 /// share what its backends got from this node, by their counts. Connections are counted once.
-fn keep_served(services: &mut [(u16, Rate)], pool_of: &HashMap<u16, u16>, served: &HashMap<u16, f32>) {
+fn scale_to_served(services: &mut [(u16, Rate)], pool_of: &HashMap<u16, u16>, served: &HashMap<u16, f32>) {
     let mut counted: HashMap<Option<&u16>, f32> = HashMap::new();
     services.iter().for_each(|(id, rate)| *counted.entry(pool_of.get(id)).or_default() += rate.packets);
     for (id, rate) in services {
@@ -241,7 +241,7 @@ fn between(before: &Reading, now: &Reading, maps: &Maps) -> Result<ServedRates, 
         }
     }
     let pool_of = maps.services()?.into_iter().map(|service| (service.id, service.pool)).collect();
-    keep_served(&mut services, &pool_of, &served);
+    scale_to_served(&mut services, &pool_of, &served);
     let is_complete = services.len().max(backends.len()) <= BUSIEST_MAX;
     let busiest = |kind: u32, mut rates: Vec<(u16, Rate)>| {
         rates.sort_by(|(_, one), (_, other)| other.packets.total_cmp(&one.packets));
@@ -291,7 +291,7 @@ mod tests {
     fn forwarded_packets_count_for_no_service() {
         let rate = |packets| Rate { packets, bytes: packets * 100.0, connections: 2.0 };
         let mut services = [(1, rate(30.0)), (2, rate(10.0)), (3, rate(8.0)), (4, rate(5.0))];
-        keep_served(&mut services, &[(1, 7), (2, 7), (3, 8), (4, 9)].into(), &[(7, 20.0), (8, 8.0)].into());
+        scale_to_served(&mut services, &[(1, 7), (2, 7), (3, 8), (4, 9)].into(), &[(7, 20.0), (8, 8.0)].into());
         assert_eq!(services, [(1, rate(15.0)), (2, rate(5.0)), (3, rate(8.0)), (4, rate(0.0))]);
     }
 }

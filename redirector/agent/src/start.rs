@@ -161,7 +161,7 @@ async fn load(
     let mut config = ActiveConfig::start(startup, node_file, mode, disk.clone())?;
     set_names(&config.running.names());
     if was_committed {
-        connections::wait_for_place(&config.running).await?;
+        connections::wait_for_member_address(&config.running).await?;
     } else {
         // With another node's file, it would take that node's place in the cluster.
         host_addresses::check_member(&config.running, &netlink::interfaces().await?)

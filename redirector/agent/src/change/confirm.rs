@@ -1,15 +1,15 @@
-//! Returns from a configuration that nobody has confirmed in time, as `apply --revert-after` asks for. Without I/O.
+//! Reverts a configuration that nobody has confirmed in time, as `apply --revert-after` asks for. Without I/O.
 //!
 //! The leader proposes the version before it again. A node without a quorum may have been isolated by the change, so it
-//! returns by itself. It takes what the cluster has committed since when it is back. If that is still the unconfirmed
-//! version, all nodes have returned, and the leader proposes the version that they use.
+//! reverts by itself. It applies what the cluster has committed since when it is back. If that is still the unconfirmed
+//! version, all nodes have reverted, and the leader proposes the version that they use.
 
 use std::time::Duration;
 
 use redirector_base::clock::Time;
 use redirector_config::ConfigVersion;
 
-/// How long nodes wait for the leader's proposal, before they return by themselves.
+/// How long nodes wait for the leader's proposal, before they revert by themselves.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Limits how long `apply` waits for one of its two steps, so that the operator can still confirm in time. `within` is the
@@ -26,7 +26,7 @@ pub(crate) enum Step {
     /// Propose the version before it.
     Propose,
     /// Apply the previous version on this node alone.
-    Return,
+    RevertLocally,
 }
 
 /// The time since an unconfirmed configuration was applied.
@@ -38,8 +38,8 @@ pub(crate) struct Confirmation {
     /// How long the version had been running when the agent started. That may be longer than the host's uptime.
     age_at_start: Duration,
     has_proposed: bool,
-    /// When this node has last proposed a version to which nodes had returned by themselves.
-    returned_proposed_at: Option<Time>,
+    /// When this node has last proposed a version to which nodes had reverted by themselves.
+    local_revert_proposed_at: Option<Time>,
 }
 
 impl Confirmation {
@@ -62,10 +62,10 @@ impl Confirmation {
         within: Duration,
         now: Time,
         has_quorum: bool,
-        leads: bool,
+        is_leader: bool,
     ) -> Step {
         if version != self.version {
-            *self = Self { version, returned_proposed_at: self.returned_proposed_at, ..Self::default() };
+            *self = Self { version, local_revert_proposed_at: self.local_revert_proposed_at, ..Self::default() };
         }
         if within.is_zero() {
             return Step::Wait;
@@ -74,8 +74,8 @@ impl Confirmation {
         if elapsed < within {
             Step::Wait
         } else if !has_quorum || elapsed >= within + PROPOSAL_TIMEOUT {
-            Step::Return
-        } else if leads && !self.has_proposed {
+            Step::RevertLocally
+        } else if is_leader && !self.has_proposed {
             self.has_proposed = true;
             Step::Propose
         } else {
@@ -83,14 +83,14 @@ impl Confirmation {
         }
     }
 
-    /// Returns whether to propose the version to which nodes have returned by themselves: not while an earlier proposal
+    /// Returns whether to propose the version to which nodes have reverted by themselves: not while an earlier proposal
     /// may still be decided.
-    pub(super) fn may_propose_returned(&mut self, now: Time) -> bool {
-        let waits = self.returned_proposed_at.is_some_and(|at| now - at < PROPOSAL_TIMEOUT);
-        if !waits {
-            self.returned_proposed_at = Some(now);
+    pub(super) fn may_propose_local_revert(&mut self, now: Time) -> bool {
+        let is_pending = self.local_revert_proposed_at.is_some_and(|at| now - at < PROPOSAL_TIMEOUT);
+        if !is_pending {
+            self.local_revert_proposed_at = Some(now);
         }
-        !waits
+        !is_pending
     }
 }
 
@@ -112,21 +112,21 @@ mod tests {
         assert_eq!(follower.step(ConfigVersion(7), WITHIN, start + WITHIN, true, false), Step::Wait);
         assert_eq!(
             follower.step(ConfigVersion(7), WITHIN, start + WITHIN + PROPOSAL_TIMEOUT, true, false),
-            Step::Return
+            Step::RevertLocally
         );
     }
 
     #[test]
-    fn node_without_quorum_returns_by_itself() {
+    fn node_without_quorum_reverts_by_itself() {
         let mut node = Confirmation::default();
         let start = Time::now();
         assert_eq!(node.step(ConfigVersion(7), WITHIN, start, false, false), Step::Wait);
-        assert_eq!(node.step(ConfigVersion(7), WITHIN, start + WITHIN, false, false), Step::Return);
+        assert_eq!(node.step(ConfigVersion(7), WITHIN, start + WITHIN, false, false), Step::RevertLocally);
         let left = |within, after| node.time_left(ConfigVersion(7), within, start + after);
         assert_eq!((left(WITHIN, WITHIN / 4), left(WITHIN, 2 * WITHIN)), (Some(WITHIN * 3 / 4), Some(Duration::ZERO)));
         assert_eq!(left(Duration::ZERO, Duration::ZERO), None);
         let mut restarted = Confirmation::resume(ConfigVersion(7), Some(WITHIN));
-        assert_eq!(restarted.step(ConfigVersion(7), WITHIN, Time::now(), false, false), Step::Return);
+        assert_eq!(restarted.step(ConfigVersion(7), WITHIN, Time::now(), false, false), Step::RevertLocally);
         // The confirmation comes first.
         assert_eq!(node.step(ConfigVersion(8), Duration::ZERO, start + WITHIN, false, false), Step::Wait);
     }
@@ -141,6 +141,6 @@ mod tests {
         assert_eq!(node.time_left(ConfigVersion(9), WITHIN, next), Some(WITHIN));
         assert_eq!(node.step(ConfigVersion(9), WITHIN, next, false, false), Step::Wait);
         assert_eq!(node.step(ConfigVersion(9), WITHIN, start + WITHIN, false, false), Step::Wait);
-        assert_eq!(node.step(ConfigVersion(9), WITHIN, next + WITHIN, false, false), Step::Return);
+        assert_eq!(node.step(ConfigVersion(9), WITHIN, next + WITHIN, false, false), Step::RevertLocally);
     }
 }

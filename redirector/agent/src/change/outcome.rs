@@ -102,7 +102,7 @@ impl PendingChange {
         }
         let is_stuck = async {
             match &mut self.configuration {
-                Some((_, peers)) => peers.until_an_agent_is_dead().await,
+                Some((_, peers)) => peers.wait_for_dead_agent().await,
                 None => std::future::pending().await,
             }
         };

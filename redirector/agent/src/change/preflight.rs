@@ -40,10 +40,10 @@ const DEAD: &str = "its agent does not run, and gets the version when it starts"
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Least interval at which a node asks all others for their versions.
-const ASK_INTERVAL: Duration = Duration::from_secs(1);
+const QUERY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The same for each node that responds, so that a large cluster costs an agent no more than a small one.
-const ASK_INTERVAL_PER_NODE: Duration = Duration::from_millis(250);
+const QUERY_INTERVAL_PER_NODE: Duration = Duration::from_millis(250);
 
 /// A request to another node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -168,7 +168,7 @@ impl ConfigPeers {
 
     /// Waits until the agent of a node that is not down turns out to be dead. The cluster then cannot finish a migration
     /// until it marks that node down.
-    pub(super) async fn until_an_agent_is_dead(&mut self) {
+    pub(super) async fn wait_for_dead_agent(&mut self) {
         loop {
             let is_live = |id: &NodeId| self.nodes.contains_key(id) && !self.down.contains(id);
             let unreachable: BTreeSet<NodeId> =
@@ -202,14 +202,14 @@ impl ConfigPeers {
         request: &ConfigRequest,
     ) -> Vec<(NodeId, Result<ConfigResponse, String>)> {
         self.dead.retain(|id| self.unreachable_agents.borrow().contains(id));
-        let mut asked = JoinSet::new();
+        let mut queries = JoinSet::new();
         for &node in nodes.difference(&self.dead) {
             let peers = self.clone();
             let request = request.clone();
-            asked.spawn(async move { (node, peers.ask_one(node, request).await) });
+            queries.spawn(async move { (node, peers.query_node(node, request).await) });
         }
         let mut responses = Vec::new();
-        for (node, response) in asked.join_all().await {
+        for (node, response) in queries.join_all().await {
             match response {
                 Some(response) => responses.push((node, response)),
                 None => drop(self.dead.insert(node)),
@@ -220,7 +220,7 @@ impl ConfigPeers {
     }
 
     /// Sends a request to a node. Returns `None` if its agent is dead.
-    async fn ask_one(&self, node: NodeId, request: ConfigRequest) -> Option<Result<ConfigResponse, String>> {
+    async fn query_node(&self, node: NodeId, request: ConfigRequest) -> Option<Result<ConfigResponse, String>> {
         let is_unreachable = || self.unreachable_agents.borrow().contains(&node);
         let is_dead = async {
             let received = self.transport.datagrams_from(node);
@@ -245,7 +245,7 @@ impl ConfigPeers {
 #[derive(Debug, Default)]
 pub(crate) struct PeerVersions {
     responses: BTreeMap<NodeId, ConfigResponse>,
-    asked_at: Option<Time>,
+    queried_at: Option<Time>,
     waiting: Option<oneshot::Receiver<BTreeMap<NodeId, ConfigResponse>>>,
     /// The rates from their responses of the last minutes.
     pub(crate) rates: PeerRates,
@@ -259,18 +259,18 @@ impl PeerVersions {
 
     /// Returns how often the nodes ask each other.
     pub(crate) fn interval(&self) -> Duration {
-        ASK_INTERVAL.max(ASK_INTERVAL_PER_NODE * self.responses.len() as u32)
+        QUERY_INTERVAL.max(QUERY_INTERVAL_PER_NODE * self.responses.len() as u32)
     }
 
     /// Returns whether to ask the nodes again.
     pub(crate) fn is_due(&self) -> bool {
-        self.waiting.is_none() && self.asked_at.is_none_or(|at| at.elapsed() >= self.interval())
+        self.waiting.is_none() && self.queried_at.is_none_or(|at| at.elapsed() >= self.interval())
     }
 
     /// Asks all nodes for their versions.
     pub(crate) fn ask(&mut self, mut peers: ConfigPeers) {
         let (response, waiting) = oneshot::channel();
-        self.asked_at = Some(Time::now());
+        self.queried_at = Some(Time::now());
         self.waiting = Some(waiting);
         tokio::spawn(async move {
             let responses = peers.ask(peers.nodes.keys().copied().collect(), &ConfigRequest::Version).await.into_iter();
@@ -280,7 +280,7 @@ impl PeerVersions {
     }
 
     /// Takes new responses, and logs which nodes cannot use the newest version any more, or can again.
-    pub(crate) fn take_responses(&mut self, event_log: &EventLog) {
+    pub(crate) fn poll_responses(&mut self, event_log: &EventLog) {
         let Some(waiting) = &mut self.waiting else { return };
         let responses = match waiting.try_recv() {
             Err(TryRecvError::Empty) => return,

@@ -1,4 +1,4 @@
-//! Returns from versions that nobody has confirmed in time. `confirm.rs` decides when.
+//! Reverts versions that were not confirmed in time. `confirm.rs` decides when.
 
 use redirector_base::clock::Time;
 use redirector_base::error::with_causes;
@@ -15,16 +15,16 @@ use crate::member::commands;
 const NOT_CONFIRMED: &str = "missing confirmation";
 
 impl Agent {
-    /// Returns to the version before one that nobody has confirmed in time.
+    /// Reverts the running version if it was not confirmed in time.
     pub(crate) async fn check_confirmation(&mut self) {
         let Some(status) = self.cluster.consensus.as_ref().map(|consensus| consensus.overview().status) else { return };
-        let leads = status.role == Role::Leader;
-        if leads && status.has_quorum {
-            self.propose_returned();
+        let is_leader = status.role == Role::Leader;
+        if is_leader && status.has_quorum {
+            self.propose_local_revert();
         }
         let version = self.config.saved.version;
         let within = self.config.running.confirm_within;
-        let step = self.config.confirmation.step(version, within, Time::now(), status.has_quorum, leads);
+        let step = self.config.confirmation.step(version, within, Time::now(), status.has_quorum, is_leader);
         if step == Step::Wait {
             return;
         }
@@ -40,24 +40,24 @@ impl Agent {
                 Ok(change) => drop(tokio::spawn(change.log("unconfirmed version reverted"))),
                 Err(error) => tracing::error!("cannot propose the revert: {}", with_causes(&error)),
             }
-        } else if let Err(error) = self.return_alone(before).await {
+        } else if let Err(error) = self.revert_locally(before).await {
             tracing::error!("cannot revert on this node: {}", with_causes(&error));
         }
     }
 
     /// Applies an earlier text on this node alone, until the cluster commits another version.
-    async fn return_alone(&mut self, saved: SavedConfig) -> Result<(), ApplyError> {
+    async fn revert_locally(&mut self, saved: SavedConfig) -> Result<(), ApplyError> {
         let next = self.config.config_of(&saved)?;
-        self.begin_return(next, saved).await
+        self.begin_local_revert(next, saved).await
     }
 
-    /// Proposes the running text if this node has returned to it alone. The other nodes have done so too, or will, but
-    /// a new node would get what is committed.
-    fn propose_returned(&mut self) {
+    /// Proposes the running text if this node has reverted to it by itself. The other nodes have done so too, or will,
+    /// but a new node would get what is committed.
+    fn propose_local_revert(&mut self) {
         let (saved, Some(state)) = (&self.config.saved, self.cluster.state()) else { return };
-        let has_returned =
+        let has_reverted =
             saved.returned_to.is_some() && state.config.version == saved.version && state.history.is_unconfirmed();
-        if !has_returned || !saved.is_committed || !self.config.confirmation.may_propose_returned(Time::now()) {
+        if !has_reverted || !saved.is_committed || !self.config.confirmation.may_propose_local_revert(Time::now()) {
             return;
         }
         let (saved, Ok(consensus)) = (&self.config.saved, self.cluster.consensus()) else { return };

@@ -28,7 +28,7 @@ impl Agent {
         let present = self.config.check_version(expect)?;
         let to = match to {
             Some(version) => version,
-            None => last_other(&self.config.saved, &self.config.configured)?,
+            None => previous_distinct_version(&self.config.saved, &self.config.configured)?,
         };
         let content = self.config.saved.content_of(to).ok_or(HistoryError::Unknown(to))?;
         let name = format!("version {to}");
@@ -91,7 +91,7 @@ fn removed_member<'a>(earlier: &'a Content, running: &Config) -> Option<&'a str>
 }
 
 /// Returns the last version before the running one that differs from it. A confirmation or a join makes no difference.
-fn last_other(saved: &SavedConfig, running: &Config) -> Result<ConfigVersion, HistoryError> {
+fn previous_distinct_version(saved: &SavedConfig, running: &Config) -> Result<ConfigVersion, HistoryError> {
     let mut record = saved.before().ok_or(HistoryError::NoOther)?;
     // Until it is confirmed, only the version before it is possible.
     if saved.history.is_unconfirmed() {

@@ -36,16 +36,16 @@ impl Credentials {
             self.consensus.report_ca_step(*taken);
             return Ok(());
         }
-        self.take_ca_step(&rotation).await?;
+        self.apply_ca_step(&rotation).await?;
         *taken = rotation.since;
         Ok(())
     }
 
     /// Includes the earlier steps, which a member that has just started for the first time has missed.
-    async fn take_ca_step(&self, rotation: &CaRotation) -> Result<()> {
+    async fn apply_ca_step(&self, rotation: &CaRotation) -> Result<()> {
         let key = rotation.ca.key;
         let certificate = rotation.ca.certificate.clone();
-        self.on_disk(move |this| this.also_trust(&certificate)).await?;
+        self.on_disk(move |this| this.add_trusted_ca(&certificate)).await?;
 
         if !self.is_witness {
             self.fetch_ca_key(key).await?;
@@ -84,7 +84,7 @@ impl Credentials {
         bail!("no connected node has its key. If that node is lost, remove it, and run `redirector pki rotate` again")
     }
 
-    fn also_trust(&self, certificate: &str) -> Result<()> {
+    fn add_trusted_ca(&self, certificate: &str) -> Result<()> {
         let path = &self.files.ca;
         let trusted = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
         if trusted.contains(certificate) {
@@ -96,7 +96,7 @@ impl Credentials {
     /// Trusts exactly these CAs. It fails if none of them has issued this member's own certificate.
     fn trust(&self, certificates: &str) -> Result<()> {
         replace_checked(&self.files.ca, certificates, |copy| {
-            self.use_files(IdentityFiles { ca: copy.to_owned(), ..self.files.clone() })
+            self.load_identity(IdentityFiles { ca: copy.to_owned(), ..self.files.clone() })
         })
     }
 }

@@ -46,7 +46,7 @@ pub(super) fn start(config: &Config, transport: &Transport, consensus: &driver::
         event_log: event_log.clone(),
     };
     tokio::spawn(credentials.clone().follow_member_keys());
-    tokio::spawn(credentials.keep_certificate());
+    tokio::spawn(credentials.maintain_certificate());
 }
 
 #[derive(Clone)]
@@ -61,7 +61,7 @@ struct Credentials {
 
 impl Credentials {
     /// Renewals and the steps of a new CA share one task, since both write the certificate.
-    async fn keep_certificate(self) {
+    async fn maintain_certificate(self) {
         let mut renew_at = Time::now();
         let mut renewal_error = None;
         let mut rotation_error = None;
@@ -96,7 +96,7 @@ impl Credentials {
     }
 
     /// Uses the identity in some files for new connections.
-    fn use_files(&self, files: IdentityFiles) -> Result<()> {
+    fn load_identity(&self, files: IdentityFiles) -> Result<()> {
         let identity = Identity::load(&ClusterConfig { identity: Some(files), ..self.cluster.clone() })?;
         Ok(self.transport.set_identity(identity.context("no certificate is configured")?)?)
     }

@@ -80,7 +80,7 @@ impl Credentials {
         }
         let mut error = anyhow!("no node is connected. After the certificate's end, run `redirector join` again");
         for peer in self.transport.connected_nodes() {
-            match self.renew_by(peer, &request).await {
+            match self.renew_via_peer(peer, &request).await {
                 Ok(()) => return Ok(()),
                 Err(failure) => error = failure.context(format!("asked {}", name(peer))),
             }
@@ -88,7 +88,7 @@ impl Credentials {
         Err(error)
     }
 
-    async fn renew_by(&self, peer: NodeId, request: &str) -> Result<()> {
+    async fn renew_via_peer(&self, peer: NodeId, request: &str) -> Result<()> {
         let signed = call(&self.transport, peer, SigningRequest(request.to_owned()), REPLY_TIMEOUT).await?;
         let certificate = signed.map_err(anyhow::Error::msg)?;
         self.on_disk(move |this| this.install(&certificate)).await
@@ -97,7 +97,7 @@ impl Credentials {
     /// Uses a certificate for new connections, and keeps it. One that does not match this member replaces nothing.
     fn install(&self, certificate: &str) -> Result<()> {
         replace_checked(&self.files.certificate, certificate, |copy| {
-            self.use_files(IdentityFiles { certificate: copy.to_owned(), ..self.files.clone() })
+            self.load_identity(IdentityFiles { certificate: copy.to_owned(), ..self.files.clone() })
         })?;
         let until = humantime::format_rfc3339_seconds(self.transport.validity().1);
         tracing::info!(%until, "certificate renewed");

@@ -53,7 +53,7 @@ impl Counts {
         self.replied_at.is_some_and(|at| now - at < REPLY_LIFETIME)
     }
 
-    fn owes_replies(&self, now: Time) -> bool {
+    fn is_missing_replies(&self, now: Time) -> bool {
         self.burst.is_some_and(|(first, _, packets)| packets >= PACKETS_MIN && now - first >= REPLY_DELAY)
     }
 }
@@ -95,7 +95,8 @@ impl ReplyWatch {
     pub(super) fn findings(&self, desired: &DesiredTables) -> BTreeMap<String, bool> {
         let now = Time::now();
         let name = |id: u16| desired.registry.name(kind::BACKEND, id.into()).map(str::to_owned);
-        let recent = self.backends.iter().filter(|(_, counts)| counts.has_replied(now) || counts.owes_replies(now));
+        let recent =
+            self.backends.iter().filter(|(_, counts)| counts.has_replied(now) || counts.is_missing_replies(now));
         recent.filter_map(|(id, counts)| Some((name(*id)?, counts.has_replied(now)))).collect()
     }
 }
@@ -109,13 +110,13 @@ mod tests {
         let mut counts = Counts::default();
         let at = Time::from_secs;
         counts.update(2, 0, at(100));
-        assert!(!counts.owes_replies(at(110)), "two stray packets");
+        assert!(!counts.is_missing_replies(at(110)), "two stray packets");
         counts.update(2, 0, at(200));
         counts.update(9, 0, at(201));
-        assert!(!counts.owes_replies(at(202)), "another node may not have sampled the replies yet");
-        assert!(counts.owes_replies(at(204)) && !counts.has_replied(at(204)));
+        assert!(!counts.is_missing_replies(at(202)), "another node may not have sampled the replies yet");
+        assert!(counts.is_missing_replies(at(204)) && !counts.has_replied(at(204)));
         counts.update(9, 1, at(205));
         counts.update(9, 1, at(262));
-        assert!(!counts.owes_replies(at(262)) && counts.has_replied(at(262)));
+        assert!(!counts.is_missing_replies(at(262)) && counts.has_replied(at(262)));
     }
 }

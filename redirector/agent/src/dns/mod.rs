@@ -113,7 +113,7 @@ impl Agent {
         if std::mem::replace(&mut self.dns.version, state.config.version) != state.config.version {
             self.dns.names.values_mut().for_each(|name| name.usable = None);
         }
-        let changed = self.take_dns_answers(&state.resolved).await;
+        let changed = self.poll_dns_lookups(&state.resolved).await;
         if let Some(consensus) = self.cluster.consensus.as_ref().filter(|_| !changed.is_empty()) {
             consensus.resolve(state.config.version, changed);
         }
@@ -121,7 +121,7 @@ impl Agent {
     }
 
     /// Takes the results of the lookups that have ended. Returns the backends that differ from the committed ones.
-    async fn take_dns_answers(&mut self, committed: &ResolvedBackends) -> BTreeMap<String, Vec<BackendConfig>> {
+    async fn poll_dns_lookups(&mut self, committed: &ResolvedBackends) -> BTreeMap<String, Vec<BackendConfig>> {
         let mut changed = BTreeMap::new();
         while let Some(ended) = self.dns.lookups.try_join_next() {
             // Nobody aborts a single lookup, so it has panicked.

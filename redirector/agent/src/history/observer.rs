@@ -327,8 +327,9 @@ impl Agent {
             return;
         }
         for &node in down.intersection(&before).filter(|id| **id != self.config.running.node.id) {
-            let last_seen =
-                suspects.get(&node).map(|_| Time::from_millis(self.cluster.liveness.contact_loss(node).heard_at_ms));
+            let last_seen = suspects
+                .get(&node)
+                .map(|_| Time::from_millis(self.cluster.liveness.contact_loss(node).last_heartbeat_ms));
             if let Some(last_seen) = last_seen {
                 self.events.failover_times.committed.record(last_seen.elapsed().as_millis() as u64);
             }

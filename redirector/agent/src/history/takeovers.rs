@@ -48,7 +48,7 @@ impl Takeovers {
             return;
         }
         let unanswered = ContactLoss {
-            heard_at_ms: at_ms.saturating_sub(UNREACHABLE_AFTER.as_millis() as u64),
+            last_heartbeat_ms: at_ms.saturating_sub(UNREACHABLE_AFTER.as_millis() as u64),
             suspected_at_ms: at_ms,
         };
         let Some(contact_loss) =
@@ -58,10 +58,10 @@ impl Takeovers {
         };
         let services = config.services.iter().filter(|service| service.vip == Prefix::from(vip));
         let services: Vec<String> = services.map(|service| service.name.clone()).collect();
-        let length_ms = at_ms - contact_loss.heard_at_ms;
+        let length_ms = at_ms - contact_loss.last_heartbeat_ms;
         events.failover_times.vip_acquired.record(length_ms);
         self.in_doubt.push(RecordedOutage {
-            start: now.at_uptime(contact_loss.heard_at_ms),
+            start: now.at_uptime(contact_loss.last_heartbeat_ms),
             length_ms,
             detect_ms: contact_loss.detect_ms().min(length_ms),
             is_open: false,
@@ -72,7 +72,8 @@ impl Takeovers {
             self.held_temporarily.insert(vip);
             // The suspicion comes before the takeover in a timeline.
             let detected_at = Time::from_millis(at_ms.saturating_sub(1));
-            let fault = Detection { last_seen: Time::from_millis(contact_loss.heard_at_ms), detected_at, services };
+            let fault =
+                Detection { last_seen: Time::from_millis(contact_loss.last_heartbeat_ms), detected_at, services };
             events.publish(Event::VipUnreachable { vip, fault });
         }
     }
@@ -101,13 +102,13 @@ fn last_contact_loss(
     ahead: impl Iterator<Item = (NodeId, ContactLoss)>,
     least_ms: u64,
 ) -> Option<ContactLoss> {
-    let unseen_ms = |contact_loss: &ContactLoss| change.at_ms.saturating_sub(contact_loss.heard_at_ms);
+    let unseen_ms = |contact_loss: &ContactLoss| change.at_ms.saturating_sub(contact_loss.last_heartbeat_ms);
     // A node without an agent replies, but takes no VIP over. Its agent may be back by now.
     let is_passed_over = |(node, contact_loss): &(NodeId, ContactLoss)| {
         change.without_agent.contains(node.0) && unseen_ms(contact_loss) < least_ms
     };
     let contact_losses = ahead.filter(|node| !is_passed_over(node)).map(|(_, contact_loss)| contact_loss);
-    let last = contact_losses.max_by_key(|contact_loss| contact_loss.heard_at_ms)?;
+    let last = contact_losses.max_by_key(|contact_loss| contact_loss.last_heartbeat_ms)?;
     (least_ms..=TAKEOVER_MAX_MS).contains(&unseen_ms(&last)).then_some(last)
 }
 
@@ -119,7 +120,7 @@ mod tests {
 
     #[test]
     fn takeover_ends_an_outage_if_all_better_nodes_are_unreachable_or_without_an_agent() {
-        for (label, heard_at_ms, inactive_agent, expected) in [
+        for (label, last_heartbeat_ms, inactive_agent, expected) in [
             ("both have died", [9000, 9400], None, Some(9400)),
             ("the second hands over", [9400, 10_020], None, None),
             ("the agent of the second has stalled", [9400, 10_020], Some(2), Some(9400)),
@@ -129,9 +130,10 @@ mod tests {
             inactive_agent.into_iter().for_each(|node| without_agent.set(node, true));
             let vip = IpAddr::from([192, 0, 2, 1]);
             let change = HolderChange { vip, is_held: true, is_temporary_holder: false, without_agent, at_ms: 10_000 };
-            let contact_losses = heard_at_ms.map(|heard_at_ms| ContactLoss { heard_at_ms, suspected_at_ms: 10_000 });
+            let contact_losses =
+                last_heartbeat_ms.map(|last_heartbeat_ms| ContactLoss { last_heartbeat_ms, suspected_at_ms: 10_000 });
             let last = last_contact_loss(&change, [NodeId(1), NodeId(2)].into_iter().zip(contact_losses), 300);
-            assert_eq!(last.map(|contact_loss| contact_loss.heard_at_ms), expected, "{label}");
+            assert_eq!(last.map(|contact_loss| contact_loss.last_heartbeat_ms), expected, "{label}");
         }
     }
 }

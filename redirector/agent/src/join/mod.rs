@@ -244,7 +244,7 @@ impl Server {
         let (_, shared) = self.configuration().await?;
         let config = redirector_config::merge(NAME, &shared, &self.own)?;
         let id = place::find(&config, &self.ids_in_use(), source, request)?.id;
-        self.make_room(&config, &Applicant { id, address: source, key, request }).await?;
+        self.check_admission(&config, &Applicant { id, address: source, key, request }).await?;
 
         // The holder of a token for a node gets all secrets anyway.
         let mut may_change_cluster = token.role == MemberRole::Node;

@@ -36,7 +36,7 @@ pub(super) struct Applicant<'a> {
 
 impl Server {
     /// Checks that the host displaces no live member, and that the cluster can admit it.
-    pub(super) async fn make_room(&self, config: &Config, host: &Applicant<'_>) -> Result<()> {
+    pub(super) async fn check_admission(&self, config: &Config, host: &Applicant<'_>) -> Result<()> {
         let Applicant { id, request, .. } = *host;
         let state = self.state();
         let name = config.name_of(id).unwrap_or(&request.name);
@@ -48,7 +48,7 @@ impl Server {
         let has_data = request.id.is_some();
 
         if is_taken && !is_same_host && !has_data {
-            self.wait_until_silent(id, name).await?;
+            self.wait_until_unreachable(id, name).await?;
             if let Some(address) = other_address.filter(|_| !request.replace) {
                 bail!(
                     "{name} is the member at {address}, which does not respond. If this host replaces it, add `--replace`. \
@@ -77,7 +77,7 @@ impl Server {
         }
     }
 
-    async fn wait_until_silent(&self, id: NodeId, name: &str) -> Result<()> {
+    async fn wait_until_unreachable(&self, id: NodeId, name: &str) -> Result<()> {
         let deadline = Time::now() + SILENCE_TIMEOUT;
         while self.transport.connected().contains(&id) || self.answers_heartbeats(name).await {
             ensure!(

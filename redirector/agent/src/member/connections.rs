@@ -73,7 +73,7 @@ fn role(id: NodeId, config: &Config, state: Option<&ClusterState>) -> PeerRole {
 ///
 /// # Errors
 /// The certificate cannot be used, or the agent's port. Or the process was asked to stop.
-pub(crate) async fn wait_for_place(config: &Config) -> Result<()> {
+pub(crate) async fn wait_for_member_address(config: &Config) -> Result<()> {
     let missing = async || anyhow::Ok(host_addresses::check_member(config, &netlink::interfaces().await?).err());
     let Some(problem) = missing().await?.filter(|_| config.voters().count() > 1) else { return Ok(()) };
     let Some(identity) = Identity::load(&config.cluster)? else { return Ok(()) };

@@ -52,14 +52,14 @@ pub(crate) struct Liveness {
 /// How a peer became unreachable, by the monotonic clock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ContactLoss {
-    pub(crate) heard_at_ms: u64,
+    pub(crate) last_heartbeat_ms: u64,
     pub(crate) suspected_at_ms: u64,
 }
 
 impl ContactLoss {
     /// Returns the time from the last heartbeat to the suspicion.
     pub(crate) fn detect_ms(self) -> u64 {
-        self.suspected_at_ms.saturating_sub(self.heard_at_ms)
+        self.suspected_at_ms.saturating_sub(self.last_heartbeat_ms)
     }
 }
 
@@ -186,7 +186,7 @@ impl Liveness {
     }
 
     /// Returns whether a heartbeat from this time is still valid.
-    pub(crate) fn hears(&self, at: u64) -> bool {
+    pub(crate) fn is_heartbeat_fresh(&self, at: u64) -> bool {
         Time::from_nanos(at).elapsed() <= self.controller.timeout()
     }
 
@@ -202,7 +202,7 @@ impl Liveness {
         // The timer does not suspect a peer that becomes unreachable while it syncs. Its latch is older then.
         let suspected_at = Some(self.maps.latch(node).at.load()).filter(|at| *at >= heard_at).unwrap_or_else(now);
         let heard_at = if heard_at == 0 { suspected_at } else { heard_at };
-        ContactLoss { heard_at_ms: heard_at / 1_000_000, suspected_at_ms: suspected_at / 1_000_000 }
+        ContactLoss { last_heartbeat_ms: heard_at / 1_000_000, suspected_at_ms: suspected_at / 1_000_000 }
     }
 
     /// Returns the alive peers and their incarnations.
@@ -227,7 +227,7 @@ impl Liveness {
     }
 
     /// Records whether an interface has a carrier.
-    pub(crate) fn carrier(&mut self, interface: u8, carrier: bool) {
+    pub(crate) fn set_carrier(&mut self, interface: u8, carrier: bool) {
         self.paths.carrier(interface, carrier);
         self.controller.carrier(&self.maps, interface, carrier);
     }

@@ -332,7 +332,7 @@ impl Cluster {
 
     /// Asks the other nodes regularly which version they use.
     pub(super) fn update_peer_versions(&mut self, config: &Config, event_log: &EventLog) {
-        self.peer_versions.take_responses(event_log);
+        self.peer_versions.poll_responses(event_log);
         if self.peer_versions.is_due()
             && let Some(peers) = self.config_peers(config)
         {
@@ -407,19 +407,19 @@ impl Cluster {
 
     /// Writes changes to the event log. `all` includes counters that need no check in each tick.
     pub(super) fn log_events(&mut self, events: &mut EventRecorder, all: bool) {
-        events.paused_rounds(self.liveness.maps.timer_state().frozen.load());
+        events.observe_paused_rounds(self.liveness.maps.timer_state().frozen.load());
         if let Some(consensus) = &mut self.consensus {
             consensus.events().iter().for_each(|event| events.consensus_event(event));
             if all {
                 events.consensus(&consensus.overview());
                 events.transport(&consensus.transport());
                 if let Some(groups) = &consensus.groups {
-                    events.group_repairs(groups.own_repairs());
+                    events.observe_group_repairs(groups.own_repairs());
                 }
             }
         }
         if all && let Some(received) = self.messaging.as_ref().and_then(PeerMessaging::received_flows) {
-            events.received_flows(&received);
+            events.observe_received_flows(&received);
         }
     }
 

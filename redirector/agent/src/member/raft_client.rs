@@ -193,7 +193,7 @@ impl ConsensusClient {
 
     /// Resets the reconciler if the log or its end was lost, since the versions before the loss mean nothing. Returns
     /// whether the log lacks the running configuration.
-    pub(crate) fn notice_loss(&mut self) -> bool {
+    pub(crate) fn handle_log_loss(&mut self) -> bool {
         let overview = self.handle.overview();
         let ConsensusOverview { status, counters, .. } = &*overview.borrow();
         let is_alone = self.transport.as_ref().is_none_or(|transport| !transport.has_peers());

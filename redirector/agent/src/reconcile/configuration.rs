@@ -37,8 +37,8 @@ pub(crate) enum Finished {
     Saved(io::Result<()>),
     /// A committed configuration is ready for the maps.
     Committed(Box<Prepared>),
-    /// The configuration to which this node returns alone is ready for the maps.
-    Returned(Box<Prepared>),
+    /// The configuration to which this node reverts by itself is ready for the maps.
+    Reverted(Box<Prepared>),
 }
 
 /// A configuration after the slow steps.
@@ -81,7 +81,7 @@ impl Agent {
         let event_log = self.events.event_log.clone();
         // A large text takes a second to parse.
         tokio::task::spawn_blocking(move || {
-            if let Some(hidden) = hidden_changes(&text, &next) {
+            if let Some(hidden) = changes_missing_from_text(&text, &next) {
                 let what = format!("version {version} differs from the text that `get config` shows: {hidden}");
                 tracing::error!("{what}");
                 event_log.note(Kind::InvalidInput, None, what);
@@ -142,7 +142,7 @@ impl Agent {
             (self.config.changes_to(&next), format!("version {version} is applied"))
         };
         self.compare_with_text(&next, &saved);
-        self.make_running(next, desired, saved, refreshed).await?;
+        self.activate_config(next, desired, saved, refreshed).await?;
         tracing::info!(%version, changes = changes.len(), "committed configuration applied");
         let message = format!("{cause}: {}", summary(&changes));
         self.events.event_log.note(Kind::Change, None, message);
@@ -159,21 +159,21 @@ impl Agent {
             consensus.reconciler.add_committed(state, &self.data_plane.desired, &mut desired);
         }
         let hops = next_hops::added(&self.data_plane.desired.neighbours, &desired.neighbours);
-        let refreshed = next_hops::keep(hops.iter()).await;
-        self.make_running(self.config.configured.clone(), desired, self.config.saved.clone(), refreshed).await
+        let refreshed = next_hops::add_managed(hops.iter()).await;
+        self.activate_config(self.config.configured.clone(), desired, self.config.saved.clone(), refreshed).await
     }
 
     /// Starts to apply an earlier configuration on this node alone.
-    pub(crate) async fn begin_return(&mut self, next: Config, saved: SavedConfig) -> Result<(), ApplyError> {
-        self.prepare(Some(next), saved, Finished::Returned).await
+    pub(crate) async fn begin_local_revert(&mut self, next: Config, saved: SavedConfig) -> Result<(), ApplyError> {
+        self.prepare(Some(next), saved, Finished::Reverted).await
     }
 
-    async fn finish_return(&mut self, prepared: Prepared) -> Result<(), ApplyError> {
+    async fn finish_local_revert(&mut self, prepared: Prepared) -> Result<(), ApplyError> {
         let Prepared { saved, compiled, result } = prepared;
         let (refreshed, Some(compiled)) = (result?, compiled) else { return Ok(()) };
         let (next, mut desired) = self.current_tables(compiled, &saved).await?;
         desired.slots.clone_from(&self.data_plane.desired.slots);
-        self.make_running(next, desired, saved, refreshed).await?;
+        self.activate_config(next, desired, saved, refreshed).await?;
         self.parts.mark(Part::Checks);
         self.parts.mark(Part::Vips);
         let message = "isolated by an unconfirmed version: this node uses the one before it";
@@ -266,8 +266,8 @@ impl Agent {
                 self.is_unsaved = result.is_err();
             }
             Ok(Finished::Committed(prepared)) => self.prepared = Some(prepared),
-            Ok(Finished::Returned(prepared)) => {
-                if let Err(error) = self.finish_return(*prepared).await {
+            Ok(Finished::Reverted(prepared)) => {
+                if let Err(error) = self.finish_local_revert(*prepared).await {
                     tracing::error!("cannot apply the previous version: {}", with_causes(&error));
                 }
             }
@@ -291,8 +291,8 @@ impl Agent {
         desired.slots.clone_from(&self.data_plane.desired.slots);
         desired.committed_entries = Some(BTreeMap::new());
         let hops = next_hops::added(&self.data_plane.desired.neighbours, &desired.neighbours);
-        let refreshed = next_hops::keep(hops.iter()).await;
-        self.make_running(self.config.configured.clone(), desired, self.config.saved.clone(), refreshed).await?;
+        let refreshed = next_hops::add_managed(hops.iter()).await;
+        self.activate_config(self.config.configured.clone(), desired, self.config.saved.clone(), refreshed).await?;
         if self.data_plane.attach_new_interfaces(&self.events.event_log).await? {
             // Their carriers were reported before the tables had their indices.
             self.read_interfaces().await;
@@ -303,7 +303,7 @@ impl Agent {
 
     /// Writes a saved configuration to the maps. [`Part::Checks`] must follow. `refreshed` are its new next hops that the
     /// kernel does not keep resolved.
-    async fn make_running(
+    async fn activate_config(
         &mut self,
         next: Config,
         mut desired: DesiredTables,
@@ -325,7 +325,7 @@ impl Agent {
 }
 
 /// Describes what a configuration has that its text does not say.
-fn hidden_changes(text: &str, config: &Config) -> Option<String> {
+fn changes_missing_from_text(text: &str, config: &Config) -> Option<String> {
     let Ok(mut shown) = redirector_config::merge("the text", text, config) else {
         return Some("the text is invalid".to_owned());
     };
@@ -345,7 +345,7 @@ mod tests {
         let vip = "[[vip]]\naddress = '192.0.2.1'\n";
         let text = format!("[[interface]]\nname = 'eth0'\n{vip}advertise = 'arp'");
         let config = redirector_config::parse("node.toml", &text).unwrap();
-        assert_eq!(hidden_changes(vip, &config), None);
-        assert!(hidden_changes("# nothing", &config).unwrap().contains("192.0.2.1"));
+        assert_eq!(changes_missing_from_text(vip, &config), None);
+        assert!(changes_missing_from_text("# nothing", &config).unwrap().contains("192.0.2.1"));
     }
 }

@@ -20,7 +20,7 @@ pub(crate) struct HostRepair {
 
 impl HostRepair {
     /// Makes a repair due. It waits for the next tick, so a fight with a network manager cannot occupy the agent.
-    pub(crate) fn hurry(&mut self) {
+    pub(crate) fn schedule_now(&mut self) {
         self.due = Time::ZERO;
     }
 
@@ -36,7 +36,7 @@ impl HostRepair {
         if !was_failing && let Err(error) = result {
             tracing::error!("cannot restore the VIPs of this host, will retry: {}", with_causes(&error));
         }
-        node.data_plane.keep_local_clients().await;
+        node.data_plane.restore_local_clients().await;
         if let Some(vips) = &mut node.vips {
             vips.restore().await;
         }

@@ -203,7 +203,7 @@ impl DataPlane {
         tables::adopt(committed, &mut desired, maps.slots()?, &mut maps.liveness)?;
         tables::adopt_overlay(&mut desired, present, Time::now());
         let refreshed_by_agent = next_hops::resolve(&next_hops::added(&BTreeMap::new(), &desired.neighbours)).await;
-        next_hops::learn(&mut maps, &desired, &BTreeMap::new()).await;
+        next_hops::write_new_macs(&mut maps, &desired, &BTreeMap::new()).await;
         let mut host_filter = FilterWatch::default();
         host_filter.keep(&directory, &desired.host_filter).await;
         host_setup::keep_arp_settings(&directory, &desired.arp_interfaces)?;
@@ -240,7 +240,7 @@ impl DataPlane {
             _lock: lock,
         };
         data_plane.keep_vlan_tags().await;
-        data_plane.keep_local_clients().await;
+        data_plane.restore_local_clients().await;
         Ok(data_plane)
     }
 
@@ -323,7 +323,7 @@ impl DataPlane {
         refreshed_by_agent: Vec<NextHop>,
     ) -> Result<(), ApplyError> {
         self.routes.mtus.lower_peers(&mut desired);
-        next_hops::learn(&mut self.maps, &desired, &self.desired.neighbours).await;
+        next_hops::write_new_macs(&mut self.maps, &desired, &self.desired.neighbours).await;
         let is_used: HashSet<&NextHop> = desired.neighbours.values().collect();
         self.refreshed_by_agent.retain(|hop| is_used.contains(hop));
         self.refreshed_by_agent.extend(refreshed_by_agent);
@@ -393,7 +393,7 @@ impl DataPlane {
     }
 
     /// Adds what the host lacks of the setup for its own clients.
-    pub(super) async fn keep_local_clients(&mut self) {
+    pub(super) async fn restore_local_clients(&mut self) {
         self.local_clients.keep(&self.directory, self.desired.local_clients.as_ref()).await;
     }
 
@@ -449,7 +449,7 @@ impl DataPlane {
     }
 
     /// Records that the kernel may have deleted its entries of next hops. [`Self::read_next_hops`] adds them again.
-    pub(crate) fn distrust_next_hops(&mut self) {
+    pub(crate) fn mark_next_hops_stale(&mut self) {
         self.may_lack_next_hops = true;
     }
 
@@ -465,7 +465,7 @@ impl DataPlane {
     /// Copies the next hops' MAC addresses from the kernel's neighbour table.
     pub(crate) async fn read_next_hops(&mut self) {
         if std::mem::take(&mut self.may_lack_next_hops) {
-            self.refreshed_by_agent = next_hops::keep(self.desired.neighbours.values()).await;
+            self.refreshed_by_agent = next_hops::add_managed(self.desired.neighbours.values()).await;
         }
         let time = Time::now();
         next_hops::read(&mut self.maps, &self.desired, &mut self.neighbours, time).await;
@@ -473,7 +473,7 @@ impl DataPlane {
 
     /// Handles a changed entry of the neighbour table.
     pub(crate) fn neighbour(&mut self, neighbour: &Neighbour) {
-        next_hops::take_over(&mut self.maps, &self.desired, neighbour);
+        next_hops::write_mac(&mut self.maps, &self.desired, neighbour);
         let index = neighbour.index;
         let address = neighbour.address;
         let time = Time::now();
@@ -560,10 +560,10 @@ impl DataPlane {
             // If the map cannot be read, the next check reads it.
             let Ok(selected) = self.maps.peer_egress.get(&u32::from(node.0), 0) else { continue };
             let name = self.desired.registry.name(kind::INTERFACE, selected as u32 + 1).unwrap_or("another interface");
-            events.peer_interface(node, name, selected == u64::from(first.interface));
+            events.observe_peer_interface(node, name, selected == u64::from(first.interface));
         }
         if all && let Ok(unknown) = self.maps.reasons.get(&(Reason::HeartbeatBadVersion as u32), 0) {
-            events.heartbeats(unknown.iter().sum());
+            events.observe_unknown_heartbeats(unknown.iter().sum());
         }
     }
 

@@ -21,7 +21,7 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Held while a task adds entries to the kernel's neighbour table and waits for them. Otherwise [`unreachable`] could delete an
 /// entry that a new configuration needs.
-static ASKING: Mutex<()> = Mutex::const_new(());
+static RESOLVING: Mutex<()> = Mutex::const_new(());
 
 /// Returns the next hops of `next` that `known` lacks, or has under another id.
 pub(super) fn added(known: &BTreeMap<u32, NextHop>, next: &BTreeMap<u32, NextHop>) -> Vec<NextHop> {
@@ -34,10 +34,10 @@ pub(super) async fn resolve(hops: &[NextHop]) -> Vec<NextHop> {
     if hops.is_empty() {
         return Vec::new();
     }
-    let _asking = ASKING.lock().await;
-    let by_agent = keep(hops.iter()).await;
+    let _resolving = RESOLVING.lock().await;
+    let unmanaged = add_managed(hops.iter()).await;
     wait_for_responses(hops.iter().map(|hop| (hop.interface, hop.address)).collect()).await;
-    by_agent
+    unmanaged
 }
 
 /// Waits until the kernel has resolved these hosts. Returns those that it has not resolved in time.
@@ -55,30 +55,30 @@ async fn wait_for_responses(mut hosts: BTreeSet<(u32, IpAddr)>) -> BTreeSet<(u32
 }
 
 /// Copies the MAC addresses of the next hops that are not in `known` to the maps, before XDP uses them.
-pub(super) async fn learn(maps: &mut Maps, desired: &DesiredTables, known: &BTreeMap<u32, NextHop>) {
+pub(super) async fn write_new_macs(maps: &mut Maps, desired: &DesiredTables, known: &BTreeMap<u32, NextHop>) {
     let new: BTreeMap<u32, &NextHop> =
         desired.neighbours.iter().filter(|(id, hop)| known.get(id) != Some(hop)).map(|(id, hop)| (*id, hop)).collect();
     if !new.is_empty() {
-        take_over_all(maps, &new, &kernel_table().await);
+        write_macs(maps, &new, &kernel_table().await);
     }
 }
 
 /// Asks the kernel to keep next hops resolved. Returns those that it does not keep.
-pub(crate) async fn keep(hops: impl Iterator<Item = &NextHop>) -> Vec<NextHop> {
-    let mut by_agent = Vec::new();
+pub(crate) async fn add_managed(hops: impl Iterator<Item = &NextHop>) -> Vec<NextHop> {
+    let mut unmanaged = Vec::new();
     for hop in hops {
         match netlink::keep_neighbour(hop.interface, hop.address).await {
-            Ok(Kept::NotKept) => by_agent.push(hop.clone()),
+            Ok(Kept::NotKept) => unmanaged.push(hop.clone()),
             Ok(_) => {}
             // The agent asks again when the interface is back.
             Err(netlink::Error::Rejected { source, .. }) if source.raw_os_error() == Some(libc::ENODEV) => {}
             Err(error) => {
                 tracing::warn!(next_hop = %hop.address, %error, "cannot add a managed neighbour, polling it instead");
-                by_agent.push(hop.clone());
+                unmanaged.push(hop.clone());
             }
         }
     }
-    by_agent
+    unmanaged
 }
 
 /// Returns those of these hosts, with the indices of their interfaces, that do not answer ARP or neighbour discovery.
@@ -86,20 +86,22 @@ pub(crate) async fn unreachable(hosts: BTreeSet<(u32, IpAddr)>) -> BTreeSet<(u32
     if hosts.is_empty() {
         return hosts;
     }
-    let _asking = ASKING.lock().await;
-    let place = |neighbour: &Neighbour| (neighbour.index, neighbour.address);
-    let kept: BTreeSet<_> = kernel_table().await.iter().filter(|neighbour| neighbour.managed).map(place).collect();
-    let mut asked = Vec::new();
+    let _resolving = RESOLVING.lock().await;
+    let key = |neighbour: &Neighbour| (neighbour.index, neighbour.address);
+    let already_managed: BTreeSet<_> =
+        kernel_table().await.iter().filter(|neighbour| neighbour.managed).map(key).collect();
+    let mut temporary = Vec::new();
     for &(interface, address) in &hosts {
         match netlink::keep_neighbour(interface, address).await {
             Ok(Kept::ByOperator) => {}
-            Ok(_) => asked.extend((!kept.contains(&(interface, address))).then_some((interface, address))),
+            Ok(_) if already_managed.contains(&(interface, address)) => {}
+            Ok(_) => temporary.push((interface, address)),
             Err(error) => tracing::debug!(%address, %error, "cannot start to resolve the next hop"),
         }
     }
     let hosts = wait_for_responses(hosts).await;
-    // The configuration may never be applied.
-    for (interface, address) in asked {
+    // The configuration may never be applied, and the kernel would resolve these hosts forever.
+    for (interface, address) in temporary {
         if let Err(error) = netlink::drop_neighbour(interface, address).await {
             tracing::debug!(%address, %error, "cannot delete this neighbour entry");
         }
@@ -130,7 +132,7 @@ pub(super) async fn release(before: &BTreeMap<u32, NextHop>, now: &BTreeMap<u32,
 /// Copies the MAC addresses of all next hops from the kernel's neighbour table.
 pub(crate) async fn read(maps: &mut Maps, desired: &DesiredTables, neighbours: &mut Neighbours, now: Time) {
     let all = kernel_table().await;
-    take_over_all(maps, &desired.neighbours.iter().map(|(id, hop)| (*id, hop)).collect(), &all);
+    write_macs(maps, &desired.neighbours.iter().map(|(id, hop)| (*id, hop)).collect(), &all);
     let hops = desired.neighbours.values().map(|hop| (hop.interface, hop.address));
     neighbours.read(hops, all.iter(), now);
 }
@@ -167,15 +169,15 @@ pub(super) fn is_permanent(maps: &Maps, desired: &DesiredTables, index: u32, add
 }
 
 /// Copies the MAC address of one neighbour entry to the maps.
-pub(super) fn take_over(maps: &mut Maps, desired: &DesiredTables, neighbour: &Neighbour) {
-    let fits = |hop: &NextHop| hop.interface == neighbour.index && hop.address == neighbour.address;
-    let hops = desired.neighbours.iter().filter(|(_, hop)| fits(hop)).map(|(id, hop)| (*id, hop)).collect();
-    take_over_all(maps, &hops, std::slice::from_ref(neighbour));
+pub(super) fn write_mac(maps: &mut Maps, desired: &DesiredTables, neighbour: &Neighbour) {
+    let is_match = |hop: &NextHop| hop.interface == neighbour.index && hop.address == neighbour.address;
+    let hops = desired.neighbours.iter().filter(|(_, hop)| is_match(hop)).map(|(id, hop)| (*id, hop)).collect();
+    write_macs(maps, &hops, std::slice::from_ref(neighbour));
 }
 
 /// Copies the MAC addresses of next hops from neighbour entries to the maps. An unresolved next hop
 /// keeps its last address, since path monitors decide whether a path is alive.
-fn take_over_all(maps: &mut Maps, hops: &BTreeMap<u32, &NextHop>, neighbours: &[Neighbour]) {
+fn write_macs(maps: &mut Maps, hops: &BTreeMap<u32, &NextHop>, neighbours: &[Neighbour]) {
     let usable = neighbours.iter().filter(|neighbour| neighbour.state.is_usable());
     let word = |neighbour: &Neighbour| {
         let flag = if neighbour.state == NeighbourState::Permanent { PERMANENT } else { 0 };

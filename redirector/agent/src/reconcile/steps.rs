@@ -33,19 +33,19 @@ impl Node for Agent {
 
     fn committed(&mut self) -> Option<Arc<ClusterState>> {
         self.quiet = None;
-        if self.cluster.consensus.as_mut().is_some_and(ConsensusClient::notice_loss) {
+        if self.cluster.consensus.as_mut().is_some_and(ConsensusClient::handle_log_loss) {
             self.config.propose_again();
         }
         let state = self.cluster.state();
         if state.is_none() {
-            self.use_names(self.config.running.names());
+            self.publish_node_names(self.config.running.names());
             self.form_cluster_of_one();
         }
         state
     }
 
     fn use_members(&mut self, state: &ClusterState) -> bool {
-        self.use_names(state.all_names());
+        self.publish_node_names(state.all_names());
         self.cluster.connect_members(&self.config.running);
         if state.heartbeat_keys == self.config.saved.heartbeat_keys {
             return false;
@@ -146,7 +146,7 @@ impl Node for Agent {
             let committed = self.cluster.followed().map(|state| &**state);
             vips.configure(&self.config.running, committed, self.host.links.as_ref()).await;
             if let Some(links) = &self.host.links {
-                vips.follow_interfaces(&self.data_plane.desired.host_interfaces, links);
+                vips.announce_on_changed_interfaces(&self.data_plane.desired.host_interfaces, links);
             }
         }
     }
@@ -161,17 +161,20 @@ impl Node for Agent {
     async fn update_vip_view(&mut self) {
         self.log_events(false);
         if let Some(vips) = &mut self.vips {
-            vips.follow_services(
+            vips.update_withdrawn_routes(
                 &self.config.running,
                 &self.backends.policy.summary().down_services,
                 &self.events.event_log,
             )
             .await;
             let reach = self.host.link_watch.reading().reach;
-            vips.follow_unserved(&self.config.running, self.backends.policy.is_paused(), reach).await;
+            vips.update_unserved(&self.config.running, self.backends.policy.is_paused(), reach).await;
         }
         let view = self.view();
-        let Some(handle) = self.vips.as_ref().filter(|vips| vips.is_news(&view)).map(vip::Vips::handle) else { return };
+        let Some(handle) = self.vips.as_ref().filter(|vips| vips.differs_from_view(&view)).map(vip::Vips::handle)
+        else {
+            return;
+        };
         self.notify_vip_thread(handle);
         if let Some(vips) = &mut self.vips {
             vips.view(view).await;
@@ -181,7 +184,7 @@ impl Node for Agent {
 
 impl Agent {
     /// Lets log lines and commands use these names of nodes.
-    fn use_names(&mut self, mut names: BTreeMap<NodeId, String>) {
+    fn publish_node_names(&mut self, mut names: BTreeMap<NodeId, String>) {
         let own = &self.config.running.node;
         names.entry(own.id).or_insert_with(|| own.name.clone());
         let DataPlane { maps, desired, .. } = &mut self.data_plane;

@@ -84,8 +84,8 @@ impl ForeignClaims {
     }
 
     /// Returns the VIPs for which a foreign host keeps answering, each with its MAC address.
-    pub(super) fn lasting(&self) -> Vec<(IpAddr, Mac)> {
-        let is_lasting = |(_, claim): &(&IpAddr, &Claim)| claim.last - claim.first >= DURATION_MIN;
-        self.0.lock().iter().filter(is_lasting).map(|(vip, claim)| (*vip, claim.mac)).collect()
+    pub(super) fn persistent(&self) -> Vec<(IpAddr, Mac)> {
+        let is_persistent = |(_, claim): &(&IpAddr, &Claim)| claim.last - claim.first >= DURATION_MIN;
+        self.0.lock().iter().filter(is_persistent).map(|(vip, claim)| (*vip, claim.mac)).collect()
     }
 }

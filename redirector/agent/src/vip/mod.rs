@@ -72,7 +72,7 @@ pub struct Vips {
     routed: BTreeSet<Prefix>,
     /// The routed VIPs that have no route, since their services are down.
     withdrawn: BTreeSet<Prefix>,
-    /// The VIPs that this node neither holds nor announces, see [`Self::follow_unserved`].
+    /// The VIPs that this node neither holds nor announces, see [`Self::update_unserved`].
     unserved: BTreeSet<Prefix>,
     view: ClusterLiveness,
     routing: Arc<Breaker>,
@@ -129,11 +129,11 @@ impl Vips {
 
     /// Returns the VIPs for which a host outside the cluster answers, each with its MAC address.
     pub(crate) fn foreign_hosts(&self) -> Vec<(IpAddr, Mac)> {
-        self.handle.claims.lasting()
+        self.handle.claims.persistent()
     }
 
     /// Returns whether a view differs from the last one.
-    pub(crate) fn is_news(&self, view: &ClusterLiveness) -> bool {
+    pub(crate) fn differs_from_view(&self, view: &ClusterLiveness) -> bool {
         self.view != *view
     }
 
@@ -146,7 +146,7 @@ impl Vips {
     }
 
     /// Withdraws the routes of VIPs that ask for it while their services are down, and restores the others.
-    pub(crate) async fn follow_services(
+    pub(crate) async fn update_withdrawn_routes(
         &mut self,
         config: &Config,
         down_services: &BTreeSet<String>,
@@ -167,7 +167,7 @@ impl Vips {
 
     /// Gives up the addresses that this node cannot serve even as the last one, and takes them again afterwards: VIPs that
     /// have only paused pools with `one_active`, and source addresses whose replies cannot reach the clients.
-    pub(crate) async fn follow_unserved(&mut self, config: &Config, is_paused: bool, reach: Reach) {
+    pub(crate) async fn update_unserved(&mut self, config: &Config, is_paused: bool, reach: Reach) {
         let mut unserved = if is_paused { paused::unserved(config) } else { BTreeSet::new() };
         let mut peers = config.members.iter().filter(|member| member.id != config.node.id);
         let is_isolated = config.members.len() > 1 && !peers.any(|peer| self.view.alive.is_alive(peer.id.0));
@@ -230,7 +230,7 @@ impl Vips {
 
     /// Announces this host's addresses and its VIPs again if an interface has another MAC address, or was created again.
     /// The maps must have `interfaces`.
-    pub(crate) fn follow_interfaces(&mut self, interfaces: &desired::Links, links: &Links) {
+    pub(crate) fn announce_on_changed_interfaces(&mut self, interfaces: &desired::Links, links: &Links) {
         if self.own_addresses.update(interfaces, &links.without_carrier) {
             self.handle.reopen_interfaces();
         }

@@ -205,7 +205,7 @@ pub(super) fn start(
     let (sender, inputs) = unbounded_channel();
     let mut vip_thread = VipThread::new(settings, maps, event_log, changes)?;
     let actions = vip_thread.floating.configure(floating, Time::now());
-    vip_thread.act(actions);
+    vip_thread.execute(actions);
     let woken = wake.clone();
     let claims = vip_thread.claims.clone();
     let thread = worker::spawn("vip", move || vip_thread.run(inputs, &woken))?;
@@ -278,7 +278,7 @@ impl VipThread {
         loop {
             let is_in_drill = self.maps.liveness.local_status().is_in_drill(Time::now().as_nanos());
             if std::mem::replace(&mut self.is_in_drill, is_in_drill) != is_in_drill {
-                self.follow_view(Time::now());
+                self.apply_view(Time::now());
             }
             loop {
                 let now = Time::now();
@@ -286,18 +286,18 @@ impl VipThread {
                     Ok(Input::View(view)) => {
                         if self.view.replace(view).is_none() {
                             // The agent has started. This ends the longer time that its floating VIPs have for that.
-                            self.hold_again();
+                            self.rewrite_held_vips();
                         }
-                        self.follow_view(now);
+                        self.apply_view(now);
                     }
                     Ok(Input::Settings(settings, floating)) => self.change(settings, floating, now),
                     Ok(Input::Unserved(vips)) => {
                         self.unserved = vips;
-                        self.follow_plan(now);
+                        self.apply_plan(now);
                     }
                     Ok(Input::ReopenInterfaces) => {
                         self.open_segments();
-                        self.hold_again().into_iter().for_each(|vip| self.announcements.start(vip, now));
+                        self.rewrite_held_vips().into_iter().for_each(|vip| self.announcements.start(vip, now));
                     }
                     Ok(Input::RestoreHost) => self.floating.set_up_host(now),
                     Err(TryRecvError::Empty) => break,
@@ -305,23 +305,23 @@ impl VipThread {
                 }
             }
             // This thread may stall. A reply that it has not read yet must not count as missing.
-            let listened_at = Time::now();
-            self.listen();
-            if self.floating.due().is_some_and(|due| due <= listened_at) {
-                self.follow_evictions();
+            let claims_read_at = Time::now();
+            self.read_claims();
+            if self.floating.due().is_some_and(|due| due <= claims_read_at) {
+                self.release_evicted();
             }
-            let actions = self.floating.handle_time(listened_at);
-            self.act(actions);
+            let actions = self.floating.handle_time(claims_read_at);
+            self.execute(actions);
             let actions = self.machine.handle_time(Time::now());
-            self.act(actions);
+            self.execute(actions);
             self.watch_holders();
-            self.act(self.claims.take_probes(Time::now()).into_iter().map(VipAction::Probe).collect());
+            self.execute(self.claims.take_probes(Time::now()).into_iter().map(VipAction::Probe).collect());
             self.announce();
             self.sleep(wake);
         }
     }
 
-    fn follow_view(&mut self, now: Time) {
+    fn apply_view(&mut self, now: Time) {
         let Some(mut view) = self.view.clone() else { return };
         // A node in a drill hears no peer. It would take all VIPs, and claim them at the end of the drill.
         if self.is_in_drill {
@@ -330,14 +330,14 @@ impl VipThread {
         self.announcements.repetitions = self.settings.repetitions(Some(&view));
         self.floating.handle_view(&view, now);
         let actions = self.machine.handle_view(view, now);
-        self.act(actions);
+        self.execute(actions);
     }
 
-    fn follow_plan(&mut self, now: Time) {
+    fn apply_plan(&mut self, now: Time) {
         let mut plan = self.settings.plan.clone();
         plan.retain(|vip, _| !self.unserved.contains(vip));
         let actions = self.machine.handle_plan(&plan, now);
-        self.act(actions);
+        self.execute(actions);
     }
 
     fn change(&mut self, settings: VipSettings, floating: FloatingSettings, now: Time) {
@@ -348,31 +348,31 @@ impl VipThread {
             self.open_segments();
         }
         let actions = self.floating.configure(floating, now);
-        self.act(actions);
+        self.execute(actions);
         if !has_changed {
             return;
         }
-        self.follow_plan(now);
+        self.apply_plan(now);
         // A VIP may have moved to another interface, or from the plan to a floating group.
-        self.hold_again();
+        self.rewrite_held_vips();
     }
 
-    fn follow_evictions(&mut self) {
-        let actions = self.floating.follow_evictions(|vip| held_vips::is_evicted(&self.maps, vip), Time::now());
-        self.act(actions);
+    fn release_evicted(&mut self) {
+        let actions = self.floating.release_evicted(|vip| held_vips::is_evicted(&self.maps, vip), Time::now());
+        self.execute(actions);
     }
 
     /// Writes the interfaces of all held VIPs to the maps, and returns these VIPs.
-    fn hold_again(&mut self) -> Vec<IpAddr> {
+    fn rewrite_held_vips(&mut self) -> Vec<IpAddr> {
         // A peer may hold an evicted VIP by now.
-        self.follow_evictions();
+        self.release_evicted();
         let planned = self.machine.states().filter(|(_, state)| state.holds()).map(|(vip, _)| vip);
         let held: Vec<IpAddr> = planned.chain(self.floating.held().iter().copied()).collect();
         held.iter().for_each(|vip| self.apply("hold", *vip, Self::hold));
         held
     }
 
-    fn act(&mut self, actions: Vec<VipAction>) {
+    fn execute(&mut self, actions: Vec<VipAction>) {
         for action in actions {
             match action {
                 VipAction::Hold(vip) => {
@@ -405,8 +405,8 @@ impl VipThread {
         let _ = self.changes.send(change);
     }
 
-    fn apply(&mut self, what: &str, vip: IpAddr, act: fn(&mut Self, IpAddr) -> Result<(), MapsError>) {
-        if let Err(error) = act(self, vip) {
+    fn apply(&mut self, what: &str, vip: IpAddr, write: fn(&mut Self, IpAddr) -> Result<(), MapsError>) {
+        if let Err(error) = write(self, vip) {
             tracing::error!("cannot {what} VIP {vip}: {}", with_causes(&error));
         }
     }
@@ -429,7 +429,7 @@ impl VipThread {
         }
     }
 
-    fn listen(&mut self) {
+    fn read_claims(&mut self) {
         let mut claimed = BTreeSet::new();
         for (name, segment) in &self.segments {
             for (vip, mac) in segment.claims() {
@@ -452,7 +452,7 @@ impl VipThread {
             } else {
                 self.machine.handle_response(vip, Time::now())
             };
-            self.act(actions);
+            self.execute(actions);
         }
     }
 
@@ -468,11 +468,11 @@ impl VipThread {
             watched.retain(|vip| vip.is_ipv4() || !self.settings.sources.contains_key(vip));
         }
         let round = self.watch.run_round(&watched, now);
-        self.act(round.probes.into_iter().map(VipAction::Probe).collect());
+        self.execute(round.probes.into_iter().map(VipAction::Probe).collect());
         for vip in round.unreachable {
             tracing::warn!(%vip, "holder is alive but does not answer for the VIP: check the interface on both nodes");
             let actions = self.machine.handle_unreachable_vip(vip, now);
-            self.act(actions);
+            self.execute(actions);
         }
     }
 
@@ -484,10 +484,10 @@ impl VipThread {
 
     /// Does something on the segment of a VIP. After an error, the segment's sockets are opened again. A node in a
     /// drill does nothing.
-    fn on_segment(&mut self, what: &str, vip: IpAddr, act: impl FnOnce(&mut Segment) -> io::Result<()>) {
+    fn on_segment(&mut self, what: &str, vip: IpAddr, action: impl FnOnce(&mut Segment) -> io::Result<()>) {
         let Some(name) = self.settings.interfaces.get(&vip).filter(|_| !self.is_in_drill).cloned() else { return };
         let result = if self.segments.contains_key(&name) { Ok(()) } else { self.open_segment(&name) };
-        let Err(error) = result.and_then(|()| self.segments.get_mut(&name).map_or(Ok(()), act)) else {
+        let Err(error) = result.and_then(|()| self.segments.get_mut(&name).map_or(Ok(()), action)) else {
             self.failing.remove(&name);
             return;
         };

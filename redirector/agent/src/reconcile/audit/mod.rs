@@ -112,7 +112,7 @@ impl AuditLoop {
         for &(node, interface) in liveness.controller.links() {
             let heard = maps.link_rx(node, interface);
             let at = heard.at.load();
-            if liveness.hears(at) && latest.get(&node).is_none_or(|known| *known < at) {
+            if liveness.is_heartbeat_fresh(at) && latest.get(&node).is_none_or(|known| *known < at) {
                 latest.insert(node, at);
                 peers.insert(node, TableDigests::of(heard));
             }

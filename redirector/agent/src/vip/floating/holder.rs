@@ -73,7 +73,7 @@ impl FloatingHolder {
             self.groups.insert(first, (local, machine));
         }
         if let Some(moves) = settings.moves {
-            self.follow_moves(moves, now);
+            self.apply_moves(moves, now);
         }
         if had_none && self.groups.is_empty() {
             return Vec::new();
@@ -85,7 +85,7 @@ impl FloatingHolder {
     }
 
     /// Acts on new moves. Those in the first committed state that this agent sees are old.
-    fn follow_moves(&mut self, moves: BTreeMap<IpAddr, VipMove>, now: Time) {
+    fn apply_moves(&mut self, moves: BTreeMap<IpAddr, VipMove>, now: Time) {
         for (vip, new) in &moves {
             // Without known moves, the agent has just started, and would repeat a move that is long over.
             if self.moves.as_ref().is_some_and(|known| known.get(vip) != Some(new))
@@ -122,11 +122,7 @@ impl FloatingHolder {
     }
 
     /// Releases the groups with a VIP that XDP has given up while the agent was inactive.
-    pub(in crate::vip) fn follow_evictions(
-        &mut self,
-        is_evicted: impl Fn(IpAddr) -> bool,
-        now: Time,
-    ) -> Vec<VipAction> {
+    pub(in crate::vip) fn release_evicted(&mut self, is_evicted: impl Fn(IpAddr) -> bool, now: Time) -> Vec<VipAction> {
         for (first, (local, machine)) in &mut self.groups {
             if machine.is_held() && local.group.vips.iter().copied().any(&is_evicted) {
                 tracing::warn!(vip = %first, "XDP released the floating VIP to a peer while the agent was inactive");
