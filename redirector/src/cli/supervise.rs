@@ -162,16 +162,16 @@ impl Supervise {
                 bail!("{flag} {timeout:?} is less than 100ms: a busy host is slower than that");
             }
         }
-        let sign = LivenessCheck::of(self.timeout, self.probe.as_deref())?;
+        let liveness = LivenessCheck::of(self.timeout, self.probe.as_deref())?;
         runtime()?.block_on(async {
             match &self.standby.group {
-                Some(group) => self.run_in_group(group, sign).await,
-                None => self.run_alone(&self.name()?, sign).await,
+                Some(group) => self.run_in_group(group, liveness).await,
+                None => self.run_alone(&self.name()?, liveness).await,
             }
         })
     }
 
-    async fn run_alone(&self, name: &str, sign: LivenessCheck) -> Result<()> {
+    async fn run_alone(&self, name: &str, liveness: LivenessCheck) -> Result<()> {
         let signals = ProcessSignals::listen()?;
         let (target, run_dir) = match self.health_listen {
             Some(at) => (SupervisedTarget::backend(at).await?, PathBuf::from(RUN_DIR)),
@@ -187,12 +187,12 @@ impl Supervise {
         let directory = directory.with_context(|| format!("cannot create sockets at {}", run_dir.display()))?;
 
         let sockets = ["sock", "lines"].map(|kind| directory.join(format!("supervisor-{name}.{kind}")));
-        let application = Application::alone(self.program(sockets, &sign)?, Box::new(sign))?;
+        let application = Application::alone(self.program(sockets, &liveness)?, Box::new(liveness))?;
         alone::run(name, application, target, self.failures, signals).await;
         Ok(())
     }
 
-    async fn run_in_group(&self, name: &str, sign: LivenessCheck) -> Result<()> {
+    async fn run_in_group(&self, name: &str, liveness: LivenessCheck) -> Result<()> {
         let config = self.node.config()?;
         let options = &self.standby;
         ensure!(
@@ -208,17 +208,17 @@ impl Supervise {
             group: name.to_owned(),
             node: config.node.id,
             agents: group::agents(&config),
-            program: self.program(["notify", "keepalive"].map(|name| directory.join(name)), &sign)?,
+            program: self.program(["notify", "keepalive"].map(|name| directory.join(name)), &liveness)?,
             fence: options.fence.clone(),
             has_checkpoints: options.checkpoints,
             directory: options.directory.clone(),
             storage: options.storage.clone().unwrap_or_else(|| config.node.data_dir.join("groups").join(name)),
             socket: directory.join("api"),
         };
-        Ok(redirector_standby::run(settings, group::credentials(&config.cluster)?, Box::new(sign)).await?)
+        Ok(redirector_standby::run(settings, group::credentials(&config.cluster)?, Box::new(liveness)).await?)
     }
 
-    fn program(&self, [notify_socket, keepalive_socket]: [PathBuf; 2], sign: &LivenessCheck) -> Result<Program> {
+    fn program(&self, [notify_socket, keepalive_socket]: [PathBuf; 2], liveness: &LivenessCheck) -> Result<Program> {
         let mode = match (self.standby.promote.clone(), self.standby.demote.clone()) {
             (Some(promote), Some(demote)) => StandbyMode::Hooks { promote, demote },
             _ if self.standby.hot => StandbyMode::Events,
@@ -232,7 +232,7 @@ impl Supervise {
             notify_socket,
             keepalive_socket,
             kill_signal: self.kill_signal,
-            start_timeout: self.timeout_start.unwrap_or(START_TIMEOUT.max(sign.timeout())),
+            start_timeout: self.timeout_start.unwrap_or(START_TIMEOUT.max(liveness.timeout())),
             stop_timeout: self.timeout_stop,
         })
     }

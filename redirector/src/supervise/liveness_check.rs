@@ -29,13 +29,13 @@ pub(crate) struct RunningProbe {
     /// The probe ends when this is dropped.
     _prober: Prober,
     results: Arc<ProbeResults>,
-    /// Number of successes at the last look.
+    /// Number of successes at the last poll.
     succeeded: u64,
     timeout: Duration,
 }
 
 impl LivenessCheck {
-    /// Chooses the sign by `--timeout` and `--probe`, and starts the probe.
+    /// Chooses the check by `--timeout` and `--probe`, and starts the probe.
     pub(crate) fn of(timeout: Option<Duration>, probe: Option<&ProbeConfig>) -> Result<Self> {
         let Some(probe) = probe else { return Ok(timeout.map_or(Self::Running, Self::Keepalives)) };
         // Jitter makes an interval up to half as long again.
@@ -68,7 +68,7 @@ impl redirector_standby::LivenessCheck for LivenessCheck {
         matches!(self, Self::Keepalives(_))
     }
 
-    fn is_seen(&mut self, has_keepalive: bool) -> bool {
+    fn has_passed(&mut self, has_keepalive: bool) -> bool {
         match self {
             Self::Running => true,
             Self::Keepalives(_) => has_keepalive,

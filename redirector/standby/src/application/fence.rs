@@ -1,4 +1,4 @@
-//! The fence hook: a command that stops hosts which have lost the lease without a word, before the next promotion.
+//! The fence hook: before a promotion, it stops hosts that have lost the lease without releasing it.
 
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use super::program::TOKEN_VARIABLE;
 const NODES_VARIABLE: &str = "REDIRECTOR_FENCE";
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(crate) struct Fence {
@@ -20,7 +20,7 @@ pub(crate) struct Fence {
     /// The running hook, its fencing token, and its start.
     running: Option<(Child, Token, Time)>,
     /// The last token for which it has succeeded.
-    done: Token,
+    fenced_token: Token,
     /// Why it has failed, and when.
     failure: Option<(String, Time)>,
 }
@@ -34,13 +34,13 @@ impl Fence {
         self.script.is_some()
     }
 
-    /// Returns whether these nodes are fenced for a fencing token. Runs the hook again and again until they are.
+    /// Returns whether these nodes are fenced for a fencing token. Runs the hook repeatedly until they are.
     pub(crate) fn is_done(&mut self, token: Token, nodes: &[&str], now: Time) -> bool {
-        self.look(now);
-        let Some(script) = self.script.as_ref().filter(|_| !nodes.is_empty() && self.done != token) else {
+        self.reap(now);
+        let Some(script) = self.script.as_ref().filter(|_| !nodes.is_empty() && self.fenced_token != token) else {
             return true;
         };
-        if self.running.is_none() && self.failure.as_ref().is_none_or(|(_, at)| now - *at >= PAUSE) {
+        if self.running.is_none() && self.failure.as_ref().is_none_or(|(_, at)| now - *at >= RETRY_INTERVAL) {
             let mut shell = Command::new("sh");
             shell.args(["-c", script]).stdin(Stdio::null());
             match shell.env(NODES_VARIABLE, nodes.join(" ")).env(TOKEN_VARIABLE, token.0.to_string()).spawn() {
@@ -53,14 +53,17 @@ impl Fence {
 
     /// Returns why the hook has just failed.
     pub(crate) fn failure(&self, now: Time) -> Option<&String> {
-        self.failure.as_ref().filter(|(_, at)| self.running.is_some() || now - *at < 2 * PAUSE).map(|(why, _)| why)
+        self.failure
+            .as_ref()
+            .filter(|(_, at)| self.running.is_some() || now - *at < 2 * RETRY_INTERVAL)
+            .map(|(why, _)| why)
     }
 
-    /// Takes the result of a hook that has ended.
-    pub(crate) fn look(&mut self, now: Time) {
+    /// Collects the exit status of the hook, and kills a hook that has timed out.
+    pub(crate) fn reap(&mut self, now: Time) {
         let Some((child, token, started_at)) = &mut self.running else { return };
         match child.try_wait() {
-            Ok(Some(status)) if status.success() => (self.done, self.failure) = (*token, None),
+            Ok(Some(status)) if status.success() => (self.fenced_token, self.failure) = (*token, None),
             Ok(Some(status)) => self.failure = Some((format!("the hook --fence has failed ({status})"), now)),
             Ok(None) | Err(_) => {
                 if now - *started_at >= TIMEOUT {

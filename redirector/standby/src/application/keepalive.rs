@@ -11,15 +11,15 @@ use std::os::unix::net::{UnixDatagram, UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
 /// Maximum number of datagrams read at a time. The rest is read the next time.
-const DATAGRAMS: usize = 1024;
+const DATAGRAMS_MAX: usize = 1024;
 
-const CONNECTIONS: usize = 16;
+const CONNECTIONS_MAX: usize = 16;
 
 /// Maximum length of a line in bytes. A longer one closes its connection.
-const LINE: usize = 512;
+const LINE_BYTES_MAX: usize = 512;
 
 /// Maximum number of bytes read from a connection at a time.
-const BYTES: usize = 4096;
+const READ_BYTES_MAX: usize = 4096;
 
 /// The path of a socket. Dropping it removes the file.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ pub(crate) struct KeepaliveListener {
     datagrams: (UnixDatagram, SocketFile),
     connections: (UnixListener, SocketFile),
     /// Open connections. The one that was idle longest comes first.
-    talkers: Vec<KeepaliveConnection>,
+    clients: Vec<KeepaliveConnection>,
 }
 
 /// A connection that sends lines.
@@ -46,16 +46,18 @@ pub(crate) struct KeepaliveListener {
 struct KeepaliveConnection {
     stream: UnixStream,
     /// Length of the incomplete line, in bytes.
-    part: usize,
+    partial_len: usize,
 }
 
 /// The result of reading from a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ReadResult {
-    Nothing,
-    Something,
-    /// Close the connection. `true`: it sent a line before.
-    Last(bool),
+    /// No complete line has arrived.
+    Idle,
+    /// At least one complete line has arrived.
+    Keepalive,
+    /// The connection must be closed. A line that arrived before still counts.
+    Closed { has_keepalive: bool },
 }
 
 impl KeepaliveListener {
@@ -64,55 +66,56 @@ impl KeepaliveListener {
     /// # Errors
     /// Another supervisor listens there, or a socket cannot be created; the error names its path.
     pub(crate) fn listen(datagrams: &Path, lines: &Path) -> io::Result<Self> {
-        let at = |path: &Path, error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
+        let with_path =
+            |path: &Path, error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
         // The other supervisor would miss all keepalives, kill its healthy application, and drain the node.
         if UnixDatagram::unbound()?.connect(datagrams).is_ok() {
             let why = "another supervisor of this name runs: stop it, or choose another --name";
-            return Err(at(datagrams, io::Error::new(ErrorKind::AddrInUse, why)));
+            return Err(with_path(datagrams, io::Error::new(ErrorKind::AddrInUse, why)));
         }
         for path in [datagrams, lines] {
             match fs::remove_file(path) {
-                Err(error) if error.kind() != ErrorKind::NotFound => return Err(at(path, error)),
+                Err(error) if error.kind() != ErrorKind::NotFound => return Err(with_path(path, error)),
                 _ => {}
             }
         }
-        let socket = UnixDatagram::bind(datagrams).map_err(|error| at(datagrams, error))?;
+        let socket = UnixDatagram::bind(datagrams).map_err(|error| with_path(datagrams, error))?;
         let datagrams = (socket, SocketFile(datagrams.to_owned()));
-        let listener = UnixListener::bind(lines).map_err(|error| at(lines, error))?;
+        let listener = UnixListener::bind(lines).map_err(|error| with_path(lines, error))?;
         let connections = (listener, SocketFile(lines.to_owned()));
         datagrams.0.set_nonblocking(true)?;
         connections.0.set_nonblocking(true)?;
-        Ok(Self { datagrams, connections, talkers: Vec::new() })
+        Ok(Self { datagrams, connections, clients: Vec::new() })
     }
 
     /// Returns whether a keepalive arrived since the last call. Never blocks.
-    pub(crate) fn heard(&mut self) -> bool {
+    pub(crate) fn poll(&mut self) -> bool {
         let by_datagram = self.read_datagrams();
         self.accept();
-        let mut idle = Vec::with_capacity(self.talkers.len());
-        let mut heard = by_datagram;
-        let mut talked = Vec::new();
-        for mut client in self.talkers.drain(..) {
-            match client.listen() {
-                ReadResult::Nothing => idle.push(client),
-                ReadResult::Something => {
-                    heard = true;
-                    talked.push(client);
+        let mut idle = Vec::with_capacity(self.clients.len());
+        let mut received = by_datagram;
+        let mut active = Vec::new();
+        for mut client in self.clients.drain(..) {
+            match client.read_lines() {
+                ReadResult::Idle => idle.push(client),
+                ReadResult::Keepalive => {
+                    received = true;
+                    active.push(client);
                 }
-                ReadResult::Last(was_line) => heard |= was_line,
+                ReadResult::Closed { has_keepalive } => received |= has_keepalive,
             }
         }
-        idle.extend(talked);
-        self.talkers = idle;
-        heard
+        idle.extend(active);
+        self.clients = idle;
+        received
     }
 
     fn read_datagrams(&self) -> bool {
-        let mut datagram = [0; LINE];
-        let mut heard = false;
-        for _ in 0..DATAGRAMS {
+        let mut datagram = [0; LINE_BYTES_MAX];
+        let mut received = false;
+        for _ in 0..DATAGRAMS_MAX {
             match self.datagrams.0.recv(&mut datagram) {
-                Ok(_) => heard = true,
+                Ok(_) => received = true,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                 Err(error) => {
                     tracing::warn!(%error, "cannot read a keepalive");
@@ -120,12 +123,12 @@ impl KeepaliveListener {
                 }
             }
         }
-        heard
+        received
     }
 
     /// Accepts waiting connections. If there are too many, closes the one that was idle longest.
     fn accept(&mut self) {
-        for _ in 0..CONNECTIONS {
+        for _ in 0..CONNECTIONS_MAX {
             let accepted = self.connections.0.accept();
             let stream = match accepted.and_then(|(stream, _)| stream.set_nonblocking(true).map(|()| stream)) {
                 Ok(stream) => stream,
@@ -135,42 +138,46 @@ impl KeepaliveListener {
                     return;
                 }
             };
-            if self.talkers.len() >= CONNECTIONS {
-                tracing::warn!("more than {CONNECTIONS} keepalive connections: closing the one that was idle longest");
-                self.talkers.remove(0);
+            if self.clients.len() >= CONNECTIONS_MAX {
+                tracing::warn!(
+                    "more than {CONNECTIONS_MAX} keepalive connections: closing the one that was idle longest"
+                );
+                self.clients.remove(0);
             }
-            self.talkers.push(KeepaliveConnection { stream, part: 0 });
+            self.clients.push(KeepaliveConnection { stream, partial_len: 0 });
         }
     }
 }
 
 impl KeepaliveConnection {
     /// Reads the available data, up to the limit.
-    fn listen(&mut self) -> ReadResult {
-        let mut bytes = [0; BYTES];
+    fn read_lines(&mut self) -> ReadResult {
+        let mut bytes = [0; READ_BYTES_MAX];
         let read = match self.stream.read(&mut bytes) {
             // The end of the connection also ends its last line.
-            Ok(0) => return ReadResult::Last(self.part > 0),
+            Ok(0) => return ReadResult::Closed { has_keepalive: self.partial_len > 0 },
             Ok(read) => &bytes[..read],
             Err(error) if [ErrorKind::WouldBlock, ErrorKind::Interrupted].contains(&error.kind()) => {
-                return ReadResult::Nothing;
+                return ReadResult::Idle;
             }
-            Err(_) => return ReadResult::Last(false),
+            Err(_) => return ReadResult::Closed { has_keepalive: false },
         };
-        let mut is_line = false;
+        let mut has_line = false;
         let mut parts = read.split(|byte| *byte == b'\n').peekable();
         while let Some(part) = parts.next() {
-            self.part += part.len();
-            if self.part > LINE {
-                tracing::warn!("a keepalive is longer than {LINE} bytes, closing its connection: write short lines");
-                return ReadResult::Last(is_line);
+            self.partial_len += part.len();
+            if self.partial_len > LINE_BYTES_MAX {
+                tracing::warn!(
+                    "a keepalive is longer than {LINE_BYTES_MAX} bytes, closing its connection: write short lines"
+                );
+                return ReadResult::Closed { has_keepalive: has_line };
             }
             if parts.peek().is_some() {
-                is_line = true;
-                self.part = 0;
+                has_line = true;
+                self.partial_len = 0;
             }
         }
-        if is_line { ReadResult::Something } else { ReadResult::Nothing }
+        if has_line { ReadResult::Keepalive } else { ReadResult::Idle }
     }
 }
 
@@ -183,47 +190,47 @@ mod tests {
 
     use super::*;
 
-    fn places(directory: &tempfile::TempDir) -> (PathBuf, PathBuf) {
+    fn socket_paths(directory: &tempfile::TempDir) -> (PathBuf, PathBuf) {
         (directory.path().join("sock"), directory.path().join("lines"))
     }
 
     #[test]
     fn datagrams_and_whole_lines_are_keepalives() {
         let directory = tempfile::tempdir().unwrap();
-        let (sock, lines) = places(&directory);
+        let (sock, lines) = socket_paths(&directory);
         fs::write(&lines, "left by one that was killed").unwrap();
         let mut keepalives = KeepaliveListener::listen(&sock, &lines).unwrap();
-        assert!(!keepalives.heard(), "nothing was sent");
+        assert!(!keepalives.poll(), "nothing was sent");
         let sender = UnixDatagram::unbound().unwrap();
         for payload in [&b"WATCHDOG=1"[..], b"", &[0xff; 4000]] {
             sender.send_to(payload, &sock).unwrap();
-            assert!(keepalives.heard() && !keepalives.heard(), "{} bytes", payload.len());
+            assert!(keepalives.poll() && !keepalives.poll(), "{} bytes", payload.len());
         }
         let mut client = UnixStream::connect(&lines).unwrap();
-        assert!(!keepalives.heard(), "a connection alone is no keepalive");
-        for (payload, is_line) in [
+        assert!(!keepalives.poll(), "a connection alone is no keepalive");
+        for (payload, has_line) in [
             (&b"still he"[..], false),
             (b"re\n", true),
             (b"\n", true),
             (b"one\ntwo\nthree", true),
             (b"", false),
-            (&[b'x'; LINE - 6][..], false),
+            (&[b'x'; LINE_BYTES_MAX - 6][..], false),
             (b"\r\n", true),
             (b"\xff\x00\n", true),
         ] {
             client.write_all(payload).unwrap();
             assert_eq!(
-                (keepalives.heard(), keepalives.heard()),
-                (is_line, false),
+                (keepalives.poll(), keepalives.poll()),
+                (has_line, false),
                 "{:?}",
                 String::from_utf8_lossy(payload)
             );
         }
         client.write_all(b"the last words").unwrap();
-        assert!(!keepalives.heard());
+        assert!(!keepalives.poll());
         drop(client);
-        assert!(keepalives.heard(), "the end of the connection ends the line");
-        assert!(!keepalives.heard() && keepalives.talkers.is_empty());
+        assert!(keepalives.poll(), "the end of the connection ends the line");
+        assert!(!keepalives.poll() && keepalives.clients.is_empty());
         drop(keepalives);
         assert!(!sock.exists() && !lines.exists(), "dropping it removes the sockets");
         let nowhere = KeepaliveListener::listen(&sock, Path::new("/proc/none/lines")).unwrap_err();
@@ -234,59 +241,59 @@ mod tests {
     #[test]
     fn second_listener_leaves_the_sockets_of_the_first() {
         let directory = tempfile::tempdir().unwrap();
-        let (sock, lines) = places(&directory);
+        let (sock, lines) = socket_paths(&directory);
         let mut first = KeepaliveListener::listen(&sock, &lines).unwrap();
         assert_eq!(KeepaliveListener::listen(&sock, &lines).unwrap_err().kind(), ErrorKind::AddrInUse);
-        assert!(!first.heard(), "the attempt is no keepalive");
+        assert!(!first.poll(), "the attempt is no keepalive");
         UnixDatagram::unbound().unwrap().send_to(b"WATCHDOG=1", &sock).unwrap();
-        assert!(first.heard());
+        assert!(first.poll());
     }
 
     #[test]
     fn endless_line_closes_only_its_connection() {
         let directory = tempfile::tempdir().unwrap();
-        let (sock, lines) = places(&directory);
+        let (sock, lines) = socket_paths(&directory);
         let mut keepalives = KeepaliveListener::listen(&sock, &lines).unwrap();
-        let mut well = UnixStream::connect(&lines).unwrap();
+        let mut healthy = UnixStream::connect(&lines).unwrap();
         let mut endless = UnixStream::connect(&lines).unwrap();
-        endless.write_all(&[b'x'; LINE]).unwrap();
-        assert!(!keepalives.heard());
-        assert_eq!(keepalives.talkers.len(), 2, "it may still end");
+        endless.write_all(&[b'x'; LINE_BYTES_MAX]).unwrap();
+        assert!(!keepalives.poll());
+        assert_eq!(keepalives.clients.len(), 2, "it may still end");
         endless.write_all(b"x").unwrap();
-        assert!(!keepalives.heard());
-        assert_eq!(keepalives.talkers.len(), 1, "it is too long");
+        assert!(!keepalives.poll());
+        assert_eq!(keepalives.clients.len(), 1, "it is too long");
         assert!(endless.write_all(b"\n").is_err(), "the connection is closed");
-        well.write_all(b"well\n").unwrap();
-        assert!(keepalives.heard());
+        healthy.write_all(b"well\n").unwrap();
+        assert!(keepalives.poll());
         // A line, then one that is too long.
-        well.write_all(&[&b"well\n"[..], &[b'x'; LINE + 1]].concat()).unwrap();
-        assert!(keepalives.heard(), "the line counts");
-        assert!(keepalives.talkers.is_empty());
+        healthy.write_all(&[&b"well\n"[..], &[b'x'; LINE_BYTES_MAX + 1]].concat()).unwrap();
+        assert!(keepalives.poll(), "the line counts");
+        assert!(keepalives.clients.is_empty());
     }
 
     #[test]
     fn idle_connections_do_not_block_others() {
         let directory = tempfile::tempdir().unwrap();
-        let (sock, lines) = places(&directory);
+        let (sock, lines) = socket_paths(&directory);
         let mut keepalives = KeepaliveListener::listen(&sock, &lines).unwrap();
-        let mut well = UnixStream::connect(&lines).unwrap();
-        assert!(!keepalives.heard());
+        let mut healthy = UnixStream::connect(&lines).unwrap();
+        assert!(!keepalives.poll());
         let mut idle = Vec::new();
-        for round in 0..3 * CONNECTIONS {
+        for round in 0..3 * CONNECTIONS_MAX {
             idle.push(UnixStream::connect(&lines).unwrap());
-            well.write_all(b"well\n").unwrap();
-            assert!(keepalives.heard(), "after {round} idle connections");
-            assert!(keepalives.talkers.len() <= CONNECTIONS);
+            healthy.write_all(b"well\n").unwrap();
+            assert!(keepalives.poll(), "after {round} idle connections");
+            assert!(keepalives.clients.len() <= CONNECTIONS_MAX);
         }
         let mut newcomer = UnixStream::connect(&lines).unwrap();
         newcomer.write_all(b"well\n").unwrap();
-        assert!(keepalives.heard(), "a new connection at the limit");
+        assert!(keepalives.poll(), "a new connection at the limit");
     }
 
     #[test]
     fn flood_is_read_in_parts() {
         let directory = tempfile::tempdir().unwrap();
-        let (sock, lines) = places(&directory);
+        let (sock, lines) = socket_paths(&directory);
         let mut keepalives = KeepaliveListener::listen(&sock, &lines).unwrap();
         let stop = std::sync::atomic::AtomicBool::new(false);
         std::thread::scope(|scope| {
@@ -298,13 +305,13 @@ mod tests {
                 while !stop.load(std::sync::atomic::Ordering::Relaxed) && flood.write_all(&[b'\n'; 1 << 16]).is_ok() {}
             });
             let until = Time::now() + Duration::from_secs(30);
-            let mut heard = 0;
-            while heard < 100 {
-                assert!(Time::now() < until, "heard {heard} times");
-                heard += usize::from(keepalives.heard());
+            let mut received = 0;
+            while received < 100 {
+                assert!(Time::now() < until, "only {received} keepalives");
+                received += usize::from(keepalives.poll());
             }
             stop.store(true, std::sync::atomic::Ordering::Relaxed);
-            keepalives.talkers.clear();
+            keepalives.clients.clear();
         });
     }
 }

@@ -26,10 +26,10 @@ use crate::error::Error;
 
 /// What shows that the application is healthy.
 pub trait LivenessCheck {
-    /// Returns whether there was a sign since the last call. `has_keepalive` says whether the application has sent one.
-    fn is_seen(&mut self, has_keepalive: bool) -> bool;
+    /// Returns whether the check has passed since the last call. `has_keepalive`: a keepalive has arrived.
+    fn has_passed(&mut self, has_keepalive: bool) -> bool;
 
-    /// Returns the longest time without a sign.
+    /// Returns how long the application may go without passing the check.
     fn timeout(&self) -> Duration;
 
     /// Returns whether the application must send keepalives.
@@ -47,7 +47,7 @@ pub struct Application {
 
 struct HostRunner {
     program: Program,
-    sign: Box<dyn LivenessCheck>,
+    liveness: Box<dyn LivenessCheck>,
     keepalives: KeepaliveListener,
     group: Option<GroupParts>,
     processes: Option<Processes>,
@@ -68,15 +68,15 @@ impl Application {
     ///
     /// # Errors
     /// Its sockets cannot be opened, or this process cannot become a subreaper.
-    pub fn alone(program: Program, sign: Box<dyn LivenessCheck>) -> Result<Self, Error> {
+    pub fn alone(program: Program, liveness: Box<dyn LivenessCheck>) -> Result<Self, Error> {
         set_child_subreaper(Some(getpid())).map_err(Into::into).map_err(Error::system("adopt orphans"))?;
-        Self::new(program, sign, None)
+        Self::new(program, liveness, None)
     }
 
     /// Creates the application of a standby group. It has its socket at this path.
     pub(crate) fn in_group(
         mut program: Program,
-        sign: Box<dyn LivenessCheck>,
+        liveness: Box<dyn LivenessCheck>,
         events: Arc<Checkpoints>,
         socket: &Path,
     ) -> Result<Self, Error> {
@@ -84,21 +84,21 @@ impl Application {
         // It is in the run directory: a boot undoes a promotion, as a fence does, and the loop waits for no disk.
         let marker = socket.with_file_name("promoted");
         let is_promoted = fs::exists(&marker).map_err(Error::file(&marker))?;
-        let mut application = Self::new(program, sign, Some(GroupParts { events, marker }))?;
+        let mut application = Self::new(program, liveness, Some(GroupParts { events, marker }))?;
         if is_promoted {
             application.lifecycle.inherit_promotion();
         }
         Ok(application)
     }
 
-    fn new(mut program: Program, sign: Box<dyn LivenessCheck>, group: Option<GroupParts>) -> Result<Self, Error> {
+    fn new(mut program: Program, liveness: Box<dyn LivenessCheck>, group: Option<GroupParts>) -> Result<Self, Error> {
         let keepalives = KeepaliveListener::listen(&program.notify_socket, &program.keepalive_socket);
         let keepalives = keepalives.map_err(Error::system("listen for keepalives"))?;
         for socket in [&program.notify_socket, &program.keepalive_socket] {
             lchown(socket, program.user.as_ref().map(|user| user.id), None).map_err(Error::file(socket))?;
         }
-        if sign.needs_keepalives() {
-            program.environment.push(("WATCHDOG_USEC", sign.timeout().as_micros().to_string().into()));
+        if liveness.needs_keepalives() {
+            program.environment.push(("WATCHDOG_USEC", liveness.timeout().as_micros().to_string().into()));
         }
 
         let promotion = match program.mode {
@@ -106,8 +106,9 @@ impl Application {
             StandbyMode::Events => Promotion::Event,
             StandbyMode::Hooks { .. } => Promotion::Hook,
         };
-        let timeouts = Timeouts { start: program.start_timeout, keepalive: sign.timeout(), stop: program.stop_timeout };
-        let runner = HostRunner { program, sign, keepalives, group, processes: None, hook: "" };
+        let timeouts =
+            Timeouts { start: program.start_timeout, keepalive: liveness.timeout(), stop: program.stop_timeout };
+        let runner = HostRunner { program, liveness, keepalives, group, processes: None, hook: "" };
         Ok(Self { lifecycle: Lifecycle::new(promotion, timeouts), runner })
     }
 
@@ -123,7 +124,7 @@ impl Application {
             tracing::error!("lease is about to expire and the application is still active: killing it");
         }
         if let Some(why) = self.lifecycle.step(&mut self.runner, goal, kill_at, now) {
-            tracing::error!(last_failed_probe = self.runner.sign.failure(), "{why}");
+            tracing::error!(last_failed_probe = self.runner.liveness.failure(), "{why}");
         }
         match self.lifecycle.activity() {
             activity if activity == before => {}
@@ -203,7 +204,7 @@ impl Runner for HostRunner {
     }
 
     fn is_seen(&mut self) -> bool {
-        self.sign.is_seen(self.keepalives.heard())
+        self.liveness.has_passed(self.keepalives.poll())
     }
 
     fn exit(&mut self) -> Option<String> {

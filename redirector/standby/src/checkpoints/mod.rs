@@ -129,7 +129,7 @@ impl Checkpoints {
         }
         let changes = changes.into_iter().map(accept).collect::<Result<BTreeMap<_, _>, _>>()?;
         let source = self.writer.source().map_err(|_| CheckpointError::NotActive)?;
-        source.room().await.map_err(|_| CheckpointError::NotActive)?;
+        source.wait_for_capacity().await.map_err(|_| CheckpointError::NotActive)?;
         let number = {
             let mut state = self.state.lock();
             // The lease may have ended during the wait for the lock, and the sections may be a standby's copy by now.

@@ -71,7 +71,7 @@ impl Files {
 
     /// Locks for a change of an entry, when the standbys have room for it.
     fn lock_for_change(&self) -> io::Result<(MutexGuard<'_, State>, Arc<Source>)> {
-        self.runtime.block_on(self.writer.source()?.room())?;
+        self.runtime.block_on(self.writer.source()?.wait_for_capacity())?;
         self.lock_active()
     }
 
@@ -185,7 +185,7 @@ impl Files {
             let file = state.file(handle)?;
             let modified = now();
             let Some(path) = state.tree.path(number) else {
-                state.store.check_room(data.len() as u64)?;
+                state.store.check_space(data.len() as u64)?;
                 return Ok((file.write_at(data, offset)?, source));
             };
             let written = state.store.write(&path, offset, data, modified)?;
@@ -193,7 +193,7 @@ impl Files {
             source.send(&Operation::File(write));
             Ok((written, source))
         })?;
-        Ok(async move { Ok(source.room().await.map(|()| written)?) }.boxed())
+        Ok(async move { Ok(source.wait_for_capacity().await.map(|()| written)?) }.boxed())
     }
 
     pub(super) fn link_target(&self, number: u64) -> io::Result<OsString> {

@@ -71,7 +71,7 @@ impl DiskCheck {
 
 fn check(file: &File) -> Last {
     let space = rustix::fs::fstatvfs(file);
-    let is_full = space.is_ok_and(|space| store::room(&space) < FULL_BELOW);
+    let is_full = space.is_ok_and(|space| store::available_bytes(&space) < FULL_BELOW);
     match file.write_all_at(&[0; 512], 0).and_then(|()| file.sync_data()) {
         Ok(()) => Last { is_full, ..Last::default() },
         Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {

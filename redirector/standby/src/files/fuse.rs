@@ -394,7 +394,7 @@ impl Filesystem for Directory {
         match self.files.space() {
             Ok(it) => {
                 let [block, name, fragment] = [it.f_bsize, it.f_namemax, it.f_frsize].map(|size| size as u32);
-                let available = store::room(&it) / it.f_frsize.max(1);
+                let available = store::available_bytes(&it) / it.f_frsize.max(1);
                 reply.statfs(it.f_blocks, it.f_bfree, available, it.f_files, it.f_ffree, block, name, fragment);
             }
             Err(error) => reply.error(error.into()),

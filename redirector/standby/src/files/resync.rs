@@ -65,7 +65,7 @@ impl Files {
         for ((number, size), checksums) in files {
             let mut next = Some(0);
             while let Some(block) = next {
-                self.runtime.block_on(link.room())?;
+                self.runtime.block_on(link.wait_for_capacity())?;
                 next = self.with_repair(|| self.send_blocks(link, number, checksums, block))?;
                 // Later bytes were written after the listing, so the standby has them.
                 next = next.filter(|block| block * BLOCK < size);

@@ -44,7 +44,7 @@ pub(crate) struct Replica {
     /// Why the last connection failed, until one works.
     pub(crate) problem: Mutex<Option<String>>,
     /// Wakes the supervisor when a standby comes or goes.
-    pub(crate) news: Notify,
+    pub(crate) wake_supervisor: Notify,
 }
 
 /// What an instance replicates. All instances of a group must agree.

@@ -54,7 +54,7 @@ async fn serve(
     mut view: watch::Receiver<Option<View>>,
 ) {
     let address = incoming.remote_address();
-    let standby = match timeout(2 * HANDSHAKE_TIMEOUT, greet(incoming, &replica, &view)).await {
+    let standby = match timeout(2 * HANDSHAKE_TIMEOUT, handshake(incoming, &replica, &view)).await {
         Ok(Ok(standby)) => standby,
         // The standby logs the reason.
         Ok(Err(error)) => return tracing::debug!(%address, %error, "replication connection rejected"),
@@ -73,10 +73,10 @@ async fn serve(
         _ = view.wait_for(has_left) => Err(io::Error::other("it has left the group")),
     };
     tracing::warn!(node, %error, "replication to a standby has ended");
-    replica.news.notify_one();
+    replica.wake_supervisor.notify_one();
 }
 
-async fn greet(
+async fn handshake(
     incoming: quinn::Incoming,
     replica: &Replica,
     view: &watch::Receiver<Option<View>>,
@@ -136,7 +136,7 @@ async fn replicate(standby: Standby, replica: &Arc<Replica>) -> io::Result<Infal
             let (number, frame) = timeout(patience, Frame::read(&mut receive)).await.map_err(timed_out)??;
             match frame.decode()? {
                 Reply::Acknowledge { is_eligible } if link.acknowledge(number, is_eligible)? => {
-                    replica.news.notify_one()
+                    replica.wake_supervisor.notify_one()
                 }
                 Reply::Acknowledge { .. } => {}
                 Reply::Differences(files) => responses.try_send(files).map_err(io::Error::other)?,

@@ -148,7 +148,7 @@ impl Source {
     }
 
     /// Waits until no queue is full.
-    pub(crate) async fn room(&self) -> Result<(), NoLease> {
+    pub(crate) async fn wait_for_capacity(&self) -> Result<(), NoLease> {
         self.wait(|state| state.links.values().all(|link| link.pending_bytes < BACKLOG_MAX)).await
     }
 
@@ -260,7 +260,7 @@ impl Link {
     }
 
     /// Waits until a resync may send more, or the link is closed.
-    pub(crate) async fn room(&self) -> io::Result<()> {
+    pub(crate) async fn wait_for_capacity(&self) -> io::Result<()> {
         let is_full = |link: &LinkState| link.id == self.id && link.pending_bytes >= RESYNC_BACKLOG_MAX;
         self.source.wait(|state| !state.links.get(&self.node).is_some_and(is_full)).await.map_err(io::Error::other)
     }

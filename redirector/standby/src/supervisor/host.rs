@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use super::storage::{lock, take_over_mode};
+use super::storage::{copy_mode_and_owner, lock};
 use crate::application::Program;
 use crate::checkpoints::{self, Checkpoints, TIMED_INTERVAL};
 use crate::error::Error;
@@ -106,8 +106,9 @@ impl Host {
         }
         let is_eligible = AtomicBool::new(false);
         let problem = Mutex::default();
-        let news = Notify::new();
-        let replica = Arc::new(Replica { copy, writer, checkpoints, files, credentials, is_eligible, problem, news });
+        let wake_supervisor = Notify::new();
+        let replica =
+            Arc::new(Replica { copy, writer, checkpoints, files, credentials, is_eligible, problem, wake_supervisor });
         Ok(Self { replica, disk, damage, data, _mount: mount, _runtime: runtime })
     }
 
@@ -137,7 +138,7 @@ fn mount(settings: &Settings, path: &Path, writer: &Arc<Writer>, data: &Handle) 
     let is_new = !files_in(&storage).exists();
     fs::create_dir_all(&plain).map_err(Error::file(&plain))?;
     if is_new {
-        take_over_mode(&path, &plain, settings.program.user.as_ref()).map_err(Error::file(&plain))?;
+        copy_mode_and_owner(&path, &plain, settings.program.user.as_ref()).map_err(Error::file(&plain))?;
     }
     if fs::read_dir(&path).map_err(Error::file(&path))?.next().is_some() {
         return Err(Error::NotEmpty { mount: path, files: plain });

@@ -30,16 +30,16 @@ use crate::application::{Application, LivenessCheck};
 use crate::error::Error;
 use crate::network::Voters;
 
-/// Time between two looks at the application while its role changes. It grows with the time that the change has taken,
+/// Time between two polls of the application while its role changes. It grows with the time that the change has taken,
 /// since the loop runs at real-time priority.
-const HURRY: Duration = Duration::from_millis(2);
-const HURRY_MAX: Duration = Duration::from_millis(50);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(2);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
 
 /// How long an ending supervisor tries to release the lease, after its application has stopped.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The voters have this long to respond after the start. After that, a missing quorum is reported as a problem.
-const START_TIME: Duration = Duration::from_secs(3);
+const START_GRACE: Duration = Duration::from_secs(3);
 
 const RESPONSES_MAX: usize = 256;
 
@@ -50,7 +50,7 @@ struct Supervisor {
     application: Application,
     fence: Fence,
     role: Role,
-    timer: KillTimer,
+    kill_timer: KillTimer,
     /// The problem that was last logged.
     problem: Option<String>,
     /// Whether a voter has ever known this node's standby group.
@@ -71,11 +71,11 @@ struct Supervisor {
 pub async fn run(
     settings: Settings,
     credentials: Arc<SupervisorCredentials>,
-    sign: Box<dyn LivenessCheck>,
+    liveness: Box<dyn LivenessCheck>,
 ) -> Result<(), Error> {
     let mut signals = ProcessSignals::listen().map_err(Error::system("listen for signals"))?;
     let (sender, mut responses) = mpsc::channel(RESPONSES_MAX);
-    let mut supervisor = Supervisor::new(settings, credentials, sign, sender)?;
+    let mut supervisor = Supervisor::new(settings, credentials, liveness, sender)?;
     let replica = supervisor.host.replica.clone();
     let _priority = PriorityGuard;
     if let Err(error) = be_real_time() {
@@ -92,8 +92,8 @@ pub async fn run(
         }
         tokio::select! {
             Some((voter, response)) = responses.recv() => supervisor.handle_response(voter, response)?,
-            () = replica.news.notified() => {}
-            () = sleep(supervisor.pause(Time::now())) => {}
+            () = replica.wake_supervisor.notified() => {}
+            () = sleep(supervisor.sleep_time(Time::now())) => {}
             () = signals.stop() => supervisor.is_ending = true,
         }
     }
@@ -103,7 +103,7 @@ impl Supervisor {
     fn new(
         settings: Settings,
         credentials: Arc<SupervisorCredentials>,
-        sign: Box<dyn LivenessCheck>,
+        liveness: Box<dyn LivenessCheck>,
         responses: mpsc::Sender<(NodeId, Response)>,
     ) -> Result<Self, Error> {
         let host = Host::set_up(&settings, credentials.clone())?;
@@ -113,10 +113,10 @@ impl Supervisor {
         Ok(Self {
             instance: Instance::new(settings.node, random()?),
             voters,
-            application: Application::in_group(settings.program.clone(), sign, events, &settings.socket)?,
+            application: Application::in_group(settings.program.clone(), liveness, events, &settings.socket)?,
             fence: Fence::new(settings.fence.clone()),
             role: Role::default(),
-            timer: KillTimer::new().map_err(Error::system("create a timer"))?,
+            kill_timer: KillTimer::new().map_err(Error::system("create a timer"))?,
             problem: None,
             is_known: false,
             started_at: Time::now(),
@@ -134,7 +134,7 @@ impl Supervisor {
         let Some(view) = self.instance.view().filter(|view| view.hosts.contains_key(me)) else {
             // The first voter that responds may lack the last change.
             return match self.instance.view() {
-                _ if self.is_known || now - self.started_at < START_TIME => Ok(()),
+                _ if self.is_known || now - self.started_at < START_GRACE => Ok(()),
                 Some(_) => Err(Error::NotInGroup(group.clone())),
                 None => Err(Error::NoGroup(group.clone())),
             };
@@ -148,7 +148,7 @@ impl Supervisor {
     }
 
     fn step(&mut self, now: Time) -> Result<(), Error> {
-        let local = self.local(now);
+        let local = self.local_state(now);
         self.instance.update(&local, now);
         let duty = self.instance.duty();
         let deadlines = self.instance.deadlines();
@@ -158,15 +158,15 @@ impl Supervisor {
         // Arm the timer before the promotion. A stall between the two would leave the application active beyond its
         // lease: split brain.
         if matches!(goal, Goal::Active(_)) || self.application.state().may_act() {
-            self.timer.set(Some(deadlines.end)).map_err(Error::system("set a timer"))?;
+            self.kill_timer.set(Some(deadlines.end)).map_err(Error::system("set a timer"))?;
         }
         self.application.step(goal, Some(deadlines.kill), now);
         if !self.application.state().may_act() {
-            self.timer.set(None).map_err(Error::system("set a timer"))?;
+            self.kill_timer.set(None).map_err(Error::system("set a timer"))?;
         }
         // Starting a process takes time, and a renewal counts from now.
         let now = Time::now();
-        let local = self.local(now);
+        let local = self.local_state(now);
         self.host.replica.is_eligible.store(local.is_eligible && local.is_consistent() && !self.is_ending, Relaxed);
         if let Some((renewal, change)) = self.instance.poll(&local, now) {
             let report = self.report(now);
@@ -176,7 +176,7 @@ impl Supervisor {
     }
 
     fn goal(&mut self, duty: Duty, local: &Local, now: Time) -> Goal {
-        self.fence.look(now);
+        self.fence.reap(now);
         let (Duty::Serve(token), Some(view)) = (duty, self.instance.view()) else {
             return if self.is_ending { Goal::Off } else { Goal::Standby };
         };
@@ -189,7 +189,7 @@ impl Supervisor {
         }
     }
 
-    fn local(&mut self, now: Time) -> Local {
+    fn local_state(&mut self, now: Time) -> Local {
         let activity = self.application.state().activity();
         Local {
             copy: self.host.replica.copy,
@@ -222,13 +222,13 @@ impl Supervisor {
     }
 
     fn report(&mut self, now: Time) -> Report {
-        let is_alone = now - self.started_at >= START_TIME && !self.instance.has_quorum(now);
+        let lacks_quorum = now - self.started_at >= START_GRACE && !self.instance.has_quorum(now);
         let problems = [
             self.host_failure(),
             self.host.replica.file_damage(),
             self.application.state().failure(now).or(self.fence.failure(now)).cloned(),
             self.replication_problem(),
-            is_alone.then(|| "it has no quorum".to_owned()),
+            lacks_quorum.then(|| "it has no quorum".to_owned()),
         ];
         let mut problem = problems.into_iter().flatten().next();
         if problem != self.problem {
@@ -254,7 +254,7 @@ impl Supervisor {
     }
 
     /// Returns how long the loop may sleep.
-    fn pause(&self, now: Time) -> Duration {
+    fn sleep_time(&self, now: Time) -> Duration {
         let activity = self.application.state().activity();
         let duty = self.instance.duty();
         let mut pause = self.instance.next_request_at() - now;
@@ -265,7 +265,8 @@ impl Supervisor {
             pause = pause.min(self.instance.deadlines().kill - now);
         }
         if self.is_ending || !matches!(activity, Activity::Idle | Activity::Serving) || matches!(duty, Duty::Leave(_)) {
-            pause = pause.min(((now - self.application.state().changed_at()) / 50).clamp(HURRY, HURRY_MAX));
+            pause = pause
+                .min(((now - self.application.state().changed_at()) / 50).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
         }
         pause
     }
@@ -274,14 +275,14 @@ impl Supervisor {
     fn has_ended(&mut self, now: Time) -> bool {
         if self.is_ending && self.application.state().activity() == Activity::Stuck {
             // There will be no release. Without a fence, only a supervisor that stays prevents split brain.
-            let local = self.local(now);
+            let local = self.local_state(now);
             return self.instance.duty() == Duty::StandBy && !self.instance.blocks_promotions(&local);
         }
         if !self.is_ending || !self.application.state().is_off() {
             return false;
         }
-        let is_late = now - *self.off_since.get_or_insert(now) >= RELEASE_TIMEOUT;
+        let has_timed_out = now - *self.off_since.get_or_insert(now) >= RELEASE_TIMEOUT;
         // Without a quorum, the release cannot be committed, so waiting for it would only delay the exit.
-        is_late || !self.instance.is_named() || !self.instance.has_quorum(now)
+        has_timed_out || !self.instance.is_named() || !self.instance.has_quorum(now)
     }
 }

@@ -39,7 +39,7 @@ impl Role {
             self.view.send_replace(instance.view().cloned());
         }
         match (instance.duty(), instance.view()) {
-            (Duty::Serve(_) | Duty::Leave(_), Some(view)) => self.be_source(host, instance, view, me),
+            (Duty::Serve(_) | Duty::Leave(_), Some(view)) => self.act_as_source(host, instance, view, me),
             (_, view) => self.follow(host, view.filter(|_| may_follow).and_then(|view| upstream(view, me))),
         }
         if let Some(view) = instance.view() {
@@ -47,7 +47,7 @@ impl Role {
         }
     }
 
-    fn be_source(&mut self, host: &Host, instance: &Instance, view: &View, me: NodeId) {
+    fn act_as_source(&mut self, host: &Host, instance: &Instance, view: &View, me: NodeId) {
         let valid_until = instance.deadlines().stop;
         let source = self.source.get_or_insert_with(|| {
             tracing::info!(token = view.record.token.0, "lease acquired");
@@ -58,7 +58,7 @@ impl Role {
             let replica = host.replica.clone();
             host.data.spawn_blocking(move || {
                 replica.files.iter().for_each(|files| files.begin_generation());
-                replica.news.notify_one();
+                replica.wake_supervisor.notify_one();
             });
             source
         });

@@ -58,7 +58,7 @@ fn is_only_storage(directory: &Path) -> io::Result<bool> {
 
 /// Gives a new directory of plain files the mode and the owner of the mount point, which the mount will hide. With a
 /// user, it belongs to that user.
-pub(super) fn take_over_mode(mount_point: &Path, plain: &Path, user: Option<&User>) -> io::Result<()> {
+pub(super) fn copy_mode_and_owner(mount_point: &Path, plain: &Path, user: Option<&User>) -> io::Result<()> {
     let metadata = fs::metadata(mount_point)?;
     let (owner, group) = match user {
         Some(user) if user.id != metadata.uid() => (user.id, user.group),

@@ -88,7 +88,7 @@ impl Store {
         }
         // An application that has filled its file in advance relies on being able to overwrite it.
         if end > size || file.metadata()?.blocks() * 512 < size {
-            self.check_room(data.len() as u64)?;
+            self.check_space(data.len() as u64)?;
         }
         // A new checksum over a bad block would hide the damage for good.
         for edge in [offset, end] {

@@ -60,7 +60,7 @@ pub(crate) fn set_aside_in(storage: &Path) -> PathBuf {
 }
 
 /// Returns how many more bytes the directory may take of a file system.
-pub(crate) fn room(space: &StatVfs) -> u64 {
+pub(crate) fn available_bytes(space: &StatVfs) -> u64 {
     let reserve = RESERVE.min(space.f_blocks.saturating_mul(space.f_frsize) / 20);
     space.f_bavail.saturating_mul(space.f_frsize).saturating_sub(reserve)
 }
@@ -108,8 +108,8 @@ impl Store {
     }
 
     /// Fails with `ENOSPC` if so many more bytes would use up the reserve.
-    pub(crate) fn check_room(&self, bytes: u64) -> io::Result<()> {
-        if room(&self.space()?) < bytes.max(1) { Err(Errno::NOSPC.into()) } else { Ok(()) }
+    pub(crate) fn check_space(&self, bytes: u64) -> io::Result<()> {
+        if available_bytes(&self.space()?) < bytes.max(1) { Err(Errno::NOSPC.into()) } else { Ok(()) }
     }
 
     /// Updates the [`Status`] that the supervisor reads.
@@ -193,7 +193,7 @@ impl Store {
             return Err(Errno::EXIST.into());
         }
         self.metadata(path.parent().ok_or(Errno::INVAL)?)?;
-        self.check_room(0)?;
+        self.check_space(0)?;
         match self.plain.create(entry) {
             // Another program has put a file among the plain files.
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {

@@ -43,7 +43,7 @@ impl Flush {
     }
 
     /// Returns the dirty extents of an item that may be promised afterwards.
-    fn cleans(&self, item: &Item) -> Vec<u64> {
+    fn cleaned_extents(&self, item: &Item) -> Vec<u64> {
         // An extent that was overwritten will likely be overwritten again, and each withdrawal costs a sync.
         let first = match self.scope {
             Scope::Files(_) => item.promised.unwrap_or(0).div_ceil(EXTENT),
@@ -111,7 +111,7 @@ impl Store {
             if item.placed_at.max(item.synced_at) > flush.began_at {
                 continue;
             }
-            let clean = flush.cleans(item);
+            let clean = flush.cleaned_extents(item);
             if item.promised != Some(size) || !clean.is_empty() {
                 records.push(record(path, item, size, &clean));
             }
@@ -221,8 +221,12 @@ impl Store {
 /// Returns the record that promises a size, and all extents that are not dirty or are in `clean`.
 fn record(path: &Path, item: &Item, size: u64, clean: &[u64]) -> Record {
     let Some(promised) = item.promised else { return first_promise(path, item, size, clean) };
-    let is_news = |extent: &u64| extent * EXTENT >= promised || clean.binary_search(extent).is_ok();
-    Record::Amend { path: path.into(), size, extents: dirty_extents(item, clean).filter(|it| is_news(&it.0)).collect() }
+    let is_changed = |extent: &u64| extent * EXTENT >= promised || clean.binary_search(extent).is_ok();
+    Record::Amend {
+        path: path.into(),
+        size,
+        extents: dirty_extents(item, clean).filter(|it| is_changed(&it.0)).collect(),
+    }
 }
 
 fn first_promise(path: &Path, item: &Item, size: u64, clean: &[u64]) -> Record {

@@ -73,7 +73,7 @@ impl Store {
         let is_last_good_copy = listing.is_damaged && !self.history.is_inconsistent;
         let keep = if is_last_good_copy || !history.contains(&self.history) { Keep::All } else { Keep::Unverified };
         let plan = self.plan(listing, keep);
-        self.check_room_to_set_aside(&plan)?;
+        self.check_space_to_set_aside(&plan)?;
 
         self.mark_inconsistent()?;
         if listing.buckets.len() == BUCKETS {
@@ -135,8 +135,8 @@ impl Store {
         plan
     }
 
-    fn check_room_to_set_aside(&self, plan: &Plan) -> io::Result<()> {
-        if plan.kept.is_empty() || self.check_room(plan.incoming_bytes).is_ok() {
+    fn check_space_to_set_aside(&self, plan: &Plan) -> io::Result<()> {
+        if plan.kept.is_empty() || self.check_space(plan.incoming_bytes).is_ok() {
             return Ok(());
         }
         let why = format!(
