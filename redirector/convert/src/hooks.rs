@@ -80,8 +80,8 @@ impl<'a> Hooks<'a> {
         self.script(block, "notify", &arguments)
     }
 
-    /// Returns the command for a released VIP. keepalived has one script for BACKUP and one for FAULT, but there is only
-    /// one event, so the command runs `health_test` to choose between them.
+    /// Returns the command for a released VIP. keepalived has one script for BACKUP and one for FAULT, but there is
+    /// only one event, so the command runs `health_test` to choose between them.
     fn release_script(&self, block: &Statement, health_test: &str) -> Option<String> {
         let backup = self.script(block, "notify_backup", "");
         let Some(fault) = self.script(block, "notify_fault", "") else { return backup };
