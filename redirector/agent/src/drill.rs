@@ -19,11 +19,13 @@ use redirector_health::heartbeat::PeerState;
 use redirector_policy::access::author;
 use redirector_policy::event::Event;
 use redirector_policy::state::{Command, Drill, DrillResult, LogIndex, MemberState};
-use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
-use super::change::outcome::{ApplyError, PendingChange, summary};
+use super::change::error::ApplyError;
+use super::change::outcome::PendingChange;
+use super::change::summary::summary;
+use super::request::drill::{DrillOptions, DrillRequest, DrillResponse};
 use super::request::peer::{CallError, Caller, call};
 use super::request::{Changed, Rejection, Reply, send};
 use super::{Agent, ConsensusStatus, LivenessStatus};
@@ -42,39 +44,6 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long after its drill a node still attributes a missing quorum to the drill.
 const RETURN_TIME: Duration = Duration::from_secs(10);
-
-/// What an operator asks of a drill.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct DrillOptions {
-    /// How long the node is unreachable.
-    pub duration_ms: u64,
-    /// Allow it to break the connections that end on the node: those of floating VIPs, and of backends on it.
-    #[serde(default)]
-    pub force: bool,
-    /// Change nothing, and report whether it is possible.
-    #[serde(default)]
-    pub only_check: bool,
-}
-
-/// The request to the node that should become unreachable.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct DrillRequest {
-    /// For how long, and what is allowed.
-    pub options: DrillOptions,
-    /// Who asks for it.
-    pub by: String,
-}
-
-/// The response to a [`DrillRequest`].
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(tag = "response", rename_all = "lowercase")]
-pub enum DrillResponse {
-    /// The drill is committed, or its check has passed.
-    Done(Changed),
-    /// There is no drill.
-    Rejected(Rejection),
-}
 
 /// Why a drill is refused.
 #[derive(Debug, thiserror::Error)]

@@ -22,15 +22,11 @@ use super::reconcile::{Node as _, Part, reconcile};
 use super::request::peer::Gate;
 use super::request::{Changed, Handle, Operation, Rejection, Snapshot, StatusPeers};
 use super::upgrade::Ending;
-use super::{Agent, data_dir, handle, reply_next_hops};
+use super::{Agent, TICK_INTERVAL, data_dir, handle, reply_next_hops};
 use crate::vip::Vips;
 
 /// Interval of checks that repair what an event may have missed.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Interval of the agent tick: sends the keepalive to XDP, and checks peers and backends. The peers are also checked as
-/// soon as their alive bit or incarnation changes, and less often while all of them serve.
-pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(40);
 
 /// Interval of audits and checks of counters.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -6,7 +6,8 @@ use redirector_base::node::{NodeId, name};
 use redirector_policy::vip::liveness::Eligibility;
 
 use super::Agent;
-use super::change::outcome::{ApplyError, PendingChange};
+use super::change::error::ApplyError;
+use super::change::outcome::PendingChange;
 use super::diagnosis::{ClusterProblem, ProblemKind};
 use crate::vip::floating::{FloatingStatus, LocalGroup};
 use crate::vip::{self, Vips};

@@ -11,7 +11,10 @@ use redirector_cluster::raft::node::ProposalError;
 use redirector_policy::lease::Force;
 use redirector_policy::state::backup::Backup;
 
-use super::change::outcome::{Applied, ApplyError, Change, PendingChange, summary};
+use super::change::applied::Applied;
+use super::change::error::ApplyError;
+use super::change::outcome::{Change, PendingChange};
+use super::change::summary::summary;
 use super::change::warnings::Warnings;
 use super::member::connections::PeerMessaging;
 use super::rates::ServedRates;

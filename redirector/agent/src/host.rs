@@ -13,43 +13,22 @@ use redirector_base::netlink::Received;
 use redirector_cluster::peers::SelfReport;
 use redirector_config::{Config, HealthConfig};
 use redirector_health::host::interface_stats::InterfaceStats;
-use redirector_health::host::{AreaStatus, Host, HostCollector, MetricStatus, Metrics, Severity, SlotShare};
-use redirector_health::shedding::shedder::{LoadShedder, LoadStatus};
+use redirector_health::host::{Host, HostCollector, Metrics, Severity, SlotShare};
+use redirector_health::shedding::shedder::LoadShedder;
 use redirector_policy::eligibility::meter::LinkReading;
 use redirector_policy::slots::FULL_SHARE;
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::event_loop::TICK_INTERVAL;
+use super::TICK_INTERVAL;
 use super::link_watch::LinkWatch;
 use super::member::connections::PeerMessaging;
 use super::rates::RateHistory;
 use super::reconcile::installer::DataPlane;
+use super::request::HealthStatus;
 use crate::{logging, vip};
 
 /// Interval of the measurements.
 const INTERVAL: Duration = Duration::from_millis(500);
-
-/// Output of `get health`.
-#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct HealthStatus {
-    /// Health score, 0 to 100.
-    pub score: u8,
-    /// The four areas of the score, with up to 25 points each.
-    pub areas: Vec<AreaStatus>,
-    /// The measured metrics.
-    pub metrics: Vec<MetricStatus>,
-    /// This node's share of slots, in quarters.
-    pub slot_share: u8,
-    /// Whether the node moves all its slots and VIPs away.
-    pub is_draining: bool,
-    /// Why the data directory fails, if it does.
-    pub storage_failure: Option<String>,
-    /// Log lines that were dropped, since standard error was too slow.
-    pub dropped_log_lines: usize,
-    /// Load and shed level.
-    pub load: LoadStatus,
-}
 
 /// Measures the condition of this host.
 pub(super) struct HostHealth {

@@ -43,25 +43,21 @@ use std::time::Duration;
 pub use backends::BackendStatus;
 use backends::Backends;
 use change::active::ActiveConfig;
+pub use change::applied::{Applied, Durability, LaggingNode};
 use change::canary::LastAbort;
-pub(crate) use change::outcome::summary;
-pub use change::outcome::{Applied, ApplyError};
-use change::preflight::ConfigResponse;
-pub use change::preflight::LaggingNode;
+pub use change::error::ApplyError;
+pub(crate) use change::summary::summary;
 use diagnosis::{DropWatch, PolicyWatch, ReplyWatch, VethWatch};
 use dns::DnsWatch;
-pub use drill::DrillOptions;
 use drill::Drills;
 pub use event_loop::run;
 use events::EventRecorder;
 use history::{Observer, services_of_node};
-pub use host::HealthStatus;
 use host::HostHealth;
 use member::Cluster;
-pub use member::heartbeats::{LinkStatus, LivenessStatus, PeerStatus};
 pub use member::invalid_input::InvalidInputStats;
+pub use member::liveness_status::{LinkStatus, LivenessStatus, PeerStatus};
 use member::raft_client::ConsensusClient;
-pub use member::raft_client::Durability;
 pub use member::status::{ConsensusStatus, LogStatus, MemberStatus, Tolerance};
 use port_usage::PortUsageWatch;
 use reconcile::configuration::{Finished, Prepared};
@@ -81,11 +77,17 @@ pub use redirector_policy::backend::drain::DrainStatus;
 use redirector_policy::planner::NodeReport;
 use redirector_policy::vip::liveness::ClusterLiveness;
 use reply_next_hops::NextHopVerifier;
-pub use request::{Handle, PeerResponse, Status};
+use request::config::ConfigResponse;
+pub use request::drill::DrillOptions;
+pub use request::{Handle, HealthStatus, PeerResponse, Status};
 pub use start::{Loaded, load_alone};
 use tokio::task::JoinSet;
 use unsent_replies::ReplySender;
 use upgrade::Upgrade;
+
+/// Interval of the agent tick: sends the keepalive to XDP, and checks peers and backends. The peers are also checked as
+/// soon as their alive bit or incarnation changes, and less often while all of them serve.
+const TICK_INTERVAL: Duration = Duration::from_millis(40);
 
 /// How often to check the peers while all nodes serve. Changes of alive bits and of the peers' states wake the agent at
 /// once.

@@ -20,8 +20,8 @@ use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::confirm::Confirmation;
-use super::file::OperatorFiles;
-use super::outcome::ApplyError;
+use super::error::ApplyError;
+use super::operator_files::OperatorFiles;
 use super::startup::Startup;
 use super::store::{self, SavedConfig};
 use super::traffic::TrafficSamples;

@@ -10,77 +10,17 @@
 //! | edits | changes that the file would undo | fails |
 
 use std::collections::{HashMap, HashSet};
-use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::time::Duration;
 
-use redirector_base::{file, worker};
-use redirector_config::{Change, Config, ConfigFiles, ConfigVersion, Kind, NamedText, What, diff, text};
+use redirector_config::{Change, Config, ConfigFiles, Kind, NamedText, What, diff, text};
 
 use super::active::ActiveConfig;
-use super::outcome::{ApplyError, summary};
-use super::{MEMBERS_FILE, rules, store};
+use super::error::ApplyError;
+use super::operator_files::Note;
+use super::rules;
+use super::summary::summary;
 use crate::diagnosis::{ClusterProblem, ProblemKind};
-
-/// What the agent remembers about the operator's files.
-pub(super) struct OperatorFiles {
-    /// Path of the node file.
-    pub(super) node_file: PathBuf,
-    /// The text of the file when all its edits were last applied. `None` if the data directory has lost it.
-    base: Option<Arc<str>>,
-    /// The member tables that this agent has last written to [`MEMBERS_FILE`].
-    members: String,
-    /// Passes texts to the thread that writes them, since the disk may hang.
-    writer: mpsc::Sender<Note>,
-    /// The files at the last check, and the running version then. Large files take long to compare.
-    checked: Option<(ConfigFiles, ConfigVersion)>,
-    /// The edit that the last check has found not applied.
-    pub(super) problem: Option<ClusterProblem>,
-}
-
-/// A text that the agent keeps on disk.
-enum Note {
-    Base(Arc<str>),
-    Members(String),
-}
-
-impl OperatorFiles {
-    /// Reads the base in a data directory. `first_file` replaces it, if the node starts from its file.
-    ///
-    /// # Errors
-    /// The thread that writes the base cannot start.
-    pub(super) fn start(node_file: &Path, data: &Path, first_file: Option<String>) -> io::Result<Self> {
-        let base = store::applied_file(data).map(Arc::from);
-        let (writer, notes) = mpsc::channel();
-        let data = data.to_owned();
-        let members_file = node_file.with_file_name(MEMBERS_FILE);
-        worker::spawn("applied-file", move || {
-            for note in notes {
-                let (path, written) = match note {
-                    Note::Base(text) => (&data, store::write_applied_file(&data, &text)),
-                    Note::Members(text) => (&members_file, file::replace(&members_file, text.as_bytes(), file::SECRET)),
-                };
-                if let Err(error) = written {
-                    tracing::warn!(path = %path.display(), %error, "cannot save a copy of the running configuration");
-                }
-            }
-        })?;
-        let node_file = node_file.to_owned();
-        let mut files = Self { node_file, base, members: String::new(), writer, checked: None, problem: None };
-        if let Some(text) = first_file {
-            files.set_base(&text);
-        }
-        Ok(files)
-    }
-
-    fn set_base(&mut self, text: &str) {
-        if self.base.as_deref() != Some(text) {
-            // The thread ends only after this sender.
-            let _ = self.writer.send(Note::Base(self.base.insert(text.into()).clone()));
-        }
-    }
-}
 
 /// The edits of a file that are not applied. They undo nothing.
 pub(super) struct Edits {
@@ -92,7 +32,7 @@ pub(super) struct Edits {
 }
 
 impl ActiveConfig {
-    /// Writes the committed members to [`MEMBERS_FILE`], if they have changed.
+    /// Writes the committed members to [`MEMBERS_FILE`](super::MEMBERS_FILE), if they have changed.
     pub(crate) fn note_members(&mut self) {
         if !self.running.accepts_joins() || !self.saved.is_committed {
             return;

@@ -10,9 +10,9 @@ use redirector_policy::access::KeyHash;
 use redirector_policy::codec::Kind;
 use redirector_policy::state::{Content, ContentChange};
 
-use super::preflight::{ConfigRequest, ConfigResponse};
 use super::store::{self, SavedConfig};
 use crate::DrillOptions;
+use crate::request::config::{ConfigRequest, ConfigResponse};
 use crate::request::peer::{CaKeyRequest, DrillRequest, MemberKeysRequest, PeerReply, PeerRequest, SigningRequest};
 
 #[test]

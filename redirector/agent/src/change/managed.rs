@@ -11,7 +11,8 @@ use redirector_policy::state::{Command, CommandError};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::outcome::{ApplyError, PendingChange};
+use super::error::ApplyError;
+use super::outcome::PendingChange;
 use crate::Agent;
 
 /// What a controller polls.

@@ -1,13 +1,16 @@
 //! Changes of the configuration: from the operator's request to the running version.
 
 pub(crate) mod active;
+pub(crate) mod applied;
 pub(super) mod canary;
 pub(crate) mod confirm;
+pub mod error;
 mod file;
 #[cfg(test)]
 mod golden;
 pub mod managed;
-pub mod outcome;
+mod operator_files;
+pub(crate) mod outcome;
 pub(crate) mod preflight;
 mod propose;
 mod revert;
@@ -15,6 +18,7 @@ pub(crate) mod rollback;
 mod rules;
 pub(crate) mod startup;
 pub mod store;
+pub(crate) mod summary;
 mod traffic;
 pub(crate) mod warnings;
 pub(crate) mod writer;

@@ -11,15 +11,16 @@ use redirector_base::node::NodeId;
 use redirector_cluster::raft::driver;
 use redirector_cluster::raft::node::BootstrapError;
 use redirector_config::ConfigVersion;
-use redirector_policy::state::{ClusterState, ContentChange};
+use redirector_policy::state::ClusterState;
 use redirector_transport::quic::{RequestError, Transport};
-use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::rates::{PeerRates, RateSample};
+use super::applied::LaggingNode;
+use crate::rates::PeerRates;
+use crate::request::config::{ConfigRequest, ConfigResponse};
 use crate::request::peer::{CallError, call};
 
 /// How long a node may take to check a configuration. A node that times out does not prevent a change.
@@ -44,50 +45,6 @@ const QUERY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The same for each node that responds, so that a large cluster costs an agent no more than a small one.
 const QUERY_INTERVAL_PER_NODE: Duration = Duration::from_millis(250);
-
-/// A request to another node.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the fields are those that the text names")]
-pub enum ConfigRequest {
-    /// Whether the node could apply a change of the committed version `base`. `force` allows it to remove services
-    /// that have traffic.
-    Check { base: ConfigVersion, change: ContentChange, force: bool },
-    /// Which version is running.
-    Version,
-}
-
-/// The response of a node.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ConfigResponse {
-    /// The running version.
-    pub(crate) version: ConfigVersion,
-    /// Why the node cannot run the configuration, or why a newer version is not applied.
-    pub(crate) problem: Option<String>,
-    /// Whether its vote does not count for changes: it cannot write to its disk, or consensus does not run.
-    pub(crate) cannot_vote: bool,
-    /// Nodes that it does not reach by heartbeats.
-    pub(crate) suspects: BTreeSet<NodeId>,
-    /// Faults that another node, or this one, makes up for. Each continues a sentence that starts with its name.
-    pub(crate) partial_failures: Vec<String>,
-    /// Whether some nodes lack flows that it must send them.
-    pub(crate) has_unsynced_flows: bool,
-    /// Its latest rates, which its peers keep in case it dies.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) rates: Vec<RateSample>,
-}
-
-/// A node that has not applied a committed version.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct LaggingNode {
-    /// Name of the node.
-    pub node: String,
-    /// Why the version is not applied there.
-    pub reason: String,
-    /// Whether the node is down. It gets the version when it is back.
-    #[serde(default)]
-    pub is_down: bool,
-}
 
 /// The other nodes of a configuration.
 #[derive(Clone, Debug)]

@@ -20,14 +20,17 @@ use redirector_policy::state::{Command, CommandError, Content, ContentChange, Hi
 use redirector_transport::pki::CaKeys;
 use tokio::sync::oneshot;
 
-use super::outcome::{Applied, ApplyError, Change, PendingChange, summary};
-use super::preflight::{ConfigRequest, ConfigResponse};
+use super::applied::Applied;
+use super::error::ApplyError;
+use super::outcome::{Change, PendingChange};
 use super::rules::{self, Removals};
 use super::store::SavedConfig;
+use super::summary::summary;
 use super::warnings::Warnings;
 use crate::Agent;
 use crate::member::commands;
 use crate::reconcile::routes;
+use crate::request::config::{ConfigRequest, ConfigResponse};
 use crate::request::peer::Caller;
 
 impl Agent {

@@ -5,7 +5,8 @@ use redirector_base::error::with_causes;
 use redirector_policy::raft_status::Role;
 
 use super::confirm::Step;
-use super::outcome::{ApplyError, Change, PendingChange};
+use super::error::ApplyError;
+use super::outcome::{Change, PendingChange};
 use super::rules::Removals;
 use super::store::SavedConfig;
 use crate::Agent;

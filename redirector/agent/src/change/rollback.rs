@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use redirector_config::{Config, ConfigVersion, remove_members};
 use redirector_policy::state::Content;
 
-use super::outcome::{ApplyError, Change, HistoryError};
+use super::error::{ApplyError, HistoryError};
+use super::outcome::Change;
 use super::rules::Removals;
 use super::store::SavedConfig;
 use super::warnings::Warnings;

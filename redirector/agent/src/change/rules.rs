@@ -10,7 +10,8 @@ use redirector_dataplane::desired::DesiredTables;
 use redirector_ebpf::tables::names::kind;
 use redirector_policy::state::{ClusterState, MemberState};
 
-use super::outcome::{ApplyError, summary};
+use super::error::ApplyError;
+use super::summary::summary;
 
 /// What the operator has allowed a change to remove.
 #[derive(Clone, Copy, Debug, Default)]

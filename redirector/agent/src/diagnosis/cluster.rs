@@ -8,38 +8,10 @@ use redirector_base::node::{NodeId, name};
 use redirector_config::ConfigVersion;
 use redirector_health::heartbeat::{Peer, PeerState};
 use redirector_policy::state::MemberState;
-use redirector_transport::quic::{CertificateState, DialFailure, Transport};
-use serde::{Deserialize, Serialize};
+use redirector_transport::quic::{CertificateState, Transport};
 
-use super::{ClusterProblem, Findings, ProblemKind};
+use super::{ClusterProblem, Findings, Heard, PeerFault, ProblemKind};
 use crate::{Agent, ConsensusStatus, MemberStatus};
-
-/// What heartbeats say about a peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Heard {
-    /// It replies, and its agent is active.
-    Agent,
-    /// It replies, but its agent is inactive.
-    DataPlane,
-    /// It does not reply.
-    Nothing,
-    /// There are no heartbeats, since one of the two is a witness.
-    NotAsked,
-}
-
-/// A peer that a node does not hear, or cannot talk to.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct PeerFault {
-    /// Its name.
-    pub name: String,
-    /// What its heartbeats say.
-    pub heard: Heard,
-    /// Why the last attempt to connect has failed. `None` while there is a connection.
-    pub dial_failure: Option<DialFailure>,
-    /// UDP port of the agents.
-    pub port: u16,
-}
 
 impl Findings {
     /// Returns what the transport and the heartbeats of member `me` show. `unit` is its systemd unit.

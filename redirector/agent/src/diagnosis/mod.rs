@@ -4,6 +4,7 @@
 mod backends;
 mod cluster;
 mod drops;
+mod findings;
 mod host_policy;
 mod links;
 mod problem;
@@ -11,48 +12,23 @@ mod replies;
 mod snat;
 mod veths;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-pub use cluster::{Heard, PeerFault, lost_redundancy};
+pub use cluster::lost_redundancy;
 pub(super) use drops::DropWatch;
+pub use findings::{Findings, Heard, PeerFault};
 pub(super) use host_policy::PolicyWatch;
 pub use problem::{ClusterProblem, PROBLEMS_PER_KIND, ProblemKind, keep_first};
-use redirector_cluster::groups::{GroupStatus, Groups};
+use redirector_cluster::groups::Groups;
 use redirector_health::bfd::BfdState;
 use redirector_health::host::Severity;
 use redirector_policy::slots::FULL_SHARE;
 pub(super) use replies::ReplyWatch;
-use serde::{Deserialize, Serialize};
 pub(super) use veths::VethWatch;
 
 use super::{Agent, dns};
 use crate::vip;
-
-/// What one node or witness has found.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Findings {
-    /// The problems that it can name alone.
-    pub problems: Vec<ClusterProblem>,
-    /// The peers that it does not hear, or cannot talk to. What the others see decides which node is at fault.
-    pub peers: Vec<PeerFault>,
-    /// The nodes that have given their traffic up because of their links. It may be one of them.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub faulty_links: BTreeSet<String>,
-    /// Whether heartbeats with a wrong key arrive.
-    pub has_wrong_heartbeats: bool,
-    /// The VIPs for which it answers ARP or ND.
-    pub held_vips: BTreeSet<IpAddr>,
-    /// The backends in mode `nat` with recent traffic, and whether it has translated replies of each.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub nat_replies: BTreeMap<String, bool>,
-    /// The standby groups, with what their instances have reported to it.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub groups: Vec<GroupStatus>,
-    /// End of the validity of its certificate, in seconds since 1970.
-    pub certificate_expires_at_s: Option<u64>,
-}
 
 impl Agent {
     /// Returns what this node finds wrong now.
@@ -202,6 +178,8 @@ impl Agent {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use redirector_golden::Golden;
     use redirector_policy::codec::Kind;
     use redirector_transport::quic::DialFailure;

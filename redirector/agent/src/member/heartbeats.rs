@@ -24,10 +24,10 @@ use redirector_policy::backend::path_state::CheckResult;
 use redirector_policy::planner::NodeReport;
 use redirector_policy::state::LogIndex;
 use redirector_policy::vip::liveness::ClusterLiveness;
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::connections::PeerMessaging;
+use super::liveness_status::{LinkStatus, LivenessStatus, PeerStatus};
 use super::tick;
 use crate::change::store;
 use crate::reconcile::tables::Reconciler;
@@ -61,57 +61,6 @@ impl ContactLoss {
     pub(crate) fn detect_ms(self) -> u64 {
         self.suspected_at_ms.saturating_sub(self.last_heartbeat_ms)
     }
-}
-
-/// Heartbeat statistics of one link.
-#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct LinkStatus {
-    /// The peer.
-    pub node: NodeId,
-    /// The interface id.
-    pub interface: u8,
-    /// Heartbeats that measured the round trip since the agent started: one in eight.
-    pub sent: u64,
-    /// Replies to them.
-    pub answered: u64,
-    /// Round-trip times, in µs.
-    pub round_trip_us: LatencySummary,
-    /// The same times in buckets.
-    pub round_trips: LatencyBuckets,
-    /// Times between two responses, in µs.
-    pub gap_us: LatencySummary,
-}
-
-/// State of a peer, for `get nodes`.
-#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct PeerStatus {
-    /// Node id.
-    pub node: NodeId,
-    /// Its state by this node's heartbeats.
-    pub state: PeerState,
-    /// Time in this state, in ms.
-    pub state_age_ms: u64,
-    /// How often the peer was suspected since the agent started.
-    pub suspicions: u64,
-    /// How often it came back with the same incarnation, so that the suspicion was false.
-    pub false_suspicions: u64,
-}
-
-/// Liveness for `get nodes`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct LivenessStatus {
-    /// All peers.
-    pub peers: Vec<PeerStatus>,
-    /// All links.
-    pub links: Vec<LinkStatus>,
-    /// How late the heartbeat thread woke up, in µs.
-    pub lateness_us: LatencySummary,
-    /// Heartbeat rounds that were skipped because the thread woke up too late.
-    pub skipped: u64,
-    /// Whether the heartbeat thread has real-time priority.
-    pub real_time: bool,
-    /// Hours since the agent started.
-    pub hours: f64,
 }
 
 impl Liveness {

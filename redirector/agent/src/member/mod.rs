@@ -5,6 +5,7 @@ pub mod commands;
 pub(crate) mod connections;
 pub(crate) mod heartbeats;
 pub(crate) mod invalid_input;
+pub(crate) mod liveness_status;
 pub(crate) mod raft_client;
 mod redundancy;
 pub(crate) mod status;
@@ -37,11 +38,13 @@ use tokio::sync::watch;
 
 use super::change::active::ActiveConfig;
 use super::change::confirm::limit_wait;
-use super::change::outcome::{ApplyError, PendingChange};
-use super::change::preflight::{ConfigPeers, ConfigResponse, INSTALL_TIMEOUT, PeerVersions};
+use super::change::error::ApplyError;
+use super::change::outcome::PendingChange;
+use super::change::preflight::{ConfigPeers, INSTALL_TIMEOUT, PeerVersions};
 use super::events::EventRecorder;
 use super::host::HostHealth;
 use super::reconcile::installer::DataPlane;
+use super::request::config::ConfigResponse;
 
 /// The cluster as this node sees it.
 pub(super) struct Cluster {

@@ -21,7 +21,6 @@ use redirector_policy::planner::NodeReport;
 use redirector_policy::raft_status::Role;
 use redirector_policy::state::{ClusterState, Command, Content, LogIndex, MigrationPhase, Origin};
 use redirector_transport::quic::{Counters, PeerCounters, Transport};
-use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast::error::TryRecvError;
 use tokio::sync::{broadcast, watch};
 use tokio::time::timeout;
@@ -30,6 +29,7 @@ use super::commands;
 use super::connections::PeerMessaging;
 use super::heartbeats::Liveness;
 use super::status::ConsensusStatus;
+use crate::change::applied::Durability;
 use crate::change::confirm::limit_wait;
 use crate::change::store::SavedConfig;
 use crate::reconcile::tables::Reconciler;
@@ -39,22 +39,6 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval of equal reports to the leader.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Number of voters that have a change on disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct Durability {
-    /// Voters that have it.
-    pub on: usize,
-    /// All voters.
-    pub of: usize,
-}
-
-/// Formats the number of disks that have a change.
-impl std::fmt::Display for Durability {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "durable on {} of {}", self.on, self.of)
-    }
-}
 
 /// Consensus on this node, as the agent uses it.
 pub(crate) struct ConsensusClient {

@@ -22,8 +22,9 @@ use tokio::time::timeout;
 
 use super::{Installed, Part, next_hops};
 use crate::Agent;
-use crate::change::outcome::{ApplyError, summary};
+use crate::change::error::ApplyError;
 use crate::change::store::SavedConfig;
+use crate::change::summary::summary;
 use crate::member::commands;
 
 /// How long the agent waits for the first write to the Raft log.

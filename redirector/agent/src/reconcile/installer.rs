@@ -42,7 +42,7 @@ use super::reattach::{Attachments, Programs};
 use super::routes::{RouteWatch, Routed};
 use super::saved_sources::SavedSources;
 use super::{next_hops, routes, tables};
-use crate::change::outcome::ApplyError;
+use crate::change::error::ApplyError;
 use crate::events::EventRecorder;
 use crate::member::heartbeats::Liveness;
 use crate::member::raft_client::ConsensusClient;

@@ -13,7 +13,7 @@ use redirector_dataplane::desired::{CompileError, DesiredTables};
 
 use super::path_mtus::PathMtus;
 use super::saved_sources::SavedSources;
-use crate::change::outcome::ApplyError;
+use crate::change::error::ApplyError;
 
 /// Most routes that one check asks for. So a large site does not delay the agent's loop.
 const ROUTES_PER_CHECK: usize = 64;

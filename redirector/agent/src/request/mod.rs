@@ -2,6 +2,8 @@
 //!
 //! Each method of [`Handle`] sends one [`Message`], which carries a channel for the type of its response.
 
+pub(crate) mod config;
+pub(crate) mod drill;
 mod handle;
 mod operation;
 pub mod peer;
@@ -14,8 +16,8 @@ pub use operation::Operation;
 pub(crate) use reply::send;
 pub use reply::{Changed, Rejection, Reply};
 pub use status::{
-    BackendsStatus, Configuration, NodesStatus, RatesStatus, ServicesStatus, Snapshot, Status, StatusPart, StatusReply,
-    StatusResponse, Version,
+    BackendsStatus, Configuration, HealthStatus, NodesStatus, RatesStatus, ServicesStatus, Snapshot, Status,
+    StatusPart, StatusReply, StatusResponse, Version,
 };
 pub use survey::PeerResponse;
 pub(crate) use survey::StatusPeers;

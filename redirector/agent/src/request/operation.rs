@@ -9,8 +9,8 @@ use redirector_config::{ConfigVersion, ObjectEdit};
 use redirector_policy::state::backup::Backup;
 use redirector_policy::state::{DrillResult, RolloutRequest};
 
+use super::drill::DrillOptions;
 use crate::change::managed::ManagedChange;
-use crate::drill::DrillOptions;
 
 /// A change of the node or the cluster, or a dry run of one. The response is always [`super::Changed`].
 ///

@@ -18,9 +18,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
+pub use super::config::{ConfigRequest, ConfigResponse};
+pub use super::drill::{DrillRequest, DrillResponse};
 use super::{Status, StatusResponse};
-pub use crate::change::preflight::{ConfigRequest, ConfigResponse};
-pub use crate::drill::{DrillRequest, DrillResponse};
 
 /// Least time between two events about one peer. A flood of requests would push all other events out of the log.
 const EVENT_INTERVAL: Duration = Duration::from_secs(60);

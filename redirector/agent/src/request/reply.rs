@@ -6,8 +6,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use utoipa::ToSchema;
 
-use crate::change::preflight::LaggingNode;
-use crate::member::raft_client::Durability;
+use crate::change::applied::{Durability, LaggingNode};
 
 /// The channel for the result of a request.
 pub type Reply<T> = oneshot::Sender<Result<T, Rejection>>;

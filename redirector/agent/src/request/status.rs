@@ -16,6 +16,8 @@ use redirector_cluster::flow_sync::Counters;
 use redirector_config::ConfigVersion;
 use redirector_health::backend::checker::status::PathStatus;
 use redirector_health::bfd::BfdStatus;
+use redirector_health::host::{AreaStatus, MetricStatus};
+use redirector_health::shedding::shedder::LoadStatus;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use utoipa::ToSchema;
@@ -24,8 +26,7 @@ use super::reply::{Changed, Rejection};
 use crate::backends::BackendStatus;
 use crate::diagnosis::Findings;
 use crate::history::{FailoverTimes, NodeHistory};
-use crate::host::HealthStatus;
-use crate::member::heartbeats::LivenessStatus;
+use crate::member::liveness_status::LivenessStatus;
 use crate::member::status::ConsensusStatus;
 use crate::rates::{RateSample, ServedRates};
 use crate::vip::floating::FloatingStatus;
@@ -208,6 +209,27 @@ pub struct Configuration {
     pub version: ConfigVersion,
     /// The tables that all nodes share, as TOML.
     pub text: String,
+}
+
+/// Output of `get health`.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct HealthStatus {
+    /// Health score, 0 to 100.
+    pub score: u8,
+    /// The four areas of the score, with up to 25 points each.
+    pub areas: Vec<AreaStatus>,
+    /// The measured metrics.
+    pub metrics: Vec<MetricStatus>,
+    /// This node's share of slots, in quarters.
+    pub slot_share: u8,
+    /// Whether the node moves all its slots and VIPs away.
+    pub is_draining: bool,
+    /// Why the data directory fails, if it does.
+    pub storage_failure: Option<String>,
+    /// Log lines that were dropped, since standard error was too slow.
+    pub dropped_log_lines: usize,
+    /// Load and shed level.
+    pub load: LoadStatus,
 }
 
 /// A node's view of its peers and of the cluster.

@@ -11,7 +11,9 @@ use redirector_policy::version::ClusterVersion;
 
 use super::{Condition, NO_QUORUM, PacketCounts};
 use crate::Agent;
-use crate::change::outcome::{ApplyError, PendingChange, summary};
+use crate::change::error::ApplyError;
+use crate::change::outcome::PendingChange;
+use crate::change::summary::summary;
 
 /// The reasons that count a packet as forwarded.
 const FORWARDED: [Reason; 5] =

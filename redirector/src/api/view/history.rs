@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::Context as _;
-use redirector_agent::change::outcome::HistoryError;
+use redirector_agent::change::error::HistoryError;
 use redirector_agent::change::store;
 use redirector_agent::change::store::SavedConfig;
 use redirector_config::ConfigVersion;

@@ -11,6 +11,7 @@
 
 mod holder;
 mod last_resort;
+mod status;
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -30,20 +31,7 @@ use redirector_policy::backend::down_cause::{CheckFailure, DownCause};
 use redirector_policy::backend::path_state::CheckResult;
 use redirector_policy::state::VipMove;
 use redirector_policy::vip::floating::{FloatingGroup, HostEligibility, floating_vips};
-use serde::{Deserialize, Serialize};
-
-/// What a node says about a VIP group.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct FloatingStatus {
-    /// The VIP group.
-    pub group: FloatingGroup,
-    /// Whether the node holds it.
-    pub is_held: bool,
-    /// Whether its local checks pass, and its interfaces have a carrier. `None`: there is no result yet.
-    pub passes_checks: Option<bool>,
-    /// Why the node does not take it now.
-    pub ineligible_reason: Option<String>,
-}
+pub use status::FloatingStatus;
 
 /// A VIP group, and what this host's eligibility for it depends on.
 #[derive(Clone, Debug)]

@@ -1,0 +1,54 @@
+//! A change that is applied: its version, and how far it has spread.
+
+use redirector_config::ConfigVersion;
+use serde::{Deserialize, Serialize};
+
+/// A change that is applied.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Applied {
+    /// The running version after the change.
+    pub version: ConfigVersion,
+    /// The changes, one text each.
+    pub changes: Vec<String>,
+    /// Number of voters that have it on disk. `None` if nothing had to be committed.
+    #[serde(default)]
+    pub durability: Option<Durability>,
+    /// Live nodes on which it is not applied.
+    #[serde(default)]
+    pub lagging: Vec<LaggingNode>,
+}
+
+impl Applied {
+    /// The result if nothing had to change.
+    pub(super) fn unchanged(version: ConfigVersion) -> Self {
+        Self { version, changes: Vec::new(), durability: None, lagging: Vec::new() }
+    }
+}
+
+/// Number of voters that have a change on disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Durability {
+    /// Voters that have it.
+    pub on: usize,
+    /// All voters.
+    pub of: usize,
+}
+
+/// Formats the number of disks that have a change.
+impl std::fmt::Display for Durability {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "durable on {} of {}", self.on, self.of)
+    }
+}
+
+/// A node that has not applied a committed version.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct LaggingNode {
+    /// Name of the node.
+    pub node: String,
+    /// Why the version is not applied there.
+    pub reason: String,
+    /// Whether the node is down. It gets the version when it is back.
+    #[serde(default)]
+    pub is_down: bool,
+}

@@ -1,0 +1,229 @@
+//! Why a change of the configuration is rejected.
+
+use std::net::IpAddr;
+
+use redirector_base::netlink;
+use redirector_cluster::raft::driver::ProposeError;
+use redirector_cluster::raft::node::BootstrapError;
+use redirector_config::{ConfigVersion, Diagnostics, EditError, ManagedError, Prefix};
+use redirector_dataplane::desired::CompileError;
+use redirector_dataplane::maps::MapsError;
+use redirector_dataplane::program::host_setup::HostSetupError;
+use redirector_health::backend::probe::authorities::AuthorityError;
+use redirector_health::doctor::latency_check::LatencyCheckError;
+use redirector_policy::state::CommandError;
+
+/// Why a change was not applied. The maps are unchanged, except after a failed write to a map.
+#[derive(Debug, thiserror::Error)]
+pub enum ApplyError {
+    /// The history has no version for the request.
+    #[error(transparent)]
+    History(#[from] HistoryError),
+    /// An operator wants to move another kind of address.
+    #[error("{0} is not a floating VIP: `redirector get vips` lists them")]
+    NotFloating(IpAddr),
+    /// An operator wants to move a floating VIP to a node that may not hold it.
+    #[error("{0} is not among the `nodes` of VIP {1}: add it there first")]
+    NotListed(String, IpAddr),
+    /// The configuration is invalid.
+    #[error(transparent)]
+    Mistakes(#[from] Diagnostics),
+    /// An object cannot be changed.
+    #[error(transparent)]
+    Edit(#[from] EditError),
+    /// The objects of a controller are invalid, or conflict with the configuration.
+    #[error(transparent)]
+    Managed(#[from] ManagedError),
+    /// Another change came first.
+    #[error(
+        "the running configuration is version {present}, not {expected}: check `redirector apply FILE --dry-run` again"
+    )]
+    Version {
+        /// Running version.
+        present: ConfigVersion,
+        /// Version that the client expected.
+        expected: ConfigVersion,
+    },
+    /// An edited file lacks changes that were made elsewhere.
+    #[error(
+        "nothing was changed: {file} would undo changes that were made elsewhere:\n{}\n\
+         To keep them, add them to the file, or make your edits again in a new one: `redirector get config`. To undo \
+         them, run `redirector apply {file}`",
+        undone.join("\n")
+    )]
+    Undoes {
+        /// Path of the file.
+        file: String,
+        /// The differences that would undo a change.
+        undone: Vec<String>,
+    },
+    /// The node runs its file instead of the committed configuration.
+    #[error(
+        "this node runs {file}, since the committed version {version} does not fit its node file: correct that file and \
+         restart the agent, or run `redirector apply {file}`"
+    )]
+    Provisional {
+        /// Path of the file.
+        file: String,
+        /// The committed version.
+        version: ConfigVersion,
+    },
+    /// The configuration would dissolve the cluster.
+    #[error("the change removes all members: a cluster needs at least one")]
+    NoMembers,
+    /// A host would become another member while it runs as the present one.
+    #[error(
+        "{0} cannot get another name or id: keep it as `redirector get config` shows it, or remove this member first, \
+         and let its host join again"
+    )]
+    RenamesMember(String),
+    /// A node would become a witness.
+    #[error(
+        "{0} is a node, and the file lists it as a witness: correct the file, or run `redirector remove member {0}` \
+         first, and let its host join as a witness"
+    )]
+    DemotesMember(String),
+    /// The configuration has no service left.
+    #[error("the change removes all services: if you intend that, run the command with `--force`")]
+    RemovesAllServices,
+    /// The configuration lacks a service that has traffic.
+    #[error("the change removes services that have traffic ({0}): if you intend that, run the command with `--force`")]
+    RemovesTraffic(String),
+    /// The configuration has no backend for a service that has traffic.
+    #[error(
+        "the change leaves no backend for services that have traffic ({0}): add a backend first, or run the command \
+         with `--force`"
+    )]
+    RemovesBackends(String),
+    /// The configuration lacks members, and nobody has asked to remove them.
+    #[error(
+        "nothing was changed: the configuration does not list {0}, and only `redirector remove member` removes a \
+         member. To keep the running members, delete all members and witnesses from the file"
+    )]
+    OmitsMembers(String),
+    /// A file lacks a floating VIP.
+    #[error(
+        "the file lacks the floating VIP {0}, whose connections would break: if you intend that, run `redirector remove \
+         vip {0}` first"
+    )]
+    OmitsFloatingVip(Prefix),
+    /// Several nodes would stop to serve at the same time.
+    #[error(
+        "the change removes {0}, which serve: remove one node at a time. After `redirector drain`, several can be \
+         removed at once"
+    )]
+    RemovesNodes(String),
+    /// The configuration would leave the voters without a quorum.
+    #[error(
+        "the other voters would have no quorum without it, since {0} does not respond. If half of the members or more \
+         are lost for good, name them all to `redirector unsafe-recover --remove`. Otherwise remove {0} first, or bring \
+         it back"
+    )]
+    LosesQuorum(String),
+    /// A node that should be lost responds.
+    #[error(
+        "nothing was changed: {0} answers heartbeats, so it is not lost: `redirector get nodes` says what is wrong"
+    )]
+    NotLost(String),
+    /// This node cannot ask the others.
+    #[error("{0}: correct this, and restart the agent")]
+    NoMessaging(String),
+    /// A new CA needs all members.
+    #[error("{0} is not connected, and would be locked out: start it, or remove it by `redirector remove member {0}`")]
+    NotConnected(String),
+    /// A new CA cannot be stored.
+    #[error("cannot create a new CA")]
+    Ca(#[from] redirector_transport::pki::Error),
+    /// There is a cluster already.
+    #[error(transparent)]
+    Bootstrap(#[from] BootstrapError),
+    /// This node has been removed.
+    #[error("this node is not a member of the cluster any more: run the command on another node")]
+    NotAMember,
+    /// The time limit of the running version would undo the change.
+    #[error(
+        "the running version awaits its confirmation: run `redirector apply --confirm` or `redirector rollback` first"
+    )]
+    Unconfirmed,
+    /// A section that only `run` reads has changed.
+    #[error(
+        "`[{0}]` differs from that of this running node. To change it, edit the file that `run` reads, and restart. To \
+         apply a file of another node, delete [node], [[interface]] and its other own tables from it"
+    )]
+    Own(&'static str),
+    /// This host cannot run the configuration.
+    #[error(transparent)]
+    Compile(#[from] CompileError),
+    /// The heartbeats need more precise timers than this host has.
+    #[error("`heartbeat` needs precise timers: measure them with `redirector doctor`, or set it to \"fast\"")]
+    Timers(#[from] LatencyCheckError),
+    /// This host lacks a file that a probe needs.
+    #[error(transparent)]
+    Authority(#[from] AuthorityError),
+    /// A map cannot be read or written.
+    #[error(transparent)]
+    Maps(#[from] MapsError),
+    /// The host cannot be prepared for a backend on this node.
+    #[error(transparent)]
+    HostSetup(#[from] HostSetupError),
+    /// The kernel's list of interfaces cannot be read.
+    #[error(transparent)]
+    Netlink(#[from] netlink::Error),
+    /// The data directory cannot be written.
+    #[error("the change is not applied: cannot write it to the data directory")]
+    Disk(#[from] std::io::Error),
+    /// Another node cannot run the configuration.
+    #[error("nothing was changed: the configuration is incompatible with {node}: {reason}")]
+    Incompatible {
+        /// Name of the node.
+        node: String,
+        /// Why not.
+        reason: String,
+    },
+    /// The cluster rejected the change, or did not decide.
+    #[error(transparent)]
+    Consensus(#[from] ProposeError),
+    /// Nobody can commit the change.
+    #[error(
+        "this node is not in a cluster yet: run `redirector init` on one of its nodes. If there is a cluster, the \
+         agent's log says why this node cannot join"
+    )]
+    NoCluster,
+}
+
+impl ApplyError {
+    /// Returns the running version, if the client expected another one.
+    pub(crate) fn present(&self) -> Option<ConfigVersion> {
+        match self {
+            Self::Version { present, .. } => Some(*present),
+            Self::Consensus(ProposeError::Rejected(
+                CommandError::Version { present, .. } | CommandError::Revision { present },
+            )) => Some(*present),
+            _ => None,
+        }
+    }
+}
+
+/// Why the history has no version for a request.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages say it")]
+pub enum HistoryError {
+    #[error("the history has no version {0}: see `redirector get history`")]
+    Unknown(ConfigVersion),
+    #[error("the history has no older version that differs from the running one")]
+    NoOther,
+    #[error(
+        "version {0} is no longer the running version, and was never confirmed. To go back, name a version of \
+         `redirector get history`"
+    )]
+    NeverConfirmed(ConfigVersion),
+    #[error(
+        "the last change has removed {0}, and a rollback cannot bring a member back: `redirector get nodes` on {0} says \
+         how it returns. To undo an earlier change, name a version of `redirector get history`"
+    )]
+    RemovedMember(String),
+    #[error("{node} does not use version {newest} yet: run `redirector apply --confirm` on another node")]
+    Behind { node: String, newest: ConfigVersion },
+    #[error("version {0} needs no confirmation")]
+    Confirmed(ConfigVersion),
+}

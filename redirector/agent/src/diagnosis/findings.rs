@@ -1,0 +1,62 @@
+//! What a node reports for the view `status`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use redirector_cluster::groups::GroupStatus;
+use redirector_transport::quic::DialFailure;
+use serde::{Deserialize, Serialize};
+
+use super::problem::ClusterProblem;
+
+/// What one node or witness has found.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Findings {
+    /// The problems that it can name alone.
+    pub problems: Vec<ClusterProblem>,
+    /// The peers that it does not hear, or cannot talk to. What the others see decides which node is at fault.
+    pub peers: Vec<PeerFault>,
+    /// The nodes that have given their traffic up because of their links. It may be one of them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub faulty_links: BTreeSet<String>,
+    /// Whether heartbeats with a wrong key arrive.
+    pub has_wrong_heartbeats: bool,
+    /// The VIPs for which it answers ARP or ND.
+    pub held_vips: BTreeSet<IpAddr>,
+    /// The backends in mode `nat` with recent traffic, and whether it has translated replies of each.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub nat_replies: BTreeMap<String, bool>,
+    /// The standby groups, with what their instances have reported to it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub groups: Vec<GroupStatus>,
+    /// End of the validity of its certificate, in seconds since 1970.
+    pub certificate_expires_at_s: Option<u64>,
+}
+
+/// A peer that a node does not hear, or cannot talk to.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct PeerFault {
+    /// Its name.
+    pub name: String,
+    /// What its heartbeats say.
+    pub heard: Heard,
+    /// Why the last attempt to connect has failed. `None` while there is a connection.
+    pub dial_failure: Option<DialFailure>,
+    /// UDP port of the agents.
+    pub port: u16,
+}
+
+/// What heartbeats say about a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Heard {
+    /// It replies, and its agent is active.
+    Agent,
+    /// It replies, but its agent is inactive.
+    DataPlane,
+    /// It does not reply.
+    Nothing,
+    /// There are no heartbeats, since one of the two is a witness.
+    NotAsked,
+}
