@@ -4,11 +4,11 @@ use fixtures::node;
 use fixtures::packet::{Packet, tcp_between, udp_between};
 use fixtures::random::Random;
 use proptest::prelude::*;
-use redirector_dataplane::flows::is_over;
+use redirector_dataplane::flows::{Flow, is_over};
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowState, LASTING, WAYS};
-use redirector_ebpf::tables::{BackendState, MaglevEntry};
+use redirector_ebpf::tables::{BackendState, LocalNode, MaglevEntry};
 use redirector_policy::backend::BackendId;
 
 /// Node 1 as the only owner, with a flow table of two main buckets.
@@ -233,6 +233,31 @@ fn flow_refreshed_during_sweep_stays() {
         assert_eq!(swept, 0, "the sweep removed a flow that was just refreshed");
         assert!(node::send(&tables, &packet.bytes()).context.has_flow_entry);
     }
+}
+
+/// The record of a reused port is as old as the first connection from that port.
+#[test]
+fn sweep_spares_the_handshake_on_a_reused_port() {
+    let tables = small();
+    let packet = flow(&mut Random::new(11), false);
+    let sweep = || {
+        let LocalNode { hash_key, idle, .. } = tables.desired.node;
+        let now = tables.now.get();
+        let is_over = |entry, flow: Option<&Flow>| is_over(entry, flow.map(|flow| &flow.record), &idle, now);
+        tables.flows.sweep((0, 1), &hash_key, |_| false, is_over, |_, _, _| {})
+    };
+    connect(&tables, &packet);
+    advance_ms(&tables, 60_000);
+    node::send(&tables, &packet.clone().flags(|header| header.fin = true).bytes());
+    advance_ms(&tables, 5_000);
+
+    node::send(&tables, &packet.clone().syn().bytes());
+    for round_trip_ms in [20, 200, 3_000] {
+        advance_ms(&tables, round_trip_ms);
+        assert_eq!(sweep(), 0, "the sweep removed a connection during its handshake");
+    }
+    advance_ms(&tables, 1_000);
+    assert_eq!(sweep(), 1, "a SYN that is never acknowledged stays");
 }
 
 proptest! {

@@ -17,8 +17,8 @@ use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::flow_hash::{FlowHash, HashKey};
 use redirector_ebpf::packet::Tuple;
 use redirector_ebpf::tables::flow::{
-    Bucket, FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, FlowState, SharedRecord, WAYS, all_buckets, main_buckets,
-    spare_bucket,
+    Bucket, FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, FlowState, LASTING, SharedRecord, WAYS, all_buckets,
+    main_buckets, spare_bucket,
 };
 use redirector_ebpf::tables::flow_event::{EVENT_VERSION, FlowEvent};
 use redirector_ebpf::tables::snat::{PORT_TABLE_SIZE, PortClaims, SnatSources};
@@ -383,14 +383,17 @@ impl FlowTables {
 }
 
 /// Returns whether a flow has been idle for longer than its timeout. The timestamp of an unassured entry wraps after
-/// eight seconds, so the age of its record decides.
+/// eight seconds, so its record must confirm the age.
 pub fn is_over(entry: FlowEntry, record: Option<&FlowRecord>, idle: &[u16; 8], now: u64) -> bool {
     if entry.is_assured() {
         return entry.expired(idle, now);
     }
-    let limit = u64::from(idle[usize::from(entry.state_bits() & 7)]);
-    !is_being_written(entry, now)
-        && record.is_some_and(|record| now.saturating_sub(record.since) / 1_000_000_000 > limit)
+    let Some(record) = record else { return false };
+    let limit_s = u64::from(idle[usize::from(entry.state_bits() & 7)]);
+    // A flow that reuses a port keeps the record of the flow before it, except with source NAT. By the record alone, a
+    // connection would be deleted during its handshake, and its ACK could reach another backend.
+    let min_age_ms = if record.binding.is_bound() { RECORD_DELAY_MS } else { LASTING };
+    entry.idle(now) >= min_age_ms && now.saturating_sub(record.since) / 1_000_000_000 > limit_s
 }
 
 /// Returns whether XDP may still be writing the record of an entry.
