@@ -9,7 +9,7 @@
 
 use crate::atomic::SharedU64;
 use crate::tables::liveness::SuspectLatch;
-use crate::tables::path::alive;
+use crate::tables::path::{REPLICA_DELAY_NS, alive};
 use crate::tables::path_monitor::{NO_MONITOR, PathMonitorRx, PathMonitorTx, TrackedPath};
 
 /// The tables that the check reads and writes.
@@ -67,13 +67,18 @@ pub fn update_alive_bit<T: PathLivenessTables>(tables: &T, position: u32, now: u
             on = false;
         }
     }
-    let next = match (on, has_no_carrier) {
-        (true, _) => alive::ON,
-        (false, false) => alive::OFF,
-        (false, true) => alive::UNPLUGGED,
+    let before = bit.load();
+    if !on && before == alive::ON {
+        latch.at.store(now);
+    }
+    let next = match before {
+        _ if on => alive::ON,
+        _ if has_no_carrier => alive::UNPLUGGED,
+        alive::ON | alive::JUST_FAILED if now < latch.at.load() + REPLICA_DELAY_NS => alive::JUST_FAILED,
+        _ => alive::OFF,
     };
     // Does not write an unchanged value, since packets read the same cache line.
-    if bit.load() != next {
+    if before != next {
         bit.store(next);
     }
     Some(())

@@ -41,6 +41,8 @@ pub struct PacketContext {
     pub path: u16,
     /// The rank of that path.
     pub rank: u8,
+    /// Whether a node without its flow's entry would choose another backend.
+    pub needs_replica: bool,
     /// The suspect backend that was replaced by another one; 0: none.
     pub redispatched_from: u16,
     /// Why it was denied: the [`DenyReason`] plus 1; 0: not denied.

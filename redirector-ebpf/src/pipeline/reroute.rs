@@ -12,11 +12,8 @@
 use super::context::PacketContext;
 use super::{flow, owner};
 use crate::abi::RANKS;
-use crate::tables::path::{alive, kind};
+use crate::tables::path::{REPLICA_DELAY_NS, alive, kind};
 use crate::tables::{BackendState, NodeSet, Slot, Tables};
-
-/// Time for a handshake, and for the replica that follows it.
-const REPLICA_DELAY_NS: u64 = 1_000_000_000;
 
 /// Returns the node to which a packet is rerouted after its path is chosen. 0: the packet takes that path.
 #[inline(always)]
@@ -29,7 +26,13 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u8> {
     let backend = tables.backend(context.backend)?;
     let is_paused = backend.state == BackendState::Paused as u32;
     if !is_paused {
-        if tables.path_alive(context.path) == alive::ON {
+        let state = tables.path_alive(context.path);
+        if state == alive::ON {
+            return None;
+        }
+        // A path that fails a probe may still carry packets. Its newest flows must not overtake their replicas, or
+        // the other node would send them to another backend.
+        if state == alive::JUST_FAILED && context.needs_replica && tables.path(context.path)?.kind != kind::SNAT {
             return None;
         }
         // In both cases, most other nodes have the same trouble.

@@ -250,6 +250,7 @@ fn serve<T: Subprograms>(
     if matches!(destination, Destination::Backend) && tables.path_alive(context.path) == alive::ON {
         return Ok(destination);
     }
+    context.needs_replica = !context.is_new_flow & (backend != lookup.maglev_entry.previous_backend());
     let via = tables.find_reroute_target(context);
     if via == 0 {
         return unless_paused(tables, context, destination);

@@ -160,6 +160,9 @@ impl BackendState {
     }
 }
 
+/// Time for a handshake, and for the replica that follows it, in nanoseconds.
+pub const REPLICA_DELAY_NS: u64 = 1_000_000_000;
+
 /// Values of a path's alive word.
 pub mod alive {
     /// Not alive.
@@ -168,6 +171,8 @@ pub mod alive {
     pub const ON: u64 = 1;
     /// Not alive, and its interface has no carrier. Not used as a fallback.
     pub const UNPLUGGED: u64 = 2;
+    /// Not alive, for less than [`REPLICA_DELAY_NS`](super::REPLICA_DELAY_NS). Its last flows may have no replicas yet.
+    pub const JUST_FAILED: u64 = 3;
 }
 
 /// Kinds of paths.

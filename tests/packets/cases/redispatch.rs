@@ -255,3 +255,23 @@ fn flow_that_opens_on_a_reroute_keeps_its_backend_afterwards() {
     tables.paths_off.clear();
     stays(&tables, "as node 2 has chosen", &packet, "l2/a", &[]);
 }
+
+/// Node 2 would send an unknown connection to the previous backend of its Maglev entry.
+#[test]
+fn connection_is_not_rerouted_ahead_of_the_replica_that_it_needs() {
+    for (previous, first_second) in [("l2/b", Reason::Served), ("l2/a", Reason::ForwardedFinal)] {
+        let mut tables = owner_without(&[]);
+        ranks([1, 2, 0, 0])(&mut tables);
+        let [open, new] = [0, 1].map(|at| tcp_of(&tables, HTTPS, "l2/a", at));
+        let entry = MaglevEntry::new(backend(&tables, "l2/a"), backend(&tables, previous), previous != "l2/a");
+        set_maglev_entries(&mut tables, "l2", entry);
+        stays(&tables, "SYN", &open.clone().syn(), "l2/a", &[Reason::FlowInserted]);
+
+        ALL.iter().for_each(|name| take_down(&mut tables, name));
+        for (word, expected) in [(alive::JUST_FAILED, first_second), (alive::OFF, Reason::ForwardedFinal)] {
+            tables.paths_off.values_mut().for_each(|state| *state = word);
+            assert_eq!(send(&tables, &open.bytes()).verdict.reason, expected, "previous backend {previous}");
+            assert_eq!(send(&tables, &new.clone().syn().bytes()).verdict.reason, Reason::ForwardedFinal);
+        }
+    }
+}

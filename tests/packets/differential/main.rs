@@ -52,7 +52,15 @@ fn randomize(tables: &mut MemoryTables, random: &mut Random) {
     }
     (1..=5).for_each(|id| tables.desired.alive.set(id, !random.once_in(4)));
     for path in tables.desired.paths.keys() {
-        let word = random.pick(&[alive::ON, alive::ON, alive::ON, alive::OFF, alive::UNPLUGGED]);
+        let word = random.pick(&[
+            alive::ON,
+            alive::ON,
+            alive::ON,
+            alive::ON,
+            alive::JUST_FAILED,
+            alive::OFF,
+            alive::UNPLUGGED,
+        ]);
         if word != alive::ON {
             tables.paths_off.insert(*path, word);
         }
