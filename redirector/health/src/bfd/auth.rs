@@ -21,37 +21,37 @@ fn auth_type(kind: BfdAuthKind) -> u8 {
     }
 }
 
-/// Last sequence number of the peer.
+/// Last sequence number of the peer: `bfd.RcvAuthSeq` and `bfd.AuthSeqKnown` (section 6.8.1).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Numbers {
+pub(crate) struct RcvAuthSeq {
     last: Option<u32>,
     /// When the number is forgotten.
-    until: Time,
+    expires_at: Time,
 }
 
-impl Numbers {
+impl RcvAuthSeq {
     /// Call this after the session has accepted a packet. `detection` is the session's detection time.
-    pub(crate) fn heard(&mut self, now: Time, detection: Duration) {
-        self.until = now + detection.saturating_mul(2);
+    pub(crate) fn refresh(&mut self, now: Time, detection: Duration) {
+        self.expires_at = now + detection.saturating_mul(2);
     }
 
     /// Forgets the last number after twice the detection time without a packet, and not earlier (section 6.8.1,
     /// `bfd.AuthSeqKnown`). Otherwise an attacker could replay an old packet to a session that has just expired.
-    pub(crate) fn pass(&mut self, now: Time) {
-        if now >= self.until {
+    pub(crate) fn expire(&mut self, now: Time) {
+        if now >= self.expires_at {
             self.last = None;
         }
     }
 }
 
 /// Appends the authentication section to a packet whose authentication bit is set.
-pub(crate) fn append(key: &BfdKey, bytes: &mut Vec<u8>, number: u32) {
+pub(crate) fn append(key: &BfdKey, bytes: &mut Vec<u8>, sequence: u32) {
     bytes.extend([auth_type(key.kind), 0, key.id]);
     match key.kind {
         BfdAuthKind::Simple => bytes.extend(&key.secret),
         BfdAuthKind::Sha1 | BfdAuthKind::MeticulousSha1 => {
             bytes.push(0);
-            bytes.extend(number.to_be_bytes());
+            bytes.extend(sequence.to_be_bytes());
             bytes.extend(padded(key));
         }
     }
@@ -66,7 +66,7 @@ pub(crate) fn append(key: &BfdKey, bytes: &mut Vec<u8>, number: u32) {
 
 /// Returns whether a packet is authentic and not replayed. `bytes` is the packet without trailing data.
 /// `multiplier` is the peer's last detection multiplier; it limits how many sequence numbers may be missing.
-pub(crate) fn admits(key: &BfdKey, bytes: &[u8], multiplier: u8, numbers: &mut Numbers) -> bool {
+pub(crate) fn verify(key: &BfdKey, bytes: &[u8], multiplier: u8, rcv_auth_seq: &mut RcvAuthSeq) -> bool {
     let Some(section) = bytes.get(LENGTH..) else { return false };
     let [kind, length, id, ..] = *section else { return false };
     if kind != auth_type(key.kind) || usize::from(length) != section.len() || id != key.id {
@@ -78,23 +78,23 @@ pub(crate) fn admits(key: &BfdKey, bytes: &[u8], multiplier: u8, numbers: &mut N
     if section.len() != SHA1_LENGTH {
         return false;
     }
-    let number = u32::from_be_bytes([section[4], section[5], section[6], section[7]]);
-    if numbers.last.is_some_and(|last| !follows(key, last, number, multiplier)) {
+    let sequence = u32::from_be_bytes([section[4], section[5], section[6], section[7]]);
+    if rcv_auth_seq.last.is_some_and(|last| !is_in_window(key, last, sequence, multiplier)) {
         return false;
     }
     let (head, sum) = bytes.split_at(bytes.len() - SHA1_OUTPUT_LEN);
     let expected = digest(&SHA1_FOR_LEGACY_USE_ONLY, &[head, &padded(key)].concat());
     let is_valid = equal_constant_time(expected.as_ref(), sum);
     if is_valid {
-        numbers.last = Some(number);
+        rcv_auth_seq.last = Some(sequence);
     }
     is_valid
 }
 
 /// Returns whether a sequence number is in the allowed window (section 6.7.4): from the last number, or the one
 /// after it, to three multipliers later. Numbers wrap around.
-fn follows(key: &BfdKey, last: u32, number: u32, multiplier: u8) -> bool {
-    let ahead = number.wrapping_sub(last);
+fn is_in_window(key: &BfdKey, last: u32, sequence: u32, multiplier: u8) -> bool {
+    let ahead = sequence.wrapping_sub(last);
     let least = u32::from(key.kind == BfdAuthKind::MeticulousSha1);
     (least..=3 * u32::from(multiplier.max(1))).contains(&ahead)
 }

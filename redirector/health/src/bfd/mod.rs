@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! [[bfd]] ─► Speaker (real-time thread) ◄─ UDP 3784, 4784 ─► routers
-//!               └─ Session, one per peer: states, timers ─► Sign ─► paths whose next hop or end is the peer
+//!               └─ Session, one per peer: states, timers ─► CheckResult ─► paths whose next hop or end is the peer
 //! ```
 //!
 //! - [`packet`] is the wire format, [`auth`] the authentication.

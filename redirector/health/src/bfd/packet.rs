@@ -101,9 +101,9 @@ pub(super) struct Packet {
     /// Poll bit: the sender has changed its timers and wants a response at once.
     pub poll: bool,
     /// Final bit: this is the response to a poll.
-    pub last: bool,
+    pub is_final: bool,
     /// The sender's packets continue when its control plane stops.
-    pub independent: bool,
+    pub control_plane_independent: bool,
     /// An authentication section follows.
     pub authenticated: bool,
     /// The sender wants no periodic packets.
@@ -111,9 +111,9 @@ pub(super) struct Packet {
     /// Detection multiplier.
     pub multiplier: u8,
     /// The sender's discriminator.
-    pub mine: u32,
+    pub my_discriminator: u32,
     /// The receiver's discriminator, 0 if unknown.
-    pub yours: u32,
+    pub your_discriminator: u32,
     /// Shortest interval in which the sender wants to send.
     pub min_tx: u32,
     /// Shortest interval in which the sender can receive; 0: it wants no periodic packets.
@@ -138,13 +138,13 @@ impl Packet {
             diagnostic: head[0] & 0x1f,
             state: BfdState::of(head[1] >> 6),
             poll: bit(0x20),
-            last: bit(0x10),
-            independent: bit(0x08),
+            is_final: bit(0x10),
+            control_plane_independent: bit(0x08),
             authenticated: bit(0x04),
             demand: bit(0x02),
             multiplier: head[2],
-            mine: word(4),
-            yours: word(8),
+            my_discriminator: word(4),
+            your_discriminator: word(8),
             min_tx: word(12),
             min_rx: word(16),
             min_echo: word(20),
@@ -160,10 +160,10 @@ impl Packet {
         if bit(0x01) {
             return Err(Discard::Multipoint);
         }
-        if packet.mine == 0 {
+        if packet.my_discriminator == 0 {
             return Err(Discard::Discriminator);
         }
-        if packet.yours == 0 && !matches!(packet.state, BfdState::Down | BfdState::AdminDown) {
+        if packet.your_discriminator == 0 && !matches!(packet.state, BfdState::Down | BfdState::AdminDown) {
             return Err(Discard::State);
         }
         Ok((packet, length))
@@ -177,13 +177,13 @@ impl Packet {
         bytes[0] = VERSION << 5 | self.diagnostic & 0x1f;
         bytes[1] = (self.state as u8) << 6
             | bit(self.poll, 0x20)
-            | bit(self.last, 0x10)
-            | bit(self.independent, 0x08)
+            | bit(self.is_final, 0x10)
+            | bit(self.control_plane_independent, 0x08)
             | bit(self.authenticated, 0x04)
             | bit(self.demand, 0x02);
         bytes[2] = self.multiplier;
         bytes[3] = LENGTH as u8;
-        let words = [self.mine, self.yours, self.min_tx, self.min_rx, self.min_echo];
+        let words = [self.my_discriminator, self.your_discriminator, self.min_tx, self.min_rx, self.min_echo];
         for (field, word) in bytes[4..].chunks_exact_mut(4).zip(words) {
             field.copy_from_slice(&word.to_be_bytes());
         }

@@ -19,9 +19,9 @@ use redirector_policy::backend::path_state::CheckResult;
 use super::packet::{BfdState, Discard, Packet, diagnostic};
 
 /// Shortest send interval while the session is not up, in µs (section 6.8.3).
-const SLOW: u32 = 1_000_000;
+const SLOW_TX_US: u32 = 1_000_000;
 /// With a longer detection time, a session gives no check result for paths: other checks are faster.
-pub(super) const USEFUL: Duration = Duration::from_secs(60);
+pub(super) const MAX_USEFUL_DETECTION: Duration = Duration::from_secs(60);
 
 /// Configured timers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,9 +89,9 @@ pub(super) struct Session {
     since: Time,
     remote: Remote,
     /// When the last valid packet arrived; `None` after the detection time.
-    heard: Option<Time>,
+    last_rx: Option<Time>,
     /// When the last packet was sent that was not a response.
-    sent: Option<Time>,
+    last_tx: Option<Time>,
     /// By how many thousandths the next interval is shortened (section 6.8.7).
     jitter: u32,
     /// State of the random number generator.
@@ -118,8 +118,8 @@ impl Session {
             diagnostic: diagnostic::NONE,
             since: now,
             remote: Remote::default(),
-            heard: None,
-            sent: None,
+            last_rx: None,
+            last_tx: None,
             jitter: 0,
             rng_state: seed | 1,
             is_polling: false,
@@ -160,7 +160,7 @@ impl Session {
     /// 4.2).
     pub(super) fn check_result(&self) -> CheckResult {
         match self.state {
-            BfdState::Up if self.detection().is_some_and(|time| time > USEFUL) => CheckResult::Unknown,
+            BfdState::Up if self.detection().is_some_and(|time| time > MAX_USEFUL_DETECTION) => CheckResult::Unknown,
             BfdState::Up => CheckResult::Healthy,
             _ if self.was_up => CheckResult::Unhealthy,
             _ => CheckResult::Unknown,
@@ -180,7 +180,7 @@ impl Session {
     /// packets arrive.
     pub(super) fn detection(&self) -> Option<Duration> {
         let every = micros(self.timers.min_rx).max(self.remote.min_tx);
-        self.heard?;
+        self.last_rx?;
         Some(Duration::from_micros(u64::from(self.remote.multiplier) * u64::from(every)))
     }
 
@@ -190,7 +190,7 @@ impl Session {
     /// [`Discard::Held`] if the session is administratively down.
     pub(super) fn handle_packet(&mut self, packet: &Packet, now: Time) -> Result<(), Discard> {
         self.remote = Remote {
-            discriminator: packet.mine,
+            discriminator: packet.my_discriminator,
             state: packet.state,
             diagnostic: packet.diagnostic,
             min_tx: packet.min_tx,
@@ -198,13 +198,13 @@ impl Session {
             multiplier: packet.multiplier,
             demand: packet.demand,
         };
-        if packet.last {
+        if packet.is_final {
             self.is_polling = false;
         }
         if self.state == BfdState::AdminDown {
             return Err(Discard::Held);
         }
-        self.heard = Some(now);
+        self.last_rx = Some(now);
         match (self.state, packet.state) {
             (BfdState::Init | BfdState::Up, BfdState::AdminDown) => {
                 self.was_up = false;
@@ -224,11 +224,11 @@ impl Session {
 
     /// Checks the detection time. Handle all waiting packets first.
     pub(super) fn handle_timeout(&mut self, now: Time) {
-        let Some(time) = self.detection().zip(self.heard).map(|(time, heard)| heard + time) else { return };
+        let Some(time) = self.detection().zip(self.last_rx).map(|(time, last_rx)| last_rx + time) else { return };
         if now < time {
             return;
         }
-        self.heard = None;
+        self.last_rx = None;
         self.remote = Remote::default();
         if matches!(self.state, BfdState::Init | BfdState::Up) {
             self.enter(BfdState::Down, diagnostic::EXPIRED, now);
@@ -243,24 +243,24 @@ impl Session {
 
     /// Returns a packet to send now. Call it until it returns `None`.
     pub(super) fn poll_packet(&mut self, now: Time) -> Option<Packet> {
-        let last = std::mem::take(&mut self.owes_response);
-        if !last {
+        let is_final = std::mem::take(&mut self.owes_response);
+        if !is_final {
             let is_due = self.due().is_some_and(|due| due <= now);
             if !is_due && !std::mem::take(&mut self.has_changed) {
                 return None;
             }
             self.has_changed = false;
-            self.sent = Some(now);
+            self.last_tx = Some(now);
             self.jitter = self.draw_jitter();
         }
         Some(Packet {
             diagnostic: self.diagnostic,
             state: self.state,
-            poll: self.is_polling && !last,
-            last,
+            poll: self.is_polling && !is_final,
+            is_final,
             multiplier: self.timers.multiplier,
-            mine: self.discriminator,
-            yours: self.remote.discriminator,
+            my_discriminator: self.discriminator,
+            your_discriminator: self.remote.discriminator,
             min_tx: self.min_tx(),
             min_rx: micros(self.timers.min_rx),
             ..Packet::default()
@@ -272,7 +272,7 @@ impl Session {
         if self.has_changed || self.owes_response {
             return Some(Time::ZERO);
         }
-        let expires = self.detection().zip(self.heard).map(|(time, heard)| heard + time);
+        let expires = self.detection().zip(self.last_rx).map(|(time, last_rx)| last_rx + time);
         [self.due(), expires].into_iter().flatten().min()
     }
 
@@ -285,13 +285,13 @@ impl Session {
     /// 6.8.3).
     fn due(&self) -> Option<Time> {
         let interval = self.interval()?;
-        Some(self.sent.map_or(Time::ZERO, |sent| sent + interval * (1000 - self.jitter) / 1000))
+        Some(self.last_tx.map_or(Time::ZERO, |last_tx| last_tx + interval * (1000 - self.jitter) / 1000))
     }
 
     /// Returns the shortest send interval in the current state, in µs.
     fn min_tx(&self) -> u32 {
         let configured = micros(self.timers.min_tx);
-        if self.state == BfdState::Up { configured } else { configured.max(SLOW) }
+        if self.state == BfdState::Up { configured } else { configured.max(SLOW_TX_US) }
     }
 
     fn enter(&mut self, state: BfdState, diagnostic: u8, now: Time) {
@@ -301,7 +301,7 @@ impl Session {
         }
         self.changes.push(Change { from: self.state, to: state, diagnostic });
         // The send interval depends on the state, and the peer must confirm the new one.
-        self.is_polling = state == BfdState::Up && micros(self.timers.min_tx) < SLOW;
+        self.is_polling = state == BfdState::Up && micros(self.timers.min_tx) < SLOW_TX_US;
         self.was_up |= state == BfdState::Up;
         self.state = state;
         self.since = now;

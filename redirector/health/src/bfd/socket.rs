@@ -82,8 +82,8 @@ pub(super) struct TxSocket {
 }
 
 impl TxSocket {
-    /// Opens a socket. `choice` selects the first source port to try; used ports are skipped.
-    pub(super) fn open(peer: IpAddr, interface: Option<&str>, local: Option<IpAddr>, choice: u32) -> io::Result<Self> {
+    /// Opens a socket. `seed` selects the first source port to try; used ports are skipped.
+    pub(super) fn open(peer: IpAddr, interface: Option<&str>, local: Option<IpAddr>, seed: u32) -> io::Result<Self> {
         let socket = Socket::new(Domain::for_address((peer, 0).into()), Type::DGRAM, Some(Protocol::UDP))?;
         socket.set_nonblocking(true)?;
         let mut index = 0;
@@ -106,7 +106,7 @@ impl TxSocket {
             }
         };
         let count = u32::from(SOURCES.end() - SOURCES.start()) + 1;
-        let mut ports = (0..64).map(|step| SOURCES.start() + (choice.wrapping_add(step) % count) as u16);
+        let mut ports = (0..64).map(|step| SOURCES.start() + (seed.wrapping_add(step) % count) as u16);
         let mut bound = Err(io::Error::from(io::ErrorKind::AddrInUse));
         while let (Err(error), Some(port)) = (&bound, ports.next())
             && error.kind() == io::ErrorKind::AddrInUse

@@ -22,7 +22,7 @@ use redirector_policy::backend::path_state::CheckResult;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::auth::{self, Numbers};
+use super::auth::{self, RcvAuthSeq};
 use super::packet::{BfdState, Discard, Packet, diagnostic};
 use super::session::{Session, Timers};
 use super::socket::{RxSocket, TTL, TxSocket, wait};
@@ -105,16 +105,16 @@ impl Speaker {
         let statuses = Arc::default();
         let (results_sender, results) = watch::channel(vec![CheckResult::Unknown; peers.len()]);
         let peers = peers.iter().enumerate().map(|(at, settings)| Peer::new(at, settings)).collect::<Result<_, _>>();
-        let mut work = Work {
+        let mut speaker = SpeakerThread {
             statuses: Arc::clone(&statuses),
             results_sender,
             event_log,
             peers: peers.map_err(StartError::Random)?,
             receivers: Vec::new(),
             receive_errors: BTreeMap::new(),
-            reopen: 0,
+            reopen_at: 0,
         };
-        let worker = Worker::spawn("bfd", move |stop| work.run(stop)).map_err(StartError::Thread)?;
+        let worker = Worker::spawn("bfd", move |stop| speaker.run(stop)).map_err(StartError::Thread)?;
         Ok(Self { _worker: worker, statuses, results })
     }
 
@@ -134,12 +134,20 @@ struct Peer {
     settings: BfdConfig,
     session: Session,
     sender: Option<TxSocket>,
-    choice: u32,
-    /// Sequence number of the next authenticated packet.
-    number: u32,
-    numbers: Numbers,
-    problem: Option<String>,
+    /// Random number from which the source port is chosen (RFC 5881, section 4).
+    source_port_seed: u32,
+    /// Sequence number of the next authenticated packet: `bfd.XmitAuthSeq`.
+    xmit_auth_seq: u32,
+    rcv_auth_seq: RcvAuthSeq,
+    send_error: Option<String>,
     counts: Counts,
+}
+
+/// All sessions of one kind share a receiving socket.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct SocketKind {
+    v6: bool,
+    multihop: bool,
 }
 
 #[derive(Default)]
@@ -164,16 +172,20 @@ impl Peer {
             settings: settings.clone(),
             session: Session::new(timers, discriminator, seed, Time::now()),
             sender: None,
-            choice: word(8),
-            number: word(12),
-            numbers: Numbers::default(),
-            problem: None,
+            source_port_seed: word(8),
+            xmit_auth_seq: word(12),
+            rcv_auth_seq: RcvAuthSeq::default(),
+            send_error: None,
             counts: Counts::default(),
         })
     }
 
     fn is_multihop(&self) -> bool {
         self.settings.interface.is_none()
+    }
+
+    fn socket_kind(&self) -> SocketKind {
+        SocketKind { v6: self.settings.peer.is_ipv6(), multihop: self.is_multihop() }
     }
 
     /// Opens the sending socket if there is none, or if the interface was created again.
@@ -183,10 +195,10 @@ impl Peer {
         if self.sender.as_ref().is_some_and(|sender| Some(sender.interface) == index) {
             return;
         }
-        self.sender = match TxSocket::open(*peer, interface.as_deref(), *local, self.choice) {
+        self.sender = match TxSocket::open(*peer, interface.as_deref(), *local, self.source_port_seed) {
             Ok(sender) => Some(sender),
             Err(error) => {
-                self.problem = Some(match interface {
+                self.send_error = Some(match interface {
                     Some(name) if index.is_none() => format!("interface {name} does not exist"),
                     _ => format!("cannot send: {error}"),
                 });
@@ -197,18 +209,19 @@ impl Peer {
 
     /// Checks a packet of this session and passes it to the state machine.
     fn handle_packet(&mut self, packet: &Packet, bytes: &[u8], at: Time) -> Result<(), Discard> {
-        let admitted = match &self.settings.key {
+        let is_authentic = match &self.settings.key {
             None => !packet.authenticated,
             Some(key) => {
-                packet.authenticated && auth::admits(key, bytes, self.session.remote().multiplier, &mut self.numbers)
+                packet.authenticated
+                    && auth::verify(key, bytes, self.session.remote().multiplier, &mut self.rcv_auth_seq)
             }
         };
-        if !admitted {
+        if !is_authentic {
             return Err(Discard::Authentication);
         }
         self.session.handle_packet(packet, at)?;
         if let Some(detection) = self.session.detection() {
-            self.numbers.heard(at, detection);
+            self.rcv_auth_seq.refresh(at, detection);
         }
         Ok(())
     }
@@ -218,16 +231,16 @@ impl Peer {
             packet.authenticated = self.settings.key.is_some();
             let mut bytes = packet.write().to_vec();
             if let Some(key) = &self.settings.key {
-                auth::append(key, &mut bytes, self.number);
-                self.number = self.number.wrapping_add(1);
+                auth::append(key, &mut bytes, self.xmit_auth_seq);
+                self.xmit_auth_seq = self.xmit_auth_seq.wrapping_add(1);
             }
             let Some(sender) = &self.sender else { continue };
             match sender.send(&bytes) {
                 Ok(()) => {
                     self.counts.sent += 1;
-                    self.problem = None;
+                    self.send_error = None;
                 }
-                Err(error) => self.problem = Some(format!("cannot send: {error}")),
+                Err(error) => self.send_error = Some(format!("cannot send: {error}")),
             }
         }
     }
@@ -254,43 +267,43 @@ impl Peer {
             sent: counts.sent,
             received: counts.received,
             discarded: counts.discarded.clone(),
-            error: receive_error.or(self.problem.as_ref()).cloned(),
+            error: receive_error.or(self.send_error.as_ref()).cloned(),
         }
     }
 }
 
-struct Work {
+struct SpeakerThread {
     statuses: Arc<Mutex<Vec<BfdStatus>>>,
     results_sender: watch::Sender<Vec<CheckResult>>,
     event_log: EventLog,
     peers: Vec<Peer>,
     receivers: Vec<RxSocket>,
-    /// Why no packets can be received, by kind of session: (IPv6, multihop).
-    receive_errors: BTreeMap<(bool, bool), String>,
-    reopen: u64,
+    /// Why no packets can be received, by kind of socket.
+    receive_errors: BTreeMap<SocketKind, String>,
+    reopen_at: u64,
 }
 
-impl Work {
+impl SpeakerThread {
     fn run(&mut self, stop: &StopFlag) {
         if let Err(error) = be_real_time() {
             tracing::warn!(%error, "BFD thread has no real-time priority: sessions may go down by mistake");
         }
-        let mut publish = 0;
+        let mut publish_at = 0;
         while !stop.is_set() {
             let time = now();
-            if time >= self.reopen {
-                self.reopen = time + REOPEN_NS;
+            if time >= self.reopen_at {
+                self.reopen_at = time + REOPEN_NS;
                 self.open();
             }
             let needs_pause = self.receive();
             let at = Time::now();
             for peer in &mut self.peers {
                 peer.session.handle_timeout(at);
-                peer.numbers.pass(at);
+                peer.rcv_auth_seq.expire(at);
                 peer.send(at);
             }
-            if self.report_changes() || time >= publish {
-                publish = time + PUBLISH_NS;
+            if self.report_changes() || time >= publish_at {
+                publish_at = time + PUBLISH_NS;
                 self.publish(at);
             }
             if needs_pause {
@@ -311,17 +324,17 @@ impl Work {
     fn open(&mut self) {
         for peer in &mut self.peers {
             peer.open();
-            let kind = (peer.settings.peer.is_ipv6(), peer.is_multihop());
-            if self.receivers.iter().any(|receiver| (receiver.v6, receiver.multihop) == kind) {
+            let kind = peer.socket_kind();
+            if self.receivers.iter().any(|receiver| receiver.v6 == kind.v6 && receiver.multihop == kind.multihop) {
                 continue;
             }
-            match RxSocket::open(kind.0, kind.1) {
+            match RxSocket::open(kind.v6, kind.multihop) {
                 Ok(receiver) => {
                     self.receivers.push(receiver);
                     self.receive_errors.remove(&kind);
                 }
                 Err(error) => {
-                    let port = if kind.1 { super::socket::MULTIHOP } else { super::socket::SINGLE_HOP };
+                    let port = if kind.multihop { super::socket::MULTIHOP } else { super::socket::SINGLE_HOP };
                     let why = format!(
                         "cannot listen on UDP port {port} ({error}): is a routing daemon with BFD running on this host?"
                     );
@@ -335,73 +348,72 @@ impl Work {
 
     /// Reads waiting packets. Returns whether there may be more.
     fn receive(&mut self) -> bool {
-        let mut more = false;
+        let mut has_more = false;
         for receiver in 0..self.receivers.len() {
-            let mut taken = 0;
-            while taken < MAX_DATAGRAMS
+            let mut count = 0;
+            while count < MAX_DATAGRAMS
                 && let Some(datagram) = self.receivers[receiver].receive()
             {
-                taken += 1;
+                count += 1;
                 let multihop = self.receivers[receiver].multihop;
                 // Packets from unknown senders are not counted.
                 let is_from = |peer: &&mut Peer| {
                     let settings = &peer.settings;
-                    let over = peer.sender.as_ref().map_or(0, |sender| sender.interface);
+                    let ifindex = peer.sender.as_ref().map_or(0, |sender| sender.interface);
                     settings.peer == datagram.source
                         && peer.is_multihop() == multihop
-                        && (multihop || over == datagram.interface)
+                        && (multihop || ifindex == datagram.interface)
                 };
                 let Some(peer) = self.peers.iter_mut().find(is_from) else { continue };
                 let bytes = &datagram.bytes[..datagram.length];
                 let at = Time::now();
-                let taken = match Packet::read(bytes) {
+                let result = match Packet::read(bytes) {
                     Err(why) => Err(why),
                     Ok(_) if !multihop && datagram.ttl != TTL => Err(Discard::Ttl),
-                    Ok((packet, _)) if ![0, peer.session.discriminator()].contains(&packet.yours) => {
+                    Ok((packet, _)) if ![0, peer.session.discriminator()].contains(&packet.your_discriminator) => {
                         Err(Discard::Stranger)
                     }
                     Ok((packet, length)) => peer.handle_packet(&packet, &bytes[..length], at),
                 };
-                match taken {
+                match result {
                     Ok(()) => peer.counts.received += 1,
                     Err(why) => *peer.counts.discarded.entry(why).or_default() += 1,
                 }
             }
-            more |= taken == MAX_DATAGRAMS;
+            has_more |= count == MAX_DATAGRAMS;
         }
-        more
+        has_more
     }
 
     /// Reports state changes. Returns whether there were any.
     fn report_changes(&mut self) -> bool {
-        let mut any = false;
+        let mut has_changed = false;
         for peer in &mut self.peers {
             while let Some(change) = peer.session.poll_change() {
-                any = true;
+                has_changed = true;
                 peer.counts.ups += u64::from(change.to == BfdState::Up);
                 peer.counts.downs += u64::from(change.from == BfdState::Up);
-                let who = peer.settings.peer;
+                let address = peer.settings.peer;
                 let why = diagnostic::name(change.diagnostic);
-                tracing::info!(peer = %who, from = ?change.from, to = ?change.to, why, "BFD session changed");
-                if BfdState::Up == change.to {
-                    self.event_log.note(Kind::Bfd, None, format!("BFD session with {who} is up"));
-                } else if BfdState::Up == change.from {
-                    self.event_log.note(Kind::Bfd, None, format!("BFD session with {who} is down: {why}"));
+                tracing::info!(peer = %address, from = ?change.from, to = ?change.to, why, "BFD session changed");
+                if change.to == BfdState::Up {
+                    self.event_log.note(Kind::Bfd, None, format!("BFD session with {address} is up"));
+                } else if change.from == BfdState::Up {
+                    self.event_log.note(Kind::Bfd, None, format!("BFD session with {address} is down: {why}"));
                 }
             }
         }
         let results: Vec<CheckResult> = self.peers.iter().map(|peer| peer.session.check_result()).collect();
-        self.results_sender.send_if_modified(|results_sender| {
-            let differs = *results_sender != results;
-            *results_sender = results;
+        self.results_sender.send_if_modified(|published| {
+            let differs = *published != results;
+            *published = results;
             differs
         });
-        any
+        has_changed
     }
 
     fn publish(&self, at: Time) {
-        let status =
-            |peer: &Peer| peer.status(at, self.receive_errors.get(&(peer.settings.peer.is_ipv6(), peer.is_multihop())));
+        let status = |peer: &Peer| peer.status(at, self.receive_errors.get(&peer.socket_kind()));
         let statuses = self.peers.iter().map(status).collect();
         if let Some(mut place) = self.statuses.try_lock() {
             *place = statuses;

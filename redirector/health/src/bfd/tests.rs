@@ -7,9 +7,9 @@ use redirector_base::clock::Time;
 use redirector_config::{BfdAuthKind, BfdKey};
 use redirector_policy::backend::path_state::CheckResult;
 
-use super::auth::{self, Numbers};
+use super::auth::{self, RcvAuthSeq};
 use super::packet::{BfdState, Discard, LENGTH, Packet, diagnostic};
-use super::session::{Session, Timers, USEFUL};
+use super::session::{MAX_USEFUL_DETECTION, Session, Timers};
 
 const T: Time = Time::from_secs(1000);
 const TIMERS: Timers = Timers { min_tx: Duration::from_millis(50), min_rx: Duration::from_millis(100), multiplier: 3 };
@@ -17,20 +17,20 @@ const PEER: Packet = Packet {
     diagnostic: 0,
     state: BfdState::Down,
     poll: false,
-    last: false,
-    independent: false,
+    is_final: false,
+    control_plane_independent: false,
     authenticated: false,
     demand: false,
     multiplier: 4,
-    mine: 77,
-    yours: 0,
+    my_discriminator: 77,
+    your_discriminator: 0,
     min_tx: 200_000,
     min_rx: 20_000,
     min_echo: 0,
 };
 
 fn packet_in_state(state: BfdState) -> Packet {
-    Packet { state, yours: 9, ..PEER }
+    Packet { state, your_discriminator: 9, ..PEER }
 }
 
 fn session() -> Session {
@@ -81,7 +81,7 @@ fn state_machine_matches_the_table() {
             // A state change is sent at once.
             let news = sent(&mut session, T);
             assert_eq!(!news.is_empty(), state != heard[at], "{state:?} hears {remote:?}");
-            assert!(news.iter().all(|packet| packet.state == heard[at] && packet.yours == 77));
+            assert!(news.iter().all(|packet| packet.state == heard[at] && packet.your_discriminator == 77));
         }
         let mut session = in_state(state);
         session.handle_timeout(T + Duration::from_secs(10));
@@ -125,7 +125,11 @@ fn invalid_packets_are_discarded() {
     for (state, fits) in
         [(BfdState::AdminDown, true), (BfdState::Down, true), (BfdState::Init, false), (BfdState::Up, false)]
     {
-        assert_eq!(Packet::read(&Packet { yours: 0, ..packet_in_state(state) }.write()).is_ok(), fits, "{state:?}");
+        assert_eq!(
+            Packet::read(&Packet { your_discriminator: 0, ..packet_in_state(state) }.write()).is_ok(),
+            fits,
+            "{state:?}"
+        );
     }
     // Data after the packet is ignored.
     assert_eq!(Packet::read(&[&good[..], &[1, 2, 3]].concat()), Ok((packet_in_state(BfdState::Up), LENGTH)));
@@ -149,7 +153,7 @@ fn interval_is_one_second_until_up_and_then_negotiated() {
     assert_eq!(session.detection(), Some(Duration::from_millis(800)));
     // The session polls until the peer responds.
     assert!(sent(&mut session, up + Duration::from_millis(50))[0].poll);
-    session.handle_packet(&Packet { last: true, ..packet_in_state(BfdState::Up) }, up).unwrap();
+    session.handle_packet(&Packet { is_final: true, ..packet_in_state(BfdState::Up) }, up).unwrap();
     assert!(!sent(&mut session, up + Duration::from_millis(100))[0].poll);
     // When the session is down, it sends slowly again.
     session.handle_timeout(up + Duration::from_millis(799));
@@ -157,7 +161,7 @@ fn interval_is_one_second_until_up_and_then_negotiated() {
     session.handle_timeout(up + Duration::from_millis(800));
     assert_eq!((session.state(), session.interval()), (BfdState::Down, Some(Duration::from_secs(1))));
     let down = sent(&mut session, up + Duration::from_millis(800));
-    assert_eq!((down.len(), down[0].min_tx, down[0].yours, down[0].poll), (1, 1_000_000, 0, false));
+    assert_eq!((down.len(), down[0].min_tx, down[0].your_discriminator, down[0].poll), (1, 1_000_000, 0, false));
 }
 
 #[test]
@@ -167,7 +171,7 @@ fn poll_is_answered_at_once_without_a_poll_bit() {
     session.handle_packet(&Packet { poll: true, min_rx: 70_000, ..packet_in_state(BfdState::Up) }, now).unwrap();
     let responses = sent(&mut session, now);
     assert_eq!(responses.len(), 1);
-    assert!(responses[0].last && !responses[0].poll && responses[0].min_tx == 50_000);
+    assert!(responses[0].is_final && !responses[0].poll && responses[0].min_tx == 50_000);
     assert_eq!(session.interval(), Some(Duration::from_millis(70)));
 }
 
@@ -185,7 +189,7 @@ fn peer_without_periodic_packets_gets_none() {
     let later = T + Duration::from_millis(500);
     for quiet in [
         Packet { min_rx: 0, ..packet_in_state(BfdState::Up) },
-        Packet { demand: true, last: true, ..packet_in_state(BfdState::Up) },
+        Packet { demand: true, is_final: true, ..packet_in_state(BfdState::Up) },
     ] {
         let mut session = in_state(BfdState::Up);
         session.handle_packet(&quiet, T).unwrap();
@@ -212,7 +216,7 @@ fn extreme_timers_are_handled() {
         let detection = session.detection().unwrap();
         assert!(detection >= TIMERS.min_rx * u32::from(multiplier));
         // A detection time of days gives no check result.
-        assert_eq!(session.check_result() == CheckResult::Healthy, detection <= USEFUL);
+        assert_eq!(session.check_result() == CheckResult::Healthy, detection <= MAX_USEFUL_DETECTION);
         session.handle_timeout(T + detection);
         assert_eq!(session.state(), BfdState::Down);
     }
@@ -297,27 +301,27 @@ fn only_authentic_packets_are_accepted() {
         };
         let good = packet(u32::MAX);
         assert_eq!(Packet::read(&good).unwrap().1, good.len());
-        let admitted = |bytes: &[u8], numbers: &mut Numbers| auth::admits(&key(kind), bytes, 3, numbers);
-        let mut numbers = Numbers::default();
-        assert!(admitted(&good, &mut numbers), "{kind:?}");
+        let admitted = |bytes: &[u8], rcv_auth_seq: &mut RcvAuthSeq| auth::verify(&key(kind), bytes, 3, rcv_auth_seq);
+        let mut rcv_auth_seq = RcvAuthSeq::default();
+        assert!(admitted(&good, &mut rcv_auth_seq), "{kind:?}");
         // The same packet again: only the meticulous method rejects it.
-        assert_eq!(admitted(&good, &mut numbers), kind != BfdAuthKind::MeticulousSha1, "{kind:?}");
-        assert!(admitted(&packet(2), &mut numbers), "{kind:?}: numbers wrap around");
+        assert_eq!(admitted(&good, &mut rcv_auth_seq), kind != BfdAuthKind::MeticulousSha1, "{kind:?}");
+        assert!(admitted(&packet(2), &mut rcv_auth_seq), "{kind:?}: numbers wrap around");
         if kind != BfdAuthKind::Simple {
-            assert!(!admitted(&packet(1), &mut numbers.clone()), "{kind:?}: old number");
-            assert!(!admitted(&packet(12), &mut numbers.clone()), "{kind:?}: number too far ahead");
+            assert!(!admitted(&packet(1), &mut rcv_auth_seq.clone()), "{kind:?}: old number");
+            assert!(!admitted(&packet(12), &mut rcv_auth_seq.clone()), "{kind:?}: number too far ahead");
         }
         for at in LENGTH..good.len() {
             let mut bytes = good.clone();
             bytes[at] ^= 1;
             // The SHA-1 also covers the reserved byte.
-            assert!(!admitted(&bytes, &mut Numbers::default()), "{kind:?}: byte {at}");
+            assert!(!admitted(&bytes, &mut RcvAuthSeq::default()), "{kind:?}: byte {at}");
         }
         for length in 0..good.len() {
-            assert!(!admitted(&good[..length], &mut Numbers::default()), "{kind:?}: {length} bytes");
+            assert!(!admitted(&good[..length], &mut RcvAuthSeq::default()), "{kind:?}: {length} bytes");
         }
         let other = BfdKey { secret: b"tell anybody".to_vec(), ..key(kind) };
-        assert!(!auth::admits(&other, &good, 3, &mut Numbers::default()), "{kind:?}");
+        assert!(!auth::verify(&other, &good, 3, &mut RcvAuthSeq::default()), "{kind:?}");
     }
 }
 
@@ -328,19 +332,19 @@ fn sequence_number_is_kept_for_twice_the_detection_time() {
         auth::append(&key(BfdAuthKind::MeticulousSha1), &mut bytes, number);
         bytes
     };
-    let admitted = |number, mut numbers: Numbers| {
-        auth::admits(&key(BfdAuthKind::MeticulousSha1), &packet(number), 3, &mut numbers)
+    let admitted = |number, mut rcv_auth_seq: RcvAuthSeq| {
+        auth::verify(&key(BfdAuthKind::MeticulousSha1), &packet(number), 3, &mut rcv_auth_seq)
     };
     let heard = Time::from_secs(100);
     let detection = Duration::from_millis(300);
-    let mut numbers = Numbers::default();
-    assert!(auth::admits(&key(BfdAuthKind::MeticulousSha1), &packet(1000), 3, &mut numbers));
-    numbers.heard(heard, detection);
+    let mut rcv_auth_seq = RcvAuthSeq::default();
+    assert!(auth::verify(&key(BfdAuthKind::MeticulousSha1), &packet(1000), 3, &mut rcv_auth_seq));
+    rcv_auth_seq.refresh(heard, detection);
     for (after_ms, forgotten) in [(0, false), (300, false), (599, false), (600, true), (10_000, true)] {
-        numbers.pass(heard + Duration::from_millis(after_ms));
-        assert!(admitted(1001, numbers), "next number, after {after_ms} ms");
-        assert_eq!(admitted(1000, numbers), forgotten, "same number again, after {after_ms} ms");
-        assert_eq!(admitted(7, numbers), forgotten, "number of a restarted peer, after {after_ms} ms");
+        rcv_auth_seq.expire(heard + Duration::from_millis(after_ms));
+        assert!(admitted(1001, rcv_auth_seq), "next number, after {after_ms} ms");
+        assert_eq!(admitted(1000, rcv_auth_seq), forgotten, "same number again, after {after_ms} ms");
+        assert_eq!(admitted(7, rcv_auth_seq), forgotten, "number of a restarted peer, after {after_ms} ms");
     }
 }
 
@@ -348,19 +352,19 @@ fn any_packet() -> impl Strategy<Value = Packet> {
     let flags = prop::array::uniform5(any::<bool>());
     let words = prop::array::uniform5(any::<u32>());
     (0u8..32, prop::sample::select(BfdState::ALL.to_vec()), flags, 1u8.., words).prop_map(
-        |(diagnostic, state, [poll, last, independent, authenticated, demand], multiplier, words)| {
-            let [mine, yours, min_tx, min_rx, min_echo] = words;
+        |(diagnostic, state, [poll, is_final, control_plane_independent, authenticated, demand], multiplier, words)| {
+            let [my_discriminator, your_discriminator, min_tx, min_rx, min_echo] = words;
             Packet {
                 diagnostic,
                 state,
                 poll,
-                last,
-                independent,
+                is_final,
+                control_plane_independent,
                 authenticated,
                 demand,
                 multiplier,
-                mine: mine.max(1),
-                yours: yours.max(1),
+                my_discriminator: my_discriminator.max(1),
+                your_discriminator: your_discriminator.max(1),
                 min_tx,
                 min_rx,
                 min_echo,
@@ -382,8 +386,8 @@ proptest! {
     #[test]
     fn any_bytes_are_decoded_or_discarded(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
         if let Ok((packet, length)) = Packet::read(&bytes) {
-            prop_assert!(length <= bytes.len() && packet.mine != 0 && packet.multiplier != 0);
-            auth::admits(&key(BfdAuthKind::Sha1), &bytes[..length], packet.multiplier, &mut Numbers::default());
+            prop_assert!(length <= bytes.len() && packet.my_discriminator != 0 && packet.multiplier != 0);
+            auth::verify(&key(BfdAuthKind::Sha1), &bytes[..length], packet.multiplier, &mut RcvAuthSeq::default());
         }
     }
 
@@ -401,9 +405,9 @@ proptest! {
             session.handle_packet(packet, now).unwrap();
             let news = u64::from(before != session.state());
             let out = sent(&mut session, now);
-            prop_assert!(out.iter().filter(|packet| packet.last).count() <= usize::from(packet.poll));
-            prop_assert!(out.iter().all(|packet| !(packet.poll && packet.last) && packet.mine == 9));
-            periodic += (out.iter().filter(|packet| !packet.last).count() as u64).saturating_sub(news);
+            prop_assert!(out.iter().filter(|packet| packet.is_final).count() <= usize::from(packet.poll));
+            prop_assert!(out.iter().all(|packet| !(packet.poll && packet.is_final) && packet.my_discriminator == 9));
+            periodic += (out.iter().filter(|packet| !packet.is_final).count() as u64).saturating_sub(news);
         }
         prop_assert!(periodic <= (now - T).as_millis() as u64 * 4 / 3 / 50 + 2);
         session.handle_timeout(now + Duration::from_secs(u64::from(u32::MAX)));
