@@ -46,7 +46,7 @@ impl Sandbox {
     /// # Errors
     /// The command cannot be started, or the sandbox has ended.
     pub fn spawn(&self, command: Command) -> io::Result<Child> {
-        self.commands.send(command).map_err(|_| io::Error::other("the thread of the sandbox has ended"))?;
+        self.commands.send(command).map_err(|_| io::Error::other("the sandbox thread has exited"))?;
         self.children.recv().map_err(io::Error::other)?
     }
 

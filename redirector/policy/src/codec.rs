@@ -86,7 +86,7 @@ pub enum FrameError {
     #[error("unknown format {found}, this version reads formats up to {known}: upgrade this node")]
     Newer { found: u8, known: u8 },
     /// The frame is intact, but has another kind, key or payload than expected.
-    #[error("intact, but of another kind, key or cluster")]
+    #[error("valid checksum, but wrong kind, key or cluster")]
     Foreign,
 }
 

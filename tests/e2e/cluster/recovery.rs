@@ -115,7 +115,7 @@ fn new_cluster_starts_from_a_backup() -> Result<()> {
     ensure!(version >= 2 && text.contains("udp = \"81s\""), "{saved}");
     apply_change(&mut cluster, "n1", 82)?;
     let rejected = cluster.run_err("n1", &["init", "--from", &file])?;
-    ensure!(rejected.contains("a cluster begins once"), "{rejected}");
+    ensure!(rejected.contains("initialized only once"), "{rejected}");
 
     // Delete all data. The current configuration files differ from the backup.
     let names = cluster.lab.nodes();

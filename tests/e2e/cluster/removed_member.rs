@@ -253,7 +253,7 @@ fn node_with_the_data_of_another_does_not_count_as_voter() -> Result<()> {
     cluster.lab.kill_agent("n2")?;
     fs::copy(data("n1").join("raft.redb"), data("n2").join("raft.redb"))?;
     cluster.lab.start_agent("n2")?;
-    let why = "the Raft log is that of node 1";
+    let why = "the Raft log belongs to node 1";
     wait_until("n1 does not count on n2", || {
         let nodes = nodes_text(&cluster, "n1")?;
         Ok(nodes.contains(why) && nodes.contains("\nnot redundant"))

@@ -89,7 +89,7 @@ fn ca_is_replaced_without_agent_restarts() -> Result<()> {
     fs::write(directory.join("node-n1.crt"), "no certificate")?;
     cluster.lab.process("n1-agent")?.signal(libc::SIGHUP);
     wait_until("the invalid certificate is rejected", || {
-        Ok(log(&cluster, "n1")?.contains("the certificate is not taken; what was in use stays"))
+        Ok(log(&cluster, "n1")?.contains("cannot load the new certificate"))
     })?;
     ensure!(all_connected(&cluster)?, "an invalid file broke a connection");
     let (stream, long) = traffic.finish()?;

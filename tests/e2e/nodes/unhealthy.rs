@@ -82,7 +82,9 @@ fn fail_and_repair_disk(cluster: &Cluster) -> Result<()> {
         let breakers: Vec<Json> = health_part(cluster, "n3", "breakers")?;
         let is_open = |name: &str| {
             let breaker = breakers.iter().find(|breaker| breaker["name"] == name);
-            breaker.is_some_and(|breaker| breaker["last_failure"].as_str().is_some_and(|why| why.contains("come back")))
+            breaker.is_some_and(|breaker| {
+                breaker["last_failure"].as_str().is_some_and(|why| why.contains("has not returned"))
+            })
         };
         Ok(is_open("data directory") && is_open("storage probe"))
     })?;

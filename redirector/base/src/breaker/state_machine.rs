@@ -189,7 +189,7 @@ impl BreakerStateMachine {
             Position::Open { .. } => 0,
         };
         for _ in 0..overdue {
-            self.record_failure(now, &format!("a call has not come back within {patience:?}"));
+            self.record_failure(now, &format!("a call has not returned within {patience:?}"));
         }
     }
 
@@ -263,7 +263,7 @@ impl BreakerStateMachine {
         self.look(now);
         match &mut self.position {
             Position::Closed { failures, .. } => failures.clear(),
-            Position::Open { .. } | Position::HalfOpen { .. } => self.close(now, "it was seen to work"),
+            Position::Open { .. } | Position::HalfOpen { .. } => self.close(now, "the dependency works again"),
         }
     }
 

@@ -305,7 +305,7 @@ fn single_stalled_call_opens_the_breaker() {
     }
     machine.look(Time::from_secs(6));
     assert_eq!((machine.counters.failed, machine.state()), (3, BreakerState::Open));
-    assert!(machine.history().last().unwrap().why.contains("a call has not come back within 2s"));
+    assert!(machine.history().last().unwrap().why.contains("a call has not returned within 2s"));
     // The call returns late. The next call closes the breaker.
     machine.succeeded(stalled, Time::from_secs(20));
     assert_eq!((machine.counters.succeeded, machine.counters.late, machine.state()), (0, 1, BreakerState::Open));

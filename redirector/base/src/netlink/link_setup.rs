@@ -26,7 +26,7 @@ pub(super) fn start_request(index: u32, mtu: u32) -> Request {
     link.header.flags = LinkFlags::Up;
     link.header.change_mask = LinkFlags::Up;
     link.attributes.push(LinkAttribute::Mtu(mtu));
-    Request::new("switch an interface on", RouteNetlinkMessage::NewLink(link))
+    Request::new("bring an interface up", RouteNetlinkMessage::NewLink(link))
 }
 
 /// Adds an address to an interface, and routes everything of its family there. Existing entries stay.

@@ -81,7 +81,7 @@ impl Watch {
                     return Some(Event::Missed);
                 }
                 Err(error) => {
-                    tracing::error!(%error, "cannot watch the network's changes any more");
+                    tracing::error!(%error, "netlink notifications failed: network changes go unnoticed");
                     return None;
                 }
             }

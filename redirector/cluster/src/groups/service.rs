@@ -106,7 +106,7 @@ impl Shared {
                 let shared = self.clone();
                 tokio::spawn(async move {
                     if let Err(error) = shared.consensus.propose_here(command).await {
-                        tracing::debug!(group, %error, "the change of a group has failed");
+                        tracing::debug!(group, %error, "cannot commit a change of the standby group");
                     }
                     shared.proposing.lock().remove(&group);
                 });

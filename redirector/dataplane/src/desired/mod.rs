@@ -243,7 +243,7 @@ pub enum CompileError {
     },
     /// A VIP is an address of this host, or covers one.
     #[error(
-        "VIP {vip} covers the host's own address {address} on {interface}, which could not be reached any more: take \
+        "VIP {vip} covers the host's own address {address} on {interface}, which would become unreachable: choose \
          another VIP, or move the address to `lo`"
     )]
     OwnAddress {
@@ -264,7 +264,7 @@ pub enum CompileError {
         Prefix,
     ),
     /// A backend has an address of this node by which its peers do not know it.
-    #[error("backend {backend} has an address of this node: write that of its [[member]], {member}")]
+    #[error("backend {backend} has an address of this node: use the address of its [[member]], {member}")]
     NotMemberAddress {
         /// The backend's address.
         backend: IpAddr,
@@ -284,7 +284,7 @@ pub enum CompileError {
     },
     /// The kernel gives XDP no routes for translated replies.
     #[error(
-        "pool `{pool}` has mode `nat`, and this node does not forward: run `sysctl -w {setting}=1`, and make that last"
+        "pool `{pool}` has mode `nat`, but IP forwarding is off: run `sysctl -w {setting}=1`, and make it persistent"
     )]
     NoForwarding {
         /// The pool.

@@ -50,7 +50,7 @@ impl RangeWatch {
             ranges: open_array(directory, "ROUTE_RANGES")?,
             handle: Arc::downgrade(&alive),
         };
-        worker::spawn("route-ranges", move || writer.run()).context("cannot start the thread for routes")?;
+        worker::spawn("route-ranges", move || writer.run()).context("cannot start the route monitor thread")?;
         Ok(Self { _alive: alive })
     }
 }
@@ -80,7 +80,8 @@ impl Writer {
             return Ok(());
         }
         let change = NextChange::subscribe()?;
-        let prefixes = route_prefixes::read(ROUTES_MAX)?.context("the routes are too many, or change too fast")?;
+        let prefixes =
+            route_prefixes::read(ROUTES_MAX)?.context("the routing table is too large, or changes too fast")?;
         let families = [false, true].map(|v6| widest_ranges(&prefixes, v6));
 
         // Written as expired first, since a packet may read a value that is half written.

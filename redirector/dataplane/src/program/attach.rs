@@ -365,7 +365,7 @@ fn detach(pin: &Path) -> Result<(), LoadError> {
 
 fn restore_offloads(directory: &Path, fits: impl Fn(u32) -> bool) -> Vec<Restored> {
     offloads::restore(directory, fits).unwrap_or_else(|error| {
-        tracing::warn!(%error, "which offloads were on before XDP was attached is unknown: check `ethtool -k`");
+        tracing::warn!(%error, "cannot restore offloads, their earlier state is unknown: check `ethtool -k`");
         Vec::new()
     })
 }

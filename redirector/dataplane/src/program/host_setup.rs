@@ -124,7 +124,7 @@ pub enum HostSetupError {
     #[error("the agent of this node manages {0} on lo: a backend on a node needs no preparation")]
     OfAgent(Prefix),
     /// The pinned map cannot be used.
-    #[error("cannot record the former settings of this host")]
+    #[error("cannot save the original settings of this host")]
     Record(#[from] MapError),
 }
 

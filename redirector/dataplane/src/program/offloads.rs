@@ -72,7 +72,7 @@ pub(super) fn switch(interface: &str, offloads: Bits, on: bool) -> Bits {
         Ok(())
     };
     if let Err(error) = switched() {
-        tracing::debug!(interface, %error, "cannot switch an offload");
+        tracing::debug!(interface, %error, "cannot change an offload setting");
     }
     before ^ active(interface)
 }

@@ -34,13 +34,13 @@ pub fn fix(interface: &str, name: Option<&str>, holders: &[String]) -> String {
     let detach = format!("`ip link set dev {interface} xdp off`");
     match (holders, name) {
         ([], Some("redirector_pass")) => {
-            "it is that of `redirector load --pass`: run `redirector unload --pins`".into()
+            "it belongs to `redirector load --pass`: run `redirector unload --pins`".into()
         }
         ([], Some("redirector_deca")) => {
-            "it is that of `redirector run --decap`: run `redirector unload --pins`".into()
+            "it belongs to `redirector run --decap`: run `redirector unload --pins`".into()
         }
         ([], Some("redirector")) => {
-            "it is that of a node with another `pin_dir`: run `redirector unload --pins`".into()
+            "it belongs to a node with another `pin_dir`: run `redirector unload --pins`".into()
         }
         ([], _) => format!("no visible process has it open: run {detach}, or remove its pin below /sys/fs/bpf"),
         _ => format!("it belongs to {}: stop that, and run {detach} if the program stays", holders.join(" and ")),

@@ -79,7 +79,7 @@ pub enum Discard {
     Multipoint,
     #[error("sender's discriminator is zero")]
     Discriminator,
-    #[error("receiver's discriminator is zero, although the state needs it")]
+    #[error("receiver's discriminator is zero in state Init or Up")]
     State,
     #[error("unknown discriminator")]
     Stranger,

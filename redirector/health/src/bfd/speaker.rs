@@ -286,7 +286,7 @@ struct SpeakerThread {
 impl SpeakerThread {
     fn run(&mut self, stop: &StopFlag) {
         if let Err(error) = be_real_time() {
-            tracing::warn!(%error, "BFD thread has no real-time priority: sessions may go down by mistake");
+            tracing::warn!(%error, "BFD thread has no real-time priority: sessions may flap under load");
         }
         let mut publish_at = 0;
         while !stop.is_set() {

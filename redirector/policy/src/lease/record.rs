@@ -130,7 +130,7 @@ pub enum Step {
 pub enum Refusal {
     #[error("the group has changed since this was proposed")]
     Outdated,
-    #[error("{} is active already", name(*.0))]
+    #[error("{} is already active", name(*.0))]
     IsHolder(NodeId),
     #[error("{} may have missed changes: wait until it is a standby, or accept their loss with --force", name(*.0))]
     Stale(NodeId),

@@ -344,7 +344,7 @@ impl Lifecycle {
         if is_done {
             self.enter(Phase::Active, now);
         } else if self.is_hot() && now - self.phase_since >= self.timeouts.start {
-            return Err(format!("`promote` has not ended within the --timeout-start of {:?}", self.timeouts.start));
+            return Err(format!("`promote` did not finish within the --timeout-start of {:?}", self.timeouts.start));
         }
         Ok(())
     }
@@ -358,7 +358,7 @@ impl Lifecycle {
                 _ => self.enter(Phase::Standby, now),
             }
         } else if now - self.phase_since >= self.timeouts.stop {
-            return Err(format!("`demote` has not ended within the --timeout-stop of {:?}", self.timeouts.stop));
+            return Err(format!("`demote` did not finish within the --timeout-stop of {:?}", self.timeouts.stop));
         }
         Ok(())
     }

@@ -117,7 +117,7 @@ fn advance(progress: &mut RolloutProgress, turn: Turn, seen: &Situation<'_>) {
         (Keeping, _) if !is_running && seen.is_lost => None,
         (_, Some(Unchanged { release } | Ready { release, .. })) if is_other(progress, release) => {
             let first = progress.release.as_deref().unwrap_or_default();
-            let reason = format!("its binary is release {release}, and that of the members before it is {first}");
+            let reason = format!("its binary is release {release}, but the members before it have {first}");
             stop(progress, node, &reason, None)
         }
         (_, Some(Unchanged { release })) => {

@@ -44,7 +44,7 @@ pub enum CommandError {
     Upgrading,
     #[error("there is no unfinished upgrade: `redirector upgrade` starts one")]
     NoUpgrade,
-    #[error("{} is being upgraded, and that decides when it drains: wait, or run `redirector upgrade abort`", name(*.0))]
+    #[error("the upgrade controls the drain of {}: wait, or run `redirector upgrade abort`", name(*.0))]
     BeingUpgraded(NodeId),
     #[error("another drill has just begun: `redirector status` shows it")]
     OtherDrill,

@@ -102,7 +102,7 @@ async fn accept_peer(shared: &Shared, incoming: quinn::Incoming) -> Result<(Call
     };
     shared.keys.check(&connection).map_err(AcceptError::Rejected)?;
     if peer.is_at_its_address() && !peer.is_from_its_address(&connection) {
-        let why = format!("{name} is connected from {} already", peer.address().ip());
+        let why = format!("{name} is already connected from {}", peer.address().ip());
         connection.close(code::SUPERSEDED, why.as_bytes());
         return Err(AcceptError::Rejected(why));
     }

@@ -348,7 +348,7 @@ impl Transport {
         };
         match renewed {
             Ok(()) => tracing::info!("certificate reread"),
-            Err(error) => tracing::error!("the certificate is not taken; what was in use stays: {error:#}"),
+            Err(error) => tracing::error!("cannot load the new certificate, keeping the current one: {error:#}"),
         }
     }
 

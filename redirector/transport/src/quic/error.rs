@@ -22,7 +22,7 @@ pub enum StartError {
     Tls(String),
     #[error("cannot listen on UDP port {port}")]
     Socket { port: u16, source: io::Error },
-    #[error("cannot start the thread of the transport")]
+    #[error("cannot start the transport thread")]
     Thread(#[source] io::Error),
 }
 

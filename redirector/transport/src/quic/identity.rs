@@ -198,7 +198,7 @@ fn read_authorities(path: &Path) -> Result<Arc<RootCertStore>, IdentityError> {
         let which = |error| wrong(format!("certificate {}: {error}", place + 1));
         let certificate = Certificate::from_der(&der).map_err(which)?;
         if !certificate.authority {
-            return Err(which(format!("{} may not sign others", certificate.subject)));
+            return Err(which(format!("{} is not a CA certificate", certificate.subject)));
         }
         roots.add(der).map_err(|error| which(error.to_string()))?;
     }

@@ -220,5 +220,5 @@ pub(super) async fn close_superseded(connection: Connection) {
         let _ = FrameStream::new(stream).write(Channel::Control, Kind::GoAway, &[]).await;
     }
     tokio::time::sleep(GRACE).await;
-    connection.close(code::SUPERSEDED, b"there is a newer connection");
+    connection.close(code::SUPERSEDED, b"replaced by a newer connection");
 }

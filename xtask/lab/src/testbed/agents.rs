@@ -168,7 +168,7 @@ impl Lab {
     fn bootstrap(&self, node: &str) -> Result<()> {
         let output = self.redirector(node, &["init"])?.output().context("cannot run `redirector init`")?;
         let stderr = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success() || stderr.contains("a cluster begins once"), "{node}: {stderr}");
+        ensure!(output.status.success() || stderr.contains("initialized only once"), "{node}: {stderr}");
         Ok(())
     }
 

@@ -92,7 +92,7 @@ impl<D: Disk> Disk for BreakerDisk<D> {
                     return Err(error);
                 }
                 Err(error) => {
-                    tracing::debug!(%error, batches = unwritten.len(), "the disk takes no records, keeping them in memory");
+                    tracing::debug!(%error, batches = unwritten.len(), "disk write failed, keeping records in memory");
                     break;
                 }
             }
@@ -191,7 +191,7 @@ mod tests {
         });
         wait_until("the breaker does not open", || breaker.state() == BreakerState::Open);
         let status = breaker.status().counters;
-        assert_eq!((status.failed, status.last_failure.as_deref()), (3, Some("a call has not come back within 50ms")));
+        assert_eq!((status.failed, status.last_failure.as_deref()), (3, Some("a call has not returned within 50ms")));
         assert!(!writer.is_finished());
         response.send(()).unwrap();
         let (mut disk, stalled) = writer.join().unwrap();

@@ -33,7 +33,7 @@ pub enum OpenError {
     #[error("cannot read the {what} in the Raft log: {error}")]
     Newer { what: &'static str, error: FrameError },
     #[error(
-        "the Raft log is that of node {} of cluster {}: give this node its own `data_dir`",
+        "the Raft log belongs to node {} of cluster {}: give this node its own `data_dir`",
         .0.node,
         .0.cluster
     )]

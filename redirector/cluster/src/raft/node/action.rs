@@ -91,11 +91,11 @@ pub enum ProposalError {
     NoQuorum,
     #[error("this node is not in a cluster: create one by `redirector init`, or add it to the configuration of one")]
     NotJoined,
-    #[error("writes to this node's disk fail")]
+    #[error("this node cannot write to its disk")]
     Disk,
-    #[error("another change of members is in progress: try again")]
+    #[error("another membership change is in progress: try again")]
     Busy,
-    #[error("this node was the leader and is passing leadership on: try again")]
+    #[error("this node is transferring leadership: try again")]
     Leads,
     /// An entry of another leader replaced it.
     #[error("the leader changed: try again")]
@@ -128,7 +128,7 @@ pub enum Event {
     Repaired { from: NodeId },
     #[error("the committed state at index {index} was wrong, replaced by that of {}", name(*from))]
     Refetched { from: NodeId, index: LogIndex },
-    #[error("{} asked for a change that it must not ask for: refused", name(*.0))]
+    #[error("{} proposed a change without permission: rejected", name(*.0))]
     Refused(NodeId),
     #[error(
         "{} is in another cluster: keep the one that has your services, and follow \"Two clusters\" in recovery.md",
@@ -166,11 +166,11 @@ pub enum Event {
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages say it")]
 pub enum BootstrapError {
-    #[error("this node is already in a cluster, and a cluster begins once")]
+    #[error("this node is already in a cluster, and a cluster is initialized only once")]
     Begun,
     #[error(
-        "{} is already in a cluster, and a cluster begins once. This node joins it automatically if its active \
-         configuration lists this node. If it has no quorum, see \"A host was reinstalled\" in recovery.md",
+        "{} is already in a cluster, and a cluster is initialized only once. This node joins it automatically if \
+         its active configuration lists this node. If it has no quorum, see \"A host was reinstalled\" in recovery.md",
         name(*.0)
     )]
     Elsewhere(NodeId),

@@ -177,7 +177,7 @@ impl Paths {
                     let old_row = previous.get(&id).map(|(row, _)| *row);
                     let mut watch = Watch {
                         name: name(desired, path_rank.0, row.interface),
-                        row: old_row.or_else(|| free.next()).context("the timer's list of paths is full")?,
+                        row: old_row.or_else(|| free.next()).context("the table of tracked paths is full")?,
                         alive_epoch: 0,
                         monitor,
                         interface: row.interface,

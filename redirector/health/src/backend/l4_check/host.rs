@@ -158,7 +158,7 @@ impl Host {
         if let Entry::Vacant(missing) = segments.entry(*ifindex) {
             match Segment::open(interface, octets(*mac)) {
                 Ok(segment) => drop(missing.insert(segment)),
-                Err(error) => return tracing::error!(interface, %error, "cannot ask next hops by ARP and ND"),
+                Err(error) => return tracing::error!(interface, %error, "cannot send ARP and ND probes to next hops"),
             }
         }
         let mut frame = arp_nd::packet::probe(address, octets(*mac), 0);

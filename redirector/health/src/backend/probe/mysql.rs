@@ -36,7 +36,7 @@ async fn log_in(stream: &mut dyn Stream, user: &str) -> Result<(), CheckFailure>
         Some(&PROTOCOL) => {}
         Some(&ERROR) if greeting.error_number() == Some(HOST_DENIED) => return Ok(()),
         Some(&ERROR) => return Err(greeting.failure()),
-        _ => return Err(CheckFailure::unhealthy("the server does not greet as MySQL does")),
+        _ => return Err(CheckFailure::unhealthy("the server's greeting is not a MySQL handshake")),
     }
     send(stream, greeting.number.wrapping_add(1), &login(user)).await?;
     loop {
@@ -51,7 +51,7 @@ async fn log_in(stream: &mut dyn Stream, user: &str) -> Result<(), CheckFailure>
                 let (state, _) = response.error();
                 return if state == "28000" { Ok(()) } else { Err(response.failure()) };
             }
-            _ => return Err(CheckFailure::unhealthy("the server does not respond to the login as MySQL does")),
+            _ => return Err(CheckFailure::unhealthy("the server's login response is not MySQL")),
         }
     }
 }
@@ -93,7 +93,7 @@ impl Packet {
         let [a, b, c, number] = header;
         let length = u32::from_le_bytes([a, b, c, 0]) as usize;
         if length > MAX_PACKET_BYTES {
-            return Err(CheckFailure::unhealthy("the server does not greet as MySQL does"));
+            return Err(CheckFailure::unhealthy("the server's greeting is not a MySQL handshake"));
         }
         let mut payload = vec![0; length];
         stream.read_exact(&mut payload).await.map_err(failed)?;

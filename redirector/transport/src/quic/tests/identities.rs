@@ -133,7 +133,7 @@ fn each_invalid_identity_file_has_its_own_error() {
         (&|files| files.private_key = empty.clone(), "empty: holds no private key"),
         (&|files| files.private_key = other.private_key.clone(), "is not the key of"),
         (&|files| files.ca = theirs.ca.join("ca.crt"), "not issued by an authority of"),
-        (&|files| files.ca = other.certificate.clone(), "may not sign others"),
+        (&|files| files.ca = other.certificate.clone(), "is not a CA certificate"),
         (&|files| (files.certificate, files.private_key) = (ca.clone(), ours.ca.join("ca.key")), "names no node"),
     ];
     for (change, words) in cases {

@@ -49,7 +49,7 @@ const ATTEMPTS: usize = 16;
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// Their thread cannot be started.
-    #[error("cannot start the thread for probes: {0}")]
+    #[error("cannot start the probe thread: {0}")]
     Runtime(io::Error),
     /// The namespace cannot be created or used.
     #[error("cannot use a network namespace for probes with `target = \"vip\"`: {0}")]
