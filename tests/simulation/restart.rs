@@ -50,7 +50,7 @@ fn requests_of_previous_agent_cause_no_suspicion() {
     let started = now;
     while now < started + 10 * INTERVAL {
         if scheduler.round(now).is_some() {
-            scheduler.ask(&plane.board, now, false, |_, _, _| {});
+            scheduler.send_requests(&plane.board, now, false, |_, _, _| {});
         }
         plane.tick(now);
         let is_suspect = !plane.board.alive().is_alive(PEER);

@@ -191,7 +191,7 @@ async fn settle(node: &mut Agent) {
 /// Runs what is due once per [`CHECK_INTERVAL`].
 async fn run_checks(node: &mut Agent) {
     systemd::watchdog();
-    node.host.breakers.look();
+    node.host.breakers.check_timeouts();
     // During a change, the maps may have a newer configuration than the state that they are compared with.
     if !node.is_waiting() {
         node.audit();

@@ -86,7 +86,7 @@ impl HostHealth {
         self.host.links = links.as_ref().map(|links| (links.carried, links.attached));
         self.links = links;
         self.host.interfaces = configured;
-        self.counts.want(indices);
+        self.counts.set_interfaces(indices);
     }
 
     /// Returns the number of received frames by interface index, if the counters were read since the last call.
@@ -95,14 +95,14 @@ impl HostHealth {
         Some(received?.into_iter().map(|(index, received)| (index, received.packets)).collect())
     }
 
-    /// Measures load and health as far as that is due. Returns what heartbeats say about this node. `heard_first` counts
-    /// the peers that reply on their preferred link, and all that reply.
+    /// Measures load and health as far as that is due. Returns what heartbeats say about this node.
+    /// `preferred_link_replies` counts the peers that reply on their preferred link, and all that reply.
     pub(super) fn measure(
         &mut self,
         config: &Config,
         data_plane: &mut DataPlane,
         messaging: Option<&PeerMessaging>,
-        heard_first: impl Fn() -> (usize, usize),
+        preferred_link_replies: impl Fn() -> (usize, usize),
     ) -> SelfReport {
         let time = Time::now();
         let queue = messaging.and_then(PeerMessaging::queue).unwrap_or_default();
@@ -117,7 +117,7 @@ impl HostHealth {
         self.ticked_at = time;
         if time - self.measured_at >= INTERVAL {
             self.measured_at = time;
-            self.host.heard_first = heard_first();
+            self.host.preferred_link_replies = preferred_link_replies();
             self.host.next_hops = data_plane.unresolved_next_hops(config, time);
             self.host.received = self.counts.news();
             self.host.denied = self.load_shedder.denied();

@@ -185,7 +185,8 @@ impl Agent {
         let Self { config, data_plane, host, cluster, backends, .. } = self;
         let Cluster { liveness, messaging, .. } = cluster;
         liveness.paths.set_lossy_link(host.link_watch.suspects_loss());
-        let of_host = host.measure(&config.running, data_plane, messaging.as_ref(), || liveness.heard_first());
+        let of_host =
+            host.measure(&config.running, data_plane, messaging.as_ref(), || liveness.preferred_link_replies());
         liveness.controller.set_self_report(backends.lower_report(of_host, &liveness.controller, Time::now()));
     }
 

@@ -111,7 +111,7 @@ pub async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Handle) ->
             Ok(event) = events.recv() => recorder.consensus_event(&event),
             _ = checks.tick() => {
                 systemd::watchdog();
-                witness.breakers.look();
+                witness.breakers.check_timeouts();
                 recorder.consensus(&witness.handle.overview().borrow());
                 recorder.transport(&witness.transport.counters());
                 witness.update_upgrade(&mut upgrade);

@@ -188,7 +188,7 @@ fn decompress(payload: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Returns whether the header names this kind. The frame is not checked.
-pub fn says(frame: &[u8], kind: Kind) -> bool {
+pub fn has_kind(frame: &[u8], kind: Kind) -> bool {
     frame.first() == Some(&(kind as u8))
 }
 

@@ -364,11 +364,11 @@ impl Agent {
             outputs.push(AgentOutput::Heartbeat { to: link.node, bytes });
         };
         if scheduler.round(now).is_some() {
-            scheduler.ask(&plane.board, now, false, |_, link, heartbeat| send(link, heartbeat));
+            scheduler.send_requests(&plane.board, now, false, |_, link, heartbeat| send(link, heartbeat));
         }
-        let changes = scheduler.look(&plane.board);
+        let changes = scheduler.poll_changes(&plane.board);
         if changes.alive {
-            scheduler.ask(&plane.board, now, true, |_, link, heartbeat| send(link, heartbeat));
+            scheduler.send_requests(&plane.board, now, true, |_, link, heartbeat| send(link, heartbeat));
         }
         self.due.heartbeats = self.scheduler.due(now);
         if changes.any {

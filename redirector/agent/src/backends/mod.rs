@@ -97,6 +97,7 @@ pub fn cluster_view(
     maps: &impl LivenessTables,
 ) -> ClusterView {
     let alive = maps.alive();
-    let voters = Voters::new(state, |id| id == me || alive.is_alive(id.0), controller.ahead(maps, Some(state.index)));
+    let voters =
+        Voters::new(state, |id| id == me || alive.is_alive(id.0), controller.peers_ahead(maps, Some(state.index)));
     ClusterView { has_quorum, is_current: state.index.0 >= maps.local_status().applied.load(), voters: Some(voters) }
 }

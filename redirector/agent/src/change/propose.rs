@@ -325,7 +325,7 @@ impl Agent {
         let sizes = sizes.into_iter().filter_map(|(id, maglev_entries)| Some((name(id)?, maglev_entries))).collect();
         let consensus = self.cluster.consensus()?;
         let peers = self.cluster.liveness.alive();
-        let begun = self.cluster.liveness.begun_peers();
+        let begun = self.cluster.liveness.bootstrapped_peers();
         let bootstrap =
             consensus.bootstrap(&self.config.configured, &self.config.saved, sizes, &peers, &desired.slots, begun);
         Ok(async move {
@@ -352,7 +352,7 @@ impl Agent {
             history: History::default(),
             ..self.config.saved.clone()
         };
-        let begun = self.cluster.liveness.begun_peers();
+        let begun = self.cluster.liveness.bootstrapped_peers();
         Ok(self.cluster.consensus()?.bootstrap(&next, &restored, BTreeMap::new(), &[], &[], begun))
     }
 

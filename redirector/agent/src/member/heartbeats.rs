@@ -160,14 +160,14 @@ impl Liveness {
     }
 
     /// Returns the peers that have applied committed state.
-    pub(crate) fn begun_peers(&self) -> Vec<NodeId> {
-        self.controller.begun_peers(&self.maps, Time::now())
+    pub(crate) fn bootstrapped_peers(&self) -> Vec<NodeId> {
+        self.controller.bootstrapped_peers(&self.maps, Time::now())
     }
 
     /// Among the peers that reply and have several links, returns how many reply on the preferred link, and how many
     /// there are.
-    pub(crate) fn heard_first(&self) -> (usize, usize) {
-        self.controller.heard_first(&self.maps, Time::now())
+    pub(crate) fn preferred_link_replies(&self) -> (usize, usize) {
+        self.controller.preferred_link_replies(&self.maps, Time::now())
     }
 
     /// Returns whether a peer is alive and serves.
@@ -177,8 +177,8 @@ impl Liveness {
 
     /// Records whether an interface has a carrier.
     pub(crate) fn set_carrier(&mut self, interface: u8, carrier: bool) {
-        self.paths.carrier(interface, carrier);
-        self.controller.carrier(&self.maps, interface, carrier);
+        self.paths.set_carrier(interface, carrier);
+        self.controller.set_carrier(&self.maps, interface, carrier);
     }
 
     /// Starts the configured BFD sessions. Returns a receiver of their states.

@@ -199,10 +199,10 @@ impl Cluster {
     }
 
     /// Returns the peers that are in a cluster by their heartbeats. Those that have lost their Raft logs ask to join.
-    fn begun_peers(&self) -> Vec<NodeId> {
+    fn bootstrapped_peers(&self) -> Vec<NodeId> {
         let candidates = self.consensus.as_ref().map(|consensus| consensus.overview().status.candidates);
         let is_candidate = |id: &NodeId| candidates.as_ref().is_some_and(|candidates| candidates.contains(id));
-        self.liveness.begun_peers().into_iter().filter(|id| !is_candidate(id)).collect()
+        self.liveness.bootstrapped_peers().into_iter().filter(|id| !is_candidate(id)).collect()
     }
 
     /// Checks that nodes to remove without a quorum are really lost.
@@ -391,7 +391,7 @@ impl Cluster {
         }
         status.redundant &= status.partial_failures.is_empty() && status.single_points_of_failure.is_empty();
         // Its heartbeats show a peer's cluster even if its agent cannot be reached.
-        let begun = self.begun_peers().into_iter().map(name).filter(|_| status.version == ConfigVersion::NONE);
+        let begun = self.bootstrapped_peers().into_iter().map(name).filter(|_| status.version == ConfigVersion::NONE);
         status.rivals.extend(begun);
         status.rivals.sort_unstable();
         status.rivals.dedup();

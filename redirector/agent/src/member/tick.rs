@@ -41,7 +41,7 @@ pub fn run_tick(
     let mut delivered = flow_sync.and_then(|flow_sync| flow_sync.delivered());
     controller.update_port_sync(maps.local_status(), &desired.node, delivered.as_ref(), time);
     if let (Some(delivered), Some(reconciler)) = (&mut delivered, &reconciler) {
-        let ahead = controller.ahead(maps, reconciler.known());
+        let ahead = controller.peers_ahead(maps, reconciler.known());
         delivered.to.retain(|peer| !reconciler.blocks_new_peers() && !ahead.contains(peer));
     }
     controller.update_headless_peers(maps, desired, delivered.as_ref(), committed, time);

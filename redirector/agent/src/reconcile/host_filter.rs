@@ -50,7 +50,7 @@ impl FilterWatch {
         let filter = self.wanted.clone();
         let written = self.fingerprint.take();
         let keep = move || {
-            let fingerprint = host_setup::keep_filter(&directory, &filter.rules, written);
+            let fingerprint = host_setup::sync_filter(&directory, &filter.rules, written);
             let guarded: &[String] = if fingerprint.is_ok() { &filter.accept_local_interfaces } else { &[] };
             // Without the setting, the checks go through `lo`, and log that.
             if let Err(error) = host_setup::keep_accept_local(&directory, guarded) {

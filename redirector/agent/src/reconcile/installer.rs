@@ -456,7 +456,7 @@ impl DataPlane {
     /// Refreshes the next hops that the kernel does not keep resolved.
     pub(crate) async fn refresh_next_hops(&self) {
         for hop in &self.refreshed_by_agent {
-            if let Err(error) = netlink::keep_neighbour(hop.interface, hop.address).await {
+            if let Err(error) = netlink::maintain_neighbour(hop.interface, hop.address).await {
                 tracing::debug!(next_hop = %hop.address, %error, "cannot refresh the next hop");
             }
         }

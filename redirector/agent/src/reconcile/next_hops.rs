@@ -67,7 +67,7 @@ pub(super) async fn write_new_macs(maps: &mut Maps, desired: &DesiredTables, kno
 pub(crate) async fn add_managed(hops: impl Iterator<Item = &NextHop>) -> Vec<NextHop> {
     let mut unmanaged = Vec::new();
     for hop in hops {
-        match netlink::keep_neighbour(hop.interface, hop.address).await {
+        match netlink::maintain_neighbour(hop.interface, hop.address).await {
             Ok(Kept::NotKept) => unmanaged.push(hop.clone()),
             Ok(_) => {}
             // The agent asks again when the interface is back.
@@ -92,7 +92,7 @@ pub(crate) async fn unreachable(hosts: BTreeSet<(u32, IpAddr)>) -> BTreeSet<(u32
         kernel_table().await.iter().filter(|neighbour| neighbour.managed).map(key).collect();
     let mut temporary = Vec::new();
     for &(interface, address) in &hosts {
-        match netlink::keep_neighbour(interface, address).await {
+        match netlink::maintain_neighbour(interface, address).await {
             Ok(Kept::ByOperator) => {}
             Ok(_) if already_managed.contains(&(interface, address)) => {}
             Ok(_) => temporary.push((interface, address)),
@@ -102,7 +102,7 @@ pub(crate) async fn unreachable(hosts: BTreeSet<(u32, IpAddr)>) -> BTreeSet<(u32
     let hosts = wait_for_responses(hosts).await;
     // The configuration may never be applied, and the kernel would resolve these hosts forever.
     for (interface, address) in temporary {
-        if let Err(error) = netlink::drop_neighbour(interface, address).await {
+        if let Err(error) = netlink::delete_neighbour(interface, address).await {
             tracing::debug!(%address, %error, "cannot delete this neighbour entry");
         }
     }
@@ -122,7 +122,7 @@ pub(super) async fn release(before: &BTreeMap<u32, NextHop>, now: &BTreeMap<u32,
     for Neighbour { index, address, managed, .. } in kernel_table().await {
         if managed
             && unused.contains(&(index, address))
-            && let Err(error) = netlink::drop_neighbour(index, address).await
+            && let Err(error) = netlink::delete_neighbour(index, address).await
         {
             tracing::warn!(next_hop = %address, %error, "cannot delete an unused managed neighbour");
         }

@@ -82,7 +82,7 @@ impl Breaker {
     /// # Errors
     /// The breaker is open, or half open with a trial call under way. The error says when to try again.
     pub fn acquire(&self) -> Result<Permit<'_>, Open> {
-        let (response, now) = self.change(|machine, now| (machine.ask(now), now));
+        let (response, now) = self.change(|machine, now| (machine.try_acquire(now), now));
         match response {
             Ok(leave) => Ok(Permit { breaker: self, leave: Some(leave) }),
             Err(skipped) => Err(Open { name: self.name.clone(), again: skipped.again - now }),
@@ -106,19 +106,19 @@ impl Breaker {
     }
 
     /// Checks for calls that take too long. Needed if nobody makes further calls.
-    pub fn look(&self) {
-        self.change(BreakerStateMachine::look);
+    pub fn check_timeouts(&self) {
+        self.change(BreakerStateMachine::check_timeouts);
     }
 
     /// The current state.
     pub fn state(&self) -> BreakerState {
-        self.look();
+        self.check_timeouts();
         self.machine.lock().state()
     }
 
     /// The state, the counters and the history.
     pub fn status(&self) -> BreakerStatus {
-        self.look();
+        self.check_timeouts();
         let machine = self.machine.lock();
         let now = Time::now();
         let ago = |at: Time| (now - at).as_millis() as u64;
@@ -221,8 +221,8 @@ impl Breakers {
     }
 
     /// Checks all breakers for calls that take too long, so that the log shows a stall. Call it regularly.
-    pub fn look(&self) {
-        self.all().iter().for_each(|breaker| breaker.look());
+    pub fn check_timeouts(&self) {
+        self.all().iter().for_each(|breaker| breaker.check_timeouts());
     }
 
     fn all(&self) -> Vec<Arc<Breaker>> {

@@ -110,7 +110,7 @@ pub struct BreakerCounters {
 /// result changes nothing: the call has failed already, and a success that began before the failure does not show that
 /// the dependency works again.
 ///
-/// Every method first checks for calls that take too long. [`BreakerStateMachine::look`] does only that.
+/// Every method first checks for calls that take too long. [`BreakerStateMachine::check_timeouts`] does only that.
 #[derive(Clone, Debug)]
 pub struct BreakerStateMachine {
     policy: Policy,
@@ -178,7 +178,7 @@ impl BreakerStateMachine {
     }
 
     /// Records a failure for each call that takes too long.
-    pub fn look(&mut self, now: Time) {
+    pub fn check_timeouts(&mut self, now: Time) {
         let patience = self.policy.call_timeout;
         let overdue = match &mut self.position {
             Position::Closed { calls, .. } => {
@@ -197,8 +197,8 @@ impl BreakerStateMachine {
     ///
     /// # Errors
     /// The breaker is open, or half open with a trial call under way. The error says when to try again.
-    pub fn ask(&mut self, now: Time) -> Result<CallToken, CircuitOpen> {
-        self.look(now);
+    pub fn try_acquire(&mut self, now: Time) -> Result<CallToken, CircuitOpen> {
+        self.check_timeouts(now);
         if matches!(self.position, Position::Open { until } if now >= until) {
             self.enter(Position::HalfOpen { trial: None }, now, "the timeout is over: one trial is allowed");
         }
@@ -243,7 +243,7 @@ impl BreakerStateMachine {
 
     /// Reports that a call's result will never be known. If it was the trial, the next caller makes another one.
     pub fn abandoned(&mut self, leave: CallToken, now: Time) {
-        self.look(now);
+        self.check_timeouts(now);
         // A call from before the last transition must not end the current trial, or two trials would run at once.
         if leave.generation != self.generation {
             return;
@@ -260,7 +260,7 @@ impl BreakerStateMachine {
 
     /// Closes the breaker: the dependency was seen to work without a call.
     pub fn recovered(&mut self, now: Time) {
-        self.look(now);
+        self.check_timeouts(now);
         match &mut self.position {
             Position::Closed { failures, .. } => failures.clear(),
             Position::Open { .. } | Position::HalfOpen { .. } => self.close(now, "the dependency works again"),
@@ -269,7 +269,7 @@ impl BreakerStateMachine {
 
     /// Ends a call and returns whether its result counts.
     fn end_call(&mut self, leave: CallToken, now: Time) -> bool {
-        self.look(now);
+        self.check_timeouts(now);
         if leave.generation == self.generation
             && let Position::Closed { calls, .. } = &mut self.position
         {

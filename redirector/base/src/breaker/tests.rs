@@ -56,10 +56,10 @@ use Event::*;
 /// Returns a state machine in this situation, the permission of a current call if there is one, and an outdated one.
 fn machine(situation: Situation) -> (BreakerStateMachine, Option<CallToken>, CallToken) {
     let mut machine = BreakerStateMachine::new(POLICY, Time::from_secs(0));
-    let stale = machine.ask(Time::from_secs(0)).unwrap();
+    let stale = machine.try_acquire(Time::from_secs(0)).unwrap();
     let fail = |machine: &mut BreakerStateMachine, times: usize, at: Time| {
         for _ in 0..times {
-            let leave = machine.ask(at).unwrap();
+            let leave = machine.try_acquire(at).unwrap();
             machine.failed(leave, at, "no");
         }
     };
@@ -67,25 +67,25 @@ fn machine(situation: Situation) -> (BreakerStateMachine, Option<CallToken>, Cal
     machine.recovered(Time::from_secs(1));
     let half_open = |machine: &mut BreakerStateMachine, at: Time| {
         fail(machine, 3, at - s(5));
-        machine.ask(at).unwrap()
+        machine.try_acquire(at).unwrap()
     };
     let present = match situation {
         Closed => {
             half_open(&mut machine, Time::from_secs(50));
             machine.recovered(Time::from_secs(60));
-            machine.ask(NOW).ok()
+            machine.try_acquire(NOW).ok()
         }
         ClosedOnTheEdge | ClosedAfterOldFailures => {
             half_open(&mut machine, Time::from_secs(50));
             machine.recovered(Time::from_secs(60));
             fail(&mut machine, 2, if situation == ClosedOnTheEdge { Time::from_secs(91) } else { Time::from_secs(89) });
-            machine.ask(NOW).ok()
+            machine.try_acquire(NOW).ok()
         }
         ClosedStalled | ClosedStalledOnTheEdge => {
             half_open(&mut machine, Time::from_secs(50));
             machine.recovered(Time::from_secs(60));
             fail(&mut machine, if situation == ClosedStalled { 1 } else { 2 }, Time::from_secs(95));
-            machine.ask(Time::from_secs(98)).ok()
+            machine.try_acquire(Time::from_secs(98)).ok()
         }
         Open => {
             fail(&mut machine, 3, Time::from_secs(96));
@@ -223,8 +223,8 @@ fn every_event_in_every_situation() {
                 let own = || present.expect("a call is under way");
                 let mut allowed = None;
                 match event {
-                    Look => machine.look(NOW),
-                    Ask => allowed = Some(machine.ask(NOW).is_ok()),
+                    Look => machine.check_timeouts(NOW),
+                    Ask => allowed = Some(machine.try_acquire(NOW).is_ok()),
                     Succeeded => machine.succeeded(own(), NOW),
                     Failed => machine.failed(own(), NOW, "no"),
                     Abandoned => machine.abandoned(own(), NOW),
@@ -243,9 +243,9 @@ fn every_event_in_every_situation() {
 fn failed_trial_reopens_for_the_whole_timeout() {
     let (mut machine, trial, _) = machine(HalfOpenTrying);
     machine.failed(trial.unwrap(), NOW, "still no");
-    assert_eq!(machine.ask(NOW + s(5) - Duration::from_nanos(1)).unwrap_err().again, NOW + s(5));
-    let trial = machine.ask(NOW + s(5)).unwrap();
-    assert!(machine.ask(NOW + s(5)).is_err(), "two trials at a time");
+    assert_eq!(machine.try_acquire(NOW + s(5) - Duration::from_nanos(1)).unwrap_err().again, NOW + s(5));
+    let trial = machine.try_acquire(NOW + s(5)).unwrap();
+    assert!(machine.try_acquire(NOW + s(5)).is_err(), "two trials at a time");
     machine.succeeded(trial, NOW + s(6));
     assert_eq!(machine.state(), BreakerState::Closed);
     let transitions: Vec<_> = machine.history().rev().take(5).collect();
@@ -267,7 +267,7 @@ fn thousand_concurrent_callers_make_one_trial() {
         thread::sleep(Duration::from_millis(2));
         let barrier = Arc::new(Barrier::new(1000));
         let allowed = Arc::new(AtomicUsize::new(0));
-        let ask = || {
+        let try_acquire = || {
             let breaker = breaker.clone();
             let barrier = barrier.clone();
             let allowed = allowed.clone();
@@ -285,7 +285,7 @@ fn thousand_concurrent_callers_make_one_trial() {
             };
             thread::Builder::new().stack_size(64 << 10).spawn(caller).unwrap()
         };
-        let callers: Vec<_> = (0..1000).map(|_| ask()).collect();
+        let callers: Vec<_> = (0..1000).map(|_| try_acquire()).collect();
         callers.into_iter().for_each(|caller| caller.join().unwrap());
         assert_eq!(allowed.load(SeqCst), 1, "round {round}");
         assert_eq!((breaker.state(), breaker.status().counters.trials), (BreakerState::Closed, round + 1));
@@ -296,20 +296,20 @@ fn thousand_concurrent_callers_make_one_trial() {
 #[test]
 fn single_stalled_call_opens_the_breaker() {
     let mut machine = BreakerStateMachine::new(POLICY, Time::from_secs(0));
-    let stalled = machine.ask(Time::from_secs(0)).unwrap();
-    machine.look(Time::from_secs(2) - Duration::from_nanos(1));
+    let stalled = machine.try_acquire(Time::from_secs(0)).unwrap();
+    machine.check_timeouts(Time::from_secs(2) - Duration::from_nanos(1));
     assert_eq!(machine.failures(), 0);
     for (at, failures) in [(2, 1), (3, 1), (4, 2), (5, 2)] {
-        machine.look(Time::from_secs(at));
+        machine.check_timeouts(Time::from_secs(at));
         assert_eq!((machine.failures(), machine.state()), (failures, BreakerState::Closed), "after {at} s");
     }
-    machine.look(Time::from_secs(6));
+    machine.check_timeouts(Time::from_secs(6));
     assert_eq!((machine.counters.failed, machine.state()), (3, BreakerState::Open));
     assert!(machine.history().last().unwrap().why.contains("a call has not returned within 2s"));
     // The call returns late. The next call closes the breaker.
     machine.succeeded(stalled, Time::from_secs(20));
     assert_eq!((machine.counters.succeeded, machine.counters.late, machine.state()), (0, 1, BreakerState::Open));
-    let trial = machine.ask(Time::from_secs(20)).unwrap();
+    let trial = machine.try_acquire(Time::from_secs(20)).unwrap();
     machine.succeeded(trial, Time::from_secs(21));
     assert_eq!((machine.counters.succeeded, machine.state()), (1, BreakerState::Closed));
 }
@@ -319,24 +319,24 @@ fn stalled_calls_fail_repeatedly_and_finished_calls_do_not() {
     let policy = Policy { failures: 1_000_000, ..POLICY };
     let mut machine = BreakerStateMachine::new(policy, Time::from_secs(0));
     for at in 0..100 {
-        let one = machine.ask(Time::from_secs(at)).unwrap();
-        let other = machine.ask(Time::from_secs(at)).unwrap();
+        let one = machine.try_acquire(Time::from_secs(at)).unwrap();
+        let other = machine.try_acquire(Time::from_secs(at)).unwrap();
         machine.succeeded(one, Time::from_secs(at + 1));
         machine.abandoned(other, Time::from_secs(at + 1));
     }
-    machine.look(Time::from_secs(200));
+    machine.check_timeouts(Time::from_secs(200));
     assert_eq!((machine.counters.failed, machine.counters.succeeded, machine.counters.late), (0, 100, 0));
     // More calls than are checked.
-    let leaves: Vec<_> = (0..10_000).map(|_| machine.ask(Time::from_secs(200)).unwrap()).collect();
-    machine.look(Time::from_secs(202));
+    let leaves: Vec<_> = (0..10_000).map(|_| machine.try_acquire(Time::from_secs(200)).unwrap()).collect();
+    machine.check_timeouts(Time::from_secs(202));
     let watched = machine.counters.failed;
     assert!((1..1000).contains(&watched), "{watched}");
-    machine.look(Time::from_secs(203));
+    machine.check_timeouts(Time::from_secs(203));
     assert_eq!(machine.counters.failed, watched);
-    machine.look(Time::from_secs(204));
+    machine.check_timeouts(Time::from_secs(204));
     assert_eq!(machine.counters.failed, 2 * watched);
     leaves.into_iter().for_each(|leave| machine.failed(leave, Time::from_secs(205), "no"));
-    machine.look(Time::from_secs(300));
+    machine.check_timeouts(Time::from_secs(300));
     assert_eq!(
         (machine.counters.failed, machine.counters.late, machine.state()),
         (2 * watched, 10_000, BreakerState::Closed)
@@ -405,10 +405,10 @@ proptest! {
         let mut calls: Vec<(CallToken, Option<Time>)> = Vec::new();
         for step in steps {
             match step {
-                Step::Look => machine.look(now),
+                Step::Look => machine.check_timeouts(now),
                 Step::Ask => {
                     let was_closed = machine.state() == BreakerState::Closed;
-                    if let Ok(leave) = machine.ask(now) {
+                    if let Ok(leave) = machine.try_acquire(now) {
                         if !was_closed {
                             let under_way = calls.iter().filter(|(_, trial)| trial.is_some_and(|due| due > now));
                             prop_assert_eq!(under_way.count(), 0);
@@ -433,8 +433,8 @@ proptest! {
         }
         // The trial, if there is one, fails; the timeout passes; then a call must be allowed.
         let later = now + POLICY.call_timeout;
-        if machine.ask(later).is_err() {
-            prop_assert!(machine.ask(later + POLICY.timeout).is_ok());
+        if machine.try_acquire(later).is_err() {
+            prop_assert!(machine.try_acquire(later + POLICY.timeout).is_ok());
         }
     }
 }

@@ -16,7 +16,7 @@ use super::wire::{self, Request};
 /// # Errors
 /// The netlink socket fails, or the kernel rejects the change, for example since the interface is gone or the MTU is
 /// out of range.
-pub async fn start_interface(index: u32, mtu: u32) -> Result<(), Error> {
+pub async fn set_interface_up(index: u32, mtu: u32) -> Result<(), Error> {
     execute(start_request(index, mtu)).await
 }
 

@@ -27,7 +27,7 @@ const GROUP_BITS: u128 = 0xff_ffff;
 /// # Errors
 /// The netlink socket fails, or the kernel rejects the change, for example since an interface is gone. Changes before
 /// the failed one stay.
-pub fn keep_groups(addresses: &BTreeSet<(u32, Ipv6Addr)>) -> Result<(), Error> {
+pub fn sync_memberships(addresses: &BTreeSet<(u32, Ipv6Addr)>) -> Result<(), Error> {
     let stand_in = |address: &Ipv6Addr| IpAddr::from(Ipv6Addr::from_bits(PREFIX | address.to_bits() & GROUP_BITS));
     let wanted: BTreeSet<(u32, IpAddr)> = addresses.iter().map(|(index, it)| (*index, stand_in(it))).collect();
     let present = present()?;

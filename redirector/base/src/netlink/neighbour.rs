@@ -83,7 +83,7 @@ impl NeighbourState {
     }
 }
 
-/// The result of [`keep_neighbour`].
+/// The result of [`maintain_neighbour`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kept {
     /// The kernel refreshes the entry regularly until the interface goes down.
@@ -99,7 +99,7 @@ pub enum Kept {
 ///
 /// # Errors
 /// The netlink socket fails, or the kernel rejects the change, for example since the interface is gone.
-pub async fn keep_neighbour(index: u32, address: IpAddr) -> Result<Kept, Error> {
+pub async fn maintain_neighbour(index: u32, address: IpAddr) -> Result<Kept, Error> {
     let mut connection = Connection::open(NETLINK_ROUTE, &[])?;
     let state = find(&mut connection, index, address).await?.map(|neighbour| neighbour.state);
     if matches!(state, Some(NeighbourState::Permanent | NeighbourState::NoArp)) {
@@ -132,7 +132,7 @@ pub async fn keep_neighbour(index: u32, address: IpAddr) -> Result<Kept, Error> 
 ///
 /// # Errors
 /// The netlink socket fails, or the kernel rejects the change, for example since this process lacks `CAP_NET_ADMIN`.
-pub async fn drop_neighbour(index: u32, address: IpAddr) -> Result<(), Error> {
+pub async fn delete_neighbour(index: u32, address: IpAddr) -> Result<(), Error> {
     let request = Request::new("delete a neighbour entry", RouteNetlinkMessage::DelNeighbour(entry(index, address)));
     match execute(request).await {
         Err(Error::Rejected { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(()),

@@ -16,7 +16,7 @@ use super::wire::{self, Message, Request};
 ///
 /// # Errors
 /// The netlink socket fails, or the kernel rejects the change, for example since this process lacks `CAP_NET_ADMIN`.
-pub async fn put_route(prefix: (IpAddr, u8), table: u8, protocol: u8) -> Result<(), Error> {
+pub async fn add_blackhole(prefix: (IpAddr, u8), table: u8, protocol: u8) -> Result<(), Error> {
     let route = blackhole(prefix, table, protocol, RouteScope::Universe);
     execute(Request::put("add a route", RouteNetlinkMessage::NewRoute(route))).await
 }
@@ -25,7 +25,7 @@ pub async fn put_route(prefix: (IpAddr, u8), table: u8, protocol: u8) -> Result<
 ///
 /// # Errors
 /// The netlink socket fails, or the kernel rejects the change, for example since this process lacks `CAP_NET_ADMIN`.
-pub async fn drop_route(prefix: (IpAddr, u8), table: u8, protocol: u8) -> Result<(), Error> {
+pub async fn delete_blackhole(prefix: (IpAddr, u8), table: u8, protocol: u8) -> Result<(), Error> {
     // In a delete request, this scope matches any.
     let route = blackhole(prefix, table, protocol, RouteScope::NoWhere);
     match execute(Request::new("delete a route", RouteNetlinkMessage::DelRoute(route))).await {

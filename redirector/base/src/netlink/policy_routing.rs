@@ -143,7 +143,7 @@ impl RoutingRule {
 ///
 /// # Errors
 /// The netlink socket fails, or the kernel rejects a route, for example since its source address is still tentative.
-pub fn keep_table(family: Family, table: u32, wanted: &RouteTable) -> Result<(), Error> {
+pub fn sync_table(family: Family, table: u32, wanted: &RouteTable) -> Result<(), Error> {
     let request = Request::filtered_dump("list routes", RouteNetlinkMessage::GetRoute(in_table(family, table)));
     let mut present: RouteTable = or_empty(query_blocking(&request, listed_route))?.into_iter().collect();
     // A kernel without IPv6 lists the routes of the other families.

@@ -128,17 +128,17 @@ fn managed_neighbours_are_refreshed_without_traffic() {
         }
         let index = interface("near").await.expect("it was just made").index;
         for far in [address(FAR4), address(FAR6)] {
-            assert_eq!(keep_neighbour(index, far).await.expect("the request succeeds"), Kept::ByKernel);
+            assert_eq!(maintain_neighbour(index, far).await.expect("the request succeeds"), Kept::ByKernel);
             let entry = wait_for("resolved", |entry| entry.address == far && entry.mac.is_some()).await;
             assert!(entry.managed && entry.state.is_usable() && entry.index == index, "{entry:?}");
-            assert_eq!(keep_neighbour(index, far).await.expect("the request succeeds again"), Kept::ByKernel);
+            assert_eq!(maintain_neighbour(index, far).await.expect("the request succeeds again"), Kept::ByKernel);
         }
         let moved = [2, 0, 0, 0, 0, 0x77];
         far.ip("link set far address 02:00:00:00:00:77");
         for far in [address(FAR4), address(FAR6)] {
             wait_for("with the new MAC address", |entry| entry.address == far && entry.mac == Some(moved)).await;
-            drop_neighbour(index, far).await.expect("the entry is deleted");
-            drop_neighbour(index, far).await.expect("a missing entry is no error");
+            delete_neighbour(index, far).await.expect("the entry is deleted");
+            delete_neighbour(index, far).await.expect("a missing entry is no error");
             let left = neighbours().await.expect("neighbours");
             // The kernel keeps a deleted entry that is still referenced, in state failed.
             let left = left.iter().find(|entry| entry.address == far);
@@ -153,7 +153,10 @@ fn permanent_entries_are_not_changed() {
     with_veth(|_| async {
         ip("neighbour add 10.0.0.9 lladdr 02:00:00:00:00:09 dev near nud permanent");
         let index = interface("near").await.expect("it was just made").index;
-        assert_eq!(keep_neighbour(index, address("10.0.0.9")).await.expect("the request succeeds"), Kept::ByOperator);
+        assert_eq!(
+            maintain_neighbour(index, address("10.0.0.9")).await.expect("the request succeeds"),
+            Kept::ByOperator
+        );
         wait_for("unchanged", |entry| entry.state == NeighbourState::Permanent).await;
     });
 }
@@ -162,7 +165,7 @@ fn permanent_entries_are_not_changed() {
 #[ignore = "needs root"]
 fn rejected_request_names_the_operation() {
     with_veth(|_| async {
-        let error = keep_neighbour(4_000_000, address(FAR4)).await.expect_err("there is no such interface");
+        let error = maintain_neighbour(4_000_000, address(FAR4)).await.expect_err("there is no such interface");
         assert!(error.to_string().starts_with("the kernel cannot look up a neighbour"), "{error}");
     });
 }
@@ -173,7 +176,7 @@ fn changes_are_reported() {
     with_veth(|far| async move {
         let mut watch = watch().expect("a watch");
         let index = interface("near").await.expect("it was just made").index;
-        keep_neighbour(index, address(FAR4)).await.expect("the request succeeds");
+        maintain_neighbour(index, address(FAR4)).await.expect("the request succeeds");
         let wait = async |watch: &mut Watch, wanted: &dyn Fn(&Event) -> bool| {
             let event = async {
                 loop {
@@ -256,7 +259,7 @@ fn only_own_routes_are_added_and_deleted() {
         ip("route add 192.0.2.9/32 dev near table 201");
         for _ in 0..2 {
             for prefix in own {
-                put_route(prefix, 201, 201).await.expect("the route is added");
+                add_blackhole(prefix, 201, 201).await.expect("the route is added");
             }
         }
         let mut found = owned_routes(201, 201).await.expect("a list");
@@ -265,7 +268,7 @@ fn only_own_routes_are_added_and_deleted() {
         expected.sort();
         assert_eq!(found, expected);
         for prefix in own.into_iter().chain(own) {
-            drop_route(prefix, 201, 201).await.expect("a missing route is no error");
+            delete_blackhole(prefix, 201, 201).await.expect("a missing route is no error");
         }
         assert_eq!(owned_routes(201, 201).await.expect("a list"), []);
         let others =
@@ -283,7 +286,7 @@ fn kernel_sends_only_the_routes_of_one_table() {
             let messages = |request| route::or_empty(connection::query_blocking(request, |_| Some(()))).unwrap().len();
             route::list_table(table).iter().map(messages).sum()
         };
-        put_route((address("192.0.2.1"), 32), 201, 201).await.expect("the route is added");
+        add_blackhole((address("192.0.2.1"), 32), 201, 201).await.expect("the route is added");
         for number in 1..=20 {
             ip(&format!("route add 198.51.100.{number}/32 dev near"));
             ip(&format!("route add 2001:db8::{number}/128 dev near"));
@@ -329,7 +332,7 @@ fn next_hop_without_reply_is_reported() {
         const UNREACHABLE: &str = "10.0.0.77";
         let index = interface("near").await.expect("it was just made").index;
         let mut watch = watch().expect("a watch");
-        keep_neighbour(index, address(UNREACHABLE)).await.expect("the request succeeds");
+        maintain_neighbour(index, address(UNREACHABLE)).await.expect("the request succeeds");
         // The kernel retries for three seconds before it reports a failure.
         let first_failure = async {
             loop {

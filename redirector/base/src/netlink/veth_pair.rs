@@ -34,7 +34,7 @@ pub fn create(names: [&str; 2], mac: [u8; 6]) -> Result<(), Error> {
 ///
 /// # Errors
 /// The netlink socket fails, or the interface is gone.
-pub fn start_end(index: u32, mtu: u32, address: Ipv4Addr) -> Result<(), Error> {
+pub fn bring_up_end(index: u32, mtu: u32, address: Ipv4Addr) -> Result<(), Error> {
     query_blocking(&super::link_setup::start_request(index, mtu), |_| None::<()>)?;
     if interface::addresses()?.contains(&(index, address.into(), 32)) {
         return Ok(());

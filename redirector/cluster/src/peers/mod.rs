@@ -305,7 +305,7 @@ impl LivenessController {
     }
 
     /// Records whether an interface has a carrier.
-    pub fn carrier(&self, maps: &impl LivenessTables, interface: u8, carrier: bool) {
+    pub fn set_carrier(&self, maps: &impl LivenessTables, interface: u8, carrier: bool) {
         for (node, _) in self.links.iter().filter(|(_, link)| *link == interface) {
             maps.link_tx(*node, interface).down.store(u64::from(!carrier));
         }
@@ -313,7 +313,7 @@ impl LivenessController {
 
     /// Among the peers that reply and have several links, returns how many reply on the preferred link, and how many
     /// there are.
-    pub fn heard_first(&self, maps: &impl LivenessTables, time: Time) -> (usize, usize) {
+    pub fn preferred_link_replies(&self, maps: &impl LivenessTables, time: Time) -> (usize, usize) {
         let mut on_first = 0;
         let mut all = 0;
         for (&node, first) in &self.first {
@@ -336,7 +336,7 @@ impl LivenessController {
         committed: CommittedView<'_>,
         time: Time,
     ) {
-        let has_begun = self.has_begun(maps, time);
+        let is_bootstrapped = self.is_bootstrapped(maps, time);
         self.node_status.retain(|node, _| self.allowed.contains(node));
         for &node in &self.allowed {
             let mut seen = self.observe(maps, node, time, delivered);
@@ -350,7 +350,7 @@ impl LivenessController {
                 CommittedView::On(state) if seen.incarnation == 0 => state.is_up(node),
                 CommittedView::On(state) => is_up_as(state, node, seen.incarnation),
                 // Alive peers stay alive. Others wait until this node knows the committed state.
-                CommittedView::Unknown => peer.admitted || !has_begun,
+                CommittedView::Unknown => peer.admitted || !is_bootstrapped,
                 CommittedView::Nothing => true,
             };
             // A move of slots takes seconds, and unknown flows would still go to the faulty peer. Rerouted packets must not
@@ -427,7 +427,7 @@ impl LivenessController {
 
     /// Returns the peers that have applied a newer state than this node knows. That state may say that this node is
     /// down.
-    pub fn ahead(&self, maps: &impl LivenessTables, known: Option<LogIndex>) -> BTreeSet<NodeId> {
+    pub fn peers_ahead(&self, maps: &impl LivenessTables, known: Option<LogIndex>) -> BTreeSet<NodeId> {
         let Some(known) = known else { return BTreeSet::new() };
         let ahead = |(node, interface): &(NodeId, u8)| {
             (maps.link_rx(*node, *interface).applied.load() > known.0).then_some(*node)

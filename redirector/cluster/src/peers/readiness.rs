@@ -56,8 +56,8 @@ impl LivenessController {
         time: Time,
     ) -> Readiness {
         let needs_flows = self.waits_for_flows(maps, delivered, time);
-        let has_begun = self.has_begun(maps, time);
-        if !has_begun || !matches!(committed, CommittedView::Unknown) {
+        let is_bootstrapped = self.is_bootstrapped(maps, time);
+        if !is_bootstrapped || !matches!(committed, CommittedView::Unknown) {
             self.readiness.awaiting_state_since = None;
         }
         let must_wait = match committed {
@@ -65,7 +65,7 @@ impl LivenessController {
                 let serves = is_up_as(state, self.me, self.incarnation);
                 !serves && (self.is_starting(time) || self.hears_serving_peer(maps, state, time))
             }
-            CommittedView::Unknown if has_begun => self.waits_for_committed_state(maps, time),
+            CommittedView::Unknown if is_bootstrapped => self.waits_for_committed_state(maps, time),
             CommittedView::Unknown | CommittedView::Nothing => self.is_starting(time) || needs_flows,
         };
         self.readiness.served = !must_wait;
@@ -94,7 +94,7 @@ impl LivenessController {
     /// same. Then its agent cannot reach the others.
     pub(super) fn is_outdated(&mut self, maps: &impl LivenessTables, time: Time) -> bool {
         let applied = LogIndex(maps.local_status().applied.load());
-        let ahead = self.ahead(maps, Some(applied));
+        let ahead = self.peers_ahead(maps, Some(applied));
         if applied == LogIndex::NONE || !self.serving(maps).any(|(node, _)| ahead.contains(&node)) {
             self.readiness.outdated = None;
             return false;
@@ -146,12 +146,12 @@ impl LivenessController {
     }
 
     /// Returns whether this node or a peer has applied committed state.
-    pub(super) fn has_begun(&self, maps: &impl LivenessTables, time: Time) -> bool {
-        maps.local_status().applied.load() != 0 || !self.begun_peers(maps, time).is_empty()
+    pub(super) fn is_bootstrapped(&self, maps: &impl LivenessTables, time: Time) -> bool {
+        maps.local_status().applied.load() != 0 || !self.bootstrapped_peers(maps, time).is_empty()
     }
 
     /// Returns the reachable peers that have applied committed state.
-    pub fn begun_peers(&self, maps: &impl LivenessTables, time: Time) -> Vec<NodeId> {
+    pub fn bootstrapped_peers(&self, maps: &impl LivenessTables, time: Time) -> Vec<NodeId> {
         let mut begun: Vec<NodeId> =
             self.live_links(maps, time).filter(|(_, rx)| rx.applied.load() != 0).map(|(node, _)| node).collect();
         begun.dedup();

@@ -156,7 +156,7 @@ pub fn keep_arp_settings(directory: &Path, interfaces: &[String]) -> Result<(), 
 /// # Errors
 /// Fails if a sysctl cannot be changed or its former value recorded.
 pub fn keep_accept_local(directory: &Path, interfaces: &[String]) -> Result<(), HostSetupError> {
-    keep_on(directory, ACCEPT_LOCAL, interfaces)
+    apply_only_on(directory, ACCEPT_LOCAL, interfaces)
 }
 
 /// Sets `src_valid_mark` on those of these interfaces whose reverse path filter is strict, and restores it on all others.
@@ -166,11 +166,11 @@ pub(super) fn keep_src_valid_mark(directory: &Path, interfaces: &[String]) -> Re
     let is_strict = |name: &&String| {
         STRICT_RP_FILTER.on(name).read().is_ok_and(|own| STRICT_RP_FILTER.values.contains(&own.max(of_all)))
     };
-    keep_on(directory, SRC_VALID_MARK, &interfaces.iter().filter(is_strict).cloned().collect::<Vec<_>>())
+    apply_only_on(directory, SRC_VALID_MARK, &interfaces.iter().filter(is_strict).cloned().collect::<Vec<_>>())
 }
 
 /// Changes a setting on these interfaces, and restores it on all others but the setting's own.
-fn keep_on(directory: &Path, setting: Setting<'_>, interfaces: &[String]) -> Result<(), HostSetupError> {
+fn apply_only_on(directory: &Path, setting: Setting<'_>, interfaces: &[String]) -> Result<(), HostSetupError> {
     if interfaces.is_empty() && !directory.join(PIN).exists() {
         return Ok(());
     }
@@ -205,14 +205,14 @@ pub fn keep_route_lookups(directory: &Path, sources: &SnatSources) -> Result<(),
         prepare(directory, &[FORWARDING])?;
     }
     if has_family(true) && !FORWARDING6.is_right()? {
-        keeping_routers(|| prepare(directory, &[FORWARDING6]))?;
+        preserving_ra_routes(|| prepare(directory, &[FORWARDING6]))?;
     }
     Ok(())
 }
 
 /// Runs a change that turns IPv6 forwarding on. The kernel then deletes the advertised routes of all interfaces, so a host
 /// would have no default route until the next router advertisement.
-fn keeping_routers(change: impl FnOnce() -> Result<(), HostSetupError>) -> Result<(), HostSetupError> {
+fn preserving_ra_routes(change: impl FnOnce() -> Result<(), HostSetupError>) -> Result<(), HostSetupError> {
     const DEFAULT: u32 = 1;
     let names = interface_names();
     let interfaces = names.iter().filter(|name| !["all", "default"].contains(&name.as_str()));
@@ -259,7 +259,7 @@ pub fn keep_floating_vips(
 ///
 /// # Errors
 /// Fails if netlink cannot list, add or remove an address.
-pub fn keep_subnets(directory: &Path, held: &[SubnetAddress]) -> Result<(), HostSetupError> {
+pub fn sync_subnets(directory: &Path, held: &[SubnetAddress]) -> Result<(), HostSetupError> {
     if !directory.join(PIN).exists() {
         return Ok(());
     }
@@ -291,7 +291,7 @@ pub fn keep_multicast_groups(directory: &Path, vips: &BTreeSet<(u32, Ipv6Addr)>)
     }
     let _changing = CHANGING.lock();
     prepare(directory, &[])?;
-    Ok(netlink::multicast::keep_groups(vips)?)
+    Ok(netlink::multicast::sync_memberships(vips)?)
 }
 
 /// Writes the rules of the [host filter](crate::desired::host_filter), unless the kernel's still have the fingerprint
@@ -299,7 +299,7 @@ pub fn keep_multicast_groups(directory: &Path, vips: &BTreeSet<(u32, Ipv6Addr)>)
 ///
 /// # Errors
 /// Fails if the pinned record of the host setup cannot be used, or if the nftables table cannot be read or changed.
-pub fn keep_filter(directory: &Path, rules: &[Rule], written: Option<u64>) -> Result<Option<u64>, HostSetupError> {
+pub fn sync_filter(directory: &Path, rules: &[Rule], written: Option<u64>) -> Result<Option<u64>, HostSetupError> {
     if rules.is_empty() {
         if directory.join(PIN).exists() {
             nftables::remove(Table::HostFilter)?;
@@ -387,8 +387,8 @@ pub(super) fn undo(directory: &Path) -> Result<(), HostSetupError> {
             }
         }
     }
-    netlink::multicast::keep_groups(&BTreeSet::new())?;
-    keep_subnets(directory, &[])?;
+    netlink::multicast::sync_memberships(&BTreeSet::new())?;
+    sync_subnets(directory, &[])?;
     Ok(nftables::remove(Table::HostFilter)?)
 }
 

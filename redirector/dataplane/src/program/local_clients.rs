@@ -55,18 +55,18 @@ pub fn create_veth(directory: &Path) -> Result<(), HostSetupError> {
 pub fn keep(directory: &Path, wanted: &LocalClients, written: &mut WrittenRules) -> Result<(), HostSetupError> {
     create_veth(directory)?;
     let ends = Ends {
-        client: start_end(CLIENT_END, CLIENT_END_ADDRESS, wanted)?,
-        xdp: start_end(XDP_END, XDP_END_ADDRESS, wanted)?,
+        client: bring_up_end(CLIENT_END, CLIENT_END_ADDRESS, wanted)?,
+        xdp: bring_up_end(XDP_END, XDP_END_ADDRESS, wanted)?,
     };
     let interfaces = wanted.interfaces.keys().cloned().collect::<Vec<_>>();
     host_setup::keep_src_valid_mark(directory, &interfaces)?;
 
     // Most programs need no marks, so a failure of nftables must not keep the routes out.
-    let marks = keep_nftables(wanted, ends, written);
+    let marks = ensure_nftables(wanted, ends, written);
     for family in [Family::V4, Family::V6] {
         match wanted.steering(family) {
             Some(steering) => {
-                policy_routing::keep_table(family, TABLE, &steering.routes(ends.client))?;
+                policy_routing::sync_table(family, TABLE, &steering.routes(ends.client))?;
                 policy_routing::keep_first_rules(family, &wanted.routing_rules(), is_own_rule)?;
             }
             None => remove_routing(family)?,
@@ -92,13 +92,13 @@ pub fn remove(directory: &Path) -> Result<(), HostSetupError> {
 
 fn remove_routing(family: Family) -> Result<(), netlink::Error> {
     policy_routing::keep_first_rules(family, &[], is_own_rule)?;
-    policy_routing::keep_table(family, TABLE, &RouteTable::new())
+    policy_routing::sync_table(family, TABLE, &RouteTable::new())
 }
 
 /// Returns the index of the end.
-fn start_end(name: &str, address: Ipv4Addr, wanted: &LocalClients) -> Result<u32, HostSetupError> {
+fn bring_up_end(name: &str, address: Ipv4Addr, wanted: &LocalClients) -> Result<u32, HostSetupError> {
     let index = configure_end(name, wanted).map_err(|source| HostSetupError::Veth { name: name.to_owned(), source })?;
-    veth_pair::start_end(index, wanted.mtu, address)?;
+    veth_pair::bring_up_end(index, wanted.mtu, address)?;
     Ok(index)
 }
 
@@ -110,15 +110,15 @@ fn configure_end(name: &str, wanted: &LocalClients) -> io::Result<u32> {
     }
 
     // Both ends receive packets from this host's own addresses.
-    keep_sysctl(&format!("ipv4/conf/{name}/accept_local"), "1")?;
-    keep_sysctl(&format!("ipv4/conf/{name}/rp_filter"), "2")?;
+    ensure_sysctl(&format!("ipv4/conf/{name}/accept_local"), "1")?;
+    ensure_sysctl(&format!("ipv4/conf/{name}/rp_filter"), "2")?;
     if wanted.steering(Family::V6).is_some() {
-        keep_sysctl(&format!("ipv6/conf/{name}/disable_ipv6"), "0")?;
+        ensure_sysctl(&format!("ipv6/conf/{name}/disable_ipv6"), "0")?;
     }
     interface::index(name)
 }
 
-fn keep_nftables(wanted: &LocalClients, ends: Ends, written: &mut WrittenRules) -> Result<(), netlink::Error> {
+fn ensure_nftables(wanted: &LocalClients, ends: Ends, written: &mut WrittenRules) -> Result<(), netlink::Error> {
     let mut chains = nftables::Chains::default();
     for (family, forwarding) in [(Family::V4, "ipv4/ip_forward"), (Family::V6, "ipv6/conf/all/forwarding")] {
         let Some(steering) = wanted.steering(family) else { continue };
@@ -142,6 +142,6 @@ fn has_sysctl(name: &str, value: &str) -> bool {
     fs::read_to_string(format!("/proc/sys/net/{name}")).is_ok_and(|present| present.trim() == value)
 }
 
-fn keep_sysctl(name: &str, value: &str) -> io::Result<()> {
+fn ensure_sysctl(name: &str, value: &str) -> io::Result<()> {
     if has_sysctl(name, value) { Ok(()) } else { fs::write(format!("/proc/sys/net/{name}"), value) }
 }

@@ -124,7 +124,7 @@ impl PathMonitors {
 
     /// Writes the requests that are due. Missed rounds are skipped: a stall of this thread must not look like an
     /// unreachable path.
-    pub(super) fn ask(&mut self, time: u64, sockets: &mut Sockets) {
+    pub(super) fn send_requests(&mut self, time: u64, sockets: &mut Sockets) {
         self.due = NEVER;
         for target in &mut self.targets {
             if time >= target.due {
@@ -147,7 +147,7 @@ impl PathMonitors {
     }
 
     /// Removes the statistics of monitors that the plan does not have.
-    pub(super) fn forget_old(&self, stats: &mut BTreeMap<u16, PathMonitorStats>) {
+    pub(super) fn prune_stats(&self, stats: &mut BTreeMap<u16, PathMonitorStats>) {
         let planned: HashSet<u16> = self.targets.iter().map(|target| target.end.number).collect();
         stats.retain(|number, _| planned.contains(number));
     }

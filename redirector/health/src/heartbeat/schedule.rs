@@ -105,7 +105,7 @@ impl HeartbeatScheduler {
     ///
     /// With `between`, for requests between two rounds, it skips links with several unanswered requests. Extra requests
     /// would push older ones out of the link's history, and the timer would suspect an unreachable peer too early.
-    pub fn ask(
+    pub fn send_requests(
         &self,
         maps: &impl LivenessTables,
         time: u64,
@@ -144,7 +144,7 @@ impl HeartbeatScheduler {
     }
 
     /// Returns what changed since the last call.
-    pub fn look(&mut self, maps: &impl LivenessTables) -> Changes {
+    pub fn poll_changes(&mut self, maps: &impl LivenessTables) -> Changes {
         let mut views = 0u64;
         let mut mix = |word: u64| views = views.rotate_left(7).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ word;
         for link in self.plan.iter().flat_map(|plan| &plan.links) {

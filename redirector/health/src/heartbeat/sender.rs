@@ -92,7 +92,7 @@ impl HeartbeatSender {
             maps,
             neighbours,
             changed,
-            asker: HeartbeatScheduler::new(u64::from_le_bytes(seed), now()),
+            scheduler: HeartbeatScheduler::new(u64::from_le_bytes(seed), now()),
             monitors: PathMonitors::new(PathMaps::open(directory)?, u64::from_le_bytes(seed) >> 1),
             links: Vec::new(),
             sockets: BTreeMap::new(),
@@ -151,7 +151,7 @@ struct Work {
     maps: LivenessMaps,
     neighbours: Array<MapData, u64>,
     changed: watch::Sender<u64>,
-    asker: HeartbeatScheduler,
+    scheduler: HeartbeatScheduler,
     links: Vec<Link>,
     monitors: PathMonitors,
     sockets: Sockets,
@@ -177,25 +177,25 @@ impl Work {
             sleep_until(due);
             let time = now();
             let lateness = (time.saturating_sub(due) / 1000).max(1);
-            let missed = self.asker.round(time);
+            let missed = self.scheduler.round(time);
             let monitors_due = time >= self.monitors.due();
             if let Some(missed) = missed {
                 self.take_plan();
                 self.take_path_plan();
                 self.read_next_hops(time);
-                self.ask(time, false);
+                self.send_requests(time, false);
                 self.skipped += missed;
             }
             if monitors_due {
                 self.send_path_requests(time);
             }
             if self.report_changes() {
-                self.ask(now(), true);
+                self.send_requests(now(), true);
             }
             if missed.is_some() || monitors_due {
                 self.record(lateness);
             }
-            due = self.asker.due(time).min(self.monitors.due());
+            due = self.scheduler.due(time).min(self.monitors.due());
         }
     }
 
@@ -212,7 +212,7 @@ impl Work {
         self.links = plan.links.iter().map(link).collect();
         self.open_sockets(plan.links.iter().map(|link| link.interface));
         self.has_old_stats = true;
-        self.asker.set_plan(&self.maps, plan, now());
+        self.scheduler.set_plan(&self.maps, plan, now());
         self.reread = 0;
     }
 
@@ -244,7 +244,7 @@ impl Work {
 
     fn send_path_requests(&mut self, time: u64) {
         self.clear_frames();
-        self.monitors.ask(time, &mut self.sockets);
+        self.monitors.send_requests(time, &mut self.sockets);
         self.send_frames();
         self.maps.local_status().sender.store(time);
     }
@@ -285,10 +285,10 @@ impl Work {
     }
 
     /// Sends a round of requests, or requests between two rounds.
-    fn ask(&mut self, time: u64, between: bool) {
+    fn send_requests(&mut self, time: u64, between: bool) {
         self.clear_frames();
-        let Self { asker, maps, links, sockets, .. } = self;
-        asker.ask(maps, time, between, |at, plan, heartbeat| {
+        let Self { scheduler, maps, links, sockets, .. } = self;
+        scheduler.send_requests(maps, time, between, |at, plan, heartbeat| {
             let LinkPlan { path, interface, mac, .. } = plan;
             let v6 = path.outer_v6 != 0;
             let (Some(link), Some((_, frames))) = (links.get_mut(at), sockets.get_mut(interface)) else { return };
@@ -316,7 +316,7 @@ impl Work {
 
     /// Returns whether alive bits changed. Calls the watcher and wakes the agent also if only a peer's report changed.
     fn report_changes(&mut self) -> bool {
-        let changes = self.asker.look(&self.maps);
+        let changes = self.scheduler.poll_changes(&self.maps);
         if changes.any {
             if let Some(watcher) = self.shared.watcher.try_lock()
                 && let Some(watcher) = &*watcher
@@ -335,7 +335,7 @@ impl Work {
         if std::mem::take(&mut self.has_old_stats) {
             let is_planned = |key: &(NodeId, u8)| self.links.iter().any(|link| link.key() == *key);
             stats.links.retain(|key, _| is_planned(key));
-            self.monitors.forget_old(&mut stats.monitors);
+            self.monitors.prune_stats(&mut stats.monitors);
         }
         stats.sender.lateness.saturating_record(lateness);
         stats.sender.skipped = self.skipped;

@@ -30,7 +30,7 @@ pub struct Host {
     /// Packets that XDP dropped on purpose.
     pub denied: u64,
     /// Peers that reply on their primary link, and all peers that reply. Only peers with several links count.
-    pub heard_first: (usize, usize),
+    pub preferred_link_replies: (usize, usize),
     /// The longest delay of the agent's main task since the last call.
     pub delay: Duration,
 }
@@ -115,7 +115,7 @@ impl HostCollector {
             collected.add(Metric::RECEIVE_DROPS, lost);
         }
         // With a single peer, the fault may be on either side.
-        let (first, heard) = host.heard_first;
+        let (first, heard) = host.preferred_link_replies;
         if heard > 1 {
             collected.add(Metric::FIRST_LINK, share(first, heard));
         }

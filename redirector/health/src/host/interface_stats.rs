@@ -28,7 +28,7 @@ impl InterfaceStats {
     }
 
     /// Sets the interfaces to read, by ifindex.
-    pub fn want(&self, indices: Vec<u32>) {
+    pub fn set_interfaces(&self, indices: Vec<u32>) {
         self.wanted.send_if_modified(|wanted| {
             let is_other = *wanted != indices;
             *wanted = indices;

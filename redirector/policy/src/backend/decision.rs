@@ -64,7 +64,7 @@ impl Decision {
         // Only a quorum switches a pool with `one_active`.
         let is_local = findings.is_alone && !pool.rules.has_one_active;
         let verdict = if is_local { of.local_verdict(input.catalog, findings) } else { of.committed_verdict() };
-        if committed.unnamed(verdict.out.iter()).count() < verdict.out.len() {
+        if committed.unreferenced(verdict.out.iter()).count() < verdict.out.len() {
             self.frozen_pools.insert(of.id);
         }
         let pool_mode = pool_mode(pool, verdict.shortage);

@@ -128,7 +128,7 @@ impl PathStateMachine {
     }
 
     /// Restores a path that was not alive when the agent started. `why` is the reason, if known.
-    pub fn adopt_fallen(&mut self, now: Time, rules: &RecoveryPolicy, why: Option<PathFault>) {
+    pub fn adopt_down(&mut self, now: Time, rules: &RecoveryPolicy, why: Option<PathFault>) {
         self.admitted = false;
         self.state = PathState::Suspect;
         self.why = why.or(Some(PathFault::DownBefore));
@@ -156,7 +156,7 @@ impl PathStateMachine {
                 self.enter(if has_replied(seen) { PathState::Alive } else { PathState::Unchecked }, now);
                 return None;
             };
-            self.fall(now, rules, why);
+            self.mark_down(now, rules, why);
             return Some(PathAction::ClearAlive);
         }
         if failure.is_some() {
@@ -211,7 +211,7 @@ impl PathStateMachine {
         self.damping.holds(now) && !(seen.is_needed && self.damping.is_hold_down_over(now, rules.hold_down))
     }
 
-    fn fall(&mut self, now: Time, rules: &RecoveryPolicy, why: PathFault) {
+    fn mark_down(&mut self, now: Time, rules: &RecoveryPolicy, why: PathFault) {
         self.admitted = false;
         self.why = Some(why);
         self.falls += 1;
@@ -388,7 +388,7 @@ mod tests {
         assert_eq!([0, PathFault::ALL.len() as u64 + 1].map(PathFault::from_number), [None; 2]);
         for why in [None, Some(PathFault::SessionDown)] {
             let mut path = PathStateMachine::new(T);
-            path.adopt_fallen(T, &RULES, why);
+            path.adopt_down(T, &RULES, why);
             assert!(!path.admitted && path.state == PathState::Suspect && path.why.is_some());
             assert_eq!(path.is_out_for(PathFault::SessionDown), why.is_some());
             assert_eq!(path.observe(T, &RULES, &GOOD), None, "the hold-down applies");

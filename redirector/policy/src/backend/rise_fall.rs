@@ -74,7 +74,7 @@ impl ProbeStateMachine {
     }
 
     /// Records the start of a probe, and schedules the next one with random jitter.
-    pub fn begins(&mut self, now: Time, random: u64) {
+    pub fn record_start(&mut self, now: Time, random: u64) {
         let interval = self.rules.interval.as_nanos() as u64;
         let most = interval / 100 * u64::from(self.rules.jitter);
         let moved = interval - most + random % (2 * most + 1);
@@ -82,7 +82,7 @@ impl ProbeStateMachine {
     }
 
     /// Records the end of a probe: its duration, if it was measured, or why it failed.
-    pub fn ended(&mut self, now: Time, result: Result<Option<Duration>, CheckFailure>) {
+    pub fn record_result(&mut self, now: Time, result: Result<Option<Duration>, CheckFailure>) {
         let is_good = result.is_ok();
         match result {
             Ok(took) => {
@@ -137,7 +137,7 @@ mod tests {
         tries
             .chars()
             .map(|c| {
-                machine.ended(Time::from_secs(1), ends(c));
+                machine.record_result(Time::from_secs(1), ends(c));
                 machine.check_result
             })
             .collect()
@@ -178,7 +178,7 @@ mod tests {
         for random in [0, 1, u64::MAX / 2, u64::MAX, 199_999_999, 400_000_000] {
             let mut machine = ProbeStateMachine::new(RULES, now, random);
             assert!((now..now + Duration::from_secs(1)).contains(&machine.due));
-            machine.begins(now, random);
+            machine.record_start(now, random);
             let wait = machine.due - now;
             assert!((Duration::from_millis(1800)..=Duration::from_millis(2200)).contains(&wait), "{random}: {wait:?}");
         }

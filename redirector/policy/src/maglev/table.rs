@@ -62,7 +62,7 @@ pub fn build(members: &[Member], size: usize) -> Vec<u16> {
     let mut taken = vec![0; blocks];
 
     // The quotas add up to the size, and each permutation has all blocks. So this ends within `blocks` rounds.
-    let mut turns = first_turns(members, size);
+    let mut turns = apportion(members, size);
     while !turns.is_empty() {
         for turn in &mut turns {
             let block = turn.position & (blocks - 1);
@@ -88,7 +88,7 @@ struct Turn {
 }
 
 /// Divides `size` entries by weight. Returns the members in an order that is the same on every node.
-fn first_turns(members: &[Member], size: usize) -> Vec<Turn> {
+fn apportion(members: &[Member], size: usize) -> Vec<Turn> {
     let mut members: Vec<Member> = members.iter().copied().filter(|member| member.weight > 0).collect();
     // The lightest come first, so that the heaviest pay for their minimum of one entry.
     members.sort_unstable_by_key(|member| (member.weight, member.hash, member.id));

@@ -55,7 +55,7 @@ impl Planner {
                 MigrationPhase::Agreed => MigrationStep::Settle,
                 MigrationPhase::Switched => {
                     let may_settle_some = now - last >= self.timeouts.settling;
-                    let Some(entries) = quiet(name, pool, &reports, may_settle_some) else { continue };
+                    let Some(entries) = drained_entries(name, pool, &reports, may_settle_some) else { continue };
                     self.settled_at.insert(name.clone(), now);
                     MigrationStep::Agree(entries)
                 }
@@ -90,7 +90,7 @@ impl Planner {
 
 /// Returns the migrating entries whose flows are all on their current backend, on every node. `None` if there are none,
 /// or if a report is missing. If not all entries are quiet, it returns some only if `may_be_some` is set.
-fn quiet(name: &str, pool: &Pool, reports: &[&NodeReport], may_be_some: bool) -> Option<EntrySelection> {
+fn drained_entries(name: &str, pool: &Pool, reports: &[&NodeReport], may_be_some: bool) -> Option<EntrySelection> {
     let mut entries_with_old_flows = EntrySet::default();
     for report in reports {
         entries_with_old_flows.extend(report.entries_with_old_flows.get(name)?);

@@ -109,7 +109,7 @@ fn change_votes(members: &[RaftMember]) -> Option<Command> {
     let (witnesses, nodes): (Vec<_>, Vec<_>) = members.iter().partition(|member| member.is_witness);
     let node_seats = MAX_VOTERS - count_votes(&witnesses).min(MAX_WITNESSES);
     let witness_seats = count_votes(&nodes).saturating_sub(1).min(MAX_WITNESSES);
-    fill_seats(&nodes, node_seats).or_else(|| fill_seats(&witnesses, witness_seats))
+    fill_voters(&nodes, node_seats).or_else(|| fill_voters(&witnesses, witness_seats))
 }
 
 fn count_votes(members: &[&RaftMember]) -> usize {
@@ -117,7 +117,7 @@ fn count_votes(members: &[&RaftMember]) -> usize {
 }
 
 /// Returns the next step towards so many working voters among these members.
-fn fill_seats(members: &[&RaftMember], seats: usize) -> Option<Command> {
+fn fill_voters(members: &[&RaftMember], seats: usize) -> Option<Command> {
     let followers = members.iter().filter(|member| member.votes && !member.is_leader);
     let worst = followers.min_by_key(|member| (member.health, Reverse(member.id)));
     if count_votes(members) > seats {

@@ -423,7 +423,7 @@ fn drain(state: &mut ClusterState, id: NodeId) -> Result<(), CommandError> {
     if member(state, id)?.is_witness() {
         return Err(CommandError::Witness(id));
     }
-    if !state.members.iter().any(|(&other, member)| other != id && member.due() > 0) {
+    if !state.members.iter().any(|(&other, member)| other != id && member.target_weight() > 0) {
         return Err(CommandError::LastOwner(id));
     }
     member(state, id).map(|member| member.draining = true)

@@ -247,7 +247,7 @@ impl Member {
     }
 
     /// Returns the relative share of slots that it should own.
-    pub(crate) fn due(&self) -> u32 {
+    pub(crate) fn target_weight(&self) -> u32 {
         if self.is_present() && !self.draining { self.weight } else { 0 }
     }
 }
@@ -318,7 +318,11 @@ impl ClusterState {
 
     /// Returns the nodes that should own slots, with their relative shares.
     pub fn weights(&self) -> Vec<(NodeId, u32)> {
-        self.members.iter().map(|(&id, member)| (id, member.due())).filter(|&(_, weight)| weight > 0).collect()
+        self.members
+            .iter()
+            .map(|(&id, member)| (id, member.target_weight()))
+            .filter(|&(_, weight)| weight > 0)
+            .collect()
     }
 
     /// Returns the name of a node or witness.
@@ -357,7 +361,7 @@ impl ClusterState {
     pub fn drained(&self, pool: &str) -> impl Iterator<Item = &String> {
         let over = self.drains.get(pool).into_iter().flatten().filter(|(_, parts)| **parts >= DRAIN_PARTS);
         let pool = self.pools.get(pool);
-        pool.into_iter().flat_map(move |pool| pool.unnamed(over.clone().map(|(backend, _)| backend)))
+        pool.into_iter().flat_map(move |pool| pool.unreferenced(over.clone().map(|(backend, _)| backend)))
     }
 
     /// Returns whether no slot lists a node in its ranks.

@@ -178,7 +178,7 @@ impl Transport {
     /// kept per peer and channel, while the connection lives.
     pub fn send(&self, to: NodeId, channel: Channel, payload: Vec<u8>) {
         match self.shared.peer(to) {
-            Some(peer) => send::tell(&peer, channel, payload),
+            Some(peer) => send::enqueue(&peer, channel, payload),
             None => tracing::debug!(to = name(to), ?channel, "message dropped: the node is not a member"),
         }
     }

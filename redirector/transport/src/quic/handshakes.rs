@@ -47,7 +47,7 @@ impl Handshakes {
         } else {
             Client::Stranger(address)
         };
-        match self.take_place(client) {
+        match self.acquire_permit(client) {
             Some(place) => return Some((incoming, place)),
             // A retry fails only for proven addresses.
             None if client == Client::Unproven => drop(incoming.retry()),
@@ -56,7 +56,7 @@ impl Handshakes {
         None
     }
 
-    fn take_place(&mut self, client: Client) -> Option<Place> {
+    fn acquire_permit(&mut self, client: Client) -> Option<Place> {
         self.0.retain(|other| other.strong_count() > 0);
         let others = self.0.iter().filter_map(Weak::upgrade);
         let alike = others.clone().filter(|other| **other == client).count();
@@ -85,11 +85,11 @@ mod tests {
         let mut handshakes = Handshakes::default();
         let flood =
             (10..=255).flat_map(|last| [Client::Unproven, Client::Stranger(address(last)), Client::Member(address(1))]);
-        let places: Vec<Place> = flood.filter_map(|client| handshakes.take_place(client)).collect();
+        let places: Vec<Place> = flood.filter_map(|client| handshakes.acquire_permit(client)).collect();
         assert_eq!(places.len(), UNPROVEN_MAX + STRANGERS_MAX + PER_ADDRESS_MAX);
-        assert!(handshakes.take_place(Client::Member(address(2))).is_some());
+        assert!(handshakes.acquire_permit(Client::Member(address(2))).is_some());
 
         drop(places);
-        assert!(handshakes.take_place(Client::Stranger(address(10))).is_some());
+        assert!(handshakes.acquire_permit(Client::Stranger(address(10))).is_some());
     }
 }

@@ -18,7 +18,7 @@ use super::{Channel, RequestError, code};
 const SWITCH_DELAY: Duration = Duration::from_secs(1);
 
 /// Queues a one-way message. If that fails, the message is dropped and counted.
-pub(super) fn tell(peer: &Peer, channel: Channel, payload: Vec<u8>) {
+pub(super) fn enqueue(peer: &Peer, channel: Channel, payload: Vec<u8>) {
     let length = frame::check_length(&payload);
     if let Err(error) = &length {
         tracing::error!(peer = name(peer.id), ?channel, %error, "cannot send a message");

@@ -59,13 +59,13 @@ pub(crate) async fn hold(wanted: &BTreeSet<Prefix>) -> Result<(usize, usize), ne
     let mut removed = 0;
     let mut result = Ok(());
     for prefix in present.difference(wanted) {
-        match netlink::drop_route(pair(prefix), TABLE, PROTOCOL).await {
+        match netlink::delete_blackhole(pair(prefix), TABLE, PROTOCOL).await {
             Ok(()) => removed += 1,
             error => result = result.and(error),
         }
     }
     for prefix in wanted.difference(&present) {
-        match netlink::put_route(pair(prefix), TABLE, PROTOCOL).await {
+        match netlink::add_blackhole(pair(prefix), TABLE, PROTOCOL).await {
             Ok(()) => added += 1,
             error => result = result.and(error),
         }

@@ -186,7 +186,7 @@ impl FloatingHolder {
         let all = self.groups.values().flat_map(|(local, _)| &local.group.vips).copied().map(Prefix::from).collect();
         let held = self.held.iter().copied().map(Prefix::from).collect();
         let result = host_setup::keep_floating_vips(&self.pins, &all, &held);
-        let result = result.and(host_setup::keep_subnets(&self.pins, &self.held_subnets()));
+        let result = result.and(host_setup::sync_subnets(&self.pins, &self.held_subnets()));
         // A success must not end the pause early: this node could take the VIPs back before another node has them.
         if self.retry_at.is_some_and(|at| now < at) {
             return;

@@ -105,7 +105,7 @@ impl<D: Disk, A> Coordinator<D, A> {
 
     /// Handles a message from another node's coordinator.
     pub fn handle_message(&mut self, from: NodeId, payload: &[u8], now: Time) {
-        if codec::says(payload, Kind::Report) {
+        if codec::has_kind(payload, Kind::Report) {
             match NodeReport::open(self.cluster, payload) {
                 Ok(mut report) => {
                     if self.state().members.get(&from).is_some_and(|member| member.is_witness()) {
@@ -120,7 +120,7 @@ impl<D: Disk, A> Coordinator<D, A> {
             self.act();
             return self.plan_early(now);
         }
-        if codec::says(payload, Kind::Ask) {
+        if codec::has_kind(payload, Kind::Ask) {
             self.propose_forwarded(from, payload);
         } else {
             self.machine.handle_message(from, payload);
@@ -216,7 +216,7 @@ impl<D: Disk, A> Coordinator<D, A> {
             state,
             removed_members: state.members.keys().filter(is_removed).copied().collect(),
             status: &status,
-            strangers: self.machine.strangers().collect(),
+            strangers: self.machine.join_candidates().collect(),
             allowed_members: if *awaits_confirmation { &BTreeSet::new() } else { allowed_members },
             vips,
             service_pools: has_all_services.then_some(service_pools),

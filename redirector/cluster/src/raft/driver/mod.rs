@@ -229,7 +229,7 @@ impl Handle {
                 response = self.propose_at(leader, &command).await;
             }
             let why = match response {
-                Err(ProposeError::NotAccepted(why)) if why.may_pass() && Time::now() < until => why,
+                Err(ProposeError::NotAccepted(why)) if why.is_transient() && Time::now() < until => why,
                 Err(ProposeError::NotAccepted(ProposalError::NotLeader(_))) => {
                     return Err(ProposeError::NotAccepted(ProposalError::NoQuorum));
                 }
@@ -322,7 +322,7 @@ impl Handle {
             sleep(HELLO_TIMEOUT).await;
         }
         self.ask(move |node| {
-            let joins = |id: &NodeId| node.strangers().any(|(candidate, _)| candidate == *id);
+            let joins = |id: &NodeId| node.join_candidates().any(|(candidate, _)| candidate == *id);
             match begun.into_iter().find(|id| node.state().index == LogIndex::NONE && !joins(id)) {
                 Some(other) => Err(BootstrapError::Elsewhere(other)),
                 None => node.bootstrap(genesis),

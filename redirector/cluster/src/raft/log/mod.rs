@@ -249,7 +249,7 @@ impl<D: Disk> Log<D> {
 
     /// Turns the log into that of a new disk UUID, starting with a snapshot. Earlier votes and acknowledgements no
     /// longer count. After an error nothing has changed.
-    pub(crate) fn begin_again(&mut self, identity: Identity, snapshot: Snapshot) -> io::Result<()> {
+    pub(crate) fn reset_to_snapshot(&mut self, identity: Identity, snapshot: Snapshot) -> io::Result<()> {
         let mut batch = Batch::default();
         let position = replaced_by(&snapshot, self.position, &mut batch);
         batch.puts.push((key(Kind::Identity, 0), codec::seal(Kind::Identity, 0, &identity)));

@@ -111,7 +111,7 @@ pub enum ProposalError {
 
 impl ProposalError {
     /// Returns whether the same proposal may succeed soon.
-    pub(crate) fn may_pass(self) -> bool {
+    pub(crate) fn is_transient(self) -> bool {
         matches!(self, Self::NotLeader(_) | Self::NoQuorum | Self::Busy | Self::Leads | Self::Dropped)
     }
 }

@@ -87,7 +87,7 @@ impl<D: Disk> Running<D> {
 
     /// Replaces the committed state by that of another node, after applying this node's log up to its own index. Voters
     /// and learners are Raft's and stay.
-    pub(super) fn take_state(&mut self, own: &mut NodeCommon, from: NodeId, sealed: &[u8]) {
+    pub(super) fn install_state(&mut self, own: &mut NodeCommon, from: NodeId, sealed: &[u8]) {
         let opened = codec::key(sealed).and_then(|index| Snapshot::open(index, sealed).ok());
         let Some(Snapshot { mut state, .. }) = opened.filter(|theirs| theirs.index() <= own.state.index.0) else {
             return;
@@ -106,7 +106,7 @@ impl<D: Disk> Running<D> {
         if let Some(snapshot) = self.snapshot(&own.state)
             && let Err(error) = self.raw.mut_store().compact(snapshot)
         {
-            own.disk_fails(&error);
+            own.record_disk_failure(&error);
         }
         own.out.push(Action::Event(Event::Refetched { from, index: own.state.index }));
         own.out.push(Action::StateChanged);
@@ -138,7 +138,7 @@ impl<D: Disk> Running<D> {
         if let Some(snapshot) = self.snapshot(&own.state)
             && let Err(error) = self.raw.mut_store().compact(snapshot)
         {
-            own.disk_fails(&error);
+            own.record_disk_failure(&error);
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::raft::message::{Body, Envelope};
 
 impl NodeCommon {
     /// Returns a node that recently said it is a member of a cluster.
-    pub(super) fn begun_elsewhere(&self) -> Option<NodeId> {
+    pub(super) fn bootstrapped_peer(&self) -> Option<NodeId> {
         self.begun.iter().find(|(_, (at, _))| self.tick - at <= 8 * AGAIN).map(|(&node, _)| node)
     }
 
@@ -48,14 +48,14 @@ impl NodeCommon {
     pub(super) fn open<D: Disk>(&mut self, disk: D) -> Result<Phase<D>, OpenError> {
         let phase = match OpenedLog::of(disk, self.config.cluster, self.config.node)? {
             OpenedLog::Unreadable(disk, error) => {
-                self.disk_fails(&error);
+                self.record_disk_failure(&error);
                 return Ok(Phase::Unread(disk));
             }
             OpenedLog::Empty(disk) => Phase::Blank { disk, has_remains: false },
             OpenedLog::Lost(disk, why) => self.rejoin(disk, why),
             OpenedLog::Loaded(log, damage) => self.begin(*log, damage),
         };
-        self.disk_works();
+        self.record_disk_success();
         Ok(phase)
     }
 
@@ -68,16 +68,16 @@ impl NodeCommon {
     }
 
     /// Creates an empty log with a new disk UUID.
-    pub(super) fn blank<D: Disk>(&mut self, mut disk: D, has_remains: bool) -> Phase<D> {
+    pub(super) fn create_empty_log<D: Disk>(&mut self, mut disk: D, has_remains: bool) -> Phase<D> {
         if has_remains && let Err(error) = disk.set_aside() {
-            self.disk_fails(&error);
+            self.record_disk_failure(&error);
             return Phase::Blank { disk, has_remains };
         }
         let identity = Identity { cluster: self.config.cluster, node: self.config.node, disk: self.draws.uuid() };
         match Log::create(disk, identity) {
             Ok(log) => self.begin(log, Damage::default()),
             Err((disk, error)) => {
-                self.disk_fails(&error);
+                self.record_disk_failure(&error);
                 // An earlier attempt may have left a file that cannot be opened.
                 Phase::Blank { disk, has_remains: error.kind() == std::io::ErrorKind::InvalidData }
             }
@@ -125,7 +125,7 @@ impl NodeCommon {
         self.out.push(Action::Done { proposal, result: Err(ProposeError::NotAccepted(why)) });
     }
 
-    pub(super) fn disk_fails(&mut self, error: &std::io::Error) {
+    pub(super) fn record_disk_failure(&mut self, error: &std::io::Error) {
         self.counters.disk_failures += 1;
         if !self.disk_fails {
             self.disk_fails = true;
@@ -133,7 +133,7 @@ impl NodeCommon {
         }
     }
 
-    pub(super) fn disk_works(&mut self) {
+    pub(super) fn record_disk_success(&mut self) {
         if self.disk_fails {
             self.disk_fails = false;
             self.out.push(Action::Event(Event::DiskWorks));

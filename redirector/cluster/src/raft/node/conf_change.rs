@@ -29,6 +29,6 @@ pub(super) fn conf_change(state: &ClusterState, command: &Command) -> Option<Con
 }
 
 /// Returns whether a voter has no vote after a change.
-pub(super) fn ends_vote(change: &ConfChangeV2, voter: u64) -> bool {
+pub(super) fn demotes_or_removes_voter(change: &ConfChangeV2, voter: u64) -> bool {
     change.changes.iter().any(|single| single.node_id == voter && single.get_change_type() != ConfChangeType::AddNode)
 }

@@ -142,7 +142,7 @@ impl<D: Disk> RaftNode<D> {
         let mut own = NodeCommon { draws: SeededRng::new(config.seed), config, ..NodeCommon::default() };
         let phase = own.open(disk)?;
         let mut machine = Self { own, phase };
-        machine.try_blank();
+        machine.try_create_empty_log();
         machine.check_stopped();
         Ok(machine)
     }
@@ -155,9 +155,9 @@ impl<D: Disk> RaftNode<D> {
     /// - [`BootstrapError::Begun`] if this node's log is in use already.
     /// - [`BootstrapError::Io`] if the log cannot be read or written.
     pub fn bootstrap(&mut self, genesis: impl FnOnce(u128) -> ClusterState) -> Result<(), BootstrapError> {
-        self.try_blank();
+        self.try_create_empty_log();
         if self.own.state.index == LogIndex::NONE
-            && let Some(node) = self.own.begun_elsewhere()
+            && let Some(node) = self.own.bootstrapped_peer()
         {
             return Err(BootstrapError::Elsewhere(node));
         }
@@ -264,7 +264,7 @@ impl<D: Disk> RaftNode<D> {
             (Body::Fetched { snapshot: Some(snapshot), .. }, Phase::Running(running))
                 if self.own.refetch.is_some_and(|(source, _)| source == from) =>
             {
-                running.take_state(&mut self.own, from, &snapshot);
+                running.install_state(&mut self.own, from, &snapshot);
             }
             (Body::Fetched { entries, commit, snapshot }, Phase::Repairing(repair)) => {
                 let done = repair.take(&mut self.own, from, entries, commit, snapshot);
@@ -352,7 +352,7 @@ impl<D: Disk> RaftNode<D> {
         self.own.tick += 1;
         match &mut self.phase {
             Phase::Unread(_) if self.own.tick.is_multiple_of(AGAIN) => self.read_again(),
-            Phase::Blank { .. } if self.own.tick.is_multiple_of(AGAIN) => self.try_blank(),
+            Phase::Blank { .. } if self.own.tick.is_multiple_of(AGAIN) => self.try_create_empty_log(),
             Phase::Running(running) => running.tick(&mut self.own),
             Phase::Repairing(repair) => repair.tick(&mut self.own),
             Phase::Unread(_) | Phase::Blank { .. } | Phase::Stopped => {}
@@ -369,7 +369,7 @@ impl<D: Disk> RaftNode<D> {
                 self.own.counters.stopped = Some(error.to_string());
             }
         }
-        self.try_blank();
+        self.try_create_empty_log();
     }
 
     /// Returns the actions since the last call.
@@ -388,7 +388,7 @@ impl<D: Disk> RaftNode<D> {
     }
 
     /// Returns the join candidates heard recently, by node.
-    pub(crate) fn strangers(&self) -> impl Iterator<Item = (NodeId, &JoinCandidate)> {
+    pub(crate) fn join_candidates(&self) -> impl Iterator<Item = (NodeId, &JoinCandidate)> {
         let is_one = |(id, stranger): &(&NodeId, &JoinCandidate)| {
             let membership = self.own.state.members.get(id).and_then(|member| member.membership);
             membership.is_none_or(|membership| membership.disk != stranger.disk)
@@ -418,9 +418,9 @@ impl<D: Disk> RaftNode<D> {
     }
 
     /// Creates an empty log if the disk has none.
-    fn try_blank(&mut self) {
+    fn try_create_empty_log(&mut self) {
         match std::mem::replace(&mut self.phase, Phase::Stopped) {
-            Phase::Blank { disk, has_remains } => self.phase = self.own.blank(disk, has_remains),
+            Phase::Blank { disk, has_remains } => self.phase = self.own.create_empty_log(disk, has_remains),
             phase => self.phase = phase,
         }
     }
@@ -436,7 +436,7 @@ impl<D: Disk> RaftNode<D> {
                     Done::GaveUp => self.own.rejoin(log.disk, "no peer has the damaged records".to_owned()),
                     _ => self.own.begin(log, damage),
                 };
-                self.try_blank();
+                self.try_create_empty_log();
             }
             phase => self.phase = phase,
         }

@@ -58,16 +58,16 @@ impl<D: Disk> Repair<D> {
     ) -> Done {
         let before = self.damage.clone();
         let opened = snapshot.and_then(|sealed| Snapshot::open(codec::key(&sealed)?, &sealed).ok());
-        let written = match opened.filter(|snapshot| self.wants(snapshot)) {
+        let written = match opened.filter(|snapshot| self.needs_snapshot(snapshot)) {
             Some(snapshot) => self.log.adopt(snapshot, &mut self.damage),
             None => Ok(()),
         };
         let written = written.and_then(|()| entries.into_iter().try_for_each(|entry| self.put(entry, commit)));
         if let Err(error) = written {
-            own.disk_fails(&error);
+            own.record_disk_failure(&error);
             return Done::NotYet;
         }
-        own.disk_works();
+        own.record_disk_success();
         if self.damage.is_empty() {
             own.counters.repaired += 1;
             own.out.push(Action::Event(Event::Repaired { from }));
@@ -87,7 +87,7 @@ impl<D: Disk> Repair<D> {
     }
 
     /// Returns whether a snapshot replaces damaged records.
-    fn wants(&self, snapshot: &Snapshot) -> bool {
+    fn needs_snapshot(&self, snapshot: &Snapshot) -> bool {
         let oldest = self.damage.snapshot.or(self.log.snapshot().map(|(own, _)| own.index())).unwrap_or(0);
         let holds_a_damaged_entry = self.damage.entries.keys().next().is_some_and(|&index| index <= snapshot.index());
         snapshot.index() >= oldest && (self.damage.snapshot.is_some() || holds_a_damaged_entry)

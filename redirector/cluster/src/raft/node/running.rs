@@ -10,7 +10,7 @@ use redirector_policy::raft_status::{Peer, Role};
 use redirector_policy::state::{Command, LogIndex};
 use redirector_policy::version::ClusterVersion;
 
-use super::conf_change::{conf_change, ends_vote};
+use super::conf_change::{conf_change, demotes_or_removes_voter};
 use super::{
     AGAIN, Action, COMMAND_BYTES, ELECTION, Event, HEARTBEAT, NodeCommon, PROPOSAL_TIMEOUT, ProposalError, ProposalId,
     ProposeError, validate,
@@ -82,12 +82,12 @@ impl<D: Disk> Running<D> {
             published_role: (Role::Blank, 0, None),
         };
         running.set_election_timeout(own);
-        running.pump(own);
+        running.process_ready(own);
         if running.voters == [config.id] && running.held.is_none() {
             // This node is the only voter. If this fails, the next election timeout tries again.
             let _ = running.raw.campaign();
             running.set_election_timeout(own);
-            running.pump(own);
+            running.process_ready(own);
         }
         Ok(running)
     }
@@ -130,7 +130,7 @@ impl<D: Disk> Running<D> {
             id: node_of(membership),
             votes,
             matched: self.raft().prs().get(membership).filter(|_| leads).map(|progress| LogIndex(progress.matched)),
-            is_heard: own.hears(node_of(membership)),
+            is_heard: own.is_reachable(node_of(membership)),
         };
         let voters = self.voters.iter().map(|membership| peer(membership, true));
         voters.chain(self.learners.iter().map(|membership| peer(membership, false))).collect()
@@ -139,7 +139,7 @@ impl<D: Disk> Running<D> {
     /// Returns whether a quorum of the voters is reachable. A leader knows. Other nodes assume it while there is a
     /// leader, which check-quorum ensures.
     pub(super) fn has_quorum(&self, own: &NodeCommon) -> bool {
-        let heard = self.voters.iter().filter(|&&membership| own.hears(node_of(membership))).count();
+        let heard = self.voters.iter().filter(|&&membership| own.is_reachable(node_of(membership))).count();
         match self.raft().state {
             StateRole::Leader => heard * 2 > self.voters.len(),
             _ => self.leader().is_some(),
@@ -162,7 +162,7 @@ impl<D: Disk> Running<D> {
                 // Raft rejects messages it has no use for, such as a response from a removed voter.
                 let _ = self.raw.step(message);
                 self.set_election_timeout(own);
-                self.pump(own);
+                self.process_ready(own);
                 if has_lost_leader && self.should_lead_for(own, from) {
                     self.replace_leader(own);
                 }
@@ -181,7 +181,7 @@ impl<D: Disk> Running<D> {
         self.expire_proposals(own, PROPOSAL_TIMEOUT);
         if self.held.is_some() {
             if own.tick.is_multiple_of(AGAIN) {
-                self.pump(own);
+                self.process_ready(own);
             }
             return;
         }
@@ -195,7 +195,7 @@ impl<D: Disk> Running<D> {
         if own.tick.is_multiple_of(AGAIN) {
             self.ask_for_state(own);
         }
-        self.pump(own);
+        self.process_ready(own);
     }
 
     pub(super) fn propose(&mut self, own: &mut NodeCommon, proposal: ProposalId, command: &Command) {
@@ -235,7 +235,7 @@ impl<D: Disk> Running<D> {
             return Err(ProposalError::TooLong);
         }
         let proposed = match conf_change(&own.state, command) {
-            Some(change) if ends_vote(&change, self.raft().id) && self.voters.len() > 1 => {
+            Some(change) if demotes_or_removes_voter(&change, self.raft().id) && self.voters.len() > 1 => {
                 self.resign(own, &BTreeSet::new());
                 return Err(ProposalError::Leads);
             }
@@ -248,7 +248,7 @@ impl<D: Disk> Running<D> {
         let index = self.raft().raft_log.last_index();
         let term = self.raft().term;
         self.pending.insert(index, Pending { term, proposal, since: own.tick });
-        self.pump(own);
+        self.process_ready(own);
         Ok(())
     }
 
@@ -256,7 +256,7 @@ impl<D: Disk> Running<D> {
     /// reachable, and never to a node that is `leaving`. A witness prefers the node whose standby groups need the lead
     /// most.
     pub(super) fn resign(&mut self, own: &mut NodeCommon, leaving: &BTreeSet<NodeId>) {
-        let may_lead = |node: NodeId| own.hears(node) && !leaving.contains(&node);
+        let may_lead = |node: NodeId| own.is_reachable(node) && !leaving.contains(&node);
         let others =
             self.voters.iter().filter(|&&membership| membership != self.raft().id && may_lead(node_of(membership)));
         let matched = |membership: u64| self.raft().prs().get(membership).map_or(0, |progress| progress.matched);
@@ -270,7 +270,7 @@ impl<D: Disk> Running<D> {
             && let Some(&successor) = others.max_by_key(|&&membership| worth(membership))
         {
             self.raw.transfer_leader(successor);
-            self.pump(own);
+            self.process_ready(own);
         }
     }
 
@@ -298,7 +298,7 @@ impl<D: Disk> Running<D> {
         // If this fails, the election timeout still runs.
         let _ = self.raw.step(message);
         self.set_election_timeout(own);
-        self.pump(own);
+        self.process_ready(own);
     }
 
     /// raft-rs draws election timeouts from its own random source. This replaces them after each step, so that they
@@ -317,7 +317,7 @@ impl<D: Disk> Running<D> {
     }
 
     /// Handles Raft's output until there is none, or until the disk fails.
-    fn pump(&mut self, own: &mut NodeCommon) {
+    fn process_ready(&mut self, own: &mut NodeCommon) {
         while self.stopped.is_none() {
             let ready = match self.held.take() {
                 Some(ready) => ready,
@@ -360,10 +360,10 @@ impl<D: Disk> Running<D> {
         }
         if ready.must_sync() {
             if let Err(error) = self.raw.mut_store().persist(snapshot.clone(), ready.entries(), ready.hs()) {
-                own.disk_fails(&error);
+                own.record_disk_failure(&error);
                 return Err(ready);
             }
-            own.disk_works();
+            own.record_disk_success();
         } else if let Some(hard_state) = ready.hs() {
             self.raw.mut_store().set_commit(hard_state.commit);
         }

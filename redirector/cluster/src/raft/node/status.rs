@@ -82,7 +82,7 @@ impl<D: Disk> RaftNode<D> {
             is_redundant: has_quorum && self.own.has_two_owners_each(),
             peers: running.peers(&self.own),
             rivals: self.own.rivals(),
-            candidates: self.strangers().map(|(id, _)| id).collect(),
+            candidates: self.join_candidates().map(|(id, _)| id).collect(),
         }
     }
 
@@ -103,7 +103,7 @@ impl super::NodeCommon {
     }
 
     /// Returns whether a node was heard within the shortest election timeout.
-    pub(super) fn hears(&self, node: NodeId) -> bool {
+    pub(super) fn is_reachable(&self, node: NodeId) -> bool {
         node == self.config.node || self.heard.get(&node).is_some_and(|&at| self.tick - at <= ELECTION as u64)
     }
 }

@@ -60,7 +60,7 @@ impl<D: Disk> RaftNode<D> {
         let identity = Identity { disk: self.own.draws.uuid(), ..log.identity };
         state.recover(LogIndex(state.index.0 + GAP), identity.node, identity.disk, lost);
         let voters = vec![number(identity.node, identity.disk)];
-        let written = log.begin_again(identity, Snapshot { term, voters, learners: Vec::new(), state });
+        let written = log.reset_to_snapshot(identity, Snapshot { term, voters, learners: Vec::new(), state });
         self.phase = self.own.begin(log, Damage::default());
         written?;
         self.own.strangers.clear();
@@ -142,6 +142,6 @@ impl<D: Disk> RaftNode<D> {
         self.own.state = Arc::default();
         self.own.out.push(Action::StateChanged);
         self.phase = Phase::Blank { disk, has_remains: true };
-        self.try_blank();
+        self.try_create_empty_log();
     }
 }

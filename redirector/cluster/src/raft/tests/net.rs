@@ -195,7 +195,7 @@ impl Net {
             let Some(machine) = self.machines.get_mut(id) else { continue };
             let state = machine.state();
             let status = &machine.status();
-            let strangers = machine.strangers().collect();
+            let strangers = machine.join_candidates().collect();
             let allowed_members = &allowed_members;
             let removed_members = BTreeSet::new();
             let vips = &vips;
@@ -334,11 +334,11 @@ impl Net {
     /// Adds a join candidate as a learner and then as a voter.
     pub(crate) fn add_voter(&mut self, id: NodeId) {
         self.until("a join request", |net| {
-            let greeted = |machine: &RaftNode<Memory>| machine.strangers().any(|(stranger, _)| stranger == id);
+            let greeted = |machine: &RaftNode<Memory>| machine.join_candidates().any(|(stranger, _)| stranger == id);
             net.leaders().iter().any(|(leader, _)| greeted(&net.machines[leader]))
         });
         let leader = self.leader();
-        let stranger = self.machines[&leader].strangers().find(|(at, _)| *at == id).unwrap().1.clone();
+        let stranger = self.machines[&leader].join_candidates().find(|(at, _)| *at == id).unwrap().1.clone();
         if let Some(RaftMembership { disk, .. }) =
             self.state(leader).members.get(&id).and_then(|member| member.membership)
         {

@@ -30,7 +30,7 @@ fn candidate_without_the_cluster_version_is_refused() {
     restart_with(&mut net, NodeId(3), SupportedVersions::new(1, 2));
     let why = stop_reason(&mut net, NodeId(2));
     assert!(why.starts_with("the cluster version is 1, but this node supports only versions 2 to 3: "), "{why}");
-    assert!(net.machines[&NodeId(1)].strangers().all(|(id, _)| id != NodeId(2)));
+    assert!(net.machines[&NodeId(1)].join_candidates().all(|(id, _)| id != NodeId(2)));
     net.add_voter(NodeId(3));
 }
 

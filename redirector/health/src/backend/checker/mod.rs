@@ -274,12 +274,12 @@ impl Paths {
         if watch.alive_epoch == 0 || latch.alive_epoch.load() == u64::from(watch.alive_epoch) {
             let answered = watch.monitor.is_some_and(|monitor| self.maps.monitor_rx(monitor).answered.load() != 0);
             let why = PathFault::from_number(latch.why.load()).or(answered.then_some(PathFault::Unreachable));
-            watch.health.adopt_fallen(clock, &watch.rules, why);
+            watch.health.adopt_down(clock, &watch.rules, why);
         }
     }
 
     /// Records whether an interface has a carrier.
-    pub fn carrier(&mut self, interface: u8, carrier: bool) {
+    pub fn set_carrier(&mut self, interface: u8, carrier: bool) {
         self.down.retain(|down| *down != interface);
         if !carrier {
             self.down.push(interface);
@@ -469,7 +469,7 @@ impl Paths {
             }
         }
         results.is_isolated =
-            results.failed.values().any(|cause| *cause == DownCause::Unreachable) && !self.reach_any();
+            results.failed.values().any(|cause| *cause == DownCause::Unreachable) && !self.is_any_reachable();
         results
     }
 
@@ -486,7 +486,7 @@ impl Paths {
     }
 
     /// Returns whether anything responds on any path.
-    fn reach_any(&self) -> bool {
+    fn is_any_reachable(&self) -> bool {
         self.paths.values().any(|watch| match watch.health.state {
             PathState::Alive | PathState::Recovering => true,
             PathState::Suspect => watch.down_cause() != DownCause::Unreachable,

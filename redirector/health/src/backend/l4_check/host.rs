@@ -117,7 +117,7 @@ impl Host {
     }
 
     /// Queues the frames of a request, and those that look for symptoms if they are due.
-    pub(super) fn ask(&mut self, due_check: &DueCheck, now: Time, sockets: &mut Sockets) {
+    pub(super) fn queue_request(&mut self, due_check: &DueCheck, now: Time, sockets: &mut Sockets) {
         let DueCheck { service, asks_neighbour } = due_check;
         self.queue(Request::Syn, service, sockets);
         if service.expected == Expected::OpenUdpPort {

@@ -309,11 +309,11 @@ impl HostCheck {
         if result != Err(Failure::PortUnreachable) {
             service.refused_at = None;
         }
-        service.results.machine().ended(now, result.map(|()| None).map_err(|why| service.failure(why)));
+        service.results.machine().record_result(now, result.map(|()| None).map_err(|why| service.failure(why)));
         let found = if result.is_ok() { CheckResult::Healthy } else { CheckResult::Unhealthy };
         if service.results.check_result() != found {
             self.set_due(index, sent + self.timing.retry());
-            return self.hurry(index, before, now);
+            return self.expedite(index, before, now);
         }
         let mut interval = self.interval;
         match result {
@@ -328,7 +328,7 @@ impl HostCheck {
     }
 
     /// Makes some services due that have the result `contradicted`, since another one has just contradicted it.
-    fn hurry(&mut self, except: usize, contradicted: CheckResult, now: Time) {
+    fn expedite(&mut self, except: usize, contradicted: CheckResult, now: Time) {
         if now - self.hurried_at < self.timing.interval {
             return;
         }

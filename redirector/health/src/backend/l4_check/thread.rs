@@ -333,7 +333,7 @@ impl Work {
                     if let (Some(snat), Some(source)) = (self.shared.snat.get(), host.checks.snat_source) {
                         host.holds_source = snat.is_held(source);
                     }
-                    host.ask(&due_check, now, &mut self.sockets);
+                    host.queue_request(&due_check, now, &mut self.sockets);
                 } else {
                     host.state.postpone(&due_check, now + ROUND);
                 }

@@ -31,7 +31,7 @@ async fn find_user(name: &str, deadline: Deadline) -> Result<(u32, u32), CheckFa
 
 /// Runs the command as the node's user for checks. Its environment contains only the path, and its processes are killed
 /// at the end.
-pub(super) async fn ask(target: &Target, command: &[String], deadline: Deadline) -> Result<(), CheckFailure> {
+pub(super) async fn send_probe(target: &Target, command: &[String], deadline: Deadline) -> Result<(), CheckFailure> {
     let [program, arguments @ ..] = command else { return Err(CheckFailure::unhealthy("no command is configured")) };
     let (user, group) = find_user(&target.check_user, deadline).await?;
     let mut process = tokio::process::Command::new(program);

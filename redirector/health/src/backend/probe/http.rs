@@ -37,7 +37,7 @@ pub(super) struct Request<'a> {
 }
 
 /// Sends an HTTP/1.1 request and checks the response.
-pub(super) async fn ask(
+pub(super) async fn send_probe(
     stream: &mut dyn Stream,
     address: IpAddr,
     port: u16,

@@ -16,7 +16,7 @@ use super::connect::{Deadline, Route};
 const MAX_REPLY_BYTES: usize = 128;
 
 /// Sends an echo request with random bytes and waits for the reply.
-pub(super) async fn ask(route: &Route<'_>, deadline: Deadline) -> Result<(), CheckFailure> {
+pub(super) async fn send_probe(route: &Route<'_>, deadline: Deadline) -> Result<(), CheckFailure> {
     let v4 = route.address.is_ipv4();
     let protocol = if v4 { Protocol::ICMPV4 } else { Protocol::ICMPV6 };
     let socket = route.socket(Type::RAW, Some(protocol))?;

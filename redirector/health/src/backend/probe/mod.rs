@@ -41,7 +41,7 @@ pub(crate) use super::results::{ProbeStatus, changes};
 
 /// Sends one probe and waits for the result. Leaves its connection in `open`, so that the result does not wait until the
 /// server has closed it.
-async fn ask(
+async fn send_probe(
     target: &Target,
     route: &Route<'_>,
     neighbours: &NeighbourProber,
@@ -56,14 +56,14 @@ async fn ask(
         ProbeKind::Http { port, path, host, status, body } => {
             let stream = open.insert(Box::new(connect::tcp(route, *port, deadline).await?));
             let request = http::Request { path, host: host.as_deref(), status, body: body.as_deref() };
-            http::ask(stream, route.address, *port, &request, deadline).await
+            http::send_probe(stream, route.address, *port, &request, deadline).await
         }
         ProbeKind::Https { port, path, host, status, body, ca } => {
             let stream = connect::tcp(route, *port, deadline).await?;
             let stream = tls::start(stream, route.address, host.as_deref(), ca.as_deref(), deadline).await?;
             let stream = open.insert(Box::new(stream));
             let request = http::Request { path, host: host.as_deref(), status, body: body.as_deref() };
-            http::ask(stream, route.address, *port, &request, deadline).await
+            http::send_probe(stream, route.address, *port, &request, deadline).await
         }
         ProbeKind::Grpc { port, service } => {
             let stream = connect::tcp(route, *port, deadline).await?;
@@ -71,15 +71,15 @@ async fn ask(
         }
         ProbeKind::Mysql { port, user } => {
             let stream = open.insert(Box::new(connect::tcp(route, *port, deadline).await?));
-            mysql::ask(stream, user, deadline).await
+            mysql::send_probe(stream, user, deadline).await
         }
-        ProbeKind::Icmp => icmp::ask(route, deadline).await,
+        ProbeKind::Icmp => icmp::send_probe(route, deadline).await,
         ProbeKind::Udp { port, send, receive } => datagram::bytes(route, *port, &send.0, &receive.0, deadline).await,
         ProbeKind::Dns { port, name, query_type, response_codes } => {
             datagram::dns(route, *port, name, *query_type, response_codes, deadline).await
         }
         ProbeKind::Sip { port, status } => datagram::sip(route, *port, status, deadline).await,
-        ProbeKind::Neighbour => neighbours.ask(target, deadline).await,
-        ProbeKind::Command { command } => command::ask(target, command, deadline).await,
+        ProbeKind::Neighbour => neighbours.send_probe(target, deadline).await,
+        ProbeKind::Command { command } => command::send_probe(target, command, deadline).await,
     }
 }

@@ -26,7 +26,7 @@ const QUIT: u8 = 1;
 const HOST_DENIED: u16 = 1130;
 
 /// Logs in as `user`, without a password. A server that denies it serves, too.
-pub(super) async fn ask(stream: &mut dyn Stream, user: &str, deadline: Deadline) -> Result<(), CheckFailure> {
+pub(super) async fn send_probe(stream: &mut dyn Stream, user: &str, deadline: Deadline) -> Result<(), CheckFailure> {
     deadline.within("the login", log_in(stream, user)).await?
 }
 

@@ -43,7 +43,7 @@ pub(super) struct NeighbourProber {
 
 impl NeighbourProber {
     /// Asks for the next hop's MAC address and waits for the reply.
-    pub(super) async fn ask(&self, target: &Target, deadline: Deadline) -> Result<(), CheckFailure> {
+    pub(super) async fn send_probe(&self, target: &Target, deadline: Deadline) -> Result<(), CheckFailure> {
         if target.follows_routes {
             return Err(CheckFailure::unhealthy(
                 "ARP and ND probes need an interface in the path's VLAN: add one, or configure another kind of probe",

@@ -16,7 +16,7 @@ use tokio::task::AbortHandle;
 use super::connect::{self, Deadline, Route};
 use super::neighbour::NeighbourProber;
 use super::via_vip::{VipConnector, VipProber};
-use super::{ProbeResults, ProbeStateMachine, Rules, StartError, Target, ask};
+use super::{ProbeResults, ProbeStateMachine, Rules, StartError, Target, send_probe};
 
 /// Minimum limit for concurrent probes. With more targets the limit grows, so that all can run at once, up to half of
 /// the process's limit for open files.
@@ -56,18 +56,18 @@ async fn run(
             }
         };
         let begins = Time::now();
-        results.machine().begins(begins, random());
+        results.machine().record_start(begins, random());
         let deadline = Deadline::after(target.probe.timeout);
         let mut open = None;
         let vip = vips.map(|vips| vips.reserve(turn, &target.probe.request)).transpose();
         let result = match &vip {
-            Ok(vip) => ask(target, &Route::new(target, vip.as_ref()), neighbours, deadline, &mut open).await,
+            Ok(vip) => send_probe(target, &Route::new(target, vip.as_ref()), neighbours, deadline, &mut open).await,
             Err(error) => Err(CheckFailure::unhealthy(format!("cannot reserve a port: {error}"))),
         };
         permit.report_result(&result);
         turn += usize::from(result.is_ok());
         let ends = Time::now();
-        results.machine().ended(ends, result.map(|()| Some(ends - begins)));
+        results.machine().record_result(ends, result.map(|()| Some(ends - begins)));
         if let Some(stream) = open {
             connect::close(stream, deadline).await;
         }

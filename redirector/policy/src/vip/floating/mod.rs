@@ -244,7 +244,7 @@ impl GroupStateMachine {
     pub fn handle_view(&mut self, situation: Situation<'_>, now: Time) {
         let alive = situation.others().filter(|node| situation.view.alive.is_alive(node.0)).count();
         if alive < std::mem::replace(&mut self.alive, alive) && !self.is_held && situation.ahead() == 0 {
-            self.hurry(now, INTERVAL);
+            self.expedite(now, INTERVAL);
         }
     }
 
@@ -255,7 +255,7 @@ impl GroupStateMachine {
         if target != me {
             self.release();
         } else if !self.is_held {
-            self.hurry(now, MOVE_TIME);
+            self.expedite(now, MOVE_TIME);
         }
     }
 
@@ -283,7 +283,7 @@ impl GroupStateMachine {
         let must_yield = self.must_yield(situation);
         let may_preempt = self.may_preempt(situation, now);
         if self.is_held {
-            if situation.is_barred() || must_yield || self.conflicts >= self.patience(situation, now) {
+            if situation.is_barred() || must_yield || self.conflicts >= self.rounds_before_release(situation, now) {
                 self.release();
             }
         } else if may_preempt {
@@ -331,7 +331,7 @@ impl GroupStateMachine {
         self.conflicts = 0;
     }
 
-    fn hurry(&mut self, now: Time, time: Duration) {
+    fn expedite(&mut self, now: Time, time: Duration) {
         self.hurry_until = self.hurry_until.max(now + time);
         self.due = self.due.min(now + SHORT_INTERVAL);
     }
@@ -351,7 +351,7 @@ impl GroupStateMachine {
     }
 
     /// Returns after how many rounds with another holder this node releases the group.
-    fn patience(&self, situation: Situation<'_>, now: Time) -> usize {
+    fn rounds_before_release(&self, situation: Situation<'_>, now: Time) -> usize {
         let all = situation.group.nodes.len();
         let worse = situation.others().count() - situation.better().count();
         let standing = match situation.view.eligibility {

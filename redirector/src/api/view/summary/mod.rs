@@ -122,9 +122,9 @@ fn count<'a>(objects: impl IntoIterator<Item = (&'a str, String)>) -> Vec<StateC
 pub(crate) fn summary(source: &dyn Source) -> Result<Summary, Problem> {
     let first = survey(source)?.summary;
     // A healthy cluster has these for a moment: while a VIP is handed over, or while one agent is late.
-    let may_pass =
+    let is_transient =
         |problem: &ClusterProblem| matches!(problem.kind, ProblemKind::NotRedundant | ProblemKind::VipNotHeld);
-    if first.problems.is_empty() || !first.problems.iter().all(may_pass) {
+    if first.problems.is_empty() || !first.problems.iter().all(is_transient) {
         return Ok(first);
     }
     thread::sleep(SECOND_LOOK);

@@ -60,7 +60,7 @@ fn target(request: ProbeKind, timeout: Duration) -> Target {
 }
 
 async fn ask_once(target: &Target) -> Result<(), CheckFailure> {
-    ask(
+    send_probe(
         target,
         &Route::new(target, None),
         &NeighbourProber::default(),

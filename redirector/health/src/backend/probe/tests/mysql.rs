@@ -80,11 +80,11 @@ async fn mysql_server_without_a_user_for_the_node_serves() {
 
 #[tokio::test]
 async fn mysql_probe_reports_servers_that_do_not_serve() {
-    let ask = |port| probe(ProbeKind::Mysql { port, user: "redirector".into() });
+    let log_in = |port| probe(ProbeKind::Mysql { port, user: "redirector".into() });
     let (port, _) = mysql(TOO_MANY).await;
-    assert_eq!(ask(port).await.unwrap_err(), "server returned error 1040");
+    assert_eq!(log_in(port).await.unwrap_err(), "server returned error 1040");
     let (port, errors) = mysql(OK).await;
     errors.store(3, Ordering::Relaxed);
-    let why = ask(port).await.unwrap_err();
+    let why = log_in(port).await.unwrap_err();
     assert_eq!(why, "server returned error 1129");
 }

@@ -35,7 +35,7 @@ impl Namespace {
             fs::write("/proc/sys/net/ipv4/tcp_max_tw_buckets", "0").map_err(StartError::Namespace)?;
             let packets = net::interface::create_tun(INTERFACE).map_err(StartError::Interface)?;
             let interface = net::interface::index(INTERFACE).map_err(StartError::Interface)?;
-            wait_for(netlink::start_interface(interface, MTU))?;
+            wait_for(netlink::set_interface_up(interface, MTU))?;
             Ok((File::open(CURRENT).map_err(StartError::Namespace)?, interface, packets))
         });
         let (own, interface, packets) = created?;
