@@ -11,7 +11,7 @@ use redirector_ebpf::tables::{NodeSet, Path};
 
 /// How often the sender checks the alive bits, in nanoseconds: every half interval within these bounds, and at least
 /// once an interval. Every second check then coincides with a round and costs no extra wakeup.
-const LOOK: RangeInclusive<u64> = 4_000_000..=10_000_000;
+const POLL_INTERVAL_NS: RangeInclusive<u64> = 4_000_000..=10_000_000;
 
 /// A link that carries heartbeats.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,14 +55,14 @@ pub struct HeartbeatScheduler {
     /// When the next round of requests is due.
     round: u64,
     alive: NodeSet,
-    views: u64,
+    views_hash: u64,
 }
 
 impl HeartbeatScheduler {
     /// Creates a schedule without links. `nonce_base` must be random at every start: replies to older requests then do
     /// not match.
     pub fn new(nonce_base: u64, time: u64) -> Self {
-        Self { plan: None, nonce_base: nonce_base >> 1, round: time, alive: NodeSet::default(), views: 0 }
+        Self { plan: None, nonce_base: nonce_base >> 1, round: time, alive: NodeSet::default(), views_hash: 0 }
     }
 
     /// Replaces the plan.
@@ -79,7 +79,7 @@ impl HeartbeatScheduler {
     }
 
     fn interval(&self) -> u64 {
-        self.plan.as_ref().map_or(*LOOK.start(), |plan| plan.heartbeat_config.interval.max(1_000_000))
+        self.plan.as_ref().map_or(*POLL_INTERVAL_NS.start(), |plan| plan.heartbeat_config.interval.max(1_000_000))
     }
 
     /// Returns how many rounds were missed if a round is due, else `None`. Missed rounds are skipped: a stall of this
@@ -98,7 +98,7 @@ impl HeartbeatScheduler {
             // Without peers, no alive bit changes.
             return self.round;
         }
-        self.round.min(time + (interval / 2).clamp(*LOOK.start(), *LOOK.end()).min(interval))
+        self.round.min(time + (interval / 2).clamp(*POLL_INTERVAL_NS.start(), *POLL_INTERVAL_NS.end()).min(interval))
     }
 
     /// Creates the requests of a round. Calls `send` with each link's index in the plan, the link and the request.
@@ -145,8 +145,8 @@ impl HeartbeatScheduler {
 
     /// Returns what changed since the last call.
     pub fn poll_changes(&mut self, maps: &impl LivenessTables) -> Changes {
-        let mut views = 0u64;
-        let mut mix = |word: u64| views = views.rotate_left(7).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ word;
+        let mut views_hash = 0u64;
+        let mut mix = |word: u64| views_hash = views_hash.rotate_left(7).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ word;
         for link in self.plan.iter().flat_map(|plan| &plan.links) {
             let rx = maps.link_rx(link.node, link.path.interface);
             rx.view.iter().for_each(|word| mix(word.load()));
@@ -154,9 +154,9 @@ impl HeartbeatScheduler {
             mix(NodeStatus::of(rx.node_status.load()).state.into());
         }
         let alive = maps.alive();
-        let changes = Changes { alive: alive != self.alive, any: alive != self.alive || views != self.views };
+        let changes = Changes { alive: alive != self.alive, any: alive != self.alive || views_hash != self.views_hash };
         self.alive = alive;
-        self.views = views;
+        self.views_hash = views_hash;
         changes
     }
 }

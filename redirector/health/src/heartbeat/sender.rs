@@ -35,9 +35,9 @@ use crate::shedding::work;
 
 /// How often the next hops' MAC addresses are read again, in nanoseconds. That of an unreachable peer is read in each
 /// round.
-const REREAD: u64 = 1_000_000_000;
+const NEXT_HOP_REFRESH_NS: u64 = 1_000_000_000;
 /// The same for path monitors.
-const REREAD_MONITORS: u64 = 100_000_000;
+const MONITOR_NEXT_HOP_REFRESH_NS: u64 = 100_000_000;
 
 /// The heartbeat sender cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -62,7 +62,7 @@ pub struct HeartbeatSender {
 
 struct Shared {
     plan: Mutex<Option<HeartbeatPlan>>,
-    far: Mutex<Option<PathMonitorPlan>>,
+    path_plan: Mutex<Option<PathMonitorPlan>>,
     stats: Mutex<HeartbeatStats>,
     watcher: Mutex<Option<Watcher>>,
 }
@@ -82,12 +82,12 @@ impl HeartbeatSender {
         getrandom::fill(&mut seed).map_err(StartError::Random)?;
         let shared = Arc::new(Shared {
             plan: Mutex::new(None),
-            far: Mutex::new(None),
+            path_plan: Mutex::new(None),
             stats: Mutex::new(HeartbeatStats::default()),
             watcher: Mutex::new(None),
         });
         let (changed, changes) = watch::channel(0);
-        let mut work = Work {
+        let mut sender = SenderThread {
             shared: shared.clone(),
             maps,
             neighbours,
@@ -100,10 +100,10 @@ impl HeartbeatSender {
             unsent: 0,
             is_real_time: false,
             has_old_stats: false,
-            reread: 0,
-            reread_monitors: 0,
+            next_hops_due: 0,
+            monitor_next_hops_due: 0,
         };
-        let worker = Worker::spawn("heartbeats", move |stop| work.run(stop)).map_err(StartError::Thread)?;
+        let worker = Worker::spawn("heartbeats", move |stop| sender.run(stop)).map_err(StartError::Thread)?;
         Ok(Self { _worker: worker, shared, changes })
     }
 
@@ -114,7 +114,7 @@ impl HeartbeatSender {
 
     /// Replaces the plan for path monitors.
     pub fn set_far(&self, plan: PathMonitorPlan) {
-        *self.shared.far.lock() = Some(plan);
+        *self.shared.path_plan.lock() = Some(plan);
     }
 
     /// A counter that changes when alive bits change, or what peers report.
@@ -146,7 +146,7 @@ struct Link {
     round_trip: u64,
 }
 
-struct Work {
+struct SenderThread {
     shared: Arc<Shared>,
     maps: LivenessMaps,
     neighbours: Array<MapData, u64>,
@@ -160,11 +160,11 @@ struct Work {
     is_real_time: bool,
     /// Whether the statistics may have links and monitors of an earlier plan.
     has_old_stats: bool,
-    reread: u64,
-    reread_monitors: u64,
+    next_hops_due: u64,
+    monitor_next_hops_due: u64,
 }
 
-impl Work {
+impl SenderThread {
     fn run(&mut self, stop: &StopFlag) {
         match be_real_time() {
             Ok(()) => self.is_real_time = true,
@@ -213,17 +213,17 @@ impl Work {
         self.open_sockets(plan.links.iter().map(|link| link.interface));
         self.has_old_stats = true;
         self.scheduler.set_plan(&self.maps, plan, now());
-        self.reread = 0;
+        self.next_hops_due = 0;
     }
 
     fn take_path_plan(&mut self) {
-        let Some(mut place) = self.shared.far.try_lock() else { return };
+        let Some(mut place) = self.shared.path_plan.try_lock() else { return };
         let Some(plan) = place.take() else { return };
         drop(place);
         self.open_sockets(plan.ends.iter().map(|end| end.interface));
         self.monitors.set_plan(plan, now());
         self.has_old_stats = true;
-        self.reread_monitors = 0;
+        self.monitor_next_hops_due = 0;
     }
 
     /// Opens missing sockets. They are never closed, since the interfaces are fixed at start and few.
@@ -262,9 +262,9 @@ impl Work {
 
     /// Reads the MAC addresses of next hops, if it is time. A peer may be unreachable because its address has changed.
     fn read_next_hops(&mut self, time: u64) {
-        let is_due = time >= self.reread;
+        let is_due = time >= self.next_hops_due;
         if is_due {
-            self.reread = time + REREAD;
+            self.next_hops_due = time + NEXT_HOP_REFRESH_NS;
         }
         for link in &mut self.links {
             let node = link.plan.node;
@@ -278,8 +278,8 @@ impl Work {
                 link.target_mac = (word & RESOLVED != 0).then(|| octets(word));
             }
         }
-        if time >= self.reread_monitors {
-            self.reread_monitors = time + REREAD_MONITORS;
+        if time >= self.monitor_next_hops_due {
+            self.monitor_next_hops_due = time + MONITOR_NEXT_HOP_REFRESH_NS;
             self.monitors.read_next_hops(&self.neighbours);
         }
     }
@@ -362,7 +362,7 @@ impl Link {
     /// Adds new responses to the statistics.
     fn record(&mut self, maps: &LivenessMaps, stats: &mut BTreeMap<(NodeId, u8), LinkStats>) {
         let (node, interface) = self.key();
-        let sent = maps.link_tx(node, interface);
+        let tx = maps.link_tx(node, interface);
         let rx = maps.link_rx(node, interface);
         let answered = rx.last_reply.load();
         if slot(&rx.times, answered).load() == self.answered_at && self.sent == 0 {
@@ -372,7 +372,7 @@ impl Link {
         stats.sent += std::mem::take(&mut self.sent);
         // The last recorded request may have got another response.
         let last = self.recorded.saturating_sub(1);
-        for (_, answered_at) in new_replies(last, answered, |number| sent.time(number), &rx.times) {
+        for (_, answered_at) in new_replies(last, answered, |number| tx.time(number), &rx.times) {
             if self.answered_at != 0 && answered_at > self.answered_at {
                 stats.record_gap(answered_at - self.answered_at);
             }

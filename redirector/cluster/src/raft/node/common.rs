@@ -8,7 +8,7 @@ use redirector_policy::state::LogIndex;
 
 use super::repair::Repair;
 use super::running::Running;
-use super::{AGAIN, Action, Event, NodeCommon, Phase, ProposalError, ProposalId, ProposeError};
+use super::{Action, Event, NodeCommon, Phase, ProposalError, ProposalId, ProposeError, RETRY_TICKS};
 use crate::raft::log::disk::Disk;
 use crate::raft::log::{Damage, Identity, Log, OpenError, OpenedLog};
 use crate::raft::message::{Body, Envelope};
@@ -16,7 +16,7 @@ use crate::raft::message::{Body, Envelope};
 impl NodeCommon {
     /// Returns a node that recently said it is a member of a cluster.
     pub(super) fn bootstrapped_peer(&self) -> Option<NodeId> {
-        self.begun.iter().find(|(_, (at, _))| self.tick - at <= 8 * AGAIN).map(|(&node, _)| node)
+        self.bootstrapped.iter().find(|(_, (at, _))| self.tick - at <= 8 * RETRY_TICKS).map(|(&node, _)| node)
     }
 
     /// Returns whether a node votes or learns in this node's cluster. Others may be members by the configuration only.
@@ -32,14 +32,14 @@ impl NodeCommon {
 
     /// Returns the nodes that are in a cluster without this node. Their disks are not those that have joined here.
     pub(super) fn rivals(&self) -> BTreeSet<NodeId> {
-        let current = self.begun.iter().filter(|(_, (at, _))| self.tick - at <= 8 * AGAIN);
+        let current = self.bootstrapped.iter().filter(|(_, (at, _))| self.tick - at <= 8 * RETRY_TICKS);
         current.filter(|(node, (_, disk))| !self.is_disk_of(**node, *disk)).map(|(&node, _)| node).collect()
     }
 
     /// Handles a node's message that it is a member of a cluster. If this node is in a cluster without it, there are
     /// two clusters.
-    pub(super) fn hears_of_a_cluster(&mut self, node: NodeId, disk: u128) {
-        self.begun.insert(node, (self.tick, disk));
+    pub(super) fn handle_cluster_announcement(&mut self, node: NodeId, disk: u128) {
+        self.bootstrapped.insert(node, (self.tick, disk));
         if self.state.index > LogIndex::NONE && self.rivals().contains(&node) && self.reported_rivals.insert(node) {
             self.out.push(Action::Event(Event::OtherCluster(node)));
         }
@@ -51,7 +51,7 @@ impl NodeCommon {
                 self.record_disk_failure(&error);
                 return Ok(Phase::Unread(disk));
             }
-            OpenedLog::Empty(disk) => Phase::Blank { disk, has_remains: false },
+            OpenedLog::Empty(disk) => Phase::Blank { disk, has_old_log: false },
             OpenedLog::Lost(disk, why) => self.rejoin(disk, why),
             OpenedLog::Loaded(log, damage) => self.begin(*log, damage),
         };
@@ -64,22 +64,22 @@ impl NodeCommon {
         self.counters.rejoins += 1;
         self.out.push(Action::Event(Event::Rejoining { why }));
         self.state = Arc::default();
-        Phase::Blank { disk, has_remains: true }
+        Phase::Blank { disk, has_old_log: true }
     }
 
     /// Creates an empty log with a new disk UUID.
-    pub(super) fn create_empty_log<D: Disk>(&mut self, mut disk: D, has_remains: bool) -> Phase<D> {
-        if has_remains && let Err(error) = disk.set_aside() {
+    pub(super) fn create_empty_log<D: Disk>(&mut self, mut disk: D, has_old_log: bool) -> Phase<D> {
+        if has_old_log && let Err(error) = disk.set_aside() {
             self.record_disk_failure(&error);
-            return Phase::Blank { disk, has_remains };
+            return Phase::Blank { disk, has_old_log };
         }
-        let identity = Identity { cluster: self.config.cluster, node: self.config.node, disk: self.draws.uuid() };
+        let identity = Identity { cluster: self.config.cluster, node: self.config.node, disk: self.rng.uuid() };
         match Log::create(disk, identity) {
             Ok(log) => self.begin(log, Damage::default()),
             Err((disk, error)) => {
                 self.record_disk_failure(&error);
                 // An earlier attempt may have left a file that cannot be opened.
-                Phase::Blank { disk, has_remains: error.kind() == std::io::ErrorKind::InvalidData }
+                Phase::Blank { disk, has_old_log: error.kind() == std::io::ErrorKind::InvalidData }
             }
         }
     }
@@ -127,15 +127,15 @@ impl NodeCommon {
 
     pub(super) fn record_disk_failure(&mut self, error: &std::io::Error) {
         self.counters.disk_failures += 1;
-        if !self.disk_fails {
-            self.disk_fails = true;
+        if !self.is_disk_failing {
+            self.is_disk_failing = true;
             self.out.push(Action::Event(Event::DiskFails(error.to_string())));
         }
     }
 
     pub(super) fn record_disk_success(&mut self) {
-        if self.disk_fails {
-            self.disk_fails = false;
+        if self.is_disk_failing {
+            self.is_disk_failing = false;
             self.out.push(Action::Event(Event::DiskWorks));
         }
     }

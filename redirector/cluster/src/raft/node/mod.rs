@@ -64,7 +64,7 @@ pub(crate) const HEARTBEAT: usize = 5;
 pub(crate) const ELECTION: usize = 25;
 
 /// Ticks between retries, for example with a full disk or an unreachable peer.
-const AGAIN: u64 = 25;
+const RETRY_TICKS: u64 = 25;
 
 /// Ticks after which a proposal that is neither committed nor replaced gets the result unknown.
 const PROPOSAL_TIMEOUT: u64 = 250;
@@ -89,7 +89,7 @@ pub struct RaftNode<D: Disk> {
 #[derive(Default)]
 struct NodeCommon {
     config: RaftConfig,
-    draws: SeededRng,
+    rng: SeededRng,
     tick: u64,
     state: Arc<ClusterState>,
     /// Whether every slot has two live owners in this state. Cached, since the check visits all slots.
@@ -97,11 +97,11 @@ struct NodeCommon {
     out: Vec<Action>,
     counters: Counters,
     proposals: u64,
-    heard: BTreeMap<NodeId, u64>,
-    strangers: BTreeMap<NodeId, JoinCandidate>,
-    disk_fails: bool,
+    last_heard: BTreeMap<NodeId, u64>,
+    join_candidates: BTreeMap<NodeId, JoinCandidate>,
+    is_disk_failing: bool,
     /// Nodes that said that they are members of a cluster, when, and their disks.
-    begun: BTreeMap<NodeId, (u64, u128)>,
+    bootstrapped: BTreeMap<NodeId, (u64, u128)>,
     /// Nodes in other clusters that were reported already.
     reported_rivals: BTreeSet<NodeId>,
     /// The node to fetch the committed state from, and the number of attempts left.
@@ -119,7 +119,7 @@ enum Phase<D: Disk> {
     Blank {
         disk: D,
         /// Whether its present content must be set aside first.
-        has_remains: bool,
+        has_old_log: bool,
     },
     Repairing(Box<Repair<D>>),
     Running(Box<Running<D>>),
@@ -139,7 +139,7 @@ impl<D: Disk> RaftNode<D> {
     /// Fails if the log cannot be opened, was written by a newer version, or belongs to another node or cluster. The
     /// disk is left as it is.
     pub fn new(config: RaftConfig, disk: D) -> Result<Self, OpenError> {
-        let mut own = NodeCommon { draws: SeededRng::new(config.seed), config, ..NodeCommon::default() };
+        let mut own = NodeCommon { rng: SeededRng::new(config.seed), config, ..NodeCommon::default() };
         let phase = own.open(disk)?;
         let mut machine = Self { own, phase };
         machine.try_create_empty_log();
@@ -202,7 +202,7 @@ impl<D: Disk> RaftNode<D> {
             Ok(letter) if from != self.own.config.node => letter,
             rejected => return self.reject(from, rejected.err().unwrap_or(FrameError::Foreign)),
         };
-        self.own.heard.insert(from, self.own.tick);
+        self.own.last_heard.insert(from, self.own.tick);
         if self.own.state.removed_disks.contains(&letter.disk) {
             let disk = self.log().map_or(0, |log| log.identity.disk);
             self.own.send(from, disk, Body::Removed(letter.disk));
@@ -249,7 +249,7 @@ impl<D: Disk> RaftNode<D> {
             {
                 running.require(&self.own, version);
             }
-            (Body::Begun, _) => self.own.hears_of_a_cluster(from, letter.disk),
+            (Body::Begun, _) => self.own.handle_cluster_announcement(from, letter.disk),
             (Body::Raft(step), Phase::Running(running)) => running.handle(&mut self.own, from, letter.disk, step),
             (Body::Fetch { entries, snapshot }, Phase::Running(running)) => {
                 let commit = running.raft().raft_log.committed;
@@ -299,12 +299,12 @@ impl<D: Disk> RaftNode<D> {
     }
 
     /// Remembers a join candidate, and responds if this node is a member of a cluster.
-    fn handle_hello(&mut self, from: NodeId, versions: SupportedVersions, stranger: JoinCandidate) {
+    fn handle_hello(&mut self, from: NodeId, versions: SupportedVersions, candidate: JoinCandidate) {
         if !self.admit(from, versions) {
-            self.own.strangers.remove(&from);
+            self.own.join_candidates.remove(&from);
             return;
         }
-        self.own.strangers.insert(from, stranger);
+        self.own.join_candidates.insert(from, candidate);
         if let (Phase::Running(running), 1..) = (&self.phase, self.own.state.index.0) {
             let disk = running.log().identity.disk;
             self.own.send(from, disk, Body::Begun);
@@ -351,8 +351,8 @@ impl<D: Disk> RaftNode<D> {
     pub(crate) fn tick(&mut self) {
         self.own.tick += 1;
         match &mut self.phase {
-            Phase::Unread(_) if self.own.tick.is_multiple_of(AGAIN) => self.read_again(),
-            Phase::Blank { .. } if self.own.tick.is_multiple_of(AGAIN) => self.try_create_empty_log(),
+            Phase::Unread(_) if self.own.tick.is_multiple_of(RETRY_TICKS) => self.read_again(),
+            Phase::Blank { .. } if self.own.tick.is_multiple_of(RETRY_TICKS) => self.try_create_empty_log(),
             Phase::Running(running) => running.tick(&mut self.own),
             Phase::Repairing(repair) => repair.tick(&mut self.own),
             Phase::Unread(_) | Phase::Blank { .. } | Phase::Stopped => {}
@@ -389,12 +389,12 @@ impl<D: Disk> RaftNode<D> {
 
     /// Returns the join candidates heard recently, by node.
     pub(crate) fn join_candidates(&self) -> impl Iterator<Item = (NodeId, &JoinCandidate)> {
-        let is_one = |(id, stranger): &(&NodeId, &JoinCandidate)| {
+        let is_one = |(id, candidate): &(&NodeId, &JoinCandidate)| {
             let membership = self.own.state.members.get(id).and_then(|member| member.membership);
-            membership.is_none_or(|membership| membership.disk != stranger.disk)
-                && self.own.tick - stranger.tick <= 4 * AGAIN
+            membership.is_none_or(|membership| membership.disk != candidate.disk)
+                && self.own.tick - candidate.tick <= 4 * RETRY_TICKS
         };
-        self.own.strangers.iter().filter(is_one).map(|(&id, stranger)| (id, stranger))
+        self.own.join_candidates.iter().filter(is_one).map(|(&id, candidate)| (id, candidate))
     }
 
     /// Returns the disk, so that tests can damage it.
@@ -420,7 +420,7 @@ impl<D: Disk> RaftNode<D> {
     /// Creates an empty log if the disk has none.
     fn try_create_empty_log(&mut self) {
         match std::mem::replace(&mut self.phase, Phase::Stopped) {
-            Phase::Blank { disk, has_remains } => self.phase = self.own.create_empty_log(disk, has_remains),
+            Phase::Blank { disk, has_old_log } => self.phase = self.own.create_empty_log(disk, has_old_log),
             phase => self.phase = phase,
         }
     }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use redirector_base::node::NodeId;
 use redirector_policy::codec;
 
-use super::{AGAIN, Action, Event, NodeCommon};
+use super::{Action, Event, NodeCommon, RETRY_TICKS};
 use crate::raft::log::disk::Disk;
 use crate::raft::log::{Damage, EntryChecksum, Log};
 use crate::raft::message::{Body, Entry, Snapshot};
@@ -39,7 +39,7 @@ impl<D: Disk> Repair<D> {
     }
 
     pub(super) fn tick(&self, own: &mut NodeCommon) {
-        if own.tick.is_multiple_of(AGAIN) {
+        if own.tick.is_multiple_of(RETRY_TICKS) {
             let entries: Vec<u64> = self.damage.entries.keys().take(MAX_ENTRIES).copied().collect();
             for peer in own.peers() {
                 let body = Body::Fetch { entries: entries.clone(), snapshot: self.damage.snapshot };

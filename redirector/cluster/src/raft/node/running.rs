@@ -12,8 +12,8 @@ use redirector_policy::version::ClusterVersion;
 
 use super::conf_change::{conf_change, demotes_or_removes_voter};
 use super::{
-    AGAIN, Action, COMMAND_BYTES, ELECTION, Event, HEARTBEAT, NodeCommon, PROPOSAL_TIMEOUT, ProposalError, ProposalId,
-    ProposeError, validate,
+    Action, COMMAND_BYTES, ELECTION, Event, HEARTBEAT, NodeCommon, PROPOSAL_TIMEOUT, ProposalError, ProposalId,
+    ProposeError, RETRY_TICKS, validate,
 };
 use crate::raft::log::Log;
 use crate::raft::log::disk::Disk;
@@ -25,7 +25,7 @@ const MESSAGE_BYTES: u64 = 1 << 20;
 const LATE: usize = HEARTBEAT + 3;
 
 /// Ticks after which an unacknowledged snapshot is sent again.
-const SNAPSHOT_AGAIN: u64 = 4 * AGAIN;
+const SNAPSHOT_RETRY_TICKS: u64 = 4 * RETRY_TICKS;
 
 /// raft-rs with its log, and what this node remembers for it.
 pub(super) struct Running<D: Disk> {
@@ -74,7 +74,7 @@ impl<D: Disk> Running<D> {
             held: None,
             voters,
             learners,
-            timeout: ELECTION + own.draws.below(ELECTION),
+            timeout: ELECTION + own.rng.below(ELECTION),
             timeout_drawn_for: (0, StateRole::Follower, 0),
             pending: BTreeMap::new(),
             snapshots_sent: BTreeMap::new(),
@@ -180,7 +180,7 @@ impl<D: Disk> Running<D> {
     pub(super) fn tick(&mut self, own: &mut NodeCommon) {
         self.expire_proposals(own, PROPOSAL_TIMEOUT);
         if self.held.is_some() {
-            if own.tick.is_multiple_of(AGAIN) {
+            if own.tick.is_multiple_of(RETRY_TICKS) {
                 self.process_ready(own);
             }
             return;
@@ -188,11 +188,11 @@ impl<D: Disk> Running<D> {
         self.raw.tick();
         self.set_election_timeout(own);
         self.resend_snapshots(own.tick);
-        if own.tick.is_multiple_of(2 * AGAIN) {
+        if own.tick.is_multiple_of(2 * RETRY_TICKS) {
             self.send_hello(own);
             self.announce_cluster(own);
         }
-        if own.tick.is_multiple_of(AGAIN) {
+        if own.tick.is_multiple_of(RETRY_TICKS) {
             self.ask_for_state(own);
         }
         self.process_ready(own);
@@ -310,7 +310,7 @@ impl<D: Disk> Running<D> {
         let elapsed = raft.election_elapsed;
         let (old_term, old_role, old_elapsed) = self.timeout_drawn_for;
         if (term, role) != (old_term, old_role) || elapsed < old_elapsed {
-            self.timeout = ELECTION + own.draws.below(ELECTION);
+            self.timeout = ELECTION + own.rng.below(ELECTION);
         }
         self.timeout_drawn_for = (term, role, elapsed);
         raft.set_randomized_election_timeout(self.timeout);
@@ -408,8 +408,12 @@ impl<D: Disk> Running<D> {
 
     /// Reports old unacknowledged snapshots as failed, since Raft would wait for them forever.
     fn resend_snapshots(&mut self, tick: u64) {
-        let old: Vec<u64> =
-            self.snapshots_sent.iter().filter(|&(_, &at)| tick - at >= SNAPSHOT_AGAIN).map(|(&to, _)| to).collect();
+        let old: Vec<u64> = self
+            .snapshots_sent
+            .iter()
+            .filter(|&(_, &at)| tick - at >= SNAPSHOT_RETRY_TICKS)
+            .map(|(&to, _)| to)
+            .collect();
         for to in old {
             self.snapshots_sent.remove(&to);
             if self.raft().prs().get(to).is_some_and(|progress| progress.state == ProgressState::Snapshot) {

@@ -104,6 +104,6 @@ impl super::NodeCommon {
 
     /// Returns whether a node was heard within the shortest election timeout.
     pub(super) fn is_reachable(&self, node: NodeId) -> bool {
-        node == self.config.node || self.heard.get(&node).is_some_and(|&at| self.tick - at <= ELECTION as u64)
+        node == self.config.node || self.last_heard.get(&node).is_some_and(|&at| self.tick - at <= ELECTION as u64)
     }
 }

@@ -57,13 +57,13 @@ impl<D: Disk> RaftNode<D> {
         running.expire_proposals(&mut self.own, 0);
         let term = running.raft().term + 1;
         let mut log = running.into_log();
-        let identity = Identity { disk: self.own.draws.uuid(), ..log.identity };
+        let identity = Identity { disk: self.own.rng.uuid(), ..log.identity };
         state.recover(LogIndex(state.index.0 + GAP), identity.node, identity.disk, lost);
         let voters = vec![number(identity.node, identity.disk)];
         let written = log.reset_to_snapshot(identity, Snapshot { term, voters, learners: Vec::new(), state });
         self.phase = self.own.begin(log, Damage::default());
         written?;
-        self.own.strangers.clear();
+        self.own.join_candidates.clear();
         self.own.refetch = None;
         self.own.out.push(Action::Event(Event::Recovered(lost.iter().copied().collect())));
         self.own.out.push(Action::StateChanged);
@@ -141,7 +141,7 @@ impl<D: Disk> RaftNode<D> {
         self.own.counters.removals += 1;
         self.own.state = Arc::default();
         self.own.out.push(Action::StateChanged);
-        self.phase = Phase::Blank { disk, has_remains: true };
+        self.phase = Phase::Blank { disk, has_old_log: true };
         self.try_create_empty_log();
     }
 }

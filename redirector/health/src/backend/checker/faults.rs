@@ -7,7 +7,7 @@ use redirector_dataplane::desired::checks::CheckedService;
 use redirector_policy::backend::BackendId;
 
 use super::Paths;
-use super::path::Watch;
+use super::path::MonitoredPath;
 use crate::backend::l4_check::Symptom;
 
 /// Most faulty paths that are looked at. The agent's loop does that, and a large site may lose all its paths at once.
@@ -37,13 +37,13 @@ pub struct FaultyPath {
 impl FaultyPath {
     /// Adds a symptom of the host, as far as it concerns the services of this path. Several pools may share the host, and
     /// it is asked for only one of their VIPs.
-    fn add(&mut self, symptom: Symptom, services: &[(u16, CheckedService)], watch: &Watch) {
+    fn add(&mut self, symptom: Symptom, services: &[(u16, CheckedService)], monitored: &MonitoredPath) {
         let mut services = services.iter().map(|(_, service)| service);
         match symptom {
             Symptom::UnreachableAt(vip) if services.clone().any(|service| service.vip == vip) => {
                 self.unreachable_vip = Some(vip)
             }
-            Symptom::UnreachableAt(_) if watch.is_host_unreachable() => {
+            Symptom::UnreachableAt(_) if monitored.is_host_unreachable() => {
                 self.unreachable_vip = self.unreachable_vip.or(services.next().map(|service| service.vip));
             }
             Symptom::UnreachableAt(_) => {}
@@ -74,19 +74,19 @@ impl Paths {
         let symptoms = self.l4_checker.symptoms();
         let candidates = if symptoms.is_empty() { self.unsteady.clone() } else { self.paths.keys().copied().collect() };
         let examine = |path: u16| {
-            let watch = self.paths.get(&path)?;
-            let BackendId(backend) = watch.backend;
-            let failure = if watch.health.admitted {
+            let monitored = self.paths.get(&path)?;
+            let BackendId(backend) = monitored.backend;
+            let failure = if monitored.health.admitted {
                 self.why_closed(&[path])
             } else {
-                Some(watch.why().unwrap_or_else(|| "it has not passed its first check".to_owned()))
+                Some(monitored.why().unwrap_or_else(|| "it has not passed its first check".to_owned()))
             };
-            let is_replaced = !watch.health.admitted && !self.are_down(&watch.siblings);
-            let is_unreachable = watch.is_host_unreachable();
+            let is_replaced = !monitored.health.admitted && !self.are_down(&monitored.siblings);
+            let is_unreachable = monitored.is_host_unreachable();
             let mut fault = FaultyPath { path, backend, failure, is_replaced, is_unreachable, ..FaultyPath::default() };
             if let Some(checks) = &desired.watched.get(&path)?.services {
                 let of_host = symptoms.get(&checks.host).into_iter().flatten();
-                of_host.for_each(|symptom| fault.add(*symptom, &checks.services, watch));
+                of_host.for_each(|symptom| fault.add(*symptom, &checks.services, monitored));
             }
             Some(fault).filter(FaultyPath::is_faulty)
         };

@@ -4,25 +4,29 @@ use redirector_base::clock::Time;
 use redirector_policy::backend::path_state::PathFault;
 
 use super::Paths;
-use super::path::Watch;
+use super::path::MonitoredPath;
 
 impl Paths {
     /// Returns the monotonic time at which any of these paths last worked: for one service, or for any. That is the present
     /// if one works.
     pub fn alive_at(&self, paths: &[u16], service: Option<u16>) -> Time {
         let present = Time::now();
-        self.watches(paths).map(|watch| self.failed_after(watch, service).unwrap_or(present)).max().unwrap_or(present)
+        self.monitored_paths(paths)
+            .map(|monitored| self.failed_after(monitored, service).unwrap_or(present))
+            .max()
+            .unwrap_or(present)
     }
 
     /// Returns the last success of the check that has failed first. `None` if the path works.
-    fn failed_after(&self, watch: &Watch, service: Option<u16>) -> Option<Time> {
-        let is_timed_out = watch.health.is_out_for(PathFault::Unreachable);
-        let heartbeat = watch.monitor.filter(|_| is_timed_out).map(|monitor| self.maps.monitor_rx(monitor).at.load());
+    fn failed_after(&self, monitored: &MonitoredPath, service: Option<u16>) -> Option<Time> {
+        let is_timed_out = monitored.health.is_out_for(PathFault::Unreachable);
+        let heartbeat =
+            monitored.monitor.filter(|_| is_timed_out).map(|monitor| self.maps.monitor_rx(monitor).at.load());
         let times = [
-            watch.services.failed_after(service),
-            watch.probed.as_ref().and_then(|probe| probe.failed_after()),
+            monitored.services.failed_after(service),
+            monitored.probed.as_ref().and_then(|probe| probe.failed_after()),
             heartbeat.filter(|at| *at != 0).map(Time::from_nanos),
-            (!watch.health.admitted).then_some(watch.health.since),
+            (!monitored.health.admitted).then_some(monitored.health.since),
         ];
         times.into_iter().flatten().min()
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use input::PathsInput;
-use path::{Watch, name, tracked_path};
+use path::{MonitoredPath, name, tracked_path};
 use redirector_base::boot::boot_id;
 use redirector_base::breaker::Breakers;
 use redirector_base::clock::Time;
@@ -46,7 +46,7 @@ const CONFIRMATION_WINDOW: Duration = Duration::from_millis(400);
 /// All paths of this node.
 pub struct Paths {
     maps: PathMaps,
-    paths: BTreeMap<u16, Watch>,
+    paths: BTreeMap<u16, MonitoredPath>,
     /// What the paths were last configured from.
     input: Option<PathsInput>,
     /// Paths in the maps of an earlier agent, with their row in the timer's list. Used by the first `configure`.
@@ -54,7 +54,7 @@ pub struct Paths {
     /// Ids of the path monitors. A monitor keeps its id while it is used.
     monitors: HashMap<PathMonitor, u16>,
     /// Interfaces without a carrier.
-    down: Vec<u8>,
+    without_carrier: Vec<u8>,
     /// How often a path became alive or was taken out, or a service closed or opened.
     changes: u64,
     prober: Prober,
@@ -62,7 +62,7 @@ pub struct Paths {
     breakers: Breakers,
     /// State of the BFD sessions, in the order of the configuration.
     sessions: Vec<CheckResult>,
-    rules: PathMonitorConfig,
+    monitor_config: PathMonitorConfig,
     /// Time of the last passive check.
     checked_at: Time,
     checked: CheckedPaths,
@@ -77,7 +77,7 @@ pub struct Paths {
     /// How often the result of any check had changed at the last step.
     seen_changes: u64,
     /// Whether the next step must look at all paths.
-    has_news: bool,
+    needs_full_pass: bool,
 }
 
 impl Paths {
@@ -98,13 +98,13 @@ impl Paths {
             input: None,
             previous,
             monitors: HashMap::new(),
-            down: Vec::new(),
+            without_carrier: Vec::new(),
             changes: 0,
             prober: Prober::new(directory),
             l4_checker: L4Checker::new(directory),
             breakers: breakers.clone(),
             sessions: Vec::new(),
-            rules: PathMonitorConfig::default(),
+            monitor_config: PathMonitorConfig::default(),
             checked_at: Time::ZERO,
             checked: CheckedPaths::default(),
             unsteady: Vec::new(),
@@ -112,7 +112,7 @@ impl Paths {
             failures: CheckResults::default(),
             last_timeout: None,
             seen_changes: 0,
-            has_news: true,
+            needs_full_pass: true,
         })
     }
 
@@ -135,14 +135,14 @@ impl Paths {
         self.assign_monitor_ids(desired, &previous);
         let timings = monitor_ids::timings(desired.watched.values());
         let key = config.cluster.path_heartbeat_key.map_or(([0; 2], 0), |key| (key.words(), key.number()));
-        let least = 1_000_000_000 * self.monitors.len() as u64 / MAX_HEARTBEATS_PER_SECOND;
+        let min_interval = 1_000_000_000 * self.monitors.len() as u64 / MAX_HEARTBEATS_PER_SECOND;
         let mut ends: BTreeMap<u16, MonitorTarget> = BTreeMap::new();
         let targets = desired.watched.iter().filter_map(|(&id, watched)| Some((id, watched.probe.clone()?)));
         let probed = self.prober.configure(targets.collect(), &self.breakers).context("probes")?;
         let services = desired.watched.iter().filter_map(|(&id, watched)| Some((id, watched.services.as_ref()?)));
         let mut checked = self.l4_checker.configure(services)?;
-        for (_, watch) in self.paths.extract_if(.., |id, _| !desired.watched.contains_key(id)) {
-            self.maps.set_tracked_path(watch.row, TrackedPath::default());
+        for (_, monitored) in self.paths.extract_if(.., |id, _| !desired.watched.contains_key(id)) {
+            self.maps.set_tracked_path(monitored.row, TrackedPath::default());
         }
         let path_ranks = counters::path_ranks(desired);
         let free: Vec<usize> = (0..self.maps.rows()).filter(|row| self.maps.tracked_path(*row).path == 0).collect();
@@ -156,7 +156,7 @@ impl Paths {
             if let (Some(number), Some(monitor)) = (monitor, &watched.monitor) {
                 let interface = desired.interfaces[usize::from(row.interface)];
                 let timing = timings.get(monitor).copied().unwrap_or(watched.heartbeats);
-                let interval = (timing.interval.as_nanos() as u64).max(least);
+                let interval = (timing.interval.as_nanos() as u64).max(min_interval);
                 self.set_timing(number, interval, timing.multiplier);
                 ends.entry(number).or_insert_with(|| MonitorTarget {
                     number,
@@ -166,16 +166,16 @@ impl Paths {
                     interval,
                 });
             }
-            let mut watch = match self.paths.remove(&id) {
-                Some(mut watch) => {
-                    watch.monitor = monitor;
-                    watch.rules = rules;
-                    watch.flows.configure(flows);
-                    watch
+            let mut monitored = match self.paths.remove(&id) {
+                Some(mut monitored) => {
+                    monitored.monitor = monitor;
+                    monitored.rules = rules;
+                    monitored.flows.configure(flows);
+                    monitored
                 }
                 None => {
                     let old_row = previous.get(&id).map(|(row, _)| *row);
-                    let mut watch = Watch {
+                    let mut monitored = MonitoredPath {
                         name: name(desired, path_rank.0, row.interface),
                         row: old_row.or_else(|| free.next()).context("the table of tracked paths is full")?,
                         alive_epoch: 0,
@@ -194,27 +194,27 @@ impl Paths {
                         seen_results: [CheckResult::Unknown; 2],
                         flows,
                     };
-                    self.adopt(id, &mut watch, old_row.is_some(), clock);
-                    watch
+                    self.adopt(id, &mut monitored, old_row.is_some(), clock);
+                    monitored
                 }
             };
             let backend = desired.registry.backends.get(&path_rank.0).copied().unwrap_or_default();
-            watch.backend = BackendId(path_rank.0);
-            watch.siblings = backend.paths;
-            watch.services = checked.remove(&id).unwrap_or_default();
-            watch.probed = probed.get(&id).cloned();
-            watch.probe_uses_path =
+            monitored.backend = BackendId(path_rank.0);
+            monitored.siblings = backend.paths;
+            monitored.services = checked.remove(&id).unwrap_or_default();
+            monitored.probed = probed.get(&id).cloned();
+            monitored.probe_uses_path =
                 !row.is_tunnel() || watched.probe.as_ref().is_some_and(|probe| probe.vips.is_some());
-            watch.session = watched.session;
-            self.maps.set_tracked_path(watch.row, tracked_path(id, &watch, &self.down));
-            self.paths.insert(id, watch);
+            monitored.session = watched.session;
+            self.maps.set_tracked_path(monitored.row, tracked_path(id, &monitored, &self.without_carrier));
+            self.paths.insert(id, monitored);
         }
-        let rows = self.paths.values().map(|watch| watch.row as u32 + 1).max().unwrap_or(0);
-        self.checked = CheckedPaths::of(self.paths.iter().map(|(&id, watch)| (id, &watch.flows)));
-        let sampling = if self.checked.is_empty() { 0 } else { self.rules.sampling.max(1) };
-        self.rules = PathMonitorConfig { key: key.0, paths: rows, key_id: key.1, sampling, pad: [0; 2] };
-        self.maps.set_monitor_config(&self.rules).context("paths")?;
-        self.has_news = true;
+        let rows = self.paths.values().map(|monitored| monitored.row as u32 + 1).max().unwrap_or(0);
+        self.checked = CheckedPaths::of(self.paths.iter().map(|(&id, monitored)| (id, &monitored.flows)));
+        let sampling = if self.checked.is_empty() { 0 } else { self.monitor_config.sampling.max(1) };
+        self.monitor_config = PathMonitorConfig { key: key.0, paths: rows, key_id: key.1, sampling, pad: [0; 2] };
+        self.maps.set_monitor_config(&self.monitor_config).context("paths")?;
+        self.needs_full_pass = true;
         // Adopted paths that are out count before the first step.
         self.classify_paths();
         let ends = ends.into_values().collect();
@@ -229,11 +229,11 @@ impl Paths {
 
     /// Writes a path monitor's interval, in ns, and what follows from it to the maps.
     fn set_timing(&self, monitor: u16, interval: u64, multiplier: u32) {
-        let sent = self.maps.monitor_tx(monitor);
+        let tx = self.maps.monitor_tx(monitor);
         let reply_timeout = Duration::from_nanos(interval / u64::from(REPLY_TIMEOUT_DIVISOR)).max(REPLY_TIMEOUT_MIN);
-        sent.interval.store(interval);
-        sent.reply_timeout_ns.store(reply_timeout.as_nanos() as u64);
-        sent.multiplier.store(multiplier.into());
+        tx.interval.store(interval);
+        tx.reply_timeout_ns.store(reply_timeout.as_nanos() as u64);
+        tx.multiplier.store(multiplier.into());
     }
 
     /// Assigns ids to path monitors. A monitor of an earlier agent keeps its id, so that a target that has become
@@ -263,42 +263,42 @@ impl Paths {
     }
 
     /// Sets the state of a path that is new to this agent. If an earlier agent left it in the maps, its state is kept.
-    fn adopt(&self, id: u16, watch: &mut Watch, was_there: bool, clock: Time) {
+    fn adopt(&self, id: u16, monitored: &mut MonitoredPath, is_in_maps: bool, clock: Time) {
         let latch = self.maps.latch(id);
-        if !was_there {
+        if !is_in_maps {
             latch.why.store(0);
-            watch.alive_epoch = self.maps.next_alive_epoch(id, 0);
+            monitored.alive_epoch = self.maps.next_alive_epoch(id, 0);
             return;
         }
-        watch.alive_epoch = self.maps.tracked_path(watch.row).alive_epoch;
-        if watch.alive_epoch == 0 || latch.alive_epoch.load() == u64::from(watch.alive_epoch) {
-            let answered = watch.monitor.is_some_and(|monitor| self.maps.monitor_rx(monitor).answered.load() != 0);
+        monitored.alive_epoch = self.maps.tracked_path(monitored.row).alive_epoch;
+        if monitored.alive_epoch == 0 || latch.alive_epoch.load() == u64::from(monitored.alive_epoch) {
+            let answered = monitored.monitor.is_some_and(|monitor| self.maps.monitor_rx(monitor).answered.load() != 0);
             let why = PathFault::from_number(latch.why.load()).or(answered.then_some(PathFault::Unreachable));
-            watch.health.adopt_down(clock, &watch.rules, why);
+            monitored.health.adopt_down(clock, &monitored.rules, why);
         }
     }
 
     /// Records whether an interface has a carrier.
     pub fn set_carrier(&mut self, interface: u8, carrier: bool) {
-        self.down.retain(|down| *down != interface);
+        self.without_carrier.retain(|other| *other != interface);
         if !carrier {
-            self.down.push(interface);
+            self.without_carrier.push(interface);
         }
-        self.has_news = true;
-        for (&id, watch) in self.paths.iter().filter(|(_, watch)| watch.interface == interface) {
-            self.maps.set_tracked_path(watch.row, tracked_path(id, watch, &self.down));
+        self.needs_full_pass = true;
+        for (&id, monitored) in self.paths.iter().filter(|(_, monitored)| monitored.interface == interface) {
+            self.maps.set_tracked_path(monitored.row, tracked_path(id, monitored, &self.without_carrier));
         }
     }
 
     /// Applies new states of the BFD sessions at once.
     pub fn set_sessions(&mut self, check_results: Vec<CheckResult>) {
         self.sessions = check_results;
-        for watch in self.paths.values_mut() {
-            let check_result = watch.session.and_then(|at| self.sessions.get(at));
-            watch.session_has_reported |=
+        for monitored in self.paths.values_mut() {
+            let check_result = monitored.session.and_then(|at| self.sessions.get(at));
+            monitored.session_has_reported |=
                 check_result.is_some_and(|check_result| *check_result != CheckResult::Unknown);
         }
-        self.has_news = true;
+        self.needs_full_pass = true;
         self.step();
     }
 
@@ -309,10 +309,12 @@ impl Paths {
         self.run_passive_checks(clock);
         let changes = probe::changes();
         let has_results = std::mem::replace(&mut self.seen_changes, changes) != changes;
-        let has_news = std::mem::take(&mut self.has_news);
-        if has_news || has_results {
-            let may_change = |watch: &Watch| has_news || !watch.is_steady() || watch.results() != watch.seen_results;
-            let paths = self.paths.iter().filter(|(_, watch)| may_change(watch));
+        let needs_full_pass = std::mem::take(&mut self.needs_full_pass);
+        if needs_full_pass || has_results {
+            let may_change = |monitored: &MonitoredPath| {
+                needs_full_pass || !monitored.is_steady() || monitored.results() != monitored.seen_results
+            };
+            let paths = self.paths.iter().filter(|(_, monitored)| may_change(monitored));
             self.observe(paths.map(|(&id, _)| id).collect(), time);
             self.classify_paths();
         } else if self.observe(self.polled.clone(), time) {
@@ -322,12 +324,12 @@ impl Paths {
 
     /// Sorts the paths by the attention that they need, and sums up their failures.
     fn classify_paths(&mut self) {
-        self.unsteady = self.paths.iter().filter(|(_, watch)| !watch.is_steady()).map(|(&id, _)| id).collect();
+        self.unsteady = self.paths.iter().filter(|(_, monitored)| !monitored.is_steady()).map(|(&id, _)| id).collect();
         self.polled = self.unsteady.iter().copied().filter(|id| !self.paths[id].awaits_new_result()).collect();
         self.failures = self.sum_up_failures();
 
-        let unreachable = self.watches(&self.unsteady).filter(|watch| watch.is_host_unreachable());
-        self.last_timeout = unreachable.map(|watch| watch.health.since).max();
+        let unreachable = self.monitored_paths(&self.unsteady).filter(|monitored| monitored.is_host_unreachable());
+        self.last_timeout = unreachable.map(|monitored| monitored.health.since).max();
     }
 
     /// Updates the state of these paths. Returns whether any has changed.
@@ -335,56 +337,60 @@ impl Paths {
         let mut has_changed = false;
         let clock = Time::from_nanos(time);
         for id in paths {
-            let Some(watch) = self.paths.get(&id) else { continue };
-            let is_used = |path: u16| self.paths.get(&path).is_some_and(|watch| watch.health.admitted);
+            let Some(monitored) = self.paths.get(&id) else { continue };
+            let is_used = |path: u16| self.paths.get(&path).is_some_and(|monitored| monitored.health.admitted);
             // Read first, so that a result that comes in between is seen at the next step.
-            let results = watch.results();
-            let mut closed = watch.services.closed(clock);
+            let results = monitored.results();
+            let mut closed = monitored.services.closed(clock);
             // If a service fails on this path only, the backend's next path serves.
-            let serves_all = |other: &Watch| other.is_verified() && !other.services.has_failure();
-            let has_better_path = !closed.is_empty() && self.watches(&watch.siblings).any(serves_all);
+            let serves_all = |other: &MonitoredPath| other.is_verified() && !other.services.has_failure();
+            let has_better_path = !closed.is_empty() && self.monitored_paths(&monitored.siblings).any(serves_all);
             let seen = Observation {
-                on: watch.alive_epoch != 0 && self.maps.latch(id).alive_epoch.load() != u64::from(watch.alive_epoch),
-                carrier: !self.down.contains(&watch.interface),
-                streak: watch.streak(&self.maps, time),
-                is_timed_out: watch.monitor.is_some_and(|monitor| self.maps.is_timed_out(monitor, time)),
-                services: if has_better_path { CheckResult::Unhealthy } else { watch.services.result() },
-                is_host_unreachable: watch.is_host_unreachable(),
-                probes: watch.probe_result(),
-                session: watch.session(&self.sessions),
-                flows: if watch.flows.is_ejected(clock, is_used) {
+                on: monitored.alive_epoch != 0
+                    && self.maps.latch(id).alive_epoch.load() != u64::from(monitored.alive_epoch),
+                carrier: !self.without_carrier.contains(&monitored.interface),
+                streak: monitored.streak(&self.maps, time),
+                is_timed_out: monitored.monitor.is_some_and(|monitor| self.maps.is_timed_out(monitor, time)),
+                services: if has_better_path { CheckResult::Unhealthy } else { monitored.services.result() },
+                is_host_unreachable: monitored.is_host_unreachable(),
+                probes: monitored.probe_result(),
+                session: monitored.session(&self.sessions),
+                flows: if monitored.flows.is_ejected(clock, is_used) {
                     CheckResult::Unhealthy
                 } else {
                     CheckResult::Unknown
                 },
-                is_needed: watch.flows.has_no_other_path(is_used),
+                is_needed: monitored.flows.has_no_other_path(is_used),
             };
-            let Some(watch) = self.paths.get_mut(&id) else { continue };
-            watch.seen_results = results;
-            let before = watch.health.state;
-            let why = watch.health.why;
-            let action = watch.health.observe(clock, &watch.rules, &seen);
+            let Some(monitored) = self.paths.get_mut(&id) else { continue };
+            monitored.seen_results = results;
+            let before = monitored.health.state;
+            let why = monitored.health.why;
+            let action = monitored.health.observe(clock, &monitored.rules, &seen);
             match action {
                 Some(PathAction::MarkAlive) => {
-                    watch.alive_epoch = self.maps.next_alive_epoch(id, watch.alive_epoch);
+                    monitored.alive_epoch = self.maps.next_alive_epoch(id, monitored.alive_epoch);
                 }
-                Some(PathAction::ClearAlive) => watch.alive_epoch = 0,
+                Some(PathAction::ClearAlive) => monitored.alive_epoch = 0,
                 None => {}
             }
-            closed.retain(|_| watch.health.admitted);
-            self.changes += u64::from(action.is_some() || closed != watch.closed);
-            has_changed |= watch.health.state != before || watch.health.why != why || closed != watch.closed;
-            watch.closed = closed;
-            if action.is_some() || watch.health.why != why {
-                let why = watch.health.why.filter(|_| !watch.health.admitted);
+            closed.retain(|_| monitored.health.admitted);
+            self.changes += u64::from(action.is_some() || closed != monitored.closed);
+            has_changed |=
+                monitored.health.state != before || monitored.health.why != why || closed != monitored.closed;
+            monitored.closed = closed;
+            if action.is_some() || monitored.health.why != why {
+                let why = monitored.health.why.filter(|_| !monitored.health.admitted);
                 self.maps.latch(id).why.store(why.map_or(0, |why| why as u64));
             }
-            // A first answer is no news, and a large site has tens of thousands.
-            if watch.health.state != before && (before, watch.health.state) != (PathState::Unchecked, PathState::Alive)
+            // A first success is not logged: a large site has tens of thousands.
+            if monitored.health.state != before
+                && (before, monitored.health.state) != (PathState::Unchecked, PathState::Alive)
             {
-                self.maps.set_tracked_path(watch.row, tracked_path(id, watch, &self.down));
-                let why = watch.why();
-                tracing::info!(path = watch.name, from = ?before, to = ?watch.health.state, why, "path state changed");
+                self.maps.set_tracked_path(monitored.row, tracked_path(id, monitored, &self.without_carrier));
+                let why = monitored.why();
+                let after = monitored.health.state;
+                tracing::info!(path = monitored.name, from = ?before, to = ?after, why, "path state changed");
             }
         }
         has_changed
@@ -399,40 +405,44 @@ impl Paths {
         let active = self.checked.take_active(&self.maps);
         let mut pools = BTreeMap::new();
         for id in &active {
-            if let Some(watch) = self.paths.get_mut(id) {
-                watch.flows.tick(&self.maps, &mut pools);
+            if let Some(monitored) = self.paths.get_mut(id) {
+                monitored.flows.tick(&self.maps, &mut pools);
             }
         }
         for id in &active {
-            if let Some(watch) = self.paths.get_mut(id) {
-                watch.flows.evaluate(&watch.name, &pools);
+            if let Some(monitored) = self.paths.get_mut(id) {
+                monitored.flows.evaluate(&monitored.name, &pools);
             }
         }
         let is_eligible = |path: u16| {
-            self.paths.get(&path).is_some_and(|watch| watch.health.admitted && watch.flows.complaint().is_none())
+            self.paths
+                .get(&path)
+                .is_some_and(|monitored| monitored.health.admitted && monitored.flows.complaint().is_none())
         };
-        let should_eject = |watch: &Watch| watch.health.admitted && watch.flows.should_eject(is_eligible);
+        let should_eject =
+            |monitored: &MonitoredPath| monitored.health.admitted && monitored.flows.should_eject(is_eligible);
         let ejected: Vec<u16> =
             active.iter().copied().filter(|id| self.paths.get(id).is_some_and(should_eject)).collect();
         for id in &ejected {
-            if let Some(watch) = self.paths.get_mut(id) {
-                watch.flows.eject(clock);
+            if let Some(monitored) = self.paths.get_mut(id) {
+                monitored.flows.eject(clock);
             }
         }
-        self.has_news |= !ejected.is_empty();
+        self.needs_full_pass |= !ejected.is_empty();
         let evaluated = active.iter().filter_map(|id| Some((*id, &self.paths.get(id)?.flows)));
         let opened = evaluated.clone().map(|(_, flows)| flows.opened()).sum();
         self.checked.put_back(evaluated);
-        let sampling = if self.checked.is_empty() { 0 } else { counters::sampling_rate(self.rules.sampling, opened) };
-        if sampling != self.rules.sampling {
-            self.rules.sampling = sampling;
-            if let Err(error) = self.maps.set_monitor_config(&self.rules) {
+        let sampling =
+            if self.checked.is_empty() { 0 } else { counters::sampling_rate(self.monitor_config.sampling, opened) };
+        if sampling != self.monitor_config.sampling {
+            self.monitor_config.sampling = sampling;
+            if let Err(error) = self.maps.set_monitor_config(&self.monitor_config) {
                 tracing::error!("cannot set the sampling rate of passive checks: {}", with_causes(&error));
             }
         }
     }
 
-    fn watches<'a>(&'a self, paths: &'a [u16]) -> impl Iterator<Item = &'a Watch> {
+    fn monitored_paths<'a>(&'a self, paths: &'a [u16]) -> impl Iterator<Item = &'a MonitoredPath> {
         paths.iter().filter_map(|path| self.paths.get(path))
     }
 
@@ -447,7 +457,7 @@ impl Paths {
                 continue;
             }
             let Some(backend) = desired.registry.backends.get(&id.0) else { continue };
-            if self.watches(&backend.paths).any(Watch::is_verified) {
+            if self.monitored_paths(&backend.paths).any(MonitoredPath::is_verified) {
                 results.verified.insert(id);
             }
         }
@@ -457,15 +467,21 @@ impl Paths {
 
     fn sum_up_failures(&self) -> CheckResults {
         let mut results = CheckResults::default();
-        for watch in self.watches(&self.unsteady) {
-            if !watch.health.admitted
-                && let Some(cause) = self.down_cause(&watch.siblings)
+        for monitored in self.monitored_paths(&self.unsteady) {
+            if !monitored.health.admitted
+                && let Some(cause) = self.down_cause(&monitored.siblings)
             {
-                results.failed.insert(watch.backend, cause);
-                results.failed_probes.extend((watch.probe_result() == CheckResult::Unhealthy).then_some(watch.backend));
+                results.failed.insert(monitored.backend, cause);
+                results
+                    .failed_probes
+                    .extend((monitored.probe_result() == CheckResult::Unhealthy).then_some(monitored.backend));
             }
-            if !watch.closed.is_empty() {
-                results.closed.entry(watch.backend).or_default().extend(watch.closed.iter().copied().map(ServiceId));
+            if !monitored.closed.is_empty() {
+                results
+                    .closed
+                    .entry(monitored.backend)
+                    .or_default()
+                    .extend(monitored.closed.iter().copied().map(ServiceId));
             }
         }
         results.is_isolated =
@@ -476,40 +492,40 @@ impl Paths {
     /// Returns whether the L4 checks of a host have timed out, and no other host has responded while they did.
     fn has_unconfirmed_timeout(&self) -> bool {
         let Some(failed_at) = self.last_timeout else { return false };
-        !self.paths.values().any(|watch| watch.services.have_response_after(failed_at - CONFIRMATION_WINDOW))
+        !self.paths.values().any(|monitored| monitored.services.have_response_after(failed_at - CONFIRMATION_WINDOW))
     }
 
     /// Returns why a service fails on these paths, while others work.
     pub fn why_closed(&self, paths: &[u16]) -> Option<String> {
-        let failure = self.watches(paths).find(|watch| !watch.closed.is_empty())?.services.failure()?;
+        let failure = self.monitored_paths(paths).find(|monitored| !monitored.closed.is_empty())?.services.failure()?;
         Some(format!("only its other services use it: {failure}"))
     }
 
     /// Returns whether anything responds on any path.
     fn is_any_reachable(&self) -> bool {
-        self.paths.values().any(|watch| match watch.health.state {
+        self.paths.values().any(|monitored| match monitored.health.state {
             PathState::Alive | PathState::Recovering => true,
-            PathState::Suspect => watch.down_cause() != DownCause::Unreachable,
+            PathState::Suspect => monitored.down_cause() != DownCause::Unreachable,
             PathState::Unchecked => false,
         })
     }
 
     /// Returns whether none of these paths is alive. `false` if none of them is monitored.
     fn are_down(&self, paths: &[u16]) -> bool {
-        let mut watched = self.watches(paths).peekable();
-        watched.peek().is_some() && watched.all(|watch| !watch.health.admitted)
+        let mut watched = self.monitored_paths(paths).peekable();
+        watched.peek().is_some() && watched.all(|monitored| !monitored.health.admitted)
     }
 
     /// Returns why a backend with these paths is down; `None` if a path is alive.
     fn down_cause(&self, paths: &[u16]) -> Option<DownCause> {
-        let watched = self.watches(paths);
-        watched.map(Watch::down_cause).min().filter(|_| self.are_down(paths))
+        let watched = self.monitored_paths(paths);
+        watched.map(MonitoredPath::down_cause).min().filter(|_| self.are_down(paths))
     }
 
     /// Returns whether a check has found any of these paths alive.
     pub fn have_answered(&self, paths: &[u16]) -> bool {
-        let mut watched = self.watches(paths);
-        watched.any(|watch| watch.health.state != PathState::Unchecked)
+        let mut watched = self.monitored_paths(paths);
+        watched.any(|monitored| monitored.health.state != PathState::Unchecked)
     }
 
     /// Returns how often a path became alive or was taken out, or a service closed or opened.
@@ -519,24 +535,25 @@ impl Paths {
 
     /// Returns why the first of these paths that is out is out.
     pub fn why_down(&self, paths: &[u16]) -> Option<String> {
-        let down = self.watches(paths).find(|watch| !watch.health.admitted)?;
+        let down = self.monitored_paths(paths).find(|monitored| !monitored.health.admitted)?;
         down.why().map(|why| format!("no path to it is alive; the first: {why}"))
     }
 
     /// Returns the state of all paths, for `get backends`.
     pub fn status(&self, stats: &BTreeMap<u16, PathMonitorStats>) -> Vec<PathStatus> {
         let clock = Time::now();
-        let statuses = self.paths.iter().map(|(&path, watch @ Watch { monitor, health, probed, .. })| PathStatus {
-            path,
-            state: health.state,
-            state_age_ms: (clock - health.since).as_millis() as u64,
-            reason: watch.why(),
-            failures: health.falls,
-            heartbeats: monitor.and_then(|monitor| stats.get(&monitor).copied()),
-            services: watch.services.status(),
-            probe: probed.as_ref().map(|probed| probed.status()),
-            passive_check: watch.flows.status(self.rules.sampling),
-        });
+        let statuses =
+            self.paths.iter().map(|(&path, monitored @ MonitoredPath { monitor, health, probed, .. })| PathStatus {
+                path,
+                state: health.state,
+                state_age_ms: (clock - health.since).as_millis() as u64,
+                reason: monitored.why(),
+                failures: health.falls,
+                heartbeats: monitor.and_then(|monitor| stats.get(&monitor).copied()),
+                services: monitored.services.status(),
+                probe: probed.as_ref().map(|probed| probed.status()),
+                passive_check: monitored.flows.status(self.monitor_config.sampling),
+            });
         statuses.collect()
     }
 }

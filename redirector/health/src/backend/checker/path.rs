@@ -17,7 +17,7 @@ use crate::backend::passive::counters::Flows;
 use crate::backend::probe::ProbeResults;
 
 /// One path.
-pub(super) struct Watch {
+pub(super) struct MonitoredPath {
     /// Its backend and interface, for log lines.
     pub(super) name: String,
     pub(super) row: usize,
@@ -51,7 +51,7 @@ pub(super) fn name(desired: &DesiredTables, backend: u16, interface: u8) -> Stri
     format!("{backend} by {interface}")
 }
 
-impl Watch {
+impl MonitoredPath {
     /// Returns whether all L4 checks of its host time out.
     pub(super) fn is_host_unreachable(&self) -> bool {
         match self.services.result() {
@@ -115,10 +115,10 @@ impl Watch {
 
     /// Returns whether only a new result, a passive check or the loss of a carrier can change its state.
     pub(super) fn is_steady(&self) -> bool {
-        let is_well = !self.seen_results.contains(&CheckResult::Unhealthy)
+        let is_healthy = !self.seen_results.contains(&CheckResult::Unhealthy)
             && !self.services.has_failure()
             && self.closed.is_empty();
-        self.health.admitted && self.monitor.is_none() && is_well && self.session.is_none()
+        self.health.admitted && self.monitor.is_none() && is_healthy && self.session.is_none()
     }
 
     /// Returns whether it is out, and stays so until a check has another result.
@@ -151,7 +151,12 @@ impl Watch {
 }
 
 /// Returns the entry of a path in the timer's list. `down` are the interfaces without a carrier.
-pub(super) fn tracked_path(path: u16, watch: &Watch, down: &[u8]) -> TrackedPath {
-    let has_no_carrier = down.contains(&watch.interface);
-    TrackedPath { path, monitor: watch.monitor.unwrap_or(NO_MONITOR), has_no_carrier, alive_epoch: watch.alive_epoch }
+pub(super) fn tracked_path(path: u16, monitored: &MonitoredPath, down: &[u8]) -> TrackedPath {
+    let has_no_carrier = down.contains(&monitored.interface);
+    TrackedPath {
+        path,
+        monitor: monitored.monitor.unwrap_or(NO_MONITOR),
+        has_no_carrier,
+        alive_epoch: monitored.alive_epoch,
+    }
 }
