@@ -11,7 +11,7 @@ use crate::build::{Built, CONTROLLER, Profile, has_clippy};
 use crate::step;
 
 /// Makes cargo work on the controller's workspace.
-pub(crate) const MANIFEST: &str = "--manifest-path=redirector/kubernetes/Cargo.toml";
+pub(crate) const MANIFEST: &str = "--manifest-path=redirector/crates/kubernetes/Cargo.toml";
 
 /// Returns the path of the controller: that in `REDIRECTOR_KUBERNETES_BIN`, or of a new build.
 ///

@@ -1,6 +1,6 @@
 //! Compiles a BPF object: finds a compiler and a linker, then runs cargo.
 //!
-//! `redirector/object/build.rs` includes this file too, so it uses only the standard library and `anyhow`.
+//! `redirector/crates/object/build.rs` includes this file too, so it uses only the standard library and `anyhow`.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
 //! The checked-in BPF objects, and the hash that ties them to their sources.
 //!
 //! With them a build needs no BPF toolchain, and users run the instructions that the tested kernels have accepted.
-//! `redirector/object/build.rs` includes this file too.
+//! `redirector/crates/object/build.rs` includes this file too.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,7 +14,7 @@ use siphasher::sip128::{Hasher128 as _, SipHasher13};
 use crate::ebpf;
 
 /// The directory of the objects and their [`Stamp`], in the workspace.
-pub const DIRECTORY: &str = "redirector/object/prebuilt";
+pub const DIRECTORY: &str = "redirector/crates/object/prebuilt";
 
 const STAMP: &str = "stamp.toml";
 
@@ -196,7 +196,7 @@ version = "2.0.1"
             ("redirector-ebpf/Cargo.toml", "[features]", false),
             ("Cargo.lock", LOCK_FILE.replace("0.2.1", "0.2.2").as_str(), false),
             ("Cargo.lock", LOCK_FILE.replace("2.0.1", "2.0.2").as_str(), false),
-            ("redirector/object/prebuilt/stamp.toml", "", false),
+            ("redirector/crates/object/prebuilt/stamp.toml", "", false),
             ("redirector-ebpf/src/pipeline/.owner.rs.swp", "", true),
             ("Cargo.lock", LOCK_FILE.replace("0.14.0", "0.15.0").as_str(), true),
             ("Cargo.lock", LOCK_FILE.replace("1.0.1", "1.0.2").as_str(), true),

@@ -67,19 +67,19 @@ fn jumps_of_the_wall_clock_affect_nothing() -> Result<()> {
 #[test]
 fn no_decision_reads_the_wall_clock() -> Result<()> {
     let for_users = [
-        "transport/src/pki/",
+        "crates/transport/src/pki/",
         "src/cli/",
-        "base/src/moment.rs",
-        "standby/src/files/calls.rs",
-        "health/src/doctor/latency_check.rs",
-        "health/src/shedding/capacity.rs",
-        "agent/src/member/commands.rs",
+        "crates/base/src/moment.rs",
+        "crates/standby/src/files/calls.rs",
+        "crates/health/src/doctor/latency_check.rs",
+        "crates/health/src/shedding/capacity.rs",
+        "crates/agent/src/member/commands.rs",
     ];
     let for_the_agent = [
-        "transport/src/quic/clock.rs",
-        "transport/src/quic/identity.rs",
-        "health/src/host/collector.rs",
-        "agent/src/change/store.rs",
+        "crates/transport/src/quic/clock.rs",
+        "crates/transport/src/quic/identity.rs",
+        "crates/health/src/host/collector.rs",
+        "crates/agent/src/change/store.rs",
     ];
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("redirector");
     let mut folders = vec![root.clone()];

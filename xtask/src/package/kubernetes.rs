@@ -103,7 +103,7 @@ mod tests {
     #[test]
     fn controller_and_chart_have_this_version() {
         for (file, lines) in [
-            ("redirector/kubernetes/Cargo.toml", format!("\nversion = \"{VERSION}\"\n")),
+            ("redirector/crates/kubernetes/Cargo.toml", format!("\nversion = \"{VERSION}\"\n")),
             ("redirector/packaging/helm/Chart.yaml", format!("\nversion: {VERSION}\nappVersion: {VERSION}\n")),
         ] {
             assert!(fs::read_to_string(step::workspace().join(file)).unwrap().contains(&lines), "{file} lacks {lines}");

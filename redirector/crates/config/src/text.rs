@@ -249,7 +249,7 @@ mod tests {
         let own = "[node]\ncheck_commands = [\n  [\"/bin/true\"],\n]\n";
         let text = format!("[[pool\nname = \"\n[pool.health]\n{own}[clutser]\n");
         assert_eq!(without_shared(&text), format!("\n\n\n{own}[clutser]\n"));
-        let example = without_shared(include_str!("../../example.toml"));
+        let example = without_shared(include_str!("../../../example.toml"));
         assert!(is_of_node(&example), "a shared table is not listed: {example}");
     }
 

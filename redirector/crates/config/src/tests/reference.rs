@@ -238,7 +238,7 @@ fn keys_of(texts: &Table) -> impl Iterator<Item = (&str, &Item)> {
 fn golden_guide_has_every_key() {
     let reference = Reference::new();
     assert_eq!(reference.gaps(), [""; 0], "each key needs its text");
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/configuration.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/configuration.md");
     let guide = fs::read_to_string(&path).unwrap();
     let (introduction, _) = guide.split_once(MARK).expect("the guide has the mark");
     let expected = format!("{introduction}{MARK}{}", reference.markdown());

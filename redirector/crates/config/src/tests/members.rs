@@ -84,7 +84,7 @@ fn text_with_some_members_keeps_the_others_in_their_order() {
 fn file_of_another_site_gets_one_error_that_says_so() {
     let running = merged(&members(&["north", "south"]), &node("name = 'north'"));
     for (text, why) in [
-        (include_str!("../../../example-small.toml").to_owned(), "is for a single node"),
+        (include_str!("../../../../example-small.toml").to_owned(), "is for a single node"),
         (members(&["east"]), "lists only east, but this cluster has north, south"),
     ] {
         let mistakes = parse_any("lb.toml", &text, &running).unwrap_err();

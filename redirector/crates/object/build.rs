@@ -6,12 +6,12 @@ use std::{env, fs};
 
 use anyhow::{Context as _, Result};
 
-#[path = "../../xtask/src/ebpf.rs"]
+#[path = "../../../xtask/src/ebpf.rs"]
 pub mod ebpf;
-#[path = "../../xtask/src/prebuilt.rs"]
+#[path = "../../../xtask/src/prebuilt.rs"]
 pub mod prebuilt;
 
-const WORKSPACE: &str = "../..";
+const WORKSPACE: &str = "../../..";
 
 fn main() {
     if let Err(error) = run() {

@@ -11,7 +11,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-const EXAMPLE: &str = include_str!("../../../example.toml");
+const EXAMPLE: &str = include_str!("../../../../example.toml");
 
 /// A valid configuration with one of each object that the cases below break.
 const SOUND: &str = r#"
@@ -126,7 +126,7 @@ fn merge_changes_only_shared_settings() {
 
 #[test]
 fn small_example_uses_defaults() {
-    let text = include_str!("../../../example-small.toml");
+    let text = include_str!("../../../../example-small.toml");
     let config = parse("example-small.toml", text).unwrap_or_else(|mistakes| panic!("{mistakes}"));
     let backend = &config.pools[0].backends[1];
     assert_eq!((config.pools[0].mode, backend.weight), (Mode::L2, 1));

@@ -34,8 +34,8 @@ pub(super) fn commands() -> Vec<Command> {
 
 fn genesis() -> ClusterState {
     // The samples have the ids of these names.
-    let text = &include_str!("../../../examples/standby/cluster.toml").replace("\"lb", "\"n");
-    let node = include_str!("../../../examples/standby/node.toml").replace("\"lb", "\"n");
+    let text = &include_str!("../../../../examples/standby/cluster.toml").replace("\"lb", "\"n");
+    let node = include_str!("../../../../examples/standby/node.toml").replace("\"lb", "\"n");
     let node = node.replace("key_file = \"cluster.key\"", "key = \"000102030405060708090a0b0c0d0e0f\"");
     let config = redirector_config::parse("sample", &format!("{node}{text}")).unwrap();
     let member = Member {

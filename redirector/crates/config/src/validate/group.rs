@@ -56,8 +56,8 @@ mod tests {
     #[test]
     fn mistakes_of_groups_name_their_field() {
         let [node, cluster] = [
-            include_str!("../../../examples/standby/node.toml"),
-            include_str!("../../../examples/standby/cluster.toml"),
+            include_str!("../../../../examples/standby/node.toml"),
+            include_str!("../../../../examples/standby/cluster.toml"),
         ];
         let node = node.replace("key_file = \"cluster.key\"", "key = \"000102030405060708090a0b0c0d0e0f\"");
         let second =

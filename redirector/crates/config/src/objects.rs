@@ -309,7 +309,7 @@ mod tests {
 
     #[test]
     fn every_field_of_the_full_example_is_read_back() {
-        let config = parse("example", include_str!("../../example.toml")).unwrap();
+        let config = parse("example", include_str!("../../../example.toml")).unwrap();
         assert_eq!(read_back(&Objects::of(&config)).with_own(&config), config);
     }
 

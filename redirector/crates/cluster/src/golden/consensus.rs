@@ -121,7 +121,7 @@ fn drills_keep_their_format_and_exclude_each_other() {
 /// The example has every field.
 #[test]
 fn objects_keep_their_format() {
-    let example = redirector_config::parse("example", include_str!("../../../example.toml")).unwrap();
+    let example = redirector_config::parse("example", include_str!("../../../../example.toml")).unwrap();
     let mut golden = Golden::default();
     golden.line(serde_json::to_string_pretty(&Objects::of(&example)).unwrap());
     golden.check("objects.txt");

@@ -4,7 +4,7 @@ use super::*;
 
 /// Reads a probe as the configuration file has it.
 fn configured(probe: &str) -> ProbeKind {
-    let text = include_str!("../../../../../example-small.toml");
+    let text = include_str!("../../../../../../example-small.toml");
     let text = text.replacen("[[pool.backend]]", &format!("[pool.probe]\n{probe}\n[[pool.backend]]"), 1);
     let config = redirector_config::parse("probe.toml", &text).unwrap_or_else(|mistakes| panic!("{mistakes}"));
     config.pools[0].probe.clone().expect("the pool has a probe").request

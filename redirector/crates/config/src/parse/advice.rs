@@ -132,7 +132,7 @@ impl UnknownField<'_> {
     fn tables_with_name(&self) -> BTreeSet<&'static str> {
         let mut header = "";
         let mut headers = BTreeSet::new();
-        for line in include_str!("../../../example.toml").lines().map(|line| line.trim_start_matches("# ")) {
+        for line in include_str!("../../../../example.toml").lines().map(|line| line.trim_start_matches("# ")) {
             if line.starts_with('[') {
                 header = line.split(' ').next().unwrap_or(line);
                 if self.has_tables && header.trim_matches(['[', ']']).ends_with(&format!(".{}", self.name)) {

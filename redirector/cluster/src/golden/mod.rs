@@ -1,7 +1,0 @@
-//! Compares what this build stores, sends and computes with the samples in `redirector/golden`.
-
-mod consensus;
-mod files;
-mod groups;
-mod packets;
-mod rollout;
