@@ -248,6 +248,10 @@ impl Vips {
     }
 
     async fn update_routes(&mut self) {
+        // Before the first view, the routes of the previous agent stay. Otherwise every start would make them flap.
+        if self.view.members.is_empty() {
+            return;
+        }
         let mut wanted = if self.view.should_serve() { &self.routed - &self.withdrawn } else { BTreeSet::new() };
         wanted.retain(|vip| !self.unserved.contains(vip));
         let any = !wanted.is_empty();
