@@ -7,7 +7,9 @@ use std::path::Path;
 use anyhow::{Context as _, Result, bail, ensure};
 use redirector_agent::history::note_data_plane;
 use redirector_agent::upgrade::Ending;
+use redirector_agent::vip::advertise::route;
 use redirector_agent::{Loaded, logging, upgrade};
+use redirector_base::error::with_causes;
 use redirector_base::netlink;
 use redirector_config::{LogFormat, XdpMode};
 use redirector_dataplane::bpf::pin_lock;
@@ -155,6 +157,11 @@ pub(super) fn unload(target: &Target) -> Result<()> {
     let Some(offloads) = attach::unload(&pins)? else { bail!("nothing is loaded at {}", pins.display()) };
     if let Some(settings) = target.settings()? {
         note_data_plane(&settings.data_dir);
+        // An agent may have left its routes. They would attract packets that nothing forwards.
+        if let Err(error) = runtime()?.block_on(route::withdraw_all()) {
+            let cause = with_causes(&error);
+            eprintln!("warning: routes to VIPs may remain, check `ip route show table {}`: {cause}", route::TABLE);
+        }
         config_link::remove(&settings).context("the data plane is unloaded, but its link in /run remains")?;
     }
     println!("XDP program detached, and {} removed", pins.display());

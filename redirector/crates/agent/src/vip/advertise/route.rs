@@ -43,6 +43,14 @@ pub(crate) fn withdrawn(config: &Config, down_services: &BTreeSet<String>) -> BT
     down.iter().map(|service| service.vip).filter(|vip| !served.contains(vip)).collect()
 }
 
+/// Removes this program's routes from the table.
+///
+/// # Errors
+/// The first error of the kernel.
+pub async fn withdraw_all() -> Result<(), netlink::Error> {
+    hold(&BTreeSet::new()).await.map(drop)
+}
+
 /// Replaces this program's routes in the table. Returns how many were added and removed. If one change fails, the
 /// others still happen.
 ///
