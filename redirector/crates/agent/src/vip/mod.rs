@@ -236,8 +236,17 @@ impl Vips {
         }
     }
 
-    /// Stops and withdraws the routes. The node keeps its VIPs, because XDP still answers for them.
+    /// Stops, and withdraws the routes unless this node is the last to serve. The node keeps its VIPs, because XDP
+    /// still answers for them.
     pub(crate) async fn end(mut self) {
+        // The site would have no route. A syncing peer announces none until this agent is back, since XDP still replies
+        // to its heartbeats.
+        if self.view.is_last_to_serve() {
+            if self.announces {
+                tracing::warn!("keeping the routes to VIPs: no other node serves");
+            }
+            return;
+        }
         self.view.eligibility = Eligibility::Ineligible;
         self.update_routes().await;
     }

@@ -48,6 +48,15 @@ impl ClusterLiveness {
         }
     }
 
+    /// Returns whether this node is ready, and has peers that are all dead, syncing, draining or faulty.
+    ///
+    /// A peer without an agent is none of these. So stopping all agents of a healthy cluster withdraws all routes.
+    pub fn is_last_to_serve(&self) -> bool {
+        let serves = |node: &&NodeId| self.alive.is_alive(node.0) && !self.ineligible.contains(node.0);
+        let serving = self.members.iter().filter(serves).count();
+        self.eligibility == Eligibility::Ready && self.members.len() > 1 && serving == 1
+    }
+
     /// Returns whether a peer takes a VIP over when the nodes before it are out.
     pub fn can_take_over(&self, peer: NodeId) -> bool {
         self.has_vote(peer) && !self.ineligible.contains(peer.0)
@@ -61,5 +70,36 @@ impl ClusterLiveness {
     /// Returns the peers that do not consider a node alive.
     pub fn suspecting(&self, node: NodeId) -> impl Iterator<Item = NodeId> {
         self.peers.iter().filter(move |(_, alive)| !alive.is_alive(node.0)).map(|(peer, _)| *peer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the view of node 1, which has peers in these states.
+    fn view(eligibility: Eligibility, peers: &[&str]) -> ClusterLiveness {
+        let mut view = ClusterLiveness { eligibility, ..ClusterLiveness::default() };
+        for (state, node) in ["ready"].iter().chain(peers).zip(1..) {
+            view.members.insert(NodeId(node));
+            view.alive.set(node, *state != "syncing");
+            view.ineligible.set(node, *state == "draining");
+            view.without_agent.set(node, *state == "without agent");
+        }
+        view
+    }
+
+    #[test]
+    fn ready_node_is_last_to_serve_if_all_its_peers_are_out() {
+        let is_last = |peers: &[&str]| view(Eligibility::Ready, peers).is_last_to_serve();
+        assert!(is_last(&["syncing"]));
+        assert!(is_last(&["draining"]));
+        assert!(is_last(&["syncing", "draining"]));
+
+        assert!(!is_last(&[]));
+        assert!(!is_last(&["ready"]));
+        assert!(!is_last(&["without agent"]));
+        assert!(!is_last(&["syncing", "ready"]));
+        assert!(!view(Eligibility::LastResort, &["draining"]).is_last_to_serve());
     }
 }

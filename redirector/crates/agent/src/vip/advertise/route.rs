@@ -10,7 +10,8 @@
 //!
 //! FRR: `ip import-table 201`, and `redistribute table 201`.
 //!
-//! If the agent is killed, the routes stay, because XDP still forwards. The next agent corrects them.
+//! If the agent is killed, or stops while no peer serves, the routes stay, because XDP still forwards. The next agent
+//! corrects them.
 
 use std::collections::BTreeSet;
 
