@@ -30,7 +30,7 @@ use status::DIAGNOSIS_TIME;
 use verdict::{BAD_LINK_GRACE, BAD_LINKS, Episode};
 use xtask::step;
 
-use crate::testbed::{Fault, FaultKind, HostProfile};
+use crate::testbed::{Fault, HostProfile};
 use crate::traffic::{CONNECTION_TIMEOUT, ECHO_PORT, HTTP_PORT, Pattern, RESPONSE_TIMEOUT};
 use crate::workload::Workload;
 
@@ -194,14 +194,7 @@ fn run_episode(site: &Site, workload: &mut Workload, faults: Vec<Fault>, random:
     let healing = Instant::now();
     site.lab.heal()?;
     disturbances.push(healing..Instant::now());
-    for fault in &faults {
-        let start = Instant::now();
-        fault.undo(&site.lab)?;
-        // Only a restart of the agent ends this fault, and the node withdraws its routes for that time.
-        if fault.kind == FaultKind::BlockedLog {
-            disturbances.push(start..Instant::now());
-        }
-    }
+    faults.iter().try_for_each(|fault| fault.undo(&site.lab))?;
     site.wait_until_whole()?;
     let recovery = healing.elapsed();
     let mut observations = workload.collect();
