@@ -4,7 +4,6 @@
 
 use divan::counter::ItemsCount;
 use divan::{Bencher, black_box};
-use redirector_base::node::NodeId;
 use redirector_cluster::flow_sync::key::FlowKey;
 use redirector_cluster::flow_sync::wire::{Batch, BatchWriter, FlowCopy, Header, Source};
 use redirector_ebpf::flow_hash::{FlowHash, HashKey};
@@ -15,6 +14,7 @@ use redirector_ebpf::tables::liveness::NodeStatus;
 use redirector_ebpf::tables::{HeartbeatConfig, NodeSet};
 use redirector_policy::maglev::Member;
 use redirector_policy::{maglev, slots};
+use redirector_types::node::NodeId;
 
 const SLOTS: usize = 16_384;
 const CLUSTER: u32 = 7;

@@ -13,9 +13,9 @@ use anyhow::{Result, ensure};
 use fixtures::node::mac;
 use fixtures::packet::{Packet, tcp_between};
 use node::{Authority, Node, wait_until};
-use redirector_base::node::NodeId;
 use redirector_cluster::flow_sync::{FlowBytes, SyncState};
 use redirector_ebpf::tables::flow::FlowState;
+use redirector_types::node::NodeId;
 
 const FLOWS: u32 = 20_000;
 /// Longer than a tick of the kernel's coarse clock, so that a flow's second packet makes it assured.

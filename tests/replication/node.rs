@@ -13,7 +13,6 @@ use aya::Ebpf;
 use aya::programs::{TestRun as _, TestRunOptions, Xdp};
 use fixtures::cluster::ForwardMode;
 use fixtures::{cluster, node};
-use redirector_base::node::NodeId;
 use redirector_cluster::flow_sync;
 use redirector_cluster::flow_sync::{Replication, View};
 use redirector_config::{Config, IdentityFiles, PoolConfig, PortRange};
@@ -26,6 +25,7 @@ use redirector_ebpf::tables::path::RESOLVED;
 use redirector_ebpf::tables::{MaglevEntry, Pool};
 use redirector_transport::quic;
 use redirector_transport::quic::{Identity, Incoming, Transport};
+use redirector_types::node::NodeId;
 use tokio::sync::mpsc;
 
 /// Timeout for any expected event, with room for a busy machine.

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use redirector_base::node::NodeId;
 use redirector_cluster::flow_sync::key::FlowKey;
 use redirector_cluster::peers::digest;
 use redirector_cluster::raft::log::disk::key;
@@ -16,6 +15,7 @@ use redirector_policy::codec;
 use redirector_policy::codec::Kind;
 use redirector_policy::raft_status::Role;
 use redirector_policy::state::{ClusterState, LogIndex};
+use redirector_types::node::NodeId;
 
 use super::host::Host;
 use super::world::World;

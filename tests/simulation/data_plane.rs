@@ -6,7 +6,6 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 use fixtures::node;
-use redirector_base::node::NodeId;
 use redirector_config::Config;
 use redirector_dataplane::desired::DesiredTables;
 use redirector_dataplane::maps::address::mac_word;
@@ -27,6 +26,7 @@ use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::RESOLVED;
 use redirector_ebpf::tables::{MaglevEntry, NodeSet, Pool, Slot};
 use redirector_policy::backend::PoolId;
+use redirector_types::node::NodeId;
 
 use super::checks::mix;
 use super::injected_bugs::InjectedBug;

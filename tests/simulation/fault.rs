@@ -1,9 +1,9 @@
 //! Random faults of hosts and of the network.
 
 use fixtures::random::Random;
-use redirector_base::node::NodeId;
 use redirector_ebpf::tables::path::alive;
 use redirector_policy::raft_status::Role;
+use redirector_types::node::NodeId;
 
 use super::host::Host;
 use super::world::{World, answered_nonce};

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use fixtures::random::Random;
-use redirector_base::node::NodeId;
 use redirector_ebpf::packet::Tuple;
 use redirector_policy::state::ClusterState;
+use redirector_types::node::NodeId;
 
 use super::SECOND;
 use super::agent::{Agent, Start};

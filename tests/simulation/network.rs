@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fixtures::random::Random;
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 
 use super::{MS, SECOND};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 
 use super::host::Host;
 use super::world::World;

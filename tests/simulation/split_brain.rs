@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use redirector_base::node::NodeId;
 use redirector_policy::state::ServingState;
+use redirector_types::node::NodeId;
 
 use super::workload::Connection;
 use super::world::World;

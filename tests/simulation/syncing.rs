@@ -4,8 +4,6 @@ use std::collections::BTreeMap;
 
 use fixtures::cluster::{ForwardMode, configuration};
 use fixtures::node;
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_cluster::flow_sync::targets::{CommittedView, FlowSyncStatus};
 use redirector_cluster::peers::{Host, LivenessController, heartbeat_key};
 use redirector_dataplane::desired::compile;
@@ -14,6 +12,8 @@ use redirector_ebpf::tables::NodeSet;
 use redirector_ebpf::tables::liveness::{NodeStatus, slot, state};
 use redirector_health::heartbeat::SelfState;
 use redirector_policy::state::{ClusterState, LogIndex, Member, ServingState};
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 use simulation::data_plane::Plane;
 use simulation::injected_bugs::InjectedBug;
 

@@ -2,9 +2,9 @@
 
 use fixtures::node;
 use fixtures::packet::ROUTER;
-use redirector_base::node::NodeId;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::reason::Reason;
+use redirector_types::node::NodeId;
 
 use super::MS;
 use super::host::Host;

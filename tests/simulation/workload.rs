@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use fixtures::packet::Packet;
 use fixtures::random::Random;
 use fixtures::{node, packet};
-use redirector_base::node::NodeId;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::packet::Tuple;
+use redirector_types::node::NodeId;
 
 use super::{MS, SECOND, VIP};
 

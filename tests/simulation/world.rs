@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use fixtures::random::Random;
 use redirector_agent::member::commands;
-use redirector_base::node::NodeId;
 use redirector_cluster::raft::driver::ProposeError;
 use redirector_cluster::raft::node::ProposalError;
 use redirector_config::ConfigVersion;
@@ -13,6 +12,7 @@ use redirector_ebpf::heartbeat::{Heartbeat, WORDS};
 use redirector_ebpf::reason::Reason;
 use redirector_policy::state;
 use redirector_policy::state::{ClusterState, Command, Origin};
+use redirector_types::node::NodeId;
 
 use super::agent::AgentOutput;
 use super::checks::{Checks, SentHeartbeat};

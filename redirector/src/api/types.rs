@@ -8,9 +8,9 @@ use std::str::FromStr;
 use std::time::Duration;
 
 pub use redirector_agent::request::{Changed, Configuration, Version};
-use redirector_base::node::NodeId;
 use redirector_config::{ConfigVersion, ObjectEdit};
 use redirector_policy::state::DrillResult;
+use redirector_types::node::NodeId;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::{IntoParams, ToSchema};

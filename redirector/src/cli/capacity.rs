@@ -4,13 +4,14 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::proc::CpuTime;
 use redirector_config::Config;
 use redirector_dataplane::maps::Maps;
 use redirector_dataplane::program::load;
 use redirector_ebpf::reason::Reason;
 use redirector_health::shedding::capacity::{Capacity, Reading, learn};
+use redirector_types::time::Time;
 
 use super::connect::NodeAgent;
 use super::output::text_pairs;

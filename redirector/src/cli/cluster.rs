@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use redirector_agent::MemberStatus;
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
+use redirector_base::clock::TimeExt as _;
 use redirector_config::{EditAction, ObjectEdit, ObjectKind};
 use redirector_policy::state::MemberState;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::output::duration;
 use super::target::Node;

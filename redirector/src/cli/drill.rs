@@ -5,9 +5,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use redirector_agent::DrillOptions;
 use redirector_base::moment::Moment;
-use redirector_base::node::NodeId;
 use redirector_policy::state::DrillResult;
 use redirector_policy::state::MemberState;
+use redirector_types::node::NodeId;
 
 use super::cluster::find_member;
 use super::connect::NodeAgent;

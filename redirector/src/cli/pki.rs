@@ -5,9 +5,9 @@ use std::time::SystemTime;
 
 use anyhow::{Result, ensure};
 use clap::Subcommand;
-use redirector_base::node::NodeId;
 use redirector_transport::pki;
 use redirector_transport::pki::Certificate;
+use redirector_types::node::NodeId;
 use serde::Serialize;
 
 use super::cluster::RotateKeys;

@@ -9,10 +9,10 @@ use std::sync::LazyLock;
 use anyhow::{Context as _, Result, anyhow, bail};
 use redirector_agent::change::load_running;
 use redirector_agent::request::{PeerResponse, Status, StatusResponse};
-use redirector_base::node::NodeId;
 use redirector_config::{Config, LogFormat, NodeConfig};
 use redirector_dataplane::maps::Maps;
 use redirector_dataplane::program::load;
+use redirector_types::node::NodeId;
 use serde::de::DeserializeOwned;
 
 use super::config_link::{self, CONFIG, RUN_DIR};

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use redirector_agent::upgrade::{MemberStep, UpgradeState, UpgradeStatus, check_own_binary};
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_policy::state::{LogIndex, RolloutOptions, RolloutRequest};
+use redirector_types::time::Time;
 
 use super::connect::NodeAgent;
 use super::output::{self, Output, wrap};

@@ -5,12 +5,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::signals::ProcessSignals;
 use redirector_config::Config;
 use redirector_policy::lease::Token;
 use redirector_policy::lifecycle::{Goal, ServiceChange};
 use redirector_standby::Application;
+use redirector_types::time::Time;
 
 use super::health_endpoint::HealthEndpoint;
 use super::node_drain::NodeDrain;

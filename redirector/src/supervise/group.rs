@@ -8,10 +8,10 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Context as _, Result, bail};
-use redirector_base::node::NodeId;
 use redirector_base::worker;
 use redirector_config::{ClusterConfig, Config, IdentityFiles};
 use redirector_transport::quic::{Identity, SupervisorCredentials, member_keys_file};
+use redirector_types::node::NodeId;
 
 /// Time between two reads of the certificate files, which the agent writes. Each step of a new CA waits longer.
 const RENEW_INTERVAL: Duration = Duration::from_millis(250);

@@ -96,7 +96,8 @@ async fn respond(mut stream: TcpStream) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use redirector_base::clock::Time;
+    use redirector_base::clock::TimeExt as _;
+    use redirector_types::time::Time;
 
     use super::*;
 

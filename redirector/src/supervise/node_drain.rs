@@ -11,9 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
+use redirector_base::clock::TimeExt as _;
 use redirector_config::{Config, NodeConfig};
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 use tokio::task::JoinHandle;
 
 use super::drain_marker::DrainMarker;

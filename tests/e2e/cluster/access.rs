@@ -9,7 +9,6 @@ use redirector_agent::request::peer::{
     CaKeyRequest, CallError, ConfigRequest, DrillRequest, MemberKeysRequest, PeerRequest, SigningRequest, call,
 };
 use redirector_agent::{DrillOptions, Status};
-use redirector_base::node::NodeId;
 use redirector_cluster::raft::driver::{CommitResult, ProposeError};
 use redirector_cluster::raft::node::ProposalError;
 use redirector_config::{ConfigVersion, IdentityFiles};
@@ -18,6 +17,7 @@ use redirector_policy::codec::{self, Kind};
 use redirector_policy::state::{Command, ConfigChange, Content, ContentChange, Origin};
 use redirector_transport::pki::{self, Certificate};
 use redirector_transport::quic::{self, Channel, Identity, Member, RequestError, Transport};
+use redirector_types::node::NodeId;
 
 use super::join::{WITNESS, blank_hosts, join, join_commands, path, wait_until_redundant};
 use crate::harness::consensus::wait_until_member;

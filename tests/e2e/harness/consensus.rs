@@ -2,10 +2,10 @@
 
 use anyhow::{Context as _, Result};
 use lab::testbed::Json;
-use redirector_base::node::NodeId;
 use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::tables::Slot;
+use redirector_types::node::NodeId;
 
 use crate::harness::views::holds_on_all;
 use crate::harness::{Cluster, WAIT_TIMEOUT, wait_at_most, wait_until};

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use redirector_base::node::NodeId;
 use redirector_config::ConfigVersion;
 use redirector_policy::state::{
     ClusterState, Command, ConfigChange, Content, ContentChange, EntrySelection, LogIndex, Member, MigrationStep,
@@ -11,6 +10,7 @@ use redirector_policy::state::{
     RolloutState, ServingState, Step, Turn,
 };
 use redirector_policy::version::{ClusterVersion, SupportedVersions};
+use redirector_types::node::NodeId;
 
 /// UUID of a disk. It needs more than 64 bits.
 pub const DISK: u128 = 0x0123_4567_89ab_cdef_0011_2233_4455_6677;

@@ -10,7 +10,6 @@ use aya::maps::lpm_trie::{Key, LpmTrie};
 use aya::maps::{Array, MapData, PerCpuArray, RingBuf};
 use aya::programs::{TestRun as _, TestRunOptions, Xdp};
 use fixtures::backend::Backend;
-use redirector_base::node::NodeId;
 use redirector_config::Config;
 use redirector_dataplane::bpf::batch;
 use redirector_dataplane::desired::DesiredTables;
@@ -32,6 +31,7 @@ use redirector_ebpf::tables::flow_event::FlowEvent;
 use redirector_ebpf::tables::liveness::link;
 use redirector_ebpf::tables::path::RESOLVED;
 use redirector_ebpf::tables::{DenyReason, Pool};
+use redirector_types::node::NodeId;
 
 /// A loaded program and its maps.
 pub(crate) struct Kernel {

@@ -1,8 +1,6 @@
 //! Connects the product's rules for backends, drains and load shedding to the simulated tables.
 
 use redirector_agent::backends::cluster_view;
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_cluster::peers::SelfReport;
 use redirector_dataplane::flows::scan::{FlowScan, ScanTask};
 use redirector_ebpf::pipeline::owner::first_alive;
@@ -10,6 +8,8 @@ use redirector_health::shedding::Load;
 use redirector_policy::backend::catalog::{BackendName, Catalog};
 use redirector_policy::backend::drain::DrainInput;
 use redirector_policy::state::LogIndex;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::Agent;
 use crate::MS;

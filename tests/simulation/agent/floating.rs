@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_config::Config;
 use redirector_policy::vip::election::VipAction;
 use redirector_policy::vip::floating::{FloatingGroup, GroupStateMachine, HostEligibility, Situation};
 use redirector_policy::vip::liveness::ClusterLiveness;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::Agent;
 use crate::data_plane::Plane;

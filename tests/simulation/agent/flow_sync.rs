@@ -2,8 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_cluster::flow_sync;
 use redirector_cluster::flow_sync::key::FlowKey;
 use redirector_cluster::flow_sync::receiver::FlowReceiver;
@@ -13,6 +11,8 @@ use redirector_cluster::flow_sync::wire::Response;
 use redirector_cluster::flow_sync::{PeerCounters, sender as copying};
 use redirector_dataplane::flows::{Flow, InsertResult};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord};
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::super::data_plane::Plane;
 use super::super::injected_bugs::InjectedBug;

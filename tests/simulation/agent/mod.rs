@@ -18,8 +18,6 @@ use redirector_agent::backends::Backends;
 use redirector_agent::member::commands;
 use redirector_agent::reconcile::tables::Reconciler;
 use redirector_agent::reconcile::{Part, Parts, tables};
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_cluster::flow_sync::identity::Identity;
 use redirector_cluster::flow_sync::receiver::FlowReceiver;
 use redirector_cluster::flow_sync::replicated_flows::ReplicatedFlows;
@@ -46,6 +44,8 @@ use redirector_policy::state::{ClusterState, Command, LogIndex};
 use redirector_policy::vip::liveness::ClusterLiveness;
 use redirector_policy::vip::watch::HolderWatch;
 use redirector_policy::vip::{election as vip, plan};
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 use steps::DiskWrite;
 
 use super::data_plane::Plane;

@@ -9,11 +9,11 @@ use redirector_agent::member::commands;
 use redirector_agent::member::tick::run_tick;
 use redirector_agent::reconcile::tables::Reconciler;
 use redirector_agent::reconcile::{Installed, Node, Part, Parts, reconcile};
-use redirector_base::clock::Time;
 use redirector_cluster::peers::{Host, heartbeat_key};
 use redirector_config::{Config, ConfigVersion};
 use redirector_policy::state::{ClusterState, LogIndex};
 use redirector_policy::vip::plan;
+use redirector_types::time::Time;
 
 use super::{Agent, compile};
 use crate::MS;

@@ -4,12 +4,12 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use fixtures::node;
 use fixtures::packet::{self, ROUTER};
-use redirector_base::node::NodeId;
 use redirector_config::Protocol;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_ebpf::reason::Reason;
+use redirector_types::node::NodeId;
 
 use super::layout::{Kind, ServerId, port, server_of};
 use super::replies::{Reply, Tuple};

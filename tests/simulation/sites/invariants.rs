@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use redirector_base::clock::Time;
 use redirector_config::Protocol;
 use redirector_ebpf::tables::BackendState;
 use redirector_policy::backend::record::BackendPhase;
+use redirector_types::time::Time;
 
 use super::clients::{Connection, Flow, Habit, Outcome};
 use super::layout::{Kind, ServerId, server_of};

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use clap::ValueEnum;
 use fixtures::random::Random;
-use redirector_base::node::NodeId;
 use redirector_config::Protocol;
+use redirector_types::node::NodeId;
 
 use crate::VIP;
 

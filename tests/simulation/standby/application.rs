@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use fixtures::random::Random;
-use redirector_base::node::NodeId;
 use redirector_policy::lease::Token;
 use redirector_policy::lifecycle::{Lifecycle, Promotion, Runner, Timeouts};
+use redirector_types::node::NodeId;
 
 use super::World;
 use super::faults::Repair;

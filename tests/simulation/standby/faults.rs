@@ -1,8 +1,8 @@
 //! Faults of network, processes and disks. They overlap, and each ends by itself.
 
-use redirector_base::node::NodeId;
 use redirector_policy::lease::{Force, Successor};
 use redirector_policy::state::Command;
+use redirector_types::node::NodeId;
 
 use super::World;
 use super::application::Hooks;

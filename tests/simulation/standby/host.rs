@@ -4,8 +4,6 @@ use std::time::Duration;
 
 use fixtures::random::Random;
 use redirector_agent::member::commands;
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_cluster::groups::{ConsensusTask, GroupVoter, POLL_INTERVAL};
 use redirector_cluster::raft::driver::coordinator::{Coordinator, Effect};
 use redirector_cluster::raft::driver::{ROUND, TICK};
@@ -16,6 +14,8 @@ use redirector_policy::lease::{
 };
 use redirector_policy::lifecycle::{Goal, Lifecycle};
 use redirector_policy::state::Command;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::Flaw;
 use super::application::{Application, Hooks};

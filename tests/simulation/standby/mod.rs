@@ -25,8 +25,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use faults::Repair;
 use fixtures::random::Random;
 use host::{Host, Message};
-use redirector_base::node::NodeId;
 use redirector_policy::lease::{Condition, Copies, NoRecovery, Origin, Token, recoverable};
+use redirector_types::node::NodeId;
 
 use crate::{Failure, MS, SECOND};
 

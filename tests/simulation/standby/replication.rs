@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use redirector_base::node::NodeId;
 use redirector_policy::lease::{Follower, Position, Token};
 use redirector_standby::stream::Acks;
+use redirector_types::node::NodeId;
 
 use super::replica::Image;
 use super::{Flaw, World};

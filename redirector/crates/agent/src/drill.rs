@@ -10,15 +10,16 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::event_log::Kind;
 use redirector_base::moment::Moment;
-use redirector_base::node::{NodeId, name};
 use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_health::heartbeat::PeerState;
 use redirector_policy::access::author;
 use redirector_policy::event::Event;
 use redirector_policy::state::{Command, Drill, DrillResult, LogIndex, MemberState};
+use redirector_types::node::{NodeId, name};
+use redirector_types::time::Time;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 

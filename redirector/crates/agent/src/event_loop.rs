@@ -6,13 +6,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::event_log::Kind;
 use redirector_base::netlink::Event;
 use redirector_base::signals::{ProcessSignal, ProcessSignals};
 use redirector_base::{netlink, systemd};
 use redirector_config::{Config, XdpMode};
 use redirector_transport::quic::Incoming;
+use redirector_types::time::Time;
 use tokio::sync::mpsc;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 

@@ -3,15 +3,15 @@
 
 use std::collections::BTreeMap;
 
-use redirector_base::clock::Time;
 use redirector_base::event_log::{EventLog, Kind};
-use redirector_base::node::NodeId;
 use redirector_cluster::flow_sync::Received;
 use redirector_cluster::raft::driver::ConsensusOverview;
 use redirector_cluster::raft::node::Event as RaftEvent;
 use redirector_health::heartbeat::{PeerState, SelfState};
 use redirector_policy::event::{Detection, Event};
 use redirector_transport::quic;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::history::{FailoverTimes, log};
 use super::member::heartbeats::{ContactLoss, Liveness};

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use redirector_base::node::{NodeId, name};
 use redirector_policy::vip::liveness::Eligibility;
+use redirector_types::node::{NodeId, name};
 
 use super::Agent;
 use super::change::error::ApplyError;

@@ -2,14 +2,15 @@
 
 use std::net::IpAddr;
 
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::event_log::Kind;
 use redirector_base::moment::Moment;
-use redirector_base::node::{NodeId, name};
 use redirector_cluster::raft::driver::ProposeError;
 use redirector_cluster::raft::node::ProposalError;
 use redirector_policy::lease::Force;
 use redirector_policy::state::backup::Backup;
+use redirector_types::node::{NodeId, name};
+use redirector_types::time::Time;
 
 use super::change::applied::Applied;
 use super::change::error::ApplyError;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use redirector_base::breaker::{Breaker, BreakerState, Breakers};
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_base::netlink::Received;
 use redirector_cluster::peers::SelfReport;
@@ -17,6 +17,7 @@ use redirector_health::host::{Host, HostCollector, Metrics, Severity, SlotShare}
 use redirector_health::shedding::shedder::LoadShedder;
 use redirector_policy::eligibility::meter::LinkReading;
 use redirector_policy::slots::FULL_SHARE;
+use redirector_types::time::Time;
 use tokio::sync::watch;
 
 use super::TICK_INTERVAL;

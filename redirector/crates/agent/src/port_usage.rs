@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use redirector_base::clock::{self, Time};
+use redirector_base::clock;
+use redirector_base::clock::TimeExt as _;
 use redirector_config::{Config, PortRange, Protocol};
 use redirector_dataplane::desired::DesiredTables;
 use redirector_dataplane::flows::PortUsage;
@@ -17,6 +18,7 @@ use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::snat::{ReplyKey, SnatSources};
 use redirector_ebpf::tables::{Backend, Path, names, path};
+use redirector_types::time::Time;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 /// Least time between two measurements. The flow scan, which finds the idle backends, takes as long.

@@ -11,12 +11,13 @@ use std::thread;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
+use redirector_base::clock::TimeExt as _;
 use redirector_dataplane::maps::{Maps, MapsError, is_loss};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::Traffic;
 use redirector_ebpf::tables::names::kind;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use aya::maps::{Array, MapData};
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::net::arp_nd::packet::{self, Mac};
 use redirector_base::net::packet_socket;
 use redirector_base::netlink::{self, Neighbour, NeighbourState};
@@ -26,6 +26,7 @@ use redirector_dataplane::desired::{DesiredTables, HostInterface};
 use redirector_dataplane::maps::address::address;
 use redirector_dataplane::maps::open_array;
 use redirector_ebpf::tables::next_hop_place;
+use redirector_types::time::Time;
 use socket2::{Socket, Type};
 
 /// Interval of the rounds. It is also the time that a next hop has for its reply.

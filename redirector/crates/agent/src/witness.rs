@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use redirector_base::breaker::Breakers;
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::signals::{ProcessSignal, ProcessSignals};
-use redirector_base::{node, systemd};
+use redirector_base::systemd;
 use redirector_cluster::groups::Groups;
 use redirector_cluster::raft::driver;
 use redirector_cluster::raft::driver::coordinator::PlannerConfig;
@@ -24,6 +24,7 @@ use redirector_policy::state::backup::Backup;
 use redirector_policy::state::{ClusterState, SharedConfig};
 use redirector_transport::quic;
 use redirector_transport::quic::{Identity, Incoming, Transport};
+use redirector_types::node;
 use tokio::sync::mpsc;
 use tokio::time::interval;
 

@@ -1,7 +1,7 @@
-//! Small files: writes that survive a crash, and reads of paths that another host has named.
+//! Writes of small files that survive a crash.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -12,28 +12,6 @@ use serde::de::DeserializeOwned;
 pub const PUBLIC: u32 = 0o644;
 /// Permissions of a file with a secret.
 pub const SECRET: u32 = 0o600;
-
-/// Reads a regular file. A device might never end, and a FIFO would block.
-///
-/// # Errors
-/// It cannot be read, is not a regular file, or is larger than `bytes_max`.
-pub fn read_regular(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
-    let check = |metadata: fs::Metadata| match metadata.len() {
-        _ if !metadata.is_file() => Err(io::Error::other("it is not a regular file")),
-        size if size > bytes_max => Err(io::Error::other(format!("it is larger than {bytes_max} bytes"))),
-        size => Ok(size),
-    };
-    // Opening a device can have an effect: it starts a watchdog, for example.
-    check(fs::metadata(path)?)?;
-    // The path may lead to another file by now.
-    let file = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(path)?;
-    let size = check(file.metadata()?)?;
-
-    // Streams such as /proc/kmsg are regular files of size 0.
-    let mut content = Vec::new();
-    file.take(size).read_to_end(&mut content)?;
-    Ok(content)
-}
 
 /// Replaces a file atomically: readers see either the old content or the new one, also after a crash.
 ///
@@ -89,22 +67,6 @@ pub fn open<T: DeserializeOwned>(format: &str, text: &str) -> Option<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_regular_files_of_bounded_size_are_read() {
-        let scratch = tempfile::tempdir().unwrap();
-        let fifo = scratch.path().join("fifo");
-        rustix::fs::mkfifoat(rustix::fs::CWD, &fifo, rustix::fs::Mode::RWXU).unwrap();
-        for path in [Path::new("/dev/zero"), &fifo, scratch.path()] {
-            assert_eq!(read_regular(path, 4).unwrap_err().to_string(), "it is not a regular file");
-        }
-
-        let file = scratch.path().join("file");
-        fs::write(&file, "text").unwrap();
-        assert_eq!(read_regular(&file, 4).unwrap(), b"text");
-        assert_eq!(read_regular(&file, 3).unwrap_err().to_string(), "it is larger than 3 bytes");
-        assert_eq!(read_regular(Path::new("/proc/self/status"), 4).unwrap(), b"");
-    }
 
     #[test]
     fn failed_replacement_leaves_no_file() {

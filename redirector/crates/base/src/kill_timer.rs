@@ -3,10 +3,11 @@
 use std::time::Duration;
 use std::{io, mem, ptr};
 
+use redirector_types::time::Time;
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::checked;
-use crate::clock::Time;
+use crate::clock::TimeExt as _;
 
 /// Sends SIGKILL to this process at a deadline. It also counts the time in which the host is suspended.
 #[derive(Debug)]

@@ -18,7 +18,6 @@ pub mod moment;
 pub mod namespace;
 pub mod net;
 pub mod netlink;
-pub mod node;
 pub mod proc;
 pub mod process;
 pub mod real_time;

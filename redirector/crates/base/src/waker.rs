@@ -7,8 +7,9 @@ use std::sync::{Arc, OnceLock};
 use std::thread::{self, Thread};
 
 use crossbeam::channel::{Sender, TrySendError};
+use redirector_types::time::Time;
 
-use crate::clock::Time;
+use crate::clock::TimeExt as _;
 
 /// Wakes one thread. Clones wake the same thread.
 #[derive(Clone, Debug, Default)]

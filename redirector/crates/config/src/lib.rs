@@ -22,6 +22,7 @@ mod known_pools;
 mod managed;
 mod member_text;
 mod model;
+pub mod named_file;
 mod objects;
 pub mod parse;
 mod renames;

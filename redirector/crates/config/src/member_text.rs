@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 use toml_edit::{DocumentMut, TomlError, Value};
 
 use crate::text::{MEMBERS, Part, has_table, parts, tables};

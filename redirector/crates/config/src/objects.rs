@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use foldhash::fast::RandomState;
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::*;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 /// What a connected peer is. The receiver decides that, by its configuration and the committed state.

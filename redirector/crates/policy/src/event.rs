@@ -12,9 +12,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_config::{ConfigVersion, DownAction};
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 /// A change, as this node sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]

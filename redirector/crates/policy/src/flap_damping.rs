@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use redirector_base::clock::Time;
+use redirector_types::time::Time;
 
 /// One failure is forgotten after this time without another.
 pub(crate) const FORGIVEN: Duration = Duration::from_secs(60);

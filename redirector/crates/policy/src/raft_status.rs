@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 
 use crate::state::LogIndex;
 

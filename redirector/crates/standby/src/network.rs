@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quinn::{Connection, Endpoint, EndpointConfig, TokioRuntime, TransportConfig};
-use redirector_base::node::{NodeId, name};
 use redirector_policy::lease::{Request, Response};
 use redirector_transport::quic::SupervisorCredentials;
+use redirector_types::node::{NodeId, name};
 use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_recv_buffer_size_force};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;

@@ -8,9 +8,9 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Json};
 use redirector_agent::request::{Operation, Status, StatusResponse};
-use redirector_base::node::NodeId;
 use redirector_config::{CONFIRMATION, ConfigVersion};
 use redirector_policy::state::backup::Backup;
+use redirector_types::node::NodeId;
 use utoipa_axum::routes;
 
 use super::source::on_worker;

@@ -7,10 +7,11 @@ use axum::{Extension, Json};
 use redirector_agent::DrillOptions;
 use redirector_agent::drill::{LEAD_TIME, rejection_reason};
 use redirector_agent::request::{NodesStatus, Operation};
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::moment::Moment;
-use redirector_base::node::NodeId;
 use redirector_policy::state::DrillResult;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 use tokio::time::sleep;
 use utoipa_axum::routes;
 

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 
 use redirector_agent::vip;
 use redirector_agent::vip::floating::FloatingStatus;
-use redirector_base::node::NodeId;
 use redirector_dataplane::maps::Maps;
 use redirector_policy::vip::floating::FloatingGroup;
+use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

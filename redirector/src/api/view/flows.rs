@@ -4,7 +4,6 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
 
 use redirector_base::clock::now;
-use redirector_base::node::NodeId;
 use redirector_config::Prefix;
 use redirector_dataplane::desired::DesiredTables;
 use redirector_dataplane::desired::ids::word;
@@ -17,6 +16,7 @@ use redirector_ebpf::tables::flow::WAYS;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::service::option;
 use redirector_ebpf::tables::{NodeSet, Slot};
+use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 

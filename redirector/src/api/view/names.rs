@@ -1,6 +1,5 @@
 //! Names for the numbers in the maps.
 
-use redirector_base::node::NodeId;
 use redirector_dataplane::desired::ids::Registry;
 use redirector_dataplane::maps::{Maps, MapsError};
 use redirector_ebpf::packet::headers::Mac;
@@ -10,6 +9,7 @@ use redirector_ebpf::tables::flow::FlowState;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::{RESOLVED, kind as carried};
 use redirector_ebpf::tables::service::{echo as ping, unmatched as policy};
+use redirector_types::node::NodeId;
 
 /// Names of all objects that have a number in the maps.
 #[derive(Debug)]

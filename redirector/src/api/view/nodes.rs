@@ -7,7 +7,6 @@ use std::net::{IpAddr, SocketAddr};
 use redirector_agent::request::NodesStatus;
 use redirector_agent::{ConsensusStatus, LinkStatus, LivenessStatus, MemberStatus, PeerStatus};
 use redirector_base::clock::now;
-use redirector_base::node::NodeId;
 use redirector_dataplane::maps::address::ip;
 use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_dataplane::maps::{MapsError, read};
@@ -17,6 +16,7 @@ use redirector_ebpf::tables::liveness::{NodeStatus, TrackedPeer, answered_at, sl
 use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::{NodeSet, Path};
 use redirector_health::heartbeat::{AGENT_TIMEOUT, LatencySummary};
+use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

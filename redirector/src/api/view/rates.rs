@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use redirector_agent::rates::{Rate, RateSample, ServedRates};
 use redirector_agent::request::{PeerResponse, RatesStatus, Rejection, Status};
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -1,7 +1,7 @@
 //! How many slots each node owns at each rank.
 
-use redirector_base::node::NodeId;
 use redirector_ebpf::tables::Slot;
+use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

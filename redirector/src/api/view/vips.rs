@@ -5,7 +5,6 @@ use std::net::IpAddr;
 
 use redirector_agent::request::NodesStatus;
 use redirector_agent::vip;
-use redirector_base::node::NodeId;
 use redirector_config::{ConfigVersion, Prefix};
 use redirector_dataplane::desired::host_addresses::decide_advertise;
 use redirector_dataplane::maps::address::{self, ip};
@@ -15,6 +14,7 @@ use redirector_ebpf::tables::Vip as Line;
 use redirector_ebpf::tables::service::unmatched::PASS;
 use redirector_policy::vip::plan;
 use redirector_policy::vip::plan::HolderPlan;
+use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -14,7 +14,8 @@ use axum::middleware::Next;
 use axum::response::Response;
 use futures_util::stream;
 use parking_lot::Mutex;
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
+use redirector_types::time::Time;
 use tokio::sync::OnceCell;
 
 /// How long a response is reused.

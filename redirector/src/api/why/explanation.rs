@@ -4,7 +4,6 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
 use redirector_agent::{BackendStatus, PathStatus};
-use redirector_base::node::NodeId;
 use redirector_config::CanaryShare;
 use redirector_dataplane::flows::Flow;
 use redirector_dataplane::maps::address::ip;
@@ -23,6 +22,7 @@ use redirector_ebpf::tables::service::{CANARY_CLIENTS, option};
 use redirector_ebpf::tables::{Backend, BackendState, DenyReason, Path, Slot, Tables};
 use redirector_policy::backend::path_state::PathState as Health;
 use redirector_policy::backend::record::BackendPhase;
+use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -9,8 +9,8 @@ mod tables;
 
 pub use explanation::{Explanation, KnownFlow, MaglevRow, NextHop, Rank};
 use query::{End, Protocol, Query};
-use redirector_base::node::NodeId;
 use redirector_ebpf::reason::Reason;
+use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 use utoipa::IntoParams;
 

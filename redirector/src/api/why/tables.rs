@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use redirector_base::clock::now;
-use redirector_base::node::NodeId;
 use redirector_dataplane::desired::DesiredTables;
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_dataplane::maps::{Maps, MapsError, overlay, read as reading};
@@ -16,6 +15,7 @@ use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::service::option;
 use redirector_ebpf::tables::{LocalNode, Path};
 use redirector_policy::backend::ServiceId;
+use redirector_types::node::NodeId;
 
 use super::query::Query;
 use crate::api::view::names::Names;

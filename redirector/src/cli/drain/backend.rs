@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use redirector_agent::DrainStatus;
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_config::{EditAction, ObjectEdit, ObjectKind};
 use redirector_policy::backend::record::BackendPhase;
+use redirector_types::time::Time;
 
 use super::{AGENT_TIMEOUT, POLL_INTERVAL};
 use crate::api::view::Drain;
@@ -105,7 +106,7 @@ impl Wait {
 
 #[cfg(test)]
 mod tests {
-    use redirector_base::node::NodeId;
+    use redirector_types::node::NodeId;
 
     use super::*;
 

@@ -41,7 +41,7 @@ impl Drain {
     pub(super) fn run(self) -> Result<()> {
         // The progress names nodes. Without root, the configuration may be unreadable, and their ids are shown.
         if let Ok(config) = self.node.config() {
-            redirector_base::node::set_names(&config.names());
+            redirector_types::node::set_names(&config.names());
         }
         let drain = if is_backend(&self.which) { backend::drain } else { node::drain };
         drain(&self.node.agent()?, &self.which, self.wait)

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use redirector_agent::MemberStatus;
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
+use redirector_base::clock::TimeExt as _;
 use redirector_policy::state::MemberState;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::{AGENT_TIMEOUT, POLL_INTERVAL};
 use crate::api::{Changed, DrainOptions};

@@ -1,8 +1,8 @@
 //! A table of `get nodes`: how many flows each peer has received, and how many are waiting.
 
 use anyhow::Result;
-use redirector_base::node::NodeId;
 use redirector_cluster::flow_sync::{PeerCounters, SyncState};
+use redirector_types::node::NodeId;
 use serde::Serialize;
 
 use crate::api::view::{Node, Replication};

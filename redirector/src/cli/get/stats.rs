@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_ebpf::reason::Reason;
+use redirector_types::time::Time;
 
 use crate::api::view::{self, DeniedPackets, Fill, FlowTables, Stats};
 use crate::cli::output::{Output, Reader, text_table};

@@ -4,7 +4,8 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
+use redirector_types::time::Time;
 
 use super::Move;
 use crate::api::Switchover;

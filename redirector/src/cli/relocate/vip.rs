@@ -5,7 +5,8 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
+use redirector_types::time::Time;
 
 use crate::api::view::{FloatingVip, Vip};
 use crate::cli::cluster::find_member;

@@ -6,10 +6,10 @@ use std::{fs, io};
 use anyhow::{Context as _, Result};
 use redirector_agent::change::MEMBERS_FILE;
 use redirector_base::file::{self, PUBLIC, SECRET};
-use redirector_base::node::NodeId;
 use redirector_config::{CLUSTER_FILE, Config, NodeConfig, text};
 use redirector_policy::access::MemberKeys;
 use redirector_transport::quic::store_member_keys;
+use redirector_types::node::NodeId;
 use toml_edit::{ArrayOfTables, DocumentMut, Item, Table, Value};
 
 /// The default of `agent_port`.

@@ -9,13 +9,13 @@ use redirector_agent::change::store;
 use redirector_agent::diagnosis::Findings;
 use redirector_agent::member::commands::is_alone;
 use redirector_base::netlink::{self, Interface};
-use redirector_base::node::NodeId;
 use redirector_config::{
     CLUSTER_FILE, Config, ConfigVersion, EditAction, NodeConfig, ObjectEdit, ObjectKind, source_field, text,
 };
 use redirector_policy::state::backup::Backup;
 use redirector_transport::pki;
 use redirector_transport::pki::{Authority, MemberRole, NodeName};
+use redirector_types::node::NodeId;
 use toml_edit::DocumentMut;
 
 use super::files::{CA, CA_KEY, NodeFiles, PRIVATE_KEY};

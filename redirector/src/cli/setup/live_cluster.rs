@@ -9,7 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::net::arp_nd::packet::announcement_len;
 use redirector_base::net::arp_nd::socket::Segment;
 use redirector_base::netlink::{self, Interface};
@@ -17,6 +17,7 @@ use redirector_dataplane::desired::host_addresses::is_reachable;
 use redirector_ebpf::abi::HEARTBEAT_PORT;
 use redirector_ebpf::heartbeat::{self, Heartbeat, HeartbeatKind};
 use redirector_transport::quic;
+use redirector_types::time::Time;
 
 use crate::cli::runtime::runtime;
 

@@ -6,8 +6,9 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_transport::pki::MemberRole;
+use redirector_types::time::Time;
 
 use crate::api::{ClientError, Version};
 use crate::cli::config_link::CONFIG;

@@ -4,11 +4,11 @@ use std::fmt::{self, Display};
 use std::net::SocketAddr;
 use std::time::SystemTime;
 
-use redirector_base::node::NodeId;
 use redirector_dataplane::maps::address::ip;
 use redirector_ebpf::packet::Tuple;
 use redirector_ebpf::reason::XdpAction;
 use redirector_ebpf::tables::trace::PackedTrace;
+use redirector_types::node::NodeId;
 use serde::Serialize;
 
 use crate::api::view::names::{Names, protocol};

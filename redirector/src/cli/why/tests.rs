@@ -1,6 +1,5 @@
 use std::sync::Arc;
 
-use redirector_base::node::NodeId;
 use redirector_dataplane::desired::DesiredTables;
 use redirector_dataplane::desired::ids::Registry;
 use redirector_dataplane::maps::address::address;
@@ -15,6 +14,7 @@ use redirector_ebpf::tables::snat::{Binding, ReplyKey};
 use redirector_ebpf::tables::{
     Backend, LocalNode, MaglevEntry, NodeSet, Path, Pool, Service, ServiceKey, Slot, Vip, XdpInterface,
 };
+use redirector_types::node::NodeId;
 
 use crate::api::view::DeniedPackets;
 use crate::api::view::names::Names;

@@ -1,9 +1,9 @@
 //! Draws a site from a seed, its faults, and a flood during or after one of them.
 
 use fixtures::random::Random;
-use redirector_base::node::NodeId;
 use redirector_config::Protocol;
 use redirector_policy::state::Command;
+use redirector_types::node::NodeId;
 
 use super::hostile::{Attack, Flood};
 use super::{Endpoints, FLOODED_TCP, FLOODED_UDP};

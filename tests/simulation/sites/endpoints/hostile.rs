@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use fixtures::random::Random;
-use redirector_base::node::NodeId;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_ebpf::tables::Tables as _;
+use redirector_types::node::NodeId;
 use smoltcp::wire::{TcpControl, TcpSeqNumber};
 
 use super::clients::Promise;

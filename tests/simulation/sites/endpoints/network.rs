@@ -4,9 +4,9 @@ use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 
 use fixtures::node;
 use fixtures::packet::ROUTER;
-use redirector_base::node::NodeId;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::reason::Reason;
+use redirector_types::node::NodeId;
 
 use super::backends::server_at;
 use super::packet::{Packet, finish_checksum, flow_tuple};

@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use redirector_base::clock::Time;
-use redirector_base::node::{NodeId, name};
+use redirector_base::clock::TimeExt as _;
 use redirector_policy::access::Permission;
 use redirector_policy::codec;
 use redirector_policy::codec::{FrameError, Kind};
 use redirector_transport::quic::Incoming;
+use redirector_types::node::{NodeId, name};
+use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 

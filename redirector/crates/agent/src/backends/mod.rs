@@ -6,8 +6,6 @@ pub(crate) mod drain_counts;
 mod status;
 mod update;
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_cluster::peers::{LivenessController, SelfReport};
 use redirector_dataplane::desired::DesiredTables;
 use redirector_dataplane::flows::scan::ScanResult;
@@ -19,6 +17,8 @@ use redirector_policy::backend::record::BackendPhase;
 use redirector_policy::backend::trust::Voters;
 use redirector_policy::backend::{BackendId, BackendPolicy, PolicyInput};
 use redirector_policy::state::ClusterState;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 pub use status::BackendStatus;
 
 /// The rules for this node's backends, with their latest input.

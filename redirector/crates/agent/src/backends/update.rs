@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
-use redirector_base::node::NodeId;
 use redirector_config::Config;
 use redirector_dataplane::maps::committed;
 use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_health::heartbeat::{Peer, PeerState};
 use redirector_policy::backend::catalog::BackendName;
 use redirector_policy::backend::drain::DrainInput;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::cluster_view;
 use super::drain_counts::DrainFlowCounts;

@@ -9,13 +9,14 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::{Context as _, Result};
 use parking_lot::Mutex;
 use redirector_base::breaker::Breaker;
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_cluster::peers;
 use redirector_config::{CompletedText, Config, ConfigVersion, Diagnostics, Key, XdpMode, text};
 use redirector_dataplane::desired::host_addresses::decide_advertise;
 use redirector_policy::access::KeyHash;
 use redirector_policy::state::KeySeed;
 use redirector_transport::pki::CaKeys;
+use redirector_types::time::Time;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 

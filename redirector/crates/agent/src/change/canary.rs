@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_base::event_log::Kind;
 use redirector_config::{ConfigVersion, EditAction, ObjectEdit, ObjectKind};
 use redirector_policy::raft_status::Role;
+use redirector_types::time::Time;
 
 use super::outcome::Change;
 use crate::Agent;

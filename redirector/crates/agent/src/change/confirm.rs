@@ -6,8 +6,9 @@
 
 use std::time::Duration;
 
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_config::ConfigVersion;
+use redirector_types::time::Time;
 
 /// How long nodes wait for the leader's proposal, before they revert by themselves.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);

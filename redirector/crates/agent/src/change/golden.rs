@@ -3,12 +3,12 @@
 use std::fs;
 
 use redirector_base::event_log::EventLog;
-use redirector_base::node::NodeId;
 use redirector_config::ConfigVersion;
 use redirector_golden::{Golden, samples};
 use redirector_policy::access::KeyHash;
 use redirector_policy::codec::Kind;
 use redirector_policy::state::{Content, ContentChange};
+use redirector_types::node::NodeId;
 
 use super::store::{self, SavedConfig};
 use crate::DrillOptions;

@@ -4,15 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::event_log;
 use redirector_base::event_log::EventLog;
-use redirector_base::node::NodeId;
 use redirector_cluster::raft::driver;
 use redirector_cluster::raft::node::BootstrapError;
 use redirector_config::ConfigVersion;
 use redirector_policy::state::ClusterState;
 use redirector_transport::quic::{RequestError, Transport};
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;

@@ -1,8 +1,9 @@
 //! Reverts versions that were not confirmed in time. `confirm.rs` decides when.
 
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_policy::raft_status::Role;
+use redirector_types::time::Time;
 
 use super::confirm::Step;
 use super::error::ApplyError;

@@ -4,11 +4,11 @@ use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 
 use redirector_base::netlink::Interface;
-use redirector_base::node::name;
 use redirector_config::{Advertise, Config, MemberConfig, Mode, ServiceConfig};
 use redirector_dataplane::desired::DesiredTables;
 use redirector_ebpf::tables::names::kind;
 use redirector_policy::state::{ClusterState, MemberState};
+use redirector_types::node::name;
 
 use super::error::ApplyError;
 use super::summary::summary;
@@ -240,8 +240,8 @@ mod tests {
     use std::collections::BTreeMap;
     use std::time::Duration;
 
-    use redirector_base::node::NodeId;
     use redirector_policy::state::{Content, Member, ServingState};
+    use redirector_types::node::NodeId;
 
     use super::*;
 

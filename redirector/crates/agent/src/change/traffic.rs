@@ -3,8 +3,9 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_ebpf::tables::names::kind;
+use redirector_types::time::Time;
 
 use crate::reconcile::installer::DataPlane;
 

@@ -6,9 +6,10 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_policy::access::MemberKeys;
 use redirector_transport::quic::store_member_keys;
+use redirector_types::time::Time;
 use tokio::time::timeout;
 
 use super::{Credentials, INTERVAL, REPLY_TIMEOUT};

@@ -17,13 +17,14 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 pub(super) use ca_rotation::serve_ca_key;
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::file::{self, PUBLIC};
 use redirector_cluster::raft::driver;
 use redirector_config::{ClusterConfig, Config, IdentityFiles};
 use redirector_policy::state::LogIndex;
 use redirector_transport::quic::{Identity, Transport};
+use redirector_types::time::Time;
 pub(super) use renewal::serve_signing_request;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;

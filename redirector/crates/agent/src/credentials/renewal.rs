@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
 use redirector_base::event_log::Kind;
-use redirector_base::node::{NodeId, name};
 use redirector_config::{ClusterConfig, IdentityFiles};
 use redirector_policy::access::KeyHash;
 use redirector_transport::pki;
 use redirector_transport::pki::{Authority, NodeName};
 use redirector_transport::quic::Transport;
+use redirector_types::node::{NodeId, name};
 use tokio::task::spawn_blocking;
 
 use super::{Credentials, REPLY_TIMEOUT, replace_checked};

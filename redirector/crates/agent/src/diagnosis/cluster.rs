@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::mem;
 use std::time::UNIX_EPOCH;
 
-use redirector_base::node::{NodeId, name};
 use redirector_config::ConfigVersion;
 use redirector_health::heartbeat::{Peer, PeerState};
 use redirector_policy::state::MemberState;
 use redirector_transport::quic::{CertificateState, Transport};
+use redirector_types::node::{NodeId, name};
 
 use super::{ClusterProblem, Findings, Heard, PeerFault, ProblemKind};
 use crate::{Agent, ConsensusStatus, MemberStatus};

@@ -9,12 +9,13 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::netlink::nftables;
 use redirector_dataplane::desired::{CompileError, DesiredTables, host_addresses};
 use redirector_dataplane::maps::Maps;
 use redirector_dataplane::maps::address::ip;
 use redirector_ebpf::reason::Reason;
+use redirector_types::time::Time;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::{ClusterProblem, ProblemKind};

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use redirector_base::event_log::Kind;
-use redirector_base::node::name;
 use redirector_policy::eligibility::Reach;
+use redirector_types::node::name;
 
 use super::{ClusterProblem, ProblemKind};
 use crate::Agent;

@@ -4,12 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_dataplane::desired::DesiredTables;
 use redirector_dataplane::maps::Maps;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::Traffic;
 use redirector_ebpf::tables::names::kind;
+use redirector_types::time::Time;
 
 /// Time between two samples.
 const INTERVAL: Duration = Duration::from_secs(1);

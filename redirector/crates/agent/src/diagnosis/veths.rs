@@ -9,12 +9,13 @@ use std::collections::btree_map::Entry;
 use std::time::Duration;
 
 use redirector_base::bpf::link::Mode as XdpMode;
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::net::unfinished::ChecksumSampler;
 use redirector_base::netlink::{self, VethPeer};
 use redirector_config::Config;
 use redirector_dataplane::desired::Links;
 use redirector_health::doctor::veth::{checksum_command, pass_command};
+use redirector_types::time::Time;
 
 use super::{ClusterProblem, ProblemKind};
 

@@ -13,10 +13,11 @@ use std::time::Duration;
 
 pub(super) use lookup::is_srv;
 use lookup::{DnsAnswer, LookupError};
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_config::{BackendConfig, Config, ConfigVersion, DnsRecord, PoolConfig, ResolvedBackends};
 use redirector_policy::raft_status::Role;
+use redirector_types::time::Time;
 use tokio::task::JoinSet;
 
 use super::Agent;

@@ -1,10 +1,11 @@
 //! The event log as a subscriber: turns each [`Event`] into a line, and into the fact from which incidents are made.
 
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::event_log::{EventLog, Fact, FactKind, Kind};
-use redirector_base::node::{NodeId, name};
 use redirector_config::DownAction;
 use redirector_policy::event::{Detection, DrainState, Event};
+use redirector_types::node::{NodeId, name};
+use redirector_types::time::Time;
 
 use crate::summary;
 

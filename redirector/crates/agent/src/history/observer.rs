@@ -6,10 +6,9 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use redirector_base::breaker::Breakers;
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::event_log::EventLog;
 use redirector_base::moment::Moment;
-use redirector_base::node::{NodeId, name};
 use redirector_config::{Config, ConfigVersion, HookEvent, Prefix};
 use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::tables::names::kind;
@@ -18,6 +17,8 @@ use redirector_policy::backend::BackendId;
 use redirector_policy::backend::summary::BackendSummary;
 use redirector_policy::event::{Detection, Event};
 use redirector_policy::state::{ClusterState, LogIndex, ServingState};
+use redirector_types::node::{NodeId, name};
+use redirector_types::time::Time;
 
 use super::NodeHistory;
 use super::off_time::LastSeenWriter;

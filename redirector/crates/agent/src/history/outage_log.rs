@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use redirector_base::moment::Moment;
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 /// How long records are kept, in ms. A whole year can still be shown in the January after it.

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use crossbeam::channel::{Sender, bounded};
 use redirector_base::event_log::{self, Entry, Kind, LoggedEvent};
-use redirector_base::node::name;
 use redirector_base::worker;
+use redirector_types::node::name;
 
 use super::{NodeHistory, PastEvent};
 use crate::request::{Rejection, StatusReply, StatusResponse};

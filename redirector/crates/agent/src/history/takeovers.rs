@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use redirector_base::clock::Time;
 use redirector_base::moment::Moment;
-use redirector_base::node::NodeId;
 use redirector_config::{Config, Prefix};
 use redirector_policy::event::{Detection, Event};
 use redirector_policy::vip::watch::UNREACHABLE_AFTER;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::outage_log::{OutageCause, RecordedOutage};
 use crate::events::EventRecorder;

@@ -7,10 +7,10 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use redirector_base::node::NodeId;
 use redirector_config::{Config, EditAction, Forward, ObjectEdit, ObjectKind, source_field};
 use redirector_transport::join::JoinRequest;
 use redirector_transport::pki::MemberRole;
+use redirector_types::node::NodeId;
 
 /// The member that a host becomes.
 #[derive(Debug)]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
+use redirector_types::time::Time;
 
 /// Length of the fixed window in which refusals are counted. It starts with the first refusal.
 const WINDOW: Duration = Duration::from_secs(60);

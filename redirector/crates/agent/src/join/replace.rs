@@ -7,13 +7,14 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
+use redirector_base::clock::TimeExt as _;
 use redirector_config::Config;
 use redirector_policy::access::KeyHash;
 use redirector_policy::state::ClusterState;
 use redirector_transport::join::JoinRequest;
 use redirector_transport::pki::MemberRole;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 use tokio::time::sleep;
 
 use super::{RETRY_PAUSE, Server};

@@ -6,7 +6,6 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use redirector_base::node::NodeId;
 use redirector_cluster::raft::driver::Genesis;
 use redirector_cluster::raft::driver::coordinator::PlannerConfig;
 use redirector_cluster::raft::node;
@@ -18,6 +17,7 @@ use redirector_policy::state::{
 };
 use redirector_policy::version::SupportedVersions;
 use redirector_policy::vip::plan;
+use redirector_types::node::NodeId;
 
 /// Number of log entries after which a snapshot replaces them.
 const SNAPSHOT_EVERY: u64 = 1000;

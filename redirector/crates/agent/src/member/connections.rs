@@ -8,7 +8,6 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use redirector_base::error::with_causes;
 use redirector_base::netlink;
-use redirector_base::node::NodeId;
 use redirector_base::signals::{ProcessSignal, ProcessSignals};
 use redirector_cluster::flow_sync;
 use redirector_cluster::flow_sync::targets::{FlowSync, FlowSyncStatus, SyncInput, SyncTargets};
@@ -19,6 +18,7 @@ use redirector_policy::access::PeerRole;
 use redirector_policy::state::ClusterState;
 use redirector_transport::quic;
 use redirector_transport::quic::{Channel, Identity, Incoming, Member, Transport};
+use redirector_types::node::NodeId;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 

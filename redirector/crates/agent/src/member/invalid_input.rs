@@ -69,8 +69,8 @@ impl InvalidInputStats {
 
 #[cfg(test)]
 mod tests {
-    use redirector_base::node::NodeId;
     use redirector_transport::quic::PeerCounters;
+    use redirector_types::node::NodeId;
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! What a node reports about its peers and the links to them.
 
-use redirector_base::node::NodeId;
 use redirector_health::heartbeat::{LatencyBuckets, LatencySummary, PeerState};
+use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 /// Liveness for `get nodes`.

@@ -21,7 +21,6 @@ use connections::PeerMessaging;
 use heartbeats::Liveness;
 use raft_client::ConsensusClient;
 use redirector_base::event_log::EventLog;
-use redirector_base::node::{NodeId, name};
 use redirector_cluster::flow_sync::targets::FlowSync as _;
 use redirector_config::{Config, ConfigVersion};
 use redirector_dataplane::desired::DesiredTables;
@@ -33,6 +32,7 @@ use redirector_policy::lease::{Force, Successor};
 use redirector_policy::state::{ClusterState, Command, LogIndex, MemberState};
 use redirector_policy::vip::liveness::ClusterLiveness;
 use redirector_transport::quic::{self, StartError};
+use redirector_types::node::{NodeId, name};
 use status::ConsensusStatus;
 use tokio::sync::watch;
 

@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use redirector_base::breaker::Breaker;
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
+use redirector_base::clock::TimeExt as _;
 use redirector_cluster::flow_sync::targets::FlowSyncStatus;
 use redirector_cluster::groups::Groups;
 use redirector_cluster::raft::driver::coordinator::PlannerConfig;
@@ -21,6 +20,8 @@ use redirector_policy::planner::NodeReport;
 use redirector_policy::raft_status::Role;
 use redirector_policy::state::{ClusterState, Command, Content, LogIndex, MigrationPhase, Origin};
 use redirector_transport::quic::{Counters, PeerCounters, Transport};
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 use tokio::sync::broadcast::error::TryRecvError;
 use tokio::sync::{broadcast, watch};
 use tokio::time::timeout;

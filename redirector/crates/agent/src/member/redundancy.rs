@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use redirector_base::node::{NodeId, name};
 use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_ebpf::tables::NodeSet;
 use redirector_policy::state::ClusterState;
 use redirector_policy::vip::election::{ShouldHold, should_hold};
 use redirector_policy::vip::liveness::{ClusterLiveness, Eligibility};
+use redirector_types::node::{NodeId, name};
 
 /// Describes what would not be served without some node, one sentence for each such node. `view` is that of node `me`.
 pub(super) fn single_points_of_failure(state: &ClusterState, view: &ClusterLiveness, me: NodeId) -> Vec<String> {

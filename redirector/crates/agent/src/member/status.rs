@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use redirector_base::node::{NodeId, name};
 use redirector_cluster::raft::driver::ConsensusOverview;
 use redirector_config::ConfigVersion;
 use redirector_policy::raft_status::Role;
 use redirector_policy::state::{ClusterState, Drill, LogIndex, Member, MemberState};
 use redirector_transport::quic::Counters;
+use redirector_types::node::{NodeId, name};
 use serde::{Deserialize, Serialize};
 
 use super::invalid_input::InvalidInputStats;

@@ -1,12 +1,12 @@
 //! One agent tick. The order matters: flow sync must get the applied slot table before the controller asks whether
 //! peers are in sync.
 
-use redirector_base::clock::Time;
 use redirector_cluster::flow_sync::targets::{CommittedView, FlowSync, SyncInput, extra_replica_services};
 use redirector_cluster::peers::LivenessController;
 use redirector_dataplane::desired::DesiredTables;
 use redirector_dataplane::maps::peers::LivenessTables;
 use redirector_policy::planner::NodeReport;
+use redirector_types::time::Time;
 
 use crate::reconcile::tables::Reconciler;
 

@@ -9,7 +9,7 @@ use std::io;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_base::event_log::Kind;
 use redirector_base::netlink;
@@ -17,6 +17,7 @@ use redirector_cluster::raft::node::BootstrapError;
 use redirector_config::Config;
 use redirector_dataplane::desired::{DesiredTables, NextHop, host_addresses};
 use redirector_policy::state::ClusterState;
+use redirector_types::time::Time;
 use tokio::task::JoinError;
 use tokio::time::timeout;
 

@@ -4,9 +4,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_dataplane::desired::host_filter::HostFilter;
 use redirector_dataplane::program::host_setup;
+use redirector_types::time::Time;
 
 /// How often the kernel's rules are compared with the written ones.
 const INTERVAL: Duration = Duration::from_secs(2);

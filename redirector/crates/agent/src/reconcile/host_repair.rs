@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
+use redirector_types::time::Time;
 
 use crate::Agent;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use parking_lot::Mutex;
 use redirector_base::bpf::link::Mode;
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::netlink;
@@ -34,6 +34,7 @@ use redirector_ebpf::tables::names::kind;
 use redirector_health::backend::tickle::Tickler;
 use redirector_health::host::{Neighbours, Unresolved};
 use redirector_policy::backend::overlay::Overlay;
+use redirector_types::time::Time;
 
 use super::audit::AuditLoop;
 use super::host_filter::FilterWatch;

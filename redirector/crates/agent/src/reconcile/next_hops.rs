@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_base::netlink;
 use redirector_base::netlink::{Kept, Neighbour, NeighbourState};
@@ -14,6 +14,7 @@ use redirector_dataplane::maps::address::mac_word;
 use redirector_dataplane::maps::{Maps, install};
 use redirector_ebpf::tables::path::PERMANENT;
 use redirector_health::host::{Hop, Neighbours};
+use redirector_types::time::Time;
 use tokio::sync::Mutex;
 
 /// Time limit for resolving next hops during a configuration change.

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::net::too_big::{TooBig, TooBigListener};
 use redirector_base::netlink::Interface;
@@ -20,6 +20,7 @@ use redirector_dataplane::maps::address::ip;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::Path;
 use redirector_ebpf::tables::path::kind;
+use redirector_types::time::Time;
 
 /// Time after which a path tries its full MTU again (RFC 1191, section 6.3).
 const LIFETIME: Duration = Duration::from_secs(600);
@@ -129,8 +130,8 @@ fn is_about(error: &TooBig, path: &Path) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use redirector_base::node::NodeId;
     use redirector_dataplane::maps::address::address;
+    use redirector_types::node::NodeId;
 
     use super::*;
 

@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::file;
 use redirector_dataplane::desired::DesiredTables;
 use redirector_dataplane::desired::routes::{TunnelSources, tunnel_sources};
+use redirector_types::time::Time;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 const FILE: &str = "tunnel-sources.json";

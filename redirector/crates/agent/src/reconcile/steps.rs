@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
-use redirector_base::node::{self, NodeId};
 use redirector_dataplane::maps::install;
 use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::tables::names::kind;
 use redirector_policy::state::ClusterState;
+use redirector_types::node::{self, NodeId};
+use redirector_types::time::Time;
 
 use super::installer::DataPlane;
 use super::tables::Reconciler;

@@ -4,8 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_cluster::flow_sync::targets::{CommittedView, FlowSyncStatus};
 use redirector_cluster::peers;
 use redirector_cluster::peers::LivenessController;
@@ -25,6 +23,8 @@ use redirector_policy::planner::NodeReport;
 use redirector_policy::slots::Ranks;
 use redirector_policy::state;
 use redirector_policy::state::{ClusterState, EntrySet, LogIndex, Member, MigrationPhase, ServingState};
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 /// Prepares the desired tables when the agent starts. `present` are the slots in the maps. With committed state, the tables
 /// keep them and the Maglev entries from the maps until this node hears of a newer state. Otherwise both follow from the configuration.

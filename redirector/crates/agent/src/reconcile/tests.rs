@@ -1,9 +1,9 @@
 //! The order of steps and their retries, on a node that only records them.
 
 use anyhow::ensure;
-use redirector_base::node::NodeId;
 use redirector_config::ConfigVersion;
 use redirector_policy::state::{HeartbeatKeys, KeySeed, LogIndex};
+use redirector_types::node::NodeId;
 
 use super::*;
 

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use redirector_base::node::NodeId;
 use redirector_config::ConfigVersion;
 use redirector_policy::state::ContentChange;
+use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::rates::RateSample;

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_base::moment::Moment;
-use redirector_base::node::NodeId;
 use redirector_dataplane::flows::scan_thread::LastScan;
 use redirector_policy::state::backup::Backup;
+use redirector_types::node::NodeId;
 use tokio::sync::{mpsc, oneshot};
 
 use super::peer::Caller;

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use redirector_base::node::NodeId;
 use redirector_config::{ConfigVersion, ObjectEdit};
 use redirector_policy::state::backup::Backup;
 use redirector_policy::state::{DrillResult, RolloutRequest};
+use redirector_types::node::NodeId;
 
 use super::drill::DrillOptions;
 use crate::change::managed::ManagedChange;

@@ -8,12 +8,13 @@ use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::event_log::{self, EventLog};
-use redirector_base::node::{NodeId, name};
 use redirector_policy::access::{KeyHash, MemberKeys, PeerRole, Permission};
 use redirector_policy::codec::{self, FrameError, Kind};
 use redirector_transport::quic::{Channel, Incoming, RequestError, Transport};
+use redirector_types::node::{NodeId, name};
+use redirector_types::time::Time;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use redirector_base::breaker::BreakerStatus;
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::moment::Moment;
 use redirector_cluster::flow_sync::Counters;
 use redirector_config::ConfigVersion;
@@ -18,6 +18,7 @@ use redirector_health::backend::checker::status::PathStatus;
 use redirector_health::bfd::BfdStatus;
 use redirector_health::host::{AreaStatus, MetricStatus};
 use redirector_health::shedding::shedder::LoadStatus;
+use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use utoipa::ToSchema;

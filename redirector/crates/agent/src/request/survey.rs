@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use redirector_base::clock::now;
-use redirector_base::node::{NodeId, name};
 use redirector_transport::quic::Transport;
+use redirector_types::node::{NodeId, name};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::sleep;

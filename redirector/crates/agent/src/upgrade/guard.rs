@@ -8,12 +8,13 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::process::kill_with_parent;
 use redirector_base::signals::{ProcessSignal, ProcessSignals};
 use redirector_base::systemd;
 use redirector_config::NodeConfig;
 use redirector_dataplane::program::{attach, load};
+use redirector_types::time::Time;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};

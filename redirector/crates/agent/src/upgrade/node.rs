@@ -1,6 +1,5 @@
 //! Checks whether this node is ready for its upgrade, and proposes the operator's upgrade commands.
 
-use redirector_base::node::name;
 use redirector_config::Advertise;
 use redirector_ebpf::reason::Reason;
 use redirector_health::backend::test_packets::PacketTest;
@@ -8,6 +7,7 @@ use redirector_health::heartbeat::SelfState;
 use redirector_health::shedding::LEVELS;
 use redirector_policy::state::{ClusterState, Command, RolloutRequest};
 use redirector_policy::version::ClusterVersion;
+use redirector_types::node::name;
 
 use super::{Condition, NO_QUORUM, PacketCounts};
 use crate::Agent;

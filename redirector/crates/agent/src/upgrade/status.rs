@@ -1,8 +1,8 @@
 //! The state of a rolling upgrade, as `status`, the metrics and `redirector upgrade` show it.
 
-use redirector_base::node::NodeId;
 use redirector_policy::state::{ClusterState, LogIndex, RolloutProgress, RolloutState, Step};
 use redirector_policy::version::ClusterVersion;
+use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -2,7 +2,6 @@ use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::time::Duration;
 
-use redirector_base::clock::Time;
 use redirector_base::file;
 use redirector_golden::Golden;
 use redirector_health::backend::test_packets::{Reach, Reaches};
@@ -11,6 +10,7 @@ use redirector_policy::planner::TurnOutcome::{Done, Failed, Ready, RolledBack, W
 use redirector_policy::state::Step::{Checking, Draining, Keeping, Restarting, RollingBack, Serving, Watching};
 use redirector_policy::state::{LogIndex, Step};
 use redirector_policy::version::SupportedVersions;
+use redirector_types::time::Time;
 
 use super::check::{Build, Checked, check_trust};
 use super::node::can_carry;

@@ -3,10 +3,11 @@
 use std::io::{self, Write as _};
 use std::time::Duration;
 
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_health::backend::test_packets::{PacketTest, Reach, Reaches};
 use redirector_policy::planner::{TurnOutcome, TurnReport};
 use redirector_policy::state::{ClusterState, Step, Turn};
+use redirector_types::time::Time;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::oneshot::{self, Receiver};
 

@@ -7,10 +7,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 
 use super::state_machine::{BreakerCounters, BreakerState, BreakerStateMachine, CallToken, Policy, Transition};
-use crate::clock::Time;
+use crate::clock::TimeExt as _;
 
 /// A circuit breaker for one dependency, shared by all its callers.
 #[derive(Debug)]

@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
-
-use crate::clock::Time;
 
 /// Number of transitions in the history.
 const HISTORY: usize = 16;

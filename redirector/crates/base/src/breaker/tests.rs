@@ -5,9 +5,9 @@ use std::thread;
 use std::time::Duration;
 
 use proptest::prelude::*;
+use redirector_types::time::Time;
 
 use super::{Breaker, BreakerState, BreakerStateMachine, Breakers, CallToken, Policy};
-use crate::clock::Time;
 
 const POLICY: Policy = Policy { failures: 3, window: s(10), timeout: s(5), call_timeout: s(2) };
 /// When each event of the table happens.

@@ -29,11 +29,11 @@ pub use fact::{Fact, FactKind};
 use file::File;
 pub use file::{Entry, read};
 pub use follow::Follower;
+use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::breaker::Breaker;
 use crate::moment::Moment;
-use crate::node::NodeId;
 use crate::worker;
 
 /// Size of the queue, and the maximum number of events that the thread holds.

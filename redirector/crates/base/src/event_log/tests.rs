@@ -2,11 +2,11 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Instant;
 
+use redirector_types::node::NodeId;
 use tempfile::TempDir;
 
 use super::*;
 use crate::breaker::Policy;
-use crate::node::NodeId;
 
 /// Time limit for the thread and the disk, on a busy machine too.
 const TIMEOUT: Duration = Duration::from_secs(60);

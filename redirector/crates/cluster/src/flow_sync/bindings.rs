@@ -2,8 +2,8 @@
 
 use std::cmp::Reverse;
 
-use redirector_base::node::NodeId;
 use redirector_ebpf::tables::snat::Binding;
+use redirector_types::node::NodeId;
 
 use super::placement::{MergeDecision, RECENT, SKEW};
 

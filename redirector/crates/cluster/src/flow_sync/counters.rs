@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use hdrhistogram::Histogram;
-use redirector_base::node::NodeId;
 use redirector_ebpf::tables::flow::{FlowRecord4, FlowRecord6};
 use redirector_health::heartbeat::LatencyBuckets;
+use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::replicated_flows;

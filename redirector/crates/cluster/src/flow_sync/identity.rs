@@ -1,7 +1,7 @@
 //! What identifies this node in batches.
 
-use redirector_base::node::NodeId;
 use redirector_ebpf::flow_hash::HashKey;
+use redirector_types::node::NodeId;
 
 /// Identity of this node.
 #[derive(Clone, Copy, Debug)]

@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
-use redirector_base::clock::Time;
+use redirector_types::time::Time;
 
 use super::counters::{Lag, PeerCounters, SyncState};
 use super::key::FlowKey;

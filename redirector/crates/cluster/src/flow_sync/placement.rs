@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use redirector_base::node::NodeId;
 use redirector_ebpf::abi::RANKS;
 use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_ebpf::tables::snat::SnatSources;
 use redirector_ebpf::tables::{NodeSet, Slot};
+use redirector_types::node::NodeId;
 
 /// Seconds by which two nodes' times for the same last packet may differ. Each node truncates its clock to seconds.
 pub(super) const SKEW: u64 = 3;

@@ -5,8 +5,6 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_dataplane::desired::ids::Registry;
 use redirector_dataplane::flows::{Flow, InsertResult, PortHolder, Ports};
 use redirector_ebpf::flow_hash::FlowHash;
@@ -14,6 +12,8 @@ use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
 use redirector_ebpf::tables::names::kind;
 use redirector_policy::codec::FrameError;
 use redirector_policy::flow_expiry::longest_timeouts;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::bindings::{self, BindingClaim};
 use super::counters::Received;

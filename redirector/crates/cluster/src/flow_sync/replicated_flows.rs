@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicU8, AtomicU16, AtomicU64, Ordering};
 
 use dashmap::DashMap;
 use foldhash::fast::RandomState;
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_ebpf::tables::flow::{FlowEntry, stamps_between};
 use redirector_ebpf::tables::snat::Binding;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::key::FlowKey;
 

@@ -5,12 +5,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use crossbeam::channel::{Receiver, bounded};
-use redirector_base::clock::Time;
-use redirector_base::node::{NodeId, name};
+use redirector_base::clock::TimeExt as _;
 use redirector_base::waker::{ThreadWaker, WakingSender};
 use redirector_health::shedding::work;
 use redirector_health::shedding::work::Work;
 use redirector_transport::quic::Channel;
+use redirector_types::node::{NodeId, name};
+use redirector_types::time::Time;
 use tokio::runtime::Handle;
 
 use super::events::Changed;

@@ -9,13 +9,14 @@ use std::thread::{self, JoinHandle};
 
 use crossbeam::channel::{self, Sender, bounded};
 use parking_lot::{Mutex, RwLock};
-use redirector_base::clock::Time;
-use redirector_base::node::{NodeId, name};
+use redirector_base::clock::TimeExt as _;
 use redirector_base::waker::{ThreadWaker, WakingSender};
 use redirector_base::worker;
 use redirector_dataplane::flows::FlowTables;
 use redirector_dataplane::maps::MapsError;
 use redirector_transport::quic::{Incoming, Transport};
+use redirector_types::node::{NodeId, name};
+use redirector_types::time::Time;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 

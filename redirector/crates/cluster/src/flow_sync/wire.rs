@@ -6,12 +6,12 @@ mod tests;
 use std::collections::HashMap;
 
 use postcard::ser_flavors::Size;
-use redirector_base::node::NodeId;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::flow::FlowState;
 use redirector_ebpf::tables::snat::{Binding, CHECK_PORTS, Places};
 use redirector_policy::codec;
 use redirector_policy::codec::{FrameError, Kind};
+use redirector_types::node::NodeId;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::key::FlowKey;

@@ -1,7 +1,6 @@
 //! Samples of commands, state, reports, Raft's messages and log, and backups.
 
 use raft::eraftpb::HardState;
-use redirector_base::node::NodeId;
 use redirector_config::{ConfigVersion, Objects};
 use redirector_golden::samples::{DISK, commands, genesis, named, rollout_commands, state};
 use redirector_golden::{CLUSTER, Golden, hex};
@@ -16,6 +15,7 @@ use redirector_policy::state::{
     ActiveStep, ClusterState, Command, CommandError, Content, Drill, DrillResult, LogIndex, NewCa, OneActive,
 };
 use redirector_policy::version::{ClusterVersion, SupportedVersions};
+use redirector_types::node::NodeId;
 
 use crate::raft::log::disk::Memory;
 use crate::raft::log::{Identity, Log};

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use redirector_base::node::NodeId;
 use redirector_golden::Golden;
 use redirector_policy::codec::Kind;
 use redirector_policy::lease::{
     Change, CopyId, FileState, Force, Position, Progress, Renewal, Report, Request, Response, Step, Successor, Token,
 };
 use redirector_policy::state::{ClusterState, Command, Content, Member, RaftMembership, ServingState};
+use redirector_types::node::NodeId;
 
 const POSITION: Position = Position { lineage: 4, token: Token(2), syncs: 5 };
 

@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 
-use redirector_base::node::NodeId;
 use redirector_dataplane::maps::address::address;
 use redirector_ebpf::flow_hash::{FlowHash, HashKey, hash_by};
 use redirector_ebpf::forward_header;
@@ -16,6 +15,7 @@ use redirector_golden::{CLUSTER, Golden, hex};
 use redirector_policy::codec::Kind;
 use redirector_policy::slots::target;
 use redirector_policy::state::{LogIndex, Pool, PoolWeights};
+use redirector_types::node::NodeId;
 
 use crate::flow_sync::key::FlowKey;
 use crate::flow_sync::wire::{BATCH_BYTES_MAX, Batch, BatchStatus, BatchWriter, FlowCopy, Header, Response, Source};

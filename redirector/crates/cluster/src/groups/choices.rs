@@ -1,7 +1,7 @@
 //! Tells the operator which copy of a group's files is the newest, and what the promotion of each one loses.
 
-use redirector_base::node::NodeId;
 use redirector_policy::lease::{Condition, Copies, FileState, Position, View};
+use redirector_types::node::NodeId;
 
 /// Describes the choices. `awaited` is a host that has not reported, and may have the better copy.
 pub(super) fn describe(group: &str, view: &View, copies: &Copies, awaited: Option<NodeId>) -> String {

@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 use quinn::Connection;
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
+use redirector_base::clock::TimeExt as _;
 use redirector_policy::lease::Request;
 use redirector_transport::quic::Transport;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_policy::lease::{Condition, Copies, NoRecovery, Report, View, recoverable};
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_dataplane::maps::peers::LivenessTables;
 use redirector_ebpf::tables::liveness::{NodeStatus, state};
 use redirector_policy::eligibility::{
     LinkGrade, OwnCondition, PeerCondition, REPORT_LIFETIME, Verdict, are_all_lossier,
 };
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::readiness::is_up_as;
 use super::{CommittedView, LivenessController, SelfReport};

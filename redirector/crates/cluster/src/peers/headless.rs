@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use redirector_base::clock::Time;
-use redirector_base::node::name;
 use redirector_dataplane::desired::DesiredTables;
 use redirector_dataplane::maps::peers::LivenessTables;
 use redirector_health::heartbeat::AGENT_TIMEOUT;
 use redirector_policy::state::LogIndex;
+use redirector_types::node::name;
+use redirector_types::time::Time;
 
 use super::readiness::FLOW_SYNC_TIMEOUT;
 use super::{CommittedView, LivenessController};

@@ -10,8 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use redirector_base::clock::Time;
-use redirector_base::node::{NodeId, name};
 use redirector_config::{Config, Key};
 use redirector_dataplane::desired::DesiredTables;
 use redirector_dataplane::maps::peers::LivenessTables;
@@ -26,6 +24,8 @@ use redirector_policy::eligibility::{EligibilityRule, LinkGrade, REPORT_LIFETIME
 use redirector_policy::slots::FULL_SHARE;
 use redirector_policy::state::{ClusterState, LogIndex};
 use redirector_policy::vip::liveness::{ClusterLiveness, Eligibility};
+use redirector_types::node::{NodeId, name};
+use redirector_types::time::Time;
 use siphasher::sip::SipHasher24;
 use siphasher::sip128::SipHasher24 as SipHasher128;
 

@@ -3,12 +3,12 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::tables::snat::{PortRange, SnatSources, address_index};
 use redirector_ebpf::tables::{LocalNode, LocalStatus};
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::LivenessController;
 use crate::flow_sync::targets::FlowSyncStatus;

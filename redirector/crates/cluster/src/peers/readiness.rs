@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_dataplane::maps::peers::LivenessTables;
 use redirector_ebpf::tables::NodeSet;
 use redirector_ebpf::tables::liveness::{LinkRx, NodeStatus};
 use redirector_health::heartbeat::{AGENT_TIMEOUT, SelfState};
 use redirector_policy::state::{ClusterState, LogIndex, ServingState};
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::{CommittedView, LivenessController};
 use crate::flow_sync::targets::FlowSyncStatus;

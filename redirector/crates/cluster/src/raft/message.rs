@@ -4,11 +4,11 @@
 //! the size of its input.
 
 use raft::eraftpb::{self, EntryType, MessageType};
-use redirector_base::node::NodeId;
 use redirector_policy::codec;
 use redirector_policy::codec::{FrameError, Kind};
 use redirector_policy::state::ClusterState;
 use redirector_policy::version::{ClusterVersion, SupportedVersions};
+use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 /// A message with its sender's disk.

@@ -8,8 +8,8 @@
 
 use std::net::IpAddr;
 
-use redirector_base::node::NodeId;
 use redirector_ebpf::tables::snat;
+use redirector_types::node::NodeId;
 
 use super::pools::weight;
 use super::reader::Reader;

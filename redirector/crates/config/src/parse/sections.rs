@@ -6,15 +6,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use redirector_base::file::read_regular;
-use redirector_base::node::NodeId;
 use redirector_ebpf::abi::BACKENDS_MAX;
+use redirector_types::node::NodeId;
 
 use super::pools::pool;
 use super::reader::{Item, Reader};
 use super::values::{InvalidValue, NOWHERE};
 use super::{listener, members, values, vips};
 use crate::model::{bfd, canary, decap, hook, host, probe};
+use crate::named_file::read_regular;
 use crate::*;
 
 /// Largest `key_file`. It has 32 digits, and perhaps white space.

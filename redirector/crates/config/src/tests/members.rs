@@ -1,6 +1,6 @@
 //! Names and ids of members, and texts that leave the members out.
 
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 
 use super::*;
 

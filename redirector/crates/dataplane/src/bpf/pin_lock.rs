@@ -5,7 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
+use redirector_types::time::Time;
 
 /// How long the agent waits until all threads of a killed agent have ended.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);

@@ -3,12 +3,12 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use redirector_base::node::NodeId;
 use redirector_config::{Config, DenyAction, Forward, MemberLinkConfig};
 use redirector_ebpf::abi::{FORWARD_PORT, NODES};
 use redirector_ebpf::tables::path::kind as carried;
 use redirector_ebpf::tables::{LocalNode, Path, Slot};
 use redirector_policy::slots;
+use redirector_types::node::NodeId;
 use siphasher::sip128::SipHasher24;
 
 use super::interfaces::in_vlan;

@@ -26,7 +26,6 @@ use ids::{IdsExhausted, Registry};
 pub use interfaces::Vlan;
 use local_clients::LocalClients;
 pub use pools::PoolInputs;
-use redirector_base::node::NodeId;
 use redirector_config::{Config, HeartbeatTiming, PassiveCheckMode, Prefix, Protocol};
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::names::{NameKey, kind as named};
@@ -37,6 +36,7 @@ use redirector_ebpf::tables::{
 use redirector_policy::backend::catalog::{BackendId, Canary, Catalog, PoolRules};
 use redirector_policy::backend::overlay::Overlay;
 use redirector_policy::maglev::{Member, TableCache};
+use redirector_types::node::NodeId;
 pub use services::own_addresses;
 
 use super::maps::address::mapped;

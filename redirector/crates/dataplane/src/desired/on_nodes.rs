@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 
-use redirector_base::node::NodeId;
 use redirector_config::{Advertise, Config, Mode, PoolConfig, Prefix};
 use redirector_ebpf::tables::names::kind as named;
 use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::{Backend, Path};
 use redirector_policy::backend::BackendId;
+use redirector_types::node::NodeId;
 
 use super::local_clients::XDP_END;
 use super::{CompileError, DesiredTables};

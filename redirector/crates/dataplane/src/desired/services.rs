@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-use redirector_base::clock::Time;
 use redirector_config::{Config, DefaultAction, Echo, HashBy, PortRange, Prefix, Protocol, ServiceConfig};
 use redirector_ebpf::flow_hash::hash_by;
 use redirector_ebpf::tables::names::kind as named;
@@ -10,6 +9,7 @@ use redirector_ebpf::tables::service::{CANARY_CLIENTS, echo, option, tracking, u
 use redirector_ebpf::tables::{Service, ServiceKey, Vip};
 use redirector_policy::backend::catalog::{Canary, PoolId, ServiceId};
 use redirector_policy::backend::overlay::Overlay;
+use redirector_types::time::Time;
 
 use super::{CompileError, DesiredTables, Links, protocol_number};
 use crate::maps::address::address;

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use aya::maps::MapError;
 use redirector_base::clock::now;
-use redirector_base::node::NodeId;
 use redirector_ebpf::abi::{CLIENT_PREFIXES, INTERFACES_MAX, VLANS_MAX};
 use redirector_ebpf::pipeline::admission::class;
 use redirector_ebpf::tables::liveness::link;
@@ -14,6 +13,7 @@ use redirector_ebpf::tables::names::{NameKey, kind};
 use redirector_ebpf::tables::nat::NAT_PORTS;
 use redirector_ebpf::tables::path::{PERMANENT, RESOLVED, alive};
 use redirector_ebpf::tables::{Backend, DeniedKey, DenyReason, ForwardedBy, LocalNode, Path, Pool, SegmentId};
+use redirector_types::node::NodeId;
 
 use super::services::{vips_and_services, widen_vip_filter};
 use super::update::update;

@@ -21,7 +21,6 @@ use aya::maps::{Array, ArrayOfMaps, HashMap, Map, MapData, MapError, PerCpuArray
 use parking_lot::Mutex;
 use paths::PathMaps;
 use peers::LivenessMaps;
-use redirector_base::node::NodeId;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_ebpf::tables::liveness::link;
@@ -32,6 +31,7 @@ use redirector_ebpf::tables::{
     Backend, ClosedService, DeniedKey, FragmentKey, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, NodeSet,
     Path, Pool, PoolOverride, SegmentId, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
 };
+use redirector_types::node::NodeId;
 
 use super::bpf::batch;
 use super::bpf::batch::Counters;

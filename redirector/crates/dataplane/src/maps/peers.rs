@@ -4,13 +4,13 @@
 use std::path::Path as FilePath;
 
 use aya::maps::{Array, MapData};
-use redirector_base::node::NodeId;
 use redirector_ebpf::abi::NODES;
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::tables::NodeSet;
 use redirector_ebpf::tables::liveness::{
     HeartbeatConfig, LINKS, LinkRx, LinkTx, LocalStatus, SuspectLatch, TimerState, TrackedPeer, TrackedPeerCell, link,
 };
+use redirector_types::node::NodeId;
 
 use crate::bpf::mmap::Mapped;
 use crate::bpf::pinned::{MapsError, open_array, read, written};

@@ -12,11 +12,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use aya::maps::{Array, MapData};
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::netlink::route_prefixes::{self, NextChange, RoutedPrefix};
 use redirector_base::worker;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::tables::{LocalNode, RouteRange, RouteRanges};
+use redirector_types::time::Time;
 
 use super::address::address;
 use super::{MapsError, open_array, read, written};

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use aya::programs::{TestRun as _, TestRunOptions, Xdp};
 use etherparse::{TcpHeader, TcpHeaderSlice, UdpHeader};
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::net::packet::IpPacket;
 use redirector_base::net::packet_socket::PacketSocket;
 use redirector_base::net::reserved_port::{BLOCK, ReservedPorts};
@@ -26,6 +26,7 @@ use redirector_dataplane::desired::{DesiredTables, HostInterface};
 use redirector_dataplane::maps::address::mac_word;
 use redirector_dataplane::program::attach;
 use redirector_ebpf::packet::protocol;
+use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 use socket2::Socket;
 

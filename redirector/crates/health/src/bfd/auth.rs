@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use redirector_base::clock::Time;
 use redirector_config::{BfdAuthKind, BfdKey, KEY_MAX};
+use redirector_types::time::Time;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA1_OUTPUT_LEN, digest};
 
 use super::packet::LENGTH;

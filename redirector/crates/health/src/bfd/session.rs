@@ -13,8 +13,8 @@
 
 use std::time::Duration;
 
-use redirector_base::clock::Time;
 use redirector_policy::backend::path_state::CheckResult;
+use redirector_types::time::Time;
 
 use super::packet::{BfdState, Discard, Packet, diagnostic};
 

@@ -12,13 +12,14 @@ use std::thread;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use redirector_base::clock::{Time, now};
+use redirector_base::clock::{TimeExt as _, now};
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::net;
 use redirector_base::real_time::be_real_time;
 use redirector_base::worker::{StopFlag, Worker};
 use redirector_config::BfdConfig;
 use redirector_policy::backend::path_state::CheckResult;
+use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use proptest::prelude::*;
-use redirector_base::clock::Time;
 use redirector_config::{BfdAuthKind, BfdKey};
 use redirector_policy::backend::path_state::CheckResult;
+use redirector_types::time::Time;
 
 use super::auth::{self, RcvAuthSeq};
 use super::packet::{BfdState, Discard, LENGTH, Packet, diagnostic};

@@ -16,10 +16,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_ebpf::tables::liveness::{NodeStatus, state};
 use redirector_policy::flap_damping::FlapDamping;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 
 /// A peer whose agent has been inactive for this long is shown as "no agent". Its data plane keeps forwarding.

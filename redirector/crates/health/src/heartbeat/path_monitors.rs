@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, HashSet};
 
 use aya::maps::{Array, MapData};
 use redirector_base::net::packet_socket::PacketSocket;
-use redirector_base::node::NodeId;
 use redirector_dataplane::desired::PathMonitor;
 use redirector_dataplane::maps::paths::PathMaps;
 use redirector_ebpf::heartbeat::Heartbeat;
 use redirector_ebpf::tables::liveness::slot;
 use redirector_ebpf::tables::path::RESOLVED;
 use redirector_ebpf::tables::path_monitor::PathMonitorTx;
+use redirector_types::node::NodeId;
 
 use super::stats::{PathMonitorStats, new_replies};
 use crate::path_frame;

@@ -14,7 +14,6 @@ use parking_lot::Mutex;
 use redirector_base::clock::{now, sleep_until};
 use redirector_base::net;
 use redirector_base::net::packet_socket::PacketSocket;
-use redirector_base::node::NodeId;
 use redirector_base::real_time::be_real_time;
 use redirector_base::worker::{StopFlag, Worker};
 use redirector_dataplane::maps;
@@ -24,6 +23,7 @@ use redirector_dataplane::maps::paths::PathMaps;
 use redirector_dataplane::maps::peers::{LivenessMaps, LivenessTables as _};
 use redirector_ebpf::tables::liveness::{measures_round_trip, slot};
 use redirector_ebpf::tables::path::RESOLVED;
+use redirector_types::node::NodeId;
 use tokio::sync::watch;
 
 use super::path_monitors::{PathMonitorPlan, PathMonitors, Sockets};

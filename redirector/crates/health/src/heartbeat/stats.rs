@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use hdrhistogram::Histogram;
-use redirector_base::node::NodeId;
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::tables::liveness::{REMEMBERED, slot};
+use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 /// The longest time that a histogram can hold, in microseconds.

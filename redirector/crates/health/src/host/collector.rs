@@ -6,9 +6,9 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use redirector_base::breaker::Breakers;
-use redirector_base::clock::Time;
 use redirector_base::netlink::Received;
 use redirector_base::proc::{CpuTime, available_memory, memory_pressure};
+use redirector_types::time::Time;
 
 use super::metric::MetricValue;
 use super::neighbours::Unresolved;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use redirector_base::clock::Time;
+use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 
 use super::thresholds::{Area, Metric};

@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
 use redirector_base::netlink::{Neighbour, NeighbourState};
+use redirector_types::time::Time;
 
 /// The kernel sends three requests, a second apart, before it gives up.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);

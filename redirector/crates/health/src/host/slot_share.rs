@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use redirector_base::clock::Time;
 use redirector_policy::slots::FULL_SHARE;
+use redirector_types::time::Time;
 
 /// Below this score, the share shrinks step by step. One area at its worst leaves 75 points.
 const DEGRADED_BELOW: u8 = 80;

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use redirector_base::breaker::{Breakers, Policy};
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::worker;
+use redirector_types::time::Time;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 

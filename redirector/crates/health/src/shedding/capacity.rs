@@ -9,10 +9,10 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use redirector_base::clock::Time;
 use redirector_base::file;
 use redirector_base::file::PUBLIC;
 use redirector_base::proc::CpuTime;
+use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 
 /// Minimum load of the busiest CPU for a result, in per cent.

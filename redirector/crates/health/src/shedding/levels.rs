@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use redirector_base::clock::Time;
+use redirector_types::time::Time;
 
 /// The load in per cent at which levels 1, 2 and 3 begin. Queues grow well before 100, so the first one leaves room for
 /// bursts.

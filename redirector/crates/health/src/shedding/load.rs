@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
 use redirector_dataplane::flows::Occupancy;
+use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 
 /// The period for rates and CPU shares. In a shorter one, the kernel's ticks would distort the CPU time.

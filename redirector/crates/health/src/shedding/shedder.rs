@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use redirector_base::clock::Time;
 use redirector_base::proc::CpuTime;
 use redirector_config::{Config, SheddingConfig};
 use redirector_dataplane::maps::{Maps, MapsError, read, written};
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_ebpf::tables::LocalNode;
+use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 
 use super::capacity::Capacity;

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use redirector_base::clock::Time;
-use redirector_base::node::{NodeId, name};
 use redirector_config::DownAction;
+use redirector_types::node::{NodeId, name};
+use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 
 use super::catalog::{AdminState, BackendId, BackendName, BackendSpec, Catalog};

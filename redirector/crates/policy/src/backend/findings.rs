@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
+use redirector_types::time::Time;
 
 use super::catalog::{BackendId, Catalog, Location, PoolSpec, ServiceId};
 use super::down_cause::DownCause;

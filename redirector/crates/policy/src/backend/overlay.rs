@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use redirector_base::clock::Time;
 use redirector_ebpf::tables::{BackendState, PoolOverride};
+use redirector_types::time::Time;
 
 use super::catalog::{BackendId, Catalog, PoolId, ServiceId, ServiceSpec};
 

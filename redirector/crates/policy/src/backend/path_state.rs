@@ -13,7 +13,7 @@
 
 use std::time::Duration;
 
-use redirector_base::clock::Time;
+use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 
 use crate::flap_damping::FlapDamping;

@@ -14,10 +14,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_ebpf::tables::service::SUBSTITUTES;
 use redirector_ebpf::tables::{BackendState, PoolOverride};
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::catalog::{AdminState, BackendId, Catalog, PoolId, ServiceId, ServiceSpec};
 use super::decision::Decision;

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use redirector_base::clock::Time;
+use redirector_types::time::Time;
 
 use super::down_cause::CheckFailure;
 use super::path_state::CheckResult;

@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use crate::state::ClusterState;
 

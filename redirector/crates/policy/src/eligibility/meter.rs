@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use std::ops::Range;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
+use redirector_types::time::Time;
 
 use super::grade::{LOSSY_GAPS, Reach};
 

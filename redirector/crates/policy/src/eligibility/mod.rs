@@ -17,8 +17,8 @@ mod tests;
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use self::grade::loses_more;
 pub use self::grade::{LinkGrade, Reach};

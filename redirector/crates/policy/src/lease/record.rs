@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use redirector_base::node::{NodeId, name};
+use redirector_types::node::{NodeId, name};
 use serde::{Deserialize, Serialize};
 
 use super::history::{Origin, Position};

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_config::LEASE_MAX;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::*;
 

@@ -16,7 +16,7 @@ mod tests;
 
 use std::time::Duration;
 
-use redirector_base::clock::Time;
+use redirector_types::time::Time;
 
 use crate::lease::{Activity, Token};
 

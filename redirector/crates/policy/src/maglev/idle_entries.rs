@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use redirector_base::clock::Time;
 use redirector_ebpf::tables::MaglevEntry;
+use redirector_types::time::Time;
 
 /// A Maglev entry, as a scan of the flow table has found it.
 #[derive(Clone, Copy, Debug)]

@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::report::Tally;
 use super::{NodeReport, Planner, PlannerInput, note};

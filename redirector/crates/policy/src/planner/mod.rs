@@ -51,9 +51,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_config::{ConfigVersion, ManagedObjects, ResolvedBackends};
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 pub use report::{BackendReport, BackendReports, NodeReport, TurnOutcome, TurnReport};
 
 use super::state::{ClusterState, Command, Member, PoolWeights, ServingState};

@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
 use redirector_config::{Objects, PoolConfig};
+use redirector_types::time::Time;
 
 use super::report::Tally;
 use super::{NodeReport, Planner};

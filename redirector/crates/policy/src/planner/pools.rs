@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::{NodeReport, Planner};
 use crate::state::{ClusterState, Command, EntrySelection, EntrySet, MigrationPhase, MigrationStep, Pool, PoolStep};

@@ -8,8 +8,8 @@
 
 use std::collections::BTreeMap;
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::{NodeReport, Planner, PlannerInput};
 use crate::state::{ClusterState, Command, PreviousPool, PreviousPoolUpdate};

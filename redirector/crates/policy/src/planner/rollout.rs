@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::{Planner, PlannerInput, TurnOutcome, note};
 use crate::state::{ClusterState, Command, Member, Rollout, RolloutProgress, RolloutState, Step, Turn};

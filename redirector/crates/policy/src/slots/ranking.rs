@@ -19,7 +19,7 @@
 #[cfg(test)]
 mod tests;
 
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 
 use super::cost::cost;
 

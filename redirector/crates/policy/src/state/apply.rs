@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use redirector_base::node::NodeId;
 use redirector_config::{BackendConfig, ConfigVersion, ManagedObjects, Objects, Renames};
+use redirector_types::node::NodeId;
 
 use super::command::{ActiveStep, Command, ConfigChange, PoolStep, PreviousPoolUpdate};
 use super::pool::{MigrationStep, OneActive, Pool, PoolWeights};

@@ -1,8 +1,8 @@
 //! Backup file of a cluster: the configuration, its version, and the members. JSON with a checksum, so that a damaged
 //! or edited file is not restored.
 
-use redirector_base::node::NodeId;
 use redirector_config::ConfigVersion;
+use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::{ClusterState, MemberState};

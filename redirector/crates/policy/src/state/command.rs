@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use redirector_base::node::NodeId;
 use redirector_config::{BackendConfig, BundleChanges, ConfigVersion};
+use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::pool::{MigrationStep, OneActive};

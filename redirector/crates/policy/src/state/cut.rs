@@ -13,7 +13,7 @@
 //! [`rival`]: ClusterState::rival
 //! [`withholds_grants`]: ClusterState::withholds_grants
 
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 
 use super::ClusterState;
 use crate::lease::{GroupRecord, Step};

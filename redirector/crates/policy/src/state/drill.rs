@@ -1,6 +1,6 @@
 //! The last drill. Each one is committed before it begins, so two never begin at the same time.
 
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

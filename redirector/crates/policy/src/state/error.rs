@@ -1,7 +1,7 @@
 //! Why the committed state rejects a command.
 
-use redirector_base::node::{NodeId, name};
 use redirector_config::ConfigVersion;
+use redirector_types::node::{NodeId, name};
 use serde::{Deserialize, Serialize};
 
 use crate::lease::Refusal;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use redirector_base::node::NodeId;
 use redirector_config::{BackendConfig, BackendState, PoolConfig};
+use redirector_types::node::NodeId;
 
 use super::{ClusterState, CommandError, LogIndex, OneActive};
 use crate::lease::{Change, GroupRecord, Host, Successor, View};

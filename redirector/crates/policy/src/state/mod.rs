@@ -44,8 +44,8 @@ pub use pool::{
     DRAIN_PARTS, EntrySelection, EntrySet, MigrationPhase, MigrationStep, OneActive, Pool, PoolChange, PoolWeights,
     SLOW_START_STEPS,
 };
-use redirector_base::node::NodeId;
 use redirector_config::{ConfigVersion, ManagedObjects, ResolvedBackends};
+use redirector_types::node::NodeId;
 pub use rollout::{Rollout, RolloutOptions, RolloutProgress, RolloutRequest, RolloutState, Step, Turn};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher24;

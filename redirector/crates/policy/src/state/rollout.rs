@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::{ClusterState, CommandError, LogIndex};

@@ -1,6 +1,6 @@
 //! Changes of slot ownership.
 
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::ClusterState;

@@ -1,6 +1,6 @@
 use proptest::prelude::*;
-use redirector_base::node::NodeId;
 use redirector_config::ConfigVersion;
+use redirector_types::node::NodeId;
 
 use super::*;
 use crate::slots::target;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 
 use super::{ClusterState, ContentChange, Member, Origin, RaftMembership, slots};
 use crate::state::LogIndex;

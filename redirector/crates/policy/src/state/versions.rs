@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 
 use super::{ClusterState, CommandError, Rollout};
 use crate::version::{ClusterVersion, SupportedVersions};

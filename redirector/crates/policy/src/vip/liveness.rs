@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use redirector_base::node::NodeId;
 use redirector_ebpf::tables::NodeSet;
+use redirector_types::node::NodeId;
 
 /// Whether this node may hold VIPs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -10,8 +10,8 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use redirector_base::node::NodeId;
 use redirector_config::{Advertise, Config};
+use redirector_types::node::NodeId;
 use siphasher::sip::SipHasher24;
 
 use crate::slots;

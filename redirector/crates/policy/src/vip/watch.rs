@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
+use redirector_types::time::Time;
 
 /// Time between two rounds of probes.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -79,7 +79,7 @@ mod tests {
     /// Runs 20 rounds over 100 VIPs. Returns the number of probes, and the last bytes of the unreachable VIPs.
     fn watch(responds: impl Fn(u32, u8) -> bool) -> (usize, BTreeSet<u8>) {
         let mut vips: BTreeMap<IpAddr, u8> = (0..100).map(|last| (IpAddr::from([192, 0, 2, last]), last)).collect();
-        let mut watch = HolderWatch::new(Time::now());
+        let mut watch = HolderWatch::new(Time::from_secs(1000));
         let mut probes = 0;
         let mut unreachable = BTreeSet::new();
         for number in 0..20 {

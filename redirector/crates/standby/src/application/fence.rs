@@ -3,8 +3,8 @@
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use redirector_base::clock::Time;
 use redirector_policy::lease::Token;
+use redirector_types::time::Time;
 
 use super::program::TOKEN_VARIABLE;
 

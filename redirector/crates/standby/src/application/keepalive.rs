@@ -186,7 +186,8 @@ mod tests {
     use std::io::Write as _;
     use std::time::Duration;
 
-    use redirector_base::clock::Time;
+    use redirector_base::clock::TimeExt as _;
+    use redirector_types::time::Time;
 
     use super::*;
 

@@ -16,9 +16,9 @@ use std::time::Duration;
 use keepalive::KeepaliveListener;
 use processes::{Confinement, Processes};
 pub use program::{Program, StandbyMode};
-use redirector_base::clock::Time;
 use redirector_policy::lease::{Activity, Token};
 use redirector_policy::lifecycle::{Goal, Lifecycle, Promotion, Runner, Timeouts};
+use redirector_types::time::Time;
 use rustix::process::{getpid, set_child_subreaper};
 
 use crate::checkpoints::Checkpoints;

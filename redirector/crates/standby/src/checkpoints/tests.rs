@@ -1,6 +1,7 @@
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
+use redirector_base::clock::TimeExt as _;
 use redirector_policy::lease::CopyId;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::*;
 use crate::stream::source::Link;

@@ -9,8 +9,9 @@ use std::thread;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::worker;
+use redirector_types::time::Time;
 
 use super::store;
 

@@ -29,8 +29,9 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::worker;
+use redirector_types::time::Time;
 use rustix::io::Errno;
 use store::{Status, Store};
 use sync::SyncRequest;

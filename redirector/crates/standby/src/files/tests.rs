@@ -2,8 +2,9 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::process::Command;
 
-use redirector_base::node::NodeId;
+use redirector_base::clock::TimeExt as _;
 use redirector_policy::lease::{CopyId, Origin, Token};
+use redirector_types::node::NodeId;
 use tokio::runtime::Builder;
 
 use super::resync::Response;

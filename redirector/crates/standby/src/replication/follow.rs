@@ -8,9 +8,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use quinn::{RecvStream, SendStream};
-use redirector_base::clock::Time;
-use redirector_base::node::{NodeId, name};
+use redirector_base::clock::TimeExt as _;
 use redirector_policy::lease::Token;
+use redirector_types::node::{NodeId, name};
+use redirector_types::time::Time;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};

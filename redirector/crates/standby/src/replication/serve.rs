@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::{Connection, Endpoint, RecvStream, SendStream};
-use redirector_base::node::{NodeId, name};
 use redirector_policy::lease::{CopyId, View};
 use redirector_transport::quic::{Handshakes, Place};
+use redirector_types::node::{NodeId, name};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 
 /// The standbys that may be in sync by the committed record, with the last change that each has acknowledged.
 #[derive(Debug, Default)]

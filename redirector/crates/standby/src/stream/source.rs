@@ -9,9 +9,10 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
+use redirector_base::clock::TimeExt as _;
 use redirector_policy::lease::{CopyId, Follower, Origin, Progress, Token};
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 use tokio::sync::{Notify, mpsc};
 
 use super::acks::Acks;

@@ -11,10 +11,10 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use redirector_base::node::NodeId;
 use redirector_base::process::User;
 use redirector_policy::lease::CopyId;
 use redirector_transport::quic::SupervisorCredentials;
+use redirector_types::node::NodeId;
 use tokio::net::UnixListener;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::Notify;

@@ -13,14 +13,15 @@ use std::time::Duration;
 
 pub use host::Settings;
 use host::{Host, random};
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::kill_timer::KillTimer;
-use redirector_base::node::{self, NodeId};
 use redirector_base::real_time::{PriorityGuard, be_real_time};
 use redirector_base::signals::ProcessSignals;
 use redirector_policy::lease::{Activity, Duty, Instance, Local, Report, Request, Response};
 use redirector_policy::lifecycle::Goal;
 use redirector_transport::quic::SupervisorCredentials;
+use redirector_types::node::{self, NodeId};
+use redirector_types::time::Time;
 use role::Role;
 use tokio::sync::mpsc;
 use tokio::time::sleep;

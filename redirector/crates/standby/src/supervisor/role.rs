@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use redirector_base::node::NodeId;
 use redirector_policy::lease::{Activity, Duty, Instance, View};
+use redirector_types::node::NodeId;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 

@@ -16,8 +16,8 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use redirector_base::node::NodeId;
 use redirector_policy::access::MemberKeys;
+use redirector_types::node::NodeId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 pub use tls::{acceptor, tls_error};

@@ -168,7 +168,7 @@ fn has_key(certificate: &[u8], key: &KeyPair) -> bool {
 #[cfg(test)]
 mod tests {
     use rcgen::{BasicConstraints, IsCa};
-    use redirector_base::node::NodeId;
+    use redirector_types::node::NodeId;
 
     use super::*;
 

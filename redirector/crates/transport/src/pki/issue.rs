@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use rcgen::{BasicConstraints, GeneralSubtree, IsCa, KeyPair, KeyUsagePurpose, NameConstraints};
 use redirector_base::file::{PUBLIC, SECRET};
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 
 use super::authority::{Authority, new_key, node_params, params, write};
 use super::{Error, NodeName, name};

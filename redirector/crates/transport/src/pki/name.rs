@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 
 /// The name of a node, such as `node-3.cluster-7.redirector`. It is a DNS name (subject alternative name) that is never
 /// resolved.

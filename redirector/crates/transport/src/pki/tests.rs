@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use proptest::prelude::*;
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 
 use super::*;
 

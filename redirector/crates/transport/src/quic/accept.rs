@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use quinn::{Connection, ConnectionError};
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
+use redirector_base::clock::TimeExt as _;
 use redirector_policy::access::Permission;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::dial::HANDSHAKE;
 use super::frame::Kind;

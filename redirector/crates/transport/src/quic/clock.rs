@@ -8,7 +8,8 @@
 use std::sync::OnceLock;
 use std::time::SystemTime;
 
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
+use redirector_types::time::Time;
 use rustls::pki_types::UnixTime;
 use rustls::time_provider::TimeProvider;
 

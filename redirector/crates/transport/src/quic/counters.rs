@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use redirector_base::node::NodeId;
 use redirector_config::ConfigVersion;
 use redirector_policy::version::ClusterVersion;
+use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::frame::HEADER;

@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::{ConnectError, Connection, ConnectionError};
-use redirector_base::clock::Time;
-use redirector_base::node::name;
+use redirector_base::clock::TimeExt as _;
 use redirector_policy::version::SupportedVersions;
+use redirector_types::node::name;
+use redirector_types::time::Time;
 use tokio::time::{sleep, timeout};
 
 use super::frame::{FrameError, Kind};

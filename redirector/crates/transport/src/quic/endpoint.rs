@@ -10,11 +10,12 @@ use std::{fmt, io};
 
 use parking_lot::{Mutex, RwLock};
 use quinn::{Connection, Endpoint, EndpointConfig, Runtime as _, TokioRuntime};
-use redirector_base::node::{NodeId, name};
+use redirector_base::clock::TimeExt as _;
 use redirector_base::worker;
 use redirector_config::{ClusterConfig, ConfigVersion};
 use redirector_policy::access::{KeyHash, MemberKeys, PeerRole};
 use redirector_policy::version::SupportedVersions;
+use redirector_types::node::{NodeId, name};
 use socket2::{Domain, Socket, Type};
 use tokio::runtime::Handle;
 use tokio::sync::{broadcast, mpsc, oneshot};

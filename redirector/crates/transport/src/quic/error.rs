@@ -2,7 +2,7 @@
 
 use std::io;
 
-use redirector_base::node::{NodeId, name};
+use redirector_types::node::{NodeId, name};
 
 use super::FrameError;
 

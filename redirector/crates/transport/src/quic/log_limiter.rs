@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quinn::ConnectionError;
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
+use redirector_types::time::Time;
 
 /// Shortest interval between two log lines about the same thing.
 const INTERVAL: Duration = Duration::from_secs(10);

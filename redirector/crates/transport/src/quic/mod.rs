@@ -53,8 +53,8 @@ pub use error::{RequestError, StartError};
 pub use frame::FrameError;
 pub use handshakes::{Handshakes, Place};
 pub use identity::{CertificateState, Identity, IdentityError, member_keys_file, store_member_keys};
-use redirector_base::node::NodeId;
 use redirector_policy::access::PeerRole;
+use redirector_types::node::NodeId;
 pub use supervisor::SupervisorCredentials;
 use tokio::sync::{mpsc, oneshot};
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quinn::{Connection, VarInt};
-use redirector_base::node::NodeId;
 use redirector_policy::access::PeerRole;
+use redirector_types::node::NodeId;
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 

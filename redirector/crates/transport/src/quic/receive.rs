@@ -8,8 +8,8 @@ use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 
 use quinn::{Connection, RecvStream, SendStream};
-use redirector_base::node::name;
 use redirector_policy::access::Permission;
+use redirector_types::node::name;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use quinn::{Connection, ConnectionError, WriteError};
-use redirector_base::node::name;
+use redirector_types::node::name;
 use tokio::sync::{mpsc, watch};
 
 use super::frame::{self, Kind};

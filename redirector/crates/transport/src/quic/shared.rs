@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use quinn::{ClientConfig, Connection, Endpoint};
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_policy::access::KeyHash;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 use tokio::runtime::Handle;
 use tokio::sync::{broadcast, mpsc};
 

@@ -8,7 +8,7 @@ use std::net::UdpSocket;
 
 use parking_lot::RwLock;
 use quinn::Connection;
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 
 use super::member_keys::{AcceptedKeys, identify};
 use super::tls::{self, Configs};

@@ -13,7 +13,7 @@ use std::ops::Range;
 use std::time::{Duration, UNIX_EPOCH};
 
 use redirector_agent::history::{OffTime, OutageCause, RecordedOutage};
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 
 use super::intervals::Intervals;
 use super::{Availability, AvailabilityOptions, Outage, Period, ServiceAvailability};

@@ -2,11 +2,11 @@
 
 use anyhow::Result;
 use redirector_base::clock::now;
-use redirector_base::node::NodeId;
 use redirector_config::Prefix;
 use redirector_dataplane::flows::Flow;
 use redirector_dataplane::maps::address::ip;
 use redirector_ebpf::tables::flow::WAYS;
+use redirector_types::node::NodeId;
 
 use super::{Contents, Decoder, all, nonzero};
 use crate::api::view::names::{protocol, state};

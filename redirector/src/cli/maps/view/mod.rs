@@ -10,10 +10,11 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Result, ensure};
 pub(super) use flows::Flows;
-use redirector_base::clock::{Time, timespec};
-use redirector_base::node::NodeId;
+use redirector_base::clock::{TimeExt as _, timespec};
 use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::tables::liveness::AGENT_TIMEOUT;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 use rustix::event::{PollFd, PollFlags, poll};
 use serde::Serialize;
 pub(super) use services::Services;

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use anyhow::{Result, ensure};
+use redirector_base::clock::TimeExt as _;
 use serde::Serialize;
 
 use super::{Earlier, Options, Origin, View, counted};

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
-use redirector_base::node::NodeId;
 use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_ebpf::tables::{NodeSet, Slot};
+use redirector_types::node::NodeId;
 use serde::Serialize;
 
 use super::{Earlier, Options, Origin, View, counted};

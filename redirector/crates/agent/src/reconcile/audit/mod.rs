@@ -5,15 +5,16 @@ mod rules;
 
 use std::collections::BTreeMap;
 
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_base::event_log::{EventLog, Kind};
-use redirector_base::node::{NodeId, name};
 use redirector_dataplane::desired::DesiredTables;
 use redirector_dataplane::maps::Maps;
 use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_policy::raft_status::Role;
 use redirector_policy::state::LogIndex;
+use redirector_types::node::{NodeId, name};
+use redirector_types::time::Time;
 use rules::{Audit, Finding, TableDigests};
 
 use super::tables::Reconciler;

@@ -17,8 +17,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_cluster::peers::digest;
 use redirector_dataplane::desired::ids::Registry;
 use redirector_dataplane::desired::{DesiredPool, DesiredPools, DesiredTables};
@@ -28,6 +26,8 @@ use redirector_ebpf::tables::liveness::LinkRx;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::{MaglevEntry, Slot};
 use redirector_policy::state::{ClusterState, LogIndex, Pool};
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 use siphasher::sip::SipHasher24;
 
 use crate::reconcile::tables::Reconciler;

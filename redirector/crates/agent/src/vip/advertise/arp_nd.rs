@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
 use redirector_base::net::arp_nd::packet::announcement_len;
+use redirector_types::time::Time;
 
 /// Average interval between two frames. The CPUs of common switches accept 400 to 1,000 ARP packets per second. The
 /// manual of keepalived has the same interval as its example of `vrrp_garp_interval`.
@@ -138,6 +138,8 @@ impl VipSchedule {
 mod tests {
     use std::collections::BTreeSet;
     use std::net::{Ipv4Addr, Ipv6Addr};
+
+    use redirector_base::clock::TimeExt as _;
 
     use super::*;
 

@@ -5,16 +5,17 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_base::netlink::subnet::SubnetAddress;
-use redirector_base::node::NodeId;
 use redirector_config::Prefix;
 use redirector_dataplane::program::host_setup;
 use redirector_policy::state::VipMove;
 use redirector_policy::vip::election::VipAction;
 use redirector_policy::vip::floating::{GroupStateMachine, HostEligibility, Situation};
 use redirector_policy::vip::liveness::ClusterLiveness;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::{FloatingSettings, LocalGroup, VipSubnet};
 

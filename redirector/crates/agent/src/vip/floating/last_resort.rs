@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
+use redirector_base::clock::TimeExt as _;
 use redirector_policy::vip::floating::last_resort::{PeerReport, after_failure};
 use redirector_policy::vip::floating::{FloatingGroup, HostEligibility};
 use redirector_policy::vip::liveness::ClusterLiveness;
 use redirector_transport::quic::Transport;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 use tokio::task::JoinSet;
 
 use super::FloatingStatus;

@@ -4,8 +4,8 @@ mod rejection;
 mod world;
 
 use proptest::prelude::*;
-use redirector_base::node::NodeId;
 use redirector_ebpf::tables::flow::FlowState;
+use redirector_types::node::NodeId;
 use world::{MILLISECOND, SECOND, World};
 
 use super::SyncState;

@@ -1,9 +1,9 @@
 //! Tests for rejected batches and rejected flows.
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_ebpf::tables::flow::FlowState;
 use redirector_policy::codec::FrameError;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::world::{CLUSTER, Node, SECOND, World, key};
 use crate::flow_sync::Received;

@@ -5,8 +5,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_dataplane::desired::ids::Registry;
 use redirector_dataplane::flows::{Flow, InsertResult};
 use redirector_ebpf::flow_hash::HashKey;
@@ -15,6 +13,8 @@ use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
 use redirector_ebpf::tables::names::{NameKey, kind};
 use redirector_ebpf::tables::snat::Binding;
 use redirector_ebpf::tables::{NodeSet, Slot};
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use crate::flow_sync::PeerCounters;
 use crate::flow_sync::identity::Identity;

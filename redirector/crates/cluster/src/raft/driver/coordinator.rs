@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_config::ConfigVersion;
 use redirector_policy::codec;
 use redirector_policy::codec::Kind;
 use redirector_policy::planner::{NodeReport, Planner, PlannerInput, PlannerTimeouts, PoolTimers, ProposalKind};
 use redirector_policy::raft_status::{RaftStatus, Role};
 use redirector_policy::state::{ClusterState, Command, LogIndex};
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::{CommitResult, ConsensusOverview, ProposeError};
 use crate::raft::log::disk::Disk;

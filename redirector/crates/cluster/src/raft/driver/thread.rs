@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use crossbeam::atomic::AtomicCell;
 use crossbeam::channel::{Receiver, TryRecvError};
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::waker::ThreadWaker;
 use redirector_policy::state::ClusterState;
 use redirector_transport::quic::{Channel, Transport};
+use redirector_types::time::Time;
 use tokio::sync::{broadcast, oneshot, watch};
 
 use super::coordinator::{Coordinator, Effect};

@@ -148,7 +148,8 @@ mod tests {
     use std::time::Duration;
 
     use redirector_base::breaker::{BreakerState, Policy};
-    use redirector_base::clock::Time;
+    use redirector_base::clock::TimeExt as _;
+    use redirector_types::time::Time;
 
     use super::*;
 

@@ -21,9 +21,9 @@ use disk::{Batch, Disk, Key, key};
 pub use open::{OpenError, OpenedLog};
 use raft::eraftpb::{self, ConfState, HardState};
 use raft::{GetEntriesContext, RaftState, StorageError};
-use redirector_base::node::NodeId;
 use redirector_policy::codec;
 use redirector_policy::codec::Kind;
+use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::message::{Entry, Snapshot};

@@ -4,9 +4,9 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io;
 
-use redirector_base::node::NodeId;
 use redirector_policy::codec;
 use redirector_policy::codec::{FrameError, Kind};
+use redirector_types::node::NodeId;
 
 use super::disk::{Batch, Disk, Key, key};
 use super::{Damage, EntryChecksum, Identity, Log, Position};

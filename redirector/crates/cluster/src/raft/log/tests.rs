@@ -1,6 +1,6 @@
 use raft::Storage as _;
-use redirector_base::node::NodeId;
 use redirector_policy::state::{ClusterState, LogIndex};
+use redirector_types::node::NodeId;
 
 use super::disk::Memory;
 use super::redb::File;

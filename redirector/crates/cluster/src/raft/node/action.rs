@@ -1,10 +1,10 @@
 //! Inputs and outputs of a Raft node.
 
-use redirector_base::node::{NodeId, name};
 use redirector_config::ConfigVersion;
 use redirector_policy::raft_status::Role;
 use redirector_policy::state::{Command, CommandError, LogIndex};
 use redirector_policy::version::{ClusterVersion, SupportedVersions};
+use redirector_types::node::{NodeId, name};
 use serde::{Deserialize, Serialize};
 
 use super::COMMAND_BYTES;

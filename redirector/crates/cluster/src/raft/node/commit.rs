@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use raft::Storage as _;
 use raft::eraftpb::{self, EntryType};
-use redirector_base::node::NodeId;
 use redirector_policy::codec;
 use redirector_policy::codec::FrameError;
 use redirector_policy::state::{ClusterState, Command, CommandError, LogIndex};
+use redirector_types::node::NodeId;
 
 use super::conf_change::conf_change;
 use super::running::{Pending, Running};

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use redirector_base::node::NodeId;
 use redirector_policy::state::LogIndex;
+use redirector_types::node::NodeId;
 
 use super::repair::Repair;
 use super::running::Running;

@@ -1,8 +1,8 @@
 //! Commands that change Raft's voters and learners.
 
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
-use redirector_base::node::NodeId;
 use redirector_policy::state::{ClusterState, Command};
+use redirector_types::node::NodeId;
 
 use crate::raft::message::number;
 

@@ -42,11 +42,11 @@ use std::sync::Arc;
 pub use action::{
     Action, BootstrapError, CommitResult, Event, ProposalError, ProposalId, ProposeError, RaftConfig, RecoverError,
 };
-use redirector_base::node::NodeId;
 use redirector_policy::codec::FrameError;
 use redirector_policy::raft_status::JoinCandidate;
 use redirector_policy::state::{ClusterState, Command, LogIndex};
 use redirector_policy::version::SupportedVersions;
+use redirector_types::node::NodeId;
 use repair::{Done, Repair};
 use rng::SeededRng;
 use running::Running;

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use redirector_base::node::NodeId;
 use redirector_policy::codec;
+use redirector_types::node::NodeId;
 
 use super::{Action, Event, NodeCommon, RETRY_TICKS};
 use crate::raft::log::disk::Disk;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use raft::eraftpb::{self, MessageType};
 use raft::{ProgressState, Raft, RawNode, Ready, SnapshotStatus, StateRole};
-use redirector_base::node::NodeId;
 use redirector_policy::raft_status::{Peer, Role};
 use redirector_policy::state::{Command, LogIndex};
 use redirector_policy::version::ClusterVersion;
+use redirector_types::node::NodeId;
 
 use super::conf_change::{conf_change, demotes_or_removes_voter};
 use super::{

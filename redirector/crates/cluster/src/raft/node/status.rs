@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use redirector_base::node::NodeId;
 use redirector_policy::codec::FrameError;
 use redirector_policy::raft_status::{RaftStatus, Role};
 use redirector_policy::state::LogIndex;
+use redirector_types::node::NodeId;
 
 use super::{ELECTION, Phase, RaftNode};
 use crate::raft::log::disk::Disk;

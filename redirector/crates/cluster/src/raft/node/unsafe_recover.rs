@@ -12,8 +12,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use redirector_base::node::NodeId;
 use redirector_policy::state::{ClusterState, LogIndex};
+use redirector_types::node::NodeId;
 
 use super::commit::replay_entry;
 use super::{Action, Damage, Event, Identity, Phase, RaftNode, RecoverError};

@@ -1,12 +1,12 @@
 //! Clusters of Raft nodes under packet loss, partitions, restarts and lost disks.
 
 use proptest::prelude::*;
-use redirector_base::node::NodeId;
 use redirector_config::ConfigVersion;
 use redirector_policy::codec;
 use redirector_policy::codec::Kind;
 use redirector_policy::raft_status::Role;
 use redirector_policy::state::{Command, CommandError, LogIndex};
+use redirector_types::node::NodeId;
 
 use super::net::{Net, ProposalResult, apply_if, genesis, text};
 use crate::raft::message::{Body, Entry, Envelope, RaftMessage, number};

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_base::breaker::{Breaker, Policy};
-use redirector_base::node::NodeId;
 use redirector_config::{ConfigVersion, IdentityFiles};
 use redirector_policy::access::PeerRole;
 use redirector_policy::planner::{NodeReport, PlannerTimeouts};
@@ -15,6 +14,7 @@ use redirector_policy::state::{Command, CommandError, MemberState};
 use redirector_policy::version::{ClusterVersion, SupportedVersions};
 use redirector_transport::quic::{Identity, Transport};
 use redirector_transport::{pki, quic};
+use redirector_types::node::NodeId;
 use tokio::time::timeout;
 
 use super::net::{apply_if, genesis, text};

@@ -2,8 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_config::ConfigVersion;
 use redirector_policy::planner::{Planner, PlannerInput, PlannerTimeouts, PoolTimers};
 use redirector_policy::raft_status::Role;
@@ -13,6 +11,8 @@ use redirector_policy::state::{
     RaftMembership, ServingState,
 };
 use redirector_policy::version::SupportedVersions;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use crate::raft::log::disk::Memory;
 use crate::raft::node::{Action, CommitResult, Event, ProposalError, ProposalId, ProposeError, RaftConfig, RaftNode};

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use redirector_base::node::NodeId;
 use redirector_policy::raft_status::Role;
 use redirector_policy::state::{Command, CommandError, LogIndex, MemberState};
+use redirector_types::node::NodeId;
 
 use super::net::{Net, ProposalResult, text};
 use crate::raft::node::{Event, ProposalError, RecoverError};

@@ -1,10 +1,10 @@
 //! Nodes that claim other cluster versions than this build has.
 
-use redirector_base::node::NodeId;
 use redirector_policy::codec::FrameError;
 use redirector_policy::raft_status::Role;
 use redirector_policy::state::{ClusterState, Command};
 use redirector_policy::version::{ClusterVersion, SupportedVersions};
+use redirector_types::node::NodeId;
 
 use super::net::{Net, ProposalResult, genesis};
 use crate::raft::message::Snapshot;

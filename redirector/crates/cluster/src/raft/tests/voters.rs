@@ -1,9 +1,9 @@
 //! Clusters with more members than voters. Planners choose the voters.
 
-use redirector_base::node::NodeId;
 use redirector_config::ConfigVersion;
 use redirector_policy::raft_status::Role;
 use redirector_policy::state::Command;
+use redirector_types::node::NodeId;
 
 use super::net::{Net, ProposalResult, text};
 

@@ -9,7 +9,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 pub use frame::MemoryFrame;
-use redirector_base::node::NodeId;
 use redirector_ebpf::abi::SOURCE_CELLS;
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::packet::{Address, Frame, Tuple};
@@ -31,6 +30,7 @@ use redirector_ebpf::tables::{
     Service, ServiceCacheSet, ServiceKey, Slot, Tables, Vip, XdpInterface,
 };
 use redirector_policy::backend::{BackendId, ServiceId};
+use redirector_types::node::NodeId;
 
 use super::address::ip;
 use super::committed::{ClusterTables, MaglevChange};

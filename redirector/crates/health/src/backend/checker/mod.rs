@@ -16,7 +16,7 @@ use input::PathsInput;
 use path::{MonitoredPath, name, tracked_path};
 use redirector_base::boot::boot_id;
 use redirector_base::breaker::Breakers;
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_config::Config;
 use redirector_dataplane::desired::{DesiredTables, PathMonitor};
@@ -28,6 +28,7 @@ use redirector_policy::backend::path_state::{
     CheckResult, Observation, PathAction, PathFault, PathState, PathStateMachine, RecoveryPolicy,
 };
 use redirector_policy::backend::{BackendId, ServiceId};
+use redirector_types::time::Time;
 use status::PathStatus;
 
 use super::l4_check::{L4Checker, ServiceResults};

@@ -11,11 +11,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
 use redirector_config::L4CheckTiming;
 use redirector_dataplane::desired::checks::{CheckedService, Expected, SERVICES_MAX};
 use redirector_policy::backend::down_cause::{CheckFailure, DownCause};
 use redirector_policy::backend::path_state::CheckResult;
+use redirector_types::time::Time;
 
 use super::packet::{Response, ResponseKind};
 use crate::backend::probe::{ProbeResults, ProbeStateMachine, Rules};

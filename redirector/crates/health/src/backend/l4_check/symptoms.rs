@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
 use parking_lot::Mutex;
-use redirector_base::clock::Time;
 use redirector_dataplane::desired::checks::CheckedHost;
+use redirector_types::time::Time;
 
 /// A mistake in the setup of a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -4,7 +4,6 @@ use std::net::IpAddr;
 use std::ops::Range;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
 use redirector_base::net::packet::{IpPacket, port};
 use redirector_config::L4CheckTiming;
 use redirector_dataplane::desired::checks::{CheckedHost, CheckedService, Expected};
@@ -14,6 +13,7 @@ use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::snat::CHECK_PORTS;
 use redirector_policy::backend::down_cause::DownCause;
 use redirector_policy::backend::path_state::CheckResult;
+use redirector_types::time::Time;
 
 use super::ServiceResults;
 use super::host::{Frames, Host};

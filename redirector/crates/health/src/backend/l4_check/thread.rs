@@ -8,10 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use super::error::StartError;
 use aya::maps::{Array, MapData};
 use parking_lot::Mutex;
-use redirector_base::clock::{Time, sleep_until};
+use redirector_base::clock::{TimeExt as _, sleep_until};
 use redirector_base::net::packet_socket::PacketSocket;
 use redirector_base::net::reserved_port::ReservedPorts;
 use redirector_base::worker::{StopFlag, Worker};
@@ -19,9 +18,11 @@ use redirector_config::L4CheckTiming;
 use redirector_dataplane::desired::checks::{CheckedHost, CheckedService, L4Checks};
 use redirector_dataplane::maps;
 use redirector_ebpf::tables::path::RESOLVED;
+use redirector_types::time::Time;
 use socket2::Socket;
 
 use super::ServiceResults;
+use super::error::StartError;
 use super::host::{Frames, Host, Sockets, is_neighbour, own_address};
 use super::host_check::{HostCheck, HostResults, OwnLoss, new_results};
 use super::own_host::{LOOPBACK, OwnHost};

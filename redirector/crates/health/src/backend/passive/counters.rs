@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use redirector_base::clock::Time;
 use redirector_config::PassiveCheckMode;
 use redirector_dataplane::desired::DesiredTables;
 use redirector_dataplane::maps::paths::{Counts, PathMaps};
 use redirector_ebpf::tables::Backend;
+use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 
 use super::{PassiveFault, Signals};

@@ -17,9 +17,9 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
 use redirector_dataplane::maps::paths::Counts;
 use redirector_policy::flap_damping::FlapDamping;
+use redirector_types::time::Time;
 
 /// How often new counts are added.
 pub(crate) const TICK: Duration = Duration::from_secs(1);

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use redirector_base::file::read_regular;
+use redirector_config::named_file::read_regular;
 use redirector_config::{Config, ProbeConfig, ProbeKind};
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_base::breaker::{Breaker, Breakers, Policy};
-use redirector_base::clock::Time;
+use redirector_base::clock::TimeExt as _;
 use redirector_policy::backend::down_cause::CheckFailure;
+use redirector_types::time::Time;
 use rustix::process::{Resource, getrlimit};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Semaphore;

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use Event::*;
 use PeerState::*;
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_ebpf::tables::liveness::{NodeStatus, state};
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::detector::{FailureDetector, Observation, Peer, PeerAction, PeerState, SelfState};
 

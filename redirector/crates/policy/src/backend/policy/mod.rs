@@ -5,8 +5,8 @@ mod queries;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use redirector_base::clock::Time;
 use redirector_ebpf::tables::BackendState;
+use redirector_types::time::Time;
 
 use super::catalog::{AdminState, BackendId, Catalog, ServiceId};
 use super::decision::Decision;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
 use redirector_config::{BackendState, PoolConfig};
+use redirector_types::time::Time;
 
 use super::BackendPolicy;
 use crate::backend::catalog::{BackendId, BackendSpec, Location};

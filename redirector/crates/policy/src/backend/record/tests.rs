@@ -1,4 +1,4 @@
-use redirector_base::clock::Time;
+use redirector_types::time::Time;
 
 use super::*;
 

@@ -1,7 +1,7 @@
 //! Backends that fail, come back, start slowly and drain.
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::*;
 use crate::state::{DRAIN_PARTS, SLOW_START_STEPS, Slot};

@@ -3,8 +3,8 @@ mod one_active;
 mod rollout;
 mod witness;
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::*;
 use crate::backend::path_state::CheckResult;

@@ -1,6 +1,6 @@
 //! Two nodes and a witness.
 
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 
 use super::*;
 use crate::state::LogIndex;

@@ -1,5 +1,5 @@
 use proptest::prelude::*;
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 
 use super::*;
 use crate::slots::cost::mixed;

@@ -34,9 +34,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_ebpf::tables::NodeSet;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 pub use self::rules::{ShouldHold, should_hold};
 use self::rules::{has_quorum, hears_holder};

@@ -1,6 +1,6 @@
 //! Which node should hold a VIP, by the view of one node.
 
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 
 use crate::vip::liveness::{ClusterLiveness, Eligibility};
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 
 use super::HostEligibility;
 use crate::vip::liveness::ClusterLiveness;

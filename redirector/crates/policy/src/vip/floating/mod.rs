@@ -19,9 +19,9 @@ mod tests;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_config::{Advertise, Config, VipConfig};
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 
 use crate::vip::liveness::{ClusterLiveness, Eligibility};

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
 use redirector_ebpf::tables::{HeldVip, NodeSet};
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::FloatingGroup;
 use crate::vip::floating::{GroupStateMachine, HostEligibility, Situation};

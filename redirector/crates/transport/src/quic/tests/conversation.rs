@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 use tokio::net::UdpSocket;
 
 use super::*;

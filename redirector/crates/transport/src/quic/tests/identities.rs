@@ -1,6 +1,6 @@
 //! Tests of certificates: which nodes are accepted.
 
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
 
 use super::*;
 

@@ -12,8 +12,8 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use redirector_base::node::NodeId;
 use redirector_config::IdentityFiles;
+use redirector_types::node::NodeId;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::*;

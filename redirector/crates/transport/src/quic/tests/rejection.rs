@@ -4,8 +4,8 @@ use std::net::UdpSocket;
 use std::sync::Arc;
 
 use quinn::{ApplicationClose, Connection, ConnectionError, Endpoint, EndpointConfig, TokioRuntime};
-use redirector_base::node::NodeId;
 use redirector_policy::version::{ClusterVersion, SupportedVersions};
+use redirector_types::node::NodeId;
 
 use super::*;
 use crate::crypto::provider;

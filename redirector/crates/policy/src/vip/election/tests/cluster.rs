@@ -1,8 +1,8 @@
 //! Tests with several state machines, under network partitions and changes of eligibility.
 
 use proptest::prelude::*;
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::*;
 use crate::vip::plan::plan;
@@ -30,7 +30,7 @@ impl Cluster {
             machines: NodeId::up_to(count as u8).map(machine).collect(),
             part: vec![0; count],
             eligibility: vec![Eligibility::Ready; count],
-            now: Time::now(),
+            now: Time::from_secs(1000),
             stale: (0..count).collect(),
         }
     }

@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn vip_of_a_foreign_host_is_taken_when_it_is_free() {
-    let mut now = Time::now();
+    let mut now = Time::from_secs(1000);
     let mut machine = machine(Standby, now);
     machine.handle_foreign_response(VIP, now);
     assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), now)), "P", "the better node has failed");
@@ -17,7 +17,7 @@ fn vip_of_a_foreign_host_is_taken_when_it_is_free() {
 
 #[test]
 fn foreign_host_delays_no_failover_of_a_vip_that_the_cluster_holds() {
-    let now = Time::now();
+    let now = Time::from_secs(1000);
     let mut machine = machine(Standby, now);
     machine.handle_response(VIP, now);
     machine.handle_foreign_response(VIP, now);

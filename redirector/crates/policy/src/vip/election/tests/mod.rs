@@ -3,8 +3,8 @@ mod foreign;
 
 use std::net::Ipv4Addr;
 
-use redirector_base::clock::Time;
-use redirector_base::node::NodeId;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::*;
 
@@ -211,7 +211,7 @@ fn machine(name: Named, now: Time) -> VipStateMachine {
 
 #[test]
 fn state_machine_matches_the_table() {
-    let now = Time::now();
+    let now = Time::from_secs(1000);
     for (event, expected) in TABLE {
         for (before, (after, actions)) in STATES.into_iter().zip(expected) {
             let mut machine = machine(before, now);
@@ -249,7 +249,7 @@ fn wait(machine: &mut VipStateMachine, now: &mut Time) -> String {
 
 #[test]
 fn without_quorum_a_node_holds_the_vip_after_three_unanswered_probes() {
-    let mut now = Time::now();
+    let mut now = Time::from_secs(1000);
     let mut machine = machine(Standby, now);
     let begin = now;
     assert_eq!(initials(&machine.handle_view(view(&[2], &[]), now)), "P");
@@ -259,7 +259,7 @@ fn without_quorum_a_node_holds_the_vip_after_three_unanswered_probes() {
 
 #[test]
 fn without_quorum_a_node_leaves_an_answered_vip() {
-    let mut now = Time::now();
+    let mut now = Time::from_secs(1000);
     let mut machine = machine(Standby, now);
     machine.handle_view(view(&[2], &[]), now);
     for _ in 0..3 {
@@ -270,7 +270,7 @@ fn without_quorum_a_node_leaves_an_answered_vip() {
 
 #[test]
 fn better_ranked_node_takes_the_vip_back_after_hold_down() {
-    let mut now = Time::now();
+    let mut now = Time::from_secs(1000);
     let plan = HolderPlan::from([(VIP, vec![ME, NodeId(1), NodeId(3)])]);
     let mut machine = VipStateMachine::new(ME, TIMING, &plan, &BTreeSet::new());
     assert_eq!(initials(&machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now)), "P");
@@ -282,7 +282,7 @@ fn better_ranked_node_takes_the_vip_back_after_hold_down() {
 
 #[test]
 fn new_quorum_does_not_shorten_the_hold_down() {
-    let mut now = Time::now();
+    let mut now = Time::from_secs(1000);
     let plan = HolderPlan::from([(VIP, vec![ME, NodeId(1), NodeId(3)])]);
     let mut machine = VipStateMachine::new(ME, TIMING, &plan, &BTreeSet::new());
     assert_eq!(initials(&machine.handle_view(view(&[2], &[]), now)), "P");
@@ -297,7 +297,7 @@ fn new_quorum_does_not_shorten_the_hold_down() {
 
 #[test]
 fn holder_of_a_new_plan_waits_for_the_hold_down() {
-    let mut now = Time::now();
+    let mut now = Time::from_secs(1000);
     let mut machine = machine(Standby, now);
     assert_eq!(initials(&machine.handle_plan(&HolderPlan::from([(VIP, vec![ME, NodeId(1), NodeId(3)])]), now)), "P");
     machine.handle_response(VIP, now);
@@ -308,7 +308,7 @@ fn holder_of_a_new_plan_waits_for_the_hold_down() {
 
 #[test]
 fn holder_keeps_the_vip_until_the_better_ranked_node_answers() {
-    let mut now = Time::now();
+    let mut now = Time::from_secs(1000);
     let mut machine = machine(Held, now);
     machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now);
     let begin = now;
@@ -324,7 +324,7 @@ fn holder_keeps_the_vip_until_the_better_ranked_node_answers() {
 
 #[test]
 fn draining_node_releases_the_vip_on_response_or_timeout() {
-    let begin = Time::now();
+    let begin = Time::from_secs(1000);
     let drained = ClusterLiveness { eligibility: Eligibility::Draining, ..view(&[1, 2, 3], &[1, 2, 3]) };
     let mut machine = machine(Held, begin);
     assert_eq!(initials(&machine.handle_view(drained.clone(), begin)), "P");
@@ -340,7 +340,7 @@ fn draining_node_releases_the_vip_on_response_or_timeout() {
 
 #[test]
 fn holder_announces_again_when_a_node_returns() {
-    let now = Time::now();
+    let now = Time::from_secs(1000);
     let mut machine = machine(Held, now);
     machine.handle_view(view(&[2], &[]), now);
     assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), now)), "A");
@@ -348,7 +348,7 @@ fn holder_announces_again_when_a_node_returns() {
 
 #[test]
 fn new_plan_moves_its_vips_and_releases_the_others() {
-    let now = Time::now();
+    let now = Time::from_secs(1000);
     let mut machine = machine(Held, now);
     machine.handle_view(view(&[2, 3], &[2, 3]), now);
     let other = IpAddr::from([192, 0, 2, 2]);
@@ -362,7 +362,7 @@ fn new_plan_moves_its_vips_and_releases_the_others() {
 
 #[test]
 fn vip_held_before_the_start_stays_held() {
-    let now = Time::now();
+    let now = Time::from_secs(1000);
     let plan = HolderPlan::from([(VIP, vec![NodeId(1), ME])]);
     let mut machine = VipStateMachine::new(ME, TIMING, &plan, &[VIP].into());
     assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), now)), "A");
@@ -384,7 +384,7 @@ fn only_nodes_that_can_act_keep_this_one_from_holding() {
         ("drained, and node 3 is well", &[1, 3], &[2, 3], None, LastResort, Off),
         ("removed, and alone", &[1, 3], &[2], None, Draining, Off),
     ] {
-        let now = Time::now();
+        let now = Time::from_secs(1000);
         let mut machine = machine(Standby, now);
         machine.vips.insert(VIP, (ranks.iter().copied().map(NodeId).collect(), VipState::Standby));
         machine
@@ -396,7 +396,7 @@ fn only_nodes_that_can_act_keep_this_one_from_holding() {
 /// Node 4 may still answer for the VIP, but clients have the address of node 1.
 #[test]
 fn failed_holder_is_replaced_although_a_node_without_an_agent_answers() {
-    let now = Time::now();
+    let now = Time::from_secs(1000);
     let mut machine = machine(Standby, now);
     machine.vips.insert(VIP, (vec![NodeId(1), NodeId(4), ME, NodeId(3), NodeId(5)], VipState::Standby));
     let alive = nodes(2..=5);
@@ -412,7 +412,7 @@ fn failed_holder_is_replaced_although_a_node_without_an_agent_answers() {
 
 #[test]
 fn holder_announces_again_whenever_another_may_have() {
-    let now = Time::now();
+    let now = Time::from_secs(1000);
     let mut machine = machine(Held, now);
     machine.vips.insert(VIP, (vec![ME, NodeId(1), NodeId(3)], VipState::Held));
     machine.handle_view(view(&[1, 2, 3], &[1, 3]), now);
@@ -425,7 +425,7 @@ fn holder_announces_again_whenever_another_may_have() {
 /// After a partition, node 2 still answers for the VIP. Clients have the address of node 1.
 #[test]
 fn node_that_has_not_yet_released_a_vip_announces_it_when_the_holder_fails() {
-    let now = Time::now();
+    let now = Time::from_secs(1000);
     let mut machine = machine(TemporaryHolder, now);
     assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[1, 2, 3]), now)), "A", "only this node suspects it");
     assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), now)), "A", "the majority suspects it");
@@ -433,7 +433,7 @@ fn node_that_has_not_yet_released_a_vip_announces_it_when_the_holder_fails() {
 
 #[test]
 fn first_successor_holds_temporarily_until_the_holder_answers() {
-    let mut now = Time::now();
+    let mut now = Time::from_secs(1000);
     let mut machine = machine(Standby, now);
     assert_eq!(machine.watched(), [VIP].into());
     assert_eq!(initials(&machine.handle_unreachable_vip(VIP, now)), "HA");
@@ -448,7 +448,7 @@ fn first_successor_holds_temporarily_until_the_holder_answers() {
 
 #[test]
 fn node_that_is_cut_off_from_the_holder_does_not_watch_it() {
-    let now = Time::now();
+    let now = Time::from_secs(1000);
     let mut machine = machine(Standby, now);
     machine.handle_plan(&HolderPlan::from([(VIP, vec![NodeId(1), NodeId(3), ME])]), now);
     machine.handle_view(view(&[2, 3], &[1, 2, 3]), now);

@@ -1,0 +1,49 @@
+//! Reads a file that a configuration names. Another host may have chosen the path.
+
+use std::fs::{self, OpenOptions};
+use std::io::{self, Read as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+
+/// Reads a regular file. A device might never end, and a FIFO would block.
+///
+/// # Errors
+/// It cannot be read, is not a regular file, or is larger than `bytes_max`.
+pub fn read_regular(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
+    let check = |metadata: fs::Metadata| match metadata.len() {
+        _ if !metadata.is_file() => Err(io::Error::other("it is not a regular file")),
+        size if size > bytes_max => Err(io::Error::other(format!("it is larger than {bytes_max} bytes"))),
+        size => Ok(size),
+    };
+    // Opening a device can have an effect: it starts a watchdog, for example.
+    check(fs::metadata(path)?)?;
+    // The path may lead to another file by now.
+    let file = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(path)?;
+    let size = check(file.metadata()?)?;
+
+    // Streams such as /proc/kmsg are regular files of size 0.
+    let mut content = Vec::new();
+    file.take(size).read_to_end(&mut content)?;
+    Ok(content)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_regular_files_of_bounded_size_are_read() {
+        let scratch = tempfile::tempdir().unwrap();
+        let fifo = scratch.path().join("fifo");
+        rustix::fs::mkfifoat(rustix::fs::CWD, &fifo, rustix::fs::Mode::RWXU).unwrap();
+        for path in [Path::new("/dev/zero"), &fifo, scratch.path()] {
+            assert_eq!(read_regular(path, 4).unwrap_err().to_string(), "it is not a regular file");
+        }
+
+        let file = scratch.path().join("file");
+        fs::write(&file, "text").unwrap();
+        assert_eq!(read_regular(&file, 4).unwrap(), b"text");
+        assert_eq!(read_regular(&file, 3).unwrap_err().to_string(), "it is larger than 3 bytes");
+        assert_eq!(read_regular(Path::new("/proc/self/status"), 4).unwrap(), b"");
+    }
+}
