@@ -8,7 +8,8 @@
 //!
 //! A node without an agent has no vote, since its view is frozen. It cannot take a VIP over, but may still hold one. So
 //! it is out if probes time out, or if another better node has failed. A draining node holds such VIPs while
-//! no other node can take them.
+//! no other node can take them. A node without an agent announces nothing either. So while there is one, the successor
+//! of a failed node holds the VIP even if probes are answered.
 //!
 //! | state | left when |
 //! |---|---|
@@ -39,7 +40,7 @@ use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
 pub use self::rules::{ShouldHold, should_hold};
-use self::rules::{has_quorum, hears_holder};
+use self::rules::{has_quorum, hears_holder, may_be_unannounced};
 use super::plan::HolderPlan;
 use crate::vip::liveness::{ClusterLiveness, Eligibility};
 
@@ -226,6 +227,8 @@ impl VipStateMachine {
         let next = match *state {
             VipState::Probing { .. } => match self.should_hold(ranks) {
                 ShouldHold::Mine => VipState::Contested { turn: ShouldHold::Mine, due: now + self.timing.damping },
+                // The response may come from a node without an agent, which cannot call the clients of a failed holder.
+                ShouldHold::Perhaps if may_be_unannounced(&self.view, self.me, ranks) => hold(vip, &mut actions),
                 // Without a quorum, this node cannot know whether the other one is about to release the VIP.
                 turn => VipState::Contested { turn, due: now + CONTESTED_RETRY * self.timing.response },
             },

@@ -55,6 +55,14 @@ fn has_failed(view: &ClusterLiveness, me: NodeId, node: NodeId) -> bool {
     }
 }
 
+/// Returns whether clients may still send to a failed node although another one answers: a better node has failed, and
+/// a live node has no agent.
+pub(super) fn may_be_unannounced(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> bool {
+    let mut better = ranks.iter().take_while(|node| **node != me).filter(|node| view.members.contains(node));
+    let lacks_agent = |node: &NodeId| view.alive.is_alive(node.0) && view.without_agent.contains(node.0);
+    better.any(|node| has_failed(view, me, *node)) && view.members.iter().any(lacks_agent)
+}
+
 /// Returns whether a member is known to suspect a node.
 fn suspects(view: &ClusterLiveness, me: NodeId, member: NodeId, node: NodeId) -> bool {
     if member == me {
