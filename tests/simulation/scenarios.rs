@@ -288,6 +288,26 @@ fn moved_service_is_stateless_again_after_its_last_old_connection() -> Result {
 }
 
 #[test]
+fn moved_service_keeps_its_connections_on_a_pool_that_is_left_with_udp() -> Result {
+    let mut site = start(Kind::Tier, 2, 3, |layout| _ = layout.add_service(0, Protocol::Udp))?;
+    site.connect(0, 100, Habit::Idle);
+    site.change(|layout| layout.pools[0].servers.push(4))?;
+    assert!(site.connect(0, 50, Habit::HalfClosed).contains(&4));
+    site.change(|layout| layout.services[0].pool = layout.add_pool([7, 8]))?;
+
+    // After a reboot, only the committed state shows that the pool has had a TCP service.
+    for node in 1..=2 {
+        site.kill_node(node);
+        site.settle()?;
+        site.repair_nodes()?;
+    }
+    site.change(|layout| layout.pools[0].draining = [1].into())?;
+    site.wait(HOUR)?;
+    assert_eq!(site.phase(0, 1), Some(BackendPhase::Draining));
+    finish(site)
+}
+
+#[test]
 fn rebooted_node_serves_the_connections_of_a_removed_backend() -> Result {
     let mut site = tier()?;
     site.connect(0, 100, Habit::Idle);

@@ -70,7 +70,14 @@ impl Agent {
         now: u64,
     ) {
         let state = self.coordinator.state();
-        let input = DrainInput { catalog: &self.desired.catalog, state, me: self.config.node.id, peers, peer_flows };
+        let input = DrainInput {
+            catalog: &self.desired.catalog,
+            overlay: &self.desired.overlay,
+            state,
+            me: self.config.node.id,
+            peers,
+            peer_flows,
+        };
         self.backends.drains.step(&input, Time::from_nanos(now));
     }
 }

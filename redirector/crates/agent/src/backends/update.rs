@@ -70,6 +70,7 @@ impl Agent {
         let messaging = self.cluster.messaging.as_ref();
         let input = DrainInput {
             catalog: &self.data_plane.desired.catalog,
+            overlay: &self.data_plane.desired.overlay,
             state: &state,
             me: config.node.id,
             peers: &peers,

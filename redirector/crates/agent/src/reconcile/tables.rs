@@ -17,7 +17,7 @@ use redirector_ebpf::tables::liveness::HeartbeatConfig;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::{MaglevEntry, NodeSet, Slot};
 use redirector_health::heartbeat::PeerState as Peer;
-use redirector_policy::backend::BackendId;
+use redirector_policy::backend::{BackendId, PoolId};
 use redirector_policy::maglev::idle_entries::IdleEntries;
 use redirector_policy::planner::NodeReport;
 use redirector_policy::slots::Ranks;
@@ -395,11 +395,11 @@ impl Reconciler {
         let keeps_connections = |id| desired.overlay.state(BackendId(id)).keeps_connections();
         for (&id, pool) in &scan.migrating {
             let name = desired.registry.name(kind::POOL, u32::from(id));
-            let Some((name, target)) = name.zip(desired.pools.get(&id)) else { continue };
+            let rules = desired.overlay.pool_rules(&desired.catalog, PoolId(id));
+            let Some((name, rules)) = name.zip(rules) else { continue };
             let Some(scanned) = pool.entries(&tables.pool(id)?) else { continue };
             let idle = self.idle_entries.entry(name.to_owned()).or_default();
-            let mut busy =
-                idle.update(scanned, keeps_connections, target.rules.idle_time, Time::from_nanos(tables.now()));
+            let mut busy = idle.update(scanned, keeps_connections, rules.idle_time, Time::from_nanos(tables.now()));
             busy.retain(|index| scanned[*index].entry.is_migrating());
             // Thousands of pools may migrate for hours. Reports leave them out while no entry can settle.
             if busy.len() < scanned.iter().filter(|scanned| scanned.entry.is_migrating()).count() {

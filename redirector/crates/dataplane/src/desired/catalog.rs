@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use redirector_config::Protocol;
 use redirector_ebpf::tables::Backend;
 use redirector_ebpf::tables::names::kind as named;
 use redirector_ebpf::tables::path::kind;
@@ -31,12 +32,15 @@ impl DesiredTables {
             catalog.pools.insert(PoolId(id), spec);
         }
 
+        let configured = self.pool_inputs.services();
         for (id, name) in self.registry.of(named::SERVICE) {
             let id = ServiceId(id as u16);
             let Some(pool) = self.service_pools.get(&id.0).copied().map(PoolId) else { continue };
             catalog.pools.entry(pool).and_modify(|pool| pool.services.push(id));
             let canary = self.canaries.get(&id.0).copied();
-            catalog.services.insert(id, ServiceSpec { name: name.to_owned(), pool, canary });
+            let is_tcp = configured.get(name).is_some_and(|service| service.protocol == Protocol::Tcp);
+            let is_stateful = configured.get(name).is_some_and(|service| service.stateful);
+            catalog.services.insert(id, ServiceSpec { name: name.to_owned(), pool, canary, is_tcp, is_stateful });
         }
 
         for (id, name) in self.registry.of(named::BACKEND) {

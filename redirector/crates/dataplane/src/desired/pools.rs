@@ -101,6 +101,11 @@ impl PoolInputs {
         self.shared.as_ref().is_some_and(|shared| shared.routed_sources.contains(&source))
     }
 
+    /// Returns the configured services by name.
+    pub(super) fn services(&self) -> HashMap<&str, &ServiceConfig> {
+        self.services.iter().map(|service| (service.name.as_str(), service)).collect()
+    }
+
     /// Returns the services and pools that have other names in the `next` configuration.
     pub fn renames_in(&self, next: &Config) -> Renames {
         Renames::between(NamedObjects { services: &self.services, pools: &self.pools }, next.named())
@@ -133,8 +138,8 @@ struct PoolInput {
 fn pool_rules(config: &Config, pool: &PoolConfig, services: &[&ServiceConfig]) -> PoolRules {
     // A pool without services may still have the connections of one that has moved.
     let has_tcp = services.is_empty() || services.iter().any(|service| service.protocol == Protocol::Tcp);
-    let idle_time = if has_tcp { config.flow_timeouts.tcp_established } else { Duration::ZERO };
-    let migration_time = pool.min_migration_time.unwrap_or(idle_time.max(SETTLE_TIME));
+    let tcp_migration_time = pool.min_migration_time.unwrap_or(config.flow_timeouts.tcp_established.max(SETTLE_TIME));
+    let migration_time = if has_tcp { tcp_migration_time } else { pool.min_migration_time.unwrap_or(SETTLE_TIME) };
     PoolRules {
         on_down: pool.health.on_down,
         panic_threshold: pool.health.panic_threshold,
@@ -146,6 +151,7 @@ fn pool_rules(config: &Config, pool: &PoolConfig, services: &[&ServiceConfig]) -
             || services.iter().any(|service| service.protocol == Protocol::Tcp && !service.stateful),
         settle: migration_time.min(SETTLE_TIME),
         idle_time: migration_time.saturating_sub(SETTLE_TIME),
+        tcp_idle_time: tcp_migration_time.saturating_sub(SETTLE_TIME),
         udp_settle: pool.udp_migration_time,
     }
 }

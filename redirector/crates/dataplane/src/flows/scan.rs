@@ -94,9 +94,9 @@ impl ScanTask {
         };
         let fallback = pool_of_untracked.and_then(|pool| self.maglev_entry(flow, pool, tables));
         let is_displaced = fallback.is_some_and(|entry| entry.previous_backend() != backend.0);
-        match self.catalog.pool_of(backend) {
-            Some(pool) if is_displaced && self.overlay.state(backend).keeps_connections() => {
-                EntryNeed::Needed(pool.rules.migration_time())
+        match (self.catalog.pool_of(backend), self.catalog.services.get(&service)) {
+            (Some(pool), Some(service)) if is_displaced && self.overlay.state(backend).keeps_connections() => {
+                EntryNeed::Needed(pool.rules.with_service(service).migration_time())
             }
             _ => EntryNeed::Redundant,
         }

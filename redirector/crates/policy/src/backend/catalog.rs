@@ -40,6 +40,10 @@ pub struct ServiceSpec {
     pub pool: PoolId,
     /// The pool that gets some of its new flows.
     pub canary: Option<Canary>,
+    /// Whether its flows are TCP connections, which may be idle for hours.
+    pub is_tcp: bool,
+    /// Whether all its flows are tracked.
+    pub is_stateful: bool,
 }
 
 /// A pool that gets some of a service's new flows.
@@ -87,6 +91,8 @@ pub struct PoolRules {
     pub settle: Duration,
     /// How much longer a Maglev entry migrates for idle connections, which no flow table may have.
     pub idle_time: Duration,
+    /// The `idle_time` that it would have with a TCP service.
+    pub tcp_idle_time: Duration,
     /// How long after a change unknown flows of protocols other than TCP count as old flows.
     pub udp_settle: Duration,
 }
@@ -162,6 +168,16 @@ impl PoolRules {
     /// Returns how long after a change an idle connection keeps its backend.
     pub fn migration_time(&self) -> Duration {
         self.settle + self.idle_time
+    }
+
+    /// Returns the rules for a pool that also has flows of this service, which may have moved to another pool.
+    #[must_use]
+    pub fn with_service(mut self, service: &ServiceSpec) -> Self {
+        if service.is_tcp {
+            self.idle_time = self.tcp_idle_time;
+            self.has_untracked_connections |= !service.is_stateful;
+        }
+        self
     }
 }
 

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::catalog::{AdminState, BackendId, BackendName, BackendSpec, Catalog};
 use super::drain_estimate::DrainEstimator;
+use super::overlay::Overlay;
 use super::record::BackendPhase;
 use crate::event::{DrainState, Event};
 use crate::state::{ClusterState, DRAIN_PARTS, MigrationPhase};
@@ -110,6 +111,8 @@ pub struct DrainScan {
 pub struct DrainInput<'a> {
     /// The running configuration.
     pub catalog: &'a Catalog,
+    /// The installed overlay.
+    pub overlay: &'a Overlay,
     /// The committed state.
     pub state: &'a ClusterState,
     /// This node.
@@ -305,7 +308,7 @@ impl BackendDrains {
         for (&id, backend) in input.catalog.backends.iter().filter(|(_, backend)| !backend.admin.is_active()) {
             let mut drain = before.remove(&id).unwrap_or_else(|| Drain::new(backend, now));
             drain.configure(id, backend, input, now);
-            drain.untracked_until = self.untracked_until(id, &drain, input.catalog).filter(|until| now < *until);
+            drain.untracked_until = self.untracked_until(id, &drain, input).filter(|until| now < *until);
             let had_flows = drain.empty_since.is_none();
             drain.count(self.scan.served.get(&id).copied(), input, now);
             if had_flows && is_count_outdated {
@@ -324,8 +327,8 @@ impl BackendDrains {
 
     /// Returns the time by which each untracked connection of a backend has sent a packet, or has lost its claim to the
     /// backend. `None` if it has no such connections.
-    fn untracked_until(&self, id: BackendId, drain: &Drain, catalog: &Catalog) -> Option<Time> {
-        let rules = catalog.pool_of(id)?.rules;
+    fn untracked_until(&self, id: BackendId, drain: &Drain, input: &DrainInput<'_>) -> Option<Time> {
+        let rules = input.overlay.pool_rules(input.catalog, input.catalog.backends.get(&id)?.pool?)?;
         let began = drain.followed?;
         // A full table leaves connections of stateful services untracked too.
         let has_lost_flows = self.lost_flows_at.is_some_and(|at| began < at + rules.migration_time());

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use redirector_ebpf::tables::{BackendState, PoolOverride};
 use redirector_types::time::Time;
 
-use super::catalog::{BackendId, Catalog, PoolId, ServiceId, ServiceSpec};
+use super::catalog::{BackendId, Catalog, PoolId, PoolRules, ServiceId, ServiceSpec};
 
 /// What the maps hold beyond the configuration. It is empty while all backends are healthy and active.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,6 +31,13 @@ impl Overlay {
     /// Returns the state of a backend.
     pub fn state(&self, backend: BackendId) -> BackendState {
         self.states.get(&backend).copied().unwrap_or_default()
+    }
+
+    /// Returns the rules of a pool. They also cover the services that have left it, and may still have flows there.
+    pub fn pool_rules(&self, catalog: &Catalog, pool: PoolId) -> Option<PoolRules> {
+        let moved = self.pool_overrides.iter().filter(|(_, pool_override)| pool_override.previous_pool == pool.0);
+        let services = moved.filter_map(|(id, _)| catalog.services.get(id));
+        Some(services.fold(catalog.pools.get(&pool)?.rules, PoolRules::with_service))
     }
 
     /// Returns the backends that were fenced since the overlay `before`.

@@ -116,9 +116,11 @@ impl OverrideTracker {
     ) {
         for (service, progress) in &mut self.progress {
             let Some(pool) = catalog.pools.get(&progress.previous) else { continue };
+            let Some(spec) = catalog.services.get(service) else { continue };
+            let rules = pool.rules.with_service(spec);
             // Only a pool that the service has left can have flows that no node knows.
             let has_moved = progress.previous != progress.own;
-            let wait = if has_moved { pool.rules.migration_time() } else { pool.rules.settle };
+            let wait = if has_moved { rules.migration_time() } else { rules.settle };
             let may_miss_flows = has_moved && is_incomplete;
 
             let is_quiet = !progress.has_cause && !may_miss_flows && in_place.contains(service);

@@ -178,6 +178,7 @@ mod tests {
             has_untracked_connections: false,
             settle: Duration::ZERO,
             idle_time: Duration::ZERO,
+            tcp_idle_time: Duration::ZERO,
             udp_settle: Duration::ZERO,
         };
         let backend = |id: BackendId| BackendSpec {
