@@ -95,6 +95,16 @@ fn forged_handshakes_make_room_for_real_connections() -> Result {
 }
 
 #[test]
+fn forged_handshakes_leave_no_new_connection_with_a_refusing_backend() -> Result {
+    let mut site = start(Kind::Tier, 1, 3, |layout| layout.flows = 1024)?;
+    site.set_health(3, Health::Refusing);
+    site.settle()?;
+    site.forge_handshakes(0, 3000);
+    assert_eq!(servers_of(&mut site, 0), [1, 2]);
+    site.run_for(1)
+}
+
+#[test]
 fn half_closed_connections_get_a_late_response() -> Result {
     let mut site = tier()?;
     site.change(|layout| layout.pools[0].servers.push(4))?;

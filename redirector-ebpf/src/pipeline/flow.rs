@@ -13,6 +13,7 @@
 //! a midstream pickup loses nothing by that or by an eviction.
 
 use super::admission;
+use super::context::PacketContext;
 use crate::flow_hash::FlowHash;
 use crate::packet::{Packet, PacketKind, protocol, tcp};
 use crate::reason::{Reason, StageResult};
@@ -324,6 +325,50 @@ pub fn insert<T: Tables>(
     tables.store_record(packet.v6, tuple_index(location.index, way), &record);
     tables.count(if old.is_empty() { Reason::FlowInserted } else { Reason::FlowEvicted });
     true
+}
+
+/// Gives a SYN that [`insert`] had no room for the place of the oldest handshake without a request, however young that
+/// is. Returns whether it did. This is for a connection that would fail without an entry.
+#[inline(always)]
+pub(super) fn replace_handshake<T: Tables>(
+    tables: &T,
+    node: &LocalNode,
+    location: &FlowLocation<'_>,
+    context: &PacketContext,
+    service: u16,
+    backend: u16,
+) -> bool {
+    let now = tables.timestamp();
+    // Priority, idle time and way of the best candidate are one number, as in `find_evictable`.
+    let mut best = 0;
+    let mut way = 0;
+    while way < WAYS {
+        let entry = FlowEntry(location.bucket.word(way).load());
+        let candidate = entry.eviction_priority() << 16 | entry.idle_wrapping(now) << 3 | way as u64;
+        best = barrier_var(u64::from(location.tag), if candidate > best { candidate } else { best });
+        way += 1;
+    }
+    let way = best as usize & (WAYS - 1);
+    let old = FlowEntry(location.bucket.word(way).load());
+    if !old.is_handshake_only() || location.bucket.has_tag(location.tag) || !is_within_insert_limit(tables, node, now) {
+        return false;
+    }
+    let entry = FlowEntry::first(location.tag, backend, FlowState::SynSent, false, now);
+    if !location.bucket.word(way).compare_exchange(old.0, entry.0) {
+        return false;
+    }
+    let packet = &context.packet;
+    let version = context.version as u32;
+    let record = FlowRecord { tuple: packet.tuple, service, since: now.now, version, binding: Binding::NONE };
+    tables.store_record(packet.v6, tuple_index(location.index, way), &record);
+    tables.count(Reason::FlowEvicted);
+    true
+}
+
+#[inline(always)]
+fn is_within_insert_limit<T: Tables>(tables: &T, node: &LocalNode, now: Timestamp) -> bool {
+    let rate = node.flow_inserts_per_s;
+    rate == 0 || admission::try_acquire(tables.rate_limit(RateLimit::Inserts), rate, now.now)
 }
 
 /// Finds the way for a new entry: an empty one, else one to evict. Also returns whether the bucket already has an entry

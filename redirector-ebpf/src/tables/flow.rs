@@ -337,6 +337,7 @@ impl FlowEntry {
 
     /// Whether the client has sent a SYN, an ACK and nothing else. This node does not see the SYN-ACK, so both may be
     /// forged.
+    #[inline(always)]
     pub const fn is_handshake_only(self) -> bool {
         self.is_assured() && self.state_bits() == FlowState::Midstream as u8
     }
