@@ -9,10 +9,6 @@ use aya::maps::{Map, MapData, RingBuf};
 use redirector_base::clock::now;
 use redirector_config::Config;
 use redirector_dataplane::bpf::batch;
-use redirector_dataplane::desired;
-use redirector_dataplane::desired::{DesiredTables, HostInterface};
-use redirector_dataplane::maps::address::mac_word;
-use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_dataplane::maps::{Maps, install, services};
 use redirector_dataplane::program::{attach, load};
 use redirector_ebpf::reason::Reason;
@@ -22,6 +18,10 @@ use redirector_ebpf::tables::service::WHOLE_SHARE;
 use redirector_ebpf::tables::snat::ClaimState;
 use redirector_ebpf::tables::{LocalNode, LocalStatus, MaglevEntry, PathMonitorConfig, PoolOverride, Slot};
 use redirector_policy::backend::ServiceId;
+use redirector_tables::address::mac_word;
+use redirector_tables::desired;
+use redirector_tables::desired::{DesiredTables, HostInterface};
+use redirector_tables::liveness::LivenessTables as _;
 
 /// The kernel's index of the node's interface, in the namespace of the cells.
 pub(crate) const IFINDEX: u32 = 100;

@@ -180,7 +180,7 @@ impl Node {
         let key = self.host.desired.node.hash_key;
         let assured = self.maps.flows.iter(&key).filter(|flow| flow.entry.is_assured());
         let name = |kind, id: u16| registry.name(kind, u32::from(id)).unwrap_or("unknown").to_owned();
-        let flow = |flow: redirector_dataplane::flows::Flow| {
+        let flow = |flow: redirector_tables::flows::Flow| {
             let backend = name(kind::BACKEND, flow.entry.backend());
             let service = name(kind::SERVICE, flow.record.service);
             (flow.source(), (service, backend, flow.entry.state_bits()))

@@ -8,13 +8,13 @@ use redirector_cluster::flow_sync::key::FlowKey;
 use redirector_cluster::peers::digest;
 use redirector_cluster::raft::log::disk::key;
 use redirector_config::ConfigVersion;
-use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_ebpf::tables::Slot;
 use redirector_policy::codec;
 use redirector_policy::codec::Kind;
 use redirector_policy::raft_status::Role;
 use redirector_policy::state::{ClusterState, LogIndex};
+use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
 
 use super::host::Host;

@@ -7,12 +7,7 @@ use std::sync::Arc;
 
 use fixtures::node;
 use redirector_config::Config;
-use redirector_dataplane::desired::DesiredTables;
-use redirector_dataplane::maps::address::mac_word;
-use redirector_dataplane::maps::committed::MaglevChange;
 use redirector_dataplane::maps::in_memory::{MemoryFrame, MemoryTables};
-use redirector_dataplane::maps::peers::LivenessTables;
-use redirector_dataplane::maps::{MapsError, committed};
 use redirector_ebpf::abi::NODES;
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::flow_hash::HashKey;
@@ -26,6 +21,12 @@ use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::RESOLVED;
 use redirector_ebpf::tables::{MaglevEntry, NodeSet, Pool, Slot};
 use redirector_policy::backend::PoolId;
+use redirector_tables::address::mac_word;
+use redirector_tables::committed;
+use redirector_tables::committed::MaglevChange;
+use redirector_tables::desired::DesiredTables;
+use redirector_tables::error::MapsError;
+use redirector_tables::liveness::LivenessTables;
 use redirector_types::node::NodeId;
 
 use super::checks::mix;

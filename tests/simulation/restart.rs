@@ -1,11 +1,11 @@
 //! Tests how a restarted agent continues with the data plane of the previous one.
 
 use fixtures::cluster::{ForwardMode, configuration};
-use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::peer_liveness::ROUND;
 use redirector_ebpf::tables::Path;
 use redirector_ebpf::tables::liveness::{HeartbeatConfig, TrackedPeer, slot};
 use redirector_health::heartbeat::{HeartbeatPlan, HeartbeatScheduler, LinkPlan};
+use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
 use simulation::data_plane::Plane;
 use simulation::injected_bugs::InjectedBug;

@@ -7,11 +7,11 @@ use redirector_agent::member::commands;
 use redirector_cluster::raft::driver::ProposeError;
 use redirector_cluster::raft::node::ProposalError;
 use redirector_config::ConfigVersion;
-use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::heartbeat::{Heartbeat, WORDS};
 use redirector_ebpf::reason::Reason;
 use redirector_policy::state;
 use redirector_policy::state::{ClusterState, Command, Origin};
+use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
 
 use super::agent::AgentOutput;

@@ -5,7 +5,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use redirector_agent::request::Rejection;
 use redirector_config::ConfigVersion;
-use redirector_dataplane::maps::MapsError;
+use redirector_tables::error::MapsError;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

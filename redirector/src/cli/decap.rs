@@ -13,10 +13,11 @@ use redirector_base::signals::ProcessSignals;
 use redirector_base::{netlink, systemd};
 use redirector_config::{DecapConfig as Settings, LogFormat, Prefix, XdpMode};
 use redirector_dataplane::bpf::pin_lock;
-use redirector_dataplane::maps::address::{mac_word, mapped};
 use redirector_dataplane::maps::update::update_trie;
 use redirector_dataplane::program::{attach, load};
 use redirector_ebpf::decap::DecapParams as Own;
+use redirector_tables::address::{mac_word, mapped};
+use redirector_types::net::interface::Interface;
 
 use super::runtime::runtime;
 use super::target::interface_pins;
@@ -97,7 +98,7 @@ async fn own_addresses() -> Result<Vec<Prefix>> {
 
 fn attach(
     settings: &Settings,
-    interface: &netlink::Interface,
+    interface: &Interface,
     directory: &std::path::Path,
     mode: XdpMode,
     addresses: &[Prefix],

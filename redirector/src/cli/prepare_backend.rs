@@ -9,13 +9,14 @@ use std::process::Command;
 use std::{fs, io};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use redirector_base::netlink::{Destination, Interface};
 use redirector_base::process::has_capabilities;
 use redirector_base::{file, netlink};
 use redirector_config::Prefix;
-use redirector_dataplane::desired::host_addresses::is_reachable;
+use redirector_dataplane::host_addresses::is_reachable;
 use redirector_dataplane::program::host_setup;
 use redirector_dataplane::program::host_setup::FormerSettings;
+use redirector_types::net::interface::Interface;
+use redirector_types::net::route::Destination;
 use rustix::thread::CapabilitySet;
 use serde::{Deserialize, Serialize};
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use redirector_base::breaker::Breakers;
 use redirector_config::ProbeConfig;
-use redirector_dataplane::desired::checks::Target;
 use redirector_health::backend::probe::{ProbeResults, Prober};
+use redirector_tables::desired::checks::Target;
 
 /// The time limit where none is given. An application is healthy again after three times as long.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -3,8 +3,8 @@
 use anyhow::{Context, Result, ensure};
 use lab::testbed::{Config, Json, Topology};
 use redirector_dataplane::bpf::batch;
-use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::tables::{MaglevEntry, Slot};
+use redirector_tables::liveness::LivenessTables as _;
 
 use crate::harness::{Cluster, wait_until};
 

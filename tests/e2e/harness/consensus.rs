@@ -2,9 +2,9 @@
 
 use anyhow::{Context as _, Result};
 use lab::testbed::Json;
-use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::tables::Slot;
+use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
 
 use crate::harness::views::holds_on_all;

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use lab::testbed::{Config, Topology};
 use redirector::api::view::{Node, NodeState};
-use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::reason::Reason;
+use redirector_tables::liveness::LivenessTables as _;
 
 use crate::harness::{Cluster, output_text, wait_until};
 

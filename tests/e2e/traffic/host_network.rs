@@ -10,8 +10,8 @@ use lab::traffic::{HTTP_PORT, fetch};
 use redirector::api::view::ProblemKind;
 use redirector_base::net::arp_nd::packet::solicited_node;
 use redirector_base::net::interface;
-use redirector_dataplane::maps::address::ip;
 use redirector_ebpf::tables::path::PERMANENT;
+use redirector_tables::address::ip;
 use xtask::step;
 
 use crate::harness::backends::{wait_for_port, wait_for_state};

@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use fixtures::node;
 use fixtures::node::{pool, send};
 use fixtures::packet::{Packet, tcp};
-use redirector_dataplane::maps::address::address;
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::service::CANARY_CLIENTS;
 use redirector_ebpf::tables::{BackendState, PoolOverride};
 use redirector_policy::backend::overlay::Overlay;
 use redirector_policy::backend::{BackendId, ServiceId};
+use redirector_tables::address::address;
 
 use super::ranks;
 

@@ -7,10 +7,10 @@ use etherparse::{ArpHardwareId, ArpOperation, ArpPacket, EtherType, Ethernet2Hea
 use fixtures::node;
 use fixtures::node::{mac, mac_of, send};
 use fixtures::packet::{Layer, Mac, Packet, raw};
-use redirector_dataplane::maps::address::mac_word;
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::path::{PERMANENT, RESOLVED};
+use redirector_tables::address::mac_word;
 
 const HOP4: Ipv4Addr = Ipv4Addr::new(10, 0, 9, 9);
 const HOP6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 9);

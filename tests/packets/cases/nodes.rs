@@ -241,8 +241,8 @@ fn reply_to_forwarded_packet_uses_kernel_route() {
     let via_kernel = send(&tables, &long.bytes());
     assert_eq!(via_kernel.verdict.reason, Reason::ReplyViaKernel);
     assert_eq!(decode(&via_kernel.bytes).to, mac(2, 0), "the kernel accepts only frames with its own MAC address");
-    let client = redirector_dataplane::maps::address::address("192.0.2.7".parse().unwrap());
-    let next_hop = redirector_dataplane::maps::address::mac_word([2, 5, 5, 5, 5, 5]);
+    let client = redirector_tables::address::address("192.0.2.7".parse().unwrap());
+    let next_hop = redirector_tables::address::mac_word([2, 5, 5, 5, 5, 5]);
     tables.routes.insert(client, redirector_ebpf::tables::Route::new(1, 0, next_hop));
     let done = send(&tables, &long.bytes());
     assert_eq!((done.verdict.reason, done.verdict.interface), (Reason::IcmpTooBigSent, 1));

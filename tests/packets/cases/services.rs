@@ -5,10 +5,10 @@ use fixtures::decode::{Body, Ip, Seen, decode};
 use fixtures::node;
 use fixtures::node::{mac, mac_of};
 use fixtures::packet::{Extension, ROUTER, echo, raw, tcp, udp};
-use redirector_dataplane::maps::address::{address, mac_word};
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::{MaglevEntry, Route, service};
+use redirector_tables::address::{address, mac_word};
 
 use super::{case, only};
 

@@ -9,12 +9,12 @@ use fixtures::node;
 use fixtures::node::{mac, mac_of, send};
 use fixtures::packet::{ROUTER, tcp};
 use redirector_base::net::arp_nd::packet::announcement;
-use redirector_dataplane::desired::ids::Registry;
-use redirector_dataplane::desired::{CompileError, DesiredTables, HostInterface, Links, Vlan, compile};
-use redirector_dataplane::maps::address::mac_word;
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::path::RESOLVED;
+use redirector_tables::address::mac_word;
+use redirector_tables::desired::ids::Registry;
+use redirector_tables::desired::{CompileError, DesiredTables, HostInterface, Links, Vlan, compile};
 
 const VIP4: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
 const VIP6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0x100, 0, 0, 0, 0, 1);

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use fixtures::node;
 use fixtures::packet::tcp;
-use redirector_dataplane::desired::compile;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::MaglevEntry;
 use redirector_ebpf::tables::names::kind;
+use redirector_tables::desired::compile;
 use redirector_types::node::NodeId;
 
 use super::NOT_ROOT;

@@ -8,12 +8,12 @@ use fixtures::node::{Done, Family};
 use fixtures::random::Random;
 use fixtures::{heartbeat, node};
 use redirector_dataplane::maps::in_memory::MemoryTables;
-use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::heartbeat::{Heartbeat, HeartbeatKind, WORDS};
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_ebpf::tables::NodeSet;
 use redirector_ebpf::tables::liveness::{HeartbeatConfig, LinkRx, NodeStatus, link, state};
+use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
 
 use super::kernel::Kernel;

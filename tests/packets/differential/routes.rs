@@ -9,12 +9,12 @@ use fixtures::node;
 use fixtures::node::mac;
 use fixtures::packet::{echo, tcp, udp};
 use redirector_base::clock::now;
-use redirector_dataplane::maps::address::{address, mac_word};
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_dataplane::maps::open_array;
 use redirector_dataplane::maps::route_ranges::RangeWatch;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::{Route, RouteRanges, SegmentId, XdpInterface};
+use redirector_tables::address::{address, mac_word};
 
 use super::NOT_ROOT;
 use super::kernel::Kernel;

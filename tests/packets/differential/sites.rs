@@ -7,11 +7,11 @@ use fixtures::node;
 use fixtures::node::{Done, mac, mac_of};
 use fixtures::packet::{Extension, Layer, Packet, tcp, too_big, udp};
 use redirector_config::Config;
-use redirector_dataplane::maps::address::{address, mac_word};
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::packet::checksum::{fold, pseudo_header};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::Route;
+use redirector_tables::address::{address, mac_word};
 
 use super::NOT_ROOT;
 use super::kernel::Kernel;

@@ -6,8 +6,8 @@ use etherparse::icmpv4::DestUnreachableHeader::FragmentationNeeded;
 use etherparse::{Icmpv4Type, Icmpv6Type, Ipv4Header};
 use fixtures::node::{self, mac, mac_of};
 use fixtures::packet::{Layer, Packet, tcp, tcp_between, too_big, udp};
-use redirector_dataplane::maps::address::ip;
 use redirector_ebpf::reason::Reason;
+use redirector_tables::address::ip;
 
 use super::routes::{GATEWAY, TAGGED_CLIENT};
 use super::sites::{ENDS, Site, error, sent, socket, unfinished};

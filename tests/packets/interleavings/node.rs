@@ -6,15 +6,17 @@ use std::sync::{Mutex, MutexGuard};
 
 use fixtures::node;
 use fixtures::packet::{Packet, tcp_between, udp_between};
-use redirector_dataplane::flows::scan::{FlowScan, ScanResult, ScanTask};
-use redirector_dataplane::flows::{Flow, FlowInsert, InsertResult};
-use redirector_dataplane::maps::address::{address, ip};
+use redirector_dataplane::flows::scan::{FlowScan, ScanTask};
+use redirector_dataplane::flows::{FlowInsert, InsertResult};
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_ebpf::tables::Tables as _;
 use redirector_ebpf::tables::flow::WAYS;
 use redirector_ebpf::tables::snat::{Claim, ClaimState, Phase, Places, PortRange, ReplyKey, SequenceNumbers};
+use redirector_tables::address::{address, ip};
+use redirector_tables::flows::Flow;
+use redirector_tables::scan_result::ScanResult;
 
 /// A client of the services in `fixtures/snat.toml`.
 #[derive(Clone, Copy, Debug)]

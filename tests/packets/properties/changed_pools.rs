@@ -6,7 +6,7 @@ use std::sync::Arc;
 use fixtures::node;
 use fixtures::random::Random;
 use redirector_config::{BackendState, Config, PoolConfig};
-use redirector_dataplane::desired::{DesiredTables, Links, compile_after};
+use redirector_tables::desired::{DesiredTables, Links, compile_after};
 
 const CHANGES: usize = 300;
 

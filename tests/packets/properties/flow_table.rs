@@ -4,12 +4,13 @@ use fixtures::node;
 use fixtures::packet::{Packet, tcp_between, udp_between};
 use fixtures::random::Random;
 use proptest::prelude::*;
-use redirector_dataplane::flows::{Flow, is_over};
+use redirector_dataplane::flows::is_over;
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowState, LASTING, WAYS};
 use redirector_ebpf::tables::{BackendState, LocalNode, MaglevEntry};
 use redirector_policy::backend::BackendId;
+use redirector_tables::flows::Flow;
 
 /// Node 1 as the only owner, with a flow table of two main buckets.
 fn small() -> MemoryTables {

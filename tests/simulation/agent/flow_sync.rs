@@ -9,8 +9,9 @@ use redirector_cluster::flow_sync::store::{Flows, Mapped};
 use redirector_cluster::flow_sync::targets::{FlowSync, FlowSyncStatus, SyncInput, SyncTargets};
 use redirector_cluster::flow_sync::wire::Response;
 use redirector_cluster::flow_sync::{PeerCounters, sender as copying};
-use redirector_dataplane::flows::{Flow, InsertResult};
+use redirector_dataplane::flows::InsertResult;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord};
+use redirector_tables::flows::Flow;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 

@@ -30,10 +30,6 @@ use redirector_cluster::raft::driver::coordinator::{Coordinator, Effect};
 use redirector_cluster::raft::driver::{CommitResult as Done, ProposeError, ROUND, TICK};
 use redirector_cluster::raft::node::RaftNode;
 use redirector_config::{Config, ConfigVersion};
-use redirector_dataplane::desired::{DesiredTables, compile_after};
-use redirector_dataplane::maps::committed;
-use redirector_dataplane::maps::committed::ClusterTables as _;
-use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::packet::headers::Mac;
 use redirector_health::heartbeat::{HeartbeatScheduler, SelfState};
 use redirector_health::path_frame;
@@ -44,6 +40,10 @@ use redirector_policy::state::{ClusterState, Command, LogIndex};
 use redirector_policy::vip::liveness::ClusterLiveness;
 use redirector_policy::vip::watch::HolderWatch;
 use redirector_policy::vip::{election as vip, plan};
+use redirector_tables::committed;
+use redirector_tables::committed::ClusterTables as _;
+use redirector_tables::desired::{DesiredTables, compile_after};
+use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 use steps::DiskWrite;
@@ -347,7 +347,7 @@ impl Agent {
         let mut send = |link: &redirector_health::heartbeat::LinkPlan,
                         heartbeat: &redirector_ebpf::heartbeat::Heartbeat| {
             let octets = |word| Mac::from_word(word).0.map(u16::to_ne_bytes).concat().try_into().expect("six bytes");
-            let ip = |address| redirector_dataplane::maps::address::ip(address, false);
+            let ip = |address| redirector_tables::address::ip(address, false);
             let source = ip(&link.path.local);
             let target = ip(&link.path.remote);
             let way = FrameAddresses {

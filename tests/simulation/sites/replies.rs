@@ -9,8 +9,8 @@ use std::net::SocketAddr;
 use fixtures::decode::{Body, decode};
 use fixtures::node;
 use fixtures::packet::{self, Packet};
-use redirector_dataplane::maps::address::{address, mac_word};
 use redirector_ebpf::tables::Route;
+use redirector_tables::address::{address, mac_word};
 use redirector_types::node::NodeId;
 
 use super::Site;

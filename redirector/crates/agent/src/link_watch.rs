@@ -5,14 +5,15 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use redirector_base::clock::TimeExt as _;
-use redirector_base::netlink::{self, Destination, KernelRoute};
+use redirector_base::netlink;
 use redirector_config::{Advertise, Config, L4CheckTiming, PoolConfig};
-use redirector_dataplane::desired::DesiredTables;
-use redirector_dataplane::maps::address::ip;
 use redirector_health::host::Pinger;
 use redirector_policy::backend::findings::CheckResults;
 use redirector_policy::eligibility::Reach;
 use redirector_policy::eligibility::meter::{INTERVAL, LinkFinding, LinkMeter, LinkReading, Role, Target};
+use redirector_tables::address::ip;
+use redirector_tables::desired::DesiredTables;
+use redirector_types::net::route::{Destination, KernelRoute};
 use redirector_types::time::Time;
 
 /// Addresses for documentation (RFC 5737, RFC 9637). Only default routes lead there.

@@ -11,13 +11,13 @@ use futures_util::FutureExt as _;
 use redirector_base::clock;
 use redirector_base::clock::TimeExt as _;
 use redirector_config::{Config, PortRange, Protocol};
-use redirector_dataplane::desired::DesiredTables;
 use redirector_dataplane::flows::PortUsage;
 use redirector_dataplane::flows::scan_thread::{LastScan, Scanned};
-use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::snat::{ReplyKey, SnatSources};
 use redirector_ebpf::tables::{Backend, Path, names, path};
+use redirector_tables::desired::DesiredTables;
+use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::time::Time;
 use tokio::task::{JoinHandle, spawn_blocking};
 
@@ -172,9 +172,9 @@ impl Task {
 
 #[cfg(test)]
 mod tests {
-    use redirector_dataplane::desired::ids::Registry;
-    use redirector_dataplane::desired::{HostInterface, compile};
-    use redirector_dataplane::maps::address::address;
+    use redirector_tables::address::address;
+    use redirector_tables::desired::ids::Registry;
+    use redirector_tables::desired::{HostInterface, compile};
 
     use super::*;
 

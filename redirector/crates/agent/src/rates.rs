@@ -12,10 +12,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use redirector_base::clock::TimeExt as _;
-use redirector_dataplane::maps::{Maps, MapsError, is_loss};
+use redirector_dataplane::maps::{Maps, is_loss};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::Traffic;
 use redirector_ebpf::tables::names::kind;
+use redirector_tables::error::MapsError;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};

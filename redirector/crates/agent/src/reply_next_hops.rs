@@ -22,10 +22,10 @@ use redirector_base::clock::TimeExt as _;
 use redirector_base::net::arp_nd::packet::{self, Mac};
 use redirector_base::net::packet_socket;
 use redirector_base::netlink::{self, Neighbour, NeighbourState};
-use redirector_dataplane::desired::{DesiredTables, HostInterface};
-use redirector_dataplane::maps::address::address;
 use redirector_dataplane::maps::open_array;
 use redirector_ebpf::tables::next_hop_place;
+use redirector_tables::address::address;
+use redirector_tables::desired::{DesiredTables, HostInterface};
 use redirector_types::time::Time;
 use socket2::{Socket, Type};
 

@@ -10,7 +10,7 @@ use redirector_base::clock::TimeExt as _;
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::netlink;
 use redirector_config::{Config, XdpMode};
-use redirector_dataplane::desired::host_addresses;
+use redirector_dataplane::host_addresses;
 use redirector_dataplane::maps::install;
 use redirector_dataplane::maps::route_ranges::RangeWatch;
 use redirector_dataplane::program;

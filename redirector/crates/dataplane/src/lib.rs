@@ -1,7 +1,7 @@
-//! The agent's side of the data plane: computes the desired content of the BPF maps and writes it.
+//! The agent's side of the data plane: loads and attaches the programs, and writes the desired tables to their maps.
 //!
 //! ```text
-//! Config ─ desired ─► DesiredTables ─ install ─► Maps (pinned) ◄─ load ─ embedded BPF object
+//! Config ─ compile ─► DesiredTables ─ install ─► Maps (pinned) ◄─ load ─ embedded BPF object
 //!                            └──── memory ──► MemoryTables (`why`, tests)
 //! ```
 //!
@@ -9,7 +9,7 @@
 #![deny(missing_docs)]
 
 pub mod bpf;
-pub mod desired;
 pub mod flows;
+pub mod host_addresses;
 pub mod maps;
 pub mod program;

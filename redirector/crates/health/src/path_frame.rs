@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 
-use redirector_dataplane::maps::address::ip;
 use redirector_ebpf::abi::HEARTBEAT_PORT;
 use redirector_ebpf::heartbeat::{BYTES, Heartbeat};
 use redirector_ebpf::packet::headers::{Mac, ethertype};
@@ -10,6 +9,7 @@ use redirector_ebpf::packet::protocol;
 use redirector_ebpf::pipeline::heartbeat::udp_checksum;
 use redirector_ebpf::tables::Path;
 use redirector_ebpf::tables::path::kind;
+use redirector_tables::address::ip;
 
 /// The addresses of a frame.
 #[derive(Clone, Copy, Debug)]

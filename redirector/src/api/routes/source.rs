@@ -9,9 +9,9 @@ use axum::response::Response;
 use redirector_agent::request::{PeerResponse, Status, StatusResponse};
 use redirector_base::clock::thread_cpu_time;
 use redirector_config::Config;
-use redirector_dataplane::flows::FlowCounts;
 use redirector_dataplane::maps::Maps;
 use redirector_dataplane::program::load;
+use redirector_tables::flows::FlowCounts;
 use redirector_types::node::NodeId;
 use tokio::sync::oneshot;
 

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 
 use redirector_agent::BackendStatus;
 use redirector_agent::request::BackendsStatus;
-use redirector_dataplane::maps::MapsError;
 use redirector_ebpf::tables::Traffic;
 use redirector_ebpf::tables::path::alive;
+use redirector_tables::error::MapsError;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

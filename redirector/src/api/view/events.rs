@@ -6,9 +6,9 @@ use std::time::Duration;
 use anyhow::Context as _;
 use redirector_base::event_log::{Entry, Follower};
 use redirector_config::NodeConfig;
-use redirector_dataplane::desired::ids::Registry;
 use redirector_dataplane::maps::Maps;
 use redirector_dataplane::program::load;
+use redirector_tables::desired::ids::Registry;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 

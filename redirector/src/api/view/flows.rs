@@ -5,17 +5,18 @@ use std::net::SocketAddr;
 
 use redirector_base::clock::now;
 use redirector_config::Prefix;
-use redirector_dataplane::desired::DesiredTables;
-use redirector_dataplane::desired::ids::word;
-use redirector_dataplane::flows::Flow as TrackedFlow;
 use redirector_dataplane::maps::in_memory::MemoryTables;
-use redirector_dataplane::maps::{MapsError, read};
+use redirector_dataplane::maps::read;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::pipeline::{owner, path};
 use redirector_ebpf::tables::flow::WAYS;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::service::option;
 use redirector_ebpf::tables::{NodeSet, Slot};
+use redirector_tables::desired::DesiredTables;
+use redirector_tables::desired::ids::word;
+use redirector_tables::error::MapsError;
+use redirector_tables::flows::Flow as TrackedFlow;
 use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -307,8 +308,8 @@ fn backends(local: &LocalMaps) -> Result<HashMap<u16, OnBackend>, MapsError> {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use redirector_dataplane::desired::ids::Registry;
     use redirector_ebpf::tables::names::NameKey;
+    use redirector_tables::desired::ids::Registry;
 
     use super::*;
 

@@ -1,7 +1,6 @@
 //! Names for the numbers in the maps.
 
-use redirector_dataplane::desired::ids::Registry;
-use redirector_dataplane::maps::{Maps, MapsError};
+use redirector_dataplane::maps::Maps;
 use redirector_ebpf::packet::headers::Mac;
 use redirector_ebpf::packet::protocol as number;
 use redirector_ebpf::tables::flow::FlowEntry;
@@ -9,6 +8,8 @@ use redirector_ebpf::tables::flow::FlowState;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::{RESOLVED, kind as carried};
 use redirector_ebpf::tables::service::{echo as ping, unmatched as policy};
+use redirector_tables::desired::ids::Registry;
+use redirector_tables::error::MapsError;
 use redirector_types::node::NodeId;
 
 /// Names of all objects that have a number in the maps.

@@ -5,9 +5,9 @@ use std::collections::hash_map::Entry;
 use std::net::IpAddr;
 
 use redirector_agent::PathStatus;
-use redirector_dataplane::maps::MapsError;
-use redirector_dataplane::maps::address::ip;
 use redirector_ebpf::tables::path::alive;
+use redirector_tables::address::ip;
+use redirector_tables::error::MapsError;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 
 use redirector_agent::request::ServicesStatus;
 use redirector_config::Prefix;
-use redirector_dataplane::maps::address::ip;
-use redirector_dataplane::maps::{Maps, MapsError, read};
+use redirector_dataplane::maps::{Maps, read};
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::tables::service::CANARY_CLIENTS;
 use redirector_ebpf::tables::{Service as MapService, ServiceKey, Traffic};
+use redirector_tables::address::ip;
+use redirector_tables::error::MapsError;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -4,9 +4,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use redirector_dataplane::maps::{MapsError, read};
+use redirector_dataplane::maps::read;
 use redirector_ebpf::tables::MaglevEntry;
 use redirector_ebpf::tables::names::kind;
+use redirector_tables::error::MapsError;
 
 use super::LocalMaps;
 

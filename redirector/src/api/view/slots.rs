@@ -44,7 +44,7 @@ fn count_by_rank(names: &Names, slots: &[Slot]) -> Vec<Owner> {
 
 #[cfg(test)]
 mod tests {
-    use redirector_dataplane::desired::ids::Registry;
+    use redirector_tables::desired::ids::Registry;
 
     use super::*;
 

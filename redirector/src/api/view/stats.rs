@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use redirector_dataplane::maps::{Maps, MapsError};
+use redirector_dataplane::maps::Maps;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::names::kind;
 use redirector_health::doctor::driver_drops;
+use redirector_tables::error::MapsError;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -5,8 +5,6 @@ use std::net::{IpAddr, SocketAddr};
 
 use redirector_agent::{BackendStatus, PathStatus};
 use redirector_config::CanaryShare;
-use redirector_dataplane::flows::Flow;
-use redirector_dataplane::maps::address::ip;
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::abi::PATHS;
 use redirector_ebpf::flow_hash::FlowHash;
@@ -22,6 +20,8 @@ use redirector_ebpf::tables::service::{CANARY_CLIENTS, option};
 use redirector_ebpf::tables::{Backend, BackendState, DenyReason, Path, Slot, Tables};
 use redirector_policy::backend::path_state::PathState as Health;
 use redirector_policy::backend::record::BackendPhase;
+use redirector_tables::address::ip;
+use redirector_tables::flows::Flow;
 use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -4,12 +4,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 use clap::ValueEnum;
-use redirector_dataplane::maps::address::address;
 use redirector_dataplane::maps::in_memory::MemoryFrame;
 use redirector_ebpf::packet::headers::{
     Ethernet, Icmp, Ipv4, Ipv6, Mac, Ports, Tcp, Udp, Wire, ethertype, icmp, icmpv6,
 };
 use redirector_ebpf::packet::{Frame as _, Tuple, checksum, protocol, tcp};
+use redirector_tables::address::address;
 use serde::{Deserialize, Serialize};
 
 use crate::api::Problem;

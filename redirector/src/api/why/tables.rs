@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use redirector_base::clock::now;
-use redirector_dataplane::desired::DesiredTables;
 use redirector_dataplane::maps::in_memory::MemoryTables;
-use redirector_dataplane::maps::{Maps, MapsError, overlay, read as reading};
+use redirector_dataplane::maps::{Maps, overlay, read as reading};
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::packet::Packet;
 use redirector_ebpf::pipeline::flow::tuple_index;
@@ -15,6 +14,8 @@ use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::service::option;
 use redirector_ebpf::tables::{LocalNode, Path};
 use redirector_policy::backend::ServiceId;
+use redirector_tables::desired::DesiredTables;
+use redirector_tables::error::MapsError;
 use redirector_types::node::NodeId;
 
 use super::query::Query;

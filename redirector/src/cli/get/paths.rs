@@ -1,7 +1,7 @@
 //! A table of `get backends`: paths to backends, in order of rank.
 
 use redirector_agent::{PassiveCheckStatus, PathStatus};
-use redirector_dataplane::maps::paths::Counts;
+use redirector_tables::tcp_counts::Counts;
 
 use crate::api::view::Path;
 use crate::cli::output::{Row, cell, duration_us, name, yes};

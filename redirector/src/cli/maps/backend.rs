@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 
 use anyhow::Result;
-use redirector_dataplane::maps::address::ip;
 use redirector_dataplane::maps::read;
 use redirector_ebpf::tables::names::kind as named;
 use redirector_ebpf::tables::path::{alive, kind};
 use redirector_ebpf::tables::{BackendState, Path as MapPath, Traffic};
+use redirector_tables::address::ip;
 use serde::Serialize;
 
 use super::decode::Decoder;

@@ -8,13 +8,14 @@ use axum::http::StatusCode;
 use redirector_agent::change::store;
 use redirector_agent::diagnosis::Findings;
 use redirector_agent::member::commands::is_alone;
-use redirector_base::netlink::{self, Interface};
+use redirector_base::netlink;
 use redirector_config::{
     CLUSTER_FILE, Config, ConfigVersion, EditAction, NodeConfig, ObjectEdit, ObjectKind, source_field, text,
 };
 use redirector_policy::state::backup::Backup;
 use redirector_transport::pki;
 use redirector_transport::pki::{Authority, MemberRole, NodeName};
+use redirector_types::net::interface::Interface;
 use redirector_types::node::NodeId;
 use toml_edit::DocumentMut;
 

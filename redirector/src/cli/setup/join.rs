@@ -5,12 +5,13 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 
 use anyhow::{Context as _, Result, bail};
 use redirector_agent::change::store;
-use redirector_base::netlink::{self, Destination};
+use redirector_base::netlink;
 use redirector_config::{CLUSTER_FILE, ConfigVersion, NodeConfig};
 use redirector_policy::state::MemberState;
 use redirector_transport::join::{JoinRequest, Welcome};
 use redirector_transport::pki::{Certificate, MemberRole, Token};
 use redirector_transport::{join, pki};
+use redirector_types::net::route::Destination;
 use redirector_types::node::NodeId;
 
 use super::files::{CA, CA_KEY, DEFAULT_PORT, NodeFiles, PRIVATE_KEY, hex};

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, bail};
-use redirector_base::netlink::Interface;
-use redirector_dataplane::desired::host_addresses::is_reachable;
+use redirector_dataplane::host_addresses::is_reachable;
+use redirector_types::net::interface::Interface;
 
 /// What is known about this host's address.
 #[derive(Clone, Debug, Default, clap::Args)]

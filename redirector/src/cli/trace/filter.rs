@@ -5,9 +5,9 @@ use std::str::FromStr;
 
 use anyhow::{Result, bail};
 use redirector_config::Prefix;
-use redirector_dataplane::maps::address::address;
 use redirector_ebpf::packet::{Address, protocol as number};
 use redirector_ebpf::tables::trace::TraceFilter;
+use redirector_tables::address::address;
 
 /// A prefix, with or without a port: `10.0.0.0/8`, `10.0.0.1:80`, `2001:db8::1`, `[2001:db8::/32]:443`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -18,9 +18,10 @@ use record::TraceRecord;
 use records::Records;
 use redirector_base::error::with_causes;
 use redirector_base::signals::ProcessSignals;
-use redirector_dataplane::maps::{Maps, MapsError, read, written};
+use redirector_dataplane::maps::{Maps, read, written};
 use redirector_dataplane::program::load;
 use redirector_ebpf::tables::trace::{PackedTrace, switch};
+use redirector_tables::error::MapsError;
 
 use super::output::{Output, Reader};
 use super::runtime::runtime;

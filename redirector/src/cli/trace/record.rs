@@ -4,10 +4,10 @@ use std::fmt::{self, Display};
 use std::net::SocketAddr;
 use std::time::SystemTime;
 
-use redirector_dataplane::maps::address::ip;
 use redirector_ebpf::packet::Tuple;
 use redirector_ebpf::reason::XdpAction;
 use redirector_ebpf::tables::trace::PackedTrace;
+use redirector_tables::address::ip;
 use redirector_types::node::NodeId;
 use serde::Serialize;
 
@@ -108,12 +108,12 @@ impl Display for TraceRecord {
 
 #[cfg(test)]
 mod tests {
-    use redirector_dataplane::desired::ids::Registry;
     use redirector_ebpf::packet::{Address, Packet, Tuple, protocol as number};
     use redirector_ebpf::pipeline::PacketContext;
     use redirector_ebpf::reason::{Reason, Verdict};
     use redirector_ebpf::tables::names::{NameKey, kind};
     use redirector_ebpf::tables::{ForwardedBy, Service};
+    use redirector_tables::desired::ids::Registry;
 
     use super::*;
 

@@ -1,8 +1,5 @@
 use std::sync::Arc;
 
-use redirector_dataplane::desired::DesiredTables;
-use redirector_dataplane::desired::ids::Registry;
-use redirector_dataplane::maps::address::address;
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::packet::headers::Ipv6;
@@ -14,6 +11,9 @@ use redirector_ebpf::tables::snat::{Binding, ReplyKey};
 use redirector_ebpf::tables::{
     Backend, LocalNode, MaglevEntry, NodeSet, Path, Pool, Service, ServiceKey, Slot, Vip, XdpInterface,
 };
+use redirector_tables::address::address;
+use redirector_tables::desired::DesiredTables;
+use redirector_tables::desired::ids::Registry;
 use redirector_types::node::NodeId;
 
 use crate::api::view::DeniedPackets;

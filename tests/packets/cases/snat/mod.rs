@@ -14,12 +14,13 @@ use fixtures::node::{self, Done, mac};
 use fixtures::packet::{Packet, tcp_between, udp_between};
 use redirector_config::Config;
 use redirector_dataplane::flows::scan::{FlowScan, ScanTask};
-use redirector_dataplane::flows::{Flow, FlowInsert, Ports, Reset};
-use redirector_dataplane::maps::address::ip;
+use redirector_dataplane::flows::{FlowInsert, Ports};
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::LocalStatus;
 use redirector_ebpf::tables::snat::PortRange;
+use redirector_tables::address::ip;
+use redirector_tables::flows::{Flow, Reset};
 
 const VIP: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(198, 51, 100, 1)), 80);
 const BACKEND: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 11)), 8080);

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use redirector_base::clock::TimeExt as _;
-use redirector_dataplane::desired::DesiredTables;
 use redirector_health::backend::checker::Paths;
 use redirector_policy::backend::BackendId;
 use redirector_policy::backend::drain::DrainStatus;
 use redirector_policy::backend::record::{BackendPhase, BackendRecord, Rotation};
 use redirector_policy::state::SLOW_START_STEPS;
+use redirector_tables::desired::DesiredTables;
 use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_config::Config;
-use redirector_dataplane::maps::committed;
-use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_health::heartbeat::{Peer, PeerState};
 use redirector_policy::backend::catalog::BackendName;
 use redirector_policy::backend::drain::DrainInput;
+use redirector_tables::committed;
+use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 

@@ -12,7 +12,7 @@ use redirector_base::breaker::Breaker;
 use redirector_base::clock::TimeExt as _;
 use redirector_cluster::peers;
 use redirector_config::{CompletedText, Config, ConfigVersion, Diagnostics, Key, XdpMode, text};
-use redirector_dataplane::desired::host_addresses::decide_advertise;
+use redirector_dataplane::host_addresses::decide_advertise;
 use redirector_policy::access::KeyHash;
 use redirector_policy::state::KeySeed;
 use redirector_transport::pki::CaKeys;

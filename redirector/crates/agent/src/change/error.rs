@@ -6,12 +6,12 @@ use redirector_base::netlink;
 use redirector_cluster::raft::driver::ProposeError;
 use redirector_cluster::raft::node::BootstrapError;
 use redirector_config::{ConfigVersion, Diagnostics, EditError, ManagedError, Prefix};
-use redirector_dataplane::desired::CompileError;
-use redirector_dataplane::maps::MapsError;
 use redirector_dataplane::program::host_setup::HostSetupError;
 use redirector_health::backend::probe::authorities::AuthorityError;
 use redirector_health::doctor::latency_check::LatencyCheckError;
 use redirector_policy::state::CommandError;
+use redirector_tables::desired::CompileError;
+use redirector_tables::error::MapsError;
 
 /// Why a change was not applied. The maps are unchanged, except after a failed write to a map.
 #[derive(Debug, thiserror::Error)]

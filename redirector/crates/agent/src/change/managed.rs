@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use redirector_cluster::raft::driver::ProposeError;
 use redirector_config::{Bundle, BundleChanges, Config, ConfigVersion};
-use redirector_dataplane::desired::host_addresses::decide_advertise;
+use redirector_dataplane::host_addresses::decide_advertise;
 use redirector_policy::raft_status::Role;
 use redirector_policy::state::{Command, CommandError};
 use serde::{Deserialize, Serialize};

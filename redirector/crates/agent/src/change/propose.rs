@@ -9,14 +9,14 @@ use redirector_base::netlink;
 use redirector_cluster::raft::driver::ProposeError;
 use redirector_cluster::raft::node::{BootstrapError, ProposalError};
 use redirector_config::{Config, ConfigFiles, ConfigVersion, EditAction, ObjectEdit, ObjectKind, text};
-use redirector_dataplane::desired::host_addresses;
-use redirector_dataplane::maps::committed;
+use redirector_dataplane::host_addresses;
 use redirector_ebpf::tables::names::kind;
 use redirector_health::backend::probe::authorities;
 use redirector_health::doctor::latency_check;
 use redirector_health::heartbeat::PeerState;
 use redirector_policy::state::backup::Backup;
 use redirector_policy::state::{Command, CommandError, Content, ContentChange, History, KeySeed};
+use redirector_tables::committed;
 use redirector_transport::pki::CaKeys;
 use tokio::sync::oneshot;
 

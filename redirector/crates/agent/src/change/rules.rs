@@ -3,11 +3,11 @@
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 
-use redirector_base::netlink::Interface;
 use redirector_config::{Advertise, Config, MemberConfig, Mode, ServiceConfig};
-use redirector_dataplane::desired::DesiredTables;
 use redirector_ebpf::tables::names::kind;
 use redirector_policy::state::{ClusterState, MemberState};
+use redirector_tables::desired::DesiredTables;
+use redirector_types::net::interface::Interface;
 use redirector_types::node::name;
 
 use super::error::ApplyError;

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use redirector_config::{Config, ConfigFiles, ConfigVersion, Diagnostics, NamedText, text};
-use redirector_dataplane::desired::host_addresses::decide_advertise;
+use redirector_dataplane::host_addresses::decide_advertise;
 use redirector_policy::state::Content;
 
 use super::store::{self, SavedConfig};

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use redirector_base::clock::TimeExt as _;
-use redirector_dataplane::desired::DesiredTables;
 use redirector_dataplane::maps::Maps;
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_health::doctor::driver_drops;
+use redirector_tables::desired::DesiredTables;
 use redirector_types::time::Time;
 use tokio::task::{JoinHandle, spawn_blocking};
 

@@ -11,10 +11,11 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use redirector_base::clock::TimeExt as _;
 use redirector_base::netlink::nftables;
-use redirector_dataplane::desired::{CompileError, DesiredTables, host_addresses};
+use redirector_dataplane::host_addresses;
 use redirector_dataplane::maps::Maps;
-use redirector_dataplane::maps::address::ip;
 use redirector_ebpf::reason::Reason;
+use redirector_tables::address::ip;
+use redirector_tables::desired::{CompileError, DesiredTables};
 use redirector_types::time::Time;
 use tokio::task::{JoinHandle, spawn_blocking};
 

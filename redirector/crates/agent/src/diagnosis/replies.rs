@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use redirector_base::clock::TimeExt as _;
-use redirector_dataplane::desired::DesiredTables;
 use redirector_dataplane::maps::Maps;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::Traffic;
 use redirector_ebpf::tables::names::kind;
+use redirector_tables::desired::DesiredTables;
 use redirector_types::time::Time;
 
 /// Time between two samples.

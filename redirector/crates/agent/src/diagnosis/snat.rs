@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use redirector_base::clock::TimeExt as _;
 use redirector_config::{Config, Protocol};
-use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::LocalStatus;
 use redirector_ebpf::tables::snat::PortRange;
+use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::time::Time;
 
 use super::{ClusterProblem, ProblemKind};

@@ -13,8 +13,8 @@ use redirector_base::clock::TimeExt as _;
 use redirector_base::net::unfinished::ChecksumSampler;
 use redirector_base::netlink::{self, VethPeer};
 use redirector_config::Config;
-use redirector_dataplane::desired::Links;
 use redirector_health::doctor::veth::{checksum_command, pass_command};
+use redirector_tables::desired::Links;
 use redirector_types::time::Time;
 
 use super::{ClusterProblem, ProblemKind};

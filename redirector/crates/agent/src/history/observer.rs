@@ -10,13 +10,13 @@ use redirector_base::clock::TimeExt as _;
 use redirector_base::event_log::EventLog;
 use redirector_base::moment::Moment;
 use redirector_config::{Config, ConfigVersion, HookEvent, Prefix};
-use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::tables::names::kind;
 use redirector_health::heartbeat::PeerState;
 use redirector_policy::backend::BackendId;
 use redirector_policy::backend::summary::BackendSummary;
 use redirector_policy::event::{Detection, Event};
 use redirector_policy::state::{ClusterState, LogIndex, ServingState};
+use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::{NodeId, name};
 use redirector_types::time::Time;
 

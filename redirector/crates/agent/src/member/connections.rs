@@ -13,7 +13,7 @@ use redirector_cluster::flow_sync;
 use redirector_cluster::flow_sync::targets::{FlowSync, FlowSyncStatus, SyncInput, SyncTargets};
 use redirector_cluster::flow_sync::{Counters, Received, Replication};
 use redirector_config::Config;
-use redirector_dataplane::desired::host_addresses;
+use redirector_dataplane::host_addresses;
 use redirector_policy::access::PeerRole;
 use redirector_policy::state::ClusterState;
 use redirector_transport::quic;

@@ -3,9 +3,9 @@
 
 use redirector_cluster::flow_sync::targets::{CommittedView, FlowSync, SyncInput, extra_replica_services};
 use redirector_cluster::peers::LivenessController;
-use redirector_dataplane::desired::DesiredTables;
-use redirector_dataplane::maps::peers::LivenessTables;
 use redirector_policy::planner::NodeReport;
+use redirector_tables::desired::DesiredTables;
+use redirector_tables::liveness::LivenessTables;
 use redirector_types::time::Time;
 
 use crate::reconcile::tables::Reconciler;

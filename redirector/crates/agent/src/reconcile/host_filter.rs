@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_base::clock::TimeExt as _;
-use redirector_dataplane::desired::host_filter::HostFilter;
 use redirector_dataplane::program::host_setup;
+use redirector_tables::desired::host_filter::HostFilter;
 use redirector_types::time::Time;
 
 /// How often the kernel's rules are compared with the written ones.

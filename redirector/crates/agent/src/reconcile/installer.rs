@@ -16,12 +16,9 @@ use redirector_base::netlink;
 use redirector_base::netlink::Neighbour;
 use redirector_config::{Config, Prefix, XdpMode};
 use redirector_dataplane::bpf::pin_lock;
-use redirector_dataplane::desired;
-use redirector_dataplane::desired::local_clients::{CLIENT_END, XDP_END};
-use redirector_dataplane::desired::routes::RouteError;
-use redirector_dataplane::desired::{DesiredTables, HostInterface, Links, NextHop, Vlan, host_addresses};
-use redirector_dataplane::flows::scan::{ScanResult, ScanTask};
+use redirector_dataplane::flows::scan::ScanTask;
 use redirector_dataplane::flows::scan_thread::{FlowScanner, LastScan};
+use redirector_dataplane::host_addresses;
 use redirector_dataplane::maps::install::GcStats;
 use redirector_dataplane::maps::{Maps, install, overlay};
 use redirector_dataplane::program::log::BpfLog;
@@ -34,6 +31,12 @@ use redirector_ebpf::tables::names::kind;
 use redirector_health::backend::tickle::Tickler;
 use redirector_health::host::{Neighbours, Unresolved};
 use redirector_policy::backend::overlay::Overlay;
+use redirector_tables::desired;
+use redirector_tables::desired::local_clients::{CLIENT_END, XDP_END};
+use redirector_tables::desired::routes::RouteError;
+use redirector_tables::desired::{DesiredTables, HostInterface, Links, NextHop, Vlan};
+use redirector_tables::scan_result::ScanResult;
+use redirector_types::net::interface::Interface;
 use redirector_types::time::Time;
 
 use super::audit::AuditLoop;
@@ -100,8 +103,8 @@ fn compile(config: &Config, key: [u8; 16], links: &Links, before: &DesiredTables
 }
 
 /// Returns the interfaces of this host as the desired tables need them.
-pub(crate) fn links(interfaces: Vec<netlink::Interface>) -> Links {
-    let link = |interface: &netlink::Interface| {
+pub(crate) fn links(interfaces: Vec<Interface>) -> Links {
+    let link = |interface: &Interface| {
         let vlan = interface.below_vlan(&interfaces).zip(interface.vlan);
         let link = HostInterface {
             index: interface.index,
@@ -117,8 +120,8 @@ pub(crate) fn links(interfaces: Vec<netlink::Interface>) -> Links {
 }
 
 /// Returns the interfaces that need a program. Several VLANs may share one.
-fn nics<'a>(config: &Config, all: &'a [netlink::Interface]) -> Vec<(&'a netlink::Interface, XdpMode)> {
-    let mut nics: Vec<(&netlink::Interface, XdpMode)> = Vec::new();
+fn nics<'a>(config: &Config, all: &'a [Interface]) -> Vec<(&'a Interface, XdpMode)> {
+    let mut nics: Vec<(&Interface, XdpMode)> = Vec::new();
     for configured in &config.interfaces {
         let Some(nic) = all.iter().find(|it| it.name == configured.name).map(|it| it.nic(all)) else { continue };
         match nics.iter_mut().find(|(known, _)| known.index == nic.index) {
@@ -430,12 +433,11 @@ impl DataPlane {
             }
         };
         let has_vlan = |index| {
-            let is_above =
-                |other: &netlink::Interface| other.kind.as_deref() == Some("vlan") && other.lower == Some(index);
+            let is_above = |other: &Interface| other.kind.as_deref() == Some("vlan") && other.lower == Some(index);
             self.desired.has_vlans(index) || all.iter().any(is_above)
         };
         let needs_tags =
-            |interface: &&netlink::Interface| self.interface(interface.index).is_some() && has_vlan(interface.index);
+            |interface: &&Interface| self.interface(interface.index).is_some() && has_vlan(interface.index);
         for interface in all.iter().filter(needs_tags) {
             if let Err(error) = offloads::keep_vlan_tags(&self.directory, &interface.name, interface.index) {
                 tracing::warn!(interface = interface.name, %error, "cannot switch off VLAN stripping");

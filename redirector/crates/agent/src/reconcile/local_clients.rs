@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use redirector_dataplane::desired::local_clients::LocalClients;
 use redirector_dataplane::program::local_clients::{self, WrittenRules};
+use redirector_tables::desired::local_clients::LocalClients;
 
 /// The state of that setup.
 #[derive(Default)]

@@ -9,11 +9,11 @@ use redirector_base::error::with_causes;
 use redirector_base::netlink;
 use redirector_base::netlink::{Kept, Neighbour, NeighbourState};
 use redirector_config::Config;
-use redirector_dataplane::desired::{DesiredTables, NextHop};
-use redirector_dataplane::maps::address::mac_word;
 use redirector_dataplane::maps::{Maps, install};
 use redirector_ebpf::tables::path::PERMANENT;
 use redirector_health::host::{Hop, Neighbours};
+use redirector_tables::address::mac_word;
+use redirector_tables::desired::{DesiredTables, NextHop};
 use redirector_types::time::Time;
 use tokio::sync::Mutex;
 

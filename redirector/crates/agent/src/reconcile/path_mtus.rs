@@ -13,13 +13,13 @@ use std::time::Duration;
 use redirector_base::clock::TimeExt as _;
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::net::too_big::{TooBig, TooBigListener};
-use redirector_base::netlink::Interface;
 use redirector_config::{Config, Mode};
-use redirector_dataplane::desired::DesiredTables;
-use redirector_dataplane::maps::address::ip;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::Path;
 use redirector_ebpf::tables::path::kind;
+use redirector_tables::address::ip;
+use redirector_tables::desired::DesiredTables;
+use redirector_types::net::interface::Interface;
 use redirector_types::time::Time;
 
 /// Time after which a path tries its full MTU again (RFC 1191, section 6.3).
@@ -130,7 +130,7 @@ fn is_about(error: &TooBig, path: &Path) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use redirector_dataplane::maps::address::address;
+    use redirector_tables::address::address;
     use redirector_types::node::NodeId;
 
     use super::*;

@@ -19,8 +19,8 @@ use std::path::Path;
 use aya::sys::{Stats, enable_stats};
 use redirector_base::bpf::link::Mode;
 use redirector_base::event_log::{EventLog, Kind};
-use redirector_base::netlink::Interface;
 use redirector_dataplane::program::attach;
+use redirector_types::net::interface::Interface;
 
 /// Frames without a run of the program after which it counts as lost.
 const FRAMES_MIN: u64 = 8;

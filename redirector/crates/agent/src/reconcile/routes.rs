@@ -6,10 +6,11 @@ use std::borrow::Cow;
 use std::ops::Bound;
 
 use redirector_base::netlink;
-use redirector_base::netlink::{Destination, Interface};
 use redirector_config::Config;
-use redirector_dataplane::desired::routes::{HostNetwork, RouteError, Routes, UnusableReason, order_addresses};
-use redirector_dataplane::desired::{CompileError, DesiredTables};
+use redirector_tables::desired::routes::{HostNetwork, RouteError, Routes, UnusableReason, order_addresses};
+use redirector_tables::desired::{CompileError, DesiredTables};
+use redirector_types::net::interface::Interface;
+use redirector_types::net::route::Destination;
 
 use super::path_mtus::PathMtus;
 use super::saved_sources::SavedSources;

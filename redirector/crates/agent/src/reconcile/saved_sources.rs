@@ -8,8 +8,8 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use redirector_base::clock::TimeExt as _;
 use redirector_base::file;
-use redirector_dataplane::desired::DesiredTables;
-use redirector_dataplane::desired::routes::{TunnelSources, tunnel_sources};
+use redirector_tables::desired::DesiredTables;
+use redirector_tables::desired::routes::{TunnelSources, tunnel_sources};
 use redirector_types::time::Time;
 use tokio::task::{JoinHandle, spawn_blocking};
 

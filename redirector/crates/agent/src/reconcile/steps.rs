@@ -7,9 +7,9 @@ use anyhow::{Context as _, Result};
 use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_dataplane::maps::install;
-use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::tables::names::kind;
 use redirector_policy::state::ClusterState;
+use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::{self, NodeId};
 use redirector_types::time::Time;
 

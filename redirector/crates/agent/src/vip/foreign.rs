@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use redirector_base::net::arp_nd::packet::Mac;
 use redirector_config::{Config, Forward, MemberConfig};
 use redirector_dataplane::maps::Maps;
-use redirector_dataplane::maps::address::mac_word;
+use redirector_tables::address::mac_word;
 use redirector_types::time::Time;
 
 /// Interval of the probes that find out whether a foreign host still answers.

@@ -5,11 +5,12 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use redirector_config::Config;
-use redirector_dataplane::maps::address::{address, ip};
-use redirector_dataplane::maps::{Maps, MapsError, read, written};
+use redirector_dataplane::maps::{Maps, read, written};
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::tables::HeldVip;
 use redirector_policy::vip::floating::floating_vips;
+use redirector_tables::address::{address, ip};
+use redirector_tables::error::MapsError;
 
 /// Returns the VIPs for which XDP answers on this node.
 ///

@@ -47,14 +47,15 @@ use redirector_base::breaker::{Breaker, Breakers, Policy};
 use redirector_base::error::with_causes;
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::net::arp_nd::packet::Mac;
-use redirector_base::netlink::AttachedMode;
 use redirector_base::{net, netlink};
 use redirector_config::{Config, Prefix, XdpMode};
-use redirector_dataplane::desired;
+use redirector_dataplane::host_addresses;
 use redirector_dataplane::program::host_setup;
 use redirector_policy::eligibility::Reach;
 use redirector_policy::state::ClusterState;
 use redirector_policy::vip::liveness::{ClusterLiveness, Eligibility};
+use redirector_tables::desired;
+use redirector_types::net::interface::AttachedMode;
 pub use thread::{Handle, HolderChange, VipSettings};
 
 /// Circuit breaker for the kernel's routing table. It is checked every few seconds, and when the alive nodes change.
@@ -307,7 +308,7 @@ pub(crate) async fn links(config: &Config) -> Option<Links> {
             return None;
         }
     };
-    let port_problem = desired::host_addresses::check_ports(config, &all).err().map(|error| error.to_string());
+    let port_problem = host_addresses::check_ports(config, &all).err().map(|error| error.to_string());
     let mut links = Links { is_attached: true, port_problem, ..Links::default() };
     for interface in &config.interfaces {
         let found = all.iter().find(|found| found.name == interface.name);

@@ -3,7 +3,6 @@
 pub mod arp_nd;
 pub mod datagram;
 pub mod ethtool;
-pub mod fwmark;
 pub mod interface;
 pub mod packet;
 pub mod packet_socket;

@@ -3,6 +3,7 @@
 use std::io;
 use std::os::fd::AsRawFd as _;
 
+use redirector_types::net::fwmark;
 use socket2::{Domain, Protocol, SockAddr, SockAddrStorage, SockFilter, Socket, Type};
 
 use super::socket::enable;
@@ -109,7 +110,7 @@ impl PacketSocket {
         let _ = enable(&socket, libc::SOL_PACKET, libc::PACKET_QDISC_BYPASS);
         if interface == crate::netlink::loopback::LOOPBACK {
             // With `local_clients`, the kernel would route a frame for a VIP to XDP.
-            socket.set_mark(super::fwmark::TO_OWN_SERVER)?;
+            socket.set_mark(fwmark::TO_OWN_SERVER)?;
         }
         Ok(Self { socket, interface })
     }

@@ -44,13 +44,13 @@ mod wire;
 use std::io;
 
 pub use features::{XdpFeatures, xdp_features};
-pub use interface::{Attached, AttachedMode, Interface, interface, interfaces};
+pub use interface::{interface, interfaces};
 pub use link_setup::{add_address, set_interface_up};
 pub use link_stats::{Received, received};
 pub use neighbour::{Kept, Neighbour, NeighbourState, delete_neighbour, maintain_neighbour, neighbours};
 pub use own_route::{add_blackhole, delete_blackhole, owned_routes};
 pub use route::{DefaultRoute, Routes, routes};
-pub use route_lookup::{Destination, KernelRoute, look_up_routes};
+pub use route_lookup::look_up_routes;
 pub use veth_peer::{Place, VethPeer, far_end};
 pub use watch::{Event, Watch, watch};
 

@@ -1,57 +1,24 @@
 //! Maintains a routing table, and rules that precede the kernel's rule for the table `local`. All functions block.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use netlink_packet_core::{NLM_F_CREATE, parse_ip, parse_u32};
 use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType};
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleHeader, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use redirector_types::net::nftables::Family;
+use redirector_types::net::route::{RouteTable, RouteTarget, RoutingRule};
 
 use super::connection::query_blocking;
-use super::nftables::Family;
 use super::route::or_empty;
 use super::wire::{self, Message, Request};
 use super::{Error, loopback};
-
-/// The kernel's table of this host's own addresses.
-pub const TABLE_LOCAL: u32 = libc::RT_TABLE_LOCAL as u32;
-/// The table of ordinary routes.
-pub const TABLE_MAIN: u32 = libc::RT_TABLE_MAIN as u32;
 
 /// Attributes of `linux/fib_rules.h`.
 const FRA_IIFNAME: u16 = 3;
 const FRA_PRIORITY: u16 = 6;
 const FRA_FWMARK: u16 = 10;
 const FRA_TABLE: u16 = 15;
-
-/// A routing rule with the priority 0.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RoutingRule {
-    /// The interface at which its packets arrive. `lo` stands for the packets of this host.
-    pub interface: Option<String>,
-    /// The `fwmark` of its packets.
-    pub mark: Option<u32>,
-    /// The table to look up. Without a route there, the next rule applies.
-    pub table: u32,
-}
-
-/// Where a route leads.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RouteTarget {
-    /// Out of an interface.
-    Interface {
-        /// Its index.
-        index: u32,
-        /// The source address for sockets that have none yet.
-        source: Option<IpAddr>,
-    },
-    /// On to the next rule.
-    Throw,
-}
-
-/// Routes by their prefixes.
-pub type RouteTable = BTreeMap<(IpAddr, u8), RouteTarget>;
 
 /// A rule as the kernel has listed it.
 struct ListedRule {
@@ -79,7 +46,7 @@ pub fn keep_first_rules(
     }
 
     for rule in wanted {
-        add_rule(wire::encode(&rule.message(family)))?;
+        add_rule(wire::encode(&rule_message(rule, family)))?;
     }
     for (position, listed) in foreign.iter().enumerate() {
         // An interrupted call may have left a second copy.
@@ -125,18 +92,16 @@ fn first_rule(message: Message<'_>) -> Option<ListedRule> {
     Some(ListedRule { rule, body: [message.body, &wire::encode(&RuleAttribute::Priority(0))].concat() })
 }
 
-impl RoutingRule {
-    fn message(&self, family: Family) -> RuleMessage {
-        let mut message = RuleMessage::default();
-        message.header.family = address_family(family);
-        message.header.action = RuleAction::ToTable;
-        message.attributes.extend([RuleAttribute::Priority(0), RuleAttribute::Table(self.table)]);
-        // systemd-networkd deletes unknown rules of all other protocols.
-        message.attributes.push(RuleAttribute::Protocol(RouteProtocol::Kernel));
-        message.attributes.extend(self.interface.clone().map(RuleAttribute::Iifname));
-        message.attributes.extend(self.mark.map(RuleAttribute::FwMark));
-        message
-    }
+fn rule_message(rule: &RoutingRule, family: Family) -> RuleMessage {
+    let mut message = RuleMessage::default();
+    message.header.family = address_family(family);
+    message.header.action = RuleAction::ToTable;
+    message.attributes.extend([RuleAttribute::Priority(0), RuleAttribute::Table(rule.table)]);
+    // systemd-networkd deletes unknown rules of all other protocols.
+    message.attributes.push(RuleAttribute::Protocol(RouteProtocol::Kernel));
+    message.attributes.extend(rule.interface.clone().map(RuleAttribute::Iifname));
+    message.attributes.extend(rule.mark.map(RuleAttribute::FwMark));
+    message
 }
 
 /// Adds and deletes routes until a table has exactly the `wanted` ones in a family.

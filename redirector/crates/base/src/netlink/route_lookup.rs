@@ -1,12 +1,11 @@
 //! Asks the kernel how it would send a packet, as `ip route get` does. A dump would be too slow: a host that speaks BGP may
 //! have a million routes.
 
-use std::net::IpAddr;
-
 use netlink_packet_core::{parse_ip, parse_u32};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteType};
 use netlink_sys::protocols::NETLINK_ROUTE;
+use redirector_types::net::route::{Destination, KernelRoute};
 
 use super::Error;
 use super::connection::Connection;
@@ -14,26 +13,6 @@ use super::wire::{self, Message, Request};
 
 /// The attribute with a gateway of another address family (RFC 8950). `libc` has it only for glibc.
 const RTA_VIA: u16 = 18;
-
-/// A host whose route is wanted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Destination {
-    /// Its address.
-    pub address: IpAddr,
-    /// Index of the interface that the route must use. `None`: any.
-    pub interface: Option<u32>,
-}
-
-/// The kernel's route to a [`Destination`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct KernelRoute {
-    /// Index of its interface.
-    pub interface: u32,
-    /// The router. `None`: the destination is on the interface's segment.
-    pub gateway: Option<IpAddr>,
-    /// The source address that the kernel would use.
-    pub source: Option<IpAddr>,
-}
 
 /// Returns the route to each destination. `None` if no route leads there, or if the address is this host's.
 ///

@@ -4,12 +4,12 @@ use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
-use aya::maps::{Map, MapData, PerCpuArray, RingBuf};
+use aya::maps::{Map, MapData, MapError, PerCpuArray, RingBuf};
 use redirector_base::waker::WakingSender;
 use redirector_dataplane::flows::{FlowTables, read_event};
-use redirector_dataplane::maps::MapsError;
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::reason::Reason;
+use redirector_tables::error::MapsError;
 
 use super::key::FlowKey;
 
@@ -49,7 +49,11 @@ impl Ring {
     /// Opens both maps. Drops old events, because a full sync follows anyway.
     pub(super) fn open(directory: &Path) -> Result<Self, MapsError> {
         let open = |name: &'static str| {
-            let error = move |source| MapsError::Open { directory: directory.to_owned(), name, source };
+            let error = move |source: MapError| MapsError::Open {
+                directory: directory.to_owned(),
+                name,
+                source: Box::new(source),
+            };
             (MapData::from_pin(directory.join(name)), error)
         };
         let (ring, error) = open("FLOW_EVENTS");

@@ -5,13 +5,14 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use redirector_dataplane::desired::ids::Registry;
-use redirector_dataplane::flows::{Flow, InsertResult, PortHolder, Ports};
+use redirector_dataplane::flows::{InsertResult, PortHolder, Ports};
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
 use redirector_ebpf::tables::names::kind;
 use redirector_policy::codec::FrameError;
 use redirector_policy::flow_expiry::longest_timeouts;
+use redirector_tables::desired::ids::Registry;
+use redirector_tables::flows::Flow;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 

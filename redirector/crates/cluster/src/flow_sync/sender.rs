@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use redirector_dataplane::desired::ids::Registry;
-use redirector_dataplane::flows::Flow;
 use redirector_ebpf::tables::flow::FlowState;
 use redirector_ebpf::tables::names::kind;
 use redirector_policy::flow_expiry::longest_timeouts;
+use redirector_tables::desired::ids::Registry;
+use redirector_tables::flows::Flow;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 

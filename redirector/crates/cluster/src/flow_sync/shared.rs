@@ -9,10 +9,11 @@ use std::time::Duration;
 use aya::maps::{Array, MapData};
 use parking_lot::{Mutex, RwLock};
 use redirector_base::error::with_causes;
-use redirector_dataplane::desired::ids::Registry;
 use redirector_dataplane::flows::FlowTables;
-use redirector_dataplane::maps::{MapsError, open_array, open_registry, read};
+use redirector_dataplane::maps::{open_array, open_registry, read};
 use redirector_ebpf::tables::LocalNode;
+use redirector_tables::desired::ids::Registry;
+use redirector_tables::error::MapsError;
 use redirector_transport::quic::Transport;
 
 use super::counters::Counters;

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use redirector_dataplane::flows::{Flow, FlowInsert, FlowTables, InsertResult, Ports};
+use redirector_dataplane::flows::{FlowInsert, FlowTables, InsertResult, Ports};
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord};
+use redirector_tables::flows::Flow;
 use redirector_types::time::Time;
 
 use super::key::FlowKey;

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use redirector_dataplane::desired::DesiredTables;
 use redirector_ebpf::abi::RANKS;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::snat::SnatSources;
 use redirector_ebpf::tables::{NodeSet, Slot};
 use redirector_policy::state::{ClusterState, MigrationPhase};
+use redirector_tables::desired::DesiredTables;
 use redirector_types::node::NodeId;
 
 use super::{PeerCounters, SyncState, View};

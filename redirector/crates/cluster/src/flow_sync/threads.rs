@@ -13,7 +13,7 @@ use redirector_base::clock::TimeExt as _;
 use redirector_base::waker::{ThreadWaker, WakingSender};
 use redirector_base::worker;
 use redirector_dataplane::flows::FlowTables;
-use redirector_dataplane::maps::MapsError;
+use redirector_tables::error::MapsError;
 use redirector_transport::quic::{Incoming, Transport};
 use redirector_types::node::{NodeId, name};
 use redirector_types::time::Time;

@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 
-use redirector_dataplane::maps::address::address;
 use redirector_ebpf::flow_hash::{FlowHash, HashKey, hash_by};
 use redirector_ebpf::forward_header;
 use redirector_ebpf::heartbeat::{Heartbeat, HeartbeatKind};
@@ -15,6 +14,7 @@ use redirector_golden::{CLUSTER, Golden, hex};
 use redirector_policy::codec::Kind;
 use redirector_policy::slots::target;
 use redirector_policy::state::{LogIndex, Pool, PoolWeights};
+use redirector_tables::address::address;
 use redirector_types::node::NodeId;
 
 use crate::flow_sync::key::FlowKey;

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use redirector_dataplane::maps::peers::LivenessTables;
 use redirector_ebpf::tables::liveness::{NodeStatus, state};
 use redirector_policy::eligibility::{
     LinkGrade, OwnCondition, PeerCondition, REPORT_LIFETIME, Verdict, are_all_lossier,
 };
+use redirector_tables::liveness::LivenessTables;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use redirector_dataplane::desired::DesiredTables;
-use redirector_dataplane::maps::peers::LivenessTables;
 use redirector_health::heartbeat::AGENT_TIMEOUT;
 use redirector_policy::state::LogIndex;
+use redirector_tables::desired::DesiredTables;
+use redirector_tables::liveness::LivenessTables;
 use redirector_types::node::name;
 use redirector_types::time::Time;
 

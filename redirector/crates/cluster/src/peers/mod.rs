@@ -11,8 +11,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use redirector_config::{Config, Key};
-use redirector_dataplane::desired::DesiredTables;
-use redirector_dataplane::maps::peers::LivenessTables;
 use redirector_ebpf::tables::liveness::{HeartbeatConfig, LinkRx, NodeStatus, answered_at, state};
 use redirector_ebpf::tables::{NodeSet, Slot};
 use redirector_health::heartbeat::{
@@ -24,6 +22,8 @@ use redirector_policy::eligibility::{EligibilityRule, LinkGrade, REPORT_LIFETIME
 use redirector_policy::slots::FULL_SHARE;
 use redirector_policy::state::{ClusterState, LogIndex};
 use redirector_policy::vip::liveness::{ClusterLiveness, Eligibility};
+use redirector_tables::desired::DesiredTables;
+use redirector_tables::liveness::LivenessTables;
 use redirector_types::node::{NodeId, name};
 use redirector_types::time::Time;
 use siphasher::sip::SipHasher24;

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use redirector_dataplane::maps::peers::LivenessTables;
 use redirector_ebpf::tables::NodeSet;
 use redirector_ebpf::tables::liveness::{LinkRx, NodeStatus};
 use redirector_health::heartbeat::{AGENT_TIMEOUT, SelfState};
 use redirector_policy::state::{ClusterState, LogIndex, ServingState};
+use redirector_tables::liveness::LivenessTables;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 

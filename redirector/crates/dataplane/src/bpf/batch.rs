@@ -8,12 +8,12 @@ use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::path::Path as FilePath;
 
 use aya::Pod;
-use aya::maps::MapData;
+use aya::maps::{MapData, MapError};
 use aya::util::nr_cpus;
 use redirector_base::bpf::bpf;
+use redirector_tables::error::MapsError;
 
 use super::mmap::Mapped;
-use super::pinned::MapsError;
 
 const BPF_MAP_LOOKUP_BATCH: libc::c_long = 24;
 const BPF_MAP_UPDATE_BATCH: libc::c_long = 26;
@@ -40,7 +40,7 @@ fn call(command: libc::c_long, attr: &mut Attr) -> std::io::Result<()> {
 
 /// Maps the first `count` values of an array. `None` if the array is not mappable.
 fn mapped<V>(map: &MapData, count: usize, name: &'static str) -> Result<Option<Mapped<V>>, MapsError> {
-    let info = map.info().map_err(|source| MapsError::Use { name, doing: "mapped", source })?;
+    let info = map.info().map_err(|source| MapsError::Use { name, doing: "mapped", source: Box::new(source) })?;
     if info.map_flags() & BPF_F_MMAPABLE == 0 {
         return Ok(None);
     }
@@ -170,7 +170,8 @@ impl<V: Pod> Counters<V> {
     /// # Errors
     /// [`MapsError`].
     pub(crate) fn open(directory: &FilePath, name: &'static str) -> Result<Self, MapsError> {
-        let error = |source| MapsError::Open { directory: directory.to_owned(), name, source };
+        let error =
+            |source: MapError| MapsError::Open { directory: directory.to_owned(), name, source: Box::new(source) };
         let map = MapData::from_pin(directory.join(name)).map_err(error)?;
         let count = map.info().map_err(error)?.max_entries();
         let cpus = nr_cpus().map_err(|(_, source)| MapsError::System { name, doing: "read", source })?;

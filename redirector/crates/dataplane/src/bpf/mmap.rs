@@ -6,7 +6,7 @@ use std::path::Path as FilePath;
 use std::sync::atomic::{Ordering, fence};
 
 use aya::Pod;
-use aya::maps::MapData;
+use aya::maps::{MapData, MapError};
 use memmap2::{MmapOptions, MmapRaw};
 use redirector_ebpf::atomic::SharedU64;
 #[cfg(feature = "interleave")]
@@ -16,8 +16,7 @@ use redirector_ebpf::tables::flow::{Bucket, SharedRecord};
 use redirector_ebpf::tables::liveness::{LinkRx, LinkTx, LocalStatus, SuspectLatch, TimerState, TrackedPeerCell};
 use redirector_ebpf::tables::path_monitor::{PathMonitorRx, PathMonitorTx};
 use redirector_ebpf::tables::snat::PortClaims;
-
-use super::pinned::MapsError;
+use redirector_tables::error::MapsError;
 
 /// The values of an array map, mapped into this process.
 pub(crate) struct Mapped<V> {
@@ -39,7 +38,8 @@ impl<V> Mapped<V> {
     }
 
     pub(crate) fn open(directory: &FilePath, name: &'static str) -> Result<Self, MapsError> {
-        let open = |source| MapsError::Open { directory: directory.to_owned(), name, source };
+        let open =
+            |source: MapError| MapsError::Open { directory: directory.to_owned(), name, source: Box::new(source) };
         let map = MapData::from_pin(directory.join(name)).map_err(open)?;
         let count = map.info().map_err(open)?.max_entries() as usize;
         Self::of(&map, count, name)

@@ -1,62 +1,9 @@
 //! Opens pinned maps. Errors name the map.
 
-use std::path::{Path as FilePath, PathBuf};
+use std::path::Path as FilePath;
 
 use aya::maps::{Array, Map, MapData, MapError};
-
-/// A pinned map is missing or cannot be used.
-#[derive(Debug, thiserror::Error)]
-pub enum MapsError {
-    /// The directory has no data plane.
-    #[error("no data plane is loaded at {directory}: run `systemctl start redirector` or `redirector load`")]
-    NotLoaded {
-        /// The directory of the pins.
-        directory: PathBuf,
-    },
-    /// The map cannot be opened, or has another layout.
-    #[error("cannot open map {name} in {directory}")]
-    Open {
-        /// The directory of the pins.
-        directory: PathBuf,
-        /// The map.
-        name: &'static str,
-        /// The cause.
-        #[source]
-        source: MapError,
-    },
-    /// The map cannot be read or written.
-    #[error("map {name} cannot be {doing}")]
-    Use {
-        /// The map.
-        name: &'static str,
-        /// `read` or `written`.
-        doing: &'static str,
-        /// The cause.
-        #[source]
-        source: MapError,
-    },
-    /// A system call that the BPF library does not offer failed.
-    #[error("map {name} cannot be {doing}")]
-    System {
-        /// The map.
-        name: &'static str,
-        /// The failed operation.
-        doing: &'static str,
-        /// The cause.
-        #[source]
-        source: std::io::Error,
-    },
-    /// The map is too small.
-    #[error("{needed} {what} are configured, but the data plane was loaded for {size}; see `[map_sizes]`")]
-    Full {
-        /// The kind of entries.
-        what: &'static str,
-        /// The required number of entries.
-        needed: usize,
-        /// The size of the map.
-        size: usize,
-    },
-}
+use redirector_tables::error::MapsError;
 
 /// Opens a pinned map as a typed one. `wrap` is the variant of [`Map`] for its type, such as `Map::Array`.
 pub(crate) fn open<T>(directory: &FilePath, name: &'static str, wrap: fn(MapData) -> Map) -> Result<T, MapsError>
@@ -66,7 +13,7 @@ where
     T::try_from(wrap(open_data(directory, name)?)).map_err(|source| MapsError::Open {
         directory: directory.to_owned(),
         name,
-        source,
+        source: Box::new(source),
     })
 }
 
@@ -77,7 +24,7 @@ pub(crate) fn open_data(directory: &FilePath, name: &'static str) -> Result<MapD
         // Every data plane has this map. If only another one is missing, a different build has loaded it.
         match directory.join("LOCAL_NODE").try_exists() {
             Ok(false) => MapsError::NotLoaded { directory },
-            _ => MapsError::Open { directory, name, source },
+            _ => MapsError::Open { directory, name, source: Box::new(source) },
         }
     })
 }
@@ -93,12 +40,12 @@ pub fn open_array<V: aya::Pod>(directory: &FilePath, name: &'static str) -> Resu
 
 /// Returns a function for `map_err` that adds the map's name to a failed read.
 pub fn read(name: &'static str) -> impl Fn(MapError) -> MapsError {
-    move |source| MapsError::Use { name, doing: "read", source }
+    move |source| MapsError::Use { name, doing: "read", source: Box::new(source) }
 }
 
 /// Returns a function for `map_err` that adds the map's name to a failed write.
 pub fn written(name: &'static str) -> impl Fn(MapError) -> MapsError {
-    move |source| MapsError::Use { name, doing: "written", source }
+    move |source| MapsError::Use { name, doing: "written", source: Box::new(source) }
 }
 
 #[cfg(test)]
@@ -120,7 +67,7 @@ mod tests {
                 io_error: std::io::Error::from_raw_os_error(libc::E2BIG),
             })
         };
-        let open = MapsError::Open { directory: "/pins".into(), name: "LOCAL_NODE", source: syscall_error() };
+        let open = MapsError::Open { directory: "/pins".into(), name: "LOCAL_NODE", source: syscall_error().into() };
         let system =
             MapsError::System { name: "LOCAL_NODE", doing: "mapped", source: std::io::ErrorKind::NotFound.into() };
         for (error, cause) in

@@ -5,22 +5,14 @@
 
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowState, Timestamp};
-use redirector_ebpf::tables::snat::{Binding, SequenceNumbers};
+use redirector_ebpf::tables::snat::Binding;
 use redirector_ebpf::tables::{BackendState, LocalNode, NodeSet};
 use redirector_policy::backend::catalog::BackendId;
 use redirector_policy::backend::overlay::Overlay;
+use redirector_tables::desired::ids::Registry;
+use redirector_tables::flows::{Flow, Reset};
 
-use super::{Flow, FlowTables};
-use crate::desired::ids::Registry;
-
-/// A connection whose ends the agent must reset.
-#[derive(Clone, Copy, Debug)]
-pub struct Reset {
-    /// Its flow.
-    pub flow: Flow,
-    /// Its sequence numbers, if this node has seen them.
-    pub numbers: Option<SequenceNumbers>,
-}
+use super::FlowTables;
 
 /// What the rules need to know.
 pub(super) struct Expiry<'a> {

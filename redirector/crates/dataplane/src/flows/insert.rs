@@ -4,8 +4,9 @@ use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::packet::Tuple;
 use redirector_ebpf::pipeline::flow::preferred;
 use redirector_ebpf::tables::flow::{Bucket, FlowEntry, FlowRecord, WAYS};
+use redirector_tables::flows::Flow;
 
-use super::{ATTEMPTS, CompactRecord, Flow, FlowTables, Table, is_being_written};
+use super::{ATTEMPTS, CompactRecord, FlowTables, Table, is_being_written};
 
 /// The result of inserting a flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,27 +6,25 @@ mod ports;
 pub mod scan;
 pub mod scan_thread;
 
-use std::net::SocketAddr;
 use std::ops::Range;
 use std::path::Path as FilePath;
 
-pub use expiry::Reset;
 pub use insert::{FlowInsert, InsertResult};
 pub use ports::{PortHolder, PortUsage, Ports};
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::flow_hash::{FlowHash, HashKey};
 use redirector_ebpf::packet::Tuple;
 use redirector_ebpf::tables::flow::{
-    Bucket, FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, FlowState, LASTING, SharedRecord, WAYS, all_buckets,
-    main_buckets, spare_bucket,
+    Bucket, FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, LASTING, SharedRecord, WAYS, all_buckets, main_buckets,
+    spare_bucket,
 };
 use redirector_ebpf::tables::flow_event::{EVENT_VERSION, FlowEvent};
-use redirector_ebpf::tables::snat::{PORT_TABLE_SIZE, PortClaims, SnatSources};
+use redirector_ebpf::tables::snat::{PORT_TABLE_SIZE, PortClaims};
+use redirector_tables::error::MapsError;
+use redirector_tables::flows::{Flow, FlowCounts, Occupancy};
 
 use super::bpf::mmap::Mapped;
-use super::bpf::pinned::MapsError;
 use super::bpf::read_pod;
-use super::maps::address::ip;
 
 /// Attempts to change a word while packets change it too.
 const ATTEMPTS: usize = 8;
@@ -34,90 +32,6 @@ const ATTEMPTS: usize = 8;
 /// XDP writes a new entry before its record. So the record of an entry that is younger than this, in milliseconds, may
 /// still be that of the previous flow.
 const RECORD_DELAY_MS: u64 = 10;
-
-/// A flow, as read from a flow table.
-#[derive(Clone, Copy, Debug)]
-pub struct Flow {
-    /// Whether it is IPv6.
-    pub v6: bool,
-    /// Bucket and way of its entry.
-    pub place: (u32, usize),
-    /// The flow entry: state, backend, age.
-    pub entry: FlowEntry,
-    /// The flow record: tuple and first packet.
-    pub record: FlowRecord,
-}
-
-impl Flow {
-    /// Returns the client's address and port.
-    pub fn source(&self) -> SocketAddr {
-        SocketAddr::new(ip(&self.record.tuple.src, self.v6), u16::from_be(self.record.tuple.sport))
-    }
-
-    /// Returns the VIP's address and port.
-    pub fn destination(&self) -> SocketAddr {
-        SocketAddr::new(ip(&self.record.tuple.dst, self.v6), u16::from_be(self.record.tuple.dport))
-    }
-
-    /// Returns the address and port that its backend sees in place of the client's, if it has a binding.
-    pub fn translated_source(&self, sources: &SnatSources) -> Option<SocketAddr> {
-        let binding = self.record.binding;
-        Some(SocketAddr::new(ip(sources.address_of(binding, self.v6)?, self.v6), binding.port()))
-    }
-
-    /// Returns the flow's state.
-    pub fn state(&self) -> FlowState {
-        self.entry.state()
-    }
-}
-
-/// Numbers of tracked flows.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FlowCounts {
-    /// IPv4 flows.
-    pub v4: usize,
-    /// IPv6 flows.
-    pub v6: usize,
-    /// By backend id.
-    by_backend: Vec<usize>,
-}
-
-impl FlowCounts {
-    fn add(&mut self, v6: bool, entry: FlowEntry) {
-        *(if v6 { &mut self.v6 } else { &mut self.v4 }) += 1;
-        let backend = usize::from(entry.backend());
-        if backend >= self.by_backend.len() {
-            self.by_backend.resize(backend + 1, 0);
-        }
-        self.by_backend[backend] += 1;
-    }
-
-    /// Returns the number of flows on a backend.
-    pub fn on(&self, backend: u16) -> usize {
-        self.by_backend.get(usize::from(backend)).copied().unwrap_or(0)
-    }
-}
-
-/// How full a part of a flow table is.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Occupancy {
-    /// Entries in use; at most `capacity`.
-    pub used: u64,
-    /// Entries that fit.
-    pub capacity: u64,
-}
-
-impl Occupancy {
-    /// Returns the used share in per cent.
-    pub fn percent(self) -> u64 {
-        self.used * 100 / self.capacity.max(1)
-    }
-
-    /// Compares the used shares. It cross-multiplies, so nothing is rounded.
-    fn is_fuller_than(self, other: Self) -> bool {
-        self.used * other.capacity > other.used * self.capacity
-    }
-}
 
 /// The flow table of one address family.
 struct Table<R> {

@@ -1,46 +1,17 @@
 //! The agent's part of the port table of source NAT: the claims of replicas, and which peers have one.
 
 use redirector_ebpf::flow_hash::{FlowHash, HashKey};
-use redirector_ebpf::tables::flow::{FlowState, Timestamp, WAYS};
-use redirector_ebpf::tables::path::kind;
+use redirector_ebpf::tables::flow::{FlowState, Timestamp};
 use redirector_ebpf::tables::snat::{
     Binding, Claim, ClaimState, Phase, PortClaims, PortRange, REST_S, ReplyKey, SequenceNumbers, SnatSources,
 };
 use redirector_ebpf::tables::{LocalNode, LocalStatus};
+use redirector_tables::flows::Flow;
 
-use super::{ATTEMPTS, Flow, FlowTables};
-use crate::desired::ids::Registry;
+use super::{ATTEMPTS, FlowTables};
 
 /// Ports from which [`FlowTables::port_usage`] is estimated.
 const SAMPLES: u32 = 256;
-
-impl Flow {
-    /// Returns the index of its record.
-    fn index(&self) -> u32 {
-        self.place.0 * WAYS as u32 + self.place.1 as u32
-    }
-
-    /// Returns its binding, with all that is known about the end of its connection.
-    pub fn binding(&self) -> Binding {
-        self.record.binding.as_of(self.entry)
-    }
-
-    /// Returns the place of its source port in the port table. `None` if it has none, or its source address or backend is
-    /// gone.
-    pub fn port_place(&self, hash_key: &HashKey, sources: &SnatSources, registry: &Registry) -> Option<u32> {
-        let source = *sources.address_of(self.record.binding, self.v6)?;
-        let backend = registry.backends.get(&self.entry.backend())?;
-        let path = registry.paths.get(&backend.paths[0]).filter(|path| path.kind == kind::SNAT)?;
-        let tuple = &self.record.tuple;
-        let key = ReplyKey {
-            source,
-            backend: path.remote,
-            backend_port: path.backend_port(tuple.dport),
-            protocol: tuple.protocol,
-        };
-        Some(key.places(hash_key).of(self.record.binding.port()))
-    }
-}
 
 /// How many source ports a backend uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

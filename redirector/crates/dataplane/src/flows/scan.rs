@@ -3,24 +3,25 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowState};
-use redirector_ebpf::tables::{LocalNode, MaglevEntry, NodeSet, Pool};
+use redirector_ebpf::tables::{LocalNode, MaglevEntry, NodeSet};
 use redirector_policy::backend::catalog::{BackendId, Catalog, PoolId, PoolSpec, ServiceId};
-use redirector_policy::backend::drain::DrainScan;
 use redirector_policy::backend::overlay::Overlay;
 use redirector_policy::flow_expiry::{EntryNeed, FlowExpiry};
 use redirector_policy::maglev::idle_entries::ScannedEntry;
+use redirector_tables::committed::ClusterTables;
+use redirector_tables::desired::DesiredTables;
+use redirector_tables::desired::ids::Registry;
+use redirector_tables::error::MapsError;
+use redirector_tables::flows::Flow;
+use redirector_tables::scan_result::{MigratingPool, ScanResult};
 
 use super::expiry::Expiry;
-use super::{Flow, FlowCounts, FlowTables, Reset, is_over};
-use crate::bpf::pinned::MapsError;
-use crate::desired::DesiredTables;
-use crate::desired::ids::Registry;
-use crate::maps::committed::ClusterTables;
+use super::{FlowTables, is_over};
 
 /// A closed flow counts until it has sent no packet for this many seconds. Its client may have closed only its own
 /// direction, and still receive a download.
@@ -133,42 +134,6 @@ impl ScanTask {
 
 /// The Maglev tables of the pools whose flows may be elsewhere than the table says.
 type MaglevTables = HashMap<PoolId, Vec<MaglevEntry>>;
-
-/// What a scan has found.
-#[derive(Clone, Debug, Default)]
-pub struct ScanResult {
-    /// Number of deleted flows.
-    pub deleted: usize,
-    /// Numbers of the other flows.
-    pub kept: FlowCounts,
-    /// Whether flows may be missing, since the table was full or flooded.
-    pub is_incomplete: bool,
-    /// Backends that neither the configuration nor a flow nor a migrating Maglev entry uses. Their ids can be released.
-    pub unused: BTreeSet<u16>,
-    /// Migrating pools, by id. Those that changed less than their minimum migration time ago are left out.
-    pub migrating: BTreeMap<u16, MigratingPool>,
-    /// The services with a pool override whose flows are all where their configured pool puts them.
-    pub in_place: BTreeSet<ServiceId>,
-    /// The flows of draining backends.
-    pub drains: DrainScan,
-    /// The connections with source NAT that the scan has ended.
-    pub resets: Vec<Reset>,
-}
-
-/// A migrating pool, as it was at the start of the scan.
-#[derive(Clone, Debug)]
-pub struct MigratingPool {
-    pool: Pool,
-    entries: Vec<ScannedEntry>,
-}
-
-impl MigratingPool {
-    /// Returns its Maglev entries. `None` if the pool has changed since: then the result says nothing about them.
-    pub fn entries(&self, present: &Pool) -> Option<&[ScannedEntry]> {
-        let is_same = (self.pool.table, self.pool.migrating_until) == (present.table, present.migrating_until);
-        is_same.then_some(&self.entries)
-    }
-}
 
 /// A scan in progress.
 pub struct FlowScan {

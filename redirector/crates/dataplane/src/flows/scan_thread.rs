@@ -12,10 +12,12 @@ use redirector_base::error::with_causes;
 use redirector_base::worker;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::flow::WAYS;
+use redirector_tables::error::MapsError;
+use redirector_tables::flows::FlowCounts;
+use redirector_tables::scan_result::ScanResult;
 
-use super::FlowCounts;
-use super::scan::{FlowScan, ScanResult, ScanTask};
-use crate::maps::{Maps, MapsError};
+use super::scan::{FlowScan, ScanTask};
+use crate::maps::Maps;
 
 /// Pause between two parts of a scan. A whole scan takes 5 s.
 const PAUSE: Duration = Duration::from_millis(40);

@@ -13,14 +13,16 @@ use redirector_ebpf::tables::names::{NameKey, kind};
 use redirector_ebpf::tables::nat::NAT_PORTS;
 use redirector_ebpf::tables::path::{PERMANENT, RESOLVED, alive};
 use redirector_ebpf::tables::{Backend, DeniedKey, DenyReason, ForwardedBy, LocalNode, Path, Pool, SegmentId};
+use redirector_tables::committed;
+use redirector_tables::desired::DesiredTables;
+use redirector_tables::desired::ids::Registry;
+use redirector_tables::error::MapsError;
+use redirector_tables::scan_result::ScanResult;
 use redirector_types::node::NodeId;
 
 use super::services::{vips_and_services, widen_vip_filter};
 use super::update::update;
-use super::{Maps, MapsError, committed, name_of, overlay, read, written};
-use crate::desired::DesiredTables;
-use crate::desired::ids::Registry;
-use crate::flows::scan::ScanResult;
+use super::{Maps, name_of, overlay, read, written};
 
 /// Writes the desired tables to the maps.
 ///

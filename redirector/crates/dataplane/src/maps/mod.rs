@@ -1,7 +1,6 @@
 //! The pinned maps with their types. The only place that assigns types to map names.
 
-pub mod address;
-pub mod committed;
+mod cluster_tables;
 pub mod in_memory;
 pub mod install;
 pub mod overlay;
@@ -31,13 +30,14 @@ use redirector_ebpf::tables::{
     Backend, ClosedService, DeniedKey, FragmentKey, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, NodeSet,
     Path, Pool, PoolOverride, SegmentId, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
 };
+use redirector_tables::desired::ids::Registry;
+use redirector_tables::error::MapsError;
 use redirector_types::node::NodeId;
 
 use super::bpf::batch;
 use super::bpf::batch::Counters;
-pub use super::bpf::pinned::{MapsError, open_array, read, written};
 use super::bpf::pinned::{open, open_data};
-use super::desired::ids::Registry;
+pub use super::bpf::pinned::{open_array, read, written};
 use super::flows::FlowTables;
 
 /// All maps of a node.

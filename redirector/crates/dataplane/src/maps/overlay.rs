@@ -6,12 +6,13 @@ use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::{BackendState, ClosedService, Pool};
 use redirector_policy::backend::overlay::{ClosedServices, Overlay};
 use redirector_policy::backend::{BackendId, PoolId, ServiceId};
+use redirector_tables::committed::ClusterTables;
+use redirector_tables::desired::DesiredTables;
+use redirector_tables::error::MapsError;
 
-use super::committed::ClusterTables;
 use super::services::vips_and_services;
 use super::update::update;
-use super::{Maps, MapsError, read, written};
-use crate::desired::DesiredTables;
+use super::{Maps, read, written};
 
 /// Reads what an earlier agent has left in the maps, and new tables must take over.
 ///

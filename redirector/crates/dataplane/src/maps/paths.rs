@@ -1,6 +1,5 @@
 //! The maps of path monitoring, mapped into memory, because the heartbeat sender writes them every few milliseconds.
 
-use std::ops::{Add, Sub};
 use std::path::Path as FilePath;
 
 use aya::maps::{Array, MapData};
@@ -9,10 +8,11 @@ use redirector_ebpf::path_liveness;
 use redirector_ebpf::tables::liveness::{REMEMBERED, SuspectLatch, slot};
 use redirector_ebpf::tables::passive_check::{PathTcpStats, SynRecord};
 use redirector_ebpf::tables::path_monitor::{MONITORS, PathMonitorConfig, PathMonitorRx, PathMonitorTx, TrackedPath};
-use serde::{Deserialize, Serialize};
+use redirector_tables::error::MapsError;
+use redirector_tables::tcp_counts::Counts;
 
 use crate::bpf::mmap::Mapped;
-use crate::bpf::pinned::{MapsError, open_array, read, written};
+use crate::bpf::pinned::{open_array, read, written};
 
 /// State of path monitoring: configuration, heartbeat counters, the results of the kernel timer, and TCP statistics.
 pub struct PathMaps {
@@ -128,47 +128,5 @@ impl PathMaps {
         let oldest = last.saturating_sub(REMEMBERED as u64 - 1).max(1);
         let counted = (oldest..=last).rev().skip_while(|number| !is_due(number) && !is_answered(number));
         Some(counted.take_while(is_answered).count() as u32)
-    }
-}
-
-/// Counted TCP packets of one path, or of several.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct Counts {
-    /// SYNs seen for the first time.
-    pub syns: u64,
-    /// Repeated SYNs.
-    pub retransmits: u64,
-    /// Resets sent by clients.
-    pub resets: u64,
-}
-
-impl Add for Counts {
-    type Output = Self;
-
-    fn add(self, other: Self) -> Self {
-        Self {
-            syns: self.syns + other.syns,
-            retransmits: self.retransmits + other.retransmits,
-            resets: self.resets + other.resets,
-        }
-    }
-}
-
-impl Sub for Counts {
-    type Output = Self;
-
-    /// Saturates at 0, so that counters that were reset add nothing.
-    fn sub(self, other: Self) -> Self {
-        Self {
-            syns: self.syns.saturating_sub(other.syns),
-            retransmits: self.retransmits.saturating_sub(other.retransmits),
-            resets: self.resets.saturating_sub(other.resets),
-        }
-    }
-}
-
-impl std::iter::Sum for Counts {
-    fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
-        all.fold(Self::default(), Self::add)
     }
 }

@@ -17,10 +17,11 @@ use redirector_base::netlink::route_prefixes::{self, NextChange, RoutedPrefix};
 use redirector_base::worker;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::tables::{LocalNode, RouteRange, RouteRanges};
+use redirector_tables::address::address;
+use redirector_tables::error::MapsError;
 use redirector_types::time::Time;
 
-use super::address::address;
-use super::{MapsError, open_array, read, written};
+use super::{open_array, read, written};
 
 /// A host with more routes gets no ranges. With BGP it may have a million.
 const ROUTES_MAX: usize = 4096;

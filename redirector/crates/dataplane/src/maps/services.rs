@@ -4,13 +4,14 @@ use std::collections::HashMap as Table;
 use std::net::IpAddr;
 
 use aya::maps::lpm_trie::Key;
+use redirector_tables::address::address;
+use redirector_tables::desired::DesiredTables;
+use redirector_tables::desired::service_cache::ServiceCache;
+use redirector_tables::error::MapsError;
 
-use super::address::address;
 use super::update::{update, update_trie};
-use super::{Maps, MapsError, read, written};
+use super::{Maps, read, written};
 use crate::bpf::batch;
-use crate::desired::DesiredTables;
-use crate::desired::service_cache::ServiceCache;
 
 /// Writes the VIPs and services, with their pool overrides.
 ///

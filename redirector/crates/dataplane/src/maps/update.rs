@@ -7,8 +7,9 @@ use std::hash::Hash;
 use aya::Pod;
 use aya::maps::lpm_trie::{Key, LpmTrie};
 use aya::maps::{HashMap, MapData, MapError};
+use redirector_tables::error::MapsError;
 
-use super::{MapsError, read, written};
+use super::{read, written};
 
 /// Updates a hash map to `target`: writes new and changed entries, then deletes the others.
 pub(super) fn update<K, V>(

@@ -17,9 +17,8 @@ use aya::programs::{ProgramFd, ProgramInfo, Xdp, loaded_programs};
 use aya_obj::programs::XdpAttachType;
 use redirector_base::bpf::link::{Link, Mode, passing_program};
 use redirector_base::error::with_causes;
-use redirector_base::netlink;
-use redirector_base::netlink::AttachedMode;
 use redirector_config::XdpMode;
+use redirector_types::net::interface::{AttachedMode, Interface};
 
 use super::load::LoadError;
 use super::offloads::{self, Bits, Restored};
@@ -70,7 +69,7 @@ fn is_link(pin: &Path) -> bool {
 /// # Errors
 /// Fails if the interfaces would have different XDP modes, a pinned BPF link cannot be opened, or a program cannot be
 /// loaded or attached, for example because another one is attached. Attached programs are unchanged then.
-pub fn claim(directory: &Path, wanted: &[(&netlink::Interface, XdpMode)]) -> Result<Claim, LoadError> {
+pub fn claim(directory: &Path, wanted: &[(&Interface, XdpMode)]) -> Result<Claim, LoadError> {
     let mut interfaces = Vec::new();
     let mut running = Vec::new();
     let mut missing = Vec::new();
@@ -162,7 +161,7 @@ fn attached_link(pin: &Path) -> Result<Option<Link>, LoadError> {
     Ok(None)
 }
 
-fn mode_of(interface: &netlink::Interface) -> Option<Mode> {
+fn mode_of(interface: &Interface) -> Option<Mode> {
     interface.xdp.first().map(|attached| match attached.mode {
         AttachedMode::Generic => Mode::Generic,
         AttachedMode::Native | AttachedMode::Hardware => Mode::Native,
@@ -171,7 +170,7 @@ fn mode_of(interface: &netlink::Interface) -> Option<Mode> {
 
 /// A program could not be attached to this interface.
 struct AttachFailure<'a> {
-    interface: &'a netlink::Interface,
+    interface: &'a Interface,
     reason: io::Error,
 }
 
@@ -211,16 +210,11 @@ impl AttachFailure<'_> {
 
 impl Claimed {
     /// An interface that already runs the data plane.
-    fn existing(interface: &netlink::Interface, pin: PathBuf, link: Link) -> Self {
+    fn existing(interface: &Interface, pin: PathBuf, link: Link) -> Self {
         Self { name: interface.name.clone(), index: interface.index, pin, link, offloads: 0, is_provisional: false }
     }
 
-    fn new<'a>(
-        interface: &'a netlink::Interface,
-        pin: &Path,
-        program: &OwnedFd,
-        mode: Mode,
-    ) -> Result<Self, AttachFailure<'a>> {
+    fn new<'a>(interface: &'a Interface, pin: &Path, program: &OwnedFd, mode: Mode) -> Result<Self, AttachFailure<'a>> {
         let before = offloads::active(&interface.name);
         let link = Link::attach(program.as_fd(), interface.index, mode)
             .map_err(|reason| AttachFailure { interface, reason })?;
@@ -282,12 +276,7 @@ pub fn is_attached(directory: &Path) -> Result<bool, LoadError> {
 /// # Errors
 /// Fails if `program` is not loaded, or if [`claim`] or [`Claim::hand_over`] fails. The attached program is unchanged
 /// then.
-pub fn attach(
-    program: &Xdp,
-    directory: &Path,
-    interface: &netlink::Interface,
-    mode: XdpMode,
-) -> Result<Mode, LoadError> {
+pub fn attach(program: &Xdp, directory: &Path, interface: &Interface, mode: XdpMode) -> Result<Mode, LoadError> {
     let claim = claim(directory, &[(interface, mode)])?;
     let mode = claim.mode();
     let program = program.fd().and_then(|fd| Ok(fd.try_clone()?));
@@ -298,7 +287,7 @@ pub fn attach(
 
 /// Returns how often an interface's program has run; the kernel counts this only if BPF statistics are on. `None` if
 /// the interface has no program of the data plane.
-pub fn run_count(directory: &Path, interface: &netlink::Interface) -> Option<u64> {
+pub fn run_count(directory: &Path, interface: &Interface) -> Option<u64> {
     let link = Link::open(&link_pin(directory, &interface.name)).ok()?;
     program(&link).map(|program| program.run_count())
 }
@@ -324,7 +313,7 @@ fn program(link: &Link) -> Option<ProgramInfo> {
 /// # Errors
 /// Fails if the old BPF link cannot be opened or detached, or the new one cannot be attached or pinned. The call can be
 /// repeated.
-pub fn reattach(directory: &Path, interface: &netlink::Interface, mode: Mode) -> Result<(), LoadError> {
+pub fn reattach(directory: &Path, interface: &Interface, mode: Mode) -> Result<(), LoadError> {
     let pin = link_pin(directory, &interface.name);
     let error = |reason| LoadError::Link { path: pin.clone(), reason };
     let old = Link::open(&pin).map_err(error)?;
@@ -344,7 +333,7 @@ pub fn reattach(directory: &Path, interface: &netlink::Interface, mode: Mode) ->
 ///
 /// # Errors
 /// Fails if the directory cannot be listed, or a BPF link cannot be removed.
-pub fn detach_others(directory: &Path, keep: &[&netlink::Interface]) -> Result<(), LoadError> {
+pub fn detach_others(directory: &Path, keep: &[&Interface]) -> Result<(), LoadError> {
     for pin in pins(directory)?.into_iter().filter(|pin| is_link(pin)) {
         if !keep.iter().any(|interface| link_pin(directory, &interface.name) == pin) {
             detach(&pin)?;

@@ -18,10 +18,11 @@ use parking_lot::Mutex;
 use redirector_base::net::interface;
 use redirector_base::netlink;
 use redirector_base::netlink::loopback::{self, LocalPrefix};
-use redirector_base::netlink::nftables::{self, Chains, Rule, Table};
+use redirector_base::netlink::nftables::{self, Chains, Table};
 use redirector_base::netlink::subnet::{self, SubnetAddress};
 use redirector_config::Prefix;
 use redirector_ebpf::tables::snat::SnatSources;
+use redirector_types::net::nftables::Rule;
 
 use super::offloads::namespace;
 
@@ -294,7 +295,7 @@ pub fn keep_multicast_groups(directory: &Path, vips: &BTreeSet<(u32, Ipv6Addr)>)
     Ok(netlink::multicast::sync_memberships(vips)?)
 }
 
-/// Writes the rules of the [host filter](crate::desired::host_filter), unless the kernel's still have the fingerprint
+/// Writes the rules of the [host filter](redirector_tables::desired::host_filter), unless the kernel's still have the fingerprint
 /// `written`. Returns their fingerprint.
 ///
 /// # Errors
@@ -564,9 +565,9 @@ mod tests {
     use std::time::Duration;
 
     use redirector_base::net::packet_socket::PacketSocket;
+    use redirector_tables::address::address;
 
     use super::*;
-    use crate::maps::address::address;
 
     fn shell(script: &str) -> String {
         let output = Command::new("sh").args(["-ec", script]).output().unwrap();

@@ -14,11 +14,11 @@ use redirector_base::process::has_capabilities;
 use redirector_config::Config;
 use redirector_ebpf::abi::{ABI_VERSION, EVERY_INTERFACE, program as place};
 use redirector_ebpf::tables::flow::{WAYS, all_buckets, main_buckets};
+use redirector_tables::desired::paths_size;
 use rustix::thread::CapabilitySet;
 
 pub use super::error::LoadError;
 use crate::bpf::map_in_map;
-use crate::desired::paths_size;
 
 /// Fragmented packets in transit. An entry is needed only until the last fragment has passed, and the oldest one yields.
 const FRAGMENTS: u32 = 1 << 13;

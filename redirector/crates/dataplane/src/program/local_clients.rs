@@ -1,4 +1,4 @@
-//! Sets this host up for its [own clients](crate::desired::local_clients), and undoes that. All functions block.
+//! Sets this host up for its [own clients](redirector_tables::desired::local_clients), and undoes that. All functions block.
 //!
 //! The veth pair, the routes and the rules outlive the agent, as the XDP programs do.
 
@@ -8,12 +8,14 @@ use std::{fs, io};
 
 use redirector_base::net::ethtool::{Ethtool, Switch};
 use redirector_base::net::interface;
-use redirector_base::netlink::nftables::{Family, Table};
-use redirector_base::netlink::policy_routing::{self, RouteTable};
+use redirector_base::netlink::nftables::Table;
+use redirector_base::netlink::policy_routing;
 use redirector_base::netlink::{self, nftables, veth_pair};
+use redirector_tables::desired::local_clients::{CLIENT_END, LocalClients, TABLE, XDP_END, is_own_rule};
+use redirector_types::net::nftables::Family;
+use redirector_types::net::route::RouteTable;
 
 use super::host_setup::{self, HostSetupError};
-use crate::desired::local_clients::{CLIENT_END, LocalClients, TABLE, XDP_END, is_own_rule};
 
 /// The MAC address of both ends. It is locally administered, and never leaves the host.
 const MAC: [u8; 6] = [0x02, 0x52, 0x44, 0x4c, 0x43, 0x01];

@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 
 use redirector_config::HeartbeatTiming;
-use redirector_dataplane::desired::{PathChecks, PathMonitor};
 use redirector_ebpf::tables::path_monitor::MONITORS;
+use redirector_tables::desired::{PathChecks, PathMonitor};
 
 /// The result of [`numbers`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

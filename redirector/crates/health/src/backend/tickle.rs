@@ -24,14 +24,14 @@ use etherparse::TcpHeader;
 use redirector_base::clock::now;
 use redirector_base::net::packet_socket::PacketSocket;
 use redirector_base::worker;
-use redirector_dataplane::desired::DesiredTables;
-use redirector_dataplane::flows::{Flow, Reset};
 use redirector_dataplane::maps::Maps;
-use redirector_dataplane::maps::address::ip;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::{LocalNode, Path, XdpInterface};
 use redirector_policy::backend::BackendId;
+use redirector_tables::address::ip;
+use redirector_tables::desired::DesiredTables;
+use redirector_tables::flows::{Flow, Reset};
 use socket2::{Domain, Socket, Type};
 
 use crate::path_frame::{FrameAddresses, Payload, octets, write_payload};

@@ -3,8 +3,9 @@
 use std::net::IpAddr;
 
 use redirector_base::netlink;
-use redirector_base::netlink::{AttachedMode, Routes};
+use redirector_base::netlink::Routes;
 use redirector_config::{DecapConfig, Prefix};
+use redirector_types::net::interface::AttachedMode;
 use serde::Serialize;
 
 use super::rules::{self, INNER_MTU, TUNNEL_BYTES, sysctl_name};

@@ -4,8 +4,9 @@ use std::fmt;
 
 use redirector_base::net::ethtool::{Ethtool, Switch};
 use redirector_base::netlink;
-use redirector_base::netlink::{AttachedMode, VethPeer, XdpFeatures};
+use redirector_base::netlink::{VethPeer, XdpFeatures};
 use redirector_dataplane::program::other_program;
+use redirector_types::net::interface::{Attached, AttachedMode, Interface as KernelInterface};
 use serde::Serialize;
 
 use super::{TestMode, attach_test, driver_drops, net_setting};
@@ -108,11 +109,11 @@ impl fmt::Display for Program {
 
 /// Reads the facts about an interface. `all` are the interfaces of this host, among them its bond or bridge.
 pub(super) async fn gather(
-    interface: netlink::Interface,
-    all: &[netlink::Interface],
+    interface: KernelInterface,
+    all: &[KernelInterface],
     mode: TestMode,
 ) -> Result<Interface, netlink::Error> {
-    let netlink::Interface { name, index, mtu, up, carrier, kind, controller, xdp, .. } = interface;
+    let KernelInterface { name, index, mtu, up, carrier, kind, controller, xdp, .. } = interface;
     let controller = controller.map(|index| match all.iter().find(|other| other.index == index) {
         Some(found) => Controller { name: found.name.clone(), kind: found.kind.clone() },
         None => Controller { name: format!("number {index}"), kind: None },
@@ -160,8 +161,8 @@ pub(super) async fn gather(
 }
 
 /// Returns the attached programs with their names, which only root can read.
-pub(super) fn programs(attached: &[netlink::Attached]) -> Vec<Program> {
-    let program = |&netlink::Attached { program: id, mode }| Program {
+pub(super) fn programs(attached: &[Attached]) -> Vec<Program> {
+    let program = |&Attached { program: id, mode }| Program {
         id,
         name: other_program::name(id),
         mode,

@@ -29,7 +29,8 @@ pub use host::Host;
 pub use interface::{Controller, Interface, Program};
 pub use kernel_features::KernelFeature;
 use redirector_base::{netlink, worker};
-use redirector_dataplane::desired::local_clients::{CLIENT_END, XDP_END};
+use redirector_tables::desired::local_clients::{CLIENT_END, XDP_END};
+use redirector_types::net::interface::Interface as KernelInterface;
 use serde::Serialize;
 pub use wakeup_latency::WakeupLatency;
 
@@ -146,7 +147,7 @@ fn block_on<T: Send>(work: impl AsyncFnOnce() -> Result<T, netlink::Error> + Sen
     })
 }
 
-fn is_relevant(interface: &netlink::Interface, all: &[netlink::Interface]) -> bool {
+fn is_relevant(interface: &KernelInterface, all: &[KernelInterface]) -> bool {
     let container = interface.kind.as_deref() == Some("veth") && interface.controller.is_some();
     // The agent sets this pair up itself.
     let is_own = [CLIENT_END, XDP_END].contains(&interface.name.as_str());

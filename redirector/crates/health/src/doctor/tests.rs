@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use redirector_base::netlink::{AttachedMode, DefaultRoute, Routes, XdpFeatures};
+use redirector_base::netlink::{DefaultRoute, Routes, XdpFeatures};
 use redirector_config::{DecapConfig, HeartbeatTiming};
+use redirector_types::net::interface::AttachedMode;
 
 use super::{backend, *};
 

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, HashSet};
 
 use aya::maps::{Array, MapData};
 use redirector_base::net::packet_socket::PacketSocket;
-use redirector_dataplane::desired::PathMonitor;
 use redirector_dataplane::maps::paths::PathMaps;
 use redirector_ebpf::heartbeat::Heartbeat;
 use redirector_ebpf::tables::liveness::slot;
 use redirector_ebpf::tables::path::RESOLVED;
 use redirector_ebpf::tables::path_monitor::PathMonitorTx;
+use redirector_tables::desired::PathMonitor;
 use redirector_types::node::NodeId;
 
 use super::stats::{PathMonitorStats, new_replies};

@@ -2,11 +2,11 @@
 
 use std::ops::RangeInclusive;
 
-use redirector_dataplane::maps::peers::LivenessTables;
 use redirector_ebpf::heartbeat::{Heartbeat, HeartbeatKind};
 use redirector_ebpf::pipeline::heartbeat::age_ms;
 use redirector_ebpf::tables::liveness::{HeartbeatConfig, NodeStatus, slot};
 use redirector_ebpf::tables::{NodeSet, Path};
+use redirector_tables::liveness::LivenessTables;
 use redirector_types::node::NodeId;
 
 /// How often the sender checks the alive bits, in nanoseconds: every half interval within these bounds, and at least

@@ -17,12 +17,13 @@ use redirector_base::net::packet_socket::PacketSocket;
 use redirector_base::real_time::be_real_time;
 use redirector_base::worker::{StopFlag, Worker};
 use redirector_dataplane::maps;
-use redirector_dataplane::maps::MapsError;
-use redirector_dataplane::maps::address::ip;
 use redirector_dataplane::maps::paths::PathMaps;
-use redirector_dataplane::maps::peers::{LivenessMaps, LivenessTables as _};
+use redirector_dataplane::maps::peers::LivenessMaps;
 use redirector_ebpf::tables::liveness::{measures_round_trip, slot};
 use redirector_ebpf::tables::path::RESOLVED;
+use redirector_tables::address::ip;
+use redirector_tables::error::MapsError;
+use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
 use tokio::sync::watch;
 

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use redirector_dataplane::flows::Occupancy;
+use redirector_tables::flows::Occupancy;
 use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use redirector_base::proc::CpuTime;
 use redirector_config::{Config, SheddingConfig};
-use redirector_dataplane::maps::{Maps, MapsError, read, written};
+use redirector_dataplane::maps::{Maps, read, written};
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_ebpf::tables::LocalNode;
+use redirector_tables::error::MapsError;
 use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 

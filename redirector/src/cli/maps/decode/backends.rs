@@ -6,8 +6,8 @@ use anyhow::Result;
 use redirector_base::clock::now;
 use redirector_config::CanaryShare;
 use redirector_dataplane::bpf::batch::read_array;
-use redirector_dataplane::maps::address::ip;
 use redirector_ebpf::tables::{BackendState, MaglevEntry, Pool, PoolOverride};
+use redirector_tables::address::ip;
 
 use super::{Contents, Decoder, Fill, all, nonzero};
 use crate::api::view::names::protocol;

@@ -3,11 +3,11 @@
 use anyhow::Result;
 use aya::util::nr_cpus;
 use redirector_config::Prefix;
-use redirector_dataplane::maps::address::ip;
 use redirector_dataplane::maps::read;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::Traffic;
+use redirector_tables::address::ip;
 
 use super::{Contents, Decoder, all, nonzero};
 use crate::api::view::names::{class, protocol};

@@ -3,9 +3,9 @@
 use anyhow::Result;
 use redirector_base::clock::now;
 use redirector_config::Prefix;
-use redirector_dataplane::flows::Flow;
-use redirector_dataplane::maps::address::ip;
 use redirector_ebpf::tables::flow::WAYS;
+use redirector_tables::address::ip;
+use redirector_tables::flows::Flow;
 use redirector_types::node::NodeId;
 
 use super::{Contents, Decoder, all, nonzero};

@@ -2,13 +2,13 @@
 
 use anyhow::Result;
 use redirector_base::clock::now;
-use redirector_dataplane::maps::address::{address, ip};
 use redirector_dataplane::maps::open_array;
 use redirector_dataplane::maps::route_ranges::address_at;
 use redirector_dataplane::program::load::SHARED_PROGRAMS;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::PERMANENT;
 use redirector_ebpf::tables::{RouteRanges, XdpInterface, next_hop_place};
+use redirector_tables::address::{address, ip};
 
 use super::{Contents, Decoder, Fill, all, nonzero};
 use crate::api::view::names::mac;

@@ -1,14 +1,14 @@
 //! Decodes the maps of this node, of ownership, and of heartbeats. Keys are secret, and left out.
 
 use anyhow::Result;
-use redirector_dataplane::desired::ids::word;
-use redirector_dataplane::maps::address::ip;
-use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::abi::{INTERFACES_MAX, NODES};
 use redirector_ebpf::peer_liveness::ROUND;
 use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_ebpf::tables::liveness::{NodeStatus, TrackedPeer, state};
 use redirector_ebpf::tables::{ForwardedBy, NodeSet, Path, Slot};
+use redirector_tables::address::ip;
+use redirector_tables::desired::ids::word;
+use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
 
 use super::{Contents, Decoder, Fill, age_us, all, nonzero};

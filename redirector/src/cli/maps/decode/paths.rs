@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
-use redirector_dataplane::maps::address::ip;
-use redirector_dataplane::maps::paths::Counts;
 use redirector_ebpf::abi::{INTERFACES_MAX, PATHS};
 use redirector_ebpf::tables::Path;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::{alive as word, kind as carried};
 use redirector_ebpf::tables::path_monitor::{MONITORS, NO_MONITOR, TrackedPath};
+use redirector_tables::address::ip;
+use redirector_tables::tcp_counts::Counts;
 use redirector_types::node::NodeId;
 
 use super::{Contents, Decoder, age_us, nonzero};

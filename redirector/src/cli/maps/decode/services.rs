@@ -5,13 +5,13 @@ use std::net::IpAddr;
 
 use anyhow::Result;
 use redirector_config::Prefix;
-use redirector_dataplane::maps::address::{address, ip};
 use redirector_ebpf::flow_hash::DestinationHash;
 use redirector_ebpf::packet::{Address, Tuple};
 use redirector_ebpf::tables::held_vip::HeldVip;
 use redirector_ebpf::tables::service::{CANARY_CLIENTS, SNAT_BACKENDS, option};
 use redirector_ebpf::tables::service_cache::{ServiceCacheSet, reply_filter_bit, vip_filter_bit};
 use redirector_ebpf::tables::{Service, ServiceKey, Vip};
+use redirector_tables::address::{address, ip};
 use redirector_types::node::NodeId;
 
 use super::{Contents, Decoder, Fill, all};

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
-use redirector_dataplane::maps::peers::LivenessTables as _;
 use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_ebpf::tables::{NodeSet, Slot};
+use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
 use serde::Serialize;
 
@@ -143,7 +143,7 @@ impl Owner {
 
 #[cfg(test)]
 mod tests {
-    use redirector_dataplane::desired::ids::Registry;
+    use redirector_tables::desired::ids::Registry;
 
     use super::*;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use redirector_base::net::arp_nd::packet::{Mac, announcement};
 use redirector_base::net::interface::is_ipv6_router;
 use redirector_base::net::packet_socket::PacketSocket;
-use redirector_dataplane::desired::{HostInterface, Links};
+use redirector_tables::desired::{HostInterface, Links};
 use tokio::task::AbortHandle;
 
 /// The pauses before the announcements, in ms. Frames may be lost, and a switch port may need time to forward.

@@ -25,12 +25,12 @@ use redirector_base::error::with_causes;
 use redirector_base::net;
 use redirector_base::netlink::subnet::SubnetAddress;
 use redirector_config::{Config, Prefix, VipConfig};
-use redirector_dataplane::desired::checks::Target;
 use redirector_health::backend::probe::{ProbeResults, Prober};
 use redirector_policy::backend::down_cause::{CheckFailure, DownCause};
 use redirector_policy::backend::path_state::CheckResult;
 use redirector_policy::state::VipMove;
 use redirector_policy::vip::floating::{FloatingGroup, HostEligibility, floating_vips};
+use redirector_tables::desired::checks::Target;
 pub use status::FloatingStatus;
 
 /// A VIP group, and what this host's eligibility for it depends on.

@@ -4,8 +4,9 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use netlink_packet_core::{NLA_F_NESTED, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP};
+use redirector_types::net::nftables::{Action, Family, Match, Rule};
 
-use super::{Action, Chains, Family, Match, Rule, Table};
+use super::{Chains, Table};
 use crate::netlink::loopback::LOOPBACK;
 use crate::netlink::wire::Request;
 

@@ -5,14 +5,15 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use redirector_dataplane::desired::ids::Registry;
-use redirector_dataplane::flows::{Flow, InsertResult};
+use redirector_dataplane::flows::InsertResult;
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::packet::{Address, Tuple, protocol};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
 use redirector_ebpf::tables::names::{NameKey, kind};
 use redirector_ebpf::tables::snat::Binding;
 use redirector_ebpf::tables::{NodeSet, Slot};
+use redirector_tables::desired::ids::Registry;
+use redirector_tables::flows::Flow;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 

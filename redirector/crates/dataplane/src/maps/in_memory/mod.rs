@@ -30,13 +30,13 @@ use redirector_ebpf::tables::{
     Service, ServiceCacheSet, ServiceKey, Slot, Tables, Vip, XdpInterface,
 };
 use redirector_policy::backend::{BackendId, ServiceId};
+use redirector_tables::address::ip;
+use redirector_tables::committed::{ClusterTables, MaglevChange};
+use redirector_tables::desired::DesiredTables;
+use redirector_tables::desired::service_cache::ServiceCache;
+use redirector_tables::error::MapsError;
 use redirector_types::node::NodeId;
 
-use super::address::ip;
-use super::committed::{ClusterTables, MaglevChange};
-use crate::bpf::pinned::MapsError;
-use crate::desired::DesiredTables;
-use crate::desired::service_cache::ServiceCache;
 use crate::flows::FlowTables;
 
 /// Number of path monitors in memory tables.

@@ -2,9 +2,9 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use redirector_dataplane::desired::DesiredTables;
-use redirector_dataplane::desired::checks::CheckedService;
 use redirector_policy::backend::BackendId;
+use redirector_tables::desired::DesiredTables;
+use redirector_tables::desired::checks::CheckedService;
 
 use super::Paths;
 use super::path::MonitoredPath;

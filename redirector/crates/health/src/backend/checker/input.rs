@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use redirector_config::{Config, Key};
-use redirector_dataplane::desired::{DesiredTables, PathChecks};
 use redirector_ebpf::tables::{Backend, Path, XdpInterface};
+use redirector_tables::desired::{DesiredTables, PathChecks};
 
 /// What [`Paths::configure`](super::Paths::configure) depends on.
 pub(super) struct PathsInput {

@@ -19,7 +19,6 @@ use redirector_base::breaker::Breakers;
 use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_config::Config;
-use redirector_dataplane::desired::{DesiredTables, PathMonitor};
 use redirector_dataplane::maps::paths::PathMaps;
 use redirector_ebpf::tables::path_monitor::{MONITORS, PathMonitorConfig, TrackedPath};
 use redirector_policy::backend::down_cause::DownCause;
@@ -28,6 +27,7 @@ use redirector_policy::backend::path_state::{
     CheckResult, Observation, PathAction, PathFault, PathState, PathStateMachine, RecoveryPolicy,
 };
 use redirector_policy::backend::{BackendId, ServiceId};
+use redirector_tables::desired::{DesiredTables, PathMonitor};
 use redirector_types::time::Time;
 use status::PathStatus;
 

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use redirector_dataplane::desired::DesiredTables;
 use redirector_dataplane::maps::paths::PathMaps;
 use redirector_ebpf::abi::PATHS;
 use redirector_ebpf::tables::names::kind;
@@ -11,6 +10,7 @@ use redirector_ebpf::tables::path_monitor::{NO_MONITOR, TrackedPath};
 use redirector_policy::backend::BackendId;
 use redirector_policy::backend::down_cause::{CheckFailure, DownCause};
 use redirector_policy::backend::path_state::{CheckResult, PathFault, PathState, PathStateMachine, RecoveryPolicy};
+use redirector_tables::desired::DesiredTables;
 
 use crate::backend::l4_check::ServiceResults;
 use crate::backend::passive::counters::Flows;

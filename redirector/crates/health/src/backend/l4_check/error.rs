@@ -2,7 +2,7 @@
 
 use std::io;
 
-use redirector_dataplane::maps::MapsError;
+use redirector_tables::error::MapsError;
 
 /// The checks cannot start.
 #[derive(Debug, thiserror::Error)]

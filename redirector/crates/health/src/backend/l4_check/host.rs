@@ -8,9 +8,9 @@ use std::time::Duration;
 use redirector_base::net::arp_nd;
 use redirector_base::net::arp_nd::socket::Segment;
 use redirector_base::net::packet_socket::PacketSocket;
-use redirector_dataplane::desired::checks::{CheckedHost, CheckedService, Expected};
-use redirector_dataplane::maps::address::ip;
 use redirector_ebpf::tables::path::kind;
+use redirector_tables::address::ip;
+use redirector_tables::desired::checks::{CheckedHost, CheckedService, Expected};
 use redirector_types::time::Time;
 
 use super::host_check::{DueCheck, HostCheck};

@@ -13,9 +13,9 @@ use std::net::{IpAddr, UdpSocket};
 
 use redirector_base::bpf::inject::Injector;
 use redirector_base::net::packet::IpPacket;
-use redirector_dataplane::desired::checks::{CHECK_TTL, CheckedHost};
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::Path;
+use redirector_tables::desired::checks::{CHECK_TTL, CheckedHost};
 
 use super::packet::{self, RESPONSE_MAX, Request, Response, Secret};
 use crate::backend::responses;

@@ -5,9 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 use etherparse::{TcpHeader, TcpHeaderSlice, TcpOptionElement, UdpHeader};
 use redirector_base::net::packet::{IpPacket, port, word};
 use redirector_base::net::reserved_port::BLOCK;
-use redirector_dataplane::desired::checks::{CHECK_TTL, CheckedService};
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::snat::CHECK_PORTS;
+use redirector_tables::desired::checks::{CHECK_TTL, CheckedService};
 
 use crate::backend::responses::Ports;
 use crate::path_frame::{FrameAddresses, Payload, write_payload};

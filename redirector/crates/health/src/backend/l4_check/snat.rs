@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use redirector_dataplane::maps::Maps;
-use redirector_dataplane::maps::address::address;
+use redirector_tables::address::address;
 use socket2::Socket;
 
 use super::error::StartError;

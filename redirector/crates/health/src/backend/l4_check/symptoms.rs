@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
 use parking_lot::Mutex;
-use redirector_dataplane::desired::checks::CheckedHost;
+use redirector_tables::desired::checks::CheckedHost;
 use redirector_types::time::Time;
 
 /// A mistake in the setup of a backend.

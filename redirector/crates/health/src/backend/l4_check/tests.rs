@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use redirector_base::net::packet::{IpPacket, port};
 use redirector_config::L4CheckTiming;
-use redirector_dataplane::desired::checks::{CheckedHost, CheckedService, Expected};
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::Path;
 use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::snat::CHECK_PORTS;
 use redirector_policy::backend::down_cause::DownCause;
 use redirector_policy::backend::path_state::CheckResult;
+use redirector_tables::desired::checks::{CheckedHost, CheckedService, Expected};
 use redirector_types::time::Time;
 
 use super::ServiceResults;

@@ -15,9 +15,9 @@ use redirector_base::net::packet_socket::PacketSocket;
 use redirector_base::net::reserved_port::ReservedPorts;
 use redirector_base::worker::{StopFlag, Worker};
 use redirector_config::L4CheckTiming;
-use redirector_dataplane::desired::checks::{CheckedHost, CheckedService, L4Checks};
 use redirector_dataplane::maps;
 use redirector_ebpf::tables::path::RESOLVED;
+use redirector_tables::desired::checks::{CheckedHost, CheckedService, L4Checks};
 use redirector_types::time::Time;
 use socket2::Socket;
 

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use redirector_config::PassiveCheckMode;
-use redirector_dataplane::desired::DesiredTables;
-use redirector_dataplane::maps::paths::{Counts, PathMaps};
+use redirector_dataplane::maps::paths::PathMaps;
 use redirector_ebpf::tables::Backend;
+use redirector_tables::desired::DesiredTables;
+use redirector_tables::tcp_counts::Counts;
 use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 

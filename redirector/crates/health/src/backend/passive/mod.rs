@@ -17,8 +17,8 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::time::Duration;
 
-use redirector_dataplane::maps::paths::Counts;
 use redirector_policy::flap_damping::FlapDamping;
+use redirector_tables::tcp_counts::Counts;
 use redirector_types::time::Time;
 
 /// How often new counts are added.

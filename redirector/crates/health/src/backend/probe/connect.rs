@@ -4,9 +4,9 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use redirector_base::net::fwmark;
-use redirector_dataplane::desired::checks::Target;
 use redirector_policy::backend::down_cause::CheckFailure;
+use redirector_tables::desired::checks::Target;
+use redirector_types::net::fwmark;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};

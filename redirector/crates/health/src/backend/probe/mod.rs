@@ -31,9 +31,9 @@ use connect::{Deadline, Route, Stream};
 use neighbour::NeighbourProber;
 pub use prober::Prober;
 use redirector_config::ProbeKind;
-use redirector_dataplane::desired::checks::Target;
 use redirector_policy::backend::down_cause::CheckFailure;
 pub(crate) use redirector_policy::backend::rise_fall::{ProbeStateMachine, Rules};
+use redirector_tables::desired::checks::Target;
 pub(crate) use via_vip::StartError;
 
 pub use super::results::ProbeResults;

@@ -1,7 +1,7 @@
 //! Evaluates facts about one interface.
 
-use redirector_base::netlink::AttachedMode;
 use redirector_dataplane::program::other_program;
+use redirector_types::net::interface::AttachedMode;
 
 use super::{INNER_MTU, TUNNEL_BYTES, sysctl_name};
 use crate::doctor::veth::{checksum_command, pass_command};

@@ -2,13 +2,13 @@
 
 use std::net::IpAddr;
 
-use redirector_dataplane::maps::address::mac_word;
 use redirector_dataplane::maps::in_memory::MemoryFrame;
 use redirector_ebpf::abi::HEARTBEAT_PORT;
 use redirector_ebpf::heartbeat::{BYTES, Heartbeat, WORDS};
 use redirector_ebpf::pipeline::heartbeat::is_heartbeat;
 use redirector_ebpf::pipeline::parse;
 use redirector_ebpf::tables::XdpInterface;
+use redirector_tables::address::mac_word;
 
 use crate::path_frame::{FrameAddresses, write};
 

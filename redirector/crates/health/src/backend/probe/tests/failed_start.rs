@@ -1,6 +1,6 @@
 //! A probe that cannot start leaves no other probe behind.
 
-use redirector_dataplane::desired::checks::VipPath;
+use redirector_tables::desired::checks::VipPath;
 
 use super::*;
 

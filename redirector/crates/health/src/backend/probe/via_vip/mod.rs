@@ -30,9 +30,9 @@ use redirector_base::net::reserved_port::mute;
 use redirector_base::net::socket::register;
 use redirector_base::netlink;
 use redirector_config::ProbeKind;
-use redirector_dataplane::desired::checks::{CHECK_TTL, VipPath};
 use redirector_dataplane::maps;
-use redirector_dataplane::maps::MapsError;
+use redirector_tables::desired::checks::{CHECK_TTL, VipPath};
+use redirector_tables::error::MapsError;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::runtime::Runtime;
 

@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use redirector_base::netlink::Interface;
 use redirector_config::Config;
+use redirector_types::net::interface::Interface;
 
+use crate::address::ip;
 use crate::desired::DesiredTables;
-use crate::maps::address::ip;
 
 /// The source of each tunnel, by its interface and its far end.
 pub type TunnelSources = BTreeMap<String, BTreeMap<IpAddr, IpAddr>>;

@@ -10,8 +10,8 @@ use redirector_ebpf::tables::{Path, XdpInterface};
 use super::interfaces::in_vlan;
 use super::local_clients::{XDP_END, client_address};
 use super::{CompileError, DesiredTables, Links, source};
+use crate::address::ip;
 use crate::desired::checks::{ProbedVip, Target, VipPath};
-use crate::maps::address::ip;
 
 /// The services that the backends of each pool must serve, also as a backup or a canary, by the pool's name.
 pub(super) type PoolServices<'a> = HashMap<&'a str, Vec<&'a ServiceConfig>>;

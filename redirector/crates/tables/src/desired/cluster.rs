@@ -13,7 +13,7 @@ use siphasher::sip128::SipHasher24;
 
 use super::interfaces::in_vlan;
 use super::{CompileError, DesiredTables, Links, NextHop, source};
-use crate::maps::address::address;
+use crate::address::address;
 
 impl DesiredTables {
     pub(super) fn node(&mut self, config: &Config, key: [u8; 16]) {

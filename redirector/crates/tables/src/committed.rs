@@ -4,16 +4,11 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use redirector_base::clock::now;
 use redirector_ebpf::tables::{MaglevEntry, Pool, Slot};
 use redirector_policy::maglev::{TableCache, migration};
 
-use super::{Maps, MapsError, read, written};
-use crate::bpf::batch;
 use crate::desired::{DesiredPool, DesiredTables};
-
-/// Number of tables that are replaced in one call. Each needs a file descriptor for a moment.
-const TABLES_AT_ONCE: usize = 256;
+use crate::error::MapsError;
 
 /// New Maglev entries of a pool.
 #[derive(Clone, Debug)]
@@ -71,53 +66,6 @@ pub trait ClusterTables {
     fn now(&self) -> u64;
 }
 
-impl ClusterTables for Maps {
-    fn slots(&self) -> Result<Vec<Slot>, MapsError> {
-        let slots = self.slots()?;
-        *self.known_slots.lock() = Some(slots.clone());
-        Ok(slots)
-    }
-
-    fn known_slots(&self) -> Result<Vec<Slot>, MapsError> {
-        let slots = self.known_slots.lock().clone();
-        slots.map_or_else(|| ClusterTables::slots(self), Ok)
-    }
-
-    fn set_slots(&mut self, slots: &[Slot]) -> Result<(), MapsError> {
-        *self.known_slots.lock() = None;
-        let table = batch::new_array(slots, "SLOTS")?;
-        self.slots.set(0, &table, 0).map_err(written("SLOTS"))?;
-        *self.known_slots.lock() = Some(slots.to_vec());
-        Ok(())
-    }
-
-    fn pool(&self, id: u16) -> Result<Pool, MapsError> {
-        self.pools.get(&u32::from(id), 0).map_err(read("POOLS"))
-    }
-
-    fn maglev_entries(&self, pool: &Pool) -> Result<Vec<MaglevEntry>, MapsError> {
-        self.maglev_entries(pool)
-    }
-
-    fn set_maglev_entries(&mut self, changes: &[MaglevChange]) -> Result<(), MapsError> {
-        for changes in changes.chunks(TABLES_AT_ONCE) {
-            let array = |change: &MaglevChange| {
-                Ok((u32::from(change.pool.table), batch::new_array(&change.entries, "MAGLEV_TABLES")?))
-            };
-            let arrays: Vec<_> = changes.iter().map(array).collect::<Result<_, MapsError>>()?;
-            batch::replace_arrays(&self.all_pool_tables, &arrays, "MAGLEV_TABLES")?;
-            for change in changes {
-                self.pools.set(u32::from(change.id), change.pool, 0).map_err(written("POOLS"))?;
-            }
-        }
-        Ok(())
-    }
-
-    fn now(&self) -> u64 {
-        now()
-    }
-}
-
 /// Writes slots and Maglev entries to the tables, and nothing else. With committed entries, it looks at their pools only:
 /// there may be thousands of others.
 ///
@@ -158,12 +106,18 @@ pub fn expect_old_flows(tables: &mut impl ClusterTables, desired: &DesiredTables
 }
 
 /// Replaces the slot table if it changed.
-pub(crate) fn slots(tables: &mut impl ClusterTables, desired: &DesiredTables) -> Result<(), MapsError> {
+///
+/// # Errors
+/// [`MapsError`] if the table cannot be read or replaced.
+pub fn slots(tables: &mut impl ClusterTables, desired: &DesiredTables) -> Result<(), MapsError> {
     if tables.known_slots()? == desired.slots { Ok(()) } else { tables.set_slots(&desired.slots) }
 }
 
 /// Updates all pools to the committed Maglev entries. A pool without committed entries gets those of its configuration.
-pub(crate) fn pools(tables: &mut impl ClusterTables, desired: &DesiredTables) -> Result<(), MapsError> {
+///
+/// # Errors
+/// [`MapsError`] if a pool cannot be read, or the kernel rejects a write.
+pub fn pools(tables: &mut impl ClusterTables, desired: &DesiredTables) -> Result<(), MapsError> {
     let mut changes = Vec::new();
     for (&id, target) in desired.pools.iter() {
         let change = match desired.committed_entries.as_ref().map(|committed| committed.get(&id)) {

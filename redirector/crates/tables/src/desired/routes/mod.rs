@@ -18,16 +18,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use redirector_base::netlink::{Destination, Interface, KernelRoute};
 use redirector_config::{BackendConfig, Config, Mode, PathConfig, PoolConfig, Prefix};
 use redirector_ebpf::tables::Path;
 use redirector_ebpf::tables::names::kind as named;
 use redirector_ebpf::tables::path::kind as carried;
+use redirector_types::net::interface::Interface;
+use redirector_types::net::route::{Destination, KernelRoute};
 pub use sources::{TunnelSources, order_addresses, tunnel_sources};
 
 use super::ids::Registry;
 use super::probe_target::far_end;
-use crate::maps::address::ip;
+use crate::address::ip;
 
 /// The kernel's routes to the far ends that are in no subnet of this host.
 pub type Routes = BTreeMap<Destination, Option<KernelRoute>>;

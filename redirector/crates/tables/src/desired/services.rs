@@ -12,7 +12,7 @@ use redirector_policy::backend::overlay::Overlay;
 use redirector_types::time::Time;
 
 use super::{CompileError, DesiredTables, Links, protocol_number};
-use crate::maps::address::address;
+use crate::address::address;
 
 /// Returns the addresses of this host that VIPs cover. The host gets their packets.
 pub fn own_addresses(config: &Config, links: &Links) -> BTreeSet<Prefix> {
@@ -51,7 +51,7 @@ impl DesiredTables {
     }
 
     /// Returns by which parts of a flow each service chooses backends, if not by all.
-    pub(crate) fn hash_by(&self) -> HashMap<u16, u8> {
+    pub fn hash_by(&self) -> HashMap<u16, u8> {
         let services = self.services.values().chain(self.ranges.values()).map(|service| (service.id, service.hash_by));
         services.filter(|(_, by)| *by != hash_by::FLOW).collect()
     }

@@ -8,7 +8,7 @@ use redirector_ebpf::tables::{NatKey, NatSource};
 
 use super::probe_target::services_by_pool;
 use super::{DesiredTables, protocol_number};
-use crate::maps::address::address;
+use crate::address::address;
 
 impl DesiredTables {
     /// Adds a source for each port of each backend. Those of `before` stay while their backends do: open flows may use a
@@ -39,7 +39,7 @@ impl DesiredTables {
     }
 
     /// Removes the sources whose backends are gone, or have another address or port.
-    pub(crate) fn remove_unused_nat_sources(&mut self) {
+    pub fn remove_unused_nat_sources(&mut self) {
         let registry = &self.registry;
         self.nat_sources.retain(|key, source| {
             let path = registry.backends.get(&source.backend).and_then(|backend| registry.paths.get(&backend.paths[0]));

@@ -8,13 +8,13 @@ use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 
-use redirector_base::net::fwmark;
-use redirector_base::netlink::nftables::{Action, Family, Match, Rule};
 use redirector_config::{
     Advertise, Config, DefaultAction, Echo, PortRange, Prefix, Protocol, ServiceConfig, VipConfig,
 };
 use redirector_ebpf::packet::headers::{icmp, icmpv6};
 use redirector_ebpf::packet::protocol;
+use redirector_types::net::fwmark;
+use redirector_types::net::nftables::{Action, Family, Match, Rule};
 
 use super::checks::{CHECK_TTL, Expected};
 use super::pools::checked_services;

@@ -1,14 +1,13 @@
 //! Checks the VIPs of a configuration against the addresses of this host.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, UdpSocket};
 
-use redirector_base::netlink::Interface;
 use redirector_base::{net, netlink};
-use redirector_config::{Advertise, Config, DefaultAction, Echo, InterfaceConfig, Mode, Prefix, ProbeKind, VipConfig};
-
-use super::CompileError;
+use redirector_config::{Advertise, Config, DefaultAction, Echo, InterfaceConfig, Mode, Prefix, VipConfig};
+use redirector_tables::desired::CompileError;
+use redirector_tables::desired::local_vips::passed_to_holder;
+use redirector_types::net::interface::Interface;
 
 /// Checks that the addresses in a configuration are valid on this host.
 ///
@@ -117,19 +116,6 @@ pub fn check_forwarding(config: &Config) -> Result<(), CompileError> {
     Ok(())
 }
 
-/// Returns the balanced VIPs whose other ports belong to their holder's own stack.
-pub(super) fn passed_to_holder(config: &Config) -> BTreeSet<Prefix> {
-    let held = config.vips.iter().filter(|vip| vip.advertise == Advertise::Arp);
-    let mut passed: BTreeSet<Prefix> =
-        held.filter(|vip| vip.default_action == DefaultAction::Pass).map(|vip| vip.address).collect();
-
-    // The kernel forwards some replies of NAT backends. It would drop those that come from an address of its own.
-    for service in config.services_using(|pool| pool.mode == Mode::Nat) {
-        passed.remove(&service.vip);
-    }
-    passed
-}
-
 /// Rejects VIPs whose packets pass to the kernel although it does not accept them. It would send them back to the
 /// router, in circles until their TTL expires.
 fn check_accepted(config: &Config, accepts: impl Fn(IpAddr) -> bool) -> Result<(), CompileError> {
@@ -142,19 +128,6 @@ fn check_accepted(config: &Config, accepts: impl Fn(IpAddr) -> bool) -> Result<(
         Some(vip) => Err(CompileError::NotAccepted(vip)),
         None => Ok(()),
     }
-}
-
-/// Rejects a local check that runs a command which this node does not allow.
-pub(super) fn check_local_commands(config: &Config) -> Result<(), CompileError> {
-    for vip in &config.vips {
-        if let Some(ProbeKind::Command { command }) = vip.probe.as_ref().map(|probe| &probe.request)
-            && let Some(program) = command.first()
-            && !config.node.check_commands.contains(command)
-        {
-            return Err(CompileError::LocalCommandNotAllowed { vip: vip.address, program: program.clone() });
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -187,22 +160,6 @@ mod tests {
         let rejected = check_member(&swapped, &[interface("eth0", "192.0.2.1")]).unwrap_err().to_string();
         assert!(rejected.contains("192.0.2.2") && rejected.contains("node n1"), "{rejected}");
         check_member(&swapped, &[interface("eth0", "192.0.2.1"), interface("eth1", "192.0.2.2")]).unwrap();
-    }
-
-    #[test]
-    fn local_check_runs_only_allowed_commands() {
-        let probe = "[vip.probe]\nkind = \"command\"\ncommand = [\"/bin/true\"]\n";
-        let mut config = config(&format!("[[vip]]\naddress = \"192.0.2.1\"\nadvertise = \"floating\"\n{probe}"));
-        let rejected = check_local_commands(&config).unwrap_err().to_string();
-        assert!(rejected.contains("192.0.2.1") && rejected.contains("check_commands"), "{rejected}");
-        config.node.check_commands.push(vec!["/bin/true".to_owned()]);
-        check_local_commands(&config).unwrap();
-
-        let command = vec!["/bin/true".to_owned(), "/etc/nologin".to_owned()];
-        config.vips[0].probe.as_mut().unwrap().request = ProbeKind::Command { command: command.clone() };
-        check_local_commands(&config).unwrap_err();
-        config.node.check_commands.push(command);
-        check_local_commands(&config).unwrap();
     }
 
     #[test]

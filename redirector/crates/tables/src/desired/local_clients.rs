@@ -13,23 +13,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-use redirector_base::net::fwmark::{FROM_CONTAINER, TO_OWN_CLIENT, TO_OWN_SERVER};
-use redirector_base::netlink::nftables::{Action, Family, Match, Rule};
-use redirector_base::netlink::policy_routing::{RouteTable, RouteTarget, RoutingRule, TABLE_LOCAL, TABLE_MAIN};
 use redirector_config::{BackendConfig, Config, Mode, PoolConfig, Prefix};
 use redirector_ebpf::tables::Path;
 use redirector_ebpf::tables::path::kind;
+use redirector_types::net::fwmark::{FROM_CONTAINER, TO_OWN_CLIENT, TO_OWN_SERVER};
+use redirector_types::net::nftables::{Action, Family, Match, Rule};
+use redirector_types::net::route::{RouteTable, RouteTarget, RoutingRule, TABLE_LOCAL, TABLE_MAIN};
 
 use super::checks::CHECK_TTL;
 use super::{CompileError, DesiredTables, Links, pairs, source};
-use crate::maps::address::address;
+use crate::address::address;
 
 /// The end of the veth pair into which the VIPs are routed.
 pub const CLIENT_END: &str = "redirector0";
 /// The end that runs the data plane.
 pub const XDP_END: &str = "redirector1";
 /// The routing table with the VIPs.
-pub(crate) const TABLE: u32 = 4200;
+pub const TABLE: u32 = 4200;
 /// The next hop of paths into the veth. Without ARP, the kernel resolves any foreign address to the pair's MAC address.
 pub(super) const NEXT_HOP: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 0, 44));
 /// Longer frames may need several buffers, which not every driver accepts from a redirect.
@@ -39,15 +39,15 @@ const MTU_MAX: u32 = 1500;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalClients {
     /// The configured interfaces, with their indices.
-    pub(crate) interfaces: BTreeMap<String, u32>,
+    pub interfaces: BTreeMap<String, u32>,
     /// The MTU of the veth pair.
-    pub(crate) mtu: u32,
+    pub mtu: u32,
     families: Vec<Steering>,
 }
 
 /// The addresses of one family.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Steering {
+pub struct Steering {
     family: Family,
     /// The address that backends see.
     source: IpAddr,
@@ -92,12 +92,12 @@ impl LocalClients {
     }
 
     /// Returns `None` if the family has no balanced VIP, or this node has no address in it.
-    pub(crate) fn steering(&self, family: Family) -> Option<&Steering> {
+    pub fn steering(&self, family: Family) -> Option<&Steering> {
         self.families.iter().find(|steering| steering.family == family)
     }
 
     /// Returns the routing rules of a family with VIPs, in their order.
-    pub(crate) fn routing_rules(&self) -> Vec<RoutingRule> {
+    pub fn routing_rules(&self) -> Vec<RoutingRule> {
         let marked = |mark, table| RoutingRule { interface: None, mark: Some(mark), table };
         let mut rules = vec![marked(TO_OWN_SERVER, TABLE_LOCAL)];
         // A reverse path filter must find a reply's source behind the NIC, not on `lo` or behind the veth. The reply
@@ -112,13 +112,13 @@ impl LocalClients {
     }
 
     /// Returns the nftables rules that mark arriving packets, on a host that does not forward.
-    pub(crate) fn marks_for_programs(&self, steering: &Steering, xdp_end: u32) -> Vec<Rule> {
+    pub fn marks_for_programs(&self, steering: &Steering, xdp_end: u32) -> Vec<Rule> {
         let requests = self.returning_requests(steering, xdp_end, &Action::Mark(TO_OWN_SERVER));
         self.with_replies(steering, requests)
     }
 
     /// The same on a host that forwards.
-    pub(crate) fn marks_for_containers(&self, steering: &Steering, xdp_end: u32) -> Vec<Rule> {
+    pub fn marks_for_containers(&self, steering: &Steering, xdp_end: u32) -> Vec<Rule> {
         // Conntrack has seen the request on its way out. A second entry would hide the reply from the first one, which
         // leads back to the container.
         let untracked = [Action::NoTrack, Action::Mark(TO_OWN_SERVER)].map(|action| steering.rule(Vec::new(), action));
@@ -163,7 +163,7 @@ impl LocalClients {
 
 impl Steering {
     /// Returns the routes of [`TABLE`].
-    pub(crate) fn routes(&self, client_end: u32) -> RouteTable {
+    pub fn routes(&self, client_end: u32) -> RouteTable {
         let veth = RouteTarget::Interface { index: client_end, source: Some(self.source) };
         let vips = pairs(self.vips.iter().copied()).into_iter().map(|vip| (vip, veth));
         let exceptions = pairs(self.exceptions.iter().copied()).into_iter().map(|other| (other, RouteTarget::Throw));
@@ -172,7 +172,7 @@ impl Steering {
 
     /// Returns the rule that gives containers this node's address. The host's masquerading would find no usable address
     /// on the veth, and take a VIP from `lo`.
-    pub(crate) fn source_nat(&self, client_end: u32) -> Rule {
+    pub fn source_nat(&self, client_end: u32) -> Rule {
         self.rule(vec![Match::OutInterface(client_end), Match::Mark(FROM_CONTAINER)], Action::SourceNat(self.source))
     }
 
@@ -217,7 +217,7 @@ fn veth_mtu(config: &Config, links: &Links) -> u32 {
 }
 
 /// Returns whether a rule is one of [`LocalClients::routing_rules`], of any configuration.
-pub(crate) fn is_own_rule(rule: &RoutingRule) -> bool {
+pub fn is_own_rule(rule: &RoutingRule) -> bool {
     rule.table == TABLE || matches!(rule.mark, Some(TO_OWN_SERVER | TO_OWN_CLIENT))
 }
 

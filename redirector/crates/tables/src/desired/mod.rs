@@ -3,17 +3,17 @@
 mod catalog;
 pub mod checks;
 mod cluster;
-pub mod host_addresses;
 pub mod host_filter;
 pub mod ids;
 pub mod interfaces;
 pub mod local_clients;
+pub mod local_vips;
 mod nat;
 mod on_nodes;
 mod pools;
 mod probe_target;
 pub mod routes;
-pub(crate) mod service_cache;
+pub mod service_cache;
 mod services;
 mod snat;
 
@@ -39,7 +39,7 @@ use redirector_policy::maglev::{Member, TableCache};
 use redirector_types::node::NodeId;
 pub use services::own_addresses;
 
-use super::maps::address::mapped;
+use crate::address::mapped;
 use crate::desired::checks::{L4Checks, Target};
 
 /// An interface of this host.
@@ -76,7 +76,7 @@ pub struct NextHop {
 
 impl NextHop {
     /// Returns the key of this next hop in `NEIGHBOUR_IDS`.
-    pub(crate) fn key(&self) -> NeighbourKey {
+    pub fn key(&self) -> NeighbourKey {
         NeighbourKey { address: mapped(self.address), ifindex: self.interface, pad: 0 }
     }
 }
@@ -365,13 +365,13 @@ pub fn compile_after(
     let maglev_tables = before.maglev_tables.clone();
     let mut desired = DesiredTables { registry, maglev_tables, ..DesiredTables::default() };
     desired.registry.rename(&before.pool_inputs.renames_in(config));
-    host_addresses::check_local_commands(config)?;
+    local_vips::check_local_commands(config)?;
     desired.add_interfaces(config, links)?;
     desired.node(config, key);
     desired.members(config, links)?;
     desired.pools(config, links, before)?;
     desired.services(config, links)?;
-    desired.passed_vips = host_addresses::passed_to_holder(config);
+    desired.passed_vips = local_vips::passed_to_holder(config);
     let local_services = desired.mark_local_vips(config, before);
     desired.set_arp_interfaces(config);
     desired.local_clients = LocalClients::of(config, links, &desired);
@@ -445,7 +445,7 @@ impl DesiredTables {
 
     /// Returns the names that nothing uses any more. Those of backends, paths, next hops and nodes stay for now, since old
     /// flows may use them.
-    pub(crate) fn old_names(&self) -> Vec<NameKey> {
+    pub fn old_names(&self) -> Vec<NameKey> {
         let used = self.used();
         let kinds = [named::VIP, named::SERVICE, named::POOL, named::INTERFACE];
         let ids = |kind| self.registry.of(kind).into_iter().map(move |(id, _)| NameKey { kind, id });
@@ -475,7 +475,7 @@ impl DesiredTables {
 }
 
 /// Returns the size of the path map: all backends' paths, and as many again for changed paths that replace them.
-pub(crate) fn paths_size(config: &Config) -> u32 {
+pub fn paths_size(config: &Config) -> u32 {
     (config.map_sizes.backends * 4).min(1 << 16)
 }
 

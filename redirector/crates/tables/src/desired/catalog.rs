@@ -16,7 +16,7 @@ use super::on_nodes::ends_at;
 
 impl DesiredTables {
     /// Computes the catalog again, after services, pools or backends have changed.
-    pub(crate) fn update_catalog(&mut self) {
+    pub fn update_catalog(&mut self) {
         let mut catalog = Catalog::default();
         let mut admin_states = HashMap::new();
         for (&id, pool) in self.pools.iter() {

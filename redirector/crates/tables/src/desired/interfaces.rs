@@ -12,7 +12,7 @@ use redirector_ebpf::tables::{Path, SegmentId, XdpInterface};
 
 use super::local_clients::XDP_END;
 use super::{CompileError, DesiredTables, HostInterface, Links};
-use crate::maps::address::mac_word;
+use crate::address::mac_word;
 
 /// What makes an interface a VLAN.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -51,7 +51,7 @@ impl Registry {
     }
 
     /// Sets the name of an id.
-    pub(crate) fn insert(&mut self, key: NameKey, name: String) {
+    pub fn insert(&mut self, key: NameKey, name: String) {
         self.changes += 1;
         self.new.insert((key.kind, key.id));
         self.prefer(key.kind, &name, key.id);
@@ -75,13 +75,13 @@ impl Registry {
     }
 
     /// Returns whether a name has several ids. A changed path has two until no packet uses the old one.
-    pub(crate) fn has_repeated_names(&self, kind: u32) -> bool {
+    pub fn has_repeated_names(&self, kind: u32) -> bool {
         let names = self.names.range((kind, 0)..=(kind, u32::MAX)).count();
         names != self.ids.get(&kind).map_or(0, HashMap::len)
     }
 
     /// Selects the ids of paths that backends use, where a name has several.
-    pub(crate) fn prefer_used_paths(&mut self) {
+    pub fn prefer_used_paths(&mut self) {
         for (id, backend) in self.backends.clone().iter() {
             let Some(name) = self.name(kind::BACKEND, u32::from(*id)).map(str::to_owned) else { continue };
             for (rank, &path) in backend.paths.iter().enumerate().filter(|(_, path)| **path != 0) {
@@ -103,7 +103,7 @@ impl Registry {
     }
 
     /// Returns the names that may be missing in the maps.
-    pub(crate) fn new_names(&self) -> impl Iterator<Item = (NameKey, &str)> {
+    pub fn new_names(&self) -> impl Iterator<Item = (NameKey, &str)> {
         self.new.iter().filter_map(|&(kind, id)| Some((NameKey { kind, id }, self.name(kind, id)?)))
     }
 
@@ -187,7 +187,7 @@ impl Registry {
     }
 
     /// Releases an id.
-    pub(crate) fn release(&mut self, kind: u32, id: u32) {
+    pub fn release(&mut self, kind: u32, id: u32) {
         self.changes += 1;
         if let Some(name) = Arc::make_mut(&mut self.names).remove(&(kind, id))
             && self.id(kind, &name) == Some(id)

@@ -13,7 +13,7 @@ use redirector_ebpf::tables::service_cache::{
 use redirector_ebpf::tables::{Service, ServiceKey, Vip};
 
 use super::DesiredTables;
-use crate::maps::address::address;
+use crate::address::address;
 
 /// The desired content of `SERVICE_CACHE` and `VIP_FILTER`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,7 +72,7 @@ impl DesiredTables {
     }
 
     /// Computes the VIP filter.
-    pub(crate) fn vip_filter(&self) -> Vec<u64> {
+    pub fn vip_filter(&self) -> Vec<u64> {
         let key = &self.node.hash_key;
         let vips = self.single_vips().map(|(prefix, _)| {
             let tuple = Tuple { dst: address(prefix.address()), ..Tuple::default() };

@@ -7,7 +7,7 @@ use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::service::{SNAT_BACKENDS, unmatched};
 
 use super::DesiredTables;
-use crate::maps::address::{address, ip};
+use crate::address::{address, ip};
 
 /// Returns the source addresses that need no holder, so that checks from them need no fallback.
 pub(super) fn routed_sources(config: &Config) -> Vec<IpAddr> {

@@ -22,9 +22,9 @@ use super::local_clients::{NEXT_HOP, XDP_END};
 use super::probe_target::{check_vip_sources, far_end, services_by_pool, vips};
 use super::snat::routed_sources;
 use super::{CompileError, DesiredPool, DesiredTables, Links, PathChecks, PathMonitor, paths_size, source};
+use crate::address::{address, ip, mac_word};
 use crate::desired::checks::{CheckedHost, CheckedService, Expected, L4Checks, SERVICES_MAX};
 use crate::desired::ids::Registry;
-use crate::maps::address::{address, ip, mac_word};
 
 /// All flows that are not idle show up within this time after a change.
 const SETTLE_TIME: Duration = Duration::from_secs(60);

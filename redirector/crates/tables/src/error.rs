@@ -1,0 +1,58 @@
+//! The error of all access to maps.
+
+use std::error::Error;
+use std::path::PathBuf;
+
+/// A pinned map is missing or cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum MapsError {
+    /// The directory has no data plane.
+    #[error("no data plane is loaded at {directory}: run `systemctl start redirector` or `redirector load`")]
+    NotLoaded {
+        /// The directory of the pins.
+        directory: PathBuf,
+    },
+    /// The map cannot be opened, or has another layout.
+    #[error("cannot open map {name} in {directory}")]
+    Open {
+        /// The directory of the pins.
+        directory: PathBuf,
+        /// The map.
+        name: &'static str,
+        /// The cause.
+        #[source]
+        source: Box<dyn Error + Send + Sync>,
+    },
+    /// The map cannot be read or written.
+    #[error("map {name} cannot be {doing}")]
+    Use {
+        /// The map.
+        name: &'static str,
+        /// `read` or `written`.
+        doing: &'static str,
+        /// The cause.
+        #[source]
+        source: Box<dyn Error + Send + Sync>,
+    },
+    /// A system call that the BPF library does not offer failed.
+    #[error("map {name} cannot be {doing}")]
+    System {
+        /// The map.
+        name: &'static str,
+        /// The failed operation.
+        doing: &'static str,
+        /// The cause.
+        #[source]
+        source: std::io::Error,
+    },
+    /// The map is too small.
+    #[error("{needed} {what} are configured, but the data plane was loaded for {size}; see `[map_sizes]`")]
+    Full {
+        /// The kind of entries.
+        what: &'static str,
+        /// The required number of entries.
+        needed: usize,
+        /// The size of the map.
+        size: usize,
+    },
+}

@@ -1,0 +1,131 @@
+//! Flows as they are read from the flow tables, and their numbers.
+
+use std::net::SocketAddr;
+
+use redirector_ebpf::flow_hash::HashKey;
+use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState, WAYS};
+use redirector_ebpf::tables::path::kind;
+use redirector_ebpf::tables::snat::{Binding, ReplyKey, SequenceNumbers, SnatSources};
+
+use crate::address::ip;
+use crate::desired::ids::Registry;
+
+/// A flow, as read from a flow table.
+#[derive(Clone, Copy, Debug)]
+pub struct Flow {
+    /// Whether it is IPv6.
+    pub v6: bool,
+    /// Bucket and way of its entry.
+    pub place: (u32, usize),
+    /// The flow entry: state, backend, age.
+    pub entry: FlowEntry,
+    /// The flow record: tuple and first packet.
+    pub record: FlowRecord,
+}
+
+impl Flow {
+    /// Returns the client's address and port.
+    pub fn source(&self) -> SocketAddr {
+        SocketAddr::new(ip(&self.record.tuple.src, self.v6), u16::from_be(self.record.tuple.sport))
+    }
+
+    /// Returns the VIP's address and port.
+    pub fn destination(&self) -> SocketAddr {
+        SocketAddr::new(ip(&self.record.tuple.dst, self.v6), u16::from_be(self.record.tuple.dport))
+    }
+
+    /// Returns the address and port that its backend sees in place of the client's, if it has a binding.
+    pub fn translated_source(&self, sources: &SnatSources) -> Option<SocketAddr> {
+        let binding = self.record.binding;
+        Some(SocketAddr::new(ip(sources.address_of(binding, self.v6)?, self.v6), binding.port()))
+    }
+
+    /// Returns the flow's state.
+    pub fn state(&self) -> FlowState {
+        self.entry.state()
+    }
+
+    /// Returns the index of its record.
+    pub fn index(&self) -> u32 {
+        self.place.0 * WAYS as u32 + self.place.1 as u32
+    }
+
+    /// Returns its binding, with all that is known about the end of its connection.
+    pub fn binding(&self) -> Binding {
+        self.record.binding.as_of(self.entry)
+    }
+
+    /// Returns the place of its source port in the port table. `None` if it has none, or its source address or backend is
+    /// gone.
+    pub fn port_place(&self, hash_key: &HashKey, sources: &SnatSources, registry: &Registry) -> Option<u32> {
+        let source = *sources.address_of(self.record.binding, self.v6)?;
+        let backend = registry.backends.get(&self.entry.backend())?;
+        let path = registry.paths.get(&backend.paths[0]).filter(|path| path.kind == kind::SNAT)?;
+        let tuple = &self.record.tuple;
+        let key = ReplyKey {
+            source,
+            backend: path.remote,
+            backend_port: path.backend_port(tuple.dport),
+            protocol: tuple.protocol,
+        };
+        Some(key.places(hash_key).of(self.record.binding.port()))
+    }
+}
+
+/// Numbers of tracked flows.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FlowCounts {
+    /// IPv4 flows.
+    pub v4: usize,
+    /// IPv6 flows.
+    pub v6: usize,
+    /// By backend id.
+    by_backend: Vec<usize>,
+}
+
+impl FlowCounts {
+    /// Counts one more flow.
+    pub fn add(&mut self, v6: bool, entry: FlowEntry) {
+        *(if v6 { &mut self.v6 } else { &mut self.v4 }) += 1;
+        let backend = usize::from(entry.backend());
+        if backend >= self.by_backend.len() {
+            self.by_backend.resize(backend + 1, 0);
+        }
+        self.by_backend[backend] += 1;
+    }
+
+    /// Returns the number of flows on a backend.
+    pub fn on(&self, backend: u16) -> usize {
+        self.by_backend.get(usize::from(backend)).copied().unwrap_or(0)
+    }
+}
+
+/// How full a part of a flow table is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Occupancy {
+    /// Entries in use; at most `capacity`.
+    pub used: u64,
+    /// Entries that fit.
+    pub capacity: u64,
+}
+
+impl Occupancy {
+    /// Returns the used share in per cent.
+    pub fn percent(self) -> u64 {
+        self.used * 100 / self.capacity.max(1)
+    }
+
+    /// Compares the used shares. It cross-multiplies, so nothing is rounded.
+    pub fn is_fuller_than(self, other: Self) -> bool {
+        self.used * other.capacity > other.used * self.capacity
+    }
+}
+
+/// A connection whose ends the agent must reset.
+#[derive(Clone, Copy, Debug)]
+pub struct Reset {
+    /// Its flow.
+    pub flow: Flow,
+    /// Its sequence numbers, if this node has seen them.
+    pub numbers: Option<SequenceNumbers>,
+}

@@ -1,0 +1,20 @@
+//! What the maps shall hold, and the traits through which rules read and write them. Nothing here makes a system call.
+//!
+//! | module | has |
+//! |---|---|
+//! | [`desired`] | the content of all maps, computed from a configuration |
+//! | [`committed`] | the writes of slots and Maglev entries, in a safe order |
+//! | [`liveness`] | access to heartbeats and alive bits |
+//! | [`flows`], [`scan_result`], [`tcp_counts`] | what XDP has recorded about connections |
+//!
+//! `redirector-dataplane` implements the traits, for the kernel's maps and for maps in memory.
+#![deny(missing_docs, unsafe_code)]
+
+pub mod address;
+pub mod committed;
+pub mod desired;
+pub mod error;
+pub mod flows;
+pub mod liveness;
+pub mod scan_result;
+pub mod tcp_counts;

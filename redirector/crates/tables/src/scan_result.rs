@@ -1,0 +1,48 @@
+//! The result of a scan of the flow tables.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use redirector_ebpf::tables::Pool;
+use redirector_policy::backend::catalog::ServiceId;
+use redirector_policy::backend::drain::DrainScan;
+use redirector_policy::maglev::idle_entries::ScannedEntry;
+
+use crate::flows::{FlowCounts, Reset};
+
+/// What a scan has found.
+#[derive(Clone, Debug, Default)]
+pub struct ScanResult {
+    /// Number of deleted flows.
+    pub deleted: usize,
+    /// Numbers of the other flows.
+    pub kept: FlowCounts,
+    /// Whether flows may be missing, since the table was full or flooded.
+    pub is_incomplete: bool,
+    /// Backends that neither the configuration nor a flow nor a migrating Maglev entry uses. Their ids can be released.
+    pub unused: BTreeSet<u16>,
+    /// Migrating pools, by id. Those that changed less than their minimum migration time ago are left out.
+    pub migrating: BTreeMap<u16, MigratingPool>,
+    /// The services with a pool override whose flows are all where their configured pool puts them.
+    pub in_place: BTreeSet<ServiceId>,
+    /// The flows of draining backends.
+    pub drains: DrainScan,
+    /// The connections with source NAT that the scan has ended.
+    pub resets: Vec<Reset>,
+}
+
+/// A migrating pool, as it was at the start of the scan.
+#[derive(Clone, Debug)]
+pub struct MigratingPool {
+    /// The pool.
+    pub pool: Pool,
+    /// Its Maglev entries, with what the scan has found about each.
+    pub entries: Vec<ScannedEntry>,
+}
+
+impl MigratingPool {
+    /// Returns its Maglev entries. `None` if the pool has changed since: then the result says nothing about them.
+    pub fn entries(&self, present: &Pool) -> Option<&[ScannedEntry]> {
+        let is_same = (self.pool.table, self.pool.migrating_until) == (present.table, present.migrating_until);
+        is_same.then_some(&self.entries)
+    }
+}
