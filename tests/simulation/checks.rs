@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use redirector_cluster::flow_sync::key::FlowKey;
-use redirector_cluster::peers::digest;
 use redirector_cluster::raft::log::disk::key;
 use redirector_config::ConfigVersion;
 use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_ebpf::tables::Slot;
+use redirector_node::heartbeats::controller::digest;
 use redirector_policy::codec;
 use redirector_policy::codec::Kind;
 use redirector_policy::raft_status::Role;

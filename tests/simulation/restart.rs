@@ -4,7 +4,7 @@ use fixtures::cluster::{ForwardMode, configuration};
 use redirector_ebpf::peer_liveness::ROUND;
 use redirector_ebpf::tables::Path;
 use redirector_ebpf::tables::liveness::{HeartbeatConfig, TrackedPeer, slot};
-use redirector_health::heartbeat::{HeartbeatPlan, HeartbeatScheduler, LinkPlan};
+use redirector_node::heartbeats::schedule::{HeartbeatPlan, HeartbeatScheduler, LinkPlan};
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
 use simulation::data_plane::Plane;

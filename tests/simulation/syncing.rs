@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 
 use fixtures::cluster::{ForwardMode, configuration};
 use fixtures::node;
-use redirector_cluster::flow_sync::targets::{CommittedView, FlowSyncStatus};
-use redirector_cluster::peers::{Host, LivenessController, heartbeat_key};
 use redirector_ebpf::tables::NodeSet;
 use redirector_ebpf::tables::liveness::{NodeStatus, slot, state};
-use redirector_health::heartbeat::SelfState;
+use redirector_node::committed_view::CommittedView;
+use redirector_node::flow_sync::FlowSyncStatus;
+use redirector_node::heartbeats::controller::{Host, LivenessController, heartbeat_key};
+use redirector_node::heartbeats::detector::SelfState;
 use redirector_policy::state::{ClusterState, LogIndex, Member, ServingState};
 use redirector_tables::desired::compile;
 use redirector_tables::liveness::LivenessTables as _;

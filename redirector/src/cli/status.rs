@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::builder::styling::{AnsiColor, Style};
-use redirector_agent::diagnosis::PROBLEMS_PER_KIND;
 use redirector_agent::logging::wants_colour;
 use redirector_dataplane::program::load;
+use redirector_node::diagnosis::problem::PROBLEMS_PER_KIND;
 use redirector_policy::state::DrillResult;
 
 use super::output::{LINE_MAX, Output, duration, time, wrap};

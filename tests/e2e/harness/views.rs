@@ -10,8 +10,8 @@ use lab::testbed::{Json, ObservedRoute, VIPS4, VIPS6, client_addresses};
 use lab::traffic::{HTTP_PORT, Load};
 use redirector::api::view::{Flow, Node, Owner, Path, ProblemKind, Summary};
 use redirector::api::why::Explanation;
-use redirector_agent::diagnosis::ClusterProblem;
 use redirector_ebpf::tables::{MaglevEntry, NodeSet, Slot};
+use redirector_node::diagnosis::problem::ClusterProblem;
 use serde::de::DeserializeOwned;
 
 use crate::harness::{Cluster, ensure_all_ok, output_text, raw_frames, targets, wait_until};

@@ -10,8 +10,8 @@ use lab::traffic::{HTTP_PORT, Load, LongConnections};
 use redirector_agent::vip::held;
 use redirector_base::net::arp_nd::packet::{group_mac, solicited_node};
 use redirector_ebpf::reason::Reason;
-use redirector_policy::vip::plan;
-use redirector_policy::vip::plan::HolderPlan;
+use redirector_policy::vip_plan;
+use redirector_policy::vip_plan::HolderPlan;
 
 use crate::harness::vips::{configure, neighbour};
 use crate::harness::{Cluster, WAIT_TIMEOUT, ensure_all_ok, output_text, targets, wait_until};
@@ -123,7 +123,7 @@ fn plan_of(cluster: &Cluster) -> Result<HolderPlan> {
         .lab
         .nodes()
         .into_iter()
-        .map(|node| Ok(plan::of(&redirector_config::load(&cluster.lab.config_file(&node))?)));
+        .map(|node| Ok(vip_plan::of(&redirector_config::load(&cluster.lab.config_file(&node))?)));
     let plans: Vec<HolderPlan> = plans.collect::<Result<_>>()?;
     ensure!(plans.windows(2).all(|pair| pair[0] == pair[1]), "nodes plan differently: {plans:?}");
     plans.into_iter().next().context("no nodes")

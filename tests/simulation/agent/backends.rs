@@ -1,10 +1,10 @@
 //! Connects the product's rules for backends, drains and load shedding to the simulated tables.
 
-use redirector_agent::backends::cluster_view;
-use redirector_cluster::peers::SelfReport;
 use redirector_dataplane::flows::scan::{FlowScan, ScanTask};
 use redirector_ebpf::pipeline::owner::first_alive;
-use redirector_health::shedding::Load;
+use redirector_node::heartbeats::controller::SelfReport;
+use redirector_node::path_health::backends::cluster_view;
+use redirector_node::shedding::load::Load;
 use redirector_policy::backend::catalog::{BackendName, Catalog};
 use redirector_policy::backend::drain::DrainInput;
 use redirector_policy::state::LogIndex;

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use redirector_config::Config;
-use redirector_policy::vip::election::VipAction;
-use redirector_policy::vip::floating::{FloatingGroup, GroupStateMachine, HostEligibility, Situation};
-use redirector_policy::vip::liveness::ClusterLiveness;
+use redirector_node::addresses::election::VipAction;
+use redirector_node::addresses::floating::{FloatingGroup, GroupStateMachine, HostEligibility, Situation};
+use redirector_node::addresses::liveness::ClusterLiveness;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 

@@ -6,11 +6,12 @@ use redirector_cluster::flow_sync;
 use redirector_cluster::flow_sync::key::FlowKey;
 use redirector_cluster::flow_sync::receiver::FlowReceiver;
 use redirector_cluster::flow_sync::store::{Flows, Mapped};
-use redirector_cluster::flow_sync::targets::{FlowSync, FlowSyncStatus, SyncInput, SyncTargets};
+use redirector_cluster::flow_sync::targets::{SyncTargets, sync_status};
 use redirector_cluster::flow_sync::wire::Response;
 use redirector_cluster::flow_sync::{PeerCounters, sender as copying};
 use redirector_dataplane::flows::InsertResult;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord};
+use redirector_node::flow_sync::{FlowSync, FlowSyncStatus, SyncInput};
 use redirector_tables::flows::Flow;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
@@ -48,7 +49,7 @@ impl FlowSync for FlowReplication {
         let connected = |id: &NodeId| self.connected.contains(id);
         let complete_from: BTreeSet<NodeId> =
             self.receiver.complete_from(self.view_version).into_iter().filter(connected).collect();
-        Some(FlowSyncStatus::of(&self.peers, complete_from))
+        Some(sync_status(&self.peers, complete_from))
     }
 }
 

@@ -14,10 +14,8 @@ use fixtures::node;
 use fixtures::random::Random;
 use floating::Floating;
 use flow_sync::FlowReplication;
-use redirector_agent::backends::Backends;
 use redirector_agent::member::commands;
-use redirector_agent::reconcile::tables::Reconciler;
-use redirector_agent::reconcile::{Part, Parts, tables};
+use redirector_agent::reconcile::{Part, Parts};
 use redirector_cluster::flow_sync::identity::Identity;
 use redirector_cluster::flow_sync::receiver::FlowReceiver;
 use redirector_cluster::flow_sync::replicated_flows::ReplicatedFlows;
@@ -25,21 +23,26 @@ use redirector_cluster::flow_sync::sender::SendLimits;
 use redirector_cluster::flow_sync::store::Mapped;
 use redirector_cluster::flow_sync::targets::SyncTargets;
 use redirector_cluster::flow_sync::{SyncState, sender as copying};
-use redirector_cluster::peers::{Host as HostInfo, LivenessController, heartbeat_key};
 use redirector_cluster::raft::driver::coordinator::{Coordinator, Effect};
 use redirector_cluster::raft::driver::{CommitResult as Done, ProposeError, ROUND, TICK};
 use redirector_cluster::raft::node::RaftNode;
 use redirector_config::{Config, ConfigVersion};
 use redirector_ebpf::packet::headers::Mac;
-use redirector_health::heartbeat::{HeartbeatScheduler, SelfState};
 use redirector_health::path_frame;
 use redirector_health::path_frame::FrameAddresses;
-use redirector_health::shedding::Levels;
+use redirector_node::addresses::election as vip;
+use redirector_node::addresses::liveness::ClusterLiveness;
+use redirector_node::addresses::watch::HolderWatch;
+use redirector_node::heartbeats::controller::{Host as HostInfo, LivenessController, heartbeat_key};
+use redirector_node::heartbeats::detector::SelfState;
+use redirector_node::heartbeats::schedule::HeartbeatScheduler;
+use redirector_node::ownership::reconciler;
+use redirector_node::ownership::reconciler::Reconciler;
+use redirector_node::path_health::backends::Backends;
+use redirector_node::shedding::levels::Levels;
 use redirector_policy::raft_status::RaftStatus;
 use redirector_policy::state::{ClusterState, Command, LogIndex};
-use redirector_policy::vip::liveness::ClusterLiveness;
-use redirector_policy::vip::watch::HolderWatch;
-use redirector_policy::vip::{election as vip, plan};
+use redirector_policy::vip_plan;
 use redirector_tables::committed;
 use redirector_tables::committed::ClusterTables as _;
 use redirector_tables::desired::{DesiredTables, compile_after};
@@ -161,9 +164,9 @@ impl Agent {
         };
         let mut desired = compile(&config, plane);
         let present = plane.tables.slots().expect("reads from memory do not fail");
-        tables::adopt(committed.is_some(), &mut desired, present, &mut plane.board)
+        reconciler::adopt(committed.is_some(), &mut desired, present, &mut plane.board)
             .expect("writes to memory do not fail");
-        tables::adopt_overlay(&mut desired, plane.tables.memory.desired.clone(), Time::from_nanos(now));
+        reconciler::adopt_overlay(&mut desired, plane.tables.memory.desired.clone(), Time::from_nanos(now));
         plane.tables.memory.now.set(now);
         plane.install(&desired);
         let mut controller = LivenessController::new(me);
@@ -222,7 +225,7 @@ impl Agent {
         plane.tables.memory.flow_events.borrow_mut().clear();
         let mut held: BTreeSet<IpAddr> = plane.tables.memory.held.keys().copied().collect();
         let floating = Floating::adopt(&config, &mut held, Time::from_nanos(now));
-        let vips = vip::VipStateMachine::new(me, vip::Timing::default(), &plan::of(&config), &held);
+        let vips = vip::VipStateMachine::new(me, vip::Timing::default(), &vip_plan::of(&config), &held);
         let due = Due {
             heartbeats: now,
             tick: now + TICK.as_nanos() as u64,
@@ -344,7 +347,7 @@ impl Agent {
 
     fn send_heartbeats(&mut self, plane: &mut Plane, now: u64) {
         let Self { scheduler, outputs, .. } = self;
-        let mut send = |link: &redirector_health::heartbeat::LinkPlan,
+        let mut send = |link: &redirector_node::heartbeats::schedule::LinkPlan,
                         heartbeat: &redirector_ebpf::heartbeat::Heartbeat| {
             let octets = |word| Mac::from_word(word).0.map(u16::to_ne_bytes).concat().try_into().expect("six bytes");
             let ip = |address| redirector_tables::address::ip(address, false);

@@ -6,13 +6,13 @@ use std::task::{Context, Waker};
 
 use anyhow::{Result, ensure};
 use redirector_agent::member::commands;
-use redirector_agent::member::tick::run_tick;
-use redirector_agent::reconcile::tables::Reconciler;
 use redirector_agent::reconcile::{Installed, Node, Part, Parts, reconcile};
-use redirector_cluster::peers::{Host, heartbeat_key};
 use redirector_config::{Config, ConfigVersion};
+use redirector_node::heartbeats::controller::{Host, heartbeat_key};
+use redirector_node::ownership::reconciler::Reconciler;
+use redirector_node::tick::run_tick;
 use redirector_policy::state::{ClusterState, LogIndex};
-use redirector_policy::vip::plan;
+use redirector_policy::vip_plan;
 use redirector_types::time::Time;
 
 use super::{Agent, compile};
@@ -175,7 +175,7 @@ impl Node for Steps<'_> {
     async fn configure_vips(&mut self) {
         let Self { agent, plane, now } = self;
         let Some(state) = agent.reconciler.followed() else { return };
-        let actions = agent.vips.handle_plan(&plan::committed(&agent.config, &state.vips), Time::from_nanos(*now));
+        let actions = agent.vips.handle_plan(&vip_plan::committed(&agent.config, &state.vips), Time::from_nanos(*now));
         agent.hold(plane, actions);
     }
 

@@ -5,10 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use redirector_ebpf::tables::path::alive;
+use redirector_node::addresses::floating::HostEligibility;
 use redirector_policy::backend::ServiceId;
 use redirector_policy::backend::down_cause::DownCause;
 use redirector_policy::backend::findings::CheckResults;
-use redirector_policy::vip::floating::HostEligibility;
 use redirector_types::node::NodeId;
 
 use super::layout::{ServerId, server_of};

@@ -13,7 +13,7 @@ use std::time::Duration;
 use redirector_base::clock::TimeExt as _;
 use redirector_base::event_log::Kind;
 use redirector_base::moment::Moment;
-use redirector_health::heartbeat::PeerState;
+use redirector_node::heartbeats::detector::PeerState;
 use redirector_policy::access::author;
 use redirector_policy::event::Event;
 use redirector_policy::state::{Command, Drill, DrillResult, LogIndex, MemberState};

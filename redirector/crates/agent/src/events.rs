@@ -7,7 +7,7 @@ use redirector_base::event_log::{EventLog, Kind};
 use redirector_cluster::flow_sync::Received;
 use redirector_cluster::raft::driver::ConsensusOverview;
 use redirector_cluster::raft::node::Event as RaftEvent;
-use redirector_health::heartbeat::{PeerState, SelfState};
+use redirector_node::heartbeats::detector::{PeerState, SelfState};
 use redirector_policy::event::{Detection, Event};
 use redirector_transport::quic;
 use redirector_types::node::NodeId;

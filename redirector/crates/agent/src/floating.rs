@@ -2,13 +2,13 @@
 
 use std::net::IpAddr;
 
-use redirector_policy::vip::liveness::Eligibility;
+use redirector_node::addresses::liveness::Eligibility;
+use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
 use redirector_types::node::{NodeId, name};
 
 use super::Agent;
 use super::change::error::ApplyError;
 use super::change::outcome::PendingChange;
-use super::diagnosis::{ClusterProblem, ProblemKind};
 use crate::vip::floating::{FloatingStatus, LocalGroup};
 use crate::vip::{self, Vips};
 

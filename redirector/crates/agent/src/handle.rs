@@ -25,6 +25,7 @@ use super::request::{
     ServicesStatus, Snapshot, Status, StatusResponse, send,
 };
 use super::{Agent, credentials};
+use crate::backends::status::backend_statuses;
 
 /// Pause before the next snapshot, as a multiple of the time that the last one took. So they take half a percent of a core.
 const PUBLISH_PAUSE: u32 = 200;
@@ -72,7 +73,8 @@ fn status(node: &Agent, status: Status) -> StatusResponse {
         Status::History => StatusResponse::History { history: Box::new(node.history()) },
         Status::Clock => StatusResponse::Clock { now: Moment::now() },
         Status::Backends => {
-            let backends = node.backends.status(&node.data_plane.desired, &liveness.paths, &node.port_usage);
+            let backends =
+                backend_statuses(&node.backends, &node.data_plane.desired, &liveness.paths, &node.port_usage);
             StatusResponse::Backends(BackendsStatus { backends, configured: configured_backends(node) })
         }
     }

@@ -1,4 +1,4 @@
-//! Measures this node's links for the [rule of eligibility](redirector_policy::eligibility): chooses the targets, and
+//! Measures this node's links for the [rule of eligibility](redirector_node::eligibility): chooses the targets, and
 //! sends their pings.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -8,9 +8,9 @@ use redirector_base::clock::TimeExt as _;
 use redirector_base::netlink;
 use redirector_config::{Advertise, Config, L4CheckTiming, PoolConfig};
 use redirector_health::host::Pinger;
+use redirector_node::eligibility::Reach;
+use redirector_node::eligibility::meter::{INTERVAL, LinkFinding, LinkMeter, LinkReading, Role, Target};
 use redirector_policy::backend::findings::CheckResults;
-use redirector_policy::eligibility::Reach;
-use redirector_policy::eligibility::meter::{INTERVAL, LinkFinding, LinkMeter, LinkReading, Role, Target};
 use redirector_tables::address::ip;
 use redirector_tables::desired::DesiredTables;
 use redirector_types::net::route::{Destination, KernelRoute};

@@ -15,11 +15,11 @@ use redirector_dataplane::maps::install;
 use redirector_dataplane::maps::route_ranges::RangeWatch;
 use redirector_dataplane::program;
 use redirector_health::doctor::latency_check;
+use redirector_node::path_health::backends::Backends;
 use redirector_types::node::set_names;
 use redirector_types::time::Time;
 use tokio::task::JoinSet;
 
-use super::backends::Backends;
 use super::change::active::ActiveConfig;
 use super::change::startup::{Startup, load_running};
 use super::change::store::{self, SavedConfig};

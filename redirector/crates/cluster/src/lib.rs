@@ -1,9 +1,8 @@
-//! What agents do together: consensus by Raft, liveness of peers, and replication of flows.
+//! What agents do together: consensus by Raft, and replication of flows.
 //!
 //! | module | responsibility |
 //! |---|---|
 //! | [`raft`] | commits the commands of [`redirector_policy::state`]: the Raft node, its log, and its thread |
-//! | [`peers`] | turns heartbeats and the committed state into alive bits and reports |
 //! | [`flow_sync`] | copies flows to their next owners |
 //! | [`groups`] | votes on the leases of standby groups |
 //!
@@ -29,5 +28,4 @@ pub mod flow_sync;
 #[cfg(test)]
 mod golden;
 pub mod groups;
-pub mod peers;
 pub mod raft;

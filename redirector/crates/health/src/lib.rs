@@ -1,7 +1,7 @@
 //! Observes peers, backends, routers and this host: heartbeats, health checks, BFD and load.
 //!
-//! It also sheds load, and has the checks of `redirector doctor`. [`redirector_policy::backend`] has the rules that turn
-//! check results into states.
+//! It also sheds load, and has the checks of `redirector doctor`. [`redirector_node`] has the rules that turn the
+//! results into states.
 #![deny(missing_docs, unsafe_code)]
 
 pub mod backend;

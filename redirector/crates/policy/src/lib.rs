@@ -5,10 +5,9 @@
 //! | [`state`] | the committed state, and the effect of each command |
 //! | [`planner`], [`raft_status`] | what the leader proposes, and what it knows about Raft |
 //! | [`slots`], [`maglev`] | which node owns a flow, and which backend gets it |
-//! | [`backend`], [`flap_damping`] | which paths and backends are used |
+//! | [`backend`] | which backends are used |
 //! | [`flow_expiry`] | how long a flow table keeps connections that may not exist |
-//! | [`eligibility`] | whether a node keeps its traffic, or leaves it to peers that serve better |
-//! | [`vip`] | which node holds a VIP |
+//! | [`vip_plan`] | the planned holders of each VIP |
 //! | [`lease`] | which instance of a standby group is active |
 //! | [`lifecycle`] | when a supervised application is started, promoted, demoted and killed |
 //! | [`event`] | the changes that the event log, hooks and the outage log subscribe to |
@@ -18,9 +17,7 @@
 pub mod access;
 pub mod backend;
 pub mod codec;
-pub mod eligibility;
 pub mod event;
-pub mod flap_damping;
 pub mod flow_expiry;
 pub mod lease;
 pub mod lifecycle;
@@ -30,4 +27,4 @@ pub mod raft_status;
 pub mod slots;
 pub mod state;
 pub mod version;
-pub mod vip;
+pub mod vip_plan;

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use redirector_agent::vip;
 use redirector_agent::vip::floating::FloatingStatus;
 use redirector_dataplane::maps::Maps;
-use redirector_policy::vip::floating::FloatingGroup;
+use redirector_node::addresses::floating::FloatingGroup;
 use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

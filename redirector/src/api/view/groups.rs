@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use redirector_agent::diagnosis::{ClusterProblem, Findings, ProblemKind};
+use redirector_agent::diagnosis::Findings;
 use redirector_cluster::groups::{GroupStatus, InstanceRole, InstanceStatus};
+use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
 
 use super::Source;
 use crate::api::Problem;

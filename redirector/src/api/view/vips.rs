@@ -11,8 +11,8 @@ use redirector_dataplane::maps::Maps;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::tables::Vip as Line;
 use redirector_ebpf::tables::service::unmatched::PASS;
-use redirector_policy::vip::plan;
-use redirector_policy::vip::plan::HolderPlan;
+use redirector_policy::vip_plan;
+use redirector_policy::vip_plan::HolderPlan;
 use redirector_tables::address::{self, ip};
 use redirector_tables::error::MapsError;
 use redirector_types::node::NodeId;
@@ -88,7 +88,7 @@ fn holders(source: &dyn Source) -> Result<HolderPlan, Problem> {
         _ => {
             let Some(mut config) = source.config()? else { return Ok(HolderPlan::new()) };
             decide_advertise(&mut config, &[]);
-            Ok(plan::of(&config))
+            Ok(vip_plan::of(&config))
         }
     }
 }

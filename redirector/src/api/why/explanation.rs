@@ -18,7 +18,7 @@ use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::kind as carriage;
 use redirector_ebpf::tables::service::{CANARY_CLIENTS, option};
 use redirector_ebpf::tables::{Backend, BackendState, DenyReason, Path, Slot, Tables};
-use redirector_policy::backend::path_state::PathState as Health;
+use redirector_node::path_health::path_state::PathState as Health;
 use redirector_policy::backend::record::BackendPhase;
 use redirector_tables::address::ip;
 use redirector_tables::flows::Flow;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use redirector_base::clock::TimeExt as _;
 use redirector_health::backend::checker::Paths;
+use redirector_node::path_health::backends::Backends;
 use redirector_policy::backend::BackendId;
 use redirector_policy::backend::drain::DrainStatus;
 use redirector_policy::backend::record::{BackendPhase, BackendRecord, Rotation};
@@ -12,7 +13,6 @@ use redirector_tables::desired::DesiredTables;
 use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 
-use super::Backends;
 use crate::port_usage::PortUsageWatch;
 
 /// State of a backend, for `get backends`.
@@ -34,35 +34,39 @@ pub struct BackendStatus {
     pub snat_port_usage: BTreeMap<String, f64>,
 }
 
-impl Backends {
-    pub(crate) fn status(&self, desired: &DesiredTables, paths: &Paths, ports: &PortUsageWatch) -> Vec<BackendStatus> {
-        let now = Time::now();
-        self.policy.records().keys().filter_map(|id| self.status_of(*id, desired, paths, ports, now)).collect()
-    }
+/// Returns the states of all backends.
+pub(crate) fn backend_statuses(
+    backends: &Backends,
+    desired: &DesiredTables,
+    paths: &Paths,
+    ports: &PortUsageWatch,
+) -> Vec<BackendStatus> {
+    let now = Time::now();
+    backends.policy.records().keys().filter_map(|id| status_of(backends, *id, desired, paths, ports, now)).collect()
+}
 
-    fn status_of(
-        &self,
-        id: BackendId,
-        desired: &DesiredTables,
-        paths: &Paths,
-        ports: &PortUsageWatch,
-        now: Time,
-    ) -> Option<BackendStatus> {
-        let record = self.policy.records().get(&id)?;
-        let own_paths = &desired.registry.backends.get(&id.0)?.paths;
-        let state = match self.phase(id, now)? {
-            BackendPhase::Alive if !paths.have_answered(own_paths) => BackendPhase::Unwatched,
-            phase => phase,
-        };
-        let drain = self.drains.status(id, now);
-        let reason = match &drain {
-            _ if record.failure.is_some() => paths.why_down(own_paths),
-            Some(drain) if state != BackendPhase::Down => Some(drain.why()),
-            _ => paths.why_closed(own_paths).or_else(|| why_in_rotation(record)),
-        };
-        let state_age_ms = record.failure.map(|failure| (now - failure.since).as_millis() as u64);
-        Some(BackendStatus { backend: id.0, state, reason, drain, state_age_ms, snat_port_usage: ports.of(id.0) })
-    }
+fn status_of(
+    backends: &Backends,
+    id: BackendId,
+    desired: &DesiredTables,
+    paths: &Paths,
+    ports: &PortUsageWatch,
+    now: Time,
+) -> Option<BackendStatus> {
+    let record = backends.policy.records().get(&id)?;
+    let own_paths = &desired.registry.backends.get(&id.0)?.paths;
+    let state = match backends.phase(id, now)? {
+        BackendPhase::Alive if !paths.have_answered(own_paths) => BackendPhase::Unwatched,
+        phase => phase,
+    };
+    let drain = backends.drains.status(id, now);
+    let reason = match &drain {
+        _ if record.failure.is_some() => paths.why_down(own_paths),
+        Some(drain) if state != BackendPhase::Down => Some(drain.why()),
+        _ => paths.why_closed(own_paths).or_else(|| why_in_rotation(record)),
+    };
+    let state_age_ms = record.failure.map(|failure| (now - failure.since).as_millis() as u64);
+    Some(BackendStatus { backend: id.0, state, reason, drain, state_age_ms, snat_port_usage: ports.of(id.0) })
 }
 
 /// Explains the share of new flows of a backend that passes its checks.

@@ -5,7 +5,8 @@ use std::time::Duration;
 use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_config::Config;
-use redirector_health::heartbeat::{Peer, PeerState};
+use redirector_node::heartbeats::detector::{Peer, PeerState};
+use redirector_node::path_health::backends::cluster_view;
 use redirector_policy::backend::catalog::BackendName;
 use redirector_policy::backend::drain::DrainInput;
 use redirector_tables::committed;
@@ -13,7 +14,6 @@ use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
-use super::cluster_view;
 use super::drain_counts::DrainFlowCounts;
 use crate::Agent;
 use crate::member::raft_client::ConsensusClient;

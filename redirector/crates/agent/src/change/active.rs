@@ -10,9 +10,10 @@ use anyhow::{Context as _, Result};
 use parking_lot::Mutex;
 use redirector_base::breaker::Breaker;
 use redirector_base::clock::TimeExt as _;
-use redirector_cluster::peers;
 use redirector_config::{CompletedText, Config, ConfigVersion, Diagnostics, Key, XdpMode, text};
 use redirector_dataplane::host_addresses::decide_advertise;
+use redirector_node::configuration::confirm::Confirmation;
+use redirector_node::heartbeats::controller;
 use redirector_policy::access::KeyHash;
 use redirector_policy::state::KeySeed;
 use redirector_transport::pki::CaKeys;
@@ -20,7 +21,6 @@ use redirector_types::time::Time;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
-use super::confirm::Confirmation;
 use super::error::ApplyError;
 use super::operator_files::OperatorFiles;
 use super::startup::Startup;
@@ -92,7 +92,7 @@ impl ActiveConfig {
             last_read: Mutex::default(),
             last_diff: Mutex::default(),
             writer: ConfigWriter::new(&running.node.data_dir, disk),
-            confirmation: Confirmation::resume(saved.version, proposed_at.elapsed().ok()),
+            confirmation: Confirmation::resume(saved.version, proposed_at.elapsed().ok(), Time::now()),
             traffic: TrafficSamples::default(),
             files: OperatorFiles::start(node_file, &running.node.data_dir, first_file)?,
             is_provisional,
@@ -116,7 +116,7 @@ impl ActiveConfig {
 
     /// Derives a heartbeat key. It may read the key of a CA from the disk.
     pub(crate) fn heartbeat_key(&self, seed: KeySeed) -> Key {
-        let Some(ca) = seed.ca else { return peers::heartbeat_key(self.key, seed.salt) };
+        let Some(ca) = seed.ca else { return controller::heartbeat_key(self.key, seed.salt) };
         let mut secrets = self.ca_secrets.lock();
         if let Entry::Vacant(entry) = secrets.entry(ca) {
             match self.running.cluster.ca_key.as_ref().and_then(|path| CaKeys::at(path).secret(ca)) {
@@ -127,7 +127,7 @@ impl ActiveConfig {
                 ),
             }
         }
-        peers::heartbeat_key(self.key, seed.salt ^ secrets.get(&ca).unwrap_or(&0))
+        controller::heartbeat_key(self.key, seed.salt ^ secrets.get(&ca).unwrap_or(&0))
     }
 
     /// Reads a configuration. If it has no table of a single node, this node's own apply.

@@ -3,7 +3,6 @@
 pub(crate) mod active;
 pub(crate) mod applied;
 pub(super) mod canary;
-pub(crate) mod confirm;
 pub mod error;
 mod file;
 #[cfg(test)]

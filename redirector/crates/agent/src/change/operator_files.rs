@@ -6,9 +6,9 @@ use std::sync::{Arc, mpsc};
 
 use redirector_base::{file, worker};
 use redirector_config::{ConfigFiles, ConfigVersion};
+use redirector_node::diagnosis::problem::ClusterProblem;
 
 use super::{MEMBERS_FILE, store};
-use crate::diagnosis::ClusterProblem;
 
 /// What the agent remembers about the operator's files.
 pub(super) struct OperatorFiles {

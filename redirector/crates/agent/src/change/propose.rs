@@ -13,7 +13,7 @@ use redirector_dataplane::host_addresses;
 use redirector_ebpf::tables::names::kind;
 use redirector_health::backend::probe::authorities;
 use redirector_health::doctor::latency_check;
-use redirector_health::heartbeat::PeerState;
+use redirector_node::heartbeats::detector::PeerState;
 use redirector_policy::state::backup::Backup;
 use redirector_policy::state::{Command, CommandError, Content, ContentChange, History, KeySeed};
 use redirector_tables::committed;

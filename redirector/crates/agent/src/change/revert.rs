@@ -2,10 +2,10 @@
 
 use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
+use redirector_node::configuration::confirm::Step;
 use redirector_policy::raft_status::Role;
 use redirector_types::time::Time;
 
-use super::confirm::Step;
 use super::error::ApplyError;
 use super::outcome::{Change, PendingChange};
 use super::rules::Removals;

@@ -7,8 +7,8 @@ use redirector_config::{Advertise, BackendConfig, BackendState, Config, Mode, Pa
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::RESOLVED;
 use redirector_health::backend::checker::faults::FaultyPath;
+use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
 
-use super::{ClusterProblem, ProblemKind};
 use crate::Agent;
 
 /// A faulty path with its configuration.

@@ -5,12 +5,13 @@ use std::mem;
 use std::time::UNIX_EPOCH;
 
 use redirector_config::ConfigVersion;
-use redirector_health::heartbeat::{Peer, PeerState};
+use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
+use redirector_node::heartbeats::detector::{Peer, PeerState};
 use redirector_policy::state::MemberState;
 use redirector_transport::quic::{CertificateState, Transport};
 use redirector_types::node::{NodeId, name};
 
-use super::{ClusterProblem, Findings, Heard, PeerFault, ProblemKind};
+use super::{Findings, Heard, PeerFault};
 use crate::{Agent, ConsensusStatus, MemberStatus};
 
 impl Findings {

@@ -4,10 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use redirector_cluster::groups::GroupStatus;
+use redirector_node::diagnosis::problem::ClusterProblem;
 use redirector_transport::quic::DialFailure;
 use serde::{Deserialize, Serialize};
-
-use super::problem::ClusterProblem;
 
 /// What one node or witness has found.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use redirector_base::event_log::Kind;
-use redirector_policy::eligibility::Reach;
+use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
+use redirector_node::eligibility::Reach;
 use redirector_types::node::name;
 
-use super::{ClusterProblem, ProblemKind};
 use crate::Agent;
 
 impl Agent {

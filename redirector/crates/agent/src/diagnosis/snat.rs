@@ -7,10 +7,10 @@ use redirector_config::{Config, Protocol};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::LocalStatus;
 use redirector_ebpf::tables::snat::PortRange;
+use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::time::Time;
 
-use super::{ClusterProblem, ProblemKind};
 use crate::Agent;
 
 const MAIN_PORTS: u32 = PortRange::MAIN.size();

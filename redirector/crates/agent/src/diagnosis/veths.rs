@@ -14,10 +14,9 @@ use redirector_base::net::unfinished::ChecksumSampler;
 use redirector_base::netlink::{self, VethPeer};
 use redirector_config::Config;
 use redirector_health::doctor::veth::{checksum_command, pass_command};
+use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
 use redirector_tables::desired::Links;
 use redirector_types::time::Time;
-
-use super::{ClusterProblem, ProblemKind};
 
 /// How long an unfinished checksum counts. Default checks get responses more often.
 const LIFETIME: Duration = Duration::from_secs(3);

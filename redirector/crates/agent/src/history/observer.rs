@@ -11,7 +11,7 @@ use redirector_base::event_log::EventLog;
 use redirector_base::moment::Moment;
 use redirector_config::{Config, ConfigVersion, HookEvent, Prefix};
 use redirector_ebpf::tables::names::kind;
-use redirector_health::heartbeat::PeerState;
+use redirector_node::heartbeats::detector::PeerState;
 use redirector_policy::backend::BackendId;
 use redirector_policy::backend::summary::BackendSummary;
 use redirector_policy::event::{Detection, Event};

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use redirector_base::moment::Moment;
 use redirector_config::{Config, Prefix};
+use redirector_node::addresses::watch::UNREACHABLE_AFTER;
 use redirector_policy::event::{Detection, Event};
-use redirector_policy::vip::watch::UNREACHABLE_AFTER;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 

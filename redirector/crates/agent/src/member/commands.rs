@@ -16,7 +16,7 @@ use redirector_policy::state::{
     ClusterState, Command, ConfigChange, Content, ContentChange, Member, Origin, RaftMembership, ServingState,
 };
 use redirector_policy::version::SupportedVersions;
-use redirector_policy::vip::plan;
+use redirector_policy::vip_plan;
 use redirector_types::node::NodeId;
 
 /// Number of log entries after which a snapshot replaces them.
@@ -49,7 +49,7 @@ pub fn is_alone(config: &Config) -> bool {
 
 /// Returns the nodes that should hold each VIP, in order of preference.
 pub fn vips(config: &Config) -> BTreeMap<String, Vec<NodeId>> {
-    plan::of(config).into_iter().map(|(vip, ranks)| (vip.to_string(), ranks)).collect()
+    vip_plan::of(config).into_iter().map(|(vip, ranks)| (vip.to_string(), ranks)).collect()
 }
 
 /// Returns the planner's part of the configuration. `version` is 0 if it was not committed.

@@ -10,10 +10,11 @@ use redirector_base::error::with_causes;
 use redirector_base::netlink;
 use redirector_base::signals::{ProcessSignal, ProcessSignals};
 use redirector_cluster::flow_sync;
-use redirector_cluster::flow_sync::targets::{FlowSync, FlowSyncStatus, SyncInput, SyncTargets};
+use redirector_cluster::flow_sync::targets::{SyncTargets, sync_status};
 use redirector_cluster::flow_sync::{Counters, Received, Replication};
 use redirector_config::Config;
 use redirector_dataplane::host_addresses;
+use redirector_node::flow_sync::{FlowSync, FlowSyncStatus, SyncInput};
 use redirector_policy::access::PeerRole;
 use redirector_policy::state::ClusterState;
 use redirector_transport::quic;
@@ -209,6 +210,6 @@ impl FlowSync for PeerMessaging {
     fn delivered(&self) -> Option<FlowSyncStatus> {
         let replication = self.replication.as_ref()?;
         let from = replication.complete_from();
-        Some(replication.read_peers(|peers| FlowSyncStatus::of(peers, from)))
+        Some(replication.read_peers(|peers| sync_status(peers, from)))
     }
 }

@@ -8,20 +8,21 @@ use redirector_base::boot::boot_id;
 use redirector_base::breaker::Breakers;
 use redirector_base::clock::{TimeExt as _, now};
 use redirector_base::event_log::EventLog;
-use redirector_cluster::peers;
-use redirector_cluster::peers::{Host, LivenessController};
 use redirector_config::{Config, Key};
 use redirector_dataplane::maps::peers::LivenessMaps;
 use redirector_health::backend::checker::Paths;
 use redirector_health::backend::checker::status::PathStatus;
 use redirector_health::bfd::{BfdStatus, Speaker};
-use redirector_health::heartbeat::{
-    FailureDetector, HeartbeatSender, LatencyBuckets, LatencySummary, PeerState, SelfState,
-};
-use redirector_policy::backend::path_state::CheckResult;
+use redirector_health::heartbeat::{HeartbeatSender, LatencyBuckets, LatencySummary};
+use redirector_node::addresses::liveness::ClusterLiveness;
+use redirector_node::heartbeats::controller;
+use redirector_node::heartbeats::controller::{Host, LivenessController};
+use redirector_node::heartbeats::detector::{FailureDetector, PeerState, SelfState};
+use redirector_node::ownership::reconciler::Reconciler;
+use redirector_node::tick;
+use redirector_policy::backend::check_result::CheckResult;
 use redirector_policy::planner::NodeReport;
 use redirector_policy::state::LogIndex;
-use redirector_policy::vip::liveness::ClusterLiveness;
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::liveness::LivenessTables;
 use redirector_types::node::NodeId;
@@ -30,9 +31,7 @@ use tokio::sync::watch;
 
 use super::connections::PeerMessaging;
 use super::liveness_status::{LinkStatus, LivenessStatus, PeerStatus};
-use super::tick;
 use crate::change::store;
-use crate::reconcile::tables::Reconciler;
 use crate::vip;
 
 /// Liveness of peers and paths.
@@ -240,7 +239,7 @@ impl Liveness {
         let links = self.controller.links().to_vec();
         let timeout = self.controller.timeout();
         self.sender.set_watcher(Box::new(move |maps| {
-            let seen = peers::peer_views(maps, &links, timeout, Time::now());
+            let seen = controller::peer_views(maps, &links, timeout, Time::now());
             let mut view = ClusterLiveness { members: base.members.clone(), eligibility: base.eligibility, ..seen };
             view.alive.words.iter_mut().zip(base.alive.words).for_each(|(word, own)| *word |= own);
             vips.view(view);

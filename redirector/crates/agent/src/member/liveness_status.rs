@@ -1,6 +1,7 @@
 //! What a node reports about its peers and the links to them.
 
-use redirector_health::heartbeat::{LatencyBuckets, LatencySummary, PeerState};
+use redirector_health::heartbeat::{LatencyBuckets, LatencySummary};
+use redirector_node::heartbeats::detector::PeerState;
 use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 

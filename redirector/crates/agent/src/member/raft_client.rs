@@ -9,13 +9,15 @@ use std::time::Duration;
 use anyhow::Result;
 use redirector_base::breaker::Breaker;
 use redirector_base::clock::TimeExt as _;
-use redirector_cluster::flow_sync::targets::FlowSyncStatus;
 use redirector_cluster::groups::Groups;
 use redirector_cluster::raft::driver::coordinator::PlannerConfig;
 use redirector_cluster::raft::driver::{ConsensusOverview, ConsensusSettings, Handle, ProposeError};
 use redirector_cluster::raft::{driver, node};
 use redirector_config::{BackendConfig, Config, ConfigVersion};
 use redirector_ebpf::tables::Slot;
+use redirector_node::configuration::confirm::limit_wait;
+use redirector_node::flow_sync::FlowSyncStatus;
+use redirector_node::ownership::reconciler::Reconciler;
 use redirector_policy::planner::NodeReport;
 use redirector_policy::raft_status::Role;
 use redirector_policy::state::{ClusterState, Command, Content, LogIndex, MigrationPhase, Origin};
@@ -31,9 +33,7 @@ use super::connections::PeerMessaging;
 use super::heartbeats::Liveness;
 use super::status::ConsensusStatus;
 use crate::change::applied::Durability;
-use crate::change::confirm::limit_wait;
 use crate::change::store::SavedConfig;
-use crate::reconcile::tables::Reconciler;
 
 /// Time limit for this node to apply a committed change before the client gets its response.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);

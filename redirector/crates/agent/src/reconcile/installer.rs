@@ -30,6 +30,7 @@ use redirector_ebpf::tables::NodeSet;
 use redirector_ebpf::tables::names::kind;
 use redirector_health::backend::tickle::Tickler;
 use redirector_health::host::{Neighbours, Unresolved};
+use redirector_node::ownership::reconciler;
 use redirector_policy::backend::overlay::Overlay;
 use redirector_tables::desired;
 use redirector_tables::desired::local_clients::{CLIENT_END, XDP_END};
@@ -45,7 +46,7 @@ use super::local_clients::LocalClientsWatch;
 use super::reattach::{Attachments, Programs};
 use super::routes::{RouteWatch, Routed};
 use super::saved_sources::SavedSources;
-use super::{next_hops, routes, tables};
+use super::{next_hops, routes};
 use crate::change::error::ApplyError;
 use crate::events::EventRecorder;
 use crate::member::heartbeats::Liveness;
@@ -204,8 +205,8 @@ impl DataPlane {
             let mut ebpf = load::open_in(mode, &directory, config, u32::from(number))?;
             programs.push((interface.name.clone(), load::fast_path(&mut ebpf)?));
         }
-        tables::adopt(committed, &mut desired, maps.slots()?, &mut maps.liveness)?;
-        tables::adopt_overlay(&mut desired, present, Time::now());
+        reconciler::adopt(committed, &mut desired, maps.slots()?, &mut maps.liveness)?;
+        reconciler::adopt_overlay(&mut desired, present, Time::now());
         let refreshed_by_agent = next_hops::resolve(&next_hops::added(&BTreeMap::new(), &desired.neighbours)).await;
         next_hops::write_new_macs(&mut maps, &desired, &BTreeMap::new()).await;
         let mut host_filter = FilterWatch::default();

@@ -20,7 +20,6 @@ mod reattach;
 pub(crate) mod routes;
 mod saved_sources;
 mod steps;
-pub mod tables;
 #[cfg(test)]
 mod tests;
 
@@ -28,8 +27,8 @@ use std::sync::Arc;
 
 use anyhow::Result;
 pub use parts::{Part, Parts};
+use redirector_node::ownership::reconciler::Reconciler;
 use redirector_policy::state::ClusterState;
-use tables::Reconciler;
 
 /// How far a committed configuration has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,13 +8,13 @@ use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_dataplane::maps::install;
 use redirector_ebpf::tables::names::kind;
+use redirector_node::ownership::reconciler::Reconciler;
 use redirector_policy::state::ClusterState;
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::{self, NodeId};
 use redirector_types::time::Time;
 
 use super::installer::DataPlane;
-use super::tables::Reconciler;
 use super::{Installed, Node, Parts};
 use crate::member::raft_client::ConsensusClient;
 use crate::{Agent, vip};

@@ -3,8 +3,8 @@
 use redirector_config::Advertise;
 use redirector_ebpf::reason::Reason;
 use redirector_health::backend::test_packets::PacketTest;
-use redirector_health::heartbeat::SelfState;
-use redirector_health::shedding::LEVELS;
+use redirector_node::heartbeats::detector::SelfState;
+use redirector_node::shedding::levels::LEVELS;
 use redirector_policy::state::{ClusterState, Command, RolloutRequest};
 use redirector_policy::version::ClusterVersion;
 use redirector_types::node::name;

@@ -8,7 +8,7 @@ use redirector_config::Config;
 use redirector_dataplane::maps::{Maps, read, written};
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::tables::HeldVip;
-use redirector_policy::vip::floating::floating_vips;
+use redirector_node::addresses::floating::floating_vips;
 use redirector_tables::address::{address, ip};
 use redirector_tables::error::MapsError;
 

@@ -23,12 +23,12 @@ use redirector_dataplane::maps::{Maps, written};
 use redirector_dataplane::program::load;
 use redirector_ebpf::tables::NodeSet;
 use redirector_ebpf::tables::held_vip::{EVICTION_MARK, HeldVip};
+use redirector_node::addresses::election::{Timing, VipAction, VipStateMachine};
+use redirector_node::addresses::liveness::{ClusterLiveness, Eligibility};
+use redirector_node::addresses::watch::HolderWatch;
 use redirector_policy::event::Event;
-use redirector_policy::vip::election::{Timing, VipAction, VipStateMachine};
-use redirector_policy::vip::liveness::{ClusterLiveness, Eligibility};
-use redirector_policy::vip::plan;
-use redirector_policy::vip::plan::HolderPlan;
-use redirector_policy::vip::watch::HolderWatch;
+use redirector_policy::vip_plan;
+use redirector_policy::vip_plan::HolderPlan;
 use redirector_tables::address::{address, mac_bytes};
 use redirector_tables::error::MapsError;
 use redirector_tables::liveness::LivenessTables as _;
@@ -79,7 +79,7 @@ impl VipSettings {
         Self {
             me: config.node.id,
             pins: load::directory(&config.node.pin_dir),
-            plan: plan::committed(config, committed),
+            plan: vip_plan::committed(config, committed),
             interfaces: held.map(|vip| (vip.address.address(), vip.interface_on(config).to_owned())).collect(),
             known_interfaces: foreign::known_interfaces(config),
             routers: names.filter(|name| net::interface::is_ipv6_router(name)).cloned().collect(),

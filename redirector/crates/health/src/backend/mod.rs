@@ -6,11 +6,10 @@
 //! ```
 //!
 //! The kernel timer suspects a path without the agent; see [`redirector_ebpf::path_liveness`]. Only the agent marks a
-//! path alive, and the state machine in [`redirector_policy::backend::path_state`] decides when.
+//! path alive, and the state machine in [`redirector_node::path_health::path_state`] decides when.
 
 pub mod checker;
 pub(crate) mod l4_check;
-mod monitor_ids;
 pub mod passive;
 pub mod probe;
 mod responses;

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crossbeam::atomic::AtomicCell;
 use parking_lot::{Mutex, MutexGuard};
 use redirector_base::clock::TimeExt as _;
+use redirector_policy::backend::check_result::CheckResult;
 use redirector_policy::backend::down_cause::{CheckFailure, DownCause};
-use redirector_policy::backend::path_state::CheckResult;
 use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 

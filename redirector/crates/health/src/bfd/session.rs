@@ -13,7 +13,7 @@
 
 use std::time::Duration;
 
-use redirector_policy::backend::path_state::CheckResult;
+use redirector_policy::backend::check_result::CheckResult;
 use redirector_types::time::Time;
 
 use super::packet::{BfdState, Discard, Packet, diagnostic};

@@ -18,7 +18,7 @@ use redirector_base::net;
 use redirector_base::real_time::be_real_time;
 use redirector_base::worker::{StopFlag, Worker};
 use redirector_config::BfdConfig;
-use redirector_policy::backend::path_state::CheckResult;
+use redirector_policy::backend::check_result::CheckResult;
 use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;

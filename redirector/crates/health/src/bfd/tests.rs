@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use redirector_config::{BfdAuthKind, BfdKey};
-use redirector_policy::backend::path_state::CheckResult;
+use redirector_policy::backend::check_result::CheckResult;
 use redirector_types::time::Time;
 
 use super::auth::{self, RcvAuthSeq};

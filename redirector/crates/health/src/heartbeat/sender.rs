@@ -21,6 +21,7 @@ use redirector_dataplane::maps::paths::PathMaps;
 use redirector_dataplane::maps::peers::LivenessMaps;
 use redirector_ebpf::tables::liveness::{measures_round_trip, slot};
 use redirector_ebpf::tables::path::RESOLVED;
+use redirector_node::heartbeats::schedule::{HeartbeatPlan, HeartbeatScheduler, LinkPlan};
 use redirector_tables::address::ip;
 use redirector_tables::error::MapsError;
 use redirector_tables::liveness::LivenessTables as _;
@@ -28,7 +29,6 @@ use redirector_types::node::NodeId;
 use tokio::sync::watch;
 
 use super::path_monitors::{PathMonitorPlan, PathMonitors, Sockets};
-use super::schedule::{HeartbeatPlan, HeartbeatScheduler, LinkPlan};
 use super::stats::{HeartbeatStats, LinkStats, new_replies};
 use crate::path_frame;
 use crate::path_frame::{FrameAddresses, octets};

@@ -8,13 +8,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use redirector_base::breaker::Breakers;
 use redirector_base::netlink::Received;
 use redirector_base::proc::{CpuTime, available_memory, memory_pressure};
+use redirector_node::shedding::metric::MetricValue;
+use redirector_node::shedding::thresholds::Metric;
 use redirector_types::time::Time;
 
-use super::metric::MetricValue;
 use super::neighbours::Unresolved;
 use super::receive_drops::ReceiveDrops;
 use super::storage::Storage;
-use super::thresholds::Metric;
 
 /// What the agent already knows about its host.
 #[derive(Clone, Debug, Default)]

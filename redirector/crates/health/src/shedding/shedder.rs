@@ -8,12 +8,14 @@ use redirector_config::{Config, SheddingConfig};
 use redirector_dataplane::maps::{Maps, read, written};
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_ebpf::tables::LocalNode;
+use redirector_node::shedding::levels::Levels;
+use redirector_node::shedding::load::{Load, Meter, Sample};
 use redirector_tables::error::MapsError;
 use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 
 use super::capacity::Capacity;
-use super::{Levels, Load, Meter, Sample, work};
+use super::work;
 
 /// Interval of the measurements.
 const INTERVAL: Duration = Duration::from_millis(80);

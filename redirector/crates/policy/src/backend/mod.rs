@@ -1,7 +1,7 @@
-//! Turns the results of health checks into the states of paths, backends and pools.
+//! Turns the results of health checks into the states of backends and pools.
 //!
 //! ```text
-//! checks ─► rise_fall ─► path_state ─► findings ─┐                  ┌─► Overlay: what the maps shall hold
+//! states of paths ─► findings ───────────────────┐                  ┌─► Overlay: what the maps shall hold
 //! configuration ─► catalog ──────────────────────┼─► BackendRecord ─┼─► BackendReport: this node's vote
 //! committed state ─► pool_verdict ───────────────┘                  └─► Summary: events and `status`
 //! ```
@@ -9,6 +9,7 @@
 //! [`BackendPolicy::step`] runs all of this from `findings` on. [`record`] has a drawing of a backend's states.
 
 pub mod catalog;
+pub mod check_result;
 mod decision;
 pub mod down_cause;
 pub mod drain;
@@ -16,12 +17,10 @@ mod drain_estimate;
 pub mod findings;
 mod input;
 pub mod overlay;
-pub mod path_state;
 mod policy;
 mod pool_overrides;
 pub mod pool_verdict;
 pub mod record;
-pub mod rise_fall;
 pub mod summary;
 pub mod trust;
 

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 
+use crate::backend::check_result::CheckResult;
 use crate::backend::down_cause::DownCause;
-use crate::backend::path_state::CheckResult;
 use crate::codec;
 use crate::codec::{FrameError, Kind};
 use crate::slots::FULL_SHARE;

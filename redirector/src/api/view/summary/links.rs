@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use redirector_agent::diagnosis::{ClusterProblem, ProblemKind};
+use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
 
 use super::peers::Reports;
 

@@ -12,14 +12,13 @@ use std::thread;
 use std::time::Duration;
 
 use peers::Reports;
-use redirector_agent::diagnosis::{
-    ClusterProblem, Findings, Heard, PeerFault, ProblemKind, keep_first, lost_redundancy,
-};
+use redirector_agent::diagnosis::{Findings, Heard, PeerFault, lost_redundancy};
 use redirector_agent::request::{PeerResponse, Rejection};
 use redirector_agent::upgrade::UpgradeStatus;
 use redirector_agent::{ConsensusStatus, Tolerance};
 use redirector_cluster::groups::GroupStatus;
 use redirector_config::ConfigVersion;
+use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind, keep_first};
 use redirector_policy::state::{Drill, DrillResult, MemberState};
 use redirector_transport::quic::DialFailure;
 use serde::{Deserialize, Serialize};

@@ -3,7 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use redirector_agent::diagnosis::{ClusterProblem, Findings, Heard, PeerFault, ProblemKind};
+use redirector_agent::diagnosis::{Findings, Heard, PeerFault};
+use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
 use redirector_transport::quic::DialFailure;
 
 /// The findings of the nodes that have responded, by name.

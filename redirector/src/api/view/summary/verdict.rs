@@ -3,7 +3,7 @@
 //! A summary stores no verdict. It follows from the problems each time, so it cannot contradict them.
 
 use redirector_agent::Tolerance;
-use redirector_agent::diagnosis::{ClusterProblem, ProblemKind};
+use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -10,10 +10,10 @@ use redirector_base::error::with_causes;
 use redirector_base::netlink::subnet::SubnetAddress;
 use redirector_config::Prefix;
 use redirector_dataplane::program::host_setup;
+use redirector_node::addresses::election::VipAction;
+use redirector_node::addresses::floating::{GroupStateMachine, HostEligibility, Situation};
+use redirector_node::addresses::liveness::ClusterLiveness;
 use redirector_policy::state::VipMove;
-use redirector_policy::vip::election::VipAction;
-use redirector_policy::vip::floating::{GroupStateMachine, HostEligibility, Situation};
-use redirector_policy::vip::liveness::ClusterLiveness;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use redirector_base::clock::TimeExt as _;
-use redirector_policy::vip::floating::last_resort::{PeerReport, after_failure};
-use redirector_policy::vip::floating::{FloatingGroup, HostEligibility};
-use redirector_policy::vip::liveness::ClusterLiveness;
+use redirector_node::addresses::floating::last_resort::{PeerReport, after_failure};
+use redirector_node::addresses::floating::{FloatingGroup, HostEligibility};
+use redirector_node::addresses::liveness::ClusterLiveness;
 use redirector_transport::quic::Transport;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;

@@ -6,7 +6,7 @@
 //! VIP thread:  views, replies to probes ─► a state machine for each group ─► addresses on lo, HELD4, HELD6, frames
 //! ```
 //!
-//! They are not in the [`HolderPlan`](redirector_policy::vip::plan::HolderPlan): a move breaks all their connections, so they stay where
+//! They are not in the [`HolderPlan`](redirector_policy::vip_plan::HolderPlan): a move breaks all their connections, so they stay where
 //! they are.
 
 mod holder;
@@ -26,10 +26,10 @@ use redirector_base::net;
 use redirector_base::netlink::subnet::SubnetAddress;
 use redirector_config::{Config, Prefix, VipConfig};
 use redirector_health::backend::probe::{ProbeResults, Prober};
+use redirector_node::addresses::floating::{FloatingGroup, HostEligibility, floating_vips};
+use redirector_policy::backend::check_result::CheckResult;
 use redirector_policy::backend::down_cause::{CheckFailure, DownCause};
-use redirector_policy::backend::path_state::CheckResult;
 use redirector_policy::state::VipMove;
-use redirector_policy::vip::floating::{FloatingGroup, HostEligibility, floating_vips};
 use redirector_tables::desired::checks::Target;
 pub use status::FloatingStatus;
 

@@ -1,6 +1,6 @@
 //! What a node reports about its floating VIPs.
 
-use redirector_policy::vip::floating::FloatingGroup;
+use redirector_node::addresses::floating::FloatingGroup;
 use serde::{Deserialize, Serialize};
 
 /// What a node says about a VIP group.

@@ -1,7 +1,7 @@
 //! When a backend last worked. Downtime counts from then, and not from the end of the failed checks.
 
 use redirector_base::clock::TimeExt as _;
-use redirector_policy::backend::path_state::PathFault;
+use redirector_policy::backend::check_result::PathFault;
 use redirector_types::time::Time;
 
 use super::Paths;

@@ -21,22 +21,24 @@ use redirector_base::error::with_causes;
 use redirector_config::Config;
 use redirector_dataplane::maps::paths::PathMaps;
 use redirector_ebpf::tables::path_monitor::{MONITORS, PathMonitorConfig, TrackedPath};
+use redirector_node::heartbeats::{REPLY_TIMEOUT_DIVISOR, REPLY_TIMEOUT_MIN};
+use redirector_node::path_health::monitor_ids;
+use redirector_node::path_health::passive::TICK;
+use redirector_node::path_health::path_state::{Observation, PathAction, PathState, PathStateMachine, RecoveryPolicy};
+use redirector_policy::backend::check_result::{CheckResult, PathFault};
 use redirector_policy::backend::down_cause::DownCause;
 use redirector_policy::backend::findings::CheckResults;
-use redirector_policy::backend::path_state::{
-    CheckResult, Observation, PathAction, PathFault, PathState, PathStateMachine, RecoveryPolicy,
-};
 use redirector_policy::backend::{BackendId, ServiceId};
 use redirector_tables::desired::{DesiredTables, PathMonitor};
 use redirector_types::time::Time;
 use status::PathStatus;
 
 use super::l4_check::{L4Checker, ServiceResults};
-use super::passive::counters::{CheckedPaths, Flows};
-use super::passive::{TICK, counters};
+use super::passive;
+use super::passive::{CheckedPaths, Flows};
+use super::probe;
 use super::probe::Prober;
-use super::{monitor_ids, probe};
-use crate::heartbeat::{MonitorTarget, PathMonitorPlan, PathMonitorStats, REPLY_TIMEOUT_DIVISOR, REPLY_TIMEOUT_MIN};
+use crate::heartbeat::{MonitorTarget, PathMonitorPlan, PathMonitorStats};
 
 /// Limit for the heartbeats of all path monitors together, per second. With more monitors, each interval gets longer.
 const MAX_HEARTBEATS_PER_SECOND: u64 = 50_000;
@@ -145,7 +147,7 @@ impl Paths {
         for (_, monitored) in self.paths.extract_if(.., |id, _| !desired.watched.contains_key(id)) {
             self.maps.set_tracked_path(monitored.row, TrackedPath::default());
         }
-        let path_ranks = counters::path_ranks(desired);
+        let path_ranks = passive::path_ranks(desired);
         let free: Vec<usize> = (0..self.maps.rows()).filter(|row| self.maps.tracked_path(*row).path == 0).collect();
         let mut free = free.into_iter();
         for (&id, watched) in desired.watched.iter() {
@@ -434,7 +436,7 @@ impl Paths {
         let opened = evaluated.clone().map(|(_, flows)| flows.opened()).sum();
         self.checked.put_back(evaluated);
         let sampling =
-            if self.checked.is_empty() { 0 } else { counters::sampling_rate(self.monitor_config.sampling, opened) };
+            if self.checked.is_empty() { 0 } else { passive::sampling_rate(self.monitor_config.sampling, opened) };
         if sampling != self.monitor_config.sampling {
             self.monitor_config.sampling = sampling;
             if let Err(error) = self.maps.set_monitor_config(&self.monitor_config) {

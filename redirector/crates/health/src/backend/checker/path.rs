@@ -7,13 +7,14 @@ use redirector_dataplane::maps::paths::PathMaps;
 use redirector_ebpf::abi::PATHS;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path_monitor::{NO_MONITOR, TrackedPath};
+use redirector_node::path_health::path_state::{PathState, PathStateMachine, RecoveryPolicy};
 use redirector_policy::backend::BackendId;
+use redirector_policy::backend::check_result::{CheckResult, PathFault};
 use redirector_policy::backend::down_cause::{CheckFailure, DownCause};
-use redirector_policy::backend::path_state::{CheckResult, PathFault, PathState, PathStateMachine, RecoveryPolicy};
 use redirector_tables::desired::DesiredTables;
 
 use crate::backend::l4_check::ServiceResults;
-use crate::backend::passive::counters::Flows;
+use crate::backend::passive::Flows;
 use crate::backend::probe::ProbeResults;
 
 /// One path.

@@ -1,9 +1,9 @@
 //! What `get backends` shows about a path.
 
-use redirector_policy::backend::path_state::PathState;
+use redirector_node::path_health::path_state::PathState;
 use serde::{Deserialize, Serialize};
 
-use crate::backend::passive::counters::PassiveCheckStatus;
+use crate::backend::passive::PassiveCheckStatus;
 use crate::backend::probe::ProbeStatus;
 use crate::heartbeat::PathMonitorStats;
 

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_config::L4CheckTiming;
+use redirector_policy::backend::check_result::CheckResult;
 use redirector_policy::backend::down_cause::{CheckFailure, DownCause};
-use redirector_policy::backend::path_state::CheckResult;
 use redirector_tables::desired::checks::{CheckedService, Expected, SERVICES_MAX};
 use redirector_types::time::Time;
 

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use redirector_policy::backend::check_result::CheckResult;
 use redirector_policy::backend::down_cause::{CheckFailure, DownCause};
-use redirector_policy::backend::path_state::CheckResult;
 use redirector_types::time::Time;
 
 use crate::backend::probe::{ProbeResults, ProbeStatus};

@@ -10,8 +10,8 @@ use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::Path;
 use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::snat::CHECK_PORTS;
+use redirector_policy::backend::check_result::CheckResult;
 use redirector_policy::backend::down_cause::DownCause;
-use redirector_policy::backend::path_state::CheckResult;
 use redirector_tables::desired::checks::{CheckedHost, CheckedService, Expected};
 use redirector_types::time::Time;
 

@@ -31,8 +31,8 @@ use connect::{Deadline, Route, Stream};
 use neighbour::NeighbourProber;
 pub use prober::Prober;
 use redirector_config::ProbeKind;
+pub(crate) use redirector_node::path_health::rise_fall::{ProbeStateMachine, Rules};
 use redirector_policy::backend::down_cause::CheckFailure;
-pub(crate) use redirector_policy::backend::rise_fall::{ProbeStateMachine, Rules};
 use redirector_tables::desired::checks::Target;
 pub(crate) use via_vip::StartError;
 

@@ -9,11 +9,11 @@ use redirector_ebpf::tables::BackendState;
 use redirector_types::time::Time;
 
 use super::catalog::{AdminState, BackendId, Catalog, ServiceId};
+use super::check_result::CheckResult;
 use super::decision::Decision;
 use super::findings::{CheckHistory, Findings};
 use super::input::PolicyInput;
 use super::overlay::Overlay;
-use super::path_state::CheckResult;
 use super::pool_overrides::OverrideTracker;
 use super::record::{BackendRecord, Rotation};
 use super::summary::BackendSummary;

@@ -7,7 +7,7 @@ use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
 use super::*;
-use crate::backend::path_state::CheckResult;
+use crate::backend::check_result::CheckResult;
 use crate::slots::{FULL_SHARE, target};
 use crate::state::{
     Content, EntrySet, LogIndex, Member, MemberState, MigrationPhase, PoolWeights, PreviousPool, RaftMembership,

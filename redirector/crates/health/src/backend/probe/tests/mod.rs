@@ -24,7 +24,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use redirector_base::breaker;
 use redirector_base::breaker::Breakers;
 use redirector_config::{Bytes, ProbeConfig, ProbeTarget, QueryType, ResponseCode, StatusRange, Statuses};
-use redirector_policy::backend::path_state::CheckResult;
+use redirector_policy::backend::check_result::CheckResult;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, UdpSocket};

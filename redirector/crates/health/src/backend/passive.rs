@@ -1,0 +1,204 @@
+//! Passive checks: XDP counts TCP events of each path, and the agent evaluates the path by them.
+
+use std::collections::BTreeMap;
+
+use redirector_config::PassiveCheckMode;
+use redirector_dataplane::maps::paths::PathMaps;
+use redirector_ebpf::tables::Backend;
+use redirector_node::path_health::passive::{PassiveFault, Signals};
+use redirector_tables::desired::DesiredTables;
+use redirector_tables::tcp_counts::Counts;
+use redirector_types::time::Time;
+use serde::{Deserialize, Serialize};
+
+/// If more flows per second than this open, XDP samples fewer of them. Below a quarter of it, XDP samples more. The
+/// table of recent SYNs must hold a few seconds of them.
+const MAX_SAMPLED_PER_SECOND: u64 = 4000;
+
+/// Passive check of one path.
+pub(crate) struct Flows {
+    backend: u16,
+    rank: u8,
+    pool: u16,
+    passive: PassiveCheckMode,
+    /// The other paths of the same backend.
+    others: Vec<u16>,
+    signals: Signals,
+}
+
+/// Passive check of a path, as in `get backends`.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct PassiveCheckStatus {
+    /// Recent counts of the sampled flows.
+    pub recent: Counts,
+    /// One flow in this many is sampled.
+    pub one_in: u32,
+    /// The fault that was found, if there is one.
+    pub fault: Option<String>,
+}
+
+/// Returns the backend of each path, and the path's rank there.
+pub(crate) fn path_ranks(desired: &DesiredTables) -> BTreeMap<u16, (u16, u8, Backend)> {
+    let ranks = |(&id, backend): (&u16, &Backend)| {
+        let entry = *backend;
+        (0..).zip(entry.paths).filter(|(_, path)| *path != 0).map(move |(rank, path)| (path, (id, rank, entry)))
+    };
+    desired.registry.backends.iter().flat_map(ranks).collect()
+}
+
+impl Flows {
+    /// Starts the check of a path at its current counters.
+    pub(crate) fn new(
+        maps: &PathMaps,
+        path: u16,
+        path_rank: (u16, u8, Backend),
+        passive: PassiveCheckMode,
+        now: Time,
+    ) -> Self {
+        let (backend, rank, entry) = path_rank;
+        let others = entry.paths.into_iter().filter(|other| ![0, path].contains(other)).collect();
+        let signals = Signals::new(now, maps.tcp_stats(backend, rank));
+        Self { backend, rank, pool: entry.pool, passive, others, signals }
+    }
+
+    /// Applies a new configuration, and keeps the counts if the path has not moved.
+    pub(crate) fn configure(&mut self, next: Self) {
+        let is_same = (self.backend, self.rank) == (next.backend, next.rank);
+        let signals = if is_same { self.signals.clone() } else { next.signals.clone() };
+        *self = Self { signals, ..next };
+    }
+
+    /// Returns whether the check is enabled.
+    fn is_enabled(&self) -> bool {
+        self.passive != PassiveCheckMode::Off
+    }
+
+    /// Returns whether the path must stay out. It needs another path of its backend that is `admitted`.
+    pub(crate) fn is_ejected(&self, now: Time, admitted: impl Fn(u16) -> bool) -> bool {
+        self.passive == PassiveCheckMode::Eject
+            && self.signals.is_out(now)
+            && self.others.iter().any(|other| admitted(*other))
+    }
+
+    /// Returns whether the backend has other paths, but none of them is `used`.
+    pub(crate) fn has_no_other_path(&self, used: impl Fn(u16) -> bool) -> bool {
+        !self.others.is_empty() && !self.others.iter().any(|other| used(*other))
+    }
+
+    /// Returns the fault that was found.
+    pub(crate) fn complaint(&self) -> Option<PassiveFault> {
+        self.signals.complaint()
+    }
+
+    /// Returns whether to eject the path: it is faulty, the configuration says so, and another path of its backend is `is_eligible`.
+    pub(crate) fn should_eject(&self, is_eligible: impl Fn(u16) -> bool) -> bool {
+        let is_bad = self.passive == PassiveCheckMode::Eject && self.signals.complaint().is_some();
+        is_bad && self.others.iter().any(|other| is_eligible(*other))
+    }
+
+    /// Takes the path out until its next trial.
+    pub(crate) fn eject(&mut self, now: Time) {
+        self.signals.eject(now);
+    }
+
+    /// Reads the counters, and adds the recent counts to those of the pool.
+    pub(crate) fn tick(&mut self, maps: &PathMaps, pools: &mut BTreeMap<u16, Counts>) {
+        self.signals.tick(maps.tcp_stats(self.backend, self.rank));
+        let pool = pools.entry(self.pool).or_default();
+        *pool = *pool + self.signals.recent();
+    }
+
+    /// Evaluates the path by its recent counts and those of its pool.
+    pub(crate) fn evaluate(&mut self, path: &str, pools: &BTreeMap<u16, Counts>) {
+        let had_fault = self.signals.complaint().is_some();
+        self.signals.evaluate(pools.get(&self.pool).copied().unwrap_or_default() - self.signals.recent());
+        match self.signals.complaint() {
+            Some(complaint) if !had_fault => tracing::warn!(path, "passive check failed: {complaint}"),
+            None if had_fault => tracing::info!(path, "passive check passes again"),
+            _ => {}
+        }
+    }
+
+    /// Returns how many sampled flows have opened in the last tick.
+    pub(crate) fn opened(&self) -> u64 {
+        self.signals.last().syns
+    }
+
+    /// Returns why the path was last ejected.
+    pub(crate) fn fault(&self) -> Option<String> {
+        self.signals.fault().map(|fault| fault.to_string())
+    }
+
+    /// Returns the check for `get backends`. `sampling` is
+    /// [`redirector_ebpf::tables::path_monitor::PathMonitorConfig::sampling`].
+    pub(crate) fn status(&self, sampling: u8) -> Option<PassiveCheckStatus> {
+        self.is_enabled().then(|| PassiveCheckStatus {
+            recent: self.signals.recent(),
+            one_in: 1 << sampling.saturating_sub(1),
+            fault: self.signals.complaint().map(|complaint| complaint.to_string()),
+        })
+    }
+}
+
+/// The paths whose flows are checked. Most paths of a large site have no TCP events, so a look at their counters is enough.
+#[derive(Default)]
+pub(crate) struct CheckedPaths {
+    /// Paths with recent events, or with a fault.
+    active: Vec<u16>,
+    /// All others.
+    quiet: Vec<QuietPath>,
+}
+
+/// A path without recent events.
+struct QuietPath {
+    path: u16,
+    backend: u16,
+    rank: u8,
+    /// Its counters, which have not changed for a while.
+    counted: Counts,
+}
+
+impl CheckedPaths {
+    /// Creates the list from all paths.
+    pub(crate) fn of<'a>(paths: impl Iterator<Item = (u16, &'a Flows)>) -> Self {
+        let mut checked = Self::default();
+        paths.filter(|(_, flows)| flows.is_enabled()).for_each(|(path, flows)| checked.add(path, flows));
+        checked
+    }
+
+    fn add(&mut self, path: u16, flows: &Flows) {
+        let Flows { backend, rank, ref signals, .. } = *flows;
+        if signals.recent() != Counts::default() || signals.complaint().is_some() {
+            self.active.push(path)
+        } else {
+            self.quiet.push(QuietPath { path, backend, rank, counted: signals.counted() })
+        }
+    }
+
+    /// Returns whether there are none.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.active.is_empty() && self.quiet.is_empty()
+    }
+
+    /// Removes and returns the paths that have to be evaluated. [`Self::put_back`] takes them again.
+    pub(crate) fn take_active(&mut self, maps: &PathMaps) -> Vec<u16> {
+        let has_changed = |quiet: &mut QuietPath| maps.tcp_stats(quiet.backend, quiet.rank) != quiet.counted;
+        self.active.extend(self.quiet.extract_if(.., has_changed).map(|quiet| quiet.path));
+        std::mem::take(&mut self.active)
+    }
+
+    /// Adds paths that were evaluated.
+    pub(crate) fn put_back<'a>(&mut self, paths: impl Iterator<Item = (u16, &'a Flows)>) {
+        paths.for_each(|(path, flows)| self.add(path, flows));
+    }
+}
+
+/// Returns the sampling rate for the next tick. `opened` is the number of sampled flows that opened in the last one.
+pub(crate) fn sampling_rate(sampling: u8, opened: u64) -> u8 {
+    match sampling {
+        0 => 1,
+        sampling if opened > MAX_SAMPLED_PER_SECOND => sampling.saturating_add(1).min(16),
+        sampling if opened < MAX_SAMPLED_PER_SECOND / 4 => sampling.saturating_sub(1).max(1),
+        sampling => sampling,
+    }
+}

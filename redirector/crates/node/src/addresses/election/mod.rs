@@ -1,0 +1,467 @@
+//! State machine that decides which VIPs this node holds. It uses no clock, socket or map. Inputs are views, responses
+//! to probes and the time; outputs are actions.
+//!
+//! For each VIP, the plan lists nodes; those before this node are *better*. This node holds the VIP if every better
+//! node is *out*, that is: the node reports that it holds no VIPs, or a majority of the members suspect it. This node's
+//! own view is one vote; the views in the peers' heartbeats are the others. Without a quorum in sight, probes for the
+//! VIP must also time out.
+//!
+//! A node without an agent has no vote, since its view is frozen. It cannot take a VIP over, but may still hold one. So
+//! it is out if probes time out, or if another better node has failed. A draining node holds such VIPs while
+//! no other node can take them. A node without an agent announces nothing either. So while there is one, the successor
+//! of a failed node holds the VIP even if probes are answered.
+//!
+//! | state | left when |
+//! |---|---|
+//! | off | this node becomes ready: a better node is not out → standby, else → probing |
+//! | standby | every better node is out: by quorum → held; without a quorum in sight → probing |
+//! | standby | the holder is alive but does not answer, see [`super::watch`] → temporary holder |
+//! | probing | probes time out → held; another node answers → contested; a better node is back → standby |
+//! | contested | hold-down is over → held; no quorum, now or at first → probing; a better node is back → standby |
+//! | held | a better node is back, or this node drains → temporary holder |
+//! | temporary holder | after the hold-down, another node answers → standby or off; every better node is out again → held |
+//! | any | this node is unhealthy → off |
+//!
+//! A VIP for which a foreign host answers stays contested until it is free, unless the cluster has held it before.
+//!
+//! So two nodes may hold a VIP for a moment. That does no harm, because every node serves it. A VIP is without a holder
+//! at most for the detection time, plus the time for the probes.
+
+mod rules;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use redirector_ebpf::tables::NodeSet;
+use redirector_policy::vip_plan::HolderPlan;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
+
+pub use self::rules::{ShouldHold, should_hold};
+use self::rules::{has_quorum, hears_holder, may_be_unannounced};
+use super::liveness::{ClusterLiveness, Eligibility};
+
+/// Timing of the state machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Timing {
+    /// Number of probes that must time out.
+    pub probes: u8,
+    /// How long to wait for the response to a probe.
+    pub response: Duration,
+    /// Hold-down: how long a better-ranked node must be back before it gets the VIP back.
+    pub damping: Duration,
+}
+
+impl Default for Timing {
+    fn default() -> Self {
+        Self { probes: 3, response: Duration::from_millis(10), damping: Duration::from_secs(1) }
+    }
+}
+
+/// Without a quorum, a contested VIP is probed again after this many response timeouts.
+const CONTESTED_RETRY: u32 = 10;
+
+/// Least time between two probes of all VIPs that foreign hosts have. Switches drop more than 1,000 per second.
+const FOREIGN_PROBE_INTERVAL: Duration = Duration::from_millis(2);
+
+/// What the caller must do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum VipAction {
+    /// Start to answer for the VIP.
+    Hold(IpAddr),
+    /// Stop answering for the VIP.
+    Release(IpAddr),
+    /// Ask the network segment whether another node answers for the VIP.
+    Probe(IpAddr),
+    /// Ask a holder without an agent to stop answering for the floating VIP.
+    Evict(IpAddr),
+    /// Announce the VIP now, and repeat it.
+    Announce(IpAddr),
+}
+
+/// State of a VIP on this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum VipState {
+    /// This node takes no VIPs.
+    Off,
+    /// A better node is not out.
+    Standby,
+    /// This node may have to hold the VIP.
+    Probing {
+        /// Number of probes left to send.
+        left: u8,
+        /// When the last one times out.
+        due: Time,
+    },
+    /// This node should hold the VIP, but another node still answers.
+    Contested {
+        /// How sure it is that this node should.
+        turn: ShouldHold,
+        /// When to check again.
+        due: Time,
+    },
+    /// This node holds the VIP.
+    Held,
+    /// This node holds the VIP until the node that should hold it answers.
+    TemporaryHolder {
+        /// Number of probes left to send.
+        left: u8,
+        /// When the next step is due.
+        due: Time,
+    },
+}
+
+impl VipState {
+    /// Returns whether this node answers for the VIP.
+    pub fn holds(self) -> bool {
+        matches!(self, Self::Held | Self::TemporaryHolder { .. })
+    }
+
+    fn due(self) -> Option<Time> {
+        match self {
+            Self::Probing { due, .. } | Self::Contested { due, .. } | Self::TemporaryHolder { due, .. } => Some(due),
+            _ => None,
+        }
+    }
+}
+
+/// State machine for all VIPs of a plan on one node.
+#[derive(Debug)]
+pub struct VipStateMachine {
+    me: NodeId,
+    timing: Timing,
+    view: ClusterLiveness,
+    vips: BTreeMap<IpAddr, (Vec<NodeId>, VipState)>,
+    /// When a draining node releases its remaining VIPs.
+    give_up: Option<Time>,
+    /// VIPs that this node holds since their holder is alive but does not answer.
+    without_successor: BTreeSet<IpAddr>,
+    /// When each VIP was announced in reply to another node, within the hold-down.
+    defended: BTreeMap<IpAddr, Time>,
+    /// VIPs that this node has held, or for which a peer has answered. No foreign host delays their failover.
+    taken: BTreeSet<IpAddr>,
+    /// The other VIPs for which a foreign host has answered.
+    foreign: BTreeSet<IpAddr>,
+}
+
+impl VipStateMachine {
+    /// Creates a state machine without a view. VIPs in `held` stay held. The caller must release those that are not in
+    /// the plan.
+    pub fn new(me: NodeId, timing: Timing, plan: &HolderPlan, held: &BTreeSet<IpAddr>) -> Self {
+        let state = |vip| if held.contains(vip) { VipState::Held } else { VipState::Off };
+        let vips = plan.iter().map(|(vip, ranks)| (*vip, (ranks.clone(), state(vip)))).collect();
+        Self {
+            me,
+            timing,
+            view: ClusterLiveness::default(),
+            vips,
+            give_up: None,
+            without_successor: BTreeSet::new(),
+            defended: BTreeMap::new(),
+            taken: held.clone(),
+            foreign: BTreeSet::new(),
+        }
+    }
+
+    /// Returns the states of all VIPs.
+    pub fn states(&self) -> impl Iterator<Item = (IpAddr, VipState)> + '_ {
+        self.vips.iter().map(|(vip, (_, state))| (*vip, *state))
+    }
+
+    /// Applies a new view of the cluster.
+    pub fn handle_view(&mut self, mut view: ClusterLiveness, now: Time) -> Vec<VipAction> {
+        if view.eligibility == Eligibility::LastResort && !view.should_serve() {
+            view.eligibility = Eligibility::Draining;
+        }
+        let old = std::mem::replace(&mut self.view, view);
+        let has_new_node =
+            |from: &NodeSet, to: &NodeSet| from.words.iter().zip(to.words).any(|(from, to)| to & !from != 0);
+        let gained = has_new_node(&old.alive, &self.view.alive);
+        let lost = has_new_node(&self.view.alive, &old.alive) || has_new_node(&old.ineligible, &self.view.ineligible);
+        let was_suspected = old.suspecting(self.me).ne(self.view.suspecting(self.me));
+        let draining = self.view.eligibility == Eligibility::Draining;
+        self.give_up = if draining { self.give_up.or(Some(now + self.timing.damping)) } else { None };
+        let mut actions = Vec::new();
+        self.update_all(|machine, vip, ranks, state| {
+            let next = machine.after_change(vip, ranks, state, lost, now, &mut actions);
+            // Clients may have the address of a node that was away, has just failed, or has suspected this one.
+            let must_announce = match (state, next) {
+                (VipState::Held, VipState::Held) => gained || lost || was_suspected,
+                // This node still answers probes, so the successor of a failed holder may not take over.
+                (VipState::TemporaryHolder { .. }, VipState::TemporaryHolder { .. }) => lost && !draining,
+                _ => false,
+            };
+            if must_announce {
+                actions.push(VipAction::Announce(vip));
+            }
+            next
+        });
+        actions
+    }
+
+    /// Applies a new committed plan.
+    pub fn handle_plan(&mut self, plan: &HolderPlan, now: Time) -> Vec<VipAction> {
+        let removed = self.vips.iter().filter(|(vip, (_, state))| !plan.contains_key(vip) && state.holds());
+        let mut actions: Vec<VipAction> = removed.map(|(vip, _)| VipAction::Release(*vip)).collect();
+        let state = |vip: &IpAddr, ranks: &Vec<NodeId>| match self.vips.get(vip) {
+            // The old holder is not out, so this node probes first, like a node that returns.
+            Some((before, VipState::Standby)) if before != ranks => VipState::Off,
+            known => known.map_or(VipState::Off, |(_, state)| *state),
+        };
+        self.vips = plan.iter().map(|(vip, ranks)| (*vip, (ranks.clone(), state(vip, ranks)))).collect();
+        self.taken.retain(|vip| plan.contains_key(vip));
+        self.foreign.retain(|vip| plan.contains_key(vip));
+        self.update_all(|machine, vip, ranks, state| machine.after_change(vip, ranks, state, false, now, &mut actions));
+        actions
+    }
+
+    /// Handles a response for a VIP from another node.
+    pub fn handle_response(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
+        let mut actions = Vec::new();
+        let Some((ranks, state)) = self.vips.get(&vip) else { return actions };
+        self.taken.insert(vip);
+        self.foreign.remove(&vip);
+        let next = match *state {
+            VipState::Probing { .. } => match self.should_hold(ranks) {
+                ShouldHold::Mine => VipState::Contested { turn: ShouldHold::Mine, due: now + self.timing.damping },
+                // The response may come from a node without an agent, which cannot call the clients of a failed holder.
+                ShouldHold::Perhaps if may_be_unannounced(&self.view, self.me, ranks) => hold(vip, &mut actions),
+                // Without a quorum, this node cannot know whether the other one is about to release the VIP.
+                turn => VipState::Contested { turn, due: now + CONTESTED_RETRY * self.timing.response },
+            },
+            VipState::TemporaryHolder { left, .. } if left < self.timing.probes => {
+                // The holder's interface may have begun to work after the last announcement. It must hear one, so that it
+                // calls the clients back.
+                if self.give_up.is_none() && self.without_successor.remove(&vip) {
+                    actions.push(VipAction::Announce(vip));
+                    VipState::TemporaryHolder {
+                        left: self.timing.probes,
+                        due: now + CONTESTED_RETRY * self.timing.response,
+                    }
+                } else {
+                    actions.push(VipAction::Release(vip));
+                    self.idle_state()
+                }
+            }
+            // Another node announces the VIP. Without a quorum, both would reply to each other for ever.
+            VipState::Held if self.should_hold(ranks) == ShouldHold::Mine => {
+                self.defended.retain(|_, at| now < *at + self.timing.damping);
+                self.defended.entry(vip).or_insert_with(|| {
+                    actions.push(VipAction::Announce(vip));
+                    now
+                });
+                VipState::Held
+            }
+            // A late response, or one to another node's probe.
+            other => other,
+        };
+        if let Some((_, state)) = self.vips.get_mut(&vip) {
+            *state = next;
+        }
+        actions
+    }
+
+    /// Handles a response for a VIP from a host outside the cluster.
+    pub fn handle_foreign_response(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
+        if self.taken.contains(&vip) {
+            return self.handle_response(vip, now);
+        }
+        if let Some((_, state)) = self.vips.get_mut(&vip) {
+            self.foreign.insert(vip);
+            if matches!(state, VipState::Probing { .. }) {
+                let for_all = FOREIGN_PROBE_INTERVAL * self.foreign.len() as u32;
+                *state = VipState::Contested {
+                    turn: ShouldHold::Perhaps,
+                    due: now + for_all.max(CONTESTED_RETRY * self.timing.response),
+                };
+            }
+        }
+        Vec::new()
+    }
+
+    /// Returns the VIPs that this node would take over next. It must watch whether their holders answer.
+    pub fn watched(&self) -> BTreeSet<IpAddr> {
+        let is_next = |ranks: &[NodeId]| {
+            let mut able = ranks.iter().filter(|node| **node == self.me || self.view.can_take_over(**node));
+            // A node that is cut off from the holder would take over a working VIP, and could not forward to the holder.
+            able.nth(1) == Some(&self.me) && hears_holder(&self.view, self.me, ranks)
+        };
+        let watched = self.vips.iter().filter(|(_, (ranks, state))| *state == VipState::Standby && is_next(ranks));
+        watched.map(|(vip, _)| *vip).collect()
+    }
+
+    /// Handles a watched VIP for which no node answers. This node holds it until another one answers.
+    pub fn handle_unreachable_vip(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
+        let Some((_, state @ VipState::Standby)) = self.vips.get_mut(&vip) else { return Vec::new() };
+        *state = VipState::TemporaryHolder { left: self.timing.probes, due: now + self.timing.damping };
+        self.without_successor.insert(vip);
+        self.taken.insert(vip);
+        self.foreign.remove(&vip);
+        vec![VipAction::Hold(vip), VipAction::Announce(vip)]
+    }
+
+    /// Returns whether this node holds a VIP only as a temporary holder, since its holder does not answer.
+    pub fn is_temporary_holder(&self, vip: IpAddr) -> bool {
+        self.without_successor.contains(&vip)
+    }
+
+    /// Handles the timers that are due. Call it at the time that [`VipStateMachine::due`] returns.
+    pub fn handle_time(&mut self, now: Time) -> Vec<VipAction> {
+        let mut actions = Vec::new();
+        for (vip, (_, state)) in self.vips.iter().filter(|_| self.give_up.is_none()) {
+            // The node that should take over does not answer, and clients may have its address.
+            if matches!(state, VipState::TemporaryHolder { left: 0, due } if *due <= now)
+                && self.without_successor.insert(*vip)
+            {
+                actions.push(VipAction::Announce(*vip));
+            }
+        }
+        self.update_all(|machine, vip, ranks, state| match state.due() {
+            Some(at) if at <= now => machine.after_timeout(vip, ranks, state, now, &mut actions),
+            _ => state,
+        });
+        actions
+    }
+
+    /// Returns when [`VipStateMachine::handle_time`] must be called next.
+    pub fn due(&self) -> Option<Time> {
+        self.vips.values().filter_map(|(_, state)| state.due()).min()
+    }
+
+    fn update_all(&mut self, mut next: impl FnMut(&Self, IpAddr, &[NodeId], VipState) -> VipState) {
+        let mut vips = std::mem::take(&mut self.vips);
+        for (vip, (ranks, state)) in &mut vips {
+            let before = *state;
+            *state = next(self, *vip, ranks, before);
+            if state.holds() && !before.holds() {
+                self.taken.insert(*vip);
+                self.foreign.remove(vip);
+            }
+        }
+        self.without_successor.retain(|vip| matches!(vips.get(vip), Some((_, VipState::TemporaryHolder { .. }))));
+        self.vips = vips;
+    }
+
+    /// Returns the state of a VIP that another node should hold.
+    fn idle_state(&self) -> VipState {
+        if self.view.eligibility == Eligibility::Ready { VipState::Standby } else { VipState::Off }
+    }
+
+    /// Returns the next state of a VIP after a change of view or plan. `lost`: a node is not available any more.
+    fn after_change(
+        &self,
+        vip: IpAddr,
+        ranks: &[NodeId],
+        state: VipState,
+        lost: bool,
+        now: Time,
+        actions: &mut Vec<VipAction>,
+    ) -> VipState {
+        let all = self.timing.probes;
+        match (self.view.eligibility, state) {
+            // Without a quorum, the successor takes the VIP only if its probes time out. So release it now.
+            (Eligibility::Draining, state) if state.holds() && !has_quorum(&self.view) => {
+                actions.push(VipAction::Release(vip));
+                return VipState::Off;
+            }
+            (Eligibility::Ineligible | Eligibility::Lossy, state) => {
+                if state.holds() {
+                    actions.push(VipAction::Release(vip));
+                }
+                return VipState::Off;
+            }
+            (Eligibility::Draining, VipState::Held) => return self.probe_before_releasing(vip, all, now, actions),
+            (Eligibility::Draining, VipState::TemporaryHolder { left, .. }) if left == all => {
+                return self.probe_before_releasing(vip, all, now, actions);
+            }
+            (Eligibility::Draining, VipState::TemporaryHolder { .. }) => return state,
+            (Eligibility::Draining, _) => return VipState::Off,
+            (Eligibility::Ready | Eligibility::LastResort, _) => {}
+        }
+        match (state, self.should_hold(ranks)) {
+            (VipState::Held, ShouldHold::Other) => {
+                VipState::TemporaryHolder { left: all, due: now + 2 * self.timing.damping }
+            }
+            (VipState::TemporaryHolder { .. }, ShouldHold::Perhaps | ShouldHold::Mine) => {
+                // Clients may have the address of the node that was about to take over.
+                actions.push(VipAction::Announce(vip));
+                VipState::Held
+            }
+            (VipState::Held | VipState::TemporaryHolder { .. }, _) => state,
+            (_, ShouldHold::Other) => VipState::Standby,
+            // This node saw the holder before, and knows that it is out now.
+            (VipState::Standby, ShouldHold::Mine) if !self.foreign.contains(&vip) => hold(vip, actions),
+            (VipState::Contested { .. }, _) if !lost => state,
+            // The lost node may be the holder. It could answer one last probe, and start another hold-down.
+            (VipState::Contested { .. }, ShouldHold::Mine) if !self.foreign.contains(&vip) => hold(vip, actions),
+            (VipState::Probing { .. }, _) => state,
+            (VipState::Off | VipState::Standby | VipState::Contested { .. }, _) => {
+                self.probe_before_holding(vip, all, now, actions)
+            }
+        }
+    }
+
+    /// Returns the next state of a VIP whose timer has expired.
+    fn after_timeout(
+        &self,
+        vip: IpAddr,
+        ranks: &[NodeId],
+        state: VipState,
+        now: Time,
+        actions: &mut Vec<VipAction>,
+    ) -> VipState {
+        let all = self.timing.probes;
+        match state {
+            VipState::Probing { left: 0, .. } => hold(vip, actions),
+            VipState::Probing { left, .. } => self.probe_before_holding(vip, left, now, actions),
+            // Only a hold-down that started with a quorum counts. Otherwise, probe again.
+            VipState::Contested { turn: ShouldHold::Mine, .. } if self.should_hold(ranks) == ShouldHold::Mine => {
+                hold(vip, actions)
+            }
+            VipState::Contested { .. } => self.probe_before_holding(vip, all, now, actions),
+            VipState::TemporaryHolder { left: 0, .. } if self.give_up.is_some_and(|at| at <= now) => {
+                actions.push(VipAction::Release(vip));
+                VipState::Off
+            }
+            // No successor has answered yet.
+            VipState::TemporaryHolder { left: 0, .. } if self.give_up.is_some() => {
+                self.probe_before_releasing(vip, all, now, actions)
+            }
+            VipState::TemporaryHolder { left: 0, .. } => {
+                VipState::TemporaryHolder { left: all, due: now + self.timing.damping }
+            }
+            VipState::TemporaryHolder { left, .. } => {
+                // A holder whose interface works again must learn that clients have this node's address.
+                if left == all && self.without_successor.contains(&vip) {
+                    actions.push(VipAction::Announce(vip));
+                }
+                self.probe_before_releasing(vip, left, now, actions)
+            }
+            other => other,
+        }
+    }
+
+    fn probe_before_holding(&self, vip: IpAddr, left: u8, now: Time, actions: &mut Vec<VipAction>) -> VipState {
+        actions.push(VipAction::Probe(vip));
+        // A foreign host does not answer in XDP, so it may be late.
+        let responses = if self.foreign.contains(&vip) { CONTESTED_RETRY } else { 1 };
+        VipState::Probing { left: left.saturating_sub(1), due: now + responses * self.timing.response }
+    }
+
+    fn probe_before_releasing(&self, vip: IpAddr, left: u8, now: Time, actions: &mut Vec<VipAction>) -> VipState {
+        actions.push(VipAction::Probe(vip));
+        VipState::TemporaryHolder { left: left.saturating_sub(1), due: now + self.timing.response }
+    }
+
+    fn should_hold(&self, ranks: &[NodeId]) -> ShouldHold {
+        should_hold(&self.view, self.me, ranks)
+    }
+}
+
+fn hold(vip: IpAddr, actions: &mut Vec<VipAction>) -> VipState {
+    actions.extend([VipAction::Hold(vip), VipAction::Announce(vip)]);
+    VipState::Held
+}

@@ -1,0 +1,81 @@
+//! Which node should hold a VIP, by the view of one node.
+
+use redirector_types::node::NodeId;
+
+use crate::addresses::liveness::{ClusterLiveness, Eligibility};
+
+/// Whether this node should hold a VIP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ShouldHold {
+    /// No: another node should, or this node is not in the plan.
+    Other,
+    /// Yes, if no other node answers for it.
+    Perhaps,
+    /// Yes.
+    Mine,
+}
+
+/// Returns whether node `me` should hold a VIP: all better-ranked nodes are out.
+pub fn should_hold(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> ShouldHold {
+    if view.eligibility == Eligibility::LastResort {
+        return ShouldHold::Perhaps;
+    }
+    let Some(rank) = ranks.iter().position(|node| *node == me) else { return ShouldHold::Other };
+    let Some(better) = ranks.get(..rank) else { return ShouldHold::Other };
+    let quorum = has_quorum(view);
+    let mut all_are_out = true;
+    let mut one_has_failed = false;
+    for &node in better.iter().filter(|node| view.members.contains(node)) {
+        let has_failed = has_failed(view, me, node);
+        let is_out = has_failed || view.ineligible.contains(node.0);
+        if !is_out && !view.without_agent.contains(node.0) {
+            return ShouldHold::Other;
+        }
+        all_are_out &= is_out;
+        one_has_failed |= has_failed;
+    }
+    // Clients may have the address of the failed node, and a node without an agent announces nothing.
+    if quorum && (all_are_out || one_has_failed) { ShouldHold::Mine } else { ShouldHold::Perhaps }
+}
+
+/// Returns whether node `me` gets the heartbeats of the node that should hold a VIP. If not, the fault is between these
+/// two, since a majority still gets them.
+pub(super) fn hears_holder(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> bool {
+    let is_out =
+        |node: NodeId| !view.members.contains(&node) || has_failed(view, me, node) || view.ineligible.contains(node.0);
+    ranks.iter().find(|node| !is_out(**node)).is_some_and(|holder| view.alive.is_alive(holder.0))
+}
+
+/// Returns whether a majority suspects a node. Without a quorum in sight, the view of node `me` decides.
+fn has_failed(view: &ClusterLiveness, me: NodeId, node: NodeId) -> bool {
+    if has_quorum(view) {
+        is_quorum(view, |member| suspects(view, me, member, node))
+    } else {
+        !view.alive.is_alive(node.0)
+    }
+}
+
+/// Returns whether clients may still send to a failed node although another one answers: a better node has failed, and
+/// a live node has no agent.
+pub(super) fn may_be_unannounced(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> bool {
+    let mut better = ranks.iter().take_while(|node| **node != me).filter(|node| view.members.contains(node));
+    let lacks_agent = |node: &NodeId| view.alive.is_alive(node.0) && view.without_agent.contains(node.0);
+    better.any(|node| has_failed(view, me, *node)) && view.members.iter().any(lacks_agent)
+}
+
+/// Returns whether a member is known to suspect a node.
+fn suspects(view: &ClusterLiveness, me: NodeId, member: NodeId, node: NodeId) -> bool {
+    if member == me {
+        return !view.alive.is_alive(node.0);
+    }
+    let heard = view.peers.get(&member).filter(|_| view.has_vote(member) && member != node);
+    heard.is_some_and(|view| !view.is_alive(node.0))
+}
+
+pub(super) fn has_quorum(view: &ClusterLiveness) -> bool {
+    is_quorum(view, |member| view.has_vote(member))
+}
+
+fn is_quorum(view: &ClusterLiveness, agrees: impl Fn(NodeId) -> bool) -> bool {
+    view.members.iter().filter(|member| agrees(**member)).count() * 2 > view.members.len()
+}

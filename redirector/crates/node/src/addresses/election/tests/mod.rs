@@ -1,0 +1,478 @@
+mod cluster;
+mod foreign;
+
+use std::net::Ipv4Addr;
+
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
+
+use super::*;
+
+const ME: NodeId = NodeId(2);
+const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+const TIMING: Timing = Timing { probes: 3, response: Duration::from_millis(10), damping: Duration::from_secs(1) };
+
+fn nodes(ids: impl IntoIterator<Item = u8>) -> NodeSet {
+    let mut set = NodeSet::default();
+    ids.into_iter().for_each(|id| set.set(id, true));
+    set
+}
+
+/// View of node 2 in a cluster of three: its alive nodes, and those that node 3 reports.
+fn view(alive: &[u8], seen_by_3: &[u8]) -> ClusterLiveness {
+    ClusterLiveness {
+        members: [1, 2, 3].map(NodeId).into(),
+        alive: nodes(alive.iter().copied()),
+        peers: [(NodeId(3), nodes(seen_by_3.iter().copied()))].into(),
+        ineligible: NodeSet::default(),
+        without_agent: NodeSet::default(),
+        eligibility: Eligibility::Ready,
+    }
+}
+
+/// Events of the table, for a VIP with the ranks 1, 2, 3.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Event {
+    /// All nodes see each other.
+    AllIn,
+    /// Nodes 2 and 3 suspect node 1.
+    Suspect,
+    /// Only node 2 suspects node 1.
+    SuspectToMe,
+    /// Node 1 is alive and drains.
+    PeerIneligible,
+    /// This node sees no other node.
+    Alone,
+    /// This node drains; all nodes see each other.
+    Drain,
+    /// This node is unhealthy; all nodes see each other.
+    Ineligible,
+    /// Another node answers a probe.
+    Response,
+    /// The timer expires.
+    Due,
+}
+
+const EVENTS: [Event; 9] = [
+    Event::AllIn,
+    Event::Suspect,
+    Event::SuspectToMe,
+    Event::PeerIneligible,
+    Event::Alone,
+    Event::Drain,
+    Event::Ineligible,
+    Event::Response,
+    Event::Due,
+];
+
+/// States without their times and counters, which have their own tests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Named {
+    Off,
+    Standby,
+    Probing,
+    Asked,
+    Contested,
+    Held,
+    TemporaryHolder,
+    YieldAsked,
+}
+use Named::*;
+
+const STATES: [Named; 8] = [Off, Standby, Probing, Asked, Contested, Held, TemporaryHolder, YieldAsked];
+
+fn named(state: VipState) -> Named {
+    match state {
+        VipState::Off => Off,
+        VipState::Standby => Standby,
+        VipState::Probing { left: 0, .. } => Asked,
+        VipState::Probing { .. } => Probing,
+        VipState::Contested { .. } => Contested,
+        VipState::Held => Held,
+        VipState::TemporaryHolder { left: 3, .. } => TemporaryHolder,
+        VipState::TemporaryHolder { .. } => YieldAsked,
+    }
+}
+
+fn state(name: Named, at: Time) -> VipState {
+    match name {
+        Off => VipState::Off,
+        Standby => VipState::Standby,
+        Probing => VipState::Probing { left: 2, due: at },
+        Asked => VipState::Probing { left: 0, due: at },
+        Contested => VipState::Contested { turn: ShouldHold::Mine, due: at },
+        Held => VipState::Held,
+        TemporaryHolder => VipState::TemporaryHolder { left: 3, due: at },
+        YieldAsked => VipState::TemporaryHolder { left: 0, due: at },
+    }
+}
+
+/// Next state and initials of the actions for each event, in the order of [`STATES`]. All nodes saw each other before.
+const TABLE: [(Event, [(Named, &str); 8]); 9] = [
+    (
+        Event::AllIn,
+        [
+            (Standby, ""),
+            (Standby, ""),
+            (Standby, ""),
+            (Standby, ""),
+            (Standby, ""),
+            (TemporaryHolder, ""),
+            (TemporaryHolder, ""),
+            (YieldAsked, ""),
+        ],
+    ),
+    (
+        Event::Suspect,
+        [(Probing, "P"), (Held, "HA"), (Probing, ""), (Asked, ""), (Held, "HA"), (Held, "A"), (Held, "A"), (Held, "A")],
+    ),
+    (
+        Event::SuspectToMe,
+        [
+            (Standby, ""),
+            (Standby, ""),
+            (Standby, ""),
+            (Standby, ""),
+            (Standby, ""),
+            (TemporaryHolder, ""),
+            (TemporaryHolder, "A"),
+            (YieldAsked, "A"),
+        ],
+    ),
+    (
+        Event::PeerIneligible,
+        [(Probing, "P"), (Held, "HA"), (Probing, ""), (Asked, ""), (Held, "HA"), (Held, "A"), (Held, "A"), (Held, "A")],
+    ),
+    (
+        Event::Alone,
+        [
+            (Probing, "P"),
+            (Probing, "P"),
+            (Probing, ""),
+            (Asked, ""),
+            (Probing, "P"),
+            (Held, "A"),
+            (Held, "A"),
+            (Held, "A"),
+        ],
+    ),
+    (
+        Event::Drain,
+        [(Off, ""), (Off, ""), (Off, ""), (Off, ""), (Off, ""), (YieldAsked, "P"), (YieldAsked, "P"), (YieldAsked, "")],
+    ),
+    (Event::Ineligible, [(Off, ""), (Off, ""), (Off, ""), (Off, ""), (Off, ""), (Off, "R"), (Off, "R"), (Off, "R")]),
+    (
+        Event::Response,
+        [
+            (Off, ""),
+            (Standby, ""),
+            (Contested, ""),
+            (Contested, ""),
+            (Contested, ""),
+            (Held, ""),
+            (TemporaryHolder, ""),
+            (Standby, "R"),
+        ],
+    ),
+    // All nodes see each other, so a node that waits for the VIP probes again.
+    (
+        Event::Due,
+        [
+            (Off, ""),
+            (Standby, ""),
+            (Probing, "P"),
+            (Held, "HA"),
+            (Probing, "P"),
+            (Held, ""),
+            (YieldAsked, "P"),
+            (TemporaryHolder, "A"),
+        ],
+    ),
+];
+
+fn initials(actions: &[VipAction]) -> String {
+    let initial = |action: &VipAction| match action {
+        VipAction::Hold(_) => 'H',
+        VipAction::Release(_) => 'R',
+        VipAction::Probe(_) => 'P',
+        VipAction::Announce(_) => 'A',
+        VipAction::Evict(_) => 'E',
+    };
+    actions.iter().map(initial).collect()
+}
+
+fn machine(name: Named, now: Time) -> VipStateMachine {
+    let plan = HolderPlan::from([(VIP, vec![NodeId(1), ME, NodeId(3)])]);
+    let mut machine = VipStateMachine::new(ME, TIMING, &plan, &BTreeSet::new());
+    machine.view = view(&[1, 2, 3], &[1, 2, 3]);
+    machine.vips.insert(VIP, (vec![NodeId(1), ME, NodeId(3)], state(name, now)));
+    machine
+}
+
+#[test]
+fn state_machine_matches_the_table() {
+    let now = Time::from_secs(1000);
+    for (event, expected) in TABLE {
+        for (before, (after, actions)) in STATES.into_iter().zip(expected) {
+            let mut machine = machine(before, now);
+            let done = match event {
+                Event::AllIn => machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now),
+                Event::Suspect => machine.handle_view(view(&[2, 3], &[2, 3]), now),
+                Event::SuspectToMe => machine.handle_view(view(&[2, 3], &[1, 2, 3]), now),
+                Event::PeerIneligible => {
+                    machine.handle_view(ClusterLiveness { ineligible: nodes([1]), ..view(&[1, 2, 3], &[1, 2, 3]) }, now)
+                }
+                Event::Alone => machine.handle_view(view(&[2], &[1, 2, 3]), now),
+                Event::Drain => machine.handle_view(
+                    ClusterLiveness { eligibility: Eligibility::Draining, ..view(&[1, 2, 3], &[1, 2, 3]) },
+                    now,
+                ),
+                Event::Ineligible => machine.handle_view(
+                    ClusterLiveness { eligibility: Eligibility::Ineligible, ..view(&[1, 2, 3], &[1, 2, 3]) },
+                    now,
+                ),
+                Event::Response => machine.handle_response(VIP, now),
+                Event::Due => machine.handle_time(now),
+            };
+            let found = (named(machine.vips[&VIP].1), initials(&done));
+            assert_eq!(found, (after, actions.to_owned()), "{before:?} on {event:?}");
+        }
+    }
+    assert!(EVENTS.iter().all(|event| TABLE.iter().any(|(listed, _)| listed == event)));
+}
+
+/// Advances the time to the next timer.
+fn wait(machine: &mut VipStateMachine, now: &mut Time) -> String {
+    *now = machine.due().expect("a timer is running");
+    initials(&machine.handle_time(*now))
+}
+
+#[test]
+fn without_quorum_a_node_holds_the_vip_after_three_unanswered_probes() {
+    let mut now = Time::from_secs(1000);
+    let mut machine = machine(Standby, now);
+    let begin = now;
+    assert_eq!(initials(&machine.handle_view(view(&[2], &[]), now)), "P");
+    assert_eq!([(); 3].map(|()| wait(&mut machine, &mut now)), ["P", "P", "HA"]);
+    assert_eq!(now - begin, 3 * TIMING.response);
+}
+
+#[test]
+fn without_quorum_a_node_leaves_an_answered_vip() {
+    let mut now = Time::from_secs(1000);
+    let mut machine = machine(Standby, now);
+    machine.handle_view(view(&[2], &[]), now);
+    for _ in 0..3 {
+        assert_eq!(initials(&machine.handle_response(VIP, now)), "");
+        assert_eq!(wait(&mut machine, &mut now), "P", "probes again after a while");
+    }
+}
+
+#[test]
+fn better_ranked_node_takes_the_vip_back_after_hold_down() {
+    let mut now = Time::from_secs(1000);
+    let plan = HolderPlan::from([(VIP, vec![ME, NodeId(1), NodeId(3)])]);
+    let mut machine = VipStateMachine::new(ME, TIMING, &plan, &BTreeSet::new());
+    assert_eq!(initials(&machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now)), "P");
+    machine.handle_response(VIP, now);
+    let begin = now;
+    assert_eq!(wait(&mut machine, &mut now), "HA");
+    assert_eq!(now - begin, TIMING.damping);
+}
+
+#[test]
+fn new_quorum_does_not_shorten_the_hold_down() {
+    let mut now = Time::from_secs(1000);
+    let plan = HolderPlan::from([(VIP, vec![ME, NodeId(1), NodeId(3)])]);
+    let mut machine = VipStateMachine::new(ME, TIMING, &plan, &BTreeSet::new());
+    assert_eq!(initials(&machine.handle_view(view(&[2], &[]), now)), "P");
+    machine.handle_response(VIP, now);
+    let begin = now;
+    assert_eq!(initials(&machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now)), "");
+    assert_eq!(wait(&mut machine, &mut now), "P", "it was contested while there was no quorum");
+    machine.handle_response(VIP, now);
+    assert_eq!(wait(&mut machine, &mut now), "HA");
+    assert!(now - begin >= TIMING.damping);
+}
+
+#[test]
+fn holder_of_a_new_plan_waits_for_the_hold_down() {
+    let mut now = Time::from_secs(1000);
+    let mut machine = machine(Standby, now);
+    assert_eq!(initials(&machine.handle_plan(&HolderPlan::from([(VIP, vec![ME, NodeId(1), NodeId(3)])]), now)), "P");
+    machine.handle_response(VIP, now);
+    let begin = now;
+    assert_eq!(wait(&mut machine, &mut now), "HA");
+    assert_eq!(now - begin, TIMING.damping);
+}
+
+#[test]
+fn holder_keeps_the_vip_until_the_better_ranked_node_answers() {
+    let mut now = Time::from_secs(1000);
+    let mut machine = machine(Held, now);
+    machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now);
+    let begin = now;
+    assert_eq!(wait(&mut machine, &mut now), "P");
+    assert_eq!(now - begin, 2 * TIMING.damping);
+    assert_eq!([(); 3].map(|()| wait(&mut machine, &mut now)), ["P", "P", "A"]);
+    assert!(machine.vips[&VIP].1.holds(), "no node answers");
+    assert_eq!(wait(&mut machine, &mut now), "AP");
+    assert_eq!(initials(&machine.handle_response(VIP, now)), "A");
+    assert_eq!(wait(&mut machine, &mut now), "P");
+    assert_eq!(initials(&machine.handle_response(VIP, now)), "R");
+}
+
+#[test]
+fn draining_node_releases_the_vip_on_response_or_timeout() {
+    let begin = Time::from_secs(1000);
+    let drained = ClusterLiveness { eligibility: Eligibility::Draining, ..view(&[1, 2, 3], &[1, 2, 3]) };
+    let mut machine = machine(Held, begin);
+    assert_eq!(initials(&machine.handle_view(drained.clone(), begin)), "P");
+    assert_eq!(initials(&machine.handle_response(VIP, begin)), "R");
+
+    let mut machine = self::machine(Held, begin);
+    let mut now = begin;
+    machine.handle_view(drained, now);
+    let last = std::iter::from_fn(|| machine.due().map(|_| wait(&mut machine, &mut now))).last();
+    assert_eq!(last.as_deref(), Some("R"));
+    assert!(now - begin >= TIMING.damping && now - begin < 2 * TIMING.damping);
+}
+
+#[test]
+fn holder_announces_again_when_a_node_returns() {
+    let now = Time::from_secs(1000);
+    let mut machine = machine(Held, now);
+    machine.handle_view(view(&[2], &[]), now);
+    assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), now)), "A");
+}
+
+#[test]
+fn new_plan_moves_its_vips_and_releases_the_others() {
+    let now = Time::from_secs(1000);
+    let mut machine = machine(Held, now);
+    machine.handle_view(view(&[2, 3], &[2, 3]), now);
+    let other = IpAddr::from([192, 0, 2, 2]);
+    assert_eq!(
+        initials(&machine.handle_plan(&HolderPlan::from([(VIP, vec![NodeId(3), ME]), (other, vec![ME])]), now)),
+        "P"
+    );
+    assert_eq!(machine.states().map(|(_, state)| named(state)).collect::<Vec<_>>(), [TemporaryHolder, Probing]);
+    assert_eq!(initials(&machine.handle_plan(&HolderPlan::new(), now)), "R");
+}
+
+#[test]
+fn vip_held_before_the_start_stays_held() {
+    let now = Time::from_secs(1000);
+    let plan = HolderPlan::from([(VIP, vec![NodeId(1), ME])]);
+    let mut machine = VipStateMachine::new(ME, TIMING, &plan, &[VIP].into());
+    assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), now)), "A");
+    assert!(machine.vips[&VIP].1.holds());
+}
+
+#[test]
+fn only_nodes_that_can_act_keep_this_one_from_holding() {
+    use Eligibility::{Draining, LastResort, Ready};
+    let all = &[1, 2, 3][..];
+    // Node 3 always reports that all nodes are alive.
+    for (label, ranks, alive, without_agent, eligibility, expected) in [
+        ("the frozen view of node 3 has no vote", &[1, ME.0, 3][..], &[2, 3][..], Some(3), Ready, Probing),
+        ("node 3 cannot take over", &[1, 3, ME.0], &[2, 3], Some(3), Ready, Probing),
+        ("node 1 may still hold it", &[1, ME.0, 3], all, Some(1), Ready, Probing),
+        ("the holder is well", &[1, 3, ME.0], all, Some(3), Ready, Standby),
+        ("drained, and alone", &[1, 3], &[2], None, LastResort, Probing),
+        ("drained, and the last agent", &[1, 3], &[2, 3], Some(3), LastResort, Probing),
+        ("drained, and node 3 is well", &[1, 3], &[2, 3], None, LastResort, Off),
+        ("removed, and alone", &[1, 3], &[2], None, Draining, Off),
+    ] {
+        let now = Time::from_secs(1000);
+        let mut machine = machine(Standby, now);
+        machine.vips.insert(VIP, (ranks.iter().copied().map(NodeId).collect(), VipState::Standby));
+        machine
+            .handle_view(ClusterLiveness { without_agent: nodes(without_agent), eligibility, ..view(alive, all) }, now);
+        assert_eq!(named(machine.vips[&VIP].1), expected, "{label}");
+    }
+}
+
+/// Node 4 may still answer for the VIP, but clients have the address of node 1.
+#[test]
+fn failed_holder_is_replaced_although_a_node_without_an_agent_answers() {
+    let now = Time::from_secs(1000);
+    let mut machine = machine(Standby, now);
+    machine.vips.insert(VIP, (vec![NodeId(1), NodeId(4), ME, NodeId(3), NodeId(5)], VipState::Standby));
+    let alive = nodes(2..=5);
+    let view = ClusterLiveness {
+        members: NodeId::up_to(5).collect(),
+        alive,
+        peers: [(NodeId(3), alive), (NodeId(4), alive), (NodeId(5), alive)].into(),
+        without_agent: nodes([4]),
+        ..view(&[], &[])
+    };
+    assert_eq!(initials(&machine.handle_view(view, now)), "HA");
+}
+
+/// Nodes 1, 3 and 5 are dead. Node 4 answers for the VIP, but clients have the address of node 1.
+#[test]
+fn failed_holder_is_replaced_without_a_quorum_if_a_node_without_an_agent_may_answer() {
+    for (without_agent, expected) in [(4, "HA"), (5, "")] {
+        let now = Time::from_secs(1000);
+        let mut machine = machine(Standby, now);
+        machine.vips.insert(VIP, (vec![NodeId(1), ME, NodeId(4), NodeId(3), NodeId(5)], VipState::Standby));
+        let alive = nodes([2, 4]);
+        let view = ClusterLiveness {
+            members: NodeId::up_to(5).collect(),
+            alive,
+            peers: [(NodeId(4), alive)].into(),
+            without_agent: nodes([without_agent]),
+            ..view(&[], &[])
+        };
+        assert_eq!(initials(&machine.handle_view(view, now)), "P");
+        assert_eq!(initials(&machine.handle_response(VIP, now)), expected, "node {without_agent} has no agent");
+    }
+}
+
+#[test]
+fn holder_announces_again_whenever_another_may_have() {
+    let now = Time::from_secs(1000);
+    let mut machine = machine(Held, now);
+    machine.vips.insert(VIP, (vec![ME, NodeId(1), NodeId(3)], VipState::Held));
+    machine.handle_view(view(&[1, 2, 3], &[1, 3]), now);
+    assert_eq!(initials(&machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now)), "A", "it was suspected");
+    assert_eq!(initials(&machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now)), "", "nothing has changed");
+    let claims = [now, now, now + TIMING.damping].map(|at| initials(&machine.handle_response(VIP, at)));
+    assert_eq!(claims, ["A", "", "A"], "another node announces it");
+}
+
+/// After a partition, node 2 still answers for the VIP. Clients have the address of node 1.
+#[test]
+fn node_that_has_not_yet_released_a_vip_announces_it_when_the_holder_fails() {
+    let now = Time::from_secs(1000);
+    let mut machine = machine(TemporaryHolder, now);
+    assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[1, 2, 3]), now)), "A", "only this node suspects it");
+    assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), now)), "A", "the majority suspects it");
+}
+
+#[test]
+fn first_successor_holds_temporarily_until_the_holder_answers() {
+    let mut now = Time::from_secs(1000);
+    let mut machine = machine(Standby, now);
+    assert_eq!(machine.watched(), [VIP].into());
+    assert_eq!(initials(&machine.handle_unreachable_vip(VIP, now)), "HA");
+    assert_eq!([(); 5].map(|()| wait(&mut machine, &mut now)), ["AP", "P", "P", "", "AP"]);
+    assert_eq!(initials(&machine.handle_response(VIP, now)), "A", "the holder may have heard only the probe");
+    assert_eq!(initials(&machine.handle_response(VIP, now)), "", "it announces the VIP too");
+    assert_eq!(wait(&mut machine, &mut now), "P");
+    assert_eq!(initials(&machine.handle_response(VIP, now)), "R");
+    machine.handle_plan(&HolderPlan::from([(VIP, vec![NodeId(1), NodeId(3), ME])]), now);
+    assert_eq!(machine.watched(), [].into());
+}
+
+#[test]
+fn node_that_is_cut_off_from_the_holder_does_not_watch_it() {
+    let now = Time::from_secs(1000);
+    let mut machine = machine(Standby, now);
+    machine.handle_plan(&HolderPlan::from([(VIP, vec![NodeId(1), NodeId(3), ME])]), now);
+    machine.handle_view(view(&[2, 3], &[1, 2, 3]), now);
+    assert_eq!(machine.watched(), [].into(), "only this node suspects it");
+    machine.handle_view(view(&[2, 3], &[2, 3]), now);
+    assert_eq!(machine.watched(), [VIP].into(), "the majority suspects it, so node 3 is the holder");
+}

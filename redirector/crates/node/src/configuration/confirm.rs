@@ -1,0 +1,146 @@
+//! Reverts a configuration that nobody has confirmed in time, as `apply --revert-after` asks for. Without I/O.
+//!
+//! The leader proposes the version before it again. A node without a quorum may have been isolated by the change, so it
+//! reverts by itself. It applies what the cluster has committed since when it is back. If that is still the unconfirmed
+//! version, all nodes have reverted, and the leader proposes the version that they use.
+
+use std::time::Duration;
+
+use redirector_config::ConfigVersion;
+use redirector_types::time::Time;
+
+/// How long nodes wait for the leader's proposal, before they revert by themselves.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Limits how long `apply` waits for one of its two steps, so that the operator can still confirm in time. `within` is the
+/// time for the confirmation; zero: the change needs none.
+pub fn limit_wait(usual: Duration, within: Duration) -> Duration {
+    if within.is_zero() { usual } else { usual.min(within / 3) }
+}
+
+/// What to do about an unconfirmed configuration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Nothing yet.
+    Wait,
+    /// Propose the version before it.
+    Propose,
+    /// Apply the previous version on this node alone.
+    RevertLocally,
+}
+
+/// The time since an unconfirmed configuration was applied.
+#[derive(Debug, Default)]
+pub struct Confirmation {
+    /// The version to which the time belongs. Two unconfirmed versions may follow each other between two steps.
+    version: ConfigVersion,
+    since: Option<Time>,
+    /// How long the version had been running when the agent started. That may be longer than the host's uptime.
+    age_at_start: Duration,
+    has_proposed: bool,
+    /// When this node has last proposed a version to which nodes had reverted by themselves.
+    local_revert_proposed_at: Option<Time>,
+}
+
+impl Confirmation {
+    /// Goes on for a version that has been running for this long. So a restart of the agent does not extend the time.
+    pub fn resume(version: ConfigVersion, age: Option<Duration>, now: Time) -> Self {
+        Self { version, since: Some(now), age_at_start: age.unwrap_or_default(), ..Self::default() }
+    }
+
+    /// Returns the time that is left for the confirmation. `None`: the configuration is confirmed.
+    pub fn time_left(&self, version: ConfigVersion, within: Duration, now: Time) -> Option<Duration> {
+        let since = self.since.filter(|_| version == self.version);
+        let elapsed = since.map_or(Duration::ZERO, |since| self.age_at_start + (now - since));
+        (!within.is_zero()).then(|| within.saturating_sub(elapsed))
+    }
+
+    /// Returns the next step. `within` is the time for the confirmation; zero: the configuration is confirmed.
+    pub fn step(
+        &mut self,
+        version: ConfigVersion,
+        within: Duration,
+        now: Time,
+        has_quorum: bool,
+        is_leader: bool,
+    ) -> Step {
+        if version != self.version {
+            *self = Self { version, local_revert_proposed_at: self.local_revert_proposed_at, ..Self::default() };
+        }
+        if within.is_zero() {
+            return Step::Wait;
+        }
+        let elapsed = self.age_at_start + (now - *self.since.get_or_insert(now));
+        if elapsed < within {
+            Step::Wait
+        } else if !has_quorum || elapsed >= within + PROPOSAL_TIMEOUT {
+            Step::RevertLocally
+        } else if is_leader && !self.has_proposed {
+            self.has_proposed = true;
+            Step::Propose
+        } else {
+            Step::Wait
+        }
+    }
+
+    /// Returns whether to propose the version to which nodes have reverted by themselves: not while an earlier proposal
+    /// may still be decided.
+    pub fn may_propose_local_revert(&mut self, now: Time) -> bool {
+        let is_pending = self.local_revert_proposed_at.is_some_and(|at| now - at < PROPOSAL_TIMEOUT);
+        if !is_pending {
+            self.local_revert_proposed_at = Some(now);
+        }
+        !is_pending
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const WITHIN: Duration = Duration::from_secs(60);
+
+    #[test]
+    fn leader_proposes_the_old_version_once() {
+        let mut leader = Confirmation::default();
+        let mut follower = Confirmation::default();
+        let start = Time::from_secs(1000);
+        assert_eq!(leader.step(ConfigVersion(7), WITHIN, start, true, true), Step::Wait);
+        assert_eq!(follower.step(ConfigVersion(7), WITHIN, start, true, false), Step::Wait);
+        assert_eq!(leader.step(ConfigVersion(7), WITHIN, start + WITHIN, true, true), Step::Propose);
+        assert_eq!(leader.step(ConfigVersion(7), WITHIN, start + WITHIN, true, true), Step::Wait);
+        assert_eq!(follower.step(ConfigVersion(7), WITHIN, start + WITHIN, true, false), Step::Wait);
+        assert_eq!(
+            follower.step(ConfigVersion(7), WITHIN, start + WITHIN + PROPOSAL_TIMEOUT, true, false),
+            Step::RevertLocally
+        );
+    }
+
+    #[test]
+    fn node_without_quorum_reverts_by_itself() {
+        let mut node = Confirmation::default();
+        let start = Time::from_secs(1000);
+        assert_eq!(node.step(ConfigVersion(7), WITHIN, start, false, false), Step::Wait);
+        assert_eq!(node.step(ConfigVersion(7), WITHIN, start + WITHIN, false, false), Step::RevertLocally);
+        let left = |within, after| node.time_left(ConfigVersion(7), within, start + after);
+        assert_eq!((left(WITHIN, WITHIN / 4), left(WITHIN, 2 * WITHIN)), (Some(WITHIN * 3 / 4), Some(Duration::ZERO)));
+        assert_eq!(left(Duration::ZERO, Duration::ZERO), None);
+        let mut restarted = Confirmation::resume(ConfigVersion(7), Some(WITHIN), Time::from_secs(1000));
+        assert_eq!(restarted.step(ConfigVersion(7), WITHIN, Time::from_secs(1000), false, false), Step::RevertLocally);
+        // The confirmation comes first.
+        assert_eq!(node.step(ConfigVersion(8), Duration::ZERO, start + WITHIN, false, false), Step::Wait);
+    }
+
+    #[test]
+    fn each_version_has_its_full_time() {
+        let mut node = Confirmation::default();
+        let start = Time::from_secs(1000);
+        assert_eq!(node.step(ConfigVersion(7), WITHIN, start, false, false), Step::Wait);
+        // No step has seen version 8, which confirmed version 7.
+        let next = start + WITHIN * 3 / 4;
+        assert_eq!(node.time_left(ConfigVersion(9), WITHIN, next), Some(WITHIN));
+        assert_eq!(node.step(ConfigVersion(9), WITHIN, next, false, false), Step::Wait);
+        assert_eq!(node.step(ConfigVersion(9), WITHIN, start + WITHIN, false, false), Step::Wait);
+        assert_eq!(node.step(ConfigVersion(9), WITHIN, next + WITHIN, false, false), Step::RevertLocally);
+    }
+}

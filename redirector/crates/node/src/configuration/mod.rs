@@ -1,0 +1,3 @@
+//! Which version of the configuration a node runs.
+
+pub mod confirm;

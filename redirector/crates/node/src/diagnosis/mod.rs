@@ -1,0 +1,3 @@
+//! What is wrong with a node or its cluster.
+
+pub mod problem;

@@ -1,0 +1,60 @@
+//! Flow sync as the rules see it: which nodes need copies of flows, and which peers are in sync.
+
+use std::collections::BTreeSet;
+
+use redirector_ebpf::abi::RANKS;
+use redirector_ebpf::tables::names::kind;
+use redirector_ebpf::tables::snat::SnatSources;
+use redirector_ebpf::tables::{NodeSet, Slot};
+use redirector_policy::state::MigrationPhase;
+use redirector_tables::desired::DesiredTables;
+use redirector_types::node::NodeId;
+
+use crate::committed_view::CommittedView;
+
+/// Which peers are in sync, in both directions.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FlowSyncStatus {
+    /// Peers that have received all flows that this node must send them.
+    pub to: BTreeSet<NodeId>,
+    /// Peers from which this node has received all flows that it needs.
+    pub from: BTreeSet<NodeId>,
+}
+
+/// What decides which nodes need copies of flows.
+pub struct SyncInput<'a> {
+    /// The slot table.
+    pub slots: &'a [Slot],
+    /// Its digest.
+    pub digest: u64,
+    /// The nodes that this node considers alive.
+    pub alive: NodeSet,
+    /// The committed state.
+    pub committed: CommittedView<'a>,
+    /// See [`extra_replica_services`].
+    pub extra_replica_services: BTreeSet<u16>,
+    /// The source addresses of source NAT.
+    pub snat_sources: SnatSources,
+}
+
+/// Returns the services that have a pool override, or whose pool migrates. None in a cluster whose nodes all fit into
+/// the ranks.
+pub fn extra_replica_services(committed: CommittedView<'_>, desired: &DesiredTables) -> BTreeSet<u16> {
+    let CommittedView::On(state) = committed else { return BTreeSet::new() };
+    if desired.peers.len() < RANKS {
+        return BTreeSet::new();
+    }
+    let migrating = state.pools.iter().filter(|(_, pool)| pool.phase() != MigrationPhase::Settled);
+    let pools: BTreeSet<u32> = migrating.filter_map(|(name, _)| desired.registry.id(kind::POOL, name)).collect();
+    let services = desired.service_pools.iter().filter(|(_, pool)| pools.contains(&u32::from(**pool)));
+    services.map(|(service, _)| service).copied().chain(desired.overlay.pool_overrides.keys().map(|id| id.0)).collect()
+}
+
+/// The agent's interface to flow sync.
+pub trait FlowSync {
+    /// Updates which nodes need copies of flows.
+    fn set_targets(&mut self, input: SyncInput<'_>);
+
+    /// Returns which peers are in sync. `None` without flow replication.
+    fn delivered(&self) -> Option<FlowSyncStatus>;
+}

@@ -1,0 +1,71 @@
+//! Feeds the [rule of eligibility](crate::eligibility) from heartbeats.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use redirector_ebpf::tables::liveness::{NodeStatus, state};
+use redirector_tables::liveness::LivenessTables;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
+
+use super::readiness::is_up_as;
+use super::{CommittedView, LivenessController, SelfReport};
+use crate::eligibility::{LinkGrade, OwnCondition, PeerCondition, REPORT_LIFETIME, Verdict, are_all_lossier};
+
+impl LivenessController {
+    /// Returns whether this node keeps its traffic, or why it does not.
+    pub fn verdict(&self) -> Verdict {
+        self.verdict
+    }
+
+    /// Returns the peers that have given their traffic up because of their links.
+    pub fn faulty_peers(&self) -> &BTreeMap<NodeId, LinkGrade> {
+        &self.faulty_peers
+    }
+
+    /// Returns whether all peers that report lose far more frames than this node.
+    pub fn has_only_lossier_peers(&self) -> bool {
+        self.has_only_lossier_peers
+    }
+
+    pub(super) fn compare_with_peers(&mut self, maps: &impl LivenessTables, committed: CommittedView<'_>, time: Time) {
+        let alive = maps.alive();
+        let mut peers = Vec::new();
+        let mut peer_links = Vec::new();
+        self.faulty_peers.clear();
+        for of_peer in self.links.chunk_by(|a, b| a.0 == b.0) {
+            let all = of_peer.iter().map(|&(node, interface)| (node, maps.link_rx(node, interface)));
+            let Some((node, heard)) = all.max_by_key(|(_, heard)| heard.at.load()) else { continue };
+            let status = NodeStatus::of(heard.node_status.load());
+            let links = LinkGrade::of(status.link_grade);
+            let reported_at = Time::from_nanos(heard.at.load()) - Duration::from_millis(status.agent_age.into());
+            let is_recent = time - reported_at <= REPORT_LIFETIME.max(self.timeout);
+            peer_links.extend(is_recent.then_some(links));
+            if links.is_out && is_recent {
+                self.faulty_peers.insert(node, links);
+            }
+
+            let serves = match (status.state, committed) {
+                (state::ACTIVE, _) => true,
+                // A healthy peer says this whenever a node with a lossy link has suspected it.
+                (state::SYNCING, CommittedView::On(state)) => {
+                    is_up_as(state, node, heard.incarnation.load() as u32)
+                        && state.members.get(&node).is_some_and(|member| !member.draining)
+                }
+                _ => false,
+            };
+            if serves && self.allowed.contains(&node) {
+                let is_active = self.node_status.get(&node).is_some_and(|status| status.state == state::ACTIVE);
+                let is_alive = is_active && alive.is_alive(node.0);
+                let reported_at = is_recent.then_some(reported_at);
+                peers.push(PeerCondition { node, health: status.health, links, is_alive, reported_at });
+            }
+        }
+
+        let SelfReport { health, shed, share, links, .. } = self.self_report;
+        self.has_only_lossier_peers = are_all_lossier(&peer_links, links.gaps);
+        let is_overloaded = shed > self.min_shed_level;
+        let own = OwnCondition { node: self.me, health, is_critical: share == 0, is_overloaded, links };
+        self.verdict = self.rule.step(&own, &peers, time);
+    }
+}

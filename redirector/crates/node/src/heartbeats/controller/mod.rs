@@ -1,0 +1,539 @@
+//! Liveness controller: decides which peers are alive, and whether this node may serve. Feeds the failure detector from
+//! the maps, and writes its decisions to the alive bits. Without I/O.
+
+mod eligibility;
+mod headless;
+mod port_sync;
+mod readiness;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use redirector_config::{Config, Key};
+use redirector_ebpf::tables::liveness::{HeartbeatConfig, LinkRx, NodeStatus, answered_at, state};
+use redirector_ebpf::tables::{NodeSet, Slot};
+use redirector_policy::slots::FULL_SHARE;
+use redirector_policy::state::{ClusterState, LogIndex};
+use redirector_tables::desired::DesiredTables;
+use redirector_tables::liveness::LivenessTables;
+use redirector_types::node::{NodeId, name};
+use redirector_types::time::Time;
+use siphasher::sip::SipHasher24;
+use siphasher::sip128::SipHasher24 as SipHasher128;
+
+use self::port_sync::PortSync;
+use self::readiness::{FLOW_SYNC_TIMEOUT, Readiness, ReadinessState, is_up_as};
+use super::detector::{FailureDetector, Observation, PeerAction, PeerState as Peer, SelfState};
+use super::schedule::{HeartbeatPlan, LinkPlan};
+use super::{REPLY_TIMEOUT_DIVISOR, REPLY_TIMEOUT_MIN};
+use crate::addresses::liveness::{ClusterLiveness, Eligibility};
+use crate::committed_view::CommittedView;
+use crate::eligibility::meter::LinkReading;
+use crate::eligibility::{EligibilityRule, LinkGrade, REPORT_LIFETIME, Verdict};
+use crate::flow_sync::FlowSyncStatus;
+
+/// A peer whose agent is inactive for this long cannot be relied on to take a VIP over. It is less than the default
+/// timeout of heartbeats. An agent that is only busy costs some probes.
+const AGENT_LATE_MS: u32 = 250;
+
+/// The state of the peers and of this node.
+pub struct LivenessController {
+    detector: FailureDetector,
+    allowed: BTreeSet<NodeId>,
+    links: Vec<(NodeId, u8)>,
+    /// For each peer, the interface that packets to it use while it replies there.
+    first: BTreeMap<NodeId, u8>,
+    interval: u64,
+    timeout: Duration,
+    me: NodeId,
+    incarnation: u32,
+    readiness: ReadinessState,
+    port_sync: PortSync,
+    own: SelfState,
+    drains: bool,
+    self_report: SelfReport,
+    /// A shed level up to this one is configured, and no sign of load.
+    min_shed_level: u8,
+    rule: EligibilityRule,
+    verdict: Verdict,
+    /// The peers that have given their traffic up because of their links.
+    faulty_peers: BTreeMap<NodeId, LinkGrade>,
+    /// Whether all peers that report lose far more frames than this node.
+    has_only_lossier_peers: bool,
+    /// Whether the node moves all its slots and VIPs away because of its health or its links.
+    hands_over: bool,
+    /// Whether the cluster's configuration lacks this node.
+    is_removed: bool,
+    /// Status in the last heartbeat of each peer that replies.
+    node_status: BTreeMap<NodeId, NodeStatus>,
+    /// Peers that must use headless forwarding, and when each was last seen without an agent.
+    headless_peers: BTreeMap<NodeId, Time>,
+}
+
+/// The status that this node sends in heartbeats.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SelfReport {
+    /// Health score, 0 to 100.
+    pub health: u8,
+    /// Load in percent.
+    pub load: u8,
+    /// Shed level.
+    pub shed: u8,
+    /// Share of slots that its health allows, in quarters. 0 asks to move everything away, since the health is
+    /// critical.
+    pub share: u8,
+    /// The state of its links.
+    pub links: LinkReading,
+}
+
+impl Default for SelfReport {
+    fn default() -> Self {
+        Self { health: 100, load: 0, shed: 0, share: FULL_SHARE, links: LinkReading::default() }
+    }
+}
+
+/// Values that the caller reads from the host.
+pub struct Host<F> {
+    /// Changes with each boot.
+    pub boot_id: u64,
+    /// Returns an incarnation greater than all earlier ones. Called only if the maps are new, so that this node has
+    /// lost its flows.
+    pub next_incarnation: F,
+    /// The current time.
+    pub time: Time,
+}
+
+/// Derives a heartbeat key from the cluster's key and a salt.
+pub fn heartbeat_key(key: [u8; 16], salt: u128) -> Key {
+    Key(SipHasher128::new_with_key(&key).hash(&salt.to_le_bytes()).as_bytes())
+}
+
+impl LivenessController {
+    /// Creates the controller of node `me`, without peers.
+    pub fn new(me: NodeId) -> Self {
+        Self {
+            detector: FailureDetector::default(),
+            allowed: BTreeSet::new(),
+            links: Vec::new(),
+            first: BTreeMap::new(),
+            interval: 0,
+            timeout: Duration::ZERO,
+            me,
+            incarnation: 0,
+            readiness: ReadinessState::default(),
+            port_sync: PortSync::default(),
+            own: SelfState::Syncing,
+            drains: false,
+            self_report: SelfReport::default(),
+            min_shed_level: 0,
+            rule: EligibilityRule::default(),
+            verdict: Verdict::Serves,
+            faulty_peers: BTreeMap::new(),
+            has_only_lossier_peers: false,
+            hands_over: false,
+            is_removed: false,
+            node_status: BTreeMap::new(),
+            headless_peers: BTreeMap::new(),
+        }
+    }
+
+    /// Applies a configuration. Heartbeats are sent with the first of the `keys`, and one or two are accepted. Returns
+    /// which peers get heartbeats, and how.
+    ///
+    /// # Errors
+    /// Fails if a map cannot be read or written, or if there is no new incarnation.
+    pub fn configure(
+        &mut self,
+        maps: &mut impl LivenessTables,
+        config: &Config,
+        keys: &[Key],
+        desired: &DesiredTables,
+        host: Host<impl FnOnce() -> Result<u32>>,
+    ) -> Result<HeartbeatPlan> {
+        let before = maps.heartbeat_config().context("liveness")?;
+        self.allowed =
+            config.members.iter().filter(|member| member.id != config.node.id).map(|member| member.id).collect();
+        let mut interfaces: BTreeMap<NodeId, u16> = BTreeMap::new();
+        for (node, interface) in desired.links.keys() {
+            *interfaces.entry(*node).or_default() |= 1 << interface;
+        }
+        let first = |node: &NodeId| desired.peers.get(node).map_or(0, |path| path.interface);
+        let listed: Vec<_> = interfaces.iter().map(|(node, interfaces)| (*node, *interfaces, first(node))).collect();
+        let nodes: Vec<NodeId> = interfaces.keys().copied().collect();
+        let interval = config.liveness.heartbeat.interval;
+        let key = |index: usize| keys.get(index).copied();
+        let heartbeat_config = HeartbeatConfig {
+            keys: [0, 1].map(|index| key(index).map_or([0; 2], |key| key.words())),
+            boot_id: host.boot_id,
+            interval: interval.as_nanos() as u64,
+            reply_timeout_ns: (interval / REPLY_TIMEOUT_DIVISOR).max(REPLY_TIMEOUT_MIN).as_nanos() as u64,
+            incarnation: match before.incarnation {
+                0 => (host.next_incarnation)()?,
+                incarnation => incarnation,
+            },
+            multiplier: config.liveness.heartbeat.multiplier,
+            key_ids: [0, 1].map(|index| key(index).map_or(0, |key| key.number())),
+            pad: 0,
+            peers: maps.track_peers(&listed),
+        };
+        maps.set_heartbeat_config(&heartbeat_config).context("liveness")?;
+        if before.incarnation == 0 {
+            self.readiness.starting_since = Some(host.time);
+            maps.local_status().lacks_flows.store(u64::from(!self.allowed.is_empty()));
+        }
+        self.incarnation = heartbeat_config.incarnation;
+        self.min_shed_level = config.limits.min_shed_level;
+        self.interval = heartbeat_config.interval;
+        self.timeout = config.liveness.heartbeat.timeout() + Duration::from_nanos(heartbeat_config.reply_timeout_ns);
+        self.detector.set_peers(&nodes, host.time);
+        self.links = desired.links.keys().copied().collect();
+        self.first = desired.peers.iter().map(|(node, path)| (*node, path.interface)).collect();
+        maps.local_status().slots.store(digest(&desired.slots));
+        let link = |((node, interface), path): (&(NodeId, u8), &redirector_ebpf::tables::Path)| LinkPlan {
+            node: *node,
+            path: *path,
+            interface: desired.interfaces[usize::from(*interface)].ifindex,
+            mac: desired.interfaces[usize::from(*interface)].mac,
+        };
+        let links = desired.links.iter().map(link).collect();
+        Ok(HeartbeatPlan { node: config.node.id, cluster: config.cluster.id, heartbeat_config, links })
+    }
+
+    /// Continues from the maps of an earlier agent: alive peers stay alive, suspects stay suspect.
+    pub fn adopt(&mut self, maps: &impl LivenessTables) {
+        let has_served =
+            matches!(NodeStatus::of(maps.local_status().node_status.load()).state, state::ACTIVE | state::DRAINING);
+        self.readiness.served = has_served && self.readiness.starting_since.is_none();
+        for &node in &self.allowed {
+            let (Some((row, tracked_peer)), Some(peer)) = (maps.find_tracked_peer(node), self.detector.peer_mut(node))
+            else {
+                continue;
+            };
+            if tracked_peer.alive_epoch != 0 {
+                let incarnation = maps.tracked_peer(row).incarnation.load() as u32;
+                peer.adopt(incarnation, !maps.is_marked_alive(node));
+            }
+        }
+    }
+
+    /// Returns the peers in one of these states.
+    pub fn peers_in<'a>(&'a self, states: &'a [Peer]) -> impl Iterator<Item = NodeId> + 'a {
+        let those = self.detector.peers().iter().filter(|(_, peer)| states.contains(&peer.state));
+        those.map(|(&node, _)| node)
+    }
+
+    /// Returns the failure detector.
+    pub fn detector(&self) -> &FailureDetector {
+        &self.detector
+    }
+
+    /// Returns the state of this node.
+    pub fn own(&self) -> SelfState {
+        self.own
+    }
+
+    /// Records whether the cluster's configuration lacks this node. It then gives its VIPs and routes up, as if it drained.
+    pub fn set_removed(&mut self, is_removed: bool) {
+        self.is_removed = is_removed;
+    }
+
+    /// Returns whether the cluster's configuration lacks this node.
+    pub fn is_removed(&self) -> bool {
+        self.is_removed
+    }
+
+    /// Returns whether the cluster has committed to drain this node, or to remove it.
+    pub fn drains(&self) -> bool {
+        self.drains
+    }
+
+    /// Returns whether this node and all peers serve, and none gives its slots away.
+    pub fn all_serve(&self) -> bool {
+        let mut peers = self.detector.peers().values().map(|peer| peer.state);
+        let gives_away = self.drains || self.hands_over || self.rule.is_pending();
+        self.own == SelfState::Active
+            && !gives_away
+            && self.headless_peers.is_empty()
+            && self.faulty_peers.is_empty()
+            && peers.all(|state| matches!(state, Peer::Alive))
+    }
+
+    /// Returns the links to peers, as node and interface.
+    pub fn links(&self) -> &[(NodeId, u8)] {
+        &self.links
+    }
+
+    /// Returns the timeout after which an unreachable peer has no vote.
+    pub fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    /// Returns whether the node moves all its slots and VIPs away because of its health.
+    pub fn hands_over(&self) -> bool {
+        self.hands_over
+    }
+
+    /// Returns this node's share of slots, in quarters. The healthiest node keeps at least one quarter.
+    pub fn share(&self) -> u8 {
+        if self.hands_over { 0 } else { self.self_report.share.max(1) }
+    }
+
+    /// Returns the peers that are draining, or that move everything away because of their health.
+    pub fn unhealthy_peers(&self) -> BTreeSet<NodeId> {
+        let is_unhealthy = |(_, node_status): &(&NodeId, &NodeStatus)| node_status.state == state::DRAINING;
+        self.node_status
+            .iter()
+            .filter(is_unhealthy)
+            .map(|(&node, _)| node)
+            .chain(self.faulty_peers.keys().copied())
+            .collect()
+    }
+
+    /// Returns the alive peers that serve and neither drain nor sync, with their health scores.
+    pub fn serving(&self, maps: &impl LivenessTables) -> impl Iterator<Item = (NodeId, u8)> {
+        let alive = maps.alive();
+        let node_status = self.node_status.iter();
+        let serve =
+            node_status.filter(move |(node, node_status)| alive.is_alive(node.0) && node_status.state == state::ACTIVE);
+        serve.map(|(&node, node_status)| (node, node_status.health))
+    }
+
+    /// Sets the status that the next step puts into heartbeats.
+    pub fn set_self_report(&mut self, self_report: SelfReport) {
+        self.self_report = self_report;
+    }
+
+    /// Records whether an interface has a carrier.
+    pub fn set_carrier(&self, maps: &impl LivenessTables, interface: u8, carrier: bool) {
+        for (node, _) in self.links.iter().filter(|(_, link)| *link == interface) {
+            maps.link_tx(*node, interface).down.store(u64::from(!carrier));
+        }
+    }
+
+    /// Among the peers that reply and have several links, returns how many reply on the preferred link, and how many
+    /// there are.
+    pub fn preferred_link_replies(&self, maps: &impl LivenessTables, time: Time) -> (usize, usize) {
+        let mut on_first = 0;
+        let mut all = 0;
+        for (&node, first) in &self.first {
+            let interfaces: Vec<u8> =
+                self.links.iter().filter(|(peer, _)| *peer == node).map(|(_, interface)| *interface).collect();
+            let replies = |interface: &u8| self.responds(maps, node, *interface, time);
+            if interfaces.len() > 1 && interfaces.iter().any(replies) {
+                all += 1;
+                on_first += usize::from(replies(first));
+            }
+        }
+        (on_first, all)
+    }
+
+    /// Updates the state of all peers and their alive bits. `delivered` is `None` without flow replication.
+    pub fn step(
+        &mut self,
+        maps: &impl LivenessTables,
+        delivered: Option<&FlowSyncStatus>,
+        committed: CommittedView<'_>,
+        time: Time,
+    ) {
+        let is_bootstrapped = self.is_bootstrapped(maps, time);
+        self.node_status.retain(|node, _| self.allowed.contains(node));
+        for &node in &self.allowed {
+            let mut seen = self.observe(maps, node, time, delivered);
+            if seen.responds {
+                self.node_status.insert(node, seen.node_status);
+            } else {
+                self.node_status.remove(&node);
+            }
+            let Some(peer) = self.detector.peer_mut(node) else { continue };
+            seen.is_committed = match committed {
+                CommittedView::On(state) if seen.incarnation == 0 => state.is_up(node),
+                CommittedView::On(state) => is_up_as(state, node, seen.incarnation),
+                // Alive peers stay alive. Others wait until this node knows the committed state.
+                CommittedView::Unknown => peer.admitted || !is_bootstrapped,
+                CommittedView::Nothing => true,
+            };
+            // A move of slots takes seconds, and unknown flows would still go to the faulty peer. Rerouted packets must not
+            // go there either: they are rerouted only once.
+            seen.is_committed &= !self.faulty_peers.get(&node).is_some_and(|links| links.may_lose_packets());
+            let before = peer.state;
+            match peer.observe(time, &seen) {
+                Some(PeerAction::MarkAlive(incarnation)) => {
+                    if !delivered.is_none_or(|delivered| delivered.to.contains(&node)) {
+                        tracing::warn!(
+                            node = name(node),
+                            "peer marked alive without all flows: flow sync took longer than {FLOW_SYNC_TIMEOUT:?}"
+                        );
+                    }
+                    maps.set_alive(node, Some(incarnation));
+                }
+                Some(PeerAction::ClearAlive) => maps.set_alive(node, None),
+                None => {}
+            }
+            if peer.state != before {
+                tracing::info!(node = name(node), from = ?before, to = ?peer.state, "peer state changed");
+            }
+        }
+        let Readiness { must_wait, needs_flows } = self.readiness(maps, delivered, committed, time);
+        self.update_lacks_flows(maps, delivered, time);
+        let own = self.detector.own(!must_wait);
+        if own != self.own {
+            // Only peers act on this state.
+            if !self.allowed.is_empty() {
+                tracing::info!(from = ?self.own, to = ?own, "this node's state changed");
+            }
+            self.own = own;
+        }
+        let drains = |state: &ClusterState| state.members.get(&self.me).is_some_and(|member| member.draining);
+        self.drains = self.is_removed || matches!(committed, CommittedView::On(state) if drains(state));
+        let SelfReport { health, load, shed, links, .. } = self.self_report;
+        self.update_outdated_peers(maps, time);
+        let is_outdated = self.is_outdated(maps, time);
+        self.compare_with_peers(maps, committed, time);
+        self.hands_over = self.verdict != Verdict::Serves || is_outdated;
+        let own_state = match (must_wait || needs_flows, self.drains || self.hands_over) {
+            (true, _) => state::SYNCING,
+            (false, true) => state::DRAINING,
+            (false, false) => state::ACTIVE,
+        };
+        let requests_headless = !self.headless_peers.is_empty();
+        let link_grade =
+            LinkGrade { reach: links.reach, gaps: links.gaps, is_out: self.verdict.is_link_fault() }.byte();
+        let node_status =
+            NodeStatus { state: own_state, health, load, shed, requests_headless, link_grade, agent_age: 0 };
+        maps.local_status().node_status.store(node_status.word());
+    }
+
+    /// Returns the alive peers and the incarnations from their heartbeats.
+    pub fn alive(&self, maps: &impl LivenessTables, time: Time) -> Vec<(NodeId, u64)> {
+        let alive = maps.alive();
+        let mut peers: BTreeMap<NodeId, u64> = BTreeMap::new();
+        for (node, rx) in self.live_links(maps, time).filter(|(node, _)| alive.is_alive(node.0)) {
+            let incarnation = peers.entry(node).or_default();
+            *incarnation = (*incarnation).max(rx.incarnation.load() & u64::from(u32::MAX));
+        }
+        peers.into_iter().filter(|(_, incarnation)| *incarnation != 0).collect()
+    }
+
+    /// Returns the last heartbeat of each link on which one arrived within the timeout.
+    fn live_links<'a>(
+        &'a self,
+        maps: &'a impl LivenessTables,
+        time: Time,
+    ) -> impl Iterator<Item = (NodeId, &'a LinkRx)> {
+        let links = self.links.iter().map(|(node, interface)| (*node, maps.link_rx(*node, *interface)));
+        links.filter(move |(_, rx)| time - Time::from_nanos(rx.at.load()) <= self.timeout)
+    }
+
+    /// Returns the peers that have applied a newer state than this node knows. That state may say that this node is
+    /// down.
+    pub fn peers_ahead(&self, maps: &impl LivenessTables, known: Option<LogIndex>) -> BTreeSet<NodeId> {
+        let Some(known) = known else { return BTreeSet::new() };
+        let ahead = |(node, interface): &(NodeId, u8)| {
+            (maps.link_rx(*node, *interface).applied.load() > known.0).then_some(*node)
+        };
+        self.links.iter().filter_map(ahead).collect()
+    }
+
+    fn observe(
+        &self,
+        maps: &impl LivenessTables,
+        node: NodeId,
+        time: Time,
+        delivered: Option<&FlowSyncStatus>,
+    ) -> Observation {
+        let mut seen = Observation {
+            responds: false,
+            incarnation: 0,
+            node_status: NodeStatus::default(),
+            is_committed: true,
+            on: maps.is_marked_alive(node),
+            delivered: delivered.is_none_or(|delivered| delivered.to.contains(&node))
+                || self.has_sync_timed_out(node, time),
+        };
+        let mut latest = 0;
+        for (_, interface) in self.links.iter().filter(|(link, _)| *link == node) {
+            let rx = maps.link_rx(node, *interface);
+            if rx.last_reply.load() == 0 {
+                continue;
+            }
+            seen.responds |= self.responds(maps, node, *interface, time);
+            if rx.at.load() >= latest {
+                latest = rx.at.load();
+                seen.incarnation = rx.incarnation.load() as u32;
+                seen.node_status = NodeStatus::of(rx.node_status.load());
+            }
+        }
+        seen
+    }
+
+    /// Returns whether a peer responded on a link within the timeout.
+    fn responds(&self, maps: &impl LivenessTables, node: NodeId, interface: u8, time: Time) -> bool {
+        let answered_at = answered_at(self.interval, maps.link_tx(node, interface), maps.link_rx(node, interface));
+        answered_at != 0 && time - Time::from_nanos(answered_at) <= self.timeout
+    }
+
+    /// Returns whether a syncing peer has waited long enough for flows.
+    fn has_sync_timed_out(&self, node: NodeId, time: Time) -> bool {
+        let peer = self.detector.peers().get(&node).filter(|peer| peer.state == Peer::Syncing);
+        peer.is_some_and(|peer| time - peer.since > FLOW_SYNC_TIMEOUT)
+    }
+
+    /// Returns what this node knows about the cluster, for VIP failover. `attached` says whether packets reach XDP.
+    pub fn view(&self, maps: &impl LivenessTables, config: &Config, attached: bool, time: Time) -> ClusterLiveness {
+        let mut view = peer_views(maps, &self.links, self.timeout, time);
+        view.members.extend(config.members.iter().map(|member| member.id).chain([self.me]));
+        view.alive.set(self.me.0, true);
+        view.eligibility = if !attached || self.own == SelfState::Syncing {
+            Eligibility::Ineligible
+        } else if self.is_removed {
+            Eligibility::Draining
+        } else if self.verdict == Verdict::Lossy {
+            Eligibility::Lossy
+        } else if self.drains || self.hands_over {
+            Eligibility::LastResort
+        } else {
+            Eligibility::Ready
+        };
+        view
+    }
+}
+
+/// Returns which nodes each peer considers alive. Peers that were unreachable for the timeout are left out.
+pub fn peer_views(
+    maps: &impl LivenessTables,
+    links: &[(NodeId, u8)],
+    timeout: Duration,
+    time: Time,
+) -> ClusterLiveness {
+    let mut view = ClusterLiveness { alive: maps.alive(), ..ClusterLiveness::default() };
+    for (node, interface) in links {
+        let rx = maps.link_rx(*node, *interface);
+        let status = NodeStatus::of(rx.node_status.load());
+        let is_out = LinkGrade::of(status.link_grade).is_out;
+        let age = time - Time::from_nanos(rx.at.load());
+        if age > timeout {
+            // A peer with a lossy link must not look eligible whenever some of its heartbeats are lost.
+            if is_out && age <= REPORT_LIFETIME {
+                view.ineligible.set(node.0, true);
+            }
+            continue;
+        }
+        let peer_view = NodeSet { words: std::array::from_fn(|word| rx.view[word].load()) };
+        view.peers.insert(*node, peer_view);
+        view.ineligible.set(node.0, status.state == state::DRAINING || is_out);
+        view.without_agent.set(node.0, status.agent_age >= AGENT_LATE_MS);
+    }
+    view
+}
+
+/// Returns the digest of a slot table. Nodes compare it to detect different tables.
+pub fn digest(slots: &[Slot]) -> u64 {
+    let mut bytes = Vec::with_capacity(slots.len() * 16);
+    for slot in slots {
+        bytes.extend(slot.ranks);
+        bytes.push(slot.previous);
+        bytes.extend(slot.version.to_le_bytes());
+    }
+    SipHasher24::new().hash(&bytes)
+}

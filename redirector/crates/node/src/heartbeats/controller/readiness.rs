@@ -1,0 +1,217 @@
+//! Decides when this node may serve, and when peers may mark it alive again.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use redirector_ebpf::tables::NodeSet;
+use redirector_ebpf::tables::liveness::{LinkRx, NodeStatus};
+use redirector_policy::state::{ClusterState, LogIndex, ServingState};
+use redirector_tables::liveness::LivenessTables;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
+
+use super::{CommittedView, LivenessController};
+use crate::flow_sync::FlowSyncStatus;
+use crate::heartbeats::detector::{AGENT_TIMEOUT, SelfState};
+
+/// Time limit for flow sync. After it, a syncing node serves without the missing flows.
+pub(super) const FLOW_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a node keeps its slots and VIPs although it gets no new committed state, while a peer does.
+const OUTDATED_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The state that readiness decisions keep between calls.
+#[derive(Debug, Default)]
+pub(super) struct ReadinessState {
+    /// When the agent sent its first heartbeat with new maps.
+    pub(super) starting_since: Option<Time>,
+    /// Whether the node could serve at the last call, which an earlier agent may have made.
+    pub(super) served: bool,
+    /// Since when the node has waited to learn the committed state.
+    awaiting_state_since: Option<Time>,
+    /// Since when the node has waited for flows of its peers.
+    awaiting_flows_since: Option<Time>,
+    /// Index of the applied state while a peer has a newer one, and since when.
+    outdated: Option<(LogIndex, Time)>,
+    /// For each peer that is behind this node: the index of its applied state, and since when it has been there.
+    outdated_peers: BTreeMap<NodeId, (LogIndex, Time)>,
+}
+
+/// What this node still waits for.
+pub(super) struct Readiness {
+    /// It must not serve yet.
+    pub(super) must_wait: bool,
+    /// Peers that suspect it must not mark it alive yet: other nodes may have served its flows, and it needs those first.
+    /// While the cluster lists it as `up`, it still serves packets that reach it.
+    pub(super) needs_flows: bool,
+}
+
+impl LivenessController {
+    /// Decides whether this node is ready to serve, and starts or stops the timeouts that bound its wait.
+    pub(super) fn readiness(
+        &mut self,
+        maps: &impl LivenessTables,
+        delivered: Option<&FlowSyncStatus>,
+        committed: CommittedView<'_>,
+        time: Time,
+    ) -> Readiness {
+        let needs_flows = self.waits_for_flows(maps, delivered, time);
+        let is_bootstrapped = self.is_bootstrapped(maps, time);
+        if !is_bootstrapped || !matches!(committed, CommittedView::Unknown) {
+            self.readiness.awaiting_state_since = None;
+        }
+        let must_wait = match committed {
+            CommittedView::On(state) => {
+                let serves = is_up_as(state, self.me, self.incarnation);
+                !serves && (self.is_starting(time) || self.hears_serving_peer(maps, state, time))
+            }
+            CommittedView::Unknown if is_bootstrapped => self.waits_for_committed_state(maps, time),
+            CommittedView::Unknown | CommittedView::Nothing => self.is_starting(time) || needs_flows,
+        };
+        self.readiness.served = !must_wait;
+        Readiness { must_wait, needs_flows }
+    }
+
+    /// Lets source NAT bind new flows in new maps, once all reachable peers have sent their flows. Until then, an unknown
+    /// flow may have a binding there.
+    pub(super) fn update_lacks_flows(
+        &mut self,
+        maps: &impl LivenessTables,
+        delivered: Option<&FlowSyncStatus>,
+        time: Time,
+    ) {
+        let lacks_flows = &maps.local_status().lacks_flows;
+        if lacks_flows.load() == 0 || self.is_starting(time) {
+            return;
+        }
+        if delivered.is_none_or(|delivered| self.live_links(maps, time).all(|(node, _)| delivered.from.contains(&node)))
+        {
+            lacks_flows.store(0);
+        }
+    }
+
+    /// Returns whether a peer that serves has applied newer committed state for long, while this node's tables stay the
+    /// same. Then its agent cannot reach the others.
+    pub(super) fn is_outdated(&mut self, maps: &impl LivenessTables, time: Time) -> bool {
+        let applied = LogIndex(maps.local_status().applied.load());
+        let ahead = self.peers_ahead(maps, Some(applied));
+        if applied == LogIndex::NONE || !self.serving(maps).any(|(node, _)| ahead.contains(&node)) {
+            self.readiness.outdated = None;
+            return false;
+        }
+        // Any progress restarts the timeout, so a node that only lags does not lose its slots and VIPs.
+        let since = match self.readiness.outdated {
+            Some((index, since)) if index == applied => since,
+            _ => time,
+        };
+        self.readiness.outdated = Some((applied, since));
+        time - since >= OUTDATED_TIMEOUT
+    }
+
+    /// Updates which peers have applied older state than this node.
+    pub(super) fn update_outdated_peers(&mut self, maps: &impl LivenessTables, time: Time) {
+        let own = LogIndex(maps.local_status().applied.load());
+        if self.live_links(maps, time).all(|(_, rx)| rx.applied.load() >= own.0) {
+            return self.readiness.outdated_peers.clear();
+        }
+        let mut applied: BTreeMap<NodeId, LogIndex> = BTreeMap::new();
+        for (node, rx) in self.live_links(maps, time) {
+            let index = applied.entry(node).or_default();
+            *index = LogIndex(rx.applied.load()).max(*index);
+        }
+        applied.retain(|_, index| *index < own);
+        let known = std::mem::take(&mut self.readiness.outdated_peers);
+        let since = |node, index| known.get(&node).filter(|(known, _)| *known == index).map_or(time, |(_, at)| *at);
+        let outdated = applied.into_iter().map(|(node, index)| (node, (index, since(node, index))));
+        self.readiness.outdated_peers = outdated.collect();
+    }
+
+    /// Returns the peers whose agents have got no new state for long, and so cannot send their flows either.
+    pub fn outdated_peers(&self, time: Time) -> impl Iterator<Item = NodeId> + '_ {
+        let is_old = move |since: Time| time - since >= OUTDATED_TIMEOUT;
+        self.readiness.outdated_peers.iter().filter(move |(_, (_, since))| is_old(*since)).map(|(&node, _)| node)
+    }
+
+    /// Returns the loads of the peers that serve, in per cent.
+    pub fn serving_loads(&self, maps: &impl LivenessTables) -> Vec<u8> {
+        self.serving(maps).filter_map(|(node, _)| Some(self.node_status.get(&node)?.load)).collect()
+    }
+
+    /// Returns whether the maps are new and peers had no time to reply yet.
+    fn is_starting(&mut self, time: Time) -> bool {
+        let timeout = self.timeout;
+        let since = &mut self.readiness.starting_since;
+        *since = since.filter(|since| time - *since <= timeout);
+        since.is_some() && !self.links.is_empty()
+    }
+
+    /// Returns whether this node or a peer has applied committed state.
+    pub(super) fn is_bootstrapped(&self, maps: &impl LivenessTables, time: Time) -> bool {
+        maps.local_status().applied.load() != 0 || !self.bootstrapped_peers(maps, time).is_empty()
+    }
+
+    /// Returns the reachable peers that have applied committed state.
+    pub fn bootstrapped_peers(&self, maps: &impl LivenessTables, time: Time) -> Vec<NodeId> {
+        let mut begun: Vec<NodeId> =
+            self.live_links(maps, time).filter(|(_, rx)| rx.applied.load() != 0).map(|(node, _)| node).collect();
+        begun.dedup();
+        begun
+    }
+
+    /// Returns whether a peer that serves is reachable, or a peer that has applied a newer state. This node's state may
+    /// be old. If there is no such peer, this node serves.
+    fn hears_serving_peer(&self, maps: &impl LivenessTables, state: &ClusterState, time: Time) -> bool {
+        let serves = |node, rx: &LinkRx| is_up_as(state, node, rx.incarnation.load() as u32);
+        self.live_links(maps, time).any(|(node, rx)| serves(node, rx) || rx.applied.load() > state.index.0)
+    }
+
+    /// Returns whether this node must wait until it knows the committed state.
+    fn waits_for_committed_state(&mut self, maps: &impl LivenessTables, time: Time) -> bool {
+        let since = *self.readiness.awaiting_state_since.get_or_insert(time);
+        let is_within_timeout = time - since < FLOW_SYNC_TIMEOUT;
+        let is_from_file = maps.local_status().applied.load() == 0;
+        match (is_from_file, self.readiness.served) {
+            // The tables come from the configuration file. While a cluster is being created, a node that serves
+            // continues until it has joined, but only for a limited time, since the file may be outdated.
+            (true, served) => !served || !is_within_timeout,
+            // The node served under an earlier agent. An agent restart must not take it out of service.
+            (false, true) => false,
+            (false, false) => is_within_timeout,
+        }
+    }
+
+    /// Returns whether a reachable peer does not consider this node alive, and this node does not have all flows yet.
+    /// If all peers consider it alive, it has missed no flows, even with a new agent.
+    fn waits_for_flows(&mut self, maps: &impl LivenessTables, delivered: Option<&FlowSyncStatus>, time: Time) -> bool {
+        // Only agents send flows, so waiting for a peer without one would always run into the time limit.
+        let has_agent =
+            |rx: &LinkRx| u128::from(NodeStatus::of(rx.node_status.load()).agent_age) < AGENT_TIMEOUT.as_millis();
+        let peers_with_agent = || self.live_links(maps, time).filter(|(_, rx)| has_agent(rx));
+        let sees_us_alive = |rx: &LinkRx| {
+            let view = NodeSet { words: std::array::from_fn(|word| rx.view[word].load()) };
+            view.is_alive(self.me.0)
+        };
+        let is_suspected = peers_with_agent().any(|(_, rx)| !sees_us_alive(rx));
+        let missing = |delivered: &FlowSyncStatus| peers_with_agent().any(|(node, _)| !delivered.from.contains(&node));
+        if !is_suspected || !delivered.is_some_and(missing) {
+            self.readiness.awaiting_flows_since = None;
+            return false;
+        }
+        let since = *self.readiness.awaiting_flows_since.get_or_insert(time);
+        if time - since < FLOW_SYNC_TIMEOUT {
+            return true;
+        }
+        if self.own == SelfState::Syncing {
+            tracing::warn!("flow sync took longer than {FLOW_SYNC_TIMEOUT:?}: serving without the missing flows");
+        }
+        false
+    }
+}
+
+/// Returns whether the committed state lists a node as up, with this incarnation. With a newer incarnation, it has lost
+/// its flows.
+pub(super) fn is_up_as(committed: &ClusterState, node: NodeId, incarnation: u32) -> bool {
+    let member = committed.members.get(&node);
+    member
+        .is_some_and(|member| member.serving_state == ServingState::Up && member.incarnation == u64::from(incarnation))
+}

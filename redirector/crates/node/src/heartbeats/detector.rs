@@ -1,0 +1,240 @@
+//! Decides when a peer becomes alive: a state machine without clocks, sockets and maps.
+//!
+//! ```text
+//! unknown ──replies, active──► alive ◄──► no agent
+//!                              ▲   │ the timer cleared the alive bit
+//!          hold-down is over,  │   ▼
+//!          flow sync complete  └─ suspect ──replies──► syncing
+//! ```
+//!
+//! The agent marks a peer alive if all of these hold:
+//! - The peer replies and reports that it is active or draining.
+//! - It has all flows that this node must send it.
+//! - The cluster has committed that it serves. This does not apply without consensus.
+//! - Its hold-down is over. It starts with a suspicion and doubles with each further one.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use redirector_ebpf::tables::liveness::{NodeStatus, state};
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
+use serde::{Deserialize, Serialize};
+
+use crate::flap_damping::FlapDamping;
+
+/// A peer whose agent has been inactive for this long is shown as "no agent". Its data plane keeps forwarding.
+pub const AGENT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The hold-down after the first suspicion.
+const DAMPING: Duration = Duration::from_millis(250);
+/// The longest hold-down.
+const DAMPING_MAX: Duration = Duration::from_secs(30);
+/// How long a suspected peer must reply before it becomes alive. Other nodes send it missing flows after its first
+/// replies, and this node cannot see how far they are.
+const SETTLING: Duration = Duration::from_millis(100);
+
+/// A peer's state as this node sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum PeerState {
+    /// It does not reply, and was not alive before.
+    Unknown,
+    /// It replies, but must not serve yet.
+    Syncing,
+    /// It serves.
+    Alive,
+    /// It serves, but its agent is inactive.
+    AgentUnreachable,
+    /// It does not reply. The next owners serve its slots.
+    Suspect,
+}
+
+impl PeerState {
+    /// Returns its name in messages and JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Unknown => "unknown",
+            Self::Syncing => "syncing",
+            Self::Alive => "alive",
+            Self::AgentUnreachable => "agent-unreachable",
+            Self::Suspect => "suspect",
+        }
+    }
+}
+
+/// The input of one step: what this node knows of a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Observation {
+    /// Whether it replied within the timeout.
+    pub responds: bool,
+    /// The incarnation in its last reply; 0 before the first one.
+    pub incarnation: u32,
+    /// The status in its last reply.
+    pub node_status: NodeStatus,
+    /// Whether the timer has not suspected it since the agent marked it alive.
+    pub on: bool,
+    /// Whether it has received all flows that this node must send it.
+    pub delivered: bool,
+    /// Whether the cluster has committed that this incarnation serves. Always true without consensus.
+    pub is_committed: bool,
+}
+
+/// What the caller must do with the peer's alive bit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PeerAction {
+    /// Mark the peer alive, with this incarnation.
+    MarkAlive(u32),
+    /// Clear the alive bit.
+    ClearAlive,
+}
+
+/// What the detector knows of one peer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Peer {
+    /// Its current state.
+    pub state: PeerState,
+    /// When it entered this state, on the agent's clock.
+    pub since: Time,
+    /// Whether the agent marked it alive and the timer has not suspected it since.
+    pub admitted: bool,
+    /// Number of suspicions.
+    pub suspicions: u64,
+    /// Number of suspicions after which the same incarnation came back: the peer had not failed.
+    pub false_suspicions: u64,
+    /// Whether it was suspected and has not become alive again.
+    fallen: bool,
+    incarnation: u32,
+    responds_since: Option<Time>,
+    damping: FlapDamping,
+}
+
+impl Peer {
+    fn new(now: Time) -> Self {
+        Self {
+            state: PeerState::Unknown,
+            since: now,
+            admitted: false,
+            suspicions: 0,
+            false_suspicions: 0,
+            fallen: false,
+            incarnation: 0,
+            responds_since: None,
+            damping: FlapDamping::new(now),
+        }
+    }
+
+    /// Processes one observation and returns what to do.
+    pub fn observe(&mut self, now: Time, seen: &Observation) -> Option<PeerAction> {
+        self.damping.pass(now);
+        if self.admitted && !seen.on {
+            self.suspected(now);
+        }
+        if self.admitted && !seen.is_committed {
+            self.admitted = false;
+            self.enter(PeerState::Syncing, now);
+            return Some(PeerAction::ClearAlive);
+        }
+        if self.admitted {
+            let unreachable = seen.node_status.agent_age as u128 >= AGENT_TIMEOUT.as_millis();
+            self.enter(if unreachable { PeerState::AgentUnreachable } else { PeerState::Alive }, now);
+            return None;
+        }
+        if !seen.responds || seen.incarnation == 0 {
+            self.responds_since = None;
+            self.enter(if self.fallen { PeerState::Suspect } else { PeerState::Unknown }, now);
+            return None;
+        }
+        let ready =
+            matches!(seen.node_status.state, state::ACTIVE | state::DRAINING) && seen.delivered && seen.is_committed;
+        let responds_since = *self.responds_since.get_or_insert(now);
+        let settles = self.fallen && now - responds_since < SETTLING;
+        if !ready || settles || self.damping.holds(now) {
+            self.enter(PeerState::Syncing, now);
+            return None;
+        }
+        if std::mem::take(&mut self.fallen) && self.incarnation == seen.incarnation {
+            self.false_suspicions += 1;
+        }
+        self.incarnation = seen.incarnation;
+        self.admitted = true;
+        self.enter(PeerState::Alive, now);
+        Some(PeerAction::MarkAlive(seen.incarnation))
+    }
+
+    /// Restores the state after a restart of the agent: the peer was marked alive as this incarnation, and may be
+    /// suspect by now.
+    pub fn adopt(&mut self, incarnation: u32, fallen: bool) {
+        self.admitted = !fallen;
+        self.fallen = fallen;
+        self.incarnation = incarnation;
+        self.state = if fallen { PeerState::Suspect } else { PeerState::Alive };
+    }
+
+    fn suspected(&mut self, now: Time) {
+        self.admitted = false;
+        self.fallen = true;
+        self.responds_since = None;
+        self.suspicions += 1;
+        self.damping.record_failure(now, DAMPING, DAMPING_MAX);
+        self.enter(PeerState::Suspect, now);
+    }
+
+    fn enter(&mut self, state: PeerState, now: Time) {
+        if self.state != state {
+            self.state = state;
+            self.since = now;
+        }
+    }
+}
+
+/// This node's own state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SelfState {
+    /// It does not have all its flows yet.
+    Syncing,
+    /// It serves.
+    Active,
+    /// Every peer that was alive is suspect, and no other peer replies. Either this node is isolated, or it is the last
+    /// one.
+    Isolated,
+}
+
+/// The state of all peers.
+#[derive(Debug, Default)]
+pub struct FailureDetector {
+    peers: BTreeMap<NodeId, Peer>,
+}
+
+impl FailureDetector {
+    /// Sets the list of peers. Peers that stay keep their state.
+    pub fn set_peers(&mut self, nodes: &[NodeId], now: Time) {
+        self.peers.retain(|id, _| nodes.contains(id));
+        for id in nodes {
+            self.peers.entry(*id).or_insert_with(|| Peer::new(now));
+        }
+    }
+
+    /// All peers by node id.
+    pub fn peers(&self) -> &BTreeMap<NodeId, Peer> {
+        &self.peers
+    }
+
+    /// The peer with this node id.
+    pub fn peer_mut(&mut self, node: NodeId) -> Option<&mut Peer> {
+        self.peers.get_mut(&node)
+    }
+
+    /// Returns this node's own state. `complete` says whether it has all flows that it must have.
+    pub fn own(&self, complete: bool) -> SelfState {
+        let any = |state| self.peers.values().any(|peer| peer.state == state);
+        let serves = self.peers.values().any(|peer| peer.admitted);
+        if any(PeerState::Suspect) && !any(PeerState::Syncing) && !serves {
+            SelfState::Isolated
+        } else if complete {
+            SelfState::Active
+        } else {
+            SelfState::Syncing
+        }
+    }
+}

@@ -1,0 +1,30 @@
+//! The rules that one node follows. Nothing here reads a clock, a socket or a disk, or starts a thread: the caller passes
+//! events and the time, and the maps behind the traits of [`redirector_tables`].
+//!
+//! | module | decides |
+//! |---|---|
+//! | [`heartbeats`] | which peers are alive, and whether this node may serve |
+//! | [`path_health`] | which paths and backends are used |
+//! | [`ownership`] | which slot table this node uses; it tells what happens when a peer fails |
+//! | [`shedding`] | the shed level, and this node's share of the slots |
+//! | [`eligibility`] | whether this node keeps its traffic, or leaves it to peers that serve better |
+//! | [`addresses`] | which VIPs this node holds |
+//! | [`configuration`] | when an unconfirmed configuration is reverted |
+//! | [`diagnosis`] | the problems that `status` names |
+//! | [`tick`] | the order in which each tick updates flow sync, the alive bits and the report |
+//!
+//! The rules that all nodes apply alike, and those of the leader, are in [`redirector_policy`].
+#![deny(missing_docs, unsafe_code)]
+
+pub mod addresses;
+pub mod committed_view;
+pub mod configuration;
+pub mod diagnosis;
+pub mod eligibility;
+pub mod flap_damping;
+pub mod flow_sync;
+pub mod heartbeats;
+pub mod ownership;
+pub mod path_health;
+pub mod shedding;
+pub mod tick;

@@ -1,0 +1,372 @@
+//! Audit of the tables. Compares the maps with the committed state, and their digests with those in the peers'
+//! heartbeats. Without I/O.
+//!
+//! Digests count as different if they differ for some time at the same log index.
+//!
+//! A large configuration has millions of Maglev entries. So each audit reads the pools that have changed, and some others in
+//! turn.
+//!
+//! | finding | reaction |
+//! |---|---|
+//! | a map differs from the committed state | rewrite the map |
+//! | digests differ from the majority's | this node's state is wrong: fetch it from the leader again |
+//! | the same, and this node leads | give up leadership, then fetch the state from the next leader |
+//! | digests differ from a minority's | log it; those nodes repair themselves |
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use redirector_ebpf::tables::liveness::LinkRx;
+use redirector_ebpf::tables::names::kind;
+use redirector_ebpf::tables::{MaglevEntry, Slot};
+use redirector_policy::state::{ClusterState, LogIndex, Pool};
+use redirector_tables::committed;
+use redirector_tables::committed::ClusterTables;
+use redirector_tables::desired::ids::Registry;
+use redirector_tables::desired::{DesiredPool, DesiredPools, DesiredTables};
+use redirector_tables::error::MapsError;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
+use siphasher::sip::SipHasher24;
+
+use super::reconciler::Reconciler;
+use crate::heartbeats::controller::digest;
+
+/// How long digests must differ at the same log index. This is well above the time between two audits of the
+/// maps.
+const MIN_DIFFERING: Duration = Duration::from_secs(3);
+
+/// Most Maglev entries of unchanged pools that one audit reads. This takes some milliseconds.
+const ENTRIES_AT_ONCE: usize = 1 << 16;
+
+/// Table digests in a heartbeat.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TableDigests {
+    /// Index of the last applied log entry; 0 without committed state.
+    pub applied: LogIndex,
+    /// Digest of the slot table.
+    pub slots: u64,
+    /// Digest of the Maglev tables.
+    pub pools: u64,
+}
+
+impl TableDigests {
+    /// Reads the digests from a peer's last heartbeat.
+    pub fn of(heard: &LinkRx) -> Self {
+        Self { applied: LogIndex(heard.applied.load()), slots: heard.slots.load(), pools: heard.pools.load() }
+    }
+}
+
+/// A result of [`Audit::compare`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Finding {
+    /// A peer's tables have differed for some time.
+    Differs {
+        /// The peer.
+        node: NodeId,
+        /// Index of the applied log entry.
+        applied: LogIndex,
+        /// Whether this node differs from the majority.
+        is_mine: bool,
+    },
+    /// The tables are equal again.
+    Agrees {
+        /// The peer.
+        node: NodeId,
+    },
+}
+
+/// What the maps should contain for a pool, and from what it was computed.
+struct Expected {
+    pool: Arc<Pool>,
+    target: DesiredPool,
+    drained: Vec<String>,
+    maglev_entries: Vec<MaglevEntry>,
+}
+
+/// Memory of the audit between calls.
+#[derive(Default)]
+pub struct Audit {
+    /// By pool id.
+    expected: BTreeMap<u16, Expected>,
+    /// The state and the pools from which they were computed.
+    expected_for: Option<(Arc<ClusterState>, DesiredPools)>,
+    /// Digest of each pool's Maglev entries when they were last read.
+    digests: BTreeMap<u16, u64>,
+    /// Digest of them all; `None` if one has changed.
+    digest: Option<u64>,
+    /// The first unchanged pool that the next audit reads.
+    next: u16,
+    /// By peer: this node's digests, the peer's digests, and since when this pair has differed.
+    differing: BTreeMap<NodeId, (TableDigests, TableDigests, Time)>,
+    /// Peers whose difference was reported, so that each audit does not report it again.
+    reported: BTreeMap<NodeId, ()>,
+}
+
+/// What the maps contain.
+pub struct AuditResult {
+    /// Digest of the slot table.
+    pub slots: u64,
+    /// Digest of the Maglev tables. It uses the backends' names, since each node has its own ids.
+    pub pools: u64,
+    /// Differences from the committed state, one text each.
+    pub wrong: Vec<String>,
+}
+
+impl Audit {
+    /// Reads the slots and some pools from the maps, and compares them with the committed state.
+    ///
+    /// # Errors
+    /// [`MapsError`] if a map cannot be read.
+    pub fn check(
+        &mut self,
+        reconciler: &Reconciler,
+        desired: &DesiredTables,
+        tables: &impl ClusterTables,
+    ) -> Result<AuditResult, MapsError> {
+        let slots = tables.slots()?;
+        let mut wrong = Vec::new();
+        let count = self.digests.len();
+        self.digests.retain(|id, _| desired.pools.contains_key(id));
+        // A removed pool is never read again, so it would stay in the combined digest.
+        self.digest = self.digest.filter(|_| self.digests.len() == count);
+        let mut due: BTreeSet<u16> =
+            desired.pools.keys().copied().filter(|id| !self.digests.contains_key(id)).collect();
+        if let Some(state) = reconciler.followed() {
+            let is_known = self.expected_for.as_ref().is_some_and(|(known_state, known_pools)| {
+                Arc::ptr_eq(known_state, state) && Arc::ptr_eq(known_pools, &desired.pools)
+            });
+            if !is_known {
+                due.extend(self.expect(state, reconciler, desired));
+                self.expected_for = Some((state.clone(), desired.pools.clone()));
+            }
+            let differ =
+                |(actual, committed): &(&Slot, &redirector_policy::state::Slot)| **actual != (**committed).into();
+            let count = slots.iter().zip(&state.slots).filter(differ).count();
+            if count > 0 || slots.len() != state.slots.len() {
+                wrong.push(format!("{count} slots differ from the committed state {}", state.index));
+            }
+        }
+        self.add_next(&mut due, desired);
+        for id in due {
+            let maglev_entries = tables.maglev_entries(&tables.pool(id)?)?;
+            let digest = digest_of_pool(&maglev_entries, &desired.registry);
+            if self.digests.insert(id, digest) != Some(digest) {
+                self.digest = None;
+            }
+            let Some(committed) = self.expected.get(&id).map(|expected| &expected.maglev_entries) else { continue };
+            let count = maglev_entries.iter().zip(committed).filter(|(actual, committed)| actual != committed).count();
+            if count > 0 || maglev_entries.len() != committed.len() {
+                let name = desired.registry.name(kind::POOL, u32::from(id)).unwrap_or("?");
+                wrong.push(format!("{count} entries of pool {name} differ from the committed state"));
+            }
+        }
+        let pools = *self.digest.get_or_insert_with(|| digest_of_pools(&self.digests, &desired.registry));
+        Ok(AuditResult { slots: digest(&slots), pools, wrong })
+    }
+
+    /// Adds unchanged pools in turn, with at most [`ENTRIES_AT_ONCE`].
+    fn add_next(&mut self, due: &mut BTreeSet<u16>, desired: &DesiredTables) {
+        let before = desired.pools.range(..self.next);
+        let after = desired.pools.range(self.next..);
+        let mut count = 0;
+        for (&id, pool) in after.chain(before) {
+            if count >= ENTRIES_AT_ONCE {
+                self.next = id;
+                return;
+            }
+            count += pool.maglev_entries;
+            due.insert(id);
+        }
+    }
+
+    /// Forgets the expected tables, since a backend may have another id now.
+    pub fn forget(&mut self) {
+        self.expected.clear();
+        self.expected_for = None;
+        self.digests.clear();
+        self.digest = None;
+    }
+
+    /// Computes the expected Maglev entries of the pools that have changed since the last audit. Returns their ids.
+    fn expect(&mut self, state: &ClusterState, reconciler: &Reconciler, desired: &DesiredTables) -> Vec<u16> {
+        self.expected.retain(|id, _| desired.pools.contains_key(id));
+        let is_stale = |name: &str, id: u16| {
+            self.expected.get(&id).is_none_or(|known| {
+                Some(&known.pool) != state.pools.get(name)
+                    || Some(&known.target) != desired.pools.get(&id)
+                    || !known.drained.iter().eq(state.drained(name))
+            })
+        };
+        let changed = reconciler.maglev_entries(state, desired, is_stale);
+        let ids = changed.keys().copied().collect();
+        for (id, maglev_entries) in changed {
+            let name = desired.registry.name(kind::POOL, u32::from(id)).unwrap_or_default();
+            if let (Some(pool), Some(target)) = (state.pools.get(name), desired.pools.get(&id)) {
+                let pool = pool.clone();
+                let target = target.clone();
+                let drained = state.drained(name).cloned().collect();
+                self.expected.insert(id, Expected { pool, target, drained, maglev_entries });
+            }
+        }
+        ids
+    }
+
+    /// Rewrites the maps from the committed state.
+    ///
+    /// # Errors
+    /// Fails if the slots or Maglev entries cannot be written to the maps.
+    pub fn repair(
+        &mut self,
+        reconciler: &Reconciler,
+        desired: &mut DesiredTables,
+        tables: &mut impl ClusterTables,
+    ) -> Result<(), MapsError> {
+        let Some(state) = reconciler.followed() else { return Ok(()) };
+        self.forget();
+        desired.slots = state.slots.iter().map(|slot| (*slot).into()).collect();
+        desired.committed_entries = Some(reconciler.maglev_entries(state, desired, |_, _| true));
+        let written = committed::follow(tables, desired);
+        desired.committed_entries = Some(BTreeMap::new());
+        written
+    }
+
+    /// Compares this node's digests with the peers'.
+    pub fn compare(
+        &mut self,
+        own: TableDigests,
+        leader: Option<NodeId>,
+        me: NodeId,
+        peers: &BTreeMap<NodeId, TableDigests>,
+        time: Time,
+    ) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        self.differing.retain(|node, _| peers.contains_key(node));
+        for (&node, &theirs) in peers {
+            // A peer at another log index has other tables without any fault. Comparing them would raise a false alarm.
+            if own.applied == LogIndex::NONE || theirs.applied != own.applied {
+                self.differing.remove(&node);
+            } else if theirs == own {
+                self.differing.remove(&node);
+                if self.reported.remove(&node).is_some() {
+                    findings.push(Finding::Agrees { node });
+                }
+            } else {
+                let known = self
+                    .differing
+                    .get(&node)
+                    .filter(|(own_before, theirs_before, _)| (*own_before, *theirs_before) == (own, theirs));
+                let since = known.map_or(time, |(_, _, since)| *since);
+                self.differing.insert(node, (own, theirs, since));
+                if time - since >= MIN_DIFFERING && self.reported.insert(node, ()).is_none() {
+                    let is_mine = is_wrong(own, leader, me, peers);
+                    findings.push(Finding::Differs { node, applied: own.applied, is_mine });
+                }
+            }
+        }
+        findings
+    }
+}
+
+/// Returns whether this node is probably the wrong one. It is if another digest has more votes at the same log index.
+/// On a tie, the leader's digest wins.
+fn is_wrong(own: TableDigests, leader: Option<NodeId>, me: NodeId, peers: &BTreeMap<NodeId, TableDigests>) -> bool {
+    let mut votes: BTreeMap<TableDigests, (usize, bool)> = BTreeMap::from([(own, (1, leader == Some(me)))]);
+    for (node, theirs) in peers.iter().filter(|(_, theirs)| theirs.applied == own.applied) {
+        let vote = votes.entry(*theirs).or_default();
+        *vote = (vote.0 + 1, vote.1 || leader == Some(*node));
+    }
+    let own_vote = votes[&own];
+    votes.into_values().any(|vote| vote > own_vote)
+}
+
+/// Returns a digest that is equal on all nodes with equal Maglev entries. It uses the backends' names, since each node has
+/// its own ids.
+fn digest_of_pool(maglev_entries: &[MaglevEntry], registry: &Registry) -> u64 {
+    let hasher = SipHasher24::new();
+    let mut names: HashMap<u16, u64> = HashMap::new();
+    let mut bytes = Vec::with_capacity(maglev_entries.len() * 9);
+    for maglev_entry in maglev_entries {
+        let id = maglev_entry.backend();
+        let name = || registry.name(kind::BACKEND, u32::from(id)).unwrap_or_default();
+        let backend = names.entry(id).or_insert_with(|| hasher.hash(name().as_bytes()));
+        bytes.extend(backend.to_le_bytes());
+        bytes.push(u8::from(maglev_entry.is_migrating()));
+    }
+    hasher.hash(&bytes)
+}
+
+/// Returns the digest of all pools.
+fn digest_of_pools(digests: &BTreeMap<u16, u64>, registry: &Registry) -> u64 {
+    let hasher = SipHasher24::new();
+    let name = |id: u16| registry.name(kind::POOL, u32::from(id)).unwrap_or_default();
+    let mut named: Vec<(&str, u64)> = digests.iter().map(|(&id, &digest)| (name(id), digest)).collect();
+    // Each node has its own pool ids. In their order, equal tables would have different digests.
+    named.sort_unstable();
+    let bytes: Vec<u8> = named
+        .into_iter()
+        .flat_map(|(name, digest)| [hasher.hash(name.as_bytes()).to_le_bytes(), digest.to_le_bytes()].concat())
+        .collect();
+    hasher.hash(&bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RIGHT: TableDigests = TableDigests { applied: LogIndex(7), slots: 1, pools: 2 };
+    const WRONG: TableDigests = TableDigests { applied: LogIndex(7), slots: 1, pools: 3 };
+
+    fn peers(theirs: &[(NodeId, TableDigests)]) -> BTreeMap<NodeId, TableDigests> {
+        theirs.iter().copied().collect()
+    }
+
+    #[test]
+    fn lasting_difference_is_reported_once() {
+        let mut audit = Audit::default();
+        let others = peers(&[(NodeId(2), RIGHT), (NodeId(3), WRONG)]);
+        assert_eq!(audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &others, Time::ZERO), []);
+        let behind = peers(&[(NodeId(2), RIGHT), (NodeId(3), TableDigests { applied: LogIndex(6), ..WRONG })]);
+        assert_eq!(audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &behind, Time::ZERO + MIN_DIFFERING / 2), []);
+        assert_eq!(audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &others, Time::ZERO + MIN_DIFFERING), []);
+        let differs = Finding::Differs { node: NodeId(3), applied: LogIndex(7), is_mine: false };
+        assert_eq!(
+            audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &others, Time::ZERO + 2 * MIN_DIFFERING),
+            [differs]
+        );
+        assert_eq!(audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &others, Time::ZERO + 3 * MIN_DIFFERING), []);
+        let same = peers(&[(NodeId(2), RIGHT), (NodeId(3), RIGHT)]);
+        assert_eq!(
+            audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &same, Time::ZERO + 3 * MIN_DIFFERING),
+            [Finding::Agrees { node: NodeId(3) }]
+        );
+    }
+
+    #[test]
+    fn majority_wins_and_the_leader_breaks_ties() {
+        assert!(
+            is_wrong(WRONG, Some(NodeId(1)), NodeId(1), &peers(&[(NodeId(2), RIGHT), (NodeId(3), RIGHT)])),
+            "a leader alone is wrong"
+        );
+        assert!(!is_wrong(RIGHT, Some(NodeId(2)), NodeId(1), &peers(&[(NodeId(2), WRONG), (NodeId(3), RIGHT)])));
+        assert!(is_wrong(WRONG, Some(NodeId(2)), NodeId(1), &peers(&[(NodeId(2), RIGHT)])));
+        assert!(!is_wrong(RIGHT, Some(NodeId(1)), NodeId(1), &peers(&[(NodeId(2), WRONG)])));
+        assert!(!is_wrong(
+            RIGHT,
+            Some(NodeId(3)),
+            NodeId(1),
+            &peers(&[(NodeId(2), WRONG), (NodeId(3), TableDigests { applied: LogIndex(8), ..WRONG })])
+        ));
+    }
+
+    #[test]
+    fn nothing_is_compared_without_committed_state() {
+        let mut audit = Audit::default();
+        let own = TableDigests { applied: LogIndex::NONE, ..RIGHT };
+        let others = peers(&[(NodeId(2), TableDigests { applied: LogIndex::NONE, ..WRONG })]);
+        assert!(
+            (0..9).all(|at| audit.compare(own, None, NodeId(1), &others, Time::ZERO + at * MIN_DIFFERING).is_empty())
+        );
+    }
+}

@@ -1,0 +1,97 @@
+//! Connects the [rules for backends](redirector_policy::backend) to the tables.
+
+use redirector_policy::backend::drain::BackendDrains;
+use redirector_policy::backend::findings::{CheckResults, ClusterView};
+use redirector_policy::backend::overlay::Overlay;
+use redirector_policy::backend::record::BackendPhase;
+use redirector_policy::backend::trust::Voters;
+use redirector_policy::backend::{BackendId, BackendPolicy, PolicyInput};
+use redirector_policy::state::ClusterState;
+use redirector_tables::desired::DesiredTables;
+use redirector_tables::liveness::LivenessTables;
+use redirector_tables::scan_result::ScanResult;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
+
+use crate::heartbeats::controller::{LivenessController, SelfReport};
+
+/// The rules for this node's backends, with their latest input.
+pub struct Backends {
+    /// Decides about their states.
+    pub policy: BackendPolicy,
+    /// Follows their drains.
+    pub drains: BackendDrains,
+    /// The latest results of the checks.
+    pub checks: CheckResults,
+    /// The latest view of the cluster.
+    pub cluster: ClusterView,
+}
+
+impl Backends {
+    /// Starts with the tables that the maps hold.
+    pub fn new(desired: &DesiredTables, now: Time) -> Self {
+        Self {
+            policy: BackendPolicy::new(&desired.overlay, now),
+            drains: BackendDrains::default(),
+            checks: CheckResults::default(),
+            cluster: ClusterView::default(),
+        }
+    }
+
+    /// Updates the overlay of the tables. Returns the one before, if it has changed.
+    pub fn step(
+        &mut self,
+        desired: &mut DesiredTables,
+        committed: Option<&ClusterState>,
+        now: Time,
+    ) -> Option<Overlay> {
+        let input = PolicyInput {
+            catalog: &desired.catalog,
+            committed,
+            installed: &desired.overlay,
+            checks: &self.checks,
+            cluster: self.cluster,
+        };
+        let overlay = self.policy.step(input, now)?;
+        Some(desired.set_overlay(overlay))
+    }
+
+    /// Passes on the result of a scan of the flow tables.
+    pub fn handle_scan(&mut self, scan: &ScanResult, now: Time) {
+        self.policy.handle_scan(&scan.in_place, scan.is_incomplete, now);
+        self.drains.handle_scan(scan.drains.clone(), scan.is_incomplete, now);
+    }
+
+    /// Returns what heartbeats say about this node, given what its host says.
+    pub fn lower_report(&self, of_host: SelfReport, peers: &LivenessController, now: Time) -> SelfReport {
+        match self.policy.handover_score(now) {
+            // A peer with a lossy link notices a dead backend seconds later. It would look healthier until then, and get
+            // all traffic.
+            Some(1..) if peers.has_only_lossier_peers() => of_host,
+            Some(score) => SelfReport { health: score.min(of_host.health), share: 0, ..of_host },
+            None => of_host,
+        }
+    }
+
+    /// Returns the state of a backend, with the progress of its drain. `None` for an unknown backend.
+    pub fn phase(&self, id: BackendId, now: Time) -> Option<BackendPhase> {
+        match (self.policy.records().get(&id)?.phase(), self.drains.status(id, now)) {
+            (BackendPhase::Draining, Some(drain)) => Some(drain.phase()),
+            (phase, _) => Some(phase),
+        }
+    }
+}
+
+/// Returns the place of the node `me` in the cluster, by its committed state and its heartbeats.
+pub fn cluster_view(
+    me: NodeId,
+    state: &ClusterState,
+    has_quorum: bool,
+    controller: &LivenessController,
+    maps: &impl LivenessTables,
+) -> ClusterView {
+    let alive = maps.alive();
+    let voters =
+        Voters::new(state, |id| id == me || alive.is_alive(id.0), controller.peers_ahead(maps, Some(state.index)));
+    ClusterView { has_quorum, is_current: state.index.0 >= maps.local_status().applied.load(), voters: Some(voters) }
+}

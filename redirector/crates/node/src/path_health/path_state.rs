@@ -1,0 +1,383 @@
+//! Decides when a path is used: a state machine without clocks, sockets and maps.
+//!
+//! ```text
+//! unchecked ──something replies──► alive ──alive bit cleared, or a check fails──► suspect
+//!     │ a check fails                ▲                                               │ no check fails
+//!     └──► suspect                   └── enough replies, hold-down over ── recovering ◄─┘
+//! ```
+//!
+//! A path without any result is used: a cluster whose probes have no result yet must serve. A suspect path is used
+//! again if no check fails, enough replies arrived in a row, and its hold-down is over. The hold-down doubles with each
+//! failure, so that a flapping path is used less often. It does not double if all of a backend's paths are suspect:
+//! packets use one of them anyway.
+
+use std::time::Duration;
+
+use redirector_policy::backend::check_result::{CheckResult, PathFault};
+use redirector_types::time::Time;
+use serde::{Deserialize, Serialize};
+
+use crate::flap_damping::FlapDamping;
+
+/// The longest hold-down, as a multiple of the configured one.
+const HELD_DOWN_MAX: u32 = 128;
+
+/// A path's state as this node sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum PathState {
+    /// It is used, but nothing has ever replied.
+    Unchecked,
+    /// It is used and replies.
+    Alive,
+    /// It is not used while another path is alive.
+    Suspect,
+    /// It replies again, but is not used yet.
+    Recovering,
+}
+
+/// The input of one step: what this node knows of a path.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Observation {
+    /// Whether the timer has not suspected it since the agent marked it alive.
+    pub on: bool,
+    /// Whether its interface has a carrier.
+    pub carrier: bool,
+    /// Number of replies in a row, up to the last request whose timeout is over. `None` if nothing ever replied.
+    pub streak: Option<u32>,
+    /// Whether enough requests in a row timed out to suspect it.
+    pub is_timed_out: bool,
+    /// The result of its L4 checks.
+    pub services: CheckResult,
+    /// Whether they fail since nothing responds.
+    pub is_host_unreachable: bool,
+    /// The result of its probe.
+    pub probes: CheckResult,
+    /// The state of the BFD session with its next hop or end.
+    pub session: CheckResult,
+    /// The result of the passive check.
+    pub flows: CheckResult,
+    /// Whether its backend has several paths and none of them is used.
+    pub is_needed: bool,
+}
+
+/// When a suspect path is used again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RecoveryPolicy {
+    /// Required number of replies in a row.
+    pub rise: u32,
+    /// The hold-down after the first failure.
+    pub hold_down: Duration,
+}
+
+impl RecoveryPolicy {
+    /// A path is back within a second after a single failure. Flap damping doubles the hold-down after each further one.
+    pub const STANDARD: Self = Self { rise: 3, hold_down: Duration::from_millis(250) };
+}
+
+/// What the caller must do with the path's alive bit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PathAction {
+    /// Mark the path alive.
+    MarkAlive,
+    /// Clear the alive bit.
+    ClearAlive,
+}
+
+/// The state of one path.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PathStateMachine {
+    /// The current state.
+    pub state: PathState,
+    /// When it entered this state, on the agent's clock.
+    pub since: Time,
+    /// Why it is not used, or was not used last.
+    pub why: Option<PathFault>,
+    /// Whether the agent marked it alive and the timer has not suspected it since.
+    pub admitted: bool,
+    /// Number of failures.
+    pub falls: u64,
+    damping: FlapDamping,
+}
+
+impl PathStateMachine {
+    /// Creates a path without any result. It must be marked alive.
+    pub fn new(now: Time) -> Self {
+        Self {
+            state: PathState::Unchecked,
+            since: now,
+            why: None,
+            admitted: true,
+            falls: 0,
+            damping: FlapDamping::new(now),
+        }
+    }
+
+    /// Restores a path that was not alive when the agent started. `why` is the reason, if known.
+    pub fn adopt_down(&mut self, now: Time, rules: &RecoveryPolicy, why: Option<PathFault>) {
+        self.admitted = false;
+        self.state = PathState::Suspect;
+        self.why = why.or(Some(PathFault::DownBefore));
+        self.damping.record_failure(now, rules.hold_down, rules.hold_down.saturating_mul(HELD_DOWN_MAX));
+    }
+
+    /// Whether the path is out for this reason and no check has changed that. A check without a result is no reason to
+    /// use the path again.
+    pub fn is_out_for(&self, why: PathFault) -> bool {
+        !self.admitted && self.why == Some(why)
+    }
+
+    /// Processes one observation and returns what to do.
+    pub fn observe(&mut self, now: Time, rules: &RecoveryPolicy, seen: &Observation) -> Option<PathAction> {
+        self.damping.pass(now);
+        let failure = self.first_failure(seen);
+        if self.admitted {
+            // A path that never replied can only be suspect because of its carrier.
+            let off = (!seen.on).then_some(if seen.carrier && seen.streak.is_some() {
+                PathFault::Unreachable
+            } else {
+                PathFault::NoCarrier
+            });
+            let Some(why) = off.or(failure) else {
+                self.enter(if has_replied(seen) { PathState::Alive } else { PathState::Unchecked }, now);
+                return None;
+            };
+            self.mark_down(now, rules, why);
+            return Some(PathAction::ClearAlive);
+        }
+        if failure.is_some() {
+            self.why = failure;
+            self.enter(PathState::Suspect, now);
+            return None;
+        }
+        if seen.streak == Some(0) {
+            if seen.is_timed_out {
+                self.why = Some(PathFault::Unreachable);
+            }
+            self.enter(PathState::Suspect, now);
+            return None;
+        }
+        if seen.streak.is_some_and(|streak| streak < rules.rise) || self.is_held(now, rules, seen) {
+            self.enter(PathState::Recovering, now);
+            return None;
+        }
+        self.admitted = true;
+        self.enter(if has_replied(seen) { PathState::Alive } else { PathState::Unchecked }, now);
+        Some(PathAction::MarkAlive)
+    }
+
+    /// Returns the fault of the first check that fails.
+    ///
+    /// After an agent restart, all checks are pending. A path that was out must not return before they have results.
+    fn first_failure(&self, seen: &Observation) -> Option<PathFault> {
+        if !seen.carrier {
+            return Some(PathFault::NoCarrier);
+        }
+        if seen.is_host_unreachable {
+            return Some(PathFault::HostUnreachable);
+        }
+        let checks = [
+            (PathFault::ServiceFails, seen.services),
+            (PathFault::ProbesFail, seen.probes),
+            (PathFault::SessionDown, seen.session),
+            (PathFault::PassiveCheckFails, seen.flows),
+        ];
+        let failed = checks.into_iter().find(|&(fault, result)| match result {
+            CheckResult::Unhealthy => true,
+            // A BFD session may never come up, so it holds only a path that it has taken out itself.
+            CheckResult::Pending if fault == PathFault::SessionDown => self.is_out_for(fault),
+            CheckResult::Pending => !self.admitted,
+            CheckResult::Unknown | CheckResult::Healthy => false,
+        });
+        failed.map(|(fault, _)| fault)
+    }
+
+    /// Whether the hold-down still applies. If none of the backend's paths is used, it is as long as after one failure.
+    fn is_held(&self, now: Time, rules: &RecoveryPolicy, seen: &Observation) -> bool {
+        self.damping.holds(now) && !(seen.is_needed && self.damping.is_hold_down_over(now, rules.hold_down))
+    }
+
+    fn mark_down(&mut self, now: Time, rules: &RecoveryPolicy, why: PathFault) {
+        self.admitted = false;
+        self.why = Some(why);
+        self.falls += 1;
+        self.damping.record_failure(now, rules.hold_down, rules.hold_down.saturating_mul(HELD_DOWN_MAX));
+        self.enter(PathState::Suspect, now);
+    }
+
+    fn enter(&mut self, state: PathState, now: Time) {
+        if self.state != state {
+            self.state = state;
+            self.since = now;
+        }
+    }
+}
+
+/// Whether anything replies on the path.
+fn has_replied(seen: &Observation) -> bool {
+    seen.streak.is_some() || [seen.services, seen.probes, seen.session].contains(&CheckResult::Healthy)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::flap_damping::FORGIVEN;
+
+    /// Observations by name.
+    const GOOD: Observation = Observation {
+        on: true,
+        carrier: true,
+        streak: Some(9),
+        is_timed_out: false,
+        services: CheckResult::Unknown,
+        is_host_unreachable: false,
+        probes: CheckResult::Unknown,
+        session: CheckResult::Unknown,
+        flows: CheckResult::Unknown,
+        is_needed: false,
+    };
+    const LATE: Observation = Observation { streak: Some(0), ..GOOD };
+    const OFF: Observation = Observation { on: false, is_timed_out: true, ..LATE };
+    const KINDS: [(&str, Observation); 12] = [
+        ("nothing known", Observation { streak: None, ..GOOD }),
+        ("answers", GOOD),
+        ("answers not yet in a row", Observation { streak: Some(2), ..GOOD }),
+        ("a late reply", LATE),
+        ("silent, not off yet", Observation { is_timed_out: true, ..LATE }),
+        ("off", OFF),
+        ("off, and answers", Observation { on: false, ..GOOD }),
+        ("no carrier", Observation { on: false, carrier: false, ..GOOD }),
+        ("a service fails", Observation { services: CheckResult::Unhealthy, ..GOOD }),
+        ("probes fail", Observation { probes: CheckResult::Unhealthy, ..GOOD }),
+        ("session down", Observation { session: CheckResult::Unhealthy, ..GOOD }),
+        ("passive check fails", Observation { flows: CheckResult::Unhealthy, ..GOOD }),
+    ];
+
+    const RULES: RecoveryPolicy = RecoveryPolicy::STANDARD;
+    const T: Time = Time::from_secs(100);
+
+    /// Returns a path in this state.
+    fn in_state(state: PathState) -> PathStateMachine {
+        let mut path = PathStateMachine::new(T);
+        match state {
+            PathState::Unchecked => {}
+            PathState::Alive => assert_eq!(path.observe(T, &RULES, &GOOD), None),
+            PathState::Suspect => {
+                assert_eq!(path.observe(T, &RULES, &OFF), Some(PathAction::ClearAlive));
+            }
+            PathState::Recovering => {
+                path.observe(T, &RULES, &OFF);
+                assert_eq!(path.observe(T, &RULES, &Observation { on: false, ..GOOD }), None);
+            }
+        }
+        assert_eq!(path.state, state);
+        path
+    }
+
+    #[test]
+    fn every_observation_in_every_state() {
+        use PathAction::{ClearAlive, MarkAlive};
+        use PathState::{Alive, Recovering, Suspect, Unchecked};
+        const STAYS: Option<PathAction> = None;
+        let used = |seen| match seen {
+            "nothing known" => (Unchecked, STAYS),
+            "answers" | "answers not yet in a row" | "a late reply" | "silent, not off yet" => (Alive, STAYS),
+            _ => (Suspect, Some(ClearAlive)),
+        };
+        // One second later, when the hold-down is over.
+        let unused = |seen| match seen {
+            "nothing known" => (Unchecked, Some(MarkAlive)),
+            "answers" | "off, and answers" => (Alive, Some(MarkAlive)),
+            "answers not yet in a row" => (Recovering, STAYS),
+            _ => (Suspect, STAYS),
+        };
+        for state in [Unchecked, Alive, Suspect, Recovering] {
+            for (name, seen) in KINDS {
+                let mut path = in_state(state);
+                let action = path.observe(T + Duration::from_secs(1), &RULES, &seen);
+                let expected = if matches!(state, Unchecked | Alive) { used(name) } else { unused(name) };
+                assert_eq!((path.state, action), expected, "{state:?} on {name}");
+                assert_eq!(path.admitted, matches!(path.state, Unchecked | Alive), "{state:?} on {name}");
+            }
+        }
+    }
+
+    #[test]
+    fn reason_is_what_fails_now() {
+        let mut path = in_state(PathState::Alive);
+        for (name, why) in [
+            ("probes fail", PathFault::ProbesFail),
+            ("a late reply", PathFault::ProbesFail),
+            ("silent, not off yet", PathFault::Unreachable),
+            ("a service fails", PathFault::ServiceFails),
+            ("off", PathFault::Unreachable),
+        ] {
+            let (_, seen) = KINDS.iter().find(|(kind, _)| *kind == name).unwrap();
+            path.observe(T, &RULES, seen);
+            assert_eq!(path.why, Some(why), "{name}");
+        }
+    }
+
+    #[test]
+    fn path_down_before_agent_start_keeps_hold_down_and_reason() {
+        for fault in PathFault::ALL {
+            assert_eq!(PathFault::from_number(fault as u64), Some(fault));
+        }
+        assert_eq!([0, PathFault::ALL.len() as u64 + 1].map(PathFault::from_number), [None; 2]);
+        for why in [None, Some(PathFault::SessionDown)] {
+            let mut path = PathStateMachine::new(T);
+            path.adopt_down(T, &RULES, why);
+            assert!(!path.admitted && path.state == PathState::Suspect && path.why.is_some());
+            assert_eq!(path.is_out_for(PathFault::SessionDown), why.is_some());
+            assert_eq!(path.observe(T, &RULES, &GOOD), None, "the hold-down applies");
+            assert_eq!(path.observe(T + RULES.hold_down, &RULES, &LATE), None, "it must reply first");
+            assert_eq!(path.observe(T + RULES.hold_down, &RULES, &GOOD), Some(PathAction::MarkAlive));
+            assert!(!path.is_out_for(PathFault::SessionDown));
+        }
+    }
+
+    #[test]
+    fn hold_down_is_not_doubled_if_all_paths_are_suspect() {
+        let needed = Observation { is_needed: true, ..GOOD };
+        let soon = T + RULES.hold_down / 2;
+        let after_hold_down = T + RULES.hold_down;
+        for (name, now, seen, action) in [
+            ("it replies", after_hold_down, needed, Some(PathAction::MarkAlive)),
+            ("it has just failed", soon, needed, None),
+            ("not enough replies in a row", after_hold_down, Observation { streak: Some(2), ..needed }, None),
+            ("its probes fail", after_hold_down, Observation { probes: CheckResult::Unhealthy, ..needed }, None),
+            ("another one is used", after_hold_down, GOOD, None),
+        ] {
+            let mut path = PathStateMachine::new(T);
+            for _ in 0..5 {
+                path.admitted = true;
+                assert_eq!(path.observe(T, &RULES, &OFF), Some(PathAction::ClearAlive));
+            }
+            assert_eq!(path.observe(now, &RULES, &seen), action, "{name}");
+        }
+    }
+
+    #[test]
+    fn hold_down_of_a_flapping_path_grows_and_shrinks_again() {
+        let mut path = PathStateMachine::new(T);
+        let mut now = T;
+        let mut hold_downs = Vec::new();
+        for _ in 0..10 {
+            assert_eq!(path.observe(now, &RULES, &Observation { on: false, ..GOOD }), Some(PathAction::ClearAlive));
+            let fell = now;
+            while path.observe(now, &RULES, &GOOD) != Some(PathAction::MarkAlive) {
+                now += Duration::from_millis(10);
+            }
+            hold_downs.push(now - fell);
+        }
+        assert_eq!(hold_downs[..3], [250, 500, 1000].map(Duration::from_millis));
+        assert!(hold_downs.iter().all(|wait| *wait <= RULES.hold_down * 128), "{hold_downs:?}");
+        assert_eq!(path.falls, 10);
+        for minute in 1..=20 {
+            assert_eq!(path.observe(now + FORGIVEN * minute, &RULES, &GOOD), None);
+        }
+        let later = now + FORGIVEN * 21;
+        path.observe(later, &RULES, &OFF);
+        assert_eq!(path.observe(later + RULES.hold_down, &RULES, &GOOD), Some(PathAction::MarkAlive));
+    }
+}

@@ -1,0 +1,185 @@
+//! Turns the results of a probe into a check result: a state machine without sockets, clocks and randomness.
+//!
+//! ```text
+//!                a first success                 fall failures in a row
+//! pending ────────────────────────────► healthy ◄──────────────────────► unhealthy
+//!     └───────────────── fall failures in a row ─────────────────────────────┘
+//! ```
+
+use std::time::Duration;
+
+use redirector_policy::backend::check_result::CheckResult;
+use redirector_policy::backend::down_cause::CheckFailure;
+use redirector_types::time::Time;
+
+/// When to probe, and how many results in a row change the state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rules {
+    /// Time between the starts of two probes.
+    pub interval: Duration,
+    /// Maximum random shift of a start, in per cent of the interval.
+    pub jitter: u8,
+    /// Successes in a row until the path is healthy, if a probe has failed before.
+    pub rise: u32,
+    /// Failures in a row until the path is unhealthy.
+    pub fall: u32,
+}
+
+/// The state of a probe, with its statistics.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ProbeStateMachine {
+    rules: Rules,
+    /// The current result; none before enough probes have finished.
+    pub check_result: CheckResult,
+    /// When the result last changed.
+    pub since: Time,
+    /// When the next probe starts.
+    pub due: Time,
+    /// Why the last failed probe failed.
+    pub failure: Option<CheckFailure>,
+    /// When it ended.
+    pub failed_at: Time,
+    /// When the last successful probe ended. Before the first one: when the probes started.
+    pub succeeded_at: Time,
+    /// Duration of the last successful probe.
+    pub took: Option<Duration>,
+    /// Number of successful probes.
+    pub succeeded: u64,
+    /// Number of failed probes.
+    pub failed: u64,
+    streak: u32,
+    last: Option<bool>,
+}
+
+impl ProbeStateMachine {
+    /// Creates the state. `random` selects the start within the first interval, at most one second, so that probes do
+    /// not start together.
+    pub fn new(rules: Rules, now: Time, random: u64) -> Self {
+        let spread = rules.interval.min(Duration::from_secs(1)).as_nanos() as u64;
+        Self {
+            rules,
+            check_result: CheckResult::Pending,
+            since: now,
+            due: now + Duration::from_nanos(random % spread.max(1)),
+            failure: None,
+            failed_at: Time::ZERO,
+            succeeded_at: now,
+            took: None,
+            succeeded: 0,
+            failed: 0,
+            streak: 0,
+            last: None,
+        }
+    }
+
+    /// Records the start of a probe, and schedules the next one with random jitter.
+    pub fn record_start(&mut self, now: Time, random: u64) {
+        let interval = self.rules.interval.as_nanos() as u64;
+        let most = interval / 100 * u64::from(self.rules.jitter);
+        let moved = interval - most + random % (2 * most + 1);
+        self.due = now + Duration::from_nanos(moved);
+    }
+
+    /// Records the end of a probe: its duration, if it was measured, or why it failed.
+    pub fn record_result(&mut self, now: Time, result: Result<Option<Duration>, CheckFailure>) {
+        let is_good = result.is_ok();
+        match result {
+            Ok(took) => {
+                self.took = took;
+                self.succeeded_at = now;
+                self.succeeded += 1;
+            }
+            Err(failure) => {
+                self.failure = Some(failure);
+                self.failed_at = now;
+                self.failed += 1;
+            }
+        }
+        self.streak = if self.last == Some(is_good) { self.streak.saturating_add(1) } else { 1 };
+        self.last = Some(is_good);
+        let (check_result, needed) =
+            if is_good { (CheckResult::Healthy, self.rules.rise) } else { (CheckResult::Unhealthy, self.rules.fall) };
+        if (self.streak >= needed || self.failure.is_none()) && self.check_result != check_result {
+            self.check_result = check_result;
+            self.since = now;
+        }
+    }
+
+    /// Stops waiting for a first result, since this check cannot tell.
+    pub fn give_up(&mut self) {
+        if self.check_result == CheckResult::Pending {
+            self.check_result = CheckResult::Unknown;
+        }
+    }
+
+    /// Makes the result unhealthy without a probe.
+    pub fn fail(&mut self, now: Time, failure: CheckFailure) {
+        self.failure = Some(failure);
+        self.last = None;
+        if self.check_result != CheckResult::Unhealthy {
+            self.check_result = CheckResult::Unhealthy;
+            self.since = now;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RULES: Rules = Rules { interval: Duration::from_secs(2), jitter: 10, rise: 2, fall: 3 };
+
+    /// Adds a success for each `+` and a failure for each `-`. Returns the result after each.
+    fn feed(machine: &mut ProbeStateMachine, tries: &str) -> Vec<CheckResult> {
+        let ends =
+            |c: char| if c == '+' { Ok(Some(Duration::from_millis(3))) } else { Err(CheckFailure::unhealthy("no")) };
+        tries
+            .chars()
+            .map(|c| {
+                machine.record_result(Time::from_secs(1), ends(c));
+                machine.check_result
+            })
+            .collect()
+    }
+
+    #[test]
+    fn every_sequence_in_every_state() {
+        use CheckResult::{Healthy, Pending, Unhealthy};
+        let to = |check_result| match check_result {
+            Pending | CheckResult::Unknown => "",
+            Healthy => "++",
+            Unhealthy => "---",
+        };
+        for (from, tries, expected) in [
+            (Pending, "+", Healthy),
+            (Pending, "-++", Healthy),
+            (Pending, "-+-+", Pending),
+            (Pending, "--", Pending),
+            (Pending, "---", Unhealthy),
+            (Pending, "--+--", Pending),
+            (Healthy, "--", Healthy),
+            (Healthy, "---", Unhealthy),
+            (Healthy, "--+--", Healthy),
+            (Unhealthy, "+", Unhealthy),
+            (Unhealthy, "++", Healthy),
+            (Unhealthy, "+-+", Unhealthy),
+        ] {
+            let mut machine = ProbeStateMachine::new(RULES, Time::ZERO, 0);
+            feed(&mut machine, to(from));
+            assert_eq!(machine.check_result, from);
+            assert_eq!(feed(&mut machine, tries).last(), Some(&expected), "{from:?} on {tries}");
+        }
+    }
+
+    #[test]
+    fn starts_stay_within_the_jitter() {
+        let now = Time::from_secs(100);
+        for random in [0, 1, u64::MAX / 2, u64::MAX, 199_999_999, 400_000_000] {
+            let mut machine = ProbeStateMachine::new(RULES, now, random);
+            assert!((now..now + Duration::from_secs(1)).contains(&machine.due));
+            machine.record_start(now, random);
+            let wait = machine.due - now;
+            assert!((Duration::from_millis(1800)..=Duration::from_millis(2200)).contains(&wait), "{random}: {wait:?}");
+        }
+    }
+}

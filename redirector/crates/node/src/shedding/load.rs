@@ -1,0 +1,141 @@
+//! Calculates the load of this node: the greatest of three values, each in per cent.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use redirector_tables::flows::Occupancy;
+use redirector_types::time::Time;
+use serde::{Deserialize, Serialize};
+
+/// The period for rates and CPU shares. In a shorter one, the kernel's ticks would distort the CPU time.
+const WINDOW: Duration = Duration::from_millis(500);
+
+/// Maximum number of stored samples.
+const SAMPLES: usize = 64;
+
+/// Counters at one point in time. They only increase.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Sample {
+    /// When they were read.
+    pub at: Time,
+    /// Packets received.
+    pub packets: u64,
+    /// Ticks of each CPU: in soft interrupts, and in total.
+    pub softirq: Vec<(u64, u64)>,
+    /// Assured flows and capacity, in the part of the flow tables that was checked.
+    pub flows: Occupancy,
+    /// Length and maximum length of the replication queue.
+    pub queue: (u64, u64),
+}
+
+/// The parts of the load, in per cent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Load {
+    /// Time in soft interrupts of the busiest CPU.
+    pub softirq: u8,
+    /// Packets per second relative to the capacity.
+    pub packets: u8,
+    /// Assured flows relative to the size of the flow tables. This sheds no load: a flow without room in the table
+    /// is served by its Maglev entry, and most flows need no room at all.
+    pub flows: u8,
+    /// Fill level of the replication queue.
+    pub queue: u8,
+}
+
+impl Load {
+    /// The greatest part and its name.
+    pub fn greatest(&self) -> (u8, &'static str) {
+        let Self { softirq, packets, flows: _, queue } = *self;
+        let parts = [(softirq, "soft interrupts"), (packets, "packets"), (queue, "queue")];
+        parts.into_iter().max_by_key(|(share, _)| *share).unwrap_or_default()
+    }
+}
+
+/// Calculates the load from samples.
+#[derive(Clone, Debug, Default)]
+pub struct Meter {
+    samples: VecDeque<Sample>,
+}
+
+fn share(part: u64, of: u64) -> u8 {
+    part.saturating_mul(100).checked_div(of).map_or(0, |share| share.min(100) as u8)
+}
+
+impl Meter {
+    /// Adds a sample and returns the load. `capacity` is in packets per second, 0 if unknown. `softirq` says whether
+    /// soft interrupts count.
+    pub fn observe(&mut self, sample: Sample, capacity: u64, softirq: bool) -> Load {
+        while self.samples.len() >= SAMPLES || self.samples.get(1).is_some_and(|second| sample.at - second.at >= WINDOW)
+        {
+            self.samples.pop_front();
+        }
+        let mut load = Load { queue: share(sample.queue.0, sample.queue.1), ..Load::default() };
+        let flows = || self.samples.iter().chain([&sample]).map(|sample| sample.flows);
+        load.flows = share(flows().map(|part| part.used).sum(), flows().map(|part| part.capacity).sum());
+        if let Some(first) = self.samples.front() {
+            let nanos = (sample.at - first.at).as_nanos() as u64;
+            let packets = sample.packets.saturating_sub(first.packets);
+            let possible = (u128::from(capacity) * u128::from(nanos) / 1_000_000_000) as u64;
+            load.packets = share(packets, possible);
+            let both = first.softirq.iter().zip(&sample.softirq);
+            let shares = both.map(|(a, b)| share(b.0.saturating_sub(a.0), b.1.saturating_sub(a.1)));
+            load.softirq = shares.filter(|_| softirq).max().unwrap_or(0);
+        }
+        self.samples.push_back(sample);
+        load
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sample(ms: u64, packets: u64, softirq: &[(u64, u64)]) -> Sample {
+        let at = Time::from_millis(ms);
+        Sample { at, packets, softirq: softirq.to_vec(), flows: Occupancy { used: 0, capacity: 800 }, queue: (0, 100) }
+    }
+
+    #[test]
+    fn rates_cover_the_last_half_second() {
+        let mut meter = Meter::default();
+        assert_eq!(meter.observe(sample(0, 0, &[]), 1000, true), Load::default());
+        // 500 packets per second for ten seconds, then 2,000 for one second.
+        let mut packets = 0;
+        for step in 1..=100 {
+            packets += 50;
+            let load = meter.observe(sample(step * 100, packets, &[]), 1000, true);
+            assert_eq!(load.packets, 50, "step {step}");
+        }
+        let mut last = 0;
+        for step in 101..=110 {
+            packets += 200;
+            let load = meter.observe(sample(step * 100, packets, &[]), 1000, true);
+            assert!(load.packets >= last, "the load rises");
+            last = load.packets;
+        }
+        assert_eq!(last, 100, "the load is at most 100 %");
+        assert_eq!(meter.observe(sample(11_100, packets, &[]), 0, true).packets, 0, "the capacity is unknown");
+    }
+
+    #[test]
+    fn load_is_the_greatest_part_and_uses_the_busiest_cpu() {
+        let mut meter = Meter::default();
+        meter.observe(sample(0, 0, &[(10, 100), (10, 100)]), 0, true);
+        let busy = sample(100, 0, &[(11, 110), (19, 110)]);
+        let mut without = meter.clone();
+        let load = meter.observe(busy.clone(), 0, true);
+        assert_eq!((load.softirq, load.greatest()), (90, (90, "soft interrupts")));
+        assert_eq!(without.observe(busy, 0, false).softirq, 0);
+        let full = Sample {
+            flows: Occupancy { used: 700, capacity: 800 },
+            queue: (99, 100),
+            ..sample(200, 0, &[(11, 120), (19, 120)])
+        };
+        let load = meter.observe(full, 0, true);
+        assert_eq!(
+            (load.flows, load.queue, load.greatest()),
+            (29, 99, (99, "queue")),
+            "flows are the average of all samples"
+        );
+    }
+}

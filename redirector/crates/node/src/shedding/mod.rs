@@ -1,0 +1,14 @@
+//! Shedding: an overloaded node denies its least important packets, and an unhealthy node gives slots away.
+//!
+//! ```text
+//! CPU, counters, flow tables, queue ─► load ─► levels ─► shed level
+//! /proc, PSI, netlink, disk ─► metric (graded by thresholds) ─► health score ─► slot_share ─► share of the slots
+//! ```
+//!
+//! [`redirector_ebpf::pipeline::admission`] decides which packets each level denies. `redirector-health` measures.
+
+pub mod levels;
+pub mod load;
+pub mod metric;
+pub mod slot_share;
+pub mod thresholds;
