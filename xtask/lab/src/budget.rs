@@ -48,7 +48,7 @@ fn parse(text: &str) -> Result<Costs> {
 /// differently.
 ///
 /// # Errors
-/// The budget would be above the cap on verified instructions, or `xtask/budget.toml` cannot be written.
+/// A cost is above the cap on verified instructions, or `xtask/budget.toml` cannot be written.
 pub fn record(costs: &Costs) -> Result<()> {
     let text = toml::to_string(&budget_for(costs)?).context("write the budget as TOML")?;
     let path = step::workspace().join("xtask/budget.toml");
@@ -58,12 +58,12 @@ pub fn record(costs: &Costs) -> Result<()> {
 }
 
 fn budget_for(costs: &Costs) -> Result<Costs> {
+    check_cap(costs)?;
     let mut budget = costs.clone();
     for cost in budget.values_mut() {
         let measured = cost.verified_instructions;
-        cost.verified_instructions = (measured + measured / 8).next_multiple_of(100);
+        cost.verified_instructions = (measured + measured / 8).next_multiple_of(100).min(VERIFIED_INSTRUCTIONS_MAX);
     }
-    check_cap(&budget)?;
     Ok(budget)
 }
 
@@ -72,8 +72,8 @@ fn check_cap(budget: &Costs) -> Result<()> {
         let instructions = cost.verified_instructions;
         ensure!(
             instructions <= VERIFIED_INSTRUCTIONS_MAX,
-            "the budget of {program}, {instructions} verified instructions with its margin, is above the fixed cap \
-             of {VERIFIED_INSTRUCTIONS_MAX}: simplify the program, or move a part of it behind a tail call"
+            "{program}: {instructions} verified instructions are above the fixed cap of {VERIFIED_INSTRUCTIONS_MAX}: \
+             simplify the program, or move a part of it behind a tail call"
         );
     }
     Ok(())
@@ -114,9 +114,10 @@ mod tests {
         let costs = |verified_instructions| {
             Costs::from([("redirector_slow".to_owned(), Cost { stack_bytes: 448, verified_instructions })])
         };
-        assert_eq!(budget_for(&costs(355_500)).unwrap(), costs(400_000));
-        let error = budget_for(&costs(355_600)).unwrap_err().to_string();
-        assert!(error.contains("redirector_slow, 400100") && error.contains("cap of 400000"), "{error}");
+        assert_eq!(budget_for(&costs(80_000)).unwrap(), costs(90_000));
+        assert_eq!(budget_for(&costs(390_000)).unwrap(), costs(400_000));
+        let error = budget_for(&costs(400_100)).unwrap_err().to_string();
+        assert!(error.contains("redirector_slow: 400100") && error.contains("cap of 400000"), "{error}");
 
         let file = |instructions| toml::to_string(&costs(instructions)).unwrap();
         assert_eq!(parse(&file(400_000)).unwrap(), costs(400_000));
