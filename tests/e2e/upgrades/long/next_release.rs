@@ -35,7 +35,10 @@ fn edits() -> Vec<Edit> {
     let edits = vec![
         ("Cargo.toml", version("[workspace.package]\n")),
         ("redirector/Cargo.toml", ["[lints]".into(), format!("{example}[lints]")]),
-        ("redirector/crates/policy/src/version.rs", [newest, newest + 1].map(|last| format!("Self::new({oldest}, {last});"))),
+        (
+            "redirector/crates/policy/src/version.rs",
+            [newest, newest + 1].map(|last| format!("Self::new({oldest}, {last});")),
+        ),
         ("redirector-ebpf/src/abi.rs", [0, 1].map(|more| format!("ABI_VERSION: u32 = {};", ABI_VERSION + more))),
         // Two fields of `LocalNode` change places.
         ("redirector-ebpf/src/tables/mod.rs", ["pub slot_mask: u32,".into(), "pub cluster:  u32,".into()]),
