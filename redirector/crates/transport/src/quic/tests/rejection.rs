@@ -120,7 +120,7 @@ async fn second_host_does_not_replace_a_connected_peer() {
     let connection =
         Rogue::at(elsewhere, &authority.identity(NodeId(2))).connect_unaccepted(NodeId(1), one.address()).await;
     let reason = timeout(TIMEOUT, connection.closed()).await.unwrap().to_string();
-    assert!(reason.contains("is connected from 127.0.0.1 already"), "{reason}");
+    assert!(reason.contains("is already connected from 127.0.0.1"), "{reason}");
     assert!(one.transport.connected() == [NodeId(2)] && two.transport.connected() == [NodeId(1)]);
 }
 
