@@ -193,15 +193,19 @@ impl Screen {
     /// Formats one block for each kind, as far as they fit into `room` lines, and names the other kinds.
     fn by_kind(self, problems: &[ClusterProblem], room: usize) -> String {
         let kinds: Vec<&[ClusterProblem]> = problems.chunk_by(|one, next| one.kind == next.kind).collect();
-        let with_blocks = |count: usize| {
-            let blocks: String = kinds[..count].iter().map(|kind| self.block(kind)).collect();
-            let others: String =
-                kinds[count..].iter().map(|kind| format!("{} ({}), ", kind[0].kind.name(), number(kind))).collect();
-            let more = if others.is_empty() { others } else { format!("also: {}. ", others.trim_end_matches(", ")) };
+        let format = |blocks: usize, has_numbers: bool| {
+            let name = |kind: &&[ClusterProblem]| {
+                let name = kind[0].kind.name();
+                if has_numbers { format!("{name} ({})", number(kind)) } else { name.to_owned() }
+            };
+            let others: Vec<String> = kinds[blocks..].iter().map(name).collect();
+            let more = if others.is_empty() { String::new() } else { format!("also: {}. ", others.join(", ")) };
+            let blocks: String = kinds[..blocks].iter().map(|kind| self.block(kind)).collect();
             format!("{blocks}\n{}", wrap("", "  ", &format!("{more}`redirector status -o wide` explains each.")))
         };
-        let mut choices = (1..=kinds.len()).rev().map(with_blocks);
-        choices.find(|text| text.lines().count() <= room).unwrap_or_else(|| with_blocks(0))
+        let mut choices = (1..=kinds.len()).rev().map(|blocks| format(blocks, true));
+        // The first problem and its command matter more than the numbers of the others.
+        choices.find(|text| text.lines().count() <= room).unwrap_or_else(|| format(kinds.len().min(1), false))
     }
 
     /// Formats problems of one kind. Cause and command are those of the first.
