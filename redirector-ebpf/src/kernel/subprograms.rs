@@ -78,6 +78,14 @@ fn reassign_flow(ctx: &XdpContext, backend: u32) -> u32 {
     redispatch::reassign_flow(&MapTables::new(ctx), unsafe { &*context }, backend as u16).into()
 }
 
+/// Records the current SYN on this backend. Separate from [`reassign_flow`], since both together need too much stack.
+#[inline(never)]
+fn record_redispatched_syn(ctx: &XdpContext, backend: u32) -> u32 {
+    let Some(context) = maps::PACKET_CONTEXT.get_ptr(0) else { return 0 };
+    // SAFETY: as above.
+    redispatch::record_redispatched_syn(&MapTables::new(ctx), unsafe { &*context }, backend as u16).into()
+}
+
 /// Counts the current packet for passive checks. Not inlined, since few packets need it.
 #[inline(never)]
 fn note_context(ctx: &XdpContext) -> u32 {
@@ -184,6 +192,11 @@ impl Subprograms for MapTables<'_> {
     #[inline(always)]
     fn reassign_flow(&self, _: &PacketContext, backend: u16) -> bool {
         reassign_flow(self.ctx, backend.into()) != 0
+    }
+
+    #[inline(always)]
+    fn record_redispatched_syn(&self, _: &PacketContext, backend: u16) -> bool {
+        record_redispatched_syn(self.ctx, backend.into()) != 0
     }
 
     #[inline(always)]

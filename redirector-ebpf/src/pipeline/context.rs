@@ -37,12 +37,12 @@ pub struct PacketContext {
     pub is_new_flow: bool,
     /// Its backend; 0: not chosen on this node.
     pub backend: u16,
+    /// The backend that it would get as an old flow without an entry.
+    pub previous_backend: u16,
     /// The path to the backend.
     pub path: u16,
     /// The rank of that path.
     pub rank: u8,
-    /// Whether a node without its flow's entry would choose another backend.
-    pub needs_replica: bool,
     /// The suspect backend that was replaced by another one; 0: none.
     pub redispatched_from: u16,
     /// Why it was denied: the [`DenyReason`] plus 1; 0: not denied.

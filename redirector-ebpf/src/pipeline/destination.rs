@@ -87,7 +87,10 @@ pub(super) fn select_path<T: Subprograms>(
     context.rank = choice.rank;
     if !choice.alive || backend.is_closed_for(id, service, tables) {
         let replacement = Redispatch::of(tables.find_redispatch(context));
-        if replacement == Redispatch::NONE || !tables.reassign_flow(context, replacement.backend()) {
+        let is_moved = replacement != Redispatch::NONE
+            && (tables.reassign_flow(context, replacement.backend())
+                || tables.record_redispatched_syn(context, replacement.backend()));
+        if !is_moved {
             if !choice.alive {
                 tables.count(Reason::NoPathAlive);
             }

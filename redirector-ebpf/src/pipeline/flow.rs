@@ -328,16 +328,13 @@ pub fn insert<T: Tables>(
 }
 
 /// Gives a SYN that [`insert`] had no room for the place of the oldest handshake without a request, however young that
-/// is. Returns whether it did. This is for a connection that would fail without an entry.
+/// is. `None` if there is none. This is for a connection that would fail without an entry.
 #[inline(always)]
-pub(super) fn replace_handshake<T: Tables>(
-    tables: &T,
-    node: &LocalNode,
-    location: &FlowLocation<'_>,
-    context: &PacketContext,
-    service: u16,
-    backend: u16,
-) -> bool {
+pub(super) fn replace_handshake<T: Tables>(tables: &T, context: &PacketContext, backend: u16) -> Option<()> {
+    let location = locate(tables, &context.packet, context.hash).ok()?;
+    if location.bucket.has_tag(location.tag) {
+        return None;
+    }
     let now = tables.timestamp();
     // Priority, idle time and way of the best candidate are one number, as in `find_evictable`.
     let mut best = 0;
@@ -350,25 +347,28 @@ pub(super) fn replace_handshake<T: Tables>(
     }
     let way = best as usize & (WAYS - 1);
     let old = FlowEntry(location.bucket.word(way).load());
-    if !old.is_handshake_only() || location.bucket.has_tag(location.tag) || !is_within_insert_limit(tables, node, now) {
-        return false;
+    if !old.is_handshake_only() || !is_within_insert_limit(tables, tables.node()?) {
+        return None;
     }
-    let entry = FlowEntry::first(location.tag, backend, FlowState::SynSent, false, now);
+    // The clock is read again each time, since the stack has no room to keep its value.
+    let entry = FlowEntry::first(location.tag, backend, FlowState::SynSent, false, tables.timestamp());
+    let service = context.service.as_ref()?.id;
     if !location.bucket.word(way).compare_exchange(old.0, entry.0) {
-        return false;
+        return None;
     }
+    let since = tables.now();
     let packet = &context.packet;
     let version = context.version as u32;
-    let record = FlowRecord { tuple: packet.tuple, service, since: now.now, version, binding: Binding::NONE };
+    let record = FlowRecord { tuple: packet.tuple, service, since, version, binding: Binding::NONE };
     tables.store_record(packet.v6, tuple_index(location.index, way), &record);
     tables.count(Reason::FlowEvicted);
-    true
+    Some(())
 }
 
 #[inline(always)]
-fn is_within_insert_limit<T: Tables>(tables: &T, node: &LocalNode, now: Timestamp) -> bool {
+fn is_within_insert_limit<T: Tables>(tables: &T, node: &LocalNode) -> bool {
     let rate = node.flow_inserts_per_s;
-    rate == 0 || admission::try_acquire(tables.rate_limit(RateLimit::Inserts), rate, now.now)
+    rate == 0 || admission::try_acquire(tables.rate_limit(RateLimit::Inserts), rate, tables.now())
 }
 
 /// Finds the way for a new entry: an empty one, else one to evict. Also returns whether the bucket already has an entry

@@ -102,25 +102,29 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<Redispatch> {
     Some(Redispatch::new(id, path::first_alive(tables, &tables.backend(id)?)?))
 }
 
-/// Moves the packet's flow to this backend. Returns whether it succeeded. It fails for flows that are not new, and for
-/// those that have no entry and cannot get one.
+/// Moves the packet's flow to this backend. Returns whether it succeeded. It fails for flows that have no entry or are
+/// not new.
 #[inline(always)]
 pub fn reassign_flow<T: Tables>(tables: &T, context: &PacketContext, backend: u16) -> bool {
     let packet = &context.packet;
     let Ok(location) = flow::locate(tables, packet, context.hash) else { return false };
     let is_moved = match flow::find(tables, &location, packet) {
         Some(found) if found.is_new_flow(packet, context.backend) => flow::reassign_flow(&location, found, backend),
-        // Else a flood of forged handshakes would leave new connections with a backend that has failed.
-        None if packet.is_syn() => match (tables.node(), &context.service) {
-            (Some(node), Some(service)) => {
-                flow::replace_handshake(tables, node, &location, context, service.id, backend)
-            }
-            _ => false,
-        },
         _ => false,
     };
     if is_moved {
         tables.count(Reason::FlowRedispatched);
     }
     is_moved
+}
+
+/// Records a SYN that had no room in the flow table on this backend. Returns whether it succeeded. Without this, a flood
+/// of forged handshakes would leave new connections with a backend that has failed.
+#[inline(always)]
+pub fn record_redispatched_syn<T: Tables>(tables: &T, context: &PacketContext, backend: u16) -> bool {
+    let is_recorded = context.packet.is_syn() && flow::replace_handshake(tables, context, backend).is_some();
+    if is_recorded {
+        tables.count(Reason::FlowRedispatched);
+    }
+    is_recorded
 }

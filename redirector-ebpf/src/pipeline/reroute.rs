@@ -32,7 +32,8 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u8> {
         }
         // A path that fails a probe may still carry packets. Its newest flows must not overtake their replicas, or
         // the other node would send them to another backend.
-        if state == alive::JUST_FAILED && context.needs_replica && tables.path(context.path)?.kind != kind::SNAT {
+        let needs_replica = !context.is_new_flow && context.backend != context.previous_backend;
+        if state == alive::JUST_FAILED && needs_replica && tables.path(context.path)?.kind != kind::SNAT {
             return None;
         }
         // In both cases, most other nodes have the same trouble.

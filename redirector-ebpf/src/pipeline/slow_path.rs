@@ -192,6 +192,7 @@ fn serve<T: Subprograms>(
     let packet = &context.packet;
     let entry_hash = maglev::entry_hash(service, &node.hash_key, &packet.tuple, packet.v6, context.hash);
     let lookup = maglev::find_with_previous_pool(tables, service, pool, entry_hash)?;
+    context.previous_backend = lookup.maglev_entry.previous_backend();
     if lookup.needs_owner {
         context.slot = context.hash.slot(node.slot_mask);
         context.version = tables.slot(context.slot).ok_or(Reason::TablesMissing)?.version;
@@ -250,7 +251,6 @@ fn serve<T: Subprograms>(
     if matches!(destination, Destination::Backend) && tables.path_alive(context.path) == alive::ON {
         return Ok(destination);
     }
-    context.needs_replica = !context.is_new_flow & (backend != lookup.maglev_entry.previous_backend());
     let via = tables.find_reroute_target(context);
     if via == 0 {
         return unless_paused(tables, context, destination);

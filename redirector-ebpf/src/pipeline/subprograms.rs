@@ -33,6 +33,8 @@ pub trait Subprograms: Tables {
     fn find_headless_target(&self, context: &PacketContext) -> u32;
     /// [`reassign_flow`](super::redispatch::reassign_flow).
     fn reassign_flow(&self, context: &PacketContext, backend: u16) -> bool;
+    /// [`record_redispatched_syn`](super::redispatch::record_redispatched_syn).
+    fn record_redispatched_syn(&self, context: &PacketContext, backend: u16) -> bool;
     /// [`handle_neighbour_frame`](super::neighbour::handle_neighbour_frame).
     fn handle_neighbour_frame<F: Frame>(&self, frame: &mut F) -> NeighbourRequest;
     /// [`advertise`](super::neighbour::advertise). Returns false if the frame cannot be resized.

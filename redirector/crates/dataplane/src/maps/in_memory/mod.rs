@@ -441,6 +441,10 @@ impl Subprograms for MemoryTables {
         reroute::find_reroute_target(self, context)
     }
 
+    fn record_redispatched_syn(&self, context: &PacketContext, backend: u16) -> bool {
+        redispatch::record_redispatched_syn(self, context, backend)
+    }
+
     fn reassign_flow(&self, context: &PacketContext, backend: u16) -> bool {
         redispatch::reassign_flow(self, context, backend)
     }
