@@ -133,7 +133,10 @@ fn ensure_nftables(wanted: &LocalClients, ends: Ends, written: &mut WrittenRules
         }
     }
 
-    if written.chains != chains || written.fingerprint != nftables::fingerprint(Table::LocalClients)? {
+    // A firewall may flush the ruleset between the write and its fingerprint. A missing table must not pass as unchanged.
+    let present = nftables::fingerprint(Table::LocalClients)?;
+    let is_missing = present.is_none() && chains != nftables::Chains::default();
+    if is_missing || written.chains != chains || written.fingerprint != present {
         nftables::replace(Table::LocalClients, &chains)?;
         *written = WrittenRules { chains, fingerprint: nftables::fingerprint(Table::LocalClients)? };
     }
