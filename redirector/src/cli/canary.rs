@@ -1,13 +1,20 @@
 //! `canary`: tries another pool with some new flows of a service. Each step is a change of the configuration.
 
-use anyhow::{Context as _, Result, ensure};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail};
 use clap::ArgGroup;
 use redirector_config::{CanaryShare, EditAction, ObjectEdit, ObjectKind, Prefix};
+use redirector_policy::backend::record::BackendPhase;
 
 use super::connect::{NodeAgent, print_changes};
 use super::target::Node;
 use crate::api::view::{self, Service};
 use crate::api::{Edits, Version};
+
+/// How long `promote` waits for the first check of a canary that has just started.
+const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Canary {
@@ -48,7 +55,7 @@ impl Canary {
         match self {
             Self::Start(start) => start.named.node.agent()?.edit(start.named.edits(vec![start.field()]), false),
             Self::Promote(named) => named.end(|agent, pool| {
-                ensure_pool_serves(agent, &named.service)?;
+                wait_for_healthy_backend(agent, &named.service, pool)?;
                 Ok(vec![format!("pool={pool:?}")])
             }),
             Self::Abort(named) => named.end(|_, _| Ok(Vec::new())),
@@ -93,12 +100,20 @@ impl Named {
     }
 }
 
-/// Fails if no backend of a service's canary gets new flows. The service's own pool hides that until the promotion.
-fn ensure_pool_serves(agent: &NodeAgent, service: &str) -> Result<()> {
-    let canaries: Vec<view::Canary> = agent.client().get("/v1/canaries")?;
-    ensure!(
-        canaries.iter().any(|one| one.service == service && one.canary.healthy_backends > 0),
-        "nothing was changed: the canary has no healthy backend, so {service} would be down: see `redirector get backends`"
-    );
-    Ok(())
+/// Waits until a backend of the canary's pool has passed a check and gets new flows. The service's own pool hides their
+/// absence until the promotion.
+fn wait_for_healthy_backend(agent: &NodeAgent, service: &str, pool: &str) -> Result<()> {
+    let start = Instant::now();
+    while start.elapsed() < FIRST_CHECK_TIMEOUT {
+        let backends: Vec<view::Backend> = agent.client().get("/v1/backends")?;
+        let mut health = backends.iter().filter(|one| one.pool == pool).filter_map(|one| one.health.as_ref());
+        if health.any(|health| matches!(health.state, BackendPhase::Alive | BackendPhase::SlowStart)) {
+            return Ok(());
+        }
+        thread::sleep(Duration::from_millis(200));
+    }
+    bail!(
+        "nothing was changed: no backend of {pool} passes its checks, so {service} would be down: see `redirector get \
+         backends`. For a pool without checks, run `redirector set service {service} pool={pool} canary=`"
+    )
 }
