@@ -13,6 +13,9 @@ use redirector_policy::state::CommandError;
 use redirector_tables::desired::CompileError;
 use redirector_tables::error::MapsError;
 
+/// Advice for a change that needs force. `reload` has no such flag.
+const FORCE: &str = "run the command with `--force` (in place of `reload`: `apply FILE --force`)";
+
 /// Why a change was not applied. The maps are unchanged, except after a failed write to a map.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
@@ -84,16 +87,13 @@ pub enum ApplyError {
     )]
     DemotesMember(String),
     /// The configuration has no service left.
-    #[error("the change removes all services: if you intend that, run the command with `--force`")]
+    #[error("the change removes all services: if you intend that, {FORCE}")]
     RemovesAllServices,
     /// The configuration lacks a service that has traffic.
-    #[error("the change removes services that have traffic ({0}): if you intend that, run the command with `--force`")]
+    #[error("the change removes services that have traffic ({0}): if you intend that, {FORCE}")]
     RemovesTraffic(String),
     /// The configuration has no backend for a service that has traffic.
-    #[error(
-        "the change leaves no backend for services that have traffic ({0}): add a backend first, or run the command \
-         with `--force`"
-    )]
+    #[error("the change leaves no backend for services that have traffic ({0}): add a backend first, or {FORCE}")]
     RemovesBackends(String),
     /// The configuration lacks members, and nobody has asked to remove them.
     #[error(
