@@ -62,6 +62,31 @@ fn rollback_reaches_nodes_that_a_wrong_next_hop_has_isolated() -> Result<()> {
     cluster.lab.wait_until_healthy()
 }
 
+fn ensure_refused(cluster: &Cluster, action: &[&str], why: &str) -> Result<()> {
+    let output = output_text(&cluster.run("n3", action)?);
+    ensure!(output.contains(why), "{action:?}: {output}");
+    Ok(())
+}
+
+/// Checks that n3 reports its removal, and accepts no change.
+fn ensure_knows_its_removal(cluster: &Cluster) -> Result<()> {
+    wait_until("n3 knows that it is no member", || {
+        Ok(cluster.run_ok("n3", &["get", "nodes"])?.contains("not a member: to return this node"))
+    })?;
+    let mut status = String::new();
+    wait_until("its status blames no peer", || {
+        status = output_text(&cluster.run("n3", &["status"])?);
+        Ok(status.contains("node-removed: n3") && !status.contains("n1"))
+    })
+    .context(status)?;
+
+    let file = cluster.lab.config_file("n3").display().to_string();
+    let not_a_member = "not a member of the cluster any more";
+    ensure_refused(cluster, &["apply", &file], not_a_member)?;
+    ensure_refused(cluster, &["init"], "a cluster")?;
+    ensure_refused(cluster, &["unsafe-recover", "--remove", "n1", "--remove", "n2"], not_a_member)
+}
+
 #[test]
 fn removed_node_forms_no_second_cluster_and_can_return() -> Result<()> {
     let topology = Topology { backends: 2, ..Topology::for_test("leaving") };
@@ -72,29 +97,21 @@ fn removed_node_forms_no_second_cluster_and_can_return() -> Result<()> {
     let output = cluster.run_ok("n1", &["remove", "member", "n3"])?;
     ensure!(output.contains("- member n3") && output.contains("n3 has left the cluster"), "{output}");
 
-    let is_refused = |action: &[&str], why: &str| -> Result<()> {
-        let output = output_text(&cluster.run("n3", action)?);
-        ensure!(output.contains(why), "{action:?}: {output}");
-        Ok(())
-    };
-    wait_until("n3 knows that it is no member", || {
-        Ok(cluster.run_ok("n3", &["get", "nodes"])?.contains("not a member: to return this node"))
-    })?;
-    wait_until("its status blames no peer", || {
-        let status = output_text(&cluster.run("n3", &["status"])?);
-        Ok(status.contains("node-removed: n3") && !status.contains("n1"))
-    })?;
+    ensure_knows_its_removal(&cluster)?;
+
+    // A removed node discards its log if a peer's notice arrives before the connection closes.
     let file = cluster.lab.config_file("n3");
-    is_refused(&["apply", &file.display().to_string()], "not a member of the cluster any more")?;
-    is_refused(&["init"], "a cluster")?;
-    is_refused(&["unsafe-recover", "--remove", "n1", "--remove", "n2"], "not a member of the cluster any more")?;
+    cluster.lab.kill_agent("n3")?;
+    fs::remove_file(file.with_file_name("data").join("raft.redb"))?;
+    cluster.lab.start_agent("n3")?;
+    ensure_knows_its_removal(&cluster)?;
 
     // The operator starts it again, with its old file.
     cluster.lab.kill_agent("n3")?;
     cluster.run_ok("n3", &["unload"])?;
     fs::remove_dir_all(file.with_file_name("data"))?;
     cluster.lab.start_agent("n3")?;
-    is_refused(&["init"], "add this node there by `redirector add member`")?;
+    ensure_refused(&cluster, &["init"], "add this node there by `redirector add member`")?;
 
     let member = ["address=10.77.1.3", "interface=eth0", "next_hop=10.77.1.3", "forward=l2"];
     cluster.run_ok("n2", &[&["add", "member", "n3"], &member[..]].concat())?;
