@@ -9,7 +9,7 @@ use redirector_ebpf::tables::liveness::{NodeStatus, slot, state};
 use redirector_node::committed_view::CommittedView;
 use redirector_node::flow_sync::FlowSyncStatus;
 use redirector_node::heartbeats::controller::{Host, LivenessController, heartbeat_key};
-use redirector_node::heartbeats::detector::SelfState;
+use redirector_node::record::SelfState;
 use redirector_policy::state::{ClusterState, LogIndex, Member, ServingState};
 use redirector_tables::desired::compile;
 use redirector_tables::liveness::LivenessTables as _;
@@ -62,7 +62,7 @@ fn reported(view: &[u8], from: &[u8]) -> (u8, SelfState) {
     let sync_status =
         FlowSyncStatus { to: [1, 2].map(NodeId).into(), from: from.iter().copied().map(NodeId).collect() };
     controller.step(&plane.board, Some(&sync_status), CommittedView::On(&committed_state()), Time::from_nanos(NOW));
-    (NodeStatus::of(plane.board.local_status().node_status.load()).state, controller.own())
+    (NodeStatus::of(plane.board.local_status().node_status.load()).state, controller.record().state())
 }
 
 #[test]

@@ -489,7 +489,7 @@ impl World {
                 agent.coordinator.state().index,
                 agent.reconciler.installed(),
                 if status.is_redundant { "redundant, " } else { "" },
-                agent.controller.own(),
+                agent.controller.record().state(),
                 states.join(" "),
                 members.join(" "),
                 self.network.connected(host.id),

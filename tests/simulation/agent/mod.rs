@@ -34,7 +34,6 @@ use redirector_node::addresses::election as vip;
 use redirector_node::addresses::liveness::ClusterLiveness;
 use redirector_node::addresses::watch::HolderWatch;
 use redirector_node::heartbeats::controller::{Host as HostInfo, LivenessController, heartbeat_key};
-use redirector_node::heartbeats::detector::SelfState;
 use redirector_node::heartbeats::schedule::HeartbeatScheduler;
 use redirector_node::ownership::reconciler;
 use redirector_node::ownership::reconciler::Reconciler;
@@ -280,7 +279,7 @@ impl Agent {
 
     /// Returns whether the node serves.
     pub fn is_serving(&self) -> bool {
-        self.controller.own() != SelfState::Syncing
+        self.controller.record().may_serve()
     }
 
     /// Returns whether these peers are in sync.

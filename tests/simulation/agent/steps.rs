@@ -192,7 +192,8 @@ impl Node for Steps<'_> {
         self.agent.update_backends(self.plane, self.now);
         if let Some(report) = report {
             let mut report = self.agent.backends.policy.complete_report(report);
-            report.has_withdrawn = self.agent.controller.drains() && self.plane.tables.memory.held.is_empty();
+            report.has_withdrawn =
+                self.agent.controller.record().is_leaving() && self.plane.tables.memory.held.is_empty();
             self.agent.coordinator.handle_report(report, Time::from_nanos(self.now));
         }
     }

@@ -49,9 +49,9 @@ fn status(node: &Agent, status: Status) -> StatusResponse {
             }
             None => StatusResponse::Rejected(Rejection::permanent("this node does not replicate flows")),
         },
-        Status::Health => {
-            StatusResponse::Health { health: node.host.status(&config.running, liveness.controller.hands_over()) }
-        }
+        Status::Health => StatusResponse::Health {
+            health: node.host.status(&config.running, liveness.controller.record().is_impaired()),
+        },
         Status::Breakers => StatusResponse::Breakers { breakers: node.host.breakers.statuses() },
         // The handle adds what takes longer.
         Status::Rates => {

@@ -147,7 +147,7 @@ impl Agent {
         let Cluster { liveness, messaging, consensus, .. } = &mut self.cluster;
         // If the maps cannot be read, a VIP may still be there.
         let holds_none = || vip::held(&self.data_plane.maps).is_ok_and(|held| held.is_empty());
-        let has_withdrawn = liveness.controller.drains() && !announces && holds_none();
+        let has_withdrawn = liveness.controller.record().is_leaving() && !announces && holds_none();
         let reconciler = consensus.as_mut().map(|consensus| &mut consensus.reconciler);
         let report = liveness.tick(&self.data_plane.desired, messaging.as_mut(), reconciler);
         let mut is_quiet = liveness.controller.all_serve();
@@ -206,7 +206,7 @@ impl Agent {
     /// Describes what works only by rerouting or through a temporary VIP holder. The cluster is not redundant then.
     fn partial_failures(&self) -> Vec<String> {
         let mut failures = self.floating_partial_failures();
-        if self.cluster.liveness.controller.verdict().is_link_fault() {
+        if self.cluster.liveness.controller.record().verdict.is_link_fault() {
             failures.push("has a faulty link".to_owned());
         }
         let unreached = self.unreached_backends();

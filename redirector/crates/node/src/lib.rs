@@ -3,7 +3,8 @@
 //!
 //! | module | decides |
 //! |---|---|
-//! | [`heartbeats`] | which peers are alive, and whether this node may serve |
+//! | [`heartbeats`] | which peers are alive |
+//! | [`record`] | whether this node may serve |
 //! | [`path_health`] | which paths and backends are used |
 //! | [`ownership`] | which slot table this node uses; it tells what happens when a peer fails |
 //! | [`shedding`] | the shed level, and this node's share of the slots |
@@ -26,5 +27,6 @@ pub mod flow_sync;
 pub mod heartbeats;
 pub mod ownership;
 pub mod path_health;
+pub mod record;
 pub mod shedding;
 pub mod tick;

@@ -33,7 +33,7 @@ impl Agent {
                 cluster_view(config.running.node.id, state, has_quorum, &liveness.controller, &liveness.maps);
         }
         backends.checks = liveness.paths.results(&data_plane.desired, backends.policy.awaited());
-        backends.checks.has_link_fault = liveness.controller.verdict().is_link_fault();
+        backends.checks.has_link_fault = liveness.controller.record().verdict.is_link_fault();
         for &peer in liveness.controller.faulty_peers().keys() {
             backends.checks.behind_faulty_links.extend(data_plane.desired.backends_on(peer));
         }

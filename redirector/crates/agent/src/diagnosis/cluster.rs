@@ -75,7 +75,7 @@ impl Agent {
         let Some(mut status) = self.consensus_status(&own) else { return Vec::new() };
         // Peers also refuse a new node that is not added yet. The Raft log cannot tell the two apart, since a removed
         // node discards its log as soon as a peer reports the removal.
-        if self.cluster.liveness.controller.is_removed() && self.config.saved.is_committed {
+        if self.cluster.liveness.controller.record().is_removed && self.config.saved.is_committed {
             let cause = "it was removed from the cluster: stop its agent and unload it, or let it join again";
             let next = "systemctl stop redirector; redirector unload";
             return vec![self.own_problem(ProblemKind::NodeRemoved, cause, next)];

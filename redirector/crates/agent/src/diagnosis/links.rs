@@ -11,7 +11,7 @@ use crate::Agent;
 
 impl Agent {
     fn has_link_fault(&self) -> bool {
-        self.cluster.liveness.controller.verdict().is_link_fault()
+        self.cluster.liveness.controller.record().verdict.is_link_fault()
     }
 
     pub(super) fn nodes_with_faulty_links(&self) -> BTreeSet<String> {

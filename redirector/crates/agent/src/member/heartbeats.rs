@@ -17,8 +17,9 @@ use redirector_health::heartbeat::{HeartbeatSender, LatencyBuckets, LatencySumma
 use redirector_node::addresses::liveness::ClusterLiveness;
 use redirector_node::heartbeats::controller;
 use redirector_node::heartbeats::controller::{Host, LivenessController};
-use redirector_node::heartbeats::detector::{FailureDetector, PeerState, SelfState};
+use redirector_node::heartbeats::detector::{FailureDetector, PeerState};
 use redirector_node::ownership::reconciler::Reconciler;
+use redirector_node::record::SelfState;
 use redirector_node::tick;
 use redirector_policy::backend::check_result::CheckResult;
 use redirector_policy::planner::NodeReport;
@@ -142,7 +143,7 @@ impl Liveness {
 
     /// Returns the failure detector and the state of this node.
     pub(crate) fn states(&self) -> (&FailureDetector, SelfState) {
-        (self.controller.detector(), self.controller.own())
+        (self.controller.detector(), self.controller.record().state())
     }
 
     /// Returns when a suspect peer was last heard, and when the timer suspected it.

@@ -23,7 +23,7 @@ use redirector_config::{Config, ConfigVersion};
 use redirector_dataplane::program::load;
 use redirector_node::addresses::liveness::ClusterLiveness;
 use redirector_node::configuration::confirm::limit_wait;
-use redirector_node::eligibility::{Reach, Verdict};
+use redirector_node::eligibility::Reach;
 use redirector_node::flow_sync::FlowSync as _;
 use redirector_node::heartbeats::detector::PeerState;
 use redirector_node::ownership::redundancy;
@@ -143,7 +143,7 @@ impl Cluster {
     /// # Errors
     /// [`ApplyError::NotAMember`]: it was removed from the cluster.
     pub(super) fn check_membership(&self) -> Result<(), ApplyError> {
-        if self.liveness.controller.is_removed() { Err(ApplyError::NotAMember) } else { Ok(()) }
+        if self.liveness.controller.record().is_removed { Err(ApplyError::NotAMember) } else { Ok(()) }
     }
 
     /// Checks that the voters that a change leaves still have a reachable quorum. Without it, nobody could take the
@@ -224,12 +224,11 @@ impl Cluster {
     pub(super) fn update_membership(&mut self) {
         let Some(consensus) = &self.consensus else { return };
         let is_removed = self.is_unlisted || consensus.is_refused();
-        if is_removed && !self.liveness.controller.is_removed() {
+        if is_removed && !self.liveness.controller.record().is_removed {
             tracing::warn!("this node is no longer a cluster member: stop its agent, and run `redirector unload`");
         }
         self.liveness.controller.set_removed(is_removed);
-        // A leader with a lossy link would delay every commit, also those that move its slots.
-        if is_removed || self.liveness.controller.verdict() == Verdict::Lossy {
+        if !self.liveness.controller.record().may_lead() {
             consensus.resign();
         }
     }

@@ -3,7 +3,6 @@
 use redirector_config::Advertise;
 use redirector_ebpf::reason::Reason;
 use redirector_health::backend::test_packets::PacketTest;
-use redirector_node::heartbeats::detector::SelfState;
 use redirector_node::shedding::levels::LEVELS;
 use redirector_policy::state::{ClusterState, Command, RolloutRequest};
 use redirector_policy::version::ClusterVersion;
@@ -78,7 +77,7 @@ impl Agent {
         let incarnation = self.cluster.consensus.as_ref().map(|consensus| consensus.reconciler.incarnation());
         // After this node has lost its maps, the committed state may still show its previous incarnation as up.
         let is_up = state.is_up(me) && state.members.get(&me).map(|member| member.incarnation) == incarnation;
-        is_up && self.host.is_attached && self.cluster.liveness.controller.own() != SelfState::Syncing
+        is_up && self.host.is_attached && self.cluster.liveness.controller.record().may_serve()
     }
 
     /// Returns why this node is not ready.

@@ -188,18 +188,6 @@ impl Peer {
     }
 }
 
-/// This node's own state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SelfState {
-    /// It does not have all its flows yet.
-    Syncing,
-    /// It serves.
-    Active,
-    /// Every peer that was alive is suspect, and no other peer replies. Either this node is isolated, or it is the last
-    /// one.
-    Isolated,
-}
-
 /// The state of all peers.
 #[derive(Debug, Default)]
 pub struct FailureDetector {
@@ -225,16 +213,9 @@ impl FailureDetector {
         self.peers.get_mut(&node)
     }
 
-    /// Returns this node's own state. `complete` says whether it has all flows that it must have.
-    pub fn own(&self, complete: bool) -> SelfState {
+    /// Returns whether every peer that was alive is suspect, and no other peer replies.
+    pub(crate) fn is_isolated(&self) -> bool {
         let any = |state| self.peers.values().any(|peer| peer.state == state);
-        let serves = self.peers.values().any(|peer| peer.admitted);
-        if any(PeerState::Suspect) && !any(PeerState::Syncing) && !serves {
-            SelfState::Isolated
-        } else if complete {
-            SelfState::Active
-        } else {
-            SelfState::Syncing
-        }
+        any(PeerState::Suspect) && !any(PeerState::Syncing) && !self.peers.values().any(|peer| peer.admitted)
     }
 }

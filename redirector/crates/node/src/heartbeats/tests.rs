@@ -8,7 +8,7 @@ use redirector_ebpf::tables::liveness::{NodeStatus, state};
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
-use super::detector::{FailureDetector, Observation, Peer, PeerAction, PeerState, SelfState};
+use super::detector::{FailureDetector, Observation, Peer, PeerAction, PeerState};
 
 /// What this node observes of a peer.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -199,11 +199,11 @@ fn restarted_agent_keeps_the_state_of_peers() {
     let mut detector = detector();
     peer(&mut detector).adopt(7, false);
     assert_eq!(observe(&mut detector, T0, Quiet), None);
-    assert_eq!((peer(&mut detector).state, detector.own(true)), (Alive, SelfState::Active));
+    assert_eq!((peer(&mut detector).state, detector.is_isolated()), (Alive, false));
     let mut detector = self::detector();
     peer(&mut detector).adopt(7, true);
     assert_eq!(observe(&mut detector, T0, Quiet), None);
-    assert_eq!((peer(&mut detector).state, detector.own(true)), (Suspect, SelfState::Isolated));
+    assert_eq!((peer(&mut detector).state, detector.is_isolated()), (Suspect, true));
     assert_eq!(observe(&mut detector, T0, Ready), None);
     assert_eq!(observe(&mut detector, T0 + 99 * MS, Ready), None, "others may still have flows for it");
     assert_eq!(observe(&mut detector, T0 + 100 * MS, Ready), IN);
@@ -213,24 +213,20 @@ fn restarted_agent_keeps_the_state_of_peers() {
 #[test]
 fn node_is_isolated_when_all_alive_peers_are_suspect() {
     let mut detector = FailureDetector::default();
-    assert_eq!((detector.own(true), detector.own(false)), (SelfState::Active, SelfState::Syncing), "alone");
+    assert!(!detector.is_isolated(), "alone");
     detector.set_peers(&[2, 3, 4].map(NodeId), T0);
-    assert_eq!(detector.own(true), SelfState::Active, "no peer was alive yet");
-    let mut observe = |node: NodeId, event| {
+    assert!(!detector.is_isolated(), "no peer was alive yet");
+    let mut is_isolated_after = |node: NodeId, event| {
         let peer = detector.peer_mut(node).expect("it was set");
         peer.observe(T0, &seen(event, peer.admitted));
-        (detector.own(true), detector.own(false))
+        detector.is_isolated()
     };
-    assert_eq!(observe(NodeId(2), Ready), (SelfState::Active, SelfState::Syncing));
-    assert_eq!(observe(NodeId(3), Ready), (SelfState::Active, SelfState::Syncing));
-    assert_eq!(observe(NodeId(2), Off), (SelfState::Active, SelfState::Syncing), "one is left");
-    assert_eq!(observe(NodeId(3), Off), (SelfState::Isolated, SelfState::Isolated), "the third was never there");
-    assert_eq!(
-        observe(NodeId(2), Ready),
-        (SelfState::Active, SelfState::Syncing),
-        "one answers, and may not serve yet"
-    );
-    assert_eq!(observe(NodeId(4), Ready), (SelfState::Active, SelfState::Syncing));
+    assert!(!is_isolated_after(NodeId(2), Ready));
+    assert!(!is_isolated_after(NodeId(3), Ready));
+    assert!(!is_isolated_after(NodeId(2), Off), "one is left");
+    assert!(is_isolated_after(NodeId(3), Off), "the third was never there");
+    assert!(!is_isolated_after(NodeId(2), Ready), "one answers, and may not serve yet");
+    assert!(!is_isolated_after(NodeId(4), Ready));
 }
 
 #[test]

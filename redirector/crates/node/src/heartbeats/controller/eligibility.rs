@@ -13,11 +13,6 @@ use super::{CommittedView, LivenessController, SelfReport};
 use crate::eligibility::{LinkGrade, OwnCondition, PeerCondition, REPORT_LIFETIME, Verdict, are_all_lossier};
 
 impl LivenessController {
-    /// Returns whether this node keeps its traffic, or why it does not.
-    pub fn verdict(&self) -> Verdict {
-        self.verdict
-    }
-
     /// Returns the peers that have given their traffic up because of their links.
     pub fn faulty_peers(&self) -> &BTreeMap<NodeId, LinkGrade> {
         &self.faulty_peers
@@ -28,7 +23,12 @@ impl LivenessController {
         self.has_only_lossier_peers
     }
 
-    pub(super) fn compare_with_peers(&mut self, maps: &impl LivenessTables, committed: CommittedView<'_>, time: Time) {
+    pub(super) fn compare_with_peers(
+        &mut self,
+        maps: &impl LivenessTables,
+        committed: CommittedView<'_>,
+        time: Time,
+    ) -> Verdict {
         let alive = maps.alive();
         let mut peers = Vec::new();
         let mut peer_links = Vec::new();
@@ -66,6 +66,6 @@ impl LivenessController {
         self.has_only_lossier_peers = are_all_lossier(&peer_links, links.gaps);
         let is_overloaded = shed > self.min_shed_level;
         let own = OwnCondition { node: self.me, health, is_critical: share == 0, is_overloaded, links };
-        self.verdict = self.rule.step(&own, &peers, time);
+        self.rule.step(&own, &peers, time)
     }
 }

@@ -14,7 +14,7 @@ use redirector_config::{Config, Key};
 use redirector_ebpf::tables::liveness::{HeartbeatConfig, LinkRx, NodeStatus, answered_at, state};
 use redirector_ebpf::tables::{NodeSet, Slot};
 use redirector_policy::slots::FULL_SHARE;
-use redirector_policy::state::{ClusterState, LogIndex};
+use redirector_policy::state::LogIndex;
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::liveness::LivenessTables;
 use redirector_types::node::{NodeId, name};
@@ -23,15 +23,16 @@ use siphasher::sip::SipHasher24;
 use siphasher::sip128::SipHasher24 as SipHasher128;
 
 use self::port_sync::PortSync;
-use self::readiness::{FLOW_SYNC_TIMEOUT, Readiness, ReadinessState, is_up_as};
-use super::detector::{FailureDetector, Observation, PeerAction, PeerState as Peer, SelfState};
+use self::readiness::{FLOW_SYNC_TIMEOUT, ReadinessState, is_up_as};
+use super::detector::{FailureDetector, Observation, PeerAction, PeerState as Peer};
 use super::schedule::{HeartbeatPlan, LinkPlan};
 use super::{REPLY_TIMEOUT_DIVISOR, REPLY_TIMEOUT_MIN};
 use crate::addresses::liveness::{ClusterLiveness, Eligibility};
 use crate::committed_view::CommittedView;
 use crate::eligibility::meter::LinkReading;
-use crate::eligibility::{EligibilityRule, LinkGrade, REPORT_LIFETIME, Verdict};
+use crate::eligibility::{EligibilityRule, LinkGrade, REPORT_LIFETIME};
 use crate::flow_sync::FlowSyncStatus;
+use crate::record::{NodeRecord, SelfState};
 
 /// A peer whose agent is inactive for this long cannot be relied on to take a VIP over. It is less than the default
 /// timeout of heartbeats. An agent that is only busy costs some probes.
@@ -50,21 +51,15 @@ pub struct LivenessController {
     incarnation: u32,
     readiness: ReadinessState,
     port_sync: PortSync,
-    own: SelfState,
-    drains: bool,
+    record: NodeRecord,
     self_report: SelfReport,
     /// A shed level up to this one is configured, and no sign of load.
     min_shed_level: u8,
     rule: EligibilityRule,
-    verdict: Verdict,
     /// The peers that have given their traffic up because of their links.
     faulty_peers: BTreeMap<NodeId, LinkGrade>,
     /// Whether all peers that report lose far more frames than this node.
     has_only_lossier_peers: bool,
-    /// Whether the node moves all its slots and VIPs away because of its health or its links.
-    hands_over: bool,
-    /// Whether the cluster's configuration lacks this node.
-    is_removed: bool,
     /// Status in the last heartbeat of each peer that replies.
     node_status: BTreeMap<NodeId, NodeStatus>,
     /// Peers that must use headless forwarding, and when each was last seen without an agent.
@@ -123,16 +118,12 @@ impl LivenessController {
             incarnation: 0,
             readiness: ReadinessState::default(),
             port_sync: PortSync::default(),
-            own: SelfState::Syncing,
-            drains: false,
+            record: NodeRecord::default(),
             self_report: SelfReport::default(),
             min_shed_level: 0,
             rule: EligibilityRule::default(),
-            verdict: Verdict::Serves,
             faulty_peers: BTreeMap::new(),
             has_only_lossier_peers: false,
-            hands_over: false,
-            is_removed: false,
             node_status: BTreeMap::new(),
             headless_peers: BTreeMap::new(),
         }
@@ -228,31 +219,21 @@ impl LivenessController {
         &self.detector
     }
 
-    /// Returns the state of this node.
-    pub fn own(&self) -> SelfState {
-        self.own
+    /// Returns the record that says whether this node may serve.
+    pub fn record(&self) -> &NodeRecord {
+        &self.record
     }
 
     /// Records whether the cluster's configuration lacks this node. It then gives its VIPs and routes up, as if it drained.
     pub fn set_removed(&mut self, is_removed: bool) {
-        self.is_removed = is_removed;
-    }
-
-    /// Returns whether the cluster's configuration lacks this node.
-    pub fn is_removed(&self) -> bool {
-        self.is_removed
-    }
-
-    /// Returns whether the cluster has committed to drain this node, or to remove it.
-    pub fn drains(&self) -> bool {
-        self.drains
+        self.record.is_removed = is_removed;
     }
 
     /// Returns whether this node and all peers serve, and none gives its slots away.
     pub fn all_serve(&self) -> bool {
         let mut peers = self.detector.peers().values().map(|peer| peer.state);
-        let gives_away = self.drains || self.hands_over || self.rule.is_pending();
-        self.own == SelfState::Active
+        let gives_away = self.record.hands_over() || self.rule.is_pending();
+        self.record.state() == SelfState::Active
             && !gives_away
             && self.headless_peers.is_empty()
             && self.faulty_peers.is_empty()
@@ -269,14 +250,9 @@ impl LivenessController {
         self.timeout
     }
 
-    /// Returns whether the node moves all its slots and VIPs away because of its health.
-    pub fn hands_over(&self) -> bool {
-        self.hands_over
-    }
-
     /// Returns this node's share of slots, in quarters. The healthiest node keeps at least one quarter.
     pub fn share(&self) -> u8 {
-        if self.hands_over { 0 } else { self.self_report.share.max(1) }
+        if self.record.is_impaired() { 0 } else { self.self_report.share.max(1) }
     }
 
     /// Returns the peers that are draining, or that move everything away because of their health.
@@ -336,6 +312,20 @@ impl LivenessController {
         committed: CommittedView<'_>,
         time: Time,
     ) {
+        self.update_peers(maps, delivered, committed, time);
+        self.update_record(maps, delivered, committed, time);
+        self.update_lacks_flows(maps, delivered, time);
+        self.update_outdated_peers(maps, time);
+        self.publish_status(maps);
+    }
+
+    fn update_peers(
+        &mut self,
+        maps: &impl LivenessTables,
+        delivered: Option<&FlowSyncStatus>,
+        committed: CommittedView<'_>,
+        time: Time,
+    ) {
         let is_bootstrapped = self.is_bootstrapped(maps, time);
         self.node_status.retain(|node, _| self.allowed.contains(node));
         for &node in &self.allowed {
@@ -374,33 +364,46 @@ impl LivenessController {
                 tracing::info!(node = name(node), from = ?before, to = ?peer.state, "peer state changed");
             }
         }
-        let Readiness { must_wait, needs_flows } = self.readiness(maps, delivered, committed, time);
-        self.update_lacks_flows(maps, delivered, time);
-        let own = self.detector.own(!must_wait);
-        if own != self.own {
-            // Only peers act on this state.
-            if !self.allowed.is_empty() {
-                tracing::info!(from = ?self.own, to = ?own, "this node's state changed");
-            }
-            self.own = own;
-        }
-        let drains = |state: &ClusterState| state.members.get(&self.me).is_some_and(|member| member.draining);
-        self.drains = self.is_removed || matches!(committed, CommittedView::On(state) if drains(state));
-        let SelfReport { health, load, shed, links, .. } = self.self_report;
-        self.update_outdated_peers(maps, time);
-        let is_outdated = self.is_outdated(maps, time);
-        self.compare_with_peers(maps, committed, time);
-        self.hands_over = self.verdict != Verdict::Serves || is_outdated;
-        let own_state = match (must_wait || needs_flows, self.drains || self.hands_over) {
-            (true, _) => state::SYNCING,
-            (false, true) => state::DRAINING,
-            (false, false) => state::ACTIVE,
+    }
+
+    fn update_record(
+        &mut self,
+        maps: &impl LivenessTables,
+        delivered: Option<&FlowSyncStatus>,
+        committed: CommittedView<'_>,
+        time: Time,
+    ) {
+        let before = self.record.state();
+        self.record.readiness = self.readiness(maps, delivered, committed, time);
+        self.record.is_isolated = self.detector.is_isolated();
+        self.record.is_draining = match committed {
+            CommittedView::On(state) => state.members.get(&self.me).is_some_and(|member| member.draining),
+            CommittedView::Unknown | CommittedView::Nothing => false,
         };
+        self.record.is_outdated = self.is_outdated(maps, time);
+        self.record.verdict = self.compare_with_peers(maps, committed, time);
+
+        // Only peers act on this state, so a single node does not log it.
+        if self.record.state() != before && !self.allowed.is_empty() {
+            tracing::info!(from = ?before, to = ?self.record.state(), "this node's state changed");
+        }
+    }
+
+    /// Sets what this node's heartbeats say about it.
+    fn publish_status(&self, maps: &impl LivenessTables) {
+        let SelfReport { health, load, shed, links, .. } = self.self_report;
         let requests_headless = !self.headless_peers.is_empty();
         let link_grade =
-            LinkGrade { reach: links.reach, gaps: links.gaps, is_out: self.verdict.is_link_fault() }.byte();
-        let node_status =
-            NodeStatus { state: own_state, health, load, shed, requests_headless, link_grade, agent_age: 0 };
+            LinkGrade { reach: links.reach, gaps: links.gaps, is_out: self.record.verdict.is_link_fault() }.byte();
+        let node_status = NodeStatus {
+            state: self.record.heartbeat_state(),
+            health,
+            load,
+            shed,
+            requests_headless,
+            link_grade,
+            agent_age: 0,
+        };
         maps.local_status().node_status.store(node_status.word());
     }
 
@@ -484,17 +487,7 @@ impl LivenessController {
         let mut view = peer_views(maps, &self.links, self.timeout, time);
         view.members.extend(config.members.iter().map(|member| member.id).chain([self.me]));
         view.alive.set(self.me.0, true);
-        view.eligibility = if !attached || self.own == SelfState::Syncing {
-            Eligibility::Ineligible
-        } else if self.is_removed {
-            Eligibility::Draining
-        } else if self.verdict == Verdict::Lossy {
-            Eligibility::Lossy
-        } else if self.drains || self.hands_over {
-            Eligibility::LastResort
-        } else {
-            Eligibility::Ready
-        };
+        view.eligibility = if attached { self.record.vip_eligibility() } else { Eligibility::Ineligible };
         view
     }
 }

@@ -12,7 +12,8 @@ use redirector_types::time::Time;
 
 use super::{CommittedView, LivenessController};
 use crate::flow_sync::FlowSyncStatus;
-use crate::heartbeats::detector::{AGENT_TIMEOUT, SelfState};
+use crate::heartbeats::detector::AGENT_TIMEOUT;
+use crate::record::Readiness;
 
 /// Time limit for flow sync. After it, a syncing node serves without the missing flows.
 pub(super) const FLOW_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,15 +36,6 @@ pub(super) struct ReadinessState {
     outdated: Option<(LogIndex, Time)>,
     /// For each peer that is behind this node: the index of its applied state, and since when it has been there.
     outdated_peers: BTreeMap<NodeId, (LogIndex, Time)>,
-}
-
-/// What this node still waits for.
-pub(super) struct Readiness {
-    /// It must not serve yet.
-    pub(super) must_wait: bool,
-    /// Peers that suspect it must not mark it alive yet: other nodes may have served its flows, and it needs those first.
-    /// While the cluster lists it as `up`, it still serves packets that reach it.
-    pub(super) needs_flows: bool,
 }
 
 impl LivenessController {
@@ -69,7 +61,11 @@ impl LivenessController {
             CommittedView::Unknown | CommittedView::Nothing => self.is_starting(time) || needs_flows,
         };
         self.readiness.served = !must_wait;
-        Readiness { must_wait, needs_flows }
+        match (must_wait, needs_flows) {
+            (true, _) => Readiness::Waiting,
+            (false, true) => Readiness::CatchingUp,
+            (false, false) => Readiness::Ready,
+        }
     }
 
     /// Lets source NAT bind new flows in new maps, once all reachable peers have sent their flows. Until then, an unknown
@@ -201,7 +197,7 @@ impl LivenessController {
         if time - since < FLOW_SYNC_TIMEOUT {
             return true;
         }
-        if self.own == SelfState::Syncing {
+        if !self.record.may_serve() {
             tracing::warn!("flow sync took longer than {FLOW_SYNC_TIMEOUT:?}: serving without the missing flows");
         }
         false
