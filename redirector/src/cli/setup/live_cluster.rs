@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use redirector_base::clock::TimeExt as _;
-use redirector_base::net::arp_nd::packet::announcement_len;
 use redirector_base::net::arp_nd::socket::Segment;
 use redirector_base::netlink;
 use redirector_dataplane::host_addresses::is_reachable;
 use redirector_ebpf::abi::HEARTBEAT_PORT;
 use redirector_ebpf::heartbeat::{self, Heartbeat, HeartbeatKind};
 use redirector_transport::quic;
+use redirector_types::net::announcement_len;
 use redirector_types::net::interface::Interface;
 use redirector_types::time::Time;
 

@@ -23,6 +23,7 @@ use redirector_dataplane::maps::{Maps, written};
 use redirector_dataplane::program::load;
 use redirector_ebpf::tables::NodeSet;
 use redirector_ebpf::tables::held_vip::{EVICTION_MARK, HeldVip};
+use redirector_node::addresses::announcements::{AnnouncementSchedule, Repetition};
 use redirector_node::addresses::election::{Timing, VipAction, VipStateMachine};
 use redirector_node::addresses::liveness::{ClusterLiveness, Eligibility};
 use redirector_node::addresses::watch::HolderWatch;
@@ -38,7 +39,6 @@ use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
-use super::advertise::arp_nd::{AnnouncementSchedule, Repetition};
 use super::floating::{FloatingHolder, FloatingSettings};
 use super::foreign::{self, ForeignClaims};
 use super::held_vips;

@@ -1,5 +1,4 @@
 //! Tells the network where a VIP is: by ARP and ND, or by routes.
 
-pub(crate) mod arp_nd;
 pub(crate) mod own_addresses;
 pub mod route;

@@ -42,11 +42,6 @@ pub fn announcement(vip: IpAddr, mac: Mac, is_router: bool) -> Vec<Vec<u8>> {
     }
 }
 
-/// Returns the number of frames in an [`announcement`] of a VIP.
-pub fn announcement_len(vip: IpAddr) -> usize {
-    if vip.is_ipv4() { 2 } else { 1 }
-}
-
 /// Returns a frame that asks whether another node answers for a VIP: an ARP probe (RFC 5227, section 2.1.1), or a
 /// neighbour solicitation from the unspecified address (RFC 4862, section 5.4.2). Neither changes a neighbour cache.
 pub fn probe(vip: IpAddr, mac: Mac, nonce: u32) -> Vec<u8> {
@@ -151,6 +146,8 @@ fn icmp6(from: Mac, source: Ipv6Addr, group: Ipv6Addr, kind: Icmpv6Type, body: &
 
 #[cfg(test)]
 mod tests {
+    use redirector_types::net::announcement_len;
+
     use super::*;
 
     const OWN: Mac = [2, 0, 0, 0, 0, 1];

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use redirector_base::net::arp_nd::packet::announcement_len;
+use redirector_types::net::announcement_len;
 use redirector_types::time::Time;
 
 /// Average interval between two frames. The CPUs of common switches accept 400 to 1,000 ARP packets per second. The
@@ -24,7 +24,7 @@ const BATCH: usize = 25;
 /// In a partition that also cuts ARP, both sides take all addresses. Either can serve a VIP, but only its member knows the
 /// new flows of a source address. So that member must have the last word, or the node that stands in while it drains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Repetition {
+pub enum Repetition {
     /// Once a second for ten seconds, for hosts that were not ready. Then once a minute.
     #[default]
     Vip,
@@ -51,10 +51,10 @@ impl Repetition {
 
 /// Schedule of the announcements of all VIPs that a node holds.
 #[derive(Debug)]
-pub(crate) struct AnnouncementSchedule {
+pub struct AnnouncementSchedule {
     vips: BTreeMap<IpAddr, VipSchedule>,
     /// The addresses that are not repeated as VIPs.
-    pub(crate) repetitions: BTreeMap<IpAddr, Repetition>,
+    pub repetitions: BTreeMap<IpAddr, Repetition>,
     /// When the rate limit allows the next frames.
     next_batch: Time,
 }
@@ -71,12 +71,12 @@ struct VipSchedule {
 
 impl AnnouncementSchedule {
     /// Creates a schedule without VIPs.
-    pub(crate) fn new(now: Time) -> Self {
+    pub fn new(now: Time) -> Self {
         Self { vips: BTreeMap::new(), repetitions: BTreeMap::new(), next_batch: now }
     }
 
     /// Starts to announce a VIP, or starts again.
-    pub(crate) fn start(&mut self, vip: IpAddr, now: Time) {
+    pub fn start(&mut self, vip: IpAddr, now: Time) {
         let schedule = self.vips.entry(vip).or_insert(VipSchedule { sent: 0, next: now });
         // A VIP that still waits for its first announcement keeps its place.
         if schedule.sent > 0 {
@@ -85,18 +85,18 @@ impl AnnouncementSchedule {
     }
 
     /// Stops to announce a VIP.
-    pub(crate) fn stop(&mut self, vip: IpAddr) {
+    pub fn stop(&mut self, vip: IpAddr) {
         self.vips.remove(&vip);
     }
 
     /// Returns when [`AnnouncementSchedule::take_due`] must be called next.
-    pub(crate) fn due(&self) -> Option<Time> {
+    pub fn due(&self) -> Option<Time> {
         self.vips.values().map(|schedule| schedule.next).min().map(|next| next.max(self.next_batch))
     }
 
-    /// Returns the frames to send now, and counts them as sent. Each is a VIP and an index into its
-    /// [`announcement`](redirector_base::net::arp_nd::packet::announcement).
-    pub(crate) fn take_due(&mut self, now: Time) -> Vec<(IpAddr, usize)> {
+    /// Returns the frames to send now, and counts them as sent. Each is a VIP and an index into the frames of its
+    /// announcement.
+    pub fn take_due(&mut self, now: Time) -> Vec<(IpAddr, usize)> {
         let mut frames = Vec::new();
         if now < self.next_batch {
             return frames;
@@ -139,8 +139,6 @@ mod tests {
     use std::collections::BTreeSet;
     use std::net::{Ipv4Addr, Ipv6Addr};
 
-    use redirector_base::clock::TimeExt as _;
-
     use super::*;
 
     const WINDOW: Duration = Duration::from_millis(10);
@@ -175,7 +173,7 @@ mod tests {
 
     #[test]
     fn announcements_start_with_a_burst_and_slow_down() {
-        let begin = Time::now();
+        let begin = Time::from_secs(1000);
         let mut vips = vips4(10);
         vips.extend((1..=5).map(|number| IpAddr::V6(Ipv6Addr::from(number))));
         let mut schedule = AnnouncementSchedule::new(begin);
@@ -192,7 +190,7 @@ mod tests {
     #[test]
     fn member_has_the_last_word_about_its_source_address() {
         let [own, of_peer] = [Repetition::OwnSource, Repetition::PeerSource].map(|repetition| {
-            let begin = Time::now();
+            let begin = Time::from_secs(1000);
             let source = IpAddr::from([192, 0, 2, 101]);
             let mut schedule = AnnouncementSchedule::new(begin);
             schedule.repetitions.insert(source, repetition);
@@ -207,7 +205,7 @@ mod tests {
 
     #[test]
     fn many_vips_share_the_rate_limit() {
-        let begin = Time::now();
+        let begin = Time::from_secs(1000);
         let vips = vips4(1_500);
         let mut schedule = AnnouncementSchedule::new(begin);
         start(&mut schedule, &vips, begin);
@@ -227,7 +225,7 @@ mod tests {
 
     #[test]
     fn new_vip_does_not_wait_for_repetitions() {
-        let begin = Time::now();
+        let begin = Time::from_secs(1000);
         let old = vips4(1_000);
         let new = "192.0.2.1".parse().unwrap();
         let mut schedule = AnnouncementSchedule::new(begin);
@@ -241,7 +239,7 @@ mod tests {
 
     #[test]
     fn restarted_vip_keeps_its_place_before_its_first_announcement() {
-        let begin = Time::now();
+        let begin = Time::from_secs(1000);
         let vips = vips4(1_000);
         let mut schedule = AnnouncementSchedule::new(begin);
         let mut announced = BTreeSet::new();
@@ -255,7 +253,7 @@ mod tests {
 
     #[test]
     fn released_vip_is_not_announced() {
-        let begin = Time::now();
+        let begin = Time::from_secs(1000);
         let vips = vips4(100);
         let mut schedule = AnnouncementSchedule::new(begin);
         start(&mut schedule, &vips, begin);
