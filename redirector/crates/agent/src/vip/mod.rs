@@ -130,7 +130,7 @@ impl Vips {
 
     /// Returns the VIPs for which a host outside the cluster answers, each with its MAC address.
     pub(crate) fn foreign_hosts(&self) -> Vec<(IpAddr, Mac)> {
-        self.handle.claims.persistent()
+        self.handle.foreign_hosts.lock().clone()
     }
 
     /// Returns whether a view differs from the last one.

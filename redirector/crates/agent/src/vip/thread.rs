@@ -1,4 +1,4 @@
-//! Thread that executes the actions of the VIP state machine: it writes maps and sends and receives frames.
+//! Thread that drives the [`AddressHolder`]: it writes maps and sends and receives frames.
 //!
 //! It sleeps until a new view, a frame from a neighbour or a timer wakes it up. It is a thread instead of a tokio task,
 //! so that the agent's other work does not delay the first announcement.
@@ -12,9 +12,11 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use redirector_base::clock::{TimeExt as _, timespec};
 use redirector_base::error::with_causes;
 use redirector_base::event_log::EventLog;
+use redirector_base::net::arp_nd::packet::Mac;
 use redirector_base::net::arp_nd::socket::Segment;
 use redirector_base::real_time::be_real_time;
 use redirector_base::{net, worker};
@@ -23,13 +25,10 @@ use redirector_dataplane::maps::{Maps, written};
 use redirector_dataplane::program::load;
 use redirector_ebpf::tables::NodeSet;
 use redirector_ebpf::tables::held_vip::{EVICTION_MARK, HeldVip};
-use redirector_node::addresses::announcements::{AnnouncementSchedule, Repetition};
-use redirector_node::addresses::election::{Timing, VipAction, VipStateMachine};
-use redirector_node::addresses::liveness::{ClusterLiveness, Eligibility};
-use redirector_node::addresses::watch::HolderWatch;
+use redirector_node::addresses::holder::{AddressHolder, AddressInput, AddressOutput, Claim};
+use redirector_node::addresses::liveness::ClusterLiveness;
+use redirector_node::addresses::settings::AddressSettings;
 use redirector_policy::event::Event;
-use redirector_policy::vip_plan;
-use redirector_policy::vip_plan::HolderPlan;
 use redirector_tables::address::{address, mac_bytes};
 use redirector_tables::error::MapsError;
 use redirector_tables::liveness::LivenessTables as _;
@@ -39,9 +38,8 @@ use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
-use super::floating::{FloatingHolder, FloatingSettings};
-use super::foreign::{self, ForeignClaims};
-use super::held_vips;
+use super::floating::{self, FloatingSettings, LocalGroup};
+use super::{foreign, held_vips};
 use crate::history::log;
 
 /// Least time between two new sockets of a failing interface. Closing a packet socket takes many milliseconds.
@@ -50,24 +48,16 @@ const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
 /// Part of the configuration that the thread needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VipSettings {
-    /// Id of this node.
-    pub me: NodeId,
     /// Directory of the pinned maps.
     pub pins: PathBuf,
-    /// Plan of VIP holders.
-    pub plan: HolderPlan,
+    /// The addresses, and their planned holders.
+    pub addresses: AddressSettings,
     /// Interface of each VIP, also of the floating ones.
     pub interfaces: BTreeMap<IpAddr, String>,
     /// Interfaces on which foreign hosts can be told from members.
     pub known_interfaces: BTreeSet<String>,
     /// Interfaces that forward IPv6.
     pub routers: BTreeSet<String>,
-    /// VIPs that the cluster takes although a foreign host answers.
-    pub preempting: BTreeSet<IpAddr>,
-    /// The member of each source address.
-    sources: BTreeMap<IpAddr, NodeId>,
-    /// Timing of the state machine.
-    pub timing: Timing,
 }
 
 impl VipSettings {
@@ -75,30 +65,13 @@ impl VipSettings {
     pub(crate) fn of(config: &Config, committed: &BTreeMap<String, Vec<NodeId>>) -> Self {
         let held = config.vips.iter().filter(|vip| vip.has_holder());
         let names = config.interfaces.iter().map(|interface| &interface.name);
-        let sources = config.members.iter().flat_map(|member| member.sources.iter().map(|source| (*source, member.id)));
         Self {
-            me: config.node.id,
             pins: load::directory(&config.node.pin_dir),
-            plan: vip_plan::committed(config, committed),
+            addresses: AddressSettings::of(config, committed),
             interfaces: held.map(|vip| (vip.address.address(), vip.interface_on(config).to_owned())).collect(),
             known_interfaces: foreign::known_interfaces(config),
             routers: names.filter(|name| net::interface::is_ipv6_router(name)).cloned().collect(),
-            preempting: config.vips.iter().filter(|vip| vip.preempt).map(|vip| vip.address.address()).collect(),
-            sources: sources.collect(),
-            timing: Timing::default(),
         }
-    }
-
-    /// Returns how each source address is announced, by this view of the cluster.
-    fn repetitions(&self, view: Option<&ClusterLiveness>) -> BTreeMap<IpAddr, Repetition> {
-        // A member that drains holds no address. The node that stands in for it can still forward its replies.
-        let is_draining = |member: NodeId| {
-            view.is_some_and(|view| view.alive.is_alive(member.0) && view.ineligible.contains(member.0))
-        };
-        let repetition = |member: NodeId| {
-            if member == self.me || is_draining(member) { Repetition::OwnSource } else { Repetition::PeerSource }
-        };
-        self.sources.iter().map(|(source, member)| (*source, repetition(*member))).collect()
     }
 }
 
@@ -117,6 +90,9 @@ pub struct HolderChange {
     pub at_ms: u64,
 }
 
+/// The VIPs for which a foreign host answers, with its MAC address. The thread writes them, and the agent reads them.
+type ForeignHosts = Arc<Mutex<Vec<(IpAddr, Mac)>>>;
+
 enum Input {
     View(ClusterLiveness),
     Settings(VipSettings, FloatingSettings),
@@ -130,7 +106,7 @@ enum Input {
 #[derive(Clone)]
 pub struct Handle {
     inner: Arc<Inner>,
-    pub(super) claims: ForeignClaims,
+    pub(super) foreign_hosts: ForeignHosts,
 }
 
 struct Inner {
@@ -206,30 +182,22 @@ pub(super) fn start(
     // sender. This one sleeps.
     let (sender, inputs) = unbounded_channel();
     let mut vip_thread = VipThread::new(settings, maps, event_log, changes)?;
-    let actions = vip_thread.floating.configure(floating, Time::now());
-    vip_thread.execute(actions);
+    vip_thread.configure_floating(floating);
     let woken = wake.clone();
-    let claims = vip_thread.claims.clone();
+    let foreign_hosts = vip_thread.foreign_hosts.clone();
     let thread = worker::spawn("vip", move || vip_thread.run(inputs, &woken))?;
-    Ok(Handle { inner: Arc::new(Inner { inputs: Some(sender), wake, thread: Some(thread) }), claims })
+    Ok(Handle { inner: Arc::new(Inner { inputs: Some(sender), wake, thread: Some(thread) }), foreign_hosts })
 }
 
 struct VipThread {
+    holder: AddressHolder,
     settings: VipSettings,
+    floating: Vec<LocalGroup>,
     maps: Maps,
-    machine: VipStateMachine,
-    /// VIPs of the plan that the machine does not get.
-    unserved: BTreeSet<IpAddr>,
-    floating: FloatingHolder,
     segments: BTreeMap<String, Segment>,
-    announcements: AnnouncementSchedule,
-    watch: HolderWatch,
-    claims: ForeignClaims,
     /// Interfaces on which the last frame could not be sent, and when their sockets may be opened again.
     failing: BTreeMap<String, Time>,
-    /// The last view, and whether a drill keeps this node unreachable.
-    view: Option<ClusterLiveness>,
-    is_in_drill: bool,
+    foreign_hosts: ForeignHosts,
     event_log: EventLog,
     changes: crossbeam::channel::Sender<HolderChange>,
 }
@@ -242,31 +210,21 @@ impl VipThread {
         changes: crossbeam::channel::Sender<HolderChange>,
     ) -> Result<Self, MapsError> {
         let held = held_vips::held_or_evicted(&maps)?;
-        let machine = VipStateMachine::new(settings.me, settings.timing, &settings.plan, &held);
-        let is_floating = |vip: &IpAddr| settings.interfaces.contains_key(vip) && !settings.plan.contains_key(vip);
-        let floating = held.iter().copied().filter(is_floating).collect();
-        let floating = FloatingHolder::new(settings.me, settings.pins.clone(), floating);
-        let mut announcements = AnnouncementSchedule::new(Time::now());
-        announcements.repetitions = settings.repetitions(None);
         let mut vip_thread = Self {
+            holder: AddressHolder::new(settings.addresses.clone(), &held, Time::now()),
             settings,
+            floating: Vec::new(),
             maps,
-            machine,
-            unserved: BTreeSet::new(),
-            floating,
             segments: BTreeMap::new(),
-            announcements,
-            watch: HolderWatch::new(Time::now()),
-            claims: ForeignClaims::default(),
             failing: BTreeMap::new(),
-            view: None,
-            is_in_drill: false,
+            foreign_hosts: ForeignHosts::default(),
             event_log,
             changes,
         };
-        let is_removed = |vip: &IpAddr| !vip_thread.settings.interfaces.contains_key(vip);
-        for vip in held.into_iter().filter(is_removed).collect::<Vec<_>>() {
-            vip_thread.release(vip)?;
+        for vip in held {
+            if !vip_thread.settings.interfaces.contains_key(&vip) {
+                vip_thread.release(vip)?;
+            }
         }
         vip_thread.open_segments();
         Ok(vip_thread)
@@ -279,129 +237,127 @@ impl VipThread {
         }
         loop {
             let is_in_drill = self.maps.liveness.local_status().is_in_drill(Time::now().as_nanos());
-            if std::mem::replace(&mut self.is_in_drill, is_in_drill) != is_in_drill {
-                self.apply_view(Time::now());
+            if is_in_drill != self.holder.is_in_drill() {
+                self.handle(AddressInput::Drill(is_in_drill));
             }
             loop {
-                let now = Time::now();
                 match inputs.try_recv() {
-                    Ok(Input::View(view)) => {
-                        if self.view.replace(view).is_none() {
-                            // The agent has started. This ends the longer time that its floating VIPs have for that.
-                            self.rewrite_held_vips();
-                        }
-                        self.apply_view(now);
-                    }
-                    Ok(Input::Settings(settings, floating)) => self.change(settings, floating, now),
-                    Ok(Input::Unserved(vips)) => {
-                        self.unserved = vips;
-                        self.apply_plan(now);
-                    }
-                    Ok(Input::ReopenInterfaces) => {
-                        self.open_segments();
-                        self.rewrite_held_vips().into_iter().for_each(|vip| self.announcements.start(vip, now));
-                    }
-                    Ok(Input::RestoreHost) => self.floating.set_up_host(now),
+                    Ok(input) => self.handle_agent_input(input),
                     Err(TryRecvError::Empty) => break,
                     Err(TryRecvError::Disconnected) => return,
                 }
             }
+
             // This thread may stall. A reply that it has not read yet must not count as missing.
             let claims_read_at = Time::now();
             self.read_claims();
-            if self.floating.due().is_some_and(|due| due <= claims_read_at) {
-                self.release_evicted();
+            if self.holder.is_floating_round_due(claims_read_at) {
+                self.read_evictions();
+                self.read_local_checks();
             }
-            let actions = self.floating.handle_time(claims_read_at);
-            self.execute(actions);
-            let actions = self.machine.handle_time(Time::now());
-            self.execute(actions);
-            self.watch_holders();
-            self.execute(self.claims.take_probes(Time::now()).into_iter().map(VipAction::Probe).collect());
+            self.holder.handle(AddressInput::Timeout, claims_read_at);
+            self.execute_outputs();
+
             self.announce();
+            *self.foreign_hosts.lock() = self.holder.foreign_hosts();
             self.sleep(wake);
         }
     }
 
-    fn apply_view(&mut self, now: Time) {
-        let Some(mut view) = self.view.clone() else { return };
-        // A node in a drill hears no peer. It would take all VIPs, and claim them at the end of the drill.
-        if self.is_in_drill {
-            view.eligibility = Eligibility::Draining;
+    fn handle_agent_input(&mut self, input: Input) {
+        match input {
+            Input::View(view) => {
+                if self.holder.view().is_none() {
+                    // The agent has started. This ends the longer time that its floating VIPs have for that.
+                    self.rewrite_held_vips();
+                }
+                self.handle(AddressInput::View(view));
+            }
+            Input::Settings(settings, floating) if settings == self.settings => self.configure_floating(floating),
+            Input::Settings(settings, floating) => {
+                self.settings = settings;
+                self.open_segments();
+                self.configure_floating(floating);
+                self.handle(AddressInput::Settings(self.settings.addresses.clone()));
+                // A VIP may have moved to another interface, or from the plan to a floating group.
+                self.rewrite_held_vips();
+            }
+            Input::Unserved(vips) => self.handle(AddressInput::Unserved(vips)),
+            Input::ReopenInterfaces => {
+                self.open_segments();
+                self.rewrite_held_vips();
+                self.handle(AddressInput::InterfacesChanged);
+            }
+            Input::RestoreHost => self.set_up_host(),
         }
-        self.announcements.repetitions = self.settings.repetitions(Some(&view));
-        self.floating.handle_view(&view, now);
-        let actions = self.machine.handle_view(view, now);
-        self.execute(actions);
     }
 
-    fn apply_plan(&mut self, now: Time) {
-        let mut plan = self.settings.plan.clone();
-        plan.retain(|vip, _| !self.unserved.contains(vip));
-        let actions = self.machine.handle_plan(&plan, now);
-        self.execute(actions);
+    fn handle(&mut self, input: AddressInput) {
+        self.holder.handle(input, Time::now());
+        self.execute_outputs();
     }
 
-    fn change(&mut self, settings: VipSettings, floating: FloatingSettings, now: Time) {
-        let has_changed = self.settings != settings;
-        if has_changed {
-            self.announcements.repetitions = settings.repetitions(self.view.as_ref());
-            self.settings = settings;
-            self.open_segments();
-        }
-        let actions = self.floating.configure(floating, now);
-        self.execute(actions);
-        if !has_changed {
-            return;
-        }
-        self.apply_plan(now);
-        // A VIP may have moved to another interface, or from the plan to a floating group.
-        self.rewrite_held_vips();
-    }
-
-    fn release_evicted(&mut self) {
-        let actions = self.floating.release_evicted(|vip| held_vips::is_evicted(&self.maps, vip), Time::now());
-        self.execute(actions);
-    }
-
-    /// Writes the interfaces of all held VIPs to the maps, and returns these VIPs.
-    fn rewrite_held_vips(&mut self) -> Vec<IpAddr> {
-        // A peer may hold an evicted VIP by now.
-        self.release_evicted();
-        let planned = self.machine.states().filter(|(_, state)| state.holds()).map(|(vip, _)| vip);
-        let held: Vec<IpAddr> = planned.chain(self.floating.held().iter().copied()).collect();
-        held.iter().for_each(|vip| self.apply("hold", *vip, Self::hold));
-        held
-    }
-
-    fn execute(&mut self, actions: Vec<VipAction>) {
-        for action in actions {
-            match action {
-                VipAction::Hold(vip) => {
+    fn execute_outputs(&mut self) {
+        while let Some(output) = self.holder.poll_output() {
+            match output {
+                AddressOutput::SetUpHost => self.set_up_host(),
+                AddressOutput::Hold(vip) => {
                     tracing::info!(%vip, "VIP acquired");
                     log::record(&self.event_log, &Event::VipAcquired(vip));
                     self.apply("hold", vip, Self::hold);
                     self.report(vip, true);
                 }
-                VipAction::Release(vip) => {
+                AddressOutput::Release(vip) => {
                     tracing::info!(%vip, "VIP released");
                     log::record(&self.event_log, &Event::VipReleased(vip));
-                    self.announcements.stop(vip);
                     self.apply("release", vip, Self::release);
                     self.report(vip, false);
                 }
-                VipAction::Probe(vip) => self.on_segment("probe for", vip, |segment| segment.probe(vip)),
-                VipAction::Evict(vip) => {
+                AddressOutput::Probe(vip) => self.on_segment("probe for", vip, |segment| segment.probe(vip)),
+                AddressOutput::Evict(vip) => {
                     self.on_segment("probe for", vip, |segment| segment.send_marked_probe(vip, EVICTION_MARK))
                 }
-                VipAction::Announce(vip) => self.announcements.start(vip, Time::now()),
             }
         }
     }
 
+    fn configure_floating(&mut self, settings: FloatingSettings) {
+        self.floating = settings.groups;
+        let groups = self.floating.iter().map(|local| local.group.clone()).collect();
+        self.handle(AddressInput::FloatingGroups(groups, settings.moves));
+    }
+
+    fn set_up_host(&mut self) {
+        let now = Time::now();
+        let result = floating::set_up_host(&self.settings.pins, &self.floating, self.holder.held_floating());
+        self.holder.handle(AddressInput::HostSetUp(result), now);
+    }
+
+    fn read_local_checks(&mut self) {
+        for local in &self.floating {
+            self.holder
+                .handle(AddressInput::HostEligibility(local.group.vips[0], local.host_eligibility()), Time::now());
+        }
+    }
+
+    fn read_evictions(&mut self) {
+        let held = self.holder.held_floating().iter().copied();
+        let evicted = held.filter(|vip| held_vips::is_evicted(&self.maps, *vip)).collect();
+        self.handle(AddressInput::Evicted(evicted));
+    }
+
+    /// Writes the interfaces of all held VIPs to the maps.
+    fn rewrite_held_vips(&mut self) {
+        // A peer may hold an evicted VIP by now.
+        self.read_evictions();
+        for vip in self.holder.held() {
+            self.apply("hold", vip, Self::hold);
+        }
+    }
+
     fn report(&self, vip: IpAddr, is_held: bool) {
-        let is_temporary_holder = is_held && self.machine.is_temporary_holder(vip);
-        let without_agent = self.view.as_ref().map(|view| view.without_agent).unwrap_or_default();
+        let is_temporary_holder = is_held && self.holder.is_temporary_holder(vip);
+        let without_agent = self.holder.view().map(|view| view.without_agent).unwrap_or_default();
         let change = HolderChange { vip, is_held, is_temporary_holder, without_agent, at_ms: Time::now().as_millis() };
         // The agent may be stopping.
         let _ = self.changes.send(change);
@@ -432,54 +388,25 @@ impl VipThread {
     }
 
     fn read_claims(&mut self) {
-        let mut claimed = BTreeSet::new();
+        let mut claims = BTreeSet::new();
         for (name, segment) in &self.segments {
             for (vip, mac) in segment.claims() {
                 let Some(interface) = self.settings.interfaces.get(&vip) else { continue };
-                // Another interface on the same segment hears this node's own announcements.
-                if interface == name {
-                    self.floating.handle_response(vip);
-                }
                 let is_foreign = self.settings.known_interfaces.contains(name) && !foreign::is_member(&self.maps, mac);
-                if is_foreign {
-                    self.claims.note(vip, mac, Time::now());
-                }
-                claimed.insert((vip, is_foreign && !self.settings.preempting.contains(&vip)));
+                claims.insert(Claim {
+                    vip,
+                    foreign_host: is_foreign.then_some(mac),
+                    is_on_own_interface: interface == name,
+                });
             }
         }
-        for (vip, must_yield) in claimed {
-            self.watch.forget(vip);
-            let actions = if must_yield {
-                self.machine.handle_foreign_response(vip, Time::now())
-            } else {
-                self.machine.handle_response(vip, Time::now())
-            };
-            self.execute(actions);
-        }
-    }
-
-    fn watch_holders(&mut self) {
-        let now = Time::now();
-        if now < self.watch.due() {
-            return;
-        }
-        let mut watched = self.machine.watched();
-        // A lost member may still hear probes, and hold all addresses. With IPv6 its response reaches all hosts, and would
-        // take the backends' replies away from a source address's member.
-        if self.view.as_ref().is_some_and(|view| view.members.iter().any(|member| !view.alive.is_alive(member.0))) {
-            watched.retain(|vip| vip.is_ipv4() || !self.settings.sources.contains_key(vip));
-        }
-        let round = self.watch.run_round(&watched, now);
-        self.execute(round.probes.into_iter().map(VipAction::Probe).collect());
-        for vip in round.unreachable {
-            tracing::warn!(%vip, "holder is alive but does not answer for the VIP: check the interface on both nodes");
-            let actions = self.machine.handle_unreachable_vip(vip, now);
-            self.execute(actions);
+        for claim in claims {
+            self.handle(AddressInput::Claim(claim));
         }
     }
 
     fn announce(&mut self) {
-        for (vip, frame) in self.announcements.take_due(Time::now()) {
+        for (vip, frame) in self.holder.poll_announcements(Time::now()) {
             self.on_segment("announce", vip, |segment| segment.announce(vip, frame));
         }
     }
@@ -487,15 +414,16 @@ impl VipThread {
     /// Does something on the segment of a VIP. After an error, the segment's sockets are opened again. A node in a
     /// drill does nothing.
     fn on_segment(&mut self, what: &str, vip: IpAddr, action: impl FnOnce(&mut Segment) -> io::Result<()>) {
-        let Some(name) = self.settings.interfaces.get(&vip).filter(|_| !self.is_in_drill).cloned() else { return };
+        let Some(name) = self.settings.interfaces.get(&vip).filter(|_| !self.holder.is_in_drill()).cloned() else {
+            return;
+        };
         let result = if self.segments.contains_key(&name) { Ok(()) } else { self.open_segment(&name) };
         let Err(error) = result.and_then(|()| self.segments.get_mut(&name).map_or(Ok(()), action)) else {
             self.failing.remove(&name);
             return;
         };
-        self.watch.forget(vip);
-        self.floating.handle_unsent_frame(vip);
         let now = Time::now();
+        self.holder.handle(AddressInput::SendFailed(vip), now);
         match self.failing.get(&name) {
             None => tracing::warn!(%vip, interface = name, %error, "cannot {what} the VIP"),
             Some(reopen_at) if now < *reopen_at => return,
@@ -534,12 +462,7 @@ impl VipThread {
     }
 
     fn sleep(&self, wake: &OwnedFd) {
-        let watch = (!self.settings.plan.is_empty()).then(|| self.watch.due());
-        let due = [self.announcements.due(), self.machine.due(), self.floating.due(), self.claims.due(), watch]
-            .into_iter()
-            .flatten()
-            .min();
-        let left = due.map(|at| at - Time::now());
+        let left = self.holder.poll_timeout().map(|at| at - Time::now());
         let sockets = self.segments.values().flat_map(Segment::descriptors);
         let all = std::iter::once(wake.as_fd()).chain(sockets);
         let mut all: Vec<_> = all.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).collect();

@@ -24,7 +24,7 @@ const BATCH: usize = 25;
 /// In a partition that also cuts ARP, both sides take all addresses. Either can serve a VIP, but only its member knows the
 /// new flows of a source address. So that member must have the last word, or the node that stands in while it drains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Repetition {
+pub(super) enum Repetition {
     /// Once a second for ten seconds, for hosts that were not ready. Then once a minute.
     #[default]
     Vip,
@@ -51,10 +51,10 @@ impl Repetition {
 
 /// Schedule of the announcements of all VIPs that a node holds.
 #[derive(Debug)]
-pub struct AnnouncementSchedule {
+pub(super) struct AnnouncementSchedule {
     vips: BTreeMap<IpAddr, VipSchedule>,
     /// The addresses that are not repeated as VIPs.
-    pub repetitions: BTreeMap<IpAddr, Repetition>,
+    pub(super) repetitions: BTreeMap<IpAddr, Repetition>,
     /// When the rate limit allows the next frames.
     next_batch: Time,
 }
@@ -71,12 +71,12 @@ struct VipSchedule {
 
 impl AnnouncementSchedule {
     /// Creates a schedule without VIPs.
-    pub fn new(now: Time) -> Self {
+    pub(super) fn new(now: Time) -> Self {
         Self { vips: BTreeMap::new(), repetitions: BTreeMap::new(), next_batch: now }
     }
 
     /// Starts to announce a VIP, or starts again.
-    pub fn start(&mut self, vip: IpAddr, now: Time) {
+    pub(super) fn start(&mut self, vip: IpAddr, now: Time) {
         let schedule = self.vips.entry(vip).or_insert(VipSchedule { sent: 0, next: now });
         // A VIP that still waits for its first announcement keeps its place.
         if schedule.sent > 0 {
@@ -85,18 +85,18 @@ impl AnnouncementSchedule {
     }
 
     /// Stops to announce a VIP.
-    pub fn stop(&mut self, vip: IpAddr) {
+    pub(super) fn stop(&mut self, vip: IpAddr) {
         self.vips.remove(&vip);
     }
 
     /// Returns when [`AnnouncementSchedule::take_due`] must be called next.
-    pub fn due(&self) -> Option<Time> {
+    pub(super) fn due(&self) -> Option<Time> {
         self.vips.values().map(|schedule| schedule.next).min().map(|next| next.max(self.next_batch))
     }
 
     /// Returns the frames to send now, and counts them as sent. Each is a VIP and an index into the frames of its
     /// announcement.
-    pub fn take_due(&mut self, now: Time) -> Vec<(IpAddr, usize)> {
+    pub(super) fn take_due(&mut self, now: Time) -> Vec<(IpAddr, usize)> {
         let mut frames = Vec::new();
         if now < self.next_batch {
             return frames;

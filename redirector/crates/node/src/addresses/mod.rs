@@ -1,8 +1,12 @@
-//! Decides which node holds each VIP: by [`election`] for balanced VIPs, and by [`floating`] for the others.
+//! Decides which addresses this node holds: balanced VIPs and source addresses by an [`election`], and [`floating`] VIPs
+//! by probes on their segment. The [`holder`] runs both.
 
-pub mod announcements;
+mod announcements;
 pub mod election;
 pub mod floating;
+mod foreign;
+pub mod holder;
 pub mod liveness;
 pub mod paused;
+pub mod settings;
 pub mod watch;

@@ -9,22 +9,21 @@
 //! They are not in the [`HolderPlan`](redirector_policy::vip_plan::HolderPlan): a move breaks all their connections, so they stay where
 //! they are.
 
-mod holder;
 mod last_resort;
 mod status;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-pub(super) use holder::FloatingHolder;
 use last_resort::LastResorts;
 use redirector_base::breaker::Breakers;
 use redirector_base::error::with_causes;
 use redirector_base::net;
 use redirector_base::netlink::subnet::SubnetAddress;
 use redirector_config::{Config, Prefix, VipConfig};
+use redirector_dataplane::program::host_setup;
 use redirector_health::backend::probe::{ProbeResults, Prober};
 use redirector_node::addresses::floating::{FloatingGroup, HostEligibility, floating_vips};
 use redirector_policy::backend::check_result::CheckResult;
@@ -97,7 +96,7 @@ impl VipSubnet {
 }
 
 impl LocalGroup {
-    fn host_eligibility(&self) -> HostEligibility {
+    pub(super) fn host_eligibility(&self) -> HostEligibility {
         match (self.own_eligibility(), self.as_last_resort) {
             (HostEligibility::Ineligible, Some(eligibility)) if self.without_carrier.is_none() => eligibility,
             (own, _) => own,
@@ -155,6 +154,16 @@ pub(super) struct FloatingSettings {
     pub(super) groups: Vec<LocalGroup>,
     /// The last move of each VIP group, by its first VIP. `None` while the node knows no committed state.
     pub(super) moves: Option<BTreeMap<IpAddr, VipMove>>,
+}
+
+/// Lets the kernel accept the `held` VIPs, and no other floating ones.
+pub(super) fn set_up_host(pins: &Path, groups: &[LocalGroup], held: &BTreeSet<IpAddr>) -> anyhow::Result<()> {
+    let all = groups.iter().flat_map(|local| &local.group.vips).copied().map(Prefix::from).collect();
+    let addresses = host_setup::keep_floating_vips(pins, &all, &held.iter().copied().map(Prefix::from).collect());
+
+    let subnets = groups.iter().flat_map(|local| &local.subnets).filter(|subnet| held.contains(&subnet.address));
+    let subnets: Vec<SubnetAddress> = subnets.filter_map(VipSubnet::on_host).collect();
+    Ok(addresses.and(host_setup::sync_subnets(pins, &subnets))?)
 }
 
 /// Runs the local checks of floating VIPs. Its thread starts with the first one.

@@ -12,6 +12,7 @@
 //! So a node takes nothing while another one answers, unless the group has `preempt`. A holder without an agent is
 //! [evicted](redirector_ebpf::tables::held_vip) first.
 
+pub(super) mod groups;
 pub mod last_resort;
 #[cfg(test)]
 mod tests;

@@ -1,66 +1,67 @@
-//! Runs the state machines of all VIP groups on the VIP thread, and keeps the held VIPs on `lo`.
+//! Runs the state machines of all VIP groups, and decides when the host needs other addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::time::Duration;
 
-use redirector_base::clock::TimeExt as _;
-use redirector_base::error::with_causes;
-use redirector_base::netlink::subnet::SubnetAddress;
-use redirector_config::Prefix;
-use redirector_dataplane::program::host_setup;
-use redirector_node::addresses::election::VipAction;
-use redirector_node::addresses::floating::{GroupStateMachine, HostEligibility, Situation};
-use redirector_node::addresses::liveness::ClusterLiveness;
 use redirector_policy::state::VipMove;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
-use super::{FloatingSettings, LocalGroup, VipSubnet};
+use super::{FloatingGroup, GroupStateMachine, HostEligibility, Situation};
+use crate::addresses::election::VipAction;
+use crate::addresses::liveness::ClusterLiveness;
 
 /// How long a node holds nothing after it could not set up its host. Another node takes over in this time.
 const HOST_RETRY: Duration = Duration::from_secs(5);
 
+/// A VIP group, and whether this host can serve it.
+struct LocalGroup {
+    group: FloatingGroup,
+    host_eligibility: HostEligibility,
+}
+
 /// The floating VIPs of this node. The caller must execute the actions that its methods return.
-pub(in crate::vip) struct FloatingHolder {
+pub(crate) struct FloatingGroups {
     me: NodeId,
-    pins: PathBuf,
     /// By the first VIP.
     groups: BTreeMap<IpAddr, (LocalGroup, GroupStateMachine)>,
     /// `None` until the first one arrives. No round runs before.
     view: Option<ClusterLiveness>,
     moves: Option<BTreeMap<IpAddr, VipMove>>,
     held: BTreeSet<IpAddr>,
+    needs_host_setup: bool,
     /// When to try again, if the host could not be set up.
     retry_at: Option<Time>,
 }
 
-impl FloatingHolder {
+impl FloatingGroups {
     /// Starts with the floating VIPs that an earlier agent holds. [`Self::configure`] must follow.
-    pub(in crate::vip) fn new(me: NodeId, pins: PathBuf, held: BTreeSet<IpAddr>) -> Self {
-        let retry_at = None;
-        let mut holder = Self { me, pins, groups: BTreeMap::new(), view: None, moves: None, held, retry_at };
-        if holder.held.is_empty() {
-            // The configuration may have lost its floating VIPs while no agent ran.
-            holder.set_up_host(Time::now());
-        }
-        holder
+    pub(crate) fn new(me: NodeId, held: BTreeSet<IpAddr>) -> Self {
+        // The configuration may have lost its floating VIPs while no agent ran.
+        let needs_host_setup = true;
+        Self { me, groups: BTreeMap::new(), view: None, moves: None, held, needs_host_setup, retry_at: None }
     }
 
-    pub(in crate::vip) fn held(&self) -> &BTreeSet<IpAddr> {
+    pub(crate) fn held(&self) -> &BTreeSet<IpAddr> {
         &self.held
     }
 
     /// Returns when [`Self::handle_time`] must be called next.
-    pub(in crate::vip) fn due(&self) -> Option<Time> {
+    pub(crate) fn due(&self) -> Option<Time> {
         self.view.as_ref().and(self.groups.values().map(|(_, machine)| machine.due()).min())
     }
 
-    pub(in crate::vip) fn configure(&mut self, settings: FloatingSettings, now: Time) -> Vec<VipAction> {
+    pub(crate) fn configure(
+        &mut self,
+        groups: Vec<FloatingGroup>,
+        moves: Option<BTreeMap<IpAddr, VipMove>>,
+        now: Time,
+    ) -> Vec<VipAction> {
         let mut before = std::mem::take(&mut self.groups);
         let had_none = before.is_empty() && self.held.is_empty();
-        for local in settings.groups {
+        for group in groups {
+            let local = LocalGroup { group, host_eligibility: HostEligibility::Pending };
             let Some(&first) = local.group.vips.first() else { continue };
             let machine = match before.remove(&first) {
                 Some((old, mut machine)) => {
@@ -73,7 +74,7 @@ impl FloatingHolder {
             };
             self.groups.insert(first, (local, machine));
         }
-        if let Some(moves) = settings.moves {
+        if let Some(moves) = moves {
             self.apply_moves(moves, now);
         }
         if had_none && self.groups.is_empty() {
@@ -81,7 +82,7 @@ impl FloatingHolder {
         }
         let actions = self.update_held();
         // This also repairs what another program has removed.
-        self.set_up_host(now);
+        self.needs_host_setup = true;
         actions
     }
 
@@ -98,10 +99,10 @@ impl FloatingHolder {
         self.moves = Some(moves);
     }
 
-    pub(in crate::vip) fn handle_view(&mut self, view: &ClusterLiveness, now: Time) {
+    pub(crate) fn handle_view(&mut self, view: &ClusterLiveness, now: Time) {
         for (local, machine) in self.groups.values_mut() {
             machine.handle_view(
-                Situation { me: self.me, group: &local.group, view, host_eligibility: local.host_eligibility() },
+                Situation { me: self.me, group: &local.group, view, host_eligibility: local.host_eligibility },
                 now,
             );
         }
@@ -109,44 +110,44 @@ impl FloatingHolder {
     }
 
     /// Notes that another host claims an address.
-    pub(in crate::vip) fn handle_response(&mut self, address: IpAddr) {
+    pub(crate) fn handle_response(&mut self, address: IpAddr) {
         if let Some((_, machine)) = self.groups.get_mut(&address) {
             machine.handle_response();
         }
     }
 
     /// Notes that a frame for a VIP could not be sent.
-    pub(in crate::vip) fn handle_unsent_frame(&mut self, vip: IpAddr) {
+    pub(crate) fn handle_unsent_frame(&mut self, vip: IpAddr) {
         if let Some((_, machine)) = self.groups.get_mut(&vip) {
             machine.handle_unsent_probe();
         }
     }
 
     /// Releases the groups with a VIP that XDP has given up while the agent was inactive.
-    pub(in crate::vip) fn release_evicted(&mut self, is_evicted: impl Fn(IpAddr) -> bool, now: Time) -> Vec<VipAction> {
+    pub(crate) fn release_evicted(&mut self, evicted: &BTreeSet<IpAddr>, now: Time) -> Vec<VipAction> {
         for (first, (local, machine)) in &mut self.groups {
-            if machine.is_held() && local.group.vips.iter().copied().any(&is_evicted) {
+            if machine.is_held() && local.group.vips.iter().any(|vip| evicted.contains(vip)) {
                 tracing::warn!(vip = %first, "XDP released the floating VIP to a peer while the agent was inactive");
                 machine.handle_eviction(now);
             }
         }
         let actions = self.update_held();
         if !actions.is_empty() {
-            self.set_up_host(now);
+            self.needs_host_setup = true;
         }
         actions
     }
 
     /// Runs the rounds that are due. The caller must have passed on all replies that arrived before `now`.
-    pub(in crate::vip) fn handle_time(&mut self, now: Time) -> Vec<VipAction> {
+    pub(crate) fn handle_time(&mut self, now: Time) -> Vec<VipAction> {
         let Some(view) = &self.view else { return Vec::new() };
         let mut sends = Vec::new();
         let mut has_changed = false;
         for (first, (local, machine)) in self.groups.iter_mut().filter(|(_, (_, machine))| machine.due() <= now) {
-            // A host that could not be set up may lack the address on `lo`. As a holder, it would attract clients in
-            // vain.
+            // A host that could not be set up may lack the address on `lo`. As a holder, it would attract clients and
+            // drop their packets.
             let host_eligibility =
-                if self.retry_at.is_some() { HostEligibility::Ineligible } else { local.host_eligibility() };
+                if self.retry_at.is_some() { HostEligibility::Ineligible } else { local.host_eligibility };
             let was_held = machine.is_held();
             let frames = machine.run_round(Situation { me: self.me, group: &local.group, view, host_eligibility }, now);
             has_changed |= machine.is_held() != was_held;
@@ -160,7 +161,7 @@ impl FloatingHolder {
         }
         let mut actions = if has_changed { self.update_held() } else { Vec::new() };
         if has_changed || self.retry_at.is_some_and(|at| at <= now) {
-            self.set_up_host(now);
+            self.needs_host_setup = true;
         }
         actions.extend(sends);
         actions
@@ -177,24 +178,26 @@ impl FloatingHolder {
         actions
     }
 
-    fn held_subnets(&self) -> Vec<SubnetAddress> {
-        let held = self.groups.values().filter(|(_, machine)| machine.is_held());
-        held.flat_map(|(local, _)| &local.subnets).filter_map(VipSubnet::on_host).collect()
+    /// Returns whether the host must be set up for the held VIPs. [`Self::handle_host_setup`] must follow if so.
+    pub(crate) fn take_host_setup(&mut self) -> bool {
+        std::mem::take(&mut self.needs_host_setup)
     }
 
-    /// Lets the kernel accept the held VIPs, and no other floating ones.
-    pub(in crate::vip) fn set_up_host(&mut self, now: Time) {
-        let all = self.groups.values().flat_map(|(local, _)| &local.group.vips).copied().map(Prefix::from).collect();
-        let held = self.held.iter().copied().map(Prefix::from).collect();
-        let result = host_setup::keep_floating_vips(&self.pins, &all, &held);
-        let result = result.and(host_setup::sync_subnets(&self.pins, &self.held_subnets()));
+    /// Takes the result of setting up the host.
+    pub(crate) fn handle_host_setup(&mut self, result: anyhow::Result<()>, now: Time) {
         // A success must not end the pause early: this node could take the VIPs back before another node has them.
         if self.retry_at.is_some_and(|at| now < at) {
             return;
         }
         self.retry_at = result.is_err().then(|| now + HOST_RETRY);
         if let Err(error) = result {
-            tracing::error!("this node cannot hold floating VIPs, will retry: {}", with_causes(&error));
+            tracing::error!("this node cannot hold floating VIPs, will retry: {error:#}");
+        }
+    }
+
+    pub(crate) fn set_host_eligibility(&mut self, first: IpAddr, host_eligibility: HostEligibility) {
+        if let Some((local, _)) = self.groups.get_mut(&first) {
+            local.host_eligibility = host_eligibility;
         }
     }
 }

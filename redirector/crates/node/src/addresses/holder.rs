@@ -1,0 +1,291 @@
+//! The state machine for all addresses of a node. It is separate from the rest of the node, so that the agent can run it
+//! on a real-time thread.
+//!
+//! ```text
+//! views, settings ─┐                  ┌─► poll_output: hold, release, probe, set up the host
+//! ARP and ND ──────┼─► AddressHolder ─┼─► poll_announcements
+//! timeouts ────────┘                  └─► poll_timeout
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::IpAddr;
+
+use redirector_policy::state::VipMove;
+use redirector_types::time::Time;
+
+use super::announcements::AnnouncementSchedule;
+use super::election::{Timing, VipAction, VipStateMachine};
+use super::floating::groups::FloatingGroups;
+use super::floating::{FloatingGroup, HostEligibility};
+use super::foreign::{ForeignClaims, Mac};
+use super::liveness::{ClusterLiveness, Eligibility};
+use super::settings::AddressSettings;
+use super::watch::HolderWatch;
+
+/// Another host has answered for an address, or has announced it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Claim {
+    /// The address.
+    pub vip: IpAddr,
+    /// The host's MAC address, if the host is known not to be a member.
+    pub foreign_host: Option<Mac>,
+    /// Whether the frame arrived on the interface of that address.
+    pub is_on_own_interface: bool,
+}
+
+/// An event for the [`AddressHolder`].
+#[derive(Debug)]
+pub enum AddressInput {
+    /// The liveness of the nodes has changed.
+    View(ClusterLiveness),
+    /// The configuration or the committed plan has changed.
+    Settings(AddressSettings),
+    /// The groups of floating VIPs, and their last moves if a committed state is known. It must be the first input.
+    FloatingGroups(Vec<FloatingGroup>, Option<BTreeMap<IpAddr, VipMove>>),
+    /// Whether this host can serve the group with this first VIP.
+    HostEligibility(IpAddr, HostEligibility),
+    /// The result of [`AddressOutput::SetUpHost`].
+    HostSetUp(anyhow::Result<()>),
+    /// XDP has released these floating VIPs while the agent was inactive.
+    Evicted(BTreeSet<IpAddr>),
+    /// This node must not hold these addresses of the plan.
+    Unserved(BTreeSet<IpAddr>),
+    /// A drill begins or ends.
+    Drill(bool),
+    /// Another host claims an address.
+    Claim(Claim),
+    /// A frame for this address could not be sent, so a missing response means nothing.
+    SendFailed(IpAddr),
+    /// An interface has a new MAC address, which the neighbours must learn.
+    InterfacesChanged,
+    /// Time has passed. The caller must have passed on all claims that arrived until then.
+    Timeout,
+}
+
+/// What the caller of the [`AddressHolder`] must do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AddressOutput {
+    /// Let the kernel accept [`AddressHolder::held_floating`], and no other floating VIP.
+    SetUpHost,
+    /// Start to answer for the address.
+    Hold(IpAddr),
+    /// Stop answering for the address.
+    Release(IpAddr),
+    /// Ask the segment whether another host answers for the address.
+    Probe(IpAddr),
+    /// Ask a holder without an agent to release the floating VIP.
+    Evict(IpAddr),
+}
+
+/// Decides which addresses this node holds, and when it probes for them and announces them.
+pub struct AddressHolder {
+    settings: AddressSettings,
+    election: VipStateMachine,
+    floating: FloatingGroups,
+    watch: HolderWatch,
+    announcements: AnnouncementSchedule,
+    foreign_claims: ForeignClaims,
+    unserved: BTreeSet<IpAddr>,
+    view: Option<ClusterLiveness>,
+    is_in_drill: bool,
+    outputs: VecDeque<AddressOutput>,
+}
+
+impl AddressHolder {
+    /// Starts with the addresses that an earlier agent has `held`. The caller must release those that the settings lack.
+    pub fn new(settings: AddressSettings, held: &BTreeSet<IpAddr>, now: Time) -> Self {
+        let mut announcements = AnnouncementSchedule::new(now);
+        announcements.repetitions = settings.repetitions(None);
+        Self {
+            election: VipStateMachine::new(settings.me, Timing::default(), &settings.plan, held),
+            floating: FloatingGroups::new(settings.me, held & &settings.floating),
+            watch: HolderWatch::new(now),
+            announcements,
+            foreign_claims: ForeignClaims::default(),
+            unserved: BTreeSet::new(),
+            view: None,
+            is_in_drill: false,
+            outputs: VecDeque::new(),
+            settings,
+        }
+    }
+
+    /// Handles an event. The caller then carries out all outputs.
+    pub fn handle(&mut self, input: AddressInput, now: Time) {
+        match input {
+            AddressInput::View(view) => {
+                self.view = Some(view);
+                self.apply_view(now);
+            }
+            AddressInput::Drill(is_in_drill) => {
+                self.is_in_drill = is_in_drill;
+                self.apply_view(now);
+            }
+            AddressInput::Settings(settings) if settings == self.settings => {}
+            AddressInput::Settings(settings) => {
+                self.announcements.repetitions = settings.repetitions(self.view.as_ref());
+                self.settings = settings;
+                self.apply_plan(now);
+            }
+            AddressInput::Unserved(addresses) => {
+                self.unserved = addresses;
+                self.apply_plan(now);
+            }
+            AddressInput::FloatingGroups(groups, moves) => {
+                let actions = self.floating.configure(groups, moves, now);
+                self.queue(actions, now);
+            }
+            AddressInput::Evicted(vips) => {
+                let actions = self.floating.release_evicted(&vips, now);
+                self.queue(actions, now);
+            }
+            AddressInput::HostEligibility(first, eligibility) => self.floating.set_host_eligibility(first, eligibility),
+            AddressInput::HostSetUp(result) => self.floating.handle_host_setup(result, now),
+            AddressInput::Claim(claim) => self.handle_claim(claim, now),
+            AddressInput::SendFailed(vip) => {
+                self.watch.forget(vip);
+                self.floating.handle_unsent_frame(vip);
+            }
+            AddressInput::InterfacesChanged => {
+                self.held().into_iter().for_each(|vip| self.announcements.start(vip, now))
+            }
+            AddressInput::Timeout => self.handle_timeout(now),
+        }
+    }
+
+    /// Returns the next thing to do.
+    pub fn poll_output(&mut self) -> Option<AddressOutput> {
+        // The kernel must accept a floating VIP before XDP attracts its clients.
+        if self.floating.take_host_setup() { Some(AddressOutput::SetUpHost) } else { self.outputs.pop_front() }
+    }
+
+    /// Returns the frames that the rate limit allows now. Each is an address, and an index into its announcement.
+    ///
+    /// # Panics
+    /// If an output is left. Clients would be drawn to an address that XDP does not answer for yet.
+    pub fn poll_announcements(&mut self, now: Time) -> Vec<(IpAddr, usize)> {
+        assert!(self.outputs.is_empty(), "outputs must be carried out before announcements");
+        self.announcements.take_due(now)
+    }
+
+    /// Returns when [`AddressInput::Timeout`] and [`Self::poll_announcements`] are due next.
+    pub fn poll_timeout(&self) -> Option<Time> {
+        let watch = (!self.settings.plan.is_empty()).then(|| self.watch.due());
+        let timers =
+            [self.announcements.due(), self.election.due(), self.floating.due(), self.foreign_claims.due(), watch];
+        timers.into_iter().flatten().min()
+    }
+
+    /// Returns whether a timeout now needs a current [`AddressInput::HostEligibility`] and [`AddressInput::Evicted`].
+    pub fn is_floating_round_due(&self, now: Time) -> bool {
+        self.floating.due().is_some_and(|due| due <= now)
+    }
+
+    /// Returns all addresses that this node holds.
+    pub fn held(&self) -> Vec<IpAddr> {
+        let planned = self.election.states().filter(|(_, state)| state.holds()).map(|(vip, _)| vip);
+        planned.chain(self.held_floating().iter().copied()).collect()
+    }
+
+    /// Returns the floating VIPs among them.
+    pub fn held_floating(&self) -> &BTreeSet<IpAddr> {
+        self.floating.held()
+    }
+
+    /// Returns whether this node holds a VIP only because its planned holder does not answer.
+    pub fn is_temporary_holder(&self, vip: IpAddr) -> bool {
+        self.election.is_temporary_holder(vip)
+    }
+
+    /// Returns the last view.
+    pub fn view(&self) -> Option<&ClusterLiveness> {
+        self.view.as_ref()
+    }
+
+    /// Returns whether a drill keeps this node unreachable. It must send no frame then.
+    pub fn is_in_drill(&self) -> bool {
+        self.is_in_drill
+    }
+
+    /// Returns the VIPs for which a foreign host keeps answering, each with its MAC address.
+    pub fn foreign_hosts(&self) -> Vec<(IpAddr, Mac)> {
+        self.foreign_claims.persistent()
+    }
+
+    fn apply_view(&mut self, now: Time) {
+        let Some(mut view) = self.view.clone() else { return };
+        // A node in a drill hears no peer. It would take all VIPs, and claim them at the end of the drill.
+        if self.is_in_drill {
+            view.eligibility = Eligibility::Draining;
+        }
+        self.announcements.repetitions = self.settings.repetitions(Some(&view));
+        self.floating.handle_view(&view, now);
+        let actions = self.election.handle_view(view, now);
+        self.queue(actions, now);
+    }
+
+    fn apply_plan(&mut self, now: Time) {
+        let mut plan = self.settings.plan.clone();
+        plan.retain(|vip, _| !self.unserved.contains(vip));
+        let actions = self.election.handle_plan(&plan, now);
+        self.queue(actions, now);
+    }
+
+    fn handle_claim(&mut self, Claim { vip, foreign_host, is_on_own_interface }: Claim, now: Time) {
+        // Another interface on the same segment hears this node's own announcements.
+        if is_on_own_interface {
+            self.floating.handle_response(vip);
+        }
+        if let Some(mac) = foreign_host {
+            self.foreign_claims.note(vip, mac, now);
+        }
+        self.watch.forget(vip);
+        let actions = if foreign_host.is_some() && !self.settings.preempting.contains(&vip) {
+            self.election.handle_foreign_response(vip, now)
+        } else {
+            self.election.handle_response(vip, now)
+        };
+        self.queue(actions, now);
+    }
+
+    fn handle_timeout(&mut self, now: Time) {
+        let mut actions = self.floating.handle_time(now);
+        actions.extend(self.election.handle_time(now));
+        self.queue(actions, now);
+        if now >= self.watch.due() {
+            self.watch_holders(now);
+        }
+        self.outputs.extend(self.foreign_claims.take_probes(now).into_iter().map(AddressOutput::Probe));
+    }
+
+    fn watch_holders(&mut self, now: Time) {
+        let mut watched = self.election.watched();
+        // A lost member may still hear probes, and hold all addresses. With IPv6 its response reaches all hosts, and would
+        // take the backends' replies away from a source address's member.
+        if self.view.as_ref().is_some_and(|view| view.members.iter().any(|member| !view.alive.is_alive(member.0))) {
+            watched.retain(|vip| vip.is_ipv4() || !self.settings.sources.contains_key(vip));
+        }
+        let round = self.watch.run_round(&watched, now);
+        self.outputs.extend(round.probes.into_iter().map(AddressOutput::Probe));
+        for vip in round.unreachable {
+            tracing::warn!(%vip, "holder is alive but does not answer for the VIP: check the interface on both nodes");
+            let actions = self.election.handle_unreachable_vip(vip, now);
+            self.queue(actions, now);
+        }
+    }
+
+    fn queue(&mut self, actions: Vec<VipAction>, now: Time) {
+        for action in actions {
+            match action {
+                VipAction::Hold(vip) => self.outputs.push_back(AddressOutput::Hold(vip)),
+                VipAction::Release(vip) => {
+                    self.announcements.stop(vip);
+                    self.outputs.push_back(AddressOutput::Release(vip));
+                }
+                VipAction::Probe(vip) => self.outputs.push_back(AddressOutput::Probe(vip)),
+                VipAction::Evict(vip) => self.outputs.push_back(AddressOutput::Evict(vip)),
+                VipAction::Announce(vip) => self.announcements.start(vip, now),
+            }
+        }
+    }
+}

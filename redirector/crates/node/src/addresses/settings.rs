@@ -1,0 +1,51 @@
+//! The addresses that a configuration gives to the nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use redirector_config::Config;
+use redirector_policy::vip_plan::{self, HolderPlan};
+use redirector_types::node::NodeId;
+
+use super::announcements::Repetition;
+use super::floating::floating_vips;
+use super::liveness::ClusterLiveness;
+
+/// The addresses that have a holder, by their kind.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AddressSettings {
+    pub(super) me: NodeId,
+    /// The ranked holders of balanced VIPs and source addresses.
+    pub(super) plan: HolderPlan,
+    /// The member of each source address.
+    pub(super) sources: BTreeMap<IpAddr, NodeId>,
+    pub(super) floating: BTreeSet<IpAddr>,
+    /// VIPs that the cluster takes although a foreign host answers.
+    pub(super) preempting: BTreeSet<IpAddr>,
+}
+
+impl AddressSettings {
+    /// Creates the settings from a configuration and the committed plan.
+    pub fn of(config: &Config, committed: &BTreeMap<String, Vec<NodeId>>) -> Self {
+        let sources = config.members.iter().flat_map(|member| member.sources.iter().map(|source| (*source, member.id)));
+        Self {
+            me: config.node.id,
+            plan: vip_plan::committed(config, committed),
+            sources: sources.collect(),
+            floating: floating_vips(config).map(|vip| vip.address.address()).collect(),
+            preempting: config.vips.iter().filter(|vip| vip.preempt).map(|vip| vip.address.address()).collect(),
+        }
+    }
+
+    /// Returns how each source address is announced, by this view of the cluster.
+    pub(super) fn repetitions(&self, view: Option<&ClusterLiveness>) -> BTreeMap<IpAddr, Repetition> {
+        // A member that drains holds no address. The node that stands in for it can still forward its replies.
+        let is_draining = |member: NodeId| {
+            view.is_some_and(|view| view.alive.is_alive(member.0) && view.ineligible.contains(member.0))
+        };
+        let repetition = |member: NodeId| {
+            if member == self.me || is_draining(member) { Repetition::OwnSource } else { Repetition::PeerSource }
+        };
+        self.sources.iter().map(|(source, member)| (*source, repetition(*member))).collect()
+    }
+}
