@@ -194,7 +194,9 @@ impl World {
             }
         }
         // After a reboot, the configuration may be ahead of the log for a moment.
-        if agent.reconciler.installed() == state.index && agent.reconciler.running_version() == state.config.version {
+        if agent.node.reconciler().installed() == state.index
+            && agent.node.reconciler().running_version() == state.config.version
+        {
             let since: Vec<u64> =
                 state.pools.values().map(|pool| pool.since.0).chain([state.config.version.0]).collect();
             let rows = plane.maglev_digest();
@@ -203,7 +205,7 @@ impl World {
             }
         }
         let versions: Vec<u64> = plane.slots().iter().map(|slot| slot.version).collect();
-        if agent.reconciler.followed().is_some() {
+        if agent.node.reconciler().followed().is_some() {
             let before = checks.slots.insert(id, versions.clone()).unwrap_or_default();
             if before.iter().zip(&versions).any(|(before, after)| before > after) {
                 checks.fail(format_args!("n{id}: the version of a slot decreased"));
@@ -304,7 +306,7 @@ impl World {
         }
         let time = host.time(self.now);
         let long = |since: u64| time.saturating_sub(since) >= SYNC_TIMEOUT;
-        let state = agent.controller.detector().peers().get(&peer);
+        let state = agent.node.controller().detector().peers().get(&peer);
         if state.is_some_and(|state| long(state.since.as_nanos())) {
             return;
         }
@@ -363,7 +365,7 @@ impl World {
     }
 
     pub(super) fn holders_of(&self, vip: IpAddr) -> Vec<NodeId> {
-        let holds = |host: &&Host| host.plane.as_ref().is_some_and(|plane| plane.tables.memory.held.contains_key(&vip));
+        let holds = |host: &&Host| host.plane.as_ref().is_some_and(|plane| plane.answers_for(vip));
         self.hosts.iter().filter(|host| host.forwards()).filter(holds).map(|host| host.id).collect()
     }
 
@@ -413,7 +415,7 @@ impl World {
                 };
                 let others: Vec<NodeId> = self.nodes().filter(|id| *id != host.id).collect();
                 self.nodes().all(|id| state.is_up(id) && votes(id) && plane.tables.memory.desired.alive.is_alive(id.0))
-                    && agent.reconciler.installed() == state.index
+                    && agent.node.reconciler().installed() == state.index
                     && agent.are_in_sync(&others)
             })
     }

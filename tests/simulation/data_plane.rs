@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use fixtures::node;
@@ -19,7 +20,8 @@ use redirector_ebpf::tables::liveness::{
 };
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::RESOLVED;
-use redirector_ebpf::tables::{MaglevEntry, NodeSet, Pool, Slot};
+use redirector_ebpf::tables::{HeldVip, MaglevEntry, NodeSet, Pool, Slot};
+use redirector_node::MapTypes;
 use redirector_policy::backend::PoolId;
 use redirector_tables::address::mac_word;
 use redirector_tables::committed;
@@ -144,6 +146,11 @@ pub struct Done {
     pub bytes: Vec<u8>,
 }
 
+impl MapTypes for Plane {
+    type Cluster = SimulatedTables;
+    type Liveness = Board;
+}
+
 impl Plane {
     /// Creates a data plane with empty tables.
     pub fn new(config: &Config, bug: InjectedBug) -> Self {
@@ -234,6 +241,20 @@ impl Plane {
         memory.desired.set_overlay(desired.overlay.clone());
         for (&id, pool) in &mut memory.pools {
             pool.is_panic_mode = desired.overlay.panic_pools.contains(&PoolId(id)).into();
+        }
+    }
+
+    /// Returns whether XDP answers ARP or neighbour discovery for an address.
+    pub fn answers_for(&self, vip: IpAddr) -> bool {
+        self.tables.memory.held.get(&vip).is_some_and(|held| HeldVip(*held) != HeldVip::EVICTED)
+    }
+
+    /// Handles a peer's request to release a floating VIP.
+    pub fn handle_eviction(&mut self, vip: IpAddr, now: u64) {
+        let memory = &mut self.tables.memory;
+        let agent_age = now.saturating_sub(memory.local_status.agent.load());
+        if memory.held.get(&vip).is_some_and(|held| HeldVip(*held).can_be_evicted(agent_age)) {
+            memory.held.insert(vip, HeldVip::EVICTED.0);
         }
     }
 

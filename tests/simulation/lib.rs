@@ -4,7 +4,7 @@
 //! ```text
 //! faults ───► world ─┬─► hosts: clock, disk
 //! workload ──┘       │     ├─ data plane: tables, pipeline, timer
-//!                    │     └─ agent: liveness controller, reconciler, coordinator, flow replication, VIPs
+//!                    │     └─ agent: Node, AddressHolder, Raft's coordinator, flow replication
 //!                    ├─► network: frames, connections
 //!                    └─► checks, every millisecond
 //! ```

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fixtures::random::Random;
+use redirector_policy::backend::catalog::BackendName;
 use redirector_types::node::NodeId;
 
 use super::{MS, SECOND};
@@ -23,6 +24,8 @@ pub enum Content {
     Batch(u64, Vec<u8>),
     /// The response to a batch.
     Response(u64, Vec<u8>),
+    /// The flow counts of draining backends.
+    DrainCounts(Vec<(BackendName, u64)>),
 }
 
 /// A transmission on its way.

@@ -185,6 +185,8 @@ fn backend_is_not_drained_while_idle_connections_may_be_open() -> Result {
         assert_eq!(site.send(connection.flow, Segment::Fin), Outcome::Reached(connection.server));
     }
     site.wait(3 * HOUR)?;
+    // The peers' flow counts have expired in the leap. They must be zero for some seconds.
+    site.settle()?;
     assert_eq!(site.phase(0, 1), Some(BackendPhase::Drained));
     Ok(())
 }

@@ -51,11 +51,24 @@ impl World {
         }
     }
 
+    /// Sends a probe that makes a holder without an agent release a floating VIP.
+    pub(super) fn evict(&mut self, at: usize, vip: IpAddr) {
+        for other in 0..self.hosts.len() {
+            let time = self.hosts[other].time(self.now);
+            if self.hears(at, other)
+                && let Some(plane) = &mut self.hosts[other].plane
+            {
+                plane.handle_eviction(vip, time);
+            }
+        }
+        self.probe(at, vip);
+    }
+
     /// Sends an announcement of a host to the clients and the other hosts.
     pub(super) fn announce(&mut self, at: usize, vip: IpAddr) {
-        self.log(format_args!("n{} announces {vip}", at + 1));
-        if self.is_on_segment(&self.hosts[at]) {
-            self.segment.announcers.insert(vip, self.hosts[at].id);
+        let id = self.hosts[at].id;
+        if self.is_on_segment(&self.hosts[at]) && self.segment.announcers.insert(vip, id) != Some(id) {
+            self.log(format_args!("n{id} announces {vip}"));
         }
         for other in 0..self.hosts.len() {
             if self.hears(at, other) {
@@ -69,7 +82,7 @@ impl World {
         let time = host.time(self.now);
         let is_running = host.is_agent_running();
         if let (Some(plane), Some(agent), true) = (&mut host.plane, &mut host.agent, is_running) {
-            agent.handle_arp_reply(plane, vip, time);
+            agent.handle_claim(plane, vip, time);
         }
     }
 

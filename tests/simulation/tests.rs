@@ -3,6 +3,7 @@
 mod restart;
 mod scenarios;
 mod source_nat;
+mod steps;
 mod syncing;
 
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -205,8 +205,13 @@ impl World {
         let host = &mut self.hosts[0];
         let (Some(agent), Some(plane)) = (&mut host.agent, &host.plane) else { return };
         let sizes = agent.sizes(plane);
-        let genesis =
-            commands::genesis(agent.config(), &host.text, ConfigVersion(1), sizes, agent.reconciler.incarnation());
+        let genesis = commands::genesis(
+            agent.config(),
+            &host.text,
+            ConfigVersion(1),
+            sizes,
+            agent.node.reconciler().incarnation(),
+        );
         agent.coordinator.with_node(|node| node.bootstrap(genesis)).expect("the log is empty and the disk works");
     }
 
@@ -298,6 +303,7 @@ impl World {
                         Content::Response(sequence, bytes) => {
                             agent.handle_batch_response(plane, from, sequence, &bytes, time)
                         }
+                        Content::DrainCounts(counts) => agent.handle_drain_counts(from, counts, time),
                         Content::Frame(_) => {}
                     }
                     self.execute_outputs(usize::from(to) - 1);
@@ -364,6 +370,15 @@ impl World {
                 AgentOutput::SendFlows { to, sequence, bytes } => {
                     self.network.send(id, to, Content::Batch(sequence, bytes), now, &mut self.random);
                 }
+                AgentOutput::DrainCounts(counts) => {
+                    for to in self.network.connected(id) {
+                        self.network.send(id, to, Content::DrainCounts(counts.clone()), now, &mut self.random);
+                    }
+                }
+                AgentOutput::Mismatch(peer, what) => {
+                    self.checks.fail(format_args!("the audit of n{id} fails, with peer {peer:?}: {what}"))
+                }
+                AgentOutput::Evict(vip) => self.evict(at, vip),
                 AgentOutput::Probe(vip) => self.probe(at, vip),
                 AgentOutput::Announce(vip) => self.announce(at, vip),
                 AgentOutput::ProposalResult(change, response) => self.handle_proposal_result(at, change, response),
@@ -478,8 +493,14 @@ impl World {
                 .collect();
             let alive: Vec<NodeId> =
                 NodeId::up_to(HOSTS).filter(|&peer| plane.tables.memory.desired.alive.is_alive(peer.0)).collect();
-            let states: Vec<String> =
-                agent.controller.detector().peers().iter().map(|(id, peer)| format!("{id}:{:?}", peer.state)).collect();
+            let states: Vec<String> = agent
+                .node
+                .controller()
+                .detector()
+                .peers()
+                .iter()
+                .map(|(id, peer)| format!("{id}:{:?}", peer.state))
+                .collect();
             text += &format!(
                 "n{}: {:?} term {} leader {:?}, state {} (installed {}), {}{:?}; alive {alive:?}, {}; {}; connected {:?}\n",
                 host.id,
@@ -487,9 +508,9 @@ impl World {
                 status.term,
                 status.leader,
                 agent.coordinator.state().index,
-                agent.reconciler.installed(),
+                agent.node.reconciler().installed(),
                 if status.is_redundant { "redundant, " } else { "" },
-                agent.controller.record().state(),
+                agent.node.controller().record().state(),
                 states.join(" "),
                 members.join(" "),
                 self.network.connected(host.id),

@@ -1,17 +1,25 @@
 //! Flow replication between simulated agents.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
 
+use fixtures::random::Random;
 use redirector_cluster::flow_sync;
+use redirector_cluster::flow_sync::identity::Identity;
 use redirector_cluster::flow_sync::key::FlowKey;
 use redirector_cluster::flow_sync::receiver::FlowReceiver;
+use redirector_cluster::flow_sync::replicated_flows::ReplicatedFlows;
+use redirector_cluster::flow_sync::sender::SendLimits;
 use redirector_cluster::flow_sync::store::{Flows, Mapped};
 use redirector_cluster::flow_sync::targets::{SyncTargets, sync_status};
 use redirector_cluster::flow_sync::wire::Response;
 use redirector_cluster::flow_sync::{PeerCounters, sender as copying};
+use redirector_config::Config;
 use redirector_dataplane::flows::InsertResult;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord};
 use redirector_node::flow_sync::{FlowSync, FlowSyncStatus, SyncInput};
+use redirector_policy::backend::catalog::BackendName;
 use redirector_tables::flows::Flow;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
@@ -19,6 +27,9 @@ use redirector_types::time::Time;
 use super::super::data_plane::Plane;
 use super::super::injected_bugs::InjectedBug;
 use super::{Agent, AgentOutput, LOOK, TIMEOUT};
+
+/// How long a peer's flow counts are valid.
+const DRAIN_COUNTS_LIFETIME: Duration = Duration::from_secs(5);
 
 /// Flow replication of one agent, and the state of its connections.
 pub(super) struct FlowReplication {
@@ -30,7 +41,41 @@ pub(super) struct FlowReplication {
     pub(super) peers: BTreeMap<NodeId, PeerCounters>,
     pub(super) connected: Vec<NodeId>,
     pub(super) in_flight: BTreeMap<(NodeId, u64), u64>,
+    /// The last counts of each peer, and when they arrived.
+    drain_counts: BTreeMap<NodeId, (Time, Vec<(BackendName, u64)>)>,
     pub(super) bug: InjectedBug,
+}
+
+impl FlowReplication {
+    pub(super) fn new(config: &Config, plane: &Plane, bug: InjectedBug, random: &mut Random) -> Self {
+        let me = config.node.id;
+        let live = Arc::new(ReplicatedFlows::new(me));
+        let own = Identity {
+            node: me,
+            cluster: config.cluster.id,
+            incarnation: random.number() | 1,
+            hash_key: plane.hash_key(),
+        };
+        let pace = SendLimits {
+            flush_interval: flow_sync::FLUSH_INTERVAL,
+            // With the normal rate, copies arrive within ms, and this bug would have no effect.
+            flows_per_second: if bug == InjectedBug::EarlyDelivery { 10 } else { flow_sync::RESYNC_RATE },
+            pending: 1 << 12,
+            batch_bytes: 4 << 10,
+        };
+        Self {
+            sender: copying::FlowSender::new(own, pace, live.clone()),
+            receiver: FlowReceiver::new(own, live),
+            sync_targets: SyncTargets::default(),
+            next_view: None,
+            view_version: 0,
+            peers: BTreeMap::new(),
+            connected: Vec::new(),
+            in_flight: BTreeMap::new(),
+            drain_counts: BTreeMap::new(),
+            bug,
+        }
+    }
 }
 
 impl FlowSync for FlowReplication {
@@ -50,6 +95,11 @@ impl FlowSync for FlowReplication {
         let complete_from: BTreeSet<NodeId> =
             self.receiver.complete_from(self.view_version).into_iter().filter(connected).collect();
         Some(sync_status(&self.peers, complete_from))
+    }
+
+    fn draining_flows(&self, peer: NodeId, backend: &BackendName, now: Time) -> Option<u64> {
+        let (_, counts) = self.drain_counts.get(&peer).filter(|(at, _)| now - *at < DRAIN_COUNTS_LIFETIME)?;
+        counts.iter().find(|(name, _)| name == backend).map(|(_, flows)| *flows)
     }
 }
 
@@ -144,6 +194,11 @@ impl Agent {
             self.replication.sender.handle_decided(decided, Time::from_nanos(now));
         }
         taken.response
+    }
+
+    /// Handles a peer's flow counts of draining backends.
+    pub fn handle_drain_counts(&mut self, from: NodeId, counts: Vec<(BackendName, u64)>, now: u64) {
+        self.replication.drain_counts.insert(from, (Time::from_nanos(now), counts));
     }
 
     /// Handles the response to a batch.

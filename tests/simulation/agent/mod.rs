@@ -1,10 +1,9 @@
-//! A simulated agent: the real `reconcile`, liveness controller, coordinator, flow replication and VIP state machine,
-//! under virtual time. The code here only connects them, as the real agent's threads and tasks do.
+//! The I/O of a simulated agent. It drives the product's state machines under virtual time, as the real agent's threads
+//! do: `Node`, `AddressHolder`, the schedule of heartbeats, Raft's coordinator, and flow replication.
 
-mod backends;
-mod floating;
+mod addresses;
 mod flow_sync;
-mod steps;
+mod outputs;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,52 +11,46 @@ use std::sync::Arc;
 
 use fixtures::node;
 use fixtures::random::Random;
-use floating::Floating;
 use flow_sync::FlowReplication;
+use outputs::DiskWrite;
 use redirector_agent::member::commands;
-use redirector_agent::reconcile::{Part, Parts};
-use redirector_cluster::flow_sync::identity::Identity;
-use redirector_cluster::flow_sync::receiver::FlowReceiver;
-use redirector_cluster::flow_sync::replicated_flows::ReplicatedFlows;
-use redirector_cluster::flow_sync::sender::SendLimits;
+use redirector_cluster::flow_sync::SyncState;
 use redirector_cluster::flow_sync::store::Mapped;
-use redirector_cluster::flow_sync::targets::SyncTargets;
-use redirector_cluster::flow_sync::{SyncState, sender as copying};
 use redirector_cluster::raft::driver::coordinator::{Coordinator, Effect};
 use redirector_cluster::raft::driver::{CommitResult as Done, ProposeError, ROUND, TICK};
 use redirector_cluster::raft::node::RaftNode;
-use redirector_config::{Config, ConfigVersion};
+use redirector_config::{Config, ConfigVersion, Key};
 use redirector_ebpf::packet::headers::Mac;
 use redirector_health::path_frame;
 use redirector_health::path_frame::FrameAddresses;
-use redirector_node::addresses::election as vip;
-use redirector_node::addresses::liveness::ClusterLiveness;
-use redirector_node::addresses::watch::HolderWatch;
+use redirector_node::addresses::floating::HostEligibility;
+use redirector_node::addresses::holder::AddressHolder;
+use redirector_node::addresses::settings::AddressSettings;
+use redirector_node::eligibility::Reach;
 use redirector_node::heartbeats::controller::{Host as HostInfo, LivenessController, heartbeat_key};
 use redirector_node::heartbeats::schedule::HeartbeatScheduler;
 use redirector_node::ownership::reconciler;
 use redirector_node::ownership::reconciler::Reconciler;
-use redirector_node::path_health::backends::Backends;
+use redirector_node::path_health::backends::PathChecks;
 use redirector_node::shedding::levels::Levels;
+use redirector_node::{Input, Node};
+use redirector_policy::backend::BackendPolicy;
+use redirector_policy::backend::catalog::{BackendName, Catalog};
+use redirector_policy::backend::findings::CheckResults;
 use redirector_policy::raft_status::RaftStatus;
 use redirector_policy::state::{ClusterState, Command, LogIndex};
-use redirector_policy::vip_plan;
 use redirector_tables::committed;
 use redirector_tables::committed::ClusterTables as _;
 use redirector_tables::desired::{DesiredTables, compile_after};
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
-use steps::DiskWrite;
 
 use super::data_plane::Plane;
 use super::disk::SimulatedDisk;
 use super::injected_bugs::InjectedBug;
 use super::{MS, SECOND};
 
-const AGENT_TICK: u64 = 40 * MS;
-/// Interval of repairs, and of scans of the flow tables.
-const GC_INTERVAL: u64 = 5 * SECOND;
 /// Intervals of flow replication, and of its check for open connections.
 const COPY: u64 = 5 * MS;
 const LOOK: u64 = 50 * MS;
@@ -74,10 +67,40 @@ pub enum AgentOutput {
     SendFlows { to: NodeId, sequence: u64, bytes: Vec<u8> },
     /// Send an ARP probe for a VIP.
     Probe(IpAddr),
+    /// Ask a holder without an agent to release a floating VIP.
+    Evict(IpAddr),
+    /// Send the peers the flow counts of draining backends.
+    DrainCounts(Vec<(BackendName, u64)>),
+    /// The audit has found wrong maps, or other tables on this peer.
+    Mismatch(Option<NodeId>, String),
     /// Announce a VIP by ARP.
     Announce(IpAddr),
     /// Return the result of a proposed change.
     ProposalResult(u64, Result<Done, ProposeError>),
+}
+
+/// What the health checks of a node have found.
+#[derive(Default)]
+pub struct SimulatedChecks {
+    results: CheckResults,
+    changes: u64,
+}
+
+impl SimulatedChecks {
+    pub(crate) fn set(&mut self, results: CheckResults) {
+        self.changes += u64::from(results.failed != self.results.failed || results.closed != self.results.closed);
+        self.results = results;
+    }
+}
+
+impl PathChecks for SimulatedChecks {
+    fn results(&self, _: &DesiredTables, _: &BackendPolicy) -> CheckResults {
+        self.results.clone()
+    }
+
+    fn changes(&self) -> u64 {
+        self.changes
+    }
 }
 
 /// A running agent.
@@ -86,27 +109,25 @@ pub struct Agent {
     pub life: u64,
     config: Config,
     desired: DesiredTables,
-    /// Liveness controller.
-    pub controller: LivenessController,
-    /// Reconciler.
-    pub reconciler: Reconciler,
+    /// The state machine of the node.
+    pub node: Node,
     /// Coordinator.
     pub coordinator: Coordinator<SimulatedDisk, u64>,
-    /// The rules for backends.
-    pub backends: Backends,
+    pub(crate) checks: SimulatedChecks,
+    /// The result of the local check of floating VIPs.
+    pub(crate) local_check: HostEligibility,
+    /// Whether this host reaches the clients.
+    pub(crate) reach: Reach,
+    /// The addresses that it neither holds nor announces.
+    pub(crate) unserved: BTreeSet<IpAddr>,
     /// When it last was part of a quorum.
     quorum_at: u64,
     shedding: Levels,
-    /// Its part in the election of a floating VIP.
-    pub(crate) floating: Option<Floating>,
     scheduler: HeartbeatScheduler,
     replication: FlowReplication,
-    vips: vip::VipStateMachine,
-    watch: HolderWatch,
-    vip_view: ClusterLiveness,
+    addresses: AddressHolder,
     due: Due,
     known: Arc<ClusterState>,
-    parts: Parts,
     /// The last write of a configuration, until the maps get it.
     write: Option<DiskWrite>,
     boot: u64,
@@ -119,8 +140,6 @@ struct Due {
     heartbeats: u64,
     tick: u64,
     round: u64,
-    pulse: u64,
-    collect_garbage: u64,
     copy: u64,
     look: u64,
 }
@@ -150,6 +169,10 @@ fn compile(config: &Config, plane: &Plane) -> DesiredTables {
     desired
 }
 
+fn heartbeat_keys(config: &Config) -> [Key; 1] {
+    [heartbeat_key(config.cluster.key.expect("the simulation's configuration has a key").0, 0)]
+}
+
 impl Agent {
     /// Starts an agent with a new data plane, or with that of an earlier agent.
     pub fn start(start: &Start<'_>, plane: &mut Plane, random: &mut Random) -> Self {
@@ -174,9 +197,8 @@ impl Agent {
             _ => Ok(disk.next_incarnation(now / SECOND)),
         };
         let host_info = HostInfo { boot_id: boot, next_incarnation, time: Time::from_nanos(now) };
-        let key = config.cluster.key.expect("the simulation's configuration has a key").0;
         let plan = controller
-            .configure(&mut plane.board, &config, &[heartbeat_key(key, 0)], &desired, host_info)
+            .configure(&mut plane.board, &config, &heartbeat_keys(&config), &desired, host_info)
             .expect("writes to memory do not fail");
         controller.adopt(&plane.board);
         plane.board.local_status().agent.store(now);
@@ -191,85 +213,46 @@ impl Agent {
         let active_version = committed.map_or(ConfigVersion::NONE, |known| known.version);
         let applied = plane.board.local_status().applied.load();
         let reconciler = Reconciler::new(me, incarnation, Some(coordinator.state()), LogIndex(applied), active_version);
-        let live = Arc::new(ReplicatedFlows::new(me));
-        let own = Identity {
-            node: me,
-            cluster: config.cluster.id,
-            incarnation: random.number() | 1,
-            hash_key: plane.hash_key(),
-        };
-        let pace = SendLimits {
-            flush_interval: redirector_cluster::flow_sync::FLUSH_INTERVAL,
-            // With the normal rate, copies arrive within ms, and this bug would have no effect.
-            flows_per_second: if start.bug == InjectedBug::EarlyDelivery {
-                10
-            } else {
-                redirector_cluster::flow_sync::RESYNC_RATE
-            },
-            pending: 1 << 12,
-            batch_bytes: 4 << 10,
-        };
-        let replication = FlowReplication {
-            sender: copying::FlowSender::new(own, pace, live.clone()),
-            receiver: FlowReceiver::new(own, live),
-            sync_targets: SyncTargets::default(),
-            next_view: None,
-            view_version: 0,
-            peers: BTreeMap::new(),
-            connected: Vec::new(),
-            in_flight: BTreeMap::new(),
-            bug,
-        };
         // Old flow events are not needed, since a full sync reads the flow tables.
         plane.tables.memory.flow_events.borrow_mut().clear();
-        let mut held: BTreeSet<IpAddr> = plane.tables.memory.held.keys().copied().collect();
-        let floating = Floating::adopt(&config, &mut held, Time::from_nanos(now));
-        let vips = vip::VipStateMachine::new(me, vip::Timing::default(), &vip_plan::of(&config), &held);
-        let due = Due {
-            heartbeats: now,
-            tick: now + TICK.as_nanos() as u64,
-            round: now,
-            pulse: now,
-            collect_garbage: now,
-            copy: now,
-            look: now,
-        };
-        let known = Arc::default();
-        let vip_view = ClusterLiveness::default();
-        let disk = disk.clone();
+        let held = plane.tables.memory.held.keys().copied().collect();
+        let time = Time::from_nanos(now);
         let mut agent = Self {
             life,
-            backends: Backends::new(&desired, Time::from_nanos(now)),
+            node: Node::new(controller, reconciler, &desired, time),
+            addresses: AddressHolder::new(AddressSettings::of(&config, &BTreeMap::new()), &held, time),
+            replication: FlowReplication::new(&config, plane, bug, random),
+            checks: SimulatedChecks::default(),
+            local_check: HostEligibility::Pending,
+            reach: Reach::Unknown,
+            unserved: BTreeSet::new(),
             quorum_at: now,
             shedding: Levels::default(),
-            floating,
             config,
             desired,
-            controller,
-            reconciler,
             coordinator,
             scheduler,
-            replication,
-            vips,
-            watch: HolderWatch::new(Time::from_nanos(now)),
-            vip_view,
-            due,
-            known,
-            parts: Parts::default(),
+            due: Due { tick: now + TICK.as_nanos() as u64, ..Due::default() },
+            known: Arc::default(),
             write: None,
             boot,
-            disk,
+            disk: disk.clone(),
             outputs: Vec::new(),
         };
-        agent.update(Part::Configuration, plane, now);
+        agent.handle(Input::Committed, plane, now);
         // A real agent waits for its disk at the start.
         agent.finish_write(plane, now);
+        agent.handle(Input::Started, plane, now);
         agent
     }
 
     /// Returns the running configuration.
     pub fn config(&self) -> &Config {
         &self.config
+    }
+
+    pub(crate) fn catalog(&self) -> &Catalog {
+        &self.desired.catalog
     }
 
     /// Returns the Raft status.
@@ -279,7 +262,7 @@ impl Agent {
 
     /// Returns whether the node serves.
     pub fn is_serving(&self) -> bool {
-        self.controller.record().may_serve()
+        self.node.record().may_serve()
     }
 
     /// Returns whether these peers are in sync.
@@ -321,27 +304,10 @@ impl Agent {
         if self.write.as_ref().is_some_and(|write| write.is_due(now)) {
             self.finish_write(plane, now);
         }
-        if now >= self.due.collect_garbage {
-            self.due.collect_garbage = now + GC_INTERVAL;
-            self.collect_garbage(plane, now);
+        if Time::from_nanos(now) >= self.node.poll_timeout() {
+            self.handle(Input::Timeout, plane, now);
         }
-        if now >= self.due.pulse {
-            self.due.pulse = now + AGENT_TICK;
-            self.update(Part::Peers, plane, now);
-        }
-        if self.watch.due() <= Time::from_nanos(now) && self.replication.bug != InjectedBug::UnwatchedHolder {
-            let round = self.watch.run_round(&self.vips.watched(), Time::from_nanos(now));
-            self.outputs.extend(round.probes.into_iter().map(AgentOutput::Probe));
-            for vip in round.unreachable {
-                let actions = self.vips.handle_unreachable_vip(vip, Time::from_nanos(now));
-                self.hold(plane, actions);
-            }
-        }
-        self.run_floating(plane, Time::from_nanos(now));
-        if self.vips.due().is_some_and(|due| due <= Time::from_nanos(now)) {
-            let actions = self.vips.handle_time(Time::from_nanos(now));
-            self.hold(plane, actions);
-        }
+        self.run_address_timers(plane, Time::from_nanos(now));
     }
 
     fn send_heartbeats(&mut self, plane: &mut Plane, now: u64) {
@@ -374,30 +340,8 @@ impl Agent {
         }
         self.due.heartbeats = self.scheduler.due(now);
         if changes.any {
-            self.update(Part::Peers, plane, now);
+            self.handle(Input::PeersChanged, plane, now);
         }
-    }
-
-    fn hold(&mut self, plane: &mut Plane, actions: Vec<vip::VipAction>) {
-        let held = &mut plane.tables.memory.held;
-        for action in actions {
-            match action {
-                vip::VipAction::Hold(vip) => drop(held.insert(vip, 2)),
-                vip::VipAction::Release(vip) => drop(held.remove(&vip)),
-                vip::VipAction::Probe(vip) | vip::VipAction::Evict(vip) => self.outputs.push(AgentOutput::Probe(vip)),
-                vip::VipAction::Announce(vip) => self.outputs.push(AgentOutput::Announce(vip)),
-            }
-        }
-    }
-
-    /// Handles an ARP reply or announcement of another VIP holder.
-    pub fn handle_arp_reply(&mut self, plane: &mut Plane, vip: IpAddr, now: u64) {
-        self.watch.forget(vip);
-        if let Some(floating) = &mut self.floating {
-            floating.machine.handle_response();
-        }
-        let actions = self.vips.handle_response(vip, Time::from_nanos(now));
-        self.hold(plane, actions);
     }
 
     /// Handles a message of another coordinator.
@@ -430,17 +374,10 @@ impl Agent {
                 Effect::Publish if Arc::ptr_eq(&self.known, self.coordinator.state()) => {}
                 Effect::Publish => {
                     self.known = self.coordinator.state().clone();
-                    self.update(Part::Configuration, plane, now);
+                    self.handle(Input::Committed, plane, now);
                 }
             }
         }
-    }
-
-    fn collect_garbage(&mut self, plane: &mut Plane, now: u64) {
-        self.parts.mark_for_repair();
-        self.reconcile(plane, now);
-        self.scan_flows(plane, now);
-        self.shed_load(plane, now);
     }
 
     /// Returns the sizes of the Maglev tables, by pool.

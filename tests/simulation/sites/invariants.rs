@@ -93,7 +93,7 @@ impl Site {
     fn lie_about(&self, host: &Host, index: usize, served_by: &[ServerId]) -> Option<String> {
         use BackendPhase::{Active, Alive, Down, Drained, Draining, Panic, Partial, SlowStart, Standby};
         let service = &self.layout.services[index];
-        let is_down = host.agent.as_ref()?.backends.policy.summary().down_services.contains(&service.name);
+        let is_down = host.agent.as_ref()?.node.backends().policy.summary().down_services.contains(&service.name);
         if is_down == self.has_healthy_server(index) {
             return Some(format!("n{} says {is_down} to: is {} down?", host.id, service.name));
         }
@@ -148,6 +148,6 @@ impl Site {
         let agent = host.agent.as_ref()?;
         let mut backends = agent.catalog().backends_of(agent.catalog().pool_id(&self.layout.pools[pool].name)?);
         let (id, _) = backends.find(|(_, backend)| server_of(&backend.name.backend) == server)?;
-        agent.backends.phase(id, Time::from_nanos(host.time(self.world.now)))
+        agent.node.backends().phase(id, Time::from_nanos(host.time(self.world.now)))
     }
 }

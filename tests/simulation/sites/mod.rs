@@ -319,7 +319,6 @@ impl Site {
         for _ in 0..time / STEP {
             self.world.advance(STEP)?;
             self.run_checks();
-            self.count_drains();
             self.use_due_connections();
             if self.has_arrivals {
                 self.draw_client();
@@ -334,23 +333,6 @@ impl Site {
     fn run_checks(&mut self) {
         for host in &mut self.world.hosts {
             self.servers.check(host, self.world.now);
-        }
-    }
-
-    /// Passes the flow counts of draining backends between the agents.
-    fn count_drains(&mut self) {
-        let mut counts = BTreeMap::new();
-        for host in &self.world.hosts {
-            let own = host.agent.iter().flat_map(|agent| agent.backends.drains.own_counts());
-            counts.extend(own.map(|(backend, flows)| ((host.id, backend.clone()), flows)));
-        }
-        let alive: Vec<NodeId> = self.world.hosts.iter().filter(|host| host.forwards()).map(|host| host.id).collect();
-        for host in &mut self.world.hosts {
-            let peers: Vec<NodeId> = alive.iter().copied().filter(|id| *id != host.id).collect();
-            let time = host.time(self.world.now);
-            if let Some(agent) = &mut host.agent {
-                agent.update_drains(&peers, &|peer, backend| counts.get(&(peer, backend.clone())).copied(), time);
-            }
         }
     }
 }

@@ -72,18 +72,13 @@ impl Servers {
     pub(super) fn check(&self, host: &mut Host, now: u64) {
         let Host { id, agent: Some(agent), plane: Some(plane), .. } = host else { return };
         let seen_at = now.saturating_sub(detection_time(*id));
-        if let Some(floating) = &mut agent.floating {
-            floating.host_eligibility = if self.health_at(id.0, seen_at) == Health::Up {
-                HostEligibility::Eligible
-            } else {
-                HostEligibility::Ineligible
-            };
-        }
+        let is_up = self.health_at(id.0, seen_at) == Health::Up;
+        agent.local_check = if is_up { HostEligibility::Eligible } else { HostEligibility::Ineligible };
 
         let memory = &mut plane.tables.memory;
         memory.paths_off.clear();
         let mut results = CheckResults::default();
-        let awaited: BTreeSet<_> = agent.backends.policy.awaited().collect();
+        let awaited: BTreeSet<_> = agent.node.backends().policy.awaited().collect();
         for (&backend, spec) in &agent.catalog().backends {
             let path = memory.desired.registry.backends[&backend.0].paths[0];
             let Some(checks) = memory.desired.watched.get(&path).and_then(|checks| checks.services.as_ref()) else {
@@ -109,7 +104,7 @@ impl Servers {
         }
         let unreachable = results.failed.values().filter(|cause| **cause == DownCause::Unreachable).count();
         results.is_isolated = unreachable > 0 && unreachable == agent.catalog().backends.len();
-        agent.backends.checks = results;
+        agent.checks.set(results);
     }
 }
 

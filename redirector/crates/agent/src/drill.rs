@@ -133,7 +133,7 @@ impl Agent {
     /// Checks what any node can: the length of the drill, and the state of the cluster.
     fn check_drill(&mut self, node: NodeId, options: DrillOptions) -> Result<(), DrillError> {
         // A shorter drill could end before the peers' heartbeats time out, and would test nothing.
-        let shortest = (2 * self.cluster.liveness.controller.timeout()).max(*DURATIONS.start());
+        let shortest = (2 * self.cluster.node.controller().timeout()).max(*DURATIONS.start());
         if !(shortest..=*DURATIONS.end()).contains(&Duration::from_millis(options.duration_ms)) {
             return Err(DrillError::Duration(shortest, *DURATIONS.end()));
         }
@@ -144,7 +144,7 @@ impl Agent {
             return Err(DrillError::Running(name(node)));
         }
         let status = self.consensus_status(&self.config_response()).ok_or(ApplyError::NoCluster)?;
-        if let Some(why) = rejection_reason(&status, &self.cluster.liveness.status()) {
+        if let Some(why) = rejection_reason(&status, &self.cluster.liveness.status(self.cluster.node.controller())) {
             return Err(DrillError::NotRedundant(why));
         }
         let serves = status.members.iter().any(|member| member.node == node && member.state == MemberState::Up);
@@ -262,7 +262,7 @@ impl Agent {
     }
 
     fn has_rejoined(&self) -> bool {
-        self.events.quorum() == Some(true) && self.cluster.liveness.others_serve()
+        self.events.quorum() == Some(true) && self.cluster.others_serve()
     }
 
     fn become_unreachable(&mut self, duration: Duration) {

@@ -1,4 +1,4 @@
-//! The event loop: waits for an event, marks the parts that it concerns, and reconciles them.
+//! The event loop: waits for an event, passes it to the node, and carries out the outputs.
 //!
 //! The loop awaits only the kernel's responses by netlink. Jobs and other tasks wait for the disk and for the network.
 
@@ -12,25 +12,18 @@ use redirector_base::netlink::Event;
 use redirector_base::signals::{ProcessSignal, ProcessSignals};
 use redirector_base::{netlink, systemd};
 use redirector_config::{Config, XdpMode};
+use redirector_node::Input;
 use redirector_transport::quic::Incoming;
 use redirector_types::time::Time;
 use tokio::sync::mpsc;
-use tokio::time::{Interval, MissedTickBehavior, interval};
+use tokio::time::{Interval, MissedTickBehavior, interval, sleep};
 
 use super::member::connections::PeerMessaging;
-use super::reconcile::host_repair::HostRepair;
-use super::reconcile::{Node as _, Part, reconcile};
 use super::request::peer::Gate;
-use super::request::{Changed, Handle, Operation, Rejection, Snapshot, StatusPeers};
+use super::request::{Changed, Handle, Operation, Rejection, StatusPeers};
 use super::upgrade::Ending;
-use super::{Agent, TICK_INTERVAL, data_dir, handle, reply_next_hops};
+use super::{Agent, data_dir, handle, reply_next_hops};
 use crate::vip::Vips;
-
-/// Interval of checks that repair what an event may have missed.
-const REPAIR_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Interval of audits and checks of counters.
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Time limit for closing the connections to peers at the end.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -60,40 +53,36 @@ pub async fn run<S>(
     let mut sessions = node.cluster.liveness.start_bfd(&node.config.running)?;
     // Before the first state is read, so that no later one is missed.
     let mut decisions = node.cluster.decisions();
-    node.parts.mark(Part::Configuration);
     settle(&mut node).await;
     let mut peer_requests = node.cluster.messaging.as_mut().and_then(PeerMessaging::take_requests);
     let mut liveness_changes = node.cluster.liveness.changes();
     node.vips = Some(Vips::start(&node.config.running, &node.host.breakers, node.events.event_log.clone())?);
-    node.parts.mark(Part::Vips);
+    node.cluster.handle(Input::Started);
     settle(&mut node).await;
-    let snapshot = Snapshot::default();
-    let mut host_repair = HostRepair::default();
-    let mut publish_at = Time::now();
-    let (mut requests, mut requested) = Handle::new(snapshot.clone());
+    let (mut requests, mut requested) = Handle::new(node.snapshot.clone());
     requests.last_scan = node.data_plane.last_scan.clone();
     let mut gate = Gate::new(node.config.running.cluster.id, node.events.event_log.clone());
     let transport = node.cluster.messaging.as_ref().map(|messaging| messaging.transport().clone());
     let requests = requests.with_peers(transport.map(|transport| StatusPeers { transport }));
     node.start_signing(&requests);
     let _server = serve(&node.config.running, requests.clone())?;
-    let [mut tick, mut checks, mut repair, mut refresh, mut verify] =
-        [TICK_INTERVAL, CHECK_INTERVAL, REPAIR_INTERVAL, REFRESH_INTERVAL, reply_next_hops::INTERVAL].map(timer);
+    let mut refresh = timer(REFRESH_INTERVAL);
+    let mut verify = timer(reply_next_hops::INTERVAL);
     tracing::info!(node = node.config.running.node.name, version = %node.config.saved.version, "agent started");
     node.events.event_log.note(Kind::Agent, None, "the agent has started");
     systemd::ready();
 
     let ending = loop {
-        if node.must_restart {
-            break Ending::restart();
+        if let Some(ending) = node.ending.take() {
+            break ending;
         }
         // Requests stay in their queues while a change is prepared. Their responses would be outdated at once.
-        let is_settled = !node.is_waiting();
+        let is_settled = !node.is_busy();
         tokio::select! {
             event = watch.next() => match event {
                 Some(event) => {
                     if matches!(event, Event::AddressesChanged | Event::Missed) {
-                        host_repair.schedule_now();
+                        node.host_repair.schedule_now();
                     }
                     handle_netlink_event(&mut node, event).await;
                 }
@@ -105,7 +94,7 @@ pub async fn run<S>(
             },
             Some(message) = requested.recv(), if is_settled => {
                 handle::respond(&mut node, message).await;
-                node.parts.mark(Part::Vips);
+                node.cluster.handle(Input::AddressesStale);
             }
             Some(peer_request) = next_peer_request(&mut peer_requests), if is_settled => {
                 if let Some((request, caller)) = gate.admit(peer_request) {
@@ -113,34 +102,10 @@ pub async fn run<S>(
                 }
             }
             Ok(()) = sessions.changed() => node.cluster.liveness.set_sessions(sessions.borrow_and_update().clone()),
-            Ok(()) = decisions.changed() => node.parts.mark(Part::Configuration),
+            Ok(()) = decisions.changed() => node.cluster.handle(Input::Committed),
             Some(finished) = node.jobs.join_next() => node.finish_job(finished).await,
-            Ok(()) = liveness_changes.changed() => node.parts.mark(Part::Peers),
-            _ = checks.tick() => {
-                run_checks(&mut node).await;
-                // A node that has served alone gets its transport only at a start. Forwarding goes on during a restart.
-                node.must_restart |= is_settled && node.cluster.lacks_messaging(&node.config.running);
-                if let Some(guard) = node.upgrade.restart().filter(|_| is_settled) {
-                    break guard;
-                }
-            }
-            _ = tick.tick() => {
-                node.update_drill();
-                node.update_last_resorts();
-                if node.is_quiet() { node.run_quiet_tick() } else { node.parts.mark(Part::Peers) }
-                host_repair.run(&mut node).await;
-            }
-            _ = repair.tick(), if is_settled => {
-                node.parts.mark_for_repair();
-                // Consensus and flow sync get their transport only at the start. Forwarding goes on during a restart.
-                node.must_restart |= node.cluster.has_port_become_free();
-                if node.is_unsaved {
-                    node.save();
-                }
-                if Time::now() >= publish_at {
-                    publish_at = handle::publish(&node, &snapshot);
-                }
-            }
+            Ok(()) = liveness_changes.changed() => node.cluster.handle(Input::PeersChanged),
+            () = sleep(node.cluster.node.poll_timeout() - Time::now()) => {}
             _ = refresh.tick() => node.data_plane.refresh_next_hops().await,
             _ = verify.tick() => node.reply_next_hops.verify(&node.data_plane.desired).await,
             signal = signals.next(), if is_settled => match signal {
@@ -151,7 +116,9 @@ pub async fn run<S>(
                 ProcessSignal::Reload => drop(tokio::spawn(reload(requests.clone()))),
             },
         }
-        reconcile(&mut node).await;
+        // After every event, so that a stream of events cannot starve the timers.
+        node.cluster.handle(Input::Timeout);
+        node.execute_outputs().await;
     };
     if let Some(vips) = node.vips.take() {
         vips.end().await;
@@ -180,49 +147,19 @@ fn timer(period: Duration) -> Interval {
     timer
 }
 
-/// Reconciles, and waits for all slow work. Only for the start, when no tick is due yet.
+/// Carries out all outputs, and waits for all slow work. Only for the start, when no tick is due yet.
 async fn settle(node: &mut Agent) {
-    reconcile(node).await;
+    node.execute_outputs().await;
     while let Some(finished) = node.jobs.join_next().await {
         node.finish_job(finished).await;
-        reconcile(node).await;
+        node.execute_outputs().await;
     }
-}
-
-/// Runs what is due once per [`CHECK_INTERVAL`].
-async fn run_checks(node: &mut Agent) {
-    systemd::watchdog();
-    node.host.breakers.check_timeouts();
-    // During a change, the maps may have a newer configuration than the state that they are compared with.
-    if !node.is_waiting() {
-        node.audit();
-        node.check_confirmation().await;
-        node.check_canaries().await;
-        node.update_dns().await;
-        if node.data_plane.check_routes(&node.events.event_log).await {
-            node.parts.mark(Part::Interfaces);
-        }
-    }
-    node.update_drains();
-    node.sample_traffic();
-    node.drops.update(&node.data_plane.desired, &node.data_plane.maps);
-    node.host_policy.update(&node.data_plane.desired, &node.data_plane.maps);
-    node.replies.update(&node.data_plane.desired, &node.data_plane.maps);
-    node.veths.update(&node.config.running, &node.data_plane.desired.host_interfaces, node.data_plane.mode()).await;
-    node.data_plane.check_host_filter().await;
-    node.update_flow_scan();
-    node.port_usage.update(&node.config.running, &node.data_plane.desired, &node.data_plane.last_scan);
-    node.check_programs().await;
-    node.update_upgrade();
-    node.cluster.update_membership();
-    node.cluster.update_peer_versions(&node.config.running, &node.events.event_log);
-    node.log_events(true);
 }
 
 async fn handle_netlink_event(node: &mut Agent, event: Event) {
     // A node holds floating VIPs only while their interfaces have a carrier.
     if matches!(event, Event::Link { .. } | Event::Missed) && node.has_floating_vips() {
-        node.parts.mark(Part::Vips);
+        node.cluster.handle(Input::AddressesStale);
     }
     match event {
         Event::Neighbour(neighbour) => node.data_plane.neighbour(&neighbour),
@@ -240,8 +177,8 @@ async fn handle_netlink_event(node: &mut Agent, event: Event) {
                 _ => node.read_interfaces().await,
             }
             node.data_plane.mark_next_hops_stale();
-            node.parts.mark(Part::Interfaces);
-            node.parts.mark(Part::NextHops);
+            node.cluster.handle(Input::InterfacesChanged);
+            node.cluster.handle(Input::NextHopsStale);
         }
         Event::LinkGone { index } => node.interface_gone(index),
     }

@@ -7,6 +7,7 @@ use redirector_base::event_log::{EventLog, Kind};
 use redirector_cluster::flow_sync::Received;
 use redirector_cluster::raft::driver::ConsensusOverview;
 use redirector_cluster::raft::node::Event as RaftEvent;
+use redirector_node::heartbeats::controller::LivenessController;
 use redirector_node::heartbeats::detector::PeerState;
 use redirector_node::record::SelfState;
 use redirector_policy::event::{Detection, Event};
@@ -68,8 +69,14 @@ impl EventRecorder {
 
     /// Reports the states of the peers and of this node. `services_of` returns the services that depend on a peer,
     /// or `None` if it is drained.
-    pub(super) fn observe_states(&mut self, liveness: &Liveness, services_of: impl Fn(NodeId) -> Option<Vec<String>>) {
-        let (detector, own) = liveness.states();
+    pub(super) fn observe_states(
+        &mut self,
+        controller: &LivenessController,
+        liveness: &Liveness,
+        services_of: impl Fn(NodeId) -> Option<Vec<String>>,
+    ) {
+        let detector = controller.detector();
+        let own = controller.record().state();
         let removed: Vec<_> = self.peers.extract_if(.., |id, _| !detector.peers().contains_key(id)).collect();
         for (node, _) in removed {
             self.publish(Event::NodeRemoved(node));
@@ -80,7 +87,7 @@ impl EventRecorder {
             let has_served = matches!(state, PeerState::Alive | PeerState::AgentUnreachable);
             match peer.state {
                 PeerState::Suspect if has_served => match services_of(node) {
-                    Some(services) => self.publish_suspicion(node, liveness.contact_loss(node), services),
+                    Some(services) => self.publish_suspicion(node, liveness.contact_loss(controller, node), services),
                     None => self.publish(Event::NodeStopped(node)),
                 },
                 PeerState::Alive if !has_served => {

@@ -24,6 +24,7 @@ use super::request::{
     BackendsStatus, Changed, Configuration, Handle, Message, NodesStatus, Operation, RatesStatus, Rejection, Reply,
     ServicesStatus, Snapshot, Status, StatusResponse, send,
 };
+use super::upgrade::Ending;
 use super::{Agent, credentials};
 use crate::backends::status::backend_statuses;
 
@@ -40,7 +41,7 @@ fn status(node: &Agent, status: Status) -> StatusResponse {
             text: config.saved.content.text.to_string(),
         }),
         Status::Nodes => StatusResponse::Nodes(NodesStatus {
-            liveness: Some(liveness.status()),
+            liveness: Some(liveness.status(node.cluster.node.controller())),
             consensus: node.consensus_status(&node.config_response()).map(Box::new),
         }),
         Status::Replication => match node.cluster.messaging.as_ref().and_then(PeerMessaging::counters) {
@@ -50,7 +51,7 @@ fn status(node: &Agent, status: Status) -> StatusResponse {
             None => StatusResponse::Rejected(Rejection::permanent("this node does not replicate flows")),
         },
         Status::Health => StatusResponse::Health {
-            health: node.host.status(&config.running, liveness.controller.record().is_impaired()),
+            health: node.host.status(&config.running, node.cluster.node.record().is_impaired()),
         },
         Status::Breakers => StatusResponse::Breakers { breakers: node.host.breakers.statuses() },
         // The handle adds what takes longer.
@@ -65,16 +66,20 @@ fn status(node: &Agent, status: Status) -> StatusResponse {
         Status::Findings => StatusResponse::Findings { findings: Box::new(node.findings()) },
         Status::Bfd => StatusResponse::Bfd { sessions: liveness.sessions() },
         Status::Paths => StatusResponse::Paths { paths: liveness.path_status() },
-        Status::Services => {
-            StatusResponse::Services(ServicesStatus { down: node.backends.policy.summary().down_services.clone() })
-        }
+        Status::Services => StatusResponse::Services(ServicesStatus {
+            down: node.cluster.node.backends().policy.summary().down_services.clone(),
+        }),
         Status::Failovers => StatusResponse::Failovers { times: node.events.failover_times.clone() },
         Status::Floating => StatusResponse::Floating { groups: node.floating_status() },
         Status::History => StatusResponse::History { history: Box::new(node.history()) },
         Status::Clock => StatusResponse::Clock { now: Moment::now() },
         Status::Backends => {
-            let backends =
-                backend_statuses(&node.backends, &node.data_plane.desired, &liveness.paths, &node.port_usage);
+            let backends = backend_statuses(
+                node.cluster.node.backends(),
+                &node.data_plane.desired,
+                &liveness.paths,
+                &node.port_usage,
+            );
             StatusResponse::Backends(BackendsStatus { backends, configured: configured_backends(node) })
         }
     }
@@ -143,7 +148,7 @@ async fn execute(node: &mut Agent, operation: Operation, user: &str, reply: Repl
         Operation::Rollback { version, expect, force } => node.roll_back(version, expect, force, &by).await,
         Operation::Confirm { expect } => node.confirm(expect, &by).await.map(without_warnings),
         Operation::Manage { change } => node.manage(change).await.map(proposed),
-        Operation::Drain { unless_last: true, .. } if !node.cluster.liveness.others_serve() => {
+        Operation::Drain { unless_last: true, .. } if !node.cluster.others_serve() => {
             let reason = "cannot drain the last node: no other node is alive and serves";
             return send(reply, Err(Rejection::permanent(reason)));
         }
@@ -164,7 +169,7 @@ async fn execute(node: &mut Agent, operation: Operation, user: &str, reply: Repl
             return send(reply, Ok(unchanged(node)));
         }
         Operation::Restart => {
-            node.must_restart = true;
+            node.ending = Some(Ending::restart());
             return send(reply, Ok(unchanged(node)));
         }
         Operation::Bootstrap => {

@@ -14,6 +14,7 @@ use redirector_config::{Config, HealthConfig};
 use redirector_health::host::interface_stats::InterfaceStats;
 use redirector_health::host::{Host, HostCollector};
 use redirector_health::shedding::shedder::LoadShedder;
+use redirector_node::TICK_INTERVAL;
 use redirector_node::eligibility::meter::LinkReading;
 use redirector_node::heartbeats::controller::SelfReport;
 use redirector_node::shedding::metric::{Metrics, Severity};
@@ -22,7 +23,6 @@ use redirector_policy::slots::FULL_SHARE;
 use redirector_types::time::Time;
 use tokio::sync::watch;
 
-use super::TICK_INTERVAL;
 use super::link_watch::LinkWatch;
 use super::member::connections::PeerMessaging;
 use super::rates::RateHistory;

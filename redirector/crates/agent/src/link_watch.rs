@@ -88,10 +88,10 @@ impl LinkWatch {
         Ok(())
     }
 
-    /// Runs a round of pings if it is due. Returns whether the reading has changed.
-    pub(crate) fn measure(&mut self, desired: &DesiredTables, checks: &CheckResults, now: Time) -> bool {
+    /// Runs a round of pings if it is due.
+    pub(crate) fn measure(&mut self, desired: &DesiredTables, checks: &CheckResults, now: Time) {
         if now < self.due {
-            return false;
+            return;
         }
         // A tick that comes a little early must not skip its round.
         self.due = self.due.max(now - INTERVAL / 2) + INTERVAL;
@@ -109,7 +109,7 @@ impl LinkWatch {
         if self.lacks_carrier {
             reading.reach = Reach::NoCarrier;
         }
-        std::mem::replace(&mut self.reading, reading) != reading
+        self.reading = reading;
     }
 
     pub(crate) fn reading(&self) -> LinkReading {

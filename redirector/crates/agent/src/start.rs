@@ -15,7 +15,6 @@ use redirector_dataplane::maps::install;
 use redirector_dataplane::maps::route_ranges::RangeWatch;
 use redirector_dataplane::program;
 use redirector_health::doctor::latency_check;
-use redirector_node::path_health::backends::Backends;
 use redirector_types::node::set_names;
 use redirector_types::time::Time;
 use tokio::task::JoinSet;
@@ -32,9 +31,10 @@ use super::history::{Observer, record_off_time};
 use super::host::HostHealth;
 use super::member::{Cluster, connections};
 use super::port_usage::PortUsageWatch;
+use super::reconcile::host_repair::HostRepair;
 use super::reconcile::installer::DataPlane;
-use super::reconcile::{Part, Parts};
 use super::reply_next_hops::NextHopVerifier;
+use super::request::Snapshot;
 use super::unsent_replies::ReplySender;
 use super::upgrade::Upgrade;
 use super::{Agent, Handle, credentials, join};
@@ -54,18 +54,14 @@ impl Agent {
         let reply_next_hops = NextHopVerifier::open(&data_plane.directory)?;
         let route_ranges = RangeWatch::start(&data_plane.directory)?;
         let host = HostHealth::start(&config.running, breakers, disk)?;
-        let mut cluster = Cluster::start(&config, &data_plane, &host, &event_log)?;
-        let mut parts = Parts::default();
-        parts.record(Part::Checks, cluster.liveness.start_error.take().map_or(Ok(()), Err));
+        let cluster = Cluster::start(&config, &data_plane, &host, &event_log)?;
         let observer = Observer::start(&config.running, &host.breakers, &event_log)?;
         let upgrade = Upgrade::start(node_file, &config.running.node, &event_log);
-        let backends = Backends::new(&data_plane.desired, Time::now());
         Ok(Self {
             config,
             data_plane,
             host,
             cluster,
-            backends,
             last_abort: None,
             drills: Drills::default(),
             drops: DropWatch::default(),
@@ -80,14 +76,15 @@ impl Agent {
             events: EventRecorder::new(event_log),
             observer,
             upgrade,
-            quiet: None,
             vips: None,
-            parts,
+            host_repair: HostRepair::default(),
+            snapshot: Snapshot::default(),
+            snapshot_due: Time::now(),
             jobs: JoinSet::new(),
             prepared: None,
             unchecked_since: None,
             is_unsaved: false,
-            must_restart: false,
+            ending: None,
         })
     }
 

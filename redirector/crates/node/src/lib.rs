@@ -1,6 +1,8 @@
 //! The rules that one node follows. Nothing here reads a clock, a socket or a disk, or starts a thread: the caller passes
 //! events and the time, and the maps behind the traits of [`redirector_tables`].
 //!
+//! [`Node`] runs these modules in one fixed order. The agent and the simulation both drive it.
+//!
 //! | module | decides |
 //! |---|---|
 //! | [`heartbeats`] | which peers are alive |
@@ -12,7 +14,6 @@
 //! | [`addresses`] | which VIPs this node holds |
 //! | [`configuration`] | when an unconfirmed configuration is reverted |
 //! | [`diagnosis`] | the problems that `status` names |
-//! | [`tick`] | the order in which each tick updates flow sync, the alive bits and the report |
 //!
 //! The rules that all nodes apply alike, and those of the leader, are in [`redirector_policy`].
 #![deny(missing_docs, unsafe_code)]
@@ -25,8 +26,14 @@ pub mod eligibility;
 pub mod flap_damping;
 pub mod flow_sync;
 pub mod heartbeats;
+mod machine;
 pub mod ownership;
 pub mod path_health;
 pub mod record;
 pub mod shedding;
-pub mod tick;
+
+pub use machine::Node;
+pub use machine::context::{Context, MapTypes, RaftView};
+pub use machine::input::{CommittedState, Input, Installed, Measurement};
+pub use machine::output::Output;
+pub use machine::timers::{TICK_INTERVAL, Timer};

@@ -1,7 +1,7 @@
-//! Connects the [rules for backends](redirector_node::path_health::backends) to checks, maps and peers.
+//! What the agent tells operators and peers about its [backends](redirector_node::path_health::backends).
 
 pub(crate) mod drain_counts;
 pub(crate) mod status;
-mod update;
+mod warnings;
 
 pub use status::BackendStatus;

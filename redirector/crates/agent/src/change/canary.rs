@@ -21,7 +21,7 @@ pub(crate) type LastAbort = Option<(ConfigVersion, Time)>;
 impl Agent {
     /// On the leader: proposes to remove a canary that fails its checks.
     pub(crate) async fn check_canaries(&mut self) {
-        let Some((service, failed)) = self.backends.policy.failed_canary() else { return };
+        let Some((service, failed)) = self.cluster.node.backends().policy.failed_canary() else { return };
         let service = service.to_owned();
         let version = self.config.saved.version;
         let status = self.cluster.consensus.as_ref().map(|consensus| consensus.overview().status);

@@ -163,7 +163,7 @@ impl Agent {
             if !consensus.overview().status.has_quorum {
                 return Err(ProposeError::NotAccepted(ProposalError::NoQuorum).into());
             }
-            consensus.running_version()
+            consensus.running_version(self.cluster.node.reconciler().running_version())
         } else {
             let origin = commands::origin(next, by, summary(&changes));
             consensus.ok_or(ApplyError::NoCluster)?.propose(&content, origin, expected)
@@ -249,8 +249,8 @@ impl Agent {
     pub(crate) fn config_response(&self) -> ConfigResponse {
         let disk = self.host.disk_problem();
         let cannot_vote = disk.is_some() || self.cluster.consensus.is_none();
-        let problem = self.parts.problem().cloned().or(disk).or_else(|| self.cluster.problem.clone());
-        let suspects = self.cluster.liveness.controller.peers_in(&[PeerState::Suspect, PeerState::Unknown]).collect();
+        let problem = self.cluster.node.problem().cloned().or(disk).or_else(|| self.cluster.problem.clone());
+        let suspects = self.cluster.node.controller().peers_in(&[PeerState::Suspect, PeerState::Unknown]).collect();
         let has_unsynced_flows = self.cluster.has_unsynced_flows(self.config.running.node.id);
         ConfigResponse {
             version: self.unchecked_since.unwrap_or(self.config.saved.running_version()),
@@ -305,7 +305,8 @@ impl Agent {
     pub(crate) fn update_consensus(&mut self) {
         self.propose_lost_version();
         if let Some(consensus) = &self.cluster.consensus {
-            consensus.configure(&self.config.running, self.config.saved.managed.revision);
+            let version = self.cluster.node.reconciler().running_version();
+            consensus.configure(&self.config.running, version, self.config.saved.managed.revision);
         }
     }
 
@@ -324,8 +325,8 @@ impl Agent {
         let name = |id: u16| desired.registry.name(kind::POOL, u32::from(id)).map(str::to_owned);
         let sizes = sizes.into_iter().filter_map(|(id, maglev_entries)| Some((name(id)?, maglev_entries))).collect();
         let consensus = self.cluster.consensus()?;
-        let peers = self.cluster.liveness.alive();
-        let begun = self.cluster.liveness.bootstrapped_peers();
+        let peers = self.cluster.alive_peers();
+        let begun = self.cluster.peers_with_state();
         let bootstrap =
             consensus.bootstrap(&self.config.configured, &self.config.saved, sizes, &peers, &desired.slots, begun);
         Ok(async move {
@@ -352,7 +353,7 @@ impl Agent {
             history: History::default(),
             ..self.config.saved.clone()
         };
-        let begun = self.cluster.liveness.bootstrapped_peers();
+        let begun = self.cluster.peers_with_state();
         Ok(self.cluster.consensus()?.bootstrap(&next, &restored, BTreeMap::new(), &[], &[], begun))
     }
 

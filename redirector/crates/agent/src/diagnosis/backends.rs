@@ -47,7 +47,7 @@ impl Agent {
         let advertised = advertised(config);
         let problems_of = |fault: &FaultyPath| {
             // The link of its node is named instead.
-            if self.backends.checks.behind_faulty_links.iter().any(|id| id.0 == fault.backend) {
+            if self.cluster.node.backends().checks.behind_faulty_links.iter().any(|id| id.0 == fault.backend) {
                 return None;
             }
             // A removed backend has no configuration, and is no problem.
@@ -70,7 +70,8 @@ impl Agent {
         };
         // A replica fails the probe that asks for the primary.
         let is_normal = |problem: &ClusterProblem| {
-            problem.kind == ProblemKind::BackendDown && self.backends.policy.summary().is_standby(&problem.subject)
+            problem.kind == ProblemKind::BackendDown
+                && self.cluster.node.backends().policy.summary().is_standby(&problem.subject)
         };
         faulty.iter().filter_map(problems_of).flatten().filter(|problem| !is_normal(problem)).collect()
     }

@@ -75,7 +75,7 @@ impl Agent {
         let Some(mut status) = self.consensus_status(&own) else { return Vec::new() };
         // Peers also refuse a new node that is not added yet. The Raft log cannot tell the two apart, since a removed
         // node discards its log as soon as a peer reports the removal.
-        if self.cluster.liveness.controller.record().is_removed && self.config.saved.is_committed {
+        if self.cluster.node.record().is_removed && self.config.saved.is_committed {
             let cause = "it was removed from the cluster: stop its agent and unload it, or let it join again";
             let next = "systemctl stop redirector; redirector unload";
             return vec![self.own_problem(ProblemKind::NodeRemoved, cause, next)];
@@ -106,7 +106,7 @@ impl Agent {
         if !status.quorum {
             let cause = "it has no quorum: forwarding continues, but no change is possible. If a host was reinstalled, run \
                          `redirector pki token` on a live node, and the printed command with `--replace` on that host";
-            problems.push(if self.cluster.liveness.controller.faulty_peers().is_empty() {
+            problems.push(if self.cluster.node.controller().faulty_peers().is_empty() {
                 self.own_problem(ProblemKind::NoQuorum, cause, "redirector get nodes")
             } else {
                 // This node is not at fault.

@@ -11,11 +11,11 @@ use crate::Agent;
 
 impl Agent {
     fn has_link_fault(&self) -> bool {
-        self.cluster.liveness.controller.record().verdict.is_link_fault()
+        self.cluster.node.record().verdict.is_link_fault()
     }
 
     pub(super) fn nodes_with_faulty_links(&self) -> BTreeSet<String> {
-        let peers = self.cluster.liveness.controller.faulty_peers().keys().copied().map(name);
+        let peers = self.cluster.node.controller().faulty_peers().keys().copied().map(name);
         peers.chain(self.has_link_fault().then(|| self.config.running.node.name.clone())).collect()
     }
 
@@ -29,7 +29,7 @@ impl Agent {
                 is_out.then(|| ("it has no carrier towards the clients".to_owned(), "ip link".to_owned()))?
             }
             Some(finding) => (finding.cause, format!("ping -c 100 -i 0.04 {}", finding.address)),
-            None if is_out && self.backends.checks.is_isolated => {
+            None if is_out && self.cluster.node.backends().checks.is_isolated => {
                 ("it reaches no backend, but other nodes do".to_owned(), "redirector get backends".to_owned())
             }
             None if is_out => ("its link was faulty a moment ago".to_owned(), "redirector get events".to_owned()),

@@ -33,11 +33,13 @@ impl Agent {
     /// Returns what this node finds wrong now.
     pub(super) fn findings(&self) -> Findings {
         let me = &self.config.running.node.name;
-        let liveness = &self.cluster.liveness;
         let mut findings = match &self.cluster.messaging {
-            Some(messaging) => {
-                Findings::of_transport(me, "redirector", messaging.transport(), liveness.controller.detector().peers())
-            }
+            Some(messaging) => Findings::of_transport(
+                me,
+                "redirector",
+                messaging.transport(),
+                self.cluster.node.controller().detector().peers(),
+            ),
             None => Findings::default(),
         };
         findings.has_wrong_heartbeats = self.drops.has_wrong_heartbeats();
@@ -90,7 +92,16 @@ impl Agent {
             }
             None => ClusterProblem::service_down(service),
         };
-        self.backends.policy.summary().down_services.iter().take(PROBLEMS_PER_KIND).map(problem).collect()
+        self.cluster
+            .node
+            .backends()
+            .policy
+            .summary()
+            .down_services
+            .iter()
+            .take(PROBLEMS_PER_KIND)
+            .map(problem)
+            .collect()
     }
 
     fn interface_problems(&self) -> Vec<ClusterProblem> {

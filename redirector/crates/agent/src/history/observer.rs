@@ -152,8 +152,9 @@ impl Agent {
         self.observe_quorum();
         self.observe_nodes(now);
         self.observe_vips(now);
-        if !Arc::ptr_eq(&self.observer.backends, self.backends.policy.summary()) {
-            let before = std::mem::replace(&mut self.observer.backends, self.backends.policy.summary().clone());
+        if !Arc::ptr_eq(&self.observer.backends, self.cluster.node.backends().policy.summary()) {
+            let before =
+                std::mem::replace(&mut self.observer.backends, self.cluster.node.backends().policy.summary().clone());
             self.observe_backends(&before);
             self.observe_services(&before);
         }
@@ -161,7 +162,10 @@ impl Agent {
 
         if all {
             self.observe_redundancy(now);
-            for outage in self.observer.takeovers.confirm(now, self.backends.policy.isolated_at().map(Time::as_millis))
+            for outage in self
+                .observer
+                .takeovers
+                .confirm(now, self.cluster.node.backends().policy.isolated_at().map(Time::as_millis))
             {
                 self.observer.outage_log.outages.push(outage);
                 self.observer.save_at = 0;
@@ -183,7 +187,7 @@ impl Agent {
     pub(crate) fn history(&self) -> NodeHistory {
         let observer = &self.observer;
         let unreachable =
-            self.cluster.liveness.controller.peers_in(&[PeerState::Suspect, PeerState::Syncing, PeerState::Unknown]);
+            self.cluster.node.controller().peers_in(&[PeerState::Suspect, PeerState::Syncing, PeerState::Unknown]);
         let own = self.drills.is_away().then_some(self.config.running.node.id);
         let nodes = unreachable.chain(observer.down_nodes.iter().copied()).chain(own).map(name);
         let held_temporarily = observer.takeovers.held_temporarily.iter().map(IpAddr::to_string);
@@ -291,7 +295,7 @@ impl Agent {
 
     fn observe_nodes(&mut self, now: Moment) {
         let state = self.cluster.state().unwrap_or_default();
-        let suspects: BTreeSet<NodeId> = self.cluster.liveness.controller.peers_in(&[PeerState::Suspect]).collect();
+        let suspects: BTreeSet<NodeId> = self.cluster.node.controller().peers_in(&[PeerState::Suspect]).collect();
         if self.observer.index != state.index {
             self.observe_commits(&state, &suspects);
         }
@@ -328,9 +332,8 @@ impl Agent {
             return;
         }
         for &node in down.intersection(&before).filter(|id| **id != self.config.running.node.id) {
-            let last_seen = suspects
-                .get(&node)
-                .map(|_| Time::from_millis(self.cluster.liveness.contact_loss(node).last_heartbeat_ms));
+            let last_seen =
+                suspects.get(&node).map(|_| Time::from_millis(self.cluster.contact_loss(node).last_heartbeat_ms));
             if let Some(last_seen) = last_seen {
                 self.events.failover_times.committed.record(last_seen.elapsed().as_millis() as u64);
             }
@@ -414,7 +417,7 @@ impl Agent {
     /// Returns when a backend such as `web/b1` last passed its checks. `None` if this node reaches it.
     fn backend_last_seen(&self, name: &str) -> Option<Time> {
         let id = self.configured_backend(name)?;
-        let failure = self.backends.policy.records().get(&id)?.failure?;
+        let failure = self.cluster.node.backends().policy.records().get(&id)?.failure?;
         Some(
             self.cluster
                 .liveness

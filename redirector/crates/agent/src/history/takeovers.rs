@@ -91,8 +91,8 @@ impl Takeovers {
 fn contact_loss_of_holder(change: &HolderChange, config: &Config, cluster: &Cluster) -> Option<ContactLoss> {
     let ranks = cluster.followed()?.vips.get(&change.vip.to_string())?;
     let ahead = ranks.iter().take_while(|node| **node != config.node.id);
-    let half_timeout_ms = cluster.liveness.controller.timeout().as_millis() as u64 / 2;
-    last_contact_loss(change, ahead.map(|node| (*node, cluster.liveness.contact_loss(*node))), half_timeout_ms)
+    let half_timeout_ms = cluster.node.controller().timeout().as_millis() as u64 / 2;
+    last_contact_loss(change, ahead.map(|node| (*node, cluster.contact_loss(*node))), half_timeout_ms)
 }
 
 /// Returns the latest loss of contact among the nodes `ahead` of this one, if all were unreachable for `least_ms` at

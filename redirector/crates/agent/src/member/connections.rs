@@ -16,10 +16,12 @@ use redirector_config::Config;
 use redirector_dataplane::host_addresses;
 use redirector_node::flow_sync::{FlowSync, FlowSyncStatus, SyncInput};
 use redirector_policy::access::PeerRole;
+use redirector_policy::backend::catalog::BackendName;
 use redirector_policy::state::ClusterState;
 use redirector_transport::quic;
 use redirector_transport::quic::{Channel, Identity, Incoming, Member, Transport};
 use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
@@ -140,13 +142,12 @@ impl PeerMessaging {
         &self.transport
     }
 
-    /// Returns the peers' flow counts of draining backends.
-    pub(crate) fn drain_counts(&self) -> &PeerDrainCounts {
-        &self.drain_counts
-    }
-
     /// Sends this node's flow counts of draining backends to all nodes.
-    pub(crate) fn send_drain_counts(&self, config: &Config, counts: &DrainFlowCounts) {
+    pub(crate) fn send_drain_counts(&self, config: &Config, flows: Vec<(BackendName, u64)>) {
+        let mut counts = DrainFlowCounts::default();
+        for (name, count) in flows {
+            counts.0.entry(name.pool).or_default().insert(name.backend, count);
+        }
         let bytes = counts.seal(config.cluster.id);
         for member in config.members.iter().filter(|member| member.id != config.node.id) {
             self.transport.send(member.id, Channel::Control, bytes.clone());
@@ -211,5 +212,9 @@ impl FlowSync for PeerMessaging {
         let replication = self.replication.as_ref()?;
         let from = replication.complete_from();
         Some(replication.read_peers(|peers| sync_status(peers, from)))
+    }
+
+    fn draining_flows(&self, peer: NodeId, backend: &BackendName, now: Time) -> Option<u64> {
+        self.drain_counts.of(peer, &backend.pool, &backend.backend, now)
     }
 }

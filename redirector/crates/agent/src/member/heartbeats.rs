@@ -14,15 +14,12 @@ use redirector_health::backend::checker::Paths;
 use redirector_health::backend::checker::status::PathStatus;
 use redirector_health::bfd::{BfdStatus, Speaker};
 use redirector_health::heartbeat::{HeartbeatSender, LatencyBuckets, LatencySummary};
+use redirector_node::Node;
 use redirector_node::addresses::liveness::ClusterLiveness;
 use redirector_node::heartbeats::controller;
 use redirector_node::heartbeats::controller::{Host, LivenessController};
-use redirector_node::heartbeats::detector::{FailureDetector, PeerState};
-use redirector_node::ownership::reconciler::Reconciler;
-use redirector_node::record::SelfState;
-use redirector_node::tick;
+use redirector_node::heartbeats::detector::PeerState;
 use redirector_policy::backend::check_result::CheckResult;
-use redirector_policy::planner::NodeReport;
 use redirector_policy::state::LogIndex;
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::liveness::LivenessTables;
@@ -30,7 +27,7 @@ use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 use tokio::sync::watch;
 
-use super::connections::PeerMessaging;
+use super::Cluster;
 use super::liveness_status::{LinkStatus, LivenessStatus, PeerStatus};
 use crate::change::store;
 use crate::vip;
@@ -39,7 +36,6 @@ use crate::vip;
 pub(crate) struct Liveness {
     pub(crate) maps: LivenessMaps,
     sender: HeartbeatSender,
-    pub(crate) controller: LivenessController,
     pub(crate) paths: Paths,
     /// The peers that serve although their agent is inactive, for tasks that wait for responses.
     pub(super) unreachable_agents: watch::Sender<BTreeSet<NodeId>>,
@@ -74,14 +70,13 @@ impl Liveness {
         desired: &DesiredTables,
         breakers: &Breakers,
         event_log: &EventLog,
-    ) -> Result<Self> {
+    ) -> Result<(Self, LivenessController)> {
         let maps = LivenessMaps::open(directory)?;
         let sender = HeartbeatSender::start(directory)?;
         let paths = Paths::open(directory, breakers)?;
         let mut liveness = Self {
             maps,
             sender,
-            controller: LivenessController::new(config.node.id),
             paths,
             unreachable_agents: watch::Sender::default(),
             speaker: None,
@@ -89,29 +84,26 @@ impl Liveness {
             started: Time::now(),
             start_error: None,
         };
-        liveness.configure_heartbeats(config, keys, desired)?;
+        let mut controller = LivenessController::new(config.node.id);
+        let plan = controller.configure(&mut liveness.maps, config, keys, desired, host(config, event_log))?;
+        liveness.sender.set_plan(plan);
         liveness.start_error = liveness.configure_paths(config, desired).err();
-        liveness.controller.adopt(&liveness.maps);
+        controller.adopt(&liveness.maps);
         liveness.maps.local_status().agent.store(now());
-        Ok(liveness)
+        Ok((liveness, controller))
     }
 
     /// Applies a configuration.
-    pub(crate) fn configure(&mut self, config: &Config, keys: &[Key], desired: &DesiredTables) -> Result<()> {
-        self.configure_heartbeats(config, keys, desired)?;
-        self.configure_paths(config, desired)
-    }
-
-    fn configure_heartbeats(&mut self, config: &Config, keys: &[Key], desired: &DesiredTables) -> Result<()> {
-        let next_incarnation = || {
-            let data = &config.node.data_dir;
-            store::next_incarnation(data, &self.event_log)
-                .with_context(|| format!("cannot store the incarnation in {}", data.display()))
-        };
-        let host = Host { boot_id: boot_id(), next_incarnation, time: Time::now() };
-        let plan = self.controller.configure(&mut self.maps, config, keys, desired, host)?;
+    pub(super) fn configure(
+        &mut self,
+        node: &mut Node,
+        config: &Config,
+        keys: &[Key],
+        desired: &DesiredTables,
+    ) -> Result<()> {
+        let plan = node.configure_heartbeats(&mut self.maps, config, keys, desired, host(config, &self.event_log))?;
         self.sender.set_plan(plan);
-        Ok(())
+        self.configure_paths(config, desired)
     }
 
     fn configure_paths(&mut self, config: &Config, desired: &DesiredTables) -> Result<()> {
@@ -136,51 +128,14 @@ impl Liveness {
         self.sender.changes()
     }
 
-    /// Returns whether a heartbeat from this time is still valid.
-    pub(crate) fn is_heartbeat_fresh(&self, at: u64) -> bool {
-        Time::from_nanos(at).elapsed() <= self.controller.timeout()
-    }
-
-    /// Returns the failure detector and the state of this node.
-    pub(crate) fn states(&self) -> (&FailureDetector, SelfState) {
-        (self.controller.detector(), self.controller.record().state())
-    }
-
     /// Returns when a suspect peer was last heard, and when the timer suspected it.
-    pub(crate) fn contact_loss(&self, node: NodeId) -> ContactLoss {
-        let links = self.controller.links().iter().filter(|(peer, _)| *peer == node);
+    pub(crate) fn contact_loss(&self, controller: &LivenessController, node: NodeId) -> ContactLoss {
+        let links = controller.links().iter().filter(|(peer, _)| *peer == node);
         let heard_at = links.map(|(_, interface)| self.maps.link_rx(node, *interface).at.load()).max().unwrap_or(0);
         // The timer does not suspect a peer that becomes unreachable while it syncs. Its latch is older then.
         let suspected_at = Some(self.maps.latch(node).at.load()).filter(|at| *at >= heard_at).unwrap_or_else(now);
         let heard_at = if heard_at == 0 { suspected_at } else { heard_at };
         ContactLoss { last_heartbeat_ms: heard_at / 1_000_000, suspected_at_ms: suspected_at / 1_000_000 }
-    }
-
-    /// Returns the alive peers and their incarnations.
-    pub(crate) fn alive(&self) -> Vec<(NodeId, u64)> {
-        self.controller.alive(&self.maps, Time::now())
-    }
-
-    /// Returns the peers that have applied committed state.
-    pub(crate) fn bootstrapped_peers(&self) -> Vec<NodeId> {
-        self.controller.bootstrapped_peers(&self.maps, Time::now())
-    }
-
-    /// Among the peers that reply and have several links, returns how many reply on the preferred link, and how many
-    /// there are.
-    pub(crate) fn preferred_link_replies(&self) -> (usize, usize) {
-        self.controller.preferred_link_replies(&self.maps, Time::now())
-    }
-
-    /// Returns whether a peer is alive and serves.
-    pub(crate) fn others_serve(&self) -> bool {
-        self.controller.serving(&self.maps).next().is_some()
-    }
-
-    /// Records whether an interface has a carrier.
-    pub(crate) fn set_carrier(&mut self, interface: u8, carrier: bool) {
-        self.paths.set_carrier(interface, carrier);
-        self.controller.set_carrier(&self.maps, interface, carrier);
     }
 
     /// Starts the configured BFD sessions. Returns a receiver of their states.
@@ -210,53 +165,16 @@ impl Liveness {
         self.paths.set_sessions(results);
     }
 
-    /// Runs one tick: updates paths, peers and flow sync. Returns the report for the leader.
-    pub(crate) fn tick(
-        &mut self,
-        desired: &DesiredTables,
-        flow_sync: Option<&mut PeerMessaging>,
-        reconciler: Option<&mut Reconciler>,
-    ) -> Option<NodeReport> {
-        self.paths.step();
-        let report = tick::run_tick(&mut self.controller, &self.maps, desired, flow_sync, reconciler, Time::now());
-        self.unreachable_agents.send_replace(self.controller.peers_in(&[PeerState::AgentUnreachable]).collect());
-        report
-    }
-
-    /// Sends the keepalive to XDP, and updates the paths.
-    pub(crate) fn update_paths(&mut self) {
-        self.maps.local_status().agent.store(now());
-        self.paths.step();
-    }
-
-    /// Returns what this node knows about the cluster, for VIP failover.
-    pub(crate) fn view(&self, config: &Config, attached: bool) -> ClusterLiveness {
-        self.controller.view(&self.maps, config, attached, Time::now())
-    }
-
-    /// Lets the heartbeat thread send changes of the alive bits to the VIP thread directly. `base` has the other fields
-    /// of the view.
-    pub(crate) fn notify_vip_thread(&self, vips: vip::Handle, base: ClusterLiveness) {
-        let links = self.controller.links().to_vec();
-        let timeout = self.controller.timeout();
-        self.sender.set_watcher(Box::new(move |maps| {
-            let seen = controller::peer_views(maps, &links, timeout, Time::now());
-            let mut view = ClusterLiveness { members: base.members.clone(), eligibility: base.eligibility, ..seen };
-            view.alive.words.iter_mut().zip(base.alive.words).for_each(|(word, own)| *word |= own);
-            vips.view(view);
-        }));
-    }
-
     /// Returns the paths for `get backends`.
     pub(crate) fn path_status(&self) -> Vec<PathStatus> {
         self.paths.status(&self.sender.stats().monitors)
     }
 
     /// Returns the state of peers and links for `get nodes`.
-    pub(crate) fn status(&self) -> LivenessStatus {
+    pub(crate) fn status(&self, controller: &LivenessController) -> LivenessStatus {
         let stats = self.sender.stats();
         let time = Time::now();
-        let peers = self.controller.detector().peers().iter().map(|(&node, peer)| PeerStatus {
+        let peers = controller.detector().peers().iter().map(|(&node, peer)| PeerStatus {
             node,
             state: peer.state,
             state_age_ms: (time - peer.since).as_millis() as u64,
@@ -280,5 +198,70 @@ impl Liveness {
             real_time: stats.sender.real_time,
             hours: (time - self.started).as_secs_f64() / 3600.0,
         }
+    }
+}
+
+/// Returns what heartbeats need from this host.
+fn host(config: &Config, event_log: &EventLog) -> Host<impl FnOnce() -> Result<u32>> {
+    let next_incarnation = || {
+        let data = &config.node.data_dir;
+        store::next_incarnation(data, event_log)
+            .with_context(|| format!("cannot store the incarnation in {}", data.display()))
+    };
+    Host { boot_id: boot_id(), next_incarnation, time: Time::now() }
+}
+
+impl Cluster {
+    /// Returns the alive peers and their incarnations.
+    pub(crate) fn alive_peers(&self) -> Vec<(NodeId, u64)> {
+        self.node.controller().alive(&self.liveness.maps, Time::now())
+    }
+
+    /// Returns the peers that have applied committed state.
+    pub(crate) fn peers_with_state(&self) -> Vec<NodeId> {
+        self.node.controller().bootstrapped_peers(&self.liveness.maps, Time::now())
+    }
+
+    /// Among the peers that reply and have several links, returns how many reply on the preferred link, and how many
+    /// there are.
+    pub(crate) fn preferred_link_replies(&self) -> (usize, usize) {
+        self.node.controller().preferred_link_replies(&self.liveness.maps, Time::now())
+    }
+
+    /// Returns whether a peer is alive and serves.
+    pub(crate) fn others_serve(&self) -> bool {
+        self.node.controller().serving(&self.liveness.maps).next().is_some()
+    }
+
+    /// Records whether an interface has a carrier.
+    pub(crate) fn set_carrier(&mut self, interface: u8, carrier: bool) {
+        self.liveness.paths.set_carrier(interface, carrier);
+        self.node.controller().set_carrier(&self.liveness.maps, interface, carrier);
+    }
+
+    /// See [`Liveness::contact_loss`].
+    pub(crate) fn contact_loss(&self, peer: NodeId) -> ContactLoss {
+        self.liveness.contact_loss(self.node.controller(), peer)
+    }
+
+    /// Tells the tasks that wait for responses which peers have no active agent.
+    pub(crate) fn publish_unreachable_agents(&self) {
+        let peers = self.node.controller().peers_in(&[PeerState::AgentUnreachable]);
+        self.liveness.unreachable_agents.send_replace(peers.collect());
+    }
+
+    /// Lets the heartbeat thread send changes of the alive bits to the VIP thread directly. Members and eligibility stay
+    /// those of `view`.
+    pub(crate) fn notify_vip_thread(&self, vips: vip::Handle, me: NodeId, view: &ClusterLiveness) {
+        let links = self.node.controller().links().to_vec();
+        let timeout = self.node.controller().timeout();
+        let members = view.members.clone();
+        let eligibility = view.eligibility;
+        self.liveness.sender.set_watcher(Box::new(move |maps| {
+            let seen = controller::peer_views(maps, &links, timeout, Time::now());
+            let mut view = ClusterLiveness { members: members.clone(), eligibility, ..seen };
+            view.alive.set(me.0, true);
+            vips.view(view);
+        }));
     }
 }

@@ -18,6 +18,7 @@ use commands::is_alone;
 use connections::PeerMessaging;
 use heartbeats::Liveness;
 use raft_client::ConsensusClient;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::event_log::EventLog;
 use redirector_config::{Config, ConfigVersion};
 use redirector_dataplane::program::load;
@@ -26,13 +27,16 @@ use redirector_node::configuration::confirm::limit_wait;
 use redirector_node::eligibility::Reach;
 use redirector_node::flow_sync::FlowSync as _;
 use redirector_node::heartbeats::detector::PeerState;
+use redirector_node::ownership::reconciler::Reconciler;
 use redirector_node::ownership::redundancy;
+use redirector_node::{Input, Node};
 use redirector_policy::lease::{Force, Successor};
 use redirector_policy::state::{ClusterState, Command, LogIndex, MemberState};
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_transport::quic::{self, StartError};
 use redirector_types::node::{NodeId, name};
+use redirector_types::time::Time;
 use status::ConsensusStatus;
 use tokio::sync::watch;
 
@@ -47,6 +51,7 @@ use super::request::config::ConfigResponse;
 
 /// The cluster as this node sees it.
 pub(super) struct Cluster {
+    pub(crate) node: Node,
     pub(crate) liveness: Liveness,
     /// `None` without peers or without a certificate.
     pub(crate) messaging: Option<PeerMessaging>,
@@ -56,8 +61,6 @@ pub(super) struct Cluster {
     pub(super) problem: Option<String>,
     /// The agents' port, if another program had it at the start.
     busy_port: Option<u16>,
-    /// Whether the committed configuration lacks this node.
-    is_unlisted: bool,
     pub(crate) peer_versions: PeerVersions,
 }
 
@@ -75,7 +78,8 @@ impl Cluster {
         let running = &config.running;
         let directory = &data_plane.directory;
         let keys = config.heartbeat_keys();
-        let liveness = Liveness::start(directory, running, &keys, &data_plane.desired, &host.breakers, event_log)?;
+        let (mut liveness, controller) =
+            Liveness::start(directory, running, &keys, &data_plane.desired, &host.breakers, event_log)?;
         load::start_timer(&mut load::open(directory, running, 0)?)?;
         let mut busy_port = None;
         let (mut messaging, problem) = match PeerMessaging::start(running, directory) {
@@ -91,19 +95,20 @@ impl Cluster {
             }
         };
         let version = if config.saved.is_committed { config.saved.version } else { ConfigVersion::NONE };
-        let consensus = ConsensusClient::start(running, messaging.as_mut(), &liveness, version, host.disk.clone())
+        let incarnation = liveness.incarnation()?;
+        let consensus = ConsensusClient::start(running, messaging.as_mut(), incarnation, version, host.disk.clone())
             .map_err(|error| format!("this node takes no part in the cluster: {error:#}"))
             .inspect_err(|problem| tracing::error!("{problem}"));
         let problem = problem.or(consensus.as_ref().err().cloned());
-        Ok(Self {
-            liveness,
-            messaging,
-            consensus: consensus.ok(),
-            problem,
-            busy_port,
-            is_unlisted: false,
-            peer_versions: PeerVersions::default(),
-        })
+        let consensus = consensus.ok();
+
+        let logged = consensus.as_ref().and_then(ConsensusClient::logged_state);
+        let reconciler = Reconciler::new(running.node.id, incarnation, logged.as_deref(), liveness.applied(), version);
+        let mut node = Node::new(controller, reconciler, &data_plane.desired, Time::now());
+        if let Some(error) = liveness.start_error.take() {
+            node.handle(Input::ChecksConfigured(Err(error)), Time::now());
+        }
+        Ok(Self { node, liveness, messaging, consensus, problem, busy_port, peer_versions: PeerVersions::default() })
     }
 
     /// Returns whether a configuration needs peer messaging, and the one at the start did not.
@@ -143,7 +148,7 @@ impl Cluster {
     /// # Errors
     /// [`ApplyError::NotAMember`]: it was removed from the cluster.
     pub(super) fn check_membership(&self) -> Result<(), ApplyError> {
-        if self.liveness.controller.record().is_removed { Err(ApplyError::NotAMember) } else { Ok(()) }
+        if self.node.record().is_removed { Err(ApplyError::NotAMember) } else { Ok(()) }
     }
 
     /// Checks that the voters that a change leaves still have a reachable quorum. Without it, nobody could take the
@@ -201,7 +206,7 @@ impl Cluster {
     fn bootstrapped_peers(&self) -> Vec<NodeId> {
         let candidates = self.consensus.as_ref().map(|consensus| consensus.overview().status.candidates);
         let is_candidate = |id: &NodeId| candidates.as_ref().is_some_and(|candidates| candidates.contains(id));
-        self.liveness.bootstrapped_peers().into_iter().filter(|id| !is_candidate(id)).collect()
+        self.peers_with_state().into_iter().filter(|id| !is_candidate(id)).collect()
     }
 
     /// Checks that nodes to remove without a quorum are really lost.
@@ -210,27 +215,18 @@ impl Cluster {
     /// [`ApplyError::NotAMember`] if this node was removed. [`ApplyError::NotLost`] if a node in `lost` is alive.
     pub(super) fn check_lost(&self, lost: &BTreeSet<NodeId>) -> Result<(), ApplyError> {
         self.check_membership()?;
-        let alive = self.liveness.alive().into_iter().find(|(node, _)| lost.contains(node));
+        let alive = self.alive_peers().into_iter().find(|(node, _)| lost.contains(node));
         alive.map_or(Ok(()), |(node, _)| Err(ApplyError::NotLost(name(node))))
     }
 
-    /// Records whether the committed configuration lacks this node.
-    pub(super) fn set_unlisted(&mut self, is_unlisted: bool) {
-        self.is_unlisted = is_unlisted;
-        self.update_membership();
+    /// Passes an event to the node.
+    pub(crate) fn handle(&mut self, input: Input) {
+        self.node.handle(input, Time::now());
     }
 
-    /// Finds out whether this node is still a member. If not, it gives up its VIPs, and leadership.
-    pub(super) fn update_membership(&mut self) {
-        let Some(consensus) = &self.consensus else { return };
-        let is_removed = self.is_unlisted || consensus.is_refused();
-        if is_removed && !self.liveness.controller.record().is_removed {
-            tracing::warn!("this node is no longer a cluster member: stop its agent, and run `redirector unload`");
-        }
-        self.liveness.controller.set_removed(is_removed);
-        if !self.liveness.controller.record().may_lead() {
-            consensus.resign();
-        }
+    /// Tells the node whether the members refuse its connections.
+    pub(super) fn check_refusal(&mut self) {
+        self.handle(Input::Refused(self.consensus.as_ref().is_some_and(ConsensusClient::is_refused)));
     }
 
     /// Returns the committed state, or `None` if this node knows of none.
@@ -245,12 +241,7 @@ impl Cluster {
 
     /// Returns the committed state that the maps follow.
     pub(super) fn followed(&self) -> Option<&Arc<ClusterState>> {
-        self.consensus.as_ref().and_then(|consensus| consensus.reconciler.followed())
-    }
-
-    /// Returns whether the node keeps an older slot table on purpose.
-    pub(super) fn keeps_old_slots(&self) -> bool {
-        self.consensus.as_ref().is_some_and(|consensus| consensus.reconciler.awaited().is_some())
+        self.node.reconciler().followed()
     }
 
     /// Applies a configuration after its maps are written.
@@ -263,7 +254,7 @@ impl Cluster {
             messaging.configure();
         }
         // Last, since flow sync must know the new tables also if this fails.
-        self.liveness.configure(&config.running, &config.heartbeat_keys(), desired)
+        self.liveness.configure(&mut self.node, &config.running, &config.heartbeat_keys(), desired)
     }
 
     /// Connects to all members, and closes the connections to nodes that have left.
@@ -303,7 +294,7 @@ impl Cluster {
         // Before there is a cluster, all nodes of the file may be asked.
         let has_joined = |id: &NodeId| state.index == LogIndex::NONE || state.members.contains_key(id);
         let nodes: BTreeMap<NodeId, String> = others.filter(has_joined).map(|id| (id, state.name(id))).collect();
-        let suspects: BTreeSet<NodeId> = self.liveness.controller.peers_in(&[PeerState::Suspect]).collect();
+        let suspects: BTreeSet<NodeId> = self.node.controller().peers_in(&[PeerState::Suspect]).collect();
         let is_committed =
             |id: &NodeId| state.members.get(id).is_some_and(|member| member.state() == MemberState::Down);
         let down = nodes.keys().copied().filter(|id| suspects.contains(id) || is_committed(id)).collect();
@@ -360,6 +351,7 @@ impl Cluster {
                 .map(|problem| ConsensusStatus { problem: Some(problem), ..Default::default() });
         };
         let mut status = consensus.status(is_alive, delivered.as_ref(), can_vote);
+        status.applied = self.node.reconciler().installed();
         let lacks_copies = |id| is_alive(id) && response(id).is_some_and(|response| response.has_unsynced_flows);
         status.flows_in_sync &= !status.members.iter().any(|member| lacks_copies(member.node));
         status.redundant &= status.flows_in_sync;
@@ -367,7 +359,7 @@ impl Cluster {
         let troubled = [PeerState::Suspect, PeerState::AgentUnreachable];
         let is_up =
             |id: NodeId| status.members.iter().any(|member| member.node == id && member.state == MemberState::Up);
-        status.redundant &= !self.liveness.controller.peers_in(&troubled).any(is_up);
+        status.redundant &= !self.node.controller().peers_in(&troubled).any(is_up);
         for node in status.members.iter().map(|member| member.node).filter(|id| is_alive(*id)) {
             let suspects = response(node).into_iter().flat_map(|response| &response.suspects);
             let suspects = suspects.filter(|id| **id != node && is_alive(**id));
@@ -376,7 +368,7 @@ impl Cluster {
             status.partial_failures.extend(failures.map(|failure| format!("{} {failure}", name(node))));
         }
         // A peer that packets bypass is not asked, so its heartbeats must say why.
-        for (&node, links) in self.liveness.controller.faulty_peers().iter().filter(|(id, _)| !is_alive(**id)) {
+        for (&node, links) in self.node.controller().faulty_peers().iter().filter(|(id, _)| !is_alive(**id)) {
             let failure = match links.reach {
                 Reach::NoBackend | Reach::NoHost => "does not reach any backend",
                 Reach::NoCarrier => "does not reach the clients: it has no carrier",

@@ -1,5 +1,4 @@
-//! The agent's client for consensus: proposes changes, reports to the leader, and records how far this node has applied
-//! the committed state.
+//! The agent's client for consensus: proposes changes, and waits until this node has applied them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -8,29 +7,26 @@ use std::time::Duration;
 
 use anyhow::Result;
 use redirector_base::breaker::Breaker;
-use redirector_base::clock::TimeExt as _;
 use redirector_cluster::groups::Groups;
 use redirector_cluster::raft::driver::coordinator::PlannerConfig;
 use redirector_cluster::raft::driver::{ConsensusOverview, ConsensusSettings, Handle, ProposeError};
 use redirector_cluster::raft::{driver, node};
 use redirector_config::{BackendConfig, Config, ConfigVersion};
 use redirector_ebpf::tables::Slot;
+use redirector_node::RaftView;
 use redirector_node::configuration::confirm::limit_wait;
 use redirector_node::flow_sync::FlowSyncStatus;
 use redirector_node::ownership::reconciler::Reconciler;
-use redirector_policy::planner::NodeReport;
 use redirector_policy::raft_status::Role;
-use redirector_policy::state::{ClusterState, Command, Content, LogIndex, MigrationPhase, Origin};
+use redirector_policy::state::{ClusterState, Command, Content, LogIndex, Origin};
 use redirector_transport::quic::{Counters, PeerCounters, Transport};
 use redirector_types::node::NodeId;
-use redirector_types::time::Time;
 use tokio::sync::broadcast::error::TryRecvError;
 use tokio::sync::{broadcast, watch};
 use tokio::time::timeout;
 
 use super::commands;
 use super::connections::PeerMessaging;
-use super::heartbeats::Liveness;
 use super::status::ConsensusStatus;
 use crate::change::applied::Durability;
 use crate::change::store::SavedConfig;
@@ -38,8 +34,14 @@ use crate::change::store::SavedConfig;
 /// Time limit for this node to apply a committed change before the client gets its response.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Interval of equal reports to the leader.
-const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// What the Raft log has lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LogLoss {
+    /// Entries that need not be proposed again.
+    Entries,
+    /// The running configuration, which no peer has either.
+    RunningVersion,
+}
 
 /// Consensus on this node, as the agent uses it.
 pub(crate) struct ConsensusClient {
@@ -48,11 +50,9 @@ pub(crate) struct ConsensusClient {
     transport: Option<Transport>,
     pub(crate) groups: Option<Groups>,
     state: watch::Receiver<Arc<ClusterState>>,
-    pub(crate) reconciler: Reconciler,
+    incarnation: u64,
     progress: watch::Sender<Progress>,
     events: broadcast::Receiver<node::Event>,
-    /// The last report to the leader, and when it was sent.
-    reported: Option<(NodeReport, Time)>,
 }
 
 /// How long a proposal waits until this node learns of its commit.
@@ -85,7 +85,7 @@ impl ConsensusClient {
     pub(crate) fn start(
         config: &Config,
         messaging: Option<&mut PeerMessaging>,
-        liveness: &Liveness,
+        incarnation: u64,
         running_version: ConfigVersion,
         disk: Arc<Breaker>,
     ) -> Result<Self> {
@@ -94,7 +94,6 @@ impl ConsensusClient {
         let mut seed = [0; 16];
         getrandom::fill(&mut seed)
             .map_err(|error| anyhow::anyhow!("cannot get random bytes from the kernel: {error}"))?;
-        let incarnation = liveness.incarnation()?;
         let machine = commands::machine(config, incarnation, u128::from_le_bytes(seed));
         let timeouts = commands::timeouts(config);
         let planner = commands::planner(config, running_version);
@@ -103,21 +102,9 @@ impl ConsensusClient {
         std::fs::create_dir_all(&config.node.data_dir)?;
         let handle = driver::start(settings, peers)?;
         let state = handle.state();
-        let known = Some(state.borrow().clone()).filter(|_| handle.overview().borrow().status.role != Role::Unread);
-        let reconciler =
-            Reconciler::new(config.node.id, incarnation, known.as_deref(), liveness.applied(), running_version);
         let events = handle.events();
         let groups = transport.as_ref().map(|transport| Groups::start(transport, handle.clone()));
-        Ok(Self {
-            handle,
-            transport,
-            groups,
-            state,
-            reconciler,
-            progress: watch::Sender::default(),
-            events,
-            reported: None,
-        })
+        Ok(Self { handle, transport, groups, state, incarnation, progress: watch::Sender::default(), events })
     }
 
     /// Returns the events since the last call.
@@ -145,9 +132,16 @@ impl ConsensusClient {
         self.handle.refetch(from);
     }
 
-    /// Returns whether this node is part of a quorum that can commit.
-    pub(crate) fn has_quorum(&self) -> bool {
-        self.handle.can_commit()
+    /// Returns what the node needs to know about Raft.
+    pub(crate) fn view(&self) -> RaftView {
+        let leader = self.handle.overview().borrow().status.leader;
+        RaftView { state: self.state(), leader, can_commit: self.handle.can_commit() }
+    }
+
+    /// Returns the state in the log, which may be empty. `None` while the log cannot be read.
+    pub(crate) fn logged_state(&self) -> Option<Arc<ClusterState>> {
+        let state = self.state.borrow().clone();
+        (self.handle.overview().borrow().status.role != Role::Unread).then_some(state)
     }
 
     /// Returns whether the cluster refuses this node. A peer that refuses a node with a quorum is usually outdated. But
@@ -176,55 +170,33 @@ impl ConsensusClient {
         (state.index > LogIndex::NONE).then_some(state)
     }
 
-    /// Resets the reconciler if the log or its end was lost, since the versions before the loss mean nothing. Returns
-    /// whether the log lacks the running configuration.
-    pub(crate) fn handle_log_loss(&mut self) -> bool {
+    /// Returns what the log lacks although this node has applied it.
+    pub(crate) fn log_loss(&self, reconciler: &Reconciler) -> Option<LogLoss> {
         let overview = self.handle.overview();
         let ConsensusOverview { status, counters, .. } = &*overview.borrow();
-        let is_alone = self.transport.as_ref().is_none_or(|transport| !transport.has_peers());
-        let (is_lost, lacks_config) = match self.state() {
-            None => (self.reconciler.followed().is_some() || counters.removals > 0, false),
-            // While its disk fails, a node without peers commits changes that its next start does not find.
-            Some(state) if is_alone && status.role == Role::Leader && status.applied == status.last => {
-                let lacks_config = state.config.version < self.reconciler.running_version();
-                (lacks_config || status.applied < self.reconciler.installed(), lacks_config)
-            }
-            Some(_) => (false, false),
+        let Some(state) = self.state() else {
+            return (reconciler.followed().is_some() || counters.removals > 0).then_some(LogLoss::Entries);
         };
-        if is_lost {
-            self.reconciler.forget();
+        // While its disk fails, a node without peers commits changes that its next start does not find.
+        let is_alone = self.transport.as_ref().is_none_or(|transport| !transport.has_peers());
+        if !is_alone || status.role != Role::Leader || status.applied != status.last {
+            None
+        } else if state.config.version < reconciler.running_version() {
+            Some(LogLoss::RunningVersion)
+        } else {
+            (status.applied < reconciler.installed()).then_some(LogLoss::Entries)
         }
-        lacks_config
-    }
-
-    /// Returns whether Maglev entries migrate.
-    pub(crate) fn is_migrating(&self) -> bool {
-        let followed = self.reconciler.followed();
-        followed.is_some_and(|state| state.pools.values().any(|pool| pool.phase() != MigrationPhase::Settled))
     }
 
     /// Responds to clients whose change this node has applied completely. `problem` says why it could not apply one.
-    pub(crate) fn publish_progress(&self, problem: Option<&String>) {
-        let done = self.reconciler.done();
-        let running_version = self.reconciler.running_version();
+    pub(crate) fn publish_progress(&self, reconciler: &Reconciler, problem: Option<String>) {
+        let done = reconciler.done();
+        let running_version = reconciler.running_version();
         self.progress.send_modify(|progress| {
             progress.version = done.unwrap_or(progress.version);
             progress.running_version = running_version;
-            progress.problem = problem.cloned();
+            progress.problem = problem;
         });
-    }
-
-    /// Sends a report to the leader if it has changed, if the last attempt failed, or after [`REPORT_INTERVAL`].
-    /// Returns whether it had to be sent.
-    pub(crate) fn send_report_if_due(&mut self, report: NodeReport) -> bool {
-        let is_known = |(known, at): &(NodeReport, Time)| *known == report && at.elapsed() < REPORT_INTERVAL;
-        if self.reported.as_ref().is_some_and(is_known) {
-            return false;
-        }
-        if self.handle.report(report.clone()) {
-            self.reported = Some((report, Time::now()));
-        }
-        true
     }
 
     /// Proposes a configuration.
@@ -261,14 +233,14 @@ impl ConsensusClient {
     }
 
     /// Waits for the running configuration, which this node may still be applying.
-    pub(crate) fn running_version(&self) -> Proposal {
-        self.proposal(None)
+    pub(crate) fn running_version(&self, version: ConfigVersion) -> Proposal {
+        Proposal { version, ..self.proposal(None) }
     }
 
     /// Proposes a command. Without one, it only waits for the running configuration.
     pub(crate) fn proposal(&self, command: Option<Command>) -> Proposal {
         let handle = self.handle.clone();
-        let version = self.reconciler.running_version();
+        let version = ConfigVersion::NONE;
         Proposal { handle, command, version, progress: self.progress.subscribe(), apply_timeout: APPLY_TIMEOUT }
     }
 
@@ -283,7 +255,7 @@ impl ConsensusClient {
         slots: &[Slot],
         begun: Vec<NodeId>,
     ) -> impl Future<Output = Result<(), node::BootstrapError>> + Send + use<> {
-        let incarnation = self.reconciler.incarnation();
+        let incarnation = self.incarnation;
         let genesis = commands::genesis(config, &saved.content.text, saved.version, sizes.clone(), incarnation);
         let genesis = commands::genesis_of(genesis, config, peers, slots);
         let heartbeat_keys = saved.heartbeat_keys.in_new_cluster();
@@ -316,8 +288,8 @@ impl ConsensusClient {
     }
 
     /// Applies the list of possible members and the planner's settings. The leader also corrects the members' weights.
-    pub(crate) fn configure(&self, config: &Config, managed_revision: u64) {
-        let planner = commands::planner(config, self.reconciler.running_version());
+    pub(crate) fn configure(&self, config: &Config, version: ConfigVersion, managed_revision: u64) {
+        let planner = commands::planner(config, version);
         self.handle.configure(PlannerConfig { managed_revision, ..planner });
         let Some(state) = self.state().filter(|_| self.handle.overview().borrow().status.role == Role::Leader) else {
             return;
@@ -344,8 +316,7 @@ impl ConsensusClient {
         let copied = self.are_flows_in_sync(&is_alive, delivered);
         let state = self.state.borrow().clone();
         let overview = self.handle.overview().borrow().clone();
-        let status = ConsensusStatus::of(overview, &state, &transport, is_alive, copied, can_vote);
-        ConsensusStatus { applied: self.reconciler.installed(), ..status }
+        ConsensusStatus::of(overview, &state, &transport, is_alive, copied, can_vote)
     }
 
     /// Returns whether all alive peers with slots have the flows that this node must send them.

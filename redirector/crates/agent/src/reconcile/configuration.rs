@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_base::event_log::Kind;
@@ -16,13 +16,14 @@ use redirector_base::netlink;
 use redirector_cluster::raft::node::BootstrapError;
 use redirector_config::Config;
 use redirector_dataplane::host_addresses;
+use redirector_node::{Input, Installed};
 use redirector_policy::state::ClusterState;
 use redirector_tables::desired::{DesiredTables, NextHop};
 use redirector_types::time::Time;
 use tokio::task::JoinError;
 use tokio::time::timeout;
 
-use super::{Installed, Part, next_hops};
+use super::next_hops;
 use crate::Agent;
 use crate::change::error::ApplyError;
 use crate::change::store::SavedConfig;
@@ -93,7 +94,7 @@ impl Agent {
     }
 
     /// Takes the next step with the committed configuration: starts the slow work, or uses its result.
-    pub(super) async fn install_committed(&mut self, state: &ClusterState) -> Result<Installed> {
+    pub(crate) async fn install_committed(&mut self, state: &ClusterState) -> Result<Installed> {
         // The cluster may have committed another version, or other additions, during the slow work.
         let is_current = |saved: &SavedConfig| {
             saved.version == state.config.version && saved.resolved == state.resolved && saved.managed == state.managed
@@ -103,15 +104,6 @@ impl Agent {
             Some(prepared) => self.finish_committed(*prepared, state).await,
             None => self.begin_committed(state).await.map(|()| Installed::Later),
         };
-        if matches!(installed, Ok(Installed::Later)) {
-            return Ok(Installed::Later);
-        }
-        let me = self.config.running.node.id;
-        let is_removed = installed.is_err() && !state.config.content.objects.lists_member(me);
-        self.cluster.set_unlisted(is_removed);
-        if is_removed {
-            bail!("the cluster's configuration has no [[member]] for it");
-        }
         Ok(installed?)
     }
 
@@ -133,9 +125,7 @@ impl Agent {
             return Ok(Installed::Unchanged);
         };
         let (next, mut desired) = self.current_tables(compiled, &saved).await?;
-        if let Some(consensus) = &self.cluster.consensus {
-            consensus.reconciler.add_committed(state, &self.data_plane.desired, &mut desired);
-        }
+        self.cluster.node.reconciler().add_committed(state, &self.data_plane.desired, &mut desired);
         let (changes, cause) = if self.config.saved.differs_by_additions_only(&saved) {
             let changes = redirector_config::diff(&self.config.with_resolved(), &saved.with_additions(&next));
             let is_by_dns = saved.managed == self.config.saved.managed;
@@ -156,11 +146,9 @@ impl Agent {
     }
 
     /// Writes the tables of a variant of the running configuration to the maps, and nothing to disk.
-    pub(super) async fn install_variant(&mut self, config: &Config, state: &ClusterState) -> Result<(), ApplyError> {
+    pub(crate) async fn install_variant(&mut self, config: &Config, state: &ClusterState) -> Result<(), ApplyError> {
         let mut desired = self.data_plane.compile(config, self.config.key).await?;
-        if let Some(consensus) = &self.cluster.consensus {
-            consensus.reconciler.add_committed(state, &self.data_plane.desired, &mut desired);
-        }
+        self.cluster.node.reconciler().add_committed(state, &self.data_plane.desired, &mut desired);
         let hops = next_hops::added(&self.data_plane.desired.neighbours, &desired.neighbours);
         let refreshed = next_hops::add_managed(hops.iter()).await;
         self.activate_config(self.config.configured.clone(), desired, self.config.saved.clone(), refreshed).await
@@ -177,8 +165,8 @@ impl Agent {
         let (next, mut desired) = self.current_tables(compiled, &saved).await?;
         desired.slots.clone_from(&self.data_plane.desired.slots);
         self.activate_config(next, desired, saved, refreshed).await?;
-        self.parts.mark(Part::Checks);
-        self.parts.mark(Part::Vips);
+        self.cluster.handle(Input::TablesChanged);
+        self.cluster.handle(Input::AddressesStale);
         let message = "isolated by an unconfirmed version: this node uses the one before it";
         self.events.event_log.note(Kind::Change, None, message);
         Ok(())
@@ -232,7 +220,7 @@ impl Agent {
     }
 
     /// Starts to make a node without peers a cluster of one.
-    pub(super) fn form_cluster_of_one(&mut self) {
+    pub(crate) fn form_cluster_of_one(&mut self) {
         if !commands::is_alone(&self.config.running) {
             return;
         }
@@ -254,7 +242,7 @@ impl Agent {
         });
     }
 
-    /// Takes the result of slow work, and marks the parts that have waited for it.
+    /// Takes the result of slow work, and resumes the steps that have waited for it.
     pub(crate) async fn finish_job(&mut self, finished: Result<Finished, JoinError>) {
         match finished {
             // Nobody aborts a job, so it has panicked.
@@ -275,11 +263,11 @@ impl Agent {
                 }
             }
         }
-        self.parts.mark(Part::Configuration);
+        self.cluster.handle(Input::JobFinished);
     }
 
     /// Computes the tables again if this host's addresses or routes have changed. Returns whether they have.
-    pub(super) async fn install_for_changed_interfaces(&mut self) -> Result<bool, ApplyError> {
+    pub(crate) async fn install_for_changed_interfaces(&mut self) -> Result<bool, ApplyError> {
         let Some(addresses) = self.data_plane.changed_interfaces(&self.config.running).await? else {
             return Ok(false);
         };
@@ -300,11 +288,11 @@ impl Agent {
             // Their carriers were reported before the tables had their indices.
             self.read_interfaces().await;
         }
-        self.parts.mark(Part::Vips);
+        self.cluster.handle(Input::AddressesStale);
         Ok(true)
     }
 
-    /// Writes a saved configuration to the maps. [`Part::Checks`] must follow. `refreshed` are its new next hops that the
+    /// Writes a saved configuration to the maps. The checks must be configured next. `refreshed` are its new next hops that the
     /// kernel does not keep resolved.
     async fn activate_config(
         &mut self,
@@ -315,8 +303,8 @@ impl Agent {
     ) -> Result<(), ApplyError> {
         let shed_level = self.host.load_shedder.level(&next);
         desired.node.shed_level = shed_level;
-        desired.inherit_overlay(&self.data_plane.desired, Time::now());
-        self.backends.step(&mut desired, self.cluster.state().as_deref(), Time::now());
+        let committed = self.cluster.state();
+        self.cluster.node.prepare_tables(&self.data_plane.desired, &mut desired, committed.as_deref(), Time::now());
         self.data_plane.install(desired, refreshed).await?;
         self.host.load_shedder.was_written(shed_level);
         self.unchecked_since.get_or_insert(self.config.saved.running_version());

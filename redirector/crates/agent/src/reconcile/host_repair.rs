@@ -7,7 +7,8 @@ use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_types::time::Time;
 
-use crate::Agent;
+use super::installer::DataPlane;
+use crate::vip::Vips;
 
 /// Time between two repairs without an event. The agent gets none for routes and settings.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -26,19 +27,19 @@ impl HostRepair {
     }
 
     /// Repairs the host if that is due.
-    pub(crate) async fn run(&mut self, node: &mut Agent) {
+    pub(crate) async fn run(&mut self, data_plane: &mut DataPlane, vips: Option<&mut Vips>) {
         if Time::now() < self.due {
             return;
         }
         self.due = Time::now() + INTERVAL;
 
-        let result = node.data_plane.restore_local_vips();
+        let result = data_plane.restore_local_vips();
         let was_failing = std::mem::replace(&mut self.is_failing, result.is_err());
         if !was_failing && let Err(error) = result {
             tracing::error!("cannot restore the VIPs of this host, will retry: {}", with_causes(&error));
         }
-        node.data_plane.restore_local_clients().await;
-        if let Some(vips) = &mut node.vips {
+        data_plane.restore_local_clients().await;
+        if let Some(vips) = vips {
             vips.restore().await;
         }
     }

@@ -40,7 +40,6 @@ use redirector_tables::scan_result::ScanResult;
 use redirector_types::net::interface::Interface;
 use redirector_types::time::Time;
 
-use super::audit::AuditLoop;
 use super::host_filter::FilterWatch;
 use super::local_clients::LocalClientsWatch;
 use super::reattach::{Attachments, Programs};
@@ -49,8 +48,6 @@ use super::saved_sources::SavedSources;
 use super::{next_hops, routes};
 use crate::change::error::ApplyError;
 use crate::events::EventRecorder;
-use crate::member::heartbeats::Liveness;
-use crate::member::raft_client::ConsensusClient;
 use crate::vip;
 
 /// The data plane of this host. It continues without this value.
@@ -80,7 +77,6 @@ pub(crate) struct DataPlane {
     programs: Programs,
     attachments: Attachments,
     pub(crate) log: BpfLog,
-    audit: AuditLoop,
     flow_scanner: Option<FlowScanner>,
     pub(crate) last_scan: LastScan,
     /// Keeps other agents from the directory.
@@ -239,7 +235,6 @@ impl DataPlane {
             programs: Programs::default(),
             attachments: Attachments::new(mode, wanted.iter().map(|(interface, _)| *interface)),
             log,
-            audit: AuditLoop::default(),
             flow_scanner: None,
             last_scan: LastScan::default(),
             _lock: lock,
@@ -353,9 +348,6 @@ impl DataPlane {
             host_setup::keep_local_vips(&self.directory, &local_vips)?;
         }
         desired.forget_old_names();
-        if self.desired.backends.keys().ne(desired.backends.keys()) {
-            self.audit.forget();
-        }
         next_hops::release(&self.desired.neighbours, &desired.neighbours).await;
         let before = std::mem::replace(&mut self.desired, desired);
         self.end_fenced_connections(&before.overlay);
@@ -569,11 +561,6 @@ impl DataPlane {
         if all && let Ok(unknown) = self.maps.reasons.get(&(Reason::HeartbeatBadVersion as u32), 0) {
             events.observe_unknown_heartbeats(unknown.iter().sum());
         }
-    }
-
-    /// Compares the maps with the committed state, and with the peers' digests.
-    pub(crate) fn audit(&mut self, consensus: &ConsensusClient, liveness: &Liveness, event_log: &EventLog) {
-        self.audit.run(consensus, liveness, &mut self.desired, &mut self.maps, event_log);
     }
 
     /// Returns the result of the last scan of the flow tables, and requests the next one. It counts the flows of

@@ -47,7 +47,6 @@ impl Agent {
         if self.upgrade.is_due(&state) {
             let condition = self.upgrade_condition(&state);
             self.upgrade.update(&state, condition);
-            self.quiet = None;
         }
     }
 
@@ -74,22 +73,23 @@ impl Agent {
     /// Returns whether the cluster lets this node serve with its present maps.
     fn serves(&self, state: &ClusterState) -> bool {
         let me = self.config.running.node.id;
-        let incarnation = self.cluster.consensus.as_ref().map(|consensus| consensus.reconciler.incarnation());
+        let incarnation = Some(self.cluster.node.reconciler().incarnation());
         // After this node has lost its maps, the committed state may still show its previous incarnation as up.
         let is_up = state.is_up(me) && state.members.get(&me).map(|member| member.incarnation) == incarnation;
-        is_up && self.host.is_attached && self.cluster.liveness.controller.record().may_serve()
+        is_up && self.host.is_attached && self.cluster.node.record().may_serve()
     }
 
     /// Returns why this node is not ready.
     fn not_ready_reason(&self, state: &ClusterState) -> Option<String> {
         let config = &self.config.running;
         let own = self.config_response();
-        let consensus = self.cluster.consensus.as_ref().filter(|consensus| consensus.overview().status.has_quorum);
-        let Some(consensus) = consensus else { return Some(NO_QUORUM.to_owned()) };
+        if !self.cluster.consensus.as_ref().is_some_and(|consensus| consensus.overview().status.has_quorum) {
+            return Some(NO_QUORUM.to_owned());
+        }
         let view = self.view();
         let unreached = self.unreached_backends();
         let suspecting = view.suspecting(config.node.id).next();
-        let is_behind = state.turn().is_some_and(|turn| consensus.reconciler.installed() < turn.id);
+        let is_behind = state.turn().is_some_and(|turn| self.cluster.node.reconciler().installed() < turn.id);
         if own.problem.is_some() {
             own.problem
         } else if !self.serves(state) || is_behind {
@@ -129,7 +129,7 @@ impl Agent {
         if let Some((group, _)) = state.groups_held_by(config.node.id).find(|(_, record)| record.in_sync.len() < 2) {
             return Some(format!("the group {group} has no standby"));
         }
-        let loads = liveness.controller.serving_loads(&liveness.maps);
+        let loads = self.cluster.node.controller().serving_loads(&liveness.maps);
         let has_room = can_carry(&loads, self.host.load_shedder.load(), LEVELS[0]);
         (!has_room).then(|| "the other nodes cannot carry its load without shedding".to_owned())
     }

@@ -51,8 +51,6 @@ use redirector_config::{Config, Prefix, XdpMode};
 use redirector_dataplane::host_addresses;
 use redirector_dataplane::program::host_setup;
 use redirector_node::addresses::liveness::{ClusterLiveness, Eligibility};
-use redirector_node::addresses::paused;
-use redirector_node::eligibility::Reach;
 use redirector_policy::state::ClusterState;
 use redirector_tables::desired;
 use redirector_types::net::interface::AttachedMode;
@@ -73,7 +71,7 @@ pub struct Vips {
     routed: BTreeSet<Prefix>,
     /// The routed VIPs that have no route, since their services are down.
     withdrawn: BTreeSet<Prefix>,
-    /// The VIPs that this node neither holds nor announces, see [`Self::update_unserved`].
+    /// The VIPs that this node neither holds nor announces.
     unserved: BTreeSet<Prefix>,
     view: ClusterLiveness,
     routing: Arc<Breaker>,
@@ -133,11 +131,6 @@ impl Vips {
         self.handle.foreign_hosts.lock().clone()
     }
 
-    /// Returns whether a view differs from the last one.
-    pub(crate) fn differs_from_view(&self, view: &ClusterLiveness) -> bool {
-        self.view != *view
-    }
-
     /// Updates what this node knows about the cluster. A draining node withdraws its routes at once, because the routes
     /// of the other nodes already exist.
     pub(crate) async fn view(&mut self, view: ClusterLiveness) {
@@ -166,19 +159,8 @@ impl Vips {
         self.update_routes().await;
     }
 
-    /// Gives up the addresses that this node cannot serve even as the last one, and takes them again afterwards: VIPs that
-    /// have only paused pools with `one_active`, and source addresses whose replies cannot reach the clients.
-    pub(crate) async fn update_unserved(&mut self, config: &Config, is_paused: bool, reach: Reach) {
-        let mut unserved = if is_paused { paused::unserved(config) } else { BTreeSet::new() };
-        let mut peers = config.members.iter().filter(|member| member.id != config.node.id);
-        let is_isolated = config.members.len() > 1 && !peers.any(|peer| self.view.alive.is_alive(peer.id.0));
-        // The heartbeats may have used the same cable. This node would defend the addresses on the backends' side.
-        if reach == Reach::NoCarrier && is_isolated {
-            unserved.extend(config.members.iter().flat_map(|member| &member.sources).copied().map(Prefix::from));
-        }
-        if unserved == self.unserved {
-            return;
-        }
+    /// Sets the addresses that this node neither holds nor announces.
+    pub(crate) async fn set_unserved(&mut self, unserved: BTreeSet<Prefix>) {
         self.handle.set_unserved(unserved.iter().map(|vip| vip.address()).collect());
         self.unserved = unserved;
         self.update_routes().await;

@@ -6,7 +6,7 @@
 //! 1. **Packets fail over.** The kernel timer misses the peer's heartbeats and clears its alive bit; see
 //!    [`redirector_ebpf::peer_liveness`]. From then on, [`redirector_ebpf::pipeline::owner`] skips the peer. No packet
 //!    waits for the steps below. They make the change permanent, and restore the copies.
-//! 2. **The agent notices.** In its next [tick](crate::tick), the [controller](crate::heartbeats::controller) reads the
+//! 2. **The agent notices.** In its next tick, the [controller](crate::heartbeats::controller) reads the
 //!    bit, and the [failure detector](crate::heartbeats::detector) suspects the peer.
 //! 3. **It reports to the leader.** [`Reconciler::report`] says which peers this node suspects, and which state it has
 //!    applied.

@@ -15,6 +15,15 @@ use redirector_types::time::Time;
 
 use crate::heartbeats::controller::{LivenessController, SelfReport};
 
+/// The health checks of the paths to backends.
+pub trait PathChecks {
+    /// Sums up the checks by backend. Only the backends that the policy [awaits](BackendPolicy::awaited) are verified.
+    fn results(&self, desired: &DesiredTables, policy: &BackendPolicy) -> CheckResults;
+
+    /// Returns a number that rises whenever the state of a path changes.
+    fn changes(&self) -> u64;
+}
+
 /// The rules for this node's backends, with their latest input.
 pub struct Backends {
     /// Decides about their states.

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use redirector_base::clock::TimeExt as _;
+use redirector_node::Input;
 use redirector_node::addresses::floating::last_resort::{PeerReport, after_failure};
 use redirector_node::addresses::floating::{FloatingGroup, HostEligibility};
 use redirector_node::addresses::liveness::ClusterLiveness;
@@ -15,7 +16,6 @@ use tokio::task::JoinSet;
 
 use super::FloatingStatus;
 use crate::Agent;
-use crate::reconcile::Part;
 use crate::request::{PeerResponse, Status, StatusPeers};
 
 /// Time between two requests. A peer that recovers gets the VIPs this much later.
@@ -79,7 +79,7 @@ impl Agent {
         let failing: Vec<&FloatingGroup> = failing.map(|local| &local.group).collect();
         let last_resorts = &mut vips.local_checks.last_resorts;
         if last_resorts.update(self.config.running.node.id, &failing, &vips.view) {
-            self.parts.mark(Part::Vips);
+            self.cluster.handle(Input::AddressesStale);
         }
         if !failing.is_empty()
             && let Some(messaging) = &self.cluster.messaging

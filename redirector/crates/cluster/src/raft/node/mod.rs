@@ -319,7 +319,7 @@ impl<D: Disk> RaftNode<D> {
     }
 
     /// Replaces the committed state by that of another node. The caller knows that most nodes have a different state.
-    pub(crate) fn refetch(&mut self, from: NodeId) {
+    pub fn refetch(&mut self, from: NodeId) {
         if let Phase::Running(running) = &mut self.phase {
             self.own.refetch = Some((from, REFETCH_ATTEMPTS));
             running.ask_for_state(&mut self.own);
@@ -333,7 +333,7 @@ impl<D: Disk> RaftNode<D> {
     }
 
     /// Passes leadership to another voter that is not `leaving`, if this node leads.
-    pub(crate) fn resign(&mut self, leaving: &BTreeSet<NodeId>) {
+    pub fn resign(&mut self, leaving: &BTreeSet<NodeId>) {
         if let Phase::Running(running) = &mut self.phase {
             running.resign(&mut self.own, leaving);
         }

@@ -22,13 +22,14 @@ use redirector_config::Config;
 use redirector_dataplane::maps::paths::PathMaps;
 use redirector_ebpf::tables::path_monitor::{MONITORS, PathMonitorConfig, TrackedPath};
 use redirector_node::heartbeats::{REPLY_TIMEOUT_DIVISOR, REPLY_TIMEOUT_MIN};
+use redirector_node::path_health::backends::PathChecks;
 use redirector_node::path_health::monitor_ids;
 use redirector_node::path_health::passive::TICK;
 use redirector_node::path_health::path_state::{Observation, PathAction, PathState, PathStateMachine, RecoveryPolicy};
 use redirector_policy::backend::check_result::{CheckResult, PathFault};
 use redirector_policy::backend::down_cause::DownCause;
 use redirector_policy::backend::findings::CheckResults;
-use redirector_policy::backend::{BackendId, ServiceId};
+use redirector_policy::backend::{BackendId, BackendPolicy, ServiceId};
 use redirector_tables::desired::{DesiredTables, PathMonitor};
 use redirector_types::time::Time;
 use status::PathStatus;
@@ -449,25 +450,6 @@ impl Paths {
         paths.iter().filter_map(|path| self.paths.get(path))
     }
 
-    /// Sums up the checks by backend. Only `awaited` backends are listed as verified.
-    pub fn results(&self, desired: &DesiredTables, awaited: impl Iterator<Item = BackendId>) -> CheckResults {
-        let mut results = self.failures.clone();
-        let mut failed = self.failures.failed.keys().peekable();
-        for id in awaited {
-            // Most awaited backends are still dead. Both lists are in order, so these need no look-up.
-            while failed.next_if(|other| **other < id).is_some() {}
-            if failed.next_if_eq(&&id).is_some() {
-                continue;
-            }
-            let Some(backend) = desired.registry.backends.get(&id.0) else { continue };
-            if self.monitored_paths(&backend.paths).any(MonitoredPath::is_verified) {
-                results.verified.insert(id);
-            }
-        }
-        results.has_unconfirmed_timeout = !results.is_isolated && self.has_unconfirmed_timeout();
-        results
-    }
-
     fn sum_up_failures(&self) -> CheckResults {
         let mut results = CheckResults::default();
         for monitored in self.monitored_paths(&self.unsteady) {
@@ -531,11 +513,6 @@ impl Paths {
         watched.any(|monitored| monitored.health.state != PathState::Unchecked)
     }
 
-    /// Returns how often a path became alive or was taken out, or a service closed or opened.
-    pub fn changes(&self) -> u64 {
-        self.changes
-    }
-
     /// Returns why the first of these paths that is out is out.
     pub fn why_down(&self, paths: &[u16]) -> Option<String> {
         let down = self.monitored_paths(paths).find(|monitored| !monitored.health.admitted)?;
@@ -558,5 +535,29 @@ impl Paths {
                 passive_check: monitored.flows.status(self.monitor_config.sampling),
             });
         statuses.collect()
+    }
+}
+
+impl PathChecks for Paths {
+    fn results(&self, desired: &DesiredTables, policy: &BackendPolicy) -> CheckResults {
+        let mut results = self.failures.clone();
+        let mut failed = self.failures.failed.keys().peekable();
+        for id in policy.awaited() {
+            // Most awaited backends are still dead. Both lists are in order, so these need no look-up.
+            while failed.next_if(|other| **other < id).is_some() {}
+            if failed.next_if_eq(&&id).is_some() {
+                continue;
+            }
+            let Some(backend) = desired.registry.backends.get(&id.0) else { continue };
+            if self.monitored_paths(&backend.paths).any(MonitoredPath::is_verified) {
+                results.verified.insert(id);
+            }
+        }
+        results.has_unconfirmed_timeout = !results.is_isolated && self.has_unconfirmed_timeout();
+        results
+    }
+
+    fn changes(&self) -> u64 {
+        self.changes
     }
 }

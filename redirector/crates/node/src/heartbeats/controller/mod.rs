@@ -214,6 +214,11 @@ impl LivenessController {
         those.map(|(&node, _)| node)
     }
 
+    /// Returns this node's id.
+    pub(crate) fn me(&self) -> NodeId {
+        self.me
+    }
+
     /// Returns the failure detector.
     pub fn detector(&self) -> &FailureDetector {
         &self.detector
@@ -419,7 +424,7 @@ impl LivenessController {
     }
 
     /// Returns the last heartbeat of each link on which one arrived within the timeout.
-    fn live_links<'a>(
+    pub(crate) fn live_links<'a>(
         &'a self,
         maps: &'a impl LivenessTables,
         time: Time,

@@ -1,0 +1,93 @@
+//! The agent's own periodic tasks. They run on the node's timers.
+
+use redirector_base::clock::TimeExt as _;
+use redirector_base::systemd;
+use redirector_node::{Input, Timer};
+use redirector_policy::state::MigrationPhase;
+use redirector_tables::liveness::LivenessTables as _;
+use redirector_types::time::Time;
+
+use crate::upgrade::Ending;
+use crate::{Agent, handle};
+
+impl Agent {
+    pub(crate) async fn run_periodic_tasks(&mut self, timer: Timer) {
+        match timer {
+            Timer::Tick => {
+                self.update_drill();
+                self.update_last_resorts();
+                self.host_repair.run(&mut self.data_plane, self.vips.as_mut()).await;
+            }
+            Timer::Check => self.run_checks().await,
+            Timer::Repair => self.run_repairs(),
+        }
+    }
+
+    async fn run_checks(&mut self) {
+        systemd::watchdog();
+        self.host.breakers.check_timeouts();
+        // During a change, the maps may have a newer configuration than the state that they are compared with.
+        let is_settled = !self.is_busy();
+        if is_settled {
+            self.check_confirmation().await;
+            self.check_canaries().await;
+            self.update_dns().await;
+            if self.data_plane.check_routes(&self.events.event_log).await {
+                self.cluster.handle(Input::InterfacesChanged);
+            }
+        }
+
+        self.sample_traffic();
+        self.drops.update(&self.data_plane.desired, &self.data_plane.maps);
+        self.host_policy.update(&self.data_plane.desired, &self.data_plane.maps);
+        self.replies.update(&self.data_plane.desired, &self.data_plane.maps);
+        self.veths.update(&self.config.running, &self.data_plane.desired.host_interfaces, self.data_plane.mode()).await;
+        self.data_plane.check_host_filter().await;
+        self.update_flow_scan();
+        self.port_usage.update(&self.config.running, &self.data_plane.desired, &self.data_plane.last_scan);
+        self.check_programs().await;
+        self.update_upgrade();
+        self.cluster.check_refusal();
+        self.cluster.update_peer_versions(&self.config.running, &self.events.event_log);
+        self.log_events(true);
+
+        if is_settled {
+            self.check_restart();
+        }
+    }
+
+    /// Forwarding goes on during a restart.
+    fn check_restart(&mut self) {
+        if let Some(guard) = self.upgrade.restart() {
+            self.ending = Some(guard);
+        } else if self.cluster.lacks_messaging(&self.config.running) {
+            // A node that has served alone gets its transport only at a start.
+            self.ending = Some(Ending::restart());
+        }
+    }
+
+    fn run_repairs(&mut self) {
+        // Consensus and flow sync get their transport only at the start.
+        if self.cluster.has_port_become_free() {
+            self.ending.get_or_insert_with(Ending::restart);
+        }
+        if self.is_unsaved {
+            self.save();
+        }
+        if Time::now() >= self.snapshot_due {
+            self.snapshot_due = handle::publish(self, &self.snapshot);
+        }
+    }
+
+    /// Passes on the result of the last scan of the flow tables, and requests the next one.
+    fn update_flow_scan(&mut self) {
+        let draining = self.cluster.node.backends().drains.countable(Time::now()).map(|id| id.0).collect();
+        let alive = self.cluster.liveness.maps.alive();
+        let followed = self.cluster.followed();
+        let is_migrating =
+            followed.is_some_and(|state| state.pools.values().any(|pool| pool.phase() != MigrationPhase::Settled));
+        if let Some(scan) = self.data_plane.scan_flows(draining, is_migrating, &alive) {
+            self.cluster.handle(Input::FlowsScanned(Box::new(scan)));
+        }
+    }
+}

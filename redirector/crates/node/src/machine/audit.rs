@@ -1,0 +1,121 @@
+//! Runs the [audit](crate::ownership::audit), and repairs what it finds.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context as _, Result};
+use redirector_policy::state::LogIndex;
+use redirector_tables::liveness::LivenessTables;
+use redirector_types::node::{NodeId, name};
+use redirector_types::time::Time;
+
+use super::Node;
+use super::context::{Context, MapTypes, RaftView};
+use super::output::Output;
+use crate::ownership::audit::{Finding, TableDigests};
+
+/// Without a new committed state, every fourth audit reads the maps.
+const MAP_AUDIT_EVERY: u32 = 4;
+
+/// Decides which audits read the maps.
+#[derive(Default)]
+pub(super) struct AuditSchedule {
+    /// Number of audits so far.
+    count: u32,
+    /// Log index of the committed state at the last audit.
+    index: LogIndex,
+}
+
+impl AuditSchedule {
+    fn must_read_maps(&mut self, index: LogIndex) -> bool {
+        self.count = self.count.wrapping_add(1);
+        std::mem::replace(&mut self.index, index) != index || self.count.is_multiple_of(MAP_AUDIT_EVERY)
+    }
+}
+
+impl Node {
+    /// Compares the maps with the committed state, and their digests with those of the peers.
+    pub(super) fn audit(&mut self, context: &mut Context<'_, impl MapTypes>, now: Time) {
+        let Some(RaftView { leader, .. }) = context.raft else { return };
+        // The maps then have old slots, and perhaps new pools. A repair would undo the pools' migrations.
+        if self.reconciler.awaited().is_some() {
+            return;
+        }
+        let index = self.reconciler.followed().map_or(LogIndex::NONE, |state| state.index);
+        if self.audit_schedule.must_read_maps(index)
+            && let Err(error) = self.audit_maps(context)
+        {
+            tracing::error!("{error:#}");
+        }
+        self.compare_digests(context.liveness, leader, now);
+    }
+
+    fn audit_maps(&mut self, context: &mut Context<'_, impl MapTypes>) -> Result<()> {
+        let wrong = self.read_maps(context)?;
+        if wrong.is_empty() {
+            return Ok(());
+        }
+        for what in wrong {
+            tracing::error!(what, "tables differ from the committed state, rewriting them");
+            self.outputs.push_back(Output::Mismatch(None, format!("the maps are wrong: {what}")));
+        }
+
+        self.audit.repair(&self.reconciler, context.desired, context.tables).context("cannot repair the tables")?;
+        let outcome = if self.read_maps(context)?.is_empty() {
+            Output::Repair(None, "the maps were rewritten from the committed state")
+        } else {
+            Output::Mismatch(None, "the maps still differ from the committed state, will retry".to_owned())
+        };
+        self.outputs.push_back(outcome);
+        Ok(())
+    }
+
+    /// Returns how the maps differ from the committed state.
+    fn read_maps(&mut self, context: &Context<'_, impl MapTypes>) -> Result<Vec<String>> {
+        let result =
+            self.audit.check(&self.reconciler, context.desired, &*context.tables).context("cannot read the tables")?;
+        // Heartbeats report the actual tables, so that peers see a difference too.
+        context.liveness.local_status().slots.store(result.slots);
+        context.liveness.local_status().pools.store(result.pools);
+        Ok(result.wrong)
+    }
+
+    fn compare_digests(&mut self, maps: &impl LivenessTables, leader: Option<NodeId>, now: Time) {
+        let status = maps.local_status();
+        let own = TableDigests {
+            applied: LogIndex(status.applied.load()),
+            slots: status.slots.load(),
+            pools: status.pools.load(),
+        };
+        let mut heartbeats: Vec<_> = self.controller.live_links(maps, now).collect();
+        // The newest heartbeat of a peer replaces its others. XDP changes the times meanwhile, so each is read once.
+        heartbeats.sort_by_cached_key(|(_, rx)| rx.at.load());
+        let peers: BTreeMap<_, _> = heartbeats.into_iter().map(|(node, rx)| (node, TableDigests::of(rx))).collect();
+
+        for finding in self.audit.compare(own, leader, self.controller.me(), &peers, now) {
+            match finding {
+                Finding::Agrees { node } => {
+                    self.outputs
+                        .push_back(Output::Repair(Some(node), "its tables have the same digests as this node's again"));
+                }
+                Finding::Differs { node, applied, is_mine } => {
+                    tracing::error!(node = name(node), %applied, is_mine, "table digests differ from a peer's");
+                    let what = format!("its tables differ from this node's at log index {applied}");
+                    self.outputs.push_back(Output::Mismatch(Some(node), what));
+                    if is_mine && let Some(leader) = leader {
+                        self.replace_own_state(leader);
+                    }
+                }
+            }
+        }
+    }
+
+    fn replace_own_state(&mut self, leader: NodeId) {
+        if leader == self.controller.me() {
+            let what = "this node's tables differ from the majority's: giving up leadership";
+            self.outputs.extend([Output::Repair(None, what), Output::Resign]);
+        } else {
+            let what = "fetching the committed state from it again";
+            self.outputs.extend([Output::Repair(Some(leader), what), Output::Refetch(leader)]);
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Feeds the rules for backends from health checks, heartbeats, scans of the flow tables and the peers' counts.
+
+use std::time::Duration;
+
+use anyhow::Error;
+use redirector_policy::backend::catalog::BackendName;
+use redirector_policy::backend::drain::DrainInput;
+use redirector_policy::state::ClusterState;
+use redirector_tables::committed;
+use redirector_tables::desired::DesiredTables;
+use redirector_tables::liveness::LivenessTables as _;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
+
+use super::Node;
+use super::context::{Context, MapTypes, RaftView};
+use super::output::Output;
+use crate::heartbeats::detector::{Peer, PeerState};
+use crate::path_health::backends::cluster_view;
+
+/// How long a peer counts as just back. One that stays behind for longer must not hold up new UDP flows for good.
+const JUST_BACK: Duration = Duration::from_secs(2);
+
+impl Node {
+    /// Adds the states of backends to the `next` tables. The caller then writes them over the `current` ones.
+    pub fn prepare_tables(
+        &mut self,
+        current: &DesiredTables,
+        next: &mut DesiredTables,
+        committed: Option<&ClusterState>,
+        now: Time,
+    ) {
+        next.inherit_overlay(current, now);
+        self.backends.step(next, committed, now);
+        if current.backends.keys().ne(next.backends.keys()) {
+            self.audit.forget();
+        }
+    }
+
+    /// Reads the results of the checks, and applies the states of the backends.
+    pub(super) fn update_backends(&mut self, context: &mut Context<'_, impl MapTypes>, now: Time) {
+        let Self { backends, controller, .. } = self;
+        if let Some(RaftView { state: Some(state), can_commit, .. }) = &context.raft {
+            backends.cluster = cluster_view(controller.me(), state, *can_commit, controller, context.liveness);
+        }
+        backends.checks = context.paths.results(context.desired, &backends.policy);
+        backends.checks.has_link_fault = controller.record().verdict.is_link_fault();
+        for &peer in controller.faulty_peers().keys() {
+            backends.checks.behind_faulty_links.extend(context.desired.backends_on(peer));
+        }
+
+        let committed = context.committed();
+        let before = backends.step(context.desired, committed.as_deref(), now);
+        self.outputs.push_back(Output::WriteOverlay(before.map(Box::new)));
+    }
+
+    /// Prepares for a peer whose agent is back after it has missed changes of pools. That peer has served stateless flows by
+    /// its old tables, so no owner knows them. They would move if they counted as new when it begins to forward them.
+    pub(super) fn expect_flows_of_late_peers(&self, context: &mut Context<'_, impl MapTypes>, now: Time) {
+        let is_back = |peer: &Peer| peer.state == PeerState::Alive && now - peer.since < JUST_BACK;
+        let mut late = self.controller.outdated_peers(now);
+        if late.any(|id| self.controller.detector().peers().get(&id).is_some_and(is_back))
+            && let Err(error) = committed::expect_old_flows(context.tables, context.desired).map_err(Error::from)
+        {
+            tracing::error!("cannot pin the UDP flows of an outdated peer, they may change backends: {error:#}");
+        }
+    }
+
+    pub(super) fn use_flow_scan(&mut self, context: &Context<'_, impl MapTypes>, now: Time) {
+        let Some(scan) = self.scan.take() else { return };
+        self.quiet = None;
+        if let Err(error) = self.reconciler.set_old_flows(&scan, &*context.tables, context.desired) {
+            tracing::error!("cannot check migrating Maglev entries for old flows: {:#}", Error::from(error));
+        }
+        self.backends.handle_scan(&scan, now);
+        self.outputs.push_back(Output::CollectGarbage(scan));
+    }
+
+    /// Updates the progress of draining backends, and sends the flows that are left on this node to its peers.
+    pub(super) fn update_drains(&mut self, context: &Context<'_, impl MapTypes>, now: Time) {
+        let Some(state) = context.committed() else { return };
+        let me = self.controller.me();
+        let alive = context.liveness.alive();
+        let members = context.config.members.iter().map(|member| member.id);
+        let peers: Vec<NodeId> = members.filter(|id| *id != me && alive.is_alive(id.0)).collect();
+        let input = DrainInput {
+            catalog: &context.desired.catalog,
+            overlay: &context.desired.overlay,
+            state: &state,
+            me,
+            peers: &peers,
+            peer_flows: &|peer, backend: &BackendName| context.flow_sync.as_ref()?.draining_flows(peer, backend, now),
+        };
+        self.outputs.extend(self.backends.drains.step(&input, now).into_iter().map(Output::Event));
+
+        let counts: Vec<_> = self.backends.drains.own_counts().map(|(name, flows)| (name.clone(), flows)).collect();
+        if !counts.is_empty() {
+            self.outputs.push_back(Output::DrainCounts(counts));
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! What a node asks its caller to do.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use redirector_config::Prefix;
+use redirector_policy::backend::catalog::BackendName;
+use redirector_policy::backend::overlay::Overlay;
+use redirector_policy::event::Event;
+use redirector_policy::planner::NodeReport;
+use redirector_policy::state::ClusterState;
+use redirector_tables::scan_result::ScanResult;
+use redirector_types::node::NodeId;
+
+use super::timers::Timer;
+use crate::addresses::liveness::ClusterLiveness;
+
+/// An action for the caller. Some have a result, which is an [`Input`](crate::Input).
+pub enum Output {
+    /// Read the committed state. Result: `State`, if there is one.
+    ReadState,
+    /// Take over the members' names and addresses, and the heartbeat keys. Result: `TablesChanged`, if the keys are new.
+    ApplyMembers(Arc<ClusterState>),
+    /// Save the state's configuration, and write it to the maps. Result: `Installed`.
+    Install(Arc<ClusterState>),
+    /// Write the removed backends that may have flows, if the maps lack them. Result: `TablesChanged`, if they did.
+    RestoreRemovedBackends(Arc<ClusterState>),
+    /// Apply the running configuration to heartbeats, health checks and flow sync. Result: `ChecksConfigured`.
+    ConfigureChecks,
+    /// Write the overlay of the desired tables, which replaces this one. `None`: only retry a write that has failed.
+    WriteOverlay(Option<Box<Overlay>>),
+    /// The maps have the slots of a new state. The text says why they lack its configuration, if they do.
+    StateApplied(Option<String>),
+    /// Compute the tables again if this host's interfaces or routes have changed. Result: `TablesChanged`, if so.
+    UpdateInterfaces,
+    /// Copy the MAC addresses of next hops to the maps.
+    ReadNextHops,
+    /// Pass the running configuration to the planner.
+    ConfigurePlanner,
+    /// Pass the running configuration and the committed plan to the holder of addresses.
+    ConfigureAddresses,
+    /// Measure this host, and evaluate the health checks. Result: `Measured`.
+    Measure,
+    /// Send this report to the leader.
+    Report(Box<NodeReport>),
+    /// Publish the states of peers and backends, which may have changed.
+    PublishStates,
+    /// Neither hold nor announce these addresses.
+    Unserved(BTreeSet<Prefix>),
+    /// Pass this view to the holder of addresses, and update the routes.
+    View(Box<ClusterLiveness>),
+    /// Send the peers the number of flows that each draining backend has on this node.
+    DrainCounts(Vec<(BackendName, u64)>),
+    /// Delete what this scan found to be unused. Result: `TablesChanged`, if fewer paths need checks.
+    CollectGarbage(Box<ScanResult>),
+    /// Give up Raft leadership, if this node leads.
+    Resign,
+    /// Fetch the committed state from this node again.
+    Refetch(NodeId),
+    /// Publish an event.
+    Event(Event),
+    /// Log a difference that the audit has found, in the maps or with a peer.
+    Mismatch(Option<NodeId>, String),
+    /// Log how the audit repairs it.
+    Repair(Option<NodeId>, &'static str),
+    /// Run the caller's own periodic tasks. Sharing the node's timers saves wake-ups.
+    Timer(Timer),
+}

@@ -1,0 +1,157 @@
+//! The tick: updates flow sync, the alive bits and the backends, reports to the leader, and passes on the new view.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use redirector_config::{Config, Prefix};
+use redirector_policy::planner::NodeReport;
+use redirector_tables::liveness::LivenessTables as _;
+use redirector_types::time::Time;
+
+use super::Node;
+use super::context::{Context, MapTypes};
+use super::input::Measurement;
+use super::output::Output;
+use super::steps::Step;
+use crate::addresses::paused;
+use crate::committed_view::CommittedView;
+use crate::eligibility::Reach;
+use crate::flow_sync::{FlowSyncStatus, SyncInput, extra_replica_services};
+
+/// How often to check the peers while all nodes serve. A change of an alive bit or of a peer's state is handled at once.
+const PEERS_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Interval of equal reports to the leader.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Set while nothing changes, so that ticks can skip the peers.
+pub(super) struct Quiet {
+    since: Time,
+    /// The count of path changes at that tick. A higher count ends the quiet period.
+    path_changes: u64,
+}
+
+impl Node {
+    pub(super) fn schedule_full_tick(&mut self) {
+        self.quiet = None;
+        self.steps.schedule(Step::Measure);
+    }
+
+    pub(super) fn handle_measurement(&mut self, measurement: Measurement, now: Time) {
+        assert!(self.has_started, "peers must not count on a node that cannot take VIPs over");
+        // Peers compare their links with this node's, and an upgrade waits for its report. So neither may lag.
+        if measurement.links != self.measurement.links || measurement.turn != self.measurement.turn {
+            self.quiet = None;
+        }
+        self.controller.set_self_report(self.backends.lower_report(measurement.host, &self.controller, now));
+        self.measurement = measurement;
+        self.steps.schedule(Step::Tick);
+    }
+
+    pub(super) fn tick(&mut self, context: &mut Context<'_, impl MapTypes>, now: Time) {
+        context.liveness.local_status().agent.store(now.as_nanos());
+        let path_changes = context.paths.changes();
+        if self
+            .quiet
+            .as_ref()
+            .is_some_and(|quiet| now - quiet.since < PEERS_INTERVAL && quiet.path_changes == path_changes)
+        {
+            return self.update_backends(context, now);
+        }
+
+        let delivered = self.update_peers(context, now);
+        self.quiet = self.controller.all_serve().then_some(Quiet { since: now, path_changes });
+        self.expect_flows_of_late_peers(context, now);
+        // Before the report, since the leader takes it as proof that a stopped backend is fenced here.
+        self.update_backends(context, now);
+        if context.raft.is_some() {
+            self.report(delivered.as_ref(), now);
+        }
+
+        // The end of the deferral depends on the alive bits and on the time, and no commit announces it.
+        if self.reconciler.awaited().is_some() {
+            self.steps.schedule(Step::ReadState);
+        }
+        self.outputs.push_back(Output::PublishStates);
+        self.steps.schedule(Step::Unserved);
+        self.steps.schedule(Step::View);
+    }
+
+    /// Updates the alive bits. Returns which peers are in sync.
+    fn update_peers(&mut self, context: &mut Context<'_, impl MapTypes>, now: Time) -> Option<FlowSyncStatus> {
+        let committed = if context.raft.is_some() { self.reconciler.committed() } else { CommittedView::Nothing };
+        // Flow sync must have the applied slot table before it can say whether peers are in sync.
+        self.set_sync_targets(context, committed);
+        let mut delivered = context.flow_sync.as_ref().and_then(|flow_sync| flow_sync.delivered());
+
+        let maps = context.liveness;
+        self.controller.update_port_sync(maps.local_status(), &context.desired.node, delivered.as_ref(), now);
+        if let Some(delivered) = &mut delivered {
+            let ahead = self.controller.peers_ahead(maps, self.reconciler.known());
+            delivered.to.retain(|peer| !self.reconciler.blocks_new_peers() && !ahead.contains(peer));
+        }
+        self.controller.update_headless_peers(maps, context.desired, delivered.as_ref(), committed, now);
+        self.controller.step(maps, delivered.as_ref(), committed, now);
+        delivered
+    }
+
+    fn set_sync_targets(&self, context: &mut Context<'_, impl MapTypes>, committed: CommittedView<'_>) {
+        let Context { flow_sync: Some(flow_sync), desired, liveness, .. } = context else { return };
+        let awaited = self.reconciler.awaited();
+        // A node that returns from isolation is in no rank of its table for flow sync.
+        let extra_replica_services =
+            if awaited.is_some() { BTreeSet::new() } else { extra_replica_services(committed, desired) };
+        let (slots, digest, committed) =
+            awaited.unwrap_or_else(|| (&desired.slots, liveness.local_status().slots.load(), committed));
+        flow_sync.set_targets(SyncInput {
+            slots,
+            digest,
+            alive: liveness.alive(),
+            committed,
+            extra_replica_services,
+            snat_sources: desired.node.snat_sources,
+        });
+    }
+
+    /// Sends the report to the leader if it has changed, or after [`REPORT_INTERVAL`].
+    fn report(&mut self, delivered: Option<&FlowSyncStatus>, now: Time) {
+        let report = self.backends.policy.complete_report(NodeReport {
+            has_withdrawn: self.measurement.has_withdrawn,
+            turn: self.measurement.turn.clone(),
+            ..self.reconciler.report(&self.controller, delivered, now)
+        });
+        let is_due = self.reported.as_ref().is_none_or(|(last, at)| *last != report || now - *at >= REPORT_INTERVAL);
+        if is_due || report.resynced != report.installed {
+            self.quiet = None;
+        }
+        if is_due {
+            self.reported = Some((report.clone(), now));
+            self.outputs.push_back(Output::Report(Box::new(report)));
+        }
+    }
+
+    /// Gives up the addresses that this node cannot serve even as the last one, and takes them again afterwards: VIPs that
+    /// have only paused pools with `one_active`, and source addresses whose replies cannot reach the clients.
+    pub(super) fn update_unserved(&mut self, config: &Config) {
+        let mut unserved = if self.backends.policy.is_paused() { paused::unserved(config) } else { BTreeSet::new() };
+        let mut peers = config.members.iter().filter(|member| member.id != config.node.id);
+        let is_isolated = config.members.len() > 1 && !peers.any(|peer| self.view.alive.is_alive(peer.id.0));
+        // The heartbeats may have used the same cable. This node would defend the addresses on the backends' side.
+        if self.measurement.links.reach == Reach::NoCarrier && is_isolated {
+            unserved.extend(config.members.iter().flat_map(|member| &member.sources).copied().map(Prefix::from));
+        }
+        if unserved != self.unserved {
+            self.unserved.clone_from(&unserved);
+            self.outputs.push_back(Output::Unserved(unserved));
+        }
+    }
+
+    pub(super) fn update_view(&mut self, context: &Context<'_, impl MapTypes>, now: Time) {
+        let view = self.controller.view(context.liveness, context.config, self.measurement.is_attached, now);
+        assert!(self.record().may_serve() || !view.should_serve(), "a node that syncs must attract no clients");
+        if view != self.view {
+            self.view.clone_from(&view);
+            self.outputs.push_back(Output::View(Box::new(view)));
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! Carries out the outputs of the product's `Node`, on maps in memory and a simulated disk.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Result, anyhow, ensure};
+use redirector_agent::member::commands;
+use redirector_config::{Config, ConfigVersion, L4CheckTiming};
+use redirector_dataplane::flows::scan::{FlowScan, ScanTask};
+use redirector_ebpf::pipeline::owner::first_alive;
+use redirector_node::addresses::floating::FloatingGroup;
+use redirector_node::addresses::holder::AddressInput;
+use redirector_node::addresses::settings::AddressSettings;
+use redirector_node::eligibility::meter::LinkReading;
+use redirector_node::heartbeats::controller::{Host, SelfReport};
+use redirector_node::shedding::load::Load;
+use redirector_node::{CommittedState, Context, Input, Installed, Measurement, Output, RaftView, Timer};
+use redirector_policy::state::{ClusterState, LogIndex};
+use redirector_types::time::Time;
+
+use super::{Agent, AgentOutput, compile, heartbeat_keys};
+use crate::MS;
+use crate::data_plane::Plane;
+use crate::disk::Committed;
+
+/// How long the disk takes for a configuration. Ticks, messages and faults come in between.
+const WRITE_TIME: u64 = 5 * MS;
+
+/// How long the product's consensus thread still claims a quorum after it has lost it.
+const QUORUM_GRACE: u64 = 750 * MS;
+
+/// A write of a configuration to disk.
+pub(super) enum DiskWrite {
+    Running { what: Committed, until: u64 },
+    Ended { version: ConfigVersion, is_saved: bool },
+}
+
+impl DiskWrite {
+    pub(super) fn is_due(&self, now: u64) -> bool {
+        matches!(self, Self::Running { until, .. } if now >= *until)
+    }
+}
+
+impl Agent {
+    /// Passes an event to the node, and carries out all its outputs.
+    pub(super) fn handle(&mut self, input: Input, plane: &mut Plane, now: u64) {
+        let status = self.status();
+        if status.has_quorum {
+            self.quorum_at = now;
+        }
+        plane.tables.memory.now.set(now);
+        let time = Time::from_nanos(now);
+        self.node.handle(input, time);
+        loop {
+            let state = Some(self.coordinator.state().clone()).filter(|state| state.index > LogIndex::NONE);
+            let mut context = Context::<Plane> {
+                config: &self.config,
+                desired: &mut self.desired,
+                tables: &mut plane.tables,
+                liveness: &plane.board,
+                paths: &self.checks,
+                flow_sync: Some(&mut self.replication),
+                raft: Some(RaftView { state, leader: status.leader, can_commit: now < self.quorum_at + QUORUM_GRACE }),
+                is_busy: matches!(self.write, Some(DiskWrite::Running { .. })),
+            };
+            let Some(output) = self.node.poll_output(&mut context, time) else { return };
+            if let Some(result) = self.execute(output, plane, time) {
+                self.node.handle(result, time);
+            }
+        }
+    }
+
+    /// Ends the running write, if there is one.
+    pub(super) fn finish_write(&mut self, plane: &mut Plane, now: u64) {
+        if let Some(DiskWrite::Running { what, .. }) = self.write.take() {
+            self.write = Some(DiskWrite::Ended { version: what.version, is_saved: self.disk.commit(what) });
+            self.handle(Input::JobFinished, plane, now);
+        }
+    }
+
+    fn execute(&mut self, output: Output, plane: &mut Plane, now: Time) -> Option<Input> {
+        match output {
+            Output::ReadState => return self.read_state(),
+            Output::Install(state) => return Some(Input::Installed(self.install(&state, plane, now))),
+            Output::RestoreRemovedBackends(state) => return self.restore_removed_backends(&state, plane, now),
+            Output::ConfigureChecks => return Some(Input::ChecksConfigured(self.configure_checks(plane, now))),
+            Output::Measure => return Some(Input::Measured(Box::new(self.measure(plane)))),
+            Output::Timer(Timer::Repair) => return Some(self.scan_flows(plane, now)),
+
+            Output::WriteOverlay(Some(_)) => plane.write_overlay(&self.desired),
+            Output::ConfigurePlanner => {
+                self.coordinator.config = commands::planner(&self.config, self.node.reconciler().running_version());
+            }
+            Output::ConfigureAddresses => self.configure_addresses(plane, now),
+            Output::Report(report) => self.coordinator.handle_report(*report, now),
+            Output::Unserved(prefixes) => {
+                self.unserved = prefixes.iter().map(|prefix| prefix.address()).collect();
+                self.handle_address(AddressInput::Unserved(self.unserved.clone()), plane, now);
+            }
+            Output::View(view) => self.handle_address(AddressInput::View(*view), plane, now),
+            Output::DrainCounts(counts) => self.outputs.push(AgentOutput::DrainCounts(counts)),
+            Output::Resign => self.coordinator.with_node(|raft| raft.resign(&BTreeSet::new())),
+            Output::Refetch(from) => self.coordinator.with_node(|raft| raft.refetch(from)),
+            Output::Mismatch(peer, what) => self.outputs.push(AgentOutput::Mismatch(peer, what)),
+
+            // Simulated hosts have fixed addresses and keys, maps that never fail or run out of ids, and no event log.
+            Output::ApplyMembers(_)
+            | Output::UpdateInterfaces
+            | Output::ReadNextHops
+            | Output::WriteOverlay(None)
+            | Output::CollectGarbage(_)
+            | Output::StateApplied(_)
+            | Output::PublishStates
+            | Output::Event(_)
+            | Output::Repair(..)
+            | Output::Timer(Timer::Tick | Timer::Check) => {}
+        }
+        None
+    }
+
+    fn read_state(&self) -> Option<Input> {
+        let state = self.coordinator.state().clone();
+        if state.index == LogIndex::NONE {
+            return self.node.reconciler().followed().map(|_| Input::LogLost);
+        }
+        Some(Input::State(CommittedState { state, lacks_running_version: false, has_new_additions: false }))
+    }
+
+    fn install(&mut self, state: &ClusterState, plane: &mut Plane, now: Time) -> Result<Installed> {
+        let next = state.config.content.for_node(&self.config, "committed").map_err(|wrong| anyhow!("{wrong}"))?;
+        match self.write.take() {
+            Some(DiskWrite::Ended { version, is_saved }) if version == state.config.version => {
+                ensure!(is_saved, "the disk is full");
+                self.write_tables(&next, state, plane, now);
+                self.config = next;
+                Ok(Installed::Changed)
+            }
+            _ => {
+                let what = Committed { version: state.config.version, content: state.config.content.clone() };
+                self.write = Some(DiskWrite::Running { what, until: now.as_nanos() + WRITE_TIME });
+                Ok(Installed::Later)
+            }
+        }
+    }
+
+    fn restore_removed_backends(&mut self, state: &ClusterState, plane: &mut Plane, now: Time) -> Option<Input> {
+        let complete = self.node.reconciler().with_removed_backends(state, &self.config, &self.desired)?;
+        for config in [complete, self.config.clone()] {
+            self.write_tables(&config, state, plane, now);
+        }
+        Some(Input::TablesChanged)
+    }
+
+    fn write_tables(&mut self, config: &Config, state: &ClusterState, plane: &mut Plane, now: Time) {
+        let mut desired = compile(config, plane);
+        self.node.reconciler().add_committed(state, &self.desired, &mut desired);
+        self.node.prepare_tables(&self.desired, &mut desired, Some(state), now);
+        plane.install(&desired);
+        self.desired = desired;
+    }
+
+    fn configure_checks(&mut self, plane: &mut Plane, now: Time) -> Result<()> {
+        self.replication.sync_targets.forget();
+        let next_incarnation = || unreachable!("the maps have an incarnation since the agent started");
+        let host = Host { boot_id: self.boot, next_incarnation, time: now };
+        let keys = heartbeat_keys(&self.config);
+        let plan = self.node.configure_heartbeats(&mut plane.board, &self.config, &keys, &self.desired, host)?;
+        self.scheduler.set_plan(&plane.board, plan, now.as_nanos());
+        Ok(())
+    }
+
+    fn configure_addresses(&mut self, plane: &mut Plane, now: Time) {
+        let followed = self.node.reconciler().followed();
+        let moves = followed.map(|state| state.vip_moves.clone());
+        let settings = AddressSettings::of(&self.config, followed.map_or(&BTreeMap::new(), |state| &state.vips));
+        self.handle_address(AddressInput::FloatingGroups(FloatingGroup::of(&self.config), moves), plane, now);
+        self.handle_address(AddressInput::Settings(settings), plane, now);
+    }
+
+    fn measure(&self, plane: &Plane) -> Measurement {
+        let reach = if self.checks.results.is_isolated { self.reach.without_backends() } else { self.reach };
+        let links = LinkReading { reach, check_interval: L4CheckTiming::DEFAULT.interval, ..LinkReading::default() };
+        Measurement {
+            host: SelfReport { links, ..SelfReport::default() },
+            links,
+            is_attached: true,
+            has_withdrawn: self.node.record().is_leaving() && plane.tables.memory.held.is_empty(),
+            turn: None,
+        }
+    }
+
+    /// Scans the flow table. It is the only resource that a simulated node can run out of, so it sets the shed level too.
+    fn scan_flows(&mut self, plane: &mut Plane, now: Time) -> Input {
+        let memory = &plane.tables.memory;
+        let draining = self.node.backends().drains.countable(now).map(|id| id.0).collect();
+        let owners = plane.slots().iter().map(|slot| first_alive(slot, &memory.desired.alive));
+        let task = ScanTask::new(&self.desired, draining, owners.map(|owner| owner == self.desired.node.id).collect());
+        let scan = FlowScan::run(task.with_alive(memory.desired.alive), &plane.tables, &memory.flows);
+
+        let occupancy = memory.flows.sample_occupancy(0, 1, &self.desired.node.idle, now.as_nanos());
+        let (load, _) = Load { flows: occupancy.percent() as u8, ..Load::default() }.greatest();
+        self.shedding.observe(load, now);
+        plane.tables.memory.desired.node.shed_level = self.shedding.level();
+        Input::FlowsScanned(Box::new(scan.expect("reads from memory do not fail")))
+    }
+}
