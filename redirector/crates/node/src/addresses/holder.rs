@@ -114,8 +114,11 @@ impl AddressHolder {
     pub fn handle(&mut self, input: AddressInput, now: Time) {
         match input {
             AddressInput::View(view) => {
-                self.view = Some(view);
+                let is_first = self.view.replace(view).is_none();
                 self.apply_view(now);
+                if is_first {
+                    self.apply_plan(now);
+                }
             }
             AddressInput::Drill(is_in_drill) => {
                 self.is_in_drill = is_in_drill;
@@ -225,6 +228,10 @@ impl AddressHolder {
     }
 
     fn apply_plan(&mut self, now: Time) {
+        // Without a view, the node counts as ineligible. It would release the VIPs that the previous agent has held.
+        if self.view.is_none() {
+            return;
+        }
         let mut plan = self.settings.plan.clone();
         plan.retain(|vip, _| !self.unserved.contains(vip));
         let actions = self.election.handle_plan(&plan, now);
@@ -286,6 +293,74 @@ impl AddressHolder {
                 VipAction::Evict(vip) => self.outputs.push_back(AddressOutput::Evict(vip)),
                 VipAction::Announce(vip) => self.announcements.start(vip, now),
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+    use std::time::Duration;
+
+    use redirector_types::node::NodeId;
+
+    use super::*;
+
+    const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 10));
+    const START: Time = Time::from_secs(1000);
+
+    fn settings(ranks: &[u8]) -> AddressSettings {
+        AddressSettings {
+            me: NodeId(1),
+            plan: [(VIP, ranks.iter().copied().map(NodeId).collect())].into(),
+            sources: BTreeMap::new(),
+            floating: BTreeSet::new(),
+            preempting: BTreeSet::new(),
+        }
+    }
+
+    fn all_alive() -> AddressInput {
+        let mut view = ClusterLiveness { eligibility: Eligibility::Ready, ..ClusterLiveness::default() };
+        for node in NodeId::up_to(3) {
+            view.members.insert(node);
+            view.alive.set(node.0, true);
+        }
+        AddressInput::View(view)
+    }
+
+    /// Runs for five seconds, in which a foreign host answers each probe.
+    fn run_beside_foreign_host(holder: &mut AddressHolder) {
+        holder.handle(all_alive(), START);
+        for ms in 0..5000 {
+            let now = START + Duration::from_millis(ms);
+            holder.handle(AddressInput::Timeout, now);
+            while let Some(output) = holder.poll_output() {
+                if output == AddressOutput::Probe(VIP) {
+                    let claim = Claim { vip: VIP, foreign_host: Some([2; 6]), is_on_own_interface: true };
+                    holder.handle(AddressInput::Claim(claim), now);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn restarted_agent_keeps_its_vips_if_the_committed_plan_differs_from_the_configured_one() {
+        for configured in [[1, 2, 3], [2, 1, 3]] {
+            let mut holder = AddressHolder::new(settings(&configured), &[VIP].into(), START);
+            holder.handle(AddressInput::Settings(settings(&[1, 3])), START);
+            holder.handle(all_alive(), START);
+            assert_eq!(holder.held(), [VIP], "{configured:?}");
+        }
+    }
+
+    #[test]
+    fn vip_of_a_foreign_host_is_reported_and_taken_only_with_preempt() {
+        for preempting in [BTreeSet::new(), [VIP].into()] {
+            let settings = AddressSettings { preempting: preempting.clone(), ..settings(&[1, 2, 3]) };
+            let mut holder = AddressHolder::new(settings, &BTreeSet::new(), START);
+            run_beside_foreign_host(&mut holder);
+            assert_eq!(holder.held(), Vec::from_iter(preempting));
+            assert_eq!(holder.foreign_hosts(), [(VIP, [2; 6])]);
         }
     }
 }
