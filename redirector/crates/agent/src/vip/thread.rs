@@ -116,6 +116,11 @@ struct Inner {
 }
 
 impl Handle {
+    /// Returns whether the thread has ended. While a handle exists, only a panic ends it.
+    pub(crate) fn has_panicked(&self) -> bool {
+        self.inner.thread.as_ref().is_some_and(JoinHandle::is_finished)
+    }
+
     /// Updates what this node knows about the cluster. Returns at once.
     pub(crate) fn view(&self, view: ClusterLiveness) {
         self.inner.send(Input::View(view));
@@ -145,7 +150,7 @@ impl Handle {
 impl Inner {
     fn send(&self, input: Input) {
         if self.inputs.as_ref().is_none_or(|inputs| inputs.send(input).is_err()) {
-            tracing::error!("the VIP thread has ended: restart the agent");
+            tracing::error!("the VIP thread has ended");
         }
         self.wake_thread();
     }
