@@ -21,9 +21,6 @@ use crate::setup::{self, Purpose};
 use crate::step::{self, Report};
 use crate::{controller, sim, user};
 
-/// The tests of the simulation use the seeds before this one.
-const FIRST_SEED: u64 = 5;
-
 /// Filtersets of the steps. Each test is in exactly one.
 const SHORT_TESTS: &str = "not (binary(e2e) or package(simulation))";
 const CLUSTER_TESTS: &str = "binary(e2e) - test(/^alone::/)";
@@ -208,7 +205,7 @@ fn test_on_host(args: &Args, built: &Built, runner: &Runner<'_>, report: &mut Re
     }
     let simulate = || {
         runner.run(&args.filter(SIMULATION_TESTS))?;
-        sim::run(built.program(SIM)?, FIRST_SEED, args.tier().seeds())
+        sim::run(built.program(SIM)?, args.tier().first_seed(), args.tier().seeds())
     };
     let simulate_in_idle_time = || {
         // On Linux this changes only this thread and its children.

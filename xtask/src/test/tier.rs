@@ -1,5 +1,7 @@
 //! The three tiers of tests, as filtersets of nextest. Each tier contains the one before it.
 
+use std::hash::{BuildHasher as _, RandomState};
+
 use crate::build::Profile;
 use crate::setup::Purpose;
 
@@ -67,6 +69,9 @@ const SLOW_VARIANTS: &[&str] = &[
     "upgrades::single_node_returns_to_its_old_binary_and_keeps_its_connections",
 ];
 
+/// The tests of the simulation use the seeds before this one.
+const FIRST_SEED: u64 = 5;
+
 /// How much a run covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Tier {
@@ -100,9 +105,19 @@ impl Tier {
         }
     }
 
+    /// Returns the first seed of the simulation, which prints it. Only the full tier draws one, so that the result of the
+    /// others depends on the commit alone.
+    pub(super) fn first_seed(self) -> u64 {
+        if self == Self::Full { RandomState::new().hash_one(()) >> 32 } else { FIRST_SEED }
+    }
+
     /// Returns the number of seeds for the simulation, besides those that its tests use.
     pub(super) fn seeds(self) -> u64 {
-        if self == Self::Default { 4 } else { 50 }
+        match self {
+            Self::Default => 4,
+            Self::Ci => 50,
+            Self::Full => 200,
+        }
     }
 
     /// Returns how many clusters share a CPU. The default tier must also pass on a busy machine.
