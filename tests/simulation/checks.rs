@@ -19,10 +19,12 @@ use redirector_types::node::NodeId;
 
 use super::host::Host;
 use super::world::World;
-use super::{MS, SECOND, VIP};
+use super::{MS, SECOND};
 
 /// Longest time until an assured flow has its copies, in ns.
 const MAX_COPY_DELAY: u64 = SECOND;
+/// Age from which a connection must survive a fault of a redundant cluster, in ns.
+const GUARANTEED_AGE: u64 = 100 * MS;
 /// Time limit for flow sync, in ns. After it, a syncing node serves without the missing flows.
 const SYNC_TIMEOUT: u64 = 10 * SECOND;
 /// Longest time without a serving node after the last disturbance, in ns.
@@ -361,7 +363,7 @@ impl World {
 
     /// Returns the nodes that hold the VIP of the services.
     pub(super) fn holders(&self) -> Vec<NodeId> {
-        self.holders_of(VIP)
+        self.holders_of(self.vip)
     }
 
     pub(super) fn holders_of(&self, vip: IpAddr) -> Vec<NodeId> {
@@ -420,29 +422,16 @@ impl World {
             })
     }
 
-    /// Marks the connections that must stay on their backend from now on, since all owners of their slot have the flow.
+    /// Marks the connections that must stay on their backend from now on. The cluster must report that it is redundant.
+    /// The product's tables are not consulted, since a lost replica would then cancel the guarantee.
     fn guarantee(&mut self) {
-        let hosts = &self.hosts;
-        for connection in self.connections.iter_mut().filter(|connection| connection.served >= 2) {
-            let Some(backend) = &connection.backend else { continue };
-            let has = |host: &Host| {
-                let Some(plane) = &host.plane else { return false };
-                let memory = &plane.tables.memory;
-                let slot = connection.slot(&memory.desired.node.hash_key, memory.desired.slots.len() as u32 - 1);
-                let slot = memory.desired.slots[slot as usize];
-                let flow = memory.flows.find(&memory.desired.node.hash_key, &connection.tuple(), false);
-                if !slot.ranks.contains(&host.id.0) {
-                    // A previous owner with another backend has already broken the connection.
-                    let strays = flow.is_some_and(|flow| plane.backend(flow.entry.backend()) != Some(backend));
-                    return slot.previous != host.id.0 || !strays;
-                }
-                let time = host.time(self.now);
-                flow.is_some_and(|flow| {
-                    let lives = flow.entry.is_assured() && !flow.entry.expired(&memory.desired.node.idle, time);
-                    lives && plane.backend(flow.entry.backend()) == Some(backend)
-                })
-            };
-            connection.guaranteed = hosts.iter().all(has);
+        for connection in &mut self.connections {
+            if connection.may_be_broken {
+                // Its client reconnects in place of its next packet.
+                connection.ends = connection.ends.min(self.now);
+            } else if connection.works_since.is_some_and(|since| self.now - since >= GUARANTEED_AGE) {
+                connection.guaranteed = true;
+            }
         }
     }
 }

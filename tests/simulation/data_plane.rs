@@ -20,7 +20,7 @@ use redirector_ebpf::tables::liveness::{
 };
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::RESOLVED;
-use redirector_ebpf::tables::{HeldVip, MaglevEntry, NodeSet, Pool, Slot};
+use redirector_ebpf::tables::{ForwardedBy, HeldVip, MaglevEntry, NodeSet, Pool, Slot};
 use redirector_node::MapTypes;
 use redirector_policy::backend::PoolId;
 use redirector_tables::address::mac_word;
@@ -140,10 +140,17 @@ pub struct SimulatedTables {
 pub struct Done {
     /// The final reason.
     pub reason: Reason,
-    /// The packet context.
-    pub context: PacketContext,
+    /// The backend, if the packet was served.
+    pub backend: u16,
     /// The frame after the pipeline.
     pub bytes: Vec<u8>,
+}
+
+impl Done {
+    /// Returns the node to which the frame was forwarded. Its id is in its MAC address.
+    pub fn next_node(&self) -> NodeId {
+        NodeId(self.bytes[4])
+    }
 }
 
 impl MapTypes for Plane {
@@ -160,15 +167,10 @@ impl Plane {
             interfaces: memory.desired.interfaces.clone(),
             ..DesiredTables::default()
         };
-        // The slow path needs no cache, and an empty one is never stale.
-        memory.service_cache = memory.desired.service_cache();
         // As in the kernel's new maps.
         memory.local_status.synced_at.store(0);
         memory.pools.clear();
         memory.tables.clear();
-        if bug == InjectedBug::Unmarked {
-            memory.peer_macs.clear();
-        }
         let board = Board {
             heartbeat_config: Cell::default(),
             alive: Cell::default(),
@@ -183,15 +185,15 @@ impl Plane {
         Self { tables: SimulatedTables { memory, bug }, board, me: config.node.id }
     }
 
-    /// Runs a frame through the pipeline.
+    /// Runs a frame through the fast path, and through the slow path if the fast path leaves it.
     pub fn run(&mut self, frame: &[u8], now: u64) -> Done {
         let tables = &self.tables.memory;
         tables.now.set(now);
         let mut frame = MemoryFrame::new(frame);
-        let mut context = PacketContext::default();
-        let verdict = pipeline::process_packet(&mut frame, tables, &mut context);
+        let verdict = pipeline::fast_path::run(&mut frame, tables)
+            .unwrap_or_else(|| pipeline::process_packet(&mut frame, tables, &mut PacketContext::default()));
         tables.counted.borrow_mut().clear();
-        Done { reason: verdict.reason, context, bytes: frame.bytes().to_vec() }
+        Done { reason: verdict.reason, backend: tables.last_backend.take(), bytes: frame.bytes().to_vec() }
     }
 
     /// Runs one timer round. Returns the newly suspected peers.
@@ -230,15 +232,20 @@ impl Plane {
         memory.desired = DesiredTables { slots, alive, paths, ..desired.clone() };
         committed::follow(&mut self.tables, desired).expect("writes to memory do not fail");
         self.write_overlay(desired);
+        let SimulatedTables { memory, bug } = &mut self.tables;
         for (&id, hop) in &desired.neighbours {
-            self.tables.memory.neighbours.get_mut().entry(id).or_insert(mac_word(node::mac_of(hop.address)) | RESOLVED);
+            let mac = hop.peer.map_or_else(|| node::mac_of(hop.address), |peer| node::mac(peer.0, 0));
+            memory.neighbours.get_mut().insert(id, mac_word(mac) | RESOLVED);
         }
+        let peers = desired.peers.keys().filter(|_| *bug != InjectedBug::Unmarked);
+        memory.peer_macs = peers.map(|peer| (mac_word(node::mac(peer.0, 0)), ForwardedBy::forwarded(peer.0))).collect();
     }
 
     /// Writes the overlay of the desired tables.
     pub fn write_overlay(&mut self, desired: &DesiredTables) {
         let memory = &mut self.tables.memory;
         memory.desired.set_overlay(desired.overlay.clone());
+        memory.service_cache = memory.desired.service_cache();
         for (&id, pool) in &mut memory.pools {
             pool.is_panic_mode = desired.overlay.panic_pools.contains(&PoolId(id)).into();
         }
@@ -261,6 +268,12 @@ impl Plane {
     /// Returns the name of a backend.
     pub fn backend(&self, id: u16) -> Option<&str> {
         self.tables.memory.desired.registry.name(kind::BACKEND, u32::from(id))
+    }
+
+    /// Returns the number of flows in its tables.
+    pub fn flow_count(&self) -> usize {
+        let count = self.tables.memory.flows.count(&self.hash_key());
+        count.v4 + count.v6
     }
 
     /// Returns the slot table.

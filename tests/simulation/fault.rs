@@ -100,8 +100,12 @@ impl World {
         // A second fault before recovery ends all guarantees, unless it affects only an agent or a disk. A fault of
         // several hosts always ends them.
         let keeps = matches!(fault, Fault::KillAgent | Fault::RestartAgent | Fault::PauseAgent | Fault::FillDisk);
-        if !self.recovered && !keeps || matches!(fault, Fault::KillLeaderAndHolder | Fault::KillAllButOne) {
-            self.connections.iter_mut().for_each(|connection| connection.guaranteed = false);
+        let ends_guarantees =
+            !self.recovered && !keeps || matches!(fault, Fault::KillLeaderAndHolder | Fault::KillAllButOne);
+        for connection in &mut self.connections {
+            connection.works_since = None;
+            connection.guaranteed &= !ends_guarantees;
+            connection.may_be_broken |= ends_guarantees;
         }
         self.recovered = false;
         self.has_faults = true;
@@ -189,6 +193,7 @@ impl World {
     pub(super) fn heal(&mut self) {
         self.network.heal();
         self.segment.dead_nic = None;
+        self.segment.unplugged = None;
         self.segment.spans_cuts = false;
         for at in 0..self.hosts.len() {
             let host = &mut self.hosts[at];

@@ -75,9 +75,9 @@ impl Host {
     }
 
     /// Records when a flow became assured, after this host has served one of its packets.
-    pub fn record_assured_flow(&mut self, tuple: &Tuple, now: u64) {
+    pub fn record_assured_flow(&mut self, tuple: &Tuple, is_ipv6: bool, now: u64) {
         let Some(plane) = &self.plane else { return };
-        let Some(flow) = plane.tables.memory.flows.find(&plane.hash_key(), tuple, false) else { return };
+        let Some(flow) = plane.tables.memory.flows.find(&plane.hash_key(), tuple, is_ipv6) else { return };
         if flow.entry.is_assured() {
             self.assured.entry(flow.source()).or_insert(now);
         } else {

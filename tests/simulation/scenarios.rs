@@ -345,3 +345,29 @@ fn rebooted_node_waits_for_the_flows_of_a_pool_that_it_does_not_know() -> Result
     }
     finish(site)
 }
+
+#[test]
+fn udp_flows_stay_when_an_agent_returns_long_after_a_pool_change() -> Result {
+    let mut site = start(Kind::Tier, 3, 3, |layout| layout.services[0].protocol = Protocol::Udp)?;
+    site.connect(0, 150, Habit::Busy);
+    site.run_for(2)?;
+    site.kill_agent(3);
+    site.change(|layout| layout.pools[0].servers.push(4))?;
+    site.run_for(20)?;
+    site.repair_nodes()?;
+    assert_eq!(site.connections.len(), 150);
+    finish(site)
+}
+
+#[test]
+fn connections_survive_the_replacement_of_a_node() -> Result {
+    let mut site = start(Kind::Tier, 3, 3, |layout| layout.services[0].is_stateful = true)?;
+    site.connect(0, 50, Habit::Busy);
+    site.connect(0, 50, Habit::Idle);
+    site.change(|layout| layout.pools[0].servers.push(4))?;
+    site.remove_last_node()?;
+    site.add_node()?;
+    site.kill_node(1);
+    site.settle()?;
+    finish(site)
+}

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 
 use redirector_types::node::NodeId;
 
+use super::SECOND;
 use super::host::Host;
 use super::world::World;
-use super::{SECOND, VIP};
 
 /// Longest time without service after the last disturbance, in ns.
 const MAX_OUTAGE: u64 = 2 * SECOND;
@@ -17,6 +17,8 @@ const MAX_OUTAGE: u64 = 2 * SECOND;
 pub(crate) struct Segment {
     /// The node whose NIC in this segment is dead. Its heartbeats use another one.
     pub dead_nic: Option<NodeId>,
+    /// The node without a carrier towards the clients. It has its source addresses on another NIC.
+    pub unplugged: Option<NodeId>,
     /// Whether ARP passes where the network is cut, as with a firewall between the nodes.
     pub spans_cuts: bool,
     /// For each VIP, the node that clients and backends send to: the last one whose announcement they got.
@@ -32,22 +34,30 @@ impl Segment {
 }
 
 impl World {
-    fn is_on_segment(&self, host: &Host) -> bool {
-        host.forwards() && self.segment.dead_nic != Some(host.id)
+    fn is_on_segment(&self, host: &Host, vip: IpAddr) -> bool {
+        let is_unplugged = vip == self.vip && self.segment.unplugged == Some(host.id);
+        host.forwards() && self.segment.dead_nic != Some(host.id) && !is_unplugged
     }
 
-    fn hears(&self, from: usize, to: usize) -> bool {
+    fn hears(&self, from: usize, to: usize, vip: IpAddr) -> bool {
         let from = &self.hosts[from];
         let to = &self.hosts[to];
         let is_open = self.segment.spans_cuts || self.network.is_open(from.id, to.id);
-        from.id != to.id && self.is_on_segment(from) && self.is_on_segment(to) && is_open
+        from.id != to.id && self.is_on_segment(from, vip) && self.is_on_segment(to, vip) && is_open
     }
 
-    /// Sends an ARP probe of a host, which gets the response at once.
+    /// Sends a probe of a host, which gets the response at once.
     pub(super) fn probe(&mut self, at: usize, vip: IpAddr) {
-        let mut holders = self.holders_of(vip).into_iter().map(|id| usize::from(id) - 1);
-        if holders.any(|holder| self.hears(at, holder) && self.hears(holder, at)) {
-            self.deliver_claim(at, vip);
+        for holder in self.holders_of(vip).into_iter().map(|id| usize::from(id) - 1) {
+            if !self.hears(at, holder, vip) {
+                continue;
+            }
+            if vip.is_ipv6() {
+                // The advertisement goes to all hosts (RFC 4861, section 7.2.4).
+                self.announce(holder, vip);
+            } else if self.hears(holder, at, vip) {
+                return self.deliver_claim(at, vip);
+            }
         }
     }
 
@@ -55,7 +65,7 @@ impl World {
     pub(super) fn evict(&mut self, at: usize, vip: IpAddr) {
         for other in 0..self.hosts.len() {
             let time = self.hosts[other].time(self.now);
-            if self.hears(at, other)
+            if self.hears(at, other, vip)
                 && let Some(plane) = &mut self.hosts[other].plane
             {
                 plane.handle_eviction(vip, time);
@@ -67,11 +77,11 @@ impl World {
     /// Sends an announcement of a host to the clients and the other hosts.
     pub(super) fn announce(&mut self, at: usize, vip: IpAddr) {
         let id = self.hosts[at].id;
-        if self.is_on_segment(&self.hosts[at]) && self.segment.announcers.insert(vip, id) != Some(id) {
+        if self.is_on_segment(&self.hosts[at], vip) && self.segment.announcers.insert(vip, id) != Some(id) {
             self.log(format_args!("n{id} announces {vip}"));
         }
         for other in 0..self.hosts.len() {
-            if self.hears(at, other) {
+            if self.hears(at, other, vip) {
                 self.deliver_claim(other, vip);
             }
         }
@@ -86,13 +96,16 @@ impl World {
         }
     }
 
+    fn is_served(&self, vip: IpAddr) -> bool {
+        let works = |id: NodeId| self.is_on_segment(&self.hosts[usize::from(id) - 1], vip);
+        self.holders_of(vip).into_iter().any(works) && self.segment.announcer(vip).is_some_and(works)
+    }
+
     /// Checks that a VIP which can be served is served: a node answers ARP, and clients send to a live node.
     pub(super) fn check_vip_is_served(&mut self) {
-        let works = |id: NodeId| self.is_on_segment(&self.hosts[usize::from(id) - 1]);
-        let can_be_served = self.hosts.iter().any(|host| host.is_agent_running() && host.is_serving && works(host.id));
-        let is_served =
-            |vip| self.holders_of(vip).into_iter().any(works) && self.segment.announcer(vip).is_some_and(works);
-        if !can_be_served || self.segment.announcers.keys().copied().chain([VIP]).all(is_served) {
+        let can_serve = |host: &Host| host.is_agent_running() && host.is_serving && self.is_on_segment(host, self.vip);
+        let mut addresses = self.segment.announcers.keys().copied().chain([self.vip]);
+        if !self.hosts.iter().any(can_serve) || addresses.all(|vip| self.is_served(vip)) {
             self.segment.served_at = self.now;
         } else if self.now - self.segment.served_at.max(self.last_disturbance) > MAX_OUTAGE {
             let announcers = &self.segment.announcers;

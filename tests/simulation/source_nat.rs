@@ -223,3 +223,36 @@ fn forged_handshakes_do_not_last() -> Result {
     assert_eq!(site.tracked_flows(), 50);
     finish(site)
 }
+
+/// Checks that old and new connections work while a fault of one node lasts.
+fn serve_during(fault: fn(&mut Site, u8), is_ipv6: bool) -> Result {
+    for nodes in [2, 3] {
+        let mut site = start(Kind::Snat, nodes, 1, |layout| layout.is_ipv6 = is_ipv6)?;
+        site.connect(TCP, 50, Habit::Busy);
+        site.run_for(1)?;
+        fault(&mut site, 2);
+        site.settle()?;
+        for _ in 0..10 {
+            assert_eq!(site.connect(TCP, 30, Habit::Short).len(), 30);
+            site.run_for(1)?;
+        }
+        site.repair_nodes()?;
+        finish(site)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn both_sides_of_a_partition_get_their_replies() -> Result {
+    serve_during(Site::isolate, false)
+}
+
+#[test]
+fn node_that_only_hears_its_peers_draws_none_of_their_ipv6_replies() -> Result {
+    serve_during(Site::mute, true)
+}
+
+#[test]
+fn node_without_a_link_to_the_clients_draws_no_replies() -> Result {
+    serve_during(Site::unplug, false)
+}

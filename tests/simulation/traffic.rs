@@ -58,16 +58,15 @@ impl World {
                     return self.check_reroute(&visited);
                 }
                 Reason::Served => {
-                    let backend = plane.backend(done.context.backend).unwrap_or_default().to_owned();
-                    host.record_assured_flow(&done.context.packet.tuple, self.now);
+                    let backend = plane.backend(done.backend).unwrap_or_default().to_owned();
+                    host.record_assured_flow(&self.connections[connection].tuple(), false, self.now);
                     self.check_route(connection, &visited);
                     self.log_packet(connection, &visited, &backend);
                     self.check_backend(connection, &visited, backend);
                     return;
                 }
                 Reason::Forwarded | Reason::ForwardedFinal if visited.len() < 10 => {
-                    // The receiver's id is in its MAC address.
-                    let to = NodeId(done.bytes[4]);
+                    let to = done.next_node();
                     from = done.bytes[6..12].try_into().expect("six bytes");
                     frame = done.bytes;
                     sender = at;
@@ -159,6 +158,10 @@ impl World {
             matches!(*visited, [.., sender, last] if !host(sender).is_agent_running() && !host(last).is_serving);
         let connection = &mut self.connections[at];
         connection.served += 1;
+        connection.may_be_broken |= connection.backend.as_ref().is_some_and(|first| *first != backend);
+        if self.recovered && connection.served > 1 {
+            connection.works_since.get_or_insert(self.now);
+        }
         match &connection.backend {
             None => connection.backend = Some(backend),
             Some(first) if *first == backend => {}

@@ -28,6 +28,10 @@ pub(crate) struct Connection {
     pub next: u64,
     /// Time at which it ends.
     pub ends: u64,
+    /// When a packet after its SYN was first served by a redundant cluster, since the last fault.
+    pub works_since: Option<u64>,
+    /// Whether it has changed its backend, or more hosts have failed than the cluster tolerates.
+    pub may_be_broken: bool,
     /// Whether it must stay on its backend.
     pub guaranteed: bool,
     /// A node that served it with another backend because it could not reach an owner of the slot.
@@ -48,6 +52,8 @@ impl Connection {
             served: 0,
             next: now + random.number() % (500 * MS),
             ends,
+            works_since: None,
+            may_be_broken: false,
             guaranteed: false,
             strayed: None,
         }

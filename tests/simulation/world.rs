@@ -1,6 +1,7 @@
 //! The simulated world: hosts, network and workload. It advances in steps of 1 ms.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use fixtures::random::Random;
 use redirector_agent::member::commands;
@@ -9,6 +10,7 @@ use redirector_cluster::raft::node::ProposalError;
 use redirector_config::ConfigVersion;
 use redirector_ebpf::heartbeat::{Heartbeat, WORDS};
 use redirector_ebpf::reason::Reason;
+use redirector_node::eligibility::Reach;
 use redirector_policy::state;
 use redirector_policy::state::{ClusterState, Command, Origin};
 use redirector_tables::liveness::LivenessTables as _;
@@ -41,6 +43,8 @@ pub(super) struct Change {
 /// The state of a run.
 pub(crate) struct World {
     pub(super) now: u64,
+    /// The VIP of all services.
+    pub(super) vip: IpAddr,
     pub(super) random: Random,
     pub(super) hosts: Vec<Host>,
     pub(super) network: Network,
@@ -85,6 +89,7 @@ impl World {
     pub(crate) fn of(hosts: Vec<Host>, random: Random) -> Self {
         Self {
             now: 0,
+            vip: VIP,
             random,
             hosts,
             network: Network::default(),
@@ -347,6 +352,7 @@ impl World {
         }
         let time = host.time(self.now);
         let (Some(plane), Some(agent)) = (&mut host.plane, &mut host.agent) else { return };
+        agent.reach = if self.segment.unplugged == Some(host.id) { Reach::NoCarrier } else { Reach::Unknown };
         agent.run(plane, &self.network.connected(host.id), time);
         host.is_serving = agent.is_serving();
         self.execute_outputs(at);
@@ -418,8 +424,10 @@ impl World {
         }
         let time = host.time(self.now);
         let (Some(plane), Some(agent)) = (&mut host.plane, &mut host.agent) else { return };
-        let merged =
-            redirector_config::merge("change", &change.text, agent.config()).unwrap_or_else(|wrong| panic!("{wrong}"));
+        // The change may remove this node, so its text is read for the first one.
+        let mut first = agent.config().clone();
+        first.node = workload::parse(&change.text).node;
+        let merged = redirector_config::merge("change", &change.text, &first).unwrap_or_else(|wrong| panic!("{wrong}"));
         let command = commands::apply(
             &state::Content::of(&merged, &change.text),
             Origin::default(),
@@ -516,7 +524,7 @@ impl World {
                 self.network.connected(host.id),
             );
         }
-        text + &format!("VIP {VIP} held by {:?}", self.holders())
+        text + &format!("VIP {} held by {:?}", self.vip, self.holders())
     }
 }
 

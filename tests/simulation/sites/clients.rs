@@ -1,6 +1,6 @@
 //! Clients, and the way of their packets through the nodes.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use fixtures::node;
 use fixtures::packet::{self, ROUTER};
@@ -14,9 +14,9 @@ use redirector_types::node::NodeId;
 use super::layout::{Kind, ServerId, port, server_of};
 use super::replies::{Reply, Tuple};
 use super::{Health, Site};
+use crate::SECOND;
 use crate::data_plane::{Done, Plane};
 use crate::host::Host;
-use crate::{SECOND, VIP};
 
 /// A packet is forwarded twice at most, and once more for a reroute.
 const NODES_ON_ROUTE_MAX: usize = 4;
@@ -76,13 +76,6 @@ pub struct Flow {
     pub service: usize,
 }
 
-impl Flow {
-    /// Returns the address of its service.
-    pub(super) fn target(self) -> SocketAddr {
-        SocketAddr::new(VIP, port(self.service))
-    }
-}
-
 /// An open connection that must stay on its server.
 #[derive(Clone, Copy, Debug)]
 pub struct Connection {
@@ -117,7 +110,13 @@ impl Site {
     /// Returns a flow from a new client address.
     pub fn new_flow(&mut self, service: usize) -> Flow {
         self.world.opened += 1;
-        let address = Ipv4Addr::from_bits(Ipv4Addr::new(100, 64, 0, 0).to_bits() + self.world.opened as u32);
+        let number = self.world.opened as u32;
+        let address: IpAddr = if self.layout.is_ipv6 {
+            // Each client has a /56, so a /48 has as many clients as a /24 with IPv4.
+            Ipv6Addr::from_bits(0x3fff << 112 | u128::from(number) << 72 | u128::from(number)).into()
+        } else {
+            Ipv4Addr::from_bits(Ipv4Addr::new(100, 64, 0, 0).to_bits() + number).into()
+        };
         Flow { client: (address, 40_000).into(), service }
     }
 
@@ -183,6 +182,12 @@ impl Site {
 
     /// Returns whether the product promises that a new connection keeps its server.
     fn is_guaranteed(&self, connection: &Connection) -> bool {
+        // Until they detect a one-way cut, peers forward new flows to a node that cannot replicate their source ports.
+        let network = &self.world.network;
+        let is_one_way = network.cuts.iter().any(|(from, to)| network.is_open(*to, *from));
+        if self.has_replies() && is_one_way && self.world.now < self.nodes_troubled_at + SECOND {
+            return false;
+        }
         let index = connection.flow.service;
         let service = &self.layout.services[index];
         // A flow without an end leaves a backup, and the active backend may be about to change.
@@ -199,7 +204,7 @@ impl Site {
     fn may_lose_unassured_binding(&self, flow: Flow) -> bool {
         let Some(node) = self.binding_node(flow) else { return false };
         let Some(plane) = &self.world.hosts[usize::from(node) - 1].plane else { return true };
-        if plane.tables.memory.flows.find(&plane.hash_key(), &self.tuple(flow), false).is_none() {
+        if plane.tables.memory.flows.find(&plane.hash_key(), &self.tuple(flow), self.layout.is_ipv6).is_none() {
             // A scan may have made room in its bucket since. Buckets are hardly ever full in an emptier table.
             return self.tracked_flows() > self.layout.flows / 8;
         }
@@ -228,14 +233,14 @@ impl Site {
     /// Returns whether a slot table has this node as the owner of a flow, or as its previous owner.
     fn leads_to(&self, plane: &Plane, flow: Flow, node: u8) -> bool {
         let desired = &plane.tables.memory.desired;
-        let hash = FlowHash::of(&plane.hash_key(), &self.tuple(flow), false);
+        let hash = FlowHash::of(&plane.hash_key(), &self.tuple(flow), self.layout.is_ipv6);
         let slot = &plane.slots()[hash.slot(desired.node.slot_mask) as usize];
         slot.previous == node || first_alive(slot, &desired.alive) == node
     }
 
     fn tuple(&self, flow: Flow) -> redirector_ebpf::packet::Tuple {
         let protocol = if self.is_udp(flow) { protocol::UDP } else { protocol::TCP };
-        node::tuple((flow.client.ip(), flow.client.port()), (VIP, port(flow.service)), protocol)
+        node::tuple((flow.client.ip(), flow.client.port()), (self.layout.vip(), port(flow.service)), protocol)
     }
 
     fn slots_version(&self) -> u64 {
@@ -317,11 +322,22 @@ impl Site {
 
     /// Sends a packet, and follows it to its end. The router spreads clients over the nodes that serve.
     pub fn send(&mut self, flow: Flow, segment: Segment) -> Outcome {
-        let serving = self.world.hosts.iter().filter(|host| host.forwards() && host.is_serving);
+        let serving = self.world.hosts.iter().filter(|host| self.attracts_clients(host));
         let nodes: Vec<NodeId> = serving.map(|host| host.id).collect();
-        let SocketAddr::V4(client) = flow.client else { unreachable!("all clients have IPv4") };
-        let Some(place) = (client.ip().to_bits() as usize).checked_rem(nodes.len()) else { return Outcome::Lost };
+        let hash = match flow.client.ip() {
+            IpAddr::V4(client) => client.to_bits() as usize,
+            IpAddr::V6(client) => client.to_bits() as usize,
+        };
+        let Some(place) = hash.checked_rem(nodes.len()) else { return Outcome::Lost };
         self.send_by(nodes[place].0, flow, segment)
+    }
+
+    fn attracts_clients(&self, host: &Host) -> bool {
+        let has_withdrawn = host
+            .agent
+            .as_ref()
+            .is_some_and(|agent| agent.unserved.contains(&self.world.vip) || agent.node.record().is_removed);
+        host.forwards() && host.is_serving && !has_withdrawn && self.world.segment.unplugged != Some(host.id)
     }
 
     /// Sends a packet to this node, and follows it to its end.
@@ -330,9 +346,10 @@ impl Site {
         let frame = self.packet(flow, segment).from(ROUTER).to(node::mac(node, 0)).bytes();
         let outcome = match self.follow(frame, &mut route) {
             Ok(done) => {
+                let tuple = self.tuple(flow);
                 let host = &mut self.world.hosts[usize::from(route[route.len() - 1]) - 1];
-                host.record_assured_flow(&done.context.packet.tuple, self.world.now);
-                let backend = host.plane.as_ref().and_then(|plane| plane.backend(done.context.backend));
+                host.record_assured_flow(&tuple, self.layout.is_ipv6, self.world.now);
+                let backend = host.plane.as_ref().and_then(|plane| plane.backend(done.backend));
                 let server = server_of(backend.unwrap_or_default());
                 if self.has_replies() {
                     self.receive(flow, segment, server, &done.bytes);
@@ -366,10 +383,10 @@ impl Site {
                 Reason::TcpResetSent | Reason::IcmpUnreachableSent | Reason::ReplyViaKernel => {
                     return Err(Outcome::Rejected);
                 }
-                Reason::Forwarded | Reason::ForwardedFinal => route.push(NodeId(done.context.owner)),
+                Reason::Forwarded | Reason::ForwardedFinal => route.push(done.next_node()),
                 reason => return Err(Outcome::Dropped(reason)),
             }
-            if !self.world.network.is_open(at, NodeId(done.context.owner)) {
+            if !self.world.network.is_open(at, done.next_node()) {
                 return Err(Outcome::Lost);
             }
             frame = done.bytes;
@@ -379,9 +396,9 @@ impl Site {
 
     fn packet(&self, flow: Flow, segment: Segment) -> packet::Packet {
         if self.is_udp(flow) {
-            return packet::udp_between(flow.client, flow.target());
+            return packet::udp_between(flow.client, self.layout.target(flow.service));
         }
-        let packet = self.sockets.in_sequence(flow, packet::tcp_between(flow.client, flow.target()));
+        let packet = self.sockets.in_sequence(flow, packet::tcp_between(flow.client, self.layout.target(flow.service)));
         match segment {
             Segment::Syn => packet.syn(),
             Segment::Ack => packet,

@@ -22,7 +22,11 @@ enum Episode {
     NodeDies,
     AgentRestarts,
     NodeIsIsolated,
+    NodeIsMuted,
+    NodeIsUnplugged,
     NodeDiesAfterItsAgent,
+    AgentIsAway,
+    NodeIsReplaced,
     NodeDrains,
     LongPartition,
     ForgedHandshakes,
@@ -36,8 +40,12 @@ enum Episode {
 pub fn run(seed: u64, kind: Option<Kind>) -> Result<Summary, Failure> {
     catch_panic(|| {
         let mut site = Site::start(Layout::draw(&mut Random::new(seed), kind), seed)?;
-        let Layout { kind, nodes, pools, services, .. } = &site.layout;
-        site.world.log(format_args!("{kind:?}: {nodes} nodes, {} services, {:?}", services.len(), pools.first()));
+        let Layout { kind, nodes, is_ipv6, pools, services, .. } = &site.layout;
+        site.world.log(format_args!(
+            "{kind:?}: {nodes} nodes, IPv6 {is_ipv6}, {} services, {:?}",
+            services.len(),
+            pools.first()
+        ));
         site.has_arrivals = *kind != Kind::Floating;
         site.run_for(2)?;
         for number in 0..EPISODES {
@@ -63,13 +71,24 @@ fn possible_episodes(layout: &Layout) -> Vec<Episode> {
     let mut episodes = vec![ServerFails, ServerFails, ServersRecover, AgentRestarts, TimePasses, TimePasses];
     episodes.extend((layout.nodes > 1).then_some(NodeDies));
     episodes.extend(match layout.kind {
-        Kind::Floating => &[NodeIsIsolated][..],
+        Kind::Floating => &[NodeIsIsolated, AgentIsAway][..],
         Kind::TwoServers => &[ToggleDrain, Rename, ForgedHandshakes],
         Kind::Database => &[AddBackend, ToggleDrain, Rename, NodeIsIsolated],
         _ => &[AddBackend, AddBackend, RemoveBackend, ToggleDrain, Rename, MoveService, ForgedHandshakes],
     });
     if layout.kind == Kind::Snat && layout.nodes > 1 {
-        episodes.extend([NodeDies, NodeDiesAfterItsAgent, NodeIsIsolated, NodeDrains, LongPartition]);
+        episodes.extend([
+            NodeDies,
+            NodeDiesAfterItsAgent,
+            NodeIsIsolated,
+            NodeIsMuted,
+            NodeIsUnplugged,
+            NodeDrains,
+            LongPartition,
+        ]);
+    }
+    if matches!(layout.kind, Kind::Tier | Kind::Tunnels | Kind::Nat) && layout.nodes > 2 {
+        episodes.extend([NodeIsIsolated, AgentIsAway, NodeIsReplaced]);
     }
     episodes
 }
@@ -113,11 +132,20 @@ impl Site {
             Episode::MoveService => self.change(|layout| layout.services[0].pool = 1 - layout.services[0].pool),
             Episode::ServerFails => self.fail_server(server),
             Episode::ServersRecover => self.recover_servers(),
-            Episode::NodeDies | Episode::AgentRestarts | Episode::NodeIsIsolated => self.fail_node(episode, node),
+            Episode::NodeDies
+            | Episode::AgentRestarts
+            | Episode::NodeIsIsolated
+            | Episode::NodeIsMuted
+            | Episode::NodeIsUnplugged
+            | Episode::AgentIsAway => self.fail_node(episode, node, number),
+            Episode::NodeIsReplaced => {
+                self.remove_last_node()?;
+                self.add_node()
+            }
             Episode::NodeDiesAfterItsAgent => {
                 self.kill_agent(node);
                 self.run_for(2)?;
-                self.fail_node(Episode::NodeDies, node)
+                self.fail_node(Episode::NodeDies, node, number)
             }
             Episode::NodeDrains => {
                 self.drain_node(node)?;
@@ -162,10 +190,12 @@ impl Site {
         self.settle()
     }
 
-    fn fail_node(&mut self, episode: Episode, node: u8) -> Result<(), Failure> {
+    fn fail_node(&mut self, episode: Episode, node: u8, number: u8) -> Result<(), Failure> {
         match episode {
             Episode::NodeDies => self.kill_node(node),
             Episode::NodeIsIsolated => self.isolate(node),
+            Episode::NodeIsMuted => self.mute(node),
+            Episode::NodeIsUnplugged => self.unplug(node),
             _ => self.kill_agent(node),
         }
         if episode == Episode::AgentRestarts {
@@ -173,11 +203,15 @@ impl Site {
             return self.repair_nodes();
         }
 
-        // The other nodes must cope with a failed backend on their own.
+        // The other nodes must cope with a failed backend, or with a change, on their own.
         self.settle()?;
         if !self.layout.has_servers_on_nodes() && self.world.random.once_in(2) {
             self.run_for(6)?;
             self.fail_server(self.layout.pools[0].servers[0])?;
+        } else if !self.layout.has_servers_on_nodes() && self.layout.nodes > 2 && self.world.network.cuts.is_empty() {
+            self.run_episode(Episode::AddBackend, number)?;
+            let seconds = self.world.random.pick(&[0, 8, 20]);
+            self.run_for(seconds)?;
         }
         self.repair_nodes()
     }

@@ -10,26 +10,40 @@ use redirector_types::time::Time;
 use super::clients::{Connection, Flow, Habit, Outcome};
 use super::layout::{Kind, ServerId, server_of};
 use super::{Health, SETTLING_TIME, Site};
+use crate::SECOND;
 use crate::host::Host;
 
 /// A change may move this share of the clients more than it must.
 const EXCESS_MOVES_MAX: f64 = 0.04;
 
+/// After a change, unknown UDP flows count as old ones for 10 s (`udp_migration_time`). The change takes a moment too.
+const UDP_MIGRATION_TIME: u64 = 11 * SECOND;
+
 impl Site {
     /// Returns whether neither a service nor the nodes have had trouble lately.
     pub(super) fn is_calm(&self, service: usize) -> bool {
-        self.are_nodes_calm() && self.troubled_at.get(&service).is_none_or(|at| self.world.now >= at + SETTLING_TIME)
+        self.are_nodes_calm() && self.time_since_trouble(service) >= SETTLING_TIME
     }
 
     fn are_nodes_calm(&self) -> bool {
-        self.world.now >= self.nodes_troubled_at + SETTLING_TIME && self.world.network.cuts.is_empty()
+        self.have_nodes_settled() && self.world.network.cuts.is_empty()
+    }
+
+    /// Returns whether the nodes must have coped with their last fault, also if it lasts.
+    fn have_nodes_settled(&self) -> bool {
+        self.world.now >= self.nodes_troubled_at + SETTLING_TIME
+    }
+
+    /// Returns the time since a service, a node or the network last changed.
+    fn time_since_trouble(&self, service: usize) -> u64 {
+        self.world.now - self.troubled_at.get(&service).copied().unwrap_or(0).max(self.nodes_troubled_at)
     }
 
     /// A connection stays on its healthy backend, and keeps its reply tuple.
     pub(super) fn check_stays(&mut self, connection: &Connection, outcome: Outcome) {
         match outcome {
             Outcome::Reached(server) if server == connection.server => {}
-            Outcome::Lost | Outcome::Dropped(_) if !self.are_nodes_calm() => self.world.summary.lost += 1,
+            Outcome::Lost | Outcome::Dropped(_) if !self.have_nodes_settled() => self.world.summary.lost += 1,
             _ => self.world.checks.fail(format_args!("a connection has left its backend: {connection:?}: {outcome:?}")),
         }
         let tuple = self.sockets.reply_tuple(connection.flow);
@@ -40,7 +54,8 @@ impl Site {
 
     /// One service's trouble does not touch another: a new flow fails only for a reason of its own service.
     pub(super) fn check_refusal(&mut self, flow: Flow, outcome: Outcome) {
-        if self.is_calm(flow.service) && self.has_healthy_server(flow.service) {
+        let has_settled = self.time_since_trouble(flow.service) >= SETTLING_TIME;
+        if has_settled && self.has_healthy_server(flow.service) {
             self.world.checks.fail(format_args!("a healthy service does not serve: {flow:?}: {outcome:?}"));
         }
     }
@@ -106,8 +121,11 @@ impl Site {
                 Panic => health != Health::Up,
                 // A service that is down has no better backend. Without a quorum, its Maglev table may still name this one.
                 Down => health != Health::Up && (is_down || !served_by.contains(&server)),
-                // For some seconds after a change, unknown UDP flows count as old ones.
-                Draining | Drained if service.protocol == Protocol::Udp => true,
+                Draining
+                    if service.protocol == Protocol::Udp && self.time_since_trouble(index) < UDP_MIGRATION_TIME =>
+                {
+                    true
+                }
                 Standby | Draining => !served_by.contains(&server),
                 Drained => !served_by.contains(&server) && !self.has_open_connection(index, server),
                 _ => false,

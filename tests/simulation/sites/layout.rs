@@ -1,14 +1,12 @@
 //! The shape of a site, and its configuration file. All timing is the product's default.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use clap::ValueEnum;
 use fixtures::random::Random;
 use redirector_config::Protocol;
 use redirector_types::node::NodeId;
-
-use crate::VIP;
 
 /// A host with servers. It is the backend `bN` in each pool that has it.
 pub type ServerId = u8;
@@ -37,6 +35,8 @@ pub enum Kind {
 pub struct Layout {
     pub kind: Kind,
     pub nodes: u8,
+    /// Whether clients and backends have IPv6. The nodes use IPv4 among themselves.
+    pub is_ipv6: bool,
     /// Size of the flow table.
     pub flows: usize,
     pub pools: Vec<Pool>,
@@ -75,15 +75,10 @@ pub(super) fn port(service: usize) -> u16 {
     1000 + service as u16
 }
 
-/// Returns the address of a node for source NAT.
-pub(super) fn source_address(node: u8) -> IpAddr {
-    [10, 0, 0, 200 + node].into()
-}
-
 impl Layout {
     /// Returns a site with one TCP service, on the servers from 1 to `servers`.
     pub fn new(kind: Kind, nodes: u8, servers: u8) -> Self {
-        let mut layout = Self { kind, nodes, flows: 4096, pools: Vec::new(), services: Vec::new() };
+        let mut layout = Self { kind, nodes, is_ipv6: false, flows: 4096, pools: Vec::new(), services: Vec::new() };
         if kind != Kind::Floating {
             let pool = layout.add_pool(1..=servers);
             layout.add_service(pool, Protocol::Tcp);
@@ -144,6 +139,7 @@ impl Layout {
         if matches!(kind, Tier | Tunnels | Snat) && random.once_in(3) {
             layout.pools[0].backup = Some(layout.add_pool([105, 106]));
         }
+        layout.is_ipv6 = !layout.has_servers_on_nodes() && random.once_in(3);
         layout
     }
 
@@ -154,28 +150,51 @@ impl Layout {
 
     pub(super) fn server_address(&self, server: ServerId) -> IpAddr {
         let subnet = if self.has_servers_on_nodes() { 0 } else { 1 };
-        [10, 0, subnet, server].into()
+        self.address(subnet, server)
+    }
+
+    /// Returns the address of a node for source NAT.
+    pub(super) fn source_address(&self, node: u8) -> IpAddr {
+        self.address(0, 200 + node)
+    }
+
+    pub(super) fn vip(&self) -> IpAddr {
+        self.address(0, 100)
+    }
+
+    /// Returns the address and the port of a service.
+    pub(super) fn target(&self, service: usize) -> SocketAddr {
+        SocketAddr::new(self.vip(), port(service))
+    }
+
+    fn address(&self, subnet: u8, host: u8) -> IpAddr {
+        if self.is_ipv6 {
+            [0x2001, 0xdb8, 0, 0, 0, 0, u16::from(subnet), u16::from(host)].into()
+        } else {
+            [10, 0, subnet, host].into()
+        }
     }
 
     /// Returns the configuration of a node.
     pub(super) fn text(&self, me: NodeId) -> String {
+        let vip = self.vip();
         let advertise = if self.kind == Kind::Floating { "floating" } else { "arp" };
         let mut text = format!(
             "[node]\nid = {me}\n[cluster]\nid = 7\nkey = '000102030405060708090a0b0c0d0e0f'\n\
              ca = 'ca.crt'\ncertificate = 'node.crt'\nprivate_key = 'node.key'\n\
-             [map_sizes]\nflows4 = {}\n[[interface]]\nname = 'eth0'\n[[vip]]\naddress = '{VIP}'\nadvertise = '{advertise}'\n",
+             [map_sizes]\nflows4 = {}\n[[interface]]\nname = 'eth0'\n[[vip]]\naddress = '{vip}'\nadvertise = '{advertise}'\n",
             self.flows
         );
         for id in 1..=self.nodes {
             text += &format!("[[member]]\nname = \"n{id}\"\naddress = '10.0.0.{id}'\ninterface = 'eth0'\n");
             if self.kind == Kind::Snat {
-                text += &format!("source = '{}'\n", source_address(id));
+                text += &format!("source = '{}'\n", self.source_address(id));
             }
         }
         for (index, service) in self.services.iter().enumerate() {
             let Service { name, pool, protocol, is_stateful, is_sticky, has_one_reply } = service;
             text += &format!(
-                "[[service]]\nname = '{name}'\nvip = '{VIP}'\nprotocol = '{}'\nports = {}\npool = '{}'\n\
+                "[[service]]\nname = '{name}'\nvip = '{vip}'\nprotocol = '{}'\nports = {}\npool = '{}'\n\
                  stateful = {is_stateful}\nhash = '{}'\n",
                 if *protocol == Protocol::Tcp { "tcp" } else { "udp" },
                 port(index),

@@ -28,6 +28,7 @@ use replies::Sockets;
 pub use servers::Health;
 use servers::Servers;
 
+use crate::data_plane::Plane;
 use crate::host::Host;
 use crate::world::World;
 use crate::{Failure, MS, SECOND};
@@ -79,6 +80,7 @@ impl Site {
             has_arrivals: false,
             traced: std::env::var("SIM_FLOW").ok().and_then(|client| client.parse().ok()),
         };
+        site.world.vip = site.layout.vip();
         site.world.heal();
         site.advance(3 * STEP)?;
         site.world.bootstrap();
@@ -108,6 +110,11 @@ impl Site {
             self.world.advance(STEP)?;
             self.world.now += end.saturating_sub(self.world.now).min(LEAP_MAX);
             self.world.last_disturbance = self.world.now;
+            // A leap looks like a stall of all peers, after which nodes announce their addresses again. In a partition,
+            // replies then reach the wrong side until the member repeats its source address.
+            if self.has_replies() && !self.world.network.cuts.is_empty() {
+                self.world.advance(SETTLING_TIME)?;
+            }
             self.advance(3 * STEP)?;
         }
         self.check_status();
@@ -121,7 +128,15 @@ impl Site {
         change(&mut self.layout);
         for (index, old) in before.services.iter().enumerate() {
             let pool = self.layout.services[index].pool;
-            if old.pool != pool || before.pools[pool].active() != self.layout.pools[pool].active() {
+            let was_active = before.pools[old.pool].active();
+            let active = self.layout.pools[pool].active();
+            if old.pool == pool && active == was_active {
+                continue;
+            }
+            if old.pool == pool && active.starts_with(&was_active) && self.servers.faulty().is_empty() {
+                // A further backend moves no flow, not even a stateless UDP flow.
+                self.troubled_at.insert(index, self.world.now);
+            } else {
                 self.note_trouble(index);
             }
         }
@@ -129,15 +144,19 @@ impl Site {
             self.connections.retain(|one| self.layout.pools[one.pool].active().contains(&one.server));
         }
 
-        let changes = self.world.summary.changes;
-        let host = self.world.hosts.iter().position(Host::is_agent_running).expect("an agent runs");
-        self.world.propose(host, self.layout.text(NodeId(1)));
-        self.advance_until("the change is committed", |site| site.world.summary.changes > changes)?;
+        self.commit_layout()?;
         self.settle()?;
         for (pool, before) in tables.iter().enumerate() {
             self.check_fair_share(before, &self.maglev_table(pool));
         }
         self.advance(STEP)
+    }
+
+    fn commit_layout(&mut self) -> Result<(), Failure> {
+        let changes = self.world.summary.changes;
+        let host = self.world.hosts.iter().position(Host::is_agent_running).expect("an agent runs");
+        self.world.propose(host, self.layout.text(NodeId(1)));
+        self.advance_until("the change is committed", |site| site.world.summary.changes > changes)
     }
 
     /// Makes a server fail or recover.
@@ -215,8 +234,8 @@ impl Site {
     /// Separates a node from its peers. It still reaches clients and servers.
     pub fn isolate(&mut self, node: u8) {
         self.note_node_trouble(format_args!("n{node} is isolated"));
-        if self.has_replies() {
-            // A source port without a replica is known on one side only.
+        if self.layout.kind != Kind::Database {
+            // Without a replica, a flow's source port and its backend are known on one side only.
             self.connections.retain(|one| one.assured_at.is_some_and(|at| at < self.world.now));
         }
         self.world.cut(|from, to| from.0 == node || to.0 == node);
@@ -226,6 +245,45 @@ impl Site {
     pub fn isolate_by_firewall(&mut self, node: u8) {
         self.isolate(node);
         self.world.segment.spans_cuts = true;
+    }
+
+    /// Drops what a node sends to its peers. It still hears them.
+    pub fn mute(&mut self, node: u8) {
+        self.isolate(node);
+        self.world.log(format_args!("n{node} still hears its peers"));
+        self.world.network.cuts.retain(|(from, _)| from.0 == node);
+    }
+
+    /// Pulls the cable that connects a node with clients and peers. Its NIC towards the backends still works.
+    pub fn unplug(&mut self, node: u8) {
+        self.isolate_by_firewall(node);
+        self.world.log(format_args!("n{node} has no carrier"));
+        self.world.segment.unplugged = Some(NodeId(node));
+    }
+
+    /// Drains the last node, removes it from the cluster, and switches it off. No packet may be lost by that.
+    pub fn remove_last_node(&mut self) -> Result<(), Failure> {
+        let node = NodeId(self.layout.nodes);
+        self.drain_node(node.0)?;
+        self.world.log(format_args!("n{node} is removed"));
+        self.layout.nodes -= 1;
+        self.commit_layout()?;
+        self.advance_until("the node has left", |site| !site.world.hosts[0].seen.members.contains_key(&node))?;
+        self.world.hosts[usize::from(node) - 1].power_off(self.world.now);
+        self.settle()
+    }
+
+    /// Adds a node with an empty disk, and waits until it serves. No packet may be lost by that.
+    pub fn add_node(&mut self) -> Result<(), Failure> {
+        self.layout.nodes += 1;
+        let node = NodeId(self.layout.nodes);
+        self.world.log(format_args!("n{node} joins"));
+        self.world.hosts.truncate(usize::from(node) - 1);
+        self.world.hosts.push(Host::new(node, self.layout.text(node), 50, &mut self.world.random));
+        self.commit_layout()?;
+        self.world.start(usize::from(node) - 1);
+        self.advance_until("the node has joined", |site| site.world.has_recovered())?;
+        self.settle()
     }
 
     /// Starts a dead node. Faults of the network go on.
@@ -240,6 +298,11 @@ impl Site {
             if self.layout.has_servers_on_nodes() && self.world.hosts[usize::from(node) - 1].plane.is_none() {
                 self.set_health(node.0, Health::Up);
             }
+        }
+        // The router returns clients to this node before it has the flows that were opened during the partition. It drops
+        // their packets, except from a reused port: those match its entry of the client's previous connection.
+        if self.world.segment.unplugged.is_some() {
+            self.connections.retain(|one| one.habit != Habit::ReusesPort);
         }
         self.note_node_trouble("all nodes are repaired");
         self.agents_died_at.clear();
@@ -263,13 +326,13 @@ impl Site {
     /// Returns the greatest number of flows in a node's table.
     pub fn tracked_flows(&self) -> usize {
         let planes = self.world.hosts.iter().filter_map(|host| host.plane.as_ref());
-        planes.map(|plane| plane.tables.memory.flows.count(&plane.hash_key()).v4).max().unwrap_or(0)
+        planes.map(Plane::flow_count).max().unwrap_or(0)
     }
 
     /// Returns the number of flows in the tables of all nodes together.
     pub fn flows_with_replicas(&self) -> usize {
         let planes = self.world.hosts.iter().filter_map(|host| host.plane.as_ref());
-        planes.map(|plane| plane.tables.memory.flows.count(&plane.hash_key()).v4).sum()
+        planes.map(Plane::flow_count).sum()
     }
 
     /// Returns the number of services with a pool override on the first running node.

@@ -15,7 +15,7 @@ use redirector_types::node::NodeId;
 
 use super::Site;
 use super::clients::{Flow, Outcome, Segment};
-use super::layout::{ServerId, source_address};
+use super::layout::ServerId;
 
 /// A TCP segment of a backend. A UDP server sends a datagram for each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -143,12 +143,12 @@ impl Site {
     /// Returns the node whose source address a flow has.
     pub fn binding_node(&self, flow: Flow) -> Option<u8> {
         let address = self.sockets.reply_tuple(flow)?.destination.ip();
-        (1..=self.layout.nodes).find(|node| source_address(*node) == address)
+        (1..=self.layout.nodes).find(|node| self.layout.source_address(*node) == address)
     }
 
     /// Returns the node to which backends send the replies for a node's source address.
     pub fn source_holder(&self, node: u8) -> Option<u8> {
-        Some(self.world.segment.announcer(source_address(node))?.0)
+        Some(self.world.segment.announcer(self.layout.source_address(node))?.0)
     }
 
     /// Sends a packet from the backend of a flow, and follows it to its end. It must reach no other client.
@@ -165,9 +165,10 @@ impl Site {
         let mut route: Vec<NodeId> = vec![holder];
         let frame = socket.packet(reply).from(node::mac_of(source.ip())).to(node::mac(holder.0, 0)).bytes();
         let outcome = match self.follow(frame, &mut route) {
+            Ok(_) if route.last() == self.world.segment.unplugged.as_ref() => Outcome::Lost,
             Ok(done) => {
                 let Received { tuple, next_sequence } = Received::decode(&done.bytes);
-                if tuple.source != flow.target() || tuple.destination != flow.client {
+                if tuple.source != self.layout.target(flow.service) || tuple.destination != flow.client {
                     self.world.checks.fail(format_args!("a reply for {flow:?} leaves as {tuple:?}"));
                 }
                 self.sockets.by_flow.insert(flow, Socket { send_next: next_sequence, ..socket });

@@ -96,7 +96,7 @@ impl Endpoints {
             if !matches!(done.reason, Reason::Forwarded | Reason::ForwardedFinal) {
                 return Some(done);
             }
-            let next = NodeId(done.context.owner);
+            let next = done.next_node();
             route.push(next);
             if !world.network.is_open(at, next) {
                 return None;
@@ -116,7 +116,11 @@ impl Endpoints {
         if !hostile::is_hostile(client) {
             let protocol = if entered.tcp.is_some() { protocol::TCP } else { protocol::UDP };
             let world = &mut self.site.world;
-            world.hosts[usize::from(node) - 1].record_assured_flow(&flow_tuple(client, service, protocol), world.now);
+            world.hosts[usize::from(node) - 1].record_assured_flow(
+                &flow_tuple(client, service, protocol),
+                false,
+                world.now,
+            );
         }
     }
 

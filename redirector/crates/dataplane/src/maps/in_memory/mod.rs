@@ -73,6 +73,8 @@ pub struct MemoryTables {
     pub flow_events: RefCell<Vec<FlowEvent>>,
     /// Counted reasons, in order.
     pub counted: RefCell<Vec<Reason>>,
+    /// The backend of the last packet that was served.
+    pub last_backend: Cell<u16>,
     /// Denied packets.
     pub denied: RefCell<HashMap<DeniedKey, u64>>,
     /// New connections, by service and backend.
@@ -120,6 +122,7 @@ impl MemoryTables {
             now: Cell::new(1_000_000_000_000),
             flow_events: RefCell::default(),
             counted: RefCell::default(),
+            last_backend: Cell::default(),
             denied: RefCell::default(),
             connections: RefCell::default(),
             heartbeat_config: HeartbeatConfig::default(),
@@ -409,7 +412,9 @@ impl Tables for MemoryTables {
 
     fn count_service(&self, _service: u16, _bytes: u64) {}
 
-    fn count_backend(&self, _backend: u16, _rank: u8, _bytes: u64) {}
+    fn count_backend(&self, backend: u16, _rank: u8, _bytes: u64) {
+        self.last_backend.set(backend);
+    }
 
     fn count_connection(&self, service: u16, backend: u16) {
         *self.connections.borrow_mut().entry((service, backend)).or_default() += 1;
