@@ -25,7 +25,7 @@ pub fn create_mounts() -> io::Result<()> {
 ///
 /// # Errors
 /// This process lacks `CAP_SYS_ADMIN`, or the limit on namespaces is reached.
-pub fn create_processes() -> io::Result<()> {
+pub(crate) fn create_processes() -> io::Result<()> {
     unshare(UnshareFlags::NEWPID)
 }
 

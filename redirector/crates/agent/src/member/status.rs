@@ -183,7 +183,7 @@ impl ConsensusStatus {
     }
 
     /// Returns whether the cluster would now survive less than its [`Tolerance`].
-    pub fn has_lost_redundancy(&self) -> bool {
+    pub(crate) fn has_lost_redundancy(&self) -> bool {
         match self.tolerance() {
             Tolerance::AnyMember => !self.redundant || !self.has_spare_voter,
             Tolerance::EitherNode => !self.redundant,

@@ -305,7 +305,7 @@ fn current_table<T>(open: impl Fn() -> Result<T, MapError>) -> Result<T, MapErro
 }
 
 /// Converts a name from the map into text.
-pub fn name_text(name: &Name) -> String {
+pub(crate) fn name_text(name: &Name) -> String {
     let end = name.bytes.iter().position(|byte| *byte == 0).unwrap_or(name.bytes.len());
     String::from_utf8_lossy(&name.bytes[..end]).into_owned()
 }

@@ -67,7 +67,7 @@ impl LinkGrade {
     }
 
     /// Returns whether packets that a peer forwards to this node may not reach their backends.
-    pub fn may_lose_packets(self) -> bool {
+    pub(crate) fn may_lose_packets(self) -> bool {
         self.is_lossy() || matches!(self.reach, Reach::NoBackend | Reach::NoHost | Reach::NoCarrier)
     }
 

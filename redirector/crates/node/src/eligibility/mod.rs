@@ -247,7 +247,7 @@ impl EligibilityRule {
 }
 
 /// Returns whether there are peers, and all of them lose far more frames than a node with `own_gaps`.
-pub fn are_all_lossier(peers: &[LinkGrade], own_gaps: u16) -> bool {
+pub(crate) fn are_all_lossier(peers: &[LinkGrade], own_gaps: u16) -> bool {
     !peers.is_empty() && peers.iter().all(|peer| loses_more(peer.gaps, own_gaps))
 }
 

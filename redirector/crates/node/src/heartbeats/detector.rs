@@ -196,7 +196,7 @@ pub struct FailureDetector {
 
 impl FailureDetector {
     /// Sets the list of peers. Peers that stay keep their state.
-    pub fn set_peers(&mut self, nodes: &[NodeId], now: Time) {
+    pub(crate) fn set_peers(&mut self, nodes: &[NodeId], now: Time) {
         self.peers.retain(|id, _| nodes.contains(id));
         for id in nodes {
             self.peers.entry(*id).or_insert_with(|| Peer::new(now));
@@ -209,7 +209,7 @@ impl FailureDetector {
     }
 
     /// The peer with this node id.
-    pub fn peer_mut(&mut self, node: NodeId) -> Option<&mut Peer> {
+    pub(crate) fn peer_mut(&mut self, node: NodeId) -> Option<&mut Peer> {
         self.peers.get_mut(&node)
     }
 

@@ -234,7 +234,7 @@ impl Reconciler {
     }
 
     /// Records the version of the running configuration.
-    pub fn set_active_version(&mut self, version: ConfigVersion) {
+    pub(crate) fn set_active_version(&mut self, version: ConfigVersion) {
         self.running_version = version;
     }
 
@@ -289,7 +289,7 @@ impl Reconciler {
     ///
     /// # Errors
     /// Fails if the slots or Maglev entries cannot be written to the maps. The state still has to be applied.
-    pub fn apply_state(
+    pub(crate) fn apply_state(
         &mut self,
         state: &Arc<ClusterState>,
         is_complete: bool,
@@ -382,7 +382,7 @@ impl Reconciler {
     ///
     /// # Errors
     /// Fails if a pool cannot be read from the maps.
-    pub fn set_old_flows(
+    pub(crate) fn set_old_flows(
         &mut self,
         scan: &ScanResult,
         tables: &impl ClusterTables,

@@ -72,7 +72,7 @@ impl Backends {
     }
 
     /// Returns what heartbeats say about this node, given what its host says.
-    pub fn lower_report(&self, of_host: SelfReport, peers: &LivenessController, now: Time) -> SelfReport {
+    pub(crate) fn lower_report(&self, of_host: SelfReport, peers: &LivenessController, now: Time) -> SelfReport {
         match self.policy.handover_score(now) {
             // A peer with a lossy link notices a dead backend seconds later. It would look healthier until then, and get
             // all traffic.
@@ -92,7 +92,7 @@ impl Backends {
 }
 
 /// Returns the place of the node `me` in the cluster, by its committed state and its heartbeats.
-pub fn cluster_view(
+pub(crate) fn cluster_view(
     me: NodeId,
     state: &ClusterState,
     has_quorum: bool,

@@ -33,7 +33,7 @@ pub struct HeartbeatKeys {
 
 impl HeartbeatKeys {
     /// Returns whether the key is being rotated.
-    pub fn is_changing(&self) -> bool {
+    pub(crate) fn is_changing(&self) -> bool {
         self.next.is_some() || self.previous.is_some()
     }
 

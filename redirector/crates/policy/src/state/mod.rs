@@ -332,7 +332,7 @@ impl ClusterState {
     }
 
     /// Returns the name in the configuration. A node that serves alone has none, nor has one that is leaving.
-    pub fn configured_name(&self, id: NodeId) -> Option<&str> {
+    pub(crate) fn configured_name(&self, id: NodeId) -> Option<&str> {
         self.config.content.objects.names().find(|(listed, _)| *listed == id).map(|(_, name)| name)
     }
 

@@ -307,12 +307,15 @@ impl Pool {
     }
 
     /// Returns the backends that are down and that no entry uses for new flows, now or after the present change.
-    pub fn unreferenced_backends(&self) -> impl Iterator<Item = &String> {
+    pub(crate) fn unreferenced_backends(&self) -> impl Iterator<Item = &String> {
         self.unreferenced(self.down.iter())
     }
 
     /// Filters `backends`: returns those that no entry uses for new flows, now or after the present change.
-    pub fn unreferenced<'a>(&'a self, backends: impl Iterator<Item = &'a String>) -> impl Iterator<Item = &'a String> {
+    pub(crate) fn unreferenced<'a>(
+        &'a self,
+        backends: impl Iterator<Item = &'a String>,
+    ) -> impl Iterator<Item = &'a String> {
         let mut current = &self.base;
         let mut next = &self.base;
         for step in &self.steps {

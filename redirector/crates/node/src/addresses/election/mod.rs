@@ -203,7 +203,7 @@ impl VipStateMachine {
     }
 
     /// Applies a new committed plan.
-    pub fn handle_plan(&mut self, plan: &HolderPlan, now: Time) -> Vec<VipAction> {
+    pub(crate) fn handle_plan(&mut self, plan: &HolderPlan, now: Time) -> Vec<VipAction> {
         let removed = self.vips.iter().filter(|(vip, (_, state))| !plan.contains_key(vip) && state.holds());
         let mut actions: Vec<VipAction> = removed.map(|(vip, _)| VipAction::Release(*vip)).collect();
         let state = |vip: &IpAddr, ranks: &Vec<NodeId>| match self.vips.get(vip) {
@@ -265,7 +265,7 @@ impl VipStateMachine {
     }
 
     /// Handles a response for a VIP from a host outside the cluster.
-    pub fn handle_foreign_response(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
+    pub(crate) fn handle_foreign_response(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
         if self.taken.contains(&vip) {
             return self.handle_response(vip, now);
         }
@@ -294,7 +294,7 @@ impl VipStateMachine {
     }
 
     /// Handles a watched VIP for which no node answers. This node holds it until another one answers.
-    pub fn handle_unreachable_vip(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
+    pub(crate) fn handle_unreachable_vip(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
         let Some((_, state @ VipState::Standby)) = self.vips.get_mut(&vip) else { return Vec::new() };
         *state = VipState::TemporaryHolder { left: self.timing.probes, due: now + self.timing.damping };
         self.without_successor.insert(vip);

@@ -232,12 +232,12 @@ impl GroupStateMachine {
     }
 
     /// Notes that the probe of this round was not sent. So the missing response means nothing.
-    pub fn handle_unsent_probe(&mut self) {
+    pub(crate) fn handle_unsent_probe(&mut self) {
         self.is_probing = false;
     }
 
     /// Notes that the order of the nodes has changed. A node may preempt again.
-    pub fn handle_new_order(&mut self) {
+    pub(crate) fn handle_new_order(&mut self) {
         self.has_preempted = false;
     }
 
@@ -250,7 +250,7 @@ impl GroupStateMachine {
     }
 
     /// Follows an operator's move: the holder releases, and the target takes the group as soon as no node answers.
-    pub fn handle_move(&mut self, me: NodeId, target: NodeId, now: Time) {
+    pub(crate) fn handle_move(&mut self, me: NodeId, target: NodeId, now: Time) {
         self.moving_to = Some((target, now + MOVE_TIME));
         self.has_preempted = true;
         if target != me {

@@ -19,7 +19,7 @@ impl LivenessController {
     }
 
     /// Returns whether all peers that report lose far more frames than this node.
-    pub fn has_only_lossier_peers(&self) -> bool {
+    pub(crate) fn has_only_lossier_peers(&self) -> bool {
         self.has_only_lossier_peers
     }
 

@@ -16,7 +16,7 @@ use crate::heartbeats::detector::AGENT_TIMEOUT;
 impl LivenessController {
     /// Asks for headless forwarding when a peer without an agent may use a failed backend. The request ends when the
     /// peer's agent is back, and has the committed state and the flows of this node.
-    pub fn update_headless_peers(
+    pub(crate) fn update_headless_peers(
         &mut self,
         maps: &impl LivenessTables,
         desired: &DesiredTables,

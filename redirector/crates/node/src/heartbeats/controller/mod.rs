@@ -230,12 +230,12 @@ impl LivenessController {
     }
 
     /// Records whether the cluster's configuration lacks this node. It then gives its VIPs and routes up, as if it drained.
-    pub fn set_removed(&mut self, is_removed: bool) {
+    pub(crate) fn set_removed(&mut self, is_removed: bool) {
         self.record.is_removed = is_removed;
     }
 
     /// Returns whether this node and all peers serve, and none gives its slots away.
-    pub fn all_serve(&self) -> bool {
+    pub(crate) fn all_serve(&self) -> bool {
         let mut peers = self.detector.peers().values().map(|peer| peer.state);
         let gives_away = self.record.hands_over() || self.rule.is_pending();
         self.record.state() == SelfState::Active
@@ -281,7 +281,7 @@ impl LivenessController {
     }
 
     /// Sets the status that the next step puts into heartbeats.
-    pub fn set_self_report(&mut self, self_report: SelfReport) {
+    pub(crate) fn set_self_report(&mut self, self_report: SelfReport) {
         self.self_report = self_report;
     }
 
@@ -435,7 +435,7 @@ impl LivenessController {
 
     /// Returns the peers that have applied a newer state than this node knows. That state may say that this node is
     /// down.
-    pub fn peers_ahead(&self, maps: &impl LivenessTables, known: Option<LogIndex>) -> BTreeSet<NodeId> {
+    pub(crate) fn peers_ahead(&self, maps: &impl LivenessTables, known: Option<LogIndex>) -> BTreeSet<NodeId> {
         let Some(known) = known else { return BTreeSet::new() };
         let ahead = |(node, interface): &(NodeId, u8)| {
             (maps.link_rx(*node, *interface).applied.load() > known.0).then_some(*node)

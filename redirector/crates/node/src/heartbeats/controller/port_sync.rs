@@ -27,7 +27,7 @@ pub(super) struct PortSync {
 
 impl LivenessController {
     /// Publishes which peers are in sync now. `delivered` is `None` while flow sync does not run.
-    pub fn update_port_sync(
+    pub(crate) fn update_port_sync(
         &mut self,
         status: &LocalStatus,
         node: &LocalNode,

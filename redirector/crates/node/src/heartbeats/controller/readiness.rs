@@ -123,7 +123,7 @@ impl LivenessController {
     }
 
     /// Returns the peers whose agents have got no new state for long, and so cannot send their flows either.
-    pub fn outdated_peers(&self, time: Time) -> impl Iterator<Item = NodeId> + '_ {
+    pub(crate) fn outdated_peers(&self, time: Time) -> impl Iterator<Item = NodeId> + '_ {
         let is_old = move |since: Time| time - since >= OUTDATED_TIMEOUT;
         self.readiness.outdated_peers.iter().filter(move |(_, (_, since))| is_old(*since)).map(|(&node, _)| node)
     }

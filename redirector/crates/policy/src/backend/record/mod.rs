@@ -122,7 +122,7 @@ pub enum BackendPhase {
 
 impl BackendRecord {
     /// Returns the state that packets follow; see [`redirector_ebpf::pipeline::old_flow`].
-    pub fn packet_state(&self) -> BackendState {
+    pub(crate) fn packet_state(&self) -> BackendState {
         // This node's checks take the same paths as its packets. So flows stay on a backend that it still reaches.
         let when_down = state_for(self.on_down, self.failure.map(|failure| failure.lasting_cause));
         match (self.rotation, self.eviction, self.pool_mode) {
