@@ -256,3 +256,16 @@ fn node_that_only_hears_its_peers_draws_none_of_their_ipv6_replies() -> Result {
 fn node_without_a_link_to_the_clients_draws_no_replies() -> Result {
     serve_during(Site::unplug, false)
 }
+
+/// The other side announces all its addresses again after the death, also that of the isolated node.
+#[test]
+fn isolated_node_gets_its_replies_back_after_a_death_on_the_other_side() -> Result {
+    let mut site = site(3)?;
+    site.isolate(2);
+    site.run_for(13)?;
+    site.kill_node(3);
+    site.run_for(2)?;
+    assert_eq!(site.source_holder(2), Some(2));
+    assert_eq!(site.connect(TCP, 30, Habit::Busy).len(), 30);
+    finish(site)
+}

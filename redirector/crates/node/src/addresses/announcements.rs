@@ -31,6 +31,9 @@ pub(super) enum Repetition {
     /// Every 100 ms for two seconds, since a peer may notice a partition later. Then as a VIP, but at least every ten
     /// seconds.
     OwnSource,
+    /// As `OwnSource`, but at least every second, while a member is unreachable. That member may hold the address too, and
+    /// announces it again after each change on its side.
+    ContestedSource,
     /// Never.
     PeerSource,
 }
@@ -40,8 +43,8 @@ impl Repetition {
     fn pause(self, announcements: usize) -> Option<Duration> {
         match (self, announcements) {
             (_, ..5) => Some(Duration::from_millis(25)),
-            (Self::OwnSource, ..25) => Some(Duration::from_millis(100)),
-            (Self::Vip, ..15) | (Self::OwnSource, ..35) => Some(Duration::from_secs(1)),
+            (Self::OwnSource | Self::ContestedSource, ..25) => Some(Duration::from_millis(100)),
+            (Self::Vip, ..15) | (Self::OwnSource, ..35) | (Self::ContestedSource, _) => Some(Duration::from_secs(1)),
             (Self::OwnSource, _) => Some(Duration::from_secs(10)),
             (Self::Vip, _) => Some(Duration::from_secs(60)),
             (Self::PeerSource, _) => None,

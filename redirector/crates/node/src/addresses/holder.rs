@@ -269,7 +269,7 @@ impl AddressHolder {
         let mut watched = self.election.watched();
         // A lost member may still hear probes, and hold all addresses. With IPv6 its response reaches all hosts, and would
         // take the backends' replies away from a source address's member.
-        if self.view.as_ref().is_some_and(|view| view.members.iter().any(|member| !view.alive.is_alive(member.0))) {
+        if self.view.as_ref().is_some_and(ClusterLiveness::has_lost_member) {
             watched.retain(|vip| vip.is_ipv4() || !self.settings.sources.contains_key(vip));
         }
         let round = self.watch.run_round(&watched, now);

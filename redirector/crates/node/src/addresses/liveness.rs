@@ -62,6 +62,11 @@ impl ClusterLiveness {
         self.has_vote(peer) && !self.ineligible.contains(peer.0)
     }
 
+    /// Returns whether some member is not alive. It may be dead, or on the other side of a partition.
+    pub(crate) fn has_lost_member(&self) -> bool {
+        self.members.iter().any(|member| !self.alive.is_alive(member.0))
+    }
+
     /// Returns whether the view of a node counts.
     pub fn has_vote(&self, node: NodeId) -> bool {
         self.alive.is_alive(node.0) && !self.without_agent.contains(node.0)

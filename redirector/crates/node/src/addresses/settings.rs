@@ -43,8 +43,10 @@ impl AddressSettings {
         let is_draining = |member: NodeId| {
             view.is_some_and(|view| view.alive.is_alive(member.0) && view.ineligible.contains(member.0))
         };
+        let is_contested = view.is_some_and(ClusterLiveness::has_lost_member);
+        let own = if is_contested { Repetition::ContestedSource } else { Repetition::OwnSource };
         let repetition = |member: NodeId| {
-            if member == self.me || is_draining(member) { Repetition::OwnSource } else { Repetition::PeerSource }
+            if member == self.me || is_draining(member) { own } else { Repetition::PeerSource }
         };
         self.sources.iter().map(|(source, member)| (*source, repetition(*member))).collect()
     }
