@@ -363,4 +363,28 @@ mod tests {
             assert_eq!(holder.foreign_hosts(), [(VIP, [2; 6])]);
         }
     }
+
+    #[test]
+    fn stand_in_has_the_last_word_after_a_lost_member_stops_claiming_its_source_address() {
+        let settings = AddressSettings { sources: [(VIP, NodeId(2))].into(), ..settings(&[1, 3]) };
+        let mut holder = AddressHolder::new(settings, &[VIP].into(), START);
+        holder.handle(all_alive(), START);
+        let mut announced_at_ms = 0;
+        for ms in 0..5000 {
+            let now = START + Duration::from_millis(ms);
+            if [0, 300].contains(&ms) {
+                holder.handle(
+                    AddressInput::Claim(Claim { vip: VIP, foreign_host: None, is_on_own_interface: true }),
+                    now,
+                );
+            }
+            if holder.poll_timeout().is_some_and(|due| due <= now) {
+                holder.handle(AddressInput::Timeout, now);
+            }
+            if !holder.poll_announcements(now).is_empty() {
+                announced_at_ms = ms;
+            }
+        }
+        assert!((301..=1200).contains(&announced_at_ms), "last announced after {announced_at_ms} ms");
+    }
 }

@@ -128,6 +128,15 @@ impl VipState {
     }
 }
 
+/// An announcement in reply to another node's claim.
+#[derive(Clone, Copy, Debug)]
+struct Defence {
+    /// The end of its hold-down, which limits the rate of such replies.
+    until: Time,
+    /// Whether another claim has come since. Neighbours would keep that node's address, also after it has released the VIP.
+    must_repeat: bool,
+}
+
 /// State machine for all VIPs of a plan on one node.
 #[derive(Debug)]
 pub struct VipStateMachine {
@@ -139,8 +148,7 @@ pub struct VipStateMachine {
     give_up: Option<Time>,
     /// VIPs that this node holds since their holder is alive but does not answer.
     without_successor: BTreeSet<IpAddr>,
-    /// When each VIP was announced in reply to another node, within the hold-down.
-    defended: BTreeMap<IpAddr, Time>,
+    defended: BTreeMap<IpAddr, Defence>,
     /// VIPs that this node has held, or for which a peer has answered. No foreign host delays their failover.
     taken: BTreeSet<IpAddr>,
     /// The other VIPs for which a foreign host has answered.
@@ -248,11 +256,13 @@ impl VipStateMachine {
             }
             // Another node announces the VIP. Without a quorum, both would reply to each other for ever.
             VipState::Held if self.should_hold(ranks) == ShouldHold::Mine => {
-                self.defended.retain(|_, at| now < *at + self.timing.damping);
-                self.defended.entry(vip).or_insert_with(|| {
-                    actions.push(VipAction::Announce(vip));
-                    now
-                });
+                match self.defended.get_mut(&vip).filter(|defence| now < defence.until) {
+                    Some(defence) => defence.must_repeat = true,
+                    None => {
+                        self.defended.insert(vip, Defence { until: now + self.timing.damping, must_repeat: false });
+                        actions.push(VipAction::Announce(vip));
+                    }
+                }
                 VipState::Held
             }
             // A late response, or one to another node's probe.
@@ -310,7 +320,7 @@ impl VipStateMachine {
 
     /// Handles the timers that are due. Call it at the time that [`VipStateMachine::due`] returns.
     pub fn handle_time(&mut self, now: Time) -> Vec<VipAction> {
-        let mut actions = Vec::new();
+        let mut actions = self.repeat_defences(now);
         for (vip, (_, state)) in self.vips.iter().filter(|_| self.give_up.is_none()) {
             // The node that should take over does not answer, and clients may have its address.
             if matches!(state, VipState::TemporaryHolder { left: 0, due } if *due <= now)
@@ -328,7 +338,23 @@ impl VipStateMachine {
 
     /// Returns when [`VipStateMachine::handle_time`] must be called next.
     pub fn due(&self) -> Option<Time> {
-        self.vips.values().filter_map(|(_, state)| state.due()).min()
+        let defences = self.defended.values().filter(|defence| defence.must_repeat).map(|defence| defence.until);
+        self.vips.values().filter_map(|(_, state)| state.due()).chain(defences).min()
+    }
+
+    /// Replies to the claims that came during a hold-down, if this node should still hold their VIPs.
+    fn repeat_defences(&mut self, now: Time) -> Vec<VipAction> {
+        let ended: Vec<_> = self.defended.extract_if(.., |_, defence| defence.until <= now).collect();
+        let mut actions = Vec::new();
+        for (vip, defence) in ended {
+            if defence.must_repeat
+                && let Some((ranks, VipState::Held)) = self.vips.get(&vip)
+                && self.should_hold(ranks) == ShouldHold::Mine
+            {
+                actions.push(VipAction::Announce(vip));
+            }
+        }
+        actions
     }
 
     fn update_all(&mut self, mut next: impl FnMut(&Self, IpAddr, &[NodeId], VipState) -> VipState) {
