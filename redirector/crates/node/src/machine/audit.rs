@@ -87,6 +87,8 @@ impl Node {
             pools: status.pools.load(),
         };
         let mut heartbeats: Vec<_> = self.controller.live_links(maps, now).collect();
+        // A digest follows its log index with the next audit. An agent that has stopped in between leaves a stale one.
+        heartbeats.retain(|(node, _)| self.controller.has_active_agent(*node));
         // The newest heartbeat of a peer replaces its others. XDP changes the times meanwhile, so each is read once.
         heartbeats.sort_by_cached_key(|(_, rx)| rx.at.load());
         let peers: BTreeMap<_, _> = heartbeats.into_iter().map(|(node, rx)| (node, TableDigests::of(rx))).collect();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use redirector_policy::state::LogIndex;
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::liveness::LivenessTables;
-use redirector_types::node::name;
+use redirector_types::node::{NodeId, name};
 use redirector_types::time::Time;
 
 use super::readiness::FLOW_SYNC_TIMEOUT;
@@ -14,6 +14,11 @@ use crate::flow_sync::FlowSyncStatus;
 use crate::heartbeats::detector::AGENT_TIMEOUT;
 
 impl LivenessController {
+    /// Returns whether a peer replies, and its agent is active.
+    pub(crate) fn has_active_agent(&self, peer: NodeId) -> bool {
+        self.node_status.get(&peer).is_some_and(|status| Duration::from_millis(status.agent_age.into()) < AGENT_TIMEOUT)
+    }
+
     /// Asks for headless forwarding when a peer without an agent may use a failed backend. The request ends when the
     /// peer's agent is back, and has the committed state and the flows of this node.
     pub(crate) fn update_headless_peers(
@@ -26,8 +31,8 @@ impl LivenessController {
     ) {
         let before = std::mem::take(&mut self.headless_peers);
         let alive = maps.alive();
-        for (&node, status) in self.node_status.iter().filter(|(node, _)| alive.is_alive(node.0)) {
-            let is_away = Duration::from_millis(status.agent_age.into()) >= AGENT_TIMEOUT;
+        for &node in self.node_status.keys().filter(|node| alive.is_alive(node.0)) {
+            let is_away = !self.has_active_agent(node);
             if !is_away && !before.contains_key(&node) {
                 continue;
             }
