@@ -2,6 +2,7 @@
 
 mod logs;
 mod nextest;
+mod slow;
 mod tier;
 mod verdict;
 

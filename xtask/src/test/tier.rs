@@ -2,6 +2,7 @@
 
 use std::hash::{BuildHasher as _, RandomState};
 
+use super::slow::SLOW_TESTS;
 use crate::build::Profile;
 use crate::setup::Purpose;
 
@@ -38,37 +39,6 @@ pub(super) const PROMISES: &[&str] = &[
 /// Tests that take many minutes, boot systemd, or build the product again.
 const LONG_TESTS: &str = "test(/(^|::)long::/) | test(=known_bugs_are_found)";
 
-/// Cluster tests that CI leaves out. Each is slow, and varies a case that another test or the simulation has.
-const SLOW_VARIANTS: &[&str] = &[
-    "agents::bpf_log::table_that_was_missing_without_an_agent_is_logged_by_the_next",
-    "agents::clock::jumps_of_the_wall_clock_affect_nothing",
-    "agents::down::udp_flows_stay_when_an_agent_returns_long_after_a_pool_change",
-    "backends::failover_table::failover_table",
-    "backends::recovery::backend_drains_while_an_agent_is_away",
-    "backends::removed::flows_leave_a_removed_backend_when_it_dies",
-    "cluster::disk::bit_flip_on_disk_is_repaired_from_peers",
-    "cluster::join::single_node_grows_without_a_broken_connection_and_is_outlived",
-    "cluster::reinstall::reinstalled_hosts_return_by_join_or_from_a_backup",
-    "cluster::removed_member::agent_does_not_start_with_the_file_of_another_host",
-    "cluster::removed_member::cluster_begins_again_after_all_raft_logs_are_lost",
-    "cluster::removed_member::cluster_recovers_after_two_of_three_nodes_have_lost_their_data",
-    "cluster::removed_member::node_that_cannot_join_serves_nothing",
-    "cluster::removed_member::node_that_gets_no_new_state_hands_over",
-    "cluster::removed_member::two_drained_nodes_can_be_removed_while_one_of_them_leads",
-    "config::half_applied::probe_of_a_vip_without_tun_is_reported_until_it_starts",
-    "connections::pool_changes::migration_lasts_until_old_flows_end",
-    "connections::replicated::copies_of_active_flows_do_not_time_out",
-    "connections::replicated::unreplicated_flows_break",
-    "history::incidents::incidents_and_downtime_match_what_a_client_saw",
-    "monitoring::prometheus::prometheus_fires_for_a_dead_node_and_a_dead_service",
-    "nodes::links::node_is_suspected_only_if_both_links_fail",
-    "nodes::partition::last_remaining_node_serves_all_connections",
-    "nodes::unhealthy::node_with_failed_disk_drains_and_returns",
-    "sites::snat::postgres::database_sessions_survive_their_node",
-    "standby::failures::agents_come_and_go_and_only_an_operator_moves_the_instance",
-    "upgrades::single_node_returns_to_its_old_binary_and_keeps_its_connections",
-];
-
 /// The tests of the simulation use the seeds before this one.
 const FIRST_SEED: u64 = 5;
 
@@ -77,9 +47,9 @@ const FIRST_SEED: u64 = 5;
 pub(super) enum Tier {
     /// Lint, all tests without a cluster, the simulation, and [`PROMISES`].
     Default,
-    /// Also most other cluster tests, two kernels, and a rebuild of the BPF objects.
+    /// Also a cluster test of most subjects, two kernels, and a rebuild of the BPF objects.
     Ci,
-    /// Also the long tests, [`SLOW_VARIANTS`], all kernels and NICs, and the rules for dependencies.
+    /// Also the long tests, [`SLOW_TESTS`], all kernels and NICs, and the rules for dependencies.
     Full,
 }
 
@@ -88,7 +58,7 @@ impl Tier {
     pub(super) fn filter(self) -> String {
         match self {
             Self::Default => format!("(not (binary(e2e) | {LONG_TESTS}) | {})", any_of(PROMISES)),
-            Self::Ci => format!("(not ({LONG_TESTS} | {}))", any_of(SLOW_VARIANTS)),
+            Self::Ci => format!("(not ({LONG_TESTS} | {}))", any_of(SLOW_TESTS)),
             Self::Full => "all()".to_owned(),
         }
     }
