@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use fixtures::random::Random;
-use redirector_agent::member::commands;
+use redirector_cluster::raft::commands;
 use redirector_cluster::raft::driver::ProposeError;
 use redirector_cluster::raft::node::ProposalError;
 use redirector_config::ConfigVersion;

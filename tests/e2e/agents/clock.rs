@@ -73,7 +73,7 @@ fn no_decision_reads_the_wall_clock() -> Result<()> {
         "crates/standby/src/files/calls.rs",
         "crates/health/src/doctor/latency_check.rs",
         "crates/health/src/shedding/capacity.rs",
-        "crates/agent/src/member/commands.rs",
+        "crates/cluster/src/raft/commands.rs",
     ];
     let for_the_agent = [
         "crates/transport/src/quic/clock.rs",

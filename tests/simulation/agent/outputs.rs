@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, anyhow, ensure};
-use redirector_agent::member::commands;
+use redirector_cluster::raft::commands;
 use redirector_config::{Config, ConfigVersion, L4CheckTiming};
 use redirector_dataplane::flows::scan::{FlowScan, ScanTask};
 use redirector_ebpf::pipeline::owner::first_alive;

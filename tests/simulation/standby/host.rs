@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use fixtures::random::Random;
-use redirector_agent::member::commands;
 use redirector_cluster::groups::{ConsensusTask, GroupVoter, POLL_INTERVAL};
+use redirector_cluster::raft::commands;
 use redirector_cluster::raft::driver::coordinator::{Coordinator, Effect};
 use redirector_cluster::raft::driver::{ROUND, TICK};
 use redirector_cluster::raft::node::RaftNode;

@@ -7,8 +7,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 use axum::http::StatusCode;
 use redirector_agent::change::store;
 use redirector_agent::diagnosis::Findings;
-use redirector_agent::member::commands::is_alone;
 use redirector_base::netlink;
+use redirector_cluster::raft::commands::is_alone;
 use redirector_config::{
     CLUSTER_FILE, Config, ConfigVersion, EditAction, NodeConfig, ObjectEdit, ObjectKind, source_field, text,
 };

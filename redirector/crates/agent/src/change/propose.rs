@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use redirector_base::error::with_causes;
 use redirector_base::netlink;
+use redirector_cluster::raft::commands;
 use redirector_cluster::raft::driver::ProposeError;
 use redirector_cluster::raft::node::{BootstrapError, ProposalError};
 use redirector_config::{Config, ConfigFiles, ConfigVersion, EditAction, ObjectEdit, ObjectKind, text};
@@ -28,7 +29,6 @@ use super::store::SavedConfig;
 use super::summary::summary;
 use super::warnings::Warnings;
 use crate::Agent;
-use crate::member::commands;
 use crate::reconcile::routes;
 use crate::request::config::{ConfigRequest, ConfigResponse};
 use crate::request::peer::Caller;

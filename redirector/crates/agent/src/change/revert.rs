@@ -2,8 +2,8 @@
 
 use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
-use redirector_node::configuration::confirm::Step;
-use redirector_policy::raft_status::Role;
+use redirector_cluster::raft::commands;
+use redirector_node::configuration::confirm::{RunningVersion, Step};
 use redirector_types::time::Time;
 
 use super::error::ApplyError;
@@ -11,7 +11,6 @@ use super::outcome::{Change, PendingChange};
 use super::rules::Removals;
 use super::store::SavedConfig;
 use crate::Agent;
-use crate::member::commands;
 
 /// Who asked for a version that undoes one without a confirmation.
 const NOT_CONFIRMED: &str = "missing confirmation";

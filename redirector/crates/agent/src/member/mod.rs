@@ -1,7 +1,6 @@
 //! The cluster as this node sees it: which nodes are alive, how to reach their agents, what the cluster has committed, and
 //! which configuration each node uses.
 
-pub mod commands;
 pub(crate) mod connections;
 pub(crate) mod heartbeats;
 pub(crate) mod invalid_input;
@@ -14,12 +13,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::Result;
-use commands::is_alone;
 use connections::PeerMessaging;
 use heartbeats::Liveness;
 use raft_client::ConsensusClient;
 use redirector_base::clock::TimeExt as _;
 use redirector_base::event_log::EventLog;
+use redirector_cluster::raft::commands::is_alone;
 use redirector_config::{Config, ConfigVersion};
 use redirector_dataplane::program::load;
 use redirector_node::addresses::liveness::ClusterLiveness;

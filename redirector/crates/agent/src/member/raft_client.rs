@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::Result;
 use redirector_base::breaker::Breaker;
 use redirector_cluster::groups::Groups;
+use redirector_cluster::raft::commands;
 use redirector_cluster::raft::driver::coordinator::PlannerConfig;
 use redirector_cluster::raft::driver::{ConsensusOverview, ConsensusSettings, Handle, ProposeError};
 use redirector_cluster::raft::{driver, node};
@@ -25,7 +26,6 @@ use tokio::sync::broadcast::error::TryRecvError;
 use tokio::sync::{broadcast, watch};
 use tokio::time::timeout;
 
-use super::commands;
 use super::connections::PeerMessaging;
 use super::status::ConsensusStatus;
 use crate::change::applied::Durability;

@@ -13,6 +13,7 @@ use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_base::event_log::Kind;
 use redirector_base::netlink;
+use redirector_cluster::raft::commands;
 use redirector_cluster::raft::node::BootstrapError;
 use redirector_config::Config;
 use redirector_dataplane::host_addresses;
@@ -28,7 +29,6 @@ use crate::Agent;
 use crate::change::error::ApplyError;
 use crate::change::store::SavedConfig;
 use crate::change::summary::summary;
-use crate::member::commands;
 
 /// How long the agent waits for the first write to the Raft log.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(2);

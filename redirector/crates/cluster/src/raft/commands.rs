@@ -6,9 +6,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use redirector_cluster::raft::driver::Genesis;
-use redirector_cluster::raft::driver::coordinator::PlannerConfig;
-use redirector_cluster::raft::node;
+use super::driver::Genesis;
+use super::driver::coordinator::PlannerConfig;
+use super::node;
 use redirector_config::{BackendState, Config, ConfigVersion, FlowTimeoutsConfig, PoolConfig, PoolHealthConfig};
 use redirector_policy::planner::{PlannerTimeouts, PoolTimers};
 use redirector_policy::slots::Ranks;
@@ -116,12 +116,12 @@ pub fn timeouts(config: &Config) -> PlannerTimeouts {
 }
 
 /// Returns the origin of a version that is proposed now. `by` says who asked for it.
-pub(crate) fn origin(config: &Config, by: &str, summary: String) -> Origin {
+pub fn origin(config: &Config, by: &str, summary: String) -> Origin {
     Origin { by: by.to_owned(), at_ms: unix_ms(), summary, confirm_within: config.confirm_within }
 }
 
 /// Returns the time in milliseconds since 1970.
-pub(super) fn unix_ms() -> u64 {
+pub fn unix_ms() -> u64 {
     UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64)
 }
 
@@ -212,7 +212,7 @@ pub fn genesis_of(
 }
 
 /// Returns the command that corrects the weights of members, if they differ from the configuration.
-pub(crate) fn shares(config: &Config, state: &ClusterState) -> Option<Command> {
+pub fn shares(config: &Config, state: &ClusterState) -> Option<Command> {
     let is_other = |(id, weight): &(NodeId, u32)| {
         state.is_node(*id) && state.members.get(id).is_some_and(|one| one.weight != *weight)
     };
