@@ -1,11 +1,11 @@
 //! The admission, owner and flow stages, which both packet paths share. [`decide`] finds out where a packet goes, and
 //! changes nothing. [`commit`] then admits the packet and updates the flow table.
 
+use super::admission;
 use super::flow::{self, FlowLocation, FoundFlow};
 use super::maglev::MaglevLookup;
 use super::old_flow::{self, OldFlow, PacketOf};
-use super::owner::{self, OwnerDecision};
-use super::{admission, fragment};
+use super::owner::{Cause, OwnerDecision, Owners, choose_node};
 use crate::flow_hash::FlowHash;
 use crate::packet::{Packet, PacketKind, protocol};
 use crate::tables::{BackendState, DenyReason, ForwardedBy, LocalNode, Service, Tables};
@@ -50,17 +50,16 @@ pub(super) fn decide<'a, T: Tables>(
     }
     let me = node.id;
     let slot = tables.slot(hash.slot(node.slot_mask))?;
-    let alive = tables.alive()?;
-    let owner = owner::first_alive(slot, alive);
-    let is_owner = owner == 0 || owner == me;
+    let owners = Owners::of(slot, tables.alive()?, me);
+    let is_owner = owners.is_own();
     // Hidden from the verifier, which would check all following code once for each of both cases.
-    let version = barrier_var(hash.position_bits(), if owner == 0 { 0 } else { slot.version });
+    let version = barrier_var(hash.position_bits(), if owners.owner == 0 { 0 } else { slot.version });
     let route = if is_owner {
         OwnerDecision::Serve
     } else if matches!(packet.kind, PacketKind::FirstFragment) {
-        fragment::route(owner, me, forwarded_by()?)
+        choose_node(Cause::FirstFragment, &owners, forwarded_by()?)
     } else {
-        owner::route_before_lookup(owner, me, forwarded_by()?)
+        choose_node(Cause::Tracked, &owners, forwarded_by()?)
     };
     // After an ownership change, this node still knows the old flows. The new owner would only send them back.
     if slot.previous != me
@@ -91,10 +90,8 @@ pub(super) fn decide<'a, T: Tables>(
     }
     if !packet.is_syn() && (!is_owner || slot.previous != 0) {
         // Looked up again, since this is rare and the stack has no room to keep them.
-        let slot = tables.slot(hash.slot(node.slot_mask))?;
-        let alive = tables.alive()?;
-        let owner = owner::first_alive(slot, alive);
-        if let Some(forward) = forward(owner::route_unknown_flow(slot, alive, owner, me, forwarded_by()?)) {
+        let owners = Owners::of(tables.slot(hash.slot(node.slot_mask))?, tables.alive()?, me);
+        if let Some(forward) = forward(choose_node(Cause::UnknownFlow, &owners, forwarded_by()?)) {
             return Some(forward);
         }
     }

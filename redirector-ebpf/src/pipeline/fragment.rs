@@ -8,7 +8,7 @@
 
 use super::context::PacketContext;
 use super::destination::{Destination, select_path};
-use super::owner::{self, OwnerDecision};
+use super::owner::{Cause, Owners, choose_node};
 use super::reply::Reply;
 use super::service::{self, DefaultAction};
 use super::subprograms::Subprograms;
@@ -52,8 +52,7 @@ pub(super) fn choose_destination<T: Subprograms>(
     let forwarded_by = context.forwarded_by(tables);
     let slot = tables.slot(context.hash.slot(node.slot_mask)).ok_or(Reason::TablesMissing)?;
     let alive = tables.alive().ok_or(Reason::TablesMissing)?;
-    let owner = owner::first_alive(slot, alive);
-    if let OwnerDecision::Forward(to) = owner::route_before_lookup(owner, node.id, forwarded_by) {
+    if let Some(to) = choose_node(Cause::Tracked, &Owners::of(slot, alive, node.id), forwarded_by).target() {
         context.version = slot.version;
         context.owner = to;
         return Ok(Some(Destination::Node(ForwardedBy::forwarded(node.id), Reason::Forwarded)));
@@ -67,16 +66,6 @@ pub(super) fn choose_destination<T: Subprograms>(
     }
     context.owner = to;
     Ok(Some(Destination::Node(ForwardedBy::forwarded_final(node.id), Reason::Forwarded)))
-}
-
-/// Decides whether a first fragment, at the owner of its fragment slot, is forwarded to its flow's `owner`.
-#[inline(always)]
-pub(super) fn route(owner: u8, me: u8, forwarded_by: ForwardedBy) -> OwnerDecision {
-    if owner == 0 || owner == me || owner == forwarded_by.sender() || forwarded_by.is_final() {
-        OwnerDecision::Serve
-    } else {
-        OwnerDecision::ForwardFinal(owner)
-    }
 }
 
 /// Stores the decision for a first fragment: the node that it is forwarded to, or its backend.

@@ -18,8 +18,8 @@
 //! headless, but always as final.
 
 use super::context::PacketContext;
-use super::reroute::other_owner;
-use super::{flow, owner};
+use super::flow;
+use super::owner::{Cause, OwnerDecision, Owners, choose_node};
 use crate::packet::protocol;
 use crate::tables::{LocalNode, Tables};
 
@@ -45,15 +45,12 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u32> {
         return None;
     }
     let node = tables.node()?;
-    let alive = tables.alive()?;
-    let sender = forwarded_by.sender();
-    let to = if forwarded_by.is_final() {
-        sender
-    } else {
-        other_owner(tables.slot(context.hash.slot(node.slot_mask))?, alive, node.id, sender)
-    };
-    let flags = if forwarded_by.is_none() { 0 } else { FINAL };
-    alive.is_alive(to).then_some(u32::from(to) | flags)
+    let owners = Owners::of(tables.slot(context.hash.slot(node.slot_mask))?, tables.alive()?, node.id);
+    match choose_node(Cause::Headless, &owners, forwarded_by) {
+        OwnerDecision::Serve => None,
+        OwnerDecision::Forward(to) => Some(to.into()),
+        OwnerDecision::ForwardFinal(to) => Some(u32::from(to) | FINAL),
+    }
 }
 
 /// Returns the node that may have got a connection from this node while it was headless. The packet's flow is unknown
@@ -63,12 +60,6 @@ pub(super) fn find_former_target<T: Tables>(tables: &T, node: &LocalNode, contex
     if node.was_headless == 0 || context.packet.tuple.protocol != protocol::TCP || context.packet.is_syn() {
         return None;
     }
-    let slot = tables.slot(context.hash.slot(node.slot_mask))?;
-    let alive = tables.alive()?;
-    let forwarded_by = context.forwarded_by(tables);
-    if forwarded_by.is_final() || owner::first_alive(slot, alive) != node.id {
-        return None;
-    }
-    let to = other_owner(slot, alive, node.id, forwarded_by.sender());
-    (to != 0 && alive.is_alive(to)).then_some(to)
+    let owners = Owners::of(tables.slot(context.hash.slot(node.slot_mask))?, tables.alive()?, node.id);
+    choose_node(Cause::AfterHeadless, &owners, context.forwarded_by(tables)).target()
 }

@@ -1,15 +1,50 @@
-//! Owner: decides which node serves the flow, with two pure functions.
+//! Owner: chooses the node for a packet. Every stage that hands a packet to another owner of its slot asks
+//! [`choose_node`].
 //!
-//! A packet from outside goes to the first node in its slot's list that is alive. That node serves it, with one
-//! exception: if the flow is unknown and the packet does not open one, it forwards the packet once more, as final. The
-//! packet then goes to the slot's owner by this node's table or, if that is this node, to the previous owner.
+//! | [`Cause`] | a client's packet goes to | a forwarded packet goes to | a final packet goes to |
+//! |---|---|---|---|
+//! | `Tracked` | the owner | | |
+//! | `FirstFragment` | the owner, as final | the same, unless the owner sent it | |
+//! | `UnknownFlow` | the previous owner, as final | the owner, or else the previous owner, as final | |
+//! | `NoBinding` | another owner, as final | the same | |
+//! | `AfterHeadless` | another owner, as final | the same, or else its sender | |
+//! | `NoPath` | another owner, as final | the same, or else its sender | its sender, if it made a new entry |
+//! | `Headless` | another owner | another owner, or else its sender, as final | its sender |
 //!
-//! So a packet is forwarded twice at most. The second forward never goes to the sender of the first one, nor to the
-//! node itself. So no node gets a packet twice, even if the nodes' tables differ. Only [rerouting](super::reroute) or
-//! [headless forwarding](super::headless) may return it to its sender.
+//! In an empty cell, or if no such node is alive, this node serves the packet.
+//!
+//! By the first three rows a packet is forwarded twice at most. The second forward never goes to the sender of the first
+//! one, nor to the node itself. So no node gets a packet twice, even if the nodes' tables differ. The other rows may return
+//! a packet to its sender, but as final. A final packet moves only by the last two rows, and neither can repeat: a node
+//! records a flow once, and only one node [forwards headless](super::headless).
 
 use crate::abi::RANKS;
 use crate::tables::{ForwardedBy, NodeSet, Slot};
+
+/// Why a stage may leave a packet to another node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// The flow is tracked, so its owner decides.
+    Tracked,
+    /// The same for a first fragment, which is at the owner of its [fragment slot](super::fragment).
+    FirstFragment,
+    /// The flow is unknown, and this packet does not open one. The owner differs from this node if the sender has a newer
+    /// slot table, or suspects another node.
+    UnknownFlow,
+    /// The flow has no source port here, and this node cannot give it one.
+    NoBinding,
+    /// The flow is unknown, and this node may have forwarded its first packets while it was headless.
+    AfterHeadless,
+    /// This node cannot reach the flow's backend, or has paused it.
+    NoPath {
+        /// Whether this packet has made the flow's entry.
+        has_new_entry: bool,
+        /// A node that pauses has an old slot table, so it assumes that it is the previous owner.
+        is_paused: bool,
+    },
+    /// This node has no agent, and its tables are outdated.
+    Headless,
+}
 
 /// What a node does with a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +55,67 @@ pub enum OwnerDecision {
     Forward(u8),
     /// Forwards it to this node, which must serve it.
     ForwardFinal(u8),
+}
+
+impl OwnerDecision {
+    /// Returns the node that gets the packet. `None`: this node serves it.
+    #[inline(always)]
+    pub fn target(self) -> Option<u8> {
+        match self {
+            Self::Serve => None,
+            Self::Forward(node) | Self::ForwardFinal(node) => Some(node),
+        }
+    }
+}
+
+/// The nodes of a slot, as one node sees them.
+#[derive(Clone, Copy)]
+pub struct Owners<'a> {
+    slot: &'a Slot,
+    alive: &'a NodeSet,
+    /// The slot's [`first_alive`] node.
+    pub owner: u8,
+    me: u8,
+}
+
+impl<'a> Owners<'a> {
+    /// Returns the view of node `me`.
+    #[inline(always)]
+    pub fn of(slot: &'a Slot, alive: &'a NodeSet, me: u8) -> Self {
+        Self { slot, alive, owner: first_alive(slot, alive), me }
+    }
+
+    /// Whether this node owns the slot, or no owner is alive.
+    #[inline(always)]
+    pub fn is_own(&self) -> bool {
+        self.owner == 0 || self.owner == self.me
+    }
+
+    /// Whether a node is alive, and is neither this node nor `sender`.
+    #[inline(always)]
+    fn is_candidate(&self, node: u8, sender: u8) -> bool {
+        node != 0 && node != self.me && node != sender && self.alive.is_alive(node)
+    }
+
+    /// Returns the first candidate in the slot's list. With two nodes, only `sender` is left.
+    #[inline(always)]
+    fn other_owner(&self, sender: u8) -> u8 {
+        let mut rank = 0;
+        while rank < RANKS {
+            let node = self.slot.ranks[rank];
+            if self.is_candidate(node, sender) {
+                return node;
+            }
+            rank += 1;
+        }
+        sender
+    }
+
+    /// Returns the node if it is alive; otherwise 0.
+    #[inline(always)]
+    fn if_alive(&self, node: u8) -> u8 {
+        if self.alive.is_alive(node) { node } else { 0 }
+    }
 }
 
 /// Returns the first node in the slot's list that is alive; 0: none.
@@ -36,31 +132,100 @@ pub fn first_alive(slot: &Slot, alive: &NodeSet) -> u8 {
     0
 }
 
-/// Decides before the flow table is read. `owner` is the slot's [`first_alive`] node.
+/// Chooses the node for a packet, by the [table](self) above. Callers pass a constant `cause`, so each compiles to one row.
 #[inline(always)]
-pub fn route_before_lookup(owner: u8, me: u8, forwarded_by: ForwardedBy) -> OwnerDecision {
-    if owner == 0 || owner == me || !forwarded_by.is_none() {
-        OwnerDecision::Serve
-    } else {
-        OwnerDecision::Forward(owner)
+pub fn choose_node(cause: Cause, owners: &Owners<'_>, forwarded_by: ForwardedBy) -> OwnerDecision {
+    use OwnerDecision::{Forward, ForwardFinal, Serve};
+    let forward = |node: u8| if node == 0 { Serve } else { Forward(node) };
+    let forward_final = |node: u8| if node == 0 { Serve } else { ForwardFinal(node) };
+    let Owners { slot, owner, me, .. } = *owners;
+    let sender = forwarded_by.sender();
+    let is_from_client = forwarded_by.is_none();
+    let is_final = forwarded_by.is_final();
+
+    match cause {
+        Cause::Tracked if is_from_client && !owners.is_own() => Forward(owner),
+        Cause::Tracked => Serve,
+
+        Cause::Headless if is_final => forward_final(owners.if_alive(sender)),
+        Cause::Headless if is_from_client => forward(owners.other_owner(0)),
+        Cause::Headless => forward_final(owners.if_alive(owners.other_owner(sender))),
+
+        // The owner has asked the previous owner about a flow that was new to both, and may reach its backend.
+        Cause::NoPath { has_new_entry: true, is_paused } if is_final && (is_paused || slot.previous == me) => {
+            forward_final(sender)
+        }
+        _ if is_final => Serve,
+        Cause::NoPath { .. } => forward_final(owners.other_owner(sender)),
+
+        Cause::FirstFragment if !owners.is_own() && owner != sender => ForwardFinal(owner),
+        Cause::UnknownFlow if !is_from_client && owners.is_candidate(owner, sender) => ForwardFinal(owner),
+        Cause::UnknownFlow if owners.is_candidate(slot.previous, sender) => ForwardFinal(slot.previous),
+        Cause::AfterHeadless if owner == me => forward_final(owners.if_alive(owners.other_owner(sender))),
+        Cause::NoBinding => forward_final(owners.other_owner(0)),
+        Cause::FirstFragment | Cause::UnknownFlow | Cause::AfterHeadless => Serve,
     }
 }
 
-/// Decides for an unknown flow that this packet does not open. Another node may know the flow:
-///
-/// - The slot's `owner` by this node's table. It differs from this node if the sender has a newer slot table, or
-///   suspects another node.
-/// - The slot's previous owner.
-#[inline(always)]
-pub fn route_unknown_flow(slot: &Slot, alive: &NodeSet, owner: u8, me: u8, forwarded_by: ForwardedBy) -> OwnerDecision {
-    let may_go_to = |node: u8| node != 0 && node != me && node != forwarded_by.sender() && alive.is_alive(node);
-    if forwarded_by.is_final() {
-        OwnerDecision::Serve
-    } else if !forwarded_by.is_none() && may_go_to(owner) {
-        OwnerDecision::ForwardFinal(owner)
-    } else if may_go_to(slot.previous) {
-        OwnerDecision::ForwardFinal(slot.previous)
-    } else {
-        OwnerDecision::Serve
+#[cfg(test)]
+mod tests {
+    use super::OwnerDecision::{Forward, ForwardFinal, Serve};
+    use super::*;
+
+    const NO_PATH: Cause = Cause::NoPath { has_new_entry: false, is_paused: false };
+    const NO_PATH_FOR_NEW_ENTRY: Cause = Cause::NoPath { has_new_entry: true, is_paused: false };
+    const PAUSED_FOR_NEW_ENTRY: Cause = Cause::NoPath { has_new_entry: true, is_paused: true };
+
+    /// Returns the decisions of node `me` for a client's packet, and for a forwarded and a final one from node 2. The
+    /// slot lists the nodes 1 to 3, and its previous owner is node 4.
+    fn decisions(cause: Cause, me: u8, alive_nodes: &[u8]) -> [OwnerDecision; 3] {
+        let slot = Slot { ranks: [1, 2, 3, 0], previous: 4, ..Slot::default() };
+        let mut alive = NodeSet::default();
+        for &node in alive_nodes {
+            alive.set(node, true);
+        }
+        [ForwardedBy::NONE, ForwardedBy::forwarded(2), ForwardedBy::forwarded_final(2)]
+            .map(|forwarded_by| choose_node(cause, &Owners::of(&slot, &alive, me), forwarded_by))
+    }
+
+    #[test]
+    fn each_cause_chooses_by_its_row() {
+        for (cause, me, expected) in [
+            (Cause::Tracked, 1, [Serve, Serve, Serve]),
+            (Cause::Tracked, 3, [Forward(1), Serve, Serve]),
+            (Cause::FirstFragment, 1, [Serve, Serve, Serve]),
+            (Cause::FirstFragment, 3, [ForwardFinal(1), ForwardFinal(1), Serve]),
+            (Cause::UnknownFlow, 1, [ForwardFinal(4), ForwardFinal(4), Serve]),
+            (Cause::UnknownFlow, 3, [ForwardFinal(4), ForwardFinal(1), Serve]),
+            (Cause::NoBinding, 1, [ForwardFinal(2), ForwardFinal(2), Serve]),
+            (Cause::AfterHeadless, 1, [ForwardFinal(2), ForwardFinal(3), Serve]),
+            (Cause::AfterHeadless, 3, [Serve, Serve, Serve]),
+            (NO_PATH, 1, [ForwardFinal(2), ForwardFinal(3), Serve]),
+            (NO_PATH, 4, [ForwardFinal(1), ForwardFinal(1), Serve]),
+            (NO_PATH_FOR_NEW_ENTRY, 1, [ForwardFinal(2), ForwardFinal(3), Serve]),
+            (NO_PATH_FOR_NEW_ENTRY, 4, [ForwardFinal(1), ForwardFinal(1), ForwardFinal(2)]),
+            (PAUSED_FOR_NEW_ENTRY, 1, [ForwardFinal(2), ForwardFinal(3), ForwardFinal(2)]),
+            (Cause::Headless, 1, [Forward(2), ForwardFinal(3), ForwardFinal(2)]),
+        ] {
+            assert_eq!(decisions(cause, me, &[1, 2, 3, 4]), expected, "{cause:?} on node {me}");
+        }
+    }
+
+    #[test]
+    fn packet_returns_to_its_sender_only_if_this_node_cannot_serve_it() {
+        for cause in [Cause::NoBinding, Cause::AfterHeadless, NO_PATH, Cause::Headless] {
+            assert_eq!(decisions(cause, 1, &[1, 2])[1], ForwardFinal(2), "{cause:?}");
+        }
+        for cause in [Cause::Tracked, Cause::FirstFragment, Cause::UnknownFlow] {
+            assert_eq!(decisions(cause, 3, &[2, 3])[1], Serve, "{cause:?}");
+        }
+    }
+
+    #[test]
+    fn last_node_serves_its_clients() {
+        use Cause::*;
+        for cause in [Tracked, FirstFragment, UnknownFlow, NoBinding, AfterHeadless, NO_PATH, Headless] {
+            assert_eq!(decisions(cause, 3, &[3])[0], Serve, "{cause:?}");
+        }
     }
 }

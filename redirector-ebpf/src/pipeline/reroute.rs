@@ -6,14 +6,13 @@
 //! The packet goes to another owner of its slot, which has a copy of the flow. It is final, so it cannot circle.
 //!
 //! A final packet is rerouted in one case: the slot's previous owner has just recorded its flow. The packet returns to
-//! the owner that asked. That cannot circle either, since a node records a flow once. A node that pauses has an old slot
-//! table, so it cannot know whether it is the previous owner. It assumes so.
+//! the owner that asked. That cannot circle either, since a node records a flow once.
 
 use super::context::PacketContext;
-use super::{flow, owner};
-use crate::abi::RANKS;
+use super::flow;
+use super::owner::{Cause, Owners, choose_node};
 use crate::tables::path::{REPLICA_DELAY_NS, alive, kind};
-use crate::tables::{BackendState, NodeSet, Slot, Tables};
+use crate::tables::{BackendState, Tables};
 
 /// Returns the node to which a packet is rerouted after its path is chosen. 0: the packet takes that path.
 #[inline(always)]
@@ -43,22 +42,20 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u8> {
     }
     let forwarded_by = context.forwarded_by(tables);
     let node = tables.node()?;
-    let alive = tables.alive()?;
-    let slot = tables.slot(context.hash.slot(node.slot_mask))?;
-    if forwarded_by.is_final() {
-        // The rest of the handshake is rerouted here too, and would not find a source port that the sender has bound.
-        if !is_paused && context.packet.is_syn() && tables.path(context.path)?.kind == kind::SNAT {
+    let owners = Owners::of(tables.slot(context.hash.slot(node.slot_mask))?, tables.alive()?, node.id);
+    if !is_paused {
+        let must_keep_binding = if forwarded_by.is_final() {
+            // The rest of the handshake is rerouted here too, and would not find a source port that the sender has bound.
+            context.packet.is_syn() && tables.path(context.path)?.kind == kind::SNAT
+        } else {
+            // The owner has rerouted this flow's SYN to here, and does not know its source port yet.
+            owners.owner != node.id && has_young_binding(tables, context) == Some(true)
+        };
+        if must_keep_binding {
             return None;
         }
-        let is_previous_owner = is_paused || slot.previous == node.id;
-        return (is_previous_owner && context.has_new_entry).then_some(forwarded_by.sender());
     }
-    let target = other_owner(slot, alive, node.id, forwarded_by.sender());
-    // The owner has rerouted this flow's SYN to here, and does not know its source port yet.
-    if !is_paused && owner::first_alive(slot, alive) != node.id && has_young_binding(tables, context) == Some(true) {
-        return None;
-    }
-    Some(target)
+    choose_node(Cause::NoPath { has_new_entry: context.has_new_entry, is_paused }, &owners, forwarded_by).target()
 }
 
 /// Whether the packet's flow has a source port that may have no replica yet.
@@ -71,19 +68,4 @@ fn has_young_binding<T: Tables>(tables: &T, context: &PacketContext) -> Option<b
     let index = flow::find_exactly(tables, &flow::locate(tables, packet, context.hash).ok()?, packet)?;
     let record = tables.record(packet.v6, index)?;
     Some(record.binding.is_bound() && tables.timestamp().now < record.since + REPLICA_DELAY_NS)
-}
-
-/// Returns the first live owner of a slot besides this node and the packet's sender. With two nodes, only the sender is
-/// left.
-#[inline(always)]
-pub(super) fn other_owner(slot: &Slot, alive: &NodeSet, me: u8, sender: u8) -> u8 {
-    let mut rank = 0;
-    while rank < RANKS {
-        let other = slot.ranks[rank];
-        if other != 0 && other != me && other != sender && alive.is_alive(other) {
-            return other;
-        }
-        rank += 1;
-    }
-    sender
 }

@@ -30,7 +30,7 @@ pub use ports::{TRIES, try_next_port};
 
 use super::context::PacketContext;
 use super::destination::Destination;
-use super::reroute::other_owner;
+use super::owner::{Cause, Owners, choose_node};
 use super::subprograms::Subprograms;
 use super::verdict;
 use crate::packet::{Frame, Packet, PacketKind};
@@ -121,12 +121,8 @@ fn lacks_flows<T: Tables>(tables: &T) -> bool {
 /// Leaves a packet to the first other live owner of its slot. `None` if there is none, or the packet is final.
 #[inline(always)]
 fn leave_to_peer<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> Option<Destination> {
-    let slot = tables.slot(context.slot)?;
-    let peer = other_owner(slot, tables.alive()?, node.id, 0);
-    if peer == 0 || context.forwarded_by.is_final() {
-        return None;
-    }
-    context.owner = peer;
+    let owners = Owners::of(tables.slot(context.slot)?, tables.alive()?, node.id);
+    context.owner = choose_node(Cause::NoBinding, &owners, context.forwarded_by).target()?;
     context.backend = 0;
     Some(Destination::Node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal))
 }
