@@ -357,7 +357,9 @@ impl World {
             let copy = theirs.tables.memory.flows.find(&hash, &flow.record.tuple, flow.v6);
             let copied = copy.and_then(|copy| theirs.backend(copy.entry.backend()));
             let own = plane.backend(flow.entry.backend());
-            copied.is_none().then(|| format!("{} on {own:?}, of slot {slot}", flow.source()))
+            copied.is_none().then(|| {
+                format!("{} on {own:?}, of slot {slot}: {:?}, {:?}", flow.source(), flow.state(), flow.binding())
+            })
         })
     }
 

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use fixtures::random::Random;
 use redirector_cluster::raft::log::disk::{Batch, Disk, Key, Memory};
 use redirector_config::ConfigVersion;
-use redirector_ebpf::tables::snat::PortRange;
+use redirector_node::heartbeats::incarnation::{Incarnation, IncarnationHistory};
 use redirector_policy::state::Content;
 
 /// The saved configuration.
@@ -32,7 +32,7 @@ pub struct SimulatedDisk {
 #[derive(Default)]
 struct Rest {
     committed: Option<Committed>,
-    incarnation: u32,
+    incarnations: IncarnationHistory,
     acknowledges_early: bool,
     writes: u64,
 }
@@ -76,7 +76,7 @@ impl SimulatedDisk {
         self.log.borrow_mut().records.clear();
         let mut rest = self.rest.borrow_mut();
         rest.committed = None;
-        rest.incarnation = 0;
+        rest.incarnations = IncarnationHistory::default();
     }
 
     /// Flips a random bit of a random record.
@@ -119,9 +119,7 @@ impl SimulatedDisk {
     }
 
     /// Returns an incarnation greater than all earlier ones. On an erased disk, only the clock ensures that.
-    pub fn next_incarnation(&self, seconds: u64) -> u32 {
-        let mut rest = self.rest.borrow_mut();
-        rest.incarnation = PortRange::next_incarnation(rest.incarnation, seconds as u32);
-        rest.incarnation
+    pub fn next_incarnation(&self, seconds: u64) -> Incarnation {
+        self.rest.borrow_mut().incarnations.advance(seconds as u32)
     }
 }

@@ -269,3 +269,37 @@ fn isolated_node_gets_its_replies_back_after_a_death_on_the_other_side() -> Resu
     assert_eq!(site.connect(TCP, 30, Habit::Busy).len(), 30);
     finish(site)
 }
+
+/// Cuts the power of the only node, and starts it again.
+fn reboot(site: &mut Site) -> Result {
+    site.kill_node(1);
+    site.run_for(2)?;
+    site.start_node(1);
+    site.run_for(1)
+}
+
+/// Sends more queries than a boot range has ports. Returns the flows that have reached the backend.
+fn use_all_udp_ports(site: &mut Site) -> Vec<Flow> {
+    let mut flows: Vec<Flow> = (0..6_000).map(|_| site.new_flow(UDP)).collect();
+    flows.retain(|flow| site.send_by(1, *flow, Segment::Ack) == SERVED);
+    flows
+}
+
+/// The backend may still reply to the flows of all incarnations. The invariants reject a port that two of them use.
+#[test]
+fn node_that_reboots_again_and_again_reuses_no_udp_port_too_early() -> Result {
+    let mut site = start(Kind::Snat, 1, 1, |layout| {
+        layout.add_service(0, Protocol::Udp);
+        layout.flows = 16_384;
+    })?;
+    for _ in 0..4 {
+        assert!(use_all_udp_ports(&mut site).len() > 3_000);
+        reboot(&mut site)?;
+    }
+    assert_eq!(use_all_udp_ports(&mut site), []);
+    assert_eq!(site.connect(TCP, 10, Habit::Busy).len(), 10);
+
+    site.wait(200)?;
+    assert_eq!(site.connect(UDP, 10, Habit::Short).len(), 10);
+    finish(site)
+}

@@ -9,6 +9,7 @@ use redirector_ebpf::tables::liveness::{NodeStatus, slot, state};
 use redirector_node::committed_view::CommittedView;
 use redirector_node::flow_sync::FlowSyncStatus;
 use redirector_node::heartbeats::controller::{Host, LivenessController, heartbeat_key};
+use redirector_node::heartbeats::incarnation::Incarnation;
 use redirector_node::record::SelfState;
 use redirector_policy::state::{ClusterState, LogIndex, Member, ServingState};
 use redirector_tables::desired::compile;
@@ -45,7 +46,8 @@ fn reported(view: &[u8], from: &[u8]) -> (u8, SelfState) {
     let desired = compile(&config, key, &node::links(&config), plane.tables.memory.desired.registry.clone())
         .expect("the test configuration is valid");
     let mut controller = LivenessController::new(NodeId(ME));
-    let host = Host { boot_id: 1, next_incarnation: || Ok(INCARNATION), time: Time::ZERO };
+    let incarnation = Incarnation { number: INCARNATION, boot_range_rested_for: None };
+    let host = Host { boot_id: 1, next_incarnation: || Ok(incarnation), time: Time::ZERO };
     let keys = [heartbeat_key(key, 0)];
     controller.configure(&mut plane.board, &config, &keys, &desired, host).expect("writes to memory do not fail");
     let mut alive = NodeSet::default();

@@ -81,9 +81,9 @@ pub struct LocalStatus {
     pub synced_at: SharedU64,
     /// When each of these members was last in sync with this node, in monotonic seconds, by its position.
     pub peers_synced_s: [SharedU64; super::snat::SOURCES],
-    /// Until when each of this node's source addresses gets no new UDP flow, since another member had it before. In
-    /// monotonic seconds, by [`super::snat::address_index`].
-    pub taken_over_until_s: [SharedU64; 2 * super::snat::ADDRESSES],
+    /// Until when each of this node's source addresses gets no new UDP flow, since backends may still send to flows
+    /// of another member or of an earlier incarnation. In monotonic seconds, by [`super::snat::address_index`].
+    pub udp_quarantine_until_s: [SharedU64; 2 * super::snat::ADDRESSES],
 }
 
 impl LocalStatus {

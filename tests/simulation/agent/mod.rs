@@ -28,6 +28,7 @@ use redirector_node::addresses::holder::AddressHolder;
 use redirector_node::addresses::settings::AddressSettings;
 use redirector_node::eligibility::Reach;
 use redirector_node::heartbeats::controller::{Host as HostInfo, LivenessController, heartbeat_key};
+use redirector_node::heartbeats::incarnation::Incarnation;
 use redirector_node::heartbeats::schedule::HeartbeatScheduler;
 use redirector_node::ownership::reconciler;
 use redirector_node::ownership::reconciler::Reconciler;
@@ -193,7 +194,7 @@ impl Agent {
         plane.install(&desired);
         let mut controller = LivenessController::new(me);
         let next_incarnation = || match bug {
-            InjectedBug::SameIncarnation => Ok(7),
+            InjectedBug::SameIncarnation => Ok(Incarnation { number: 7, boot_range_rested_for: None }),
             _ => Ok(disk.next_incarnation(now / SECOND)),
         };
         let host_info = HostInfo { boot_id: boot, next_incarnation, time: Time::from_nanos(now) };

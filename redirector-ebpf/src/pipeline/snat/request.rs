@@ -129,9 +129,10 @@ fn set_addresses<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketCo
 fn bind<T: Subprograms>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> StageResult<Option<Destination>> {
     context.binding = Binding::NONE;
     let addresses = node.snat_sources.of(node.id).map_or(0, |source| source.count(context.packet.v6));
+    let address = choose_address(tables, node, context, addresses);
     let opens_flow = opens_flow(&context.packet);
     // The next owner has served the slot while this node was away. Its newest connections have no replicas yet.
-    if (addresses == 0 || !opens_flow || lacks_flows(tables) || is_fragment_of_peer(tables, node, context))
+    if (address.is_none() || !opens_flow || lacks_flows(tables) || is_fragment_of_peer(tables, node, context))
         && let Some(destination) = leave_to_peer(tables, node, context)
     {
         // An assured entry may be a replica whose claim the agent is about to write. Its sender would not send it again.
@@ -142,8 +143,7 @@ fn bind<T: Subprograms>(tables: &T, node: &LocalNode, context: &mut PacketContex
         return reset_lost_connection(tables, context).map(Some);
     }
 
-    let address = choose_address(tables, node, context, addresses).ok_or(Reason::SnatNotReady)?;
-    context.binding = Binding::new(node.id, address, 0);
+    context.binding = Binding::new(node.id, address.ok_or(Reason::SnatNotReady)?, 0);
     set_addresses(tables, node, barrier_ref(context)).ok_or(Reason::SnatNotReady)?;
     let is_tcp = context.packet.tuple.protocol == protocol::TCP;
     let phase = if is_tcp { Phase::SYN_SENT } else { udp::first_phase(has_one_reply(context)) };
@@ -164,7 +164,7 @@ fn bind<T: Subprograms>(tables: &T, node: &LocalNode, context: &mut PacketContex
 }
 
 /// Returns the number of one of this node's source addresses. Flows that get the same backend by the service's hash also
-/// get the same address (RFC 4787, REQ-2).
+/// get the same address (RFC 4787, REQ-2). `None` if no address may be used now.
 #[inline(always)]
 fn choose_address<T: Tables>(tables: &T, node: &LocalNode, context: &PacketContext, addresses: u8) -> Option<u8> {
     let Packet { tuple, v6, .. } = &context.packet;
@@ -173,13 +173,13 @@ fn choose_address<T: Tables>(tables: &T, node: &LocalNode, context: &PacketConte
     if tuple.protocol == protocol::TCP {
         return Some(chosen);
     }
-    // Backends may still send to the flows of the member that had an address before.
-    let taken_over_until_s = &tables.local_status()?.taken_over_until_s;
+    // Backends may still send to flows that this node does not know.
+    let quarantine_until_s = &tables.local_status()?.udp_quarantine_until_s;
     let now_s = tables.timestamp().seconds;
-    if taken_over_until_s[address_index(chosen, *v6)].load() <= now_s {
+    if quarantine_until_s[address_index(chosen, *v6)].load() <= now_s {
         return Some(chosen);
     }
-    (taken_over_until_s[address_index(0, *v6)].load() <= now_s).then_some(0)
+    (quarantine_until_s[address_index(0, *v6)].load() <= now_s).then_some(0)
 }
 
 #[inline(always)]

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | 1,024 to 2,047 | health checks |
 //! | 2,048 to 49,151 | flows: the *main range* |
-//! | 49,152 to 65,535 | flows of a node that does not know yet which ports it used before: two *boot ranges* |
+//! | 49,152 to 65,535 | flows of a node that does not know yet which ports it used before: four *boot ranges* |
 //!
 //! The last ports of each range are its *reserve*, of which one client gets only a small part.
 
@@ -19,11 +19,11 @@ use crate::tables::flow::FlowState;
 pub const CHECK_PORTS: Range<u16> = 1024..2048;
 
 /// Number of boot ranges. A node's incarnations use them in turn.
-const BOOT_RANGES: u32 = 2;
+pub const BOOT_RANGES: u32 = 4;
 
 const BOOT_FIRST: u32 = 49_152;
-const BOOT_PORTS: u32 = 8192;
-const BOOT_RESERVE: u32 = 1024;
+const BOOT_PORTS: u32 = 4096;
+const BOOT_RESERVE: u32 = 512;
 const MAIN_RESERVE: u32 = 8192;
 
 /// Places of one protocol for the common ports of the main range.
@@ -33,8 +33,8 @@ const COMMON_PLACES: u32 = 1 << 18;
 const RESERVE_PLACES: u32 = 1 << 15;
 
 /// The same for each boot range. In a shared place, a new flow would displace one that only the peers still know.
-const BOOT_COMMON_PLACES: u32 = 1 << 15;
-const BOOT_RESERVE_PLACES: u32 = 1 << 12;
+const BOOT_COMMON_PLACES: u32 = 1 << 14;
+const BOOT_RESERVE_PLACES: u32 = 1 << 11;
 
 const MAIN_PLACES: u32 = COMMON_PLACES + RESERVE_PLACES;
 const BOOT_PLACES: u32 = BOOT_COMMON_PLACES + BOOT_RESERVE_PLACES;
@@ -199,7 +199,7 @@ mod tests {
         for key in 1..=20_u32 {
             let places = Places { region: 0, offset: key.wrapping_mul(0x9e37_79b9), stride: key * 7918 + 1 };
             let mut used = HashSet::new();
-            for range in [PortRange::MAIN, PortRange::boot(0), PortRange::boot(1)] {
+            for range in (0..BOOT_RANGES).map(PortRange::boot).chain([PortRange::MAIN]) {
                 for port in range.first..range.first + range.size() {
                     let place = places.of(port as u16);
                     assert!(place < PROTOCOL_PLACES && used.insert(place), "port {port}");

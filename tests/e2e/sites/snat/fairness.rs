@@ -31,8 +31,8 @@ const NEIGHBOUR: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 18, 0, 9));
 /// A client has more ports than a source address.
 const ALL_PORTS: RangeInclusive<u16> = 1..=u16::MAX;
 
-/// A flood that has got fewer ports proves nothing. A node that has just booted has 8,192 ports.
-const HOARDED_MIN: usize = 4_000;
+/// A flood that has got fewer ports proves nothing. A node that has just booted has 4,096 ports.
+const HOARDED_MIN: usize = 2_000;
 
 /// Flows of the innocent client to each service.
 const FLOWS: usize = 20;

@@ -33,8 +33,8 @@ const CLIENTS: usize = 100;
 /// Flows of a flood: over twice the ports of a source address.
 const FLOOD_FLOWS: usize = 140_000;
 
-/// A flood that has reached its backend with fewer flows proves nothing. A node that has just booted has 8,192 ports.
-const FLOOD_FLOWS_MIN: usize = 4_000;
+/// A flood that has reached its backend with fewer flows proves nothing. A node that has just booted has 4,096 ports.
+const FLOOD_FLOWS_MIN: usize = 2_000;
 
 /// The default of `tcp_close`, and time for a scan of the flow table.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30 + 5);

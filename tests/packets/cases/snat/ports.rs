@@ -66,7 +66,7 @@ fn rejected_flow_is_counted_and_leaves_other_backends_their_ports() {
     assert!(rejected.notes.contains(&Reason::SnatPortsExhausted) && node.flow(late).is_none());
     assert!(node.query(late).is_some(), "UDP has ports of its own");
     let other = |client| node.source_of(tcp_between(client, (VIP.ip(), 81).into()).syn()).unwrap();
-    assert_eq!(hoarder(5_000).map(other).collect::<BTreeSet<_>>().len(), 5_000);
+    assert_eq!(hoarder(2_500).map(other).collect::<BTreeSet<_>>().len(), 2_500);
 }
 
 #[test]

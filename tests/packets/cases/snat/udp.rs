@@ -102,11 +102,13 @@ fn fragment_does_not_follow_an_earlier_datagram_with_its_identification() {
 }
 
 #[test]
-fn address_of_another_member_gets_no_flows_until_its_old_ones_have_expired() {
+fn quarantined_address_leaves_udp_flows_to_a_peer() {
     let node = Node::new(1);
-    node.0.local_status.taken_over_until_s[0].store(node.0.now.get() / 1_000_000_000 + 180);
+    node.0.local_status.udp_quarantine_until_s[0].store(node.0.now.get() / 1_000_000_000 + 180);
     node.wait_s(179);
-    assert!(node.query(client(0)).is_none() && node.connect(client(1)).is_some());
+    assert_eq!(node.reason(datagram(client(0))), Reason::ForwardedFinal);
+    assert_eq!(node.reason(datagram(client(2)).final_from(2)), Reason::SnatNotReady);
+    assert!(node.connect(client(1)).is_some());
     node.wait_s(1);
     assert!(node.query(client(0)).is_some());
 }
@@ -116,7 +118,7 @@ fn new_maps_use_other_ports_until_the_old_flows_have_expired() {
     let mut used = BTreeSet::new();
     let is_in_main_range =
         |source: SocketAddr| u32::from(source.port()) < PortRange::MAIN.first + PortRange::MAIN.size();
-    for incarnation in [7, 8] {
+    for incarnation in 7..=10 {
         let mut node = Node::new(1);
         node.0.heartbeat_config.incarnation = incarnation;
         node.0.local_status.synced_at.store(0);
@@ -124,7 +126,8 @@ fn new_maps_use_other_ports_until_the_old_flows_have_expired() {
         node.0.local_status.synced_at.store(node.0.now.get());
         node.wait_s(179);
         let booting = node.flood(0, datagram);
-        assert!(booting.len() > 8_000 && booting.is_disjoint(&used) && !booting.iter().copied().any(is_in_main_range));
+        assert!(booting.len() > PORTS.common as usize);
+        assert!(booting.is_disjoint(&used) && !booting.iter().copied().any(is_in_main_range));
 
         node.wait_s(1);
         assert!(is_in_main_range(node.query(client(70_000)).unwrap()));

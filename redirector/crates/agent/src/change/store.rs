@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::file;
 use redirector_config::{Config, ConfigVersion, ManagedObjects, ResolvedBackends};
-use redirector_ebpf::tables::snat::PortRange;
+use redirector_node::heartbeats::incarnation::{Incarnation, IncarnationHistory};
 use redirector_policy::codec;
 use redirector_policy::state::{ClusterState, Content, HeartbeatKeys, History};
 use serde::{Deserialize, Serialize};
@@ -288,27 +288,26 @@ fn contents(data: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files.iter().filter(|file| is_content(file)).map(fs::DirEntry::path).collect())
 }
 
-/// Returns an incarnation greater than all earlier ones of this host. It is the time in seconds, or the last
-/// incarnation plus one if the clock was set back. It is raised so that it selects the next boot range of source NAT.
+/// Returns an incarnation greater than all earlier ones of this host, and adds it to the history on disk.
 ///
 /// # Errors
 /// Fails if the disk fails.
-pub(crate) fn next_incarnation(data: &Path, event_log: &EventLog) -> io::Result<u32> {
+pub(crate) fn next_incarnation(data: &Path, event_log: &EventLog) -> io::Result<Incarnation> {
     let path = data.join("incarnation");
     let parse = |bytes: &[u8]| str::from_utf8(content(bytes)?).ok()?.trim().parse().ok();
-    let last = match fs::read(&path) {
+    let mut history = match fs::read(&path) {
         Ok(bytes) => parse(&bytes).unwrap_or_else(|| {
             let what = "the stored incarnation is damaged: deriving the next one from the clock";
             tracing::error!(file = %path.display(), "{what}");
             event_log.note(Kind::Damage, None, what);
-            0
+            IncarnationHistory::default()
         }),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => 0u32,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => IncarnationHistory::default(),
         Err(error) => return Err(error),
     };
     let clock = std::time::UNIX_EPOCH.elapsed().map_or(1, |time| time.as_secs() as u32);
-    let next = PortRange::next_incarnation(last, clock);
-    write_with_checksum(&path, next.to_string().as_bytes(), PUBLIC)?;
+    let next = history.advance(clock);
+    write_with_checksum(&path, history.to_string().as_bytes(), PUBLIC)?;
     Ok(next)
 }
 
@@ -367,7 +366,7 @@ mod tests {
     fn incarnations_increase_after_clock_is_set_back() {
         let directory = tempfile::tempdir().unwrap();
         let data = directory.path();
-        let next = || next_incarnation(data, &EventLog::none()).unwrap();
+        let next = || next_incarnation(data, &EventLog::none()).unwrap().number;
         let first = next();
         assert!(next() > first);
         write_with_checksum(&data.join("incarnation"), (u32::MAX - 9).to_string().as_bytes(), PUBLIC).unwrap();
@@ -433,8 +432,8 @@ mod tests {
         assert!(own_key(data).unwrap_err().to_string().contains("is damaged"));
         let path = data.join("incarnation");
         fs::write(&path, [b"4294967290".as_slice(), b"\ncrc32c 00000000\n"].concat()).unwrap();
-        let next = next_incarnation(data, &EventLog::none()).unwrap();
+        let next = next_incarnation(data, &EventLog::none()).unwrap().number;
         assert!(next < u32::MAX - 9, "a damaged incarnation was used");
-        assert_eq!(content(&fs::read(&path).unwrap()), Some(next.to_string().as_bytes()));
+        assert_eq!(content(&fs::read(&path).unwrap()), Some(format!("{next} 0 0 0").as_bytes()));
     }
 }

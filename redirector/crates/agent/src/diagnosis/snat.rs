@@ -170,10 +170,10 @@ mod tests {
         let at = |seconds| Time::from_secs(seconds).as_nanos();
         let long_ago = LocalStatus::SYNCED_LONG_AGO;
         for (protocol, timeouts, synced_at, words) in [
-            ("tcp", "", 0, "only 8192 ports for each backend and source address, until all members"),
+            ("tcp", "", 0, "only 4096 ports for each backend and source address, until all members"),
             ("udp", "", 0, "bring the missing member back"),
             ("tcp", "", at(90), "only 47104 ports for each backend: add addresses"),
-            ("udp", "", at(90), "only 8192 UDP ports for each backend and source address: it gets all 47104 in 170 s"),
+            ("udp", "", at(90), "only 4096 UDP ports for each backend and source address: it gets all 47104 in 170 s"),
             ("udp", "udp_stream = '60s'", at(90), "in 50 s"),
             ("udp", "udp_stream = '60s'", at(40), "30 s is about 1500 new UDP flows a second: set `one_reply`"),
             ("udp", "udp = '2s'", long_ago, "timeout of 2 s is about 23000 new"),

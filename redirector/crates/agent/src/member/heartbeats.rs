@@ -19,6 +19,7 @@ use redirector_node::addresses::liveness::ClusterLiveness;
 use redirector_node::heartbeats::controller;
 use redirector_node::heartbeats::controller::{Host, LivenessController};
 use redirector_node::heartbeats::detector::PeerState;
+use redirector_node::heartbeats::incarnation::Incarnation;
 use redirector_policy::backend::check_result::CheckResult;
 use redirector_policy::state::LogIndex;
 use redirector_tables::desired::DesiredTables;
@@ -202,7 +203,7 @@ impl Liveness {
 }
 
 /// Returns what heartbeats need from this host.
-fn host(config: &Config, event_log: &EventLog) -> Host<impl FnOnce() -> Result<u32>> {
+fn host(config: &Config, event_log: &EventLog) -> Host<impl FnOnce() -> Result<Incarnation>> {
     let next_incarnation = || {
         let data = &config.node.data_dir;
         store::next_incarnation(data, event_log)

@@ -3,7 +3,8 @@
 use redirector_ebpf::flow_hash::{FlowHash, HashKey};
 use redirector_ebpf::tables::flow::{FlowState, Timestamp};
 use redirector_ebpf::tables::snat::{
-    Binding, Claim, ClaimState, Phase, PortClaims, PortRange, REST_S, ReplyKey, SequenceNumbers, SnatSources,
+    BOOT_RANGES, Binding, Claim, ClaimState, Phase, PortClaims, PortRange, REST_S, ReplyKey, SequenceNumbers,
+    SnatSources,
 };
 use redirector_ebpf::tables::{LocalNode, LocalStatus};
 use redirector_tables::flows::Flow;
@@ -68,9 +69,9 @@ impl FlowTables {
         if !PortRange::is_booting(status, &node.idle, key.protocol, now_ns) {
             return usage(PortRange::MAIN);
         }
-        // The other boot range is unused.
-        let [even, odd] = [0, 1].map(|incarnation| usage(PortRange::boot(incarnation)));
-        if even.used > odd.used { even } else { odd }
+        // The other boot ranges are unused.
+        let all = (0..BOOT_RANGES).map(|incarnation| usage(PortRange::boot(incarnation)));
+        all.max_by_key(|usage| usage.used).expect("there are boot ranges")
     }
 }
 

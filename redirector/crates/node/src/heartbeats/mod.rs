@@ -12,6 +12,7 @@
 
 pub mod controller;
 pub mod detector;
+pub mod incarnation;
 pub mod schedule;
 #[cfg(test)]
 mod tests;

@@ -34,6 +34,7 @@ use self::tick::Quiet;
 use self::timers::{Timer, Timers};
 use crate::addresses::liveness::ClusterLiveness;
 use crate::heartbeats::controller::{Host, LivenessController};
+use crate::heartbeats::incarnation::Incarnation;
 use crate::heartbeats::schedule::HeartbeatPlan;
 use crate::ownership::audit::Audit;
 use crate::ownership::reconciler::Reconciler;
@@ -158,7 +159,7 @@ impl Node {
         config: &Config,
         keys: &[Key],
         desired: &DesiredTables,
-        host: Host<impl FnOnce() -> Result<u32>>,
+        host: Host<impl FnOnce() -> Result<Incarnation>>,
     ) -> Result<HeartbeatPlan> {
         self.controller.configure(maps, config, keys, desired, host)
     }

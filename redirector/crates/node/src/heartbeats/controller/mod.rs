@@ -22,9 +22,10 @@ use redirector_types::time::Time;
 use siphasher::sip::SipHasher24;
 use siphasher::sip128::SipHasher24 as SipHasher128;
 
-use self::port_sync::PortSync;
+use self::port_sync::{PortSync, quarantine_boot_range};
 use self::readiness::{FLOW_SYNC_TIMEOUT, ReadinessState, is_up_as};
 use super::detector::{FailureDetector, Observation, PeerAction, PeerState as Peer};
+use super::incarnation::Incarnation;
 use super::schedule::{HeartbeatPlan, LinkPlan};
 use super::{REPLY_TIMEOUT_DIVISOR, REPLY_TIMEOUT_MIN};
 use crate::addresses::liveness::{ClusterLiveness, Eligibility};
@@ -140,7 +141,7 @@ impl LivenessController {
         config: &Config,
         keys: &[Key],
         desired: &DesiredTables,
-        host: Host<impl FnOnce() -> Result<u32>>,
+        host: Host<impl FnOnce() -> Result<Incarnation>>,
     ) -> Result<HeartbeatPlan> {
         let before = maps.heartbeat_config().context("liveness")?;
         self.allowed =
@@ -153,16 +154,21 @@ impl LivenessController {
         let listed: Vec<_> = interfaces.iter().map(|(node, interfaces)| (*node, *interfaces, first(node))).collect();
         let nodes: Vec<NodeId> = interfaces.keys().copied().collect();
         let interval = config.liveness.heartbeat.interval;
+        let incarnation = match before.incarnation {
+            0 => {
+                let next = (host.next_incarnation)()?;
+                quarantine_boot_range(maps.local_status(), &desired.node, next, host.time);
+                next.number
+            }
+            incarnation => incarnation,
+        };
         let key = |index: usize| keys.get(index).copied();
         let heartbeat_config = HeartbeatConfig {
             keys: [0, 1].map(|index| key(index).map_or([0; 2], |key| key.words())),
             boot_id: host.boot_id,
             interval: interval.as_nanos() as u64,
             reply_timeout_ns: (interval / REPLY_TIMEOUT_DIVISOR).max(REPLY_TIMEOUT_MIN).as_nanos() as u64,
-            incarnation: match before.incarnation {
-                0 => (host.next_incarnation)()?,
-                incarnation => incarnation,
-            },
+            incarnation,
             multiplier: config.liveness.heartbeat.multiplier,
             key_ids: [0, 1].map(|index| key(index).map_or(0, |key| key.number())),
             pad: 0,

@@ -12,6 +12,7 @@ use redirector_types::time::Time;
 
 use super::LivenessController;
 use crate::flow_sync::FlowSyncStatus;
+use crate::heartbeats::incarnation::Incarnation;
 
 /// A peer that is in sync has all changes that are older than this.
 const SYNC_LAG: Duration = Duration::from_secs(1);
@@ -35,6 +36,22 @@ impl LivenessController {
         now: Time,
     ) {
         self.port_sync.update(status, node, delivered, now);
+    }
+}
+
+/// Keeps new UDP flows off this node while backends may still send to the earlier flows of its boot range. Those replies
+/// would reach the new clients.
+pub(super) fn quarantine_boot_range(status: &LocalStatus, node: &LocalNode, incarnation: Incarnation, now: Time) {
+    let timeout = Duration::from_secs(PortRange::udp_timeout_s(&node.idle));
+    let Some(remaining) = incarnation.boot_range_rested_for.and_then(|rested| timeout.checked_sub(rested)) else {
+        return;
+    };
+    if node.snat_sources.of(node.id).is_some() {
+        tracing::warn!(?remaining, "node restarted too often: it gives no source ports to UDP flows for a while");
+    }
+    let until_s = Duration::from_nanos((now + remaining).as_nanos()).as_secs() + 1;
+    for quarantine_until_s in &status.udp_quarantine_until_s {
+        quarantine_until_s.store(until_s);
     }
 }
 
@@ -80,7 +97,8 @@ impl PortSync {
             // A restarted agent knows no earlier addresses, and leaves the times in the maps as they are.
             for (number, address) in (0..).zip(node.snat_sources.addresses_of(node.id, v6)) {
                 if let Some(until_s) = self.foreign_until_s.get(address) {
-                    status.taken_over_until_s[address_index(number, v6)].store(*until_s);
+                    let quarantine_until_s = &status.udp_quarantine_until_s[address_index(number, v6)];
+                    quarantine_until_s.store(quarantine_until_s.load().max(*until_s));
                 }
             }
         }
@@ -132,7 +150,10 @@ mod tests {
         ] {
             let node = LocalNode { idle: [180; 8], ..node(addresses) };
             sync.update(&status, &node, Some(&in_sync(&[2])), Time::from_secs(seconds));
-            assert_eq!([0, 1].map(|number| status.taken_over_until_s[address_index(number, false)].load()), until_s);
+            assert_eq!(
+                [0, 1].map(|number| status.udp_quarantine_until_s[address_index(number, false)].load()),
+                until_s
+            );
         }
     }
 }

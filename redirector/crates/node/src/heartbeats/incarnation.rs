@@ -1,0 +1,80 @@
+//! Numbers the incarnations of a host. Each number selects a boot range of source NAT.
+
+use std::fmt;
+use std::num::ParseIntError;
+use std::str::FromStr;
+use std::time::Duration;
+
+use redirector_ebpf::tables::snat::{BOOT_RANGES, PortRange};
+
+/// The incarnation of new maps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Incarnation {
+    /// Greater than all earlier ones of this host.
+    pub number: u32,
+    /// How long ago an earlier incarnation last used the same boot range, at least. `None` if none did.
+    pub boot_range_rested_for: Option<Duration>,
+}
+
+/// The last incarnations of a host, newest first; 0 for none. The host keeps them on disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct IncarnationHistory([u32; BOOT_RANGES as usize]);
+
+impl IncarnationHistory {
+    /// Adds the next incarnation. Its number is `clock_s`, the seconds since 1970, or more if the clock was set back.
+    pub fn advance(&mut self, clock_s: u32) -> Incarnation {
+        let [last, .., successor, same_range] = self.0;
+        let number = PortRange::next_incarnation(last, clock_s);
+        self.0.rotate_right(1);
+        self.0[0] = number;
+
+        // That incarnation ended before its successor began.
+        let rested_for = Duration::from_secs(clock_s.saturating_sub(successor).into());
+        Incarnation { number, boot_range_rested_for: (same_range != 0).then_some(rested_for) }
+    }
+}
+
+impl fmt::Display for IncarnationHistory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0.map(|number| number.to_string()).join(" "))
+    }
+}
+
+impl FromStr for IncarnationHistory {
+    type Err = ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let mut history = Self::default();
+        for (number, word) in history.0.iter_mut().zip(text.split_whitespace()) {
+            *number = word.parse()?;
+        }
+        Ok(history)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn boot_range_has_rested_since_the_start_after_its_last_use() {
+        let mut history = IncarnationHistory::default();
+        let mut ranges = Vec::new();
+        for (clock_s, rested_s) in [
+            (1001, None),
+            (2002, None),
+            (2103, None),
+            (2112, None),
+            (2122, Some(120)),
+            (9000, Some(6897)),
+            // The clock was set back, so the time is unknown.
+            (5, Some(0)),
+        ] {
+            history = history.to_string().parse().unwrap();
+            let incarnation = history.advance(clock_s);
+            assert_eq!(incarnation.boot_range_rested_for, rested_s.map(Duration::from_secs), "at {clock_s}");
+            ranges.push(incarnation.number % BOOT_RANGES);
+        }
+        assert_eq!(ranges, [1, 2, 3, 0, 1, 2, 3]);
+    }
+}
