@@ -371,3 +371,46 @@ fn connections_survive_the_replacement_of_a_node() -> Result {
     site.settle()?;
     finish(site)
 }
+
+/// Opens connections while node 3 has no agent. The pool migrates, so a node that lacks their entries picks other backends.
+fn site_with_connections_of_a_node_without_agent(kind: Kind) -> Result<Site> {
+    let mut site = start(kind, 3, 3, |layout| {
+        layout.services[0].is_stateful = true;
+        layout.add_service(0, Protocol::Udp);
+    })?;
+    site.change(|layout| layout.pools[0].servers.push(4))?;
+    site.kill_agent(3);
+    site.run_for(2)?;
+    site.connect(0, 60, Habit::Busy);
+    site.connect(0, 60, Habit::Idle);
+    Ok(site)
+}
+
+#[test]
+fn connections_of_a_node_without_agent_survive_the_failure_of_another_backend() -> Result {
+    for kind in [Kind::Tier, Kind::Snat] {
+        let mut site = site_with_connections_of_a_node_without_agent(kind)?;
+        site.set_health(1, Health::Dead);
+        site.run_for(10)?;
+        assert_eq!(servers_of(&mut site, 1), [2, 3, 4]);
+        site.use_all_connections();
+        site.repair_nodes()?;
+        site.wait(100)?;
+        finish(site)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn connections_of_a_node_without_agent_outlast_the_move_of_its_slots() -> Result {
+    for kind in [Kind::Tier, Kind::Snat] {
+        let mut site = site_with_connections_of_a_node_without_agent(kind)?;
+        site.run_for(100)?;
+        site.change(|layout| layout.pools[0].draining = [1].into())?;
+        site.run_for(22)?;
+        assert_eq!(servers_of(&mut site, 0), [2, 3, 4]);
+        assert_eq!(servers_of(&mut site, 1), [2, 3, 4]);
+        finish(site)?;
+    }
+    Ok(())
+}

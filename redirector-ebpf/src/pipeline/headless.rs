@@ -1,15 +1,15 @@
 //! Headless forwarding: a *headless* node, which has no agent, lets its peers choose backends.
 //!
-//! Its tables are frozen, so it would keep using a backend that has failed. Its peers ask for headless forwarding in
-//! their heartbeats when that happens. Until then the node serves as usual, and an agent's restart changes no packet's
-//! way.
+//! Its tables are frozen, so it would keep using a backend that has failed or drains. Its peers ask for headless forwarding
+//! in their heartbeats when it has missed such a change. Until then the node serves as usual, and an agent's restart changes
+//! no packet's way.
 //!
 //! | the packet | goes to |
 //! |---|---|
 //! | belongs to a TCP connection in the flow table | its backend: no peer may have a copy |
 //! | comes from a client | another owner of its slot |
 //! | comes from another node | another owner, as final |
-//! | is final | the backend of its flow entry; without one, back to its sender |
+//! | is final | back to its sender |
 //!
 //! A packet cannot circle, since [only one node forwards this way](crate::peer_liveness::update_headless).
 //!
@@ -40,8 +40,9 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u32> {
     }
     let packet = &context.packet;
     let forwarded_by = context.forwarded_by(tables);
-    let may_stay = packet.tuple.protocol == protocol::TCP || forwarded_by.is_final();
-    if may_stay && flow::find(tables, &flow::locate(tables, packet, context.hash).ok()?, packet).is_some() {
+    // A UDP flow has no end, so it would stay on a failed backend for as long as the agent is down.
+    let is_tcp = packet.tuple.protocol == protocol::TCP;
+    if is_tcp && flow::find(tables, &flow::locate(tables, packet, context.hash).ok()?, packet).is_some() {
         return None;
     }
     let node = tables.node()?;

@@ -96,7 +96,7 @@ pub fn commands() -> Vec<Command> {
         Command::Leave(NodeId(4)),
         Command::RemoveDisk { id: NodeId(3), disk: 3 },
         Command::SetWeights([(NodeId(1), 3)].into()),
-        Command::ClearPreviousOwners { unchanged_since: LogIndex(9) },
+        Command::ClearPreviousOwners { unchanged_since: LogIndex(9), except: [NodeId(3)].into() },
         Command::MoveSlots { first: 1, ranks: vec![[2, 1, 0, 0].map(NodeId), [1, 2, 0, 0].map(NodeId)] },
         Command::PlanVips(named("192.0.2.1", vec![NodeId(2), NodeId(1)])),
         Command::RotateKeys { salt: u128::MAX, ca: None },

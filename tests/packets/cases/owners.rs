@@ -425,6 +425,11 @@ fn headless_node_serves_only_connections_that_it_knows() {
         let done = send(&tables, &packet.bytes());
         assert_eq!((done.verdict.reason, done.context.owner), (Reason::Forwarded, 2));
     }
+    served(&tables, "known connection, as final", &https(1).final_from(2), "l2/a", true, &[]);
+    for packet in [https(3), sip(1), sip(2)] {
+        let done = send(&tables, &packet.final_from(2).bytes());
+        assert_eq!((done.verdict.reason, done.context.owner), (Reason::ForwardedFinal, 2));
+    }
     assert_eq!(tables.entries(false).len(), 2, "a headless node recorded a flow");
     tables.desired.alive.set(2, false);
     served(&tables, "no other owner is alive", &http(1), "l2/a", false, &[]);

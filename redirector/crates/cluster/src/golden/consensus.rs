@@ -168,6 +168,7 @@ fn report_keeps_its_format() {
         incarnation: 5,
         suspects: [NodeId(2)].into(),
         unreachable_agents: [NodeId(3)].into(),
+        headless_capable: [NodeId(3)].into(),
         unhealthy_peers: [NodeId(4)].into(),
         share: 3,
         installed: LogIndex(30),
@@ -202,10 +203,10 @@ fn unknown_field_is_ignored_in_a_report_but_not_in_a_command() {
     assert_eq!(report, Ok(NodeReport { installed: LogIndex(4), ..NodeReport::default() }));
     let command = |json| Command::open(&seal(Kind::Command, 0, json));
     assert_eq!(
-        command(r#"{"ClearPreviousOwners":{"unchanged_since":4}}"#),
-        Ok(Command::ClearPreviousOwners { unchanged_since: LogIndex(4) })
+        command(r#"{"ClearPreviousOwners":{"unchanged_since":4,"except":[]}}"#),
+        Ok(Command::ClearPreviousOwners { unchanged_since: LogIndex(4), except: [].into() })
     );
-    assert!(command(r#"{"ClearPreviousOwners":{"unchanged_since":4,"new":1}}"#).is_err());
+    assert!(command(r#"{"ClearPreviousOwners":{"unchanged_since":4,"except":[],"new":1}}"#).is_err());
 }
 
 #[test]

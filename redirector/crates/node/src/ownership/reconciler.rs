@@ -437,6 +437,7 @@ impl Reconciler {
             incarnation: self.incarnation,
             suspects: controller.peers_in(&[Peer::Suspect, Peer::Unknown]).collect(),
             unreachable_agents: controller.peers_in(&[Peer::AgentUnreachable]).collect(),
+            headless_capable: controller.headless_capable_peer().into_iter().collect(),
             unhealthy_peers: controller.unhealthy_peers(),
             share: controller.share(),
             installed: self.installed,

@@ -8,7 +8,7 @@
 //! | a majority of the other nodes has found a node's agent unreachable for a while | move its slots away |
 //! | the same, and its tables may still use a failed backend | move its slots away soon |
 //! | a slot's ranks differ from the target | add the new owners as further ranks; reorder when they have the flows |
-//! | packets have been forwarded to a slot's previous owner for long enough | clear the previous owner |
+//! | packets have been forwarded to a slot's previous owner for long enough | clear it, unless it has no agent and forwards headless |
 //! | a draining node has owned nothing for long enough, and holds no VIP and no lease | mark it drained |
 //! | a majority has found a backend down for a while, or no longer does | take it out of the pool, or put it back |
 //! | half of the nodes have found an added backend healthy | give it its share |
@@ -341,11 +341,7 @@ impl Planner {
             let command = match concern {
                 ProposalKind::ServingState => self.serving_state(view.state, now),
                 ProposalKind::Slots => self.slots(view.state, now),
-                ProposalKind::Forwarding if self.has_owner_without_replicas(view.state) => None,
-                ProposalKind::Forwarding => {
-                    let long = self.forwarding_time(view.state, view.times.new_flows);
-                    self.forwarding.step(view.state, now, long)
-                }
+                ProposalKind::Forwarding => self.previous_owners(view.state, view.times.new_flows, now),
                 ProposalKind::Draining => self.draining(view.state, now),
                 ProposalKind::Vips => self.vips(view, now),
                 ProposalKind::Backends => self.backends(view, now),

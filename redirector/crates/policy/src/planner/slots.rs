@@ -3,7 +3,7 @@
 //! A node gets a slot only after it has the slot's flows. A new first or second owner is first ranked behind the
 //! present ones, so that it receives copies of the flows. It takes its rank when it reports that it has them.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use redirector_types::node::NodeId;
@@ -31,6 +31,8 @@ pub(super) struct Target {
 #[derive(Default)]
 pub(super) struct Forwarding {
     changed: VecDeque<(LogIndex, Time)>,
+    /// The nodes that stay previous owners.
+    kept: BTreeSet<NodeId>,
 }
 
 impl Planner {
@@ -93,19 +95,28 @@ impl Planner {
         state.has_failure_since(installed)
     }
 
-    /// Returns how long packets of unknown flows are forwarded to the previous owner of a slot. Not for long if its agent
-    /// is away and its tables name a failed backend: then it knows little, and sends new UDP flows there.
-    pub(super) fn forwarding_time(&self, state: &ClusterState, new_flows: Duration) -> Duration {
-        if self.unreachable_since.keys().any(|id| self.uses_failed_backend(state, *id)) {
+    /// Plans the end of forwarding to previous owners. `new_flows` is the timeout of flows that are not assured.
+    pub(super) fn previous_owners(&mut self, state: &ClusterState, new_flows: Duration, now: Time) -> Option<Command> {
+        if self.has_owner_without_replicas(state) {
+            return None;
+        }
+        // A node without an agent has not replicated its newest connections, so they would break without it.
+        let is_capable = |id: &NodeId| self.quorum_reports(state, *id, now, |report| &report.headless_capable);
+        let (kept, others): (BTreeSet<NodeId>, _) = self.unreachable_since.keys().copied().partition(is_capable);
+
+        // Without headless forwarding, such a node would send new UDP flows to a failed backend.
+        let forwarding_time = if others.iter().any(|id| self.uses_failed_backend(state, *id)) {
             self.timeouts.agent_down_at_failure
         } else {
             self.timeouts.forwarding.max(new_flows)
-        }
+        };
+        self.forwarding.keep(kept);
+        self.forwarding.step(state, now, forwarding_time)
     }
 
     /// Returns whether a slot's owner has no agent, and so lacks the newest flows of the previous owner. That one must
     /// keep serving them, until the agent is back or the slot has moved on.
-    pub(super) fn has_owner_without_replicas(&self, state: &ClusterState) -> bool {
+    fn has_owner_without_replicas(&self, state: &ClusterState) -> bool {
         let lacks_replicas =
             |slot: &Slot| slot.previous != NodeId::NONE && self.unreachable_since.contains_key(&slot.ranks[0]);
         !self.unreachable_since.is_empty() && state.slots.iter().any(lacks_replicas)
@@ -149,10 +160,19 @@ impl Planner {
 }
 
 impl Forwarding {
+    /// Sets the nodes that stay previous owners. A change restarts the time, since a returned agent must send its flows.
+    fn keep(&mut self, nodes: BTreeSet<NodeId>) {
+        if self.kept != nodes {
+            self.kept = nodes;
+            self.changed.clear();
+        }
+    }
+
     /// Clears the previous owners of slots that changed at least `long` ago.
-    pub(super) fn step(&mut self, state: &ClusterState, now: Time, long: Duration) -> Option<Command> {
-        let newest = state.slots.iter().filter(|slot| slot.previous != NodeId::NONE).map(|slot| slot.since).max();
-        let Some(newest) = newest else {
+    fn step(&mut self, state: &ClusterState, now: Time, long: Duration) -> Option<Command> {
+        let may_clear = |slot: &&Slot| slot.previous != NodeId::NONE && !self.kept.contains(&slot.previous);
+        let mut clearable = state.slots.iter().filter(may_clear);
+        let Some(newest) = clearable.clone().map(|slot| slot.since).max() else {
             self.changed.clear();
             return None;
         };
@@ -161,7 +181,7 @@ impl Forwarding {
         }
         let (unchanged_since, _) = *self.changed.front().filter(|(_, at)| now - *at >= long)?;
         self.changed.pop_front();
-        let is_asked = |slot: &Slot| slot.previous != NodeId::NONE && slot.since <= unchanged_since;
-        state.slots.iter().any(is_asked).then_some(Command::ClearPreviousOwners { unchanged_since })
+        let is_due = clearable.any(|slot| slot.since <= unchanged_since);
+        is_due.then(|| Command::ClearPreviousOwners { unchanged_since, except: self.kept.clone() })
     }
 }

@@ -63,8 +63,12 @@ fn change(state: &mut ClusterState, index: LogIndex, command: &Command) -> Resul
         Command::Undrain(id) => member(state, *id).map(|member| (member.draining, member.drained) = (false, false)),
         Command::SetWeights(weights) => set_weights(state, weights),
         Command::MoveSlots { first, ranks } => move_slots(state, index, *first, ranks),
-        Command::ClearPreviousOwners { unchanged_since } => {
-            slots::clear_previous_owners(state, |slot| slot.since <= *unchanged_since, index);
+        Command::ClearPreviousOwners { unchanged_since, except } => {
+            slots::clear_previous_owners(
+                state,
+                |slot| slot.since <= *unchanged_since && !except.contains(&slot.previous),
+                index,
+            );
             Ok(())
         }
         Command::PoolSteps(steps) => {

@@ -50,8 +50,8 @@ pub enum Command {
         #[serde(with = "codec::packed")]
         ranks: Vec<Ranks>,
     },
-    /// Clears the previous owners of slots that have not changed since this log index.
-    ClearPreviousOwners { unchanged_since: LogIndex },
+    /// Clears the previous owners of slots that have not changed since this log index, except for these nodes.
+    ClearPreviousOwners { unchanged_since: LogIndex, except: BTreeSet<NodeId> },
     /// Adds a disk as a learner. Its node becomes a member if it is none.
     Join { id: NodeId, disk: u128, address: String, weight: u32, incarnation: u64 },
     /// Makes a learner a voter.

@@ -107,9 +107,13 @@ fn forget_clears_only_old_previous_owners() {
     state
         .apply(LogIndex(9), &Command::MoveSlots { first: 0, ranks: vec![[second, first, third, NodeId::NONE]] })
         .unwrap();
-    state.apply(LogIndex(10), &Command::ClearPreviousOwners { unchanged_since: LogIndex(8) }).unwrap();
+    state
+        .apply(LogIndex(10), &Command::ClearPreviousOwners { unchanged_since: LogIndex(8), except: [].into() })
+        .unwrap();
     assert_eq!(state.slots[0].previous, first);
-    state.apply(LogIndex(11), &Command::ClearPreviousOwners { unchanged_since: LogIndex(9) }).unwrap();
+    state
+        .apply(LogIndex(11), &Command::ClearPreviousOwners { unchanged_since: LogIndex(9), except: [].into() })
+        .unwrap();
     assert_eq!((state.slots[0].previous, state.slots[0].since), (NodeId::NONE, LogIndex(11)));
 }
 
@@ -394,7 +398,9 @@ fn commands() -> impl Strategy<Value = Command> {
         (id.clone(), 0u32..9).prop_map(|(id, weight)| Command::SetWeights(BTreeMap::from([(id, weight)]))),
         (0u32..SLOTS + 9, prop::collection::vec(rank, 0..12))
             .prop_map(|(first, ranks)| Command::MoveSlots { first, ranks }),
-        (0u64..40).prop_map(LogIndex).prop_map(|unchanged_since| Command::ClearPreviousOwners { unchanged_since }),
+        (0u64..40)
+            .prop_map(LogIndex)
+            .prop_map(|unchanged_since| Command::ClearPreviousOwners { unchanged_since, except: [].into() }),
         (id.clone(), 1u128..9).prop_map(|(id, disk)| Command::Join {
             id,
             disk,

@@ -1,7 +1,9 @@
 //! Decides when peers without an agent must use [headless forwarding](redirector_ebpf::pipeline::headless).
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use redirector_config::{Config, MemberConfig, ServiceConfig, VipConfig};
 use redirector_policy::state::LogIndex;
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::liveness::LivenessTables;
@@ -13,13 +15,54 @@ use super::{CommittedView, LivenessController};
 use crate::flow_sync::FlowSyncStatus;
 use crate::heartbeats::detector::AGENT_TIMEOUT;
 
+/// What this node knows about headless forwarding on its peers.
+#[derive(Default)]
+pub(super) struct HeadlessPeers {
+    /// Peers that must use it, and when each was last seen without an agent.
+    requested: BTreeMap<NodeId, Time>,
+    /// The peer that can use it for all packets.
+    capable: Option<NodeId>,
+    frontend: Frontend,
+    /// Log index from which the maps have had this frontend. `None` until its state is applied.
+    frontend_since: Option<LogIndex>,
+}
+
+/// The part of the configuration that headless forwarding needs. A node with an older one drops the packets of new
+/// services, and cannot return packets to new members.
+#[derive(Default, PartialEq, Eq)]
+struct Frontend {
+    members: Vec<MemberConfig>,
+    vips: Vec<VipConfig>,
+    services: Vec<ServiceConfig>,
+}
+
+impl HeadlessPeers {
+    pub(super) fn configure(&mut self, config: &Config) {
+        let frontend =
+            Frontend { members: config.members.clone(), vips: config.vips.clone(), services: config.services.clone() };
+        if frontend != self.frontend {
+            self.frontend = frontend;
+            self.frontend_since = None;
+        }
+    }
+
+    pub(super) fn is_requested(&self) -> bool {
+        !self.requested.is_empty()
+    }
+}
+
 impl LivenessController {
     /// Returns whether a peer replies, and its agent is active.
     pub(crate) fn has_active_agent(&self, peer: NodeId) -> bool {
         self.node_status.get(&peer).is_some_and(|status| Duration::from_millis(status.agent_age.into()) < AGENT_TIMEOUT)
     }
 
-    /// Asks for headless forwarding when a peer without an agent may use a failed backend. The request ends when the
+    /// Returns the peer without an agent, if it is the only one and knows all services and members.
+    pub(crate) fn headless_capable_peer(&self) -> Option<NodeId> {
+        self.headless.capable
+    }
+
+    /// Asks for headless forwarding when a peer without an agent has outdated tables. The request ends when the
     /// peer's agent is back, and has the committed state and the flows of this node.
     pub(crate) fn update_headless_peers(
         &mut self,
@@ -29,39 +72,55 @@ impl LivenessController {
         committed: CommittedView<'_>,
         time: Time,
     ) {
-        let before = std::mem::take(&mut self.headless_peers);
+        let own_applied = LogIndex(maps.local_status().applied.load());
+        let frontend_since = *self.headless.frontend_since.get_or_insert(own_applied);
+        let before = std::mem::take(&mut self.headless.requested);
         let alive = maps.alive();
+        let mut away = Vec::new();
         for &node in self.node_status.keys().filter(|node| alive.is_alive(node.0)) {
             let is_away = !self.has_active_agent(node);
             if !is_away && !before.contains_key(&node) {
                 continue;
             }
             let heard = self.live_links(maps, time).filter(|(peer, _)| *peer == node);
-            let applied = heard.map(|(_, heard)| heard.applied.load()).max().unwrap_or(0);
-            let has_caught_up = applied >= maps.local_status().applied.load()
-                && delivered.is_none_or(|delivered| delivered.to.contains(&node));
+            let applied = LogIndex(heard.map(|(_, heard)| heard.applied.load()).max().unwrap_or(0));
+            away.extend(is_away.then_some((node, applied)));
+            let has_caught_up =
+                applied >= own_applied && delivered.is_none_or(|delivered| delivered.to.contains(&node));
             let last_away = match before.get(&node) {
                 Some(_) if is_away => time,
                 Some(&at) if !has_caught_up && time - at < FLOW_SYNC_TIMEOUT => at,
                 Some(_) => continue,
-                None if !may_use_failed_backend(LogIndex(applied), desired, committed) => continue,
+                None if !has_outdated_tables(node, applied, desired, committed) => continue,
                 None => {
                     tracing::warn!(
                         node = name(node),
-                        "a backend has failed: the node without an agent must forward headless"
+                        "node without an agent has outdated tables: requesting headless forwarding"
                     );
                     time
                 }
             };
-            self.headless_peers.insert(node, last_away);
+            self.headless.requested.insert(node, last_away);
         }
+
+        // Two nodes without an agent do not forward headless, since packets could circle between them.
+        self.headless.capable = match away[..] {
+            [(node, applied)] if applied >= frontend_since => Some(node),
+            _ => None,
+        };
     }
 }
 
-/// Returns whether tables from the log index `applied` may send new flows to a backend that this node avoids.
-fn may_use_failed_backend(applied: LogIndex, desired: &DesiredTables, committed: CommittedView<'_>) -> bool {
-    let has_substitutes =
-        desired.overlay.pool_overrides.values().any(|pool_override| pool_override.substitutes[0] != 0);
-    let has_changed = matches!(committed, CommittedView::On(state) if state.has_failure_since(applied));
-    has_changed || has_substitutes || !desired.overlay.on_backup.is_empty()
+/// Returns whether a node with the tables of the log index `applied` must leave new flows to its peers.
+fn has_outdated_tables(node: NodeId, applied: LogIndex, desired: &DesiredTables, committed: CommittedView<'_>) -> bool {
+    let overlay = &desired.overlay;
+    let has_substitutes = overlay.pool_overrides.values().any(|pool_override| pool_override.substitutes[0] != 0);
+    if has_substitutes || !overlay.on_backup.is_empty() {
+        return true;
+    }
+    let CommittedView::On(state) = committed else { return false };
+    let has_missed_pool_change = state.pools.values().any(|pool| pool.since > applied);
+    // A previous owner gets the first datagram of each new UDP flow, and could not replicate it.
+    let has_lost_slots = state.slots.iter().any(|slot| slot.previous == node && slot.since > applied);
+    has_missed_pool_change || has_lost_slots
 }

@@ -22,6 +22,7 @@ use redirector_types::time::Time;
 use siphasher::sip::SipHasher24;
 use siphasher::sip128::SipHasher24 as SipHasher128;
 
+use self::headless::HeadlessPeers;
 use self::port_sync::{PortSync, quarantine_boot_range};
 use self::readiness::{FLOW_SYNC_TIMEOUT, ReadinessState, is_up_as};
 use super::detector::{FailureDetector, Observation, PeerAction, PeerState as Peer};
@@ -63,8 +64,7 @@ pub struct LivenessController {
     has_only_lossier_peers: bool,
     /// Status in the last heartbeat of each peer that replies.
     node_status: BTreeMap<NodeId, NodeStatus>,
-    /// Peers that must use headless forwarding, and when each was last seen without an agent.
-    headless_peers: BTreeMap<NodeId, Time>,
+    headless: HeadlessPeers,
 }
 
 /// The status that this node sends in heartbeats.
@@ -126,7 +126,7 @@ impl LivenessController {
             faulty_peers: BTreeMap::new(),
             has_only_lossier_peers: false,
             node_status: BTreeMap::new(),
-            headless_peers: BTreeMap::new(),
+            headless: HeadlessPeers::default(),
         }
     }
 
@@ -180,6 +180,7 @@ impl LivenessController {
             maps.local_status().lacks_flows.store(u64::from(!self.allowed.is_empty()));
         }
         self.incarnation = heartbeat_config.incarnation;
+        self.headless.configure(config);
         self.min_shed_level = config.limits.min_shed_level;
         self.interval = heartbeat_config.interval;
         self.timeout = config.liveness.heartbeat.timeout() + Duration::from_nanos(heartbeat_config.reply_timeout_ns);
@@ -246,7 +247,7 @@ impl LivenessController {
         let gives_away = self.record.hands_over() || self.rule.is_pending();
         self.record.state() == SelfState::Active
             && !gives_away
-            && self.headless_peers.is_empty()
+            && !self.headless.is_requested()
             && self.faulty_peers.is_empty()
             && peers.all(|state| matches!(state, Peer::Alive))
     }
@@ -403,7 +404,7 @@ impl LivenessController {
     /// Sets what this node's heartbeats say about it.
     fn publish_status(&self, maps: &impl LivenessTables) {
         let SelfReport { health, load, shed, links, .. } = self.self_report;
-        let requests_headless = !self.headless_peers.is_empty();
+        let requests_headless = self.headless.is_requested();
         let link_grade =
             LinkGrade { reach: links.reach, gaps: links.gaps, is_out: self.record.verdict.is_link_fault() }.byte();
         let node_status = NodeStatus {

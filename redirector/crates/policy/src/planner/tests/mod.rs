@@ -296,6 +296,34 @@ fn previous_owner_stays_while_the_owner_has_no_agent() {
 }
 
 #[test]
+fn previous_owner_without_agent_stays_while_it_can_forward_headless() {
+    let mut world = World::of(3);
+    world.times.new_flows = Duration::ZERO;
+    world.settle();
+    for slot in world.state.slots.iter_mut().filter(|slot| slot.ranks[0] != NodeId(3)) {
+        slot.previous = slot.ranks[1];
+    }
+    for id in [1, 2].map(NodeId) {
+        let report = world.reports.get_mut(&id).unwrap();
+        report.unreachable_agents.insert(NodeId(3));
+        report.headless_capable.insert(NodeId(3));
+    }
+    let passes = PlannerTimeouts::default().forwarding.as_millis() / 100;
+    let previous_owners_after = |world: &mut World, passes| {
+        (0..passes).for_each(|_| drop(world.pass()));
+        world.state.slots.iter().map(|slot| slot.previous.0).collect::<BTreeSet<_>>()
+    };
+    assert_eq!(previous_owners_after(&mut world, 2 * passes), [0, 3].into());
+
+    for report in world.reports.values_mut() {
+        report.unreachable_agents.clear();
+        report.headless_capable.clear();
+    }
+    assert_eq!(previous_owners_after(&mut world, passes - 1), [0, 3].into(), "its agent must send its flows first");
+    assert_eq!(previous_owners_after(&mut world, 2), [0].into());
+}
+
+#[test]
 fn pool_step_waits_until_all_nodes_installed_the_last() {
     let mut world = World::of(3);
     world.settle();
