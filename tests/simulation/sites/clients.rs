@@ -24,6 +24,9 @@ const NODES_ON_ROUTE_MAX: usize = 4;
 /// The default idle timeout of a UDP flow is longer than this.
 const UDP_IDLE_MAX: u64 = 20 * SECOND;
 
+/// The default of `udp_migration_time`.
+pub(super) const UDP_MIGRATION_TIME: u64 = 10 * SECOND;
+
 /// Linux gives a connection up after retransmitting for this long.
 const RETRANSMIT_MAX: u64 = 15 * 60 * SECOND;
 
@@ -195,6 +198,15 @@ impl Site {
         !may_move || self.is_calm(index) && self.servers.health(connection.server).passes(index)
     }
 
+    /// Returns whether a stateless UDP flow has been silent for `udp_migration_time` after a change of its pool. No node has
+    /// recorded it then, so its next datagram is that of a new flow.
+    fn has_missed_udp_migration(&self, connection: &Connection) -> bool {
+        let index = connection.flow.service;
+        let Some(&changed_at) = self.troubled_at.get(&index) else { return false };
+        let is_tracked = self.layout.services[index].is_stateful || self.has_replies();
+        !is_tracked && connection.sent_at <= changed_at && self.world.now >= changed_at + UDP_MIGRATION_TIME
+    }
+
     fn is_younger_than_partition(&self, connection: &Connection) -> bool {
         self.has_replies() && !self.world.network.cuts.is_empty() && connection.opened_at >= self.nodes_troubled_at
     }
@@ -264,6 +276,9 @@ impl Site {
         for connection in due {
             let is_udp = self.is_udp(connection.flow);
             if is_udp && now - connection.sent_at > UDP_IDLE_MAX {
+                continue;
+            }
+            if is_udp && self.has_missed_udp_migration(&connection) {
                 continue;
             }
             // A single burst of datagrams is not assured, so a new owner of its slot does not get its entry.

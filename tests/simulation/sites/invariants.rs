@@ -7,7 +7,7 @@ use redirector_ebpf::tables::BackendState;
 use redirector_policy::backend::record::BackendPhase;
 use redirector_types::time::Time;
 
-use super::clients::{Connection, Flow, Habit, Outcome};
+use super::clients::{Connection, Flow, Habit, Outcome, UDP_MIGRATION_TIME};
 use super::layout::{Kind, ServerId, server_of};
 use super::{Health, SETTLING_TIME, Site};
 use crate::SECOND;
@@ -16,8 +16,8 @@ use crate::host::Host;
 /// A change may move this share of the clients more than it must.
 const EXCESS_MOVES_MAX: f64 = 0.04;
 
-/// After a change, unknown UDP flows count as old ones for 10 s (`udp_migration_time`). The change takes a moment too.
-const UDP_MIGRATION_TIME: u64 = 11 * SECOND;
+/// After a change, unknown UDP flows count as old ones for a while. The change takes a moment too.
+const UDP_DRAIN_TIME: u64 = UDP_MIGRATION_TIME + SECOND;
 
 impl Site {
     /// Returns whether neither a service nor the nodes have had trouble lately.
@@ -121,9 +121,7 @@ impl Site {
                 Panic => health != Health::Up,
                 // A service that is down has no better backend. Without a quorum, its Maglev table may still name this one.
                 Down => health != Health::Up && (is_down || !served_by.contains(&server)),
-                Draining
-                    if service.protocol == Protocol::Udp && self.time_since_trouble(index) < UDP_MIGRATION_TIME =>
-                {
+                Draining if service.protocol == Protocol::Udp && self.time_since_trouble(index) < UDP_DRAIN_TIME => {
                     true
                 }
                 Standby | Draining => !served_by.contains(&server),
