@@ -9,6 +9,7 @@ use redirector_cluster::raft::log::disk::key;
 use redirector_config::ConfigVersion;
 use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_ebpf::tables::Slot;
+use redirector_ebpf::tables::snat::Binding;
 use redirector_node::heartbeats::controller::digest;
 use redirector_policy::codec;
 use redirector_policy::codec::Kind;
@@ -352,6 +353,11 @@ impl World {
             let has_lost_port =
                 place.is_some_and(|place| !memory.flows.ports(&hash, &idle, time).is_held_by(&flow, place));
             if flow.binding().is_finished() && has_lost_port {
+                return None;
+            }
+            // The scan that ends a connection renews its entry, perhaps after a sync has skipped it as expired. A peer
+            // resets its segments with or without a replica.
+            if flow.binding().has(Binding::ABORTED) {
                 return None;
             }
             let copy = theirs.tables.memory.flows.find(&hash, &flow.record.tuple, flow.v6);
