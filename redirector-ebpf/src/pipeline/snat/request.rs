@@ -173,8 +173,13 @@ fn choose_address<T: Tables>(tables: &T, node: &LocalNode, context: &PacketConte
     if tuple.protocol == protocol::TCP {
         return Some(chosen);
     }
-    // Backends may still send to flows that this node does not know.
-    let quarantine_until_s = &tables.local_status()?.udp_quarantine_until_s;
+    // Backends may still send to flows that this node does not know. Until an agent has started, new maps do not even
+    // know which boot range is free.
+    let status = tables.local_status()?;
+    if status.synced_at.load() == 0 && tables.heartbeat_config()?.incarnation == 0 {
+        return None;
+    }
+    let quarantine_until_s = &status.udp_quarantine_until_s;
     let now_s = tables.timestamp().seconds;
     if quarantine_until_s[address_index(chosen, *v6)].load() <= now_s {
         return Some(chosen);

@@ -114,6 +114,16 @@ fn quarantined_address_leaves_udp_flows_to_a_peer() {
 }
 
 #[test]
+fn new_maps_bind_no_udp_flow_before_their_first_agent() {
+    let mut node = Node::new(1);
+    node.0.local_status.synced_at.store(0);
+    node.0.heartbeat_config.incarnation = 0;
+    assert!(node.query(client(0)).is_none() && node.connect(client(1)).is_some());
+    node.0.heartbeat_config.incarnation = 7;
+    assert!(node.query(client(0)).is_some());
+}
+
+#[test]
 fn new_maps_use_other_ports_until_the_old_flows_have_expired() {
     let mut used = BTreeSet::new();
     let is_in_main_range =
