@@ -51,7 +51,7 @@ pub struct Args {
 /// The steps after the build, in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Step {
-    /// The code is formatted, neither the compiler nor clippy warns, and the checked-in BPF objects are current.
+    /// The code is formatted, neither the compiler, clippy nor rustdoc warns, and the checked-in BPF objects are current.
     Lint,
     /// The sources compile to the same bytes as the checked-in BPF objects have.
     Objects,
@@ -179,7 +179,9 @@ fn lint(args: &Args, built: &Built, report: &mut Report) {
         report.step("lint", "formatted, no warnings, and current BPF objects", || {
             step::run(step::cargo().args(["fmt", "--all", "--check"]))?;
             built.check_warnings()?;
-            refresh::ensure_current(step::workspace())
+            refresh::ensure_current(step::workspace())?;
+            // It checks all dependencies a second time, which is too slow for the default tier.
+            if args.tier() == Tier::Default { Ok(()) } else { check_documentation() }
         });
     }
     if args.selects(Step::Deny) {
@@ -188,6 +190,15 @@ fn lint(args: &Args, built: &Built, report: &mut Report) {
             step::run(step::cargo().args(["deny", controller::MANIFEST, "check", "licenses", "sources"]))
         });
     }
+}
+
+/// Fails if a doc comment of the product has a broken link, or anything else that rustdoc warns of.
+fn check_documentation() -> Result<()> {
+    let mut cargo = step::cargo();
+    cargo.args(["doc", "--locked", "--no-deps", "--lib", "--document-private-items", "--keep-going"]);
+    cargo.args(["--package", "redirector", "--package", "redirector-*"]);
+    // The module heads link to private items on purpose: they are written for those who change the code.
+    step::run(cargo.env("RUSTDOCFLAGS", "--deny=warnings --allow=rustdoc::private_intra_doc_links"))
 }
 
 fn compare_objects(objects: Result<Objects>, report: &mut Report) {
