@@ -13,7 +13,7 @@ use redirector_ebpf::tables::snat::Binding;
 use redirector_node::heartbeats::controller::digest;
 use redirector_policy::codec;
 use redirector_policy::codec::Kind;
-use redirector_policy::raft_status::Role;
+use redirector_policy::raft_status::{RaftStatus, Role};
 use redirector_policy::state::{ClusterState, LogIndex};
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
@@ -121,6 +121,17 @@ impl Checks {
         responses.retain(|(_, until)| *until >= now);
         let sent = self.requests.get(&(sender, peer));
         responses.iter().any(|(nonce, _)| sent.is_some_and(|all| all.iter().any(|sent| sent.nonce == *nonce)))
+    }
+
+    /// Checks that a term has one leader.
+    pub(super) fn check_leader(&mut self, id: NodeId, status: &RaftStatus) {
+        if status.role != Role::Leader {
+            return;
+        }
+        let leader = *self.leaders.entry(status.term).or_insert(id);
+        if leader != id {
+            self.fail(format_args!("n{leader} and n{id} both led in term {}", status.term));
+        }
     }
 
     pub(super) fn acknowledged(&mut self, index: LogIndex, version: ConfigVersion, text: String) {
@@ -237,14 +248,7 @@ impl World {
     fn check_leaders(&mut self) {
         for host in &self.hosts {
             let Some(agent) = &host.agent else { continue };
-            let status = agent.status();
-            if status.role == Role::Leader {
-                let leader = *self.checks.leaders.entry(status.term).or_insert(host.id);
-                if leader != host.id {
-                    let what = format!("n{leader} and n{} both led in term {}", host.id, status.term);
-                    self.checks.fail(what);
-                }
-            }
+            self.checks.check_leader(host.id, &agent.status());
         }
     }
 
@@ -413,6 +417,7 @@ impl World {
     /// Returns whether in addition all nodes are up, vote, see each other alive, and have all flow copies.
     pub(super) fn has_recovered(&self) -> bool {
         self.is_stable()
+            && self.has_witness_recovered()
             && self.hosts.iter().all(|host| {
                 let Some((agent, plane)) = host.agent.as_ref().zip(host.plane.as_ref()) else { return false };
                 let state = agent.coordinator.state();

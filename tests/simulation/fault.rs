@@ -211,6 +211,9 @@ impl World {
             }
             self.start(at);
         }
+        if let Some(witness) = &mut self.witness {
+            witness.start(&mut self.random);
+        }
         self.has_faults = false;
         self.last_disturbance = self.now;
         self.log("all faults end");

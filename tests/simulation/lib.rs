@@ -26,6 +26,7 @@ pub mod sites;
 mod split_brain;
 pub mod standby;
 mod traffic;
+mod witness;
 mod workload;
 mod world;
 

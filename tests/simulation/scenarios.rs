@@ -29,7 +29,7 @@ pub(crate) fn finish(mut site: Site) -> Result {
 }
 
 /// Returns the servers that get new connections of a service. All must be served.
-fn servers_of(site: &mut Site, service: usize) -> Vec<ServerId> {
+pub(crate) fn servers_of(site: &mut Site, service: usize) -> Vec<ServerId> {
     let servers = site.connect(service, 60, Habit::Short);
     assert_eq!(servers.len(), 60, "requests have failed");
     BTreeSet::from_iter(servers).into_iter().collect()

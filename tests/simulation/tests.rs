@@ -5,6 +5,7 @@ mod scenarios;
 mod source_nat;
 mod steps;
 mod syncing;
+mod two_nodes;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;

@@ -23,6 +23,7 @@ use super::host::Host;
 use super::injected_bugs::InjectedBug;
 use super::network::{Content, Network};
 use super::segment::Segment;
+use super::witness::{WITNESS, Witness};
 use super::workload::{self, Connection, configuration};
 use super::{Failure, HOSTS, MS, SECOND, Summary, VIP};
 
@@ -47,6 +48,7 @@ pub(crate) struct World {
     pub(super) vip: IpAddr,
     pub(super) random: Random,
     pub(super) hosts: Vec<Host>,
+    pub(super) witness: Option<Witness>,
     pub(super) network: Network,
     pub(super) segment: Segment,
     pub(super) connections: Vec<Connection>,
@@ -92,6 +94,7 @@ impl World {
             vip: VIP,
             random,
             hosts,
+            witness: None,
             network: Network::default(),
             segment: Segment::default(),
             connections: Vec::new(),
@@ -259,12 +262,14 @@ impl World {
             self.tick(at);
             self.run_agent(at);
         }
+        self.run_witness();
         if self.now.is_multiple_of(50 * MS) {
+            let witness = self.witness.as_ref().and_then(Witness::life).map(|life| (WITNESS, (life, true)));
             let lives = self
                 .hosts
                 .iter()
                 .filter_map(|host| Some((host.id, (host.agent.as_ref()?.life, host.is_agent_running()))));
-            self.network.update_connections(&lives.collect(), self.now, &mut self.random);
+            self.network.update_connections(&lives.chain(witness).collect(), self.now, &mut self.random);
         }
         self.propose_due_changes();
         self.use_connections();
@@ -274,8 +279,16 @@ impl World {
     fn deliver(&mut self) {
         loop {
             let hosts = &self.hosts;
-            let listens = |id: NodeId| hosts[usize::from(id) - 1].is_agent_running();
+            let witness = &self.witness;
+            let listens = |id: NodeId| match witness {
+                Some(witness) if id == WITNESS => witness.life().is_some(),
+                _ => hosts[usize::from(id) - 1].is_agent_running(),
+            };
             let Some((at, transmission)) = self.network.arrival(self.now, listens) else { return };
+            if self.is_witness(transmission.to) {
+                self.deliver_to_witness(transmission);
+                continue;
+            }
             let from = transmission.from;
             let to = transmission.to;
             let host = &mut self.hosts[usize::from(to) - 1];
@@ -418,10 +431,8 @@ impl World {
 
     /// Proposes a change at a node.
     fn propose_change(&mut self, at: usize, number: u64, change: Change) {
-        let host = &mut self.hosts[at];
-        if !host.is_agent_running() {
-            return;
-        }
+        // A witness that leads for a moment accepts no change.
+        let Some(host) = self.hosts.get_mut(at).filter(|host| host.is_agent_running()) else { return };
         let time = host.time(self.now);
         let (Some(plane), Some(agent)) = (&mut host.plane, &mut host.agent) else { return };
         // The change may remove this node, so its text is read for the first one.

@@ -29,6 +29,8 @@ enum Episode {
     NodeIsReplaced,
     NodeDrains,
     LongPartition,
+    WitnessFails,
+    NodesLoseEachOther,
     ForgedHandshakes,
     TimePasses,
 }
@@ -40,9 +42,9 @@ enum Episode {
 pub fn run(seed: u64, kind: Option<Kind>) -> Result<Summary, Failure> {
     catch_panic(|| {
         let mut site = Site::start(Layout::draw(&mut Random::new(seed), kind), seed)?;
-        let Layout { kind, nodes, is_ipv6, pools, services, .. } = &site.layout;
+        let Layout { kind, nodes, has_witness, is_ipv6, pools, services, .. } = &site.layout;
         site.world.log(format_args!(
-            "{kind:?}: {nodes} nodes, IPv6 {is_ipv6}, {} services, {:?}",
+            "{kind:?}: {nodes} nodes, witness {has_witness}, IPv6 {is_ipv6}, {} services, {:?}",
             services.len(),
             pools.first()
         ));
@@ -89,6 +91,9 @@ fn possible_episodes(layout: &Layout) -> Vec<Episode> {
     }
     if matches!(layout.kind, Kind::Tier | Kind::Tunnels | Kind::Nat) && layout.nodes > 2 {
         episodes.extend([NodeIsIsolated, AgentIsAway, NodeIsReplaced]);
+    }
+    if layout.has_witness {
+        episodes.extend([NodeDies, WitnessFails, NodesLoseEachOther]);
     }
     episodes
 }
@@ -158,6 +163,11 @@ impl Site {
                 self.wait(seconds)?;
                 self.repair_nodes()
             }
+            Episode::WitnessFails => self.fail_witness(),
+            Episode::NodesLoseEachOther => {
+                self.separate_nodes()?;
+                self.repair_nodes()
+            }
             Episode::ForgedHandshakes => {
                 self.forge_handshakes(0, self.layout.flows / 2);
                 self.settle()
@@ -208,7 +218,10 @@ impl Site {
         if !self.layout.has_servers_on_nodes() && self.world.random.once_in(2) {
             self.run_for(6)?;
             self.fail_server(self.layout.pools[0].servers[0])?;
-        } else if !self.layout.has_servers_on_nodes() && self.layout.nodes > 2 && self.world.network.cuts.is_empty() {
+        } else if !self.layout.has_servers_on_nodes()
+            && self.layout.has_spare_vote()
+            && self.world.network.cuts.is_empty()
+        {
             self.run_episode(Episode::AddBackend, number)?;
             let seconds = self.world.random.pick(&[0, 8, 20]);
             self.run_for(seconds)?;

@@ -8,6 +8,8 @@ use fixtures::random::Random;
 use redirector_config::Protocol;
 use redirector_types::node::NodeId;
 
+use crate::witness::WITNESS;
+
 /// A host with servers. It is the backend `bN` in each pool that has it.
 pub type ServerId = u8;
 
@@ -35,6 +37,8 @@ pub enum Kind {
 pub struct Layout {
     pub kind: Kind,
     pub nodes: u8,
+    /// Whether its two nodes have a witness.
+    pub has_witness: bool,
     /// Whether clients and backends have IPv6. The nodes use IPv4 among themselves.
     pub is_ipv6: bool,
     /// Size of the flow table.
@@ -78,7 +82,15 @@ pub(super) fn port(service: usize) -> u16 {
 impl Layout {
     /// Returns a site with one TCP service, on the servers from 1 to `servers`.
     pub fn new(kind: Kind, nodes: u8, servers: u8) -> Self {
-        let mut layout = Self { kind, nodes, is_ipv6: false, flows: 4096, pools: Vec::new(), services: Vec::new() };
+        let mut layout = Self {
+            kind,
+            nodes,
+            has_witness: false,
+            is_ipv6: false,
+            flows: 4096,
+            pools: Vec::new(),
+            services: Vec::new(),
+        };
         if kind != Kind::Floating {
             let pool = layout.add_pool(1..=servers);
             layout.add_service(pool, Protocol::Tcp);
@@ -140,7 +152,16 @@ impl Layout {
             layout.pools[0].backup = Some(layout.add_pool([105, 106]));
         }
         layout.is_ipv6 = !layout.has_servers_on_nodes() && random.once_in(3);
+        if (layout.nodes == 2 || kind == Database) && random.once_in(2) {
+            layout.nodes = 2;
+            layout.has_witness = true;
+        }
         layout
+    }
+
+    /// Returns whether a quorum is left if one node fails.
+    pub(super) fn has_spare_vote(&self) -> bool {
+        self.nodes > 2 || self.has_witness
     }
 
     /// Returns whether server N runs on node N.
@@ -190,6 +211,9 @@ impl Layout {
             if self.kind == Kind::Snat {
                 text += &format!("source = '{}'\n", self.source_address(id));
             }
+        }
+        if self.has_witness {
+            text += &format!("[[witness]]\nname = 'n{WITNESS}'\naddress = '10.0.9.{WITNESS}'\n");
         }
         for (index, service) in self.services.iter().enumerate() {
             let Service { name, pool, protocol, is_stateful, is_sticky, has_one_reply } = service;

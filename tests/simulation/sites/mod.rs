@@ -12,6 +12,7 @@ mod invariants;
 mod layout;
 mod replies;
 mod servers;
+mod witness;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -28,8 +29,10 @@ use replies::Sockets;
 pub use servers::Health;
 use servers::Servers;
 
+use crate::agent::Agent;
 use crate::data_plane::Plane;
 use crate::host::Host;
+use crate::witness::{WITNESS, Witness};
 use crate::world::World;
 use crate::{Failure, MS, SECOND};
 
@@ -81,6 +84,7 @@ impl Site {
             traced: std::env::var("SIM_FLOW").ok().and_then(|client| client.parse().ok()),
         };
         site.world.vip = site.layout.vip();
+        site.world.witness = site.layout.has_witness.then(|| Witness::new(site.layout.text(WITNESS)));
         site.world.heal();
         site.advance(3 * STEP)?;
         site.world.bootstrap();
@@ -154,9 +158,22 @@ impl Site {
 
     fn commit_layout(&mut self) -> Result<(), Failure> {
         let changes = self.world.summary.changes;
-        let host = self.world.hosts.iter().position(Host::is_agent_running).expect("an agent runs");
-        self.world.propose(host, self.layout.text(NodeId(1)));
+        let leader = self.await_leader()?;
+        self.world.propose(usize::from(leader) - 1, self.layout.text(NodeId(1)));
         self.advance_until("the change is committed", |site| site.world.summary.changes > changes)
+    }
+
+    /// Waits until a node leads a quorum, and returns it.
+    pub fn await_leader(&mut self) -> Result<u8, Failure> {
+        self.advance_until("a node leads", |site| site.leader().is_some())?;
+        Ok(self.leader().expect("a node leads").id.0)
+    }
+
+    fn leader(&self) -> Option<&Host> {
+        self.running_hosts().find(|host| {
+            let status = host.agent.as_ref().map(Agent::status);
+            status.is_some_and(|status| status.leader == Some(host.id) && status.has_quorum)
+        })
     }
 
     /// Makes a server fail or recover.

@@ -1,0 +1,58 @@
+//! Faults of two nodes with a witness, and what the guide promises for each.
+
+use redirector_policy::state::ServingState;
+
+use super::Site;
+use crate::Failure;
+use crate::witness::WITNESS;
+
+/// A node is marked down after 10 s (`down_after`). An election may come first.
+const DOWN_TIME_S: u64 = 14;
+
+#[expect(clippy::missing_errors_doc, reason = "the type's documentation says it")]
+impl Site {
+    /// Cuts the power of the witness. The nodes have no trouble from that, so no packet may be lost.
+    pub fn kill_witness(&mut self) {
+        self.world.log("the witness dies");
+        self.world.witness.as_mut().expect("the site has a witness").power_off();
+    }
+
+    /// Separates the witness from both nodes. No packet may be lost by that.
+    pub fn isolate_witness(&mut self) {
+        self.world.cut(|from, to| from == WITNESS || to == WITNESS);
+    }
+
+    /// Separates the two nodes, which both still reach the witness. Checks that exactly one is marked down.
+    pub fn separate_nodes(&mut self) -> Result<(), Failure> {
+        self.isolate(1);
+        self.world.log("n1 still reaches the witness");
+        self.world.network.cuts.retain(|(from, to)| *from != WITNESS && *to != WITNESS);
+        self.run_for(DOWN_TIME_S)?;
+
+        let down = self.down_nodes()?;
+        if down.len() != 1 {
+            let status = self.world.cluster_status();
+            return Err(self.world.failure(format!("the nodes have lost each other, and {down:?} are down\n{status}")));
+        }
+        Ok(())
+    }
+
+    /// Returns the nodes that the leader's state marks down.
+    pub fn down_nodes(&mut self) -> Result<Vec<u8>, Failure> {
+        let leader = self.await_leader()?;
+        let members = self.world.hosts[usize::from(leader) - 1].seen.members.iter();
+        Ok(members.filter(|(_, member)| member.serving_state == ServingState::Down).map(|(id, _)| id.0).collect())
+    }
+
+    /// Lets the witness fail in a random way. The nodes must still commit a change.
+    pub(super) fn fail_witness(&mut self) -> Result<(), Failure> {
+        if self.world.random.once_in(2) {
+            self.kill_witness();
+        } else {
+            self.isolate_witness();
+        }
+        self.settle()?;
+        self.change(|layout| layout.services[0].name += "w")?;
+        self.repair_nodes()
+    }
+}

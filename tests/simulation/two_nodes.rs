@@ -1,0 +1,69 @@
+//! Single cases of two nodes with a witness. Each also runs all invariants of a site.
+
+use simulation::sites::{Habit, Health, Kind, Site};
+
+use crate::scenarios::{Result, finish, servers_of, start};
+
+fn with_witness(kind: Kind) -> Result<Site> {
+    start(kind, 2, 2, |layout| layout.has_witness = true)
+}
+
+#[test]
+fn witness_lets_the_survivor_accept_changes() -> Result {
+    for (kind, node) in [(Kind::Tier, 1), (Kind::Snat, 2)] {
+        let mut site = with_witness(kind)?;
+        site.connect(0, 50, Habit::Busy);
+        site.run_for(1)?;
+        site.kill_node(node);
+        site.settle()?;
+        site.change(|layout| layout.pools[0].servers.push(3))?;
+        assert_eq!(servers_of(&mut site, 0), [1, 2, 3]);
+        site.repair_nodes()?;
+        finish(site)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn witness_lets_the_database_fail_over_while_the_leader_is_away() -> Result {
+    for fault in [Site::kill_node, Site::isolate] {
+        let mut site = with_witness(Kind::Database)?;
+        let leader = site.await_leader()?;
+        fault(&mut site, leader);
+        site.run_for(11)?;
+        site.set_health(1, Health::Dead);
+        site.settle()?;
+        assert_eq!(servers_of(&mut site, 0), [2]);
+
+        site.set_health(1, Health::Up);
+        site.repair_nodes()?;
+        assert_eq!(servers_of(&mut site, 0), [2], "the old primary gets nothing");
+    }
+    Ok(())
+}
+
+#[test]
+fn witness_lets_one_of_two_separated_nodes_be_marked_down() -> Result {
+    let mut site = with_witness(Kind::Snat)?;
+    site.connect(0, 50, Habit::Busy);
+    site.run_for(1)?;
+    site.separate_nodes()?;
+    site.repair_nodes()?;
+    assert!(site.down_nodes()?.is_empty());
+    finish(site)
+}
+
+#[test]
+fn loss_of_the_witness_changes_nothing() -> Result {
+    for fault in [Site::kill_witness, Site::isolate_witness] {
+        let mut site = with_witness(Kind::Database)?;
+        site.connect(0, 20, Habit::Busy);
+        fault(&mut site);
+        site.run_for(15)?;
+        assert_eq!(site.connections.len(), 20);
+        site.change(|layout| layout.pools[0].draining = [1].into())?;
+        assert_eq!(servers_of(&mut site, 0), [2]);
+        site.repair_nodes()?;
+    }
+    Ok(())
+}
