@@ -160,6 +160,7 @@ impl World {
         if self.now.is_multiple_of(100 * MS) {
             self.check_service_is_up();
             self.check_vip_is_served();
+            self.check_foreign_host();
             if !self.has_faults && !self.recovered && self.has_recovered() {
                 self.recovered = true;
                 self.guarantee();

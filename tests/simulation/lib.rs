@@ -18,6 +18,7 @@ mod checks;
 pub mod data_plane;
 pub mod disk;
 pub mod fault;
+mod foreign_host;
 pub mod host;
 pub mod injected_bugs;
 pub mod network;

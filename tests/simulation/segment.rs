@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use redirector_types::node::NodeId;
 
 use super::SECOND;
+use super::foreign_host::ForeignHost;
 use super::host::Host;
 use super::world::World;
 
@@ -21,6 +22,8 @@ pub(crate) struct Segment {
     pub unplugged: Option<NodeId>,
     /// Whether ARP passes where the network is cut, as with a firewall between the nodes.
     pub spans_cuts: bool,
+    /// A host outside the cluster that has, or has had, one of the VIPs.
+    pub foreign_host: Option<ForeignHost>,
     /// For each VIP, the node that clients and backends send to: the last one whose announcement they got.
     announcers: BTreeMap<IpAddr, NodeId>,
     /// When the VIPs were last served, or could not be.
@@ -56,9 +59,11 @@ impl World {
                 // The advertisement goes to all hosts (RFC 4861, section 7.2.4).
                 self.announce(holder, vip);
             } else if self.hears(holder, at, vip) {
-                return self.deliver_claim(at, vip);
+                self.deliver_claim(at, vip, None);
+                break;
             }
         }
+        self.probe_foreign_host(at, vip);
     }
 
     /// Sends a probe that makes a holder without an agent release a floating VIP.
@@ -77,22 +82,28 @@ impl World {
     /// Sends an announcement of a host to the clients and the other hosts.
     pub(super) fn announce(&mut self, at: usize, vip: IpAddr) {
         let id = self.hosts[at].id;
-        if self.is_on_segment(&self.hosts[at], vip) && self.segment.announcers.insert(vip, id) != Some(id) {
+        if !self.is_on_segment(&self.hosts[at], vip) {
+            return;
+        }
+        if self.segment.announcers.insert(vip, id) != Some(id) {
             self.log(format_args!("n{id} announces {vip}"));
+        }
+        if let Some(foreign) = self.segment.foreign_host.as_mut().filter(|foreign| foreign.vip == vip) {
+            foreign.has_clients_since = None;
         }
         for other in 0..self.hosts.len() {
             if self.hears(at, other, vip) {
-                self.deliver_claim(other, vip);
+                self.deliver_claim(other, vip, None);
             }
         }
     }
 
-    fn deliver_claim(&mut self, at: usize, vip: IpAddr) {
+    pub(super) fn deliver_claim(&mut self, at: usize, vip: IpAddr, foreign_host: Option<[u8; 6]>) {
         let host = &mut self.hosts[at];
         let time = host.time(self.now);
         let is_running = host.is_agent_running();
         if let (Some(plane), Some(agent), true) = (&mut host.plane, &mut host.agent, is_running) {
-            agent.handle_claim(plane, vip, time);
+            agent.handle_claim(plane, vip, foreign_host, time);
         }
     }
 

@@ -1,5 +1,6 @@
 //! Short runs of the simulation, and a test that it finds known bugs.
 
+mod foreign_claims;
 mod restart;
 mod scenarios;
 mod source_nat;

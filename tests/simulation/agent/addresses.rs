@@ -14,10 +14,15 @@ use crate::injected_bugs::InjectedBug;
 const IFINDEX: u32 = 2;
 
 impl Agent {
-    /// Handles an ARP reply or an announcement of another node.
-    pub fn handle_claim(&mut self, plane: &mut Plane, vip: IpAddr, now: u64) {
-        let claim = Claim { vip, foreign_host: None, is_on_own_interface: true };
+    /// Handles an ARP reply or an announcement of another node, or of the foreign host with this MAC address.
+    pub fn handle_claim(&mut self, plane: &mut Plane, vip: IpAddr, foreign_host: Option<[u8; 6]>, now: u64) {
+        let claim = Claim { vip, foreign_host, is_on_own_interface: true };
         self.handle_address(AddressInput::Claim(claim), plane, Time::from_nanos(now));
+    }
+
+    /// Returns the foreign hosts that `status` names, each with its VIP.
+    pub(crate) fn foreign_hosts(&self) -> Vec<(IpAddr, [u8; 6])> {
+        self.addresses.foreign_hosts()
     }
 
     pub(super) fn run_address_timers(&mut self, plane: &mut Plane, now: Time) {

@@ -31,6 +31,7 @@ enum Episode {
     LongPartition,
     WitnessFails,
     NodesLoseEachOther,
+    ForeignHost,
     ForgedHandshakes,
     TimePasses,
 }
@@ -92,6 +93,7 @@ fn possible_episodes(layout: &Layout) -> Vec<Episode> {
     if matches!(layout.kind, Kind::Tier | Kind::Tunnels | Kind::Nat) && layout.nodes > 2 {
         episodes.extend([NodeIsIsolated, AgentIsAway, NodeIsReplaced]);
     }
+    episodes.extend((layout.kind != Kind::Floating).then_some(ForeignHost));
     if layout.has_witness {
         episodes.extend([NodeDies, WitnessFails, NodesLoseEachOther]);
     }
@@ -168,6 +170,7 @@ impl Site {
                 self.separate_nodes()?;
                 self.repair_nodes()
             }
+            Episode::ForeignHost => self.meet_foreign_host(node),
             Episode::ForgedHandshakes => {
                 self.forge_handshakes(0, self.layout.flows / 2);
                 self.settle()

@@ -45,6 +45,14 @@ pub struct Layout {
     pub flows: usize,
     pub pools: Vec<Pool>,
     pub services: Vec<Service>,
+    /// A second VIP, without services, that comes from a foreign host.
+    pub(super) migrated_vip: Option<MigratedVip>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct MigratedVip {
+    pub(super) address: IpAddr,
+    pub(super) preempt: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -90,6 +98,7 @@ impl Layout {
             flows: 4096,
             pools: Vec::new(),
             services: Vec::new(),
+            migrated_vip: None,
         };
         if kind != Kind::Floating {
             let pool = layout.add_pool(1..=servers);
@@ -188,7 +197,7 @@ impl Layout {
         SocketAddr::new(self.vip(), port(service))
     }
 
-    fn address(&self, subnet: u8, host: u8) -> IpAddr {
+    pub(super) fn address(&self, subnet: u8, host: u8) -> IpAddr {
         if self.is_ipv6 {
             [0x2001, 0xdb8, 0, 0, 0, 0, u16::from(subnet), u16::from(host)].into()
         } else {
@@ -206,6 +215,9 @@ impl Layout {
              [map_sizes]\nflows4 = {}\n[[interface]]\nname = 'eth0'\n[[vip]]\naddress = '{vip}'\nadvertise = '{advertise}'\n",
             self.flows
         );
+        if let Some(MigratedVip { address, preempt }) = self.migrated_vip {
+            text += &format!("[[vip]]\naddress = '{address}'\nadvertise = 'arp'\npreempt = {preempt}\n");
+        }
         for id in 1..=self.nodes {
             text += &format!("[[member]]\nname = \"n{id}\"\naddress = '10.0.0.{id}'\ninterface = 'eth0'\n");
             if self.kind == Kind::Snat {

@@ -8,6 +8,7 @@
 mod clients;
 pub mod endpoints;
 mod episodes;
+mod foreign_hosts;
 mod invariants;
 mod layout;
 mod replies;

@@ -1,0 +1,62 @@
+//! Single cases of a foreign host that answers for a VIP. The steps of the site check the times that the guide promises.
+
+use simulation::sites::{Kind, Site};
+
+use crate::scenarios::{Result, start};
+
+fn tier(nodes: u8, is_ipv6: bool) -> Result<Site> {
+    start(Kind::Tier, nodes, 2, |layout| layout.is_ipv6 = is_ipv6)
+}
+
+#[test]
+fn vip_stays_with_a_foreign_host_until_it_is_free() -> Result {
+    for (nodes, is_ipv6) in [(2, true), (3, false)] {
+        let mut site = tier(nodes, is_ipv6)?;
+        site.add_vip_of_foreign_host()?;
+        for node in 1..=nodes {
+            site.kill_node(node);
+            site.settle()?;
+            site.repair_nodes()?;
+        }
+        assert!(site.rivals_of_foreign_host().is_empty());
+        site.stop_foreign_host()?;
+        assert_eq!(site.rivals_of_foreign_host().len(), 1);
+    }
+    Ok(())
+}
+
+#[test]
+fn preempt_takes_the_vip_from_a_foreign_host() -> Result {
+    let mut site = tier(3, false)?;
+    site.add_vip_of_foreign_host()?;
+    site.preempt_foreign_host()?;
+    site.settle()?;
+    assert_eq!(site.rivals_of_foreign_host().len(), 1);
+    site.stop_foreign_host()
+}
+
+#[test]
+fn foreign_host_that_comes_later_prevents_no_failover() -> Result {
+    for nodes in [2, 3] {
+        let mut site = tier(nodes, false)?;
+        site.start_foreign_host()?;
+        let [holder] = site.rivals_of_foreign_host()[..] else { panic!("the VIP needs one holder") };
+        site.kill_node(holder);
+        site.run_for(1)?;
+        assert_eq!(site.rivals_of_foreign_host().len(), 1, "{nodes} nodes");
+        site.repair_nodes()?;
+        site.stop_foreign_host()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn holder_without_a_quorum_calls_its_clients_back_from_a_foreign_host() -> Result {
+    let mut site = tier(2, false)?;
+    site.kill_node(1);
+    // The repeated announcements after a failover have ended by then.
+    site.run_for(15)?;
+    site.start_foreign_host()?;
+    assert_eq!(site.rivals_of_foreign_host(), [2]);
+    site.stop_foreign_host()
+}
