@@ -19,15 +19,18 @@ impl Agent {
     /// Reverts the running version if it was not confirmed in time.
     pub(crate) async fn check_confirmation(&mut self) {
         let Some(status) = self.cluster.consensus.as_ref().map(|consensus| consensus.overview().status) else { return };
-        let is_leader = status.role == Role::Leader;
-        if is_leader && status.has_quorum {
-            self.propose_local_revert();
-        }
         let version = self.config.saved.version;
-        let within = self.config.running.confirm_within;
-        let step = self.config.confirmation.step(version, within, Time::now(), status.has_quorum, is_leader);
-        if step == Step::Wait {
-            return;
+        let running = RunningVersion {
+            version,
+            confirm_within: self.config.running.confirm_within,
+            is_reverted: self.config.saved.is_committed && self.config.saved.returned_to.is_some(),
+        };
+        let committed = self.cluster.state().unwrap_or_default();
+        let step = self.config.confirmation.poll(running, &committed, &status, Time::now());
+        match step {
+            Step::Wait => return,
+            Step::ProposeRunning => return self.propose_local_revert(),
+            Step::Propose | Step::RevertLocally => {}
         }
         let Some(before) = self.config.saved.before() else {
             return tracing::error!(%version, "cannot revert the unconfirmed version: the history has no earlier one");
@@ -52,15 +55,8 @@ impl Agent {
         self.begin_local_revert(next, saved).await
     }
 
-    /// Proposes the running text if this node has reverted to it by itself. The other nodes have done so too, or will,
-    /// but a new node would get what is committed.
-    fn propose_local_revert(&mut self) {
-        let (saved, Some(state)) = (&self.config.saved, self.cluster.state()) else { return };
-        let has_reverted =
-            saved.returned_to.is_some() && state.config.version == saved.version && state.history.is_unconfirmed();
-        if !has_reverted || !saved.is_committed || !self.config.confirmation.may_propose_local_revert(Time::now()) {
-            return;
-        }
+    /// Proposes the running text, to which this node has reverted by itself.
+    fn propose_local_revert(&self) {
         let (saved, Ok(consensus)) = (&self.config.saved, self.cluster.consensus()) else { return };
         let config = &self.config.running;
         let change = "- the unconfirmed version".to_owned();

@@ -7,6 +7,8 @@
 use std::time::Duration;
 
 use redirector_config::ConfigVersion;
+use redirector_policy::raft_status::{RaftStatus, Role};
+use redirector_policy::state::ClusterState;
 use redirector_types::time::Time;
 
 /// How long nodes wait for the leader's proposal, before they revert by themselves.
@@ -27,6 +29,20 @@ pub enum Step {
     Propose,
     /// Apply the previous version on this node alone.
     RevertLocally,
+    /// Propose the running configuration, to which this node has reverted by itself. The other nodes have done so too, or
+    /// will, but a new node would get what is committed.
+    ProposeRunning,
+}
+
+/// The configuration that a node runs.
+#[derive(Clone, Copy, Debug)]
+pub struct RunningVersion {
+    /// The last version that the node has applied.
+    pub version: ConfigVersion,
+    /// The time for its confirmation. Zero: it needs none, or the node has reverted it.
+    pub confirm_within: Duration,
+    /// Whether the node has reverted this committed version by itself.
+    pub is_reverted: bool,
 }
 
 /// The time since an unconfirmed configuration was applied.
@@ -55,15 +71,23 @@ impl Confirmation {
         (!within.is_zero()).then(|| within.saturating_sub(elapsed))
     }
 
-    /// Returns the next step. `within` is the time for the confirmation; zero: the configuration is confirmed.
-    pub fn step(
-        &mut self,
-        version: ConfigVersion,
-        within: Duration,
-        now: Time,
-        has_quorum: bool,
-        is_leader: bool,
-    ) -> Step {
+    /// Returns the next step. Call it periodically, while no other change is being applied.
+    pub fn poll(&mut self, running: RunningVersion, committed: &ClusterState, raft: &RaftStatus, now: Time) -> Step {
+        let is_leader = raft.role == Role::Leader;
+        let is_still_committed = committed.config.version == running.version && committed.history.is_unconfirmed();
+        if running.is_reverted
+            && is_still_committed
+            && is_leader
+            && raft.has_quorum
+            && self.may_propose_local_revert(now)
+        {
+            return Step::ProposeRunning;
+        }
+        self.step(running.version, running.confirm_within, now, raft.has_quorum, is_leader)
+    }
+
+    /// Returns the next step by the time. `within` is the time for the confirmation; zero: the configuration is confirmed.
+    fn step(&mut self, version: ConfigVersion, within: Duration, now: Time, has_quorum: bool, is_leader: bool) -> Step {
         if version != self.version {
             *self = Self { version, local_revert_proposed_at: self.local_revert_proposed_at, ..Self::default() };
         }
@@ -85,7 +109,7 @@ impl Confirmation {
 
     /// Returns whether to propose the version to which nodes have reverted by themselves: not while an earlier proposal
     /// may still be decided.
-    pub fn may_propose_local_revert(&mut self, now: Time) -> bool {
+    fn may_propose_local_revert(&mut self, now: Time) -> bool {
         let is_pending = self.local_revert_proposed_at.is_some_and(|at| now - at < PROPOSAL_TIMEOUT);
         if !is_pending {
             self.local_revert_proposed_at = Some(now);
