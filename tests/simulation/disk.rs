@@ -7,9 +7,9 @@ use std::rc::Rc;
 
 use fixtures::random::Random;
 use redirector_cluster::raft::log::disk::{Batch, Disk, Key, Memory};
-use redirector_config::ConfigVersion;
+use redirector_config::{Config, ConfigVersion, Diagnostics};
 use redirector_node::heartbeats::incarnation::{Incarnation, IncarnationHistory};
-use redirector_policy::state::Content;
+use redirector_policy::state::{ClusterState, Content, History};
 
 /// The saved configuration.
 #[derive(Clone, Debug)]
@@ -18,6 +18,27 @@ pub struct Committed {
     pub version: ConfigVersion,
     /// What it says.
     pub content: Content,
+    /// The versions before it.
+    pub history: History,
+    /// Whether the content is that of the version before, since the node has reverted this one by itself.
+    pub is_reverted: bool,
+}
+
+impl Committed {
+    /// Returns the record of the committed configuration.
+    pub fn of(state: &ClusterState) -> Self {
+        let content = state.config.content.clone();
+        Self { version: state.config.version, content, history: state.history.clone(), is_reverted: false }
+    }
+
+    /// Returns the configuration, with the tables that belong to one node from `own`.
+    ///
+    /// # Errors
+    /// Fails if the content is invalid on that node.
+    pub fn config(&self, own: &Config) -> Result<Config, Diagnostics> {
+        let config = self.content.for_node(own, "committed")?;
+        Ok(Config { confirm_within: self.history.present.confirm_within, ..config })
+    }
 }
 
 /// The disk of a host. Clones share their content.

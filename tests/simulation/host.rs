@@ -112,7 +112,7 @@ impl Host {
         }
         if let (Some(plane), None) = (&mut self.plane, &self.agent) {
             let boot = u64::from(self.id.0) << 32 | self.boots;
-            let start = Start { text: &self.text, disk: &self.disk, now: time, life, boot, bug };
+            let start = Start { text: &self.text, disk: &self.disk, now: time, wall_clock: now, life, boot, bug };
             self.agent = Some(Agent::start(&start, plane, random));
         }
         self.paused = false;

@@ -2,6 +2,7 @@
 
 mod foreign_claims;
 mod restart;
+mod revert_after;
 mod scenarios;
 mod source_nat;
 mod steps;

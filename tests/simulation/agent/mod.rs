@@ -4,6 +4,7 @@
 mod addresses;
 mod flow_sync;
 mod outputs;
+mod revert;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -47,6 +48,7 @@ use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
+use self::revert::Revert;
 use super::data_plane::Plane;
 use super::disk::SimulatedDisk;
 use super::injected_bugs::InjectedBug;
@@ -131,6 +133,7 @@ pub struct Agent {
     known: Arc<ClusterState>,
     /// The last write of a configuration, until the maps get it.
     write: Option<DiskWrite>,
+    revert: Revert,
     boot: u64,
     disk: SimulatedDisk,
     outputs: Vec<AgentOutput>,
@@ -153,6 +156,8 @@ pub struct Start<'a> {
     pub disk: &'a SimulatedDisk,
     /// Time of the host's clock.
     pub now: u64,
+    /// The time that all hosts agree on.
+    pub wall_clock: u64,
     /// Number of the process.
     pub life: u64,
     /// Number of the host's boot.
@@ -177,12 +182,12 @@ fn heartbeat_keys(config: &Config) -> [Key; 1] {
 impl Agent {
     /// Starts an agent with a new data plane, or with that of an earlier agent.
     pub fn start(start: &Start<'_>, plane: &mut Plane, random: &mut Random) -> Self {
-        let Start { text, disk, now, life, boot, bug } = *start;
+        let Start { text, disk, now, wall_clock, life, boot, bug } = *start;
         let file = crate::workload::parse(text);
         let me = file.node.id;
         let committed = disk.committed();
         let config = match &committed {
-            Some(known) => known.content.for_node(&file, "as committed").unwrap_or_else(|wrong| panic!("{wrong}")),
+            Some(known) => known.config(&file).unwrap_or_else(|wrong| panic!("{wrong}")),
             None => file,
         };
         let mut desired = compile(&config, plane);
@@ -236,6 +241,7 @@ impl Agent {
             due: Due { tick: now + TICK.as_nanos() as u64, ..Due::default() },
             known: Arc::default(),
             write: None,
+            revert: Revert::new(disk.committed(), wall_clock, time),
             boot,
             disk: disk.clone(),
             outputs: Vec::new(),

@@ -35,6 +35,10 @@ pub(super) enum DiskWrite {
 }
 
 impl DiskWrite {
+    pub(super) fn begin(what: Committed, now: Time) -> Self {
+        Self::Running { what, until: now.as_nanos() + WRITE_TIME }
+    }
+
     pub(super) fn is_due(&self, now: u64) -> bool {
         matches!(self, Self::Running { until, .. } if now >= *until)
     }
@@ -72,7 +76,12 @@ impl Agent {
     /// Ends the running write, if there is one.
     pub(super) fn finish_write(&mut self, plane: &mut Plane, now: u64) {
         if let Some(DiskWrite::Running { what, .. }) = self.write.take() {
-            self.write = Some(DiskWrite::Ended { version: what.version, is_saved: self.disk.commit(what) });
+            let is_saved = self.disk.commit(what.clone());
+            if !what.is_reverted {
+                self.write = Some(DiskWrite::Ended { version: what.version, is_saved });
+            } else if is_saved {
+                self.finish_local_revert(what, plane, Time::from_nanos(now));
+            }
             self.handle(Input::JobFinished, plane, now);
         }
     }
@@ -86,6 +95,7 @@ impl Agent {
             Output::Measure => return Some(Input::Measured(Box::new(self.measure(plane)))),
             Output::Timer(Timer::Repair) => return Some(self.scan_flows(plane, now)),
 
+            Output::Timer(Timer::Check) => self.check_confirmation(now),
             Output::WriteOverlay(Some(_)) => plane.write_overlay(&self.desired),
             Output::ConfigurePlanner => {
                 self.coordinator.config = commands::planner(&self.config, self.node.reconciler().running_version());
@@ -112,7 +122,7 @@ impl Agent {
             | Output::PublishStates
             | Output::Event(_)
             | Output::Repair(..)
-            | Output::Timer(Timer::Tick | Timer::Check) => {}
+            | Output::Timer(Timer::Tick) => {}
         }
         None
     }
@@ -126,17 +136,22 @@ impl Agent {
     }
 
     fn install(&mut self, state: &ClusterState, plane: &mut Plane, now: Time) -> Result<Installed> {
-        let next = state.config.content.for_node(&self.config, "committed").map_err(|wrong| anyhow!("{wrong}"))?;
+        let what = Committed::of(state);
+        let next = what.config(&self.config).map_err(|wrong| anyhow!("{wrong}"))?;
         match self.write.take() {
             Some(DiskWrite::Ended { version, is_saved }) if version == state.config.version => {
                 ensure!(is_saved, "the disk is full");
+                let is_running = self.revert.has_reverted_to(&what);
+                self.revert.running = Some(what);
+                if is_running {
+                    return Ok(Installed::Unchanged);
+                }
                 self.write_tables(&next, state, plane, now);
                 self.config = next;
                 Ok(Installed::Changed)
             }
             _ => {
-                let what = Committed { version: state.config.version, content: state.config.content.clone() };
-                self.write = Some(DiskWrite::Running { what, until: now.as_nanos() + WRITE_TIME });
+                self.write = Some(DiskWrite::begin(what, now));
                 Ok(Installed::Later)
             }
         }

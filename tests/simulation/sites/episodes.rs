@@ -32,6 +32,7 @@ enum Episode {
     WitnessFails,
     NodesLoseEachOther,
     ForeignHost,
+    UnconfirmedChange,
     ForgedHandshakes,
     TimePasses,
 }
@@ -93,7 +94,9 @@ fn possible_episodes(layout: &Layout) -> Vec<Episode> {
     if matches!(layout.kind, Kind::Tier | Kind::Tunnels | Kind::Nat) && layout.nodes > 2 {
         episodes.extend([NodeIsIsolated, AgentIsAway, NodeIsReplaced]);
     }
-    episodes.extend((layout.kind != Kind::Floating).then_some(ForeignHost));
+    if layout.kind != Kind::Floating {
+        episodes.extend([ForeignHost, UnconfirmedChange]);
+    }
     if layout.has_witness {
         episodes.extend([NodeDies, WitnessFails, NodesLoseEachOther]);
     }
@@ -171,6 +174,7 @@ impl Site {
                 self.repair_nodes()
             }
             Episode::ForeignHost => self.meet_foreign_host(node),
+            Episode::UnconfirmedChange => self.try_change(node, 200 + number),
             Episode::ForgedHandshakes => {
                 self.forge_handshakes(0, self.layout.flows / 2);
                 self.settle()

@@ -13,6 +13,7 @@ mod invariants;
 mod layout;
 mod replies;
 mod servers;
+mod unconfirmed;
 mod witness;
 
 use std::collections::BTreeMap;
@@ -29,6 +30,7 @@ pub use replies::Reply;
 use replies::Sockets;
 pub use servers::Health;
 use servers::Servers;
+pub use unconfirmed::Unconfirmed;
 
 use crate::agent::Agent;
 use crate::data_plane::Plane;
@@ -128,8 +130,24 @@ impl Site {
 
     /// Applies a change of the layout, and lets the site settle.
     pub fn change(&mut self, change: impl FnOnce(&mut Layout)) -> Result<(), Failure> {
+        let tables: Vec<_> = (0..self.layout.pools.len()).map(|pool| self.maglev_table(pool)).collect();
+        self.begin_change(change)?;
+        self.settle()?;
+        for (pool, before) in tables.iter().enumerate() {
+            self.check_fair_share(before, &self.maglev_table(pool));
+        }
+        self.advance(STEP)
+    }
+
+    /// Commits a change of the layout, and does not wait for its effect.
+    pub fn begin_change(&mut self, change: impl FnOnce(&mut Layout)) -> Result<(), Failure> {
+        self.edit_layout(change);
+        self.commit_layout()
+    }
+
+    /// Changes the layout, and forgets the connections that the change may end.
+    fn edit_layout(&mut self, change: impl FnOnce(&mut Layout)) {
         let before = self.layout.clone();
-        let tables: Vec<_> = (0..before.pools.len()).map(|pool| self.maglev_table(pool)).collect();
         change(&mut self.layout);
         for (index, old) in before.services.iter().enumerate() {
             let pool = self.layout.services[index].pool;
@@ -148,13 +166,6 @@ impl Site {
         if self.layout.kind == Kind::Database {
             self.connections.retain(|one| self.layout.pools[one.pool].active().contains(&one.server));
         }
-
-        self.commit_layout()?;
-        self.settle()?;
-        for (pool, before) in tables.iter().enumerate() {
-            self.check_fair_share(before, &self.maglev_table(pool));
-        }
-        self.advance(STEP)
     }
 
     fn commit_layout(&mut self) -> Result<(), Failure> {

@@ -1,0 +1,73 @@
+//! Single cases of `apply --revert-after`. The steps of the site check which configuration each node runs.
+
+use simulation::sites::{Habit, Kind, Site, Unconfirmed};
+
+use crate::scenarios::{Result, finish, servers_of, start};
+
+/// Starts a site that replaces backend 1 by backend 3 until the deadline. All three have connections.
+fn with_unconfirmed_change(nodes: u8) -> Result<(Site, Unconfirmed)> {
+    let mut site = start(Kind::Tier, nodes, 2, |_| {})?;
+    site.connect(0, 50, Habit::Busy);
+    let unconfirmed = site.change_unconfirmed(|layout| layout.pools[0].servers = vec![2, 3])?;
+    assert!(site.connect(0, 50, Habit::Busy).contains(&3));
+    site.run_for(1)?;
+    Ok((site, unconfirmed))
+}
+
+/// Ends all faults, and checks that new connections go to these servers.
+fn finish_with(mut site: Site, servers: [u8; 2]) -> Result {
+    site.repair_after_deadline()?;
+    site.settle()?;
+    assert_eq!(servers_of(&mut site, 0), servers);
+    assert_eq!(site.connections.len(), 100);
+    finish(site)
+}
+
+#[test]
+fn unconfirmed_change_is_reverted() -> Result {
+    for nodes in [1, 3] {
+        let (mut site, unconfirmed) = with_unconfirmed_change(nodes)?;
+        site.await_revert(unconfirmed)?;
+        finish_with(site, [1, 2])?;
+    }
+    Ok(())
+}
+
+#[test]
+fn unconfirmed_change_is_reverted_if_the_leader_dies_at_the_deadline() -> Result {
+    let (mut site, unconfirmed) = with_unconfirmed_change(3)?;
+    site.approach_deadline(&unconfirmed)?;
+    let leader = site.await_leader()?;
+    site.kill_node(leader);
+    site.await_revert(unconfirmed)?;
+    finish_with(site, [1, 2])
+}
+
+#[test]
+fn node_without_a_quorum_reverts_by_itself_and_keeps_its_connections() -> Result {
+    let (mut site, unconfirmed) = with_unconfirmed_change(2)?;
+    site.kill_node(1);
+    site.await_revert(unconfirmed)?;
+    assert_eq!(servers_of(&mut site, 0), [1, 2]);
+
+    site.kill_agent(2);
+    site.start_node(2);
+    site.settle()?;
+    assert_eq!(servers_of(&mut site, 0), [1, 2], "a restart must not bring the change back");
+    finish_with(site, [1, 2])
+}
+
+#[test]
+fn confirmed_change_stays_if_the_leader_dies_or_is_isolated() -> Result {
+    for fault in [Site::kill_node, Site::isolate] {
+        let (mut site, unconfirmed) = with_unconfirmed_change(3)?;
+        let leader = site.await_leader()?;
+        fault(&mut site, leader);
+        site.run_for(2)?;
+        site.confirm(unconfirmed)?;
+        // Nodes wait this long for the leader's proposal, before they revert by themselves.
+        site.run_for(10)?;
+        finish_with(site, [2, 3])?;
+    }
+    Ok(())
+}
