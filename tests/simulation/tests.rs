@@ -1,6 +1,7 @@
 //! Short runs of the simulation, and a test that it finds known bugs.
 
 mod foreign_claims;
+mod races;
 mod restart;
 mod revert_after;
 mod scenarios;
@@ -13,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
 use simulation::injected_bugs::InjectedBug;
-use simulation::sites::{Kind, endpoints};
+use simulation::sites::endpoints;
 use simulation::standby::{self, Flaw};
 use simulation::{replay, run};
 
@@ -33,25 +34,6 @@ fn first_seeds_pass() {
     for seed in 1..=4 {
         run(seed, EPISODES, InjectedBug::None)
             .unwrap_or_else(|failure| panic!("{failure}\nreplay it with: {}", replay(seed)));
-    }
-}
-
-#[test]
-fn site_seeds_that_have_found_bugs_pass() {
-    for (seed, kind, bug) in [
-        (10, Kind::Snat, "a rerouted SYN and its ACK end on different nodes"),
-        (139, Kind::Tunnels, "forged handshakes leave no room for a flow that needs an entry"),
-        (163, Kind::TwoServers, "a rerouted SYN from a reused port gets two backends"),
-        (394, Kind::TwoServers, "a restarted agent's replica wins against the next connection from the same port"),
-        (414, Kind::Snat, "a previous owner reroutes the ACK of a SYN that it has bound"),
-        (456, Kind::Snat, "a backend looks drained after the owner of its last flows has died"),
-        (586, Kind::Tunnels, "the last keepalive at a slot's previous owner is not replicated"),
-        (609, Kind::Snat, "a previous owner is cleared while the owner has no agent"),
-        (707, Kind::Tunnels, "a Maglev entry changes twice between two scans"),
-        (779, Kind::Database, "replicas expire just after a packet has ended a long pause"),
-        (789, Kind::Tier, "a check expects the replica of a flow that has only just become assured"),
-    ] {
-        simulation::sites::run(seed, Some(kind)).unwrap_or_else(|failure| panic!("seed {seed}, {bug}:\n{failure}"));
     }
 }
 

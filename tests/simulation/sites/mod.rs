@@ -11,6 +11,7 @@ mod episodes;
 mod foreign_hosts;
 mod invariants;
 mod layout;
+mod moments;
 mod replies;
 mod servers;
 mod unconfirmed;
@@ -236,14 +237,19 @@ impl Site {
 
     /// Drains a node, and waits until it owns nothing. No packet may be lost by that.
     pub fn drain_node(&mut self, node: u8) -> Result<(), Failure> {
-        self.world.log(format_args!("n{node} drains"));
-        self.world.propose_command(&Command::Drain(NodeId(node)));
+        self.begin_drain(node);
         self.settle()?;
         // It stays the previous owner of its slots for as long as a handshake may take.
         self.wait(55)?;
         self.advance_until("the node is drained", |site| {
             site.running_hosts().all(|host| host.seen.members[&NodeId(node)].drained)
         })
+    }
+
+    /// Lets a node hand its slots over. It is their previous owner for at least 3 s.
+    pub fn begin_drain(&mut self, node: u8) {
+        self.world.log(format_args!("n{node} drains"));
+        self.world.propose_command(&Command::Drain(NodeId(node)));
     }
 
     /// Ends the drain of a node, and lets the site settle.

@@ -1,0 +1,176 @@
+//! Single cases in which packets, replicas, scans and changes come in an unlucky order. Each also runs all invariants.
+
+use redirector_policy::backend::record::BackendPhase;
+use simulation::sites::{Flow, Habit, Kind, Outcome, Segment, ServerId, Site};
+
+use crate::scenarios::{Result, finish, start};
+
+/// Interval of the scans of a flow table.
+const SCAN_INTERVAL_S: u64 = 5;
+
+/// The idle timeout of a TCP connection.
+const IDLE_TIMEOUT_S: u64 = 7500;
+
+fn stateful_tier(nodes: u8) -> Result<Site> {
+    start(Kind::Tier, nodes, 3, |layout| layout.services[0].is_stateful = true)
+}
+
+/// Starts a site in which node 2 has just got slots from node 1.
+fn with_previous_owner(nodes: u8, servers: u8) -> Result<Site> {
+    let mut site = start(Kind::Snat, nodes, servers, |_| {})?;
+    site.drain_node(2)?;
+    site.undrain_node(2)?;
+    assert!(site.is_previous_owner(1));
+    Ok(site)
+}
+
+/// Closes all connections, and returns their flows.
+fn close_all(site: &mut Site) -> Vec<Flow> {
+    let flows: Vec<Flow> = site.connections.drain(..).map(|connection| connection.flow).collect();
+    for flow in &flows {
+        assert!(matches!(site.exchange(*flow, Segment::Fin), Outcome::Reached(_)));
+    }
+    flows
+}
+
+/// Connects again from the same ports, and returns the servers.
+fn reopen(site: &mut Site, flows: &[Flow]) -> Vec<ServerId> {
+    flows.iter().map(|flow| site.open(*flow, Habit::Busy).expect("the client is served")).collect()
+}
+
+#[test]
+fn rerouted_syn_is_bound_where_its_ack_arrives() -> Result {
+    let mut site = with_previous_owner(2, 1)?;
+    let served = site.while_backends_are_suspect(&[2], |site| site.connect(0, 50, Habit::Busy));
+    assert_eq!(served.len(), 50);
+    site.run_for(1)?;
+    finish(site)
+}
+
+#[test]
+fn previous_owner_keeps_the_ack_of_a_syn_that_it_has_bound() -> Result {
+    let mut site = with_previous_owner(2, 1)?;
+    let served = site.while_backends_are_suspect(&[1, 2], |site| site.connect(0, 50, Habit::Busy));
+    assert_eq!(served.len(), 50);
+    site.run_for(1)?;
+    finish(site)
+}
+
+#[test]
+fn rerouted_syn_from_a_reused_port_gets_one_backend() -> Result {
+    let mut site = stateful_tier(2)?;
+    site.connect(0, 100, Habit::Busy);
+    site.change(|layout| layout.pools[0].servers.push(4))?;
+    let flows = close_all(&mut site);
+    site.while_backends_are_suspect(&[1], |site| reopen(site, &flows));
+    site.use_all_connections();
+    site.run_for(1)?;
+    finish(site)
+}
+
+/// The agent takes its replicas for its own choices, and has the lower id.
+#[test]
+fn replica_of_a_restarted_agent_loses_against_the_next_connection_from_its_port() -> Result {
+    let mut site = stateful_tier(2)?;
+    assert!(site.connect(0, 100, Habit::Busy).contains(&1));
+    site.run_for(1)?;
+    site.kill_agent(1);
+    site.run_for(1)?;
+    site.repair_nodes()?;
+    site.change(|layout| layout.pools[0].draining = [1].into())?;
+
+    let flows = close_all(&mut site);
+    site.run_for(4)?;
+    assert!(!reopen(&mut site, &flows).contains(&1));
+    site.run_for(2)?;
+    finish(site)
+}
+
+#[test]
+fn previous_owner_serves_reused_ports_while_the_owner_has_no_agent() -> Result {
+    let mut site = start(Kind::Snat, 3, 2, |_| {})?;
+    site.drain_node(2)?;
+    site.connect(0, 60, Habit::ReusesPort);
+    site.undrain_node(2)?;
+    site.run_for(10)?;
+    assert!(site.is_previous_owner(1));
+    site.kill_agent(2);
+    site.run_for(25)?;
+    assert!(site.is_previous_owner(1), "the owner has no replicas of the latest connections");
+    site.repair_nodes()?;
+    finish(site)
+}
+
+/// With five nodes, a node that gives a slot up is no longer in its list.
+#[test]
+fn last_keepalive_at_a_previous_owner_is_replicated() -> Result {
+    let mut site = stateful_tier(5)?;
+    site.connect(0, 100, Habit::Idle);
+    let connections = std::mem::take(&mut site.connections);
+    site.wait(1500)?;
+    site.begin_drain(1);
+    site.run_for(2)?;
+    assert!(site.is_previous_owner(1));
+    for connection in &connections {
+        assert_eq!(site.send_by(1, connection.flow, Segment::Ack), Outcome::Reached(connection.server));
+    }
+
+    // The timeout passes since the first packets, but not since the keepalives.
+    site.settle()?;
+    assert!(!site.is_previous_owner(1));
+    site.wait(IDLE_TIMEOUT_S - 1000)?;
+    site.kill_node(1);
+    assert!(site.flows_with_replicas() >= 4 * 100, "{} entries", site.flows_with_replicas());
+    Ok(())
+}
+
+#[test]
+fn backend_is_not_drained_by_the_death_of_the_owner_of_its_last_flow() -> Result {
+    // Each death comes at another time between two scans.
+    for delay_s in 0..SCAN_INTERVAL_S {
+        let mut site = start(Kind::Snat, 2, 1, |_| {})?;
+        site.connect(0, 1, Habit::Busy);
+        site.change(|layout| layout.pools[0].servers.push(2))?;
+        site.change(|layout| layout.pools[0].draining = [1].into())?;
+        site.run_for(SCAN_INTERVAL_S + delay_s)?;
+        site.kill_node(site.binding_node(site.connections[0].flow).expect("the flow has a source port"));
+        for second in 1..=12 {
+            site.run_for(1)?;
+            assert_eq!(site.phase(0, 1), Some(BackendPhase::Draining), "{delay_s} s later, after {second} s");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn maglev_entry_that_changes_twice_between_two_scans_keeps_migrating() -> Result {
+    let mut site = start(Kind::Tier, 1, 1, |_| {})?;
+    site.change(|layout| layout.pools[0].servers.push(2))?;
+    // The migration is about to end, and the last leap has just caused a scan.
+    site.wait(IDLE_TIMEOUT_S - 60)?;
+    site.begin_change(|layout| layout.pools[0].draining = [2].into())?;
+    site.run_for(1)?;
+    assert_eq!(site.connect(0, 50, Habit::HalfClosed), [1; 50]);
+    site.begin_change(|layout| layout.pools[0].draining.clear())?;
+    site.run_for(130)?;
+    finish(site)
+}
+
+#[test]
+fn forged_handshakes_give_way_to_a_connection_that_needs_an_entry() -> Result {
+    let mut site = start(Kind::Tier, 1, 1, |layout| {
+        layout.flows = 1024;
+        layout.services[0].is_stateful = true;
+    })?;
+    site.change(|layout| layout.pools[0].servers.push(2))?;
+    // The leap causes a scan, so the next one comes too late to make room.
+    site.wait(10)?;
+    site.forge_handshakes(0, 5000);
+    site.run_for(4)?;
+    assert!(site.tracked_flows() >= 1024, "{} flows", site.tracked_flows());
+
+    // Without an entry, a connection gets the previous backend.
+    let on_new_backend = site.connect(0, 100, Habit::Busy).iter().filter(|server| **server == 2).count();
+    assert!(on_new_backend >= 30, "{on_new_backend} of 100");
+    finish(site)
+}
