@@ -247,10 +247,10 @@ impl AddressHolder {
             self.foreign_claims.note(vip, mac, now);
         }
         self.watch.forget(vip);
-        let actions = if foreign_host.is_some() && !self.settings.preempting.contains(&vip) {
-            self.election.handle_foreign_response(vip, now)
-        } else {
-            self.election.handle_response(vip, now)
+        let actions = match foreign_host {
+            None => self.election.handle_response(vip, now),
+            Some(_) if self.settings.preempting.contains(&vip) => self.election.overrule_foreign_host(vip, now),
+            Some(_) => self.election.handle_foreign_response(vip, now),
         };
         self.queue(actions, now);
     }

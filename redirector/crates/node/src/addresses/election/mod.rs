@@ -135,6 +135,8 @@ struct Defence {
     until: Time,
     /// Whether another claim has come since. Neighbours would keep that node's address, also after it has released the VIP.
     must_repeat: bool,
+    /// Whether a foreign host has made one of these claims. The reply to it needs no quorum.
+    has_foreign_rival: bool,
 }
 
 /// State machine for all VIPs of a plan on one node.
@@ -256,13 +258,7 @@ impl VipStateMachine {
             }
             // Another node announces the VIP. Without a quorum, both would reply to each other for ever.
             VipState::Held if self.should_hold(ranks) == ShouldHold::Mine => {
-                match self.defended.get_mut(&vip).filter(|defence| now < defence.until) {
-                    Some(defence) => defence.must_repeat = true,
-                    None => {
-                        self.defended.insert(vip, Defence { until: now + self.timing.damping, must_repeat: false });
-                        actions.push(VipAction::Announce(vip));
-                    }
-                }
+                self.defend(vip, now, &mut actions);
                 VipState::Held
             }
             // A late response, or one to another node's probe.
@@ -277,7 +273,7 @@ impl VipStateMachine {
     /// Handles a response for a VIP from a host outside the cluster.
     pub(crate) fn handle_foreign_response(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
         if self.taken.contains(&vip) {
-            return self.handle_response(vip, now);
+            return self.overrule_foreign_host(vip, now);
         }
         if let Some((_, state)) = self.vips.get_mut(&vip) {
             self.foreign.insert(vip);
@@ -290,6 +286,33 @@ impl VipStateMachine {
             }
         }
         Vec::new()
+    }
+
+    /// Handles a response from a foreign host that has no right to a VIP. It must not count as a peer's response: without a
+    /// quorum, this node would then neither take the VIP over nor call its clients back.
+    pub(crate) fn overrule_foreign_host(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
+        let mut actions = Vec::new();
+        self.foreign.remove(&vip);
+        match self.vips.get(&vip) {
+            Some((_, VipState::Held)) => self.defend(vip, now, &mut actions).has_foreign_rival = true,
+            // A VIP with `preempt` that is new to the cluster waits for one hold-down.
+            Some((_, VipState::Probing { .. })) if !self.taken.contains(&vip) => return self.handle_response(vip, now),
+            _ => {}
+        }
+        actions
+    }
+
+    /// Announces a VIP in reply to a claim, at once or after the hold-down of the last reply.
+    fn defend(&mut self, vip: IpAddr, now: Time, actions: &mut Vec<VipAction>) -> &mut Defence {
+        let next = Defence { until: now + self.timing.damping, must_repeat: false, has_foreign_rival: false };
+        let defence = self.defended.entry(vip).or_insert(Defence { until: now, ..next });
+        if now < defence.until {
+            defence.must_repeat = true;
+        } else {
+            *defence = next;
+            actions.push(VipAction::Announce(vip));
+        }
+        defence
     }
 
     /// Returns the VIPs that this node would take over next. It must watch whether their holders answer.
@@ -349,7 +372,7 @@ impl VipStateMachine {
         for (vip, defence) in ended {
             if defence.must_repeat
                 && let Some((ranks, VipState::Held)) = self.vips.get(&vip)
-                && self.should_hold(ranks) == ShouldHold::Mine
+                && (defence.has_foreign_rival || self.should_hold(ranks) == ShouldHold::Mine)
             {
                 actions.push(VipAction::Announce(vip));
             }
