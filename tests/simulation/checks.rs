@@ -212,8 +212,9 @@ impl World {
         if agent.node.reconciler().installed() == state.index
             && agent.node.reconciler().running_version() == state.config.version
         {
-            let since: Vec<u64> =
-                state.pools.values().map(|pool| pool.since.0).chain([state.config.version.0]).collect();
+            // Nodes that have reverted this version by themselves agree only with each other.
+            let config = [state.config.version.0, agent.has_reverted().into()];
+            let since: Vec<u64> = state.pools.values().map(|pool| pool.since.0).chain(config).collect();
             let rows = plane.maglev_digest();
             if *checks.rows.entry(since).or_insert(rows) != rows {
                 checks.fail(format_args!("n{id} applied {applied}, but its Maglev tables differ"));

@@ -246,6 +246,9 @@ impl Agent {
             disk: disk.clone(),
             outputs: Vec::new(),
         };
+        if agent.has_reverted() {
+            agent.node.handle(Input::Reverted(active_version), time);
+        }
         agent.handle(Input::Committed, plane, now);
         // A real agent waits for its disk at the start.
         agent.finish_write(plane, now);

@@ -48,6 +48,11 @@ fn reverted(running: &Committed) -> Committed {
 }
 
 impl Agent {
+    /// Returns whether the node has reverted its last version by itself.
+    pub(crate) fn has_reverted(&self) -> bool {
+        self.revert.running.as_ref().is_some_and(|running| running.is_reverted)
+    }
+
     /// Reverts the running version if it was not confirmed in time.
     pub(super) fn check_confirmation(&mut self, now: Time) {
         let Some(saved) = self.revert.running.as_ref().filter(|_| self.write.is_none()) else { return };
@@ -75,7 +80,8 @@ impl Agent {
     pub(super) fn finish_local_revert(&mut self, saved: Committed, plane: &mut Plane, now: Time) {
         let config = saved.config(&self.config).unwrap_or_else(|wrong| panic!("{wrong}"));
         let mut desired = compile(&config, plane);
-        desired.slots.clone_from(&self.desired.slots);
+        self.node.handle(Input::Reverted(saved.version), now);
+        self.node.reconciler().add_reverted(&self.desired, &mut desired);
         self.node.prepare_tables(&self.desired, &mut desired, Some(self.coordinator.state()), now);
         plane.install(&desired);
         self.desired = desired;

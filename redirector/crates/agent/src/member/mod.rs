@@ -104,6 +104,9 @@ impl Cluster {
         let logged = consensus.as_ref().and_then(ConsensusClient::logged_state);
         let reconciler = Reconciler::new(running.node.id, incarnation, logged.as_deref(), liveness.applied(), version);
         let mut node = Node::new(controller, reconciler, &data_plane.desired, Time::now());
+        if config.saved.returned_to.is_some() {
+            node.handle(Input::Reverted(version), Time::now());
+        }
         if let Some(error) = liveness.start_error.take() {
             node.handle(Input::ChecksConfigured(Err(error)), Time::now());
         }

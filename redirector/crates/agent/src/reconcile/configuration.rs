@@ -163,7 +163,8 @@ impl Agent {
         let Prepared { saved, compiled, result } = prepared;
         let (refreshed, Some(compiled)) = (result?, compiled) else { return Ok(()) };
         let (next, mut desired) = self.current_tables(compiled, &saved).await?;
-        desired.slots.clone_from(&self.data_plane.desired.slots);
+        self.cluster.handle(Input::Reverted(saved.version));
+        self.cluster.node.reconciler().add_reverted(&self.data_plane.desired, &mut desired);
         self.activate_config(next, desired, saved, refreshed).await?;
         self.cluster.handle(Input::TablesChanged);
         self.cluster.handle(Input::AddressesStale);

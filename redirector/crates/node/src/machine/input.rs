@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::Result;
+use redirector_config::ConfigVersion;
 use redirector_policy::planner::TurnReport;
 use redirector_policy::state::ClusterState;
 use redirector_tables::scan_result::ScanResult;
@@ -34,6 +35,8 @@ pub enum Input {
     FlowsScanned(Box<ScanResult>),
     /// Whether the members refuse this node's connections.
     Refused(bool),
+    /// This node reverts this unconfirmed version by itself, or has done so before the agent started.
+    Reverted(ConfigVersion),
     /// The Raft log or its end was lost, so the earlier versions mean nothing.
     LogLost,
     /// The result of `ReadState`, if there is a committed state.

@@ -126,6 +126,7 @@ impl Node {
                 self.is_refused = is_refused;
                 self.update_membership();
             }
+            Input::Reverted(version) => self.reconciler.set_reverted_version(version),
             Input::LogLost => self.reconciler.forget(),
             Input::State(committed) => self.handle_state(committed),
             Input::Installed(result) => self.handle_installed(result),

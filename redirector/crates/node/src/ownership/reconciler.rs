@@ -24,6 +24,7 @@ use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
 use crate::committed_view::CommittedView;
+use crate::configuration::reverted_pools;
 use crate::flow_sync::FlowSyncStatus;
 use crate::heartbeats::controller;
 use crate::heartbeats::controller::LivenessController;
@@ -76,6 +77,8 @@ pub struct Reconciler {
     installed: LogIndex,
     /// Version of the running configuration; 0 if it was not committed.
     running_version: ConfigVersion,
+    /// The last unconfirmed version that this node has reverted by itself.
+    reverted_version: Option<ConfigVersion>,
     resynced: LogIndex,
     entries_with_old_flows: BTreeMap<String, EntrySet>,
     idle_entries: BTreeMap<String, IdleEntries>,
@@ -114,6 +117,7 @@ impl Reconciler {
             followed: Arc::default(),
             installed,
             running_version,
+            reverted_version: None,
             resynced: LogIndex::NONE,
             entries_with_old_flows: BTreeMap::new(),
             idle_entries: BTreeMap::new(),
@@ -133,6 +137,7 @@ impl Reconciler {
     pub fn forget(&mut self) {
         self.installed = LogIndex::NONE;
         self.running_version = ConfigVersion::NONE;
+        self.reverted_version = None;
     }
 
     /// Returns the state from which the slots and Maglev entries in the maps were computed.
@@ -238,6 +243,11 @@ impl Reconciler {
         self.running_version = version;
     }
 
+    /// Records that this node runs the configuration before this unconfirmed version.
+    pub(crate) fn set_reverted_version(&mut self, version: ConfigVersion) {
+        self.reverted_version = Some(version);
+    }
+
     /// Returns the `running` configuration plus the removed backends that may have flows and are not in the maps: this
     /// node has rebooted or joined since. `None` if there is none.
     pub fn with_removed_backends(
@@ -282,6 +292,13 @@ impl Reconciler {
             before.pools.get(&id) != next.pools.get(&id) || self.has_changed(state, name) || has_removed(name)
         };
         next.committed_entries = Some(self.maglev_entries(state, next, is_needed));
+    }
+
+    /// Adds slots and Maglev entries to the tables of the configuration to which this node reverts by itself. `before` are
+    /// the tables in the maps. Call it after [`Input::Reverted`](crate::Input::Reverted).
+    pub fn add_reverted(&self, before: &DesiredTables, next: &mut DesiredTables) {
+        next.slots.clone_from(&before.slots);
+        next.committed_entries = Some(self.maglev_entries(&self.followed, next, |_, _| true));
     }
 
     /// Writes the slots and Maglev entries of a state to the maps. `is_complete` says whether the state's configuration
@@ -358,6 +375,7 @@ impl Reconciler {
         is_needed: impl Fn(&str, u16) -> bool,
     ) -> BTreeMap<u16, Vec<MaglevEntry>> {
         let registry = &desired.registry;
+        let is_reverted = self.reverted_version == Some(state.config.version);
         let pools = state.pools.iter();
         pools
             .filter_map(|(name, pool)| {
@@ -365,6 +383,10 @@ impl Reconciler {
                 let number =
                     |backend: &str| registry.id(kind::BACKEND, &format!("{name}/{backend}")).unwrap_or(0) as u16;
                 let mut maglev_entries = pool.maglev_entries_from(number, &desired.maglev_tables);
+                if let Some(running) = desired.pools.get(&id).filter(|_| is_reverted) {
+                    maglev_entries =
+                        reverted_pools::migrate(maglev_entries, pool, running, number, &desired.maglev_tables);
+                }
                 for maglev_entry in
                     maglev_entries.iter_mut().filter(|maglev_entry| maglev_entry.previous_backend() == 0)
                 {
