@@ -1,6 +1,6 @@
 //! Single cases of `apply --revert-after`. The steps of the site check which configuration each node runs.
 
-use simulation::sites::{Habit, Kind, Site, Unconfirmed};
+use simulation::sites::{Habit, Health, Kind, Site, Unconfirmed};
 
 use crate::scenarios::{Result, finish, servers_of, start};
 
@@ -55,6 +55,22 @@ fn node_without_a_quorum_reverts_by_itself_and_keeps_its_connections() -> Result
     site.settle()?;
     assert_eq!(servers_of(&mut site, 0), [1, 2], "a restart must not bring the change back");
     finish_with(site, [1, 2])
+}
+
+#[test]
+fn node_that_reverts_by_itself_avoids_a_dead_backend_that_it_has_restored() -> Result {
+    let mut site = start(Kind::Tier, 2, 2, |_| {})?;
+    let unconfirmed = site.change_unconfirmed(|layout| layout.pools[0].draining = [1].into())?;
+    site.kill_node(1);
+    site.set_health(1, Health::Dead);
+    site.await_revert(unconfirmed)?;
+    assert_eq!(site.connect(0, 300, Habit::Short), [2; 300]);
+
+    site.set_health(1, Health::Up);
+    site.set_health(2, Health::Dead);
+    site.settle()?;
+    assert_eq!(site.connect(0, 300, Habit::Short), [1; 300]);
+    site.repair_after_deadline()
 }
 
 #[test]

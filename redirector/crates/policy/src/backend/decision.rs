@@ -64,7 +64,9 @@ impl Decision {
         // Only a quorum switches a pool with `one_active`.
         let is_local = findings.is_alone && !pool.rules.has_one_active;
         let verdict = if is_local { of.local_verdict(input.catalog, findings) } else { of.committed_verdict() };
-        if committed.unreferenced(verdict.out.iter()).count() < verdict.out.len() {
+        if committed.unreferenced(verdict.out.iter()).count() < verdict.out.len()
+            || of.has_restored_backend_among(&verdict.out, input.catalog)
+        {
             self.frozen_pools.insert(of.id);
         }
         let pool_mode = pool_mode(pool, verdict.shortage);
@@ -139,12 +141,32 @@ impl CommittedPool<'_> {
                 }
                 None => None,
             };
-            backends.push(Backend { name, weight: self.committed.weight(name), down });
+            backends.push(Backend { name, weight: self.weight(backend), down });
         }
         match evaluate(backends, self.pool.rules.panic_threshold) {
             PoolDecision::Out(out) => Verdict { out, ..Verdict::default() },
             PoolDecision::Panic(share, out) => Verdict { out, shortage: Some(share), ..Verdict::default() },
         }
+    }
+
+    /// Returns the weight of a backend in this node's Maglev table. A node may have reverted an unconfirmed version by itself.
+    fn weight(&self, backend: &BackendSpec) -> u32 {
+        let name = &backend.name.backend;
+        match backend.admin {
+            _ if !self.state.history.is_unconfirmed() => self.committed.weight(name),
+            AdminState::Active { weight } if !self.committed.joining.contains(name) => weight,
+            _ => 0,
+        }
+    }
+
+    /// Returns whether one of these backends has Maglev entries only because this node has reverted a version by itself.
+    fn has_restored_backend_among(&self, names: &BTreeSet<String>, catalog: &Catalog) -> bool {
+        let is_restored =
+            |backend: &BackendSpec| self.weight(backend) > 0 && self.committed.weight(&backend.name.backend) == 0;
+        self.state.history.is_unconfirmed()
+            && catalog
+                .backends_of(self.id)
+                .any(|(_, backend)| names.contains(&backend.name.backend) && is_restored(backend))
     }
 
     fn rotation(&self, backend: &str, verdict: &Verdict) -> Rotation {
