@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crossbeam::atomic::AtomicCell;
 use parking_lot::{Mutex, MutexGuard};
 use redirector_base::clock::TimeExt as _;
+use redirector_node::path_health::shared_probe::SharedProbe;
 use redirector_policy::backend::check_result::CheckResult;
 use redirector_policy::backend::down_cause::{CheckFailure, DownCause};
-use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 
 use super::probe::ProbeStateMachine;
@@ -38,12 +38,6 @@ pub(super) struct LockedMachine<'a> {
     cause_before: Option<DownCause>,
 }
 
-/// Returns why a check is unhealthy, if it is.
-fn cause(machine: &ProbeStateMachine) -> Option<DownCause> {
-    let failure = machine.failure.as_ref()?;
-    (machine.check_result == CheckResult::Unhealthy).then_some(failure.cause)
-}
-
 impl Deref for LockedMachine<'_> {
     type Target = ProbeStateMachine;
 
@@ -61,7 +55,7 @@ impl DerefMut for LockedMachine<'_> {
 impl Drop for LockedMachine<'_> {
     fn drop(&mut self) {
         let result_before = self.published.swap(self.machine.check_result);
-        if result_before != self.machine.check_result || self.cause_before != cause(&self.machine) {
+        if result_before != self.machine.check_result || self.cause_before != self.machine.down_cause() {
             CHANGES.fetch_add(1, Ordering::Release);
         }
     }
@@ -102,12 +96,6 @@ impl ProbeResults {
         self.machine().failure.clone()
     }
 
-    /// When the last probe succeeded, if the result is unhealthy.
-    pub(crate) fn failed_after(&self) -> Option<Time> {
-        let machine = self.machine();
-        (machine.check_result == CheckResult::Unhealthy).then_some(machine.succeeded_at)
-    }
-
     /// The status, for display.
     pub fn status(&self) -> ProbeStatus {
         let machine = self.machine();
@@ -124,13 +112,29 @@ impl ProbeResults {
 
     pub(super) fn machine(&self) -> LockedMachine<'_> {
         let machine = self.machine.lock();
-        LockedMachine { cause_before: cause(&machine), machine, published: &self.published }
+        LockedMachine { cause_before: machine.down_cause(), machine, published: &self.published }
+    }
+}
+
+impl SharedProbe for ProbeResults {
+    fn machine(&self) -> impl Deref<Target = ProbeStateMachine> {
+        self.machine.lock()
+    }
+
+    fn update(&self, change: impl FnOnce(&mut ProbeStateMachine)) {
+        change(&mut Self::machine(self));
+    }
+
+    fn check_result(&self) -> CheckResult {
+        self.published.load()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
+
+    use redirector_types::time::Time;
 
     use super::*;
     use crate::backend::probe::Rules;

@@ -1,16 +1,23 @@
 //! Path health: from the results of checks to the paths and backends that packets use.
 //!
 //! ```text
-//! probes ─► rise_fall ─────┐
-//! TCP counters ─► passive ─┼─► path_state ─► backends ─► overlay of the tables
-//! heartbeats, BFD ─────────┘
+//! L4 checks ─► host_check ─► service_results ─┐
+//! probes ─► rise_fall ────────────────────────┤
+//! TCP counters ─► passive ────────────────────┼─► path_state ─► path_set ─► backends ─► overlay of the tables
+//! heartbeats, BFD ────────────────────────────┘
 //! ```
 //!
 //! The kernel timer suspects a path without the agent; see [`redirector_ebpf::path_liveness`]. Only the agent marks a
 //! path alive, and [`path_state`] decides when. `redirector-health` runs the checks.
 
 pub mod backends;
+pub mod checked_path;
+pub mod host_check;
+pub mod l4_plan;
 pub mod monitor_ids;
 pub mod passive;
+pub mod path_set;
 pub mod path_state;
 pub mod rise_fall;
+pub mod service_results;
+pub mod shared_probe;

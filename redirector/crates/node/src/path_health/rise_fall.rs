@@ -8,8 +8,10 @@
 
 use std::time::Duration;
 
+use redirector_config::ProbeConfig;
 use redirector_policy::backend::check_result::CheckResult;
-use redirector_policy::backend::down_cause::CheckFailure;
+use redirector_policy::backend::down_cause::{CheckFailure, DownCause};
+use redirector_tables::desired::checks::Target;
 use redirector_types::time::Time;
 
 /// When to probe, and how many results in a row change the state.
@@ -23,6 +25,15 @@ pub struct Rules {
     pub rise: u32,
     /// Failures in a row until the path is unhealthy.
     pub fall: u32,
+}
+
+impl Rules {
+    /// Returns the rules of a configured probe.
+    pub fn of(Target { probe, vips, .. }: &Target) -> Self {
+        // All VIPs must respond before the path is healthy.
+        let rise = probe.rise.max(vips.as_ref().map_or(0, |path| path.vips.len() as u32));
+        Self { interval: probe.interval, jitter: ProbeConfig::JITTER, rise, fall: probe.fall }
+    }
 }
 
 /// The state of a probe, with its statistics.
@@ -103,6 +114,12 @@ impl ProbeStateMachine {
             self.check_result = check_result;
             self.since = now;
         }
+    }
+
+    /// Returns why the result is unhealthy, if it is.
+    pub fn down_cause(&self) -> Option<DownCause> {
+        let failure = self.failure.as_ref()?;
+        (self.check_result == CheckResult::Unhealthy).then_some(failure.cause)
     }
 
     /// Stops waiting for a first result, since this check cannot tell.

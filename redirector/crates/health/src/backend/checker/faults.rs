@@ -7,7 +7,7 @@ use redirector_tables::desired::DesiredTables;
 use redirector_tables::desired::checks::CheckedService;
 
 use super::Paths;
-use super::path::MonitoredPath;
+use super::path::{MonitoredPath, why};
 use crate::backend::l4_check::Symptom;
 
 /// Most faulty paths that are looked at. The agent's loop does that, and a large site may lose all its paths at once.
@@ -72,16 +72,20 @@ impl Paths {
     /// Returns the faulty paths. It takes no time if there are none.
     pub fn faulty(&self, desired: &DesiredTables) -> Vec<FaultyPath> {
         let symptoms = self.l4_checker.symptoms();
-        let candidates = if symptoms.is_empty() { self.unsteady.clone() } else { self.paths.keys().copied().collect() };
+        let candidates = if symptoms.is_empty() {
+            self.states.unsteady().to_vec()
+        } else {
+            self.states.paths.keys().copied().collect()
+        };
         let examine = |path: u16| {
-            let monitored = self.paths.get(&path)?;
+            let monitored = self.states.paths.get(&path)?;
             let BackendId(backend) = monitored.backend;
             let failure = if monitored.health.admitted {
                 self.why_closed(&[path])
             } else {
-                Some(monitored.why().unwrap_or_else(|| "it has not passed its first check".to_owned()))
+                Some(why(monitored).unwrap_or_else(|| "it has not passed its first check".to_owned()))
             };
-            let is_replaced = !monitored.health.admitted && !self.are_down(&monitored.siblings);
+            let is_replaced = !monitored.health.admitted && !self.states.are_down(&monitored.siblings);
             let is_unreachable = monitored.is_host_unreachable();
             let mut fault = FaultyPath { path, backend, failure, is_replaced, is_unreachable, ..FaultyPath::default() };
             if let Some(checks) = &desired.watched.get(&path)?.services {

@@ -1,24 +1,23 @@
-//! One path, with the results of its checks.
-
-use std::collections::BTreeSet;
-use std::sync::Arc;
+//! The agent's side of a path: its row in the timer's list, its heartbeats, its BFD session and its passive check.
 
 use redirector_dataplane::maps::paths::PathMaps;
-use redirector_ebpf::abi::PATHS;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path_monitor::{NO_MONITOR, TrackedPath};
-use redirector_node::path_health::path_state::{PathState, PathStateMachine, RecoveryPolicy};
-use redirector_policy::backend::BackendId;
+use redirector_node::path_health::checked_path::CheckedPath;
+use redirector_node::path_health::path_set::{PathChange, PathHost, PathSignals};
+use redirector_node::path_health::path_state::{PathAction, PathState};
 use redirector_policy::backend::check_result::{CheckResult, PathFault};
-use redirector_policy::backend::down_cause::{CheckFailure, DownCause};
 use redirector_tables::desired::DesiredTables;
+use redirector_types::time::Time;
 
-use crate::backend::l4_check::ServiceResults;
 use crate::backend::passive::Flows;
 use crate::backend::probe::ProbeResults;
 
 /// One path.
-pub(super) struct MonitoredPath {
+pub(super) type MonitoredPath = CheckedPath<ProbeResults, Tracking>;
+
+/// What the agent knows of a path, besides its L4 checks and its probe.
+pub(super) struct Tracking {
     /// Its backend and interface, for log lines.
     pub(super) name: String,
     pub(super) row: usize,
@@ -28,20 +27,61 @@ pub(super) struct MonitoredPath {
     pub(super) session: Option<usize>,
     /// Whether the BFD session has reported a state since the agent started.
     pub(super) session_has_reported: bool,
-    pub(super) rules: RecoveryPolicy,
-    pub(super) health: PathStateMachine,
-    pub(super) backend: BackendId,
-    /// All paths of that backend.
-    pub(super) siblings: [u16; PATHS],
-    pub(super) services: ServiceResults,
-    /// The services that fail while the path is used.
-    pub(super) closed: BTreeSet<u16>,
-    pub(super) probed: Option<Arc<ProbeResults>>,
-    /// Whether the probe goes the way of the packets. One to the backend's own address bypasses a tunnel.
-    pub(super) probe_uses_path: bool,
-    /// The results of both at the last observation.
-    pub(super) seen_results: [CheckResult; 2],
     pub(super) flows: Flows,
+}
+
+impl Tracking {
+    /// Returns the result of its BFD session, given those of all sessions.
+    fn session(&self, results: &[CheckResult]) -> CheckResult {
+        let Some(session) = self.session else { return CheckResult::Unknown };
+        match results.get(session).copied().unwrap_or_default() {
+            CheckResult::Unknown if !self.session_has_reported => CheckResult::Pending,
+            result => result,
+        }
+    }
+}
+
+/// Connects the states of paths to the kernel's maps.
+pub(super) struct KernelPaths<'a> {
+    pub(super) maps: &'a PathMaps,
+    pub(super) without_carrier: &'a [u8],
+    pub(super) sessions: &'a [CheckResult],
+}
+
+impl PathHost<ProbeResults, Tracking> for KernelPaths<'_> {
+    fn signals(&self, id: u16, path: &Tracking, is_used: impl Fn(u16) -> bool, now: Time) -> PathSignals {
+        let time = now.as_nanos();
+        PathSignals {
+            on: path.alive_epoch != 0 && self.maps.latch(id).alive_epoch.load() != u64::from(path.alive_epoch),
+            carrier: !self.without_carrier.contains(&path.interface),
+            has_monitor: path.monitor.is_some(),
+            streak: path.monitor.and_then(|monitor| self.maps.streak(monitor, time)),
+            is_timed_out: path.monitor.is_some_and(|monitor| self.maps.is_timed_out(monitor, time)),
+            session: path.session(self.sessions),
+            is_ejected: path.flows.is_ejected(now, &is_used),
+            is_needed: path.flows.has_no_other_path(&is_used),
+        }
+    }
+
+    fn apply(&mut self, id: u16, monitored: &mut MonitoredPath, change: PathChange) {
+        let alive_epoch = &mut monitored.tracking.alive_epoch;
+        match change.action {
+            Some(PathAction::MarkAlive) => *alive_epoch = self.maps.next_alive_epoch(id, *alive_epoch),
+            Some(PathAction::ClearAlive) => *alive_epoch = 0,
+            None => {}
+        }
+        let fault = monitored.health.why.filter(|_| !monitored.health.admitted);
+        self.maps.latch(id).why.store(fault.map_or(0, |fault| fault as u64));
+
+        // A first success is not logged: a large site has tens of thousands.
+        let before = change.state_before;
+        let after = monitored.health.state;
+        if after != before && (before, after) != (PathState::Unchecked, PathState::Alive) {
+            self.maps.set_tracked_path(monitored.tracking.row, tracked_path(id, monitored, self.without_carrier));
+            let why = why(monitored);
+            tracing::info!(path = monitored.tracking.name, from = ?before, to = ?after, why, "path state changed");
+        }
+    }
 }
 
 /// Returns a path's name, such as `web/b1 by eth0`.
@@ -52,112 +92,23 @@ pub(super) fn name(desired: &DesiredTables, backend: u16, interface: u8) -> Stri
     format!("{backend} by {interface}")
 }
 
-impl MonitoredPath {
-    /// Returns whether all L4 checks of its host time out.
-    pub(super) fn is_host_unreachable(&self) -> bool {
-        match self.services.result() {
-            CheckResult::Healthy => false,
-            CheckResult::Unhealthy => {
-                self.services.failure().is_some_and(|failure| failure.cause == DownCause::Unreachable)
-            }
-            // After an agent restart, a host that was unreachable stays down until it responds to a check.
-            CheckResult::Pending | CheckResult::Unknown => {
-                !self.services.is_empty()
-                    && !self.services.has_failure()
-                    && self.health.is_out_for(PathFault::HostUnreachable)
-            }
-        }
-    }
-
-    /// Returns whether it is used, and all its checks have had their first result.
-    pub(super) fn is_verified(&self) -> bool {
-        let is_pending = self.services.is_pending() || self.probe_result() == CheckResult::Pending;
-        self.health.admitted && !is_pending && !self.results().contains(&CheckResult::Unhealthy)
-    }
-
-    /// Returns why it is out.
-    pub(super) fn down_cause(&self) -> DownCause {
-        match self.health.state {
-            // It responds, and only waits for the end of its hold-down.
-            PathState::Recovering => DownCause::Unhealthy,
-            _ => DownCause::of_path(self.health.why, self.failure().as_ref(), self.is_usable()),
-        }
-    }
-
-    pub(super) fn probe_result(&self) -> CheckResult {
-        self.probed.as_ref().map(|probe| probe.check_result()).unwrap_or_default()
-    }
-
-    /// Returns the result of its BFD session, given those of all sessions.
-    pub(super) fn session(&self, results: &[CheckResult]) -> CheckResult {
-        let Some(session) = self.session else { return CheckResult::Unknown };
-        match results.get(session).copied().unwrap_or_default() {
-            CheckResult::Unknown if !self.session_has_reported => CheckResult::Pending,
-            result => result,
-        }
-    }
-
-    /// Returns how many heartbeats in a row were answered. A path that has timed out stays out until some are.
-    pub(super) fn streak(&self, maps: &PathMaps, time: u64) -> Option<u32> {
-        let streak = maps.streak(self.monitor?, time);
-        streak.or_else(|| self.health.is_out_for(PathFault::Unreachable).then_some(0))
-    }
-
-    /// Returns the results of the L4 checks and of the probe.
-    pub(super) fn results(&self) -> [CheckResult; 2] {
-        [self.services.result(), self.probe_result()]
-    }
-
-    /// Returns whether the last check succeeded that goes the way of the packets.
-    pub(super) fn is_usable(&self) -> bool {
-        let [services, probe] = self.results();
-        services == CheckResult::Healthy || self.probe_uses_path && probe == CheckResult::Healthy
-    }
-
-    /// Returns whether only a new result, a passive check or the loss of a carrier can change its state.
-    pub(super) fn is_steady(&self) -> bool {
-        let is_healthy = !self.seen_results.contains(&CheckResult::Unhealthy)
-            && !self.services.has_failure()
-            && self.closed.is_empty();
-        self.health.admitted && self.monitor.is_none() && is_healthy && self.session.is_none()
-    }
-
-    /// Returns whether it is out, and stays so until a check has another result.
-    pub(super) fn awaits_new_result(&self) -> bool {
-        let [services, probe] = self.seen_results;
-        // Single services close after some time, and that can change why the path is out.
-        let fails =
-            services == CheckResult::Unhealthy || probe == CheckResult::Unhealthy && !self.services.has_failure();
-        fails && self.health.state == PathState::Suspect
-    }
-
-    /// Returns why the path is out, or why it last was.
-    pub(super) fn why(&self) -> Option<String> {
-        let fault = self.health.why?;
-        let detail = match fault {
-            PathFault::PassiveCheckFails => self.flows.fault(),
-            _ => self.failure().map(|failure| failure.to_string()),
-        };
-        Some(detail.map_or_else(|| fault.to_string(), |detail| format!("{fault}: {detail}")))
-    }
-
-    /// Returns how the check failed that took it out.
-    pub(super) fn failure(&self) -> Option<CheckFailure> {
-        match self.health.why? {
-            PathFault::ProbesFail => self.probed.as_ref()?.failure(),
-            PathFault::ServiceFails | PathFault::HostUnreachable => self.services.failure(),
-            _ => None,
-        }
-    }
+/// Returns why a path is out, or why it last was.
+pub(super) fn why(monitored: &MonitoredPath) -> Option<String> {
+    let fault = monitored.health.why?;
+    let detail = match fault {
+        PathFault::PassiveCheckFails => monitored.tracking.flows.fault(),
+        _ => monitored.failure().map(|failure| failure.to_string()),
+    };
+    Some(detail.map_or_else(|| fault.to_string(), |detail| format!("{fault}: {detail}")))
 }
 
 /// Returns the entry of a path in the timer's list. `down` are the interfaces without a carrier.
 pub(super) fn tracked_path(path: u16, monitored: &MonitoredPath, down: &[u8]) -> TrackedPath {
-    let has_no_carrier = down.contains(&monitored.interface);
+    let has_no_carrier = down.contains(&monitored.tracking.interface);
     TrackedPath {
         path,
-        monitor: monitored.monitor.unwrap_or(NO_MONITOR),
+        monitor: monitored.tracking.monitor.unwrap_or(NO_MONITOR),
         has_no_carrier,
-        alive_epoch: monitored.alive_epoch,
+        alive_epoch: monitored.tracking.alive_epoch,
     }
 }

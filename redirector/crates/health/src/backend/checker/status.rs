@@ -1,10 +1,11 @@
 //! What `get backends` shows about a path.
 
 use redirector_node::path_health::path_state::PathState;
+use redirector_node::path_health::service_results::ServiceResults;
 use serde::{Deserialize, Serialize};
 
 use crate::backend::passive::PassiveCheckStatus;
-use crate::backend::probe::ProbeStatus;
+use crate::backend::probe::{ProbeResults, ProbeStatus};
 use crate::heartbeat::PathMonitorStats;
 
 /// State of a path, for `get backends`.
@@ -31,4 +32,16 @@ pub struct PathStatus {
     /// Result of the passive check. `None` if it is off.
     #[serde(default)]
     pub passive_check: Option<PassiveCheckStatus>,
+}
+
+/// Sums up the L4 checks of a path. `None` without checks.
+pub(super) fn of_services(services: &ServiceResults<ProbeResults>) -> Option<ProbeStatus> {
+    let sum = services.0.iter().map(|(_, port)| port.status()).reduce(|sum, port| ProbeStatus {
+        state_age_ms: sum.state_age_ms.min(port.state_age_ms),
+        succeeded: sum.succeeded + port.succeeded,
+        failed: sum.failed + port.failed,
+        ..sum
+    })?;
+    let last_failure = services.failure().map(|failure| failure.to_string());
+    Some(ProbeStatus { result: services.result(), last_failure, ..sum })
 }

@@ -9,13 +9,15 @@ use redirector_base::net::arp_nd;
 use redirector_base::net::arp_nd::socket::Segment;
 use redirector_base::net::packet_socket::PacketSocket;
 use redirector_ebpf::tables::path::kind;
+use redirector_node::path_health::host_check::{DueCheck, HostCheck};
+use redirector_node::path_health::l4_plan::{is_neighbour, own_address};
 use redirector_tables::address::ip;
 use redirector_tables::desired::checks::{CheckedHost, CheckedService, Expected};
 use redirector_types::time::Time;
 
-use super::host_check::{DueCheck, HostCheck};
 use super::own_host::LOOPBACK;
 use super::packet::{self, Request, Secret};
+use crate::backend::probe::ProbeResults;
 use crate::path_frame::{FrameAddresses, octets};
 
 /// Least time between two requests that look for the same symptom.
@@ -54,25 +56,13 @@ impl Frames {
     }
 }
 
-/// Returns whether the backend itself is the next hop, and responds to ARP or ND. The kernel cannot receive these
-/// responses from a VLAN that it is not in. A node is not asked: it answers ARP and ND for the VIPs that it holds, and
-/// has heartbeats.
-pub(super) fn is_neighbour(host: &CheckedHost) -> bool {
-    host.path.vlan == 0 && !host.path.ends_on_node() && own_address(host) == host.next_hop
-}
-
-/// Returns the address where the path to a host ends.
-pub(super) fn own_address(CheckedHost { path, next_hop, .. }: &CheckedHost) -> IpAddr {
-    if path.is_tunnel() || path.is_translated() { ip(&path.remote, path.outer_v6 != 0) } else { *next_hop }
-}
-
 /// A host and the state of its checks.
 pub(super) struct Host {
     /// The id in its packets.
     id: u16,
     secret: Secret,
     pub(super) checks: CheckedHost,
-    pub(super) state: HostCheck,
+    pub(super) state: HostCheck<ProbeResults>,
     /// MAC address of the next hop.
     pub(super) mac: [u8; 6],
     /// Whether this node held its source address at the last request.
@@ -84,7 +74,7 @@ pub(super) struct Host {
 }
 
 impl Host {
-    pub(super) fn new(id: u16, secret: Secret, checks: CheckedHost, state: HostCheck) -> Self {
+    pub(super) fn new(id: u16, secret: Secret, checks: CheckedHost, state: HostCheck<ProbeResults>) -> Self {
         Self {
             id,
             secret,

@@ -20,22 +20,20 @@
 //! address and port. So is one in mode `snat`, but from this node's source address: see [`snat`].
 //!
 //! Each service has its own result. Pools with the same host share the checks of that host.
+//! [`redirector_node::path_health::host_check`] decides when to ask, and what the responses mean.
 //!
 //! The responses come to this node's own address. XDP passes them to the kernel, where a packet socket sees them before
 //! firewalls and reverse path filters do. So the data plane has no part in this, and needs no maps for it.
 
 mod error;
 mod host;
-mod host_check;
 mod own_host;
 mod packet;
-mod results;
 mod snat;
 mod symptoms;
 #[cfg(test)]
 mod tests;
 mod thread;
 
-pub(crate) use results::ServiceResults;
 pub(crate) use symptoms::Symptom;
 pub(crate) use thread::L4Checker;

@@ -7,6 +7,7 @@ use redirector_base::net::packet::{IpPacket, port, word};
 use redirector_base::net::reserved_port::BLOCK;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::snat::CHECK_PORTS;
+use redirector_node::path_health::host_check::ResponseKind;
 use redirector_tables::desired::checks::{CHECK_TTL, CheckedService};
 
 use crate::backend::responses::Ports;
@@ -136,17 +137,6 @@ pub(super) struct Response {
     pub(super) vip: IpAddr,
     pub(super) port: u16,
     pub(super) kind: ResponseKind,
-}
-
-/// What a response says.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum ResponseKind {
-    /// The port accepts the connection.
-    Accepted,
-    /// The port is closed, or a firewall rejects the connection.
-    Refused,
-    /// The UDP port is closed.
-    DatagramRefused,
 }
 
 const ICMPV6: u8 = protocol::ICMPV6;

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_base::net::packet::{IpPacket, port};
@@ -10,15 +11,16 @@ use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::Path;
 use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::snat::CHECK_PORTS;
+use redirector_node::path_health::host_check::{HostCheck, HostResults, OwnLoss, ResponseKind, new_machine};
+use redirector_node::path_health::service_results::ServiceResults;
 use redirector_policy::backend::check_result::CheckResult;
 use redirector_policy::backend::down_cause::DownCause;
 use redirector_tables::desired::checks::{CheckedHost, CheckedService, Expected};
 use redirector_types::time::Time;
 
-use super::ServiceResults;
 use super::host::{Frames, Host};
-use super::host_check::{HostCheck, HostResults, OwnLoss, new_results};
-use super::packet::{Request, Response, ResponseKind, Secret, read, write};
+use super::packet::{Request, Response, Secret, read, write};
+use crate::backend::probe::ProbeResults;
 use crate::path_frame::FrameAddresses;
 
 const TIMING: L4CheckTiming = L4CheckTiming::DEFAULT;
@@ -33,8 +35,8 @@ fn service(port: u16, expected: Expected) -> CheckedService {
 /// A host and the time. Each port is a service, whose id is the port.
 struct Simulation {
     now: Time,
-    results: ServiceResults,
-    host: HostCheck,
+    results: ServiceResults<ProbeResults>,
+    host: HostCheck<ProbeResults>,
     answers_arp: bool,
     drops: bool,
     is_link_lossy: bool,
@@ -46,9 +48,10 @@ impl Simulation {
         Self::of(HostCheck::new(TIMING, false), services)
     }
 
-    fn of(mut host: HostCheck, services: &[CheckedService]) -> Self {
+    fn of(mut host: HostCheck<ProbeResults>, services: &[CheckedService]) -> Self {
         let now = Time::from_secs(1000);
-        let all: HostResults = services.iter().map(|service| (*service, new_results(TIMING, now))).collect();
+        let new_results = || Arc::new(ProbeResults::new("service", new_machine(TIMING, now)));
+        let all: HostResults<_> = services.iter().map(|service| (*service, new_results())).collect();
         let results = ServiceResults(all.iter().map(|(service, results)| (service.port, results.clone())).collect());
         host.configure(all, Duration::ZERO, 0.0, now);
         Self { now, results, host, answers_arp: false, drops: false, is_link_lossy: false, asked: 0 }
@@ -74,7 +77,7 @@ impl Simulation {
             for due_check in due_checks {
                 let CheckedService { vip, port, .. } = due_check.service;
                 for kind in response(&due_check.service) {
-                    self.host.answered(self.now, &Response { host: 1, vip, port, kind });
+                    self.host.answered(self.now, (vip, port), kind);
                 }
                 if due_check.asks_neighbour && self.answers_arp {
                     self.host.neighbour_answered(self.now);

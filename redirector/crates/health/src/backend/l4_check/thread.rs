@@ -17,18 +17,20 @@ use redirector_base::worker::{StopFlag, Worker};
 use redirector_config::L4CheckTiming;
 use redirector_dataplane::maps;
 use redirector_ebpf::tables::path::RESOLVED;
+use redirector_node::path_health::host_check::{HostCheck, HostResults, OwnLoss, ResponseKind};
+use redirector_node::path_health::l4_plan::{L4Plan, is_neighbour, own_address, replace_checks};
+use redirector_node::path_health::service_results::ServiceResults;
 use redirector_tables::desired::checks::{CheckedHost, CheckedService, L4Checks};
 use redirector_types::time::Time;
 use socket2::Socket;
 
-use super::ServiceResults;
 use super::error::StartError;
-use super::host::{Frames, Host, Sockets, is_neighbour, own_address};
-use super::host_check::{HostCheck, HostResults, OwnLoss, new_results};
+use super::host::{Frames, Host, Sockets};
 use super::own_host::{LOOPBACK, OwnHost};
-use super::packet::{self, RESPONSE_MAX, Request, Response, ResponseKind, Secret};
+use super::packet::{self, RESPONSE_MAX, Request, Response, Secret};
 use super::snat::SnatChecks;
 use super::symptoms::{Symptom, Symptoms};
+use crate::backend::probe::ProbeResults;
 use crate::backend::responses;
 use crate::path_frame::octets;
 
@@ -61,7 +63,7 @@ struct Shared {
     snat: OnceLock<SnatChecks>,
 }
 
-type Plan = HashMap<CheckedHost, HostResults>;
+type Plan = L4Plan<ProbeResults>;
 
 impl L4Checker {
     /// Creates a checker without checks. `directory` has the pinned maps.
@@ -76,21 +78,9 @@ impl L4Checker {
     pub(crate) fn configure<'a>(
         &mut self,
         checks: impl Iterator<Item = (u16, &'a L4Checks)>,
-    ) -> Result<BTreeMap<u16, ServiceResults>, StartError> {
-        let before = std::mem::take(&mut self.checks);
-        let now = Time::now();
-        let mut paths = BTreeMap::new();
-        for (path, L4Checks { host, services }) in checks {
-            let known = before.get(host);
-            let shared = self.checks.entry(host.clone()).or_default();
-            let mut results = Vec::new();
-            for (id, service) in services {
-                let kept = known.and_then(|known| known.get(service)).cloned();
-                let new = || kept.unwrap_or_else(|| new_results(host.timing, now));
-                results.push((*id, shared.entry(*service).or_insert_with(new).clone()));
-            }
-            paths.insert(path, ServiceResults(results));
-        }
+    ) -> Result<BTreeMap<u16, ServiceResults<ProbeResults>>, StartError> {
+        let share = |machine| ProbeResults::new("service", machine);
+        let paths = replace_checks(&mut self.checks, checks, share, Time::now());
         if self.thread.is_none() && !self.checks.is_empty() {
             self.thread = Some(Running::start(&self.directory)?);
         }
@@ -253,7 +243,9 @@ impl Work {
             if is_accepted {
                 host.queue_directly(Request::Rst, &mut self.sockets);
             }
-        } else if let Some(service) = host.state.answered(now, response).filter(|_| is_accepted) {
+        } else if let Some(service) = host.state.answered(now, (response.vip, response.port), response.kind)
+            && is_accepted
+        {
             host.queue(Request::Rst, &service, &mut self.sockets);
         }
     }

@@ -170,10 +170,7 @@ impl Prober {
         let at = if target.vips.is_some() { "VIPs at " } else { "" };
         let name = format!("{kind} probe of {at}{}{port} on {}", target.address, target.interface);
         let breaker = breakers.breaker(name, policy);
-        // All VIPs must respond before the path is healthy.
-        let rise = probe.rise.max(target.vips.as_ref().map_or(0, |path| path.vips.len() as u32));
-        let rules =
-            Rules { interval: probe.interval, jitter: redirector_config::ProbeConfig::JITTER, rise, fall: probe.fall };
+        let rules = Rules::of(target);
         let results = Arc::new(ProbeResults::new(kind, ProbeStateMachine::new(rules, Time::now(), random())));
         let own = results.clone();
         let target = target.clone();

@@ -8,27 +8,33 @@ use redirector_policy::backend::check_result::CheckResult;
 use redirector_policy::backend::down_cause::{CheckFailure, DownCause};
 use redirector_types::time::Time;
 
-use crate::backend::probe::{ProbeResults, ProbeStatus};
+use super::shared_probe::SharedProbe;
 
 /// If a host or its only server fails, its services fail within this time of each other.
 const TOGETHER: Duration = Duration::from_millis(300);
 
 /// The results of a path's ports, each with its service's id. Empty for a path without L4 checks.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct ServiceResults(pub(super) Vec<(u16, Arc<ProbeResults>)>);
+#[derive(Debug)]
+pub struct ServiceResults<P>(pub Vec<(u16, Arc<P>)>);
 
-impl ServiceResults {
-    fn with_result(&self, result: CheckResult) -> impl Iterator<Item = &(u16, Arc<ProbeResults>)> {
+impl<P> Default for ServiceResults<P> {
+    fn default() -> Self {
+        Self(Vec::new())
+    }
+}
+
+impl<P: SharedProbe> ServiceResults<P> {
+    fn with_result(&self, result: CheckResult) -> impl Iterator<Item = &(u16, Arc<P>)> {
         self.0.iter().filter(move |(_, port)| port.check_result() == result)
     }
 
     /// Returns whether the check of any port fails.
-    pub(crate) fn has_failure(&self) -> bool {
+    pub fn has_failure(&self) -> bool {
         self.with_result(CheckResult::Unhealthy).next().is_some()
     }
 
     /// Returns the result for the whole path.
-    pub(crate) fn result(&self) -> CheckResult {
+    pub fn result(&self) -> CheckResult {
         let is_open = |service: u16| self.with_result(CheckResult::Unhealthy).all(|(closed, _)| *closed != service);
         let any_open = |result| self.with_result(result).any(|(service, _)| is_open(*service));
         if any_open(CheckResult::Healthy) {
@@ -46,7 +52,7 @@ impl ServiceResults {
     }
 
     /// Returns the services that fail by themselves: not as the first of all, nor as the last to recover.
-    pub(crate) fn closed(&self, now: Time) -> BTreeSet<u16> {
+    pub fn closed(&self, now: Time) -> BTreeSet<u16> {
         let mut closed = BTreeSet::new();
         for (service, port) in self.with_result(CheckResult::Unhealthy) {
             let others = self.with_result(CheckResult::Healthy).map(|(_, other)| other.machine().since).min();
@@ -65,7 +71,7 @@ impl ServiceResults {
     }
 
     /// Returns when the last check succeeded, if a service fails. Without a service: if the whole path fails.
-    pub(crate) fn failed_after(&self, service: Option<u16>) -> Option<Time> {
+    pub fn failed_after(&self, service: Option<u16>) -> Option<Time> {
         let own =
             self.0.iter().filter(|(id, _)| Some(*id) == service).filter_map(|(_, port)| port.failed_after()).min();
         let all = self.0.iter().filter_map(|(_, port)| port.failed_after()).max();
@@ -73,7 +79,7 @@ impl ServiceResults {
     }
 
     /// Returns whether the host has responded after this time. A refusal is a response too.
-    pub(crate) fn have_response_after(&self, time: Time) -> bool {
+    pub fn have_response_after(&self, time: Time) -> bool {
         self.0.iter().any(|(_, port)| {
             let port = port.machine();
             let was_refused = port.failure.as_ref().is_some_and(|failure| failure.cause == DownCause::Refusing);
@@ -82,17 +88,17 @@ impl ServiceResults {
     }
 
     /// Returns whether there are no checks.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Returns whether a first result is still to come.
-    pub(crate) fn is_pending(&self) -> bool {
+    pub fn is_pending(&self) -> bool {
         self.with_result(CheckResult::Pending).next().is_some()
     }
 
     /// Returns the least grave of the present failures, or else a past one.
-    pub(crate) fn failure(&self) -> Option<CheckFailure> {
+    pub fn failure(&self) -> Option<CheckFailure> {
         let present = self.with_result(CheckResult::Unhealthy).filter_map(|(_, port)| port.failure());
         let past = || self.0.iter().find_map(|(_, port)| port.failure());
         let mut failure = present.min_by_key(|failure| failure.cause).or_else(past)?;
@@ -100,17 +106,5 @@ impl ServiceResults {
             failure.cause = DownCause::Unhealthy;
         }
         Some(failure)
-    }
-
-    /// Returns the status, for display. `None` without checks.
-    pub(crate) fn status(&self) -> Option<ProbeStatus> {
-        let sum = self.0.iter().map(|(_, port)| port.status()).reduce(|sum, port| ProbeStatus {
-            state_age_ms: sum.state_age_ms.min(port.state_age_ms),
-            succeeded: sum.succeeded + port.succeeded,
-            failed: sum.failed + port.failed,
-            ..sum
-        })?;
-        let last_failure = self.failure().map(|failure| failure.to_string());
-        Some(ProbeStatus { result: self.result(), last_failure, ..sum })
     }
 }

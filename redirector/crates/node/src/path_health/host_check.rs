@@ -7,6 +7,7 @@
 //! - If several services time out and the host sends no response in between, all of them have failed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,8 +18,8 @@ use redirector_policy::backend::down_cause::{CheckFailure, DownCause};
 use redirector_tables::desired::checks::{CheckedService, Expected, SERVICES_MAX};
 use redirector_types::time::Time;
 
-use super::packet::{Response, ResponseKind};
-use crate::backend::probe::{ProbeResults, ProbeStateMachine, Rules};
+use super::rise_fall::{ProbeStateMachine, Rules};
+use super::shared_probe::SharedProbe;
 
 /// Hosts send one ICMP error per second to each address. Closed UDP ports take turns at this pace.
 const ICMP_PACE: Duration = Duration::from_millis(1100);
@@ -43,26 +44,27 @@ const LOSSY_TIMEOUTS: u8 = 20;
 
 /// How this node itself loses requests or responses. It must not blame a backend for that.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct OwnLoss {
+pub struct OwnLoss {
     /// When its sockets last dropped packets.
-    pub(super) dropped_at: Option<Time>,
-    pub(super) is_link_lossy: bool,
+    pub dropped_at: Option<Time>,
+    /// Whether its link seems to lose frames.
+    pub is_link_lossy: bool,
 }
 
 impl OwnLoss {
-    fn explains_timeout(self, service: &Service) -> bool {
+    fn explains_timeout<P>(self, service: &Service<P>) -> bool {
         self.dropped_at >= Some(service.sent) || self.is_link_lossy && service.unanswered <= LOSSY_TIMEOUTS
     }
 }
 
 /// The results of a host's services.
-pub(super) type HostResults = BTreeMap<CheckedService, Arc<ProbeResults>>;
+pub type HostResults<P> = BTreeMap<CheckedService, Arc<P>>;
 
 /// The state of a host's checks.
 #[derive(Debug)]
-pub(super) struct HostCheck {
+pub struct HostCheck<P> {
     /// In the order of [`CheckedService`].
-    services: Vec<Service>,
+    services: Vec<Service<P>>,
     /// When to act next for each service.
     schedule: BTreeSet<(Time, usize)>,
     timing: L4CheckTiming,
@@ -80,29 +82,48 @@ pub(super) struct HostCheck {
 
 /// A request to send.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct DueCheck {
-    pub(super) service: CheckedService,
+pub struct DueCheck {
+    /// The service to ask.
+    pub service: CheckedService,
     /// Whether to ask by ARP or ND too.
-    pub(super) asks_neighbour: bool,
+    pub asks_neighbour: bool,
+}
+
+/// What a response says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum ResponseKind {
+    /// The port accepts the connection.
+    Accepted,
+    /// The port is closed, or a firewall rejects the connection.
+    Refused,
+    /// The UDP port is closed.
+    DatagramRefused,
 }
 
 /// Why a check fails.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Failure {
-    #[error("connection refused")]
     ConnectionRefused,
-    #[error("port unreachable")]
     PortUnreachable,
-    #[error("no response")]
     NoResponse,
-    #[error("its host does not answer ARP or ND")]
     NoNeighbour,
 }
 
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::ConnectionRefused => "connection refused",
+            Self::PortUnreachable => "port unreachable",
+            Self::NoResponse => "no response",
+            Self::NoNeighbour => "its host does not answer ARP or ND",
+        })
+    }
+}
+
 #[derive(Debug)]
-struct Service {
+struct Service<P> {
     checked: CheckedService,
-    results: Arc<ProbeResults>,
+    results: Arc<P>,
     due: Time,
     /// When the last request was sent.
     sent: Time,
@@ -116,8 +137,8 @@ struct Service {
     unanswered: u8,
 }
 
-impl Service {
-    fn new(checked: CheckedService, results: Arc<ProbeResults>, due: Time) -> Self {
+impl<P> Service<P> {
+    fn new(checked: CheckedService, results: Arc<P>, due: Time) -> Self {
         Self {
             checked,
             results,
@@ -146,14 +167,15 @@ impl Service {
     }
 }
 
-/// Creates the results of a service that has not been checked yet.
-pub(super) fn new_results(timing: L4CheckTiming, now: Time) -> Arc<ProbeResults> {
+/// Creates the state of a service that has not been checked yet.
+pub fn new_machine(timing: L4CheckTiming, now: Time) -> ProbeStateMachine {
     let rules = Rules { interval: timing.interval, jitter: 0, rise: RISE, fall: timing.fall };
-    Arc::new(ProbeResults::new("service", ProbeStateMachine::new(rules, now, 0)))
+    ProbeStateMachine::new(rules, now, 0)
 }
 
-impl HostCheck {
-    pub(super) fn new(timing: L4CheckTiming, is_neighbour: bool) -> Self {
+impl<P: SharedProbe> HostCheck<P> {
+    /// Starts without services. `is_neighbour` says whether the host responds to ARP or ND.
+    pub fn new(timing: L4CheckTiming, is_neighbour: bool) -> Self {
         Self {
             services: Vec::new(),
             schedule: BTreeSet::new(),
@@ -169,7 +191,7 @@ impl HostCheck {
 
     /// Sets the services, and the least time between two checks of each. New ones are spread over the interval. `phase`,
     /// from 0 to 1, shifts them against those of other hosts.
-    pub(super) fn configure(&mut self, services: HostResults, least: Duration, phase: f64, now: Time) {
+    pub fn configure(&mut self, services: HostResults<P>, least: Duration, phase: f64, now: Time) {
         let count = services.len().max(1) as u32;
         self.interval = self.timing.interval.max(least).max(HOST_PACE * count);
         let step = self.interval / count;
@@ -188,7 +210,7 @@ impl HostCheck {
     }
 
     /// Returns the next request that is due. Checks without a response end first, unless `own_loss` explains them.
-    pub(super) fn next(&mut self, now: Time, own_loss: OwnLoss) -> Option<DueCheck> {
+    pub fn next(&mut self, now: Time, own_loss: OwnLoss) -> Option<DueCheck> {
         loop {
             let (_, index) = self.schedule.first().copied().filter(|(due, _)| *due <= now)?;
             let service = &mut self.services[index];
@@ -207,7 +229,7 @@ impl HostCheck {
     }
 
     /// Takes back a request that was not sent. It is due again at this time.
-    pub(super) fn postpone(&mut self, due_check: &DueCheck, due: Time) {
+    pub fn postpone(&mut self, due_check: &DueCheck, due: Time) {
         if let Ok(index) = self.services.binary_search_by_key(&due_check.service, |service| service.checked) {
             let service = &mut self.services[index];
             service.is_open = false;
@@ -217,54 +239,54 @@ impl HostCheck {
     }
 
     /// Returns the time between two checks of a service while its result is sure.
-    pub(super) fn interval(&self) -> Duration {
+    pub fn interval(&self) -> Duration {
         self.interval
     }
 
     /// Returns whether several requests in a row to a service had no response of any kind.
-    pub(super) fn is_unreachable(&self, service: &CheckedService) -> bool {
+    pub fn is_unreachable(&self, service: &CheckedService) -> bool {
         let index = self.services.binary_search_by_key(service, |service| service.checked);
         index.is_ok_and(|index| self.services[index].unanswered >= MISSED_REQUESTS)
     }
 
     /// Returns whether a service has failed its checks, and has not recovered yet.
-    pub(super) fn has_failed(&self, service: &CheckedService) -> bool {
+    pub fn has_failed(&self, service: &CheckedService) -> bool {
         let index = self.services.binary_search_by_key(service, |service| service.checked);
         index.is_ok_and(|index| self.services[index].results.check_result() == CheckResult::Unhealthy)
     }
 
     /// Returns the services in order.
-    pub(super) fn services(&self) -> impl Iterator<Item = &CheckedService> {
+    pub fn services(&self) -> impl Iterator<Item = &CheckedService> {
         self.services.iter().map(|service| &service.checked)
     }
 
     /// Returns the first VIP of each family.
-    pub(super) fn first_vips(&self) -> impl Iterator<Item = IpAddr> {
+    pub fn first_vips(&self) -> impl Iterator<Item = IpAddr> {
         let first = |v6: bool| self.services().map(|service| service.vip).find(|vip| vip.is_ipv6() == v6);
         [false, true].into_iter().filter_map(first)
     }
 
     /// Processes a response to ARP or ND.
-    pub(super) fn neighbour_answered(&mut self, now: Time) {
+    pub fn neighbour_answered(&mut self, now: Time) {
         self.neighbour_answered_at = now;
     }
 
-    /// Processes a response. Returns a service that it is about.
-    pub(super) fn answered(&mut self, now: Time, response: &Response) -> Option<CheckedService> {
+    /// Processes a response from a VIP and port. Returns a service that it is about.
+    pub fn answered(&mut self, now: Time, from: (IpAddr, u16), kind: ResponseKind) -> Option<CheckedService> {
         self.answered_at = now;
         self.unreachable_services = 0;
-        let address = |service: &Service| (service.checked.vip, service.checked.port);
-        let first = self.services.partition_point(|service| address(service) < (response.vip, response.port));
-        let end = self.services.partition_point(|service| address(service) <= (response.vip, response.port));
+        let address = |service: &Service<P>| (service.checked.vip, service.checked.port);
+        let first = self.services.partition_point(|service| address(service) < from);
+        let end = self.services.partition_point(|service| address(service) <= from);
         for index in first..end {
             let service = &mut self.services[index];
             service.unanswered = 0;
-            if response.kind == ResponseKind::DatagramRefused {
+            if kind == ResponseKind::DatagramRefused {
                 service.refused_at = (service.checked.expected == Expected::OpenUdpPort).then_some(now);
                 continue;
             }
             service.answered_at = Some(now);
-            let result = match (service.checked.expected, response.kind) {
+            let result = match (service.checked.expected, kind) {
                 (Expected::Connection, ResponseKind::Refused) => Err(Failure::ConnectionRefused),
                 (Expected::Connection | Expected::Response, _) => Ok(()),
                 // The ICMP error may still be on its way.
@@ -303,13 +325,14 @@ impl HostCheck {
         let before = service.results.check_result();
         let sent = service.sent;
         let Some(result) = result else {
-            service.results.machine().give_up();
+            service.results.update(ProbeStateMachine::give_up);
             return self.set_due(index, sent + self.interval);
         };
         if result != Err(Failure::PortUnreachable) {
             service.refused_at = None;
         }
-        service.results.machine().record_result(now, result.map(|()| None).map_err(|why| service.failure(why)));
+        let outcome = result.map(|()| None).map_err(|why| service.failure(why));
+        service.results.update(|machine| machine.record_result(now, outcome));
         let found = if result.is_ok() { CheckResult::Healthy } else { CheckResult::Unhealthy };
         if service.results.check_result() != found {
             self.set_due(index, sent + self.timing.retry());
@@ -350,7 +373,7 @@ impl HostCheck {
         self.unreachable_services += 1;
         if self.unreachable_services == UNREACHABLE_SERVICES {
             for service in self.services.iter().filter(|service| !service.may_drop_requests()) {
-                service.results.machine().fail(now, service.failure(Failure::NoResponse));
+                service.results.update(|machine| machine.fail(now, service.failure(Failure::NoResponse)));
             }
         }
     }

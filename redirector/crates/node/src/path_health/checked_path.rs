@@ -1,0 +1,138 @@
+//! One path, with the results of its checks.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use redirector_ebpf::abi::PATHS;
+use redirector_policy::backend::BackendId;
+use redirector_policy::backend::check_result::{CheckResult, PathFault};
+use redirector_policy::backend::down_cause::{CheckFailure, DownCause};
+use redirector_tables::desired::DesiredTables;
+use redirector_types::time::Time;
+
+use super::path_state::{PathState, PathStateMachine};
+use super::service_results::ServiceResults;
+use super::shared_probe::SharedProbe;
+
+/// One path. `T` is what the caller needs for its maps, heartbeats and counters.
+pub struct CheckedPath<P, T> {
+    /// Whether it is used, and why not.
+    pub health: PathStateMachine,
+    /// Its backend.
+    pub backend: BackendId,
+    /// All paths of that backend.
+    pub siblings: [u16; PATHS],
+    /// The results of its L4 checks.
+    pub services: ServiceResults<P>,
+    /// The services that fail while the path is used.
+    pub closed: BTreeSet<u16>,
+    /// The results of its probe.
+    pub probed: Option<Arc<P>>,
+    /// The caller's data.
+    pub tracking: T,
+    /// Whether the probe goes the way of the packets. One to the backend's own address bypasses a tunnel.
+    probe_uses_path: bool,
+    /// Whether it has heartbeats or a BFD session, whose changes nothing announces.
+    needs_polling: bool,
+    /// The results of L4 checks and probe at the last observation.
+    pub(super) seen_results: [CheckResult; 2],
+}
+
+impl<P: SharedProbe, T> CheckedPath<P, T> {
+    /// Creates a path without checks. It must be marked alive.
+    pub fn new(tracking: T, now: Time) -> Self {
+        Self {
+            health: PathStateMachine::new(now),
+            backend: BackendId(0),
+            siblings: Default::default(),
+            services: ServiceResults::default(),
+            closed: BTreeSet::new(),
+            probed: None,
+            tracking,
+            probe_uses_path: false,
+            needs_polling: false,
+            seen_results: [CheckResult::Unknown; 2],
+        }
+    }
+
+    /// Applies a configuration to the path with this id. `has_monitor` says whether it gets heartbeats.
+    pub fn configure(&mut self, id: u16, backend: BackendId, desired: &DesiredTables, has_monitor: bool) {
+        let (Some(row), Some(watched)) = (desired.registry.paths.get(&id), desired.watched.get(&id)) else { return };
+        self.backend = backend;
+        self.siblings = desired.registry.backends.get(&backend.0).copied().unwrap_or_default().paths;
+        self.probe_uses_path = !row.is_tunnel() || watched.probe.as_ref().is_some_and(|probe| probe.vips.is_some());
+        self.needs_polling = has_monitor || watched.session.is_some();
+    }
+
+    /// Returns whether all L4 checks of its host time out.
+    pub fn is_host_unreachable(&self) -> bool {
+        match self.services.result() {
+            CheckResult::Healthy => false,
+            CheckResult::Unhealthy => {
+                self.services.failure().is_some_and(|failure| failure.cause == DownCause::Unreachable)
+            }
+            // After an agent restart, a host that was unreachable stays down until it responds to a check.
+            CheckResult::Pending | CheckResult::Unknown => {
+                !self.services.is_empty()
+                    && !self.services.has_failure()
+                    && self.health.is_out_for(PathFault::HostUnreachable)
+            }
+        }
+    }
+
+    /// Returns whether it is used, and all its checks have had their first result.
+    pub(super) fn is_verified(&self) -> bool {
+        let is_pending = self.services.is_pending() || self.probe_result() == CheckResult::Pending;
+        self.health.admitted && !is_pending && !self.results().contains(&CheckResult::Unhealthy)
+    }
+
+    /// Returns why it is out.
+    pub(super) fn down_cause(&self) -> DownCause {
+        match self.health.state {
+            // It responds, and only waits for the end of its hold-down.
+            PathState::Recovering => DownCause::Unhealthy,
+            _ => DownCause::of_path(self.health.why, self.failure().as_ref(), self.is_usable()),
+        }
+    }
+
+    pub(super) fn probe_result(&self) -> CheckResult {
+        self.probed.as_ref().map(|probe| probe.check_result()).unwrap_or_default()
+    }
+
+    /// Returns the results of the L4 checks and of the probe.
+    pub(super) fn results(&self) -> [CheckResult; 2] {
+        [self.services.result(), self.probe_result()]
+    }
+
+    /// Returns whether the last check succeeded that goes the way of the packets.
+    fn is_usable(&self) -> bool {
+        let [services, probe] = self.results();
+        services == CheckResult::Healthy || self.probe_uses_path && probe == CheckResult::Healthy
+    }
+
+    /// Returns whether only a new result, a passive check or the loss of a carrier can change its state.
+    pub(super) fn is_steady(&self) -> bool {
+        let is_healthy = !self.seen_results.contains(&CheckResult::Unhealthy)
+            && !self.services.has_failure()
+            && self.closed.is_empty();
+        self.health.admitted && is_healthy && !self.needs_polling
+    }
+
+    /// Returns whether it is out, and stays so until a check has another result.
+    pub(super) fn awaits_new_result(&self) -> bool {
+        let [services, probe] = self.seen_results;
+        // Single services close after some time, and that can change why the path is out.
+        let fails =
+            services == CheckResult::Unhealthy || probe == CheckResult::Unhealthy && !self.services.has_failure();
+        fails && self.health.state == PathState::Suspect
+    }
+
+    /// Returns how the check failed that took it out.
+    pub fn failure(&self) -> Option<CheckFailure> {
+        match self.health.why? {
+            PathFault::ProbesFail => self.probed.as_ref()?.failure(),
+            PathFault::ServiceFails | PathFault::HostUnreachable => self.services.failure(),
+            _ => None,
+        }
+    }
+}
