@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use redirector_base::clock::TimeExt as _;
 use redirector_base::netlink;
-use redirector_config::{Advertise, Config, L4CheckTiming, PoolConfig};
+use redirector_config::{Advertise, Config};
 use redirector_health::host::Pinger;
-use redirector_node::eligibility::Reach;
+use redirector_node::eligibility::check_interval;
 use redirector_node::eligibility::meter::{INTERVAL, LinkFinding, LinkMeter, LinkReading, Role, Target};
+use redirector_node::eligibility::targets::{self, interface_name};
 use redirector_policy::backend::findings::CheckResults;
-use redirector_tables::address::ip;
 use redirector_tables::desired::DesiredTables;
 use redirector_types::net::route::{Destination, KernelRoute};
 use redirector_types::time::Time;
@@ -19,13 +19,6 @@ use redirector_types::time::Time;
 /// Addresses for documentation (RFC 5737, RFC 9637). Only default routes lead there.
 const FAR_AWAY: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(203, 0, 113, 251)), IpAddr::V6(Ipv6Addr::new(0x3fff, 0, 0, 0, 0, 0, 0, 1))];
-
-/// Most peers that get pings.
-const PEERS_MAX: usize = 2;
-/// Most targets on an interface, besides upstreams. Two must be left if the peers' firewalls drop pings and a backend is dead.
-const NEIGHBOURS_MAX: usize = PEERS_MAX + 3;
-/// Most backends in which to look for next hops. There may be tens of thousands.
-const BACKENDS_MAX: usize = 64;
 
 /// The measurements of this node's links.
 #[derive(Default)]
@@ -62,7 +55,7 @@ impl LinkWatch {
         let held = config.vips.iter().filter(|vip| vip.advertise == Advertise::Arp).map(|vip| vip.interface_on(config));
         let mut needed = held.chain(self.upstreams.iter().map(|target| target.interface.as_str()));
         self.lacks_carrier = needed.any(|name| without_carrier.iter().any(|other| other == name));
-        self.check_interval = config.pools.iter().map(|pool| check_interval(pool)).max().unwrap_or_default();
+        self.check_interval = check_interval(config);
     }
 
     async fn choose_targets(&mut self, config: &Config, desired: &DesiredTables) -> Result<(), netlink::Error> {
@@ -74,17 +67,8 @@ impl LinkWatch {
             self.upstreams = upstreams;
         }
 
-        let mut targets: Vec<Target> = Vec::new();
-        for (index, address) in neighbours(config, desired).await? {
-            let Some(interface) = interface_name(desired, index) else { continue };
-            let is_known = targets.iter().chain(&self.upstreams).any(|target| target.address == address);
-            if !is_known && targets.iter().filter(|target| target.interface == interface).count() < NEIGHBOURS_MAX {
-                targets.push(Target { interface: interface.to_owned(), address, role: Role::Neighbour });
-            }
-        }
-        // The last targets get the fewest pings, and a router has a slow CPU for them.
-        targets.extend(self.upstreams.iter().cloned());
-        self.meter.set_targets(targets);
+        let witnesses = witnesses(config).await?;
+        self.meter.set_targets(targets::choose(config.node.id, desired, &witnesses, &self.upstreams));
         Ok(())
     }
 
@@ -102,14 +86,9 @@ impl LinkWatch {
                 pinger.send(target.address, index, number)
             });
         }
-        let mut reading = LinkReading { check_interval: self.check_interval, ..self.meter.reading(now) };
-        if checks.is_isolated {
-            reading.reach = reading.reach.without_backends();
-        }
-        if self.lacks_carrier {
-            reading.reach = Reach::NoCarrier;
-        }
-        self.reading = reading;
+        let pinged = self.meter.reading(now);
+        let reach = pinged.reach.lowered(checks, self.lacks_carrier);
+        self.reading = LinkReading { reach, check_interval: self.check_interval, ..pinged };
     }
 
     pub(crate) fn reading(&self) -> LinkReading {
@@ -123,14 +102,6 @@ impl LinkWatch {
     pub(crate) fn findings(&self) -> Vec<LinkFinding> {
         self.meter.findings(Time::now())
     }
-}
-
-/// Returns how much later another node may notice that a backend of a pool is dead.
-fn check_interval(pool: &PoolConfig) -> Duration {
-    let probe = pool.probe.as_ref().map(|probe| probe.interval);
-    let interval = pool.health.l4_check.map(|timing| timing.interval).or(probe).unwrap_or_default();
-    // On a busy host, faster checks are late by more than their interval.
-    interval.max(L4CheckTiming::DEFAULT.interval)
 }
 
 /// Returns the tracked addresses, or else the default routers on the interfaces with XDP.
@@ -162,32 +133,14 @@ async fn upstreams(config: &Config, desired: &DesiredTables) -> Result<Vec<Targe
     Ok(targets)
 }
 
-/// Returns interface index and address of hosts that can show loss, the best first. Spare links and paths are left out.
-async fn neighbours(config: &Config, desired: &DesiredTables) -> Result<Vec<(u32, IpAddr)>, netlink::Error> {
-    let mut hosts = Vec::new();
-    // Each node begins with the next id, so that no node gets the pings of all.
-    let peers = desired.peers.range(config.node.id..).chain(desired.peers.range(..config.node.id));
-    for (_, path) in peers.take(PEERS_MAX) {
-        let hop = desired.neighbours.get(&path.neighbour);
-        hosts.extend(hop.map(|hop| (hop.interface, ip(&path.remote, path.outer_v6 != 0))));
-    }
-
-    let witnesses: Vec<IpAddr> = config.witnesses.iter().map(|witness| witness.address).collect();
-    for (&address, route) in witnesses.iter().zip(routes_to(&witnesses).await?) {
-        hosts.extend(route.map(|route| (route.interface, address)));
-    }
-
-    let paths = desired.backends.values().take(BACKENDS_MAX).filter_map(|backend| desired.paths.get(&backend.paths[0]));
-    let hops = paths.filter(|path| !path.ends_on_node()).filter_map(|path| desired.neighbours.get(&path.neighbour));
-    hosts.extend(hops.map(|hop| (hop.interface, hop.address)));
-    Ok(hosts)
+/// Returns interface index and address of the witnesses that have a route.
+async fn witnesses(config: &Config) -> Result<Vec<(u32, IpAddr)>, netlink::Error> {
+    let addresses: Vec<IpAddr> = config.witnesses.iter().map(|witness| witness.address).collect();
+    let routes = routes_to(&addresses).await?;
+    Ok(addresses.into_iter().zip(routes).filter_map(|(address, route)| Some((route?.interface, address))).collect())
 }
 
 async fn routes_to(addresses: &[IpAddr]) -> Result<Vec<Option<KernelRoute>>, netlink::Error> {
     let destinations: Vec<_> = addresses.iter().map(|&address| Destination { address, interface: None }).collect();
     netlink::look_up_routes(&destinations).await
-}
-
-fn interface_name(desired: &DesiredTables, index: u32) -> Option<&str> {
-    desired.host_interfaces.iter().find(|(_, interface)| interface.index == index).map(|(name, _)| name.as_str())
 }

@@ -1,5 +1,7 @@
 //! How well the links of a node work, in a form that nodes can compare.
 
+use redirector_policy::backend::findings::CheckResults;
+
 /// Gaps from which on a link is lossy. That is 1 % of the pings in a window, or two seconds at 20 %.
 pub(super) const LOSSY_GAPS: u16 = 8;
 
@@ -27,6 +29,18 @@ pub enum Reach {
 }
 
 impl Reach {
+    /// Adds what pings do not show: that no backend responds, or that an interface which clients need has no carrier.
+    #[must_use]
+    pub fn lowered(self, checks: &CheckResults, lacks_carrier: bool) -> Self {
+        if lacks_carrier {
+            Self::NoCarrier
+        } else if checks.is_isolated {
+            self.without_backends()
+        } else {
+            self
+        }
+    }
+
     /// Returns the reach of a node with these upstreams that reaches no backend.
     #[must_use]
     pub fn without_backends(self) -> Self {

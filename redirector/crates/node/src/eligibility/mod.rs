@@ -11,12 +11,14 @@
 
 mod grade;
 pub mod meter;
+pub mod targets;
 #[cfg(test)]
 mod tests;
 
 use std::cmp::Reverse;
 use std::time::Duration;
 
+use redirector_config::{Config, L4CheckTiming};
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
@@ -244,6 +246,17 @@ impl EligibilityRule {
     fn is_proven(&self) -> bool {
         self.cases.iter().flatten().any(|case| case.is_proven)
     }
+}
+
+/// Returns how much later another node may notice that a backend is dead.
+pub fn check_interval(config: &Config) -> Duration {
+    let intervals = config.pools.iter().map(|pool| {
+        let probe = pool.probe.as_ref().map(|probe| probe.interval);
+        let interval = pool.health.l4_check.map(|timing| timing.interval).or(probe).unwrap_or_default();
+        // On a busy host, faster checks are late by more than their interval.
+        interval.max(L4CheckTiming::DEFAULT.interval)
+    });
+    intervals.max().unwrap_or_default()
 }
 
 /// Returns whether there are peers, and all of them lose far more frames than a node with `own_gaps`.

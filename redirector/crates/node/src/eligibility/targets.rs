@@ -1,0 +1,53 @@
+//! Chooses the hosts that get the pings of the [meter](super::meter).
+
+use std::net::IpAddr;
+
+use redirector_tables::address::ip;
+use redirector_tables::desired::DesiredTables;
+use redirector_types::node::NodeId;
+
+use super::meter::{Role, Target};
+
+/// Most peers that get pings.
+const PEERS_MAX: usize = 2;
+/// Most targets on an interface, besides upstreams. Two must be left if the peers' firewalls drop pings and a backend is dead.
+const NEIGHBOURS_MAX: usize = PEERS_MAX + 3;
+/// Most backends in which to look for next hops. There may be tens of thousands.
+const BACKENDS_MAX: usize = 64;
+
+/// Returns the targets of the node `me`. Each of the `witnesses` comes with the index of the interface that leads to it.
+pub fn choose(me: NodeId, desired: &DesiredTables, witnesses: &[(u32, IpAddr)], upstreams: &[Target]) -> Vec<Target> {
+    let mut targets: Vec<Target> = Vec::new();
+    for (index, address) in neighbours(me, desired, witnesses) {
+        let Some(interface) = interface_name(desired, index) else { continue };
+        let is_known = targets.iter().chain(upstreams).any(|target| target.address == address);
+        if !is_known && targets.iter().filter(|target| target.interface == interface).count() < NEIGHBOURS_MAX {
+            targets.push(Target { interface: interface.to_owned(), address, role: Role::Neighbour });
+        }
+    }
+    // The last targets get the fewest pings, and a router has a slow CPU for them.
+    targets.extend_from_slice(upstreams);
+    targets
+}
+
+/// Returns interface index and address of hosts that can show loss, the best first. Spare links and paths are left out.
+fn neighbours(me: NodeId, desired: &DesiredTables, witnesses: &[(u32, IpAddr)]) -> Vec<(u32, IpAddr)> {
+    let mut hosts = Vec::new();
+    // Each node begins with the next id, so that no node gets the pings of all.
+    let peers = desired.peers.range(me..).chain(desired.peers.range(..me));
+    for (_, path) in peers.take(PEERS_MAX) {
+        let hop = desired.neighbours.get(&path.neighbour);
+        hosts.extend(hop.map(|hop| (hop.interface, ip(&path.remote, path.outer_v6 != 0))));
+    }
+    hosts.extend_from_slice(witnesses);
+
+    let paths = desired.backends.values().take(BACKENDS_MAX).filter_map(|backend| desired.paths.get(&backend.paths[0]));
+    let hops = paths.filter(|path| !path.ends_on_node()).filter_map(|path| desired.neighbours.get(&path.neighbour));
+    hosts.extend(hops.map(|hop| (hop.interface, hop.address)));
+    hosts
+}
+
+/// Returns the name of the attached interface or VLAN with this index of the kernel.
+pub fn interface_name(desired: &DesiredTables, index: u32) -> Option<&str> {
+    desired.host_interfaces.iter().find(|(_, interface)| interface.index == index).map(|(name, _)| name.as_str())
+}
