@@ -33,6 +33,7 @@ use redirector_types::node::NodeId;
 
 use super::checks::mix;
 use super::injected_bugs::InjectedBug;
+use super::path_table::PathTable;
 
 /// The liveness tables, which the agent and the timer share.
 pub struct Board {
@@ -125,6 +126,8 @@ pub struct Plane {
     pub tables: SimulatedTables,
     /// The liveness tables.
     pub board: Board,
+    /// The paths that the agent has taken out.
+    pub(crate) paths: PathTable,
     me: NodeId,
 }
 
@@ -182,7 +185,7 @@ impl Plane {
             peer_egress: (0..NODES).map(|_| SharedU64::default()).collect(),
             timer_state: TimerState::default(),
         };
-        Self { tables: SimulatedTables { memory, bug }, board, me: config.node.id }
+        Self { tables: SimulatedTables { memory, bug }, board, paths: PathTable::default(), me: config.node.id }
     }
 
     /// Runs a frame through the fast path, and through the slow path if the fast path leaves it.

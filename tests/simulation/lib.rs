@@ -22,6 +22,7 @@ mod foreign_host;
 pub mod host;
 pub mod injected_bugs;
 pub mod network;
+mod path_table;
 mod segment;
 pub mod sites;
 mod split_brain;

@@ -238,7 +238,8 @@ fn primary_stays_as_long_as_its_probe_allows() -> Result {
         assert_eq!(servers_of(&mut site, 0), [primary], "after {seconds} s");
     }
     site.set_health(2, Health::FailsProbe);
-    site.run_for(2)?;
+    // The probe takes 10 s to fail, and no further patience follows.
+    site.run_for(12)?;
     assert_eq!(servers_of(&mut site, 0), [1], "the probe has used up its own patience");
     Ok(())
 }

@@ -10,7 +10,6 @@ use redirector_cluster::raft::node::ProposalError;
 use redirector_config::ConfigVersion;
 use redirector_ebpf::heartbeat::{Heartbeat, WORDS};
 use redirector_ebpf::reason::Reason;
-use redirector_node::eligibility::Reach;
 use redirector_policy::state;
 use redirector_policy::state::{ClusterState, Command, Origin};
 use redirector_tables::liveness::LivenessTables as _;
@@ -365,7 +364,7 @@ impl World {
         }
         let time = host.time(self.now);
         let (Some(plane), Some(agent)) = (&mut host.plane, &mut host.agent) else { return };
-        agent.reach = if self.segment.unplugged == Some(host.id) { Reach::NoCarrier } else { Reach::Unknown };
+        agent.lacks_carrier = self.segment.unplugged == Some(host.id);
         agent.run(plane, &self.network.connected(host.id), time);
         host.is_serving = agent.is_serving();
         self.execute_outputs(at);

@@ -2,7 +2,9 @@
 //! do: `Node`, `AddressHolder`, the schedule of heartbeats, Raft's coordinator, and flow replication.
 
 mod addresses;
+mod checks;
 mod flow_sync;
+mod links;
 mod outputs;
 mod revert;
 
@@ -10,9 +12,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+pub(crate) use checks::Responders;
+pub use checks::SimulatedChecks;
 use fixtures::node;
 use fixtures::random::Random;
 use flow_sync::FlowReplication;
+pub(crate) use links::ROUTER;
+use links::SimulatedLinks;
 use outputs::DiskWrite;
 use redirector_cluster::flow_sync::SyncState;
 use redirector_cluster::flow_sync::store::Mapped;
@@ -27,18 +33,14 @@ use redirector_health::path_frame::FrameAddresses;
 use redirector_node::addresses::floating::HostEligibility;
 use redirector_node::addresses::holder::AddressHolder;
 use redirector_node::addresses::settings::AddressSettings;
-use redirector_node::eligibility::Reach;
 use redirector_node::heartbeats::controller::{Host as HostInfo, LivenessController, heartbeat_key};
 use redirector_node::heartbeats::incarnation::Incarnation;
 use redirector_node::heartbeats::schedule::HeartbeatScheduler;
 use redirector_node::ownership::reconciler;
 use redirector_node::ownership::reconciler::Reconciler;
-use redirector_node::path_health::backends::PathChecks;
 use redirector_node::shedding::levels::Levels;
 use redirector_node::{Input, Node};
-use redirector_policy::backend::BackendPolicy;
 use redirector_policy::backend::catalog::{BackendName, Catalog};
-use redirector_policy::backend::findings::CheckResults;
 use redirector_policy::raft_status::RaftStatus;
 use redirector_policy::state::{ClusterState, Command, LogIndex};
 use redirector_tables::committed;
@@ -82,30 +84,6 @@ pub enum AgentOutput {
     ProposalResult(u64, Result<Done, ProposeError>),
 }
 
-/// What the health checks of a node have found.
-#[derive(Default)]
-pub struct SimulatedChecks {
-    results: CheckResults,
-    changes: u64,
-}
-
-impl SimulatedChecks {
-    pub(crate) fn set(&mut self, results: CheckResults) {
-        self.changes += u64::from(results.failed != self.results.failed || results.closed != self.results.closed);
-        self.results = results;
-    }
-}
-
-impl PathChecks for SimulatedChecks {
-    fn results(&self, _: &DesiredTables, _: &BackendPolicy) -> CheckResults {
-        self.results.clone()
-    }
-
-    fn changes(&self) -> u64 {
-        self.changes
-    }
-}
-
 /// A running agent.
 pub struct Agent {
     /// Number of the process. Unique in a run.
@@ -117,10 +95,11 @@ pub struct Agent {
     /// Coordinator.
     pub coordinator: Coordinator<SimulatedDisk, u64>,
     pub(crate) checks: SimulatedChecks,
+    links: SimulatedLinks,
     /// The result of the local check of floating VIPs.
     pub(crate) local_check: HostEligibility,
-    /// Whether this host reaches the clients.
-    pub(crate) reach: Reach,
+    /// Whether its NIC towards the clients has no carrier.
+    pub(crate) lacks_carrier: bool,
     /// The addresses that it neither holds nor announces.
     pub(crate) unserved: BTreeSet<IpAddr>,
     /// When it last was part of a quorum.
@@ -228,9 +207,10 @@ impl Agent {
             node: Node::new(controller, reconciler, &desired, time),
             addresses: AddressHolder::new(AddressSettings::of(&config, &BTreeMap::new()), &held, time),
             replication: FlowReplication::new(&config, plane, bug, random),
-            checks: SimulatedChecks::default(),
+            checks: SimulatedChecks::new(seed as u64),
+            links: SimulatedLinks::default(),
             local_check: HostEligibility::Pending,
-            reach: Reach::Unknown,
+            lacks_carrier: false,
             unserved: BTreeSet::new(),
             quorum_at: now,
             shedding: Levels::default(),
@@ -249,6 +229,7 @@ impl Agent {
         if agent.has_reverted() {
             agent.node.handle(Input::Reverted(active_version), time);
         }
+        agent.configure_paths(plane, time);
         agent.handle(Input::Committed, plane, now);
         // A real agent waits for its disk at the start.
         agent.finish_write(plane, now);

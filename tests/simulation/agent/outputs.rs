@@ -4,13 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, anyhow, ensure};
 use redirector_cluster::raft::commands;
-use redirector_config::{Config, ConfigVersion, L4CheckTiming};
+use redirector_config::{Config, ConfigVersion};
 use redirector_dataplane::flows::scan::{FlowScan, ScanTask};
 use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_node::addresses::floating::FloatingGroup;
 use redirector_node::addresses::holder::AddressInput;
 use redirector_node::addresses::settings::AddressSettings;
-use redirector_node::eligibility::meter::LinkReading;
 use redirector_node::heartbeats::controller::{Host, SelfReport};
 use redirector_node::shedding::load::Load;
 use redirector_node::{CommittedState, Context, Input, Installed, Measurement, Output, RaftView, Timer};
@@ -61,7 +60,7 @@ impl Agent {
                 desired: &mut self.desired,
                 tables: &mut plane.tables,
                 liveness: &plane.board,
-                paths: &self.checks,
+                paths: &self.checks.states,
                 flow_sync: Some(&mut self.replication),
                 raft: Some(RaftView { state, leader: status.leader, can_commit: now < self.quorum_at + QUORUM_GRACE }),
                 is_busy: matches!(self.write, Some(DiskWrite::Running { .. })),
@@ -92,7 +91,7 @@ impl Agent {
             Output::Install(state) => return Some(Input::Installed(self.install(&state, plane, now))),
             Output::RestoreRemovedBackends(state) => return self.restore_removed_backends(&state, plane, now),
             Output::ConfigureChecks => return Some(Input::ChecksConfigured(self.configure_checks(plane, now))),
-            Output::Measure => return Some(Input::Measured(Box::new(self.measure(plane)))),
+            Output::Measure => return Some(Input::Measured(Box::new(self.measure(plane, now)))),
             Output::Timer(Timer::Repair) => return Some(self.scan_flows(plane, now)),
 
             Output::Timer(Timer::Check) => self.check_confirmation(now),
@@ -180,7 +179,13 @@ impl Agent {
         let keys = heartbeat_keys(&self.config);
         let plan = self.node.configure_heartbeats(&mut plane.board, &self.config, &keys, &self.desired, host)?;
         self.scheduler.set_plan(&plane.board, plan, now.as_nanos());
+        self.configure_paths(plane, now);
         Ok(())
+    }
+
+    pub(super) fn configure_paths(&mut self, plane: &mut Plane, now: Time) {
+        self.checks.configure(&self.desired, &mut plane.paths, now);
+        self.choose_ping_targets();
     }
 
     fn configure_addresses(&mut self, plane: &mut Plane, now: Time) {
@@ -191,9 +196,9 @@ impl Agent {
         self.handle_address(AddressInput::Settings(settings), plane, now);
     }
 
-    fn measure(&self, plane: &Plane) -> Measurement {
-        let reach = if self.checks.results.is_isolated { self.reach.without_backends() } else { self.reach };
-        let links = LinkReading { reach, check_interval: L4CheckTiming::DEFAULT.interval, ..LinkReading::default() };
+    fn measure(&mut self, plane: &mut Plane, now: Time) -> Measurement {
+        let links = self.link_reading();
+        self.checks.step(&mut plane.paths, now);
         Measurement {
             host: SelfReport { links, ..SelfReport::default() },
             links,

@@ -193,7 +193,10 @@ impl Site {
             Kind::Database => &[Health::Dead, Health::Refusing, Health::FailsProbe],
             _ => &[Health::Dead, Health::Dead, Health::Refusing, Health::FailsProbe, Health::Closed(0)],
         };
-        let health = self.world.random.pick(faults);
+        let health = match self.world.random.pick(faults) {
+            Health::FailsProbe if !self.layout.has_probes => Health::Refusing,
+            health => health,
+        };
         self.set_health(server, health);
         self.settle()?;
         // The invariants of the cluster expect that some node can hold the VIP.

@@ -1,4 +1,4 @@
-//! The shape of a site, and its configuration file. All timing is the product's default.
+//! The shape of a site, and its configuration file. All timing is the product's default, except that of probes.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -12,6 +12,9 @@ use crate::witness::WITNESS;
 
 /// A host with servers. It is the backend `bN` in each pool that has it.
 pub type ServerId = u8;
+
+/// The default interval of a probe would find a fault only after the site must have settled.
+const PROBE: &str = "probe = { kind = 'tcp', port = 9, interval = '500ms' }\n";
 
 /// The kinds of sites in the guide. Hot standby has a simulation of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -43,6 +46,8 @@ pub struct Layout {
     pub is_ipv6: bool,
     /// Size of the flow table.
     pub flows: usize,
+    /// Whether the pools have a probe besides their L4 checks, unless their settings have one.
+    pub has_probes: bool,
     pub pools: Vec<Pool>,
     pub services: Vec<Service>,
     /// A second VIP, without services, that comes from a foreign host.
@@ -96,6 +101,7 @@ impl Layout {
             has_witness: false,
             is_ipv6: false,
             flows: 4096,
+            has_probes: true,
             pools: Vec::new(),
             services: Vec::new(),
             migrated_vip: None,
@@ -165,6 +171,7 @@ impl Layout {
             layout.nodes = 2;
             layout.has_witness = true;
         }
+        layout.has_probes = !random.once_in(3);
         layout
     }
 
@@ -252,6 +259,7 @@ impl Layout {
             Kind::Tier | Kind::TwoServers | Kind::Floating => "",
         };
         let mut text = format!("[[pool]]\nname = '{}'\n{mode}\n{}\n", pool.name, pool.settings);
+        text.extend((self.has_probes && !pool.settings.contains("probe")).then_some(PROBE));
         text.extend(pool.backup.map(|backup| format!("backup = '{}'\n", self.pools[backup].name)));
         for server in &pool.servers {
             let state = if pool.draining.contains(server) { "draining" } else { "active" };

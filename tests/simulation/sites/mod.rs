@@ -13,6 +13,7 @@ mod invariants;
 mod layout;
 mod moments;
 mod replies;
+mod responders;
 mod servers;
 mod unconfirmed;
 mod witness;
@@ -40,7 +41,7 @@ use crate::witness::{WITNESS, Witness};
 use crate::world::World;
 use crate::{Failure, MS, SECOND};
 
-/// Interval of clients and checks.
+/// Interval of clients and invariants.
 const STEP: u64 = 100 * MS;
 
 /// The site must have coped with any fault or change after this time.
@@ -115,13 +116,13 @@ impl Site {
         let end = self.world.now + seconds * SECOND;
         while self.world.now < end {
             // Flow sync must not leap over the latest packets.
-            self.world.advance(STEP)?;
+            self.advance_cluster(STEP)?;
             self.world.now += end.saturating_sub(self.world.now).min(LEAP_MAX);
             self.world.last_disturbance = self.world.now;
             // A leap looks like a stall of all peers, after which nodes announce their addresses again. In a partition,
             // replies then reach the wrong side until the member repeats its source address.
             if self.has_replies() && !self.world.network.cuts.is_empty() {
-                self.world.advance(SETTLING_TIME)?;
+                self.advance_cluster(SETTLING_TIME)?;
             }
             self.advance(3 * STEP)?;
         }
@@ -193,7 +194,7 @@ impl Site {
     pub fn set_health(&mut self, server: ServerId, health: Health) {
         self.world.log(format_args!("b{server} is {health:?}"));
         let before = self.servers.health(server);
-        self.servers.set(server, health, self.world.now);
+        self.servers.set(server, health);
         for service in 0..self.layout.services.len() {
             let pool = &self.layout.pools[self.layout.services[service].pool];
             let backup = pool.backup.map(|backup| &self.layout.pools[backup]);
@@ -342,7 +343,6 @@ impl Site {
         self.note_node_trouble("all nodes are repaired");
         self.agents_died_at.clear();
         self.world.heal();
-        self.run_checks();
         self.settle()?;
         self.advance_until("the cluster is whole", |site| site.world.has_recovered())
     }
@@ -415,8 +415,7 @@ impl Site {
 
     fn advance(&mut self, time: u64) -> Result<(), Failure> {
         for _ in 0..time / STEP {
-            self.world.advance(STEP)?;
-            self.run_checks();
+            self.advance_cluster(STEP)?;
             self.use_due_connections();
             if self.has_arrivals {
                 self.draw_client();
@@ -426,11 +425,5 @@ impl Site {
             }
         }
         Ok(())
-    }
-
-    fn run_checks(&mut self) {
-        for host in &mut self.world.hosts {
-            self.servers.check(host, self.world.now);
-        }
     }
 }

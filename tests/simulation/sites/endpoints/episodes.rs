@@ -256,7 +256,6 @@ impl Endpoints {
         self.note_disturbance();
         self.site.agents_died_at.clear();
         self.site.world.heal();
-        self.site.run_checks();
         self.advance_until("the cluster is whole", |site| site.world.has_recovered())?;
         self.site.note_node_trouble("all nodes are repaired");
         self.note_disturbance();

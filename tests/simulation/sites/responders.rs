@@ -1,0 +1,143 @@
+//! What comes back when a node pings, checks or probes another host of the site.
+
+use std::net::IpAddr;
+
+use redirector_node::addresses::floating::HostEligibility;
+use redirector_node::path_health::host_check::ResponseKind;
+use redirector_policy::backend::down_cause::DownCause;
+use redirector_tables::desired::checks::{CheckedService, Expected};
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
+
+use super::layout::{ServerId, port};
+use super::servers::Servers;
+use super::{Health, Site};
+use crate::agent::{ROUTER, Responders};
+use crate::network::Network;
+use crate::{Failure, MS};
+
+/// The rounds of pings and of L4 checks are multiples of this time.
+const CHECK_STEP: u64 = 10 * MS;
+
+/// The site, as one node reaches it.
+struct SiteFrom<'a> {
+    node: NodeId,
+    servers: &'a Servers,
+    network: &'a Network,
+    /// The nodes whose kernels run.
+    running: &'a [NodeId],
+    has_carrier: bool,
+}
+
+/// A host of the site.
+enum Remote {
+    Router,
+    /// A node. In some kinds of sites, it has the server of the same number.
+    Node(NodeId),
+    Server(ServerId),
+}
+
+impl Remote {
+    /// Reverses the addresses of the [layout](super::Layout).
+    fn at(address: IpAddr) -> Self {
+        match address {
+            ROUTER => Self::Router,
+            IpAddr::V4(address) => match address.octets() {
+                [.., 0, node] => Self::Node(NodeId(node)),
+                [.., server] => Self::Server(server),
+            },
+            IpAddr::V6(address) => Self::Server(address.octets()[15]),
+        }
+    }
+}
+
+impl SiteFrom<'_> {
+    /// Returns whether a request reaches a host that is alive, and its response gets back.
+    fn has_round_trip(&mut self, host: IpAddr) -> bool {
+        match Remote::at(host) {
+            Remote::Node(node) if node == self.node => true,
+            Remote::Node(peer) => {
+                let is_open = self.network.is_open(self.node, peer) && self.network.is_open(peer, self.node);
+                is_open && self.running.contains(&peer)
+            }
+            Remote::Router => self.has_carrier,
+            Remote::Server(server) => self.servers.health(server) != Health::Dead,
+        }
+    }
+
+    fn health(&self, host: IpAddr) -> Health {
+        match Remote::at(host) {
+            Remote::Node(NodeId(server)) | Remote::Server(server) => self.servers.health(server),
+            Remote::Router => unreachable!("the router is no backend"),
+        }
+    }
+}
+
+impl Responders for SiteFrom<'_> {
+    fn ping(&mut self, host: IpAddr) -> bool {
+        self.has_round_trip(host)
+    }
+
+    fn check_service(&mut self, host: IpAddr, service: &CheckedService) -> &'static [ResponseKind] {
+        use ResponseKind::{Accepted, DatagramRefused, Refused};
+        let is_open = self.health(host).serves(usize::from(service.port - port(0)));
+        let has_response = self.has_round_trip(host);
+        if service.expected != Expected::OpenUdpPort {
+            return match (has_response, is_open) {
+                (false, _) => &[],
+                (true, true) => &[Accepted],
+                (true, false) => &[Refused],
+            };
+        }
+
+        // A UDP service gets a SYN, which its host resets, and a datagram.
+        match (has_response, !is_open && self.has_round_trip(host)) {
+            (false, false) => &[],
+            (false, true) => &[DatagramRefused],
+            (true, false) => &[Refused],
+            (true, true) => &[Refused, DatagramRefused],
+        }
+    }
+
+    fn probe(&mut self, host: IpAddr) -> Result<(), DownCause> {
+        match self.health(host) {
+            _ if !self.has_round_trip(host) => Err(DownCause::Unreachable),
+            Health::Up | Health::Closed(_) => Ok(()),
+            Health::FailsProbe => Err(DownCause::Unhealthy),
+            Health::Refusing => Err(DownCause::Refusing),
+            Health::Dead => Err(DownCause::Unreachable),
+        }
+    }
+}
+
+impl Site {
+    /// Lets time pass in the cluster. Agents check their paths and links, but clients send nothing.
+    pub(super) fn advance_cluster(&mut self, time: u64) -> Result<(), Failure> {
+        for _ in 0..time / CHECK_STEP {
+            self.world.advance(CHECK_STEP)?;
+            self.run_checks();
+        }
+        Ok(())
+    }
+
+    /// Lets each node send the pings, L4 checks and probes that are due, and runs its timer of paths.
+    fn run_checks(&mut self) {
+        let Self { world, servers, .. } = self;
+        let running: Vec<NodeId> = world.hosts.iter().filter(|host| host.forwards()).map(|host| host.id).collect();
+        for host in &mut world.hosts {
+            let time = host.time(world.now);
+            if let Some(plane) = &mut host.plane {
+                plane.paths.run_timer(&mut plane.tables.memory.paths_off, time);
+            }
+            let node = host.id;
+            let is_running = host.is_agent_running();
+            let Some(agent) = host.agent.as_mut().filter(|_| is_running) else { continue };
+
+            let is_up = servers.health(node.0) == Health::Up;
+            agent.local_check = if is_up { HostEligibility::Eligible } else { HostEligibility::Ineligible };
+            let has_carrier = world.segment.unplugged != Some(node);
+            let mut site = SiteFrom { node, servers, network: &world.network, running: &running, has_carrier };
+            agent.run_checks(&mut site, Time::from_nanos(time));
+        }
+    }
+}
