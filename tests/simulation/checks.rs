@@ -310,7 +310,10 @@ impl World {
         let Some(agent) = host.agent.as_ref().filter(|_| host.is_serving) else { return };
         // An agent that was paused uses old information for a moment. If the network loses frames, copies can take any
         // time.
-        if self.now - host.agent_running_since < MAX_COPY_DELAY || self.network.loss > 0 {
+        if self.now - host.agent_running_since < MAX_COPY_DELAY
+            || self.network.loss > 0
+            || self.network.link_loss.is_some()
+        {
             return;
         }
         let time = host.time(self.now);

@@ -47,6 +47,24 @@ struct Connection {
     broken_since: Option<u64>,
 }
 
+/// The link of one node loses frames.
+#[derive(Clone, Copy, Debug)]
+pub struct LinkLoss {
+    /// The node.
+    pub node: NodeId,
+    /// Percentage of the frames that it sends.
+    pub sent: usize,
+    /// Percentage of the frames that it should receive.
+    pub received: usize,
+}
+
+impl LinkLoss {
+    /// Returns the same loss in both directions.
+    pub fn both_ways(node: NodeId, percent: usize) -> Self {
+        Self { node, sent: percent, received: percent }
+    }
+}
+
 /// The network.
 #[derive(Default)]
 pub struct Network {
@@ -56,6 +74,8 @@ pub struct Network {
     pub cuts: BTreeSet<(NodeId, NodeId)>,
     /// Percentage of lost frames.
     pub loss: usize,
+    /// The link that loses further frames.
+    pub link_loss: Option<LinkLoss>,
     /// Percentage of duplicated frames.
     pub duplication: usize,
     /// Longest additional delay of a frame, in ns.
@@ -75,6 +95,15 @@ impl Network {
         !self.cuts.contains(&(from, to))
     }
 
+    /// Draws whether the lossy link drops a frame. `None` is a host that is no node.
+    pub(crate) fn link_drops(&self, from: Option<NodeId>, to: Option<NodeId>, random: &mut Random) -> bool {
+        match self.link_loss {
+            Some(loss) if from == Some(loss.node) => random.below(100) < loss.sent,
+            Some(loss) if to == Some(loss.node) => random.below(100) < loss.received,
+            _ => false,
+        }
+    }
+
     fn schedule(&mut self, at: u64, transmission: Transmission) {
         self.sent += 1;
         self.in_flight.insert((at, self.sent), transmission);
@@ -83,6 +112,9 @@ impl Network {
     /// Sends a frame.
     pub fn send_frame(&mut self, from: NodeId, to: NodeId, bytes: &[u8], now: u64, random: &mut Random) {
         if !self.is_open(from, to) || self.loss > 0 && random.below(100) < self.loss {
+            return;
+        }
+        if self.link_drops(Some(from), Some(to), random) {
             return;
         }
         let times = if self.duplication > 0 && random.below(100) < self.duplication { 2 } else { 1 };
@@ -101,7 +133,10 @@ impl Network {
         let lost = self.loss > 0 && random.below(100) < self.loss;
         let late =
             if self.jitter > 0 { random.number() % self.jitter } else { 0 } + if lost { RETRANSMIT_DELAY } else { 0 };
-        let at = now + 200_000 + random.number() % 600_000 + late;
+        let mut at = now + 200_000 + random.number() % 600_000 + late;
+        while self.link_drops(Some(from), Some(to), random) {
+            at += RETRANSMIT_DELAY;
+        }
         self.schedule(at, Transmission { from, to, content, connection });
     }
 
@@ -182,6 +217,7 @@ impl Network {
     pub fn heal(&mut self) {
         self.cuts.clear();
         self.loss = 0;
+        self.link_loss = None;
         self.duplication = 0;
         self.jitter = 0;
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use fixtures::random::Random;
 use redirector_types::node::NodeId;
 
 use super::SECOND;
@@ -26,6 +27,8 @@ pub(crate) struct Segment {
     pub foreign_host: Option<ForeignHost>,
     /// For each VIP, the node that clients and backends send to: the last one whose announcement they got.
     announcers: BTreeMap<IpAddr, NodeId>,
+    /// How often clients were sent to another node for the VIP of the services.
+    pub vip_moves: u64,
     /// When the VIPs were last served, or could not be.
     served_at: u64,
 }
@@ -46,6 +49,9 @@ impl World {
         let from = &self.hosts[from];
         let to = &self.hosts[to];
         let is_open = self.segment.spans_cuts || self.network.is_open(from.id, to.id);
+        // The frames of one millisecond share their fate.
+        let mut random = Random::new(self.now + (u64::from(from.id.0) << 8 | u64::from(to.id.0)));
+        let is_open = is_open && !self.network.link_drops(Some(from.id), Some(to.id), &mut random);
         from.id != to.id && self.is_on_segment(from, vip) && self.is_on_segment(to, vip) && is_open
     }
 
@@ -87,6 +93,7 @@ impl World {
         }
         if self.segment.announcers.insert(vip, id) != Some(id) {
             self.log(format_args!("n{id} announces {vip}"));
+            self.segment.vip_moves += u64::from(vip == self.vip);
         }
         if let Some(foreign) = self.segment.foreign_host.as_mut().filter(|foreign| foreign.vip == vip) {
             foreign.has_clients_since = None;

@@ -1,6 +1,7 @@
 //! Short runs of the simulation, and a test that it finds known bugs.
 
 mod foreign_claims;
+mod path_health;
 mod races;
 mod restart;
 mod revert_after;

@@ -21,6 +21,8 @@ pub(super) struct SimulatedLinks {
     due: Time,
     /// What the meter said after the last round.
     reading: LinkReading,
+    /// Whether the node wants to announce routes to its VIPs.
+    pub(super) should_serve: bool,
 }
 
 impl SimulatedLinks {
@@ -45,6 +47,11 @@ impl Agent {
     pub(crate) fn run_checks(&mut self, responders: &mut impl Responders, now: Time) {
         self.links.run(responders, now);
         self.checks.run(responders, || self.links.meter.suspects_loss(now), now);
+    }
+
+    /// Returns whether the node has withdrawn its routes because of its link.
+    pub(crate) fn has_withdrawn_for_its_link(&self) -> bool {
+        self.node.record().verdict.is_link_fault() && !self.links.should_serve
     }
 
     pub(super) fn choose_ping_targets(&mut self) {

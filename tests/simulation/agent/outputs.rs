@@ -105,7 +105,10 @@ impl Agent {
                 self.unserved = prefixes.iter().map(|prefix| prefix.address()).collect();
                 self.handle_address(AddressInput::Unserved(self.unserved.clone()), plane, now);
             }
-            Output::View(view) => self.handle_address(AddressInput::View(*view), plane, now),
+            Output::View(view) => {
+                self.links.should_serve = view.should_serve();
+                self.handle_address(AddressInput::View(*view), plane, now);
+            }
             Output::DrainCounts(counts) => self.outputs.push(AgentOutput::DrainCounts(counts)),
             Output::Resign => self.coordinator.with_node(|raft| raft.resign(&BTreeSet::new())),
             Output::Refetch(from) => self.coordinator.with_node(|raft| raft.refetch(from)),

@@ -15,6 +15,7 @@ use super::layout::{Kind, ServerId, port, server_of};
 use super::replies::{Reply, Tuple};
 use super::{Health, Site};
 use crate::SECOND;
+use crate::agent::Agent;
 use crate::data_plane::{Done, Plane};
 use crate::host::Host;
 
@@ -347,11 +348,12 @@ impl Site {
         self.send_by(nodes[place].0, flow, segment)
     }
 
-    fn attracts_clients(&self, host: &Host) -> bool {
+    pub(super) fn attracts_clients(&self, host: &Host) -> bool {
         let has_withdrawn = host
             .agent
             .as_ref()
             .is_some_and(|agent| agent.unserved.contains(&self.world.vip) || agent.node.record().is_removed);
+        let has_withdrawn = has_withdrawn || host.agent.as_ref().is_some_and(Agent::has_withdrawn_for_its_link);
         host.forwards() && host.is_serving && !has_withdrawn && self.world.segment.unplugged != Some(host.id)
     }
 
@@ -390,6 +392,9 @@ impl Site {
     pub(super) fn follow(&mut self, mut frame: Vec<u8>, route: &mut Vec<NodeId>) -> Result<Done, Outcome> {
         self.world.summary.packets += 1;
         while let Some(&at) = route.last().filter(|_| route.len() <= NODES_ON_ROUTE_MAX) {
+            if self.loses_packets_at(at) {
+                return Err(Outcome::Lost);
+            }
             let host = &mut self.world.hosts[usize::from(at) - 1];
             let time = host.time(self.world.now);
             let done = host.plane.as_mut().ok_or(Outcome::Lost)?.run(&frame, time);

@@ -24,6 +24,7 @@ enum Episode {
     NodeIsIsolated,
     NodeIsMuted,
     NodeIsUnplugged,
+    LinkIsLossy,
     NodeDiesAfterItsAgent,
     AgentIsAway,
     NodeIsReplaced,
@@ -74,6 +75,7 @@ fn possible_episodes(layout: &Layout) -> Vec<Episode> {
     use Episode::*;
     let mut episodes = vec![ServerFails, ServerFails, ServersRecover, AgentRestarts, TimePasses, TimePasses];
     episodes.extend((layout.nodes > 1).then_some(NodeDies));
+    episodes.extend((layout.nodes > 1).then_some(LinkIsLossy));
     episodes.extend(match layout.kind {
         Kind::Floating => &[NodeIsIsolated, AgentIsAway][..],
         Kind::TwoServers => &[ToggleDrain, Rename, ForgedHandshakes],
@@ -148,6 +150,7 @@ impl Site {
             | Episode::NodeIsMuted
             | Episode::NodeIsUnplugged
             | Episode::AgentIsAway => self.fail_node(episode, node, number),
+            Episode::LinkIsLossy => self.run_lossy_link_episode(node),
             Episode::NodeIsReplaced => {
                 self.remove_last_node()?;
                 self.add_node()
@@ -186,7 +189,7 @@ impl Site {
         }
     }
 
-    fn fail_server(&mut self, server: ServerId) -> Result<(), Failure> {
+    pub(super) fn fail_server(&mut self, server: ServerId) -> Result<(), Failure> {
         let faults = match self.layout.kind {
             Kind::Floating => &[Health::Refusing][..],
             Kind::TwoServers => &[Health::Refusing, Health::FailsProbe, Health::Closed(0)],

@@ -26,11 +26,11 @@ impl Site {
     }
 
     fn are_nodes_calm(&self) -> bool {
-        self.have_nodes_settled() && self.world.network.cuts.is_empty()
+        self.have_nodes_settled() && self.world.network.cuts.is_empty() && self.world.network.link_loss.is_none()
     }
 
     /// Returns whether the nodes must have coped with their last fault, also if it lasts.
-    fn have_nodes_settled(&self) -> bool {
+    pub(super) fn have_nodes_settled(&self) -> bool {
         self.world.now >= self.nodes_troubled_at + SETTLING_TIME
     }
 

@@ -11,6 +11,7 @@ mod episodes;
 mod foreign_hosts;
 mod invariants;
 mod layout;
+mod lossy_link;
 mod moments;
 mod replies;
 mod responders;

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use fixtures::random::Random;
 use redirector_node::addresses::floating::HostEligibility;
 use redirector_node::path_health::host_check::ResponseKind;
 use redirector_policy::backend::down_cause::DownCause;
@@ -27,6 +28,7 @@ struct SiteFrom<'a> {
     /// The nodes whose kernels run.
     running: &'a [NodeId],
     has_carrier: bool,
+    random: &'a mut Random,
 }
 
 /// A host of the site.
@@ -54,15 +56,19 @@ impl Remote {
 impl SiteFrom<'_> {
     /// Returns whether a request reaches a host that is alive, and its response gets back.
     fn has_round_trip(&mut self, host: IpAddr) -> bool {
-        match Remote::at(host) {
-            Remote::Node(node) if node == self.node => true,
+        let (is_reachable, peer) = match Remote::at(host) {
+            Remote::Node(node) if node == self.node => return true,
             Remote::Node(peer) => {
                 let is_open = self.network.is_open(self.node, peer) && self.network.is_open(peer, self.node);
-                is_open && self.running.contains(&peer)
+                (is_open && self.running.contains(&peer), Some(peer))
             }
-            Remote::Router => self.has_carrier,
-            Remote::Server(server) => self.servers.health(server) != Health::Dead,
-        }
+            Remote::Router => (self.has_carrier, None),
+            Remote::Server(server) => (self.servers.health(server) != Health::Dead, None),
+        };
+        let me = Some(self.node);
+        is_reachable
+            && !self.network.link_drops(me, peer, self.random)
+            && !self.network.link_drops(peer, me, self.random)
     }
 
     fn health(&self, host: IpAddr) -> Health {
@@ -136,7 +142,14 @@ impl Site {
             let is_up = servers.health(node.0) == Health::Up;
             agent.local_check = if is_up { HostEligibility::Eligible } else { HostEligibility::Ineligible };
             let has_carrier = world.segment.unplugged != Some(node);
-            let mut site = SiteFrom { node, servers, network: &world.network, running: &running, has_carrier };
+            let mut site = SiteFrom {
+                node,
+                servers,
+                network: &world.network,
+                running: &running,
+                has_carrier,
+                random: &mut world.random,
+            };
             agent.run_checks(&mut site, Time::from_nanos(time));
         }
     }

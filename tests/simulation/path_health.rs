@@ -1,0 +1,74 @@
+//! Single cases of flapping backends and lossy links. Each also runs all invariants of a site.
+
+use redirector_types::node::NodeId;
+use simulation::network::LinkLoss;
+use simulation::sites::{Habit, Health, Kind, Outcome, Segment, Site};
+
+use crate::scenarios::{Result, finish, start};
+
+/// Returns whether a server gets any of many new connections.
+fn is_used(site: &mut Site, server: u8) -> bool {
+    (0..60).any(|_| {
+        let flow = site.new_flow(0);
+        site.send(flow, Segment::Syn) == Outcome::Reached(server)
+    })
+}
+
+/// Runs until a server is used or unused. Returns the seconds that this took.
+fn seconds_until_used(site: &mut Site, server: u8, shall_be_used: bool) -> Result<u64> {
+    for seconds in 0..60 {
+        if is_used(site, server) == shall_be_used {
+            return Ok(seconds);
+        }
+        site.run_for(1)?;
+    }
+    panic!("after a minute, the use of b{server} has not changed");
+}
+
+#[test]
+fn flapping_backend_stays_out_longer_each_time() -> Result {
+    let mut site = start(Kind::Tier, 3, 3, |_| {})?;
+    site.connect(0, 100, Habit::Busy);
+    let mut absences = Vec::new();
+    for _ in 0..7 {
+        site.set_health(3, Health::Refusing);
+        assert!(seconds_until_used(&mut site, 3, false)? <= 2);
+        site.set_health(3, Health::Up);
+        absences.push(seconds_until_used(&mut site, 3, true)?);
+        site.run_for(1)?;
+    }
+    // The seventh hold-down is 16 s, and begins with the failure.
+    assert!(absences[0] <= 2 && absences[6] >= 14, "{absences:?}");
+    finish(site)
+}
+
+#[test]
+fn restarted_agent_keeps_a_dead_backend_out() -> Result {
+    let mut site = start(Kind::Tier, 1, 3, |layout| layout.has_probes = false)?;
+    site.set_health(3, Health::Dead);
+    site.settle()?;
+    site.kill_agent(1);
+    site.start_node(1);
+    for _ in 0..3 {
+        assert_eq!(site.connect(0, 60, Habit::Busy).len(), 60);
+        site.run_for(1)?;
+    }
+    finish(site)
+}
+
+#[test]
+fn node_with_a_lossy_link_gives_up_its_traffic() -> Result {
+    for (nodes, percent) in [(2, 20), (2, 50), (3, 20), (3, 50)] {
+        let mut site = start(Kind::Tier, nodes, 3, |layout| layout.services[0].is_stateful = true)?;
+        site.connect(0, 100, Habit::Busy);
+        site.connect(0, 50, Habit::Idle);
+        // One of these holds the VIP, and one leads.
+        for node in NodeId::up_to(nodes) {
+            site.run_with_lossy_link(LinkLoss::both_ways(node, percent), 5)?;
+            site.repair_link()?;
+        }
+        assert_eq!(site.connections.len(), 150);
+        finish(site)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,97 @@
+//! A node whose link loses frames, and what the guide promises then.
+//!
+//! Heartbeats, ARP, pings, checks and the agents' connections lose frames at random. The packets of clients pass while the
+//! site settles, as if they were retransmitted. After that, each one that uses the link counts as lost.
+
+use redirector_config::Protocol;
+use redirector_types::node::NodeId;
+
+use super::{Habit, Kind, SETTLING_TIME, Site};
+use crate::Failure;
+use crate::network::LinkLoss;
+
+/// A node that has often been lossy stays out for up to a minute, after some seconds without loss.
+const RETURN_SECONDS_MAX: u64 = 90;
+
+#[expect(clippy::missing_errors_doc, reason = "the type's documentation says it")]
+impl Site {
+    /// Lets a link lose frames until the site has settled, and for some more seconds. Its node must have given up its
+    /// traffic by then. The VIP may move back and forth before that, but not afterwards.
+    pub fn run_with_lossy_link(&mut self, loss: LinkLoss, seconds: u64) -> Result<(), Failure> {
+        self.note_node_trouble(format_args!("{loss:?}"));
+        self.world.network.link_loss = Some(loss);
+        self.let_udp_flows_move();
+        self.advance(SETTLING_TIME)?;
+
+        let vip_moves = self.world.segment.vip_moves;
+        self.check_has_given_up(loss.node, vip_moves)?;
+        for _ in 0..seconds {
+            self.run_for(1)?;
+            self.check_has_given_up(loss.node, vip_moves)?;
+        }
+        Ok(())
+    }
+
+    /// Ends the loss, and waits until the node has its traffic back. No packet may be lost by that.
+    pub fn repair_link(&mut self) -> Result<(), Failure> {
+        self.world.log("the link is repaired");
+        self.world.network.link_loss = None;
+        for _ in 0..RETURN_SECONDS_MAX {
+            self.let_udp_flows_move();
+            let mut agents = self.world.hosts.iter().filter_map(|host| host.agent.as_ref());
+            if self.world.has_recovered() && agents.all(|agent| !agent.node.record().is_impaired()) {
+                return self.settle();
+            }
+            self.run_for(1)?;
+        }
+        let status = self.world.cluster_status();
+        Err(self.world.failure(format!("a node with a repaired link does not serve again\n{status}")))
+    }
+
+    pub(super) fn run_lossy_link_episode(&mut self, node: u8) -> Result<(), Failure> {
+        // The backend behind a lossy link still serves what the other one cannot.
+        let has_draining_server = self.layout.pools.iter().any(|pool| !pool.draining.is_empty());
+        if self.layout.kind == Kind::TwoServers && (has_draining_server || !self.servers.faulty().is_empty()) {
+            return Ok(());
+        }
+
+        let sent = self.world.random.pick(&[20, 50]);
+        let received = self.world.random.pick(&[0, sent]);
+        self.run_with_lossy_link(LinkLoss { node: NodeId(node), sent, received }, 4)?;
+        if !self.layout.has_servers_on_nodes() && self.world.random.once_in(2) {
+            self.fail_server(self.layout.pools[0].servers[0])?;
+        }
+        self.repair_link()
+    }
+
+    /// Returns whether a client's packet is lost because it passes this node. Connections to a backend on that node stay,
+    /// so their packets must pass.
+    pub(super) fn loses_packets_at(&self, node: NodeId) -> bool {
+        let is_lossy = self.world.network.link_loss.is_some_and(|loss| loss.node == node);
+        is_lossy && self.have_nodes_settled() && self.layout.kind != Kind::TwoServers
+    }
+
+    /// UDP flows leave the backend on a node with a lossy link, and return with it.
+    fn let_udp_flows_move(&mut self) {
+        if self.layout.kind == Kind::TwoServers {
+            self.connections.retain(|one| self.layout.services[one.flow.service].protocol != Protocol::Udp);
+            (0..self.layout.services.len()).for_each(|service| self.note_trouble(service));
+        }
+    }
+
+    fn check_has_given_up(&mut self, node: NodeId, vip_moves: u64) -> Result<(), Failure> {
+        let what = if self.attracts_clients(&self.world.hosts[usize::from(node) - 1]) {
+            format!("n{node} keeps its routes")
+        } else if self.world.holders().contains(&node) {
+            format!("n{node} holds the VIP")
+        } else if self.world.segment.vip_moves != vip_moves {
+            "the VIP has flapped".to_owned()
+        } else if self.layout.kind == Kind::TwoServers && self.connect(0, 10, Habit::Short).contains(&node.0) {
+            format!("the backend on n{node} gets new connections")
+        } else {
+            return Ok(());
+        };
+        let status = self.world.cluster_status();
+        Err(self.world.failure(format!("with a lossy link, {what}\n{status}")))
+    }
+}
