@@ -2,7 +2,7 @@
 
 use fixtures::random::Random;
 
-use super::{Habit, Health, Kind, Layout, ServerId, Site};
+use super::{Habit, Health, Kind, Layout, STEP, ServerId, Site};
 use crate::{Failure, SECOND, Summary, catch_panic};
 
 const EPISODES: u8 = 7;
@@ -18,6 +18,7 @@ enum Episode {
     Rename,
     MoveService,
     ServerFails,
+    ServerFlaps,
     ServersRecover,
     NodeDies,
     AgentRestarts,
@@ -74,6 +75,7 @@ pub fn run(seed: u64, kind: Option<Kind>) -> Result<Summary, Failure> {
 fn possible_episodes(layout: &Layout) -> Vec<Episode> {
     use Episode::*;
     let mut episodes = vec![ServerFails, ServerFails, ServersRecover, AgentRestarts, TimePasses, TimePasses];
+    episodes.extend((layout.kind != Kind::Floating).then_some(ServerFlaps));
     episodes.extend((layout.nodes > 1).then_some(NodeDies));
     episodes.extend((layout.nodes > 1).then_some(LinkIsLossy));
     episodes.extend(match layout.kind {
@@ -143,6 +145,7 @@ impl Site {
             }),
             Episode::MoveService => self.change(|layout| layout.services[0].pool = 1 - layout.services[0].pool),
             Episode::ServerFails => self.fail_server(server),
+            Episode::ServerFlaps => self.flap_server(server),
             Episode::ServersRecover => self.recover_servers(),
             Episode::NodeDies
             | Episode::AgentRestarts
@@ -204,6 +207,24 @@ impl Site {
         self.settle()?;
         // The invariants of the cluster expect that some node can hold the VIP.
         if self.layout.kind == Kind::Floating { self.recover_servers() } else { Ok(()) }
+    }
+
+    /// Lets a server fail and recover at about the pace of its checks, so that the nodes disagree.
+    fn flap_server(&mut self, server: ServerId) -> Result<(), Failure> {
+        let can_die = !self.layout.has_servers_on_nodes();
+        let fault = if can_die && self.world.random.once_in(2) { Health::Dead } else { Health::Refusing };
+        for health in [fault, Health::Up].repeat(4) {
+            self.set_health(server, health);
+            let steps = 3 + self.world.random.number() % 12;
+            self.advance(steps * STEP)?;
+        }
+
+        // Its hold-down has grown. It must be short again before the next episode expects the server to return.
+        self.set_health(server, fault);
+        self.settle()?;
+        self.wait(1800)?;
+        self.set_health(server, Health::Up);
+        self.settle()
     }
 
     fn recover_servers(&mut self) -> Result<(), Failure> {
