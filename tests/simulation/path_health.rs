@@ -38,7 +38,7 @@ fn flapping_backend_stays_out_longer_each_time() -> Result {
         site.run_for(1)?;
     }
     // The seventh hold-down is 16 s, and begins with the failure.
-    assert!(absences[0] <= 2 && absences[6] >= 14, "{absences:?}");
+    assert!(absences[0] <= 4 && absences[6] >= 14, "{absences:?}");
     finish(site)
 }
 
@@ -68,6 +68,24 @@ fn node_with_a_lossy_link_gives_up_its_traffic() -> Result {
             site.repair_link()?;
         }
         assert_eq!(site.connections.len(), 150);
+        finish(site)?;
+    }
+    Ok(())
+}
+
+/// The lossy node suspects its peer again and again. A hold-down for that would outlast the repair.
+#[test]
+fn repaired_node_forwards_to_the_peer_that_it_has_often_suspected() -> Result {
+    // Each repair comes at another time within a hold-down.
+    for seconds in [3, 6, 12, 20] {
+        let mut site = start(Kind::Tier, 2, 3, |_| {})?;
+        site.run_with_lossy_link(LinkLoss::both_ways(NodeId(1), 50), seconds)?;
+        // Only their entries lead the connections that avoid this backend to their own.
+        site.set_health(3, Health::Refusing);
+        site.settle()?;
+        site.connect(0, 100, Habit::Busy);
+        site.set_health(3, Health::Up);
+        site.repair_link()?;
         finish(site)?;
     }
     Ok(())

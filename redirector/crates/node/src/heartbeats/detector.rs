@@ -11,7 +11,8 @@
 //! - The peer replies and reports that it is active or draining.
 //! - It has all flows that this node must send it.
 //! - The cluster has committed that it serves. This does not apply without consensus.
-//! - Its hold-down is over. It starts with a suspicion and doubles with each further one.
+//! - Its hold-down is over. It starts with a suspicion and doubles with each further one. It does not apply while this
+//!   node's own link loses frames.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -160,6 +161,11 @@ impl Peer {
         self.admitted = true;
         self.enter(PeerState::Alive, now);
         Some(PeerAction::MarkAlive(seen.incarnation))
+    }
+
+    /// Ends its hold-down, and forgets the suspicions that would make the next one longer.
+    pub(crate) fn forgive(&mut self, now: Time) {
+        self.damping = FlapDamping::new(now);
     }
 
     /// Restores the state after a restart of the agent: the peer was marked alive as this incarnation, and may be

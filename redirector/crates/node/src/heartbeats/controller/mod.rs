@@ -32,7 +32,7 @@ use super::{REPLY_TIMEOUT_DIVISOR, REPLY_TIMEOUT_MIN};
 use crate::addresses::liveness::{ClusterLiveness, Eligibility};
 use crate::committed_view::CommittedView;
 use crate::eligibility::meter::LinkReading;
-use crate::eligibility::{EligibilityRule, LinkGrade, REPORT_LIFETIME};
+use crate::eligibility::{EligibilityRule, LinkGrade, REPORT_LIFETIME, Verdict};
 use crate::flow_sync::FlowSyncStatus;
 use crate::record::{NodeRecord, SelfState};
 
@@ -358,6 +358,11 @@ impl LivenessController {
             // A move of slots takes seconds, and unknown flows would still go to the faulty peer. Rerouted packets must not
             // go there either: they are rerouted only once.
             seen.is_committed &= !self.faulty_peers.get(&node).is_some_and(|links| links.may_lose_packets());
+            // This node's own link causes the suspicions. After its repair, it would attract clients while it still holds
+            // the owners of their flows down, and would serve these flows without their entries.
+            if self.record.verdict == Verdict::Lossy {
+                peer.forgive(time);
+            }
             let before = peer.state;
             match peer.observe(time, &seen) {
                 Some(PeerAction::MarkAlive(incarnation)) => {
