@@ -36,7 +36,8 @@ impl Site {
 
     /// Returns the time since a service, a node or the network last changed.
     fn time_since_trouble(&self, service: usize) -> u64 {
-        self.world.now - self.troubled_at.get(&service).copied().unwrap_or(0).max(self.nodes_troubled_at)
+        let troubled_at = self.troubled_at.get(&service).max(self.rechecked_at.get(&service)).copied().unwrap_or(0);
+        self.world.now.saturating_sub(troubled_at.max(self.nodes_troubled_at))
     }
 
     /// A connection stays on its healthy backend, and keeps its reply tuple.

@@ -61,6 +61,8 @@ pub struct Site {
     pub connections: Vec<Connection>,
     /// When the pool or a server of each service last changed, by its index.
     troubled_at: BTreeMap<usize, u64>,
+    /// When the nodes have checked the closed UDP ports of each service's servers again, by its index.
+    rechecked_at: BTreeMap<usize, u64>,
     /// When a node or the network last changed.
     nodes_troubled_at: u64,
     /// When the agent of each node died, until it is repaired.
@@ -84,6 +86,7 @@ impl Site {
             sockets: Sockets::default(),
             connections: Vec::new(),
             troubled_at: BTreeMap::new(),
+            rechecked_at: BTreeMap::new(),
             nodes_troubled_at: 0,
             agents_died_at: BTreeMap::new(),
             has_arrivals: false,
@@ -196,6 +199,9 @@ impl Site {
         self.world.log(format_args!("b{server} is {health:?}"));
         let before = self.servers.health(server);
         self.servers.set(server, health);
+        if before == Health::Refusing {
+            self.expect_late_udp_checks(server);
+        }
         for service in 0..self.layout.services.len() {
             let pool = &self.layout.pools[self.layout.services[service].pool];
             let backup = pool.backup.map(|backup| &self.layout.pools[backup]);

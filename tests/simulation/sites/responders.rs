@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use fixtures::random::Random;
+use redirector_config::Protocol;
 use redirector_node::addresses::floating::HostEligibility;
 use redirector_node::path_health::host_check::ResponseKind;
 use redirector_policy::backend::down_cause::DownCause;
@@ -12,13 +13,19 @@ use redirector_types::time::Time;
 
 use super::layout::{ServerId, port};
 use super::servers::Servers;
-use super::{Health, Site};
+use super::{Health, Layout, Site};
 use crate::agent::{ROUTER, Responders};
 use crate::network::Network;
 use crate::{Failure, MS};
 
 /// The rounds of pings and of L4 checks are multiples of this time.
 const CHECK_STEP: u64 = 10 * MS;
+
+/// The closed UDP ports of a host are checked in turn, at this pace.
+const CLOSED_UDP_PACE: u64 = 1100 * MS;
+
+/// The checks of this many closed UDP ports fit into the settling time.
+const PROMPT_UDP_PORTS: usize = 2;
 
 /// The site, as one node reaches it.
 struct SiteFrom<'a> {
@@ -124,6 +131,16 @@ impl Site {
             self.run_checks();
         }
         Ok(())
+    }
+
+    /// Gives the services of a server that has refused them the time that the checks of its UDP ports take.
+    pub(super) fn expect_late_udp_checks(&mut self, server: ServerId) {
+        let Layout { pools, services, .. } = &self.layout;
+        let has_server = |pool: usize| pools[pool].servers.contains(&server);
+        let served = || services.iter().enumerate().filter(|(_, service)| has_server(service.pool));
+        let udp_ports = served().filter(|(_, service)| service.protocol == Protocol::Udp).count();
+        let until = self.world.now + CLOSED_UDP_PACE * udp_ports.saturating_sub(PROMPT_UDP_PORTS) as u64;
+        self.rechecked_at.extend(served().map(|(index, _)| (index, until)));
     }
 
     /// Lets each node send the pings, L4 checks and probes that are due, and runs its timer of paths.
