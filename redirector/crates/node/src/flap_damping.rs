@@ -9,7 +9,7 @@ pub(crate) const FORGIVEN: Duration = Duration::from_secs(60);
 
 /// The failures of one peer or path that still count.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FlapDamping {
+pub(crate) struct FlapDamping {
     flaps: u32,
     not_before: Time,
     quiet_since: Time,
@@ -17,12 +17,12 @@ pub struct FlapDamping {
 
 impl FlapDamping {
     /// Creates a state without failures.
-    pub fn new(now: Time) -> Self {
+    pub(crate) fn new(now: Time) -> Self {
         Self { flaps: 0, not_before: Time::ZERO, quiet_since: now }
     }
 
     /// Forgets one failure for each minute since the last change. A path without news may not call this for hours.
-    pub fn pass(&mut self, now: Time) {
+    pub(crate) fn pass(&mut self, now: Time) {
         let forgiven = ((now - self.quiet_since).as_secs() / FORGIVEN.as_secs()).min(self.flaps.into()) as u32;
         if forgiven > 0 {
             self.flaps -= forgiven;
@@ -31,7 +31,7 @@ impl FlapDamping {
     }
 
     /// Records a failure. The hold-down is `least`, doubled for each failure that still counts, up to `most`.
-    pub fn record_failure(&mut self, now: Time, least: Duration, most: Duration) {
+    pub(crate) fn record_failure(&mut self, now: Time, least: Duration, most: Duration) {
         let doubled = least.saturating_mul(2u32.saturating_pow(self.flaps));
         self.not_before = now + doubled.min(most);
         self.flaps += 1;
@@ -44,7 +44,7 @@ impl FlapDamping {
     }
 
     /// Whether the hold-down is still running.
-    pub fn holds(&self, now: Time) -> bool {
+    pub(crate) fn holds(&self, now: Time) -> bool {
         now < self.not_before
     }
 }

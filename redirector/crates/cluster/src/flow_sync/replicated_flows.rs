@@ -25,7 +25,7 @@ const SHARDS: usize = 16;
 
 /// A node's copy of a flow: the part of the flow entry that is equal on all nodes after ids are translated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PeerCopy {
+pub(crate) struct PeerCopy {
     /// Stands for its backend and its binding, see [`PeerCopy::digest`].
     pub digest: u16,
     /// Number of the flow state.

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 /// A message with its sender's disk.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Envelope {
+pub(crate) struct Envelope {
     /// UUID of the sender's disk.
     pub disk: u128,
     /// The message.

@@ -29,7 +29,7 @@ pub struct Round {
 
 /// The open probes of a node.
 #[derive(Debug)]
-pub struct HolderWatch {
+pub(crate) struct HolderWatch {
     /// Number of probes since the last response.
     unanswered: BTreeMap<IpAddr, u8>,
     /// Position of the next VIP to ask for.
@@ -39,22 +39,22 @@ pub struct HolderWatch {
 
 impl HolderWatch {
     /// Creates a watch without open probes.
-    pub fn new(now: Time) -> Self {
+    pub(crate) fn new(now: Time) -> Self {
         Self { unanswered: BTreeMap::new(), turn: 0, due: now }
     }
 
     /// Returns when the next round is due.
-    pub fn due(&self) -> Time {
+    pub(crate) fn due(&self) -> Time {
         self.due
     }
 
     /// Forgets the open probes of a VIP: a node has answered, or they could not be sent.
-    pub fn forget(&mut self, vip: IpAddr) {
+    pub(crate) fn forget(&mut self, vip: IpAddr) {
         self.unanswered.remove(&vip);
     }
 
     /// Runs a round for the VIPs that this node watches now.
-    pub fn run_round(&mut self, watched: &BTreeSet<IpAddr>, now: Time) -> Round {
+    pub(crate) fn run_round(&mut self, watched: &BTreeSet<IpAddr>, now: Time) -> Round {
         self.due = now + INTERVAL;
         self.unanswered.retain(|vip, _| watched.contains(vip));
         let further = if self.unanswered.values().any(|probes| *probes > 1) { BATCH } else { 1 };

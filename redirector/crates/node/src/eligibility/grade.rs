@@ -43,7 +43,7 @@ impl Reach {
 
     /// Returns the reach of a node with these upstreams that reaches no backend.
     #[must_use]
-    pub fn without_backends(self) -> Self {
+    pub(crate) fn without_backends(self) -> Self {
         match self {
             Self::Unknown | Self::All | Self::Partial | Self::NoBackend => Self::NoBackend,
             Self::Nothing | Self::NoHost => Self::NoHost,

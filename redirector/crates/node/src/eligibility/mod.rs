@@ -28,7 +28,7 @@ use self::meter::LinkReading;
 use crate::flap_damping::FlapDamping;
 
 /// How long a peer's report counts. On a lossy link, heartbeats time out all the time, but not for so long.
-pub const REPORT_LIFETIME: Duration = Duration::from_millis(1500);
+pub(crate) const REPORT_LIFETIME: Duration = Duration::from_millis(1500);
 /// A node takes its traffic back after this time without a peer that could serve it.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_millis(500);
 /// A longer time between two steps is a stall of the agent, if a handover is pending.
@@ -169,7 +169,7 @@ impl Case {
 
 /// Compares this node with its peers.
 #[derive(Debug)]
-pub struct EligibilityRule {
+pub(crate) struct EligibilityRule {
     /// In the order of [`Fault::ALL`].
     cases: [Option<Case>; Fault::ALL.len()],
     damping: FlapDamping,
@@ -191,7 +191,7 @@ impl Default for EligibilityRule {
 
 impl EligibilityRule {
     /// Returns whether this node keeps its traffic.
-    pub fn step(&mut self, own: &OwnCondition, peers: &[PeerCondition], now: Time) -> Verdict {
+    pub(crate) fn step(&mut self, own: &OwnCondition, peers: &[PeerCondition], now: Time) -> Verdict {
         self.skip_stall(now);
         let successors = || peers.iter().filter(|peer| can_succeed(peer, own));
         if successors().next().is_some() {
@@ -228,7 +228,7 @@ impl EligibilityRule {
     }
 
     /// Returns whether a peer looks better, so that the next step should follow soon.
-    pub fn is_pending(&self) -> bool {
+    pub(crate) fn is_pending(&self) -> bool {
         self.cases.iter().flatten().any(|case| case.unshared_since.is_some())
     }
 

@@ -87,7 +87,7 @@ struct Expected {
 
 /// Memory of the audit between calls.
 #[derive(Default)]
-pub struct Audit {
+pub(crate) struct Audit {
     /// By pool id.
     expected: BTreeMap<u16, Expected>,
     /// The state and the pools from which they were computed.
@@ -119,7 +119,7 @@ impl Audit {
     ///
     /// # Errors
     /// [`MapsError`] if a map cannot be read.
-    pub fn check(
+    pub(crate) fn check(
         &mut self,
         reconciler: &Reconciler,
         desired: &DesiredTables,
@@ -182,7 +182,7 @@ impl Audit {
     }
 
     /// Forgets the expected tables, since a backend may have another id now.
-    pub fn forget(&mut self) {
+    pub(crate) fn forget(&mut self) {
         self.expected.clear();
         self.expected_for = None;
         self.digests.clear();
@@ -217,7 +217,7 @@ impl Audit {
     ///
     /// # Errors
     /// Fails if the slots or Maglev entries cannot be written to the maps.
-    pub fn repair(
+    pub(crate) fn repair(
         &mut self,
         reconciler: &Reconciler,
         desired: &mut DesiredTables,
@@ -233,7 +233,7 @@ impl Audit {
     }
 
     /// Compares this node's digests with the peers'.
-    pub fn compare(
+    pub(crate) fn compare(
         &mut self,
         own: TableDigests,
         leader: Option<NodeId>,

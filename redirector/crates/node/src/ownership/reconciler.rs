@@ -175,7 +175,13 @@ impl Reconciler {
     /// After isolation, the new owners need this node's flows first, and the flows of nodes that were isolated with it.
     /// So this node waits until the cluster lists it as `syncing` and it sees a live owner of each slot. Otherwise it
     /// would serve flows that it does not know. A node that has lost its maps has no flows and does not wait.
-    pub fn should_defer(&mut self, state: &Arc<ClusterState>, slots: &[Slot], alive: &NodeSet, time: Time) -> bool {
+    pub(crate) fn should_defer(
+        &mut self,
+        state: &Arc<ClusterState>,
+        slots: &[Slot],
+        alive: &NodeSet,
+        time: Time,
+    ) -> bool {
         let before = self.awaited.take();
         if !self.needs_current_slots(state, slots, alive) {
             return false;

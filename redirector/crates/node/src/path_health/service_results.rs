@@ -29,7 +29,7 @@ impl<P: SharedProbe> ServiceResults<P> {
     }
 
     /// Returns whether the check of any port fails.
-    pub fn has_failure(&self) -> bool {
+    pub(crate) fn has_failure(&self) -> bool {
         self.with_result(CheckResult::Unhealthy).next().is_some()
     }
 
@@ -79,7 +79,7 @@ impl<P: SharedProbe> ServiceResults<P> {
     }
 
     /// Returns whether the host has responded after this time. A refusal is a response too.
-    pub fn have_response_after(&self, time: Time) -> bool {
+    pub(crate) fn have_response_after(&self, time: Time) -> bool {
         self.0.iter().any(|(_, port)| {
             let port = port.machine();
             let was_refused = port.failure.as_ref().is_some_and(|failure| failure.cause == DownCause::Refusing);

@@ -382,7 +382,7 @@ impl ClusterState {
     }
 
     /// Returns whether a pool with a failed backend, or with `one_active`, has changed after a log index.
-    pub fn has_failure_since(&self, index: LogIndex) -> bool {
+    pub(crate) fn has_failure_since(&self, index: LogIndex) -> bool {
         self.pools.values().any(|pool| (!pool.down.is_empty() || pool.one_active.is_some()) && pool.since > index)
     }
 

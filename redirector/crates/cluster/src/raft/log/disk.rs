@@ -52,7 +52,7 @@ const UNWRITTEN_MAX: usize = 10_000;
 
 /// A disk behind a circuit breaker. A failing disk is retried now and then, and not on each tick. A call to a disk that
 /// hangs waits for the disk; the breaker reports it.
-pub struct BreakerDisk<D> {
+pub(crate) struct BreakerDisk<D> {
     disk: D,
     breaker: Arc<Breaker>,
     /// Batches that a failing disk has not taken yet, on a node without peers.

@@ -40,7 +40,8 @@ use redirector_policy::vip_plan::HolderPlan;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
-pub use self::rules::{ShouldHold, should_hold};
+pub use self::rules::ShouldHold;
+pub(crate) use self::rules::should_hold;
 use self::rules::{has_quorum, hears_holder, may_be_unannounced};
 use super::liveness::{ClusterLiveness, Eligibility};
 
@@ -141,7 +142,7 @@ struct Defence {
 
 /// State machine for all VIPs of a plan on one node.
 #[derive(Debug)]
-pub struct VipStateMachine {
+pub(crate) struct VipStateMachine {
     me: NodeId,
     timing: Timing,
     view: ClusterLiveness,
@@ -160,7 +161,7 @@ pub struct VipStateMachine {
 impl VipStateMachine {
     /// Creates a state machine without a view. VIPs in `held` stay held. The caller must release those that are not in
     /// the plan.
-    pub fn new(me: NodeId, timing: Timing, plan: &HolderPlan, held: &BTreeSet<IpAddr>) -> Self {
+    pub(crate) fn new(me: NodeId, timing: Timing, plan: &HolderPlan, held: &BTreeSet<IpAddr>) -> Self {
         let state = |vip| if held.contains(vip) { VipState::Held } else { VipState::Off };
         let vips = plan.iter().map(|(vip, ranks)| (*vip, (ranks.clone(), state(vip)))).collect();
         Self {
@@ -177,12 +178,12 @@ impl VipStateMachine {
     }
 
     /// Returns the states of all VIPs.
-    pub fn states(&self) -> impl Iterator<Item = (IpAddr, VipState)> + '_ {
+    pub(crate) fn states(&self) -> impl Iterator<Item = (IpAddr, VipState)> + '_ {
         self.vips.iter().map(|(vip, (_, state))| (*vip, *state))
     }
 
     /// Applies a new view of the cluster.
-    pub fn handle_view(&mut self, mut view: ClusterLiveness, now: Time) -> Vec<VipAction> {
+    pub(crate) fn handle_view(&mut self, mut view: ClusterLiveness, now: Time) -> Vec<VipAction> {
         if view.eligibility == Eligibility::LastResort && !view.should_serve() {
             view.eligibility = Eligibility::Draining;
         }
@@ -229,7 +230,7 @@ impl VipStateMachine {
     }
 
     /// Handles a response for a VIP from another node.
-    pub fn handle_response(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
+    pub(crate) fn handle_response(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
         let mut actions = Vec::new();
         let Some((ranks, state)) = self.vips.get(&vip) else { return actions };
         self.taken.insert(vip);
@@ -316,7 +317,7 @@ impl VipStateMachine {
     }
 
     /// Returns the VIPs that this node would take over next. It must watch whether their holders answer.
-    pub fn watched(&self) -> BTreeSet<IpAddr> {
+    pub(crate) fn watched(&self) -> BTreeSet<IpAddr> {
         let is_next = |ranks: &[NodeId]| {
             let mut able = ranks.iter().filter(|node| **node == self.me || self.view.can_take_over(**node));
             // A node that is cut off from the holder would take over a working VIP, and could not forward to the holder.
@@ -337,12 +338,12 @@ impl VipStateMachine {
     }
 
     /// Returns whether this node holds a VIP only as a temporary holder, since its holder does not answer.
-    pub fn is_temporary_holder(&self, vip: IpAddr) -> bool {
+    pub(crate) fn is_temporary_holder(&self, vip: IpAddr) -> bool {
         self.without_successor.contains(&vip)
     }
 
     /// Handles the timers that are due. Call it at the time that [`VipStateMachine::due`] returns.
-    pub fn handle_time(&mut self, now: Time) -> Vec<VipAction> {
+    pub(crate) fn handle_time(&mut self, now: Time) -> Vec<VipAction> {
         let mut actions = self.repeat_defences(now);
         for (vip, (_, state)) in self.vips.iter().filter(|_| self.give_up.is_none()) {
             // The node that should take over does not answer, and clients may have its address.
@@ -360,7 +361,7 @@ impl VipStateMachine {
     }
 
     /// Returns when [`VipStateMachine::handle_time`] must be called next.
-    pub fn due(&self) -> Option<Time> {
+    pub(crate) fn due(&self) -> Option<Time> {
         let defences = self.defended.values().filter(|defence| defence.must_repeat).map(|defence| defence.until);
         self.vips.values().filter_map(|(_, state)| state.due()).chain(defences).min()
     }

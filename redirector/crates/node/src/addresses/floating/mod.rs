@@ -163,7 +163,7 @@ pub struct Frames {
 
 /// The state of one group on this node.
 #[derive(Clone, Debug)]
-pub struct GroupStateMachine {
+pub(crate) struct GroupStateMachine {
     is_held: bool,
     /// When the next round starts.
     due: Time,
@@ -194,7 +194,7 @@ pub struct GroupStateMachine {
 
 impl GroupStateMachine {
     /// Creates a state machine whose first round is due at once.
-    pub fn new(is_held: bool, now: Time) -> Self {
+    pub(crate) fn new(is_held: bool, now: Time) -> Self {
         Self {
             is_held,
             due: now,
@@ -216,17 +216,17 @@ impl GroupStateMachine {
     }
 
     /// Returns whether this node holds the group.
-    pub fn is_held(&self) -> bool {
+    pub(crate) fn is_held(&self) -> bool {
         self.is_held
     }
 
     /// Returns when the next round is due.
-    pub fn due(&self) -> Time {
+    pub(crate) fn due(&self) -> Time {
         self.due
     }
 
     /// Notes that another host has answered for the group, or has announced it.
-    pub fn handle_response(&mut self) {
+    pub(crate) fn handle_response(&mut self) {
         self.is_answered = true;
         self.has_seen_holder = true;
     }
@@ -242,7 +242,7 @@ impl GroupStateMachine {
     }
 
     /// Hurries if heartbeats have lost a node, and this node comes next. The others keep their pace, so the order holds.
-    pub fn handle_view(&mut self, situation: Situation<'_>, now: Time) {
+    pub(crate) fn handle_view(&mut self, situation: Situation<'_>, now: Time) {
         let alive = situation.others().filter(|node| situation.view.alive.is_alive(node.0)).count();
         if alive < std::mem::replace(&mut self.alive, alive) && !self.is_held && situation.ahead() == 0 {
             self.expedite(now, INTERVAL);
@@ -261,7 +261,7 @@ impl GroupStateMachine {
     }
 
     /// Notes that XDP no longer answers for the group, since the agent was inactive. The other nodes come first.
-    pub fn handle_eviction(&mut self, now: Time) {
+    pub(crate) fn handle_eviction(&mut self, now: Time) {
         self.release();
         self.moving_to = Some((NodeId::NONE, now + MOVE_TIME));
         self.ready_since = None;
@@ -269,7 +269,7 @@ impl GroupStateMachine {
     }
 
     /// Runs a round. The caller must have passed on all responses that arrived before `now`.
-    pub fn run_round(&mut self, situation: Situation<'_>, now: Time) -> Frames {
+    pub(crate) fn run_round(&mut self, situation: Situation<'_>, now: Time) -> Frames {
         let is_answered = std::mem::take(&mut self.is_answered);
         let is_unclaimed = self.is_probing && !is_answered;
         if !situation.hears_quorum() {
