@@ -90,3 +90,15 @@ fn repaired_node_forwards_to_the_peer_that_it_has_often_suspected() -> Result {
     }
     Ok(())
 }
+
+#[test]
+fn backend_that_boots_does_not_make_a_lossy_link_look_clean() -> Result {
+    let mut site = start(Kind::Tier, 2, 3, |_| {})?;
+    site.set_health(1, Health::Dead);
+    site.settle()?;
+    site.connect(0, 100, Habit::Busy);
+    site.run_with_lossy_link(LinkLoss::both_ways(NodeId(1), 50), 4)?;
+    site.set_health(1, Health::Up);
+    site.run_for(10)?;
+    finish(site)
+}

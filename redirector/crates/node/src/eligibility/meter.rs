@@ -96,6 +96,8 @@ struct Series {
     answered: u64,
     /// When the last ping before that reply was sent. A stalled agent reads replies much later.
     answered_at: Time,
+    /// When it began to reply, after a time in which it did not.
+    replies_since: Time,
     /// Pings since that reply.
     misses: u32,
     /// Replies since the last gap. It stays at [`PROOF_REPLIES`].
@@ -111,6 +113,7 @@ impl Series {
             sent_at: Time::ZERO,
             answered: 0,
             answered_at: Time::ZERO,
+            replies_since: Time::ZERO,
             misses: 0,
             run: 0,
             gaps: VecDeque::new(),
@@ -154,6 +157,9 @@ impl Series {
             // A later reply has overtaken this one.
             return self.gaps.retain(|(_, missing)| !missing.contains(&number));
         }
+        if !self.replies() {
+            self.replies_since = now;
+        }
         let has_gap = self.answered > 0 && number > self.answered + 1;
         if has_gap {
             self.gaps.push_back((now, self.answered + 1..number));
@@ -170,7 +176,16 @@ impl Series {
 /// The targets of an interface that reply.
 struct Replying<'a>(Vec<&'a Series>);
 
-impl Replying<'_> {
+impl<'a> Replying<'a> {
+    /// Leaves out a target that has only just joined the others. It has no gaps yet, so a backend that boots would make a
+    /// lossy link look clean.
+    fn of(all: &'a [Series], now: Time) -> Self {
+        let replying = || all.iter().filter(|series| series.replies());
+        let first = replying().map(|series| series.replies_since).min().unwrap_or(now);
+        let is_new = |since: Time| now - since < CLEAN_AFTER && since - first > CLEAN_AFTER;
+        Self(replying().filter(|series| !is_new(series.replies_since)).collect())
+    }
+
     /// Returns the gaps that all targets share. Their mean rises sooner than their minimum, so it counts within a limit.
     fn gaps_since(&self, start: Time) -> u16 {
         let counts = || self.0.iter().map(|series| series.gaps.iter().filter(|(at, _)| *at >= start).count());
@@ -246,7 +261,7 @@ impl LinkMeter {
     /// Returns the state of the links, as far as pings show it.
     pub fn reading(&self, now: Time) -> LinkReading {
         let mut reading = LinkReading { reach: self.reach(now), ..LinkReading::default() };
-        for replying in self.replying() {
+        for replying in self.replying(now) {
             reading.gaps = reading.gaps.max(replying.gaps_since(now - WINDOW));
             reading.is_heavy |= replying.gaps_since(now - HEAVY_WINDOW) >= LOSSY_GAPS;
             reading.is_losing |= replying.is_lossy(now) && !replying.is_ambiguous();
@@ -256,13 +271,13 @@ impl LinkMeter {
 
     /// Returns whether a link of this node seems to lose frames. That is known seconds before traffic may move.
     pub fn suspects_loss(&self, now: Time) -> bool {
-        self.replying().any(|replying| replying.shows_first_loss(now) && !replying.is_ambiguous())
+        self.replying(now).any(|replying| replying.shows_first_loss(now) && !replying.is_ambiguous())
     }
 
     /// Describes the present faults.
     pub fn findings(&self, now: Time) -> Vec<LinkFinding> {
         let mut findings = Vec::new();
-        for replying in self.replying().filter(|replying| replying.is_lossy(now)) {
+        for replying in self.replying(now).filter(|replying| replying.is_lossy(now)) {
             let Some(first) = replying.0.first() else { continue };
             let Target { interface, address, .. } = &first.target;
             let cause = if replying.is_ambiguous() {
@@ -282,8 +297,8 @@ impl LinkMeter {
         findings
     }
 
-    fn replying(&self) -> impl Iterator<Item = Replying<'_>> {
-        self.interfaces.values().map(|all| Replying(all.iter().filter(|series| series.replies()).collect()))
+    fn replying(&self, now: Time) -> impl Iterator<Item = Replying<'_>> {
+        self.interfaces.values().map(move |all| Replying::of(all, now))
     }
 
     fn upstreams(&self) -> impl Iterator<Item = &Series> {
