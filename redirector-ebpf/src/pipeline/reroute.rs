@@ -10,9 +10,9 @@
 
 use super::context::PacketContext;
 use super::flow;
-use super::owner::{Cause, Owners, choose_node};
+use super::owner::{Cause, Owners, choose_node, first_alive};
 use crate::tables::path::{REPLICA_DELAY_NS, alive, kind};
-use crate::tables::{BackendState, Tables};
+use crate::tables::{BackendState, ForwardedBy, Tables};
 
 /// Returns the node to which a packet is rerouted after its path is chosen. 0: the packet takes that path.
 #[inline(always)]
@@ -41,21 +41,25 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u8> {
         }
     }
     let forwarded_by = context.forwarded_by(tables);
+    if !is_paused && needs_binding_here(tables, context, forwarded_by)? {
+        return None;
+    }
     let node = tables.node()?;
     let owners = Owners::of(tables.slot(context.hash.slot(node.slot_mask))?, tables.alive()?, node.id);
-    if !is_paused {
-        let must_keep_binding = if forwarded_by.is_final() {
-            // The rest of the handshake is rerouted here too, and would not find a source port that the sender has bound.
-            context.packet.is_syn() && tables.path(context.path)?.kind == kind::SNAT
-        } else {
-            // The owner has rerouted this flow's SYN to here, and does not know its source port yet.
-            owners.owner != node.id && has_young_binding(tables, context) == Some(true)
-        };
-        if must_keep_binding {
-            return None;
-        }
-    }
     choose_node(Cause::NoPath { has_new_entry: context.has_new_entry, is_paused }, &owners, forwarded_by).target()
+}
+
+/// Whether the flow's source port is, or will be, known only on this node.
+#[inline(always)]
+fn needs_binding_here<T: Tables>(tables: &T, context: &PacketContext, forwarded_by: ForwardedBy) -> Option<bool> {
+    if forwarded_by.is_final() {
+        // The rest of the handshake is rerouted here too, and would not find a source port that the sender has bound.
+        return Some(context.packet.is_syn() && tables.path(context.path)?.kind == kind::SNAT);
+    }
+    // The owner has rerouted this flow's SYN to here, and does not know its source port yet.
+    let node = tables.node()?;
+    let is_owner = first_alive(tables.slot(context.hash.slot(node.slot_mask))?, tables.alive()?) == node.id;
+    Some(!is_owner && has_young_binding(tables, context) == Some(true))
 }
 
 /// Whether the packet's flow has a source port that may have no replica yet.
