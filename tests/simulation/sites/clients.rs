@@ -336,16 +336,23 @@ impl Site {
         self.reply(flow, reply)
     }
 
-    /// Sends a packet, and follows it to its end. The router spreads clients over the nodes that serve.
+    /// Sends a packet, and follows it to its end.
     pub fn send(&mut self, flow: Flow, segment: Segment) -> Outcome {
+        match self.ingress_node(flow) {
+            Some(node) => self.send_by(node, flow, segment),
+            None => Outcome::Lost,
+        }
+    }
+
+    /// Returns the node that gets a client's packets. The router spreads clients over the nodes that serve.
+    pub(super) fn ingress_node(&self, flow: Flow) -> Option<u8> {
         let serving = self.world.hosts.iter().filter(|host| self.attracts_clients(host));
         let nodes: Vec<NodeId> = serving.map(|host| host.id).collect();
         let hash = match flow.client.ip() {
             IpAddr::V4(client) => client.to_bits() as usize,
             IpAddr::V6(client) => client.to_bits() as usize,
         };
-        let Some(place) = hash.checked_rem(nodes.len()) else { return Outcome::Lost };
-        self.send_by(nodes[place].0, flow, segment)
+        Some(nodes[hash.checked_rem(nodes.len())?].0)
     }
 
     pub(super) fn attracts_clients(&self, host: &Host) -> bool {

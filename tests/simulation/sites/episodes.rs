@@ -175,6 +175,8 @@ impl Site {
                 self.repair_nodes()
             }
             Episode::WitnessFails => self.fail_witness(),
+            // Each server then uses only its own backend, also if that has failed.
+            Episode::NodesLoseEachOther if self.depends_on_one_of_two_servers() => Ok(()),
             Episode::NodesLoseEachOther => {
                 self.separate_nodes()?;
                 self.repair_nodes()
@@ -225,6 +227,12 @@ impl Site {
         self.wait(1800)?;
         self.set_health(server, Health::Up);
         self.settle()
+    }
+
+    /// Returns whether one of two servers has failed or drains, so that a further fault may leave clients without a backend.
+    pub(super) fn depends_on_one_of_two_servers(&self) -> bool {
+        let has_draining_server = self.layout.pools.iter().any(|pool| !pool.draining.is_empty());
+        self.layout.kind == Kind::TwoServers && (has_draining_server || !self.servers.faulty().is_empty())
     }
 
     fn recover_servers(&mut self) -> Result<(), Failure> {

@@ -53,8 +53,7 @@ impl Site {
 
     pub(super) fn run_lossy_link_episode(&mut self, node: u8) -> Result<(), Failure> {
         // The backend behind a lossy link still serves what the other one cannot.
-        let has_draining_server = self.layout.pools.iter().any(|pool| !pool.draining.is_empty());
-        if self.layout.kind == Kind::TwoServers && (has_draining_server || !self.servers.faulty().is_empty()) {
+        if self.depends_on_one_of_two_servers() {
             return Ok(());
         }
 

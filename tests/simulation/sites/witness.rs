@@ -25,6 +25,13 @@ impl Site {
     /// Separates the two nodes, which both still reach the witness. Checks that exactly one is marked down.
     pub fn separate_nodes(&mut self) -> Result<(), Failure> {
         self.isolate(1);
+        if self.layout.has_servers_on_nodes() {
+            // No path is left between a client's node and the backend on the other one.
+            let mut connections = std::mem::take(&mut self.connections);
+            connections.retain(|one| self.ingress_node(one.flow) == Some(one.server));
+            self.connections = connections;
+            (0..self.layout.services.len()).for_each(|service| self.note_trouble(service));
+        }
         self.world.log("n1 still reaches the witness");
         self.world.network.cuts.retain(|(from, to)| *from != WITNESS && *to != WITNESS);
         self.run_for(DOWN_TIME_S)?;
