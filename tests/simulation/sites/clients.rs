@@ -293,6 +293,12 @@ impl Site {
                 continue;
             }
             let reconnects = connection.habit == Habit::ReusesPort && !is_udp;
+            // A client that reconnects at once keeps its source port, and only that port's node may translate the SYN-ACK.
+            // If it is lost there, the retransmitted SYN gets a port of another node.
+            if reconnects && self.binding_node(connection.flow).is_some_and(|node| self.loses_packets_at(NodeId(node)))
+            {
+                continue;
+            }
             let is_reply = self.has_replies() && matches!(connection.habit, Habit::Listens | Habit::HalfClosed);
             let outcome = if is_reply {
                 self.reply(connection.flow, Reply::Data)
