@@ -415,3 +415,22 @@ fn connections_of_a_node_without_agent_outlast_the_move_of_its_slots() -> Result
     }
     Ok(())
 }
+
+/// The new agent gets the replicas of these connections before it learns that their service is tracked.
+#[test]
+fn connections_that_avoid_a_closed_port_survive_the_return_of_an_agent() -> Result {
+    for node in 1..=3 {
+        let mut site = start(Kind::Tier, 3, 3, |layout| _ = layout.add_service(0, Protocol::Tcp))?;
+        site.kill_agent(node);
+        site.set_health(1, Health::Closed(0));
+        site.settle()?;
+        // Some of them send in each step.
+        for _ in 0..10 {
+            site.connect(0, 20, Habit::Busy);
+            site.step()?;
+        }
+        site.repair_nodes()?;
+        finish(site)?;
+    }
+    Ok(())
+}

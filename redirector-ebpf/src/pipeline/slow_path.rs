@@ -191,7 +191,9 @@ fn serve<T: Subprograms>(
     let pool = if service.has_override() { tables.find_pool(context) } else { service.pool };
     let packet = &context.packet;
     let entry_hash = maglev::entry_hash(service, &node.hash_key, &packet.tuple, packet.v6, context.hash);
-    let lookup = maglev::find_with_previous_pool(tables, service, pool, entry_hash)?;
+    let mut lookup = maglev::find_with_previous_pool(tables, service, pool, entry_hash)?;
+    // A returning agent gets replicas before it has the tables by which their flows are tracked.
+    lookup.needs_owner |= node.is_headless != 0;
     context.previous_backend = lookup.maglev_entry.previous_backend();
     if lookup.needs_owner {
         context.slot = context.hash.slot(node.slot_mask);

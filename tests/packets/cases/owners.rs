@@ -432,7 +432,17 @@ fn headless_node_serves_only_connections_that_it_knows() {
     }
     assert_eq!(tables.entries(false).len(), 2, "a headless node recorded a flow");
     tables.desired.alive.set(2, false);
-    served(&tables, "no other owner is alive", &http(1), "l2/a", false, &[]);
+    served(&tables, "no other owner is alive", &http(1), "l2/a", false, RECORDED);
+}
+
+#[test]
+fn headless_node_follows_the_entry_of_a_service_that_it_takes_for_stateless() {
+    let mut tables = owner("l2/a", "l2/a");
+    tables.desired.node.is_headless = 1;
+    tables.desired.alive.set(2, false);
+    served(&tables, "SYN", &http(1).syn(), "l2/a", false, RECORDED);
+    tables.desired.alive.set(2, true);
+    served(&tables, "known connection", &http(1), "l2/a", true, &[]);
 }
 
 #[test]

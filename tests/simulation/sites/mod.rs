@@ -108,6 +108,11 @@ impl Site {
         self.advance(seconds * SECOND)
     }
 
+    /// Runs for the interval of clients, 100 ms.
+    pub fn step(&mut self) -> Result<(), Failure> {
+        self.advance(STEP)
+    }
+
     /// Runs until all changes have had their effect, and checks what the nodes say then.
     pub fn settle(&mut self) -> Result<(), Failure> {
         self.advance(SETTLING_TIME)?;
