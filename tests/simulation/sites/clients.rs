@@ -377,14 +377,17 @@ impl Site {
         let outcome = match self.follow(frame, &mut route) {
             Ok(done) => {
                 let tuple = self.tuple(flow);
-                let host = &mut self.world.hosts[usize::from(route[route.len() - 1]) - 1];
+                let last = route[route.len() - 1];
+                let host = &mut self.world.hosts[usize::from(last) - 1];
                 host.record_assured_flow(&tuple, self.layout.is_ipv6, self.world.now);
                 let backend = host.plane.as_ref().and_then(|plane| plane.backend(done.backend));
                 let server = server_of(backend.unwrap_or_default());
                 if self.has_replies() {
                     self.receive(flow, segment, server, &done.bytes);
                 }
-                Outcome::Reached(server)
+                let is_cut_off =
+                    self.layout.has_servers_on_nodes() && !self.world.network.is_open(last, NodeId(server));
+                if is_cut_off { Outcome::Lost } else { Outcome::Reached(server) }
             }
             Err(outcome) => outcome,
         };
