@@ -6,7 +6,7 @@ use redirector_base::clock::TimeExt as _;
 use redirector_config::{Config, Protocol};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::LocalStatus;
-use redirector_ebpf::tables::snat::PortRange;
+use redirector_ebpf::tables::snat::{PortRange, address_index};
 use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::time::Time;
@@ -78,9 +78,28 @@ impl SnatWatch {
 
 impl Agent {
     pub(super) fn snat_problems(&self) -> Vec<ClusterProblem> {
-        let synced_at = self.cluster.liveness.maps.local_status().synced_at.load();
-        self.drops.snat.problems(&self.config.running, synced_at, Time::now())
+        let status = self.cluster.liveness.maps.local_status();
+        let config = &self.config.running;
+        let now = Time::now();
+        let mut problems = self.drops.snat.problems(config, status.synced_at.load(), now);
+        problems.extend(quarantine_problem(config, status, now));
+        problems
     }
+}
+
+/// Returns the problem of a node whose first source address of a family gets no new UDP flows. Further ones fall back to it.
+fn quarantine_problem(config: &Config, status: &LocalStatus, now: Time) -> Option<ClusterProblem> {
+    let until_s = [false, true].map(|v6| status.udp_quarantine_until_s[address_index(0, v6)].load());
+    let remaining = Time::from_secs(until_s[0].max(until_s[1])) - now;
+    if remaining.is_zero() || !config.snat_services().any(|service| service.protocol == Protocol::Udp) {
+        return None;
+    }
+    let cause = format!(
+        "it gives no source ports to new UDP flows for another {} s, because backends may still reply to earlier flows: \
+         it has restarted too often, or has another member's address. Only its peers can serve them",
+        remaining.as_millis().div_ceil(1000)
+    );
+    Some(ClusterProblem::on_node(ProblemKind::SnatExhausted, &config.node.name, cause, "redirector get nodes"))
 }
 
 fn flow_entry_advice() -> Advice {
@@ -163,6 +182,17 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn quarantine_is_a_problem_while_it_lasts_and_only_for_udp() {
+        let status = LocalStatus::default();
+        status.udp_quarantine_until_s[address_index(0, false)].store(180);
+        let cause = |protocol, seconds| {
+            quarantine_problem(&site(protocol, ""), &status, Time::from_secs(seconds)).map(|problem| problem.cause)
+        };
+        assert!(cause("udp", 100).unwrap().contains("for another 80 s"));
+        assert_eq!([cause("udp", 180), cause("tcp", 100)], [None, None]);
     }
 
     #[test]
