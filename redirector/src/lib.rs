@@ -4,5 +4,6 @@
 #![deny(missing_docs, unsafe_code)]
 
 pub mod api;
+#[allow(rustdoc::broken_intra_doc_links, reason = "help texts name sections, such as [node]")]
 pub mod cli;
 mod supervise;

@@ -45,7 +45,7 @@ pub struct PacketContext {
     pub rank: u8,
     /// The suspect backend that was replaced by another one; 0: none.
     pub redispatched_from: u16,
-    /// Why it was denied: the [`DenyReason`] plus 1; 0: not denied.
+    /// Why it was denied: the [`DenyReason`](crate::tables::DenyReason) plus 1; 0: not denied.
     pub deny_reason: u8,
     /// What happens to the packet, and why.
     pub verdict: Verdict,

@@ -2,7 +2,7 @@
 //! ICMP errors, packets with a forward header or a mark, and packets that get a reply.
 //!
 //! It normalises them, and then takes the same steps as the fast path: [`decide`](super::decide) and
-//! [`transmit`](super::transmit). In the kernel it is two programs, since both together need too much stack.
+//! [`transmit`]. In the kernel it is two programs, since both together need too much stack.
 
 use super::context::PacketContext;
 use super::decide::{Decision, backend_without_entry, commit, decide, follow_backend_state};

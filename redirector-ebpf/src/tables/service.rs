@@ -92,7 +92,7 @@ pub mod tracking {
 
 /// Bits of [`Service::options`].
 pub mod option {
-    /// The packet's DSCP overrides the priority; see [`crate::pipeline::admission::class`].
+    /// The packet's DSCP overrides the priority; see [`crate::pipeline::admission::class()`].
     pub const DSCP: u8 = 1;
     /// Only some client prefixes may use it.
     pub const RESTRICTED: u8 = 2;

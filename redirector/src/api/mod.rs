@@ -18,6 +18,7 @@ mod server;
 mod types;
 pub mod view;
 mod web;
+#[allow(rustdoc::broken_intra_doc_links, reason = "the schema of the API shows an IPv6 address in brackets")]
 pub mod why;
 
 use std::path::PathBuf;

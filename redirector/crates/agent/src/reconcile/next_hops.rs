@@ -20,7 +20,7 @@ use tokio::sync::Mutex;
 /// Time limit for resolving next hops during a configuration change.
 const RESOLVE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Held while a task adds entries to the kernel's neighbour table and waits for them. Otherwise [`unreachable`] could delete an
+/// Held while a task adds entries to the kernel's neighbour table and waits for them. Otherwise [`unreachable()`] could delete an
 /// entry that a new configuration needs.
 static RESOLVING: Mutex<()> = Mutex::const_new(());
 

@@ -12,7 +12,7 @@
 //! ```
 //!
 //! A socket belongs to the network namespace of the thread that opens it. That is the thread that first polls one of
-//! these functions, or that calls [`watch`].
+//! these functions, or that calls [`watch()`].
 //!
 //! `netlink-packet-route` builds the requests. Replies are decoded attribute by attribute, and only those that are
 //! needed. `rtnetlink` decodes all, so one attribute that a newer kernel changed fails the whole dump. It also queues

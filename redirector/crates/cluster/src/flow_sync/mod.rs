@@ -23,7 +23,7 @@
 //! - [`Replication::names_changed`] after each configuration change,
 //! - [`Replication::complete_from`] before it lets this node own slots again.
 //!
-//! XDP emits flow events only if [`redirector_ebpf::tables::Node::emit_flow_events`] is set.
+//! XDP emits flow events only if [`redirector_ebpf::tables::LocalNode::emit_flow_events`] is set.
 
 mod bindings;
 mod counters;

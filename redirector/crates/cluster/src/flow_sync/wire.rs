@@ -1,4 +1,4 @@
-//! Flow batches and their responses, encoded with `postcard` in a [`frame`] whose key is the cluster's id.
+//! Flow batches and their responses, encoded with `postcard` in a [frame](redirector_policy::codec) whose key is the cluster's id.
 
 #[cfg(test)]
 mod tests;

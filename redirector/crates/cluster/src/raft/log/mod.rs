@@ -1,8 +1,8 @@
 //! The Raft log. Raft reads it from memory; every change is on disk before Raft goes on.
 //!
-//! At start each record is checked. Each entry has a second record with its term and checksum ([`Mark`]). If one of the
+//! At start each record is checked. Each entry has a second record with its term and checksum ([`EntryChecksum`]). If one of the
 //! two is damaged, the other still shows what was there:
-//! - A damaged [`Mark`] is written again from the entry.
+//! - A damaged [`EntryChecksum`] is written again from the entry.
 //! - A damaged entry is fetched from a peer, and recognised by its checksum.
 //!
 //! A damaged vote cannot be repaired. The disk is then [`OpenedLog::Lost`], and the node rejoins with a new disk UUID.

@@ -18,7 +18,7 @@
 //! | vote lost, or no peer has the damaged records | The log is set aside. The node joins again with a new disk UUID. |
 //! | unreadable at present, such as a full disk | It tries again until the disk is readable. |
 //!
-//! If the quorum is lost for good, [`RaftNode::unsafe_recover`] lets one of the others continue alone.
+//! If the quorum is lost for good, [`RaftNode::recover`] lets one of the others continue alone.
 //!
 //! While the disk fails or is full, the node neither votes nor acknowledges. It continues when writes succeed.
 //!

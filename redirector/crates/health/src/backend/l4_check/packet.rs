@@ -82,7 +82,7 @@ pub(super) fn write(
     write_with_ttl(frame, request, secret, host, (service.port, CHECK_TTL), addresses);
 }
 
-/// As [`write`], for a request to a port at the host's own address. It may pass routers.
+/// As [`write()`], for a request to a port at the host's own address. It may pass routers.
 pub(super) fn write_routed(
     frame: &mut Vec<u8>,
     request: Request,

@@ -8,7 +8,7 @@
 //! Its sockets are bound to the path's interface, so that routes do not matter. Sockets cannot be bound to a VLAN, so
 //! there the kernel's routes decide.
 //!
-//! With `target = "vip"`, it goes to the VIP through the path instead; see [`vip`].
+//! With `target = "vip"`, it goes to the VIP through the path instead; see [`via_vip`].
 
 pub mod authorities;
 mod command;
