@@ -300,10 +300,10 @@ fn seen(local: &LocalMaps, id: NodeId) -> Seen {
     let mut latest = 0;
     for interface in (0..INTERFACES_MAX as u8).filter(|interface| maps.link_tx(id, *interface).sequence.load() != 0) {
         let sent = maps.link_tx(id, interface);
-        let heard = maps.link_rx(id, interface);
-        let answered = heard.last_reply.load();
-        let replied_at = (answered != 0).then(|| slot(&heard.times, answered).load());
-        let round_trip = heard.round_trip.load();
+        let rx = maps.link_rx(id, interface);
+        let answered = rx.last_reply.load();
+        let replied_at = (answered != 0).then(|| slot(&rx.times, answered).load());
+        let round_trip = rx.round_trip.load();
         seen.links.push(Link {
             interface: local.names.interface(interface),
             requests: sent.sequence.load(),
@@ -311,15 +311,15 @@ fn seen(local: &LocalMaps, id: NodeId) -> Seen {
             round_trip_us: (round_trip != 0).then_some(u64::from(round_trip as u32 / 1000)),
             unseen_ms: replied_at.map(|replied_at| time.saturating_sub(replied_at) / 1_000_000),
         });
-        seen.responds |= answered != 0 && time.saturating_sub(answered_at(watch.interval, sent, heard)) <= timeout;
-        let at = heard.at.load();
+        seen.responds |= answered != 0 && time.saturating_sub(answered_at(watch.interval, sent, rx)) <= timeout;
+        let at = rx.at.load();
         if at > latest {
             latest = at;
-            let node_status = NodeStatus::of(heard.node_status.load());
+            let node_status = NodeStatus::of(rx.node_status.load());
             seen.state = node_status.state;
             seen.node_status = Some(node_status);
             seen.agent_age_ms = Some(u64::from(node_status.agent_age) + time.saturating_sub(at) / 1_000_000);
-            seen.alive = NodeSet { words: std::array::from_fn(|word| heard.view[word].load()) };
+            seen.alive = NodeSet { words: std::array::from_fn(|word| rx.view[word].load()) };
         }
     }
     seen

@@ -24,14 +24,14 @@ pub(super) struct Changed {
 
 /// Counts the events that were read and lost. The reader writes it, and the sender reads it.
 #[derive(Debug, Default)]
-pub(super) struct Heard {
+pub(super) struct EventCounts {
     pub(super) events: AtomicU64,
     pub(super) lost: AtomicU64,
     /// Set when events were lost. The sender clears it when it starts a full sync.
     pub(super) loss: AtomicBool,
 }
 
-impl Heard {
+impl EventCounts {
     pub(super) fn count_lost(&self, count: u64) {
         self.lost.fetch_add(count, Relaxed);
         self.loss.store(true, Relaxed);
@@ -77,7 +77,7 @@ impl Ring {
     pub(super) fn drain(
         &mut self,
         queue: &WakingSender<Changed>,
-        heard: &Heard,
+        event_counts: &EventCounts,
         tables: &FlowTables,
         hash_key: &HashKey,
     ) -> bool {
@@ -100,10 +100,10 @@ impl Ring {
             // XDP loses events only if the ring is full, so an empty ring needs no check.
             return false;
         }
-        heard.events.fetch_add(events, Relaxed);
+        event_counts.events.fetch_add(events, Relaxed);
         lost += self.newly_lost();
         if lost > 0 {
-            heard.count_lost(lost);
+            event_counts.count_lost(lost);
         }
         true
     }

@@ -140,7 +140,7 @@ impl Worker {
             self.slow_tick();
         }
         self.decided.try_iter().for_each(|decided| self.machine.handle_decided(decided, Time::now()));
-        if self.shared.heard.loss.swap(false, Relaxed) {
+        if self.shared.event_counts.loss.swap(false, Relaxed) {
             if self.last_warning.is_none_or(|at| at.elapsed() > WARNING) {
                 self.last_warning = Some(Time::now());
                 tracing::warn!("flow events lost: starting a full sync");

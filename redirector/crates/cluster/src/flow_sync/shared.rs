@@ -17,7 +17,7 @@ use redirector_tables::error::MapsError;
 use redirector_transport::quic::Transport;
 
 use super::counters::Counters;
-use super::events::Heard;
+use super::events::EventCounts;
 use super::identity::Identity;
 use super::placement::View;
 use super::receiver::FlowReceiver;
@@ -47,7 +47,7 @@ pub(super) struct Shared {
     pub(super) own: Identity,
     pub(super) transport: Transport,
     pub(super) live: Arc<ReplicatedFlows>,
-    pub(super) heard: Heard,
+    pub(super) event_counts: EventCounts,
     pub(super) receiver: Mutex<FlowReceiver>,
     /// A new slot table that the sender has not applied yet.
     pub(super) next_view: Mutex<Option<View>>,

@@ -21,7 +21,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
 use super::counters::{Counters, FlowBytes, PeerCounters, Received, outdate};
-use super::events::{Changed, Heard, Ring};
+use super::events::{Changed, EventCounts, Ring};
 use super::identity::Identity;
 use super::placement::View;
 use super::receiver::{FlowReceiver, ResolvedConflict};
@@ -78,7 +78,7 @@ pub fn start(
         own,
         transport,
         live: live.clone(),
-        heard: Heard::default(),
+        event_counts: EventCounts::default(),
         receiver: Mutex::new(FlowReceiver::new(own, live)),
         next_view: Mutex::default(),
         view_version: Mutex::default(),
@@ -107,7 +107,7 @@ pub fn start(
     let ring_shared = shared.clone();
     let drain_ring = move || {
         while !ring_shared.is_stopping() {
-            let any = ring.drain(&events, &ring_shared.heard, &ring_shared.tables, &own.hash_key);
+            let any = ring.drain(&events, &ring_shared.event_counts, &ring_shared.tables, &own.hash_key);
             thread::sleep(if any { TICK } else { IDLE_TICK });
         }
     };
@@ -144,7 +144,7 @@ fn receive_batches(
         for decided in outcome.decided {
             if deciding.try_send(decided).is_err() {
                 // A full sync sends these flows too.
-                shared.heard.loss.store(true, Relaxed);
+                shared.event_counts.loss.store(true, Relaxed);
             }
         }
         if let Some(reply) = reply {
@@ -186,10 +186,10 @@ impl Replication {
 
     /// Returns all counters. Those of peers are up to 100 ms old.
     pub fn counters(&self) -> Counters {
-        let heard = &self.shared.heard;
+        let event_counts = &self.shared.event_counts;
         Counters {
-            events: heard.events.load(Relaxed),
-            events_lost: heard.lost.load(Relaxed),
+            events: event_counts.events.load(Relaxed),
+            events_lost: event_counts.lost.load(Relaxed),
             flows: self.shared.live.len() as u64,
             flow_bytes: FlowBytes::default(),
             received: self.received(),

@@ -115,9 +115,9 @@ impl HostCollector {
             collected.add(Metric::RECEIVE_DROPS, lost);
         }
         // With a single peer, the fault may be on either side.
-        let (first, heard) = host.preferred_link_replies;
-        if heard > 1 {
-            collected.add(Metric::FIRST_LINK, share(first, heard));
+        let (first, responding) = host.preferred_link_replies;
+        if responding > 1 {
+            collected.add(Metric::FIRST_LINK, share(first, responding));
         }
         let hops = &host.next_hops;
         if hops.of > 0 {

@@ -53,8 +53,8 @@ pub struct TableDigests {
 
 impl TableDigests {
     /// Reads the digests from a peer's last heartbeat.
-    pub fn of(heard: &LinkRx) -> Self {
-        Self { applied: LogIndex(heard.applied.load()), slots: heard.slots.load(), pools: heard.pools.load() }
+    pub fn of(rx: &LinkRx) -> Self {
+        Self { applied: LogIndex(rx.applied.load()), slots: rx.slots.load(), pools: rx.pools.load() }
     }
 }
 

@@ -24,7 +24,7 @@ struct Promise {
     /// The last token that it has granted, and until when.
     granted: (Token, Time),
     /// The newest token that it knows, and when it last heard that holder or learned of it.
-    heard: (Token, Time),
+    last_renewal: (Token, Time),
 }
 
 impl Voter {
@@ -49,7 +49,7 @@ impl Voter {
             return false;
         }
         let promise = self.promises.entry(group.to_owned()).or_default();
-        promise.heard = (token, now);
+        promise.last_renewal = (token, now);
         let (last, until) = promise.granted;
         let is_free = last == token || last == view.record.released || now >= until;
         // Grants from before a restart or a change of the voters are unknown here. So a new holder waits for the
@@ -64,11 +64,11 @@ impl Voter {
 
     /// Returns whether it has not heard the holder for a whole lease.
     pub fn is_holder_unreachable(&mut self, group: &str, view: &View, now: Time) -> bool {
-        let heard = &mut self.promises.entry(group.to_owned()).or_default().heard;
+        let last_renewal = &mut self.promises.entry(group.to_owned()).or_default().last_renewal;
         // A new holder gets a whole lease for its first renewal, or it would inherit its predecessor's timeout.
-        if heard.0 != view.record.token {
-            *heard = (view.record.token, now);
+        if last_renewal.0 != view.record.token {
+            *last_renewal = (view.record.token, now);
         }
-        now - heard.1 >= view.lease
+        now - last_renewal.1 >= view.lease
     }
 }

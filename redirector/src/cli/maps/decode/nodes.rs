@@ -114,18 +114,18 @@ pub(in crate::cli::maps) fn link_tx(Decoder { maps, names, .. }: &Decoder) -> Re
 
 pub(in crate::cli::maps) fn link_rx(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
     Ok(Contents::of(links().filter_map(|(node, interface)| {
-        let heard = maps.liveness.link_rx(node, interface);
-        let age_us = age_us(&heard.at)?;
-        let status = NodeStatus::of(heard.node_status.load());
-        let view = NodeSet { words: heard.view.each_ref().map(|word| word.load()) };
+        let rx = maps.liveness.link_rx(node, interface);
+        let age_us = age_us(&rx.at)?;
+        let status = NodeStatus::of(rx.node_status.load());
+        let view = NodeSet { words: rx.view.each_ref().map(|word| word.load()) };
         Some(entry!(node: names.node(node), interface: names.interface(interface) =>
             heard_ago_us: age_us, state: state_name(status.state), health: status.health, load_percent: status.load,
             shed_level: status.shed, agent_age_us: u64::from(status.agent_age) * 1000,
             sees_alive: members(names, &view), link_grade: status.link_grade,
-            requests_headless: status.requests_headless, last_request: heard.last_peer_request.load(),
-            last_reply: heard.last_reply.load(), incarnation: heard.incarnation.load(),
-            applied_index: heard.applied.load(), slots_digest: digest(heard.slots.load()),
-            pools_digest: digest(heard.pools.load())))
+            requests_headless: status.requests_headless, last_request: rx.last_peer_request.load(),
+            last_reply: rx.last_reply.load(), incarnation: rx.incarnation.load(),
+            applied_index: rx.applied.load(), slots_digest: digest(rx.slots.load()),
+            pools_digest: digest(rx.pools.load())))
     })))
 }
 

@@ -101,9 +101,9 @@ pub(in crate::cli::maps) fn monitor_tx(decoder: &Decoder) -> Result<Contents<'_>
 
 pub(in crate::cli::maps) fn monitor_rx(decoder: &Decoder) -> Result<Contents<'_>> {
     Ok(Contents::of(monitors(decoder).into_iter().filter_map(|(id, paths)| {
-        let heard = decoder.maps.path_health.monitor_rx(id);
-        let age_us = age_us(&heard.at)?;
-        Some(entry!(monitor: id => last_reply: heard.answered.load(), heard_ago_us: age_us, paths: paths).at(id.into()))
+        let rx = decoder.maps.path_health.monitor_rx(id);
+        let age_us = age_us(&rx.at)?;
+        Some(entry!(monitor: id => last_reply: rx.answered.load(), heard_ago_us: age_us, paths: paths).at(id.into()))
     })))
 }
 

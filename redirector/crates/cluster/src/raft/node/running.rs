@@ -139,9 +139,9 @@ impl<D: Disk> Running<D> {
     /// Returns whether a quorum of the voters is reachable. A leader knows. Other nodes assume it while there is a
     /// leader, which check-quorum ensures.
     pub(super) fn has_quorum(&self, own: &NodeCommon) -> bool {
-        let heard = self.voters.iter().filter(|&&membership| own.is_reachable(node_of(membership))).count();
+        let reachable = self.voters.iter().filter(|&&membership| own.is_reachable(node_of(membership))).count();
         match self.raft().state {
-            StateRole::Leader => heard * 2 > self.voters.len(),
+            StateRole::Leader => reachable * 2 > self.voters.len(),
             _ => self.leader().is_some(),
         }
     }

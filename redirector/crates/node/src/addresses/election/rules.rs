@@ -68,8 +68,8 @@ fn suspects(view: &ClusterLiveness, me: NodeId, member: NodeId, node: NodeId) ->
     if member == me {
         return !view.alive.is_alive(node.0);
     }
-    let heard = view.peers.get(&member).filter(|_| view.has_vote(member) && member != node);
-    heard.is_some_and(|view| !view.is_alive(node.0))
+    let peer_view = view.peers.get(&member).filter(|_| view.has_vote(member) && member != node);
+    peer_view.is_some_and(|view| !view.is_alive(node.0))
 }
 
 pub(super) fn has_quorum(view: &ClusterLiveness) -> bool {

@@ -35,10 +35,10 @@ impl LivenessController {
         self.faulty_peers.clear();
         for of_peer in self.links.chunk_by(|a, b| a.0 == b.0) {
             let all = of_peer.iter().map(|&(node, interface)| (node, maps.link_rx(node, interface)));
-            let Some((node, heard)) = all.max_by_key(|(_, heard)| heard.at.load()) else { continue };
-            let status = NodeStatus::of(heard.node_status.load());
+            let Some((node, rx)) = all.max_by_key(|(_, rx)| rx.at.load()) else { continue };
+            let status = NodeStatus::of(rx.node_status.load());
             let links = LinkGrade::of(status.link_grade);
-            let reported_at = Time::from_nanos(heard.at.load()) - Duration::from_millis(status.agent_age.into());
+            let reported_at = Time::from_nanos(rx.at.load()) - Duration::from_millis(status.agent_age.into());
             let is_recent = time - reported_at <= REPORT_LIFETIME.max(self.timeout);
             peer_links.extend(is_recent.then_some(links));
             if links.is_out && is_recent {
@@ -49,7 +49,7 @@ impl LivenessController {
                 (state::ACTIVE, _) => true,
                 // A healthy peer says this whenever a node with a lossy link has suspected it.
                 (state::SYNCING, CommittedView::On(state)) => {
-                    is_up_as(state, node, heard.incarnation.load() as u32)
+                    is_up_as(state, node, rx.incarnation.load() as u32)
                         && state.members.get(&node).is_some_and(|member| !member.draining)
                 }
                 _ => false,

@@ -82,8 +82,8 @@ impl LivenessController {
             if !is_away && !before.contains_key(&node) {
                 continue;
             }
-            let heard = self.live_links(maps, time).filter(|(peer, _)| *peer == node);
-            let applied = LogIndex(heard.map(|(_, heard)| heard.applied.load()).max().unwrap_or(0));
+            let links = self.live_links(maps, time).filter(|(peer, _)| *peer == node);
+            let applied = LogIndex(links.map(|(_, rx)| rx.applied.load()).max().unwrap_or(0));
             away.extend(is_away.then_some((node, applied)));
             let has_caught_up =
                 applied >= own_applied && delivered.is_none_or(|delivered| delivered.to.contains(&node));
