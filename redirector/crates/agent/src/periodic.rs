@@ -24,8 +24,6 @@ impl Agent {
     }
 
     async fn run_checks(&mut self) {
-        // Peers would count on a node that takes no VIP over. Forwarding continues while systemd restarts the agent.
-        assert!(!self.vips.as_ref().is_some_and(|vips| vips.handle().has_panicked()), "the VIP thread has panicked");
         systemd::watchdog();
         self.host.breakers.check_timeouts();
         // During a change, the maps may have a newer configuration than the state that they are compared with.

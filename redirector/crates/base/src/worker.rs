@@ -8,12 +8,16 @@
 //!
 //! A new thread is in the network namespace of the thread that starts it. `top -H` shows the first 15 bytes of its name.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
-use std::{io, panic};
+use std::{io, panic, process};
 
 use tokio::runtime::{Builder, Runtime};
+
+/// The same as after a panic of the main thread.
+const PANIC_EXIT_STATUS: i32 = 101;
 
 /// A thread that runs as long as its owner. Dropping it asks the thread to stop, and waits until the thread has ended.
 #[must_use = "dropping a worker stops its thread"]
@@ -42,7 +46,6 @@ impl Drop for Worker {
     fn drop(&mut self) {
         self.stop.0.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
-            // If the thread panicked, the panic is already logged.
             let _ = thread.join();
         }
     }
@@ -57,10 +60,17 @@ impl StopFlag {
 
 /// Starts a thread. It keeps running if the handle is dropped.
 ///
+/// A panic of the thread ends the process, so that systemd restarts it while XDP keeps forwarding. Otherwise peers would
+/// count on an agent that sends heartbeats, but has lost its consensus, its replication or its VIP failover.
+///
 /// # Errors
 /// The thread cannot start.
 pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
-    thread::Builder::new().name(name.to_owned()).spawn(work)
+    thread::Builder::new().name(name.to_owned()).spawn(|| {
+        if panic::catch_unwind(AssertUnwindSafe(work)).is_err() {
+            process::exit(PANIC_EXIT_STATUS);
+        }
+    })
 }
 
 /// Starts a thread that runs `work` in a runtime of its own, so that other tasks cannot delay it.
@@ -92,6 +102,19 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    #[test]
+    fn panic_of_a_thread_ends_the_process() {
+        const IS_CHILD: &str = "WORKER_TEST_CHILD";
+        if std::env::var_os(IS_CHILD).is_some() {
+            let _ = spawn("example", || panic!("an invariant is violated")).unwrap().join();
+            return;
+        }
+        let mut child = process::Command::new(std::env::current_exe().unwrap());
+        let output = child.args(["panic_of_a_thread", "--nocapture"]).env(IS_CHILD, "1").output().unwrap();
+        assert_eq!(output.status.code(), Some(PANIC_EXIT_STATUS));
+        assert!(String::from_utf8_lossy(&output.stderr).contains("an invariant is violated"));
+    }
 
     #[test]
     fn dropped_worker_has_ended() {

@@ -571,7 +571,7 @@ impl DataPlane {
         is_migrating: bool,
         alive: &NodeSet,
     ) -> Option<ScanResult> {
-        if self.flow_scanner.as_ref().is_none_or(FlowScanner::has_ended) {
+        if self.flow_scanner.is_none() {
             match FlowScanner::start(&self.directory, self.last_scan.clone()) {
                 Ok(scanner) => self.flow_scanner = Some(scanner),
                 Err(error) => {

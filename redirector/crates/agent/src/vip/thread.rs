@@ -116,11 +116,6 @@ struct Inner {
 }
 
 impl Handle {
-    /// Returns whether the thread has ended. While a handle exists, only a panic ends it.
-    pub(crate) fn has_panicked(&self) -> bool {
-        self.inner.thread.as_ref().is_some_and(JoinHandle::is_finished)
-    }
-
     /// Updates what this node knows about the cluster. Returns at once.
     pub(crate) fn view(&self, view: ClusterLiveness) {
         self.inner.send(Input::View(view));
@@ -165,8 +160,8 @@ impl Drop for Inner {
     fn drop(&mut self) {
         self.inputs = None;
         self.wake_thread();
-        if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!("the VIP thread panicked");
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
         }
     }
 }

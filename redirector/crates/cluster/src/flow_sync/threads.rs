@@ -212,9 +212,7 @@ impl Drop for Replication {
         // The inbox thread waits for this signal.
         drop(self.inbox_ends.take());
         for thread in self.threads.drain(..) {
-            if thread.join().is_err() {
-                tracing::error!("a replication thread panicked");
-            }
+            let _ = thread.join();
         }
     }
 }

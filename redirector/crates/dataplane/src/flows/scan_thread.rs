@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::sync::{Arc, Weak};
-use std::thread::{self, JoinHandle};
+use std::thread;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -27,7 +27,6 @@ const SHORT_PAUSE: Duration = Duration::from_millis(8);
 /// The thread. It ends soon after this value is dropped.
 pub struct FlowScanner {
     shared: Arc<Mutex<Shared>>,
-    thread: JoinHandle<()>,
 }
 
 /// What the thread shares with views, so that they need not map and walk the flow tables again.
@@ -74,13 +73,8 @@ impl FlowScanner {
         let maps = Arc::new(Maps::open(directory)?);
         let shared = Arc::<Mutex<Shared>>::default();
         let weak = Arc::downgrade(&shared);
-        let thread = worker::spawn("flow scan", move || run(&maps, &weak, &last))?;
-        Ok(Self { shared, thread })
-    }
-
-    /// Returns whether the thread has ended, which only a bug can cause.
-    pub fn has_ended(&self) -> bool {
-        self.thread.is_finished()
+        worker::spawn("flow scan", move || run(&maps, &weak, &last))?;
+        Ok(Self { shared })
     }
 
     /// Takes the result of the last scan, and starts the next one if none runs. If `is_urgent`, scans are faster.
