@@ -341,8 +341,8 @@ impl committed::ClusterTables for SimulatedTables {
         self.memory.pool(id)
     }
 
-    fn maglev_entries(&self, pool: &Pool) -> Result<Vec<MaglevEntry>, MapsError> {
-        committed::ClusterTables::maglev_entries(&self.memory, pool)
+    fn maglev_table(&self, pool: &Pool) -> Result<Vec<MaglevEntry>, MapsError> {
+        self.memory.maglev_table(pool)
     }
 
     fn set_maglev_entries(&mut self, changes: &[MaglevChange]) -> Result<(), MapsError> {

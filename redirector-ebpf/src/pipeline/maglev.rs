@@ -11,7 +11,7 @@ use crate::tables::{MaglevEntry, Pool, Service, Tables};
 pub struct MaglevLookup {
     /// The Maglev entry.
     pub maglev_entry: MaglevEntry,
-    /// [`Pool::migrating_until`].
+    /// [`MaglevEntry::migrating_until`].
     pub migrating_until: u64,
     /// Whether the slot's owner must decide: the service is stateful or has a pool override, or the entry is migrating.
     pub needs_owner: bool,
@@ -63,13 +63,13 @@ pub fn find_with_previous_pool<T: Tables>(
 /// [`Reason::TablesMissing`] if the pool or its table is missing.
 #[inline(always)]
 pub fn find<T: Tables>(tables: &T, service: &Service, hash: FlowHash) -> StageResult<MaglevLookup> {
-    let &Pool { table, maglev_entries, migrating_until, .. } =
-        tables.pool(service.pool).ok_or(Reason::TablesMissing)?;
+    let pool = tables.pool(service.pool).ok_or(Reason::TablesMissing)?;
+    let &Pool { table, maglev_entries, .. } = pool;
     let maglev_entry =
         tables.maglev_entry(table.into(), hash.maglev_index(maglev_entries)).ok_or(Reason::TablesMissing)?;
     Ok(MaglevLookup {
         maglev_entry,
-        migrating_until,
+        migrating_until: maglev_entry.migrating_until(pool),
         needs_owner: service.tracking != 0 || maglev_entry.is_migrating(),
     })
 }

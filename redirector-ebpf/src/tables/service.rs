@@ -163,15 +163,21 @@ pub struct Pool {
     pub is_panic_mode: u16,
     /// Number of entries in that table. In the same word as the table's number, so that both change together.
     pub maglev_entries: u32,
-    /// Until this monotonic time in nanoseconds, unknown flows of protocols other than TCP count as old flows.
+    /// Until this monotonic time in nanoseconds, unknown flows of protocols other than TCP count as old flows, in the
+    /// entries of the last change.
     pub migrating_until: u64,
 }
 
-/// An entry of a pool's Maglev table: the backend for new flows (16 bits), and the one for old flows (16). It is migrating
-/// if they differ. The latter is [`u16::MAX`] if the entry is migrating although both are the same.
-#[repr(transparent)]
+/// An entry of a pool's Maglev table.
+#[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct MaglevEntry(pub u32);
+pub struct MaglevEntry {
+    /// The backend for new flows (16 bits), and the one for old flows (16). The entry is migrating if they differ. The
+    /// latter is [`u16::MAX`] if it is migrating although both are the same.
+    pub backends: u32,
+    /// How long before the pool's last change its migration began on this node, in ms.
+    pub head_start_ms: u32,
+}
 
 impl MaglevEntry {
     const SAME: u16 = u16::MAX;
@@ -179,19 +185,31 @@ impl MaglevEntry {
     /// Creates an entry. It is migrating if `migrating` is set or its backends differ.
     pub const fn new(current: u16, previous: u16, migrating: bool) -> Self {
         let previous = if migrating && current == previous { Self::SAME } else { previous };
-        Self(current as u32 | (previous as u32) << 16)
+        Self { backends: current as u32 | (previous as u32) << 16, head_start_ms: 0 }
+    }
+
+    /// The part that is equal on all nodes.
+    #[must_use]
+    pub const fn without_head_start(self) -> Self {
+        Self { head_start_ms: 0, ..self }
+    }
+
+    /// [`Pool::migrating_until`] for this entry. Later changes of other entries do not extend it.
+    #[inline(always)]
+    pub const fn migrating_until(self, pool: &Pool) -> u64 {
+        pool.migrating_until.wrapping_sub(self.head_start_ms as u64 * 1_000_000)
     }
 
     /// The backend for new flows.
     #[inline(always)]
     pub const fn backend(self) -> u16 {
-        self.0 as u16
+        self.backends as u16
     }
 
     /// The backend for flows that are older than the last change.
     #[inline(always)]
     pub const fn previous_backend(self) -> u16 {
-        let previous = (self.0 >> 16) as u16;
+        let previous = (self.backends >> 16) as u16;
         if previous == Self::SAME { self.backend() } else { previous }
     }
 
@@ -199,7 +217,7 @@ impl MaglevEntry {
     /// verifier does not know: it would check all following code once for each case.
     #[inline(always)]
     pub fn backend_for(self, is_new: bool, noise: u64) -> u16 {
-        let chosen = (self.0 >> barrier_var(noise, if is_new { 0 } else { 16 })) as u16;
+        let chosen = (self.backends >> barrier_var(noise, if is_new { 0 } else { 16 })) as u16;
         if chosen == Self::SAME { self.backend() } else { chosen }
     }
 
@@ -207,8 +225,8 @@ impl MaglevEntry {
     /// backends are still equal: nodes learn of a change at slightly different times and must not disagree.
     #[inline(always)]
     pub const fn is_migrating(self) -> bool {
-        self.0 >> 16 != self.0 & 0xffff
+        self.backends >> 16 != self.backends & 0xffff
     }
 }
 
-no_padding! { Vip = 8, ServiceKey = 8, Service = 8, PoolOverride = 48, Pool = 16, MaglevEntry = 4 }
+no_padding! { Vip = 8, ServiceKey = 8, Service = 8, PoolOverride = 48, Pool = 16, MaglevEntry = 8 }

@@ -53,7 +53,7 @@ fn damaged_tables_are_repaired_and_logged() -> Result<()> {
         .find(|id| maps.pools.get(id, 0).is_ok_and(|pool| pool.maglev_entries > 0))
         .context("no pool has entries")?;
     let pool = maps.pools.get(&id, 0)?;
-    let mut maglev_entries = maps.maglev_entries(&pool)?;
+    let mut maglev_entries = maps.maglev_table(&pool)?;
     let other = maglev_entries
         .iter()
         .find(|maglev_entry| maglev_entry.backend() != maglev_entries[0].backend())

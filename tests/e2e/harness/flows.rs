@@ -25,7 +25,7 @@ pub(crate) fn flows_off_maglev_choice(cluster: &Cluster, node: &str) -> Result<B
     let registry = maps.registry()?;
     let mut moved = BTreeSet::new();
     for (id, _) in registry.of(kind::POOL) {
-        let maglev_entries = maps.maglev_entries(&maps.pools.get(&id, 0)?)?;
+        let maglev_entries = maps.maglev_table(&maps.pools.get(&id, 0)?)?;
         let of_pool = |backend: u16| registry.backends.get(&backend).is_some_and(|entry| u32::from(entry.pool) == id);
         for flow in maps.flows.iter(&key).filter(|flow| of_pool(flow.entry.backend())) {
             let index =

@@ -29,6 +29,7 @@ use redirector_dataplane::program::load;
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_ebpf::tables::MaglevEntry;
 use redirector_ebpf::tables::names::kind;
+use redirector_tables::committed::ClusterTables as _;
 
 /// Time limit for any expected event, on a busy machine too.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);

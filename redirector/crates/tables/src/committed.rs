@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use redirector_ebpf::tables::{MaglevEntry, Pool, Slot};
+use redirector_policy::backend::PoolId;
 use redirector_policy::maglev::{TableCache, migration};
 
 use crate::desired::{DesiredPool, DesiredTables};
@@ -50,11 +51,19 @@ pub trait ClusterTables {
     /// [`MapsError::Use`] if `id` is beyond the map, or the lookup fails.
     fn pool(&self, id: u16) -> Result<Pool, MapsError>;
 
-    /// Returns the current Maglev entries of a pool; empty if it has no table yet.
+    /// Returns the current Maglev table of a pool; empty if it has none yet.
     ///
     /// # Errors
     /// Fails if the table that the pool names is missing or cannot be read.
-    fn maglev_entries(&self, pool: &Pool) -> Result<Vec<MaglevEntry>, MapsError>;
+    fn maglev_table(&self, pool: &Pool) -> Result<Vec<MaglevEntry>, MapsError>;
+
+    /// Returns that table as the committed state has it, without this node's times.
+    ///
+    /// # Errors
+    /// As for [`Self::maglev_table`].
+    fn maglev_entries(&self, pool: &Pool) -> Result<Vec<MaglevEntry>, MapsError> {
+        Ok(self.maglev_table(pool)?.into_iter().map(MaglevEntry::without_head_start).collect())
+    }
 
     /// Writes Maglev entries to the tables that the pools name, then writes the pools.
     ///
@@ -77,28 +86,34 @@ pub fn follow(tables: &mut impl ClusterTables, desired: &DesiredTables) -> Resul
     let mut changes = Vec::new();
     for (&id, entries) in committed {
         if let Some(target) = desired.pools.get(&id) {
-            changes.extend(committed_entries(tables, id, entries, target.rules.udp_settle)?);
+            changes.extend(committed_entries(tables, id, entries, old_flow_time(desired, target))?);
         }
     }
     tables.set_maglev_entries(&changes)
 }
 
-/// Lets the pools that migrate treat unknown UDP flows as old ones again, as after a change. A pool that still has half of
+/// Lets these pools treat unknown UDP flows as old ones again, as after a change. A pool that still has half of
 /// that time stays as it is, so repeated calls write nothing.
 ///
 /// # Errors
 /// [`MapsError`] if a pool cannot be read, or the kernel rejects a write.
-pub fn expect_old_flows(tables: &mut impl ClusterTables, desired: &DesiredTables) -> Result<(), MapsError> {
+pub fn expect_old_flows(
+    tables: &mut impl ClusterTables,
+    desired: &DesiredTables,
+    pools: impl Iterator<Item = PoolId>,
+) -> Result<(), MapsError> {
     let now = tables.now();
     let mut changes = Vec::new();
-    for (&id, target) in desired.pools.iter() {
+    for PoolId(id) in pools {
+        let Some(target) = desired.pools.get(&id) else { continue };
         let pool = tables.pool(id)?;
         let old_for = target.rules.udp_settle.as_nanos() as u64;
-        if old_for == 0 || pool.migrating_until == 0 || pool.migrating_until > now + old_for / 2 {
+        if old_for == 0 || pool.migrating_until == 0 {
             continue;
         }
-        let entries = tables.maglev_entries(&pool)?;
-        if entries.iter().any(|entry| entry.is_migrating()) {
+        let table = tables.maglev_table(&pool)?;
+        if table.iter().any(|entry| entry.is_migrating() && entry.migrating_until(&pool) <= now + old_for / 2) {
+            let entries = table.into_iter().map(MaglevEntry::without_head_start).collect();
             changes.push(replacement(id, &pool, entries, now + old_for));
         }
     }
@@ -121,7 +136,7 @@ pub fn pools(tables: &mut impl ClusterTables, desired: &DesiredTables) -> Result
     let mut changes = Vec::new();
     for (&id, target) in desired.pools.iter() {
         let change = match desired.committed_entries.as_ref().map(|committed| committed.get(&id)) {
-            Some(Some(entries)) => committed_entries(tables, id, entries, target.rules.udp_settle)?,
+            Some(Some(entries)) => committed_entries(tables, id, entries, old_flow_time(desired, target))?,
             Some(None) if tables.pool(id)?.maglev_entries != 0 => None,
             _ => configured_entries(tables, id, target, &desired.maglev_tables)?,
         };
@@ -130,8 +145,14 @@ pub fn pools(tables: &mut impl ClusterTables, desired: &DesiredTables) -> Result
     tables.set_maglev_entries(&changes)
 }
 
-/// Returns the change to a pool's committed Maglev entries, if they differ. If an entry starts to migrate, or migrates
-/// to another backend, the pool treats packets of unknown flows as old flows until `old_for` has passed.
+/// Returns how long unknown UDP flows count as old ones after a change. A node that boots or joins finds migrations that may
+/// be hours old, and would send new flows to a removed backend. It gets the old flows from its peers.
+fn old_flow_time(desired: &DesiredTables, pool: &DesiredPool) -> Duration {
+    if desired.is_syncing { Duration::ZERO } else { pool.rules.udp_settle }
+}
+
+/// Returns the change to a pool's committed Maglev entries, if they differ. An entry that leaves its backend treats
+/// packets of unknown flows as old flows until `old_for` has passed.
 fn committed_entries(
     tables: &impl ClusterTables,
     id: u16,
@@ -139,8 +160,8 @@ fn committed_entries(
     old_for: Duration,
 ) -> Result<Option<MaglevChange>, MapsError> {
     let pool = tables.pool(id)?;
-    let present = tables.maglev_entries(&pool)?;
-    if present == entries {
+    let present = tables.maglev_table(&pool)?;
+    if present.iter().map(|entry| entry.without_head_start()).eq(entries.iter().copied()) {
         return Ok(None);
     }
     let starts_migrating = |(old, new): (&MaglevEntry, &MaglevEntry)| {
@@ -150,7 +171,20 @@ fn committed_entries(
     let is_migrating = entries.iter().any(|entry| entry.is_migrating());
     let old_until =
         if is_new_migration && is_migrating { tables.now() + old_for.as_nanos() as u64 } else { pool.migrating_until };
-    Ok(Some(replacement(id, &pool, entries.to_vec(), old_until)))
+
+    let mut entries = entries.to_vec();
+    let size = entries.len();
+    for (index, entry) in entries.iter_mut().enumerate() {
+        // With a new deadline, a backend that was drained or removed earlier would get new UDP flows again.
+        if let Some(old) = present.get(index * present.len() / size)
+            && old.previous_backend() != old.backend()
+            && old.previous_backend() == entry.previous_backend()
+        {
+            let head_start = Duration::from_nanos(old_until.saturating_sub(old.migrating_until(&pool)));
+            entry.head_start_ms = head_start.as_millis().try_into().unwrap_or(u32::MAX);
+        }
+    }
+    Ok(Some(replacement(id, &pool, entries, old_until)))
 }
 
 /// Returns the change to the Maglev entries that a pool's configuration gives, if they differ.

@@ -41,7 +41,7 @@ impl KnownShares {
             // If the agent replaces the table now, its successor is counted. The old id does not come back.
             let shares = match known.remove(&table) {
                 Some(shares) => shares,
-                None => count(&local.maps.maglev_entries(&pool)?, &mut scratch),
+                None => count(&local.maps.maglev_table(&pool)?, &mut scratch),
             };
             tables.insert(table, shares);
         }

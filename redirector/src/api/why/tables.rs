@@ -47,7 +47,7 @@ pub(super) fn read(maps: &Maps, names: &Names, query: &Query) -> Result<MemoryTa
     pools.extend((pool_override.canary_pool != 0).then_some(pool_override.canary_pool));
     for &id in &pools {
         let pool = maps.pools.get(&u32::from(id), 0).map_err(reading("POOLS"))?;
-        tables.tables.insert(pool.table, maps.maglev_entries(&pool)?);
+        tables.tables.insert(pool.table, maps.maglev_table(&pool)?);
         tables.pools.insert(id, pool);
     }
     let backends = names.registry.backends.iter();

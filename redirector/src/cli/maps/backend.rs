@@ -158,7 +158,7 @@ struct Share {
 fn shares(Decoder { maps, names, .. }: &Decoder) -> Result<Vec<Share>> {
     let mut shares = vec![Share::default(); usize::from(u16::MAX) + 1];
     for (id, _) in names.registry.of(named::POOL) {
-        let entries = maps.maglev_entries(&maps.pools.get(&id, 0).map_err(read("POOLS"))?)?;
+        let entries = maps.maglev_table(&maps.pools.get(&id, 0).map_err(read("POOLS"))?)?;
         for entry in &entries {
             let share = &mut shares[usize::from(entry.backend())];
             *share = Share { entries: share.entries + 1, table_size: entries.len() };

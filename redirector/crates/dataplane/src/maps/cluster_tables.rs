@@ -35,8 +35,8 @@ impl ClusterTables for Maps {
         self.pools.get(&u32::from(id), 0).map_err(read("POOLS"))
     }
 
-    fn maglev_entries(&self, pool: &Pool) -> Result<Vec<MaglevEntry>, MapsError> {
-        self.maglev_entries(pool)
+    fn maglev_table(&self, pool: &Pool) -> Result<Vec<MaglevEntry>, MapsError> {
+        self.maglev_table(pool)
     }
 
     fn set_maglev_entries(&mut self, changes: &[MaglevChange]) -> Result<(), MapsError> {

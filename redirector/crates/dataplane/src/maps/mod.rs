@@ -194,11 +194,11 @@ impl Maps {
         whole_array(&self.all_path_alive, "PATH_ALIVE")
     }
 
-    /// Returns the current Maglev entries of a pool; empty if it has no table yet.
+    /// Returns the current Maglev table of a pool; empty if it has none yet.
     ///
     /// # Errors
     /// Fails if the table that the pool names is missing or cannot be read.
-    pub fn maglev_entries(&self, pool: &Pool) -> Result<Vec<MaglevEntry>, MapsError> {
+    pub fn maglev_table(&self, pool: &Pool) -> Result<Vec<MaglevEntry>, MapsError> {
         if pool.maglev_entries == 0 {
             return Ok(Vec::new());
         }

@@ -58,10 +58,16 @@ impl Node {
     /// its old tables, so no owner knows them. They would move if they counted as new when it begins to forward them.
     pub(super) fn expect_flows_of_late_peers(&self, context: &mut Context<'_, impl MapTypes>, now: Time) {
         let is_back = |peer: &Peer| peer.state == PeerState::Alive && now - peer.since < JUST_BACK;
-        let mut late = self.controller.outdated_peers(now);
-        if late.any(|id| self.controller.detector().peers().get(&id).is_some_and(is_back))
-            && let Err(error) = committed::expect_old_flows(context.tables, context.desired).map_err(Error::from)
-        {
+        let peers = self.controller.detector().peers();
+        let late = self.controller.outdated_peers(now).filter(|(id, _)| peers.get(id).is_some_and(is_back));
+        let (Some(applied), Some(state)) = (late.map(|(_, applied)| applied).min(), self.reconciler.followed()) else {
+            return;
+        };
+
+        // In other pools, this would only send new flows to backends that are drained or removed.
+        let missed = state.pools.iter().filter(|(_, pool)| pool.since > applied);
+        let missed = missed.filter_map(|(name, _)| context.desired.catalog.pool_id(name));
+        if let Err(error) = committed::expect_old_flows(context.tables, context.desired, missed).map_err(Error::from) {
             tracing::error!("cannot pin the UDP flows of an outdated peer, they may change backends: {error:#}");
         }
     }

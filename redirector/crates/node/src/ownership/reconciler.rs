@@ -280,9 +280,12 @@ impl Reconciler {
 
     /// Returns whether the last applied state lists this incarnation of the node as up.
     fn has_served(&self) -> bool {
-        self.followed()
-            .and_then(|followed| followed.members.get(&self.me))
-            .is_some_and(|member| member.serving_state == ServingState::Up && member.incarnation == self.incarnation)
+        self.followed().is_some_and(|followed| self.is_up_in(followed))
+    }
+
+    fn is_up_in(&self, state: &ClusterState) -> bool {
+        let member = state.members.get(&self.me);
+        member.is_some_and(|member| member.serving_state == ServingState::Up && member.incarnation == self.incarnation)
     }
 
     /// Adds the slots and Maglev entries of a state to the tables of its configuration. `before` are the tables in the
@@ -298,6 +301,7 @@ impl Reconciler {
             before.pools.get(&id) != next.pools.get(&id) || self.has_changed(state, name) || has_removed(name)
         };
         next.committed_entries = Some(self.maglev_entries(state, next, is_needed));
+        next.is_syncing = !self.is_up_in(state) && self.awaited.is_none();
     }
 
     /// Adds slots and Maglev entries to the tables of the configuration to which this node reverts by itself. `before` are
@@ -330,6 +334,7 @@ impl Reconciler {
         if self.followed().is_none_or(|followed| followed.slots != state.slots) || !changed.is_empty() {
             desired.slots = state.slots.iter().map(|slot| (*slot).into()).collect();
             desired.committed_entries = Some(changed);
+            desired.is_syncing = !self.is_up_in(state);
             committed::follow(tables, desired)?;
             liveness.local_status().slots.store(controller::digest(&desired.slots));
             // Later calls write other changes only.
@@ -449,7 +454,8 @@ impl Reconciler {
     ) -> NodeReport {
         let complete_from: Option<&BTreeSet<NodeId>> = delivered.map(|delivered| &delivered.from);
         let unresponsive = controller.peers_in(&[Peer::Suspect, Peer::AgentUnreachable]);
-        let unresponsive: BTreeSet<NodeId> = unresponsive.chain(controller.outdated_peers(time)).collect();
+        let unresponsive: BTreeSet<NodeId> =
+            unresponsive.chain(controller.outdated_peers(time).map(|(id, _)| id)).collect();
         if let Some(state) = self.followed() {
             // A serving node may have flows that this node needs. A node that is down cannot send any.
             let me = self.me;

@@ -180,6 +180,8 @@ pub struct DesiredTables {
     /// Committed Maglev entries, by pool; other pools keep theirs. `None` if this node knows no committed state: then
     /// slots and Maglev entries follow from the configuration.
     pub committed_entries: Option<BTreeMap<u16, Vec<MaglevEntry>>>,
+    /// Whether the state of these entries does not list this node as up.
+    pub is_syncing: bool,
     pub alive: NodeSet,
     pub registry: Registry,
     /// Maglev tables that were built for these pools, or for earlier ones.

@@ -33,14 +33,13 @@ pub(in crate::cli::maps) fn maglev_tables(decoder: &Decoder) -> Result<Contents<
     for number in 0..maps.pool_tables.len() {
         let Ok(table) = maps.pool_tables.get(&number, 0) else { continue };
         let entries: Vec<MaglevEntry> = read_array(&table, table.info()?.max_entries(), "MAGLEV_TABLES")?;
-        // The kernel pads the values of an array to eight bytes.
-        inner_bytes += entries.len() * size_of::<u64>();
+        inner_bytes += size_of_val(entries.as_slice());
 
         let user = pools.iter().find(|(_, pool)| u32::from(pool.table) == number && pool.maglev_entries != 0);
         let pool = user.map_or_else(|| format!("#{number}"), |(id, _)| names.pool(*id as u16));
-        let words = (0..).zip(entries.iter().map(|entry| entry.0)).collect();
+        let words = (0..).zip(entries.iter().map(|entry| entry.backends)).collect();
         let contents = decoder.runs(words, move |index, word| {
-            let entry = MaglevEntry(word);
+            let entry = MaglevEntry { backends: word, head_start_ms: 0 };
             entry!(pool: &pool, entry: index =>
                 backend: names.backend_if(entry.backend()),
                 migrating_from: names.backend_if(entry.previous_backend()).filter(|_| entry.is_migrating()))

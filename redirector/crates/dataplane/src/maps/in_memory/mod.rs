@@ -515,7 +515,7 @@ impl ClusterTables for MemoryTables {
         Ok(self.pools.get(&id).copied().unwrap_or_default())
     }
 
-    fn maglev_entries(&self, pool: &Pool) -> Result<Vec<MaglevEntry>, MapsError> {
+    fn maglev_table(&self, pool: &Pool) -> Result<Vec<MaglevEntry>, MapsError> {
         Ok(if pool.maglev_entries == 0 {
             Vec::new()
         } else {

@@ -122,10 +122,32 @@ impl LivenessController {
         self.readiness.outdated_peers = outdated.collect();
     }
 
-    /// Returns the peers whose agents have got no new state for long, and so cannot send their flows either.
-    pub(crate) fn outdated_peers(&self, time: Time) -> impl Iterator<Item = NodeId> + '_ {
+    /// Returns the peers whose agents have got no new state for long, and so cannot send their flows either. Each
+    /// comes with the index of its state.
+    pub(crate) fn outdated_peers(&self, time: Time) -> impl Iterator<Item = (NodeId, LogIndex)> + '_ {
         let is_old = move |since: Time| time - since >= OUTDATED_TIMEOUT;
-        self.readiness.outdated_peers.iter().filter(move |(_, (_, since))| is_old(*since)).map(|(&node, _)| node)
+        let peers = self.readiness.outdated_peers.iter();
+        peers.filter_map(move |(&node, &(applied, since))| is_old(since).then_some((node, applied)))
+    }
+
+    /// Returns whether the peers that respond serve without this node, which has applied `state`.
+    pub(crate) fn other_side(&self, maps: &impl LivenessTables, state: &ClusterState, time: Time) -> OtherSide {
+        let mut other_side = OtherSide::NotServing;
+        for (node, rx) in self.live_links(maps, time).filter(|(node, _)| self.has_active_agent(*node)) {
+            let view = NodeSet { words: std::array::from_fn(|word| rx.view[word].load()) };
+            if view.is_alive(self.me.0) {
+                return OtherSide::NotServing;
+            }
+            let status = NodeStatus::of(rx.node_status.load());
+            let has_links = !LinkGrade::of(status.link_grade).may_lose_packets();
+            // A peer that has booted waits for this node.
+            if has_links && status.state != DRAINING && is_up_as(state, node, rx.incarnation.load() as u32) {
+                let has_peer = self.allowed.iter().any(|other| *other != node && view.is_alive(other.0));
+                let is_connected = has_peer || rx.applied.load() > state.index.0;
+                other_side = other_side.max(if is_connected { OtherSide::Connected } else { OtherSide::Serving });
+            }
+        }
+        other_side
     }
 
     /// Returns the loads of the peers that serve, in per cent.
