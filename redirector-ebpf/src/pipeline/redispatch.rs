@@ -3,14 +3,14 @@
 //! The same holds for a backend that is closed for the flow's service.
 //!
 //! Only the flow's owner redispatches, since it records the new backend. An untracked flow stays with its Maglev entry,
-//! on which all nodes must agree. In panic mode no flow is redispatched, since too few other backends are left.
+//! on which all nodes must agree. In panic mode suspect backends keep their flows, since too few others are left.
 
 use super::context::PacketContext;
 use super::{flow, maglev, path};
 use crate::packet::PacketKind;
 use crate::reason::Reason;
 use crate::tables::service::SUBSTITUTES;
-use crate::tables::{Backend, Pool, Tables};
+use crate::tables::{Backend, BackendState, Pool, Service, Tables};
 
 /// Maglev entries that are tried, including the flow's own: it may name another backend by now.
 const TRIES: u32 = 4;
@@ -78,11 +78,16 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<Redispatch> {
         return None;
     }
     let &Pool { table, is_panic_mode, maglev_entries, .. } = tables.pool(service.pool)?;
-    if is_panic_mode != 0 {
-        return None;
-    }
     let entry_hash = maglev::entry_hash(&service, &node.hash_key, &packet.tuple, packet.v6, context.hash);
     let first = entry_hash.maglev_index(maglev_entries);
+    if is_panic_mode != 0 {
+        // Without a quorum, the Maglev table still names the backends that even panic mode does not use.
+        let is_out = tables.backend(context.backend)?.state > BackendState::Draining as u32;
+        let id = substitute(tables, &service, first).filter(|id| is_out && *id != 0)?;
+        let backend = tables.backend(id)?;
+        let first_path = path::SelectedPath { path: backend.paths[0], rank: 0, alive: false };
+        return Some(Redispatch::new(id, path::first_alive(tables, &backend).unwrap_or(first_path)));
+    }
     let mut tries = 0;
     while tries < TRIES {
         let maglev_entry = (first + tries * (maglev_entries / STRIDE_DIVISOR).max(1)).checked_rem(maglev_entries)?;
@@ -97,9 +102,15 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<Redispatch> {
         }
         tries += 1;
     }
-    let pool_override = tables.pool_override(service.id).filter(|_| service.has_override())?;
-    let id = pool_override.substitutes[first as usize % SUBSTITUTES];
+    let id = substitute(tables, &service, first)?;
     Some(Redispatch::new(id, path::first_alive(tables, &tables.backend(id)?)?))
+}
+
+/// Returns the backend that the service's pool override has for a Maglev entry.
+#[inline(always)]
+fn substitute<T: Tables>(tables: &T, service: &Service, maglev_entry: u32) -> Option<u16> {
+    let pool_override = tables.pool_override(service.id).filter(|_| service.has_override())?;
+    Some(pool_override.substitutes[maglev_entry as usize % SUBSTITUTES])
 }
 
 /// Moves the packet's flow to this backend. Returns whether it succeeded. It fails for flows that have no entry or are
