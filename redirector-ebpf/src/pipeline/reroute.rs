@@ -31,7 +31,9 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u8> {
         }
         // A path that fails a probe may still carry packets. Its newest flows must not overtake their replicas, or
         // the other node would send them to another backend.
-        let needs_replica = !context.is_new_flow && context.backend != context.previous_backend;
+        // That includes a SYN from a reused port, which may keep its backend here.
+        let needs_replica =
+            (!context.is_new_flow || context.has_flow_entry) && context.backend != context.previous_backend;
         if state == alive::JUST_FAILED && needs_replica && tables.path(context.path)?.kind != kind::SNAT {
             return None;
         }
