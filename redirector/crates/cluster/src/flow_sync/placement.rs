@@ -1,5 +1,6 @@
 //! Decides which nodes need a copy of a flow, and which of two conflicting claims on a flow wins. Pure functions.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use redirector_ebpf::abi::RANKS;
@@ -63,10 +64,12 @@ impl View {
 
 /// Returns whether `peer` needs this node's flows of a slot: it is one of the first `copies` live ranks. This node and
 /// the peer always count as alive, because a syncing peer's alive bit is off until it has its flows.
+///
+/// The previous owner needs them too. It serves the flows that it knows, and a client may have reused its port since.
 pub(super) fn needs_copy(slot: &Slot, alive: &NodeSet, copies: usize, me: NodeId, peer: NodeId) -> bool {
     let counts_as_alive = |node: NodeId| node != NodeId::NONE && (node == me || node == peer || alive.is_alive(node.0));
     let mut owners = slot.ranks[..RANKS].iter().copied().map(NodeId).filter(|node| counts_as_alive(*node)).take(copies);
-    peer != me && owners.any(|node| node == peer)
+    peer != me && (slot.previous == peer.0 || owners.any(|node| node == peer))
 }
 
 /// A set of slots.
@@ -141,7 +144,8 @@ pub(super) enum MergeDecision {
 ///
 /// 1. A flow in use wins, see [`RECENT`].
 /// 2. The choice under the later slot table wins.
-/// 3. The choice of the node with the lower id wins.
+/// 3. An open connection wins over a closed one.
+/// 4. The choice of the node with the lower id wins.
 ///
 /// A copy does not decide, unless its flow is in use. The node that chose the backend decides, and then sends the
 /// result to the nodes with copies. A copy on this node yields to a flow in use, because this node may be the owner.
@@ -156,8 +160,9 @@ pub(super) fn merge(mine: &FlowClaim, theirs: &FlowClaim) -> MergeDecision {
         if mine.node == mine.origin {
             return MergeDecision::Keep;
         }
+        return if is_later_choice(mine, theirs) { MergeDecision::Keep } else { MergeDecision::Update };
     }
-    if mine.backend == theirs.backend || is_same_choice {
+    if mine.backend == theirs.backend {
         return match (mine.is_over, theirs.is_over) {
             // A connection closes only once. Later packets belong to a new one.
             (false, true) if theirs.idle <= mine.idle + SKEW => MergeDecision::Update,
@@ -174,8 +179,17 @@ pub(super) fn merge(mine: &FlowClaim, theirs: &FlowClaim) -> MergeDecision {
         (true, true) => {}
         _ => return MergeDecision::Keep,
     }
-    let strength = |claim: &FlowClaim| (claim.idle <= RECENT, claim.version, std::cmp::Reverse(claim.origin));
+    let strength = |claim: &FlowClaim| (claim.idle <= RECENT, claim.version, !claim.is_over, Reverse(claim.origin));
     if strength(theirs) > strength(mine) { MergeDecision::ConflictLost } else { MergeDecision::ConflictWon }
+}
+
+/// Returns whether `one` is the later of two choices that a third node has made. The FIN of a connection may pass
+/// another node than the next SYN from its port, so their replicas can arrive in either order.
+fn is_later_choice(one: &FlowClaim, other: &FlowClaim) -> bool {
+    if one.idle.abs_diff(other.idle) > SKEW {
+        return one.idle < other.idle;
+    }
+    (one.version, !one.is_over, Reverse(one.idle)) > (other.version, !other.is_over, Reverse(other.idle))
 }
 
 #[cfg(test)]
@@ -277,6 +291,16 @@ mod tests {
         for old in [copy(old), over(copy(old))] {
             assert_eq!(merge(&new, &old), MergeDecision::Keep, "{old:?}");
             assert_eq!(merge(&old, &new), MergeDecision::Update, "{old:?}");
+        }
+    }
+
+    #[test]
+    fn late_replica_of_a_closed_connection_does_not_replace_the_next_one() {
+        let closed = FlowClaim { node: NodeId(3), is_over: true, ..claim(1, 0, 7, NodeId(2)) };
+        for version in [7, 8] {
+            let next = FlowClaim { node: NodeId(4), ..claim(2, 1, version, NodeId(2)) };
+            assert_eq!(merge(&next, &closed), MergeDecision::Keep);
+            assert_eq!(merge(&closed, &next), MergeDecision::Update);
         }
     }
 
