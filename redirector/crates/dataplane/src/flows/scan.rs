@@ -9,7 +9,7 @@ use std::sync::Arc;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowState};
 use redirector_ebpf::tables::{LocalNode, MaglevEntry, NodeSet};
-use redirector_policy::backend::catalog::{BackendId, Catalog, PoolId, PoolSpec, ServiceId};
+use redirector_policy::backend::catalog::{BackendId, Catalog, Location, PoolId, PoolSpec, ServiceId};
 use redirector_policy::backend::overlay::Overlay;
 use redirector_policy::flow_expiry::{EntryNeed, FlowExpiry};
 use redirector_policy::maglev::idle_entries::ScannedEntry;
@@ -82,7 +82,7 @@ impl ScanTask {
     }
 
     /// Returns whether a flow's packets would still reach its backend without its entry.
-    fn need(&self, flow: &Flow, tables: &MaglevTables) -> EntryNeed {
+    fn need(&self, flow: &Flow, tables: &mut MaglevTables, maps: &impl ClusterTables) -> EntryNeed {
         // With source NAT, an entry is closed only after the backend has sent its FIN.
         if flow.record.binding.is_bound() {
             return EntryNeed::Redundant;
@@ -93,10 +93,18 @@ impl ScanTask {
             Some(pool_override) => Some(PoolId(pool_override.previous_pool)),
             None => self.catalog.services.get(&service).map(|service| service.pool),
         };
+        // A redispatch displaces flows in any pool. There may be thousands, so their tables are read only now.
+        if let Some(pool) = pool_of_untracked {
+            let read = || maps.maglev_entries(&maps.pool(pool.0)?);
+            tables.entry(pool).or_insert_with(|| read().unwrap_or_default());
+        }
         let fallback = pool_of_untracked.and_then(|pool| self.maglev_entry(flow, pool, tables));
         let is_displaced = fallback.is_some_and(|entry| entry.previous_backend() != backend.0);
+        // A backend on a peer looks dead in a partition, while that peer still serves its connections.
+        let is_on_peer = self.catalog.backends.get(&backend).is_some_and(|backend| backend.location == Location::Peer);
+        let may_be_open = is_on_peer || self.overlay.state(backend).keeps_connections();
         match (self.catalog.pool_of(backend), self.catalog.services.get(&service)) {
-            (Some(pool), Some(service)) if is_displaced && self.overlay.state(backend).keeps_connections() => {
+            (Some(pool), Some(service)) if is_displaced && may_be_open => {
                 EntryNeed::Needed(pool.rules.with_service(service).migration_time())
             }
             _ => EntryNeed::Redundant,
@@ -215,7 +223,7 @@ impl FlowScan {
 
     /// Scans the next part: deletes flows that have expired or whose backend is drained, and looks at the others.
     /// Returns the result after the last part.
-    pub(crate) fn step(&mut self, flows: &FlowTables, time: u64) -> Option<ScanResult> {
+    pub(crate) fn step(&mut self, maps: &impl ClusterTables, flows: &FlowTables, time: u64) -> Option<ScanResult> {
         let Self { task, part, tables, expiry, is_counted, is_used, result } = self;
         // The record costs a cache miss, so it is read only when the entry would go if it were redundant.
         let may_go = |entry| {
@@ -225,6 +233,7 @@ impl FlowScan {
         let has_expired_pickups = Cell::new(false);
         let ScanTask { node, registry, overlay, alive, .. } = &*task;
         let connections = Expiry { flows, node, registry, overlay, alive, now: time };
+        let tables = RefCell::new(tables);
         let resets = RefCell::new(Vec::new());
         let deleted = flows.sweep(
             (*part, Self::PARTS),
@@ -236,7 +245,7 @@ impl FlowScan {
                 _ if task.overlay.drained.contains(&BackendId(entry.backend())) => true,
                 Some(flow) if may_go(entry) => {
                     has_dropped_open_flow.update(|before| before || !entry.expired(&task.node.idle, time));
-                    entry.idle(time) > expiry.idle_limit_s(entry, task.need(flow, tables))
+                    entry.idle(time) > expiry.idle_limit_s(entry, task.need(flow, &mut tables.borrow_mut(), maps))
                 }
                 _ => {
                     let is_over = is_over(entry, flow.map(|flow| &flow.record), &task.node.idle, time);
@@ -250,7 +259,7 @@ impl FlowScan {
                 result.kept.add(v6, entry);
                 is_used[usize::from(entry.backend())] = true;
                 if let Some(flow) = flow.filter(|_| is_counted[usize::from(entry.backend())]) {
-                    task.count(&flow, time, tables, result);
+                    task.count(&flow, time, &tables.borrow(), result);
                 }
             },
         );
@@ -273,7 +282,7 @@ impl FlowScan {
     pub fn run(task: ScanTask, tables: &impl ClusterTables, flows: &FlowTables) -> Result<ScanResult, MapsError> {
         let mut scan = Self::start(task, tables, flows)?;
         loop {
-            if let Some(result) = scan.step(flows, tables.now()) {
+            if let Some(result) = scan.step(tables, flows, tables.now()) {
                 return Ok(result);
             }
         }

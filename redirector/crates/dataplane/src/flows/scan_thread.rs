@@ -119,7 +119,7 @@ fn run(maps: &Arc<Maps>, shared: &Weak<Mutex<Shared>>, last: &LastScan) {
 fn scan(task: ScanTask, maps: &Maps, shared: &Weak<Mutex<Shared>>) -> Result<Option<ScanResult>, MapsError> {
     let mut scan = FlowScan::start(task, maps, &maps.flows)?;
     while let Some(shared) = shared.upgrade() {
-        if let Some(result) = scan.step(&maps.flows, now()) {
+        if let Some(result) = scan.step(maps, &maps.flows, now()) {
             return Ok(Some(result));
         }
         let is_urgent = shared.lock().is_urgent;
