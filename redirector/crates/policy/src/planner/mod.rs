@@ -329,6 +329,7 @@ impl Planner {
             self.under_way.clear();
             // The other leader counts the drain time now.
             self.drained_since.clear();
+            self.one_active.stopped_at.clear();
             self.voters.clear();
             self.absent_since.clear();
             return Vec::new();

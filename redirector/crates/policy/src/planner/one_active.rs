@@ -33,6 +33,9 @@ pub(super) struct OneActivePools {
     pools: Vec<Arc<PoolConfig>>,
     /// By pool: the log index of its last step, and when this planner learned of it.
     stepped_at: BTreeMap<String, (LogIndex, Time)>,
+    /// Since when this leader has found each pool without an active backend. Changes of its backends are steps too, and
+    /// must not restart [`FENCE_TIME`].
+    pub(super) stopped_at: BTreeMap<String, Time>,
 }
 
 impl OneActivePools {
@@ -45,12 +48,16 @@ impl OneActivePools {
                 objects.pools().iter().filter(|pool| pool.one_active && pool.group.is_none()).cloned().collect();
             self.stepped_at.retain(|name, _| state.pools.contains_key(name));
         }
+        let stopped_at = std::mem::take(&mut self.stopped_at);
         let mut all = Vec::new();
         for config in &self.pools {
             let Some(pool) = state.pools.get(&config.name) else { continue };
             let step = self.stepped_at.entry(config.name.clone()).or_insert((pool.since, now));
             if step.0 != pool.since {
                 *step = (pool.since, now);
+            }
+            if pool.active().is_none() {
+                self.stopped_at.insert(config.name.clone(), stopped_at.get(&config.name).copied().unwrap_or(now));
             }
             all.push((config.clone(), &**pool, now - step.1));
         }
@@ -86,22 +93,30 @@ impl Planner {
         }
         let evaluators = self.evaluators(state, now);
         let reports: Vec<&NodeReport> = evaluators.iter().filter_map(|id| self.report(*id, now)).collect();
+        let present = state.members.keys().filter(|id| state.is_present(**id));
+        let all_reports: Vec<&NodeReport> = present.filter_map(|id| self.report(*id, now)).collect();
         let mut steps = Vec::new();
         for (config, pool, waited) in pools {
             let votes = Votes { pool: &config.name, reports: &reports, evaluators: evaluators.len() };
+            // A node that abstains still proves that a backend works. Without it, one lossy link could cause a switch.
+            let all_votes = Votes { reports: &all_reports, evaluators: all_reports.len(), ..votes };
             let last = match &pool.one_active {
                 Some(OneActive::Stopped(last)) => Some(last),
                 _ => None,
             };
+            let is_fenced = self.one_active.stopped_at.get(&config.name).is_some_and(|&at| now - at >= FENCE_TIME);
             let next = match pool.active() {
+                Some(active) if all_votes.is_healthy(active) => None,
                 Some(active) => votes.is_down(active).then(|| OneActive::Stopped(active.clone())),
                 None => first_healthy(&config, pool, last, &votes, waited)
-                    .filter(|next| {
-                        last == Some(next) || waited >= FENCE_TIME || self.have_all_stopped(state, pool, now)
-                    })
+                    .filter(|next| last == Some(next) || is_fenced || self.have_all_stopped(state, pool, now))
                     .map(OneActive::Serving),
             };
             steps.extend(next.map(|next| ActiveStep { pool: config.name.clone(), since: pool.since, next }));
+        }
+        // A drain may stop the next backend before the next round, and that stop needs its own wait.
+        for step in &steps {
+            self.one_active.stopped_at.remove(&step.pool);
         }
         (!steps.is_empty()).then_some(Command::SetActive(steps))
     }

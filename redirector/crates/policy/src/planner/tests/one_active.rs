@@ -107,3 +107,15 @@ fn drain_or_removal_of_the_active_backend_switches() {
     let pool = &world.state.pools["db"];
     assert!(pool.one_active.is_none() && *pool.latest() == pool.configured, "{pool:?}");
 }
+
+#[test]
+fn abstaining_nodes_that_reach_the_active_backend_prevent_a_switch() {
+    let mut world = serving();
+    find(&mut world, &[1], "ab", "c");
+    for node in [2, 3] {
+        world.reports.get_mut(&NodeId(node)).unwrap().abstains = true;
+    }
+    assert_eq!(active_after(&mut world, 5), "c");
+    find(&mut world, &[2, 3], "", "abc");
+    assert_eq!(active_after(&mut world, 5), "b");
+}
