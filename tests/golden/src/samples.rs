@@ -70,7 +70,7 @@ pub fn commands() -> Vec<Command> {
         step(LogIndex(2), MigrationStep::Switch),
         step(LogIndex(3), MigrationStep::Agree(EntrySelection::Some([0, 9].into_iter().collect()))),
         step(LogIndex(4), MigrationStep::Settle),
-        step(LogIndex(5), MigrationStep::Fold),
+        step(LogIndex(5), MigrationStep::Fold(["b9".to_owned()].into())),
         step(LogIndex(5), MigrationStep::Agree(EntrySelection::All)),
         apply(None, ContentChange::between(&two, &three)),
         Command::AdmitBackends(backend("c")),

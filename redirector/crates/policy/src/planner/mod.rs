@@ -232,8 +232,8 @@ pub struct Planner {
     previous_pools_version: ConfigVersion,
     /// The revision of the managed objects at that time.
     previous_pools_revision: u64,
-    /// By pool: the log index of its last step, and when this planner learned of it.
-    stepped_at: BTreeMap<String, (LogIndex, Time)>,
+    /// By pool: the log indexes of the changes that await their switch, and when this planner learned of each.
+    announced_at: BTreeMap<String, BTreeMap<LogIndex, Time>>,
     /// Whether a report has other backends that are down than the one before.
     has_news: bool,
     /// Log index of the last state that all present nodes had installed.
@@ -281,7 +281,7 @@ impl Planner {
             settled_index: LogIndex::NONE,
             previous_pools_version: ConfigVersion::NONE,
             previous_pools_revision: 0,
-            stepped_at: BTreeMap::new(),
+            announced_at: BTreeMap::new(),
             dead: BTreeSet::new(),
             has_news: false,
             installed: LogIndex::NONE,

@@ -1,5 +1,6 @@
 //! Plans the migrations of pools.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,7 +8,9 @@ use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
 use super::{NodeReport, Planner};
-use crate::state::{ClusterState, Command, EntrySelection, EntrySet, MigrationPhase, MigrationStep, Pool, PoolStep};
+use crate::state::{
+    ClusterState, Command, EntrySelection, EntrySet, LogIndex, MigrationPhase, MigrationStep, Pool, PoolStep,
+};
 
 /// Most pools in one command. Each may have a bit for each entry of its table, and commands have a maximum size.
 const STEPS_AT_ONCE: usize = 512;
@@ -25,7 +28,8 @@ impl Planner {
         }
         let is_unsettled = |pool: &Arc<Pool>| pool.phase() != MigrationPhase::Settled;
         self.settled_at.retain(|name, _| state.pools.get(name).is_some_and(is_unsettled));
-        self.stepped_at.retain(|name, _| state.pools.get(name).is_some_and(is_unsettled));
+        let is_announced = |pool: &Arc<Pool>| pool.phase() == MigrationPhase::Announced;
+        self.announced_at.retain(|name, _| state.pools.get(name).is_some_and(is_announced));
         let mut steps = Vec::new();
         if !state.pools.values().any(is_unsettled) {
             self.settled_index = state.index;
@@ -33,11 +37,9 @@ impl Planner {
         }
         for (name, pool) in state.pools.iter().filter(|(_, pool)| is_unsettled(pool)) {
             let last = *self.settled_at.entry(name.clone()).or_insert(now);
-            let step = self.stepped_at.entry(name.clone()).or_insert((pool.since, now));
-            if step.0 != pool.since {
-                *step = (pool.since, now);
+            if is_announced(pool) {
+                self.announced_at.entry(name.clone()).or_default().entry(pool.since).or_insert(now);
             }
-            let waited = now - step.1;
             let mut reports = Vec::new();
             let mut late = Vec::new();
             for (&id, _) in state.members.iter().filter(|(_, member)| member.is_present()) {
@@ -46,7 +48,8 @@ impl Planner {
                     None => late.push(id),
                 }
             }
-            if !late.is_empty() && !self.goes_on_without(&late, pool, waited) {
+            let waited = late.iter().map(|id| self.time_behind(*id, name, now)).min();
+            if waited.is_some_and(|waited| !self.goes_on_without(&late, pool, waited)) {
                 continue;
             }
             let advance = match pool.phase() {
@@ -69,9 +72,26 @@ impl Planner {
         if steps.is_empty()
             && let Some((name, pool)) = state.pools.iter().find(|(_, pool)| pool.needs_folding())
         {
-            steps.push(PoolStep { pool: name.clone(), since: pool.since, advance: MigrationStep::Fold });
+            let advance = MigrationStep::Fold(self.removed_backends_in_use(name, now));
+            steps.push(PoolStep { pool: name.clone(), since: pool.since, advance });
         }
         (!steps.is_empty()).then_some(Command::PoolSteps(steps))
+    }
+
+    /// Returns the removed backends of a pool that may still have flows on some node.
+    fn removed_backends_in_use(&self, pool: &str, now: Time) -> BTreeSet<String> {
+        let backends = self.reports.keys().filter_map(|id| self.report(*id, now)?.backends.get(pool)).flatten();
+        backends.filter(|(_, report)| report.is_removed).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Returns the age of the first announced change of a pool that a node lacks. Counting from the last one would let
+    /// frequent changes postpone the switch without end.
+    fn time_behind(&self, id: NodeId, pool: &str, now: Time) -> Duration {
+        let installed = self.reports.get(&id).map_or(LogIndex::NONE, |(_, report)| report.installed);
+        let Some(changes) = self.announced_at.get(pool) else { return Duration::ZERO };
+        // A node that has them all is late if it has stopped reporting.
+        let missed = changes.range(installed.next()..).next().or(changes.last_key_value());
+        missed.map_or(Duration::ZERO, |(_, &at)| now - at)
     }
 
     /// Returns whether new flows follow a change although some nodes have not installed it for `waited`.

@@ -117,8 +117,8 @@ pub enum MigrationStep {
     Agree(EntrySelection),
     /// The migration of the entries in the last [`MigrationStep::Agree`] ends.
     Settle,
-    /// All steps so far become one. No entry changes.
-    Fold,
+    /// All steps so far become one. No entry changes. These removed backends may still have flows.
+    Fold(BTreeSet<String>),
 }
 
 /// State of a pool's migration.
@@ -470,8 +470,8 @@ impl Pool {
                 self.steps.push(PoolChange::Agree(entries.clone()));
             }
             (MigrationStep::Settle, MigrationPhase::Agreed) => self.settle(),
-            (MigrationStep::Fold, MigrationPhase::Switched) => {
-                self.fold();
+            (MigrationStep::Fold(in_use), MigrationPhase::Switched) => {
+                self.fold(in_use);
                 // No entry changes, so no node is behind.
                 return Ok(());
             }
@@ -482,9 +482,11 @@ impl Pool {
     }
 
     /// Replaces all steps by one with the same result.
-    fn fold(&mut self) {
+    fn fold(&mut self, in_use: &BTreeSet<String>) {
         let (entries, names) = self.named_entries();
-        let mut previous: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
+        // No entry names a backend that came and went during the migration. A node that boots must still learn of it, or
+        // it could not store the replicas of its flows.
+        let mut previous: BTreeMap<&str, Vec<u32>> = in_use.iter().map(|name| (name.as_str(), Vec::new())).collect();
         for (index, entry) in (0..).zip(&entries).filter(|(_, entry)| entry.is_migrating()) {
             previous.entry(names[usize::from(entry.previous_backend())]).or_default().push(index);
         }
