@@ -77,7 +77,7 @@ fn why_in_rotation(record: &BackendRecord) -> Option<String> {
         Rotation::Active => "no other backend of its pool gets packets",
         Rotation::Fenced => "no check fails, but it is not the active backend",
         Rotation::Paused => "this node has no quorum, and the others may have switched",
-        Rotation::In | Rotation::Joining | Rotation::Leaving | Rotation::Out => return None,
+        Rotation::In | Rotation::Joining | Rotation::Leaving | Rotation::Out | Rotation::Orphaned => return None,
     };
     Some(why.to_owned())
 }

@@ -51,9 +51,13 @@ impl Decision {
             }
         }
 
-        // No check watches the backends of a removed pool, so their flows must leave.
         for (&id, backend) in input.catalog.backends.iter().filter(|(_, backend)| backend.pool.is_none()) {
-            let record = BackendRecord { eviction: Some(DownAction::Rehash), ..plain_record(id, backend, findings) };
+            // The removal of its pool must not bring a dead or fenced backend back.
+            let installed = input.installed.state(id);
+            let keeps_connections = installed.keeps_connections() && installed != BackendState::Paused;
+            let eviction = (!keeps_connections).then_some(DownAction::Rehash);
+            let record =
+                BackendRecord { rotation: Rotation::Orphaned, eviction, ..plain_record(id, backend, findings) };
             decision.records.insert(id, record);
         }
         decision

@@ -312,7 +312,7 @@ impl DesiredTables {
         for (id, backend) in self.removed_backends() {
             let name = self.registry.name(named::BACKEND, id.into()).and_then(|name| name.split_once('/'));
             let pool = name.and_then(|(pool, _)| self.registry.id(named::POOL, pool));
-            // Flows of a removed pool have left its backends.
+            // A removed pool has no checks.
             let Some(input) = pool.and_then(|pool| self.pool_inputs.own.get(&(pool as u16))) else { continue };
             for path in backend.paths.into_iter().filter(|path| *path != 0) {
                 let Some(entry) = self.registry.paths.get(&path) else { continue };

@@ -43,7 +43,7 @@ pub struct BackendRecord {
     pub has_closed_services: bool,
     /// Action for its flows when it is down.
     pub on_down: DownAction,
-    /// Action for the flows that are left, once its drain has timed out or its pool is removed.
+    /// Action for the flows that are left, once its drain has timed out, or if it was dead when its pool was removed.
     pub eviction: Option<DownAction>,
 }
 
@@ -62,6 +62,8 @@ pub enum Rotation {
     Leaving,
     /// It is down, and gets no new flows.
     Out,
+    /// Its pool is removed, so no check watches it.
+    Orphaned,
     /// It is the one backend that serves a pool with `one_active`.
     Active,
     /// It is another backend of such a pool.
@@ -131,6 +133,8 @@ impl BackendRecord {
             (Rotation::Paused, ..) => BackendState::Paused,
             // The operator has set a time limit for these flows. It holds also if the backend is down.
             (_, Some(action), _) => state_for(action, None),
+            // TCP connections stay, and time out if it dies. Other flows would never notice that, so they move.
+            (Rotation::Orphaned, ..) => BackendState::Refusing,
             // The Maglev table has no other backend to name, so XDP must reject the new flows.
             (.., PoolMode::Rejecting) if self.admin.is_active() && when_down.keeps_connections() => {
                 BackendState::Closed
@@ -169,9 +173,12 @@ impl BackendRecord {
             Rotation::Leaving | Rotation::Out => true,
             // A replica fails the probe that asks for the primary. That is no fault.
             Rotation::Fenced | Rotation::Paused => self.cause() > Some(DownCause::Unhealthy),
-            Rotation::In | Rotation::Joining | Rotation::SlowStart(_) | Rotation::LastResort | Rotation::Active => {
-                false
-            }
+            Rotation::In
+            | Rotation::Joining
+            | Rotation::SlowStart(_)
+            | Rotation::LastResort
+            | Rotation::Orphaned
+            | Rotation::Active => false,
         }
     }
 
