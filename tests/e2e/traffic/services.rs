@@ -33,7 +33,7 @@ fn connections_of_a_client_stay_together(cluster: &Cluster) -> Result<()> {
     let text = fs::read_to_string(&file)?.replace("[[service]]\n", "[[service]]\nhash = \"client\"\n");
     let next = file.with_file_name("next.toml");
     fs::write(&next, text)?;
-    cluster.run_ok("n1", &["apply", &next.display().to_string()])?;
+    cluster.run_ok("n1", &["apply", "--force", &next.display().to_string()])?;
     cluster.lab.client().run(|| {
         for web in targets(&cluster.config, HTTP_PORT) {
             let mut backends = BTreeSet::new();

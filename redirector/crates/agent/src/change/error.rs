@@ -95,6 +95,12 @@ pub enum ApplyError {
     /// The configuration has no backend for a service that has traffic.
     #[error("the change leaves no backend for services that have traffic ({0}): add a backend first, or {FORCE}")]
     RemovesBackends(String),
+    /// A stateless service with traffic gets another `hash`.
+    #[error(
+        "another `hash` breaks the open connections of stateless services ({0}): set `stateful = true` first and wait \
+         until they have ended, or {FORCE}"
+    )]
+    ChangesHash(String),
     /// The configuration lacks members, and nobody has asked to remove them.
     #[error(
         "nothing was changed: the configuration does not list {0}, and only `redirector remove member` removes a \

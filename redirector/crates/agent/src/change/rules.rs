@@ -93,6 +93,7 @@ pub(super) fn check_floating_vips(now: &Config, next: &Config) -> Result<(), App
 /// # Errors
 /// [`ApplyError::RemovesAllServices`] if no service is left. [`ApplyError::RemovesTraffic`] if a service with traffic
 /// is removed, and not only renamed. [`ApplyError::RemovesBackends`] if it loses its last backend.
+/// [`ApplyError::ChangesHash`] if it is stateless and gets another `hash`.
 pub(super) fn check_services(
     now: &Config,
     next: &Config,
@@ -102,14 +103,24 @@ pub(super) fn check_services(
         return Err(ApplyError::RemovesAllServices);
     }
     let names: HashSet<&str> = next.services.iter().map(|service| service.name.as_str()).collect();
-    let is_renamed = |old: &ServiceConfig| {
-        next.services.iter().any(|new| (new.vip, new.protocol, &new.ports) == (old.vip, old.protocol, &old.ports))
+    let renamed = |old: &ServiceConfig| {
+        next.services.iter().find(|new| (new.vip, new.protocol, &new.ports) == (old.vip, old.protocol, &old.ports))
     };
     let is_lost =
-        |old: &&ServiceConfig| !names.contains(old.name.as_str()) && has_traffic(&old.name) && !is_renamed(old);
+        |old: &&ServiceConfig| !names.contains(old.name.as_str()) && has_traffic(&old.name) && renamed(old).is_none();
     let lost: Vec<String> = now.services.iter().filter(is_lost).map(|service| service.name.clone()).collect();
     if !lost.is_empty() {
         return Err(ApplyError::RemovesTraffic(summary(&lost)));
+    }
+
+    // The nodes find the backend of an untracked connection by its hash alone.
+    let hashes: HashMap<_, _> = next.services.iter().map(|new| (new.name.as_str(), new.hash)).collect();
+    let next_hash = |old: &ServiceConfig| hashes.get(old.name.as_str()).copied().or_else(|| Some(renamed(old)?.hash));
+    let rehashed =
+        now.services.iter().filter(|old| !old.stateful && next_hash(old).is_some_and(|hash| hash != old.hash));
+    let rehashed: Vec<String> = rehashed.map(|old| old.name.clone()).filter(|name| has_traffic(name)).collect();
+    if !rehashed.is_empty() {
+        return Err(ApplyError::ChangesHash(summary(&rehashed)));
     }
 
     // A file that is cut off before its backends is valid.
@@ -347,6 +358,12 @@ mod tests {
         let both = with(&[("busy", 80), ("idle", 81)]);
         assert!(is_allowed(&one, &both));
         assert!(!is_allowed(&both, &one), "another node may have traffic for it");
+
+        let mut rehashed = with(&[("renamed", 80), ("idle", 81)]);
+        rehashed.services[1].hash = redirector_config::HashBy::Client;
+        check(rehashed.clone()).unwrap();
+        rehashed.services[0].hash = redirector_config::HashBy::Client;
+        assert!(matches!(check(rehashed), Err(ApplyError::ChangesHash(name)) if name == "busy"));
 
         let mut emptied = with(&[("busy", 80), ("idle", 81)]);
         std::sync::Arc::make_mut(&mut emptied.pools[0]).backends.clear();
