@@ -459,11 +459,14 @@ impl Reconciler {
         if let Some(state) = self.followed() {
             // A serving node may have flows that this node needs. A node that is down cannot send any.
             let me = self.me;
-            let owes_flows = |(&id, member): (&NodeId, &Member)| {
+            // Once it is up, a node attracts clients. It could not forward their packets to owners that it still keeps out.
+            let mut kept_out: BTreeSet<NodeId> = controller.peers_in(&[Peer::Syncing]).collect();
+            kept_out.retain(|id| !controller.record().may_serve() && !controller.faulty_peers().contains_key(id));
+            let is_awaited = |(&id, member): (&NodeId, &Member)| {
                 let serves = id != me && member.serving_state == ServingState::Up && !unresponsive.contains(&id);
-                serves && complete_from.is_some_and(|from| !from.contains(&id))
+                serves && (kept_out.contains(&id) || complete_from.is_some_and(|from| !from.contains(&id)))
             };
-            if !state.members.iter().any(owes_flows) {
+            if !state.members.iter().any(is_awaited) {
                 self.resynced = state.index;
             }
         }
