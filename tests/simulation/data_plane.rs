@@ -128,6 +128,8 @@ pub struct Plane {
     pub board: Board,
     /// The paths that the agent has taken out.
     pub(crate) paths: PathTable,
+    /// Packets that it has sent to backends.
+    pub(crate) served_packets: u64,
     me: NodeId,
 }
 
@@ -185,7 +187,13 @@ impl Plane {
             peer_egress: (0..NODES).map(|_| SharedU64::default()).collect(),
             timer_state: TimerState::default(),
         };
-        Self { tables: SimulatedTables { memory, bug }, board, paths: PathTable::default(), me: config.node.id }
+        Self {
+            tables: SimulatedTables { memory, bug },
+            board,
+            paths: PathTable::default(),
+            served_packets: 0,
+            me: config.node.id,
+        }
     }
 
     /// Runs a frame through the fast path, and through the slow path if the fast path leaves it.
@@ -195,6 +203,7 @@ impl Plane {
         let mut frame = MemoryFrame::new(frame);
         let verdict = pipeline::fast_path::run(&mut frame, tables)
             .unwrap_or_else(|| pipeline::process_packet(&mut frame, tables, &mut PacketContext::default()));
+        self.served_packets += u64::from(matches!(verdict.reason, Reason::Served | Reason::Delivered));
         tables.counted.borrow_mut().clear();
         Done { reason: verdict.reason, backend: tables.last_backend.take(), bytes: frame.bytes().to_vec() }
     }

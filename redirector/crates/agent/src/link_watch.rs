@@ -1,12 +1,13 @@
 //! Measures this node's links for the [rule of eligibility](redirector_node::eligibility): chooses the targets, and
 //! sends their pings.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use redirector_base::clock::TimeExt as _;
 use redirector_base::netlink;
-use redirector_config::{Advertise, Config};
+use redirector_config::{Advertise, Config, Prefix};
 use redirector_health::host::Pinger;
 use redirector_node::eligibility::check_interval;
 use redirector_node::eligibility::meter::{INTERVAL, LinkFinding, LinkMeter, LinkReading, Role, Target};
@@ -29,6 +30,8 @@ pub(crate) struct LinkWatch {
     upstreams: Vec<Target>,
     /// Whether an interface that clients need has no carrier.
     lacks_carrier: bool,
+    /// The VIPs with a holder whose own interface has none.
+    pub(crate) vips_without_carrier: BTreeSet<Prefix>,
     /// The longest time between two checks of a backend.
     check_interval: Duration,
     due: Time,
@@ -52,9 +55,12 @@ impl LinkWatch {
         }
 
         // Each group of floating VIPs follows its own carriers, since a move of the others would break their connections.
-        let held = config.vips.iter().filter(|vip| vip.advertise == Advertise::Arp).map(|vip| vip.interface_on(config));
-        let mut needed = held.chain(self.upstreams.iter().map(|target| target.interface.as_str()));
-        self.lacks_carrier = needed.any(|name| without_carrier.iter().any(|other| other == name));
+        let held = config.vips.iter().filter(|vip| vip.advertise == Advertise::Arp);
+        let is_down = |name: &str| without_carrier.iter().any(|other| other == name);
+        self.vips_without_carrier =
+            held.filter(|vip| is_down(vip.interface_on(config))).map(|vip| vip.address).collect();
+        self.lacks_carrier =
+            !self.vips_without_carrier.is_empty() || self.upstreams.iter().any(|target| is_down(&target.interface));
         self.check_interval = check_interval(config);
     }
 

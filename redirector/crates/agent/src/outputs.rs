@@ -8,6 +8,7 @@ use redirector_base::error::with_causes;
 use redirector_base::event_log::Kind;
 use redirector_dataplane::maps::peers::LivenessMaps;
 use redirector_dataplane::maps::{Maps, install};
+use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::names::kind;
 use redirector_node::addresses::liveness::ClusterLiveness;
 use redirector_node::flow_sync::FlowSync;
@@ -171,10 +172,18 @@ impl Agent {
         Measurement {
             host: report,
             links: self.host.link_watch.reading(),
+            vips_without_carrier: self.host.link_watch.vips_without_carrier.clone(),
+            served_packets: if self.cluster.node.record().is_isolated { self.served_packets() } else { 0 },
             is_attached: self.host.is_attached,
             has_withdrawn: self.cluster.node.record().is_leaving() && !self.may_attract_clients(),
             turn: self.upgrade.report(),
         }
+    }
+
+    /// Returns the total of the packets that XDP has sent to backends; 0 if the map cannot be read.
+    fn served_packets(&self) -> u64 {
+        let counts: Vec<u64> = self.data_plane.maps.all_reasons.sums(|cpus| cpus.iter().sum()).unwrap_or_default();
+        [Reason::Served, Reason::Delivered].into_iter().filter_map(|reason| counts.get(reason as usize)).sum()
     }
 
     /// Returns whether this node may have a route to a VIP, or may hold one. It may if the maps cannot be read.

@@ -24,7 +24,8 @@ pub enum Readiness {
     #[default]
     Waiting,
     /// It serves the packets that reach it, since the cluster lists it as up. But peers that suspect it must not mark it
-    /// alive yet: they may have served its slots, and it needs those flows first.
+    /// alive yet: they may have served its slots, and it needs those flows first. After a dead link, it also needs
+    /// new results of its health checks.
     CatchingUp,
     /// It has all flows, or the wait for them has timed out.
     Ready,

@@ -8,5 +8,6 @@ mod foreign;
 pub mod holder;
 pub mod liveness;
 pub mod paused;
+pub(crate) mod rejoin;
 pub mod settings;
 pub mod watch;

@@ -1,9 +1,10 @@
 //! The events that a node handles.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use anyhow::Result;
-use redirector_config::ConfigVersion;
+use redirector_config::{ConfigVersion, Prefix};
 use redirector_policy::planner::TurnReport;
 use redirector_policy::state::ClusterState;
 use redirector_tables::scan_result::ScanResult;
@@ -79,6 +80,10 @@ pub struct Measurement {
     pub host: SelfReport,
     /// The state of its links, also if the configuration keeps it out of heartbeats.
     pub links: LinkReading,
+    /// The VIPs with `advertise = "arp"` whose interface has no carrier.
+    pub vips_without_carrier: BTreeSet<Prefix>,
+    /// The total of the packets that XDP has sent to backends. It is needed only while the node is isolated.
+    pub served_packets: u64,
     /// Whether XDP is attached to all interfaces.
     pub is_attached: bool,
     /// Whether the node is leaving, and has neither VIPs nor routes any more.

@@ -33,6 +33,7 @@ use self::steps::{Step, Steps};
 use self::tick::Quiet;
 use self::timers::{Timer, Timers};
 use crate::addresses::liveness::ClusterLiveness;
+use crate::addresses::rejoin::Rejoin;
 use crate::heartbeats::controller::{Host, LivenessController};
 use crate::heartbeats::incarnation::Incarnation;
 use crate::heartbeats::schedule::HeartbeatPlan;
@@ -75,6 +76,7 @@ pub struct Node {
     /// What the holder of addresses was told last.
     view: ClusterLiveness,
     unserved: BTreeSet<Prefix>,
+    rejoin: Rejoin,
 }
 
 impl Node {
@@ -101,6 +103,7 @@ impl Node {
             reported: None,
             view: ClusterLiveness::default(),
             unserved: BTreeSet::new(),
+            rejoin: Rejoin::default(),
         }
     }
 

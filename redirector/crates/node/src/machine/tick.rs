@@ -14,6 +14,7 @@ use super::input::Measurement;
 use super::output::Output;
 use super::steps::Step;
 use crate::addresses::paused;
+use crate::addresses::rejoin::{Observation, OtherSide};
 use crate::committed_view::CommittedView;
 use crate::eligibility::Reach;
 use crate::flow_sync::{FlowSyncStatus, SyncInput, extra_replica_services};
@@ -64,6 +65,7 @@ impl Node {
         self.expect_flows_of_late_peers(context, now);
         // Before the report, since the leader takes it as proof that a stopped backend is fenced here.
         self.update_backends(context, now);
+        self.update_rejoin(context, now);
         if context.raft.is_some() {
             self.report(delivered.as_ref(), now);
         }
@@ -130,8 +132,23 @@ impl Node {
         }
     }
 
+    fn update_rejoin(&mut self, context: &Context<'_, impl MapTypes>, now: Time) {
+        let seen = Observation {
+            is_isolated: self.record().is_isolated,
+            reaches_no_backend: self.backends.checks.is_isolated,
+            served_packets: self.measurement.served_packets,
+        };
+        let other_side = || match self.reconciler.followed() {
+            Some(state) => self.controller.other_side(context.liveness, state, now),
+            None => OtherSide::NotServing,
+        };
+        self.rejoin.step(seen, other_side, now);
+        self.controller.set_awaits_checks(self.rejoin.awaits_checks(now));
+    }
+
     /// Gives up the addresses that this node cannot serve even as the last one, and takes them again afterwards: VIPs that
-    /// have only paused pools with `one_active`, and source addresses whose replies cannot reach the clients.
+    /// have no carrier or only paused pools with `one_active`, and source addresses whose replies cannot reach the clients. It
+    /// also gives them up while it [rejoins](crate::addresses::rejoin) its peers.
     pub(super) fn update_unserved(&mut self, config: &Config) {
         let mut unserved = if self.backends.policy.is_paused() { paused::unserved(config) } else { BTreeSet::new() };
         let mut peers = config.members.iter().filter(|member| member.id != config.node.id);
@@ -139,6 +156,16 @@ impl Node {
         // The heartbeats may have used the same cable. This node would defend the addresses on the backends' side.
         if self.measurement.links.reach == Reach::NoCarrier && is_isolated {
             unserved.extend(config.members.iter().flat_map(|member| &member.sources).copied().map(Prefix::from));
+        }
+        // With the return of its carrier, it would take the clients from its peers before it has their flows.
+        if is_isolated {
+            unserved.extend(&self.measurement.vips_without_carrier);
+        }
+        if self.rejoin.is_withdrawn() {
+            // The replies to its health checks come to its own source addresses.
+            let me = config.members.iter().find(|member| member.id == config.node.id);
+            let is_own_source = |vip: &Prefix| me.is_some_and(|me| me.sources.contains(&vip.address()));
+            unserved.extend(config.vips.iter().map(|vip| vip.address).filter(|vip| !is_own_source(vip)));
         }
         if unserved != self.unserved {
             self.unserved.clone_from(&unserved);

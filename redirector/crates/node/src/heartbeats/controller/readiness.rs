@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use redirector_ebpf::tables::NodeSet;
+use redirector_ebpf::tables::liveness::state::DRAINING;
 use redirector_ebpf::tables::liveness::{LinkRx, NodeStatus};
 use redirector_policy::state::{ClusterState, LogIndex, ServingState};
 use redirector_tables::liveness::LivenessTables;
@@ -11,6 +12,8 @@ use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
 use super::{CommittedView, LivenessController};
+use crate::addresses::rejoin::OtherSide;
+use crate::eligibility::LinkGrade;
 use crate::flow_sync::FlowSyncStatus;
 use crate::heartbeats::detector::AGENT_TIMEOUT;
 use crate::record::Readiness;
@@ -32,6 +35,8 @@ pub(super) struct ReadinessState {
     awaiting_state_since: Option<Time>,
     /// Since when the node has waited for flows of its peers.
     awaiting_flows_since: Option<Time>,
+    /// Whether its health checks have not recovered from a dead link yet.
+    awaits_checks: bool,
     /// Index of the applied state while a peer has a newer one, and since when.
     outdated: Option<(LogIndex, Time)>,
     /// For each peer that is behind this node: the index of its applied state, and since when it has been there.
@@ -61,11 +66,16 @@ impl LivenessController {
             CommittedView::Unknown | CommittedView::Nothing => self.is_starting(time) || needs_flows,
         };
         self.readiness.served = !must_wait;
-        match (must_wait, needs_flows) {
+        match (must_wait, needs_flows || self.readiness.awaits_checks) {
             (true, _) => Readiness::Waiting,
             (false, true) => Readiness::CatchingUp,
             (false, false) => Readiness::Ready,
         }
+    }
+
+    /// Keeps peers from marking this node alive while its health checks recover.
+    pub(crate) fn set_awaits_checks(&mut self, awaits_checks: bool) {
+        self.readiness.awaits_checks = awaits_checks;
     }
 
     /// Lets source NAT bind new flows in new maps, once all reachable peers have sent their flows. Until then, an unknown
