@@ -122,6 +122,8 @@ impl Node {
             turn: self.measurement.turn.clone(),
             ..self.reconciler.report(&self.controller, delivered, now)
         });
+        assert!(!report.suspects.contains(&self.controller.me()), "a node must not vote itself down");
+        assert_eq!(report.share == 0, self.record().is_impaired(), "only an impaired node gives all its slots away");
         let is_due = self.reported.as_ref().is_none_or(|(last, at)| *last != report || now - *at >= REPORT_INTERVAL);
         if is_due || report.resynced != report.installed {
             self.quiet = None;
@@ -176,6 +178,7 @@ impl Node {
     pub(super) fn update_view(&mut self, context: &Context<'_, impl MapTypes>, now: Time) {
         let view = self.controller.view(context.liveness, context.config, self.measurement.is_attached, now);
         assert!(self.record().may_serve() || !view.should_serve(), "a node that syncs must attract no clients");
+        assert!(!self.record().is_removed || !view.should_serve(), "a removed node must attract no clients");
         if view != self.view {
             self.view.clone_from(&view);
             self.outputs.push_back(Output::View(Box::new(view)));

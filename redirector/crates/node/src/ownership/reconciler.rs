@@ -324,6 +324,7 @@ impl Reconciler {
         tables: &mut impl ClusterTables,
         liveness: &impl LivenessTables,
     ) -> Result<(), MapsError> {
+        assert!(self.awaited.is_none(), "a node that was isolated must hand its flows over before its slots");
         let changed = self.maglev_entries(state, desired, |name, _| self.has_changed(state, name));
         for (&id, entries) in &changed {
             let name = desired.registry.name(kind::POOL, u32::from(id)).unwrap_or_default();

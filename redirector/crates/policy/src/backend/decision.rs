@@ -99,6 +99,12 @@ impl Decision {
                 BackendRecord { rotation, pool_mode, on_down, eviction, ..plain_record(id, backend, findings) };
             self.records.insert(id, record);
         }
+
+        if pool.rules.has_one_active && findings.is_current {
+            let serving = pool.backends.iter().filter(|id| self.records[id].packet_state() == BackendState::Active);
+            let allowed = usize::from(findings.trust != Trust::Lost);
+            assert!(serving.count() <= allowed, "a pool with `one_active` must not risk a split brain");
+        }
     }
 
     /// Follows the maps for a pool that the committed state lacks: the log is not read yet, or is a version ahead or

@@ -50,6 +50,7 @@ pub fn evaluate<'a>(backends: impl IntoIterator<Item = Backend<'a>>, panic: u8) 
             usable += u64::from(weight);
         }
     }
+    assert!(usable > 0 || total == 0, "a pool must keep a backend for its Maglev table");
     // 0 means that no backend is healthy.
     let share = (healthy * 100).checked_div(total).unwrap_or(100).max(u64::from(healthy > 0));
     let is_too_little = share == 0 || healthy * 100 < usable * u64::from(panic);

@@ -47,6 +47,10 @@ pub fn announce(entries: &[MaglevEntry], table: &[u16]) -> Vec<MaglevEntry> {
 
 /// Second step: entries name the backends of `table`. The previous backends stay those from before the migration.
 pub fn switch(entries: &[MaglevEntry], table: &[u16]) -> Vec<MaglevEntry> {
+    assert!(
+        paired(entries, table).all(|(entry, id)| entry.is_migrating() || entry.backend() == id),
+        "an entry must be announced before it gets another backend"
+    );
     paired(entries, table)
         .map(|(entry, id)| MaglevEntry::new(id, entry.previous_backend(), entry.is_migrating()))
         .collect()
@@ -83,5 +87,6 @@ pub fn size(entries: usize, wanted: usize) -> usize {
 
 /// Pairs each id of `table` with the present entry of the same flows. An entry of a smaller table stands for several.
 fn paired<'a>(entries: &'a [MaglevEntry], table: &'a [u16]) -> impl Iterator<Item = (MaglevEntry, u16)> + 'a {
+    assert!(table.len() >= entries.len(), "a Maglev table must not shrink");
     table.iter().enumerate().map(move |(index, &id)| (entries[index * entries.len() / table.len()], id))
 }

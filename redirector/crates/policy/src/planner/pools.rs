@@ -63,6 +63,7 @@ impl Planner {
                     MigrationStep::Agree(entries)
                 }
             };
+            assert!(late.is_empty() || advance == MigrationStep::Switch, "a migration must not end without a node");
             steps.push(PoolStep { pool: name.clone(), since: pool.since, advance });
             if steps.len() == STEPS_AT_ONCE {
                 break;

@@ -45,6 +45,9 @@ impl Planner {
         let is_wrong = |at: usize| state.slots[at].ranks != self.target.ranks[at];
         let first = (0..count).find(|&at| is_wrong(at) && wanted(at) != state.slots[at].ranks)?;
         let ranks: Vec<Ranks> = (first..count.min(first + count.div_ceil(MAX_FRACTION))).map(wanted).collect();
+        for (slot, [owner, ..]) in state.slots[first..].iter().zip(&ranks) {
+            assert!(slot.ranks[0] == NodeId::NONE || slot.ranks.contains(owner), "a new owner must have had replicas");
+        }
         Some(Command::MoveSlots { first: first as u32, ranks })
     }
 

@@ -377,6 +377,7 @@ impl LivenessController {
                 Some(PeerAction::ClearAlive) => maps.set_alive(node, None),
                 None => {}
             }
+            assert!(!peer.admitted || seen.is_committed, "a peer that is down or syncing must get no packets");
             if peer.state != before {
                 tracing::info!(node = name(node), from = ?before, to = ?peer.state, "peer state changed");
             }
