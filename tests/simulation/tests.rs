@@ -1,5 +1,6 @@
 //! Short runs of the simulation, and a test that it finds known bugs.
 
+mod floods;
 mod foreign_claims;
 mod path_health;
 mod races;
@@ -15,7 +16,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
 use simulation::injected_bugs::InjectedBug;
-use simulation::sites::endpoints;
 use simulation::standby::{self, Flaw};
 use simulation::{replay, run};
 
@@ -35,18 +35,6 @@ fn first_seeds_pass() {
     for seed in 1..=4 {
         run(seed, EPISODES, InjectedBug::None)
             .unwrap_or_else(|failure| panic!("{failure}\nreplay it with: {}", replay(seed)));
-    }
-}
-
-#[test]
-fn clients_with_real_tcp_stacks_get_only_their_own_data() {
-    for (seed, flood) in [
-        (101, "a scan of all ports meets sockets that the backend has kept"),
-        (117, "queries from one network use up the ports while replies are slow"),
-        (127, "one network hoards connections"),
-        (143, "queries with one reply reuse ports"),
-    ] {
-        endpoints::run(seed).unwrap_or_else(|failure| panic!("seed {seed}, {flood}:\n{failure}"));
     }
 }
 

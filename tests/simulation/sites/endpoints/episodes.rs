@@ -27,6 +27,7 @@ enum Episode {
     TimePasses,
     ForgedSegments,
     BackendIsUnreachable(ServerId),
+    BackendIsLongUnreachable(ServerId),
     BackendIsRemoved(ServerId),
     BackendDrains(ServerId),
     AgentDies,
@@ -80,6 +81,26 @@ pub fn run(seed: u64) -> Result<Summary, Failure> {
     })
 }
 
+/// Runs a flood of all source ports from one network, on two nodes. An outage of the backend comes first, so that it keeps
+/// the sockets of connections that the nodes have ended.
+///
+/// # Errors
+/// The first violated invariant.
+pub fn run_flood(attack: Attack, has_one_reply: bool) -> Result<(), Failure> {
+    let flood = Flood { attack, flows: ALL_PORTS, is_distributed: false };
+    let mut layout = flooded_layout(2);
+    layout.services[FLOODED_UDP].has_one_reply = has_one_reply;
+    if attack == Attack::Hoard {
+        layout.flows = flood.table_size();
+    }
+
+    let mut endpoints = Endpoints::new(Site::start(layout, 1)?);
+    endpoints.leap(LEAP_MAX)?;
+    endpoints.advance(SETTLING_TIME)?;
+    endpoints.run_episode(Episode::BackendIsLongUnreachable(1), NodeId(1), Some(flood))?;
+    endpoints.check_connections_work()
+}
+
 /// Most floods are small, since a large one takes longer than the rest of its run.
 fn draw_flood(random: &mut Random) -> Flood {
     use Attack::{Hoard, Query, Scan};
@@ -91,21 +112,27 @@ fn draw_flood(random: &mut Random) -> Flood {
     Flood { attack, flows, is_distributed: attack != Hoard && random.once_in(2) }
 }
 
-fn draw_layout(flood: Flood, random: &mut Random) -> Layout {
-    // Each further node makes a run much slower, above all with a large flow table.
-    let sizes = if flood.flows == ALL_PORTS { &[1, 2, 2, 2, 3][..] } else { &[1, 2, 2, 2, 3, 3, 4] };
-    let mut layout = Layout::new(Kind::Snat, random.pick(sizes), 2);
+/// Returns a site with a TCP and a UDP service on two servers, and two more for floods on the first one.
+fn flooded_layout(nodes: u8) -> Layout {
+    let mut layout = Layout::new(Kind::Snat, nodes, 2);
     layout.add_service(0, Protocol::Udp);
-    for service in &mut layout.services {
-        service.is_sticky = random.once_in(4);
-    }
     let flooded_pool = layout.add_pool([1]);
     assert_eq!(layout.add_service(flooded_pool, Protocol::Tcp), FLOODED_TCP);
     assert_eq!(layout.add_service(flooded_pool, Protocol::Udp), FLOODED_UDP);
-    layout.services[FLOODED_UDP].has_one_reply = random.once_in(3);
     for pool in &mut layout.pools {
         pool.port = Some(8080);
     }
+    layout
+}
+
+fn draw_layout(flood: Flood, random: &mut Random) -> Layout {
+    // Each further node makes a run much slower, above all with a large flow table.
+    let sizes = if flood.flows == ALL_PORTS { &[1, 2, 2, 2, 3][..] } else { &[1, 2, 2, 2, 3, 3, 4] };
+    let mut layout = flooded_layout(random.pick(sizes));
+    for service in &mut layout.services[..FLOODED_TCP] {
+        service.is_sticky = random.once_in(4);
+    }
+    layout.services[FLOODED_UDP].has_one_reply = random.once_in(3);
 
     // In a small table, a flood evicts flows. Hoarded connections would fill it, and nodes would shed load.
     if flood.attack == Attack::Hoard || random.once_in(3) {
@@ -162,12 +189,15 @@ impl Endpoints {
                 self.pass_time(&[0, 40, 70])
             }
             Episode::BackendIsUnreachable(server) => {
-                self.note_disturbance();
-                self.end_promises(|client| client.server == Some(server));
-                self.site.set_health(server, Health::Dead);
+                self.cut_off_backend(server);
                 let seconds = self.site.world.random.pick(&[2, 9, 12]);
                 self.advance(seconds * SECOND)?;
                 self.pass_time(&[0, 0, 40, 200])
+            }
+            Episode::BackendIsLongUnreachable(server) => {
+                self.cut_off_backend(server);
+                self.advance(12 * SECOND)?;
+                self.pass_time(&[200])
             }
             Episode::BackendIsRemoved(server) => {
                 self.end_promises(|client| client.server == Some(server) && client.service < FLOODED_TCP);
@@ -180,6 +210,12 @@ impl Endpoints {
                 self.begin_node_fault(episode, node)
             }
         }
+    }
+
+    fn cut_off_backend(&mut self, server: ServerId) {
+        self.note_disturbance();
+        self.end_promises(|client| client.server == Some(server));
+        self.site.set_health(server, Health::Dead);
     }
 
     fn begin_node_fault(&mut self, episode: Episode, node: NodeId) -> Result<(), Failure> {
@@ -230,7 +266,7 @@ impl Endpoints {
     fn end(&mut self, episode: Episode, node: NodeId) -> Result<(), Failure> {
         match episode {
             Episode::TimePasses | Episode::ForgedSegments => Ok(()),
-            Episode::BackendIsUnreachable(server) => {
+            Episode::BackendIsUnreachable(server) | Episode::BackendIsLongUnreachable(server) => {
                 self.site.set_health(server, Health::Up);
                 Ok(())
             }

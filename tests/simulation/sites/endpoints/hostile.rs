@@ -27,7 +27,7 @@ const FLOOD_TIMEOUT: u64 = 70 * SECOND;
 
 /// What each flow of a flood does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Attack {
+pub enum Attack {
     /// It sends a SYN, and continues if a plain ACK comes back.
     Scan,
     /// It sends a datagram. That gets a reply if its service has `one_reply`.

@@ -22,7 +22,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 
 use backends::Backends;
 use clients::{Client, Promise};
-pub use episodes::{is_chosen, run};
+pub use episodes::{is_chosen, run, run_flood};
+pub use hostile::Attack;
 use hostile::Scanner;
 
 use super::layout::port;
