@@ -1,7 +1,7 @@
 //! Invariants that hold at all times, and conditions that hold again after recovery.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use redirector_cluster::flow_sync::key::FlowKey;
@@ -348,7 +348,7 @@ impl World {
             // its record says.
             let is_young = |since: &u64| self.now - since <= MAX_COPY_DELAY;
             let is_old = time.saturating_sub(flow.record.since) > MAX_COPY_DELAY
-                && !host.assured.get(&flow.source()).is_some_and(is_young)
+                && !self.assured_at(host, flow.source()).is_some_and(is_young)
                 && flow.entry.idle(time) + 1 < 16;
             let live = flow.entry.is_assured() && !flow.entry.expired(&idle, time) && is_old;
             let flow_key = FlowKey::new(&flow.record.tuple, flow.v6);
@@ -372,10 +372,20 @@ impl World {
             let copy = theirs.tables.memory.flows.find(&hash, &flow.record.tuple, flow.v6);
             let copied = copy.and_then(|copy| theirs.backend(copy.entry.backend()));
             let own = plane.backend(flow.entry.backend());
+            // A crowded table evicts handshakes that may be forged, and each node does so by itself.
+            let occupancy = || memory.flows.sample_occupancy(0, 1, &idle, time);
+            if copied.is_none() && flow.entry.is_handshake_only() && occupancy().percent() > 50 {
+                return None;
+            }
             copied.is_none().then(|| {
                 format!("{} on {own:?}, of slot {slot}: {:?}, {:?}", flow.source(), flow.state(), flow.binding())
             })
         })
+    }
+
+    /// Returns when a client's flow became assured on a host. For a replica, that is when it first did on any host.
+    fn assured_at<'a>(&'a self, host: &'a Host, client: SocketAddr) -> Option<&'a u64> {
+        host.assured.get(&client).or_else(|| self.hosts.iter().filter_map(|other| other.assured.get(&client)).min())
     }
 
     /// Returns the nodes that hold the VIP of the services.

@@ -224,6 +224,18 @@ impl Site {
         !self.leads_to(plane, flow, node)
     }
 
+    /// Returns whether a fault or its end has taken a flow from the only node with its entry, without a new slot table.
+    fn has_lost_its_node(&self, connection: &Connection) -> bool {
+        let flow = connection.flow;
+        let plane_of = |node: u8| self.world.hosts[usize::from(node) - 1].plane.as_ref();
+        let has_entry = |plane: &Plane| {
+            plane.tables.memory.flows.find(&plane.hash_key(), &self.tuple(flow), self.layout.is_ipv6).is_some()
+        };
+        let nodes: Vec<NodeId> = self.world.nodes().filter(|node| plane_of(node.0).is_some_and(has_entry)).collect();
+        let (Some(ingress), &[node]) = (self.ingress_node(flow).and_then(plane_of), &nodes[..]) else { return false };
+        self.nodes_troubled_at >= connection.opened_at && !self.leads_to(ingress, flow, node.0)
+    }
+
     /// Returns whether only a node with headless forwarding knows a flow's source port. That node leaves all datagrams to
     /// its peers, since their backend may have failed.
     fn is_only_on_headless_node(&self, connection: &Connection) -> bool {
@@ -284,6 +296,9 @@ impl Site {
             }
             // A single burst of datagrams is not assured, so a new owner of its slot does not get its entry.
             if connection.assured_at.is_none() && connection.slots_version != self.slots_version() {
+                continue;
+            }
+            if connection.assured_at.is_none() && self.has_lost_its_node(&connection) {
                 continue;
             }
             if connection.assured_at.is_none() && self.may_lose_unassured_binding(connection.flow) {

@@ -56,7 +56,7 @@ impl Site {
     /// One service's trouble does not touch another: a new flow fails only for a reason of its own service.
     pub(super) fn check_refusal(&mut self, flow: Flow, outcome: Outcome) {
         let has_settled = self.time_since_trouble(flow.service) >= SETTLING_TIME;
-        if has_settled && self.has_healthy_server(flow.service) {
+        if has_settled && self.has_healthy_server(flow.service) && !self.has_reverted_to_failed_servers(flow) {
             self.world.checks.fail(format_args!("a healthy service does not serve: {flow:?}: {outcome:?}"));
         }
     }

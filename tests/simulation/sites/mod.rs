@@ -123,7 +123,7 @@ impl Site {
     /// Lets many seconds pass, in leaps.
     pub fn wait(&mut self, seconds: u64) -> Result<(), Failure> {
         // Closed UDP ports are checked in turn, and a leap would skip their turns.
-        let rechecked_at = self.rechecked_at.values().copied().max().unwrap_or(0);
+        let rechecked_at = self.rechecked_at.values().map(|at| at + SETTLING_TIME).max().unwrap_or(0);
         self.advance(rechecked_at.saturating_sub(self.world.now))?;
 
         let end = self.world.now + seconds * SECOND;

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use redirector_cluster::raft::commands;
-use redirector_config::Config;
+use redirector_config::{BackendState, Config};
 use redirector_policy::state::{ClusterState, Content, Origin};
 use redirector_types::node::NodeId;
 
-use super::{Kind, Layout, STEP, ServerId, Site};
+use super::layout::server_of;
+use super::{Flow, Kind, Layout, STEP, ServerId, Site};
 use crate::host::Host;
 use crate::{Failure, MS, SECOND, workload};
 
@@ -101,6 +102,19 @@ impl Site {
             self.await_revert(unconfirmed)?;
         }
         self.repair_after_deadline()
+    }
+
+    /// Returns whether a client's node has missed a confirmation, and the version before has no healthy server for it.
+    /// That node cannot know whether the change has cut it off, so it must revert.
+    pub(super) fn has_reverted_to_failed_servers(&self, flow: Flow) -> bool {
+        let agent = self.ingress_node(flow).and_then(|node| self.world.hosts[usize::from(node) - 1].agent.as_ref());
+        let Some(agent) = agent.filter(|agent| agent.has_reverted() && !agent.status().has_quorum) else {
+            return false;
+        };
+        let pool = &agent.config().pools[self.layout.services[flow.service].pool];
+        let mut active = pool.backends.iter().filter(|backend| backend.state == BackendState::Active);
+        pool.backup.is_none()
+            && active.all(|backend| !self.servers.health(server_of(&backend.name)).passes(flow.service))
     }
 
     /// Commits the layout with this time for its confirmation. Zero: it needs none.
