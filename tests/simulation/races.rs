@@ -1,7 +1,10 @@
 //! Single cases in which packets, replicas, scans and changes come in an unlucky order. Each also runs all invariants.
 
+use redirector_config::Protocol;
 use redirector_policy::backend::record::BackendPhase;
-use simulation::sites::{Flow, Habit, Kind, Outcome, Segment, ServerId, Site};
+use redirector_types::node::NodeId;
+use simulation::network::LinkLoss;
+use simulation::sites::{Flow, Habit, Health, Kind, Outcome, Segment, ServerId, Site};
 
 use crate::scenarios::{Result, finish, start};
 
@@ -64,6 +67,18 @@ fn rerouted_syn_from_a_reused_port_gets_one_backend() -> Result {
     let flows = close_all(&mut site);
     site.while_backends_are_suspect(&[1], |site| reopen(site, &flows));
     site.use_all_connections();
+    site.run_for(1)?;
+    finish(site)
+}
+
+#[test]
+fn syn_from_a_reused_port_is_not_rerouted_before_its_ack_would_be() -> Result {
+    let mut site = stateful_tier(2)?;
+    site.change(|layout| layout.pools[0].servers.push(4))?;
+    assert!(site.connect(0, 100, Habit::Busy).contains(&4));
+    site.change(|layout| _ = layout.pools[0].draining.insert(4))?;
+    let flows = close_all(&mut site);
+    site.while_backends_have_just_failed(&[1], |site| reopen(site, &flows));
     site.run_for(1)?;
     finish(site)
 }
@@ -173,4 +188,69 @@ fn forged_handshakes_give_way_to_a_connection_that_needs_an_entry() -> Result {
     let on_new_backend = site.connect(0, 100, Habit::Busy).iter().filter(|server| **server == 2).count();
     assert!(on_new_backend >= 30, "{on_new_backend} of 100");
     finish(site)
+}
+
+#[test]
+fn node_with_a_repaired_link_knows_the_next_connections_from_reused_ports() -> Result {
+    let mut site = stateful_tier(3)?;
+    site.connect(0, 100, Habit::Busy);
+    site.change(|layout| layout.pools[0].servers.extend([4, 5, 6]))?;
+    site.run_with_lossy_link(LinkLoss::both_ways(NodeId(1), 20), 2)?;
+    let flows = close_all(&mut site);
+    site.run_for(4)?;
+    assert!(reopen(&mut site, &flows).contains(&4));
+    site.repair_link()?;
+    finish(site)
+}
+
+#[test]
+fn node_whose_carrier_returns_takes_no_clients_before_it_has_their_flows() -> Result {
+    open_connections_during(Site::unplug)
+}
+
+#[test]
+fn node_whose_link_was_blocked_takes_no_clients_before_it_has_their_flows() -> Result {
+    open_connections_during(Site::block_link)
+}
+
+#[test]
+fn node_whose_link_was_blocked_owns_no_flows_before_its_checks_have_recovered() -> Result {
+    let mut site = start(Kind::Tier, 2, 2, |layout| _ = layout.add_service(0, Protocol::Tcp))?;
+    site.set_health(1, Health::Closed(0));
+    site.settle()?;
+    site.block_link(1);
+    site.settle()?;
+    site.end_node_faults()?;
+    for _ in 0..30 {
+        assert_eq!(site.connect(0, 10, Habit::Busy), [2; 10]);
+        site.step()?;
+    }
+    finish(site)
+}
+
+#[test]
+fn redispatched_connection_keeps_its_backend_while_it_is_half_closed() -> Result {
+    let mut site = stateful_tier(1)?;
+    let servers = site.while_backend_is_suspect(1, "p0/b1", |site| site.connect(0, 50, Habit::HalfClosed));
+    assert!(servers.iter().filter(|server| **server == 1).count() < 5, "{servers:?}");
+    site.run_for(40)?;
+    finish(site)
+}
+
+fn open_connections_during(fault: fn(&mut Site, u8)) -> Result {
+    for (kind, nodes) in [(Kind::Snat, 2), (Kind::Snat, 3), (Kind::Tier, 2), (Kind::Tier, 3)] {
+        for (node, seconds) in [(1, 2), (1, 15), (2, 2), (2, 15)] {
+            let mut site = start(kind, nodes, 3, |layout| layout.services[0].is_stateful = true)?;
+            fault(&mut site, node);
+            site.set_health(1, Health::Dead);
+            site.run_for(seconds)?;
+            for _ in 0..10 {
+                site.connect(0, 10, Habit::Busy);
+                site.step()?;
+            }
+            site.repair_nodes()?;
+            finish(site)?;
+        }
+    }
+    Ok(())
 }

@@ -361,6 +361,14 @@ fn udp_flows_stay_when_an_agent_returns_long_after_a_pool_change() -> Result {
 }
 
 #[test]
+fn stateless_udp_flows_stay_when_two_late_agents_return() -> Result {
+    let mut site = start(Kind::Tier, 5, 3, |layout| layout.services[0].protocol = Protocol::Udp)?;
+    site.connect(0, 150, Habit::Busy);
+    site.add_backend_without_two_agents(3, 4)?;
+    finish(site)
+}
+
+#[test]
 fn connections_survive_the_replacement_of_a_node() -> Result {
     let mut site = start(Kind::Tier, 3, 3, |layout| layout.services[0].is_stateful = true)?;
     site.connect(0, 50, Habit::Busy);

@@ -4,6 +4,7 @@ mod floods;
 mod foreign_claims;
 mod path_health;
 mod races;
+mod repeated_changes;
 mod restart;
 mod revert_after;
 mod scenarios;

@@ -1,4 +1,4 @@
-//! Single cases of two nodes with a witness. Each also runs all invariants of a site.
+//! Single cases of two nodes, most with a witness. Each also runs all invariants of a site.
 
 use simulation::sites::{Habit, Health, Kind, Site};
 
@@ -64,6 +64,32 @@ fn loss_of_the_witness_changes_nothing() -> Result {
         site.change(|layout| layout.pools[0].draining = [1].into())?;
         assert_eq!(servers_of(&mut site, 0), [2]);
         site.repair_nodes()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn survivor_in_panic_mode_avoids_the_backend_of_its_dead_peer() -> Result {
+    let mut site = start(Kind::TwoServers, 2, 2, |_| {})?;
+    site.set_health(1, Health::FailsProbe);
+    site.kill_node(2);
+    site.run_for(10)?;
+    assert_eq!(servers_of(&mut site, 0), [1]);
+    Ok(())
+}
+
+#[test]
+fn half_closed_connections_to_a_peer_survive_a_partition() -> Result {
+    // The nodes scan their flows every 5 s. One of these runs does so just after the repair.
+    for delay in 0..5 {
+        let mut site = with_witness(Kind::TwoServers)?;
+        site.change(|layout| _ = layout.pools[0].draining.insert(1))?;
+        site.connect(0, 50, Habit::HalfClosed);
+        site.change(|layout| layout.pools[0].draining.clear())?;
+        site.run_for(12 + delay)?;
+        site.separate_nodes()?;
+        site.repair_nodes()?;
+        finish(site)?;
     }
     Ok(())
 }

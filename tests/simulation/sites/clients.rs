@@ -377,12 +377,16 @@ impl Site {
     }
 
     pub(super) fn attracts_clients(&self, host: &Host) -> bool {
+        if self.replugged == Some(host.id) && !self.world.holders().contains(&host.id) {
+            return false;
+        }
         let has_withdrawn = host
             .agent
             .as_ref()
             .is_some_and(|agent| agent.unserved.contains(&self.world.vip) || agent.node.record().is_removed);
         let has_withdrawn = has_withdrawn || host.agent.as_ref().is_some_and(Agent::has_withdrawn_for_its_link);
-        host.forwards() && host.is_serving && !has_withdrawn && self.world.segment.unplugged != Some(host.id)
+        let has_link = ![self.world.segment.unplugged, self.world.segment.dead_nic].contains(&Some(host.id));
+        host.forwards() && host.is_serving && !has_withdrawn && has_link
     }
 
     /// Sends a packet to this node, and follows it to its end.

@@ -25,9 +25,11 @@ enum Episode {
     NodeIsIsolated,
     NodeIsMuted,
     NodeIsUnplugged,
+    LinkIsBlocked,
     LinkIsLossy,
     NodeDiesAfterItsAgent,
     AgentIsAway,
+    TwoAgentsAreAway,
     NodeIsReplaced,
     NodeDrains,
     LongPartition,
@@ -78,6 +80,7 @@ fn possible_episodes(layout: &Layout) -> Vec<Episode> {
     episodes.extend((layout.kind != Kind::Floating).then_some(ServerFlaps));
     episodes.extend((layout.nodes > 1).then_some(NodeDies));
     episodes.extend((layout.nodes > 1).then_some(LinkIsLossy));
+    episodes.extend((layout.nodes > 1 && !layout.has_servers_on_nodes()).then_some(LinkIsBlocked));
     episodes.extend(match layout.kind {
         Kind::Floating => &[NodeIsIsolated, AgentIsAway][..],
         Kind::TwoServers => &[ToggleDrain, Rename, ForgedHandshakes],
@@ -97,6 +100,7 @@ fn possible_episodes(layout: &Layout) -> Vec<Episode> {
     }
     if matches!(layout.kind, Kind::Tier | Kind::Tunnels | Kind::Nat) && layout.nodes > 2 {
         episodes.extend([NodeIsIsolated, AgentIsAway, NodeIsReplaced]);
+        episodes.extend((layout.nodes == 5).then_some(TwoAgentsAreAway));
     }
     if layout.kind != Kind::Floating {
         episodes.extend([ForeignHost, UnconfirmedChange]);
@@ -152,7 +156,9 @@ impl Site {
             | Episode::NodeIsIsolated
             | Episode::NodeIsMuted
             | Episode::NodeIsUnplugged
+            | Episode::LinkIsBlocked
             | Episode::AgentIsAway => self.fail_node(episode, node, number),
+            Episode::TwoAgentsAreAway => self.add_backend_without_two_agents(node, 200 + number),
             Episode::LinkIsLossy => self.run_lossy_link_episode(node),
             Episode::NodeIsReplaced => {
                 self.remove_last_node()?;
@@ -235,6 +241,30 @@ impl Site {
         self.layout.kind == Kind::TwoServers && (has_draining_server || !self.servers.faulty().is_empty())
     }
 
+    /// Two nodes without an agent do not forward headless, so they serve by their old tables until the agents return.
+    ///
+    /// # Errors
+    /// The first violated invariant.
+    pub fn add_backend_without_two_agents(&mut self, node: u8, server: ServerId) -> Result<(), Failure> {
+        for service in 0..self.layout.services.len() {
+            if self.layout.services[service].pool == 0 {
+                self.connect(service, 10, Habit::Busy);
+            }
+        }
+        // These are two faults, so only the connections from before them are guaranteed.
+        let has_arrivals = std::mem::take(&mut self.has_arrivals);
+        self.connections.retain(|connection| connection.habit != Habit::ReusesPort);
+        self.run_for(2)?;
+
+        self.kill_agent(node);
+        self.kill_agent(node % self.layout.nodes + 1);
+        self.begin_change(|layout| layout.pools[0].servers.push(server))?;
+        self.run_for(25)?;
+        self.repair_nodes()?;
+        self.has_arrivals = has_arrivals;
+        Ok(())
+    }
+
     fn recover_servers(&mut self) -> Result<(), Failure> {
         for server in self.servers.faulty() {
             self.set_health(server, Health::Up);
@@ -248,6 +278,7 @@ impl Site {
             Episode::NodeIsIsolated => self.isolate(node),
             Episode::NodeIsMuted => self.mute(node),
             Episode::NodeIsUnplugged => self.unplug(node),
+            Episode::LinkIsBlocked => self.block_link(node),
             _ => self.kill_agent(node),
         }
         if episode == Episode::AgentRestarts {

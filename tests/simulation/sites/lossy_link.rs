@@ -36,9 +36,6 @@ impl Site {
     pub fn repair_link(&mut self) -> Result<(), Failure> {
         self.world.log("the link is repaired");
         self.world.network.link_loss = None;
-        // The node has got no flow copies, and is still the previous owner of its slots. So the packets of a reused port
-        // match its entry of the client's previous connection.
-        self.connections.retain(|one| one.habit != Habit::ReusesPort);
         for _ in 0..RETURN_SECONDS_MAX {
             self.let_udp_flows_move();
             let mut agents = self.world.hosts.iter().filter_map(|host| host.agent.as_ref());

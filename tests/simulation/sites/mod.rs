@@ -48,6 +48,9 @@ const STEP: u64 = 100 * MS;
 /// The site must have coped with any fault or change after this time.
 const SETTLING_TIME: u64 = 5 * SECOND;
 
+/// A router uses the routes of a node this long after the repair of its link. BFD and BGP are not faster.
+const ROUTING_SESSION_TIME: u64 = 200 * MS;
+
 /// The longest leap of the clocks.
 const LEAP_MAX: u64 = 10 * 60 * SECOND;
 
@@ -67,6 +70,8 @@ pub struct Site {
     nodes_troubled_at: u64,
     /// When the agent of each node died, until it is repaired.
     agents_died_at: BTreeMap<u8, u64>,
+    /// The node whose carrier has just returned. It has no routing session yet, so it gets clients only as the VIP's holder.
+    replugged: Option<NodeId>,
     /// Whether random clients arrive.
     has_arrivals: bool,
     /// The client in `SIM_FLOW`.
@@ -89,6 +94,7 @@ impl Site {
             rechecked_at: BTreeMap::new(),
             nodes_troubled_at: 0,
             agents_died_at: BTreeMap::new(),
+            replugged: None,
             has_arrivals: false,
             traced: std::env::var("SIM_FLOW").ok().and_then(|client| client.parse().ok()),
         };
@@ -313,6 +319,13 @@ impl Site {
         self.world.segment.unplugged = Some(NodeId(node));
     }
 
+    /// Drops all frames of a node, as a broken switch port does. Its carrier stays.
+    pub fn block_link(&mut self, node: u8) {
+        self.isolate(node);
+        self.world.log(format_args!("the link of n{node} passes no frame"));
+        self.world.segment.dead_nic = Some(NodeId(node));
+    }
+
     /// Drains the last node, removes it from the cluster, and switches it off. No packet may be lost by that.
     pub fn remove_last_node(&mut self) -> Result<(), Failure> {
         let node = NodeId(self.layout.nodes);
@@ -346,21 +359,29 @@ impl Site {
 
     /// Ends all faults of nodes and network, and waits until the cluster is whole again.
     pub fn repair_nodes(&mut self) -> Result<(), Failure> {
+        self.end_node_faults()?;
+        self.settle()?;
+        self.advance_until("the cluster is whole", |site| site.world.has_recovered())?;
+        self.replugged = None;
+        Ok(())
+    }
+
+    /// Ends these faults, and does not wait for the cluster.
+    pub fn end_node_faults(&mut self) -> Result<(), Failure> {
         for node in self.world.nodes() {
             if self.layout.has_servers_on_nodes() && self.world.hosts[usize::from(node) - 1].plane.is_none() {
                 self.set_health(node.0, Health::Up);
             }
         }
-        // The router returns clients to this node before it has the flows that were opened during the partition. It drops
-        // their packets, except from a reused port: those match its entry of the client's previous connection.
-        if self.world.segment.unplugged.is_some() {
-            self.connections.retain(|one| one.habit != Habit::ReusesPort);
-        }
+        self.replugged = self.world.segment.unplugged;
+        let was_blocked = self.world.segment.dead_nic.is_some();
         self.note_node_trouble("all nodes are repaired");
         self.agents_died_at.clear();
         self.world.heal();
-        self.settle()?;
-        self.advance_until("the cluster is whole", |site| site.world.has_recovered())
+        if was_blocked {
+            self.advance_cluster(ROUTING_SESSION_TIME)?;
+        }
+        Ok(())
     }
 
     /// Sends a SYN and an ACK each from forged addresses.

@@ -35,6 +35,7 @@ struct SiteFrom<'a> {
     /// The nodes whose kernels run.
     running: &'a [NodeId],
     has_carrier: bool,
+    is_blocked: bool,
     random: &'a mut Random,
 }
 
@@ -74,6 +75,7 @@ impl SiteFrom<'_> {
         };
         let me = Some(self.node);
         is_reachable
+            && !self.is_blocked
             && !self.network.link_drops(me, peer, self.random)
             && !self.network.link_drops(peer, me, self.random)
     }
@@ -167,6 +169,7 @@ impl Site {
             let has_carrier = world.segment.unplugged != Some(node);
             let mut site = SiteFrom {
                 node,
+                is_blocked: world.segment.dead_nic == Some(node),
                 servers,
                 network: &world.network,
                 running: &running,
