@@ -124,11 +124,16 @@ impl Site {
         }
         self.connect(service, 1, habit);
 
-        // Under pressure, a flow table drops the idle flows that their clients have closed. Time may leap before the next
-        // full second.
-        let is_due = habit == HalfClosed || self.world.now.is_multiple_of(SECOND);
-        if is_due && self.tracked_flows() * 2 > self.layout.flows {
-            self.connections.retain(|connection| connection.habit != HalfClosed);
+        // Time may leap before the next full second.
+        if habit == HalfClosed || self.world.now.is_multiple_of(SECOND) {
+            self.excuse_half_closed_under_pressure(self.tracked_flows());
+        }
+    }
+
+    /// Under pressure, a flow table drops the idle flows that their clients have closed.
+    fn excuse_half_closed_under_pressure(&mut self, tracked_flows: usize) {
+        if tracked_flows * 2 > self.layout.flows {
+            self.connections.retain(|connection| connection.habit != Habit::HalfClosed);
         }
     }
 
@@ -190,7 +195,10 @@ impl Site {
             Episode::ForeignHost => self.meet_foreign_host(node),
             Episode::UnconfirmedChange => self.try_change(node, 200 + number),
             Episode::ForgedHandshakes => {
+                // Each forged flow has one entry at first, and is in the fullest table a moment later.
+                let in_other_tables = self.flows_with_replicas() - self.tracked_flows();
                 self.forge_handshakes(0, self.layout.flows / 2);
+                self.excuse_half_closed_under_pressure(self.flows_with_replicas().saturating_sub(in_other_tables));
                 self.settle()
             }
             Episode::TimePasses => {
