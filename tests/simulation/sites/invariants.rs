@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use redirector_config::Protocol;
 use redirector_ebpf::tables::BackendState;
+use redirector_node::path_health::path_state::PathState;
 use redirector_policy::backend::record::BackendPhase;
 use redirector_types::time::Time;
 
@@ -18,6 +19,9 @@ const EXCESS_MOVES_MAX: f64 = 0.04;
 
 /// After a change, unknown UDP flows count as old ones for a while. The change takes a moment too.
 const UDP_DRAIN_TIME: u64 = UDP_MIGRATION_TIME + SECOND;
+
+/// From this number of failures, the hold-down of a path outlasts the settling time.
+const DAMPED_FALLS: u64 = 6;
 
 impl Site {
     /// Returns whether neither a service nor the nodes have had trouble lately.
@@ -107,7 +111,7 @@ impl Site {
 
     /// Returns what a node gets wrong about a service. `served_by` have just got new flows.
     fn lie_about(&self, host: &Host, index: usize, served_by: &[ServerId]) -> Option<String> {
-        use BackendPhase::{Active, Alive, Down, Drained, Draining, Panic, Partial, SlowStart, Standby};
+        use BackendPhase::{Active, Alive, Down, Drained, Draining, Panic, Partial, SlowStart, Standby, Suspect};
         let service = &self.layout.services[index];
         let is_down = host.agent.as_ref()?.node.backends().policy.summary().down_services.contains(&service.name);
         if is_down == self.has_healthy_server(index) {
@@ -127,6 +131,7 @@ impl Site {
                 }
                 Standby | Draining => !served_by.contains(&server),
                 Drained => !served_by.contains(&server) && !self.has_open_connection(index, server),
+                Suspect => is_damped(host, server),
                 _ => false,
             };
             if !is_true {
@@ -167,4 +172,15 @@ impl Site {
         let (id, _) = backends.find(|(_, backend)| server_of(&backend.name.backend) == server)?;
         agent.node.backends().phase(id, Time::from_nanos(host.time(self.world.now)))
     }
+}
+
+/// Returns whether a node's path to a server works again, and waits out the hold-down after many failures.
+fn is_damped(host: &Host, server: ServerId) -> bool {
+    let Some(agent) = &host.agent else { return false };
+    agent.checks.states.paths.values().any(|path| {
+        let backend = agent.catalog().backends.get(&path.backend);
+        backend.is_some_and(|backend| server_of(&backend.name.backend) == server)
+            && path.health.state == PathState::Recovering
+            && path.health.falls >= DAMPED_FALLS
+    })
 }
