@@ -49,9 +49,21 @@ pub(super) fn merge(mine: &BindingClaim, theirs: &BindingClaim) -> MergeDecision
 
     let strength = |claim: &BindingClaim, other: &BindingClaim| {
         let is_younger = claim.age + SKEW < other.age;
+        // The generation wraps if a client reconnects several times during a partition.
+        let is_in_use = claim.idle <= RECENT.min(other.idle + SKEW);
         // Ages are too coarse for a client that reconnects at once, and its FIN may not have been replicated.
         let is_successor = claim.binding.succeeds(other.binding);
-        (!claim.is_opening, claim.idle <= RECENT, is_younger, is_successor, !claim.is_closed, Reverse(claim.binding.0))
+        // A smaller difference than the skew proves nothing, but is a better guess than the order of the bindings.
+        let seems_newer = claim.idle + 1 < other.idle;
+        (
+            !claim.is_opening,
+            is_in_use,
+            is_younger,
+            is_successor,
+            !claim.is_closed,
+            seems_newer,
+            Reverse(claim.binding.0),
+        )
     };
     if strength(theirs, mine) > strength(mine, theirs) {
         MergeDecision::ConflictLost
@@ -83,6 +95,8 @@ mod tests {
             BindingClaim { is_closed: true, ..other },
             BindingClaim { age: 60, ..other },
             BindingClaim { idle: 6, ..other },
+            BindingClaim { age: 4, idle: 4, binding: other.binding.succeeding(current.binding), ..other },
+            BindingClaim { age: 3, idle: 3, ..other },
             BindingClaim { age: 6, is_opening: true, ..other },
             claim(3, 3, 3000),
         ] {
