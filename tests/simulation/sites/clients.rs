@@ -233,7 +233,8 @@ impl Site {
         };
         let nodes: Vec<NodeId> = self.world.nodes().filter(|node| plane_of(node.0).is_some_and(has_entry)).collect();
         let (Some(ingress), &[node]) = (self.ingress_node(flow).and_then(plane_of), &nodes[..]) else { return false };
-        self.nodes_troubled_at >= connection.opened_at && !self.leads_to(ingress, flow, node.0)
+        let is_reached = self.leads_to(ingress, flow, node.0) && ingress.tables.memory.desired.alive.is_alive(node.0);
+        self.nodes_troubled_at >= connection.opened_at && !is_reached
     }
 
     /// Returns whether only a node with headless forwarding knows a flow's source port. That node leaves all datagrams to
