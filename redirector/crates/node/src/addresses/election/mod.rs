@@ -42,7 +42,7 @@ use redirector_types::time::Time;
 
 pub use self::rules::ShouldHold;
 pub(crate) use self::rules::should_hold;
-use self::rules::{has_quorum, hears_holder, may_be_unannounced};
+use self::rules::{has_quorum, may_be_unannounced, watcher};
 use super::liveness::{ClusterLiveness, Eligibility};
 
 /// Timing of the state machine.
@@ -318,11 +318,7 @@ impl VipStateMachine {
 
     /// Returns the VIPs that this node would take over next. It must watch whether their holders answer.
     pub(crate) fn watched(&self) -> BTreeSet<IpAddr> {
-        let is_next = |ranks: &[NodeId]| {
-            let mut able = ranks.iter().filter(|node| **node == self.me || self.view.can_take_over(**node));
-            // A node that is cut off from the holder would take over a working VIP, and could not forward to the holder.
-            able.nth(1) == Some(&self.me) && hears_holder(&self.view, self.me, ranks)
-        };
+        let is_next = |ranks: &[NodeId]| watcher(&self.view, self.me, ranks) == Some(self.me);
         let watched = self.vips.iter().filter(|(_, (ranks, state))| *state == VipState::Standby && is_next(ranks));
         watched.map(|(vip, _)| *vip).collect()
     }

@@ -38,12 +38,15 @@ pub(crate) fn should_hold(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) 
     if quorum && (all_are_out || one_has_failed) { ShouldHold::Mine } else { ShouldHold::Perhaps }
 }
 
-/// Returns whether node `me` gets the heartbeats of the node that should hold a VIP. If not, the fault is between these
-/// two, since a majority still gets them.
-pub(super) fn hears_holder(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> bool {
+/// Returns the node that watches whether the holder of a VIP answers: the first successor that gets its heartbeats.
+///
+/// A successor that is cut off from the holder would take over a working VIP, and could not forward to the holder.
+pub(super) fn watcher(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> Option<NodeId> {
     let is_out =
         |node: NodeId| !view.members.contains(&node) || has_failed(view, me, node) || view.ineligible.contains(node.0);
-    ranks.iter().find(|node| !is_out(**node)).is_some_and(|holder| view.alive.is_alive(holder.0))
+    let holder = *ranks.iter().find(|node| !is_out(**node))?;
+    let able = ranks.iter().copied().filter(|node| *node == me || view.can_take_over(*node));
+    able.skip(1).find(|node| !suspects(view, me, *node, holder))
 }
 
 /// Returns whether a majority suspects a node. Without a quorum in sight, the view of node `me` decides.

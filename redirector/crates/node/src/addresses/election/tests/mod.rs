@@ -476,3 +476,12 @@ fn node_that_is_cut_off_from_the_holder_does_not_watch_it() {
     machine.handle_view(view(&[2, 3], &[2, 3]), now);
     assert_eq!(machine.watched(), [VIP].into(), "the majority suspects it, so node 3 is the holder");
 }
+
+#[test]
+fn second_successor_watches_if_the_first_is_cut_off_from_the_holder() {
+    let now = Time::from_secs(1000);
+    let mut machine = machine(Standby, now);
+    machine.handle_plan(&HolderPlan::from([(VIP, vec![NodeId(1), NodeId(3), ME])]), now);
+    machine.handle_view(view(&[1, 2, 3], &[2, 3]), now);
+    assert_eq!(machine.watched(), [VIP].into());
+}
