@@ -62,6 +62,10 @@ pub enum HeartbeatKind {
     PathRequest = 3,
     /// Reply from the far end of a path.
     PathReply = 4,
+    /// A [link echo](crate::pipeline::link_echo).
+    EchoRequest = 5,
+    /// The same on its way back.
+    EchoReply = 6,
 }
 
 /// The words of a heartbeat, in host order. Do not use them before [`Heartbeat::check`] has accepted the heartbeat.

@@ -114,6 +114,7 @@ reasons! {
     HeartbeatUnknownSender "heartbeat-unknown-sender" Drop "A heartbeat from an unknown node, or for another one.";
     HeartbeatBadAuth "heartbeat-bad-auth" Drop "A heartbeat with an unknown key or a wrong authentication tag.";
     HeartbeatReplayed "heartbeat-replayed" Drop "A repeated heartbeat, or a reply that matches no recent request.";
+    LinkEchoReplied "link-echo-replied" Transmit "Sent a peer's link echo back.";
     Drill "drill" Drop "This node is unreachable for a drill.";
     Decapsulated "decapsulated" Pass "A tunnel packet, decapsulated for this host.";
     FlowInsertLimit "flow-insert-limit" Pass "A flow was served but not inserted, because of the insert limit.";

@@ -14,6 +14,7 @@ use redirector_ebpf::decap::DecapParams;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::pipeline::PacketContext;
 use redirector_ebpf::reason::Reason;
+use redirector_ebpf::tables::client_sequence::{SEQUENCE_CELLS, SequenceCell};
 use redirector_ebpf::tables::flow_event::FlowEvent;
 use redirector_ebpf::tables::liveness::{
     HeartbeatConfig, LINKS, LinkRx, LinkTx, LocalStatus, SuspectLatch, TimerState, TrackedPeerCell,
@@ -263,6 +264,10 @@ pub(crate) static PATH_LATCHES: Array<SuspectLatch, 16384, MMAPABLE> = Array::ne
 /// TCP counters for passive checks, by backend and rank; the fourth is unused. Written by XDP.
 #[btf_map]
 pub(crate) static PATH_TCP_STATS: Array<[PathTcpStats; 4], 8192, MMAPABLE> = Array::new();
+
+/// Sequence numbers of clients whose backend drains or has failed. Written by XDP.
+#[btf_map]
+pub(crate) static CLIENT_SEQS: Array<SequenceCell, SEQUENCE_CELLS, MMAPABLE> = Array::new();
 
 /// Recent SYNs: [`redirector_ebpf::tables::passive_check::SynRecord`]. Written by XDP.
 #[btf_map]

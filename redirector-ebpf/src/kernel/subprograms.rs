@@ -5,10 +5,10 @@ use core::ffi::c_void;
 use aya_ebpf::helpers::generated::bpf_loop;
 use aya_ebpf::programs::XdpContext;
 use redirector_ebpf::abi::program;
-use redirector_ebpf::packet::Frame;
+use redirector_ebpf::packet::{Frame, Packet};
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
 use redirector_ebpf::pipeline::{
-    PacketContext, admission, canary, headless, mark, neighbour, path, redispatch, reroute, snat,
+    PacketContext, admission, canary, client_sequence, headless, mark, neighbour, path, redispatch, reroute, snat,
 };
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::trace::switch;
@@ -52,6 +52,13 @@ fn find_redispatch(ctx: &XdpContext) -> u64 {
 fn find_pool(ctx: &XdpContext) -> u32 {
     let Some(context) = maps::PACKET_CONTEXT.get(0) else { return 0 };
     canary::find_pool(&MapTables::new(ctx), context).into()
+}
+
+/// Looks up the last connection of the current packet's tuple. Not inlined, since it needs stack.
+#[inline(never)]
+fn follows_ended_connection(ctx: &XdpContext) -> u32 {
+    let Some(context) = maps::PACKET_CONTEXT.get(0) else { return 0 };
+    client_sequence::follows_ended_connection(&MapTables::new(ctx), &context.packet).into()
 }
 
 /// Finds the node to which the current packet is rerouted. Not inlined, since it needs stack.
@@ -172,6 +179,11 @@ impl Subprograms for MapTables<'_> {
     #[inline(always)]
     fn find_redispatch(&self, _: &PacketContext) -> u64 {
         find_redispatch(self.ctx)
+    }
+
+    #[inline(always)]
+    fn follows_ended_connection(&self, _: &Packet) -> u8 {
+        follows_ended_connection(self.ctx) as u8
     }
 
     #[inline(always)]

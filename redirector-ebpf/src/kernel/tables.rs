@@ -8,6 +8,7 @@ use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::decap::{DecapParams, DecapTables};
 use redirector_ebpf::packet::{Address, Tuple};
 use redirector_ebpf::reason::Reason;
+use redirector_ebpf::tables::client_sequence::SequenceCell;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, SharedRecord, Timestamp};
 use redirector_ebpf::tables::liveness::{TimerState, link};
 use redirector_ebpf::tables::path::alive;
@@ -400,6 +401,11 @@ impl Tables for MapTables<'_> {
     #[inline(always)]
     fn path_tcp_stats(&self, backend: u16, rank: u8) -> Option<&PathTcpStats> {
         maps::PATH_TCP_STATS.get(u32::from(backend)).map(|ranks| &ranks[usize::from(rank & 3)])
+    }
+
+    #[inline(always)]
+    fn sequence_cell(&self, index: u32) -> Option<&SequenceCell> {
+        maps::CLIENT_SEQS.get(index)
     }
 
     #[inline(always)]

@@ -33,6 +33,8 @@ pub struct PacketContext {
     pub has_flow_entry: bool,
     /// Whether this packet has created or reopened that entry.
     pub has_new_entry: bool,
+    /// 1: it is a SYN, and the last connection of its tuple has certainly ended.
+    pub follows_ended_connection: u8,
     /// Whether its flow is new, so that it may still get another backend.
     pub is_new_flow: bool,
     /// Its backend; 0: not chosen on this node.

@@ -2,6 +2,7 @@
 //! changes nothing. [`commit`] then admits the packet and updates the flow table.
 
 use super::admission;
+use super::context::PacketContext;
 use super::flow::{self, FlowLocation, FoundFlow};
 use super::maglev::MaglevLookup;
 use super::old_flow::{self, OldFlow, PacketOf};
@@ -122,15 +123,18 @@ pub(super) fn follow_backend_state<'a, T: Tables>(
     tables: &T,
     service: &Service,
     lookup: &MaglevLookup,
-    packet: &Packet,
+    context: &PacketContext,
     decision: Decision<'a>,
 ) -> (Decision<'a>, bool) {
+    let packet = &context.packet;
     let is_tcp = packet.tuple.protocol == protocol::TCP;
     // The flows of an entry that does not migrate are as old as they look.
     let is_new = || lookup.opens_flow(tables, packet) || !is_tcp && !lookup.maglev_entry.is_migrating();
     let (backend, idle_s) = match decision {
         Decision::Known(_, found) | Decision::Reopened(_, found, _) => {
-            (found.entry.backend(), Some(found.entry.idle_s(tables.timestamp())))
+            // A busy proxy reuses its ports at once, so an ended connection counts as idle. A branch would cost the verifier more.
+            let credit_s = u64::from(context.follows_ended_connection) * old_flow::MIN_IDLE_S;
+            (found.entry.backend(), Some(found.entry.idle_s(tables.timestamp()) + credit_s))
         }
         Decision::New(..) if is_new() => return (decision, true),
         Decision::New(_, backend, _) => (backend, None),

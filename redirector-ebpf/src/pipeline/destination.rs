@@ -17,7 +17,7 @@ pub(super) enum Destination {
     Node(ForwardedBy, Reason),
     /// Back to the sender, as this reply.
     Reply(Reply),
-    /// To the kernel for this reason, unless it is ARP or neighbour discovery for a VIP.
+    /// Where this reason says, unless it is a link echo, or ARP or neighbour discovery for a VIP.
     Neighbour(Reason),
     /// To the client of a flow with [source NAT](super::snat): the packet is a reply of its backend.
     Client,
@@ -52,6 +52,7 @@ impl Destination {
             word if word & Self::NEIGHBOUR != 0 => Self::Neighbour(match word ^ Self::NEIGHBOUR {
                 reason if reason == Reason::OtherHost as u64 => Reason::OtherHost,
                 reason if reason == Reason::NotIp as u64 => Reason::NotIp,
+                reason if reason == Reason::HeartbeatMalformed as u64 => Reason::HeartbeatMalformed,
                 _ => Reason::NdPass,
             }),
             word if word & Self::FINAL != 0 => {

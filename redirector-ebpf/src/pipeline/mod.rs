@@ -5,6 +5,7 @@
 
 pub mod admission;
 pub mod canary;
+pub mod client_sequence;
 mod context;
 mod decide;
 mod destination;
@@ -14,6 +15,7 @@ pub mod flow;
 pub mod fragment;
 pub mod headless;
 pub mod heartbeat;
+pub mod link_echo;
 pub mod maglev;
 pub mod mark;
 pub mod nat;

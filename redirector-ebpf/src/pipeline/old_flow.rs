@@ -10,6 +10,8 @@
 //! | down, unreachable; fenced | moves | reset | moves | moves |
 //! | down, rehashed | moves | moves | moves | moves |
 //!
+//! A SYN also moves at once if the last connection of its tuple has [certainly ended](super::client_sequence).
+//!
 //! With source NAT, the agent writes a rehashed backend as unreachable.
 //!
 //! A flow may move to a backend that is closed, paused or fenced too. Then its client is rejected.
@@ -92,11 +94,12 @@ pub(super) fn stays_in_pool<T: Tables>(tables: &T, service: &Service, packet: &P
     pool != 0 && (packet.tuple.protocol == protocol::TCP || service.has_override() && is_no_backup())
 }
 
-/// Whether [`rule`] may move or reset the flow of a packet. The fast path leaves these packets to the slow path.
+/// Whether [`rule`] may move or reset the flow of a packet, now or at its next SYN. The fast path leaves these packets to
+/// the slow path.
 #[inline(always)]
-pub const fn may_leave(state: u32, is_syn: bool) -> bool {
-    let keeps_all_but_syns = BackendState::Draining as u32;
-    state + is_syn as u32 > keeps_all_but_syns
+pub const fn may_leave(state: u32, is_tcp: bool) -> bool {
+    let keeps_datagrams = BackendState::Draining as u32;
+    state + is_tcp as u32 > keeps_datagrams
 }
 
 #[cfg(test)]
@@ -148,7 +151,7 @@ mod tests {
             for (state, expected) in STATES.into_iter().zip(expected) {
                 assert_eq!(rule(state, packet, idle_s), expected, "{packet:?}, silent for {idle_s:?}, {state:?}");
                 assert_eq!(BackendState::from_number(state as u32), state);
-                let is_seen = may_leave(state as u32, packet == PacketOf::Syn);
+                let is_seen = may_leave(state as u32, matches!(packet, PacketOf::Syn | PacketOf::Tcp));
                 assert!(is_seen || expected == Stays, "the fast path would keep {packet:?} on a {state:?} backend");
             }
         }

@@ -12,7 +12,8 @@ use super::reply::{self, Reply};
 use super::subprograms::Subprograms;
 use super::verdict::finish;
 use super::{
-    drill, flow, fragment, headless, heartbeat, maglev, neighbour, old_flow, parse, path, service, snat, transmit,
+    client_sequence, drill, flow, fragment, headless, heartbeat, link_echo, maglev, neighbour, old_flow, parse, path,
+    service, snat, transmit,
 };
 use crate::flow_hash::{DestinationHash, FlowHash};
 use crate::forward_header;
@@ -31,7 +32,9 @@ pub fn process_packet<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, conte
     context.reset();
     let destination = match choose_destination(frame, tables, context) {
         Ok(destination) => destination,
-        Err(reason @ (Reason::OtherHost | Reason::NotIp | Reason::NdPass)) => Destination::Neighbour(reason),
+        Err(reason @ (Reason::OtherHost | Reason::NotIp | Reason::NdPass | Reason::HeartbeatMalformed)) => {
+            Destination::Neighbour(reason)
+        }
         Err(reason) => {
             // Stages that reply to a frame themselves also return a reason.
             let interface = tables.ingress().map_or(0, |(interface, _)| interface);
@@ -47,6 +50,8 @@ pub fn process_packet<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, conte
 /// Sends a packet to the destination in its context, and counts the verdict.
 #[inline(always)]
 pub fn transmit_packet<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut PacketContext) -> Verdict {
+    client_sequence::record(frame, tables, context);
+    let context = barrier_ref(context);
     context.verdict = match send(frame, tables, context) {
         Ok(verdict) => verdict,
         Err(reason) => Verdict { reason, interface: 0 },
@@ -188,6 +193,7 @@ fn serve<T: Subprograms>(
     if target != 0 {
         return forward_headless(tables, node, service, context, target);
     }
+    context.follows_ended_connection = tables.follows_ended_connection(&context.packet);
     let pool = if service.has_override() { tables.find_pool(context) } else { service.pool };
     let packet = &context.packet;
     let entry_hash = maglev::entry_hash(service, &node.hash_key, &packet.tuple, packet.v6, context.hash);
@@ -219,7 +225,7 @@ fn serve<T: Subprograms>(
     }
     // A flow that only leaves its backend does not count: it may do so with each packet, and would bounce between nodes.
     context.has_new_entry = matches!(decision, Decision::New(..) | Decision::Reopened(..));
-    let (decision, is_new_flow) = follow_backend_state(tables, service, &lookup, &context.packet, decision);
+    let (decision, is_new_flow) = follow_backend_state(tables, service, &lookup, context, decision);
     context.is_new_flow = is_new_flow;
     let is_forwarded = || !context.forwarded_by(tables).is_none();
     let update = match decision {
@@ -338,10 +344,11 @@ fn send<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut Packe
             Destination::Reply(reply) => break 'reply reply,
             Destination::Neighbour(reason) => {
                 let (ingress, interface) = tables.ingress().ok_or(Reason::TablesMissing)?;
-                return Ok(Verdict {
-                    reason: neighbour::respond(frame, tables, interface, reason),
-                    interface: ingress,
-                });
+                let reason = match reason {
+                    Reason::HeartbeatMalformed => link_echo::respond(frame, tables, &context.packet, interface.mac),
+                    _ => neighbour::respond(frame, tables, interface, reason),
+                };
+                return Ok(Verdict { reason, interface: ingress });
             }
         };
         // No errors about error messages and later fragments (RFC 1812, section 4.3.2.7).

@@ -2,7 +2,7 @@
 //! calls.
 
 use super::context::PacketContext;
-use crate::packet::Frame;
+use crate::packet::{Frame, Packet};
 use crate::reason::Verdict;
 use crate::tables::{ForwardedBy, Tables, XdpInterface};
 
@@ -25,6 +25,8 @@ pub trait Subprograms: Tables {
     fn fallback_path(&self, paths: u64) -> u8;
     /// [`find_redispatch`](super::redispatch::find_redispatch), as a word.
     fn find_redispatch(&self, context: &PacketContext) -> u64;
+    /// [`follows_ended_connection`](super::client_sequence::follows_ended_connection), as 0 or 1.
+    fn follows_ended_connection(&self, packet: &Packet) -> u8;
     /// [`find_pool`](super::canary::find_pool).
     fn find_pool(&self, context: &PacketContext) -> u16;
     /// [`find_reroute_target`](super::reroute::find_reroute_target).

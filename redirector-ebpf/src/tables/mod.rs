@@ -8,6 +8,7 @@
 //! Values that are read without a lock are one word, or immutable data that a word points to. So a reader never sees
 //! half of a change.
 
+pub mod client_sequence;
 pub mod flow;
 pub mod flow_event;
 mod fragment;
@@ -158,6 +159,8 @@ pub trait Tables {
     fn path_tcp_stats(&self, backend: u16, rank: u8) -> Option<&PathTcpStats>;
     /// The cell that remembers a SYN.
     fn syn_record(&self, cell: u32) -> Option<&SharedU64>;
+    /// The cell that remembers a client's sequence numbers.
+    fn sequence_cell(&self, index: u32) -> Option<&client_sequence::SequenceCell>;
     /// Monotonic time in nanoseconds, with full resolution. Slower; for heartbeats only.
     fn now_precise(&self) -> u64;
     /// Counts a verdict.

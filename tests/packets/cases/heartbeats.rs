@@ -9,6 +9,7 @@ use fixtures::node::{Done, Family, mac, send};
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::abi::HEARTBEAT_PORT;
 use redirector_ebpf::heartbeat::{BYTES, Heartbeat};
+use redirector_ebpf::pipeline::link_echo;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::liveness::{
     HeartbeatConfig, NodeStatus, REMEMBERED, ROUND_TRIP_EVERY, answered_at, link, measures_round_trip, slot, state,
@@ -504,5 +505,21 @@ fn packet_similar_to_heartbeat_passes_unchanged() {
     for frame in frames {
         let done = send(&two, &frame);
         assert_eq!((done.verdict.reason, done.bytes == frame), (Reason::NotVip, true), "{frame:02x?}");
+    }
+}
+
+#[test]
+fn link_echo_is_sent_back_once_and_only_to_a_peer() {
+    for family in [Family::V4, Family::V6] {
+        let (one, two) = pair(family);
+        let echo = |from, sender, receiver| {
+            packet(family, from, 2, [&link_echo::header(sender, receiver)[..], &[7; 300]].concat()).bytes()
+        };
+        let done = send(&two, &echo(1, 1, 2));
+        assert_eq!(done.verdict.reason, Reason::LinkEchoReplied);
+        assert!(done.bytes.starts_with(&mac(1, 0)) && done.bytes.ends_with(&[7; 300]));
+        assert_ignored("the reply", &one, &done.bytes, Reason::HeartbeatMalformed);
+        assert_ignored("another address", &two, &echo(3, 1, 2), Reason::HeartbeatMalformed);
+        assert_ignored("another receiver", &two, &echo(1, 1, 3), Reason::HeartbeatMalformed);
     }
 }

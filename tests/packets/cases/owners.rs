@@ -257,7 +257,7 @@ fn wait_s(tables: &MemoryTables, seconds: u64) {
 #[test]
 fn forged_syn_or_reset_does_not_weaken_a_connection() {
     let tables = established_on_a(BackendState::Draining);
-    let reset = https(1).flags(|tcp| tcp.rst = true);
+    let reset = https(1).flags(|tcp| (tcp.rst, tcp.sequence_number) = (true, 0x5eed_0000));
     for (label, forged) in
         [("SYN", vec![https(1).syn()]), ("RST", vec![reset.clone()]), ("both", vec![reset, https(1).syn()])]
     {
@@ -271,6 +271,26 @@ fn forged_syn_or_reset_does_not_weaken_a_connection() {
         let [(_, entry)] = tables.entries(false)[..] else { panic!("one flow") };
         let entry = FlowEntry(entry);
         assert_eq!((entry.state(), entry.is_assured()), (FlowState::Established, true), "after a forged {label}");
+    }
+}
+
+#[test]
+fn port_that_is_reused_at_once_leaves_a_draining_backend_only_after_a_real_end() {
+    let segment = |sequence| https(1).sized(0).flags(|tcp| tcp.sequence_number = sequence);
+    for (end, by) in [(5_000, "l2/b"), (5_001, "l2/a")] {
+        for is_fin in [true, false] {
+            let tables = established_on_a(BackendState::Draining);
+            served(&tables, "an ACK", &segment(5_000), "l2/a", true, &[]);
+            served(
+                &tables,
+                "the end",
+                &segment(end).flags(|tcp| (tcp.fin, tcp.rst) = (is_fin, !is_fin)),
+                "l2/a",
+                true,
+                &[],
+            );
+            served(&tables, "the next SYN", &https(1).syn(), by, true, &[]);
+        }
     }
 }
 

@@ -211,7 +211,7 @@ fn backend<'a, T: Tables>(
     if id == 0
         || backend.pool != service.pool && !allows_pool(backend.pool)
         || backend.may_be_closed_for(service)
-        || backend.state != 0 && old_flow::may_leave(backend.state, packet.is_syn())
+        || backend.state != 0 && old_flow::may_leave(backend.state, packet.tuple.protocol == protocol::TCP)
     {
         return None;
     }

@@ -14,14 +14,14 @@
 use super::bound_flow::{self, BoundFlow};
 use super::{has_transport_header, lacks_flows, leave_to_peer, mtu, path_to, tcp, udp};
 use crate::flow_hash::FlowHash;
-use crate::packet::tcp::SYN;
+use crate::packet::tcp::{FIN, SYN};
 use crate::packet::{Frame, Packet, PacketKind, protocol};
 use crate::pipeline::context::PacketContext;
 use crate::pipeline::destination::Destination;
-use crate::pipeline::drill;
 use crate::pipeline::reply::Reply;
 use crate::pipeline::snat_context::Action;
 use crate::pipeline::transmit::{self, Link};
+use crate::pipeline::{client_sequence, drill};
 use crate::reason::{Reason, StageResult, Verdict};
 use crate::tables::liveness::{NodeStatus, link, state};
 use crate::tables::nat::REPLY_COUNTER;
@@ -66,6 +66,10 @@ pub(super) fn choose_destination<F: Frame, T: Tables>(
         Action::Drop => return Err(Reason::SnatOutOfState),
         Action::Reset => return reset_backend(tables, &context.packet),
         _ => bound_flow::commit(tables, node, context)?,
+    }
+    let context = barrier_ref(context);
+    if context.snat.update.binding.has(Binding::BACKEND_FIN) && context.packet.tcp_flags & FIN != 0 {
+        client_sequence::record_backend_fin(tables, context.snat.fingerprint);
     }
     let context = barrier_ref(context);
     context.binding = context.snat.update.binding;

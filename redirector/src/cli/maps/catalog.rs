@@ -62,6 +62,7 @@ const PATH_HEALTH: &[Map] = &[
     map("MONITOR_RX", "replies to path heartbeats", paths::monitor_rx),
     map("PATH_TCP_STATS", "SYNs, repeated SYNs and resets, for passive checks", paths::tcp_stats),
     map("RECENT_SYNS", "recent SYNs, to recognise repeated ones", paths::recent_syns),
+    map("CLIENT_SEQS", "sequence numbers towards draining and failed backends", paths::client_sequences),
 ];
 
 const FLOWS: &[Map] = &[

@@ -155,3 +155,15 @@ fn services_share_the_port_of_a_backend() {
     let sources = [80, 81].map(|port| node.source_of(tcp_between(client(1), (VIP.ip(), port).into()).syn()).unwrap());
     assert_eq!(sources.map(|source| u16::from_be(node.send(syn_ack(source)).context.translated.sport)), [80, 81]);
 }
+
+#[test]
+fn fin_of_a_draining_backend_lets_the_next_connection_of_its_port_move() {
+    let mut node = Node::new(1);
+    let source = node.connect(client(1)).unwrap();
+    node.set_backend_state(BackendState::Draining);
+    node.send(request(client(1)));
+    node.send(fin(numbered(reply(source), 77, 0x7000_0000)));
+    assert_eq!(node.send(syn(client(1))).context.follows_ended_connection, 0, "a forged FIN");
+    node.send(fin(reply(source)));
+    assert_eq!(node.send(syn(client(1))).context.follows_ended_connection, 1);
+}

@@ -12,6 +12,7 @@ use redirector_ebpf::atomic::SharedU64;
 #[cfg(feature = "interleave")]
 use redirector_ebpf::atomic::interleave;
 use redirector_ebpf::tables::PathTcpStats;
+use redirector_ebpf::tables::client_sequence::SequenceCell;
 use redirector_ebpf::tables::flow::{Bucket, SharedRecord};
 use redirector_ebpf::tables::liveness::{LinkRx, LinkTx, LocalStatus, SuspectLatch, TimerState, TrackedPeerCell};
 use redirector_ebpf::tables::path_monitor::{PathMonitorRx, PathMonitorTx};
@@ -158,6 +159,8 @@ unsafe impl Shared for PathMonitorTx {}
 unsafe impl Shared for PathMonitorRx {}
 // SAFETY: words.
 unsafe impl Shared for [PathTcpStats; 4] {}
+// SAFETY: as above.
+unsafe impl Shared for SequenceCell {}
 // SAFETY: words.
 unsafe impl Shared for Bucket {}
 // SAFETY: words.

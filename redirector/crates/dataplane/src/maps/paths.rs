@@ -5,6 +5,7 @@ use std::path::Path as FilePath;
 use aya::maps::{Array, MapData};
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::path_liveness;
+use redirector_ebpf::tables::client_sequence::SequenceCell;
 use redirector_ebpf::tables::liveness::{REMEMBERED, SuspectLatch, slot};
 use redirector_ebpf::tables::passive_check::{PathTcpStats, SynRecord};
 use redirector_ebpf::tables::path_monitor::{MONITORS, PathMonitorConfig, PathMonitorRx, PathMonitorTx, TrackedPath};
@@ -23,6 +24,7 @@ pub struct PathMaps {
     latches: Mapped<SuspectLatch>,
     tcp_stats: Mapped<[PathTcpStats; 4]>,
     syn_records: Array<MapData, u64>,
+    sequence_cells: Mapped<SequenceCell>,
 }
 
 impl PathMaps {
@@ -39,6 +41,7 @@ impl PathMaps {
             latches: Mapped::open(directory, "PATH_LATCHES")?,
             tcp_stats: Mapped::open(directory, "PATH_TCP_STATS")?,
             syn_records: open_array(directory, "RECENT_SYNS")?,
+            sequence_cells: Mapped::open(directory, "CLIENT_SEQS")?,
         })
     }
 
@@ -83,6 +86,11 @@ impl PathMaps {
     pub fn syn_records(&self) -> impl Iterator<Item = Result<(u32, SynRecord), MapsError>> + '_ {
         let syn_records = (0..).zip(self.syn_records.iter());
         syn_records.map(|(cell, word)| Ok((cell, SynRecord::from(word.map_err(read("RECENT_SYNS"))?))))
+    }
+
+    /// Returns a cell with the sequence numbers of a client whose backend drains or has failed.
+    pub fn sequence_cell(&self, index: u32) -> Option<&SequenceCell> {
+        self.sequence_cells.get(index as usize)
     }
 
     /// Returns the capacity of the list of tracked paths.

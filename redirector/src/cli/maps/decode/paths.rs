@@ -125,3 +125,11 @@ pub(in crate::cli::maps) fn recent_syns(decoder: &Decoder) -> Result<Contents<'_
     }
     Ok(decoder.runs(cells, |cell, path| entry!(cell: cell => path: decoder.names.path_of(path >> 2, path as u8 & 3))))
 }
+
+/// Decodes the cells in use. They name their flows only by a hash.
+pub(in crate::cli::maps) fn client_sequences(decoder: &Decoder) -> Result<Contents<'_>> {
+    let cells = (0u32..).map_while(|index| Some((index, decoder.maps.path_health.sequence_cell(index)?.load_any())));
+    let used = cells.filter(|(_, sequence)| sequence.seen_at_s != 0);
+    let used: Vec<_> = used.map(|(cell, sequence)| (cell, (sequence.next, sequence.has_ended))).collect();
+    Ok(decoder.runs(used, |cell, (next, ended)| entry!(cell: cell => next: next, ended: ended)))
+}

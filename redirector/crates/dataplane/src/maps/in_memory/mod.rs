@@ -11,12 +11,15 @@ use std::sync::Arc;
 pub use frame::MemoryFrame;
 use redirector_ebpf::abi::SOURCE_CELLS;
 use redirector_ebpf::atomic::SharedU64;
+use redirector_ebpf::packet::Packet;
 use redirector_ebpf::packet::{Address, Frame, Tuple};
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
 use redirector_ebpf::pipeline::{
-    PacketContext, admission, canary, headless, mark, nat, neighbour, path, redispatch, reroute, snat, transmit_packet,
+    PacketContext, admission, canary, client_sequence, headless, mark, nat, neighbour, path, redispatch, reroute, snat,
+    transmit_packet,
 };
 use redirector_ebpf::reason::{Reason, Verdict};
+use redirector_ebpf::tables::client_sequence::{SEQUENCE_CELLS, SequenceCell};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, SharedRecord, WAYS};
 use redirector_ebpf::tables::flow_event::FlowEvent;
 use redirector_ebpf::tables::liveness::{HeartbeatConfig, LINKS, LinkRx, LinkTx, LocalStatus};
@@ -99,6 +102,7 @@ pub struct MemoryTables {
     pub path_tcp_stats: Vec<[PathTcpStats; 4]>,
     evicted: RefCell<HashSet<IpAddr>>,
     syn_records: Vec<SharedU64>,
+    sequence_cells: Vec<SequenceCell>,
     fragments: RefCell<HashMap<FragmentKey, u64>>,
     budgets: [SharedU64; BUDGETS as usize],
     sources: Vec<SharedU64>,
@@ -134,6 +138,7 @@ impl MemoryTables {
             monitor_sent: (0..MONITORS).map(|_| PathMonitorTx::default()).collect(),
             monitor_heard: (0..MONITORS).map(|_| PathMonitorRx::default()).collect(),
             path_tcp_stats: (0..BACKENDS).map(|_| Default::default()).collect(),
+            sequence_cells: (0..SEQUENCE_CELLS).map(|_| SequenceCell::default()).collect(),
             syn_records: (0..SYN_RECORDS).map(|_| SharedU64::new(0)).collect(),
             fragments: RefCell::default(),
             budgets: [const { SharedU64::new(0) }; BUDGETS as usize],
@@ -394,6 +399,10 @@ impl Tables for MemoryTables {
         self.path_tcp_stats.get(usize::from(backend)).map(|ranks| &ranks[usize::from(rank & 3)])
     }
 
+    fn sequence_cell(&self, index: u32) -> Option<&SequenceCell> {
+        self.sequence_cells.get(index as usize)
+    }
+
     fn syn_record(&self, cell: u32) -> Option<&SharedU64> {
         self.syn_records.get(cell as usize)
     }
@@ -436,6 +445,10 @@ impl Subprograms for MemoryTables {
 
     fn find_headless_target(&self, context: &PacketContext) -> u32 {
         headless::find_headless_target(self, context)
+    }
+
+    fn follows_ended_connection(&self, packet: &Packet) -> u8 {
+        client_sequence::follows_ended_connection(self, packet).into()
     }
 
     fn find_pool(&self, context: &PacketContext) -> u16 {
