@@ -187,7 +187,8 @@ impl Site {
         for service in 0..self.services {
             let vip = format!("198.18.{}.{}", service / 250, service % 250 + 1);
             text += &format!(
-                "[[vip]]\naddress = \"{vip}\"\n[[service]]\nname = \"s{service}\"\nvip = \"{vip}\"\nprotocol = \"tcp\"\n\
+                "[[vip]]\naddress = \"{vip}\"\nadvertise = \"none\"\n\
+                 [[service]]\nname = \"s{service}\"\nvip = \"{vip}\"\nprotocol = \"tcp\"\n\
                  ports = 80\npool = \"p{service}\"\n[[pool]]\nname = \"p{service}\"\nmode = \"ipip\"\n"
             );
             for backend in 0..self.backends {

@@ -102,3 +102,28 @@ fn backend_that_boots_does_not_make_a_lossy_link_look_clean() -> Result {
     site.run_for(10)?;
     finish(site)
 }
+
+#[test]
+fn vip_moves_once_if_its_holder_loses_half_of_its_frames() -> Result {
+    let mut flaps = Vec::new();
+    for (nodes, node) in [(2, 1), (2, 2), (3, 1), (3, 2), (3, 3)] {
+        for (sent, received) in [(50, 0), (0, 50), (50, 50)] {
+            // Each delay gives other random losses.
+            for steps in 0..6 {
+                let mut site = start(Kind::Tier, nodes, 3, |_| {})?;
+                (0..steps).try_for_each(|_| site.step())?;
+                let before = site.vip_moves();
+                let loss = LinkLoss { node: NodeId(node), sent, received };
+                site.run_with_lossy_link(loss, 1)?;
+                flaps.extend((site.vip_moves() - before > 1).then_some((
+                    nodes,
+                    loss,
+                    steps,
+                    site.vip_moves() - before,
+                )));
+            }
+        }
+    }
+    assert!(flaps.is_empty(), "{flaps:?}");
+    Ok(())
+}

@@ -296,7 +296,7 @@ mod tests {
             tolerance: Some(Tolerance::EitherNode),
             services: counts("service-with-a-long-name", &[("up", 1_700), ("down", 300)]),
             vips: counts("2001:db8::1 by balancer", &[("held", 2_000)]),
-            nodes: counts("balancer", &[("alive", 60), ("suspect", 3), ("no-agent", 1)]),
+            nodes: counts("balancer", &[("alive", 60), ("suspect", 3), ("agent-down", 1)]),
             backends: counts(
                 "pool/backend",
                 &[("alive", 30_000), ("down", 2_000), ("slow-start", 40), ("draining", 2)],
@@ -318,7 +318,7 @@ mod tests {
                 assert!(text.lines().all(|line| line.chars().count() <= LINE_MAX), "{text}");
                 assert!(kinds.iter().all(|kind| text.contains(kind.name())), "{text}");
                 assert!(
-                    text.contains("1 no-agent (balancer-0)") && text.contains("  next:  ") != kinds.is_empty(),
+                    text.contains("1 agent-down (balancer-0)") && text.contains("  next:  ") != kinds.is_empty(),
                     "{text}"
                 );
             }

@@ -28,7 +28,7 @@ fn slots(cluster: &Cluster, by: &str) -> Result<usize> {
 fn has_no_agent(cluster: &Cluster) -> Result<bool> {
     holds_on_all(&OTHERS, |by| {
         let nodes_seen = nodes(cluster, by)?;
-        Ok(nodes_seen[VICTIM].alive && nodes_seen[VICTIM].state.as_str() == "no-agent")
+        Ok(nodes_seen[VICTIM].alive && nodes_seen[VICTIM].state.as_str() == "agent-down")
     })
 }
 
@@ -80,7 +80,7 @@ fn ensure_new_flows_leave_dead_backend(name: &str, nodes: u8) -> Result<()> {
     wait_until_redundant(&cluster)?;
     let vips = targets(&cluster.config, ECHO_PORT);
     cluster.lab.pause(VICTIM)?;
-    wait_until("n1 sees no agent", || Ok(self::nodes(&cluster, "n1")?[VICTIM].state.as_str() == "no-agent"))?;
+    wait_until("n1 sees no agent", || Ok(self::nodes(&cluster, "n1")?[VICTIM].state.as_str() == "agent-down"))?;
     ensure!(!is_headless()?, "{VICTIM} is headless although its tables are right");
     let fault = cluster.lab.unplug("b1")?;
     let is_lost = |vip: SocketAddr| {

@@ -350,7 +350,10 @@ fn new_weight_does_not_wait_for_a_dead_node() -> Result<()> {
     let topology = Topology { nodes: 3, backends: 2, ..Topology::for_test("moveson") };
     let cluster = Cluster::up(&topology, all_service_kinds(&topology, &["l2"]))?;
     cluster.lab.kill("n3")?;
-    wait_until("n1 suspects n3", || Ok(cluster.run_ok("n1", &["get", "nodes"])?.contains("suspect")))?;
+    wait_until("n1 suspects n3", || {
+        let nodes = cluster.run_ok("n1", &["get", "nodes"])?;
+        Ok(nodes.contains("suspect") || nodes.contains("down"))
+    })?;
     let backend = format!("{}/b1", cluster.config.pool[0].name);
     let output = cluster.run_ok("n1", &["set", "backend", &backend, "weight=9"])?;
     ensure!(output.contains("applied on all live nodes") && output.contains("n3 is down, and gets it"), "{output}");

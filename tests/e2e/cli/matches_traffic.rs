@@ -99,11 +99,11 @@ fn commands_match_traffic_during_node_failure() -> Result<()> {
     wait_for_state("suspect", "up")?;
     ensure_all_commands_match(&cluster, &others, Some((victim, "suspect", "up"))).context("while it is suspected")?;
 
-    wait_for_state("suspect", "down")?;
+    wait_for_state("down", "down")?;
     wait_until("no slot lists it", || {
         holds_on_all(&others, |by| Ok(!cluster.maps(by)?.slots()?.iter().any(|slot| slot.ranks.contains(&2))))
     })?;
-    ensure_all_commands_match(&cluster, &others, Some((victim, "suspect", "down"))).context("while it is down")?;
+    ensure_all_commands_match(&cluster, &others, Some((victim, "down", "down"))).context("while it is down")?;
 
     cluster.lab.heal()?;
     wait_until("it is back", || {

@@ -291,13 +291,14 @@ fn healthy_cluster_has_no_problem_until_nodes_fail() -> Result<()> {
     traffic.finish()?;
 
     cluster.lab.kill_agent("n2")?;
-    let without_agent = wait_for(&cluster, &ALL, &["agent-down n2"])?;
-    ensure!(without_agent.problems[0].next == "systemctl restart redirector   # on n2", "{without_agent:#?}");
+    wait_until("the peers know that the agent is gone, and not only late", || {
+        Ok(wait_for(&cluster, &ALL, &["agent-down n2"])?.problems[0].next == "systemctl restart redirector   # on n2")
+    })?;
     cluster.lab.kill("n3")?;
     let alone = wait_for(&cluster, &["n1", "n2"], &["agent-down n2", "node-down n3"])?;
     ensure!(alone.services[0].count == 16 && alone.version.is_none(), "{alone:#?}");
     wait_until("n1 has lost quorum", || {
-        Ok(status(&cluster, "n1")?.problems.iter().any(|problem| problem.kind == ProblemKind::NoQuorum))
+        Ok(status(&cluster, "n1")?.problems.iter().any(|problem| problem.cause.contains("no quorum")))
     })
 }
 

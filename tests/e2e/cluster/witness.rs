@@ -91,7 +91,7 @@ fn cluster_with_witness_survives_any_single_failure() -> Result<()> {
         let status = consensus_status(&cluster, "n1")?;
         Ok(status["redundant"] == true
             && status["has_spare_voter"] == false
-            && witness(&cluster, "n2")?["state"] == "away")
+            && witness(&cluster, "n2")?["state"] == "down")
     })?;
     ensure_output_contains(&cluster, "n1", "not redundant for changes")?;
     let status = apply_change(&mut cluster, "n1", seconds)?;

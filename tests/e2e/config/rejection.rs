@@ -36,6 +36,7 @@ const VOLATILE: &[&str] = &[
     "MONITOR_TX",
     "MONITOR_RX",
     "RECENT_SYNS",
+    "CLIENT_SEQS",
     "ROUTE_RANGES",
     "NEXT_HOP_USE",
     "PATH_TCP_STATS",

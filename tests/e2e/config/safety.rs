@@ -35,7 +35,7 @@ fn harmful_and_old_configurations_change_nothing() -> Result<()> {
     let second = own_file("n2")?;
     let third = own_file("n3")?;
 
-    let vip = |address: &str| format!("{first}\n[[vip]]\naddress = \"{address}\"\n");
+    let vip = |address: &str| format!("{first}\n[[vip]]\naddress = \"{address}\"\nadvertise = \"none\"\n");
     let (status, output) = apply(&cluster, "n1", &vip("10.77.0.0/16"))?;
     ensure!(status == Some(1) && output.contains("covers 10.77."), "{output}");
     // Only node 2 knows that this is its own address.

@@ -231,7 +231,7 @@ fn incident_ends_with_redundancy(cluster: &Cluster, asked: &str, number: usize) 
     ensure!(shown.number == number, "{shown:#?}");
     let number = number.to_string();
     for (command, part) in [
-        (&["get", "incidents"][..], " failed "),
+        (&["get", "incidents"][..], " went down "),
         (&["get", "incidents", &number], "last-seen"),
         (&["get", "incidents", &number, "--markdown"], "| switched |"),
         (&["get", "availability", "web"], "the holder of its VIP had failed"),

@@ -85,7 +85,7 @@ fn kill_each_node(
                     .lab
                     .node_views(other)?
                     .into_iter()
-                    .map(|NodeView { name, state, alive }| (name, state, alive));
+                    .map(|NodeView { name, state, alive }| (name, state.replace("down", "suspect"), alive));
                 let wanted = |node: &String| {
                     if node == victim {
                         (node.clone(), "suspect".to_owned(), false)

@@ -1,6 +1,8 @@
 //! A node whose link loses frames, or does not lead to the clients, leaves its traffic to its peers.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -11,7 +13,6 @@ use redirector_agent::vip::held;
 
 use crate::harness::consensus::wait_until_redundant;
 use crate::harness::examples::wait_for_hosts;
-use crate::harness::views::holds_on_all;
 use crate::harness::vips::count_events;
 use crate::harness::{Cluster, all_service_kinds, ensure_for, wait_at_most, wait_until};
 
@@ -63,9 +64,8 @@ fn ensure_leaves(
         let mut found = Vec::new();
         wait_until(&format!("`status` on {asked} names {node}"), || {
             found = problems(cluster, &asked)?;
-            let is_fair = found.iter().all(|(_, subject)| subject == node || subject == "cluster");
-            Ok(is_fair && found.contains(&(ProblemKind::LinkFaulty, node.to_owned())))
-        })
+            Ok(matches!(&found[..], [(ProblemKind::LinkFaulty | ProblemKind::InterfaceDown, subject)] if subject == node))
+})
         .map_err(|error| error.context(format!("{found:?}")))?;
     }
     ensure_for(Duration::from_secs(3), || {
@@ -76,8 +76,7 @@ fn ensure_leaves(
     let moves = count_events(cluster, &acquired)? - moves;
     println!("{} has moved {moves} times", clients.vip);
     ensure!(handovers == 1, "{handovers} handovers");
-    // Rarely, lost heartbeats or probes move the VIP there and back before the loss is measured.
-    ensure!((1..=3).contains(&moves), "too slow: the VIP has moved {moves} times");
+    ensure!(moves == 1, "the VIP has moved {moves} times");
     Ok(())
 }
 
@@ -117,10 +116,10 @@ fn node_with_a_faulty_link_gives_up_vips_routes_and_slots() -> Result<()> {
     let targets = cluster.config.targets(HTTP_PORT);
 
     lab.partition(&["n1", "n2", "n3"], &["c1"], Cut::BothWays)?;
-    wait_until("`status` names all nodes without their router", || {
-        let found = problems(&cluster, "n1")?;
-        holds_on_all(&lab.nodes(), |node| Ok(found.contains(&(ProblemKind::LinkFaulty, node.to_string()))))
+    wait_until("`status` names the router, and nothing else", || {
+        Ok(problems(&cluster, "n1")? == [(ProblemKind::RouterUnreachable, Role::Client.v4().to_string())])
     })?;
+    ensure!(cluster.run("n1", &["status"])?.status.code() == Some(5), "all clients fail, but nothing is down");
     repair(&cluster)?;
     ensure!(count_events(&cluster, HANDOVER_EVENT)? == 0, "a fault of all nodes has moved traffic");
 
@@ -203,11 +202,37 @@ fn nat_gateway_leaves_a_node_with_a_faulty_link() -> Result<()> {
 fn vip_moves_once_if_half_of_the_frames_are_lost() -> Result<()> {
     let topology = Topology { backends: 2, ..Topology::for_test("half") };
     let cluster = Cluster::without_agents(&topology, all_service_kinds(&topology, &["l2"]).with_holders())?;
-    // Only the backends answer pings.
+    for backend in BACKENDS {
+        cluster.lab.refuse(backend, "icmp type echo-request limit rate over 5/second drop")?;
+    }
     cluster.lab.apply_profiles(&[HostProfile::Firewall], &[])?;
     start(&cluster)?;
     let targets = cluster.config.targets(HTTP_PORT);
     let node = holder(&cluster, targets[0].ip())?;
     let clients = Clients { vip: targets[0].ip(), targets: &targets, hosts: &BACKENDS };
     ensure_leaves(&cluster, &node, clients, || lose_frames(&cluster, &node, 50))
+}
+
+#[test]
+fn lossy_node_leaves_although_its_agent_gets_little_cpu_time() -> Result<()> {
+    let topology = Topology { backends: 2, ..Topology::for_test("lossybusy") };
+    let cluster = Cluster::without_agents(&topology, all_service_kinds(&topology, &["l2"]).with_holders())?;
+    start(&cluster)?;
+    let targets = cluster.config.targets(HTTP_PORT);
+    let node = holder(&cluster, targets[0].ip())?;
+    let clients = Clients { vip: targets[0].ip(), targets: &targets, hosts: &BACKENDS };
+    let is_done = AtomicBool::new(false);
+    thread::scope(|scope| {
+        // Busy loops would slow down all hosts of the lab. This starves only one agent, as its own overloaded CPUs do.
+        scope.spawn(|| {
+            while !is_done.load(Ordering::Relaxed) && cluster.lab.pause(&node).is_ok() {
+                thread::sleep(Duration::from_millis(230));
+                let _ = cluster.lab.resume(&node);
+                thread::sleep(Duration::from_millis(150));
+            }
+        });
+        let result = ensure_leaves(&cluster, &node, clients, || lose_frames(&cluster, &node, 20));
+        is_done.store(true, Ordering::Relaxed);
+        result
+    })
 }

@@ -234,7 +234,9 @@ fn nodes_use_their_own_view_of_reachability(cluster: &Cluster) -> Result<()> {
     Fault::new(FaultKind::Cut, "n1-a").inject(&cluster.lab)?;
     cluster.lab.partition(&["n1"], &["n2"], Cut::OneWay)?;
     for (by, of) in [("n1", "n2"), ("n2", "n1")] {
-        wait_until(&format!("{by} suspects {of}"), || Ok(peers(cluster, by)?[of].state.as_str() == "suspect"))?;
+        wait_until(&format!("{by} suspects {of}"), || {
+            Ok(matches!(peers(cluster, by)?[of].state.as_str(), "suspect" | "down"))
+        })?;
     }
     wait_until("all flows get replies", || Ok(traffic.all_flows_get_replies()))?;
     ensure!(
@@ -266,7 +268,9 @@ fn node_without_both_links_is_suspected(cluster: &Cluster) -> Result<()> {
     }
     Fault::new(FaultKind::Cut, "n3-a").inject(&cluster.lab)?;
     for by in others {
-        wait_until(&format!("{by} suspects n3"), || Ok(peers(cluster, by)?["n3"].state.as_str() == "suspect"))?;
+        wait_until(&format!("{by} suspects n3"), || {
+            Ok(matches!(peers(cluster, by)?["n3"].state.as_str(), "suspect" | "down"))
+        })?;
     }
     wait_until("all flows get replies without n3", || Ok(traffic.all_flows_get_replies()))?;
     cluster.lab.heal()?;

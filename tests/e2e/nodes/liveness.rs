@@ -36,8 +36,9 @@ fn state(cluster: &Cluster, of: &str, by: &str) -> Result<String> {
 
 /// Waits until the nodes in `by` see the node `of` in this state.
 fn wait_for_state(cluster: &Cluster, of: &str, by: &[&str], what: &str) -> Result<()> {
-    by.iter()
-        .try_for_each(|by| wait_until(&format!("{by} sees {of} as {what}"), || Ok(state(cluster, of, by)? == what)))
+    // A suspect node is shown as down after some seconds.
+    let has_state = |by| state(cluster, of, by).map(|state| state == what || (what, &*state) == ("suspect", "down"));
+    by.iter().try_for_each(|by| wait_until(&format!("{by} sees {of} as {what}"), || has_state(by)))
 }
 
 /// Waits until every node sees all nodes alive, and sees that its peers do too.
@@ -73,19 +74,19 @@ fn ensure_no_suspicion_was_counted(cluster: &Cluster, by: &[&str]) -> Result<()>
 
 /// Checks for six times the heartbeat timeout that the others see a node alive, without agent.
 fn ensure_alive_without_agent(cluster: &Cluster, node: &str, others: &[&str]) -> Result<()> {
-    wait_for_state(cluster, node, others, "no-agent")?;
+    wait_for_state(cluster, node, others, "agent-down")?;
     let until = Instant::now() + Duration::from_secs(3);
     while Instant::now() < until {
         for by in others {
             let seen = seen_by(cluster, by)?.remove(node).context("the node is listed")?;
-            ensure!(seen.alive && seen.state.as_str() == "no-agent", "{by} sees {node} as {seen:#?}");
+            ensure!(seen.alive && seen.state.as_str() == "agent-down", "{by} sees {node} as {seen:#?}");
         }
         thread::sleep(Duration::from_millis(100));
     }
     ensure_no_suspicion_was_counted(cluster, others)?;
     let own_view = seen_by(cluster, node)?;
     ensure!(own_view.values().all(|node| node.alive && node.measured.is_none()), "{own_view:#?}");
-    ensure!(own_view[node].state.as_str() == "no-agent", "{own_view:#?}");
+    ensure!(own_view[node].state.as_str() == "agent-down", "{own_view:#?}");
     Ok(())
 }
 

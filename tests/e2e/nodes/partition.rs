@@ -79,15 +79,13 @@ fn both_sides_of_a_partition_serve_and_converge_after_it() -> Result<()> {
     cluster.lab.partition(&MAJORITY, &MINORITY, Cut::BothWays)?;
     for by in MAJORITY {
         wait_until_node_sees(&cluster, by, "n4 and n5 are down", |nodes| {
-            MINORITY
-                .iter()
-                .all(|away| nodes[*away].state.as_str() == "suspect" && committed_state(nodes, away) == "down")
+            MINORITY.iter().all(|away| nodes[*away].state.as_str() == "down" && committed_state(nodes, away) == "down")
         })?;
     }
     for by in MINORITY {
         wait_until_node_sees(&cluster, by, "there is no quorum", |nodes| {
             let own = nodes[by].consensus.as_ref();
-            own.is_some_and(|own| !own.quorum) && MAJORITY.iter().all(|away| nodes[*away].state.as_str() == "suspect")
+            own.is_some_and(|own| !own.quorum) && MAJORITY.iter().all(|away| nodes[*away].state.as_str() == "down")
         })?;
         ensure!(
             nodes(&cluster, by)?[MINORITY[usize::from(by == MINORITY[0])]].alive,
@@ -332,7 +330,7 @@ fn last_remaining_node_serves_all_connections() -> Result<()> {
                 &cluster,
                 by,
                 &format!("{victim} is suspect, and its committed state is {committed}"),
-                |nodes| nodes[victim].state.as_str() == "suspect" && committed_state(nodes, victim) == committed,
+                |nodes| nodes[victim].state.as_str() == "down" && committed_state(nodes, victim) == committed,
             )?;
         }
         ensure_requests_succeed(&cluster, &live)?;
@@ -347,7 +345,7 @@ fn last_remaining_node_serves_all_connections() -> Result<()> {
         }
     }
     let last = nodes(&cluster, live[0])?;
-    ensure!(last[live[0]].state.as_str() == "isolated", "the last node is not isolated: {last:#?}");
+    ensure!(last[live[0]].state.as_str() == "alive", "the last node is not alive: {last:#?}");
     steer_vips_to(&cluster, &live)?;
     wait_for_lines(&long)?;
 

@@ -84,8 +84,8 @@ fn reload_reports_its_result(cluster: &Cluster) -> Result<()> {
     fs::write(&file, toml::to_string(&without_services)?)?;
     let error = cluster.run_err("n1", &["reload"])?;
     ensure!(error.contains("removes all services"), "{error}");
-    fs::write(&file, format!("{good}\n[[vip]]\naddress = \"192.0.2.10\"\n"))?;
+    fs::write(&file, format!("{good}\n[[vip]]\naddress = \"10.77.100.99\"\n"))?;
     let printed = cluster.run_ok("n1", &["reload"])?;
-    ensure!(printed.contains("192.0.2.10") && printed.contains("committed: 1 change"), "{printed}");
+    ensure!(printed.contains("10.77.100.99") && printed.contains("committed: 1 change"), "{printed}");
     Ok(())
 }

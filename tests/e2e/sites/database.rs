@@ -15,6 +15,7 @@ use redirector_agent::vip;
 use xtask::step;
 
 use crate::harness::backends::{TRY, wait_for_backends, wait_for_state};
+use crate::harness::consensus::consensus_status;
 use crate::harness::examples::{SiteFiles, apply_host_profiles, wait_for_hosts, wait_until_all_is_well, with_logs};
 use crate::harness::servers::HealthEndpoint;
 use crate::harness::{Cluster, REPLY_TIMEOUT, all_service_kinds, output_text, wait_until};
@@ -307,7 +308,7 @@ fn node_that_is_isolated_keeps_only_the_vips_that_it_can_serve() -> Result<()> {
     lab.partition(&[&node], &[&others[..], &["b1", "b2"]].concat(), Cut::BothWays)?;
     wait_until("the node has found both backends dead, and has no quorum", || {
         let backends: Vec<Json> = lab.ask(&node, &["get", "backends"])?;
-        let has_no_quorum = output_text(&lab.redirector(&node, &["status"])?.output()?).contains("no-quorum");
+        let has_no_quorum = consensus_status(&cluster, &node)?["quorum"] == false;
         Ok(has_no_quorum && backends.iter().all(|backend| backend["health"]["state"] != "alive"))
     })?;
     wait_for_vips("a node without backends keeps only the VIPs of the web too", [false, true], [false, true])?;

@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use lab::testbed::{Role, Topology, vip4, vip6};
 use lab::traffic::{HTTP_PORT, KeptConnection, fetch};
+use redirector::api::view::{ProblemKind, Summary};
 
 use crate::harness::examples::{
-    SiteFiles, answering_host, apply_host_profiles, kill_nginx, start_nginx, wait_until_all_is_well, with_logs,
+    SiteFiles, answering_host, apply_host_profiles, kill_nginx, nginx, start_nginx, wait_until_all_is_well, with_logs,
 };
 use crate::harness::{Cluster, REPLY_TIMEOUT, output_text, wait_until};
 
@@ -40,6 +41,7 @@ fn floating_addresses_follow_the_application_and_do_not_move_back() -> Result<()
         cluster.lab.reload_network_managers()?;
         wait_until_all_is_well(&cluster.lab)?;
         holder_gets_all_traffic(&cluster)?;
+        standby_with_server_errors_is_reported(&cluster)?;
         application_dies_and_returns(&cluster)?;
         host_dies_and_returns(&cluster)?;
         preferred_node_preempts(&cluster)?;
@@ -58,7 +60,7 @@ fn move_to(cluster: &Cluster, node: &str) -> Result<()> {
 fn wait_until_well(cluster: &Cluster) -> Result<()> {
     wait_until("both nodes can hold the addresses", || {
         let vips: serde_json::Value = serde_json::from_str(&cluster.run_ok("n2", &["get", "vips", "-o", "json"])?)?;
-        let has_quorum = !output_text(&cluster.run("n2", &["status"])?).contains("no-quorum");
+        let has_quorum = !output_text(&cluster.run("n2", &["status"])?).contains("no quorum");
         Ok(has_quorum && vips[0]["floating"]["ineligible_reasons"] == serde_json::json!({}))
     })
 }
@@ -91,6 +93,22 @@ fn holder_gets_all_traffic(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+fn standby_with_server_errors_is_reported(cluster: &Cluster) -> Result<()> {
+    kill_nginx(&cluster.lab, "n2")?;
+    let mut failing = nginx(&cluster.lab, "n2", HTTP_PORT)?;
+    let file = cluster.lab.directory().join("n2-nginx-80.conf");
+    fs::write(&file, fs::read_to_string(&file)?.replace("return 200", "return 503"))?;
+    failing.args(["-g", "master_process off;"]);
+    cluster.lab.start_server("n2", "nginx", failing, HTTP_PORT)?;
+    wait_until("status names the standby", || {
+        let status = output_text(&cluster.run("n1", &["status"])?);
+        Ok(["local-check-fails: n2", "503", "not redundant"].iter().all(|text| status.contains(text)))
+    })?;
+    kill_nginx(&cluster.lab, "n2")?;
+    start_nginx(&cluster.lab, "n2", HTTP_PORT)?;
+    wait_until_well(cluster)
+}
+
 fn application_dies_and_returns(cluster: &Cluster) -> Result<()> {
     let died = Instant::now();
     kill_nginx(&cluster.lab, "n1")?;
@@ -110,6 +128,13 @@ fn host_dies_and_returns(cluster: &Cluster) -> Result<()> {
     let died = cluster.lab.kill("n1")?;
     wait_until_served_by(cluster, "n2")?;
     println!("n2 serves {:?} after the death of the host", died.elapsed());
+    wait_until("the dead server is the only problem", || {
+        let summary: Summary = serde_json::from_slice(&cluster.run("n2", &["status", "-o", "json"])?.stdout)?;
+        let states: Vec<&str> = summary.nodes.iter().map(|count| count.state.as_str()).collect();
+        let is_named =
+            matches!(&summary.problems[..], [only] if only.kind == ProblemKind::NodeDown && !only.next.contains("n1"));
+        Ok(is_named && states == ["alive", "down"] && cluster.lab.node_views("n2")?[0].state == "down")
+    })?;
     connections_stay_on_n2(cluster, || {
         cluster.lab.heal()?;
         start_nginx(&cluster.lab, "n1", HTTP_PORT)?;
@@ -154,7 +179,7 @@ fn unload_undoes_the_setup(cluster: &Cluster) -> Result<()> {
     let setup = || -> Result<(String, String)> {
         let read = |name| fs::read_to_string(format!("/proc/sys/net/ipv4/conf/eth0/{name}"));
         let settings = host.run(|| anyhow::Ok(read("arp_ignore")? + &read("arp_announce")?))??;
-        Ok((output_text(&host.command("ip").args(["address", "show", "lo"]).output()?), settings))
+        Ok((output_text(&host.command("ip").args(["address", "show"]).output()?), settings))
     };
     let has = |addresses: &str| targets().map(|target| addresses.contains(&format!(" {}/", target.ip())));
     let (addresses, settings) = setup()?;

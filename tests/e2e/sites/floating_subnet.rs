@@ -27,7 +27,9 @@ fn floating_vip_works_alone_in_its_subnet_and_leaves_a_holder_without_agent() ->
     let members = [("192.0.2.1", Role::Node(1).v4().into()), ("192.0.2.2", Role::Node(2).v4().into())];
     let mut files = SiteFiles::example("floating")?.with_addresses(&members);
     // Only the application of n1 passes this probe, as a primary would.
-    files.cluster = files.cluster.replace("[vip.probe]", "prefix_length = 24\n[vip.probe]\nbody = 'backend: n1'");
+    files.cluster = files
+        .cluster
+        .replace("[vip.probe]", "prefix_length = 24\none_active = true\n[vip.probe]\nbody = 'backend: n1'");
     files.cluster += "prefix_length = 64\n";
     let cluster = files.lab(&Topology { nodes: 2, backends: 0, ..Topology::for_test("floatnet") }, &[])?;
     let lab = &cluster.lab;
@@ -78,7 +80,7 @@ fn wait_for_addresses(lab: &Lab, node: &str, count: usize) -> Result<()> {
 
 fn addresses_are_restored(lab: &Lab) -> Result<()> {
     shell(lab, "n1", "ip address flush to 192.0.2.10; ip address flush to 2001:db8::10")?;
-    wait_for_addresses(lab, "n1", 2)?;
+    wait_for_addresses(lab, "n1", 1)?;
     wait_until_served_by(lab, "n1")
 }
 

@@ -16,7 +16,7 @@ const RETURN_SECONDS_MAX: u64 = 90;
 #[expect(clippy::missing_errors_doc, reason = "the type's documentation says it")]
 impl Site {
     /// Lets a link lose frames until the site has settled, and for some more seconds. Its node must have given up its
-    /// traffic by then. The VIP may move back and forth before that, but not afterwards.
+    /// traffic by then. The VIP must not move afterwards.
     pub fn run_with_lossy_link(&mut self, loss: LinkLoss, seconds: u64) -> Result<(), Failure> {
         self.note_node_trouble(format_args!("{loss:?}"));
         self.world.network.link_loss = Some(loss);
@@ -30,6 +30,11 @@ impl Site {
             self.check_has_given_up(loss.node, vip_moves)?;
         }
         Ok(())
+    }
+
+    /// Returns how often clients were sent to another node.
+    pub fn vip_moves(&self) -> u64 {
+        self.world.segment.vip_moves
     }
 
     /// Ends the loss, and waits until the node has its traffic back. No packet may be lost by that.

@@ -79,43 +79,43 @@ pub async fn run<S>(
         // Requests stay in their queues while a change is prepared. Their responses would be outdated at once.
         let is_settled = !node.is_busy();
         tokio::select! {
-            event = watch.next() => match event {
-                Some(event) => {
-                    if matches!(event, Event::AddressesChanged | Event::Missed) {
-                        node.host_repair.schedule_now();
+                    event = watch.next() => match event {
+                        Some(event) => {
+                            if matches!(event, Event::AddressesChanged | Event::Link { .. } | Event::Missed) {
+        node.host_repair.schedule_now();
+                            }
+                            handle_netlink_event(&mut node, event).await;
+                        }
+                        None => {
+                            tracing::warn!("the netlink socket failed, opening it again");
+                            watch = netlink::watch()?;
+                            handle_netlink_event(&mut node, Event::Missed).await;
+                        }
+                    },
+                    Some(message) = requested.recv(), if is_settled => {
+                        handle::respond(&mut node, message).await;
+                        node.cluster.handle(Input::AddressesStale);
                     }
-                    handle_netlink_event(&mut node, event).await;
+                    Some(peer_request) = next_peer_request(&mut peer_requests), if is_settled => {
+                        if let Some((request, caller)) = gate.admit(peer_request) {
+                            handle::respond_to_peer(&mut node, &requests, request, caller).await;
+                        }
+                    }
+                    Ok(()) = sessions.changed() => node.cluster.liveness.set_sessions(sessions.borrow_and_update().clone()),
+                    Ok(()) = decisions.changed() => node.cluster.handle(Input::Committed),
+                    Some(finished) = node.jobs.join_next() => node.finish_job(finished).await,
+                    Ok(()) = liveness_changes.changed() => node.cluster.handle(Input::PeersChanged),
+                    () = sleep(node.cluster.node.poll_timeout() - Time::now()) => {}
+                    _ = refresh.tick() => node.data_plane.refresh_next_hops().await,
+                    _ = verify.tick() => node.reply_next_hops.verify(&node.data_plane.desired).await,
+                    signal = signals.next(), if is_settled => match signal {
+                        ProcessSignal::Stop => {
+                            systemd::stopping();
+                            break Ending::Exit;
+                        }
+                        ProcessSignal::Reload => drop(tokio::spawn(reload(requests.clone()))),
+                    },
                 }
-                None => {
-                    tracing::warn!("the netlink socket failed, opening it again");
-                    watch = netlink::watch()?;
-                    handle_netlink_event(&mut node, Event::Missed).await;
-                }
-            },
-            Some(message) = requested.recv(), if is_settled => {
-                handle::respond(&mut node, message).await;
-                node.cluster.handle(Input::AddressesStale);
-            }
-            Some(peer_request) = next_peer_request(&mut peer_requests), if is_settled => {
-                if let Some((request, caller)) = gate.admit(peer_request) {
-                    handle::respond_to_peer(&mut node, &requests, request, caller).await;
-                }
-            }
-            Ok(()) = sessions.changed() => node.cluster.liveness.set_sessions(sessions.borrow_and_update().clone()),
-            Ok(()) = decisions.changed() => node.cluster.handle(Input::Committed),
-            Some(finished) = node.jobs.join_next() => node.finish_job(finished).await,
-            Ok(()) = liveness_changes.changed() => node.cluster.handle(Input::PeersChanged),
-            () = sleep(node.cluster.node.poll_timeout() - Time::now()) => {}
-            _ = refresh.tick() => node.data_plane.refresh_next_hops().await,
-            _ = verify.tick() => node.reply_next_hops.verify(&node.data_plane.desired).await,
-            signal = signals.next(), if is_settled => match signal {
-                ProcessSignal::Stop => {
-                    systemd::stopping();
-                    break Ending::Exit;
-                }
-                ProcessSignal::Reload => drop(tokio::spawn(reload(requests.clone()))),
-            },
-        }
         // After every event, so that a stream of events cannot starve the timers.
         node.cluster.handle(Input::Timeout);
         node.execute_outputs().await;
@@ -157,12 +157,17 @@ async fn settle(node: &mut Agent) {
 }
 
 async fn handle_netlink_event(node: &mut Agent, event: Event) {
-    // A node holds floating VIPs only while their interfaces have a carrier.
-    if matches!(event, Event::Link { .. } | Event::Missed) && node.has_floating_vips() {
+    // A node holds VIPs only while their interfaces have a carrier and an address.
+    if matches!(event, Event::AddressesChanged | Event::Missed)
+        || matches!(event, Event::Link { .. }) && node.has_floating_vips()
+    {
         node.cluster.handle(Input::AddressesStale);
     }
     match event {
-        Event::Neighbour(neighbour) => node.data_plane.neighbour(&neighbour),
+        Event::Neighbour(neighbour) => {
+            node.host.link_watch.handle_neighbour(&neighbour);
+            node.data_plane.neighbour(&neighbour);
+        }
         Event::NeighbourGone { index, address } => node.data_plane.neighbour_gone(index, address),
         Event::Link { index, carrier: false, .. } => node.interface_changed(index, false),
         // The kernel deletes managed neighbour entries when the link goes down or the address is removed, and does not
@@ -174,7 +179,10 @@ async fn handle_netlink_event(node: &mut Agent, event: Event) {
                     node.data_plane.restore_offloads(index).await;
                 }
                 Event::AddressesChanged => {}
-                _ => node.read_interfaces().await,
+                _ => {
+                    node.host.link_watch.forget_neighbours();
+                    node.read_interfaces().await;
+                }
             }
             node.data_plane.mark_next_hops_stale();
             node.cluster.handle(Input::InterfacesChanged);

@@ -126,12 +126,14 @@ impl HostHealth {
             self.host.denied = self.load_shedder.denied();
             self.measure_health(time);
         }
+        let links =
+            LinkReading { has_receive_drops: self.probes.may_have_receive_drops(), ..self.link_watch.reading() };
         SelfReport {
             health: self.metrics.score(),
             load: self.load_shedder.load(),
             shed: self.load_shedder.level(config),
             share: self.share(&config.health),
-            links: if config.health.drain_when_unhealthy { self.link_watch.reading() } else { LinkReading::default() },
+            links: if config.health.drain_when_unhealthy { links } else { LinkReading::default() },
         }
     }
 

@@ -194,8 +194,7 @@ impl Agent {
 
     async fn configure_vips(&mut self) {
         self.set_links(vip::links(&self.config.running).await);
-        let without_carrier = self.host.links.as_ref().map_or(&[][..], |links| &links.without_carrier);
-        self.host.link_watch.configure(&self.config.running, &self.data_plane.desired, without_carrier).await;
+        self.host.link_watch.configure(&self.config.running, &self.data_plane.desired, self.host.links.as_ref()).await;
         if let Some(vips) = &mut self.vips {
             let committed = self.cluster.followed().map(|state| &**state);
             vips.configure(&self.config.running, committed, self.host.links.as_ref()).await;

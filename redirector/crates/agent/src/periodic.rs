@@ -37,6 +37,10 @@ impl Agent {
             }
         }
 
+        if self.host.link_watch.poll_host(&self.config.running, &self.data_plane.desired).await {
+            self.cluster.handle(Input::AddressesStale);
+        }
+        self.data_plane.fenced.update(&self.cluster.node.backends().checks);
         self.sample_traffic();
         self.drops.update(&self.data_plane.desired, &self.data_plane.maps);
         self.host_policy.update(&self.data_plane.desired, &self.data_plane.maps);

@@ -1,8 +1,9 @@
 //! Decides how a VIP without `advertise` is reached. In the nodes' subnet, it would be dead without ARP or ND.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 
+use crate::parse::diagnostic::Diagnostics;
 use crate::{Advertise, Config, Forward, InterfaceName, Prefix, VipConfig};
 
 impl Config {
@@ -13,6 +14,30 @@ impl Config {
             Advertise::Arp => vip.interface.is_none() && self.member_with_source(vip.address).is_some(),
             Advertise::None | Advertise::Route | Advertise::Floating => false,
         }
+    }
+
+    /// Rejects a new VIP without `advertise` outside all `subnets`. Nothing would lead clients to it, so it is probably
+    /// mistyped. The arguments are those of [`Self::decide_advertise`], and the name of the file.
+    ///
+    /// # Errors
+    /// For the first such VIP.
+    pub fn check_advertise(
+        &self,
+        file: &str,
+        subnets: &[(String, Prefix)],
+        running: &[VipConfig],
+    ) -> Result<(), Diagnostics> {
+        let known: HashSet<Prefix> = running.iter().map(|vip| vip.address).collect();
+        let is_outside = |vip: &Prefix| subnets.iter().all(|(_, subnet)| !subnet.contains(vip.address()));
+        let mut automatic = self.vips.iter().filter(|vip| vip.advertise == Advertise::Auto).map(|vip| vip.address);
+        let Some(vip) = automatic.find(|vip| !known.contains(vip) && is_outside(vip)) else { return Ok(()) };
+
+        let own = self.interfaces.iter().flat_map(|interface| subnets_of(subnets, &interface.name, vip.address()));
+        let own: Vec<String> = own.map(|subnet| subnet.to_string()).collect();
+        let own = if own.is_empty() { "it has none for this IP version".to_owned() } else { own.join(", ") };
+        let fix =
+            "correct the address, or set `advertise` of this VIP: \"route\" for BGP, or \"none\" for static routes";
+        Err(Diagnostics::unread(file, format!("the VIP {vip} is in no subnet of this node ({own})"), fix))
     }
 
     /// Replaces each [`Advertise::Auto`], and finds the interface of each source address. `subnets` are those of this
@@ -79,6 +104,8 @@ mod tests {
             let node = "node = { id = 1 }\ninterface = [{ name = 'eth0' }, { name = 'eth1' }]";
             let mut config = crate::parse("test", &format!("{node}\n[[vip]]\naddress = '{address}'\n{more}")).unwrap();
             let mut without_addresses = config.clone();
+            assert_eq!(config.check_advertise("test", &subnets[..2], &[]).is_err(), address == "172.17.0.10");
+            assert!(config.check_advertise("test", &[], &config.vips).is_ok());
             config.decide_advertise(&subnets, &[]);
             assert_eq!(
                 (config.vips[0].advertise, config.vips[0].interface.as_deref()),

@@ -4,7 +4,9 @@ use std::fs;
 use std::net::{IpAddr, UdpSocket};
 
 use redirector_base::{net, netlink};
-use redirector_config::{Advertise, Config, DefaultAction, Echo, InterfaceConfig, Mode, Prefix, VipConfig};
+use redirector_config::{
+    Advertise, Config, DefaultAction, Diagnostics, Echo, InterfaceConfig, Mode, Prefix, VipConfig,
+};
 use redirector_tables::desired::CompileError;
 use redirector_tables::desired::local_vips::passed_to_holder;
 use redirector_types::net::interface::Interface;
@@ -26,9 +28,22 @@ pub fn check(config: &Config, interfaces: &[Interface]) -> Result<(), CompileErr
 
 /// Decides by this host's subnets how the VIPs without `advertise` are reached. `running` are the VIPs so far.
 pub fn decide_advertise(config: &mut Config, running: &[VipConfig]) {
-    if !config.vips.iter().any(|vip| config.depends_on_subnets(vip)) {
-        return;
+    if config.vips.iter().any(|vip| config.depends_on_subnets(vip)) {
+        config.decide_advertise(&subnets(config), running);
     }
+}
+
+/// Checks that [`decide_advertise`] finds a subnet for each new VIP. A host that has no address yet cannot tell.
+///
+/// # Errors
+/// See [`Config::check_advertise`].
+pub fn check_advertise(file: &str, config: &Config, running: &[VipConfig]) -> Result<(), Diagnostics> {
+    let subnets = subnets(config);
+    if subnets.is_empty() { Ok(()) } else { config.check_advertise(file, &subnets, running) }
+}
+
+/// Returns the subnets of the configured interfaces, each with its interface's name.
+fn subnets(config: &Config) -> Vec<(String, Prefix)> {
     let addresses = netlink::interface::addresses().unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot read the subnets of this host: new VIPs without `advertise` count as routed");
         Vec::new()
@@ -39,7 +54,7 @@ pub fn decide_advertise(config: &mut Config, running: &[VipConfig]) {
         let own = addresses.iter().filter(|(interface, ..)| Some(*interface) == index);
         subnets.extend(own.map(|&(_, address, length)| (name.clone(), Prefix::around(address, length))));
     }
-    config.decide_advertise(&subnets, running);
+    subnets
 }
 
 /// Returns whether packets from the network to the interface's addresses must reach this host. On a loopback or dummy

@@ -14,7 +14,9 @@ use redirector_ebpf::tables::liveness::{NodeStatus, TrackedPeer, answered_at, sl
 use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::{NodeSet, Path};
 use redirector_health::heartbeat::LatencySummary;
+use redirector_node::eligibility::LinkGrade;
 use redirector_node::heartbeats::detector::AGENT_TIMEOUT;
+use redirector_policy::state::MemberState;
 use redirector_tables::address::ip;
 use redirector_tables::error::MapsError;
 use redirector_tables::liveness::LivenessTables as _;
@@ -24,6 +26,9 @@ use utoipa::ToSchema;
 
 use super::{LocalMaps, Names, Source};
 use crate::api::Problem;
+
+/// Without a quorum nothing is committed, so a suspect node is shown as down after this time.
+const DOWN_AFTER_MS: u64 = 3_000;
 
 /// A node, as this node sees it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
@@ -83,15 +88,17 @@ pub enum NodeState {
     /// It hands over its slots and VIPs.
     Draining,
     /// Its data plane serves, but its agent is inactive.
-    NoAgent,
+    AgentDown,
     /// It has stopped replying.
     Suspect,
-    /// It is this node, and hears none of its peers.
+    /// It has not replied for long, or is a witness without a connection.
+    Down,
+    /// It has given its traffic up because of its links.
+    LinkFaulty,
+    /// It is this node, and hears neither its peers nor its router or backends.
     Isolated,
     /// It or this member is a witness, and they are connected.
     Reached,
-    /// It or this member is a witness, and they are not connected.
-    Away,
 }
 
 impl NodeState {
@@ -102,11 +109,12 @@ impl NodeState {
             Self::Syncing => "syncing",
             Self::Alive => "alive",
             Self::Draining => "draining",
-            Self::NoAgent => "no-agent",
+            Self::AgentDown => "agent-down",
             Self::Suspect => "suspect",
             Self::Isolated => "isolated",
             Self::Reached => "reached",
-            Self::Away => "away",
+            Self::Down => "down",
+            Self::LinkFaulty => "link-faulty",
         }
     }
 }
@@ -195,6 +203,9 @@ pub(crate) fn nodes(source: &dyn Source) -> Result<Vec<Node>, Problem> {
         if let Some(consensus) = &consensus {
             node.is_leader = consensus.leader == Some(node.id);
             node.cluster_state = consensus.members.iter().find(|member| member.node == node.id).cloned();
+            if node.is_down(consensus.quorum) {
+                node.state = NodeState::Down;
+            }
         }
         if node.is_self {
             node.consensus = consensus.clone();
@@ -208,6 +219,21 @@ pub(crate) fn nodes(source: &dyn Source) -> Result<Vec<Node>, Problem> {
 }
 
 impl Node {
+    pub(super) fn is_witness(&self) -> bool {
+        self.cluster_state.as_ref().is_some_and(|member| member.state == MemberState::Witness)
+    }
+
+    fn is_down(&self, has_quorum: bool) -> bool {
+        let is_committed = self.cluster_state.as_ref().is_some_and(|member| member.state == MemberState::Down);
+        let is_overdue =
+            !has_quorum && self.links.iter().all(|link| link.unseen_ms.is_none_or(|ms| ms > DOWN_AFTER_MS));
+        match self.state {
+            NodeState::Suspect => is_committed || is_overdue,
+            NodeState::Unknown => is_committed,
+            _ => false,
+        }
+    }
+
     /// Creates a row for a member of which only the agent is known.
     fn of(member: &MemberStatus, me: NodeId) -> Self {
         let address = member.address.parse::<SocketAddr>().map(|address| address.ip()).ok();
@@ -215,7 +241,7 @@ impl Node {
             id: member.node,
             name: member.name.clone(),
             is_self: member.node == me,
-            state: if member.is_connected { NodeState::Reached } else { NodeState::Away },
+            state: if member.is_connected { NodeState::Reached } else { NodeState::Down },
             alive: member.is_connected,
             address,
             ..Self::default()
@@ -345,9 +371,14 @@ fn state_of(
         let admitted = |id: &NodeId| maps.find_tracked_peer(*id).is_some_and(|(_, peer)| peer.alive_epoch != 0);
         let peers: Vec<NodeId> = NodeId::all().filter(admitted).collect();
         let is_isolated = !peers.is_empty() && peers.iter().all(|peer| !alive.is_alive(peer.0));
-        return match NodeStatus::of(maps.local_status().node_status.load()).state {
-            _ if is_isolated => NodeState::Isolated,
-            _ if is_agent_unreachable => NodeState::NoAgent,
+        let own = NodeStatus::of(maps.local_status().node_status.load());
+        let links = LinkGrade::of(own.link_grade);
+        return match own.state {
+            _ if is_agent_unreachable => NodeState::AgentDown,
+            _ if links.is_out => NodeState::LinkFaulty,
+            _ if is_isolated && links.reach.shows_isolation() => NodeState::Isolated,
+            // The last node serves, although no peer can confirm that it is in sync.
+            state::SYNCING if is_isolated => NodeState::Alive,
             state::SYNCING => NodeState::Syncing,
             state::DRAINING => NodeState::Draining,
             _ => NodeState::Alive,
@@ -355,10 +386,13 @@ fn state_of(
     }
     let TrackedPeer { alive_epoch, .. } =
         maps.find_tracked_peer(id).map_or_else(TrackedPeer::default, |(_, admission)| admission);
+    if !is_agent_unreachable && seen.node_status.is_some_and(|status| LinkGrade::of(status.link_grade).is_out) {
+        return NodeState::LinkFaulty;
+    }
     if alive.is_alive(id.0) {
         return match seen.state {
             state::DRAINING => NodeState::Draining,
-            _ if is_agent_unreachable => NodeState::NoAgent,
+            _ if is_agent_unreachable => NodeState::AgentDown,
             _ => NodeState::Alive,
         };
     }

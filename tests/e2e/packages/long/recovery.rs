@@ -120,7 +120,7 @@ fn first_of_three_is_reinstalled(hosts: &mut Hosts) -> Result<()> {
 
 fn two_of_three_are_lost(hosts: &mut Hosts) -> Result<()> {
     hosts.nodes[1..].iter_mut().try_for_each(Container::power_off)?;
-    wait_for_success(&hosts.nodes[0], "redirector status | grep no-quorum")?;
+    wait_for_success(&hosts.nodes[0], "redirector status | grep quorum")?;
     hosts.follow("Quorum is lost for good")?;
     hosts.wait_until_well(1)?;
     let shown = hosts.nodes[0].run("redirector get config; redirector get nodes; redirector status")?;

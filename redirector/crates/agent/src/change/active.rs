@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use redirector_base::breaker::Breaker;
 use redirector_base::clock::TimeExt as _;
 use redirector_config::{CompletedText, Config, ConfigVersion, Diagnostics, Key, XdpMode, text};
-use redirector_dataplane::host_addresses::decide_advertise;
+use redirector_dataplane::host_addresses::{check_advertise, decide_advertise};
 use redirector_node::configuration::confirm::Confirmation;
 use redirector_node::heartbeats::controller;
 use redirector_policy::access::KeyHash;
@@ -132,12 +132,12 @@ impl ActiveConfig {
 
     /// Reads a configuration. If it has no table of a single node, this node's own apply.
     pub(crate) fn parse(&self, name: &str, text: &str) -> Result<Config, Diagnostics> {
-        self.read(text, || redirector_config::parse_any(name, text, &self.running))
+        self.read(name, text, || redirector_config::parse_any(name, text, &self.running))
     }
 
     /// Reads the shared tables of a configuration. The others come from the running configuration.
     pub(crate) fn merge(&self, name: &str, text: &str) -> Result<Config, Diagnostics> {
-        self.read(text, || Ok((redirector_config::merge(name, text, &self.running)?, false)))
+        self.read(name, text, || Ok((redirector_config::merge(name, text, &self.running)?, false)))
     }
 
     /// Adds the members that a file does not list. Those that an unconfirmed version adds do not count yet, so the
@@ -149,6 +149,7 @@ impl ActiveConfig {
     /// Reads a text, unless it is the last one.
     fn read(
         &self,
+        name: &str,
         text: &str,
         read: impl FnOnce() -> Result<(Config, bool), Diagnostics>,
     ) -> Result<Config, Diagnostics> {
@@ -164,6 +165,7 @@ impl ActiveConfig {
             None => read()?,
         };
         override_mode(&mut config, self.mode);
+        check_advertise(name, &config, &self.running.vips)?;
         decide_advertise(&mut config, &self.running.vips);
         *last_read = Some(LastRead { text: text.to_owned(), version, config: config.clone(), is_shared });
         Ok(config)

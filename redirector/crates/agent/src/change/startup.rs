@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use redirector_config::{Config, ConfigFiles, ConfigVersion, Diagnostics, NamedText, text};
-use redirector_dataplane::host_addresses::decide_advertise;
+use redirector_dataplane::host_addresses::{check_advertise, decide_advertise};
 use redirector_policy::state::Content;
 
 use super::store::{self, SavedConfig};
@@ -81,7 +81,9 @@ impl Startup {
             running = redirector_config::merge(&format!("{name} with {MEMBERS_FILE}"), &shared, &running)?;
         }
         let vips_before = before.as_ref().map(|before| before.content.objects.with_own(&running).vips);
-        decide_advertise(&mut running, &vips_before.unwrap_or_default());
+        let vips_before = vips_before.unwrap_or_default();
+        check_advertise(name, &running, &vips_before)?;
+        decide_advertise(&mut running, &vips_before);
 
         let content = Content::of(&running, &shared);
         let version = match &before {

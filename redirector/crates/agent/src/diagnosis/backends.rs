@@ -1,15 +1,22 @@
 //! Problems of backends. It tells apart the mistakes that all end in "no answer", and those that no check fails for.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
+use std::time::Duration;
 
-use redirector_config::{Advertise, BackendConfig, BackendState, Config, Mode, PathConfig, Prefix, VipConfig};
+use redirector_base::clock::TimeExt as _;
+use redirector_config::{
+    Advertise, BackendConfig, BackendState, Config, Mode, PathConfig, PoolConfig, Prefix, VipConfig,
+};
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::RESOLVED;
-use redirector_health::backend::checker::faults::FaultyPath;
+use redirector_health::backend::checker::faults::{FailingConnections, FaultyPath};
 use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
 
 use crate::Agent;
+
+/// No path waits longer for the end of its hold-down.
+const HOLD_DOWN_MAX: Duration = Duration::from_secs(60);
 
 /// A faulty path with its configuration.
 struct Case<'a> {
@@ -32,6 +39,26 @@ struct Case<'a> {
 }
 
 impl Agent {
+    /// Names the backends on which the connections of clients fail, or their pool if no other backend does better.
+    pub(super) fn connection_problems(&self) -> Vec<ClusterProblem> {
+        let problem = |FailingConnections { backend, fault, is_outlier }| {
+            let name = self.data_plane.desired.registry.name(kind::BACKEND, backend.into())?;
+            let (subject, cause) = if is_outlier {
+                (
+                    name,
+                    format!("it passes its checks, but {fault}: check its route and its firewall towards the clients"),
+                )
+            } else {
+                (
+                    name.split_once('/')?.0,
+                    format!("this pool passes its checks, but {fault}: check the way back to the clients"),
+                )
+            };
+            Some(ClusterProblem::new(ProblemKind::ConnectionsFail, subject, cause, "redirector get backends -o wide"))
+        };
+        self.cluster.liveness.paths.failing_connections().into_iter().filter_map(problem).collect()
+    }
+
     pub(super) fn backend_problems(&self) -> Vec<ClusterProblem> {
         let desired = &self.data_plane.desired;
         let faulty = self.cluster.liveness.paths.faulty(desired);
@@ -48,6 +75,12 @@ impl Agent {
         let problems_of = |fault: &FaultyPath| {
             // The link of its node is named instead.
             if self.cluster.node.backends().checks.behind_faulty_links.iter().any(|id| id.0 == fault.backend) {
+                return None;
+            }
+            // This node's own link has caused the hold-down.
+            if fault.is_recovering
+                && self.cluster.node.backends().policy.isolated_at().is_some_and(|at| at.elapsed() < HOLD_DOWN_MAX)
+            {
                 return None;
             }
             // A removed backend has no configuration, and is no problem.
@@ -73,7 +106,28 @@ impl Agent {
             problem.kind == ProblemKind::BackendDown
                 && self.cluster.node.backends().policy.summary().is_standby(&problem.subject)
         };
-        faulty.iter().filter_map(problems_of).flatten().filter(|problem| !is_normal(problem)).collect()
+        let mut problems =
+            faulty.iter().filter_map(problems_of).flatten().filter(|problem| !is_normal(problem)).collect();
+        config.pools.iter().for_each(|pool| join_tunnel_problems(pool, &mut problems));
+        problems
+    }
+}
+
+/// Names the pool instead of its backends, if none of them answers through its tunnel. Their routers may be the cause.
+fn join_tunnel_problems(pool: &PoolConfig, problems: &mut Vec<ClusterProblem>) {
+    let is_affected = |problem: &ClusterProblem| {
+        problem.kind == ProblemKind::BackendLacksVip && problem.subject.split('/').next() == Some(&pool.name)
+    };
+    if !matches!(pool.mode, Mode::Ipip | Mode::Gue) || pool.backends.len() < 2 {
+        return;
+    }
+    let affected: HashSet<&String> = problems.iter().filter(|one| is_affected(one)).map(|one| &one.subject).collect();
+    if affected.len() == pool.backends.len() {
+        problems.retain(|problem| !is_affected(problem));
+        let cause = "no backend of this pool answers at the VIP: they lack the VIP or their tunnel, or a router drops the \
+                     tunnel or their replies, as a reverse path filter does";
+        let next = format!("redirector doctor --decap   # on {}", pool.backends[0].address);
+        problems.push(ClusterProblem::new(ProblemKind::BackendLacksVip, &pool.name, cause, next));
     }
 }
 

@@ -16,9 +16,15 @@ pub struct Findings {
     pub problems: Vec<ClusterProblem>,
     /// The peers that it does not hear, or cannot talk to. What the others see decides which node is at fault.
     pub peers: Vec<PeerFault>,
-    /// The nodes that have given their traffic up because of their links. It may be one of them.
+    /// The nodes that have given their traffic up because of their links, and itself if its link loses frames.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub faulty_links: BTreeSet<String>,
+    /// What its `link-faulty` amounts to if all nodes have it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shared_fault: Option<ClusterProblem>,
+    /// Whether it gets the packets of clients, although its upstreams have stopped answering pings.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_filtered_pings: bool,
     /// Whether heartbeats with a wrong key arrive.
     pub has_wrong_heartbeats: bool,
     /// The VIPs for which it answers ARP or ND.

@@ -34,6 +34,8 @@ const LIFETIME: Duration = Duration::from_secs(60);
 const DROPS_MIN: u64 = 3;
 const DROPS_PERCENT_MIN: u64 = 5;
 
+/// So many packets for this host in a sample may be the health checks of its peers.
+const CHECKS_MAX: u64 = 100;
 /// `sysctl -w` lasts only until the next boot.
 const PERSIST: &str = "Also put the fix into /etc/sysctl.d";
 
@@ -45,6 +47,8 @@ struct Sample {
     forwarded: u64,
     /// These, and the packets for applications on this host.
     passed: u64,
+    /// Packets that XDP has sent to backends.
+    served: u64,
     reverse_path_drops: u64,
 }
 
@@ -61,12 +65,18 @@ pub(crate) struct PolicyWatch {
     last: Option<Sample>,
     reverse_path_dropped_at: Option<Time>,
     forwarded_at: Option<Time>,
+    has_traffic: bool,
     /// Another thread reads the firewall, which may have many rules.
     reading: Option<JoinHandle<Option<DroppingChain>>>,
     chain: Option<DroppingChain>,
 }
 
 impl PolicyWatch {
+    /// Returns whether the packets of clients have arrived between the last two samples.
+    pub(super) fn has_traffic(&self) -> bool {
+        self.has_traffic
+    }
+
     /// Takes a sample if one is due.
     pub(crate) fn update(&mut self, desired: &DesiredTables, maps: &Maps) {
         if let Some(reading) = self.reading.take_if(|reading| reading.is_finished())
@@ -81,6 +91,7 @@ impl PolicyWatch {
         let Some(last) = self.last.replace(sample) else { return };
 
         let passed = sample.passed.saturating_sub(last.passed);
+        self.has_traffic = sample.served > last.served || passed > CHECKS_MAX;
         let drops = sample.reverse_path_drops.saturating_sub(last.reverse_path_drops);
         if drops.min(passed) >= DROPS_MIN && drops * 100 >= passed * DROPS_PERCENT_MIN {
             self.reverse_path_dropped_at = Some(sample.at);
@@ -102,7 +113,8 @@ impl Sample {
         let count = |reason: Reason| maps.reasons.get(&(reason as u32), 0).ok().map(|cpus| cpus.iter().sum::<u64>());
         let forwarded = count(Reason::NatReplyViaKernel)?;
         let passed = forwarded + count(Reason::Delivered)? + count(Reason::NoServicePass)?;
-        Some(Self { at: Time::now(), forwarded, passed, reverse_path_drops: reverse_path_drops().unwrap_or(0) })
+        let served = count(Reason::Served)?;
+        Some(Self { at: Time::now(), forwarded, passed, served, reverse_path_drops: reverse_path_drops().unwrap_or(0) })
     }
 }
 

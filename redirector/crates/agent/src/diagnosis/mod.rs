@@ -29,6 +29,9 @@ pub(super) use veths::VethWatch;
 use super::{Agent, dns};
 use crate::vip;
 
+/// Fill level of the replication queue from which new flows count as not redundant.
+const LATE_REPLICATION_PERCENT: u8 = 70;
+
 impl Agent {
     /// Returns what this node finds wrong now.
     pub(super) fn findings(&self) -> Findings {
@@ -44,6 +47,9 @@ impl Agent {
         };
         findings.has_wrong_heartbeats = self.drops.has_wrong_heartbeats();
         findings.faulty_links = self.nodes_with_faulty_links();
+        findings.shared_fault = self.shared_link_fault();
+        findings.has_filtered_pings =
+            findings.shared_fault.is_some() && self.host.link_watch.may_be_filtered() && self.host_policy.has_traffic();
         findings.held_vips = vip::held(&self.data_plane.maps).unwrap_or_default();
         findings.nat_replies = self.replies.findings(&self.data_plane.desired);
         let groups = self.cluster.consensus.as_ref().and_then(|consensus| consensus.groups.as_ref());
@@ -60,6 +66,7 @@ impl Agent {
         problems.extend(self.health_problems());
         problems.extend(self.local_check_problem());
         problems.extend(self.backend_problems());
+        problems.extend(self.connection_problems());
         problems.extend(self.dns_problems());
         problems.extend(self.vip_conflicts());
         problems.extend(self.exposure());
@@ -170,13 +177,18 @@ impl Agent {
     fn health_problems(&self) -> Vec<ClusterProblem> {
         let health = self.host.status(&self.config.running, false);
         let mut problems = Vec::new();
-        if health.slot_share < FULL_SHARE {
+        // A node that is healthy again gets its slots back in steps, and needs no operator for that.
+        if health.slot_share < FULL_SHARE && health.metrics.iter().any(|metric| metric.severity != Severity::Good) {
             let worse = health.metrics.iter().filter(|metric| metric.severity != Severity::Good);
             let worse: String = worse.map(|metric| format!("; {} is not good", metric.name)).collect();
             let score = health.score;
             let share = health.slot_share;
             let cause = format!("its health score is {score}, and it keeps {share}/{FULL_SHARE} of its slots{worse}");
             problems.push(self.own_problem(ProblemKind::NodeUnhealthy, cause, "redirector get health"));
+        }
+        if health.load.load.queue >= LATE_REPLICATION_PERCENT {
+            let cause = "it replicates tracked flows too late, so its failure may break new connections";
+            problems.push(self.own_problem(ProblemKind::NotRedundant, cause, "redirector get stats"));
         }
         if health.load.level > 0 {
             let cause = format!("it denies new flows by their priority: its shed level is {}", health.load.level);
@@ -202,6 +214,8 @@ mod tests {
     fn findings_match_their_golden_file() {
         let dial_failure = Some(DialFailure::NoResponse);
         let findings = Findings {
+            shared_fault: None,
+            has_filtered_pings: false,
             problems: vec![ClusterProblem::on_node(ProblemKind::DriverDrops, "n1", "why", "redirector doctor")],
             peers: vec![PeerFault { name: "n2".to_owned(), heard: Heard::DataPlane, dial_failure, port: 4201 }],
             faulty_links: BTreeSet::new(),

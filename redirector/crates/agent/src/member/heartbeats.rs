@@ -257,10 +257,10 @@ impl Cluster {
         let links = self.node.controller().links().to_vec();
         let timeout = self.node.controller().timeout();
         let members = view.members.clone();
-        let eligibility = view.eligibility;
+        let ClusterLiveness { eligibility, own_link, .. } = *view;
         self.liveness.sender.set_watcher(Box::new(move |maps| {
             let seen = controller::peer_views(maps, &links, timeout, Time::now());
-            let mut view = ClusterLiveness { members: members.clone(), eligibility, ..seen };
+            let mut view = ClusterLiveness { members: members.clone(), eligibility, own_link, ..seen };
             view.alive.set(me.0, true);
             vips.view(view);
         }));

@@ -7,6 +7,7 @@ use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_types::time::Time;
 
+use super::arp_flux::ArpFluxWatch;
 use super::installer::DataPlane;
 use crate::vip::Vips;
 
@@ -18,6 +19,7 @@ const INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) struct HostRepair {
     due: Time,
     is_failing: bool,
+    arp_flux: ArpFluxWatch,
 }
 
 impl HostRepair {
@@ -28,18 +30,24 @@ impl HostRepair {
 
     /// Repairs the host if that is due.
     pub(crate) async fn run(&mut self, data_plane: &mut DataPlane, vips: Option<&mut Vips>) {
-        if Time::now() < self.due {
+        if !self.arp_flux.read_replies() && Time::now() < self.due {
             return;
         }
         self.due = Time::now() + INTERVAL;
 
-        let result = data_plane.restore_local_vips();
+        if let Err(error) = self.arp_flux.probe(&data_plane.desired.host_interfaces).await {
+            tracing::debug!("cannot look for further interfaces in the same segment, will retry: {error:#}");
+        }
+        let result = data_plane.restore_local_vips().and(data_plane.stop_arp_flux(&self.arp_flux.found()));
         let was_failing = std::mem::replace(&mut self.is_failing, result.is_err());
         if !was_failing && let Err(error) = result {
             tracing::error!("cannot restore the VIPs of this host, will retry: {}", with_causes(&error));
         }
         data_plane.restore_local_clients().await;
         if let Some(vips) = vips {
+            if self.arp_flux.announce() {
+                vips.announce_again();
+            }
             vips.restore().await;
         }
     }

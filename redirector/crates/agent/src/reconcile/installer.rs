@@ -40,6 +40,7 @@ use redirector_tables::scan_result::ScanResult;
 use redirector_types::net::interface::Interface;
 use redirector_types::time::Time;
 
+use super::fenced::FencedBackends;
 use super::host_filter::FilterWatch;
 use super::local_clients::LocalClientsWatch;
 use super::reattach::{Attachments, Programs};
@@ -73,6 +74,7 @@ pub(crate) struct DataPlane {
     may_lack_next_hops: bool,
     routes: RouteWatch,
     pub(crate) host_filter: FilterWatch,
+    pub(crate) fenced: FencedBackends,
     pub(crate) local_clients: LocalClientsWatch,
     programs: Programs,
     attachments: Attachments,
@@ -231,6 +233,7 @@ impl DataPlane {
             may_lack_next_hops: false,
             routes: route_watch,
             host_filter,
+            fenced: FencedBackends::default(),
             local_clients: LocalClientsWatch::default(),
             programs: Programs::default(),
             attachments: Attachments::new(mode, wanted.iter().map(|(interface, _)| *interface)),
@@ -350,7 +353,7 @@ impl DataPlane {
         desired.forget_old_names();
         next_hops::release(&self.desired.neighbours, &desired.neighbours).await;
         let before = std::mem::replace(&mut self.desired, desired);
-        self.end_fenced_connections(&before.overlay);
+        self.fenced.start(&self.directory, &self.desired, &before.overlay);
         self.routes.has_changed = false;
         self.routes.sources.note(&self.desired);
         self.keep_vlan_tags().await;
@@ -367,20 +370,10 @@ impl DataPlane {
         };
         self.is_overlay_incomplete = result.is_err();
         if let Some(before) = before {
-            self.end_fenced_connections(before);
+            self.fenced.start(&self.directory, &self.desired, before);
         }
         if let Err(error) = result {
             tracing::error!("cannot write the states of backends, will retry: {}", with_causes(&error));
-        }
-    }
-
-    /// Resets the connections of the backends that have stopped being the active one since the overlay `before`.
-    fn end_fenced_connections(&self, before: &Overlay) {
-        let catalog = &self.desired.catalog;
-        let fenced = self.desired.overlay.fenced_since(before);
-        let stopped = fenced.filter(|id| catalog.pool_of(*id).is_some_and(|pool| pool.rules.has_one_active));
-        if let Err(error) = Tickler::start(&self.directory, &self.desired, stopped) {
-            tracing::error!(%error, "cannot reset the idle connections of a fenced backend");
         }
     }
 
@@ -392,6 +385,11 @@ impl DataPlane {
     /// Adds what the host lacks of the setup for its own clients.
     pub(super) async fn restore_local_clients(&mut self) {
         self.local_clients.keep(&self.directory, self.desired.local_clients.as_ref()).await;
+    }
+
+    /// Keeps these unlisted interfaces from answering ARP for the addresses of others.
+    pub(super) fn stop_arp_flux(&self, interfaces: &[String]) -> Result<(), host_setup::HostSetupError> {
+        host_setup::keep_arp_settings(&self.directory, interfaces)
     }
 
     /// Adds the VIPs of backends on this node again if the kernel has lost them, and their settings.

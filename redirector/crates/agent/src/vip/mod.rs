@@ -219,6 +219,11 @@ impl Vips {
         }
     }
 
+    /// Announces the held VIPs, since neighbours may have another MAC address for them.
+    pub(crate) fn announce_again(&self) {
+        self.handle.reopen_interfaces();
+    }
+
     /// Stops, and withdraws the routes unless this node is the last to serve. The node keeps its VIPs, because XDP
     /// still answers for them.
     pub(crate) async fn end(mut self) {
@@ -279,6 +284,8 @@ pub struct Links {
     pub port_problem: Option<String>,
     /// The subnets of the interfaces, each with its interface's name.
     pub subnets: Vec<(String, Prefix)>,
+    /// The address of this node's member, if no interface has it.
+    pub missing_address: Option<IpAddr>,
 }
 
 /// Returns the state of the configured interfaces, or `None` if the kernel does not list them.
@@ -291,7 +298,9 @@ pub(crate) async fn links(config: &Config) -> Option<Links> {
         }
     };
     let port_problem = host_addresses::check_ports(config, &all).err().map(|error| error.to_string());
-    let mut links = Links { is_attached: true, port_problem, ..Links::default() };
+    let own = config.members.iter().find(|member| member.id == config.node.id);
+    let missing_address = own.filter(|_| host_addresses::check_member(config, &all).is_err()).map(|own| own.address);
+    let mut links = Links { is_attached: true, port_problem, missing_address, ..Links::default() };
     for interface in &config.interfaces {
         let found = all.iter().find(|found| found.name == interface.name);
         let fits = |mode| match interface.mode {

@@ -62,10 +62,7 @@ impl LocalPrefix {
         let mut address = self.as_address();
         address.header.scope = AddressScope::Host;
         if self.address.is_ipv6() {
-            let mut lifetimes = CacheInfo::default();
-            lifetimes.ifa_preferred = 0;
-            lifetimes.ifa_valid = u32::MAX;
-            address.attributes.push(AddressAttribute::CacheInfo(lifetimes));
+            address.attributes.push(deprecated());
         }
         let request = Request::put("add an address to lo", RouteNetlinkMessage::NewAddress(address));
         query_blocking(&request, |_| None::<()>).map(drop)
@@ -124,6 +121,14 @@ pub(super) fn remove(request: &Request) -> Result<(), Error> {
         }
         result => result.map(drop),
     }
+}
+
+/// Returns the lifetimes of an IPv6 address that stays valid, but that the kernel avoids as a source.
+pub(super) fn deprecated() -> AddressAttribute {
+    let mut lifetimes = CacheInfo::default();
+    lifetimes.ifa_preferred = 0;
+    lifetimes.ifa_valid = u32::MAX;
+    AddressAttribute::CacheInfo(lifetimes)
 }
 
 fn full_length(address: IpAddr) -> u8 {

@@ -1,5 +1,5 @@
-//! Puts floating VIPs on interfaces, with a prefix length. The kernel then has a route to their subnet, and names them as
-//! the sender of its ARP requests there. All functions block.
+//! Puts floating VIPs on their interfaces, as VRRP does. With a prefix length, the kernel also has a route to their subnet,
+//! and names them as the sender of its ARP requests there. All functions block.
 
 use std::net::IpAddr;
 
@@ -29,7 +29,12 @@ impl SubnetAddress {
     /// # Errors
     /// The netlink socket fails, or the kernel rejects the change.
     pub fn add(&self) -> Result<(), Error> {
-        let request = Request::put("add a VIP to its interface", RouteNetlinkMessage::NewAddress(self.message()));
+        let mut message = self.message();
+        // The kernel prefers the newest IPv6 address as a source. The host's own connections would break with a move.
+        if self.length == 128 {
+            message.attributes.push(loopback::deprecated());
+        }
+        let request = Request::put("add a VIP to its interface", RouteNetlinkMessage::NewAddress(message));
         query_blocking(&request, |_| None::<()>).map(drop)
     }
 

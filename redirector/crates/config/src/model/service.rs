@@ -7,7 +7,7 @@ use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
 use super::text_form;
-use crate::{CanaryConfig, GroupConfig, InterfaceName, PoolHealthConfig, PortRange, Prefix, ProbeConfig, ProbeKind};
+use crate::{CanaryConfig, GroupConfig, InterfaceName, PoolHealthConfig, PortRange, Prefix, ProbeConfig};
 
 /// A virtual address, or a prefix of virtual addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,7 +42,7 @@ pub struct VipConfig {
     /// Prefix length of a floating VIP's subnet, for a holder without an address of its own there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prefix_length: Option<u8>,
-    /// Whether only the primary passes the check of a floating VIP. See [`Self::has_one_active`] for the default.
+    /// Whether only the primary passes the check of a floating VIP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub one_active: Option<bool>,
     /// The check that a node must pass to hold a floating VIP. It goes to the node itself.
@@ -56,11 +56,9 @@ impl VipConfig {
         matches!(self.advertise, Advertise::Arp | Advertise::Floating)
     }
 
-    /// Returns whether an application that responds to the check, but does not pass it, is a healthy replica. A command
-    /// fails in the same way if the application is dead, so by default it shows no replica.
+    /// Returns whether an application that responds to the check, but does not pass it, is a healthy replica.
     pub fn has_one_active(&self) -> bool {
-        let is_request = |probe: &ProbeConfig| !matches!(probe.request, ProbeKind::Command { .. });
-        self.one_active.unwrap_or_else(|| self.probe.as_ref().is_some_and(is_request))
+        self.one_active == Some(true)
     }
 }
 

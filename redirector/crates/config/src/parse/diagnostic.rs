@@ -54,7 +54,7 @@ impl Diagnostics {
         Self { file: file.to_owned(), text: text.to_owned(), list }
     }
 
-    /// Returns the error for a file that could not be read.
+    /// Returns the error for a file as a whole, such as one that could not be read.
     pub(crate) fn unread(file: &str, message: String, fix: &str) -> Self {
         let mistake = Diagnostic { span: 0..0, line: 0, column: 0, field: String::new(), message, fix: fix.to_owned() };
         Self { file: file.to_owned(), text: String::new(), list: vec![mistake] }

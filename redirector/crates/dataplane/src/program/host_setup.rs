@@ -1,5 +1,5 @@
-//! Prepares this host's own stack for VIPs: puts them on `lo`, filters their packets, and keeps the kernel from
-//! answering ARP for them.
+//! Prepares this host's own stack for VIPs: puts balanced ones on `lo` and floating ones on their interface, filters
+//! their packets, and keeps the kernel from answering ARP for those on `lo`.
 //!
 //! Addresses and routes carry a protocol number, so those of the operator stay as they are. A pinned map records the
 //! former value of each setting. Both outlive the agent, and `unload` undoes both. All functions block.
@@ -7,6 +7,7 @@
 //! A backend is prepared in the same way. It need not have BPF, so its caller keeps the former values.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::net::Ipv6Addr;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -239,7 +240,7 @@ pub fn keep_local_vips(directory: &Path, vips: &BTreeSet<Prefix>) -> Result<(), 
     keep(LOCAL, vips, present()?)
 }
 
-/// Lets the kernel accept the floating VIPs that this node holds, and no others. `all` are the configured ones.
+/// Keeps local routes for the floating VIPs that this node holds, and for no others. `all` are the configured ones.
 ///
 /// # Errors
 /// Fails if a sysctl cannot be changed or its former value recorded, or if netlink cannot list, add or remove a VIP.
@@ -253,10 +254,12 @@ pub fn keep_floating_vips(
     }
     let _changing = CHANGING.lock();
     prepare(directory, &[])?;
-    keep(FLOATING, held, present()?)
+    // The same link-local address may belong to other hosts on other links.
+    let is_link_local = |vip: &Prefix| matches!(vip.address(), IpAddr::V6(address) if address.is_unicast_link_local());
+    keep(FLOATING, &held.iter().copied().filter(|vip| !is_link_local(vip)).collect(), present()?)
 }
 
-/// Keeps those of these floating VIPs on their interfaces that are the only address in their subnet, and no others.
+/// Keeps exactly these floating VIPs on their interfaces. Only one without another address in its subnet gets its length.
 ///
 /// # Errors
 /// Fails if netlink cannot list, add or remove an address.
@@ -265,21 +268,29 @@ pub fn sync_subnets(directory: &Path, held: &[SubnetAddress]) -> Result<(), Host
         return Ok(());
     }
     let present = subnet::addresses()?;
-    let mut has_removed = false;
-    for vip in present.vips.iter().filter(|vip| !held.contains(vip)) {
-        vip.remove()?;
-        has_removed = true;
-    }
-    for vip in held {
+    let as_needed = |vip: &SubnetAddress| {
         let covers = |own: &SubnetAddress| {
             own.index == vip.index && Prefix::around(own.address, own.length).contains(vip.address)
         };
-        // With the first IPv4 address of a subnet, the kernel may remove the others.
-        if (has_removed || !present.vips.contains(vip)) && !present.others.iter().any(covers) {
-            vip.add()?;
+        if present.others.iter().any(covers) {
+            SubnetAddress { length: Prefix::from(vip.address).length(), ..*vip }
+        } else {
+            *vip
         }
+    };
+    // An address of the operator stays as it is.
+    let is_free =
+        |vip: &&SubnetAddress| present.others.iter().all(|own| (own.index, own.address) != (vip.index, vip.address));
+    let wanted: Vec<SubnetAddress> = held.iter().filter(is_free).map(as_needed).collect();
+
+    let mut has_removed = false;
+    for vip in present.vips.iter().filter(|vip| !wanted.contains(vip)) {
+        vip.remove()?;
+        has_removed = true;
     }
-    Ok(())
+    // With the first IPv4 address of a subnet, the kernel may remove the others.
+    let mut missing = wanted.iter().filter(|vip| has_removed || !present.vips.contains(vip));
+    Ok(missing.try_for_each(SubnetAddress::add)?)
 }
 
 /// Keeps interfaces, by their indices, in the multicast groups of exactly these VIPs, also without an agent.
@@ -487,12 +498,8 @@ fn keep(protocol: u8, wanted: &BTreeSet<Prefix>, present: Vec<LocalPrefix>) -> R
         if (is_ours(&route) || !vip.is_single()) && !kept.contains(&(*vip, true)) {
             route.add()?;
         }
-        if vip.is_single() && !kept.contains(&(*vip, false)) {
-            let address = LocalPrefix { is_route: false, ..route };
-            match protocol {
-                FLOATING => address.add()?,
-                _ => address.add_shared()?,
-            }
+        if vip.is_single() && protocol != FLOATING && !kept.contains(&(*vip, false)) {
+            LocalPrefix { is_route: false, ..route }.add_shared()?;
         }
     }
     Ok(())

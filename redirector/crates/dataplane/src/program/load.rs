@@ -72,6 +72,7 @@ pub const PINNED: &[&str] = &[
     "PATH_LATCHES",
     "PATH_TCP_STATS",
     "RECENT_SYNS",
+    "CLIENT_SEQS",
     "NEIGHBOURS",
     "NEIGHBOUR_IDS",
     "HELD_VIPS4",
@@ -294,8 +295,16 @@ pub fn open_decap(directory: &Path) -> Result<Ebpf, LoadError> {
         "SOURCE_LIMITS",
         "PATHS",
     ];
-    let of_paths =
-        ["PATH_ALIVE", "MONITOR_TX", "MONITOR_RX", "TRACKED_PATHS", "PATH_LATCHES", "PATH_TCP_STATS", "RECENT_SYNS"];
+    let of_paths = [
+        "PATH_ALIVE",
+        "MONITOR_TX",
+        "MONITOR_RX",
+        "TRACKED_PATHS",
+        "PATH_LATCHES",
+        "PATH_TCP_STATS",
+        "RECENT_SYNS",
+        "CLIENT_SEQS",
+    ];
     for name in of_a_node.into_iter().chain(of_paths) {
         loader.map_max_entries(name, 1);
     }

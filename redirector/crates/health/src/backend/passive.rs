@@ -90,6 +90,16 @@ impl Flows {
         self.signals.complaint()
     }
 
+    /// Returns the path's pool, if recent connections show that the path works.
+    pub(crate) fn working_pool(&self) -> Option<u16> {
+        self.signals.works().then_some(self.pool)
+    }
+
+    /// Returns the path's pool.
+    pub(crate) fn pool(&self) -> u16 {
+        self.pool
+    }
+
     /// Returns whether to eject the path: it is faulty, the configuration says so, and another path of its backend is `is_eligible`.
     pub(crate) fn should_eject(&self, is_eligible: impl Fn(u16) -> bool) -> bool {
         let is_bad = self.passive == PassiveCheckMode::Eject && self.signals.complaint().is_some();
@@ -173,6 +183,11 @@ impl CheckedPaths {
         } else {
             self.quiet.push(QuietPath { path, backend, rank, counted: signals.counted() })
         }
+    }
+
+    /// Returns the paths with recent events, or with a fault.
+    pub(crate) fn active(&self) -> &[u16] {
+        &self.active
     }
 
     /// Returns whether there are none.

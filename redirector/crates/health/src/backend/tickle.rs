@@ -1,21 +1,24 @@
 //! Ends connections at both ends, also those that are waiting: those of a fenced backend, and those that source NAT has
 //! given up.
 //!
-//! A reset needs the exact sequence number (RFC 5961, section 3), which only source NAT tracks. Otherwise each end gets a
-//! *tickle ACK*, as in CTDB and Pacemaker's portblock. TCP responds to a segment outside its window with an ACK that has
-//! the right numbers (RFC 9293, section 3.10.7.4):
+//! A reset needs the exact sequence number (RFC 5961, section 3), which only source NAT tracks all the time. Otherwise each
+//! end is *tickled*, as in CTDB and Pacemaker's portblock. TCP responds to a SYN, and to a segment outside its window, with
+//! an ACK that has the right numbers (RFC 9293, section 3.10.7.4):
 //!
 //! ```text
 //! tickle ─► client  ─ ACK ─► XDP ─ RST ─► client
+//!                             └─ the client's sequence number ─► agent ─ RST ─► backend
 //! tickle ─► backend ─ ACK ─► client, which has no such connection any more ─ RST ─► XDP ─► backend
 //! ```
 //!
-//! A tickle cannot harm a connection that works. A firewall that checks TCP windows drops it.
+//! A stateful firewall drops a segment outside the window as invalid. It passes a SYN or SYN-ACK, since one end may have
+//! restarted. A backend that is unreachable gets its segments again when it is back.
 
 use std::collections::HashSet;
 use std::collections::hash_map::{Entry, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path as FilePath;
+use std::sync::mpsc;
 use std::time::Duration;
 use std::{io, thread};
 
@@ -25,7 +28,10 @@ use redirector_base::clock::now;
 use redirector_base::net::packet_socket::PacketSocket;
 use redirector_base::worker;
 use redirector_dataplane::maps::Maps;
+use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::packet::protocol;
+use redirector_ebpf::tables::client_sequence::{ClientSequence, SequenceCell};
+use redirector_ebpf::tables::flow::FlowState;
 use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::{LocalNode, Path, XdpInterface};
 use redirector_policy::backend::BackendId;
@@ -38,7 +44,7 @@ use crate::path_frame::{FrameAddresses, Payload, octets, write_payload};
 
 /// The pause before each round. The first one lets the other nodes fence the backend too. Linux responds to one tickle in
 /// 500 ms, and the backend's tickle works only after the client's.
-const PAUSES_MS: [u64; 5] = [100, 600, 600, 2000, 5000];
+const PAUSES_MS: [u64; 5] = [100, 600, 600, 1000, 2000];
 
 /// The same for connections that source NAT has given up. The second round replaces a lost segment.
 const RESET_PAUSES_MS: [u64; 2] = [0, 600];
@@ -51,6 +57,57 @@ const LOOPBACK: XdpInterface = XdpInterface { mac: 0, ifindex: 1, mtu: 0 };
 
 const ETHERNET_HEADER_BYTES: usize = 14;
 
+/// The connections of a fenced backend. Dropping this forgets them after their first resets.
+pub struct PendingResets(mpsc::Sender<()>);
+
+impl PendingResets {
+    /// Sends the resets again, since the backend was unreachable and now responds.
+    pub fn repeat(self) {
+        // The thread has logged its error if it has ended.
+        let _ = self.0.send(());
+    }
+}
+
+/// A segment that ends a connection, or that makes its receiver tell the sequence numbers.
+#[derive(Clone, Copy)]
+enum Segment {
+    Rst(u32),
+    Ack,
+    Syn,
+    SynAck,
+}
+
+struct Connection {
+    reset: Reset,
+    /// What XDP has last seen of its client.
+    sequence: Option<ClientSequence>,
+}
+
+impl Connection {
+    fn new(reset: Reset) -> Self {
+        Self { reset, sequence: None }
+    }
+
+    fn segments_to_client(&self) -> Vec<Segment> {
+        self.reset.numbers.map_or(vec![Segment::SynAck, Segment::Ack], |numbers| vec![Segment::Rst(numbers.backend)])
+    }
+
+    fn segments_to_backend(&self) -> Vec<Segment> {
+        match (self.reset.numbers, self.sequence) {
+            (Some(numbers), _) => vec![Segment::Rst(numbers.client)],
+            // The client's last data may not have arrived, and its window probes and keepalives are one byte behind.
+            (None, Some(ClientSequence { next, last_data, .. })) => {
+                vec![Segment::Rst(next), Segment::Rst(last_data), Segment::Rst(next.wrapping_add(1)), Segment::Ack]
+            }
+            // Source NAT would take the response to a SYN for a new connection.
+            (None, None) if self.reset.flow.record.binding.is_bound() => vec![Segment::Ack],
+            // Most closed connections are gone, and each SYN would leave a half-open one.
+            (None, None) if self.reset.flow.entry.state_bits() == FlowState::Closing as u8 => vec![Segment::Ack],
+            (None, None) => vec![Segment::Syn],
+        }
+    }
+}
+
 /// The tickles for some backends.
 pub struct Tickler {
     node: LocalNode,
@@ -60,22 +117,20 @@ pub struct Tickler {
 }
 
 impl Tickler {
-    /// Starts a thread for the tracked connections of these backends, if there are any backends. It ends by itself after
-    /// some seconds. `directory` has the pinned maps.
+    /// Starts a thread for the tracked connections of a fenced backend. `directory` has the pinned maps.
     ///
     /// # Errors
     /// The thread cannot start.
-    pub fn start(
-        directory: &FilePath,
-        desired: &DesiredTables,
-        backends: impl Iterator<Item = BackendId>,
-    ) -> io::Result<()> {
-        Self::spawn(directory, desired, backends, |tickler, maps| {
+    pub fn start(directory: &FilePath, desired: &DesiredTables, backend: BackendId) -> io::Result<PendingResets> {
+        let (sender, is_back) = mpsc::channel();
+        Self::spawn(directory, desired, [backend].into_iter(), move |tickler, maps| {
             // Also closed flows: a client that has got its reset has left an open connection on the backend.
             let flows = maps.flows.iter(&tickler.node.hash_key).filter(|flow| tickler.is_affected(flow));
-            let resets: Vec<Reset> = flows.map(|flow| Reset { flow, numbers: None }).collect();
-            tickler.send(&resets, &PAUSES_MS, maps)
-        })
+            let mut connections: Vec<_> = flows.map(|flow| Connection::new(Reset { flow, numbers: None })).collect();
+            tickler.send(&mut connections, &PAUSES_MS, maps)?;
+            if is_back.recv().is_ok() { tickler.send(&mut connections, &PAUSES_MS, maps) } else { Ok(()) }
+        })?;
+        Ok(PendingResets(sender))
     }
 
     /// As [`Self::start`], for connections that a scan of the flow table has ended.
@@ -85,7 +140,8 @@ impl Tickler {
     pub fn reset(directory: &FilePath, desired: &DesiredTables, resets: Vec<Reset>) -> io::Result<()> {
         let backends: HashSet<BackendId> = resets.iter().map(|reset| BackendId(reset.flow.entry.backend())).collect();
         Self::spawn(directory, desired, backends.into_iter(), move |tickler, maps| {
-            tickler.send(&resets, &RESET_PAUSES_MS, maps)
+            let mut connections: Vec<_> = resets.into_iter().map(Connection::new).collect();
+            tickler.send(&mut connections, &RESET_PAUSES_MS, maps)
         })
     }
 
@@ -116,22 +172,33 @@ impl Tickler {
     }
 
     /// Sends a segment to both ends of each connection after each pause.
-    fn send(&self, resets: &[Reset], pauses_ms: &[u64], maps: &Maps) -> Result<()> {
-        if resets.is_empty() {
+    fn send(&self, connections: &mut [Connection], pauses_ms: &[u64], maps: &Maps) -> Result<()> {
+        if connections.is_empty() {
             return Ok(());
         }
         let mut sockets = Sockets::default();
         for &pause in pauses_ms {
             thread::sleep(Duration::from_millis(pause));
-            for burst in resets.chunks(BURST) {
-                for Reset { flow, numbers } in burst {
-                    sockets.tickle_client(flow, numbers.map(|numbers| numbers.backend))?;
-                    self.tickle_backend(flow, numbers.map(|numbers| numbers.client), maps, &mut sockets)?;
-                }
+            for burst in connections.chunks_mut(BURST) {
+                burst.iter_mut().try_for_each(|connection| self.send_to_both_ends(connection, maps, &mut sockets))?;
                 thread::sleep(Duration::from_millis(1));
             }
         }
         Ok(())
+    }
+
+    fn send_to_both_ends(&self, connection: &mut Connection, maps: &Maps, sockets: &mut Sockets) -> Result<()> {
+        let flow = &connection.reset.flow;
+        let hash = FlowHash::of(&self.node.hash_key, &flow.record.tuple, flow.v6);
+        let cell = maps.path_health.sequence_cell(SequenceCell::index(hash));
+        connection.sequence = cell.and_then(|cell| cell.load(hash)).or(connection.sequence);
+        for segment in connection.segments_to_client() {
+            sockets.tickle_client(flow, segment)?;
+        }
+        connection
+            .segments_to_backend()
+            .into_iter()
+            .try_for_each(|segment| self.tickle_backend(flow, segment, maps, sockets))
     }
 
     fn is_affected(&self, flow: &Flow) -> bool {
@@ -142,7 +209,7 @@ impl Tickler {
     }
 
     /// Uses all paths, since none of them may count as alive.
-    fn tickle_backend(&self, flow: &Flow, sequence: Option<u32>, maps: &Maps, sockets: &mut Sockets) -> Result<()> {
+    fn tickle_backend(&self, flow: &Flow, segment: Segment, maps: &Maps, sockets: &mut Sockets) -> Result<()> {
         let source = match flow.translated_source(&self.node.snat_sources) {
             Some(source) => source,
             // Its source address was removed.
@@ -157,7 +224,7 @@ impl Tickler {
                 target_mac: octets(maps.neighbours.get(&path.neighbour, 0)?),
                 ..FrameAddresses::over(path, interface.mac, source.ip(), target.ip())
             };
-            let frame = tickle(&addresses, source.port(), target.port(), sequence);
+            let frame = tickle(&addresses, source.port(), target.port(), segment);
             sockets.on_interface(interface.ifindex)?.send(&mut [frame]);
         }
         Ok(())
@@ -180,7 +247,7 @@ impl Sockets {
     }
 
     /// Sends in the name of the VIP, by the kernel's route to the client.
-    fn tickle_client(&mut self, flow: &Flow, sequence: Option<u32>) -> io::Result<()> {
+    fn tickle_client(&mut self, flow: &Flow, segment: Segment) -> io::Result<()> {
         let client = flow.source();
         let socket = match if client.is_ipv6() { &mut self.v6 } else { &mut self.v4 } {
             Some(socket) => socket,
@@ -188,7 +255,7 @@ impl Sockets {
             none => none.insert(Socket::new(Domain::for_address(client), Type::RAW, Some(libc::IPPROTO_RAW.into()))?),
         };
         let addresses = FrameAddresses::over(&Path::default(), 0, flow.destination().ip(), client.ip());
-        let frame = tickle(&addresses, flow.destination().port(), client.port(), sequence);
+        let frame = tickle(&addresses, flow.destination().port(), client.port(), segment);
         let to = SocketAddr::new(client.ip(), 0).into();
         // A client without a route must not stop the others.
         if let Err(error) = socket.send_to_with_flags(&frame[ETHERNET_HEADER_BYTES..], &to, libc::MSG_DONTWAIT) {
@@ -208,11 +275,14 @@ fn as_translated(service: SocketAddr, path: &Path) -> SocketAddr {
     }
 }
 
-/// Returns the frame of a RST with this sequence number. Without one, it is an ACK whose numbers are zero.
-fn tickle(addresses: &FrameAddresses, source_port: u16, destination_port: u16, sequence: Option<u32>) -> Vec<u8> {
-    let header = match sequence {
-        Some(sequence) => TcpHeader { rst: true, ..TcpHeader::new(source_port, destination_port, sequence, 0) },
-        None => TcpHeader { ack: true, ..TcpHeader::new(source_port, destination_port, 0, u16::MAX) },
+/// Returns the frame of a segment. The numbers of a tickle are zero.
+fn tickle(addresses: &FrameAddresses, source_port: u16, destination_port: u16, segment: Segment) -> Vec<u8> {
+    let plain = TcpHeader::new(source_port, destination_port, 0, u16::MAX);
+    let header = match segment {
+        Segment::Rst(sequence) => TcpHeader { rst: true, ..TcpHeader::new(source_port, destination_port, sequence, 0) },
+        Segment::Ack => TcpHeader { ack: true, ..plain },
+        Segment::Syn => TcpHeader { syn: true, ..plain },
+        Segment::SynAck => TcpHeader { syn: true, ack: true, ..plain },
     };
     let bytes = &header.to_bytes();
     let payload =

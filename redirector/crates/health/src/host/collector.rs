@@ -78,6 +78,11 @@ impl HostCollector {
         collected.readings
     }
 
+    /// Returns whether the interfaces lose 1 % or more of the received packets, or whether that is not known yet.
+    pub fn may_have_receive_drops(&self) -> bool {
+        self.arrivals.lost().is_none_or(|percent| percent >= 1.0)
+    }
+
     /// Why the data directory fails; `None` if it works.
     pub fn storage_failure(&self) -> Option<String> {
         self.storage.status().failure

@@ -19,6 +19,9 @@ const FRAME_INTERVAL: Duration = Duration::from_millis(1);
 /// many frames is as long as the one between two announcements of a VIP.
 const BATCH: usize = 25;
 
+/// Number of announcements at the start, since frames may be lost.
+const FIRST_ANNOUNCEMENTS: usize = 5;
+
 /// How an address is repeated after its first five announcements.
 ///
 /// In a partition that also cuts ARP, both sides take all addresses. Either can serve a VIP, but only its member knows the
@@ -42,7 +45,7 @@ impl Repetition {
     /// Returns the pause after this many announcements; `None` after the last one.
     fn pause(self, announcements: usize) -> Option<Duration> {
         match (self, announcements) {
-            (_, ..5) => Some(Duration::from_millis(25)),
+            (_, ..FIRST_ANNOUNCEMENTS) => Some(Duration::from_millis(25)),
             (Self::OwnSource | Self::ContestedSource, ..25) => Some(Duration::from_millis(100)),
             (Self::Vip, ..15) | (Self::OwnSource, ..35) | (Self::ContestedSource, _) => Some(Duration::from_secs(1)),
             (Self::OwnSource, _) => Some(Duration::from_secs(10)),
@@ -58,6 +61,8 @@ pub(super) struct AnnouncementSchedule {
     vips: BTreeMap<IpAddr, VipSchedule>,
     /// The addresses that are not repeated as VIPs.
     pub(super) repetitions: BTreeMap<IpAddr, Repetition>,
+    /// Whether only the first announcements of each address are sent.
+    pub(super) skips_repetitions: bool,
     /// When the rate limit allows the next frames.
     next_batch: Time,
 }
@@ -75,7 +80,7 @@ struct VipSchedule {
 impl AnnouncementSchedule {
     /// Creates a schedule without VIPs.
     pub(super) fn new(now: Time) -> Self {
-        Self { vips: BTreeMap::new(), repetitions: BTreeMap::new(), next_batch: now }
+        Self { vips: BTreeMap::new(), repetitions: BTreeMap::new(), skips_repetitions: false, next_batch: now }
     }
 
     /// Starts to announce a VIP, or starts again.
@@ -110,7 +115,9 @@ impl AnnouncementSchedule {
             && let Some(Reverse((schedule, vip))) = due.pop()
         {
             let len = announcement_len(vip);
-            frames.push((vip, schedule.sent % len));
+            if !self.skips_repetitions || schedule.sent / len < FIRST_ANNOUNCEMENTS {
+                frames.push((vip, schedule.sent % len));
+            }
             let repetition = self.repetitions.get(&vip).copied().unwrap_or_default();
             let Some(schedule) = schedule.after_frame(len, repetition, now) else {
                 self.stop(vip);

@@ -18,7 +18,7 @@ use super::election::{Timing, VipAction, VipStateMachine};
 use super::floating::groups::FloatingGroups;
 use super::floating::{FloatingGroup, HostEligibility};
 use super::foreign::{ForeignClaims, Mac};
-use super::liveness::{ClusterLiveness, Eligibility};
+use super::liveness::{ClusterLiveness, Eligibility, OwnLink};
 use super::settings::AddressSettings;
 use super::watch::HolderWatch;
 
@@ -168,11 +168,14 @@ impl AddressHolder {
     /// If an output is left. Clients would be drawn to an address that XDP does not answer for yet.
     pub fn poll_announcements(&mut self, now: Time) -> Vec<(IpAddr, usize)> {
         assert!(self.outputs.is_empty(), "outputs must be carried out before announcements");
-        self.announcements.take_due(now)
+        if self.is_waiting() { Vec::new() } else { self.announcements.take_due(now) }
     }
 
     /// Returns when [`AddressInput::Timeout`] and [`Self::poll_announcements`] are due next.
     pub fn poll_timeout(&self) -> Option<Time> {
+        if self.is_waiting() {
+            return self.floating.due();
+        }
         let watch = (!self.settings.plan.is_empty()).then(|| self.watch.due());
         let timers =
             [self.announcements.due(), self.election.due(), self.floating.due(), self.foreign_claims.due(), watch];
@@ -215,6 +218,12 @@ impl AddressHolder {
         self.foreign_claims.persistent()
     }
 
+    /// Returns whether elections and announcements wait until the link is measured, for a few seconds at most. Otherwise
+    /// each lost heartbeat would move the VIPs to a peer and back.
+    fn is_waiting(&self) -> bool {
+        self.view.as_ref().is_some_and(|view| view.own_link == OwnLink::Unsteady)
+    }
+
     fn apply_view(&mut self, now: Time) {
         let Some(mut view) = self.view.clone() else { return };
         // A node in a drill hears no peer. It would take all VIPs, and claim them at the end of the drill.
@@ -222,6 +231,8 @@ impl AddressHolder {
             view.eligibility = Eligibility::Draining;
         }
         self.announcements.repetitions = self.settings.repetitions(Some(&view));
+        // A node that only sends cannot hear that a peer serves. That peer must have the last word.
+        self.announcements.skips_repetitions = view.own_link == OwnLink::NoReplies;
         self.floating.handle_view(&view, now);
         let actions = self.election.handle_view(view, now);
         self.queue(actions, now);
@@ -257,6 +268,9 @@ impl AddressHolder {
 
     fn handle_timeout(&mut self, now: Time) {
         let mut actions = self.floating.handle_time(now);
+        if self.is_waiting() {
+            return self.queue(actions, now);
+        }
         actions.extend(self.election.handle_time(now));
         self.queue(actions, now);
         if now >= self.watch.due() {

@@ -21,6 +21,18 @@ pub enum Eligibility {
     Ineligible,
 }
 
+/// What pings say about this node's link, while it has not handed over.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum OwnLink {
+    /// Nothing that matters for VIPs.
+    #[default]
+    Steady,
+    /// It has just begun to lose frames. Timeouts mean little, and a peer will soon serve instead.
+    Unsteady,
+    /// Neither a peer nor an upstream replies. The link may still send.
+    NoReplies,
+}
+
 /// What a node knows about the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterLiveness {
@@ -36,6 +48,8 @@ pub struct ClusterLiveness {
     pub without_agent: NodeSet,
     /// Eligibility of this node.
     pub eligibility: Eligibility,
+    /// The state of its own link.
+    pub own_link: OwnLink,
 }
 
 impl ClusterLiveness {

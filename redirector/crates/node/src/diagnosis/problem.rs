@@ -31,12 +31,15 @@ kinds! {
     KeyMismatch "key-mismatch" "Two nodes have different keys for heartbeats.";
     AgentPortBlocked "agent-port-blocked" "A node replies to heartbeats, but not at the port of the agents.";
     HeartbeatsLost "heartbeats-lost" "A node's agent answers, but its heartbeats do not arrive.";
+    NodeIsolated "node-isolated" "This node reaches neither its peers nor the other hosts around it.";
     NodeDown "node-down" "A node or a witness answers nothing.";
     InterfaceDown "interface-down" "An interface of a node has no carrier.";
-    LinkFaulty "link-faulty" "A node's link loses frames, or does not lead to its router or to a tracked address.";
+    LinkFaulty "link-faulty" "A node's link loses frames, lacks its address, or does not lead to the clients.";
     ChecksumsUnfinished "checksums-unfinished" "Packets arrive at a veth with unfinished checksums.";
     DriverDrops "driver-drops" "A driver drops frames that XDP has sent.";
     HostPolicy "host-policy" "A setting or the firewall of a node drops packets of clients, or replies to them.";
+    RouterUnreachable "router-unreachable" "No node reaches the router, or a tracked address.";
+    NetworkFaulty "network-faulty" "All nodes lose frames, so the fault is not in one node's link.";
     BackendAnswersArp "backend-answers-arp" "A backend answers ARP or ND for a VIP, so clients bypass the nodes.";
     BackendAddressUnused "backend-address-unused" "No host answers ARP or ND for a backend's next hop.";
     BackendBehindRouter "backend-behind-router" "A backend is behind a router, and its path does not cross routers.";
@@ -44,6 +47,7 @@ kinds! {
     BackendWrongSource "backend-wrong-source" "A UDP server replies from another address than the VIP.";
     BackendRepliesBypass "backend-replies-bypass" "The replies of a backend in mode `nat` do not pass the nodes.";
     BackendDown "backend-down" "A backend fails its checks for another reason.";
+    ConnectionsFail "connections-fail" "The connections of clients fail, although the checks pass.";
     PathDown "path-down" "A path to a backend fails, and another one serves.";
     DnsFailed "dns-failed" "The DNS name of a pool has no usable answer.";
     GroupDown "group-down" "No instance of a group serves.";
@@ -79,6 +83,19 @@ impl ProblemKind {
     /// Returns whether it means that a service is down for all its clients.
     pub fn is_outage(self) -> bool {
         matches!(self, Self::ServiceDown | Self::GroupDown | Self::VipNotHeld)
+    }
+
+    /// Returns whether it means that some clients fail.
+    pub fn fails_clients(self) -> bool {
+        matches!(
+            self,
+            Self::NetworkFaulty
+                | Self::BackendWrongSource
+                | Self::BackendRepliesBypass
+                | Self::ConnectionsFail
+                | Self::NodeOverloaded
+                | Self::SnatExhausted
+        )
     }
 
     /// Returns whether it is a fault of a node, after which the cluster is seldom redundant.

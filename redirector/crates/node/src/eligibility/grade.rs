@@ -20,12 +20,14 @@ pub enum Reach {
     Partial = 2,
     /// No upstream replies.
     Nothing = 3,
-    /// An interface that clients need has no carrier.
+    /// An interface that clients need has no carrier, or the host lacks an address or a setting that they need.
     NoCarrier = 4,
     /// No backend responds. A peer that reaches them can still serve what this node reroutes.
     NoBackend = 5,
     /// Neither an upstream nor a backend responds.
     NoHost = 6,
+    /// Only small frames pass.
+    SmallFrames = 7,
 }
 
 impl Reach {
@@ -45,18 +47,24 @@ impl Reach {
     #[must_use]
     pub(crate) fn without_backends(self) -> Self {
         match self {
-            Self::Unknown | Self::All | Self::Partial | Self::NoBackend => Self::NoBackend,
+            Self::Unknown | Self::All | Self::SmallFrames | Self::Partial | Self::NoBackend => Self::NoBackend,
             Self::Nothing | Self::NoHost => Self::NoHost,
             Self::NoCarrier => Self::NoCarrier,
         }
     }
 
+    /// Returns whether a node that hears no peer has probably lost its own link. Otherwise its peers have failed.
+    pub fn shows_isolation(self) -> bool {
+        !matches!(self, Self::Unknown | Self::All | Self::SmallFrames)
+    }
+
     pub(super) fn is_better_than(self, other: Self) -> bool {
         match other {
             Self::Unknown | Self::All => false,
+            Self::SmallFrames => matches!(self, Self::Unknown | Self::All),
             Self::Partial => self == Self::All,
-            Self::NoBackend => matches!(self, Self::Unknown | Self::All | Self::Partial),
-            Self::Nothing => matches!(self, Self::All | Self::Partial | Self::NoBackend),
+            Self::NoBackend => matches!(self, Self::Unknown | Self::All | Self::SmallFrames | Self::Partial),
+            Self::Nothing => matches!(self, Self::All | Self::SmallFrames | Self::Partial | Self::NoBackend),
             Self::NoHost => !matches!(self, Self::NoHost | Self::NoCarrier),
             Self::NoCarrier => self != Self::NoCarrier,
         }
@@ -85,6 +93,12 @@ impl LinkGrade {
         self.is_lossy() || matches!(self.reach, Reach::NoBackend | Reach::NoHost | Reach::NoCarrier)
     }
 
+    /// Returns whether a node with the reach `own` should forward no packet to this one, which has handed over. With source
+    /// NAT, an owner must also reach the clients. But a node without backends needs it for rerouting.
+    pub(crate) fn must_be_avoided(self, own: Reach) -> bool {
+        self.may_lose_packets() || Reach::All.is_better_than(self.reach) && own != Reach::NoBackend
+    }
+
     /// Packs it for heartbeats. Four bits hold the square root of the gaps, rounded up: a peer must not look too good.
     pub fn byte(self) -> u8 {
         let root = (0..15u8).find(|root| u16::from(*root).pow(2) >= self.gaps).unwrap_or(15);
@@ -100,6 +114,7 @@ impl LinkGrade {
             4 => Reach::NoCarrier,
             5 => Reach::NoBackend,
             6 => Reach::NoHost,
+            7 => Reach::SmallFrames,
             _ => Reach::Unknown,
         };
         Self { reach, gaps: u16::from(byte & 0xf).pow(2), is_out: byte >> 7 == 1 }

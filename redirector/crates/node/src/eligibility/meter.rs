@@ -1,4 +1,5 @@
-//! Measures this node's links by pings. Heartbeats cannot: they are few, and do not show which end loses them.
+//! Measures this node's links by *pings*: requests that the agent sends as link echoes, ARP, ND or ICMP. Heartbeats
+//! cannot: they are few, and do not show which end loses them.
 //!
 //! Each interface has a few *targets*. Loss counts only as far as all targets that reply have it, since the own link is
 //! all that their paths share.
@@ -11,6 +12,7 @@ use std::net::IpAddr;
 use std::ops::Range;
 use std::time::Duration;
 
+use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
 use super::grade::{LOSSY_GAPS, Reach};
@@ -19,6 +21,8 @@ use super::grade::{LOSSY_GAPS, Reach};
 pub const INTERVAL: Duration = Duration::from_millis(40);
 /// One target without gaps proves that the link works. The others then get a ping only once in this many rounds.
 const IDLE_ROUNDS: u64 = 5;
+/// The same for a [remote](Role::Remote) target that replies.
+const REMOTE_ROUNDS: u64 = 20;
 /// How long a gap counts.
 const WINDOW: Duration = Duration::from_secs(30);
 /// Loss is heavy if this time has enough gaps. That takes about 8 %.
@@ -41,12 +45,23 @@ const PROOF_REPLIES: u32 = 50;
 /// Why a host gets pings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// A peer, a witness or a next hop. It only helps to measure loss.
+    /// A peer. Its XDP program replies.
+    Peer(NodeId),
+    /// A witness or a next hop. Like a peer, it only helps to measure loss.
     Neighbour,
     /// A default router.
     Router,
-    /// An address of `track`.
+    /// An address of `track` in a segment of this node.
     Tracked,
+    /// One behind a router. Only ICMP reaches it, which hosts limit. So it gets few pings, and says nothing about loss.
+    Remote,
+}
+
+impl Role {
+    /// Returns whether clients depend on the host.
+    pub fn is_upstream(self) -> bool {
+        matches!(self, Self::Router | Self::Tracked | Self::Remote)
+    }
 }
 
 /// A host that gets pings.
@@ -71,14 +86,31 @@ pub struct LinkReading {
     pub is_losing: bool,
     /// Whether the gaps of the last few seconds alone show that.
     pub is_heavy: bool,
+    /// Whether loss seems to have just begun, and is not measured yet.
+    pub is_unsteady: bool,
+    /// Whether the node's own receive queues overflow, which may be the cause.
+    pub has_receive_drops: bool,
     /// The longest time between two checks of a backend.
     pub check_interval: Duration,
+}
+
+/// The kind of a [`LinkFinding`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LinkSymptom {
+    /// Frames are lost at random.
+    Loss,
+    /// An upstream does not reply.
+    Unreachable,
+    /// Large frames are lost, to all hosts or to an upstream.
+    LargeFrames,
 }
 
 /// A fault, for `status`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkFinding {
     /// What is wrong.
+    pub symptom: LinkSymptom,
+    /// The same in words.
     pub cause: String,
     /// An address with which to see it.
     pub address: IpAddr,
@@ -126,6 +158,10 @@ impl Series {
 
     fn is_unreachable(&self) -> bool {
         self.misses > if self.answered > 0 { MISSES } else { SILENT_MISSES }
+    }
+
+    fn is_remote(&self) -> bool {
+        self.target.role == Role::Remote
     }
 
     fn is_clean(&self, now: Time) -> bool {
@@ -180,7 +216,7 @@ impl<'a> Replying<'a> {
     /// Leaves out a target that has only just joined the others. It has no gaps yet, so a backend that boots would make a
     /// lossy link look clean.
     fn of(all: &'a [Series], now: Time) -> Self {
-        let replying = || all.iter().filter(|series| series.replies());
+        let replying = || all.iter().filter(|series| series.replies() && !series.is_remote());
         let first = replying().map(|series| series.replies_since).min().unwrap_or(now);
         let is_new = |since: Time| now - since < CLEAN_AFTER && since - first > CLEAN_AFTER;
         Self(replying().filter(|series| !is_new(series.replies_since)).collect())
@@ -203,9 +239,16 @@ impl<'a> Replying<'a> {
         self.0.iter().all(|series| has_gap(series) || series.misses > 1) && self.0.iter().any(has_gap)
     }
 
+    /// Returns whether loss has begun within the last seconds. A single outage leaves only one gap for each target.
+    fn is_unsteady(&self, now: Time) -> bool {
+        let is_new = |series: &&Series| series.gaps.front().is_none_or(|(at, _)| now - *at < HEAVY_WINDOW);
+        let has_relapsed = |series: &&Series| series.gaps.len() + usize::from(series.misses > 1) > 1;
+        self.shows_first_loss(now) && self.0.iter().any(is_new) && self.0.iter().any(has_relapsed)
+    }
+
     /// Returns whether loss may as well be on the link of the only neighbour.
     fn is_ambiguous(&self) -> bool {
-        matches!(self.0[..], [only] if only.target.role == Role::Neighbour)
+        matches!(self.0[..], [only] if !only.target.role.is_upstream())
     }
 }
 
@@ -240,6 +283,7 @@ impl LinkMeter {
     /// Runs a round, after the caller has passed on all replies. `send` returns whether the ping counts as sent.
     pub fn run_round(&mut self, now: Time, mut send: impl FnMut(&Target, u64) -> bool) {
         let is_for_all = self.rounds.is_multiple_of(IDLE_ROUNDS);
+        let is_for_remote = self.rounds.is_multiple_of(REMOTE_ROUNDS);
         self.rounds += 1;
         for all in self.interfaces.values_mut() {
             let first = all.iter().position(Series::replies);
@@ -247,8 +291,13 @@ impl LinkMeter {
             let is_in_doubt = first.is_some_and(|first| !all[first].gaps.is_empty() || all[first].misses > 0);
             for (index, series) in all.iter_mut().enumerate() {
                 series.forget_old_gaps(now);
-                let is_needed = is_in_doubt || Some(index) == first || series.misses > 0;
-                let is_due = is_for_all || is_needed && series.misses <= SILENT_MISSES;
+                let is_leading = Some(index) == first && !series.target.role.is_upstream();
+                let is_needed = is_in_doubt || is_leading || series.misses > 0;
+                let is_due = if series.is_remote() {
+                    is_for_remote || is_for_all && series.misses > 0
+                } else {
+                    is_for_all || is_needed && series.misses <= SILENT_MISSES
+                };
                 if is_due && send(&series.target, series.sent + 1) {
                     series.sent += 1;
                     series.sent_at = now;
@@ -264,6 +313,7 @@ impl LinkMeter {
         for replying in self.replying(now) {
             reading.gaps = reading.gaps.max(replying.gaps_since(now - WINDOW));
             reading.is_heavy |= replying.gaps_since(now - HEAVY_WINDOW) >= LOSSY_GAPS;
+            reading.is_unsteady |= replying.is_unsteady(now) && !replying.is_ambiguous();
             reading.is_losing |= replying.is_lossy(now) && !replying.is_ambiguous();
         }
         reading
@@ -279,20 +329,23 @@ impl LinkMeter {
         let mut findings = Vec::new();
         for replying in self.replying(now).filter(|replying| replying.is_lossy(now)) {
             let Some(first) = replying.0.first() else { continue };
-            let Target { interface, address, .. } = &first.target;
+            let Target { interface, address, role } = &first.target;
             let cause = if replying.is_ambiguous() {
                 format!("frames are lost between {interface} and {address}, and no third host shows at which end")
             } else {
                 format!("{interface} loses frames")
             };
-            findings.push(LinkFinding { cause, address: *address, is_certain: first.run >= PROOF_REPLIES });
+            let is_certain = first.run >= PROOF_REPLIES || matches!(role, Role::Peer(_));
+            findings.push(LinkFinding { symptom: LinkSymptom::Loss, cause, address: *address, is_certain });
         }
         for series in self.upstreams().filter(|series| series.is_unreachable()) {
             let Target { address, role, .. } = series.target;
-            let what = if role == Role::Tracked { "the tracked address" } else { "its router" };
+            let what = if role == Role::Router { "its router" } else { "the tracked address" };
             // On a busy host, replies may be late for a moment.
-            let is_certain = series.misses > SILENT_MISSES && (role == Role::Tracked || series.answered > 0);
-            findings.push(LinkFinding { cause: format!("it does not reach {what} {address}"), address, is_certain });
+            let is_lasting = series.misses > SILENT_MISSES || series.is_remote();
+            let is_certain = is_lasting && (role != Role::Router || series.answered > 0);
+            let cause = format!("it does not reach {what} {address}");
+            findings.push(LinkFinding { symptom: LinkSymptom::Unreachable, cause, address, is_certain });
         }
         findings
     }
@@ -302,12 +355,15 @@ impl LinkMeter {
     }
 
     fn upstreams(&self) -> impl Iterator<Item = &Series> {
-        self.interfaces.values().flatten().filter(|series| series.target.role != Role::Neighbour)
+        self.interfaces.values().flatten().filter(|series| series.target.role.is_upstream())
     }
 
     fn reach(&self, now: Time) -> Reach {
         let all = self.upstreams().count();
-        let is_reached = |series: &Series| series.answered > 0 && now - series.answered_at < REPLY_LIFETIME;
+        let is_reached = |series: &Series| {
+            let lifetime = if series.is_remote() { 2 * REPLY_LIFETIME } else { REPLY_LIFETIME };
+            series.answered > 0 && now - series.answered_at < lifetime
+        };
         match self.upstreams().filter(|series| series.is_unreachable()).count() {
             0 if all > 0 && self.upstreams().all(is_reached) => Reach::All,
             0 => Reach::Unknown,

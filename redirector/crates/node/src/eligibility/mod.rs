@@ -5,11 +5,12 @@
 //!
 //! | this node | hands over to a peer that |
 //! |---|---|
-//! | has no carrier towards the clients, or misses an upstream or all backends | has a better [`Reach`] |
+//! | has no carrier towards the clients, misses an upstream or all backends, or loses large frames | has a better [`Reach`] |
 //! | has a critical health score | has a higher score, or the same and a lower id |
 //! | loses frames, see [`meter`] | has far fewer gaps |
 
 mod grade;
+pub mod large_frames;
 pub mod meter;
 pub mod targets;
 #[cfg(test)]
@@ -105,12 +106,13 @@ enum Fault {
 }
 
 impl Fault {
-    const ALL: [Self; 6] = [
+    const ALL: [Self; 7] = [
         Self::Reach(Reach::NoCarrier),
         Self::Reach(Reach::NoHost),
         Self::Reach(Reach::Nothing),
         Self::Reach(Reach::NoBackend),
         Self::Reach(Reach::Partial),
+        Self::Reach(Reach::SmallFrames),
         Self::Loss,
     ];
 
@@ -121,6 +123,7 @@ impl Fault {
             // The only backend may have died, and the peer has not checked it since.
             Self::Reach(Reach::NoBackend) => own.links.check_interval * 7 / 5,
             Self::Reach(Reach::NoHost) => UPSTREAM_DWELL.max(own.links.check_interval * 7 / 5),
+            Self::Reach(Reach::SmallFrames) => large_frames::INTERVAL + UPSTREAM_DWELL,
             Self::Reach(_) => UPSTREAM_DWELL,
         }
     }
@@ -136,7 +139,7 @@ impl Fault {
         match self {
             Self::Reach(reach) => peer.links.reach.is_better_than(reach),
             // Loss from overload would follow the traffic, and leave fewer nodes for it.
-            Self::Loss if own.is_overloaded => false,
+            Self::Loss if own.is_overloaded && own.links.has_receive_drops => false,
             Self::Loss if own.links.is_heavy => loses_more(own.links.gaps, peer.links.gaps),
             Self::Loss => loses_more(own.links.gaps.saturating_sub(LIGHT_LOSS_MARGIN), peer.links.gaps),
         }
@@ -235,7 +238,9 @@ impl EligibilityRule {
     /// A stalled agent sends no pings. Its results are older than those of its peers, so the dwell starts again.
     fn skip_stall(&mut self, now: Time) {
         let pause = now - std::mem::replace(&mut self.stepped_at, now);
-        for case in self.cases.iter_mut().flatten().filter(|_| pause > STALL) {
+        // Gaps count for many seconds. An agent on overloaded CPUs stalls all the time, and must still hand over.
+        let of_reach = Fault::ALL.iter().zip(&mut self.cases).filter(|(fault, _)| **fault != Fault::Loss);
+        for case in of_reach.filter_map(|(_, case)| case.as_mut()).filter(|_| pause > STALL) {
             if let Some(unshared_since) = &mut case.unshared_since {
                 case.since += now - *unshared_since;
                 *unshared_since = now;

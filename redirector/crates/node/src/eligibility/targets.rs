@@ -15,14 +15,14 @@ const NEIGHBOURS_MAX: usize = PEERS_MAX + 3;
 /// Most backends in which to look for next hops. There may be tens of thousands.
 const BACKENDS_MAX: usize = 64;
 
-/// Returns the targets of the node `me`. Each of the `witnesses` comes with the index of the interface that leads to it.
-pub fn choose(me: NodeId, desired: &DesiredTables, witnesses: &[(u32, IpAddr)], upstreams: &[Target]) -> Vec<Target> {
+/// Returns the targets of the node `me`. Each of the `further` hosts comes with the index of the interface that leads to it.
+pub fn choose(me: NodeId, desired: &DesiredTables, further: &[(u32, IpAddr)], upstreams: &[Target]) -> Vec<Target> {
     let mut targets: Vec<Target> = Vec::new();
-    for (index, address) in neighbours(me, desired, witnesses) {
+    for (index, address, role) in neighbours(me, desired, further) {
         let Some(interface) = interface_name(desired, index) else { continue };
         let is_known = targets.iter().chain(upstreams).any(|target| target.address == address);
         if !is_known && targets.iter().filter(|target| target.interface == interface).count() < NEIGHBOURS_MAX {
-            targets.push(Target { interface: interface.to_owned(), address, role: Role::Neighbour });
+            targets.push(Target { interface: interface.to_owned(), address, role });
         }
     }
     // The last targets get the fewest pings, and a router has a slow CPU for them.
@@ -31,19 +31,19 @@ pub fn choose(me: NodeId, desired: &DesiredTables, witnesses: &[(u32, IpAddr)], 
 }
 
 /// Returns interface index and address of hosts that can show loss, the best first. Spare links and paths are left out.
-fn neighbours(me: NodeId, desired: &DesiredTables, witnesses: &[(u32, IpAddr)]) -> Vec<(u32, IpAddr)> {
+fn neighbours(me: NodeId, desired: &DesiredTables, further: &[(u32, IpAddr)]) -> Vec<(u32, IpAddr, Role)> {
     let mut hosts = Vec::new();
     // Each node begins with the next id, so that no node gets the pings of all.
     let peers = desired.peers.range(me..).chain(desired.peers.range(..me));
-    for (_, path) in peers.take(PEERS_MAX) {
+    for (&peer, path) in peers.take(PEERS_MAX) {
         let hop = desired.neighbours.get(&path.neighbour);
-        hosts.extend(hop.map(|hop| (hop.interface, ip(&path.remote, path.outer_v6 != 0))));
+        hosts.extend(hop.map(|hop| (hop.interface, ip(&path.remote, path.outer_v6 != 0), Role::Peer(peer))));
     }
-    hosts.extend_from_slice(witnesses);
+    hosts.extend(further.iter().map(|&(index, address)| (index, address, Role::Neighbour)));
 
     let paths = desired.backends.values().take(BACKENDS_MAX).filter_map(|backend| desired.paths.get(&backend.paths[0]));
     let hops = paths.filter(|path| !path.ends_on_node()).filter_map(|path| desired.neighbours.get(&path.neighbour));
-    hosts.extend(hops.map(|hop| (hop.interface, hop.address)));
+    hosts.extend(hops.map(|hop| (hop.interface, hop.address, Role::Neighbour)));
     hosts
 }
 

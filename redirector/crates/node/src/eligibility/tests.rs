@@ -24,6 +24,7 @@ struct Node {
     reaches_no_backend: bool,
     is_critical: bool,
     is_overloaded: bool,
+    has_receive_drops: bool,
     is_stalled: bool,
 }
 
@@ -121,6 +122,7 @@ impl Site {
         });
 
         let mut links = LinkReading { check_interval: Duration::from_millis(500), ..node.meter.reading(now) };
+        links.has_receive_drops = node.has_receive_drops;
         if node.reaches_no_backend {
             links.reach = links.reach.without_backends();
         }
@@ -333,11 +335,14 @@ fn lossy_node_serves_if_its_peer_is_dead_or_worse() {
 }
 
 #[test]
-fn overloaded_node_keeps_its_traffic() {
+fn overloaded_node_keeps_its_traffic_only_while_its_queues_overflow() {
     let mut site = Site::new(3, &[0, 1, 2], 0);
     site.nodes[0].is_overloaded = true;
+    site.nodes[0].has_receive_drops = true;
     site.network.inbound[0] = 20;
     assert!(site.run(10.0).is_empty());
+    site.nodes[0].has_receive_drops = false;
+    assert_eq!(site.run(15.0), [0]);
 }
 
 #[test]

@@ -15,6 +15,7 @@ use redirector_types::time::Time;
 use super::Node;
 use super::context::{Context, MapTypes, RaftView};
 use super::output::Output;
+use crate::eligibility::Verdict;
 use crate::heartbeats::detector::{Peer, PeerState};
 use crate::path_health::backends::cluster_view;
 
@@ -49,6 +50,10 @@ impl Node {
             backends.checks.behind_faulty_links.extend(context.desired.backends_on(peer));
         }
 
+        // Peers still forward the flows of its slots to this node. Its own backends cannot reply to their clients.
+        if controller.record().verdict == Verdict::LinkFault {
+            backends.checks.behind_faulty_links.extend(context.desired.own_backends());
+        }
         let committed = context.committed();
         let before = backends.step(context.desired, committed.as_deref(), now);
         self.outputs.push_back(Output::WriteOverlay(before.map(Box::new)));

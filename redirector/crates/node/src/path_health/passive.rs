@@ -33,6 +33,11 @@ const MIN_COUNT: u64 = 10;
 /// repeats its SYN twice within four seconds.
 const REPEATED_SYNS_PERCENT: u64 = 30;
 
+/// A path works if it has this many new SYNs, and at most the following share of repeated ones, in per cent.
+const MIN_ANSWERED: u64 = 3;
+const ORDINARY_REPEATS_PERCENT: u64 = 5;
+/// A fault has ended if the path works for so many ticks.
+const RECOVERY_TICKS: usize = 2;
 /// The check looks at resets only from this number for 100 new flows.
 const MIN_RESETS_PER_100: u64 = 50;
 
@@ -128,7 +133,17 @@ impl Signals {
             self.complaint = None;
             return;
         }
-        self.complaint = WINDOWS.iter().find_map(|ticks| complaint(self.within(*ticks), others));
+        self.complaint = match WINDOWS.iter().find_map(|ticks| complaint(self.within(*ticks), others)) {
+            // The long window would report a fault for many seconds after its end.
+            Some(PassiveFault::Unanswered(_)) if is_answered(self.within(RECOVERY_TICKS)) => None,
+            complaint => complaint,
+        };
+    }
+
+    /// Returns whether recent connections show that the path works.
+    pub fn works(&self) -> bool {
+        let judged = WINDOWS.iter().map(|ticks| self.within(*ticks)).find(|counts| counts.syns >= MIN_ANSWERED);
+        self.complaint.is_none() && judged.is_some_and(is_answered)
     }
 
     /// Why the check fails now; `None` if it does not.
@@ -154,6 +169,10 @@ impl Signals {
     pub fn is_out(&self, now: Time) -> bool {
         self.trial.holds(now)
     }
+}
+
+fn is_answered(counts: Counts) -> bool {
+    counts.syns >= MIN_ANSWERED && counts.retransmits * 100 <= counts.syns * ORDINARY_REPEATS_PERCENT
 }
 
 fn complaint(own: Counts, others: Counts) -> Option<PassiveFault> {

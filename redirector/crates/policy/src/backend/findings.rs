@@ -35,7 +35,7 @@ pub struct CheckResults {
     pub verified: BTreeSet<BackendId>,
     /// The services that fail on backends with a working path.
     pub closed: ClosedServices,
-    /// The backends on peers that have given their traffic up because of their links.
+    /// The backends on nodes that have given their traffic up because of their links.
     pub behind_faulty_links: BTreeSet<BackendId>,
     /// Whether this node has done so. Its timeouts then say nothing about the backends.
     pub has_link_fault: bool,

@@ -94,6 +94,13 @@ impl DesiredTables {
         there.map(|(id, _)| BackendId(*id))
     }
 
+    /// Returns the backends that run on this node.
+    pub fn own_backends(&self) -> impl Iterator<Item = BackendId> {
+        let ends_here = |path: &Path| path.kind == kind::LOCAL;
+        let here = self.backends.iter().filter(move |(_, it)| self.paths.get(&it.paths[0]).is_some_and(ends_here));
+        here.map(|(id, _)| BackendId(*id))
+    }
+
     /// Returns the names of the pools with a backend on this node, also a removed one.
     pub fn local_pools(&self) -> impl Iterator<Item = &str> {
         let veth = self.interface_id(XDP_END);

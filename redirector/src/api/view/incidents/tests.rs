@@ -61,7 +61,7 @@ fn both_sides_of_a_partition_make_one_incident() {
         ],
         "",
     );
-    assert_eq!(outline(&incidents), [("node n3 failed", 9700, Some(30_000))]);
+    assert_eq!(outline(&incidents), [("node n3 went down", 9700, Some(30_000))]);
     use Stage::*;
     let expected = [LastSeen, Suspected, Switched, Switched, Committed, Back, Redundant];
     assert_eq!(stages(&incidents[0]), expected);
@@ -88,10 +88,10 @@ fn each_fault_has_its_own_incident() {
         "web/a n3",
     );
     let expected = [
-        ("backend web/a failed", 9700, None),
-        ("node n3 failed", 19_700, Some(50_000)),
-        ("backend web/b failed", 29_700, Some(40_000)),
-        ("node n3 failed", 69_700, None),
+        ("backend web/a went down", 9700, None),
+        ("node n3 went down", 19_700, Some(50_000)),
+        ("backend web/b went down", 29_700, Some(40_000)),
+        ("node n3 went down", 69_700, None),
     ];
     assert_eq!(outline(&incidents), expected);
     assert_eq!(incidents.iter().map(|one| one.number).collect::<Vec<_>>(), [1, 2, 3, 4]);
@@ -109,7 +109,7 @@ fn late_report_of_a_service_belongs_to_the_fault_of_its_backend() {
         ],
         "",
     );
-    assert_eq!(outline(&incidents), [("backend web/a failed", 9700, Some(20_200))]);
+    assert_eq!(outline(&incidents), [("backend web/a went down", 9700, Some(20_200))]);
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn unreachable_vip_is_an_incident_unless_its_holder_has_died() {
     );
     assert_eq!(
         outline(&incidents),
-        [("VIP 192.0.2.1 became unreachable", 10_000, Some(20_000)), ("node n3 failed", 30_700, None)]
+        [("VIP 192.0.2.1 became unreachable", 10_000, Some(20_000)), ("node n3 went down", 30_700, None)]
     );
 }
 
@@ -134,7 +134,7 @@ fn late_suspicion_of_a_stalled_node_is_the_same_step() {
     let mut history = history_of(&[(10_000, &[1], NodeSuspected, "n3"), (12_300, &[2], NodeSuspected, "n3")], "n3");
     set_unseen_ms(&mut history, 2, 2600);
     let incidents = find(&history);
-    assert_eq!(outline(&incidents), [("node n3 failed", 9700, None)]);
+    assert_eq!(outline(&incidents), [("node n3 went down", 9700, None)]);
     assert_eq!(stages(&incidents[0]), [Stage::LastSeen, Stage::Suspected, Stage::Switched]);
     assert_eq!(incidents[0].timeline[1].nodes, ["n1", "n2"]);
 }
@@ -146,7 +146,7 @@ fn stall_between_unreachable_vip_and_suspicion_makes_no_second_incident() {
             [(vip_at_ms, &[1], VipUnreachable, "192.0.2.1"), (suspected_at_ms, &[2], NodeSuspected, "n3")];
         let mut history = history_of(&lines, "n3 192.0.2.1");
         set_unseen_ms(&mut history, stalled, 2600);
-        assert_eq!(outline(&find(&history)), [("node n3 failed", 9700, None)], "n{stalled} has stalled");
+        assert_eq!(outline(&find(&history)), [("node n3 went down", 9700, None)], "n{stalled} has stalled");
     }
 }
 
@@ -200,6 +200,6 @@ fn unnoticed_drill_does_not_hide_a_later_failure() {
         ],
         "n3",
     );
-    assert_eq!(outline(&incidents), [("drill of node n3", 10_000, Some(15_000)), ("node n3 failed", 49_700, None)]);
+    assert_eq!(outline(&incidents), [("drill of node n3", 10_000, Some(15_000)), ("node n3 went down", 49_700, None)]);
     assert_eq!((incidents[0].detect_ms, incidents[1].is_drill), (None, false));
 }

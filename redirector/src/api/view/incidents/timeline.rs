@@ -214,8 +214,8 @@ fn add_node(nodes: &mut Vec<String>, node: &str) {
 
 fn title(kind: FaultKind, names: &BTreeSet<&str>) -> String {
     let (noun, verb) = match kind {
-        FaultKind::Node => ("node", "failed"),
-        FaultKind::Backend => ("backend", "failed"),
+        FaultKind::Node => ("node", "went down"),
+        FaultKind::Backend => ("backend", "went down"),
         FaultKind::Service => ("service", "went down"),
         FaultKind::Vip => ("VIP", "became unreachable"),
         FaultKind::Quorum => return "quorum was lost".to_owned(),

@@ -6,6 +6,27 @@ use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
 
 use super::peers::Reports;
 
+/// Replaces the nodes' problems with their links by one, if all of them have the same. No link of a node is the cause then.
+pub(super) fn join_shared_fault(reports: &mut Reports, is_witness: impl Fn(&str) -> bool) -> Option<ClusterProblem> {
+    let of_nodes: Vec<_> = reports.iter().filter(|(name, _)| !is_witness(name)).map(|(_, findings)| findings).collect();
+    let shared = of_nodes.first()?.shared_fault.clone()?;
+    if !of_nodes.iter().all(|findings| findings.shared_fault.as_ref().is_some_and(|own| own.kind == shared.kind)) {
+        return None;
+    }
+    // Peers that do not respond say nothing, and a lossy link of this node is the likely cause of that.
+    if let [only] = of_nodes[..]
+        && (shared.kind == ProblemKind::NetworkFaulty || !only.faulty_links.is_empty())
+    {
+        return None;
+    }
+    for findings in reports.values_mut() {
+        findings.problems.retain(|problem| problem.kind != ProblemKind::LinkFaulty);
+        findings.faulty_links.clear();
+    }
+    let is_harmless = reports.values().any(|findings| findings.has_filtered_pings);
+    (!is_harmless).then_some(shared)
+}
+
 /// Removes the problems that faulty links explain, and adds one for each such node. `me` has asked the other nodes.
 pub(super) fn blame_faulty_links(
     me: &str,

@@ -2,6 +2,7 @@
 //!
 //! Each node finds what it can see (`agent/diagnosis/`). This view asks all of them, so it is the same on every node.
 
+mod causes;
 mod links;
 mod peers;
 mod verdict;
@@ -19,7 +20,7 @@ use redirector_agent::{ConsensusStatus, Tolerance};
 use redirector_cluster::groups::GroupStatus;
 use redirector_config::ConfigVersion;
 use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind, keep_first};
-use redirector_policy::state::{Drill, DrillResult, MemberState};
+use redirector_policy::state::{Drill, DrillResult};
 use redirector_transport::quic::DialFailure;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -59,7 +60,7 @@ pub struct Summary {
     pub services: Vec<StateCount>,
     /// VIPs: `held`, `routed` or `not-held`.
     pub vips: Vec<StateCount>,
-    /// Nodes and witnesses, by the states of `get nodes`. One that is committed as down counts as `down`.
+    /// Nodes and witnesses, by the states of `get nodes`.
     pub nodes: Vec<StateCount>,
     /// Backends, by the states of `get backends`.
     pub backends: Vec<StateCount>,
@@ -120,9 +121,10 @@ fn count<'a>(objects: impl IntoIterator<Item = (&'a str, String)>) -> Vec<StateC
 /// Returns the state of the whole cluster. Without the agent, it has only what this node's maps show.
 pub(crate) fn summary(source: &dyn Source) -> Result<Summary, Problem> {
     let first = survey(source)?.summary;
-    // A healthy cluster has these for a moment: while a VIP is handed over, or while one agent is late.
-    let is_transient =
-        |problem: &ClusterProblem| matches!(problem.kind, ProblemKind::NotRedundant | ProblemKind::VipNotHeld);
+    // A healthy cluster has these for a moment: while a VIP is handed over, or while one agent is late or connects.
+    let is_transient = |problem: &ClusterProblem| {
+        matches!(problem.kind, ProblemKind::NotRedundant | ProblemKind::VipNotHeld | ProblemKind::AgentPortBlocked)
+    };
     if first.problems.is_empty() || !first.problems.iter().all(is_transient) {
         return Ok(first);
     }
@@ -164,11 +166,16 @@ pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
         effects.extend(bypassing_backends(&backends, &reports));
     }
     let vip_states = count(vips.iter().map(|vip| vip_state(vip, &holders)));
+    let is_witness = |name: &str| nodes.iter().any(|node| node.name == name && node.is_witness());
+    effects.extend(links::join_shared_fault(&mut reports, is_witness));
     links::blame_faulty_links(&me, &mut reports, &mut unanswered, &mut effects);
     let consensus = nodes.iter().find_map(|node| node.consensus.as_deref());
     // The findings may be older than `nodes`, or may have been left out for a faulty link.
     effects.extend(consensus.and_then(lost_redundancy));
-    let problems = join(&reports, unanswered, effects);
+    let problems = match isolation(&nodes, &reports).filter(|_| has_agent) {
+        Some(problem) => vec![problem],
+        None => causes::keep_causes(join(&reports, unanswered, effects), &backend_hosts(&backends, &nodes)),
+    };
     let cluster = consensus.filter(|consensus| consensus.version != ConfigVersion::NONE);
     let summary = Summary {
         node: me,
@@ -180,7 +187,7 @@ pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
         certificate_expires_at_s,
         services: count_services(&services, &problems),
         vips: vip_states,
-        nodes: count(nodes.iter().map(|node| (node_state(node), node.name.clone()))),
+        nodes: count(nodes.iter().map(|node| (node.state.as_str(), node.name.clone()))),
         backends: count(backends.iter().map(|one| (backend_state(one), format!("{}/{}", one.pool, one.name)))),
         groups,
         canaries: canaries::join(&services, &backends),
@@ -206,12 +213,7 @@ fn sort_responses(responses: Vec<PeerResponse<Findings, Rejection>>) -> (Reports
             Ok(findings) => drop(reports.insert(name, findings)),
             Err(reason) => {
                 let cause = format!("it does not say what it sees: {reason}");
-                unanswered.push(ClusterProblem::on_node(
-                    ProblemKind::AgentDown,
-                    &name,
-                    cause,
-                    "systemctl restart redirector",
-                ));
+                unanswered.push(ClusterProblem::on_node(ProblemKind::AgentDown, &name, cause, "redirector status"));
             }
         }
     }
@@ -223,8 +225,8 @@ fn findings_without_agent(me: &str, nodes: &[Node], vips: &[Vip]) -> Findings {
     let cause = "its agent does not respond: it forwards, but checks no backend and cannot ask the other nodes";
     let fault = |node: &Node| {
         let heard = match node.state {
-            NodeState::Suspect => Heard::Nothing,
-            NodeState::NoAgent if !node.is_self => Heard::DataPlane,
+            NodeState::Suspect | NodeState::Down => Heard::Nothing,
+            NodeState::AgentDown if !node.is_self => Heard::DataPlane,
             _ => return None,
         };
         Some(PeerFault { name: node.name.clone(), heard, dial_failure: None, port: 0 })
@@ -258,12 +260,24 @@ fn vip_state(vip: &Vip, holders: &HashMap<&str, &str>) -> (&'static str, String)
     }
 }
 
-/// Returns `down` if the cluster has committed that, and otherwise what this node sees.
-fn node_state(node: &Node) -> &str {
-    match &node.cluster_state {
-        Some(member) if member.state == MemberState::Down && !node.alive => "down",
-        _ => node.state.as_str(),
-    }
+fn backend_hosts(backends: &[Backend], nodes: &[Node]) -> causes::BackendHosts {
+    let names: HashMap<IpAddr, &String> = nodes.iter().filter_map(|node| Some((node.address?, &node.name))).collect();
+    let host = |backend: &Backend| {
+        let node = *names.get(&backend.address?)?;
+        Some((format!("{}/{}", backend.pool, backend.name), node.clone()))
+    };
+    backends.iter().filter_map(host).collect()
+}
+
+/// Returns the only problem of a node that has lost its own link. It would blame all other hosts.
+fn isolation(nodes: &[Node], reports: &Reports) -> Option<ClusterProblem> {
+    let me = nodes.iter().find(|node| node.state == NodeState::Isolated && reports.len() == 1)?;
+    let cause =
+        "it reaches neither its peers nor its router or backends: check its link, and ask another node for the cluster";
+    Some(ClusterProblem {
+        ends_redundancy: true,
+        ..ClusterProblem::on_node(ProblemKind::NodeIsolated, &me.name, cause, "ip -s link")
+    })
 }
 
 fn service_state(service: &Service) -> &'static str {
@@ -332,14 +346,17 @@ fn bypassing_backends(backends: &[Backend], reports: &Reports) -> Vec<ClusterPro
     has_replied.into_iter().filter(|(_, replied)| !replied).filter_map(|(name, _)| problem(name)).collect()
 }
 
-/// Returns each problem once, with the nodes that see it. Leaves out those that another one explains.
+/// Returns each problem once, with the nodes that see it.
 fn join(reports: &Reports, unanswered: Vec<ClusterProblem>, effects: Vec<ClusterProblem>) -> Vec<ClusterProblem> {
     let between_nodes = peers::problems(reports);
     // If this node cannot connect to its peers, that fault has a name already.
     let is_explained = |node: &str| {
         let faults = || reports.values().flat_map(|findings| &findings.peers);
-        between_nodes.iter().any(|problem| problem.subject == node)
-            || faults().any(|peer| peer.name == node && peer.dial_failure.is_some_and(|why| why != DialFailure::Other))
+        between_nodes.iter().any(|problem| problem.subject.split(" or ").any(|name| name == node))
+            || faults().any(|peer| {
+                peer.name == node
+                    && peer.dial_failure.map_or(peer.heard == Heard::Agent, |why| why != DialFailure::Other)
+            })
     };
     let unanswered: Vec<_> = unanswered.into_iter().filter(|problem| !is_explained(&problem.subject)).collect();
     let reported = reports.iter().flat_map(|(node, findings)| {
@@ -353,19 +370,7 @@ fn join(reports: &Reports, unanswered: Vec<ClusterProblem>, effects: Vec<Cluster
         known.seen_by.sort_unstable();
         known.seen_by.dedup();
     }
-    // Nodes notice a symptom at different times. Until then, they only see that the backend fails.
-    let diagnosed = joined.values().filter(|problem| problem.kind.explains_down_backend());
-    let diagnosed: HashSet<String> = diagnosed.map(|problem| problem.subject.clone()).collect();
-    let lacks_node = joined.keys().any(|(kind, _)| kind.explains_lost_redundancy());
-    if joined.keys().any(|(kind, _)| *kind == ProblemKind::NotRedundant) {
-        joined.values_mut().for_each(|problem| problem.ends_redundancy = problem.kind.explains_lost_redundancy());
-    }
-    let is_needed = |problem: &ClusterProblem| match problem.kind {
-        ProblemKind::BackendDown => !diagnosed.contains(&problem.subject),
-        ProblemKind::NotRedundant => !lacks_node,
-        _ => true,
-    };
-    let mut problems = joined.into_values().filter(is_needed).collect();
+    let mut problems = joined.into_values().collect();
     keep_first(&mut problems);
     problems
 }

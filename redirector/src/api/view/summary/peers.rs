@@ -60,6 +60,8 @@ fn kinds(node: &Findings, peer: &PeerFault, reports: &Reports) -> impl Iterator<
         Some(DialFailure::NoResponse) if peer.heard == Heard::Agent || runs(peer) => {
             Some(ProblemKind::AgentPortBlocked)
         }
+        // The connection has just timed out, and the next attempt has no result yet.
+        None if peer.heard == Heard::Agent => Some(ProblemKind::AgentPortBlocked),
         // The node with that certificate says so itself, and so does a node that is refused.
         Some(DialFailure::NoResponse | DialFailure::OwnExpired | DialFailure::Other) | None => None,
     };
@@ -96,6 +98,11 @@ fn most_blamed<'a>(kind: ProblemKind, pairs: &[Pair<'a>]) -> Option<&'a str> {
 fn describe(kind: ProblemKind, subject: &str, pairs: &[Pair<'_>]) -> ClusterProblem {
     let ends = pairs.iter().flat_map(|(node, peer)| [*node, peer.name.as_str()]);
     let others: Vec<&str> = ends.filter(|name| *name != subject).collect::<BTreeSet<_>>().into_iter().collect();
+    // With only two ends, nothing shows which one is at fault.
+    let either = match others[..] {
+        [other] if is_mutual(kind) => Some(format!("{subject} or {other}")),
+        _ => None,
+    };
     let others = match &others[..] {
         [first, _, _, _, ..] => format!("{first} and {} more", others.len() - 1),
         few => few.join(", "),
@@ -132,11 +139,17 @@ fn describe(kind: ProblemKind, subject: &str, pairs: &[Pair<'_>]) -> ClusterProb
         }
         _ => (
             "it does not respond: switch it on. If it is new, reinstalled or lost, see recovery.md".to_owned(),
-            "redirector status",
+            "redirector get incidents",
         ),
     };
     let seen_by: BTreeSet<String> = pairs.iter().map(|(node, _)| (*node).to_owned()).collect();
-    ClusterProblem { seen_by: seen_by.into_iter().collect(), ..ClusterProblem::on_node(kind, subject, cause, command) }
+    let problem = match either {
+        Some(either) => ClusterProblem::new(kind, either, cause, format!("{command}   # on both")),
+        // No command can run on a host that is down.
+        None if kind == ProblemKind::NodeDown => ClusterProblem::new(kind, subject, cause, command),
+        None => ClusterProblem::on_node(kind, subject, cause, command),
+    };
+    ClusterProblem { seen_by: seen_by.into_iter().collect(), ..problem }
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ pub enum ClusterHealth {
     Degraded,
     /// A service is down.
     Down,
-    /// The agent does not respond or its node was removed, so the state of the services is unknown.
+    /// The agent does not respond, or its node is isolated or removed, so the state of the services is unknown.
     Unknown,
 }
 
@@ -76,6 +76,12 @@ impl Summary {
         {
             return (ClusterHealth::Unknown, format!("unknown: {} was removed from the cluster", self.node));
         }
+        if self.problems.iter().any(|problem| problem.kind == ProblemKind::NodeIsolated) {
+            return (ClusterHealth::Unknown, format!("unknown: {} is isolated", self.node));
+        }
+        if let Some(router) = self.problems.iter().find(|problem| problem.kind == ProblemKind::RouterUnreachable) {
+            return (ClusterHealth::Down, format!("down: no node reaches {}", router.subject));
+        }
         // Effects come last, and clients know the service better than its group.
         if let Some(last) = self.problems.iter().rfind(|problem| problem.kind.is_outage()) {
             let mut same = self.problems.iter().filter(|problem| problem.kind == last.kind);
@@ -83,10 +89,12 @@ impl Summary {
             let others = if same.next().is_some() { " and others are" } else { " is" };
             return (ClusterHealth::Down, format!("down: {}{others} not served", first.subject));
         }
+        let do_clients_fail = self.problems.iter().any(|problem| problem.kind.fails_clients());
+        let effect = if do_clients_fail { "and some clients fail" } else { "but no service is down" };
         match self.problems.len() {
             0 => (ClusterHealth::Well, "all is well".to_owned()),
-            1 => (ClusterHealth::Degraded, "degraded: 1 problem, but no service is down".to_owned()),
-            count => (ClusterHealth::Degraded, format!("degraded: {count} problems, but no service is down")),
+            1 => (ClusterHealth::Degraded, format!("degraded: 1 problem, {effect}")),
+            count => (ClusterHealth::Degraded, format!("degraded: {count} problems, {effect}")),
         }
     }
 }

@@ -33,7 +33,7 @@ const worst = (rows) => rows.reduce((most, row) => Math.max(most, severity(row.s
 
 function nodeState(node) {
   const committed = node.cluster_state?.state;
-  if (committed === "witness") return node.alive ? "witness" : "away";
+  if (committed === "witness") return node.alive ? "witness" : "down";
   return ["down", "draining", "drained"].includes(committed) ? committed : node.state;
 }
 

@@ -3,7 +3,7 @@
 //! ```text
 //! agent:       groups, carriers, moves, local checks ─► FloatingSettings
 //!                                                            │
-//! VIP thread:  views, replies to probes ─► a state machine for each group ─► addresses on lo, HELD4, HELD6, frames
+//! VIP thread:  views, replies to probes ─► a state machine for each group ─► addresses, HELD4, HELD6, frames
 //! ```
 //!
 //! They are not in the [`HolderPlan`](redirector_policy::vip_plan::HolderPlan): a move breaks all their connections, so they stay where
@@ -67,7 +67,7 @@ impl LocalCheck {
     }
 }
 
-/// A VIP that may be its holder's only address in a subnet.
+/// A VIP as its holder's interface gets it.
 #[derive(Clone, Debug)]
 struct VipSubnet {
     interface: String,
@@ -76,16 +76,14 @@ struct VipSubnet {
 }
 
 impl VipSubnet {
-    fn of(vip: &VipConfig, config: &Config) -> Option<Self> {
+    fn of(vip: &VipConfig, config: &Config) -> Self {
         let address = vip.address.address();
-        let length = vip.prefix_length?;
         // While a network manager renews this node's address, the VIP would become the primary one of the subnet. The
         // kernel would later remove both together.
         let own = config.members.iter().find(|member| member.id == config.node.id);
-        if own.is_some_and(|own| Prefix::around(address, length).contains(own.address)) {
-            return None;
-        }
-        Some(Self { interface: vip.interface_on(config).to_owned(), address, length })
+        let is_foreign = |length: &u8| own.is_none_or(|own| !Prefix::around(address, *length).contains(own.address));
+        let length = vip.prefix_length.filter(is_foreign).unwrap_or(vip.address.length());
+        Self { interface: vip.interface_on(config).to_owned(), address, length }
     }
 
     /// Returns `None` while the interface does not exist.
@@ -198,7 +196,7 @@ impl LocalChecks {
             let checks = checked
                 .map(|(id, vip)| LocalCheck { results: results.get(id).cloned(), has_one_active: vip.has_one_active() })
                 .collect();
-            let subnets = members.iter().filter_map(|(_, vip)| VipSubnet::of(vip, config)).collect();
+            let subnets = members.iter().map(|(_, vip)| VipSubnet::of(vip, config)).collect();
             let has_last_resort = members.iter().any(|(_, vip)| vip.last_resort);
             let as_last_resort = has_last_resort.then(|| self.last_resorts.eligibility(group.vips[0]));
             LocalGroup { group, checks, subnets, as_last_resort, without_carrier: down.map(str::to_owned) }

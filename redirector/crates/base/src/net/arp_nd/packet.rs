@@ -93,6 +93,13 @@ pub fn claimed_address(frame: &[u8], own: Mac) -> Option<IpAddr> {
     }
 }
 
+pub(super) fn is_arp_request(frame: &[u8]) -> bool {
+    Ethernet2Header::from_slice(frame).is_ok_and(|(ethernet, packet)| {
+        ethernet.ether_type == EtherType::ARP
+            && ArpPacket::from_slice(packet).is_ok_and(|arp| arp.operation == ArpOperation::REQUEST)
+    })
+}
+
 /// Returns the target of a valid neighbour advertisement.
 fn advertised_address(packet: &[u8]) -> Option<Ipv6Addr> {
     let (ip, rest) = Ipv6Header::from_slice(packet).ok()?;

@@ -95,6 +95,14 @@ impl Segment {
         self.send(&packet::marked_probe(vip, self.mac, mark))
     }
 
+    /// Asks a neighbour with a known MAC address to confirm its address.
+    ///
+    /// # Errors
+    /// As [`Segment::probe`].
+    pub fn ask_neighbour(&self, source: IpAddr, neighbour: IpAddr, mac: Mac) -> io::Result<()> {
+        self.send(&packet::request(source, self.mac, neighbour, Some(mac)).ok_or(io::ErrorKind::InvalidInput)?)
+    }
+
     fn send(&self, frame: &[u8]) -> io::Result<()> {
         self.arp.send(frame).map(drop)
     }
@@ -106,12 +114,22 @@ impl Segment {
 
     /// As [`Segment::claimed_addresses`], each with the MAC address that its frame came from.
     pub fn claims(&self) -> Vec<(IpAddr, Mac)> {
+        self.read_claims(|_| true)
+    }
+
+    /// As [`Segment::claims`], but only replies to this host. They show that both directions work.
+    pub fn replies(&self) -> Vec<(IpAddr, Mac)> {
+        self.read_claims(|frame| frame.starts_with(&self.mac) && !packet::is_arp_request(frame))
+    }
+
+    fn read_claims(&self, counts: impl Fn(&[u8]) -> bool) -> Vec<(IpAddr, Mac)> {
         let mut claimed = Vec::new();
         for mut socket in [&self.arp, &self.ip6] {
             let mut frame = [0u8; FRAME_MAX];
             while let Ok(len) = socket.read(&mut frame) {
                 let sender = std::array::from_fn(|byte| frame[6 + byte]);
-                claimed.extend(packet::claimed_address(&frame[..len], self.mac).map(|address| (address, sender)));
+                let address = packet::claimed_address(&frame[..len], self.mac).filter(|_| counts(&frame[..len]));
+                claimed.extend(address.map(|address| (address, sender)));
             }
         }
         claimed

@@ -1,7 +1,10 @@
 //! What is wrong with paths, for `status`.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
+use redirector_node::path_health::passive::PassiveFault;
+use redirector_node::path_health::path_state::PathState;
 use redirector_policy::backend::BackendId;
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::desired::checks::CheckedService;
@@ -24,6 +27,8 @@ pub struct FaultyPath {
     pub failure: Option<String>,
     /// Whether it is out, and another path of the backend serves.
     pub is_replaced: bool,
+    /// Whether it passes its checks again, and only waits for the end of its hold-down.
+    pub is_recovering: bool,
     /// Whether its end does not respond to L4 checks.
     pub is_unreachable: bool,
     /// A VIP at which its end times out, although it responds at its own address.
@@ -68,7 +73,35 @@ impl FaultyPath {
     }
 }
 
+/// A path that passes its active checks, while the connections of clients fail on it.
+#[derive(Debug)]
+pub struct FailingConnections {
+    /// Id of its backend.
+    pub backend: u16,
+    /// What the passive check has found.
+    pub fault: PassiveFault,
+    /// Whether connections work on another path of the pool. Otherwise the backend may not be the cause.
+    pub is_outlier: bool,
+}
+
 impl Paths {
+    /// Returns the paths in use that fail their passive check.
+    pub fn failing_connections(&self) -> Vec<FailingConnections> {
+        let used = || {
+            self.states.with_ids(self.checked.active()).filter(|path| path.health.admitted && path.closed.is_empty())
+        };
+        let working: BTreeSet<u16> = used().filter_map(|path| path.tracking.flows.working_pool()).collect();
+        let failing = used().filter_map(|path| {
+            let flows = &path.tracking.flows;
+            Some(FailingConnections {
+                backend: path.backend.0,
+                fault: flows.complaint()?,
+                is_outlier: working.contains(&flows.pool()),
+            })
+        });
+        failing.take(FAULTY_MAX).collect()
+    }
+
     /// Returns the faulty paths. It takes no time if there are none.
     pub fn faulty(&self, desired: &DesiredTables) -> Vec<FaultyPath> {
         let symptoms = self.l4_checker.symptoms();
@@ -87,7 +120,16 @@ impl Paths {
             };
             let is_replaced = !monitored.health.admitted && !self.states.are_down(&monitored.siblings);
             let is_unreachable = monitored.is_host_unreachable();
-            let mut fault = FaultyPath { path, backend, failure, is_replaced, is_unreachable, ..FaultyPath::default() };
+            let is_recovering = monitored.health.state == PathState::Recovering;
+            let mut fault = FaultyPath {
+                path,
+                backend,
+                failure,
+                is_replaced,
+                is_recovering,
+                is_unreachable,
+                ..FaultyPath::default()
+            };
             if let Some(checks) = &desired.watched.get(&path)?.services {
                 let of_host = symptoms.get(&checks.host).into_iter().flatten();
                 of_host.for_each(|symptom| fault.add(*symptom, &checks.services, monitored));

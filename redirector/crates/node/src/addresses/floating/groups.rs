@@ -144,7 +144,7 @@ impl FloatingGroups {
         let mut sends = Vec::new();
         let mut has_changed = false;
         for (first, (local, machine)) in self.groups.iter_mut().filter(|(_, (_, machine))| machine.due() <= now) {
-            // A host that could not be set up may lack the address on `lo`. As a holder, it would attract clients and
+            // A host that could not be set up may lack the address. As a holder, it would attract clients and
             // drop their packets.
             let host_eligibility =
                 if self.retry_at.is_some() { HostEligibility::Ineligible } else { local.host_eligibility };

@@ -29,10 +29,10 @@ use super::detector::{FailureDetector, Observation, PeerAction, PeerState as Pee
 use super::incarnation::Incarnation;
 use super::schedule::{HeartbeatPlan, LinkPlan};
 use super::{REPLY_TIMEOUT_DIVISOR, REPLY_TIMEOUT_MIN};
-use crate::addresses::liveness::{ClusterLiveness, Eligibility};
+use crate::addresses::liveness::{ClusterLiveness, Eligibility, OwnLink};
 use crate::committed_view::CommittedView;
 use crate::eligibility::meter::LinkReading;
-use crate::eligibility::{EligibilityRule, LinkGrade, REPORT_LIFETIME, Verdict};
+use crate::eligibility::{EligibilityRule, LinkGrade, REPORT_LIFETIME, Reach, Verdict};
 use crate::flow_sync::FlowSyncStatus;
 use crate::record::{NodeRecord, SelfState};
 
@@ -357,7 +357,8 @@ impl LivenessController {
             };
             // A move of slots takes seconds, and unknown flows would still go to the faulty peer. Rerouted packets must not
             // go there either: they are rerouted only once.
-            seen.is_committed &= !self.faulty_peers.get(&node).is_some_and(|links| links.may_lose_packets());
+            seen.is_committed &=
+                !self.faulty_peers.get(&node).is_some_and(|links| links.must_be_avoided(self.self_report.links.reach));
             // This node's own link causes the suspicions. After its repair, it would attract clients while it still holds
             // the owners of their flows down, and would serve these flows without their entries.
             if self.record.verdict == Verdict::Lossy {
@@ -505,6 +506,11 @@ impl LivenessController {
         let mut view = peer_views(maps, &self.links, self.timeout, time);
         view.members.extend(config.members.iter().map(|member| member.id).chain([self.me]));
         view.alive.set(self.me.0, true);
+        view.own_link = match self.self_report.links {
+            LinkReading { is_unsteady: true, .. } => OwnLink::Unsteady,
+            LinkReading { reach: Reach::Nothing | Reach::NoHost, .. } if self.record.is_isolated => OwnLink::NoReplies,
+            _ => OwnLink::Steady,
+        };
         view.eligibility = if attached { self.record.vip_eligibility() } else { Eligibility::Ineligible };
         view
     }

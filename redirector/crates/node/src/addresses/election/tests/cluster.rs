@@ -43,6 +43,7 @@ impl Cluster {
         let alive = self.sees(node);
         let near = |other: &usize| *other != node && alive.is_alive(*other as u8 + 1);
         ClusterLiveness {
+            own_link: Default::default(),
             members: NodeId::up_to(self.part.len() as u8).collect(),
             alive,
             peers: (0..self.part.len()).filter(near).map(|other| (NodeId(other as u8 + 1), self.sees(other))).collect(),

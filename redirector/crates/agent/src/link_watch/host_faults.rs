@@ -1,0 +1,50 @@
+//! Faults of the host's own network setup. XDP still answers heartbeats and ARP then, but clients fail.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use redirector_config::{Config, Prefix};
+use redirector_dataplane::host_addresses;
+
+use crate::vip::Links;
+
+/// What the host lacks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum HostFault {
+    /// The address of its member, as when a lease has ended.
+    OwnAddress(IpAddr),
+    /// The address that it had in the subnet of this VIP.
+    Subnet(Prefix),
+    /// IP forwarding, which the gateway of mode `nat` needs.
+    Forwarding,
+}
+
+#[derive(Default)]
+pub(super) struct HostFaults {
+    /// The VIPs with a holder that have been in a subnet of this host.
+    on_link: BTreeSet<Prefix>,
+    of_addresses: Option<HostFault>,
+    of_settings: Option<HostFault>,
+}
+
+impl HostFaults {
+    pub(super) fn check_addresses(&mut self, config: &Config, links: &Links) {
+        let is_on_link = |vip: &Prefix| links.subnets.iter().any(|(_, subnet)| subnet.contains(vip.address()));
+        // With a prefix length, a floating VIP needs no other address in its subnet.
+        let held = config.vips.iter().filter(|vip| vip.has_holder() && vip.prefix_length.is_none());
+        // An interface that goes down loses its IPv6 addresses, but its carrier is the fault.
+        let has_carrier = |name: &str| links.without_carrier.iter().all(|other| other != name);
+        let vips = held.filter(|vip| has_carrier(vip.interface_on(config))).map(|vip| vip.address);
+        self.on_link = vips.filter(|vip| is_on_link(vip) || self.on_link.contains(vip)).collect();
+        let lost_subnet = self.on_link.iter().copied().find(|vip| !is_on_link(vip)).map(HostFault::Subnet);
+        self.of_addresses = links.missing_address.map(HostFault::OwnAddress).or(lost_subnet);
+    }
+
+    pub(super) fn check_settings(&mut self, config: &Config) {
+        self.of_settings = host_addresses::check_forwarding(config).is_err().then_some(HostFault::Forwarding);
+    }
+
+    pub(super) fn first(&self) -> Option<HostFault> {
+        self.of_addresses.or(self.of_settings)
+    }
+}

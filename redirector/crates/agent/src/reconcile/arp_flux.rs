@@ -1,0 +1,105 @@
+//! Finds this host's unlisted interfaces in the segments of the listed ones.
+//!
+//! By default, Linux answers ARP for all its addresses on each of them (ARP flux). Clients and peers would then send to an
+//! interface without XDP, and the nodes would take each other for foreign hosts. Such an interface gives itself away by
+//! answering an ARP probe for this host's own address.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use anyhow::Result;
+use redirector_base::net::arp_nd::packet::Mac;
+use redirector_base::net::arp_nd::socket::Segment;
+use redirector_base::netlink;
+use redirector_config::Prefix;
+use redirector_tables::desired::Links;
+use redirector_types::net::interface::Interface;
+
+/// The search for such interfaces.
+#[derive(Default)]
+pub(super) struct ArpFluxWatch {
+    /// The listed interfaces that the sockets belong to.
+    listed: Links,
+    /// Their sockets, each with the interface's IPv4 addresses.
+    segments: Vec<(Segment, Vec<IpAddr>)>,
+    /// The unlisted interfaces that may answer.
+    candidates: Vec<(Mac, String)>,
+    found: BTreeSet<String>,
+    /// Whether neighbours may still have the MAC address of a found interface.
+    needs_announcement: bool,
+}
+
+impl ArpFluxWatch {
+    /// Sends the probes. An interface with an address in the subnet of a listed one is found without them.
+    pub(super) async fn probe(&mut self, listed: &Links) -> Result<()> {
+        let all = netlink::interfaces().await?;
+        // Ports of a bridge or bond have no ARP of their own, and the VLANs of a listed NIC are other segments.
+        let is_candidate = |one: &&Interface| {
+            one.up && one.mac != [0; 6] && one.controller.is_none() && listed.values().all(|own| own.mac != one.mac)
+        };
+        let subnets: Vec<Prefix> =
+            all.iter().filter(|one| listed.contains_key(&one.name)).flat_map(ipv4_subnets).collect();
+        self.candidates = all.iter().filter(is_candidate).map(|one| (one.mac, one.name.clone())).collect();
+        self.found.retain(|name| self.candidates.iter().any(|(_, other)| other == name));
+        for one in
+            all.iter().filter(is_candidate).filter(|one| ipv4_subnets(one).any(|subnet| subnets.contains(&subnet)))
+        {
+            self.needs_announcement |= self.found.insert(one.name.clone());
+        }
+        if self.candidates.is_empty() {
+            return Ok(());
+        }
+
+        self.open_segments(listed)?;
+        for (segment, addresses) in &mut self.segments {
+            // An interface that is down gets the next probe.
+            let _ = segment.probe(addresses[0]);
+        }
+        Ok(())
+    }
+
+    fn open_segments(&mut self, listed: &Links) -> Result<()> {
+        if self.listed == *listed {
+            return Ok(());
+        }
+        self.segments.clear();
+        for (name, interface) in listed {
+            let addresses: Vec<IpAddr> = interface.addresses.iter().copied().filter(IpAddr::is_ipv4).collect();
+            if !addresses.is_empty() {
+                self.segments.push((Segment::open(name, interface.mac)?, addresses));
+            }
+        }
+        self.listed.clone_from(listed);
+        Ok(())
+    }
+
+    /// Reads the replies. Returns whether they show another interface.
+    pub(super) fn read_replies(&mut self) -> bool {
+        let before = self.found.len();
+        for (_, sender) in self.segments.iter().flat_map(|(segment, _)| segment.replies()) {
+            self.found.extend(self.candidates.iter().filter(|(mac, _)| *mac == sender).map(|(_, name)| name.clone()));
+        }
+        let has_new = self.found.len() > before;
+        self.needs_announcement |= has_new;
+        has_new
+    }
+
+    /// Returns the interfaces that must answer ARP only for their own addresses.
+    pub(super) fn found(&self) -> Vec<String> {
+        self.found.iter().cloned().collect()
+    }
+
+    /// Corrects the neighbours' entries for this host, once after each new interface. Returns whether it has done so.
+    pub(super) fn announce(&mut self) -> bool {
+        for (segment, addresses) in self.segments.iter().filter(|_| self.needs_announcement) {
+            // If that fails, the entries expire, since the other interface no longer confirms them.
+            addresses.iter().for_each(|address| _ = segment.announce(*address, 0));
+        }
+        std::mem::take(&mut self.needs_announcement)
+    }
+}
+
+fn ipv4_subnets(interface: &Interface) -> impl Iterator<Item = Prefix> {
+    let shared = interface.addresses.iter().filter(|(address, length)| address.is_ipv4() && *length < 32);
+    shared.map(|&(address, length)| Prefix::around(address, length))
+}

@@ -1,0 +1,232 @@
+//! Finds links that lose only large frames, as after a mistake with an MTU. Heartbeats and health checks pass those.
+//!
+//! Each target gets a large ping every second. After a missed one, a small ping follows each large one at once. A loss
+//! counts only if that is answered, so neither a dead host nor a rate limit looks like this fault.
+//!
+//! These are the only ICMP pings that a router gets. So they also show one that answers ARP, but drops all IP packets.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use redirector_types::time::Time;
+
+use super::grade::Reach;
+use super::meter::{LinkFinding, LinkSymptom, Role, Target};
+
+/// Time between two pings while the result is certain.
+pub(super) const INTERVAL: Duration = Duration::from_secs(1);
+/// The same after a missed one.
+const RETRY_INTERVAL: Duration = Duration::from_millis(160);
+/// Most pings at that pace.
+const RETRIES: u64 = 8;
+/// Losses in a row after which a target does not get large frames.
+const LOSSES: u64 = 5;
+/// A reply counts for so many further pings.
+const REPLY_LIFETIME: u64 = 3;
+
+/// Unanswered pings of both sizes after which a reliable upstream drops IP packets.
+const SILENT_PINGS: u64 = RETRIES + 2;
+/// Replies in a row that make a target reliable.
+const RELIABLE_RUN: u64 = 3;
+
+/// The size of a ping.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FrameSize {
+    /// That of a heartbeat.
+    Small,
+    /// That of a client's full packet.
+    Large,
+}
+
+/// The pings of one target. Their numbers start at 1.
+#[derive(Debug)]
+struct Series {
+    target: Target,
+    sent: u64,
+    sent_at: Time,
+    last_large_reply: u64,
+    last_small_reply: u64,
+    losses: u64,
+    /// Pings in a row with a reply of either size, up to the last reply. A host that limits pings has few.
+    run: u64,
+}
+
+impl Series {
+    fn passes(&self) -> bool {
+        self.last_large_reply > 0 && self.sent - self.last_large_reply <= REPLY_LIFETIME
+    }
+
+    fn last_reply(&self) -> u64 {
+        self.last_large_reply.max(self.last_small_reply)
+    }
+
+    /// Returns the number of unanswered pings of an upstream that has replied before.
+    fn silence(&self) -> u64 {
+        if self.target.role.is_upstream() && self.last_reply() > 0 { self.sent - self.last_reply() } else { 0 }
+    }
+
+    fn loses(&self) -> bool {
+        self.losses >= LOSSES && self.sent - self.last_small_reply <= REPLY_LIFETIME
+    }
+}
+
+/// Decides which pings to send, and evaluates their replies.
+#[derive(Debug, Default)]
+pub struct LargeFrameMeter(Vec<Series>);
+
+impl LargeFrameMeter {
+    /// Sets the targets. Those that stay keep their results.
+    pub fn set_targets(&mut self, targets: &[Target]) {
+        self.0.retain(|series| targets.contains(&series.target));
+        for target in targets.iter().filter(|target| target.role != Role::Remote) {
+            if self.0.iter().all(|series| series.target != *target) {
+                let target = target.clone();
+                self.0.push(Series {
+                    target,
+                    sent: 0,
+                    sent_at: Time::ZERO,
+                    last_large_reply: 0,
+                    last_small_reply: 0,
+                    losses: 0,
+                    run: 0,
+                });
+            }
+        }
+    }
+
+    /// Handles the reply to the ping with this size and number.
+    pub fn handle_reply(&mut self, from: IpAddr, size: FrameSize, number: u64) {
+        let Some(series) = self.0.iter_mut().find(|series| series.target.address == from) else { return };
+        if number > series.sent {
+            return;
+        }
+        match number.saturating_sub(series.last_reply()) {
+            0 => {}
+            1 => series.run += 1,
+            2..=SILENT_PINGS => series.run = 0,
+            // An outage says nothing about a rate limit, and the next one must be noticed too.
+            _ => {}
+        }
+        match size {
+            FrameSize::Large => {
+                series.last_large_reply = number;
+                series.losses = 0;
+            }
+            FrameSize::Small => {
+                series.last_small_reply = number;
+                series.losses += u64::from(series.last_large_reply < number);
+            }
+        }
+    }
+
+    /// Sends the pings that are due, after the caller has passed on all replies.
+    pub fn run_round(&mut self, now: Time, mut send: impl FnMut(&Target, FrameSize, u64)) {
+        for series in &mut self.0 {
+            let missed = series.sent - series.last_large_reply;
+            let interval = if (1..=RETRIES).contains(&missed) { RETRY_INTERVAL } else { INTERVAL };
+            if now - series.sent_at < interval {
+                continue;
+            }
+            series.sent += 1;
+            series.sent_at = now;
+            send(&series.target, FrameSize::Large, series.sent);
+            if missed > 0 {
+                send(&series.target, FrameSize::Small, series.sent);
+            }
+        }
+    }
+
+    /// Returns whether this upstream has stopped answering ICMP.
+    pub fn has_stopped_answering(&self, upstream: IpAddr) -> bool {
+        let series = self.0.iter().find(|series| series.target.address == upstream);
+        series.is_some_and(|series| series.run >= RELIABLE_RUN && series.silence() > SILENT_PINGS)
+    }
+
+    /// Lowers the reach that ARP and neighbour discovery show.
+    pub fn lower(&self, reach: Reach) -> Reach {
+        match reach {
+            Reach::Unknown | Reach::All if self.has_faulty_interface() => Reach::SmallFrames,
+            // A peer may have noticed the same silence a second earlier. It must not take this node for a better one.
+            Reach::All if self.0.iter().any(|series| series.silence() > REPLY_LIFETIME) => Reach::Unknown,
+            reach => reach,
+        }
+    }
+
+    fn has_faulty_interface(&self) -> bool {
+        self.0.iter().any(|series| self.is_interface_at_fault(series))
+    }
+
+    /// Describes the present fault.
+    pub fn finding(&self) -> Option<LinkFinding> {
+        let of_interface = self.0.iter().find(|series| self.is_interface_at_fault(series));
+        let series =
+            of_interface.or(self.0.iter().find(|series| series.loses() && series.target.role.is_upstream()))?;
+        let Target { interface, address, .. } = &series.target;
+        let cause = match of_interface {
+            Some(_) => format!("{interface} loses large frames"),
+            None => format!("large frames are lost between {interface} and {address}"),
+        };
+        let is_certain = series.last_large_reply > 0;
+        Some(LinkFinding { symptom: LinkSymptom::LargeFrames, cause, address: *address, is_certain })
+    }
+
+    /// The interface is all that the ways to several targets share.
+    fn is_interface_at_fault(&self, series: &Series) -> bool {
+        let alike = || self.0.iter().filter(|other| other.target.interface == series.target.interface);
+        series.loses() && alike().filter(|other| other.loses()).count() > 1 && !alike().any(Series::passes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs a peer and a router for ten seconds. After two, only the pings pass that `passes` allows.
+    fn run(passes: impl Fn(Role, FrameSize, u64) -> bool) -> LargeFrameMeter {
+        let target =
+            |role, last| Target { interface: "eth0".to_owned(), address: IpAddr::from([192, 0, 2, last]), role };
+        let mut meter = LargeFrameMeter::default();
+        meter.set_targets(&[target(Role::Neighbour, 2), target(Role::Router, 254)]);
+        for ms in (0..10_000).step_by(40) {
+            let mut replies = Vec::new();
+            meter.run_round(Time::from_secs(1000) + Duration::from_millis(ms), |target, size, number| {
+                replies.extend((ms < 2000 || passes(target.role, size, number)).then_some((
+                    target.address,
+                    size,
+                    number,
+                )));
+            });
+            replies.into_iter().for_each(|(from, size, number)| meter.handle_reply(from, size, number));
+        }
+        meter
+    }
+
+    fn measure(passes: impl Fn(Role, FrameSize, u64) -> bool) -> (bool, Option<String>) {
+        let meter = run(passes);
+        (meter.has_faulty_interface(), meter.finding().map(|finding| finding.cause))
+    }
+
+    #[test]
+    fn own_interface_is_blamed_only_if_no_target_gets_large_frames() {
+        assert_eq!(measure(|_, size, _| size == FrameSize::Small), (true, Some("eth0 loses large frames".to_owned())));
+        assert_eq!(measure(|role, size, _| size == FrameSize::Small || role == Role::Router), (false, None));
+        let at_router = Some("large frames are lost between eth0 and 192.0.2.254".to_owned());
+        assert_eq!(measure(|role, size, _| size == FrameSize::Small || role != Role::Router), (false, at_router));
+    }
+
+    #[test]
+    fn dead_hosts_and_rate_limits_are_no_such_fault() {
+        assert_eq!(measure(|_, _, _| false), (false, None));
+        assert_eq!(measure(|_, size, number| size == FrameSize::Large && number % 7 == 0), (false, None));
+    }
+
+    #[test]
+    fn node_with_a_silent_router_never_looks_better_than_its_peers() {
+        let router = IpAddr::from([192, 0, 2, 254]);
+        let reliable = run(|_, _, number| number < 6);
+        let unreliable = run(|_, _, number| number == 5);
+        assert!(reliable.has_stopped_answering(router));
+        assert!(!unreliable.has_stopped_answering(router));
+        assert_eq!(unreliable.lower(Reach::All), Reach::Unknown);
+    }
+}

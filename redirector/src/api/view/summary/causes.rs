@@ -1,0 +1,78 @@
+//! One fault is one problem. This leaves out each problem that another one explains.
+
+use std::collections::HashMap;
+
+use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
+
+/// The name of each backend that runs on a node, and that node.
+pub(super) type BackendHosts = HashMap<String, String>;
+
+/// Returns the problems that no other one explains. They must be in the order of their kinds.
+pub(super) fn keep_causes(mut problems: Vec<ClusterProblem>, hosts: &BackendHosts) -> Vec<ClusterProblem> {
+    let has = |kind| problems.iter().any(|problem| problem.kind == kind);
+    let lacks_redundancy = has(ProblemKind::NotRedundant);
+    if has(ProblemKind::NoQuorum)
+        && let Some(cause) = problems.iter_mut().find(|problem| separates_members(problem.kind))
+    {
+        cause.cause += ". A node that has no quorum meanwhile accepts no change";
+    }
+    for problem in &mut problems {
+        problem.ends_redundancy = lacks_redundancy && problem.kind.explains_lost_redundancy();
+    }
+    let is_cause = |effect: &&ClusterProblem| !problems.iter().any(|cause| explains(cause, effect, hosts));
+    problems.iter().filter(is_cause).cloned().collect()
+}
+
+/// Returns whether the problem keeps a member from talking to others.
+fn separates_members(kind: ProblemKind) -> bool {
+    (ProblemKind::AgentDown..=ProblemKind::LinkFaulty).contains(&kind)
+}
+
+fn explains(cause: &ClusterProblem, effect: &ClusterProblem, hosts: &BackendHosts) -> bool {
+    use ProblemKind::*;
+
+    let is_same = cause.subject == effect.subject;
+    let is_host = || hosts.get(&effect.subject) == Some(&cause.subject);
+    match (cause.kind, effect.kind) {
+        (kind, NotRedundant) => kind.explains_lost_redundancy(),
+        (kind, NoQuorum) => separates_members(kind),
+        (HeartbeatsLost, AgentPortBlocked) | (InterfaceDown | HostPolicy, LinkFaulty) => is_same,
+        (InterfaceDown | LinkFaulty, NodeUnhealthy) => is_same,
+        (NodeDown | LinkFaulty, BackendDown | BackendAddressUnused | BackendLacksVip) => is_host(),
+        (BackendLacksVip, BackendLacksVip | BackendDown) if pool_of(effect) == Some(&cause.subject) => true,
+        // Nodes notice a symptom at different times. Until then, they only see that the backend fails.
+        (kind, BackendDown) => kind.explains_down_backend() && is_same,
+        (ConnectionsFail, ConnectionsFail) => pool_of(cause) == Some(&effect.subject),
+        (RouterUnreachable | NetworkFaulty | HostPolicy | DriverDrops | ChecksumsUnfinished, ConnectionsFail) => true,
+        (LinkFaulty, ConnectionsFail) => is_host() || pool_of(effect).is_none(),
+        (BackendRepliesBypass | BackendLacksVip | BackendDown, ConnectionsFail) => is_same,
+        _ => false,
+    }
+}
+
+/// Returns the pool, if the subject is a backend.
+fn pool_of(problem: &ClusterProblem) -> Option<&str> {
+    problem.subject.split_once('/').map(|(pool, _)| pool)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn kinds_after(problems: &[(ProblemKind, &str)]) -> Vec<ProblemKind> {
+        let problems = problems.iter().map(|&(kind, subject)| ClusterProblem::new(kind, subject, "", "")).collect();
+        let hosts = [("web/b2".to_owned(), "n2".to_owned())].into();
+        keep_causes(problems, &hosts).iter().map(|problem| problem.kind).collect()
+    }
+
+    #[test]
+    fn dead_server_is_one_problem_and_hides_no_other_fault() {
+        use ProblemKind::*;
+
+        let of_server = [(NodeDown, "n2"), (BackendDown, "web/b2"), (NoQuorum, "n1"), (NotRedundant, "cluster")];
+        assert_eq!(kinds_after(&of_server), [NodeDown]);
+        let with_others = [(NodeDown, "n2"), (BackendDown, "web/b1"), (ConnectionsFail, "web")];
+        assert_eq!(kinds_after(&with_others), [NodeDown, BackendDown, ConnectionsFail]);
+        assert_eq!(kinds_after(&[(NoQuorum, "n1"), (NotRedundant, "cluster")]), [NoQuorum]);
+    }
+}
