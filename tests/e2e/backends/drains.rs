@@ -213,7 +213,7 @@ fn drain_command_waits_for_a_backend_and_says_what_it_cannot_know() -> Result<()
     ensure!(output.contains("stateful4/b1 is drained"), "{output}");
 
     let stateless = format!("{}/b1", cluster.config.pool[0].name);
-    let output = cluster.run_ok("n1", &["drain", &stateless, "--wait", "1m"])?;
+    let output = cluster.run_err("n1", &["drain", &stateless, "--wait", "1m"])?;
     ensure!(output.contains("idle connections that no node tracks"), "{output}");
 
     cluster.run_ok("n1", &["undrain", "stateful4/b1"])?;

@@ -47,8 +47,13 @@ fn wait_until_drained(agent: &NodeAgent, name: &str, timeout: Duration) -> Resul
             Ok(Some(status)) => {
                 last_response = Time::now();
                 if let Some(result) = wait.result(&status, last_response) {
-                    println!("{name} {result}");
-                    return Ok(());
+                    return match result {
+                        Ok(progress) => {
+                            println!("{name} is drained: {progress}");
+                            Ok(())
+                        }
+                        Err(risk) => bail!("{name} may not be safe to stop: {risk}"),
+                    };
                 }
                 progress = Some(status.why());
             }
@@ -82,24 +87,25 @@ struct Wait {
 }
 
 impl Wait {
-    /// Returns the result, as a sentence without the backend's name. `None`: the wait goes on.
-    fn result(&mut self, status: &DrainStatus, now: Time) -> Option<String> {
+    /// Returns the final progress, or why stopping the backend may break connections. `None`: the wait goes on.
+    fn result(&mut self, status: &DrainStatus, now: Time) -> Option<Result<String, String>> {
         if status.phase() != BackendPhase::Draining {
-            return Some(format!("is drained: {}", status.why()));
+            return Some(Ok(status.why()));
         }
         let is_quiet = status.flows == 0 && status.unreported_nodes.is_empty();
         self.quiet_since = is_quiet.then(|| self.quiet_since.unwrap_or(now));
         let quiet_for = now - self.quiet_since?;
 
-        // By default, idle connections of a stateless service may show up for two hours. A shorter wait would always fail.
+        // By default, idle connections of a stateless service may show up for two hours. A shorter wait would fail anyway.
         let untracked_ms = status.untracked_for_ms?;
         let outlasts_wait = now + Duration::from_millis(untracked_ms) > self.until;
         (outlasts_wait && quiet_for >= QUIET).then(|| {
-            format!(
-                "has had no active flow for {QUIET:?}. It may still have idle connections that no node tracks, and those \
-                 break if it stops: check with `ss -t` on the backend. It counts as drained in {}",
+            Err(format!(
+                "it has had no active flow for {QUIET:?}, but may have idle connections that no node tracks. It keeps \
+                 draining, and counts as drained in {}. To stop it sooner, check that `ss -t` there lists no client. \
+                 With `stateful = true` in its services, the nodes count idle connections too",
                 duration(untracked_ms)
-            )
+            ))
         })
     }
 }
@@ -129,7 +135,7 @@ mod tests {
     }
 
     /// Returns the result after the last of some states, which are [`QUIET`] apart. The earlier ones must have none.
-    fn result_after(states: &[DrainStatus]) -> Option<String> {
+    fn result_after(states: &[DrainStatus]) -> Option<Result<String, String>> {
         let mut now = Time::now();
         let mut wait = Wait { until: now + Duration::from_secs(300), quiet_since: None };
         let mut result = None;
@@ -145,16 +151,16 @@ mod tests {
     fn tracked_flows_are_awaited_until_the_agent_finds_the_backend_empty() {
         let empty = DrainStatus { is_empty: true, ..status(0, None) };
         let result = result_after(&[status(2, None), status(0, None), status(0, None), empty]);
-        assert!(result.unwrap().starts_with("is drained: no active flow left"));
+        assert!(result.unwrap().unwrap().starts_with("no active flow left"));
     }
 
     #[test]
-    fn untracked_connections_are_named_after_a_quiet_time() {
+    fn untracked_connections_fail_the_wait_after_a_quiet_time() {
         let untracked = |flows| status(flows, Some(TWO_HOURS_MS));
         let uncounted = DrainStatus { unreported_nodes: vec![NodeId(2)], ..untracked(0) };
         let states = [uncounted.clone(), uncounted, untracked(0), untracked(1), untracked(0), untracked(0)];
-        let result = result_after(&states).unwrap();
-        assert!(result.contains("idle connections that no node tracks") && result.ends_with("in 2h"), "{result}");
+        let result = result_after(&states).unwrap().unwrap_err();
+        assert!(result.contains("idle connections that no node tracks") && result.contains("in 2h"), "{result}");
     }
 
     #[test]
