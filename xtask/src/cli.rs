@@ -30,6 +30,8 @@ pub enum Command {
     Lab(launch::Args),
     /// Inject random faults into real clusters, and check what clients see. Prints how to replay a failure.
     Chaos(launch::Args),
+    /// Break each address, route, link and port of real sites in turn, and check clients and `status`.
+    Sweep(launch::Args),
     /// Measure the cost of a packet, the rate beside other balancers, and the gap of a failover.
     Bench(launch::Args),
 }

@@ -16,7 +16,7 @@ fn main() -> ExitCode {
         Command::Sim(args) => sim::command(&args),
         Command::Demo(args) => launch::demo(&args),
         Command::Lab(args) => launch::lab(&args),
-        Command::Chaos(args) => launch::chaos(&args),
+        Command::Chaos(args) | Command::Sweep(args) => launch::chaos(&args),
         Command::Bench(args) => launch::bench(&args),
     })
 }

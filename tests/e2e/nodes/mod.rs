@@ -8,4 +8,5 @@ mod liveness;
 mod partial_failures;
 mod partition;
 mod shutdown;
+mod sweep;
 mod unhealthy;

@@ -14,6 +14,8 @@ pub enum Command {
     Bench(bench::Args),
     /// Inject random faults into real clusters, and check what clients see. Prints how to replay a failure.
     Chaos(chaos::Args),
+    /// Break each address, route, link and port of real sites in turn, and check clients and `status`.
+    Sweep(chaos::sweep::Args),
     /// Run a cluster in network namespaces: up, down, exec, status, console, fault, heal.
     Lab(testbed::Args),
     /// Start a cluster, send requests, and show their routes. Installs tools and builds first.

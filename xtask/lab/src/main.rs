@@ -18,6 +18,7 @@ fn run(command: Command) -> Result<()> {
     match command {
         Command::Bench(args) => bench::command(args),
         Command::Chaos(args) => chaos::command(&args),
+        Command::Sweep(args) => chaos::sweep::command(&args),
         Command::Lab(args) => testbed::command(args),
         Command::Demo(args) => demo::command(args),
         Command::Serve(args) => traffic::serve(args),

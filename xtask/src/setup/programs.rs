@@ -97,6 +97,7 @@ pub(super) const PROGRAMS: &[Program] = &[
     debian("ip", "iproute2", Purpose::Demo, "creates the lab's network namespaces"),
     debian("ethtool", "ethtool", Purpose::Demo, "disables offloads that change packets before XDP sees them"),
     debian("nft", "nftables", Purpose::Demo, "partitions the lab's hosts"),
+    debian("dnsmasq", "dnsmasq-base", Purpose::Ci, "listens at the addresses of one interface"),
     debian("mkfs.ext4", "e2fsprogs", Purpose::Chaos, "formats the disks of the lab's hosts"),
     debian("sipp", "sip-tester", Purpose::StandbyDemo, "makes the calls in the demo of hot standby"),
     debian("initdb", "postgresql", Purpose::StandbyChaos, "creates the databases of chaos and of an example"),
@@ -151,6 +152,8 @@ pub(super) const PROGRAMS: &[Program] = &[
     python("schemathesis", "4.32.5", Purpose::LongTests, "tests the API against its description"),
     cargo("cargo-nextest", "0.9.143", Purpose::Test, "runs the tests"),
     cargo("fsx", "0.3.2", Purpose::Ci, "exercises the replicated directory"),
+    debian("/usr/include/sys/acl.h", "libacl1-dev", Purpose::LongTests, "is a library of pjdfstest"),
+    cargo("pjdfstest", "0.2.2", Purpose::LongTests, "checks the replicated directory against POSIX"),
     cargo("cargo-deny", "0.22.3", Purpose::Full, "checks the licences of dependencies"),
 ];
 

@@ -110,8 +110,8 @@ impl Layout {
         config
     }
 
-    /// Does on the hosts what the layout asks of an operator.
-    pub(super) fn prepare(self, lab: &Lab) -> Result<()> {
+    /// Does on the hosts what the layout asks of an operator. `clients` are the prefixes of the clients.
+    pub(super) fn prepare(self, lab: &Lab, clients: [&str; 2]) -> Result<()> {
         if self.translates() {
             lab.backends()
                 .iter()
@@ -121,8 +121,9 @@ impl Layout {
             return Ok(());
         }
         lab.enable_forwarding()?;
-        let [v4, v6] = gateways();
-        let lines = [format!("route replace 10.77.3.0/24 via {v4}"), format!("route replace fd77::3:0/112 via {v6}")];
+        let routes = clients.into_iter().zip(gateways());
+        let lines: Vec<String> =
+            routes.map(|(clients, gateway)| format!("route replace {clients} via {gateway}")).collect();
         lab.backends().iter().try_for_each(|backend| lab.host(backend)?.ip(&lines))
     }
 }

@@ -9,10 +9,12 @@
 
 mod draw;
 mod layout;
+mod promise;
 mod router;
 mod site;
 mod standby;
 mod status;
+pub mod sweep;
 mod verdict;
 
 use std::sync::LazyLock;
@@ -24,10 +26,11 @@ use clap::ValueEnum;
 use clap::builder::PossibleValue;
 use fastrand::Rng;
 pub use layout::Layout;
+use promise::{BAD_LINK_OUTAGE, BAD_LINKS, Promise};
 use site::{Shape, Site};
 pub use standby::run_standby_round;
 use status::DIAGNOSIS_TIME;
-use verdict::{BAD_LINK_GRACE, BAD_LINKS, Episode};
+use verdict::Episode;
 use xtask::step;
 
 use crate::testbed::{Fault, HostProfile};
@@ -37,7 +40,7 @@ use crate::workload::Workload;
 /// Episodes in each round. Later ones meet the migrations and idle connections of earlier ones.
 const EPISODES: usize = 4;
 
-/// Further idle connections in each episode.
+/// Further idle connections before the faults of each episode, and during them.
 const IDLE_CONNECTIONS: usize = 60;
 
 /// Every so many rounds, each change of the network gets an episode instead. The shapes repeat with another period.
@@ -169,13 +172,17 @@ fn start_workload(site: &Site) -> Result<Workload> {
     Ok(workload)
 }
 
+fn open_idle(site: &Site, workload: &mut Workload) -> Result<()> {
+    workload.open_idle(&site.config.targets(HTTP_PORT), IDLE_CONNECTIONS, RESPONSE_TIMEOUT * 3, CONNECTION_TIMEOUT)
+}
+
 fn run_episode(site: &Site, workload: &mut Workload, faults: Vec<Fault>, random: &mut Rng) -> Result<Episode> {
     let mut duration = Duration::from_secs(DURATIONS_S[random.usize(..DURATIONS_S.len())]);
     if faults.iter().any(|fault| BAD_LINKS.contains(&fault.kind)) {
-        duration += BAD_LINK_GRACE;
+        duration += BAD_LINK_OUTAGE;
     }
     let pause = Duration::from_millis(if random.bool() { 0 } else { random.u64(..2_000) });
-    workload.open_idle(&site.config.targets(HTTP_PORT), IDLE_CONNECTIONS, RESPONSE_TIMEOUT * 3, CONNECTION_TIMEOUT)?;
+    open_idle(site, workload)?;
     // Their copies are on the way for some milliseconds.
     thread::sleep(Duration::from_millis(100));
     site.wait_until_whole()?;
@@ -189,6 +196,9 @@ fn run_episode(site: &Site, workload: &mut Workload, faults: Vec<Fault>, random:
     }
     thread::sleep(duration - Duration::from_secs(1));
     workload.wake_some_idle();
+    if (Promise { shape: site.shape, faults: &faults }).covers_new_connections() {
+        open_idle(site, workload).context("cannot connect during the fault")?;
+    }
     thread::sleep(Duration::from_secs(1));
     let statuses = if duration >= DIAGNOSIS_TIME { site.statuses() } else { Vec::new() };
     let healing = Instant::now();

@@ -1,15 +1,15 @@
 //! The clusters that chaos runs on. All settings have their defaults.
 
 use std::time::Instant;
-use std::{fmt, thread};
+use std::{fmt, fs, thread};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 use xtask::step;
 
 use super::layout::Layout;
 use super::router::{self, Router};
-use crate::testbed::{Config, Fabric, Fault, FaultKind, HostProfile, Json, Lab, Topology, retry};
+use crate::testbed::{Config, Fabric, Fault, FaultKind, HostProfile, Json, Lab, Topology, retry, vip4, vip6};
 use crate::traffic::{ECHO_PORT, HTTP_PORT, Server};
 
 /// Number of backends. Each pool begins with three of them.
@@ -39,6 +39,16 @@ impl Shape {
             return Self { layout, nodes, has_witness, is_routed: true, has_two_nics: false };
         }
         Self { layout, nodes, has_witness, is_routed: number % 8 >= 4, has_two_nics: number % 16 == 10 }
+    }
+
+    fn topology(self, name: &str) -> Topology {
+        Topology {
+            nodes: self.nodes,
+            backends: if self.layout.is_on_nodes() { 0 } else { BACKENDS },
+            fabric: if self.layout == Layout::Tunnels { Fabric::Routed } else { Fabric::Switched },
+            between: self.has_two_nics,
+            ..Topology::for_test(name)
+        }
     }
 }
 
@@ -80,13 +90,7 @@ pub(super) struct Site {
 impl Site {
     /// Starts the site, and waits until it is whole.
     pub(super) fn up(shape: Shape, profiles: &[HostProfile]) -> Result<Self> {
-        let topology = Topology {
-            nodes: shape.nodes,
-            backends: if shape.layout.is_on_nodes() { 0 } else { BACKENDS },
-            fabric: if shape.layout == Layout::Tunnels { Fabric::Routed } else { Fabric::Switched },
-            between: shape.has_two_nics,
-            ..Topology::for_test("chaos")
-        };
+        let topology = shape.topology("chaos");
         let config = Config { has_witness: shape.has_witness, ..shape.layout.config(&topology, shape.is_routed) };
         let mut lab = Lab::up(&topology)?;
         let ports: &[u16] = if shape.layout.is_on_nodes() { &[HTTP_PORT, ECHO_PORT] } else { &[router::BGP_PORT] };
@@ -94,7 +98,33 @@ impl Site {
         lab.serve()?;
         lab.nodes().iter().try_for_each(|node| lab.give_disk(node))?;
         lab.configure(&config)?;
-        shape.layout.prepare(&lab)?;
+        shape.layout.prepare(&lab, ["10.77.3.0/24", "fd77::3:0/112"])?;
+        if !shape.is_routed {
+            lab.route_vips_on_link()?;
+        }
+        Self::start(shape, lab, config)
+    }
+
+    /// Starts the smallest site of a layout, with its client behind a router. `n1` holds one VIP of each IP version.
+    pub(super) fn behind_router(layout: Layout) -> Result<Self> {
+        let shape = Shape::nth(layout, 2);
+        let topology = Topology { mtu: if shape.is_routed { 1600 } else { 1500 }, ..shape.topology("sweep") };
+        let mut config = layout.config(&topology, shape.is_routed);
+        config.vip.retain(|vip| [vip4(1).to_string(), vip6(2).to_string()].contains(&vip.address));
+        config.service.retain(|service| config.vip.iter().any(|vip| vip.address == service.vip));
+        config.pool.retain(|pool| config.service.iter().any(|service| service.pool == pool.name));
+        let mut lab = Lab::up(&topology)?;
+        lab.serve()?;
+        lab.configure(&config)?;
+        if !shape.is_routed {
+            lab.move_client_behind_router()?;
+            lab.nodes().iter().try_for_each(|node| prefer_first_node(&lab, node))?;
+        }
+        layout.prepare(&lab, ["default"; 2])?;
+        Self::start(shape, lab, config)
+    }
+
+    fn start(shape: Shape, lab: Lab, config: Config) -> Result<Self> {
         let hosts = if shape.layout.is_on_nodes() { lab.nodes() } else { Vec::new() };
         let servers = hosts.iter().map(|node| lab.host(node)?.run(|| Server::start(node))?).collect::<Result<_>>()?;
         if shape.layout == Layout::Tunnels {
@@ -107,9 +137,6 @@ impl Site {
             lab.start_witness()?;
         }
         lab.start_agents()?;
-        if !shape.is_routed {
-            lab.route_vips_on_link()?;
-        }
         let router = shape.is_routed.then(|| Router::start(&lab)).transpose()?;
         let site = Self { shape, _router: router, _servers: servers, lab, config };
         site.wait_until_whole()?;
@@ -154,7 +181,7 @@ impl Site {
         })
     }
 
-    fn status(&self, node: &str) -> Result<Status> {
+    pub(super) fn status(&self, node: &str) -> Result<Status> {
         let asked_at = Instant::now();
         let output = self.lab.redirector(node, &["status", "-o", "json"])?.output()?;
         Ok(Status { asked_at, ..serde_json::from_slice(&output.stdout)? })
@@ -183,4 +210,21 @@ impl Site {
         ensure!(problems.is_empty(), "{node} names problems: {problems:?}");
         Ok(())
     }
+}
+
+/// Changes a node's file, so that `n1` holds all VIPs whenever it can. Floating VIPs get a probe, as in their example.
+fn prefer_first_node(lab: &Lab, node: &str) -> Result<()> {
+    let file = lab.config_file(node);
+    let mut text: toml::Table = fs::read_to_string(&file)?.parse()?;
+    // With a router, no address needs to be tracked.
+    text.remove("health");
+    for vip in text["vip"].as_array_mut().context("no VIPs")?.iter_mut().filter_map(toml::Value::as_table_mut) {
+        vip.insert("nodes".into(), lab.nodes().into());
+        if vip["advertise"].as_str() == Some("floating") {
+            vip.extend(
+                "preempt = true\nprobe = { kind = 'http', port = 80, interval = '500ms' }".parse::<toml::Table>()?,
+            );
+        }
+    }
+    Ok(fs::write(&file, toml::to_string(&text)?)?)
 }

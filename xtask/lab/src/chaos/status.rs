@@ -13,13 +13,15 @@ use crate::testbed::{Fault, FaultKind as Kind};
 pub(super) const DIAGNOSIS_TIME: Duration = Duration::from_secs(5);
 
 /// Problems that name who suffers from a fault, and not who has it.
-const EFFECTS: [&str; 2] = ["no-quorum", "not-redundant"];
+const EFFECTS: [&str; 3] = ["node-isolated", "no-quorum", "not-redundant"];
 
 impl Problem {
-    /// Returns the node or backend that it blames: `b1` for the subject `blue/b1`.
-    fn blamed_host(&self) -> Option<&str> {
+    /// Returns the healthy node or backend that it blames, such as `b1` for the subject `blue/b1`. A subject that names two
+    /// hosts is right if either one is faulty.
+    pub(super) fn wrongly_blamed(&self, is_faulty: impl Fn(&str) -> bool) -> Option<&str> {
         let is_host = |name: &&str| name.strip_prefix(['n', 'b']).is_some_and(|number| number.parse::<u8>().is_ok());
-        self.subject.split(['/', ' ']).find(is_host).filter(|_| !EFFECTS.contains(&self.kind.as_str()))
+        let hosts = || self.subject.split(['/', ' ']).filter(is_host);
+        hosts().next().filter(|_| !hosts().any(is_faulty) && !EFFECTS.contains(&self.kind.as_str()))
     }
 }
 
@@ -36,7 +38,7 @@ impl Episode {
                 continue;
             }
             for problem in problems {
-                if let Some(host) = problem.blamed_host().filter(|host| !self.is_faulty(host)) {
+                if let Some(host) = problem.wrongly_blamed(|host| self.is_faulty(host)) {
                     wrong.push(format!("{node} blames the healthy {host}: {}: {}", problem.kind, problem.cause));
                 }
             }

@@ -1,7 +1,8 @@
 //! Evaluates what the clients saw in an episode. No I/O.
 //!
-//! - A flow that was open while the cluster said "redundant" keeps its backend, unless that backend has failed.
-//! - Two seconds after a fault, every new request and every datagram gets a response. A bad link may take five.
+//! - A flow keeps its backend, unless that backend has failed. So does a connection that was opened during a fault.
+//! - Outside the [promised](super::promise) outage, every new request and every datagram gets a response.
+//! - An open connection continues with its first retransmission after the outage.
 //! - In a pool with one active backend, one backend gives all these responses.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,18 +10,10 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use super::layout::Layout;
+use super::promise::{BAD_LINKS, Promise};
 use super::site::{Shape, Status};
 use crate::testbed::{Fault, FaultKind as Kind};
 use crate::traffic::{Observation, Pattern, RESPONSE_TIMEOUT};
-
-/// Time for the cluster to get over a fault.
-const GRACE: Duration = Duration::from_secs(2);
-
-/// Faults that make a link lose some of its frames.
-pub(super) const BAD_LINKS: [Kind; 2] = [Kind::Loss, Kind::Corrupt];
-
-/// Time for a node with such a link to give up its traffic. It must count lost frames first.
-pub(super) const BAD_LINK_GRACE: Duration = Duration::from_secs(5);
 
 /// What has happened.
 pub(super) struct Episode {
@@ -46,6 +39,8 @@ impl Episode {
         let mut failures =
             self.describe("broken", self.observations.iter().filter(|one| self.is_broken(one)).collect());
         failures.extend(self.describe("unanswered", unanswered));
+        failures
+            .extend(self.describe("stalled", self.observations.iter().filter(|one| self.is_stalled(one)).collect()));
         failures.extend(self.wrong_statements());
         if self.shape.layout == Layout::Database && answering.len() > 1 {
             failures.push(format!("several backends were active: {answering:?}"));
@@ -64,87 +59,71 @@ impl Episode {
             Some(time) => format!("last lost request after {:.1} s", time.as_secs_f64()),
             None => "no lost request".to_owned(),
         };
-        let exception = self.exception().map(|why| format!(" (not promised: {why})")).unwrap_or_default();
+        let exception = self.promise().exception().map(|why| format!(" (not promised: {why})")).unwrap_or_default();
         format!("{last_loss}{exception}, redundant {:.0} s after healing", self.recovery.as_secs_f64())
     }
 
-    fn count(&self, kinds: &[Kind]) -> usize {
-        self.faults.iter().filter(|fault| kinds.contains(&fault.kind)).count()
+    fn promise(&self) -> Promise<'_> {
+        Promise { shape: self.shape, faults: &self.faults }
     }
 
-    /// Returns why requests may fail until the healing. Each reason takes more than one fault.
-    fn exception(&self) -> Option<&'static str> {
-        let gone = self.count(&[Kind::Kill, Kind::Unplug, Kind::Cut, Kind::PartitionFromBackends]);
-        let without_agent = self.count(&[Kind::KillAgent, Kind::Pause]);
-        let apart =
-            self.count(&[Kind::Partition, Kind::PartitionFromOne, Kind::PartitionOneWay, Kind::PartitionHeartbeats]);
-        let bad_links = self.count(&BAD_LINKS);
-        let drained = self.count(&[Kind::Drain]);
-        let rerouting = self.count(&[Kind::PartitionFromOneBackend]);
-        if self.count(&[Kind::DeadSite]) > 0 {
-            Some("no backend can serve")
-        } else if self.shape.nodes == 2 && gone == 2 {
-            Some("no node can serve")
-        } else if self.shape.nodes == 2 && without_agent > 0 && gone + apart > 0 {
-            Some("a node without an agent has lost its last peer")
-        } else if bad_links == 2 {
-            Some("two links are bad")
-        } else if self.shape.nodes == 2 && bad_links > 0 && gone + apart + without_agent + drained + rerouting > 0 {
-            Some("no node can take over from the one with the bad link")
-        } else {
-            None
+    /// Returns the times in which packets may be lost, in order.
+    fn outages(&self) -> Vec<Range<Instant>> {
+        let outage = self.promise().outage();
+        let all = self.disturbances.iter().map(|time| time.start..time.end + outage);
+        match self.promise().exception() {
+            Some(_) => all.reduce(|first, last| first.start..last.end).into_iter().collect(),
+            None => all.filter(|_| !outage.is_zero()).collect(),
         }
+    }
+
+    fn is_near_outage(&self, sent: Instant) -> bool {
+        self.outages().iter().any(|outage| outage.start < sent + RESPONSE_TIMEOUT && sent < outage.end)
     }
 
     fn must_be_answered(&self, one: &Observation) -> bool {
-        let grace = if self.count(&BAD_LINKS) > 0 { BAD_LINK_GRACE } else { GRACE };
-        let is_near = |time: &Range<Instant>| time.start < one.sent + RESPONSE_TIMEOUT && one.sent < time.end + grace;
-        let is_healed = self.disturbances.last().is_some_and(|healing| one.sent > healing.end);
-        let is_promised = is_healed || self.exception().is_none();
-        one.pattern <= Pattern::Sip && one.sent >= self.began && is_promised && !self.disturbances.iter().any(is_near)
-    }
-
-    /// Returns the faults of a backend that may end its flows.
-    fn fatal_faults(&self) -> &'static [Kind] {
-        match self.shape.layout {
-            Layout::Tier | Layout::Nat | Layout::Snat | Layout::Tunnels => &[Kind::DeadBackend],
-            Layout::Database => &[Kind::DeadBackend, Kind::ShortCutBackend, Kind::ClosedPort, Kind::DrainBackend],
-            Layout::TwoServers => {
-                &[Kind::Kill, Kind::Unplug, Kind::Cut, Kind::ShortCut, Kind::NewInterface, Kind::NewMac]
-            }
-            Layout::Floating => &[
-                Kind::Kill,
-                Kind::Unplug,
-                Kind::Cut,
-                Kind::ShortCut,
-                Kind::NewInterface,
-                Kind::NewMac,
-                Kind::Drain,
-                Kind::KillAgent,
-                Kind::Pause,
-                Kind::Loss,
-                Kind::Corrupt,
-                Kind::FrozenDisk,
-                Kind::FullDisk,
-            ],
-        }
+        one.pattern <= Pattern::Sip && one.sent >= self.began && !self.is_near_outage(one.sent)
     }
 
     fn is_broken(&self, one: &Observation) -> bool {
         let Some((backend, opened)) = &one.flow else { return false };
-        let has = |kind| self.faults.iter().any(|fault| fault.kind == kind && fault.target == *backend);
-        let has_died = self.count(&[Kind::DeadSite]) > 0 || self.fatal_faults().iter().any(|kind| has(*kind));
-        if *opened >= self.began || has_died {
+        let promise = self.promise();
+        let is_covered = *opened < self.began
+            || one.pattern != Pattern::Sip && promise.covers_new_connections() && !self.is_near_outage(*opened);
+        if !is_covered || promise.has_failed(backend) {
             return false;
         }
         match (one.pattern, &one.result) {
             // A backend on a node with a bad link would lose their datagrams.
-            (Pattern::Sip, _) if BAD_LINKS.into_iter().any(has) => false,
+            (Pattern::Sip, _) if promise.affects(backend, &BAD_LINKS) => false,
             // UDP flows leave an unreachable backend at once.
-            (Pattern::Sip, Ok(answering)) => answering != backend && !has(Kind::ShortCutBackend),
+            (Pattern::Sip, Ok(answering)) => {
+                answering != backend && !promise.affects(backend, &[Kind::ShortCutBackend])
+            }
             (Pattern::Sip, Err(_)) => false,
             (_, result) => result.is_err(),
         }
+    }
+
+    /// Returns whether a connection has waited longer for a response than the outages explain.
+    fn is_stalled(&self, one: &Observation) -> bool {
+        let Some((backend, _)) = one.flow.as_ref().filter(|_| one.pattern == Pattern::Busy) else { return false };
+        let promise = self.promise();
+        if one.sent < self.began
+            || one.result.is_err()
+            || promise.has_failed(backend)
+            || promise.affects(backend, &BAD_LINKS)
+        {
+            return false;
+        }
+        let mut deadline = one.sent + RESPONSE_TIMEOUT;
+        for outage in self.outages() {
+            if outage.start < deadline && one.sent < outage.end {
+                // TCP doubles its timeout, so its next retransmission may take as long as the whole outage.
+                deadline = deadline.max(outage.end + (outage.end - outage.start.min(one.sent)) + RESPONSE_TIMEOUT);
+            }
+        }
+        one.sent + one.took > deadline
     }
 
     fn describe(&self, rule: &str, failed: Vec<&Observation>) -> Vec<String> {
@@ -156,7 +135,7 @@ impl Episode {
             let first = failed[0];
             let last = failed[failed.len() - 1];
             let backend = first.flow.as_ref().map(|(backend, _)| format!(" on {backend}")).unwrap_or_default();
-            let what = first.result.clone().map_or_else(|error| error, |other| format!("moved to {other}"));
+            let what = first.result.clone().map_or_else(|error| error, |other| format!("answered by {other}"));
             format!(
                 "{pattern:?}: {} {rule}, sent at {:.1} to {:.1} s (faults and healing at {} s); first: {}{backend}, after \
                  {:.1?}: {what}",
@@ -192,6 +171,8 @@ mod tests {
             (Pattern::Busy, 11, Some(("b1", 1)), None, false),
             (Pattern::Busy, 11, Some(("b2", 1)), None, true),
             (Pattern::Idle, 25, Some(("b2", 1)), None, true),
+            (Pattern::Idle, 25, Some(("b2", 15)), None, true),
+            (Pattern::Idle, 25, Some(("b2", 11)), None, false),
             (Pattern::Idle, 25, Some(("b2", 1)), Some("b2"), false),
         ] {
             let observation = Observation {
@@ -212,6 +193,39 @@ mod tests {
                 statuses: Vec::new(),
             };
             assert_eq!(!episode.failures().is_empty(), is_failure, "{observation:?}");
+        }
+    }
+
+    #[test]
+    fn each_fault_has_its_own_outage() {
+        let began = Instant::now();
+        let healed = began + Duration::from_secs(20);
+        // The fault, the request that is sent with it, the time until its result, and whether that is a failure.
+        for (kind, pattern, took_s, response, is_failure) in [
+            (Kind::Kill, Pattern::Web, 1, None, false),
+            (Kind::Drain, Pattern::Web, 1, None, true),
+            (Kind::Kill, Pattern::Busy, 2, Some("b1"), false),
+            (Kind::Kill, Pattern::Busy, 20, Some("b1"), true),
+            (Kind::Drain, Pattern::Busy, 2, Some("b1"), true),
+        ] {
+            let observation = Observation {
+                pattern,
+                target: ([192, 0, 2, 1], 80).into(),
+                sent: began,
+                took: Duration::from_secs(took_s),
+                flow: response.map(|backend: &str| (backend.to_owned(), began)),
+                result: response.map(str::to_owned).ok_or_else(String::new),
+            };
+            let episode = Episode {
+                shape: Shape::nth(Layout::Tier, 2),
+                faults: vec![Fault::new(kind, "n1")],
+                began,
+                disturbances: vec![began..began, healed..healed],
+                recovery: Duration::ZERO,
+                observations: vec![observation],
+                statuses: Vec::new(),
+            };
+            assert_eq!(!episode.failures().is_empty(), is_failure, "{kind:?} {pattern:?} {took_s}");
         }
     }
 }

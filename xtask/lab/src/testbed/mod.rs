@@ -73,6 +73,7 @@ pub use operator::retry;
 pub use partition::Cut;
 pub use process::Process;
 pub use profile::HostProfile;
+pub(crate) use profile::firewall_rules;
 pub use sniffer::{Flow, ObservedRoute, Sniffer};
 pub use state::NodeView;
 pub use topology::{
@@ -201,7 +202,7 @@ impl Lab {
         (1..=self.topology.backends).map(|number| Role::Backend(number).name(self.topology.fabric)).collect()
     }
 
-    fn role(&self, role: Role) -> Host {
+    pub(crate) fn role(&self, role: Role) -> Host {
         let name = role.name(self.topology.fabric);
         let namespace = namespace(&self.topology.name, &name);
         Host::new(name, namespace)

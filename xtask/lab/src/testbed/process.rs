@@ -110,6 +110,11 @@ impl Process {
         }
     }
 
+    /// Returns all that it has written so far.
+    pub(crate) fn output(&self) -> String {
+        fs::read_to_string(&self.log).unwrap_or_default()
+    }
+
     /// Returns the end of its output.
     pub fn log_tail(&self) -> String {
         let text = fs::read(&self.log).unwrap_or_default();

@@ -72,7 +72,7 @@ impl Lab {
             for profile in profiles {
                 match profile {
                     HostProfile::StrictRpFilter => host.sysctl(&[("ipv4/conf/all/rp_filter", "1")])?,
-                    HostProfile::Firewall => host.feed("nft", "nftables", &["-f", "-"], &firewall(ports))?,
+                    HostProfile::Firewall => host.feed("nft", "nftables", &["-f", "-"], &firewall_rules(ports))?,
                     HostProfile::Docker => install_docker(&host)?,
                     HostProfile::ExtraAddresses => host.ip(&extra_addresses(self.topology.fabric, number))?,
                     HostProfile::NetworkManager => fs::write(self.directory.join(MANAGED), "")?,
@@ -82,7 +82,7 @@ impl Lab {
         Ok(())
     }
 
-    /// Lets the nodes' network managers remove the VIPs from `lo`, if they have that profile. Waits until the VIPs are back.
+    /// Lets the nodes' network managers remove the VIPs from their interfaces, if they have that profile. Waits until the VIPs are back.
     ///
     /// # Errors
     /// `ip` fails, or the agents do not put the VIPs back.
@@ -92,24 +92,28 @@ impl Lab {
         }
         let mut removed = BTreeSet::new();
         for node in self.nodes() {
-            for vip in self.vips_on_loopback(&node)? {
-                self.host(&node)?.ip(&[format!("address delete {vip} dev lo")])?;
+            for vip in self.local_vips(&node)? {
+                self.host(&node)?.ip(&[format!("address delete {vip}")])?;
                 removed.insert(vip);
             }
         }
         // A floating VIP may come back on another node.
         retry(|| {
-            let present =
-                self.nodes().iter().map(|node| self.vips_on_loopback(node)).collect::<Result<Vec<_>>>()?.concat();
-            ensure!(removed.iter().all(|vip| present.contains(vip)), "of {removed:?}, only {present:?} are back on lo");
+            let present = self.nodes().iter().map(|node| self.local_vips(node)).collect::<Result<Vec<_>>>()?.concat();
+            ensure!(removed.iter().all(|vip| present.contains(vip)), "of {removed:?}, only {present:?} are back");
             Ok(())
         })
     }
 
-    fn vips_on_loopback(&self, node: &str) -> Result<Vec<String>> {
-        let addresses = step::read(self.host(node)?.command("ip").args(["-brief", "address", "show", "dev", "lo"]))?;
-        let is_vip = |word: &&str| word.starts_with("10.77.100.") || word.starts_with("fd77::100:");
-        Ok(addresses.split_whitespace().filter(is_vip).map(str::to_owned).collect())
+    /// Returns the VIPs of a node with their interfaces, as `ip address` takes them.
+    fn local_vips(&self, node: &str) -> Result<Vec<String>> {
+        let addresses = step::read(self.host(node)?.command("ip").args(["-oneline", "address", "show"]))?;
+        let vip = |line: &str| {
+            let [_, device, _, address, ..] = line.split_whitespace().collect::<Vec<_>>()[..] else { return None };
+            (address.starts_with("10.77.100.") || address.starts_with("fd77::100:"))
+                .then(|| format!("{address} dev {device}"))
+        };
+        Ok(addresses.lines().filter_map(vip).collect())
     }
 
     /// Lets all nodes forward, as the guide says for mode `nat`.
@@ -123,7 +127,7 @@ impl Lab {
 }
 
 /// Returns the rules of a firewall such as ufw, with the ports of the section "Firewalls" in `docs/install.md`.
-fn firewall(ports: &[u16]) -> String {
+pub(crate) fn firewall_rules(ports: &[u16]) -> String {
     let further: String = ports.iter().map(|port| format!(", {port}")).collect();
     format!(
         "table inet host_firewall {{

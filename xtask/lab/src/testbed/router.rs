@@ -1,4 +1,4 @@
-//! A router between the shared segment of a switched lab and its backends.
+//! A router between the shared segment of a switched lab and its backends or its client.
 //!
 //! ```text
 //!   c1   n1 .. nN                 b1 .. bB
@@ -6,11 +6,41 @@
 //!   =+====+=====+= br0 ─ router ─ =+=====+= br1
 //! ```
 
+use std::net::IpAddr;
+
 use anyhow::{Result, ensure};
 
-use super::{Fabric, Lab, Role, network};
+use super::{Fabric, Lab, Role, VIPS6, network};
 
 impl Lab {
+    /// Moves the client to a subnet of its own. The host `bridge` becomes the default router of all hosts.
+    ///
+    /// # Errors
+    /// The lab is routed, or `ip` fails.
+    pub fn move_client_behind_router(&self) -> Result<()> {
+        ensure!(self.topology.fabric == Fabric::Switched, "the client of a routed lab is behind a router already");
+        let near = Role::Fabric.addresses();
+        let far = Role::Fabric.addresses_behind_router();
+        let router = self.role(Role::Fabric);
+        router.sysctl(network::ROUTER)?;
+        // A bridge without an address of its own takes the lowest one of its ports, which may change.
+        router.ip(&["link set c1 nomaster", &format!("link set br0 address {}", Role::Fabric.mac())])?;
+        router.ip(&add_addresses(near, "br0"))?;
+        router.ip(&add_addresses(far, "c1"))?;
+
+        let client = self.client();
+        client.ip(&[&format!("route delete {VIPS6}"), "address flush dev eth0 scope global"])?;
+        client.ip(&add_addresses(Role::Client.addresses_behind_router(), "eth0"))?;
+        client.ip(&far.map(default_route))?;
+        for backend in self.backends() {
+            self.host(&backend)?.ip(&["route delete 10.77.3.0/24", "route delete fd77::3:0/112"])?;
+        }
+        [self.nodes(), self.backends()]
+            .concat()
+            .iter()
+            .try_for_each(|host| self.host(host)?.ip(&near.map(default_route)))
+    }
+
     /// Moves all backends to a subnet of their own, with [`Role::addresses_behind_router`]. The host `bridge` becomes the
     /// default router of backends and nodes.
     ///
@@ -20,11 +50,6 @@ impl Lab {
         ensure!(self.topology.fabric == Fabric::Switched, "the backends of a routed lab are behind a router already");
         let near = Role::Fabric.addresses();
         let far = Role::Fabric.addresses_behind_router();
-        let default_route = |router| format!("route add default via {router}");
-        let add_addresses = |[v4, v6]: [_; 2], device: &str| {
-            [format!("address add {v4}/16 dev {device}"), format!("address add {v6}/64 dev {device} nodad")]
-        };
-
         let router = self.role(Role::Fabric);
         router.sysctl(network::ROUTER)?;
         router.ip(&["link add br1 up type bridge mcast_snooping 0"])?;
@@ -40,4 +65,12 @@ impl Lab {
         router.ip(&add_addresses(far, "br1"))?;
         self.nodes().iter().try_for_each(|node| self.host(node)?.ip(&near.map(default_route)))
     }
+}
+
+fn default_route(router: IpAddr) -> String {
+    format!("route add default via {router}")
+}
+
+fn add_addresses([v4, v6]: [IpAddr; 2], device: &str) -> [String; 2] {
+    [format!("address add {v4}/16 dev {device}"), format!("address add {v6}/64 dev {device} nodad")]
 }

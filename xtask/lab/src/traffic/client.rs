@@ -56,6 +56,19 @@ pub fn fetch(server: SocketAddr, path: &str, source: Option<IpAddr>, timeout: Du
     Ok(response)
 }
 
+/// GETs a path that fills a whole packet in both directions, and returns the backend's name. It works through NAT.
+///
+/// # Errors
+/// The connection fails or times out, or the response is malformed.
+pub fn fetch_large(server: SocketAddr, timeout: Duration) -> Result<String> {
+    let stream = connect(server, None, timeout)?;
+    request(&stream, server, &"/".repeat(1_500), "Connection: close")?;
+    let mut input = BufReader::new(&stream);
+    let body = Head::read(&mut input)?.context("the server closed the connection")?.read_body(&mut input)?;
+    let backend = body.lines().find_map(|line| line.strip_prefix("backend: "));
+    Ok(backend.context("no backend in the response")?.to_owned())
+}
+
 /// POSTs a body, verifies that a backend received it unchanged, and returns the backend's name.
 ///
 /// # Errors

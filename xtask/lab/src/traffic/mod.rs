@@ -20,7 +20,7 @@ pub(crate) mod writers;
 use std::thread;
 
 use anyhow::Result;
-pub use client::{Response, fetch, upload};
+pub use client::{Response, fetch, fetch_large, upload};
 pub use flow_stats::FlowReport;
 pub use kept::KeptConnection;
 pub use load::{Load, LoadReport};
