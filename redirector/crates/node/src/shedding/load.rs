@@ -1,4 +1,4 @@
-//! Calculates the load of this node: the greatest of three values, each in per cent.
+//! Calculates the load of this node: the greater of two values, each in per cent.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -38,15 +38,16 @@ pub struct Load {
     /// Assured flows relative to the size of the flow tables. This sheds no load: a flow without room in the table
     /// is served by its Maglev entry, and most flows need no room at all.
     pub flows: u8,
-    /// Fill level of the replication queue.
+    /// Fill level of the replication queue. This sheds no load either: late replication costs only the redundancy of
+    /// tracked flows, and must not deny the clients of other services.
     pub queue: u8,
 }
 
 impl Load {
     /// The greatest part and its name.
     pub fn greatest(&self) -> (u8, &'static str) {
-        let Self { softirq, packets, flows: _, queue } = *self;
-        let parts = [(softirq, "soft interrupts"), (packets, "packets"), (queue, "queue")];
+        let Self { softirq, packets, flows: _, queue: _ } = *self;
+        let parts = [(softirq, "soft interrupts"), (packets, "packets")];
         parts.into_iter().max_by_key(|(share, _)| *share).unwrap_or_default()
     }
 }
@@ -134,8 +135,8 @@ mod tests {
         let load = meter.observe(full, 0, true);
         assert_eq!(
             (load.flows, load.queue, load.greatest()),
-            (29, 99, (99, "queue")),
-            "flows are the average of all samples"
+            (29, 99, (45, "soft interrupts")),
+            "flows are the average of all samples, and neither they nor the queue count"
         );
     }
 }
