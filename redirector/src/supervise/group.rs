@@ -35,6 +35,13 @@ pub(crate) fn agents(config: &Config) -> BTreeMap<NodeId, SocketAddr> {
 pub(crate) fn credentials(cluster: &ClusterConfig) -> Result<Arc<SupervisorCredentials>> {
     let missing = "this node has no certificate: a group needs a cluster, which `redirector init` and `join` create";
     let identity = Identity::load(cluster)?.context(missing)?;
+    // `init` and `join` write that file. Without it, any certificate of the CA could read the group's data.
+    if let Some(files) = cluster.identity.as_ref().filter(|_| cluster.certificate_lifetime.is_some()) {
+        let path = member_keys_file(&files.certificate);
+        if !path.exists() {
+            bail!("{} is missing: start the agent, which writes it again", path.display());
+        }
+    }
     let credentials = Arc::new(SupervisorCredentials::new(&identity)?);
     let shared = credentials.clone();
     let cluster = cluster.clone();

@@ -200,7 +200,6 @@ fn successor_gets_the_id_and_renews_only_its_own_key(cluster: &Cluster, removed:
 
     let key = path(cluster, WITNESS, "node.key");
     let for_other_key = pki::signing_request(&key)?;
-    fs::remove_file(&key)?;
     ensure!(join(cluster, WITNESS)?.contains("this host is witness n9"));
     check_column(cluster, Sender::Removed, removed).context("its id has a new key")?;
 

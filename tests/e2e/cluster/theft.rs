@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -144,6 +145,9 @@ fn replace_keys(cluster: &Cluster, intruder: &Intruder) -> Result<()> {
     let heartbeat_keys = |node| anyhow::Ok(cluster.maps(node)?.liveness.heartbeat_config()?.keys);
     let old_ca = read("n1", "ca.crt")?;
     let old_certificate = cluster.lab.write_file("old.crt", &read("n2", "node.crt")?)?;
+    let old_keys = MEMBERS.map(|host| read(host, "node.key"));
+    let stolen_key = cluster.lab.write_file("old.key", &read("n2", "node.key")?)?;
+    let stolen_ca_key = read("n1", "ca.key")?;
     let old_heartbeat_key = heartbeat_keys("n1")?[0];
     let old_token = cluster.run_ok("n1", &["pki", "token"])?;
 
@@ -158,10 +162,42 @@ fn replace_keys(cluster: &Cluster, intruder: &Intruder) -> Result<()> {
         ensure!(cluster.count(node, Reason::HeartbeatBadAuth)? == 0, "{node} has rejected heartbeats");
     }
 
+    ensure!(read("n1", "ca.key")? != stolen_ca_key, "the CA has kept its key");
+    for (host, old_key) in MEMBERS.into_iter().zip(old_keys) {
+        let old_key = cluster.lab.write_file("copied.key", &old_key?)?;
+        ensure_key_is_void(cluster, intruder, host, old_key).with_context(|| format!("the old key of {host}"))?;
+    }
+
     let ca = cluster.lab.write_file("both.crt", &(old_ca + &new_ca))?;
-    let files = IdentityFiles { ca, certificate: old_certificate, private_key: path(cluster, "n2", "node.key") };
+    let files = IdentityFiles { ca, certificate: old_certificate, private_key: stolen_key };
     wait_until("the supervisor refuses the old CA", || Ok(!intruder.is_accepted(&Identity::read(&files)?)?))?;
     ensure_token_is_void(cluster, intruder, join_commands(&old_token)[0][3])
+}
+
+/// The thief has a member's old key. Neither its new certificate helps, nor one of the new CA for that key.
+fn ensure_key_is_void(cluster: &Cluster, intruder: &Intruder, host: &str, private_key: PathBuf) -> Result<()> {
+    let ca = path(cluster, "n1", "ca.crt");
+    let files = IdentityFiles { ca, certificate: path(cluster, host, "node.crt"), private_key };
+    ensure!(Identity::read(&files).is_err(), "it fits the new certificate");
+
+    let name = Certificate::read(&files.certificate)?[0].node.context("the certificate names no member")?;
+    let authority = pki::Authority::read(&files.ca, &path(cluster, "n1", "ca.key"))?;
+    let signed = authority.sign(&pki::signing_request(&files.private_key)?, name, Duration::from_secs(600))?;
+    let forged = IdentityFiles { certificate: cluster.lab.write_file("forged.crt", &signed)?, ..files };
+    ensure!(!intruder.is_accepted(&Identity::read(&forged)?)?, "the supervisor accepts it");
+    Ok(())
+}
+
+fn lost_list_of_keys_opens_nothing(cluster: &Cluster, intruder: &Intruder) -> Result<()> {
+    let list = path(cluster, "n1", "node.peers");
+    cluster.lab.pause("n1")?;
+    fs::remove_file(&list)?;
+    // The supervisor reads its files twice in this time.
+    std::thread::sleep(Duration::from_millis(600));
+    let is_accepted = intruder.is_accepted(&forged_identity(cluster)?);
+    cluster.lab.resume("n1")?;
+    ensure!(!is_accepted?, "without its list, the supervisor accepts any certificate");
+    wait_until("the agent writes the list again", || Ok(list.exists()))
 }
 
 /// `redirector join` would stop at the new CA, but a thief sends the token anyway.
@@ -171,6 +207,7 @@ fn ensure_token_is_void(cluster: &Cluster, intruder: &Intruder, token: &str) -> 
         token: token.to_owned(),
         role: pki::MemberRole::Node,
         signing_request: pki::signing_request(&path(cluster, "n3", "node.key"))?,
+        new_signing_request: None,
         id: None,
         interface: "eth0".to_owned(),
         interfaces: vec!["eth0".to_owned()],
@@ -217,6 +254,7 @@ fn stolen_node_is_locked_out_without_a_broken_connection() -> Result<()> {
         ensure!(intruder.is_accepted(&identity(cluster, "n2")?)?, "the standby's own key is refused");
         ensure!(!intruder.is_accepted(&identity(cluster, "n3")?)?, "the removed node is accepted");
         ensure!(!intruder.is_accepted(&forged_identity(cluster)?)?, "the stolen CA makes members");
+        lost_list_of_keys_opens_nothing(cluster, &intruder)?;
 
         wait_for_hosts(&cluster.lab, &web, &BACKENDS, Instant::now())?;
         let mut idle = Idle::open(cluster, &web, 50)?;

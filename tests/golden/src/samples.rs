@@ -100,7 +100,7 @@ pub fn commands() -> Vec<Command> {
         Command::MoveSlots { first: 1, ranks: vec![[2, 1, 0, 0].map(NodeId), [1, 2, 0, 0].map(NodeId)] },
         Command::PlanVips(named("192.0.2.1", vec![NodeId(2), NodeId(1)])),
         Command::RotateKeys { salt: u128::MAX, ca: None },
-        Command::KeyRotationStep { since: LogIndex(32) },
+        Command::KeyRotationStep { since: LogIndex(32), next_keys: [].into() },
         Command::SetNames([(NodeId(1), "left".to_owned())].into()),
         Command::SetSupportedVersions([(NodeId(2), SupportedVersions::new(1, 2))].into()),
         Command::RaiseClusterVersion(ClusterVersion(1)),

@@ -78,6 +78,9 @@ pub struct MemberKeys {
     /// Counts the changes. Unlike a log index, it keeps its meaning when a cluster is restored.
     revision: u64,
     keys: BTreeMap<NodeId, KeyHash>,
+    /// The keys that replace these during a rotation. Both are accepted meanwhile.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    next: BTreeMap<NodeId, KeyHash>,
 }
 
 impl MemberKeys {
@@ -98,7 +101,7 @@ impl MemberKeys {
 
     /// Returns whether a member may use a key.
     pub fn accepts(&self, id: NodeId, key: KeyHash) -> bool {
-        self.is_unused() || self.get(id) == Some(key)
+        self.is_unused() || self.get(id) == Some(key) || self.next.get(&id) == Some(&key)
     }
 
     /// Adds or replaces the keys of some members.
@@ -107,10 +110,28 @@ impl MemberKeys {
         self.revision += 1;
     }
 
+    /// Accepts these keys too, until [`Self::finish_rotation`].
+    pub(crate) fn begin_rotation(&mut self, next: &BTreeMap<NodeId, KeyHash>) {
+        if !self.is_unused() {
+            // A member may have been removed since it has reported its key.
+            self.next = next.iter().filter(|(id, _)| self.keys.contains_key(id)).map(|(id, key)| (*id, *key)).collect();
+            self.revision += 1;
+        }
+    }
+
+    /// Revokes the keys that have a successor.
+    pub(crate) fn finish_rotation(&mut self) {
+        if !self.next.is_empty() {
+            self.keys.append(&mut self.next);
+            self.revision += 1;
+        }
+    }
+
     /// Revokes the keys of all ids that are not members.
     pub fn retain(&mut self, is_member: impl Fn(NodeId) -> bool) {
         let count = self.keys.len();
         self.keys.retain(|id, _| is_member(*id));
+        self.next.retain(|id, _| is_member(*id));
         if self.keys.len() < count {
             self.revision += 1;
         }
@@ -136,5 +157,16 @@ mod tests {
         assert!(keys.accepts(NodeId(1), key) && !keys.accepts(NodeId(2), key));
         keys.retain(|_| false);
         assert!(!keys.accepts(NodeId(1), key));
+    }
+
+    #[test]
+    fn rotation_revokes_the_old_key_only_at_its_end() {
+        let [old, new] = [1, 2].map(|byte| KeyHash([byte; 32]));
+        let mut keys = MemberKeys::default();
+        keys.set(&[(NodeId(1), old)].into());
+        keys.begin_rotation(&[(NodeId(1), new), (NodeId(2), new)].into());
+        assert!(keys.accepts(NodeId(1), old) && keys.accepts(NodeId(1), new) && !keys.accepts(NodeId(2), new));
+        keys.finish_rotation();
+        assert!(!keys.accepts(NodeId(1), old) && keys.accepts(NodeId(1), new));
     }
 }

@@ -9,12 +9,12 @@ use redirector_base::netlink;
 use redirector_config::{CLUSTER_FILE, ConfigVersion, NodeConfig};
 use redirector_policy::state::MemberState;
 use redirector_transport::join::{JoinRequest, Welcome};
-use redirector_transport::pki::{Certificate, MemberRole, Token};
+use redirector_transport::pki::{Certificate, MemberRole, NextKey, Token};
 use redirector_transport::{join, pki};
 use redirector_types::net::route::Destination;
 use redirector_types::node::NodeId;
 
-use super::files::{CA, CA_KEY, DEFAULT_PORT, NodeFiles, PRIVATE_KEY, hex};
+use super::files::{CA, CA_KEY, CERTIFICATE, DEFAULT_PORT, NodeFiles, PRIVATE_KEY, hex};
 use super::network::Network;
 use super::service;
 use crate::cli::connect::NodeAgent;
@@ -57,7 +57,7 @@ impl Join {
         let mut files = NodeFiles::read(self.node.path())?;
         let id = self.own_id(&files, &token)?;
         files.create_directory()?;
-        pki::create_key(&files.beside(PRIVATE_KEY))?;
+        let next_key = create_key(&files)?;
         let agent = NodeAgent(files.node()?);
         let (welcome, interface) = match runtime()?.block_on(self.ask(server, &token, &files, id)) {
             Ok(response) => response,
@@ -75,6 +75,9 @@ impl Join {
             // Its other files are complete, and the operator may have changed them.
             Some(_) => files.write_certificate(&welcome.certificate)?,
             None => write_files(&mut files, &welcome, &interface, token.cluster, server.port())?,
+        }
+        if next_key.hash().is_some() && !next_key.adopt(&files.beside(CERTIFICATE))? {
+            next_key.remove()?;
         }
         if id.is_none() && !self.witness && service::is_running(&agent) {
             service::restart(&agent)?;
@@ -149,6 +152,7 @@ impl Join {
             role: self.role(),
             name: files.node()?.name,
             signing_request: pki::signing_request(&files.beside(PRIVATE_KEY))?,
+            new_signing_request: pki::signing_request(NextKey::of(&files.beside(PRIVATE_KEY)).path()).ok(),
             id,
             interface: files.shared_name(&interface),
             interfaces: interfaces.iter().map(|name| files.shared_name(name)).collect(),
@@ -158,6 +162,24 @@ impl Join {
         };
         Ok((join::ask(address, server, token, &request).await?, interface))
     }
+}
+
+/// Creates this host's key, or its next one if it has a key from an earlier membership.
+fn create_key(files: &NodeFiles) -> Result<NextKey> {
+    let path = files.beside(PRIVATE_KEY);
+    let next_key = NextKey::of(&path);
+    if !path.exists() {
+        pki::create_key(&path)?;
+        return Ok(next_key);
+    }
+    // While two CAs are trusted, the next key may be one that a rotation has committed.
+    let may_rotate = Certificate::read(&files.beside(CA)).is_ok_and(|trusted| trusted.len() > 1);
+    if !may_rotate || next_key.hash().is_none() {
+        // An interrupted join may have written its certificate. If there is none, nothing is lost.
+        let _ = next_key.adopt(&files.beside(CERTIFICATE));
+        next_key.create()?;
+    }
+    Ok(next_key)
 }
 
 fn resolve(server: &str) -> Result<SocketAddr> {

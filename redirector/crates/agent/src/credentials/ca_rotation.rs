@@ -33,7 +33,8 @@ impl Credentials {
         }
         let Some(rotation) = self.consensus.state().borrow().ca_rotation.clone() else { return Ok(()) };
         if rotation.since == *taken {
-            self.consensus.report_ca_step(*taken);
+            let next_key = self.on_disk(|this| Ok(this.next_key().hash())).await?;
+            self.consensus.report_ca_step(*taken, next_key);
             return Ok(());
         }
         self.apply_ca_step(&rotation).await?;
@@ -54,16 +55,20 @@ impl Credentials {
             }
         }
         if rotation.step == CaStep::Renew {
-            self.renew().await?;
+            self.replace_key().await?;
         }
         if rotation.step == CaStep::DistrustOld {
             let certificate = rotation.ca.certificate.clone();
             if let Err(error) = self.on_disk(move |this| this.trust(&certificate)).await {
                 // Its own certificate may still be of the old CA.
-                return self.renew().await.and(Err(error));
+                return self.replace_key().await.and(Err(error));
             }
             tracing::info!("CA replaced");
-            self.event_log.note(Kind::Agent, None, "the CA is replaced: its certificates and join tokens are void");
+            self.event_log.note(
+                Kind::Agent,
+                None,
+                "the CA is replaced: its certificates, the old keys and join tokens are void",
+            );
         }
         Ok(())
     }
@@ -84,12 +89,16 @@ impl Credentials {
         bail!("no connected node has its key. If that node is lost, remove it, and run `redirector pki rotate` again")
     }
 
+    /// Also creates this member's next key.
     fn add_trusted_ca(&self, certificate: &str) -> Result<()> {
         let path = &self.files.ca;
         let trusted = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
         if trusted.contains(certificate) {
             return Ok(());
         }
+        // Only once for each CA: a restart must not replace a key whose hash is committed.
+        self.next_key().adopt(&self.files.certificate)?;
+        self.next_key().create()?;
         self.trust(&format!("{certificate}{trusted}"))
     }
 

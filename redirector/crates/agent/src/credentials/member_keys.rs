@@ -8,7 +8,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use redirector_base::clock::TimeExt as _;
 use redirector_policy::access::MemberKeys;
-use redirector_transport::quic::store_member_keys;
+use redirector_transport::pki::Certificate;
+use redirector_transport::quic::{member_keys_file, store_member_keys};
 use redirector_types::time::Time;
 use tokio::time::timeout;
 
@@ -28,6 +29,7 @@ impl Credentials {
             let committed = state.borrow_and_update().member_keys.clone();
             self.accept_if_newer(&committed);
             if !self.consensus.overview().borrow().status.has_quorum {
+                self.load_key_of_join().await;
                 self.ask_nodes_for_keys().await;
                 leaderless_at = Time::now();
             } else if leaderless_at.elapsed() >= CATCH_UP_TIME
@@ -38,7 +40,7 @@ impl Credentials {
             }
 
             let keys = self.transport.member_keys();
-            if keys != stored {
+            if keys != stored || self.has_lost_file(&keys).await {
                 let store = move |this: &Self| Ok(store_member_keys(&this.files.certificate, &keys).map(|()| keys)?);
                 let result = self.on_disk(store).await.map(|keys| stored = keys);
                 self.log_new_error(result.context("cannot store the keys of the members, will retry"), &mut last_error);
@@ -46,6 +48,25 @@ impl Credentials {
             if let Ok(Err(_consensus_has_ended)) = timeout(INTERVAL, state.changed()).await {
                 return;
             }
+        }
+    }
+
+    async fn has_lost_file(&self, keys: &MemberKeys) -> bool {
+        // An unused list opens the supervisors to the whole CA, so it must be the committed one.
+        let is_expected = !keys.is_unused() || self.cluster.certificate_lifetime.is_some() && self.is_current();
+        is_expected
+            && matches!(self.on_disk(|this| Ok(member_keys_file(&this.files.certificate).exists())).await, Ok(false))
+    }
+
+    /// A removed member that joins again gets a new key, while its agent may still run.
+    async fn load_key_of_join(&self) {
+        let load = |this: &Self| {
+            let on_disk = Certificate::read(&this.files.certificate)?.first().map(|leaf| leaf.key);
+            let is_in_use = on_disk == this.transport.key_of(this.transport.own_id());
+            if is_in_use { Ok(()) } else { this.load_identity(this.files.clone()) }
+        };
+        if let Err(error) = self.on_disk(load).await {
+            tracing::debug!("cannot load the certificate on disk, will retry: {error:#}");
         }
     }
 

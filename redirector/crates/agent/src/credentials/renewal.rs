@@ -1,14 +1,14 @@
 //! Renews the certificate of a node or witness after half of its lifetime.
 //!
 //! A node with the CA's key signs its own. A witness asks the nodes, which sign only the name and the key that it has proved
-//! by TLS. The private key stays the same. So one file changes, and no crash can leave a certificate without its key.
+//! by TLS, or the next key that the cluster has committed for it. Only a rotation replaces the private key.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
 use redirector_base::event_log::Kind;
 use redirector_config::{ClusterConfig, IdentityFiles};
-use redirector_policy::access::KeyHash;
 use redirector_transport::pki;
 use redirector_transport::pki::{Authority, NodeName};
 use redirector_transport::quic::Transport;
@@ -32,9 +32,9 @@ pub(crate) fn serve_signing_request(
     caller: Caller,
 ) {
     let cluster = cluster.clone();
-    let proven_key = transport.key_of(caller.id);
+    let transport = transport.clone();
     spawn_blocking(move || {
-        let signed = sign(&cluster, &request.0, caller.id, proven_key);
+        let signed = sign(&cluster, &request.0, caller.id, &transport);
         if signed.is_ok() {
             tracing::info!(peer = name(caller.id), "certificate signed");
         }
@@ -42,15 +42,16 @@ pub(crate) fn serve_signing_request(
     });
 }
 
-/// Returns a new certificate for the key that a member uses. It reads the disk.
-fn sign(cluster: &ClusterConfig, request: &str, node: NodeId, key: Option<KeyHash>) -> Result<String> {
+/// Returns a new certificate for a key that a member may use. It reads the disk.
+fn sign(cluster: &ClusterConfig, request: &str, node: NodeId, transport: &Transport) -> Result<String> {
     let (Some(files), Some(ca_key), Some(lifetime)) =
         (&cluster.identity, &cluster.ca_key, cluster.certificate_lifetime)
     else {
         bail!("it has no `ca_key`");
     };
+    let key = pki::requested_key(request)?;
     ensure!(
-        Some(pki::requested_key(request)?) == key,
+        transport.key_of(node) == Some(key) || transport.member_keys().accepts(node, key),
         "a renewal must keep the key: `redirector join` accepts a new one"
     );
     Ok(Authority::read(&files.ca, ca_key)?.sign(request, NodeName { node, cluster: cluster.id }, lifetime)?)
@@ -66,17 +67,33 @@ impl Credentials {
 
     pub(super) async fn renew_if_due(&self) -> Result<()> {
         match self.cluster.certificate_lifetime {
-            Some(lifetime) if pki::is_renewal_due(self.transport.validity(), lifetime) => self.renew().await,
+            Some(lifetime) if pki::is_renewal_due(self.transport.validity(), lifetime) => {
+                self.renew(self.files.private_key.clone()).await
+            }
             _ => Ok(()),
         }
     }
 
-    pub(super) async fn renew(&self) -> Result<()> {
-        let request = self.on_disk(|this| Ok(pki::signing_request(&this.files.private_key)?)).await?;
+    pub(super) fn next_key(&self) -> pki::NextKey {
+        pki::NextKey::of(&self.files.private_key)
+    }
+
+    /// Gets a certificate for the next key. A member that has started too late to report one keeps its present key.
+    pub(super) async fn replace_key(&self) -> Result<()> {
+        let committed = self.consensus.state().borrow().member_keys.clone();
+        let next = self.on_disk(|this| Ok(this.next_key().hash())).await?;
+        if !next.is_some_and(|key| committed.accepts(self.transport.own_id(), key)) {
+            return self.renew(self.files.private_key.clone()).await;
+        }
+        self.renew(self.next_key().path().to_owned()).await?;
+        self.on_disk(|this| Ok(this.next_key().adopt(&this.files.certificate).map(drop)?)).await
+    }
+
+    async fn renew(&self, key: PathBuf) -> Result<()> {
+        let request = self.on_disk(move |_| Ok(pki::signing_request(&key)?)).await?;
         if self.cluster.ca_key.is_some() {
             let me = self.transport.own_id();
-            let key = self.transport.key_of(me);
-            return self.on_disk(move |this| this.install(&sign(&this.cluster, &request, me, key)?)).await;
+            return self.on_disk(move |this| this.install(&sign(&this.cluster, &request, me, &this.transport)?)).await;
         }
         let mut error = anyhow!("no node is connected. After the certificate's end, run `redirector join` again");
         for peer in self.transport.connected_nodes() {

@@ -240,11 +240,15 @@ impl Server {
         );
         ensure!(token.ca == authority.fingerprint(), "the token is of a CA that was replaced: make a new one");
         ensure!(!self.state().rotates_keys(), "the cluster replaces its keys: wait, and then make a new token");
-        let key = pki::requested_key(&request.signing_request)?;
 
         let (_, shared) = self.configuration().await?;
         let config = redirector_config::merge(NAME, &shared, &self.own)?;
         let id = place::find(&config, &self.ids_in_use(), source, request)?.id;
+        // A key that was revoked, or was never that of this member, may be in a stolen copy.
+        let is_repeated = self.state().member_keys.get(id) == Some(pki::requested_key(&request.signing_request)?);
+        let signing_request =
+            request.new_signing_request.as_ref().filter(|_| !is_repeated).unwrap_or(&request.signing_request);
+        let key = pki::requested_key(signing_request)?;
         self.check_admission(&config, &Applicant { id, address: source, key, request }).await?;
 
         // The holder of a token for a node gets all secrets anyway.
@@ -260,7 +264,7 @@ impl Server {
                 MemberRole::Witness => None,
             };
             let subject = NodeName { node: id, cluster: config.cluster.id };
-            let certificate = authority.sign(&request.signing_request, subject, self.lifetime)?;
+            let certificate = authority.sign(signing_request, subject, self.lifetime)?;
             let member_keys = self.state().member_keys.clone();
             if edit.is_none() && member_keys.get(id) == Some(key) {
                 let certificate_lifetime_s = self.lifetime.as_secs();

@@ -185,6 +185,7 @@ fn report_keeps_its_format() {
         has_withdrawn: true,
         name: "left".to_owned(),
         ca_step: LogIndex(28),
+        next_key: Some(KeyHash([29; 32])),
         versions: SupportedVersions::new(1, 2),
         turn: None,
         overridden: named("www", true),

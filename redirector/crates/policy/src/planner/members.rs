@@ -17,14 +17,20 @@ impl Planner {
         // It also waits for a member that is down: after a missed step, that member could never connect again.
         if let Some(rotation) = &state.ca_rotation {
             let has_taken = |id: &NodeId| self.report(*id, now).is_some_and(|report| report.ca_step == rotation.since);
-            return state.members.keys().all(has_taken).then_some(Command::KeyRotationStep { since: rotation.since });
+            let next_keys =
+                state.members.keys().filter_map(|id| Some((*id, self.report(*id, now)?.next_key?))).collect();
+            return state
+                .members
+                .keys()
+                .all(has_taken)
+                .then_some(Command::KeyRotationStep { since: rotation.since, next_keys });
         }
 
         let since = state.heartbeat_keys.since;
         let has_installed = |id| self.report(id, now).is_some_and(|report| report.installed >= since);
         let mut present = state.members.iter().filter(|(_, member)| member.is_present());
         let is_due = state.heartbeat_keys.is_changing() && present.all(|(&id, _)| has_installed(id));
-        is_due.then_some(Command::KeyRotationStep { since })
+        is_due.then_some(Command::KeyRotationStep { since, next_keys: [].into() })
     }
 
     /// Removes a member that the configuration has not listed for a while. The last voter stays.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 
+use crate::access::KeyHash;
 use crate::backend::check_result::CheckResult;
 use crate::backend::down_cause::DownCause;
 use crate::codec;
@@ -52,6 +53,9 @@ pub struct NodeReport {
     pub versions: SupportedVersions,
     /// Log index of the last step that it has taken in a replacement of the CA.
     pub ca_step: LogIndex,
+    /// The key that it has created for that replacement, until it uses it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next_key: Option<KeyHash>,
     /// How far it is, if it has the turn in a rolling upgrade.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub turn: Option<TurnReport>,
@@ -156,6 +160,7 @@ impl Default for NodeReport {
             name: String::new(),
             versions: SupportedVersions::OWN,
             ca_step: LogIndex::NONE,
+            next_key: None,
             turn: None,
             overridden: BTreeMap::new(),
         }
@@ -166,7 +171,14 @@ impl NodeReport {
     /// Returns the part that counts if a witness sends it. A witness has no say about nodes and backends.
     #[must_use]
     pub fn of_witness(self) -> Self {
-        Self { name: self.name, versions: self.versions, ca_step: self.ca_step, turn: self.turn, ..Self::default() }
+        Self {
+            name: self.name,
+            versions: self.versions,
+            ca_step: self.ca_step,
+            next_key: self.next_key,
+            turn: self.turn,
+            ..Self::default()
+        }
     }
 
     /// Returns the pools in which it votes against a backend.

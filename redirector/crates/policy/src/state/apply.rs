@@ -132,7 +132,7 @@ fn change(state: &mut ClusterState, index: LogIndex, command: &Command) -> Resul
             Ok(())
         }
         Command::RotateKeys { salt, ca } => state.rotate_keys(*salt, ca.clone(), index),
-        Command::KeyRotationStep { since } => state.step_key_rotation(*since, index),
+        Command::KeyRotationStep { since, next_keys } => state.step_key_rotation(*since, next_keys, index),
         // The new member would get a certificate of the old CA, and miss the steps that replace it.
         Command::SetMemberKeys(_) if state.rotates_keys() => Err(CommandError::KeyIsChanging),
         Command::SetMemberKeys(keys) => {

@@ -1,4 +1,5 @@
-//! The replacement of the cluster's CA. Each step waits for all members, so all trust each other at any time.
+//! The replacement of the cluster's CA, and of each member's own key. Each step waits for all members, so all trust each
+//! other at any time.
 //!
 //! ```text
 //! trust both CAs ─► sign with the new one ─► renew certificates ─► distrust the old one ─► rotate the heartbeat key
@@ -6,6 +7,9 @@
 //!
 //! Witnesses read the log, so it has only the CA's certificate. Nodes fetch its key from each other.
 
+use std::collections::BTreeMap;
+
+use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::{ClusterState, CommandError, KeySeed, LogIndex};
@@ -38,13 +42,13 @@ pub struct CaRotation {
 /// The steps, in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum CaStep {
-    /// Trust the new CA too. Nodes store its key.
+    /// Trust the new CA too. Nodes store its key. Each member creates its own next key, and reports the hash.
     TrustNew,
-    /// Sign with the new CA.
+    /// Sign with the new CA, and accept the members' next keys too.
     SignWithNew,
-    /// Get a new certificate. Whichever node signs it, it is of the new CA.
+    /// Get a certificate for the next key. Whichever node signs it, it is of the new CA.
     Renew,
-    /// Trust only the new CA.
+    /// Trust only the new CA, and the new keys. Connections with old keys are closed.
     DistrustOld,
 }
 
@@ -71,17 +75,28 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Takes the step after the one that began at `since`.
-    pub(super) fn step_key_rotation(&mut self, since: LogIndex, index: LogIndex) -> Result<(), CommandError> {
+    /// Takes the step after the one that began at `since`. `next_keys` are those that the members have reported.
+    pub(super) fn step_key_rotation(
+        &mut self,
+        since: LogIndex,
+        next_keys: &BTreeMap<NodeId, KeyHash>,
+        index: LogIndex,
+    ) -> Result<(), CommandError> {
         let Some(rotation) = &mut self.ca_rotation else { return self.heartbeat_keys.advance(since, index) };
         if rotation.since != since {
             return Err(CommandError::Outdated);
         }
         rotation.since = index;
         match rotation.step {
-            CaStep::TrustNew => rotation.step = CaStep::SignWithNew,
+            CaStep::TrustNew => {
+                self.member_keys.begin_rotation(next_keys);
+                rotation.step = CaStep::SignWithNew;
+            }
             CaStep::SignWithNew => rotation.step = CaStep::Renew,
-            CaStep::Renew => rotation.step = CaStep::DistrustOld,
+            CaStep::Renew => {
+                self.member_keys.finish_rotation();
+                rotation.step = CaStep::DistrustOld;
+            }
             CaStep::DistrustOld => {
                 self.heartbeat_keys.rotate(KeySeed { salt: rotation.salt, ca: Some(rotation.ca.key) }, index);
                 self.ca_rotation = None;

@@ -78,7 +78,12 @@ pub enum Command {
     /// Starts to replace the CA, if there is a new one, and then the heartbeat key. `salt` is that of the new key.
     RotateKeys { salt: u128, ca: Option<NewCa> },
     /// Takes the next step of that rotation, if the last one was at log index `since`.
-    KeyRotationStep { since: LogIndex },
+    KeyRotationStep {
+        since: LogIndex,
+        /// The keys that the members have created to replace their own.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        next_keys: BTreeMap<NodeId, KeyHash>,
+    },
     /// Sets the keys with which these members may connect.
     SetMemberKeys(BTreeMap<NodeId, KeyHash>),
     /// Sets the cluster versions that these members support.

@@ -432,7 +432,7 @@ fn commands() -> impl Strategy<Value = Command> {
         ("web|no", (0u64..5).prop_map(ConfigVersion), prop::collection::btree_map("[ab]", 1u8..9, 0..3))
             .prop_map(|(pool, version, parts)| Command::SetDrainProgress { pool, version, parts }),
         any::<u128>().prop_map(|salt| Command::RotateKeys { salt, ca: None }),
-        (0u64..40).prop_map(LogIndex).prop_map(|since| Command::KeyRotationStep { since }),
+        (0u64..40).prop_map(LogIndex).prop_map(|since| Command::KeyRotationStep { since, next_keys: [].into() }),
         prop::collection::btree_set("[ab]", 0..3)
             .prop_map(|out| Command::SetDownBackends(BTreeMap::from([("web".to_owned(), out)]))),
     ]

@@ -49,6 +49,9 @@ pub struct JoinRequest {
     pub name: String,
     /// For the host's own key, in PEM.
     pub signing_request: String,
+    /// The same for a new key, if the host had the other one before. It counts unless that is still a member's key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub new_signing_request: Option<String>,
     /// The id that the host must get, since its data directory belongs to that member.
     pub id: Option<NodeId>,
     /// The interface that has the host's address. Here and below, an `alias` replaces the name.

@@ -16,6 +16,7 @@ fn request(token: &Token) -> JoinRequest {
         token: token.to_string(),
         role: MemberRole::Node,
         signing_request: "request".to_owned(),
+        new_signing_request: None,
         id: Some(NodeId(2)),
         interface: "eth0".to_owned(),
         interfaces: vec!["eth0".to_owned()],

@@ -17,6 +17,7 @@ mod ca_keys;
 mod certificate;
 pub mod issue;
 mod name;
+mod next_key;
 #[cfg(test)]
 mod tests;
 mod token;
@@ -32,6 +33,7 @@ pub(crate) use certificate::{pem, sha256};
 pub use issue::{Issued, init, issue};
 pub use name::NodeName;
 pub(crate) use name::join_server_name;
+pub use next_key::NextKey;
 pub use token::{MemberRole, Token, TokenError, revoke_tokens};
 
 /// Why a certificate cannot be created or read.

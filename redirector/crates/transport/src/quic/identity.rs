@@ -113,7 +113,9 @@ impl Identity {
         let content = |what| pki::Error::Content { path: certificate.clone(), what };
         let leaf = Certificate::from_der(&chain[0]).map_err(content)?;
         let name = leaf.node.ok_or_else(|| IdentityError::Nameless(certificate.clone()))?;
-        let key = CertifiedKey::from_der(chain, read_key(private_key)?, &provider()).map_err(|source| {
+        let next_key = pki::NextKey::of(private_key);
+        let key_file = if next_key.hash() == Some(leaf.key) { next_key.path() } else { private_key };
+        let key = CertifiedKey::from_der(chain, read_key(key_file)?, &provider()).map_err(|source| {
             IdentityError::Key { key: private_key.clone(), certificate: certificate.clone(), source }
         })?;
         let foreign = |source| IdentityError::Foreign { certificate: certificate.clone(), ca: ca.clone(), source };

@@ -40,7 +40,10 @@ impl SupervisorCredentials {
     /// # Errors
     /// TLS rejects the identity. The old certificate then stays in use, but the new list of keys applies.
     pub fn renew(&self, identity: &Identity) -> Result<(), StartError> {
-        self.keys.set(identity.member_keys.clone());
+        // A missing file reads as a list that accepts every certificate of the CA.
+        if !identity.member_keys.is_unused() {
+            self.keys.set(identity.member_keys.clone());
+        }
         *self.configs.write() = tls::supervisor_configs(identity)?;
         Ok(())
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_config::ConfigVersion;
+use redirector_policy::access::KeyHash;
 use redirector_policy::codec;
 use redirector_policy::codec::Kind;
 use redirector_policy::planner::{NodeReport, Planner, PlannerInput, PlannerTimeouts, PoolTimers, ProposalKind};
@@ -159,8 +160,13 @@ impl<D: Disk, A> Coordinator<D, A> {
     /// Sets this node's report. It stays valid until the next call.
     pub fn handle_report(&mut self, report: NodeReport, now: Time) {
         let config = self.machine.config();
-        let report =
-            NodeReport { name: config.name.clone(), versions: config.versions, ca_step: self.report.ca_step, ..report };
+        let report = NodeReport {
+            name: config.name.clone(),
+            versions: config.versions,
+            ca_step: self.report.ca_step,
+            next_key: self.report.next_key,
+            ..report
+        };
         if report != self.report {
             self.report = report;
             self.reported = None;
@@ -170,8 +176,9 @@ impl<D: Disk, A> Coordinator<D, A> {
     }
 
     /// Sets the part of the report that [`Self::handle_report`] keeps.
-    pub(super) fn set_ca_step(&mut self, since: LogIndex) {
+    pub(super) fn set_ca_step(&mut self, since: LogIndex, next_key: Option<KeyHash>) {
         self.report.ca_step = since;
+        self.report.next_key = next_key;
     }
 
     /// Plans at once if clients wait for the decision.

@@ -23,6 +23,7 @@ use redirector_base::breaker::Breaker;
 use redirector_base::clock::TimeExt as _;
 use redirector_base::waker::{ThreadWaker, WakingSender};
 use redirector_base::worker;
+use redirector_policy::access::KeyHash;
 use redirector_policy::access::{PeerRole, Permission, author};
 use redirector_policy::codec;
 use redirector_policy::codec::Kind;
@@ -298,9 +299,10 @@ impl Handle {
         })
     }
 
-    /// Sets [`NodeReport::ca_step`] in all further reports. If the queue is full it does nothing, so repeat the call.
-    pub fn report_ca_step(&self, since: LogIndex) {
-        self.call(move |thread| thread.coordinator.set_ca_step(since));
+    /// Sets [`NodeReport::ca_step`] and [`NodeReport::next_key`] in all further reports. If the queue is full it does
+    /// nothing, so repeat the call.
+    pub fn report_ca_step(&self, since: LogIndex, next_key: Option<KeyHash>) {
+        self.call(move |thread| thread.coordinator.set_ca_step(since, next_key));
     }
 
     /// Replaces the planner's part of the configuration.

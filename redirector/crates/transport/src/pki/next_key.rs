@@ -1,0 +1,70 @@
+//! The private key that replaces a member's own.
+//!
+//! ```text
+//! create node.key.new ─► write its certificate ─► move it to node.key
+//! ```
+//!
+//! A crash may leave the certificate beside the old key. So whoever reads an identity tries the next key too.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use redirector_base::file::SECRET;
+use redirector_policy::access::KeyHash;
+
+use super::Error;
+use super::authority::{hash_of, new_key, read_key, write};
+use super::certificate::Certificate;
+
+/// The file of the next key. All methods but [`Self::path`] use the disk.
+#[derive(Clone, Debug)]
+pub struct NextKey {
+    next: PathBuf,
+    current: PathBuf,
+}
+
+impl NextKey {
+    /// Takes the path of the key in use.
+    pub fn of(current: &Path) -> Self {
+        Self { next: current.with_added_extension("new"), current: current.to_owned() }
+    }
+
+    /// Returns its path.
+    pub fn path(&self) -> &Path {
+        &self.next
+    }
+
+    /// Creates it. An earlier one is replaced, since that may be in a stolen copy.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn create(&self) -> Result<(), Error> {
+        write(&self.next, &new_key()?.serialize_pem(), SECRET)
+    }
+
+    /// Identifies it, if there is one.
+    pub fn hash(&self) -> Option<KeyHash> {
+        read_key(&self.next).ok().map(|key| hash_of(&key))
+    }
+
+    /// Makes it the key in use, if the member's certificate is for it. Returns whether that is so.
+    ///
+    /// # Errors
+    /// A file cannot be read or written.
+    pub fn adopt(&self, certificate: &Path) -> Result<bool, Error> {
+        let Ok(key) = read_key(&self.next) else { return Ok(false) };
+        if Certificate::read(certificate)?.first().is_none_or(|leaf| leaf.key != hash_of(&key)) {
+            return Ok(false);
+        }
+        write(&self.current, &key.serialize_pem(), SECRET)?;
+        self.remove().map(|()| true)
+    }
+
+    /// Removes it.
+    ///
+    /// # Errors
+    /// The file does not exist, or cannot be removed.
+    pub fn remove(&self) -> Result<(), Error> {
+        fs::remove_file(&self.next).map_err(|source| Error::File { path: self.next.clone(), source })
+    }
+}
