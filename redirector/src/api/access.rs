@@ -1,5 +1,7 @@
 //! Who may use the control socket. The kernel lets only the agent's user and the group `redirector` connect. Root and
 //! the agent's user may do everything. All others may read what has no secrets.
+//!
+//! A controller gets a second socket, which serves only its managed objects.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -10,6 +12,9 @@ use tokio::net::UnixStream;
 
 /// The group whose members may read.
 pub(super) const GROUP: &str = "redirector";
+
+/// The directory of the socket for a controller, below `run_dir`. A container can mount it alone.
+pub(super) const CONTROLLER_DIRECTORY: &str = "controller";
 
 /// The user who runs a client.
 #[derive(Clone, Copy, Debug)]
@@ -65,7 +70,10 @@ pub(super) fn admit(group: u32, directory: &Path, socket: &Path) -> io::Result<(
     chown(socket, None, Some(group))?;
     fs::set_permissions(socket, Permissions::from_mode(0o660))?;
     let has_no_content = |file: io::Result<fs::DirEntry>| {
-        file.and_then(|file| file.file_type()).is_ok_and(|kind| kind.is_socket() || kind.is_symlink())
+        file.is_ok_and(|file| {
+            file.file_name() == CONTROLLER_DIRECTORY
+                || file.file_type().is_ok_and(|kind| kind.is_socket() || kind.is_symlink())
+        })
     };
     if fs::metadata(directory)?.mode() & 0o777 == 0o700 && fs::read_dir(directory)?.all(has_no_content) {
         chown(directory, None, Some(group))?;

@@ -19,7 +19,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 use tower_layer::Layer as _;
 
-use super::access::{self, Caller, GROUP};
+use super::access::{self, CONTROLLER_DIRECTORY, Caller, GROUP};
 use super::routes::{self, REQUEST_TIMEOUT, Served};
 use super::{Problem, path, web};
 
@@ -29,13 +29,13 @@ const CLIENTS_MAX: usize = 64;
 /// Pause after a failed `accept`. The process may be out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Removes the socket file when the agent stops.
-pub(crate) struct Socket(PathBuf);
+/// Removes the socket files when the agent stops.
+pub(crate) struct Socket(Vec<PathBuf>);
 
 impl Drop for Socket {
     fn drop(&mut self) {
         // If this fails, the next agent replaces the file.
-        let _ = fs::remove_file(&self.0);
+        self.0.iter().for_each(|path| drop(fs::remove_file(path)));
     }
 }
 
@@ -44,41 +44,52 @@ impl Drop for Socket {
 /// # Errors
 /// Fails if another agent of this node runs, or if the socket cannot be created.
 pub(crate) fn listen(file: &Path, config: &Config, agent: Handle) -> Result<Socket> {
-    let listener = bind(&config.node)?;
-    let socket = Socket(path(&config.node));
-    let owner = fs::metadata(&socket.0).context("cannot read the socket's owner")?.uid();
+    let node = &config.node;
+    let control = path(node);
+    let listener = bind(node, &control)?;
+    let mut socket = Socket(vec![control.clone()]);
+    // A witness without root cannot give its files to every group.
+    if let Some(Err(error)) = access::group().map(|group| access::admit(group, &node.run_dir, &control)) {
+        tracing::warn!(%error, "cannot give the group {GROUP} access to {}", control.display());
+    }
+    let owner = fs::metadata(&control).context("cannot read the socket's owner")?.uid();
     let served = Served::new(file, config, agent);
-    web::start(&config.node, served.clone())?;
+    web::start(node, served.clone())?;
+
     let runtime = tokio::runtime::Builder::new_current_thread().thread_name("api").enable_all().build()?;
-    let listener = {
-        let _entered = runtime.enter();
-        UnixListener::from_std(listener)?
-    };
-    worker::spawn("control", move || runtime.block_on(Server::new(served, owner).accept(listener)))
+    let entered = runtime.enter();
+    let for_controller = node.run_dir.join(CONTROLLER_DIRECTORY).join(control.file_name().unwrap_or_default());
+    match bind(node, &for_controller) {
+        Ok(listener) => {
+            socket.0.push(for_controller);
+            let server = Server::new(routes::controller_router(served.clone()), owner);
+            runtime.spawn(server.accept(UnixListener::from_std(listener)?));
+        }
+        Err(error) => tracing::warn!("no controller can connect: {error:#}"),
+    }
+    let listener = UnixListener::from_std(listener)?;
+    drop(entered);
+    worker::spawn("control", move || runtime.block_on(Server::new(routes::router(served), owner).accept(listener)))
         .context("cannot start the thread of the control socket")?;
     Ok(socket)
 }
 
-fn bind(node: &NodeConfig) -> Result<std::os::unix::net::UnixListener> {
-    let path = path(node);
-    if std::os::unix::net::UnixStream::connect(&path).is_ok() {
+fn bind(node: &NodeConfig, path: &Path) -> Result<std::os::unix::net::UnixListener> {
+    if std::os::unix::net::UnixStream::connect(path).is_ok() {
         bail!("another agent of node {} runs and listens at {}: stop it first", node.name, path.display());
     }
-    fs::create_dir_all(&node.run_dir).with_context(|| format!("cannot create {}", node.run_dir.display()))?;
-    match fs::remove_file(&path) {
+    let directory = path.parent().unwrap_or(&node.run_dir);
+    fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
+    match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             return Err(error).with_context(|| format!("cannot replace {}", path.display()));
         }
         _ => {}
     }
-    let listener = std::os::unix::net::UnixListener::bind(&path)
-        .with_context(|| format!("cannot listen at {}", path.display()))?;
+    let listener =
+        std::os::unix::net::UnixListener::bind(path).with_context(|| format!("cannot listen at {}", path.display()))?;
     listener.set_nonblocking(true)?;
-    fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).context("cannot set the socket's permissions")?;
-    // A witness without root cannot give its files to every group.
-    if let Some(Err(error)) = access::group().map(|group| access::admit(group, &node.run_dir, &path)) {
-        tracing::warn!(%error, "cannot give the group {GROUP} access to {}", path.display());
-    }
+    fs::set_permissions(path, fs::Permissions::from_mode(0o600)).context("cannot set the socket's permissions")?;
     Ok(listener)
 }
 
@@ -94,12 +105,11 @@ struct Server {
 }
 
 impl Server {
-    fn new(served: Served, owner: u32) -> Self {
+    fn new(routes: Router, owner: u32) -> Self {
         let refuse = async || {
             Problem::new(StatusCode::TOO_MANY_REQUESTS, format!("the agent has {CLIENTS_MAX} clients already"))
         };
         let [admins, readers, refused] = std::array::from_fn(|_| Arc::new(Semaphore::new(CLIENTS_MAX)));
-        let routes = routes::router(served);
         let refusal = Router::new().fallback(refuse);
         Self { routes, refusal, owner, admins, readers, refused }
     }

@@ -411,7 +411,7 @@ mod tests {
                 }
                 assert!(!node.drains(), "both applications are healthy");
                 assert_eq!(node.requests(), ["undrain"]);
-                assert_eq!(fs::read_dir(&node.data).unwrap().count(), 1, "nothing but the socket is left");
+                assert_eq!(fs::read_dir(&node.data).unwrap().count(), 2, "only the sockets are left");
             }
         }
     }

@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Instant;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use lab::testbed::{Config, Role, Topology, vip4};
 use lab::traffic::HTTP_PORT;
 use serde_json::{Value, json};
@@ -14,9 +14,26 @@ use crate::harness::{Cluster, wait_until};
 
 fn change(cluster: &Cluster, expect: u64, text: Option<&str>) -> Result<Value> {
     let body = json!({ "expect": expect, "bundles": { "shop/web": text } }).to_string();
+    request(cluster, "controller/n1.sock", "PATCH", "/v1/managed", &body)
+}
+
+fn request(cluster: &Cluster, socket: &str, method: &str, path: &str, body: &str) -> Result<Value> {
     let mut curl = Command::new("curl");
-    curl.args(["-sS", "-X", "PATCH", "-d", &body, "http://localhost/v1/managed", "--unix-socket"]);
-    Ok(serde_json::from_str(&step::read(curl.arg(cluster.lab.directory().join("n1/run/n1.sock")))?)?)
+    curl.args(["-gsS", "-X", method, "-d", body, &format!("http://localhost{path}"), "--unix-socket"]);
+    Ok(serde_json::from_str(&step::read(curl.arg(cluster.lab.directory().join("n1/run").join(socket)))?)?)
+}
+
+/// Tries each operation in the description of the API.
+fn ensure_controller_may_do_nothing_else(cluster: &Cluster) -> Result<()> {
+    let description = request(cluster, "n1.sock", "GET", "/v1/openapi.json", "")?;
+    let paths = description["paths"].as_object().context("no paths")?;
+    for (path, methods) in paths.iter().filter(|(path, _)| !path.starts_with("/v1/managed")) {
+        for method in methods.as_object().context("no methods")?.keys() {
+            let response = request(cluster, "controller/n1.sock", &method.to_uppercase(), path, "")?;
+            ensure!(response["status"] == 403, "{method} {path}: {response}");
+        }
+    }
+    Ok(())
 }
 
 #[test]
@@ -43,6 +60,8 @@ fn managed_service_outlives_apply_rollback_and_a_reboot() -> Result<()> {
     ensure!(change(&cluster, 0, None)?["status"] == 409);
     ensure!(change(&cluster, 1, Some(&text.replace("shop.web", "stateless4")))?["status"] == 422);
     ensure!(cluster.run_ok("n1", &["get", "history"])? == history);
+
+    ensure_controller_may_do_nothing_else(&cluster)?;
 
     let file = lab.config_file("n1").display().to_string();
     for command in [&["apply", &file][..], &["rollback"], &["reload"], &["get", "config"]] {

@@ -45,7 +45,7 @@ const RESYNC: Duration = Duration::from_secs(30);
 #[derive(Parser)]
 #[command(version)]
 struct Options {
-    /// The directory with the agent's control socket.
+    /// The agent's `run_dir`. Only its subdirectory `controller` is used.
     #[arg(long, value_name = "DIR", default_value = "/run/redirector")]
     run_dir: PathBuf,
     #[command(flatten)]
@@ -70,7 +70,7 @@ async fn main() -> Result<()> {
 async fn run(options: &Options, client: &Client) {
     let mut last_failure = String::new();
     loop {
-        let result = match Agent::find(&options.run_dir).await {
+        let result = match Agent::find(&options.run_dir.join("controller")).await {
             Ok(agent) => {
                 last_failure.clear();
                 lead_when_due(&agent, client, &options.settings).await

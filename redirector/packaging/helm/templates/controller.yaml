@@ -34,7 +34,7 @@ spec:
             {{- end }}
           resources: {{ toJson .Values.resources }}
           securityContext:
-            # The agent accepts changes from root, and its socket belongs to the agent's user.
+            # The socket belongs to the agent's user.
             runAsUser: 0
             capabilities:
               drop: [ALL]
@@ -45,10 +45,10 @@ spec:
               type: RuntimeDefault
           volumeMounts:
             - name: agent
-              mountPath: /run/redirector
+              mountPath: /run/redirector/controller
               readOnly: true
       volumes:
         - name: agent
           hostPath:
-            path: {{ .Values.runDir }}
+            path: {{ .Values.runDir }}/controller
             type: DirectoryOrCreate

@@ -120,6 +120,15 @@ pub(super) fn router(served: Served) -> Router {
         .with_state(Arc::new(served))
 }
 
+/// Returns the routes of the socket for a controller.
+pub(super) fn controller_router(served: Served) -> Router {
+    Router::from(managed::restricted())
+        .fallback(async || Problem::new(StatusCode::FORBIDDEN, "a controller may only use /v1/managed"))
+        .layer(middleware::map_response(rejection_as_problem))
+        .layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX))
+        .with_state(Arc::new(served))
+}
+
 /// Returns the routes of the HTTP listener. Scrapes, probes and views do not wait for each other.
 pub(super) fn public_router(served: Served) -> Router {
     Router::from(views::readable())

@@ -38,7 +38,7 @@ fn configure_container(site: &Kubernetes, node: &str, config: &mut Value) -> Res
 
     site.lab.write_file("namespace", "kube-system")?;
     for (source, destination) in [
-        (&*format!("{node}/run"), container["volumeMounts"][0]["mountPath"].clone()),
+        (&*format!("{node}/run/controller"), container["volumeMounts"][0]["mountPath"].clone()),
         ("controller.token", format!("{ACCOUNT}/token").into()),
         ("certificates/apiserver.crt", format!("{ACCOUNT}/ca.crt").into()),
         ("namespace", format!("{ACCOUNT}/namespace").into()),
