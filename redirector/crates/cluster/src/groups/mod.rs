@@ -7,7 +7,6 @@
 //!
 //! It runs on the transport's thread, so neither a busy agent nor a dead disk delays a renewal.
 
-mod choices;
 mod service;
 mod status;
 mod voter;

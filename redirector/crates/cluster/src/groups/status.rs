@@ -3,13 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use redirector_policy::lease::{Condition, Copies, NoRecovery, Report, View, recoverable};
+use redirector_policy::lease::{Condition, Copies, NoRecovery, Report, View, describe_choices, recoverable};
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
-
-use super::choices;
 
 /// An instance whose last report is older than this and than its lease is absent.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -170,8 +168,8 @@ impl GroupStatus {
         let choices = match recoverable(view, &copies) {
             _ if is_held || copies.is_empty() => None,
             Ok(_) | Err(NoRecovery::NotNeeded) => None,
-            Err(NoRecovery::WaitsFor(node)) => Some(choices::describe(name, view, &copies, Some(node))),
-            Err(NoRecovery::NeedsOperator) => Some(choices::describe(name, view, &copies, None)),
+            Err(NoRecovery::WaitsFor(node)) => Some(describe_choices(name, view, &copies, Some(node))),
+            Err(NoRecovery::NeedsOperator) => Some(describe_choices(name, view, &copies, None)),
         };
         Self {
             choices,

@@ -14,6 +14,7 @@
 //! Two quorums share a voter, so two leases never overlap. That needs clocks whose rates differ by less than 10 %.
 //! See Gray and Cheriton, "Leases" (SOSP 1989), and Burrows, "The Chubby lock service" (OSDI 2006), section 2.4.
 
+mod choices;
 mod history;
 mod instance;
 mod message;
@@ -25,6 +26,7 @@ mod token;
 mod view;
 mod voter;
 
+pub use choices::describe_choices;
 pub use history::{History, Origin, Position};
 pub use instance::{Activity, Deadlines, Duty, Follower, Instance, Local};
 pub use message::{Progress, Renewal, Report, Request, Response};

@@ -114,7 +114,11 @@ fn newest_copies(record: &GroupRecord, copies: &Copies) -> BTreeSet<NodeId> {
     let is_expected = |position: &Position| {
         record.floor.is_none_or(|floor| floor.lineage == position.lineage && !position.is_behind(floor))
     };
-    let Some(mut newest) = record.in_sync.keys().filter_map(|node| positions.get(node)).find(|it| is_expected(it))
+    // A damaged journal may have lost its last positions, so a stale copy that has reached them may still lack changes.
+    let is_intact =
+        |node: &&NodeId| copies.get(node).is_some_and(|(_, files)| files.condition == Condition::Consistent);
+    let Some(mut newest) =
+        record.in_sync.keys().filter(is_intact).filter_map(|node| positions.get(node)).find(|it| is_expected(it))
     else {
         return BTreeSet::new();
     };
@@ -197,6 +201,7 @@ mod tests {
         assert_eq!(alone([at(60), with(Condition::Inconsistent, at(61))]), Ok(vec![1]));
         assert_eq!(alone([at(10), None]), Err(NoRecovery::NeedsOperator), "an older image");
         assert_eq!(alone([EMPTY, at(50)]), Err(NoRecovery::NeedsOperator), "the other host is stale");
+        assert_eq!(alone([with(Condition::Damaged, at(50)), at(50)]), Err(NoRecovery::NeedsOperator));
     }
 
     #[test]

@@ -1,10 +1,13 @@
 //! Tells the operator which copy of a group's files is the newest, and what the promotion of each one loses.
 
-use redirector_policy::lease::{Condition, Copies, FileState, Position, View};
 use redirector_types::node::NodeId;
 
+use super::history::Position;
+use super::recovery::{Condition, Copies, FileState};
+use super::view::View;
+
 /// Describes the choices. `awaited` is a host that has not reported, and may have the better copy.
-pub(super) fn describe(group: &str, view: &View, copies: &Copies, awaited: Option<NodeId>) -> String {
+pub fn describe_choices(group: &str, view: &View, copies: &Copies, awaited: Option<NodeId>) -> String {
     let name = |node: NodeId| view.hosts.get(&node).map_or("", |host| &host.name);
     let newest = newest(view, copies);
     let mut parts = Vec::new();
@@ -23,6 +26,11 @@ pub(super) fn describe(group: &str, view: &View, copies: &Copies, awaited: Optio
         }
         losses.extend(awaited.map(|other| format!("whatever only {} has", name(other))));
 
+        // The record knows this even if no disk does.
+        if losses.is_empty() && !view.record.in_sync.is_empty() && !view.record.in_sync.contains_key(&node) {
+            losses.push("whatever was written while it was stale".to_owned());
+        }
+
         let flags = if files.condition == Condition::Consistent { "--force" } else { "--force --accept-damage" };
         let losses = if losses.is_empty() { "no synced file".to_owned() } else { losses.join(" and ") };
         parts.push(format!("`redirector move {group} {} {flags}` loses {losses}", name(node)));
@@ -39,17 +47,26 @@ fn newest(view: &View, copies: &Copies) -> Option<(NodeId, Position)> {
         let is_current = |it: &Position| view.record.floor.is_none_or(|floor| floor.lineage == it.lineage);
         positions.extend(files.position.filter(is_current).map(|position| (*node, position)));
     }
-    let newest = positions.iter().copied().max_by_key(|(_, position)| (position.token, position.syncs))?;
+    let is_in_sync = |node: &NodeId| view.record.in_sync.contains_key(node);
+    let newest =
+        positions.iter().copied().max_by_key(|(node, position)| (position.token, position.syncs, is_in_sync(node)))?;
+    // A damaged copy may be further than it can tell.
+    let is_damaged =
+        |(node, (_, files)): (&NodeId, &(_, FileState))| is_in_sync(node) && files.condition == Condition::Damaged;
+    if !is_in_sync(&newest.0) && copies.iter().any(is_damaged) {
+        return None;
+    }
     positions.iter().all(|(_, position)| position.lineage == newest.1.lineage).then_some(newest)
 }
 
 /// Returns what a copy is known to lack, whatever the others have.
 fn own_losses(files: &FileState, floor: Option<Position>) -> Vec<String> {
-    let is_behind_floor = files.position.zip(floor).is_some_and(|(own, floor)| own.is_behind(floor));
+    let is_behind_floor = files.condition != Condition::Damaged
+        && files.position.zip(floor).is_some_and(|(own, floor)| own.is_behind(floor));
     let losses = [
         (files.has_checkpoints && files.position.is_some(), "the checkpoints"),
         (files.condition == Condition::Inconsistent, "what its resync has not copied"),
-        (files.condition == Condition::Damaged, "its damaged files"),
+        (files.condition == Condition::Damaged, "any damaged files"),
         (is_behind_floor, "changes that the cluster has recorded"),
     ];
     losses.into_iter().filter(|(applies, _)| *applies).map(|(_, loss)| loss.to_owned()).collect()
