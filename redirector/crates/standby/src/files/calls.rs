@@ -33,7 +33,8 @@ pub(super) struct Inode {
 pub(super) fn since_1970(time: SystemTime) -> Timestamp {
     match time.duration_since(UNIX_EPOCH) {
         Ok(after) => (after.as_secs() as i64, after.subsec_nanos().into()),
-        Err(before) => (-(before.duration().as_secs() as i64), 0),
+        // Most file systems store nothing before 1901.
+        Err(before) => (-(before.duration().as_secs().min(1 << 31) as i64), 0),
     }
 }
 

@@ -31,6 +31,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use redirector_base::clock::TimeExt as _;
 use redirector_base::worker;
+use redirector_policy::lease::Position;
 use redirector_types::time::Time;
 use rustix::io::Errno;
 use store::{Status, Store};
@@ -44,6 +45,9 @@ use crate::stream::{Epoch, Writer};
 
 /// A host that could not store a generation leaves the lease to others for this long.
 const FAILURE_TIME: Duration = Duration::from_secs(5);
+
+/// Longest name of an entry, in bytes.
+const NAME_MAX: usize = 255;
 
 impl From<NoLease> for io::Error {
     fn from(NoLease: NoLease) -> Self {
@@ -72,6 +76,8 @@ struct State {
     epoch: Epoch,
     /// Whether the store has the generation of this epoch's source.
     has_begun: bool,
+    /// The position of the last completed sync, and how many changes the store had when it began.
+    last_sync: Option<(Position, u64)>,
     tree: Tree,
     /// The inode number and the file of each handle.
     handles: HashMap<u64, (u64, Arc<File>)>,
@@ -84,6 +90,10 @@ impl State {
     }
 
     fn child(&self, (parent, name): &Place) -> io::Result<PathBuf> {
+        // FUSE passes longer names on.
+        if name.len() > NAME_MAX {
+            return Err(Errno::NAMETOOLONG.into());
+        }
         Ok(self.path(*parent)?.join(name))
     }
 
@@ -108,6 +118,7 @@ impl Files {
             store,
             epoch: Epoch::default(),
             has_begun: false,
+            last_sync: None,
             tree: Tree::default(),
             handles: HashMap::new(),
             last_handle: 0,

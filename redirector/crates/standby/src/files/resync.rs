@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use super::Files;
 use super::store::checksums::{BLOCK, Checksums};
+use super::store::naming;
 use crate::stream::Epoch;
 use crate::stream::operation::{Differences, FileChange, Operation, Summary};
 use crate::stream::source::Link;
@@ -105,12 +106,14 @@ impl Files {
             return Err(io::Error::other("this instance has another role now"));
         }
         match operation {
-            Operation::File(change) => state.store.apply(change)?,
+            Operation::File(change) => state.store.apply(change).map_err(naming(change.path()))?,
             Operation::Listing(listing) => return Ok(Some(Response::Differences(state.store.adopt(listing)?))),
             Operation::Sync { targets, position } => {
                 let flush = state.store.flush(targets)?;
-                drop(state);
-                self.complete(&flush, Some(*position))?;
+                if !flush.is_empty() || state.store.history().position != Some(*position) {
+                    drop(state);
+                    self.complete(&flush, Some(*position))?;
+                }
             }
             Operation::SyncAll => state.store.end_resync()?,
             Operation::Fetch { path, block } => {

@@ -72,12 +72,18 @@ impl Files {
             targets.extend(state.tree.path(number).map(|path| SyncTarget { path: path.into(), is_data_only }));
         }
         let last = state.store.history().position.ok_or(NoLease)?;
-        let position = Position { syncs: last.syncs + batch.len() as u64, ..last };
         let flush = state.store.flush(&targets)?;
+        let changes = state.store.changes();
+        // A new position costs each host a write to its disk. Without a change, the last one says the same.
+        let is_needed = !flush.is_empty() || state.last_sync != Some((last, changes));
+        let position = if is_needed { Position { syncs: last.syncs + batch.len() as u64, ..last } } else { last };
         let sent = source.send(&Operation::Sync { targets, position });
         drop(state);
 
-        self.complete(&flush, Some(position))?;
+        if is_needed {
+            self.complete(&flush, Some(position))?;
+            self.lock().last_sync = Some((position, changes));
+        }
         Ok(sent)
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
+use std::path::Path;
 use std::sync::Arc;
 
 use redirector_policy::lease::{History, Position, Token};
@@ -110,4 +111,15 @@ pub(crate) enum FileChange {
         from: OsString,
         to: OsString,
     },
+}
+
+impl FileChange {
+    pub(crate) fn path(&self) -> &Path {
+        let (Self::Create(Entry { path, .. })
+        | Self::Write { path, .. }
+        | Self::Set { path, .. }
+        | Self::Remove { path }
+        | Self::Rename { from: path, .. }) = self;
+        path.as_ref()
+    }
 }

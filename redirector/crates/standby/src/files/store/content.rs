@@ -100,9 +100,10 @@ impl Store {
 
         self.withdraw_extents(path, units(&(offset..end), EXTENT), u64::MAX)?;
         let written = file.write_at(data, offset)?;
-        self.note_write(path, &file, offset, &data[..written])?;
         self.manifest.edit(path)?.attributes.modified = Some(modified);
-        plain::set_modified(&file, Some(modified))?;
+        self.note_write(path, &file, offset, &data[..written])
+            .and_then(|()| plain::set_modified(&file, Some(modified)))
+            .inspect_err(|_| self.report_partial_change(path))?;
 
         // The disk writes a long file while the rest arrives, instead of at the `fsync`.
         if end > size && end / EXTENT > offset / EXTENT {

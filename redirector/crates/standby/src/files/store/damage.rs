@@ -20,6 +20,8 @@ const UNREADABLE: u64 = u64::MAX;
 #[derive(Default)]
 pub(super) struct Damage {
     entries: BTreeMap<PathBuf, Fault>,
+    /// Whether the journal has lost records.
+    pub(super) is_in_journal: bool,
     /// Whether no standby has supplied a bad block. Until then, an active instance does not hand over for one.
     is_unrepaired: bool,
     /// Whether damage was accepted for a resync that has not ended.
@@ -36,7 +38,7 @@ enum Fault {
 
 impl Damage {
     pub(super) fn is_empty(&self) -> bool {
-        self.entries.is_empty()
+        self.entries.is_empty() && !self.is_in_journal
     }
 
     pub(super) fn lose(&mut self, path: PathBuf) {
@@ -72,9 +74,15 @@ impl Damage {
 
     /// Describes the damage, if it keeps this copy from being promoted.
     pub(super) fn describe(&self, files: &Path) -> Option<String> {
+        if self.is_in_journal {
+            let journal = files.with_file_name("manifest").join("journal");
+            return Some(format!("the files are damaged: {} does not match its checksums", journal.display()));
+        }
         let counts = |(_, fault): &(&PathBuf, &Fault)| matches!(fault, Fault::Lost) || self.is_unrepaired;
         let what = match self.entries.iter().find(counts)? {
-            (path, Fault::Lost) => format!("{} is missing, or has another size", files.join(path).display()),
+            (path, Fault::Lost) => {
+                format!("{} is missing or unreadable, or has another size", files.join(path).display())
+            }
             (path, Fault::BadBlocks(_)) => format!("{} does not match its checksums", files.join(path).display()),
         };
         Some(format!("the files are damaged: {what}"))
@@ -163,10 +171,12 @@ impl Store {
         self.withdraw(&lost.iter().map(PathBuf::as_path).collect::<Vec<_>>())?;
         for path in lost {
             self.manifest.remove(&path);
-            match self.add_tree(&path) {
-                Err(error) if !is_missing(&error) => return Err(error),
-                _ => self.damage.remove(&path),
-            }
+            self.add_tree(&path);
+            self.damage.remove(&path);
+        }
+        if self.damage.is_in_journal {
+            self.rewrite_journal()?;
+            self.damage.is_in_journal = false;
         }
 
         while let Some((path, block)) = self.bad_block() {

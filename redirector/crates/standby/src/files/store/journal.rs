@@ -3,13 +3,11 @@
 //! A promise says that an entry is on the disk, with these checksums. It is made after a sync, and withdrawn before the
 //! entry changes. So after a power cut a broken promise is damage, and anything else is a write that was under way.
 //!
-//! ```text
-//! length (4 bytes, little-endian) | CRC-32C (4) | records, as `postcard` | next frame … | zeros
-//! ```
+//! The file has a line that names its format, [frames](journal_frames) with records as `postcard`, and then zeros.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,10 +16,11 @@ use redirector_base::file;
 use redirector_policy::lease::History;
 use serde::{Deserialize, Serialize};
 
+use super::journal_frames::{self, Frames};
 use crate::files::entry::EntryKind;
 use crate::stream::operation::RecoveredFiles;
 
-const FORMAT: &[u8] = b"redirector-manifest-1\n";
+const FORMAT: &[u8] = b"redirector-manifest-2\n";
 
 /// Zeros that are kept after the last frame, in bytes. With them, a full disk still allows removals and promotions.
 const SPARE: u64 = 256 << 10;
@@ -52,6 +51,12 @@ pub(super) enum Record {
     Recovered(RecoveredFiles),
 }
 
+pub(super) struct Contents {
+    pub(super) records: Vec<Record>,
+    /// Whether records are lost, so that the history may be outdated.
+    pub(super) is_damaged: bool,
+}
+
 pub(super) struct Journal {
     path: PathBuf,
     file: Arc<File>,
@@ -64,24 +69,28 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    /// Opens or creates a journal, and returns its records. A torn frame ends it.
-    pub(super) fn open(path: &Path) -> io::Result<(Self, Vec<Record>)> {
+    /// Opens or creates a journal, and returns it with its contents.
+    pub(super) fn open(path: &Path) -> io::Result<(Self, Contents)> {
         if !path.try_exists()? {
             file::replace(path, FORMAT, file::SECRET)?;
         }
         let bytes = fs::read(path)?;
-        let Some(mut rest) = bytes.strip_prefix(FORMAT) else {
-            let why = format!("{} is damaged: remove it, and this host syncs again", path.display());
-            return Err(io::Error::new(ErrorKind::InvalidData, why));
-        };
+        let Frames { payloads, end } = journal_frames::decode(&bytes, FORMAT.len());
+        let mut is_damaged = !bytes.starts_with(FORMAT);
         let mut records = Vec::new();
-        while let Some((frame, after)) = decode(rest) {
-            records.extend(frame);
-            rest = after;
+        for payload in payloads {
+            if let Some(frame) = payload.and_then(|payload| postcard::from_bytes::<Vec<Record>>(payload).ok()) {
+                records.extend(frame);
+            } else {
+                // It may have withdrawn any earlier promise.
+                records.push(Record::Withdraw("".into()));
+                is_damaged = true;
+            }
         }
 
         let file = File::options().write(true).open(path)?;
-        let end = (bytes.len() - rest.len()) as u64;
+        let rest = bytes.get(end..).unwrap_or_default();
+        let end = end as u64;
         // A frame behind the torn one must not come back when the gap is filled.
         if rest.iter().any(|byte| *byte != 0) {
             file.write_all_at(&vec![0; rest.len()], end)?;
@@ -89,7 +98,7 @@ impl Journal {
         }
         let path = path.to_owned();
         let capacity = bytes.len() as u64;
-        Ok((Self { path, file: Arc::new(file), end, capacity, rewritten_end: 0 }, records))
+        Ok((Self { path, file: Arc::new(file), end, capacity, rewritten_end: 0 }, Contents { records, is_damaged }))
     }
 
     /// Adds records, all or none. They are durable after a sync of the returned file.
@@ -136,18 +145,5 @@ impl Journal {
 }
 
 fn encode(records: &[Record]) -> io::Result<Vec<u8>> {
-    let payload = postcard::to_stdvec(records).map_err(io::Error::other)?;
-    let length = u32::try_from(payload.len()).map_err(io::Error::other)?;
-    Ok([&length.to_le_bytes()[..], &crc32c::crc32c(&payload).to_le_bytes(), &payload].concat())
-}
-
-/// Returns the records of the first frame, and the bytes after it.
-fn decode(bytes: &[u8]) -> Option<(Vec<Record>, &[u8])> {
-    let (length, rest) = bytes.split_first_chunk()?;
-    let (checksum, rest) = rest.split_first_chunk()?;
-    let (payload, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-    if crc32c::crc32c(payload) != u32::from_le_bytes(*checksum) {
-        return None;
-    }
-    Some((postcard::from_bytes(payload).ok()?, rest))
+    journal_frames::encode(&postcard::to_stdvec(records).map_err(io::Error::other)?)
 }

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use redirector_policy::lease::History;
 use rustix::fs::OFlags;
 
 use super::checksums::EXTENT;
-use super::damage::Damage;
-use super::journal::{Extents, Journal, Record};
+use super::damage::{Damage, is_missing};
+use super::journal::{Contents, Extents, Journal, Record};
 use super::manifest::{Item, Manifest, take_subtree};
 use super::plain::Plain;
 use super::unverified::{Author, Unverified};
@@ -38,8 +38,9 @@ impl Store {
     pub(crate) fn load(storage: &Path) -> io::Result<Self> {
         let plain = Plain::open(&files_in(storage))?;
         fs::create_dir_all(storage.join("manifest"))?;
-        let (mut journal, records) = Journal::open(&storage.join("manifest/journal"))?;
-        fs::File::open(storage)?.sync_all()?;
+        let (mut journal, Contents { records, is_damaged }) = Journal::open(&storage.join("manifest/journal"))?;
+        // The last supervisor may have left attributes that are not durable.
+        rustix::fs::syncfs(plain.root())?;
         let Replayed { history, mut promises, recovered } = replay(records);
         // Until the copy is part of a standby group, the operator may put any files there.
         if history.position.is_none() {
@@ -57,12 +58,13 @@ impl Store {
             unverified: Unverified { found: BTreeMap::new(), recovered },
             status: Default::default(),
         };
-        for entry in store.plain.list(Path::new(""))? {
+        store.damage.is_in_journal = is_damaged;
+        for entry in store.find_entries(Path::new("")) {
             let path = PathBuf::from(&entry.path);
             let is_kept = |it: &Promise| it.kind == entry.kind && it.size <= entry.attributes.size.unwrap_or(0);
             match promises.get(&path).map(is_kept) {
                 Some(false) => {}
-                Some(true) | None => store.add_found(entry, promises.remove(&path))?,
+                Some(true) | None => store.add_found(entry, promises.remove(&path)),
             }
         }
         for (path, promise) in promises {
@@ -74,8 +76,21 @@ impl Store {
         Ok(store)
     }
 
+    /// Lists the plain files at and below a path. Special files are set aside, and unreadable entries are damage.
+    fn find_entries(&mut self, top: &Path) -> Vec<Entry> {
+        let found = self.plain.list(top);
+        let place = self.place_to_set_aside();
+        for (path, error) in found.unusable.into_iter().filter(|(_, error)| !is_missing(error)) {
+            tracing::warn!(file = %self.plain.path().join(&path).display(), %error, "cannot replicate a stored file");
+            if error.kind() != ErrorKind::Unsupported || self.set_aside(&path, &place).is_err() {
+                self.damage.lose(path);
+            }
+        }
+        found.entries
+    }
+
     /// Adds an entry that is on the disk. What its promise does not cover is taken as it is.
-    fn add_found(&mut self, entry: Entry, promise: Option<Promise>) -> io::Result<()> {
+    fn add_found(&mut self, entry: Entry, promise: Option<Promise>) {
         let path = PathBuf::from(entry.path);
         let now = self.manifest.tick();
         let mut item = match promise {
@@ -83,30 +98,40 @@ impl Store {
             None => Item::new(entry.kind, entry.attributes, now),
         };
 
-        let beyond = item.promised.unwrap_or(0).div_ceil(EXTENT)..item.size().div_ceil(EXTENT);
-        if !beyond.is_empty() || !item.dirty.is_empty() {
-            let file = self.plain.file(&path, OFlags::RDONLY)?;
-            for &extent in item.dirty.keys() {
-                item.checksums.read(&file, extent..extent + 1)?;
-            }
-            let found = item.checksums.read(&file, beyond)?;
-            item.dirty.extend(found.into_iter().map(|extent| (extent, now)));
+        if let Err(error) = self.read_unpromised(&path, &mut item, now) {
+            tracing::warn!(file = %self.plain.path().join(&path).display(), %error, "cannot read a stored file");
+            self.damage.lose(path.clone());
         }
+        item.edited_at = (!item.is_settled()).then_some(now);
         if !item.is_settled() {
             item.changed_at = now;
         }
         if !item.is_settled() && item.kind == EntryKind::File {
             // A crash between the creation of a file and its mark leaves an empty file.
-            let is_own = item.promised.is_some() || item.size() == 0 || self.plain.is_own(&path)?;
+            let is_own = item.promised.is_some() || item.size() == 0 || self.plain.is_own(&path).unwrap_or(false);
             self.unverified.found.insert(path.clone(), if is_own { Author::Group } else { Author::OtherProgram });
         }
         self.manifest.insert(path, item);
+    }
+
+    /// Computes the checksums that the journal does not have.
+    fn read_unpromised(&self, path: &Path, item: &mut Item, now: u64) -> io::Result<()> {
+        let beyond = item.promised.unwrap_or(0).div_ceil(EXTENT)..item.size().div_ceil(EXTENT);
+        if beyond.is_empty() && item.dirty.is_empty() {
+            return Ok(());
+        }
+        let file = self.plain.file(path, OFlags::RDONLY)?;
+        for &extent in item.dirty.keys() {
+            item.checksums.read(&file, extent..extent + 1)?;
+        }
+        let found = item.checksums.read(&file, beyond)?;
+        item.dirty.extend(found.into_iter().map(|extent| (extent, now)));
         Ok(())
     }
 
     /// Takes an entry, and everything below it, as it is on the disk.
-    pub(super) fn add_tree(&mut self, top: &Path) -> io::Result<()> {
-        self.plain.list(top)?.into_iter().try_for_each(|entry| self.add_found(entry, None))
+    pub(super) fn add_tree(&mut self, top: &Path) {
+        self.find_entries(top).into_iter().for_each(|entry| self.add_found(entry, None));
     }
 }
 

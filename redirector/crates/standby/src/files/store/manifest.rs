@@ -30,6 +30,8 @@ pub(crate) struct Item {
     /// When its content or size last changed, and when its last sync began.
     pub(super) changed_at: u64,
     pub(super) synced_at: u64,
+    /// When anything of it last changed. `None` if that is durable, with its attributes.
+    pub(super) edited_at: Option<u64>,
     /// Cached until it changes.
     digest: Option<Digest>,
 }
@@ -55,6 +57,7 @@ impl Item {
             placed_at: now,
             changed_at: now,
             synced_at: 0,
+            edited_at: Some(now),
             digest: None,
         }
     }
@@ -73,6 +76,16 @@ impl Item {
 
     pub(crate) fn checksums(&self) -> &Checksums {
         &self.checksums
+    }
+
+    /// Returns its size without holes.
+    pub(super) fn data_bytes(&self) -> u64 {
+        self.checksums.data_bytes().min(self.size())
+    }
+
+    /// Returns whether it is a file for which a sync has nothing to do.
+    pub(super) fn is_durable_file(&self) -> bool {
+        self.kind == EntryKind::File && self.promised == Some(self.size()) && self.edited_at.is_none()
     }
 
     /// Returns whether the journal promises all of it.
@@ -116,6 +129,7 @@ impl Manifest {
     /// Returns an entry for a change.
     pub(super) fn edit(&mut self, path: &Path) -> io::Result<&mut Item> {
         let item = self.items.get_mut(path).ok_or(Errno::NOENT)?;
+        item.edited_at = Some(self.clock);
         item.digest = None;
         if !self.unsettled.contains(path) {
             self.unsettled.insert(path.to_owned());

@@ -4,6 +4,7 @@
 //! STORAGE/files/             the plain files
 //! STORAGE/manifest/journal   the copy's history, and the checksums of what is durable
 //! STORAGE/set-aside/TIME/    what a forced or diverged resync has replaced
+//! STORAGE/last-crash/        what the resync after the last crash of all hosts has replaced
 //! ```
 //!
 //! The *plain files* are the ordinary files behind the FUSE mount. The *manifest* lists what they should contain. A
@@ -15,20 +16,23 @@ pub(crate) mod checksums;
 mod content;
 mod damage;
 mod journal;
+mod journal_frames;
 mod load;
 mod manifest;
+#[cfg(test)]
+mod model_test;
 pub(crate) mod plain;
 mod promises;
 mod resync;
+mod set_aside;
 #[cfg(test)]
 mod tests;
 mod unverified;
 
-use std::fs::{self, File, Metadata};
+use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
 
 use damage::{Damage, is_missing};
 use journal::Journal;
@@ -36,7 +40,6 @@ use manifest::{Item, Manifest, moved};
 use parking_lot::Mutex;
 use plain::Plain;
 pub(crate) use promises::Flush;
-use redirector_base::moment::Moment;
 use redirector_policy::lease::{Condition, FileState, History, Origin, Token};
 use rustix::fs::{OFlags, StatVfs};
 use rustix::io::Errno;
@@ -48,6 +51,9 @@ use crate::stream::operation::FileChange;
 /// The directory leaves this many bytes of its file system free, or a twentieth if that is less. The cluster's log may
 /// be on the same disk, and without it no standby can be promoted.
 const RESERVE: u64 = 64 << 20;
+
+/// Longest path below the directory. Each entry has its whole path, so nesting without a limit would exhaust the memory.
+const PATH_BYTES_MAX: usize = 16 << 10;
 
 /// Returns the directory of the plain files.
 pub(crate) fn files_in(storage: &Path) -> PathBuf {
@@ -168,7 +174,7 @@ impl Store {
         }
     }
 
-    /// Makes a change. If it fails, the manifest still matches the plain files.
+    /// Makes a change. If it fails, nothing has changed, or the copy counts as damaged.
     pub(crate) fn apply(&mut self, change: &FileChange) -> io::Result<()> {
         let result = match change {
             FileChange::Create(entry) => self.create(entry),
@@ -189,6 +195,7 @@ impl Store {
 
     fn create(&mut self, entry: &Entry) -> io::Result<()> {
         let path = Path::new(&entry.path);
+        check_length(path)?;
         if self.manifest.get(path).is_ok() {
             return Err(Errno::EXIST.into());
         }
@@ -202,7 +209,7 @@ impl Store {
             }
             result => result?,
         }
-        let attributes = self.plain.entry(path)?.attributes;
+        let attributes = self.plain.entry(path).inspect_err(|_| drop(self.plain.remove(path)))?.attributes;
         let now = self.manifest.tick();
         self.manifest.insert(path.to_owned(), Item::new(entry.kind.clone(), attributes, now));
         Ok(())
@@ -210,14 +217,25 @@ impl Store {
 
     fn set(&mut self, path: &Path, attributes: &Attributes) -> io::Result<()> {
         self.metadata(path)?;
+        let before = self.plain.entry(path)?.attributes;
         if let Some(size) = attributes.size {
             self.resize(path, size)?;
         }
         let result = self.plain.set(path, &Attributes { size: None, ..*attributes });
         // A new owner also clears the setuid bit.
+        let after = self.plain.entry(path).inspect_err(|_| self.report_partial_change(path))?.attributes;
         self.manifest.tick();
-        self.manifest.edit(path)?.attributes = self.plain.entry(path)?.attributes;
+        self.manifest.edit(path)?.attributes = after;
+        if result.is_err() && after != before {
+            self.report_partial_change(path);
+        }
         result
+    }
+
+    /// A failed change is not replicated. If a part of it was made, only a repair makes the copies equal again.
+    fn report_partial_change(&mut self, path: &Path) {
+        self.damage.lose(path.to_owned());
+        self.publish();
     }
 
     fn remove(&mut self, path: &Path) -> io::Result<()> {
@@ -249,6 +267,7 @@ impl Store {
         if self.manifest.subtree(to).nth(1).is_some() {
             return Err(Errno::NOTEMPTY.into());
         }
+        self.manifest.subtree(from).try_for_each(|(path, _)| check_length(&moved(path, from, to)))?;
         self.withdraw(&[from, to])?;
         self.plain.rename(from, to)?;
 
@@ -262,19 +281,13 @@ impl Store {
         self.damage.rename(from, to);
         Ok(())
     }
+}
 
-    fn place_to_set_aside(&self) -> PathBuf {
-        let time = UNIX_EPOCH + Duration::from_millis(Moment::now().at_ms);
-        set_aside_in(&self.storage).join(humantime::format_rfc3339_millis(time).to_string())
-    }
+/// Adds the path to the error of a standby. The application gets bare error numbers.
+pub(crate) fn naming(path: &Path) -> impl FnOnce(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{error}, at {}", path.display()))
+}
 
-    /// Moves a plain file or directory to the same path below `place`.
-    fn set_aside(&self, path: &Path, place: &Path) -> io::Result<()> {
-        let target = place.join(path);
-        if !place.exists() {
-            tracing::warn!(directory = %place.display(), "setting replaced files aside for review");
-        }
-        fs::create_dir_all(target.parent().unwrap_or(place))?;
-        self.plain.move_out(path, &target)
-    }
+fn check_length(path: &Path) -> io::Result<()> {
+    if path.as_os_str().len() > PATH_BYTES_MAX { Err(Errno::NAMETOOLONG.into()) } else { Ok(()) }
 }

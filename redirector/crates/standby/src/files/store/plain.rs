@@ -2,15 +2,18 @@
 //!
 //! No path leaves the directory or follows a symbolic link, whatever a peer sends.
 
+use std::collections::{HashSet, VecDeque};
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Metadata};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Read as _};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{self as at, AtFlags, Gid, Mode, OFlags, ResolveFlags, Timespec, Timestamps, UTIME_OMIT, Uid};
+use rustix::fs::{
+    self as at, AtFlags, Gid, Mode, OFlags, ResolveFlags, SeekFrom, Timespec, Timestamps, UTIME_OMIT, Uid,
+};
 use rustix::io::Errno;
 
 use crate::files::entry::{Attributes, Entry, EntryKind, Timestamp};
@@ -19,6 +22,21 @@ use crate::files::entry::{Attributes, Entry, EntryKind, Timestamp};
 /// valid on a copy of the file. Unlike a record in the journal, it reaches the disk together with the file, and costs
 /// no sync.
 const OWN_MARK: &str = "user.redirector";
+
+/// The kernel resolves only shorter paths in one call.
+const PATH_MAX: usize = 4096;
+
+/// So many of the longest names fit into such a path.
+const NAMES_PER_CALL: usize = 15;
+
+/// The result of [`Plain::list`].
+#[derive(Default)]
+pub(super) struct Found {
+    /// Each comes after its parent.
+    pub(super) entries: Vec<Entry>,
+    /// Special files, and entries that cannot be read.
+    pub(super) unusable: Vec<(PathBuf, io::Error)>,
+}
 
 pub(super) struct Plain {
     path: PathBuf,
@@ -42,9 +60,7 @@ impl Plain {
 
     /// Opens a path. The empty one is the directory itself.
     pub(super) fn file(&self, path: &Path, flags: OFlags) -> io::Result<File> {
-        let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
-        let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
-        Ok(at::openat2(&self.root, path, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty(), resolve)?.into())
+        open_below(&self.root, path, flags)
     }
 
     /// Returns the directory that has a path, and the name in it.
@@ -72,10 +88,44 @@ impl Plain {
         Ok(at::renameat(old_parent, old, new_parent, new)?)
     }
 
-    /// Moves an entry to a path outside of the directory, which must be free.
-    pub(super) fn move_out(&self, path: &Path, target: &Path) -> io::Result<()> {
+    /// Moves an entry to the same path in another directory. That path must be free.
+    pub(super) fn move_to(&self, path: &Path, other: &Self) -> io::Result<()> {
+        other.create_parents(path)?;
         let (parent, name) = self.parent(path)?;
-        Ok(at::renameat_with(parent, name, at::CWD, target, at::RenameFlags::NOREPLACE)?)
+        Ok(at::renameat_with(parent, name, other.parent(path)?.0, name, at::RenameFlags::NOREPLACE)?)
+    }
+
+    pub(super) fn create_parents(&self, path: &Path) -> io::Result<()> {
+        let mut directory = self.root.try_clone()?;
+        for name in path.parent().into_iter().flatten() {
+            match at::mkdirat(&directory, name, Mode::RWXU) {
+                Ok(()) | Err(Errno::EXIST) => directory = open_below(&directory, name.as_ref(), OFlags::PATH)?,
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies one entry to a free path in another directory, with its attributes and holes.
+    pub(super) fn copy(&self, from: &Path, other: &Self, to: &Path) -> io::Result<()> {
+        let entry = Entry { path: to.into(), ..self.entry(from)? };
+        other.create(&entry)?;
+        if entry.kind != EntryKind::File {
+            return Ok(());
+        }
+        let fill = || {
+            copy_data(&self.file(from, OFlags::RDONLY)?, &other.file(to, OFlags::WRONLY)?)?;
+            other.set(to, &entry.attributes)
+        };
+        fill().inspect_err(|_| drop(other.remove(to)))
+    }
+
+    /// Replaces a hard link by a copy.
+    fn unshare(&self, path: &Path) -> io::Result<()> {
+        let copy = PathBuf::from(format!(".copy-{:016x}", getrandom::u64()?));
+        self.copy(path, self, &copy)?;
+        self.file(&copy, OFlags::RDONLY)?.sync_all()?;
+        self.rename(&copy, path)
     }
 
     pub(super) fn create(&self, entry: &Entry) -> io::Result<()> {
@@ -138,20 +188,38 @@ impl Plain {
         Ok(())
     }
 
-    /// Returns an entry and everything below it, each after its parent.
-    pub(super) fn list(&self, top: &Path) -> io::Result<Vec<Entry>> {
-        let mut entries = vec![self.entry(top)?];
-        let mut next = 0;
-        while let Some(entry) = entries.get(next) {
-            if entry.kind == EntryKind::Directory {
-                let directory = PathBuf::from(&entry.path);
-                for child in fs::read_dir(self.path.join(&directory))? {
-                    entries.push(self.entry(&directory.join(child?.file_name()))?);
+    /// Returns an entry and everything below it. Files with the same inode get their own, since a write to one would
+    /// damage the others. Links from outside, such as those of a backup, stay.
+    pub(super) fn list(&self, top: &Path) -> Found {
+        let mut found = Found::default();
+        let mut inodes = HashSet::new();
+        let mut waiting = VecDeque::from([top.to_owned()]);
+        while let Some(path) = waiting.pop_front() {
+            let result = self.entry(&path).and_then(|entry| {
+                match entry.kind {
+                    EntryKind::Directory => waiting.extend(self.children(&path)?),
+                    EntryKind::File if !inodes.insert(self.metadata(&path)?.ino()) => self.unshare(&path)?,
+                    EntryKind::File | EntryKind::Symlink(_) => {}
                 }
+                Ok(entry)
+            });
+            match result {
+                Ok(entry) => found.entries.push(entry),
+                Err(error) => found.unusable.push((path, error)),
             }
-            next += 1;
         }
-        Ok(entries)
+        found
+    }
+
+    fn children(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
+        let mut children = Vec::new();
+        for child in at::Dir::new(self.file(directory, OFlags::RDONLY | OFlags::DIRECTORY)?)? {
+            let name = OsString::from_vec(child?.file_name().to_bytes().to_vec());
+            if name != "." && name != ".." {
+                children.push(directory.join(name));
+            }
+        }
+        Ok(children)
     }
 
     pub(super) fn entry(&self, path: &Path) -> io::Result<Entry> {
@@ -159,15 +227,8 @@ impl Plain {
         let kind = match metadata.file_type() {
             kind if kind.is_dir() => EntryKind::Directory,
             kind if kind.is_symlink() => EntryKind::Symlink(self.link_target(path)?),
-            kind if kind.is_file() && metadata.nlink() == 1 => EntryKind::File,
-            _ => {
-                let path = self.path.join(path);
-                let why = format!(
-                    "{} is a special file or has hard links: move it elsewhere, or replace it by a copy",
-                    path.display()
-                );
-                return Err(io::Error::new(ErrorKind::Unsupported, why));
-            }
+            kind if kind.is_file() => EntryKind::File,
+            _ => return Err(io::Error::new(ErrorKind::Unsupported, "it is a special file")),
         };
         let attributes = Attributes {
             size: metadata.is_file().then_some(metadata.len()),
@@ -177,6 +238,40 @@ impl Plain {
             modified: Some((metadata.mtime(), metadata.mtime_nsec())),
         };
         Ok(Entry { path: path.into(), kind, attributes })
+    }
+}
+
+/// Opens a path of any length.
+fn open_below(directory: &File, path: &Path, flags: OFlags) -> io::Result<File> {
+    let open = |directory: &File, path: &Path, flags: OFlags| -> io::Result<File> {
+        // Another program may have put a FIFO there, which must not block.
+        let flags = if flags.contains(OFlags::PATH) { flags } else { flags | OFlags::NONBLOCK };
+        let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
+        Ok(at::openat2(directory, path, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty(), resolve)?.into())
+    };
+    let mut rest = if path.as_os_str().is_empty() { Path::new(".") } else { path };
+    let mut reached = None;
+    while rest.as_os_str().len() >= PATH_MAX {
+        let mut names = rest.iter();
+        let first: PathBuf = names.by_ref().take(NAMES_PER_CALL).collect();
+        reached = Some(open(reached.as_ref().unwrap_or(directory), &first, OFlags::PATH | OFlags::DIRECTORY)?);
+        rest = names.as_path();
+    }
+    open(reached.as_ref().unwrap_or(directory), rest, flags)
+}
+
+/// Copies all but the holes. XFS and Btrfs share the blocks.
+fn copy_data(from: &File, mut to: &File) -> io::Result<()> {
+    let mut end = 0;
+    loop {
+        let start = match at::seek(from, SeekFrom::Data(end)) {
+            Err(Errno::NXIO) => return Ok(()),
+            result => result?,
+        };
+        end = at::seek(from, SeekFrom::Hole(start))?;
+        at::seek(from, SeekFrom::Start(start))?;
+        at::seek(to, SeekFrom::Start(start))?;
+        io::copy(&mut from.take(end - start), &mut to)?;
     }
 }
 

@@ -28,7 +28,7 @@ pub(crate) struct Flush {
 
 enum Scope {
     /// Each file, and whether its data is enough.
-    Files(Vec<(File, bool)>),
+    Files(BTreeMap<PathBuf, (File, bool)>),
     /// The file system of this directory.
     FileSystem(File),
 }
@@ -37,8 +37,23 @@ impl Flush {
     /// Waits for the disk.
     pub(crate) fn run(&self) -> io::Result<()> {
         match &self.scope {
-            Scope::Files(files) => files.iter().try_for_each(|(file, is_data_only)| plain::sync(file, *is_data_only)),
+            Scope::Files(files) => {
+                files.values().rev().try_for_each(|(file, is_data_only)| plain::sync(file, *is_data_only))
+            }
             Scope::FileSystem(root) => Ok(rustix::fs::syncfs(root)?),
+        }
+    }
+
+    /// Returns whether all its targets were durable already.
+    pub(crate) fn is_empty(&self) -> bool {
+        matches!(&self.scope, Scope::Files(files) if files.is_empty())
+    }
+
+    /// Returns whether it makes the attributes of an entry durable too.
+    fn has_attributes_of(&self, path: &Path) -> bool {
+        match &self.scope {
+            Scope::Files(files) => matches!(files.get(path), Some((_, false))),
+            Scope::FileSystem(_) => true,
         }
     }
 
@@ -60,6 +75,10 @@ impl Store {
         let mut covers = BTreeMap::new();
         for target in targets {
             let mut path = Path::new(&target.path);
+            // After a crash, PostgreSQL syncs each of its files.
+            if self.manifest.get(path)?.is_durable_file() {
+                continue;
+            }
             *paths.entry(path).or_insert(true) &= target.is_data_only;
             covers.extend(self.synced_children(path)?);
             loop {
@@ -71,9 +90,9 @@ impl Store {
             }
         }
 
-        let mut files = Vec::new();
-        for (path, is_data_only) in paths.into_iter().rev() {
-            files.push((self.open(path, OFlags::RDONLY)?, is_data_only));
+        let mut files = BTreeMap::new();
+        for (path, is_data_only) in paths {
+            files.insert(path.to_owned(), (self.open(path, OFlags::RDONLY)?, is_data_only));
         }
         Ok(Flush { began_at: self.manifest.clock, scope: Scope::Files(files), covers })
     }
@@ -115,7 +134,8 @@ impl Store {
             if item.promised != Some(size) || !clean.is_empty() {
                 records.push(record(path, item, size, &clean));
             }
-            promised.push((path, size, clean));
+            let edited_at = item.edited_at.filter(|at| *at > flush.began_at || !flush.has_attributes_of(path));
+            promised.push((path, size, clean, edited_at));
         }
 
         // The role of this host may have changed during the flush.
@@ -129,10 +149,11 @@ impl Store {
         records.extend(history.clone().map(Record::History));
         let journal = self.journal.append(&records)?;
 
-        for (path, size, clean) in promised {
+        for (path, size, clean, edited_at) in promised {
             let item = self.manifest.edit(path)?;
             item.promised = Some(size);
             item.synced_at = flush.began_at;
+            item.edited_at = edited_at;
             item.dirty.retain(|extent, _| clean.binary_search(extent).is_err());
             if item.is_settled() {
                 self.manifest.unsettled.remove(path);
@@ -206,9 +227,11 @@ impl Store {
 
     /// Rewrites the journal if it has become long.
     pub(crate) fn compact(&mut self) -> io::Result<()> {
-        if !self.journal.is_long() {
-            return Ok(());
-        }
+        // A new journal would hide the damage of this one from the next supervisor.
+        if self.journal.is_long() && !self.damage.is_in_journal { self.rewrite_journal() } else { Ok(()) }
+    }
+
+    pub(super) fn rewrite_journal(&mut self) -> io::Result<()> {
         let mut records =
             vec![Record::History(self.history.clone()), Record::Recovered(self.unverified.recovered.clone())];
         for (path, item) in self.manifest.starting_at(Path::new("")) {

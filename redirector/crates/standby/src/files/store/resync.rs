@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use super::Store;
+use super::damage::is_missing;
 use super::manifest::BUCKETS;
+use super::{Store, naming};
 use crate::files::entry::{Entry, EntryKind};
 use crate::stream::operation::{Differences, ListedEntry, Listing, RecoveredFiles, Summary};
 
@@ -16,18 +17,20 @@ struct Plan {
     obsolete: Vec<PathBuf>,
     /// Files with other content or another size.
     outdated: Vec<PathBuf>,
-    /// Entries of either sort that are set aside instead, since they may be the only good version.
-    kept: Vec<PathBuf>,
-    /// Size of the data in the files that are missing, or that replace kept ones.
+    /// The files of either sort that another program has created.
+    foreign: Vec<PathBuf>,
+    /// Those whose version on the active instance is [unverified](super::unverified).
+    doubtful: Vec<PathBuf>,
+    /// Size of the data in the files that are missing, or that replace foreign ones.
     incoming_bytes: u64,
+    /// The same for all files after the resync.
+    final_bytes: u64,
 }
 
-/// Which of the entries that a resync replaces are set aside.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Keep {
-    All,
-    /// See [`unverified`](super::unverified).
-    Unverified,
+impl Plan {
+    fn replaced(&self) -> Vec<&Path> {
+        self.obsolete.iter().chain(&self.outdated).map(PathBuf::as_path).collect()
+    }
 }
 
 impl Store {
@@ -53,7 +56,7 @@ impl Store {
         let mut entries = Vec::new();
         for (path, digest, item) in self.manifest.digests().filter(|(_, it, _)| buckets.contains(&it.bucket)) {
             let entry = Entry { path: path.into(), kind: item.kind.clone(), attributes: item.attributes };
-            entries.push(ListedEntry { entry, content: digest.content, data_bytes: item.checksums.data_bytes() });
+            entries.push(ListedEntry { entry, content: digest.content, data_bytes: item.data_bytes() });
         }
         let recovered = self.unverified.recovered.clone();
         Listing { history: self.history.clone(), is_damaged: !self.damage.is_empty(), buckets, entries, recovered }
@@ -71,26 +74,49 @@ impl Store {
 
         // A damaged source may be unable to finish. After its first attempt, nothing of value is left to keep.
         let is_last_good_copy = listing.is_damaged && !self.history.is_inconsistent;
-        let keep = if is_last_good_copy || !history.contains(&self.history) { Keep::All } else { Keep::Unverified };
-        let plan = self.plan(listing, keep);
-        self.check_space_to_set_aside(&plan)?;
+        let may_be_better = is_last_good_copy || !history.contains(&self.history);
+        // An entry with a corrupt inode can be neither removed nor replaced, but the directory above it can.
+        let is_obstructed = !self.damage.is_empty()
+            && self.plain.list(Path::new("")).unusable.iter().any(|(_, error)| !is_missing(error));
+        let sets_copy_aside = |plan: &Plan| is_obstructed || may_be_better && !plan.replaced().is_empty();
+        let plan = self.plan(listing);
+        if sets_copy_aside(&plan) {
+            self.check_space_to_set_aside(plan.final_bytes)?;
+        } else if !plan.foreign.is_empty() {
+            self.check_space_to_set_aside(plan.incoming_bytes)?;
+        }
 
         self.mark_inconsistent()?;
         if listing.buckets.len() == BUCKETS {
             self.damage.is_being_repaired |= !self.damage.is_empty();
             self.accept_damage()?;
         }
-        let plan = self.plan(listing, keep);
-        let replaced = plan.obsolete.iter().chain(&plan.outdated).chain(&plan.kept);
-        self.withdraw(&replaced.map(PathBuf::as_path).collect::<Vec<_>>())?;
-        self.set_aside_all(&plan)?;
-        plan.obsolete.iter().rev().try_for_each(|path| self.remove(path))?;
-        self.accept_unverified();
-
-        // From here on, an interrupted resync has nothing more to set aside.
+        // With this history, an interrupted resync has nothing more to set aside.
         history.is_inconsistent = true;
-        self.store_history(history)?;
+        let plan = self.plan(listing);
+        if sets_copy_aside(&plan) {
+            self.set_copy_aside(&plan.obsolete, history)?;
+        } else {
+            self.make_room(&plan)?;
+            self.store_history(history)?;
+        }
+        self.accept_unverified();
         self.adopt_entries(&listing.entries)
+    }
+
+    /// Removes the entries that cannot be updated in place.
+    fn make_room(&mut self, plan: &Plan) -> io::Result<()> {
+        if let Err(error) = self.keep_until_next_crash(&plan.doubtful) {
+            tracing::warn!(%error, "cannot keep a copy of the files that differ after the crash");
+        }
+        self.withdraw(&plan.replaced())?;
+        self.set_files_aside(&plan.foreign)?;
+        for path in plan.obsolete.iter().rev() {
+            if self.manifest.get(path).is_ok() {
+                self.remove(path).map_err(naming(path))?;
+            }
+        }
+        Ok(())
     }
 
     /// Makes the copy durable, and consistent. The active instance has sent all that differed.
@@ -109,59 +135,53 @@ impl Store {
         self.store_history(history)
     }
 
-    fn plan(&mut self, listing: &Listing, keep: Keep) -> Plan {
+    fn plan(&mut self, listing: &Listing) -> Plan {
         let mut listed: BTreeMap<&Path, &ListedEntry> =
             listing.entries.iter().map(|listed| (Path::new(&listed.entry.path), listed)).collect();
         let token = self.history.position.map(|position| position.token).unwrap_or_default();
 
-        let mut plan = Plan::default();
-        for (path, digest, item) in self.manifest.digests().filter(|(_, it, _)| listing.buckets.contains(&it.bucket)) {
-            let is_file = item.kind == EntryKind::File;
-            let must_keep =
-                keep == Keep::All || is_file && self.unverified.must_keep(path, digest.content, token, listing);
+        let mut plan = Plan { final_bytes: listed.values().map(|listed| listed.data_bytes).sum(), ..Plan::default() };
+        for (path, digest, item) in self.manifest.digests() {
+            if !listing.buckets.contains(&digest.bucket) {
+                plan.final_bytes += item.data_bytes();
+                continue;
+            }
             match listed.get(path.as_path()).filter(|listed| listed.entry.kind == item.kind) {
                 Some(it) if it.content == digest.content && it.entry.attributes.size == item.attributes.size => {
                     listed.remove(path.as_path());
+                    continue;
                 }
-                _ if must_keep => plan.kept.push(path.clone()),
-                Some(_) => {
-                    listed.remove(path.as_path());
-                    plan.outdated.push(path.clone());
-                }
+                Some(_) => plan.outdated.push(path.clone()),
                 None => plan.obsolete.push(path.clone()),
+            }
+            if item.kind != EntryKind::File {
+                continue;
+            }
+            if self.unverified.is_foreign(path) {
+                plan.foreign.push(path.clone());
+                continue;
+            }
+            listed.remove(path.as_path());
+            let recovered = listing.recovered.get(path.as_os_str());
+            if recovered.is_some_and(|recovered| token < recovered.token && digest.content != recovered.content) {
+                plan.doubtful.push(path.clone());
             }
         }
         plan.incoming_bytes = listed.values().map(|listed| listed.data_bytes).sum();
         plan
     }
 
-    fn check_space_to_set_aside(&self, plan: &Plan) -> io::Result<()> {
-        if plan.kept.is_empty() || self.check_space(plan.incoming_bytes).is_ok() {
+    fn check_space_to_set_aside(&self, bytes: u64) -> io::Result<()> {
+        if self.check_space(bytes).is_ok() {
             return Ok(());
         }
         let why = format!(
             "no room to set aside the files that a resync would replace: it needs {} MiB. Free that space, or move \
              {} to another disk",
-            plan.incoming_bytes.div_ceil(1 << 20),
+            bytes.div_ceil(1 << 20),
             self.plain.path().display()
         );
         Err(io::Error::new(ErrorKind::StorageFull, why))
-    }
-
-    fn set_aside_all(&mut self, plan: &Plan) -> io::Result<()> {
-        if plan.kept.is_empty() {
-            return Ok(());
-        }
-        let place = self.place_to_set_aside();
-        for path in &plan.kept {
-            // It may have moved with its directory.
-            if self.manifest.get(path).is_ok() {
-                self.set_aside(path, &place)?;
-                self.manifest.remove(path);
-                self.damage.remove(path);
-            }
-        }
-        Ok(rustix::fs::syncfs(self.plain.root())?)
     }
 
     fn adopt_entries(&mut self, entries: &[ListedEntry]) -> io::Result<Differences> {
@@ -170,8 +190,8 @@ impl Store {
             let path = Path::new(&entry.path);
             match self.manifest.get(path) {
                 Ok(item) if item.attributes == entry.attributes => {}
-                Ok(_) => self.set(path, &entry.attributes)?,
-                Err(_) => self.create(entry)?,
+                Ok(_) => self.set(path, &entry.attributes).map_err(naming(path))?,
+                Err(_) => self.create(entry).map_err(naming(path))?,
             }
             let item = self.manifest.edit(path)?;
             if entry.kind == EntryKind::File && item.digest(path).content != *content {

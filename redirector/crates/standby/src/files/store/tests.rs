@@ -1,3 +1,4 @@
+use std::fs;
 use std::os::unix::fs::{FileExt as _, symlink};
 use std::process::Command;
 
@@ -10,7 +11,7 @@ use crate::files::entry::EntryKind;
 use crate::stream::operation::SyncTarget;
 
 /// Returns the store of a first holder.
-fn begun() -> (TempDir, Store) {
+pub(super) fn begun() -> (TempDir, Store) {
     let storage = tempfile::tempdir().unwrap();
     let mut store = Store::load(storage.path()).unwrap();
     store.begin_generation(Token(1), Origin::Recovered).unwrap();
@@ -48,10 +49,10 @@ fn is_intact(store: &mut Store) -> bool {
     files.iter().all(|path| store.read(path, 0, u64::MAX).is_ok()) && store.damage.is_empty()
 }
 
-const PATHS: [&str; 6] = ["a", "b", "d", "d/a", "e", "e/a"];
+pub(super) const PATHS: [&str; 6] = ["a", "b", "d", "d/a", "e", "e/a"];
 
 /// Draws a change near the borders of blocks and extents. It may be one that fails.
-fn random_change(random: &mut Rng) -> FileChange {
+pub(super) fn random_change(random: &mut Rng) -> FileChange {
     let [path, other] = [(); 2].map(|()| PATHS[random.usize(..PATHS.len())]);
     let offset = [0, BLOCK, EXTENT][random.usize(..3)].saturating_add_signed(random.i64(-2..3) * 5_000);
     match random.u8(..10) {
@@ -162,6 +163,8 @@ fn only_a_diverged_copy_sets_its_files_aside() {
         standby.end_resync().unwrap();
         put(&mut standby, "only here", b"precious");
         put(&mut standby, "both", b"old");
+        put(&mut standby, "equal", b"same");
+        put(&mut active, "equal", b"same");
         active.begin_generation(Token(2), origin).unwrap();
         put(&mut active, "both", b"new");
 
@@ -170,11 +173,12 @@ fn only_a_diverged_copy_sets_its_files_aside() {
         assert_eq!(condition(&Store::load(there.path()).unwrap()), Condition::Inconsistent);
         assert!(!files_in(there.path()).join("only here").exists());
         assert_eq!(set_aside_in(there.path()).exists(), is_kept);
+        assert_eq!(standby.read("equal".as_ref(), 0, 4).unwrap(), b"same");
         if is_kept {
             let place = fs::read_dir(set_aside_in(there.path())).unwrap().next().unwrap().unwrap().path();
             assert_eq!(
-                ["only here", "both"].map(|name| fs::read_to_string(place.join(name)).unwrap()),
-                ["precious", "old"]
+                ["only here", "both", "equal"].map(|name| fs::read_to_string(place.join(name)).unwrap()),
+                ["precious", "old", "same"]
             );
         }
     }
@@ -188,7 +192,7 @@ fn resync(active: &mut Store, standby: &mut Store) {
 }
 
 /// Returns a standby of an empty store.
-fn standby_of(active: &mut Store) -> (TempDir, Store) {
+pub(super) fn standby_of(active: &mut Store) -> (TempDir, Store) {
     let storage = tempfile::tempdir().unwrap();
     let mut standby = Store::load(storage.path()).unwrap();
     resync(active, &mut standby);
@@ -250,13 +254,70 @@ fn unverified_content_of_a_recovered_copy_does_not_destroy_the_other_version() {
     active.begin_generation(Token(3), Origin::Recovered).unwrap();
     let mut standby = restart(&there);
     resync(&mut active, &mut standby);
-    assert_eq!(kept(&there, "damaged").as_deref(), Some("good"));
-    assert_eq!(kept(&there, "intact"), None);
+    let last_crash = there.path().join("last-crash");
+    assert_eq!(fs::read(last_crash.join("damaged")).unwrap(), b"good");
+    assert!(!last_crash.join("intact").exists() && !set_aside_in(there.path()).exists());
 
-    fs::remove_dir_all(set_aside_in(there.path())).unwrap();
+    fs::remove_dir_all(&last_crash).unwrap();
     active.apply(&write("damaged", 0, b"next")).unwrap();
     resync(&mut active, &mut standby);
-    assert_eq!(kept(&there, "damaged"), None, "a standby that has been compared keeps nothing more");
+    assert!(!last_crash.exists(), "a standby that has been compared keeps nothing more");
+}
+
+#[test]
+fn longest_path_is_loaded_and_set_aside() {
+    let (storage, mut store) = begun();
+    let mut path = "top".to_owned();
+    while store.apply(&create(&path, EntryKind::Directory)).is_ok() {
+        path = format!("{path}/{}", "x".repeat(200));
+    }
+    assert!(path.len() > PATH_BYTES_MAX);
+    path.truncate(path.len() - 199);
+    put(&mut store, &path, b"deep");
+    let lengthened = store.apply(&FileChange::Rename { from: "top".into(), to: "x".repeat(255).into() });
+    assert_eq!(lengthened.unwrap_err().kind(), ErrorKind::InvalidFilename);
+
+    let mut store = restart(&storage);
+    assert_eq!(store.read(path.as_ref(), 0, 4).unwrap(), b"deep");
+    store.set_files_aside(&[path.into()]).unwrap();
+}
+
+#[test]
+fn hard_links_and_special_files_stop_nothing() {
+    let (storage, mut store) = begun();
+    put(&mut store, "file", b"data");
+    let script = "cp -al files backup; ln files/file files/twin; mkfifo files/pipe";
+    assert!(Command::new("sh").args(["-ec", script]).current_dir(&storage).status().unwrap().success());
+
+    let mut store = restart(&storage);
+    let attributes = Attributes { size: Some(0), ..Attributes::default() };
+    store.apply(&FileChange::Set { path: "file".into(), attributes }).unwrap();
+    assert_eq!(store.read("twin".as_ref(), 0, 4).unwrap(), b"data");
+    assert!(is_intact(&mut store) && set_aside_in(storage.path()).exists());
+}
+
+#[test]
+fn sync_skips_a_file_only_if_nothing_of_it_has_changed() {
+    let (storage, mut store) = begun();
+    let is_skipped = |store: &mut Store, is_data_only| {
+        let flush = store.flush(&[SyncTarget { path: "file".into(), is_data_only }]).unwrap();
+        store.promise(&flush, None).unwrap();
+        flush.is_empty()
+    };
+    put(&mut store, "file", b"data");
+    put(&mut store, "other", b"data");
+    let mut store = restart(&storage);
+    let attributes = Attributes { mode: Some(0o600), ..Attributes::default() };
+    for change in [
+        write("file", 0, b"x"),
+        write("file", 0, b"y"),
+        FileChange::Set { path: "file".into(), attributes },
+        FileChange::Rename { from: "other".into(), to: "file".into() },
+    ] {
+        assert!(is_skipped(&mut store, false));
+        store.apply(&change).unwrap();
+        assert!(!is_skipped(&mut store, true) && !is_skipped(&mut store, false), "{change:?}");
+    }
 }
 
 #[test]

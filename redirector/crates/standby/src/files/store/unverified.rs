@@ -1,10 +1,11 @@
 //! Files that the journal did not fully promise when they were loaded.
 //!
 //! Most are writes that a crash has interrupted, and a resync may replace them. Two cases look the same, but may leave
-//! the only good version on a standby. The standby sets its file aside then:
+//! the only good version on a standby.
 //!
-//! - Another program has put the file among the plain files.
-//! - The active host was promoted with other content that it could not verify. That content may be damaged.
+//! - Another program has put the file among the plain files. It is set aside.
+//! - The active host was promoted with other content that it could not verify. That is usual after a crash of all
+//!   hosts, and seldom damage. So the standby keeps a copy, but needs no operator.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,7 +15,7 @@ use redirector_policy::lease::Token;
 
 use super::Store;
 use super::journal::Record;
-use crate::stream::operation::{Listing, Recovered, RecoveredFiles};
+use crate::stream::operation::{Recovered, RecoveredFiles};
 
 #[derive(Default)]
 pub(super) struct Unverified {
@@ -67,12 +68,7 @@ impl Store {
 }
 
 impl Unverified {
-    /// Returns whether a standby's file may be the only good version. `token` is the generation of the standby.
-    pub(super) fn must_keep(&self, path: &Path, content: u64, token: Token, listing: &Listing) -> bool {
-        if self.found.get(path) == Some(&Author::OtherProgram) {
-            return true;
-        }
-        let recovered = listing.recovered.get(path.as_os_str());
-        recovered.is_some_and(|recovered| token < recovered.token && content != recovered.content)
+    pub(super) fn is_foreign(&self, path: &Path) -> bool {
+        self.found.get(path) == Some(&Author::OtherProgram)
     }
 }
