@@ -25,6 +25,8 @@ pub enum Error {
     Nested { mount: PathBuf, storage: PathBuf },
     #[error("cannot mount {}: this needs root and /dev/fuse", path.display())]
     Mount { path: PathBuf, source: io::Error },
+    #[error("{} is no longer mounted, so writes would not be replicated: start the supervisor again", .0.display())]
+    Unmounted(PathBuf),
     #[error("cannot {what}")]
     System { what: &'static str, source: io::Error },
 }

@@ -121,7 +121,9 @@ impl Application {
     pub fn step(&mut self, goal: Goal, kill_at: Option<Time>, now: Time) {
         let before = self.lifecycle.activity();
         if self.lifecycle.may_act() && kill_at.is_some_and(|kill_at| now >= kill_at) {
-            tracing::error!("lease is about to expire and the application is still active: killing it");
+            tracing::error!(
+                "application is still active, but its lease is about to expire or its disk is dead: killing it"
+            );
         }
         if let Some(why) = self.lifecycle.step(&mut self.runner, goal, kill_at, now) {
             tracing::error!(last_failed_probe = self.runner.liveness.failure(), "{why}");

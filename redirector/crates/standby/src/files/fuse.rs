@@ -9,8 +9,8 @@ use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use fuser::{
@@ -20,7 +20,7 @@ use fuser::{
 };
 use parking_lot::Mutex;
 use redirector_base::worker;
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags, statx};
 use rustix::mount::{UnmountFlags, unmount};
 
 use super::Files;
@@ -37,17 +37,24 @@ const THREADS: usize = 8;
 const CACHE_TIME: Duration = Duration::from_secs(1);
 
 /// The mounted directory. Dropping it unmounts it.
-pub(crate) struct Mount(PathBuf);
+pub(crate) struct Mount {
+    path: PathBuf,
+    hides_files: bool,
+    device: (u32, u32),
+    /// Its thread has the other end.
+    session: Weak<()>,
+}
 
 impl Mount {
     /// Removes a mount that a killed supervisor has left at a path.
     pub(crate) fn remove_stale(path: &Path) {
         if matches!(rustix::fs::statvfs(path), Err(rustix::io::Errno::NOTCONN)) {
-            drop(Self(path.to_owned()));
+            detach(path);
         }
     }
 
     pub(crate) fn new(path: &Path, files: Arc<Files>) -> io::Result<Self> {
+        let hides_files = path.read_dir()?.next().is_some();
         let mut config = Config::default();
         let names = [MountOption::FSName(NAME.to_owned()), MountOption::Subtype(NAME.to_owned())];
         config.mount_options = [&names[..], &[MountOption::DefaultPermissions, MountOption::NoAtime]].concat();
@@ -55,22 +62,51 @@ impl Mount {
         config.n_threads = Some(THREADS);
         let directory = Directory { files, listings: Mutex::default(), last_listing: AtomicU64::new(0) };
         let session = Session::new(directory, path, &config)?;
+        let is_running = Arc::new(());
+        let running = Arc::downgrade(&is_running);
         worker::spawn("fuse", move || {
+            let _is_running = is_running;
             if let Err(error) = session.run() {
                 tracing::error!(%error, "the replicated directory has failed");
             }
         })?;
-        Ok(Self(path.to_owned()))
+        Ok(Self { path: path.to_owned(), hides_files, device: device_at(path)?, session: running })
+    }
+
+    /// Returns the mount point if it no longer leads to the replicated directory. It never blocks.
+    pub(crate) fn lost(&self) -> Option<&Path> {
+        (self.session.strong_count() == 0 || !self.is_on_top()).then_some(&self.path)
+    }
+
+    fn is_on_top(&self) -> bool {
+        device_at(&self.path).is_ok_and(|device| device == self.device)
+    }
+
+    /// Returns the mount point, if it was not empty.
+    pub(crate) fn hidden_files(&self) -> Option<&Path> {
+        self.hides_files.then_some(&self.path)
     }
 }
 
 impl Drop for Mount {
     fn drop(&mut self) {
-        // Other processes may still have files open.
-        if let Err(error) = unmount(&self.0, UnmountFlags::DETACH) {
-            tracing::warn!(directory = %self.0.display(), %error, "cannot unmount");
+        if self.is_on_top() {
+            detach(&self.path);
         }
     }
+}
+
+fn detach(path: &Path) {
+    // Other processes may still have files open.
+    if let Err(error) = unmount(path, UnmountFlags::DETACH) {
+        tracing::warn!(directory = %path.display(), %error, "cannot unmount");
+    }
+}
+
+/// Returns the device of a path, without a request to its file system.
+fn device_at(path: &Path) -> io::Result<(u32, u32)> {
+    let status = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
+    Ok((status.stx_dev_major, status.stx_dev_minor))
 }
 
 type Listing = Vec<(u64, EntryKind, OsString)>;
@@ -100,7 +136,8 @@ impl Inode {
             crtime: mtime,
             kind: FileType::from_std(metadata.file_type()).unwrap_or(FileType::RegularFile),
             perm: (metadata.mode() & 0o7777) as u16,
-            nlink: metadata.nlink() as u32,
+            // A backup may have linked the plain file.
+            nlink: if metadata.is_dir() { metadata.nlink() as u32 } else { metadata.nlink().min(1) as u32 },
             uid: metadata.uid(),
             gid: metadata.gid(),
             rdev: 0,

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use redirector_base::process::User;
-use redirector_policy::lease::CopyId;
+use redirector_policy::lease::{CopyId, FileState};
 use redirector_transport::quic::SupervisorCredentials;
 use redirector_types::node::NodeId;
 use tokio::net::UnixListener;
@@ -68,7 +68,7 @@ pub(super) struct Host {
     pub(super) damage: Arc<Mutex<Option<String>>>,
     /// The runtime of the replication and the socket.
     pub(super) data: Handle,
-    _mount: Option<Mount>,
+    mount: Option<Mount>,
     _runtime: Background,
 }
 
@@ -109,7 +109,18 @@ impl Host {
         let wake_supervisor = Notify::new();
         let replica =
             Arc::new(Replica { copy, writer, checkpoints, files, credentials, is_eligible, problem, wake_supervisor });
-        Ok(Self { replica, disk, damage, data, _mount: mount, _runtime: runtime })
+        Ok(Self { replica, disk, damage, data, mount, _runtime: runtime })
+    }
+
+    /// Fails if the application would write to the bare mount point.
+    pub(super) fn check_mount(&self) -> Result<(), Error> {
+        self.mount.as_ref().and_then(Mount::lost).map_or(Ok(()), |path| Err(Error::Unmounted(path.to_owned())))
+    }
+
+    /// Returns a warning if something was written to the mount point while it was not mounted.
+    pub(super) fn hidden_files(&self) -> Option<String> {
+        let path = self.mount.as_ref()?.hidden_files()?.display();
+        Some(format!("the mount hides other files in {path}: stop this supervisor, and move them to a new directory"))
     }
 
     /// Stores the checksums of all data, so that the next supervisor can verify all of it.
@@ -140,11 +151,14 @@ fn mount(settings: &Settings, path: &Path, writer: &Arc<Writer>, data: &Handle) 
     if is_new {
         copy_mode_and_owner(&path, &plain, settings.program.user.as_ref()).map_err(Error::file(&plain))?;
     }
-    if fs::read_dir(&path).map_err(Error::file(&path))?.next().is_some() {
+    let files = Files::open(&storage, writer.clone(), data.clone()).map_err(Error::file(&storage))?;
+    let mount = Mount::new(&path, files.clone()).map_err(|source| Error::Mount { path: path.clone(), source })?;
+    // Only into an empty storage can they be moved without overwriting the group's own files.
+    if mount.hidden_files().is_some()
+        && matches!(files.status().files, FileState { position: None, is_empty: true, .. })
+    {
         return Err(Error::NotEmpty { mount: path, files: plain });
     }
-    let files = Files::open(&storage, writer.clone(), data.clone()).map_err(Error::file(&storage))?;
-    let mount = Mount::new(&path, files.clone()).map_err(|source| Error::Mount { path, source })?;
     Ok((files, mount))
 }
 

@@ -68,7 +68,8 @@ struct Supervisor {
 /// The calling thread gets the priority of the heartbeats, so that a busy application does not end its own lease.
 ///
 /// # Errors
-/// The host cannot be set up, the kill timer cannot be set, the cluster has no such group, or this node is not in it.
+/// The host cannot be set up, its mount is lost, the kill timer cannot be set,
+/// the cluster has no such group, or this node is not in it.
 pub async fn run(
     settings: Settings,
     credentials: Arc<SupervisorCredentials>,
@@ -149,6 +150,7 @@ impl Supervisor {
     }
 
     fn step(&mut self, now: Time) -> Result<(), Error> {
+        self.host.check_mount()?;
         let local = self.local_state(now);
         self.instance.update(&local, now);
         let duty = self.instance.duty();
@@ -161,7 +163,9 @@ impl Supervisor {
         if matches!(goal, Goal::Active(_)) || self.application.state().may_act() {
             self.kill_timer.set(Some(deadlines.end)).map_err(Error::system("set a timer"))?;
         }
-        self.application.step(goal, Some(deadlines.kill), now);
+        // An orderly stop would wait for the dead disk until `--timeout-stop`.
+        let cannot_stop = matches!(duty, Duty::Leave(_)) && self.host.disk.failure().is_some();
+        self.application.step(goal, Some(if cannot_stop { now } else { deadlines.kill }), now);
         if !self.application.state().may_act() {
             self.kill_timer.set(None).map_err(Error::system("set a timer"))?;
         }
@@ -230,6 +234,7 @@ impl Supervisor {
             self.application.state().failure(now).or(self.fence.failure(now)).cloned(),
             self.replication_problem(),
             lacks_quorum.then(|| "it has no quorum".to_owned()),
+            self.host.hidden_files(),
         ];
         let mut problem = problems.into_iter().flatten().next();
         if problem != self.problem {
