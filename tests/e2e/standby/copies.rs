@@ -59,18 +59,18 @@ fn ensure_numbered(site: &GroupSite, active: &str, numbers: Range<u32>) -> Resul
 }
 
 /// Returns the directories that a node has set aside.
-fn set_aside(site: &GroupSite, node: &str) -> Result<Vec<PathBuf>> {
+pub(super) fn set_aside(site: &GroupSite, node: &str) -> Result<Vec<PathBuf>> {
     let entries = fs::read_dir(site.storage(node).join("set-aside"));
     entries.with_context(|| format!("{node} has set nothing aside"))?.map(|entry| Ok(entry?.path())).collect()
 }
 
-fn status(site: &GroupSite, node: &str) -> Result<String> {
+pub(super) fn status(site: &GroupSite, node: &str) -> Result<String> {
     let text = output_text(&run(site, node, &["status", "-o", "wide"])?);
     Ok(text.split_whitespace().collect::<Vec<_>>().join(" "))
 }
 
 /// Waits until a node's own instance has a role, and returns the token.
-fn wait_for_role(site: &GroupSite, node: &str, role: &str) -> Result<u64> {
+pub(super) fn wait_for_role(site: &GroupSite, node: &str, role: &str) -> Result<u64> {
     site.wait_for(node, 0, |instance| instance.node == node && instance.role == role)
 }
 
@@ -156,7 +156,7 @@ fn emptied_active_host_hands_over_and_is_repaired(site: &GroupSite) -> Result<()
 }
 
 /// Flips one bit of a plain file, as a disk would: its size and its time stay.
-fn flip_bit(path: &Path, offset: u64) -> Result<()> {
+pub(super) fn flip_bit(path: &Path, offset: u64) -> Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
     let modified = file.metadata()?.modified()?;
     let mut byte = [0];

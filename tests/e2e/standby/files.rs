@@ -40,7 +40,7 @@ pub(super) fn start(site: &GroupSite, node: &str) -> Result<()> {
     site.supervise(node, &["--directory", &mount(site, node).display().to_string()], &["sleep", "1000"]).map(drop)
 }
 
-fn shell(directory: &Path, script: &str) -> Result<String> {
+pub(super) fn shell(directory: &Path, script: &str) -> Result<String> {
     step::read(Command::new("sh").args(["-c", script]).current_dir(directory))
 }
 
@@ -217,4 +217,46 @@ fn returning_host_copies_what_differs_and_full_disks_lose_nothing() -> Result<()
         ensure!(fs::read(mount(site, &active).join("new"))? == b"old");
         Ok(())
     })
+}
+
+mod long {
+    use super::*;
+
+    const PJDFSTEST: &str = "[features]\nutimensat = {}\nutime_now = {}\nrename_ctime = {}\n[settings]\nnaptime = 0.02\n\
+                             allow_remount = false\nexpected_failures = []\n\
+                             [dummy_auth]\nentries = [['nobody', 'nogroup'], ['daemon', 'daemon']]\n";
+
+    /// Parts of the names of the cases that need what the guide lists as not supported.
+    const SPECIAL_FILES: &[&str] =
+        &["mkfifo", "mknod", "fifo", "block", "char", "socket", "socket_error", "fifo_nonblock_wronly"];
+    const HARD_LINKS: &[&str] = &[
+        "link",
+        "to_multiply_linked",
+        "rename::preserve_metadata",
+        "unlink::update_ctime_success",
+        "unlink::unchanged_ctime_failed",
+    ];
+    const ACCESS_TIMES: &[&str] =
+        &["subsecond", "utimensat::follow_symlink", "changes_timestamps", "y2038", "utime_omit"];
+
+    #[test]
+    fn pjdfstest_fails_only_where_the_guide_says_so() -> Result<()> {
+        with_site("posix", GroupOptions { lease: Some("3s"), ..GroupOptions::default() }, |site| {
+            let (active, _) = heal(site, |node| start(site, node))?;
+            let mut suite = Command::new(
+                setup::find("pjdfstest").context("pjdfstest is missing: run `cargo xtask setup --for full`")?,
+            );
+            suite.arg("-c").arg(site.lab.write_file("pjdfstest.toml", PJDFSTEST)?).arg("-p").arg(mount(site, &active));
+            let report = crate::harness::output_text(&suite.output()?);
+            println!("{report}");
+            let cases = |result| report.lines().filter_map(move |line| line.strip_suffix(result)).map(str::trim);
+            let listed = [SPECIAL_FILES, HARD_LINKS, ACCESS_TIMES].concat();
+            let is_listed =
+                |case: &&str| listed.iter().any(|part| format!("::{case}::").contains(&format!("::{part}::")));
+            let failed: Vec<&str> = cases(" FAILED").filter(|case| !is_listed(case)).collect();
+            ensure!(failed.is_empty() && cases(" ok").count() > 100, "{failed:#?}");
+            shell(&mount(site, &active), SCRIPT)?;
+            ensure_equal_copies(site)
+        })
+    }
 }

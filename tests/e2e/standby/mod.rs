@@ -7,6 +7,7 @@ mod databases;
 mod example;
 pub(crate) mod failures;
 mod files;
+mod recovery;
 
 use std::process::Output;
 

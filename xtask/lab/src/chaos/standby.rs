@@ -102,6 +102,8 @@ fn run_episode(site: &GroupSite, workload: &Workload, faults: &[Fault], random: 
     start_supervisors(site)?;
     site.wait_until_redundant()?;
     let recovery = healing.elapsed();
+    let untidy = lab.nodes().into_iter().find(|node| site.storage(node).join("set-aside").exists());
+    ensure!(untidy.is_none(), "{untidy:?} has set files aside, which an operator must delete");
 
     wait_for_writes(workload)?;
     let report = retry(|| workload.check_writes())?;

@@ -55,20 +55,21 @@ pub(super) fn run(short: bool, rows: &mut Rows) -> Result<()> {
             "floor_per_second": floor,
         }))?;
     }
+    // Both copies share this disk, so the floor writes twice too.
     for (cell, size, each) in WRITES {
         let pairs = (0..rounds)
-            .map(|_| Ok((writes(&site.path(&active, "mount"), size, each)?, writes(disk.path(), size, each)?)));
+            .map(|_| Ok((writes(&site.path(&active, "mount"), 1, size, each)?, writes(disk.path(), 2, size, each)?)));
         let pairs: Vec<(f64, f64)> = pairs.collect::<Result<_>>()?;
         let per_second = median(pairs.iter().map(|pair| pair.0))?;
         let floor = median(pairs.iter().map(|pair| pair.1))?;
         let ratio = median(pairs.iter().map(|(rate, floor)| rate / floor))?;
-        println!("  writes of {cell}: {per_second:.0} a second, {ratio:.2} of the local disk's {floor:.0}");
+        println!("  writes of {cell}: {per_second:.0} a second, {ratio:.2} of the {floor:.0} of two local files");
         rows.push(&json!({
             "cell": format!("writes of {cell}"),
             "per_second": per_second,
             "floor_per_second": floor,
             "ratio_median": ratio,
-            "targets": { "ratio_median": 0.5 },
+            "targets": { "ratio_median": 0.7 },
         }))?;
     }
     site.lab.down()
@@ -117,15 +118,17 @@ fn round_trips(site: &GroupSite) -> Result<f64> {
     })
 }
 
-/// Returns the appends a second to a new file.
-fn writes(directory: &Path, size: usize, each: usize) -> Result<f64> {
-    let path = directory.join("bench");
+/// Returns the appends a second to each of some new files.
+fn writes(directory: &Path, copies: usize, size: usize, each: usize) -> Result<f64> {
+    let paths: Vec<_> = (0..copies).map(|copy| directory.join(format!("bench-{copy}"))).collect();
     let data = vec![7; size];
-    let mut file = File::create(&path)?;
+    let files = paths.iter().map(File::create).collect::<Result<Vec<_>, _>>()?;
     let syncs = rate(|| {
-        (0..each).try_for_each(|_| file.write_all(&data))?;
-        Ok(file.sync_data()?)
+        for mut file in &files {
+            (0..each).try_for_each(|_| file.write_all(&data))?;
+        }
+        Ok(files.iter().try_for_each(File::sync_data)?)
     })?;
-    fs::remove_file(path)?;
+    paths.iter().try_for_each(fs::remove_file)?;
     Ok(syncs * each as f64)
 }

@@ -1,0 +1,111 @@
+//! Ordinary failures need no operator, and the advice for the others is right.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
+
+use anyhow::{Context as _, Result, ensure};
+use lab::testbed::{GROUP, GroupOptions, GroupSite};
+
+use super::copies::{flip_bit, set_aside, status, wait_for_role};
+use super::files::{ensure_equal_copies, mount, plain, shell, start, write_synced};
+use super::{BOTH, heal, run_ok, wait_for_problem, with_site};
+use crate::harness::wait_until;
+
+/// Adds a row, and ends without a checkpoint. So the row is only in the WAL.
+const INSERT: &str = "sqlite3 db '.dbconfig no_ckpt_on_close on' 'insert into t values (1)'";
+
+fn odd_files_and_unfinished_writes_need_no_operator(site: &GroupSite) -> Result<()> {
+    let (active, _) = site.wait_until_redundant()?;
+    let here = mount(site, &active);
+    shell(&here, &format!("mkdir -p deep/{}; echo old >linked; sync linked", format!("{:040}/", 0).repeat(120)))?;
+    BOTH.iter().try_for_each(|node| shell(&site.storage(node), "cp -al files/linked backup").map(drop))?;
+    write_synced(&here.join("linked"), b"new")?;
+    write_synced(&here.join("table"), &[1; 100_000])?;
+    File::options().write(true).open(here.join("table"))?.write_all_at(b"unfinished", 0)?;
+    // Only one disk has this write.
+    File::open(plain(site, &active).join("table"))?.sync_all()?;
+
+    site.lab.cut_all_power()?;
+    let (active, _) = heal(site, |node| start(site, node))?;
+    wait_until("all is well", || Ok(status(site, &active)?.contains("all is well")))?;
+    ensure!(shell(&mount(site, &active), "cat linked; find deep | wc -l")?.trim() == "new121");
+    ensure_equal_copies(site)
+}
+
+fn file_in_the_mount_point_is_reported_and_kept(site: &GroupSite) -> Result<()> {
+    let (active, _) = site.wait_until_redundant()?;
+    let standby = GroupSite::other(&active);
+    let stray = mount(site, standby).join("linked");
+    site.supervisor(standby)?.stop()?;
+    fs::write(&stray, "stray")?;
+    start(site, standby)?;
+    wait_for_role(site, standby, "standby")?;
+    wait_for_problem(site, &active, &["the mount hides other files"])?;
+    ensure!(fs::read(&stray)? == b"new");
+
+    site.supervisor(standby)?.stop()?;
+    ensure!(fs::read(&stray)? == b"stray");
+    fs::remove_file(stray)?;
+    heal(site, |node| start(site, node)).map(drop)
+}
+
+fn supervisor_ends_without_its_mount(site: &GroupSite) -> Result<()> {
+    let (active, token) = site.wait_until_redundant()?;
+    let here = mount(site, &active);
+    shell(&here, &format!("touch -d @{} linked; umount --lazy {}", i64::MIN, here.display()))?;
+    site.wait_until_active(GroupSite::other(&active), token)?;
+    wait_until("the supervisor ends", || Ok(!site.supervisor(&active)?.alive()))?;
+    heal(site, |node| start(site, node)).map(drop)
+}
+
+fn damaged_journal_is_reported_and_a_wrong_choice_keeps_the_database(site: &GroupSite) -> Result<()> {
+    let (newer, _) = site.wait_until_redundant()?;
+    let stale = GroupSite::other(&newer);
+    shell(&mount(site, &newer), "sqlite3 db 'pragma journal_mode = wal; create table t (x)'")?;
+    site.supervisor(stale)?.stop()?;
+    (0..3).try_for_each(|_| shell(&mount(site, &newer), INSERT).map(drop))?;
+    site.supervisor(&newer)?.stop()?;
+    flip_bit(&site.storage(&newer).join("manifest/journal"), 300)?;
+
+    BOTH.iter().try_for_each(|node| start(site, node))?;
+    wait_for_problem(
+        site,
+        stale,
+        &[&format!("{newer} has the newest files"), "journal", &format!("{stale} --force` loses")],
+    )?;
+    let advice = status(site, stale)?;
+    ensure!(!advice.contains("no synced file"), "{advice}");
+
+    run_ok(site, stale, &["move", GROUP, stale, "--force"])?;
+    wait_for_role(site, &newer, "standby")?;
+    let rows = shell(&set_aside(site, &newer)?[0], "sqlite3 db 'select count(*) from t'")?;
+    ensure!(rows.trim() == "3", "{rows} rows were set aside");
+    ensure_equal_copies(site)
+}
+
+#[test]
+fn group_comes_back_and_no_advice_destroys_data() -> Result<()> {
+    with_site("recovery", GroupOptions::default(), |site| {
+        heal(site, |node| start(site, node))?;
+        odd_files_and_unfinished_writes_need_no_operator(site).context("a power cut")?;
+        file_in_the_mount_point_is_reported_and_kept(site).context("a stray file")?;
+        supervisor_ends_without_its_mount(site).context("a lost mount")?;
+        damaged_journal_is_reported_and_a_wrong_choice_keeps_the_database(site).context("a damaged journal")
+    })
+}
+
+#[test]
+fn failover_does_not_wait_for_a_writer_on_a_dead_disk() -> Result<()> {
+    with_site("hungwriter", GroupOptions::default(), |site| {
+        let (active, token) = heal(site, |node| {
+            let directory = mount(site, node).display().to_string();
+            let script = format!("for _ in $(seq 10000); do echo line >>{directory}/log; sleep 0.05; done");
+            site.supervise(node, &["--directory", &directory, "--timeout-stop", "10m"], &["sh", "-c", &script])
+                .map(drop)
+        })?;
+        site.lab.freeze(&active)?;
+        let promoted = site.wait_until_active(GroupSite::other(&active), token);
+        site.lab.thaw(&active)?;
+        promoted.and_then(|_| site.wait_until_redundant()).map(drop)
+    })
+}
