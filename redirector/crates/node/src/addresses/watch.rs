@@ -18,6 +18,10 @@ pub const UNREACHABLE_AFTER: Duration = INTERVAL.saturating_mul(MISSES as u32 + 
 /// Further VIPs in each round while a holder seems unreachable. With the repeated probes, a switch gets 500 per second.
 const BATCH: usize = 25;
 
+/// Extra probes in each round for the VIPs that have missed two. A lossy holder hands over by itself, and a takeover before
+/// that would move its VIP three times.
+const EXTRA_PROBES: usize = 6;
+
 /// The result of a round.
 #[derive(Debug, Default)]
 pub struct Round {
@@ -68,6 +72,8 @@ impl HolderWatch {
             if *probes > MISSES { round.unreachable.push(*vip) } else { round.probes.push(*vip) }
         }
         self.unanswered.retain(|_, probes| *probes <= MISSES);
+        let doubtful = self.unanswered.iter().filter(|(_, probes)| **probes > 2).map(|(vip, _)| *vip);
+        round.probes.extend(doubtful.cycle().take(EXTRA_PROBES));
         round
     }
 }
@@ -104,5 +110,19 @@ mod tests {
     #[test]
     fn all_vips_of_an_unreachable_holder_are_found() {
         assert_eq!(watch(|_, last| last % 2 == 1).1, (0..100).step_by(2).collect());
+    }
+
+    #[test]
+    fn holder_that_answers_one_probe_in_ten_keeps_its_vip() {
+        let vip = IpAddr::from([192, 0, 2, 1]);
+        let mut watch = HolderWatch::new(Time::from_secs(1000));
+        let mut numbers = 1..;
+        for _ in 0..50 {
+            let round = watch.run_round(&[vip].into(), watch.due());
+            assert!(round.unreachable.is_empty());
+            if numbers.by_ref().take(round.probes.len()).any(|number| number % 10 == 0) {
+                watch.forget(vip);
+            }
+        }
     }
 }

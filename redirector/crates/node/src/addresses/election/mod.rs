@@ -42,7 +42,7 @@ use redirector_types::time::Time;
 
 pub use self::rules::ShouldHold;
 pub(crate) use self::rules::should_hold;
-use self::rules::{has_quorum, may_be_unannounced, watcher};
+use self::rules::{has_quorum, is_first_only_without_agent, may_be_unannounced, watcher};
 use super::liveness::{ClusterLiveness, Eligibility};
 
 /// Timing of the state machine.
@@ -64,6 +64,10 @@ impl Default for Timing {
 
 /// Without a quorum, a contested VIP is probed again after this many response timeouts.
 const CONTESTED_RETRY: u32 = 10;
+
+/// A live holder whose agent is late gets so many times more probes. They are repeated for as long as it is late, so a
+/// little loss or delay would soon move its VIPs.
+const LIVE_HOLDER_FACTOR: u8 = 4;
 
 /// Least time between two probes of all VIPs that foreign hosts have. Switches drop more than 1,000 per second.
 const FOREIGN_PROBE_INTERVAL: Duration = Duration::from_millis(2);
@@ -445,7 +449,7 @@ impl VipStateMachine {
             (VipState::Contested { .. }, ShouldHold::Mine) if !self.foreign.contains(&vip) => hold(vip, actions),
             (VipState::Probing { .. }, _) => state,
             (VipState::Off | VipState::Standby | VipState::Contested { .. }, _) => {
-                self.probe_before_holding(vip, all, now, actions)
+                self.probe_before_holding(vip, self.probes_before_holding(ranks), now, actions)
             }
         }
     }
@@ -467,7 +471,9 @@ impl VipStateMachine {
             VipState::Contested { turn: ShouldHold::Mine, .. } if self.should_hold(ranks) == ShouldHold::Mine => {
                 hold(vip, actions)
             }
-            VipState::Contested { .. } => self.probe_before_holding(vip, all, now, actions),
+            VipState::Contested { .. } => {
+                self.probe_before_holding(vip, self.probes_before_holding(ranks), now, actions)
+            }
             VipState::TemporaryHolder { left: 0, .. } if self.give_up.is_some_and(|at| at <= now) => {
                 actions.push(VipAction::Release(vip));
                 VipState::Off
@@ -488,6 +494,12 @@ impl VipStateMachine {
             }
             other => other,
         }
+    }
+
+    /// Returns how many probes must time out.
+    fn probes_before_holding(&self, ranks: &[NodeId]) -> u8 {
+        let is_patient = is_first_only_without_agent(&self.view, self.me, ranks);
+        self.timing.probes.saturating_mul(if is_patient { LIVE_HOLDER_FACTOR } else { 1 })
     }
 
     fn probe_before_holding(&self, vip: IpAddr, left: u8, now: Time, actions: &mut Vec<VipAction>) -> VipState {

@@ -66,6 +66,16 @@ pub(super) fn may_be_unannounced(view: &ClusterLiveness, me: NodeId, ranks: &[No
     better.any(|node| has_failed(view, me, *node)) && view.members.iter().any(lacks_agent)
 }
 
+/// Returns whether the first node of a VIP is a peer that serves, but has no agent. It probably still holds the VIP.
+pub(super) fn is_first_only_without_agent(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> bool {
+    ranks.first().is_some_and(|&first| {
+        first != me
+            && view.alive.is_alive(first.0)
+            && view.without_agent.contains(first.0)
+            && !view.ineligible.contains(first.0)
+    })
+}
+
 /// Returns whether a member is known to suspect a node.
 fn suspects(view: &ClusterLiveness, me: NodeId, member: NodeId, node: NodeId) -> bool {
     if member == me {
