@@ -26,6 +26,8 @@ struct SmallTable {
     hash_key: [u64; 12],
     idle: [u16; 8],
     vip: SocketAddr,
+    /// The time of all inserts.
+    now: u64,
 }
 
 impl SmallTable {
@@ -37,7 +39,7 @@ impl SmallTable {
         let vip = vip.parse()?;
         drop(load::open(&directory, &config, 0)?);
         let node = node::desired(&config).node;
-        Ok(Self { maps: Maps::open(&directory)?, hash_key: node.hash_key, idle: node.idle, vip })
+        Ok(Self { maps: Maps::open(&directory)?, hash_key: node.hash_key, idle: node.idle, vip, now: now() + SECOND })
     }
 
     fn client(&self, number: u32) -> SocketAddr {
@@ -54,7 +56,7 @@ impl SmallTable {
         let dst = self.vip;
         let tuple = node::tuple((src.ip(), src.port()), (dst.ip(), dst.port()), protocol::TCP);
         let record = FlowRecord { tuple, service: 1, since: at, version: 1, binding: Binding::NONE };
-        let copy = FlowInsert { record: &record, v6: self.vip.is_ipv6(), idle: &self.idle, now: now() };
+        let copy = FlowInsert { record: &record, v6: self.vip.is_ipv6(), idle: &self.idle, now: self.now };
         let entry = |tag| {
             FlowEntry::first(tag, backend, FlowState::Established, false, at).refreshed(
                 FlowState::Established,
@@ -80,7 +82,8 @@ fn replicated_flow_replaces_expired_or_unassured_entry_only() -> Result<()> {
 }
 
 fn check_replaced_entries(small: &SmallTable) -> Result<()> {
-    let now = now();
+    // An entry of the last milliseconds is never replaced, since XDP may still write its record.
+    let now = small.now - SECOND;
     // The first 300 flows are assured, the next 300 are not, the last 300 have expired.
     // Their timestamps must not wrap, even if this host has just booted.
     let long_ago = now + (8_192 - u64::from(small.idle[FlowState::Established as usize]) - 60) * SECOND;
