@@ -20,6 +20,8 @@ use crate::{setup, step};
 const SLOWEST: usize = 10;
 /// Exit status of nextest if a test did not pass.
 const TEST_RUN_FAILED: i32 = 100;
+/// Lines of each error that the summary repeats. The log of a CI run may show only its end.
+const ERROR_LINES: usize = 6;
 
 /// One run of a test.
 struct TestRun {
@@ -31,6 +33,8 @@ struct TestRun {
     is_repeated: bool,
     /// The logs of its agents, if it has failed.
     logs: Option<PathBuf>,
+    /// The first lines of its error's cause, if it has failed.
+    error: Vec<String>,
 }
 
 /// Runs the built tests, and keeps all results.
@@ -149,7 +153,10 @@ impl<'a> Runner<'a> {
         println!("\nslowest tests");
         runs.iter().take(SLOWEST).for_each(|run| println!("{run}"));
         println!();
-        runs.iter().filter(|run| run.verdict != Verdict::Passed).for_each(|run| println!("{run}"));
+        for run in runs.iter().filter(|run| run.verdict != Verdict::Passed) {
+            println!("{run}");
+            run.error.iter().for_each(|line| println!("            {line:.300}"));
+        }
         runs.retain(|run| !run.is_repeated);
         let passed = runs.iter().filter(|run| run.verdict == Verdict::Passed).count();
         let failed = runs.iter().filter(|run| run.verdict.is_failure()).count();
@@ -202,7 +209,9 @@ fn read_test_case(case: Node<'_, '_>, logs: &Logs) -> Result<TestRun> {
         logs.remove(&name)?;
     }
     let logs = logs.of(&name);
-    let run = TestRun { executable, name, seconds: attribute("time")?.parse()?, verdict, is_repeated: false, logs };
+    let error = if verdict == Verdict::Failed { root_cause(stderr) } else { Vec::new() };
+    let seconds = attribute("time")?.parse()?;
+    let run = TestRun { executable, name, seconds, verdict, is_repeated: false, logs, error };
     match failure {
         Some(kind) if run.verdict.is_failure() => println!("{run}\n{kind}\n{stdout}{stderr}"),
         Some(_) => println!("{run}"),
@@ -211,9 +220,16 @@ fn read_test_case(case: Node<'_, '_>, logs: &Logs) -> Result<TestRun> {
     Ok(run)
 }
 
+/// Returns the lines of a failed test's output that name the cause. The context before it may be a whole log.
+fn root_cause(stderr: &str) -> Vec<String> {
+    let start = ["Caused by:", "Error: ", "panicked at "].iter().find_map(|marker| stderr.rfind(marker));
+    let lines = stderr[start.unwrap_or(0)..].lines().take_while(|line| !line.contains("backtrace:"));
+    lines.filter(|line| !line.is_empty()).take(ERROR_LINES).map(str::to_owned).collect()
+}
+
 impl fmt::Display for TestRun {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { executable, name, seconds, verdict, is_repeated, logs } = self;
+        let Self { executable, name, seconds, verdict, is_repeated, logs, error: _ } = self;
         let word = match verdict {
             _ if *is_repeated => "ran twice",
             Verdict::Passed => "passed",
