@@ -22,7 +22,7 @@ use super::member::connections::PeerMessaging;
 use super::request::peer::Gate;
 use super::request::{Changed, Handle, Operation, Rejection, StatusPeers};
 use super::upgrade::Ending;
-use super::{Agent, data_dir, handle, reply_next_hops};
+use super::{Agent, data_dir, handle, next_hop_verifier};
 use crate::vip::Vips;
 
 /// Time limit for closing the connections to peers at the end.
@@ -67,7 +67,7 @@ pub async fn run<S>(
     node.start_signing(&requests);
     let _server = serve(&node.config.running, requests.clone())?;
     let mut refresh = timer(REFRESH_INTERVAL);
-    let mut verify = timer(reply_next_hops::INTERVAL);
+    let mut verify = timer(next_hop_verifier::INTERVAL);
     tracing::info!(node = node.config.running.node.name, version = %node.config.saved.version, "agent started");
     node.events.event_log.note(Kind::Agent, None, "the agent has started");
     systemd::ready();
@@ -107,7 +107,7 @@ pub async fn run<S>(
                     Ok(()) = liveness_changes.changed() => node.cluster.handle(Input::PeersChanged),
                     () = sleep(node.cluster.node.poll_timeout() - Time::now()) => {}
                     _ = refresh.tick() => node.data_plane.refresh_next_hops().await,
-                    _ = verify.tick() => node.reply_next_hops.verify(&node.data_plane.desired).await,
+                    _ = verify.tick() => node.next_hop_verifier.verify(&node.data_plane.desired).await,
                     signal = signals.next(), if is_settled => match signal {
                         ProcessSignal::Stop => {
                             systemd::stopping();

@@ -27,12 +27,12 @@ mod join;
 mod link_watch;
 pub mod logging;
 pub mod member;
+mod next_hop_verifier;
 mod outputs;
 mod periodic;
 mod port_usage;
 pub mod rates;
 mod reconcile;
-mod reply_next_hops;
 pub mod request;
 mod start;
 mod unsent_replies;
@@ -57,6 +57,7 @@ use member::Cluster;
 pub use member::invalid_input::InvalidInputStats;
 pub use member::liveness_status::{LinkStatus, LivenessStatus, PeerStatus};
 pub use member::status::{ConsensusStatus, LogStatus, MemberStatus, Tolerance};
+use next_hop_verifier::NextHopVerifier;
 use port_usage::PortUsageWatch;
 use reconcile::configuration::{Finished, Prepared};
 use reconcile::host_repair::HostRepair;
@@ -73,7 +74,6 @@ use redirector_node::Input;
 use redirector_node::addresses::liveness::ClusterLiveness;
 pub use redirector_policy::backend::drain::DrainStatus;
 use redirector_types::time::Time;
-use reply_next_hops::NextHopVerifier;
 use request::Snapshot;
 use request::config::ConfigResponse;
 pub use request::drill::DrillOptions;
@@ -97,7 +97,7 @@ struct Agent {
     replies: ReplyWatch,
     port_usage: PortUsageWatch,
     reply_sender: ReplySender,
-    reply_next_hops: NextHopVerifier,
+    next_hop_verifier: NextHopVerifier,
     _route_ranges: RangeWatch,
     veths: VethWatch,
     events: EventRecorder,

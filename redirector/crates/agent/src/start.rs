@@ -30,10 +30,10 @@ use super::events::EventRecorder;
 use super::history::{Observer, record_off_time};
 use super::host::HostHealth;
 use super::member::{Cluster, connections};
+use super::next_hop_verifier::NextHopVerifier;
 use super::port_usage::PortUsageWatch;
 use super::reconcile::host_repair::HostRepair;
 use super::reconcile::installer::DataPlane;
-use super::reply_next_hops::NextHopVerifier;
 use super::request::Snapshot;
 use super::unsent_replies::ReplySender;
 use super::upgrade::Upgrade;
@@ -51,7 +51,7 @@ impl Agent {
         tracing::info!(interfaces = data_plane.nics().join(", "), mode = %data_plane.mode(), "XDP program attached");
         config.note_members();
         let reply_sender = ReplySender::start(&data_plane.directory)?;
-        let reply_next_hops = NextHopVerifier::open(&data_plane.directory)?;
+        let next_hop_verifier = NextHopVerifier::open(&data_plane.directory)?;
         let route_ranges = RangeWatch::start(&data_plane.directory)?;
         let host = HostHealth::start(&config.running, breakers, disk)?;
         let cluster = Cluster::start(&config, &data_plane, &host, &event_log)?;
@@ -70,7 +70,7 @@ impl Agent {
             replies: ReplyWatch::default(),
             port_usage: PortUsageWatch::default(),
             reply_sender,
-            reply_next_hops,
+            next_hop_verifier,
             _route_ranges: route_ranges,
             veths: VethWatch::default(),
             events: EventRecorder::new(event_log),
