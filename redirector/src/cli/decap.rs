@@ -29,15 +29,21 @@ pub(super) fn run(file: &Path, mode: XdpMode, log_format: LogFormat) -> Result<(
     runtime()?.block_on(serve(&settings, mode))
 }
 
-/// The map of this host's addresses, for the program of one interface.
-type AddressMap = LpmTrie<MapData, [u32; 4], u32>;
+/// The maps with this host's addresses, for the program of one interface.
+struct AddressMaps {
+    /// The index of that interface.
+    interface: u32,
+    ip_addresses: LpmTrie<MapData, [u32; 4], u32>,
+    /// It has the MAC address.
+    params: Array<MapData, Own>,
+}
 
 /// Attaches the program, or takes over the one of a killed process, and waits for a signal. Then detaches it: a stopped
 /// backend must get no packets, so it must not respond to heartbeats.
 async fn serve(settings: &Settings, mode: XdpMode) -> Result<()> {
     let mut signals = ProcessSignals::listen()?;
     let watch = netlink::watch()?;
-    let addresses = own_addresses().await?;
+    let addresses = own_addresses(&netlink::interfaces().await?);
     let mut locks = Vec::new();
     let mut pin_dirs = Vec::new();
     let mut maps = Vec::new();
@@ -74,10 +80,10 @@ async fn serve(settings: &Settings, mode: XdpMode) -> Result<()> {
     result
 }
 
-/// Writes this host's addresses to the maps whenever they change. Never returns.
-async fn follow_addresses(mut watch: Watch, maps: &mut [AddressMap]) {
+/// Writes this host's IP and MAC addresses to the maps whenever they change. Never returns.
+async fn follow_addresses(mut watch: Watch, maps: &mut [AddressMaps]) {
     while let Some(event) = watch.next().await {
-        if matches!(event, Event::AddressesChanged | Event::Missed)
+        if matches!(event, Event::AddressesChanged | Event::Link { .. } | Event::Missed)
             && let Err(error) = update_addresses(maps).await
         {
             tracing::error!("tunnels to new addresses of this host do not work until decap restarts: {error:#}");
@@ -86,14 +92,22 @@ async fn follow_addresses(mut watch: Watch, maps: &mut [AddressMap]) {
     std::future::pending().await
 }
 
-async fn update_addresses(maps: &mut [AddressMap]) -> Result<()> {
-    let addresses = keys(&own_addresses().await?);
-    Ok(maps.iter_mut().try_for_each(|map| update_trie(map, &addresses, "DECAP_ADDRESSES"))?)
+async fn update_addresses(all: &mut [AddressMaps]) -> Result<()> {
+    let interfaces = netlink::interfaces().await?;
+    let addresses = keys(&own_addresses(&interfaces));
+    for maps in all {
+        update_trie(&mut maps.ip_addresses, &addresses, "DECAP_ADDRESSES")?;
+        if let Some(interface) = interfaces.iter().find(|interface| interface.index == maps.interface) {
+            let params = Own { mac: mac_word(interface.mac), ..maps.params.get(&0, 0)? };
+            maps.params.set(0, params, 0)?;
+        }
+    }
+    Ok(())
 }
 
-async fn own_addresses() -> Result<Vec<Prefix>> {
-    let addresses = netlink::interfaces().await?.into_iter().flat_map(|interface| interface.addresses);
-    Ok(addresses.map(|(address, _)| Prefix::from(address)).collect())
+fn own_addresses(interfaces: &[Interface]) -> Vec<Prefix> {
+    let addresses = interfaces.iter().flat_map(|interface| &interface.addresses);
+    addresses.map(|(address, _)| Prefix::from(*address)).collect()
 }
 
 fn attach(
@@ -102,7 +116,7 @@ fn attach(
     directory: &std::path::Path,
     mode: XdpMode,
     addresses: &[Prefix],
-) -> Result<(Mode, AddressMap)> {
+) -> Result<(Mode, AddressMaps)> {
     let mut ebpf = load::open_decap(directory)?;
     let (key, key_id) = settings.path_heartbeat_key.map_or(([0; 2], 0), |key| (key.words(), key.number()));
     let own = Own {
@@ -123,8 +137,10 @@ fn attach(
         update_trie(&mut LpmTrie::try_from(map)?, &keys(prefixes), name)?;
     }
     let mode = attach::attach(load::program(&mut ebpf, "redirector_decap")?, directory, interface, mode)?;
-    let map = ebpf.take_map("DECAP_ADDRESSES").context("the object has no map DECAP_ADDRESSES")?;
-    Ok((mode, map.try_into()?))
+    let mut take = |name| ebpf.take_map(name).with_context(|| format!("the object has no map {name}"));
+    let ip_addresses = take("DECAP_ADDRESSES")?.try_into()?;
+    let params = take("DECAP_CONFIG")?.try_into()?;
+    Ok((mode, AddressMaps { interface: interface.index, ip_addresses, params }))
 }
 
 fn keys(prefixes: &[Prefix]) -> HashMap<(u32, [u32; 4]), u32> {
