@@ -46,6 +46,26 @@ fn node_follows_its_addresses_neighbours_and_interface() -> Result<()> {
     )
 }
 
+#[test]
+fn backends_with_new_mac_addresses_are_found_without_an_announcement() -> Result<()> {
+    on_single_node("newmacs", &[backends_change_their_mac_addresses])
+}
+
+fn backends_change_their_mac_addresses(cluster: &mut Cluster) -> Result<()> {
+    // The kernel must not age its entries by itself.
+    let freeze =
+        ["arp_cache", "ndisc_cache"].map(|table| format!("ntable change name {table} dev eth0 base_reachable 3600000"));
+    cluster.lab.host("n1")?.ip(&freeze)?;
+    for number in [1, 2] {
+        let mut lines = vec![format!("link set eth0 address 02:00:00:77:98:0{number}")];
+        // A request of the backend would update the node's entry.
+        let fixed = |address| format!("neighbour replace {address} lladdr {} dev eth0 nud permanent", NODE.mac());
+        lines.extend(NODE.addresses().map(fixed));
+        cluster.lab.host(&format!("b{number}"))?.ip(&lines)?;
+    }
+    wait_until_served(cluster)
+}
+
 fn tunnels_keep_their_source(cluster: &mut Cluster) -> Result<()> {
     // With another MTU, the paths show when the agent has seen the new addresses.
     let ensure_kept = |mtu: u16| {

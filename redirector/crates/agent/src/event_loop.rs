@@ -107,7 +107,7 @@ pub async fn run<S>(
                     Ok(()) = liveness_changes.changed() => node.cluster.handle(Input::PeersChanged),
                     () = sleep(node.cluster.node.poll_timeout() - Time::now()) => {}
                     _ = refresh.tick() => node.data_plane.refresh_next_hops().await,
-                    _ = verify.tick() => node.next_hop_verifier.verify(&node.data_plane.desired).await,
+                    _ = verify.tick() => node.verify_next_hops().await,
                     signal = signals.next(), if is_settled => match signal {
                         ProcessSignal::Stop => {
                             systemd::stopping();

@@ -1,4 +1,5 @@
-//! Verifies the MAC addresses of the clients and routers to which XDP sends translated replies.
+//! Verifies the MAC addresses of the clients and routers to which XDP sends translated replies, and of backends and routers
+//! that have stopped responding. The kernel would take half a minute to notice a new address of those.
 //!
 //! XDP reads the kernel's neighbour entries, but the kernel verifies an entry only when it sends a packet itself. It also
 //! misses a client's request for a VIP. So a host that has changed its MAC address would never get a reply again.
@@ -11,7 +12,7 @@
 //! writes an entry, so lost requests do no harm. Entries that XDP does not use age and expire as usual.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::time::Duration;
@@ -24,10 +25,13 @@ use redirector_base::net::packet_socket;
 use redirector_base::netlink::{self, Neighbour, NeighbourState};
 use redirector_dataplane::maps::open_array;
 use redirector_ebpf::tables::next_hop_place;
+use redirector_policy::backend::down_cause::DownCause;
 use redirector_tables::address::address;
 use redirector_tables::desired::{DesiredTables, HostInterface};
 use redirector_types::time::Time;
 use socket2::{Socket, Type};
+
+use crate::Agent;
 
 /// Interval of the rounds. It is also the time that a next hop has for its reply.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
@@ -43,6 +47,19 @@ const UNICASTS_MAX: usize = 100;
 
 /// Most requests to a whole segment in a round.
 const BROADCASTS_MAX: usize = 10;
+
+impl Agent {
+    /// Runs one round.
+    pub(crate) async fn verify_next_hops(&mut self) {
+        let desired = &self.data_plane.desired;
+        let failed = self.cluster.node.backends().checks.failed.iter();
+        let unreachable = failed.filter(|(_, cause)| **cause == DownCause::Unreachable);
+        let paths = unreachable.filter_map(|(id, _)| desired.backends.get(&id.0)).flat_map(|backend| backend.paths);
+        let hops = paths.filter_map(|path| desired.neighbours.get(&desired.paths.get(&path)?.neighbour));
+        let unresponsive = hops.map(|hop| hop.address).chain(self.host.link_watch.unreachable_targets()).collect();
+        self.next_hop_verifier.verify(desired, &unresponsive).await;
+    }
+}
 
 /// Sends the requests.
 pub(crate) struct NextHopVerifier {
@@ -61,22 +78,23 @@ impl NextHopVerifier {
         Ok(Self { used_at_ns: open_array(directory, "NEXT_HOP_USE")?, socket: None, schedule: Schedule::default() })
     }
 
-    /// Runs one round, if this node translates replies.
-    pub(crate) async fn verify(&mut self, desired: &DesiredTables) {
-        if desired.node.has_nat == 0 && desired.node.snat_sources.is_empty() {
+    /// Runs one round, if this node translates replies or a next hop is `unresponsive`.
+    async fn verify(&mut self, desired: &DesiredTables, unresponsive: &BTreeSet<IpAddr>) {
+        if desired.node.has_nat == 0 && desired.node.snat_sources.is_empty() && unresponsive.is_empty() {
             return;
         }
-        if let Err(error) = self.send_requests(desired).await {
-            tracing::debug!("cannot verify the next hops of translated replies: {error:#}");
+        if let Err(error) = self.send_requests(desired, unresponsive).await {
+            tracing::debug!("cannot verify the MAC addresses of next hops: {error:#}");
         }
     }
 
-    async fn send_requests(&mut self, desired: &DesiredTables) -> Result<()> {
+    async fn send_requests(&mut self, desired: &DesiredTables, unresponsive: &BTreeSet<IpAddr>) -> Result<()> {
         let interfaces: BTreeMap<u32, &HostInterface> =
             desired.host_interfaces.values().map(|interface| (interface.index, interface)).collect();
         let mut due = netlink::neighbours().await?;
         let now = Time::now();
-        due.retain(|entry| interfaces.contains_key(&entry.index) && is_unconfirmed(entry) && self.is_used(entry, now));
+        due.retain(|entry| interfaces.contains_key(&entry.index) && is_unconfirmed(entry));
+        due.retain(|entry| unresponsive.contains(&entry.address) || self.is_used(entry, now));
 
         for Request { index, target, known } in self.schedule.next_round(due, now) {
             let interface = interfaces[&index];

@@ -166,6 +166,8 @@ impl Agent {
         let Self { config, data_plane, host, cluster, .. } = self;
         host.link_watch.measure(&data_plane.desired, &cluster.node.backends().checks, Time::now());
         cluster.liveness.paths.set_lossy_link(host.link_watch.suspects_loss());
+        let impaired = host.link_watch.hosts_without_large_frames().flat_map(|host| &host.backends);
+        cluster.liveness.paths.set_faulty_links(impaired.copied().collect());
         let report =
             host.measure(&config.running, data_plane, cluster.messaging.as_ref(), || cluster.preferred_link_replies());
         cluster.liveness.paths.step();

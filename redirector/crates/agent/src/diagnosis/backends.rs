@@ -12,6 +12,8 @@ use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::RESOLVED;
 use redirector_health::backend::checker::faults::{FailingConnections, FaultyPath};
 use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
+use redirector_node::eligibility::targets::BackendHost;
+use redirector_policy::backend::BackendId;
 
 use crate::Agent;
 
@@ -59,6 +61,25 @@ impl Agent {
         self.cluster.liveness.paths.failing_connections().into_iter().filter_map(problem).collect()
     }
 
+    /// Names one backend of each host whose link loses large frames.
+    pub(super) fn backend_link_problems(&self) -> Vec<ClusterProblem> {
+        let problem = |host: &BackendHost| {
+            let registry = &self.data_plane.desired.registry;
+            let name = host.backends.iter().filter_map(|id| registry.name(kind::BACKEND, id.0.into())).min()?;
+            let cause = "its link loses large frames, so it gets new flows only if no other backend can: check the MTU of \
+                         its interface and of its switch port";
+            let next = format!("ping -c 3 -M do -s 1452 {}", host.target.address);
+            Some(ClusterProblem::new(ProblemKind::BackendDown, name, cause, next))
+        };
+        self.host.link_watch.hosts_without_large_frames().filter_map(problem).collect()
+    }
+
+    /// A replica fails the probe that asks for the primary. A standby that fails only some services is faulty.
+    fn is_replica(&self, id: BackendId, name: &str) -> bool {
+        let backends = self.cluster.node.backends();
+        backends.policy.summary().is_standby(name) && !backends.checks.closed.contains_key(&id)
+    }
+
     pub(super) fn backend_problems(&self) -> Vec<ClusterProblem> {
         let desired = &self.data_plane.desired;
         let faulty = self.cluster.liveness.paths.faulty(desired);
@@ -73,7 +94,7 @@ impl Agent {
         let subnets = self.host.links.as_ref().map_or(&[][..], |links| &links.subnets);
         let advertised = advertised(config);
         let problems_of = |fault: &FaultyPath| {
-            // The link of its node is named instead.
+            // Its link is named instead.
             if self.cluster.node.backends().checks.behind_faulty_links.iter().any(|id| id.0 == fault.backend) {
                 return None;
             }
@@ -99,15 +120,13 @@ impl Agent {
             let snat_source = config.own_source(backend.address).filter(|_| mode == Mode::Snat);
             let case =
                 Case { name, mode, backend, path, interface, next_hop, snat_source, fault, is_resolved, subnets };
-            Some(case.problems(&advertised))
+            let mut problems = case.problems(&advertised);
+            if self.is_replica(BackendId(fault.backend), name) {
+                problems.retain(|problem| problem.kind != ProblemKind::BackendDown);
+            }
+            Some(problems)
         };
-        // A replica fails the probe that asks for the primary.
-        let is_normal = |problem: &ClusterProblem| {
-            problem.kind == ProblemKind::BackendDown
-                && self.cluster.node.backends().policy.summary().is_standby(&problem.subject)
-        };
-        let mut problems =
-            faulty.iter().filter_map(problems_of).flatten().filter(|problem| !is_normal(problem)).collect();
+        let mut problems = faulty.iter().filter_map(problems_of).flatten().collect();
         config.pools.iter().for_each(|pool| join_tunnel_problems(pool, &mut problems));
         problems
     }

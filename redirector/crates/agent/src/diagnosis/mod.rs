@@ -66,6 +66,7 @@ impl Agent {
         problems.extend(self.health_problems());
         problems.extend(self.local_check_problem());
         problems.extend(self.backend_problems());
+        problems.extend(self.backend_link_problems());
         problems.extend(self.connection_problems());
         problems.extend(self.dns_problems());
         problems.extend(self.vip_conflicts());

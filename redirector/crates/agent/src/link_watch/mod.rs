@@ -14,6 +14,7 @@ use redirector_config::{Advertise, Config, Prefix};
 use redirector_health::host::{Ping, Pinger};
 use redirector_node::eligibility::large_frames::LargeFrameMeter;
 use redirector_node::eligibility::meter::{INTERVAL, LinkFinding, LinkMeter, LinkReading};
+use redirector_node::eligibility::targets::BackendHost;
 use redirector_node::eligibility::{check_interval, targets};
 use redirector_policy::backend::findings::CheckResults;
 use redirector_tables::desired::DesiredTables;
@@ -31,6 +32,7 @@ pub(crate) struct LinkWatch {
     pinger: Option<Pinger>,
     meter: LinkMeter,
     large_frames: LargeFrameMeter,
+    backend_hosts: BTreeMap<IpAddr, BackendHost>,
     upstreams: Upstreams,
     host_faults: HostFaults,
     /// Whether an interface that clients need has no carrier.
@@ -77,7 +79,10 @@ impl LinkWatch {
         // A single node serves whatever its links do. It only reports an unreachable upstream.
         targets.retain(|target| target.role.is_upstream() || !desired.peers.is_empty());
         let on_link = routes::on_link(&targets, config, desired).await?;
-        self.large_frames.set_targets(&targets);
+        self.backend_hosts = targets::backend_hosts(desired);
+        let of_backends = self.backend_hosts.values().map(|host| &host.target);
+        let further = of_backends.filter(|host| targets.iter().all(|known| known.address != host.address));
+        self.large_frames.set_targets(&targets.iter().chain(further).cloned().collect::<Vec<_>>());
         self.meter.set_targets(targets);
 
         let pinger = match &mut self.pinger {
@@ -148,6 +153,17 @@ impl LinkWatch {
 
     pub(crate) fn suspects_loss(&self) -> bool {
         self.meter.suspects_loss(Time::now())
+    }
+
+    pub(crate) fn unreachable_targets(&self) -> impl Iterator<Item = IpAddr> {
+        self.meter.unreachable_targets()
+    }
+
+    /// Returns the hosts of backends whose links lose large frames.
+    pub(crate) fn hosts_without_large_frames(&self) -> impl Iterator<Item = &BackendHost> {
+        // Random loss on the own link may hit only the large pings for a while.
+        let hosts = self.large_frames.faulty_hosts().filter(|_| !self.reading.is_losing && !self.suspects_loss());
+        hosts.filter_map(|address| self.backend_hosts.get(&address))
     }
 
     pub(crate) fn host_fault(&self) -> Option<HostFault> {

@@ -19,6 +19,8 @@ pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(160);
 /// Most pings at that pace.
 const RETRIES: u64 = 8;
+/// Most targets in one round. More replies could overflow the socket, which would look like loss.
+const ROUND_TARGETS_MAX: usize = 8;
 /// Losses in a row after which a target does not get large frames.
 const LOSSES: u64 = 5;
 /// A reply counts for so many further pings.
@@ -47,6 +49,10 @@ struct Series {
     last_large_reply: u64,
     last_small_reply: u64,
     losses: u64,
+    /// When the ping with the last large reply was sent.
+    passed_at: Time,
+    /// When the first of the `losses` was sent.
+    losing_since: Time,
     /// Pings in a row with a reply of either size, up to the last reply. A host that limits pings has few.
     run: u64,
 }
@@ -54,6 +60,11 @@ struct Series {
 impl Series {
     fn passes(&self) -> bool {
         self.last_large_reply > 0 && self.sent - self.last_large_reply <= REPLY_LIFETIME
+    }
+
+    fn is_due(&self, now: Time) -> bool {
+        let is_retry = (1..=RETRIES).contains(&(self.sent - self.last_large_reply));
+        now - self.sent_at >= if is_retry { RETRY_INTERVAL } else { INTERVAL }
     }
 
     fn last_reply(&self) -> u64 {
@@ -88,6 +99,8 @@ impl LargeFrameMeter {
                     last_large_reply: 0,
                     last_small_reply: 0,
                     losses: 0,
+                    passed_at: Time::ZERO,
+                    losing_since: Time::ZERO,
                     run: 0,
                 });
             }
@@ -111,9 +124,13 @@ impl LargeFrameMeter {
             FrameSize::Large => {
                 series.last_large_reply = number;
                 series.losses = 0;
+                series.passed_at = series.sent_at;
             }
             FrameSize::Small => {
                 series.last_small_reply = number;
+                if series.losses == 0 {
+                    series.losing_since = series.sent_at;
+                }
                 series.losses += u64::from(series.last_large_reply < number);
             }
         }
@@ -121,12 +138,8 @@ impl LargeFrameMeter {
 
     /// Sends the pings that are due, after the caller has passed on all replies.
     pub fn run_round(&mut self, now: Time, mut send: impl FnMut(&Target, FrameSize, u64)) {
-        for series in &mut self.0 {
+        for series in self.0.iter_mut().filter(|series| series.is_due(now)).take(ROUND_TARGETS_MAX) {
             let missed = series.sent - series.last_large_reply;
-            let interval = if (1..=RETRIES).contains(&missed) { RETRY_INTERVAL } else { INTERVAL };
-            if now - series.sent_at < interval {
-                continue;
-            }
             series.sent += 1;
             series.sent_at = now;
             send(&series.target, FrameSize::Large, series.sent);
@@ -154,6 +167,17 @@ impl LargeFrameMeter {
 
     fn has_faulty_interface(&self) -> bool {
         self.0.iter().any(|series| self.is_interface_at_fault(series))
+    }
+
+    /// Returns the hosts whose own links have begun to lose large frames. A host that never got one may only filter pings.
+    pub fn faulty_hosts(&self) -> impl Iterator<Item = IpAddr> {
+        // A reply from before the loss does not clear this node's own link.
+        let is_own_link_sound = |series: &&Series| {
+            let mut alike = self.0.iter().filter(|other| other.target.interface == series.target.interface);
+            alike.any(|other| other.passes() && other.passed_at > series.losing_since)
+        };
+        let losing = self.0.iter().filter(|series| series.last_large_reply > 0 && series.loses());
+        losing.filter(is_own_link_sound).map(|series| series.target.address)
     }
 
     /// Describes the present fault.
@@ -212,6 +236,14 @@ mod tests {
         assert_eq!(measure(|role, size, _| size == FrameSize::Small || role == Role::Router), (false, None));
         let at_router = Some("large frames are lost between eth0 and 192.0.2.254".to_owned());
         assert_eq!(measure(|role, size, _| size == FrameSize::Small || role != Role::Router), (false, at_router));
+    }
+
+    #[test]
+    fn host_is_blamed_only_if_another_one_gets_large_frames() {
+        let meter = run(|role, size, _| size == FrameSize::Small || role == Role::Router);
+        assert_eq!(meter.faulty_hosts().collect::<Vec<_>>(), [IpAddr::from([192, 0, 2, 2])]);
+        assert_eq!(run(|_, size, _| size == FrameSize::Small).faulty_hosts().count(), 0);
+        assert_eq!(run(|role, _, _| role == Role::Router).faulty_hosts().count(), 0);
     }
 
     #[test]

@@ -324,6 +324,12 @@ impl LinkMeter {
         self.replying(now).any(|replying| replying.shows_first_loss(now) && !replying.is_ambiguous())
     }
 
+    /// Returns the targets that have stopped replying.
+    pub fn unreachable_targets(&self) -> impl Iterator<Item = IpAddr> {
+        let all = self.interfaces.values().flatten();
+        all.filter(|series| series.answered > 0 && series.is_unreachable()).map(|series| series.target.address)
+    }
+
     /// Describes the present faults.
     pub fn findings(&self, now: Time) -> Vec<LinkFinding> {
         let mut findings = Vec::new();

@@ -1,7 +1,10 @@
 //! Chooses the hosts that get the pings of the [meter](super::meter).
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use redirector_ebpf::tables::path::kind;
+use redirector_policy::backend::BackendId;
 use redirector_tables::address::ip;
 use redirector_tables::desired::DesiredTables;
 use redirector_types::node::NodeId;
@@ -12,7 +15,7 @@ use super::meter::{Role, Target};
 const PEERS_MAX: usize = 2;
 /// Most targets on an interface, besides upstreams. Two must be left if the peers' firewalls drop pings and a backend is dead.
 const NEIGHBOURS_MAX: usize = PEERS_MAX + 3;
-/// Most backends in which to look for next hops. There may be tens of thousands.
+/// Most backends in which to look for next hops, and most hosts that get large pings. There may be tens of thousands.
 const BACKENDS_MAX: usize = 64;
 
 /// Returns the targets of the node `me`. Each of the `further` hosts comes with the index of the interface that leads to it.
@@ -44,6 +47,32 @@ fn neighbours(me: NodeId, desired: &DesiredTables, further: &[(u32, IpAddr)]) ->
     let paths = desired.backends.values().take(BACKENDS_MAX).filter_map(|backend| desired.paths.get(&backend.paths[0]));
     let hops = paths.filter(|path| !path.ends_on_node()).filter_map(|path| desired.neighbours.get(&path.neighbour));
     hosts.extend(hops.map(|hop| (hop.interface, hop.address, Role::Neighbour)));
+    hosts
+}
+
+/// A host that gets only the pings for [large frames](super::large_frames).
+pub struct BackendHost {
+    /// Its address, and the way to it.
+    pub target: Target,
+    /// Its backends in all pools.
+    pub backends: Vec<BackendId>,
+}
+
+/// Returns the first hosts of the backends with a single path. A ping follows the kernel's routes, and cannot choose a path.
+pub fn backend_hosts(desired: &DesiredTables) -> BTreeMap<IpAddr, BackendHost> {
+    let mut hosts = BTreeMap::new();
+    for (&id, backend) in desired.backends.iter().filter(|(_, backend)| backend.paths[1] == 0) {
+        let Some(path) = desired.paths.get(&backend.paths[0]).filter(|path| !path.ends_on_node()) else { continue };
+        let Some(hop) = desired.neighbours.get(&path.neighbour) else { continue };
+        let Some(interface) = interface_name(desired, hop.interface) else { continue };
+        let address = if path.kind == kind::L2 { hop.address } else { ip(&path.remote, path.outer_v6 != 0) };
+        if hosts.len() == BACKENDS_MAX && !hosts.contains_key(&address) {
+            continue;
+        }
+        let target = || Target { interface: interface.to_owned(), address, role: Role::Neighbour };
+        let host = hosts.entry(address).or_insert_with(|| BackendHost { target: target(), backends: Vec::new() });
+        host.backends.push(BackendId(id));
+    }
     hosts
 }
 

@@ -65,6 +65,7 @@ pub struct Paths {
     /// Time of the last passive check.
     checked_at: Time,
     checked: CheckedPaths,
+    behind_faulty_links: BTreeSet<BackendId>,
 }
 
 impl Paths {
@@ -93,6 +94,7 @@ impl Paths {
             monitor_config: PathMonitorConfig::default(),
             checked_at: Time::ZERO,
             checked: CheckedPaths::default(),
+            behind_faulty_links: BTreeSet::new(),
         })
     }
 
@@ -190,6 +192,11 @@ impl Paths {
     /// Sets whether this node's own link seems to lose frames. L4 checks then need more timeouts to fail.
     pub fn set_lossy_link(&self, is_lossy: bool) {
         self.l4_checker.set_lossy_link(is_lossy);
+    }
+
+    /// Sets the backends whose links pass the small packets of checks, but not those of clients.
+    pub fn set_faulty_links(&mut self, backends: BTreeSet<BackendId>) {
+        self.behind_faulty_links = backends;
     }
 
     /// Writes a path monitor's interval, in ns, and what follows from it to the maps.
@@ -370,7 +377,7 @@ impl Paths {
 
 impl PathChecks for Paths {
     fn results(&self, desired: &DesiredTables, policy: &BackendPolicy) -> CheckResults {
-        self.states.results(desired, policy)
+        CheckResults { behind_faulty_links: self.behind_faulty_links.clone(), ..self.states.results(desired, policy) }
     }
 
     fn changes(&self) -> u64 {
