@@ -245,6 +245,19 @@ fn primary_stays_as_long_as_its_probe_allows() -> Result {
 }
 
 #[test]
+fn primary_with_a_closed_service_yields_only_to_a_backend_that_serves_all() -> Result {
+    let mut site = start(Kind::Database, 3, 2, |layout| _ = layout.add_service(0, Protocol::Tcp))?;
+    for (standby, primary) in [(Health::FailsProbe, 1), (Health::Closed(0), 1), (Health::Up, 2)] {
+        site.set_health(2, standby);
+        site.set_health(1, Health::Closed(1));
+        site.run_for(20)?;
+        assert_eq!(servers_of(&mut site, 0), [primary], "the standby is {standby:?}");
+    }
+    assert_eq!(servers_of(&mut site, 1), [2]);
+    Ok(())
+}
+
+#[test]
 fn closed_port_moves_no_flow_of_the_33rd_service() -> Result {
     let mut site = start(Kind::Tier, 1, 3, |layout| {
         let other = layout.add_pool([7]);

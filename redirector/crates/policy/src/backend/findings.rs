@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use redirector_types::time::Time;
 
-use super::catalog::{BackendId, Catalog, Location, PoolSpec, ServiceId};
+use super::catalog::{AdminState, BackendId, Catalog, Location, PoolSpec, ServiceId};
 use super::down_cause::DownCause;
 use super::overlay::{ClosedServices, Overlay};
 use super::trust::{Contact, Trust, Voters};
@@ -24,6 +24,9 @@ const RECOVERY: Duration = Duration::from_millis(700);
 /// After this node has reached no backend, its paths may wait out their hold-downs for so long.
 const READMISSION: Duration = Duration::from_secs(10);
 
+/// Least time for which the active backend may serve only in part while another one would serve fully.
+const DEGRADED_PATIENCE: Duration = Duration::from_secs(2);
+
 /// What this node's checks say about its backends. Most healthy backends have no entry.
 #[derive(Clone, Debug, Default)]
 pub struct CheckResults {
@@ -35,9 +38,9 @@ pub struct CheckResults {
     pub verified: BTreeSet<BackendId>,
     /// The services that fail on backends with a working path.
     pub closed: ClosedServices,
-    /// The backends on nodes that have given their traffic up because of their links.
+    /// The backends whose links lose large frames, or whose nodes have given their traffic up because of their links.
     pub behind_faulty_links: BTreeSet<BackendId>,
-    /// Whether this node has done so. Its timeouts then say nothing about the backends.
+    /// Whether this node has given its traffic up. Its timeouts then say nothing about the backends.
     pub has_link_fault: bool,
     /// Whether checks time out, and nothing responds on any path.
     pub is_isolated: bool,
@@ -76,6 +79,8 @@ pub(super) struct Findings {
     pub(super) failures: Arc<BTreeMap<BackendId, Failure>>,
     /// Failed backends of pools with `one_active`, whose probe still has patience.
     pub(super) tolerated: BTreeSet<BackendId>,
+    /// Backends of such pools that have served only in part for too long, while another one would serve fully.
+    pub(super) degraded: BTreeSet<BackendId>,
     pub(super) verified: BTreeSet<BackendId>,
     pub(super) closed: ClosedServices,
     /// Whether this node decides by its own checks, since it has no quorum.
@@ -111,6 +116,8 @@ pub(super) struct CheckHistory {
     catalog: Arc<Catalog>,
     /// The failed backends of pools with `one_active`, each with the patience of its probe.
     failed_in_one_active: Vec<(BackendId, Duration)>,
+    /// Since when each backend of such a pool serves only in part, while another one would serve fully.
+    degraded_since: BTreeMap<BackendId, Time>,
     /// The failed backends on peers.
     failed_on_peers: Vec<BackendId>,
 }
@@ -126,6 +133,7 @@ impl CheckHistory {
             contact: Contact::default(),
             catalog: Arc::default(),
             failed_in_one_active: Vec::new(),
+            degraded_since: BTreeMap::new(),
             failed_on_peers: Vec::new(),
         }
     }
@@ -177,12 +185,36 @@ impl CheckHistory {
             is_recovering: are_left_from_isolation && has_own_fault && !checks.is_isolated && !checks.has_link_fault,
             failures,
             tolerated,
+            degraded: self.degraded(catalog, checks, now),
             verified: checks.verified.clone(),
             closed: self.closed(catalog, checks, now),
             is_alone,
             is_current: cluster.is_current,
             trust: self.contact.trust,
         }
+    }
+
+    /// Other pools move single services to other backends. One with `one_active` can only switch as a whole.
+    fn degraded(&mut self, catalog: &Catalog, checks: &CheckResults, now: Time) -> BTreeSet<BackendId> {
+        let before = std::mem::take(&mut self.degraded_since);
+        let impaired: BTreeSet<BackendId> = checks.closed.keys().chain(&checks.behind_faulty_links).copied().collect();
+        let can_replace = |id: &BackendId| {
+            let has_weight = matches!(catalog.backends[id].admin, AdminState::Active { weight: 1.. });
+            has_weight && checks.verified.contains(id) && !impaired.contains(id)
+        };
+        let mut degraded = BTreeSet::new();
+        for &id in &impaired {
+            let Some(pool) = catalog.pool_of(id).filter(|pool| pool.rules.has_one_active) else { continue };
+            if !pool.backends.iter().any(can_replace) {
+                continue;
+            }
+            let since = before.get(&id).copied().unwrap_or(now);
+            self.degraded_since.insert(id, since);
+            if now - since >= pool.rules.probe_patience.max(DEGRADED_PATIENCE) {
+                degraded.insert(id);
+            }
+        }
+        degraded
     }
 
     fn has_same_failures(&self, before: &Findings, checks: &CheckResults, now: Time) -> bool {

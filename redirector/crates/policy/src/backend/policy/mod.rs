@@ -147,6 +147,7 @@ impl BackendPolicy {
                 CheckResult::Pending
             }
             Some(_) => CheckResult::Unhealthy,
+            None if self.findings.degraded.contains(&id) => CheckResult::Unhealthy,
             // A node that has just booted has no results. Its vote must not bring a dead backend back.
             None if !is_verified && self.decision.committed_down.contains(&id) => CheckResult::Unhealthy,
             None if is_verified && self.decision.candidates.contains(&id) => CheckResult::Healthy,
