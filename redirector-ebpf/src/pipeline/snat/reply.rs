@@ -26,7 +26,7 @@ use crate::reason::{Reason, StageResult, Verdict};
 use crate::tables::liveness::{NodeStatus, link, state};
 use crate::tables::nat::REPLY_COUNTER;
 use crate::tables::service::SNAT_BACKENDS;
-use crate::tables::snat::{Binding, CHECK_PORTS, ClaimState, Phase, PortRange, ReplyKey};
+use crate::tables::snat::{Binding, CHECK_MAC_PREFIX, CHECK_PORTS, ClaimState, Phase, PortRange, ReplyKey};
 use crate::tables::{ForwardedBy, LocalNode, Route, Tables};
 use crate::verifier::barrier_ref;
 
@@ -81,7 +81,7 @@ pub(super) fn choose_destination<F: Frame, T: Tables>(
 /// route it back to the source address.
 #[inline(always)]
 fn pass_to_checks<F: Frame>(frame: &mut F) -> Reason {
-    frame.update(4, |last_bytes: &mut u16| *last_bytes = !*last_bytes);
+    frame.update(0, |prefix: &mut u32| *prefix = u32::from_ne_bytes(CHECK_MAC_PREFIX));
     Reason::SnatCheckReply
 }
 

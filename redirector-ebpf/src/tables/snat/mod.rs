@@ -15,5 +15,5 @@ mod sources;
 
 pub use binding::{ADDRESSES, Binding};
 pub use claim::{Claim, ClaimState, Phase, PortClaims, REST_S, SequenceNumbers};
-pub use ports::{BOOT_RANGES, CHECK_PORTS, PORT_TABLE_SIZE, Places, PortRange, ReplyKey};
+pub use ports::{BOOT_RANGES, CHECK_MAC_PREFIX, CHECK_PORTS, PORT_TABLE_SIZE, Places, PortRange, ReplyKey};
 pub use sources::{SOURCES, SnatSource, SnatSources, address_index};

@@ -18,6 +18,9 @@ use crate::tables::flow::FlowState;
 /// Source ports of health checks. No flow gets one.
 pub const CHECK_PORTS: Range<u16> = 1024..2048;
 
+/// XDP passes the responses to those checks with a destination MAC address that begins so.
+pub const CHECK_MAC_PREFIX: [u8; 4] = *b"\x02RDC";
+
 /// Number of boot ranges. A node's incarnations use them in turn.
 pub const BOOT_RANGES: u32 = 4;
 

@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use redirector_base::net::packet_socket;
 use redirector_ebpf::packet::protocol;
+use redirector_ebpf::tables::snat::CHECK_MAC_PREFIX;
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 use socket2::{Domain, SockFilter, Socket, Type};
 
@@ -76,6 +77,12 @@ fn filter(fields: &Fields, ports: Ports, length: u32) -> Vec<SockFilter> {
     const RETURN: u32 = libc::BPF_RET | libc::BPF_K;
     let Fields { protocol_at, mode, transport_at, icmp, unreachable } = *fields;
     let steps = [
+        // A promiscuous or virtual interface also gets frames for other MAC addresses. XDP would translate no such reply,
+        // so they count only if XDP has set that address.
+        (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0, (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE) as u32),
+        (EQUALS, 0, 2, libc::PACKET_OTHERHOST.into()),
+        (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0, libc::SKF_LL_OFF as u32),
+        (EQUALS, 0, 11, u32::from_be_bytes(CHECK_MAC_PREFIX)),
         (libc::BPF_LDX | libc::BPF_B | libc::BPF_MSH, 0, 0, 0),
         (libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, 0, 0, protocol_at),
         (EQUALS, 1, 0, protocol::TCP.into()),
