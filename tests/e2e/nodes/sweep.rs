@@ -23,6 +23,11 @@ fn one_of_two_servers_leaves_if_it_loses_large_frames() -> Result<()> {
     sweep(Layout::TwoServers, &["second NIC", "n1 loses large outbound frames"])
 }
 
+#[test]
+fn source_nat_avoids_a_backend_that_fails_only_clients() -> Result<()> {
+    sweep(Layout::Snat, &["b1 has a wrong neighbour entry for 10.77.100.", "b1 loses large outbound frames"])
+}
+
 mod long {
     use super::*;
 

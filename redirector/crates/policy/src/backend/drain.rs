@@ -270,7 +270,7 @@ impl DrainStatus {
         }
         let mut text = match self.flows {
             0 if self.is_empty => {
-                "no active flow left; an idle connection that its client has half-closed looks closed".to_owned()
+                "no active flow left; without source NAT, an idle half-closed connection looks closed".to_owned()
             }
             0 => "no flow found".to_owned(),
             1 => "1 flow left".to_owned(),

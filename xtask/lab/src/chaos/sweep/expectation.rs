@@ -25,9 +25,7 @@ impl Expectation {
             (_, Piece::Extra) => Self::NoEffect,
             // A UDP server need not reply, so a port that drops looks like an open one.
             (_, Piece::UdpService) => Self::Unobservable,
-            // The packets of L4 checks are small.
-            (Role::Backend(_), Piece::LargeFrames) => Self::Unobservable,
-            // Only the passive check sees the way back to the clients, and by default it takes no backend out.
+            // Only the passive check sees the way back to the clients, and it takes no backend out.
             (Role::Backend(_), Piece::Address | Piece::Route | Piece::Neighbour(Some(Role::Fabric)))
             | (Role::Fabric, Piece::Neighbour(Some(Role::Backend(_))))
                 if layout != Layout::Snat =>
@@ -35,9 +33,7 @@ impl Expectation {
                 Self::Report
             }
             // With NAT, that way leads by a VIP, while checks come from the nodes' own addresses.
-            (Role::Backend(_), Piece::Neighbour(None)) => Self::Report,
-            // The active backend still has the sessions of its other services, which a switch would reset.
-            (Role::Backend(_), Piece::Vip | Piece::Port) if layout == Layout::Database => Self::Report,
+            (Role::Backend(_), Piece::Neighbour(None)) if layout == Layout::Nat => Self::Report,
             // A backend that answers ARP for a VIP takes clients away from the nodes.
             (Role::Backend(_), Piece::Sysctl) => Self::Report,
             (Role::Fabric, _) if case.other_end.is_some() => Self::Recovery,
