@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::time::Duration;
 
 use aya::maps::{Map, MapData, MapError, PerCpuArray, RingBuf};
 use redirector_base::waker::WakingSender;
@@ -10,6 +11,7 @@ use redirector_dataplane::flows::{FlowTables, read_event};
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::reason::Reason;
 use redirector_tables::error::MapsError;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::key::FlowKey;
 
@@ -71,6 +73,13 @@ impl Ring {
         let values = self.reasons.get(&(Reason::FlowEventLost as u32), 0);
         let lost = values.map_or(self.lost, |values| values.iter().sum());
         lost.saturating_sub(std::mem::replace(&mut self.lost, lost))
+    }
+
+    /// Sleeps until there is an event, or the timeout has passed.
+    pub(super) fn wait(&self, timeout: Duration) {
+        let timeout = Timespec::try_from(timeout).ok();
+        // After a signal, the caller only looks at the ring once more.
+        let _ = poll(&mut [PollFd::new(&self.ring, PollFlags::IN)], timeout.as_ref());
     }
 
     /// Moves all waiting events into the queue. Returns whether there were any.

@@ -266,7 +266,7 @@ impl Peer {
 
     fn retry(&mut self, now: Time) {
         for flow in std::mem::take(&mut self.missed) {
-            // The wait for a retry is no backlog, which would make this node shed load.
+            // The wait for a retry must not count as a backlog.
             self.push(Pending { changed: None, queued: now, ..flow });
         }
     }

@@ -34,9 +34,6 @@ pub const RESYNC_RATE: u32 = 50_000;
 /// Interval of the threads while flows change: a tenth of [`FLUSH_INTERVAL`].
 pub(super) const TICK: Duration = Duration::from_millis(5);
 
-/// Interval of the threads while nothing happens. The first change is found a little later, well within the allowed lag.
-pub(super) const IDLE_TICK: Duration = Duration::from_millis(12);
-
 /// Settings from the maps: names, the backends' addresses, and idle timeouts.
 pub(super) struct Known {
     pub(super) names: Registry,

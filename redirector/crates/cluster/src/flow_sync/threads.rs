@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
 use crossbeam::channel::{self, Sender, bounded};
 use parking_lot::{Mutex, RwLock};
@@ -28,10 +29,12 @@ use super::receiver::{FlowReceiver, ResolvedConflict};
 use super::replicated_flows::ReplicatedFlows;
 use super::sender::SendLimits;
 use super::sender_thread::Worker;
-use super::shared::{FLUSH_INTERVAL, IDLE_TICK, RESYNC_RATE, Shared, TICK, look_up};
+use super::shared::{FLUSH_INTERVAL, RESYNC_RATE, Shared, TICK, look_up};
 
 const EVENTS: usize = 1 << 16;
 const DECIDED: usize = 1 << 12;
+/// How long the idle reader of the ring buffer may take to notice a stop.
+const STOP_DELAY: Duration = Duration::from_millis(100);
 /// Most flows that may wait for one peer.
 const PENDING: usize = 1 << 17;
 /// Largest batch, in bytes: about 3,000 flows.
@@ -108,7 +111,7 @@ pub fn start(
     let drain_ring = move || {
         while !ring_shared.is_stopping() {
             let any = ring.drain(&events, &ring_shared.event_counts, &ring_shared.tables, &own.hash_key);
-            thread::sleep(if any { TICK } else { IDLE_TICK });
+            if any { thread::sleep(TICK) } else { ring.wait(STOP_DELAY) }
         }
     };
     let receive = move || receive_batches(&shared, &runtime, inbox, ended, &deciding);
