@@ -1,13 +1,16 @@
 //! Array maps mapped into this process, and private memory with the same layout.
 
+use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::path::Path as FilePath;
 use std::sync::atomic::{Ordering, fence};
+use std::sync::{Arc, Weak};
 
 use aya::Pod;
 use aya::maps::{MapData, MapError};
 use memmap2::{MmapOptions, MmapRaw};
+use parking_lot::Mutex;
 use redirector_ebpf::atomic::SharedU64;
 #[cfg(feature = "interleave")]
 use redirector_ebpf::atomic::interleave;
@@ -19,9 +22,13 @@ use redirector_ebpf::tables::path_monitor::{PathMonitorRx, PathMonitorTx};
 use redirector_ebpf::tables::snat::PortClaims;
 use redirector_tables::error::MapsError;
 
+/// The mappings of pinned maps, by the kernel's id of the map and their length. Each further mapping of a map would add its
+/// size to the resident memory, by which `top` and the OOM killer judge a process.
+static MAPPINGS: Mutex<BTreeMap<(u32, usize), Weak<MmapRaw>>> = Mutex::new(BTreeMap::new());
+
 /// The values of an array map, mapped into this process.
 pub(crate) struct Mapped<V> {
-    mapping: MmapRaw,
+    mapping: Arc<MmapRaw>,
     pub(crate) count: usize,
     /// The kernel shares the values anyway, so any thread may use them: by atomic words, or by copies that are checked.
     values: PhantomData<fn() -> V>,
@@ -35,21 +42,30 @@ impl<V> Mapped<V> {
     pub(super) fn of(map: &MapData, count: usize, name: &'static str) -> Result<Self, MapsError> {
         let mapping = MmapOptions::new().len(count * Self::STRIDE).map_raw(map.fd().as_fd().as_raw_fd());
         let mapping = mapping.map_err(|source| MapsError::System { name, doing: "mapped", source })?;
-        Ok(Self { mapping, count, values: PhantomData })
+        Ok(Self { mapping: Arc::new(mapping), count, values: PhantomData })
     }
 
     pub(crate) fn open(directory: &FilePath, name: &'static str) -> Result<Self, MapsError> {
         let open =
             |source: MapError| MapsError::Open { directory: directory.to_owned(), name, source: Box::new(source) };
         let map = MapData::from_pin(directory.join(name)).map_err(open)?;
-        let count = map.info().map_err(open)?.max_entries() as usize;
-        Self::of(&map, count, name)
+        let info = map.info().map_err(open)?;
+        let count = info.max_entries() as usize;
+        let key = (info.id(), count * Self::STRIDE);
+        let mut mappings = MAPPINGS.lock();
+        if let Some(mapping) = mappings.get(&key).and_then(Weak::upgrade) {
+            return Ok(Self { mapping, count, values: PhantomData });
+        }
+        let mapped = Self::of(&map, count, name)?;
+        mappings.retain(|_, mapping| mapping.strong_count() > 0);
+        mappings.insert(key, Arc::downgrade(&mapped.mapping));
+        Ok(mapped)
     }
 
     /// Creates `count` zeroed values in private memory.
     pub(crate) fn in_memory(count: usize) -> Self {
         let mapping = MmapOptions::new().len(count * Self::STRIDE).map_anon();
-        let mapping = mapping.unwrap_or_else(|error| panic!("out of memory: {error}")).into();
+        let mapping = Arc::new(mapping.unwrap_or_else(|error| panic!("out of memory: {error}")).into());
         Self { mapping, count, values: PhantomData }
     }
 
