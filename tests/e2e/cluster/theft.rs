@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -13,7 +13,7 @@ use redirector_config::IdentityFiles;
 use redirector_ebpf::reason::Reason;
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_transport::pki::{self, Certificate};
-use redirector_transport::quic::{Identity, SupervisorCredentials};
+use redirector_transport::quic::{self, Identity, Member, SupervisorCredentials};
 use redirector_types::node::NodeId;
 use serde_json::Value;
 use tokio::runtime::{Builder, Runtime};
@@ -31,6 +31,9 @@ use crate::harness::{Cluster, WAIT_TIMEOUT, wait_until};
 
 const GROUP_PORT: u16 = 4203;
 const MEMBERS: [&str; 3] = ["n1", "n2", WITNESS];
+
+/// A listener rejects a peer within this time.
+const REJECTION_TIME: Duration = Duration::from_secs(5);
 
 /// A flood has this many handshakes at each port, 100 in a second.
 const FLOOD_HANDSHAKES: usize = 12_000;
@@ -51,19 +54,25 @@ impl Intruder {
         Ok(Self { endpoint, runtime })
     }
 
-    /// Returns whether the active supervisor accepts an identity. It then waits for a greeting, and ends without an error.
+    /// Returns whether the active supervisor accepts an identity.
     fn is_accepted(&self, identity: &Identity) -> Result<bool> {
-        let (config, name) = SupervisorCredentials::new(identity)?.client(NodeId(1));
+        self.is_accepted_at(NodeId(1), first_node(GROUP_PORT), identity)
+    }
+
+    /// Dials as a supervisor. A listener that accepts it waits for a message, or ends the connection without an error.
+    fn is_accepted_at(&self, member: NodeId, address: SocketAddr, identity: &Identity) -> Result<bool> {
+        let (config, name) = SupervisorCredentials::new(identity)?.client(member);
         let end = self.runtime.block_on(async {
-            anyhow::Ok(match self.endpoint.connect_with(config, first_node(GROUP_PORT), &name)?.await {
-                Ok(connection) => connection.closed().await,
-                Err(error) => error,
+            anyhow::Ok(match self.endpoint.connect_with(config, address, &name)?.await {
+                Ok(connection) => timeout(REJECTION_TIME, connection.closed()).await.ok(),
+                Err(error) => Some(error),
             })
         })?;
         match end {
-            ConnectionError::ApplicationClosed(close) => Ok(close.error_code == 0u32.into()),
-            ConnectionError::ConnectionClosed(_) => Ok(false),
-            other => bail!("the supervisor has not decided: {other}"),
+            None => Ok(true),
+            Some(ConnectionError::ApplicationClosed(close)) => Ok(close.error_code == 0u32.into()),
+            Some(ConnectionError::ConnectionClosed(_)) => Ok(false),
+            Some(other) => bail!("{address} has not decided: {other}"),
         }
     }
 
@@ -144,9 +153,7 @@ fn replace_keys(cluster: &Cluster, intruder: &Intruder) -> Result<()> {
     let read = |host, name| fs::read_to_string(path(cluster, host, name));
     let heartbeat_keys = |node| anyhow::Ok(cluster.maps(node)?.liveness.heartbeat_config()?.keys);
     let old_ca = read("n1", "ca.crt")?;
-    let old_certificate = cluster.lab.write_file("old.crt", &read("n2", "node.crt")?)?;
-    let old_keys = MEMBERS.map(|host| read(host, "node.key"));
-    let stolen_key = cluster.lab.write_file("old.key", &read("n2", "node.key")?)?;
+    let copies = ["n1", "n2", "n3", WITNESS].map(|host| copy_files(cluster, host));
     let stolen_ca_key = read("n1", "ca.key")?;
     let old_heartbeat_key = heartbeat_keys("n1")?[0];
     let old_token = cluster.run_ok("n1", &["pki", "token"])?;
@@ -163,29 +170,84 @@ fn replace_keys(cluster: &Cluster, intruder: &Intruder) -> Result<()> {
     }
 
     ensure!(read("n1", "ca.key")? != stolen_ca_key, "the CA has kept its key");
-    for (host, old_key) in MEMBERS.into_iter().zip(old_keys) {
-        let old_key = cluster.lab.write_file("copied.key", &old_key?)?;
-        ensure_key_is_void(cluster, intruder, host, old_key).with_context(|| format!("the old key of {host}"))?;
+    let both_cas = cluster.lab.write_file("both.crt", &(old_ca + &new_ca))?;
+    let members = member_addresses(cluster)?;
+    ensure!(
+        intruder.is_accepted_at(NodeId(1), first_node(AGENT_PORT), &identity(cluster, "n2")?)?,
+        "a new key is rejected"
+    );
+    for copy in copies {
+        let copy = copy?;
+        let id = name_in(&copy.join("node.crt"))?.node;
+        for identity in identities_from(cluster, &copy, &both_cas)? {
+            ensure_all_reject(cluster, intruder, &members, id, identity).with_context(|| copy.display().to_string())?;
+        }
     }
-
-    let ca = cluster.lab.write_file("both.crt", &(old_ca + &new_ca))?;
-    let files = IdentityFiles { ca, certificate: old_certificate, private_key: stolen_key };
-    wait_until("the supervisor refuses the old CA", || Ok(!intruder.is_accepted(&Identity::read(&files)?)?))?;
     ensure_token_is_void(cluster, intruder, join_commands(&old_token)[0][3])
 }
 
-/// The thief has a member's old key. Neither its new certificate helps, nor one of the new CA for that key.
-fn ensure_key_is_void(cluster: &Cluster, intruder: &Intruder, host: &str, private_key: PathBuf) -> Result<()> {
-    let ca = path(cluster, "n1", "ca.crt");
-    let files = IdentityFiles { ca, certificate: path(cluster, host, "node.crt"), private_key };
-    ensure!(Identity::read(&files).is_err(), "it fits the new certificate");
+/// Copies the keys and certificates of a host. Returns their directory.
+fn copy_files(cluster: &Cluster, host: &str) -> Result<PathBuf> {
+    let copy = cluster.lab.directory().join(format!("stolen-{host}"));
+    fs::create_dir(&copy)?;
+    for name in
+        ["node.crt", "node.key", "ca.crt", "ca.key"].into_iter().filter(|name| path(cluster, host, name).exists())
+    {
+        fs::copy(path(cluster, host, name), copy.join(name))?;
+    }
+    Ok(copy)
+}
 
-    let name = Certificate::read(&files.certificate)?[0].node.context("the certificate names no member")?;
-    let authority = pki::Authority::read(&files.ca, &path(cluster, "n1", "ca.key"))?;
-    let signed = authority.sign(&pki::signing_request(&files.private_key)?, name, Duration::from_secs(600))?;
-    let forged = IdentityFiles { certificate: cluster.lab.write_file("forged.crt", &signed)?, ..files };
-    ensure!(!intruder.is_accepted(&Identity::read(&forged)?)?, "the supervisor accepts it");
-    Ok(())
+/// Returns the id and the agent's address of each member.
+fn member_addresses(cluster: &Cluster) -> Result<Vec<(NodeId, SocketAddr)>> {
+    let member = |host| {
+        let role = cluster.lab.topology().find(host).context("no such host")?;
+        Ok((name_in(&path(cluster, host, "node.crt"))?.node, (role.v4(), AGENT_PORT).into()))
+    };
+    MEMBERS.into_iter().map(member).collect()
+}
+
+fn name_in(certificate: &Path) -> Result<pki::NodeName> {
+    Certificate::read(certificate)?[0].node.context("the certificate names no member")
+}
+
+/// Returns a stolen key with its old certificate, with a fresh one of the stolen CA, and with one of the new CA.
+fn identities_from(cluster: &Cluster, copy: &Path, trusted: &Path) -> Result<Vec<Identity>> {
+    let private_key = copy.join("node.key");
+    let with = |certificate| {
+        Identity::read(&IdentityFiles { ca: trusted.into(), certificate, private_key: private_key.clone() })
+    };
+    for host in MEMBERS {
+        ensure!(with(path(cluster, host, "node.crt")).is_err(), "an old key fits the new certificate of {host}");
+    }
+    let name = name_in(&copy.join("node.crt"))?;
+    let mut identities = vec![with(copy.join("node.crt"))?];
+    for issuer in [copy.to_owned(), path(cluster, "n1", ".")].iter().filter(|issuer| issuer.join("ca.key").exists()) {
+        let authority = pki::Authority::read(&issuer.join("ca.crt"), &issuer.join("ca.key"))?;
+        let signed = authority.sign(&pki::signing_request(&private_key)?, name, Duration::from_secs(600))?;
+        identities.push(with(cluster.lab.write_file("forged.crt", &signed)?)?);
+    }
+    Ok(identities)
+}
+
+/// Dials each supervisor and each agent as a supervisor, and then each agent as another agent.
+fn ensure_all_reject(
+    cluster: &Cluster,
+    intruder: &Intruder,
+    members: &[(NodeId, SocketAddr)],
+    me: NodeId,
+    identity: Identity,
+) -> Result<()> {
+    let supervisors = [1, 2].map(|id| (NodeId(id), (Role::Node(id).v4(), GROUP_PORT).into()));
+    for &(id, address) in supervisors.iter().chain(members) {
+        // A supervisor reads its new files a moment after the rotation.
+        wait_until(&format!("{address} rejects it"), || Ok(!intruder.is_accepted_at(id, address, &identity)?))?;
+    }
+    let peers = members.iter().filter(|(id, _)| *id != me).map(|&(id, address)| Member::node(id, address)).collect();
+    let (transport, _) = cluster.lab.host("b1")?.run(|| quic::start(identity, me, 0, peers))??;
+    wait_until("all agents reject it as their peer", || {
+        Ok(transport.counters().peers.values().all(|peer| !peer.connected && peer.rejected_certificates > 0))
+    })
 }
 
 fn lost_list_of_keys_opens_nothing(cluster: &Cluster, intruder: &Intruder) -> Result<()> {
