@@ -322,6 +322,10 @@ pub(crate) static FRAGMENTS: LruHashMap<FragmentKey, u64, 8192> = LruHashMap::ne
 #[btf_map]
 pub(crate) static RATE_LIMITS: PerCpuArray<u64, { RATE_LIMIT_COUNT as usize }> = PerCpuArray::new();
 
+/// How many of the highest shed levels do not apply on each CPU. Written by the agent.
+#[btf_map]
+pub(crate) static SHED_RELIEF: PerCpuArray<u64, 1> = PerCpuArray::new();
+
 /// New-flow limits, by a hash of the source prefix. Written by XDP.
 #[btf_map]
 pub(crate) static SOURCE_LIMITS: Array<u64, SOURCE_CELLS> = Array::new();

@@ -345,6 +345,11 @@ impl Tables for MapTables<'_> {
     }
 
     #[inline(always)]
+    fn shed_relief(&self) -> u8 {
+        maps::SHED_RELIEF.get(0).map_or(0, |relief| *relief as u8)
+    }
+
+    #[inline(always)]
     fn source_limit(&self, cell: u32) -> Option<&SharedU64> {
         maps::SOURCE_LIMITS.get_ptr_mut(cell).map(word)
     }

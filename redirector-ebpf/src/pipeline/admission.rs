@@ -7,6 +7,9 @@
 //! | 2 | new flows of priority low and normal |
 //! | 3 | new flows of priority low, normal and high; every packet of priority low |
 //!
+//! The node's level is that of its busiest CPU. Each step of a CPU's [relief](Tables::shed_relief) exempts one more
+//! priority there, from high to low.
+//!
 //! Priority critical is never denied. For UDP of a stateful service, only the flow table shows whether a flow is new,
 //! so the owner checks it at the flow stage. UDP and ICMP of a stateless service have no new flows: they are denied at
 //! level 3 only.
@@ -78,7 +81,8 @@ pub fn is_client_allowed<T: Tables>(tables: &T, context: &PacketContext) -> bool
 /// - [`DenyReason::NewFlows`] if all new flows together exceed the node's rate limit.
 #[inline(always)]
 pub fn new_flow<T: Tables>(tables: &T, node: &LocalNode, service: &Service, packet: &Packet) -> Result<(), DenyReason> {
-    if is_shed(class(service, packet), node.shed_level) {
+    let class = class(service, packet);
+    if is_shed(class, node.shed_level) && class > tables.shed_relief() {
         Err(DenyReason::Level)
     } else if node.new_flows_per_source != 0 && !try_acquire_for_source(tables, node, packet) {
         // Before the limit of all flows, so that one source cannot use that up.
@@ -96,8 +100,8 @@ pub fn new_flow<T: Tables>(tables: &T, node: &LocalNode, service: &Service, pack
 /// # Errors
 /// [`DenyReason::Established`] if the packet is shed.
 #[inline(always)]
-pub fn any(node: &LocalNode, service: &Service, packet: &Packet) -> Result<(), DenyReason> {
-    if node.shed_level >= LEVEL_MAX && class(service, packet) >= class::LOW {
+pub fn any<T: Tables>(tables: &T, node: &LocalNode, service: &Service, packet: &Packet) -> Result<(), DenyReason> {
+    if node.shed_level >= LEVEL_MAX && class(service, packet) >= class::LOW && tables.shed_relief() == 0 {
         Err(DenyReason::Established)
     } else {
         Ok(())

@@ -237,7 +237,9 @@ fn admit<T: Tables>(
         admission::new_flow(tables, node, service, packet)?;
     }
     match decision {
-        Decision::Untracked(_) | Decision::Known(..) | Decision::Reopened(..) => admission::any(node, service, packet),
+        Decision::Untracked(_) | Decision::Known(..) | Decision::Reopened(..) => {
+            admission::any(tables, node, service, packet)
+        }
         Decision::New(..) | Decision::Forward(_) | Decision::ForwardFinal(_) | Decision::Reset(_) => Ok(()),
     }
 }

@@ -133,6 +133,8 @@ pub trait Tables {
     fn store_fragment(&self, key: &FragmentKey, decision: u64);
     /// A rate limit of this CPU.
     fn rate_limit(&self, budget: RateLimit) -> Option<&SharedU64>;
+    /// How many of the highest shed levels do not apply on this CPU, since only others are that overloaded.
+    fn shed_relief(&self) -> u8;
     /// The new-flow limit of a source prefix, by a hash of the prefix.
     fn source_limit(&self, cell: u32) -> Option<&SharedU64>;
     /// Monotonic time in nanoseconds, with the resolution of the kernel's tick.
@@ -266,7 +268,7 @@ pub struct LocalNode {
     pub idle: [u16; 8],
     /// This node's id.
     pub id: u8,
-    /// Current shed level, 0..=3. The timer may lower it; see [`crate::peer_liveness::shed_level`].
+    /// Shed level of the busiest CPU, 0..=3. The timer may lower it; see [`crate::peer_liveness::shed_level`].
     pub shed_level: u8,
     /// Mode of `trace`: a constant of [`trace::switch`].
     pub trace: u8,

@@ -7,5 +7,6 @@ mod flapping;
 mod floods;
 mod million;
 mod mysql;
+mod overload;
 mod shedding;
 mod standby;

@@ -75,6 +75,24 @@ fn shed_level_denies_its_priorities() {
 }
 
 #[test]
+fn cpu_with_relief_behaves_as_a_node_at_its_own_level() {
+    for level in 0..=3 {
+        for class in PRIORITIES {
+            let mut relieved = node_at(3, class);
+            relieved.shed_relief = 3 - level;
+            let plain = node_at(level, class);
+            for packet in [stateless(1).syn(), stateless(2), stateful(1).syn(), sip(1)] {
+                assert_eq!(
+                    reason_of(&relieved, &packet),
+                    reason_of(&plain, &packet),
+                    "level {level}, priority {class}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
 fn denied_packets_are_counted_by_service_priority_and_reason() {
     let mut tables = node_at(3, class::LOW);
     let service = |packet: &Packet| send(&tables, &packet.bytes()).context.service.unwrap().id;

@@ -18,6 +18,32 @@ pub struct CpuTime {
     pub stolen: u64,
 }
 
+/// How often one CPU has not kept up with its received packets, since boot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReceiveBacklog {
+    /// The number of the CPU.
+    pub cpu: usize,
+    /// Polls that ended with packets left (`time_squeeze`), plus packets that its backlog has dropped. It wraps.
+    pub overruns: u32,
+}
+
+impl ReceiveBacklog {
+    /// Reads the counters of each CPU that is online.
+    ///
+    /// # Errors
+    /// `/proc/net/softnet_stat` cannot be read or parsed.
+    pub fn per_cpu() -> io::Result<Vec<Self>> {
+        let text = std::fs::read_to_string("/proc/net/softnet_stat")?;
+        text.lines().map(|line| Self::parse(line).ok_or_else(|| io::ErrorKind::InvalidData.into())).collect()
+    }
+
+    /// The columns are those of `softnet_seq_show` in Linux 5.10 and later.
+    fn parse(line: &str) -> Option<Self> {
+        let column = |index| u32::from_str_radix(line.split(' ').nth(index)?, 16).ok();
+        Some(Self { cpu: column(12)? as usize, overruns: column(1)?.wrapping_add(column(2)?) })
+    }
+}
+
 impl CpuTime {
     /// Reads the sum of all CPUs.
     ///

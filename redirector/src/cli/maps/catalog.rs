@@ -111,6 +111,7 @@ const COUNTERS: &[Map] = &[
     map("SERVICE_TRAFFIC", "connections, packets and bytes by service", counters::services),
     map("BACKEND_TRAFFIC", "connections, packets and bytes by backend", counters::backends),
     map("DENIED", "packets denied by shedding or a rate limit", counters::denied),
+    map("SHED_RELIEF", "the shed level of each CPU", limits::shed_levels),
     map("RATE_LIMITS", "limits of new flows, inserts and replies", limits::per_cpu),
     map("SOURCE_LIMITS", "limits of new flows, by a hash of the client", limits::per_source),
 ];

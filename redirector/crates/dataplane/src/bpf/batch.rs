@@ -183,9 +183,18 @@ impl<V: Pod> Counters<V> {
     /// # Errors
     /// [`MapsError::System`] if the kernel rejects the batch lookup.
     pub fn sums(&self, sum: impl Fn(&[V]) -> V) -> Result<Vec<V>, MapsError> {
+        let mut sums = Vec::with_capacity(self.count as usize);
+        self.for_each(|_, cpus| sums.push(sum(cpus)))?;
+        Ok(sums)
+    }
+
+    /// Calls `visit` with the index of each counter, and its value on each CPU.
+    ///
+    /// # Errors
+    /// As [`Self::sums`].
+    pub fn for_each(&self, mut visit: impl FnMut(usize, &[V])) -> Result<(), MapsError> {
         let () = Self::ALIGNED;
         let Self { map, name, count, cpus, .. } = self;
-        let mut sums = Vec::with_capacity(*count as usize);
         let mut values: Vec<V> = Vec::new();
         values.resize_with((*count).min(COUNTERS_AT_ONCE) as usize * cpus, zeroed);
         for start in (0..*count).step_by(COUNTERS_AT_ONCE as usize) {
@@ -193,15 +202,25 @@ impl<V: Pod> Counters<V> {
             // SAFETY: for each counter the kernel writes a value for every possible CPU.
             let done = unsafe { read(map, range, values.as_mut_ptr().cast(), cpus * size_of::<V>()) };
             let done = done.map_err(|source| MapsError::System { name, doing: "read", source })?;
-            sums.extend(values.chunks(*cpus).take(done as usize).map(&sum));
+            for (index, cpus) in (start as usize..).zip(values.chunks(*cpus).take(done as usize)) {
+                visit(index, cpus);
+            }
         }
-        Ok(sums)
+        Ok(())
+    }
+
+    /// Sets a counter to the `value` of each CPU.
+    ///
+    /// # Errors
+    /// [`MapsError::System`] if the kernel rejects the update.
+    pub fn set(&self, index: u32, value: impl Fn(usize) -> V) -> Result<(), MapsError> {
+        let () = Self::ALIGNED;
+        update(&self.map, &[index], &(0..self.cpus).map(value).collect::<Vec<_>>(), self.name)
     }
 
     /// Sets a counter to zero on all CPUs.
     pub(crate) fn clear(&self, index: u32) -> Result<(), MapsError> {
-        let () = Self::ALIGNED;
-        update(&self.map, &[index], &vec![zeroed::<V>(); self.cpus], self.name)
+        self.set(index, |_| zeroed())
     }
 }
 

@@ -82,6 +82,7 @@ pub struct Maps {
     pub reasons: PerCpuArray<MapData, u64>,
     /// The same map, for reading all counters in one call.
     pub all_reasons: Counters<u64>,
+    pub shed_relief: Counters<u64>,
     pub denied: PerCpuHashMap<MapData, u32, u64>,
     pub service_traffic: PerCpuArray<MapData, Traffic>,
     /// The same map, for reading all counters in a few calls.
@@ -142,6 +143,7 @@ impl Maps {
             fragments: open(directory, "FRAGMENTS", Map::LruHashMap)?,
             reasons: open(directory, "REASONS", Map::PerCpuArray)?,
             all_reasons: Counters::open(directory, "REASONS")?,
+            shed_relief: Counters::open(directory, "SHED_RELIEF")?,
             denied: open(directory, "DENIED", Map::PerCpuHashMap)?,
             service_traffic: open(directory, "SERVICE_TRAFFIC", Map::PerCpuArray)?,
             all_service_traffic: Counters::open(directory, "SERVICE_TRAFFIC")?,

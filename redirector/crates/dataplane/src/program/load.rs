@@ -85,6 +85,7 @@ pub const PINNED: &[&str] = &[
     "FLOW_EVENTS",
     "FRAGMENTS",
     "RATE_LIMITS",
+    "SHED_RELIEF",
     "SOURCE_LIMITS",
     "REASONS",
     "DENIED",

@@ -3,13 +3,14 @@
 
 use std::time::Duration;
 
-use redirector_base::proc::CpuTime;
+use redirector_base::proc::{CpuTime, ReceiveBacklog};
 use redirector_config::{Config, SheddingConfig};
 use redirector_dataplane::maps::{Maps, read, written};
+use redirector_ebpf::pipeline::admission::LEVEL_MAX;
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_ebpf::tables::LocalNode;
 use redirector_node::shedding::levels::Levels;
-use redirector_node::shedding::load::{Load, Meter, Sample};
+use redirector_node::shedding::load::{CpuSample, Load, Meter, Sample};
 use redirector_tables::error::MapsError;
 use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
@@ -43,7 +44,11 @@ pub struct LoadStatus {
 #[derive(Debug, Default)]
 pub struct LoadShedder {
     meter: Meter,
+    /// The level of the busiest CPU.
     levels: Levels,
+    cpu_levels: Vec<Levels>,
+    /// The relief of each CPU in the maps. `None` before this agent has written it.
+    reliefs: Option<Vec<u8>>,
     load: Load,
     learnt: Option<Capacity>,
     measured: Time,
@@ -121,6 +126,10 @@ impl LoadShedder {
             let sample = self.sample(maps, &node, queue, now)?;
             let capacity = self.capacity(&config.shedding);
             self.load = self.meter.observe(sample, capacity, config.shedding.count_softirq);
+            self.cpu_levels.resize(self.meter.cpu_loads().len(), Levels::default());
+            for (levels, load) in self.cpu_levels.iter_mut().zip(self.meter.cpu_loads()) {
+                levels.observe(*load, now);
+            }
             let before = self.levels.level();
             let (load, part) = self.load.greatest();
             if self.levels.observe(load, now) {
@@ -132,6 +141,7 @@ impl LoadShedder {
                 }
             }
         }
+        self.write_reliefs(config, maps)?;
         let level = self.level(config);
         if level != self.written { self.write(maps, level) } else { Ok(()) }
     }
@@ -144,6 +154,19 @@ impl LoadShedder {
         self.write(maps, config.limits.min_shed_level)
     }
 
+    /// Exempts each CPU from the levels that it has not reached itself.
+    fn write_reliefs(&mut self, config: &Config, maps: &Maps) -> Result<(), MapsError> {
+        let minimum = config.limits.min_shed_level;
+        // Without an overload there are none, so that a new minimum applies at once.
+        let cpus = self.cpu_levels.iter().filter(|_| self.levels.level() > minimum);
+        let reliefs: Vec<u8> = cpus.map(|cpu| LEVEL_MAX - cpu.level().max(minimum)).collect();
+        if self.reliefs.as_ref() != Some(&reliefs) {
+            maps.shed_relief.set(0, |cpu| reliefs.get(cpu).copied().unwrap_or(0).into())?;
+            self.reliefs = Some(reliefs);
+        }
+        Ok(())
+    }
+
     fn write(&mut self, maps: &mut Maps, level: u8) -> Result<(), MapsError> {
         let mut node = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
         node.shed_level = level;
@@ -153,15 +176,37 @@ impl LoadShedder {
     }
 
     fn sample(&mut self, maps: &Maps, node: &LocalNode, queue: (u64, u64), now: Time) -> Result<Sample, MapsError> {
-        let counts = maps.all_reasons.sums(|cpus| cpus.iter().sum())?;
-        let ends = || Reason::ALL.iter().filter(|reason| !reason.is_note());
-        let packets = ends().filter_map(|reason| counts.get(*reason as usize)).sum();
-        let drops = ends().filter(|reason| reason.action() == XdpAction::Drop);
-        self.denied = drops.filter_map(|reason| counts.get(*reason as usize)).sum();
+        let mut packets = 0;
+        let mut denied = 0;
+        let mut cpus = Vec::new();
+        maps.all_reasons.for_each(|index, counts| {
+            let Some(reason) = Reason::ALL.iter().find(|reason| **reason as usize == index && !reason.is_note()) else {
+                return;
+            };
+            let sum: u64 = counts.iter().sum();
+            packets += sum;
+            if reason.action() == XdpAction::Drop {
+                denied += sum;
+            }
+            if reason.action() != XdpAction::Pass {
+                cpus.resize(counts.len(), CpuSample::default());
+                cpus.iter_mut().zip(counts).for_each(|(cpu, count)| cpu.packets += count);
+            }
+        })?;
+        self.denied = denied;
+        add_cpu_times(&mut cpus);
         self.part = (self.part + 1) % PARTS;
-        // If `/proc/stat` cannot be read, the load does not include softirqs.
-        let softirq = CpuTime::per_cpu().unwrap_or_default().iter().map(|cpu| (cpu.softirq, cpu.all)).collect();
         let flows = maps.flows.sample_occupancy(self.part, PARTS, &node.idle, now.as_nanos());
-        Ok(Sample { at: now, packets, softirq, flows, queue })
+        Ok(Sample { at: now, packets, cpus, flows, queue })
+    }
+}
+
+/// Adds the kernel's counters of the CPUs that are online. Without `/proc`, the load does not include soft interrupts.
+fn add_cpu_times(cpus: &mut [CpuSample]) {
+    let backlogs = ReceiveBacklog::per_cpu().unwrap_or_default();
+    for (backlog, time) in backlogs.iter().zip(CpuTime::per_cpu().unwrap_or_default()) {
+        if let Some(cpu) = cpus.get_mut(backlog.cpu) {
+            *cpu = CpuSample { ticks: time.all, softirq_ticks: time.softirq, overruns: backlog.overruns, ..*cpu };
+        }
     }
 }

@@ -1,4 +1,7 @@
-//! Calculates the load of this node: the greater of two values, each in per cent.
+//! Calculates the load of this node and of each CPU, in per cent.
+//!
+//! Soft interrupts also run the TCP stack of the host's own applications, and the kernel does not account for the two
+//! separately. So they count fully only on a CPU that falls behind. Elsewhere they count as far as XDP can explain them.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,6 +15,33 @@ const WINDOW: Duration = Duration::from_millis(500);
 
 /// Maximum number of stored samples.
 const SAMPLES: usize = 64;
+/// CPU time that a packet explains, in ns. That is about the cost of the slow path.
+const PACKET_COST_NS: u64 = 1_000;
+/// A CPU falls behind with this many overruns in a window. A saturated one has one at least every two kernel ticks.
+const OVERRUNS_BEHIND: u32 = 20;
+
+/// The counters of one CPU.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CpuSample {
+    /// All its clock ticks.
+    pub ticks: u64,
+    /// Those in soft interrupts.
+    pub softirq_ticks: u64,
+    /// Packets that XDP has forwarded or dropped on it.
+    pub packets: u64,
+    /// How often it has left received packets waiting, or has dropped one. It wraps.
+    pub overruns: u32,
+}
+
+impl CpuSample {
+    fn load_since(&self, before: &Self, elapsed_ns: u64) -> u8 {
+        let softirq =
+            share(self.softirq_ticks.saturating_sub(before.softirq_ticks), self.ticks.saturating_sub(before.ticks));
+        let explained = share(self.packets.saturating_sub(before.packets) * PACKET_COST_NS, elapsed_ns);
+        let is_behind = self.overruns.wrapping_sub(before.overruns) >= OVERRUNS_BEHIND;
+        if is_behind { softirq } else { softirq.min(explained) }
+    }
+}
 
 /// Counters at one point in time. They only increase.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -20,8 +50,8 @@ pub struct Sample {
     pub at: Time,
     /// Packets received.
     pub packets: u64,
-    /// Ticks of each CPU: in soft interrupts, and in total.
-    pub softirq: Vec<(u64, u64)>,
+    /// The counters of each CPU, by its number.
+    pub cpus: Vec<CpuSample>,
     /// Assured flows and capacity, in the part of the flow tables that was checked.
     pub flows: Occupancy,
     /// Length and maximum length of the replication queue.
@@ -31,7 +61,7 @@ pub struct Sample {
 /// The parts of the load, in per cent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Load {
-    /// Time in soft interrupts of the busiest CPU.
+    /// Time in soft interrupts of the busiest CPU, as far as it counts.
     pub softirq: u8,
     /// Packets per second relative to the capacity.
     pub packets: u8,
@@ -56,6 +86,7 @@ impl Load {
 #[derive(Clone, Debug, Default)]
 pub struct Meter {
     samples: VecDeque<Sample>,
+    cpu_loads: Vec<u8>,
 }
 
 fn share(part: u64, of: u64) -> u8 {
@@ -78,12 +109,20 @@ impl Meter {
             let packets = sample.packets.saturating_sub(first.packets);
             let possible = (u128::from(capacity) * u128::from(nanos) / 1_000_000_000) as u64;
             load.packets = share(packets, possible);
-            let both = first.softirq.iter().zip(&sample.softirq);
-            let shares = both.map(|(a, b)| share(b.0.saturating_sub(a.0), b.1.saturating_sub(a.1)));
-            load.softirq = shares.filter(|_| softirq).max().unwrap_or(0);
+            self.cpu_loads.clear();
+            for (cpu, before) in sample.cpus.iter().zip(&first.cpus) {
+                let own = if softirq { cpu.load_since(before, nanos) } else { 0 };
+                load.softirq = load.softirq.max(own);
+                self.cpu_loads.push(own.max(load.packets));
+            }
         }
         self.samples.push_back(sample);
         load
+    }
+
+    /// Returns the last load of each CPU, by its number. The packet rate is that of the whole host, and counts for all.
+    pub fn cpu_loads(&self) -> &[u8] {
+        &self.cpu_loads
     }
 }
 
@@ -93,7 +132,14 @@ mod tests {
 
     fn sample(ms: u64, packets: u64, softirq: &[(u64, u64)]) -> Sample {
         let at = Time::from_millis(ms);
-        Sample { at, packets, softirq: softirq.to_vec(), flows: Occupancy { used: 0, capacity: 800 }, queue: (0, 100) }
+        let cpu = |&(softirq_ticks, ticks)| CpuSample { ticks, softirq_ticks, packets: ms * 1000, overruns: 0 };
+        Sample {
+            at,
+            packets,
+            cpus: softirq.iter().map(cpu).collect(),
+            flows: Occupancy { used: 0, capacity: 800 },
+            queue: (0, 100),
+        }
     }
 
     #[test]
@@ -138,5 +184,15 @@ mod tests {
             (29, 99, (45, "soft interrupts")),
             "flows are the average of all samples, and neither they nor the queue count"
         );
+    }
+
+    #[test]
+    fn soft_interrupts_count_only_if_xdp_causes_them_or_the_cpu_falls_behind() {
+        let busy = |packets, overruns| CpuSample { ticks: 50, softirq_ticks: 45, packets, overruns };
+        let mut meter = Meter::default();
+        meter.observe(sample(0, 0, &[(0, 0); 3]), 0, true);
+        let cpus = vec![busy(50_000, 3), busy(50_000, 60), busy(2_000_000, 0)];
+        meter.observe(Sample { cpus, ..sample(500, 0, &[]) }, 0, true);
+        assert_eq!(meter.cpu_loads(), [10, 90, 90]);
     }
 }

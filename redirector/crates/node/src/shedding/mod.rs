@@ -1,7 +1,7 @@
 //! Shedding: an overloaded node denies its least important packets, and an unhealthy node gives slots away.
 //!
 //! ```text
-//! CPU, counters, flow tables, queue ─► load ─► levels ─► shed level
+//! CPU time, counters ─► load ─► levels ─► shed level of each CPU
 //! /proc, PSI, netlink, disk ─► metric (graded by thresholds) ─► health score ─► slot_share ─► share of the slots
 //! ```
 //!

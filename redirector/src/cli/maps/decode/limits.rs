@@ -1,8 +1,9 @@
-//! Decodes the rate limits. Each is a time: when its burst is wholly available again.
+//! Decodes shed levels and rate limits. Each limit is a time: when its burst is wholly available again.
 
 use anyhow::Result;
 use aya::maps::{Map, PerCpuArray};
 use redirector_base::clock::now;
+use redirector_ebpf::pipeline::admission::LEVEL_MAX;
 
 use super::{Contents, Decoder, all};
 use crate::cli::maps::entry::entry;
@@ -19,6 +20,14 @@ pub(in crate::cli::maps) fn per_cpu(decoder: &Decoder) -> Result<Contents<'_>> {
         let busiest = cpus.iter().copied().max().unwrap_or(0);
         entry!(limit: name => is_on: rate != 0, per_second_and_cpu: rate, refilled_in_us: left_us(busiest))
     })))
+}
+
+pub(in crate::cli::maps) fn shed_levels(decoder: &Decoder) -> Result<Contents<'_>> {
+    let map = PerCpuArray::<_, u64>::try_from(Map::PerCpuArray(decoder.pin("SHED_RELIEF")?))?;
+    let reliefs = map.get(&0, 0)?.to_vec();
+    Ok(Contents::of((0u32..).zip(reliefs).map(|(cpu, relief)| {
+entry!(cpu: cpu => shed_level: decoder.node.shed_level.min(LEVEL_MAX.saturating_sub(relief as u8)))
+})))
 }
 
 /// Decodes the limits that are not refilled yet. The others are as good as unused.

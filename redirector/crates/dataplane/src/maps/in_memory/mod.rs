@@ -54,6 +54,8 @@ pub struct MemoryTables {
     pub desired: DesiredTables,
     /// Id of the interface that packets arrive on.
     pub ingress: u8,
+    /// The [relief](Tables::shed_relief) of the CPU that they arrive on.
+    pub shed_relief: u8,
     /// Pools by number.
     pub pools: HashMap<u16, Pool>,
     /// Maglev tables by number.
@@ -142,6 +144,7 @@ impl MemoryTables {
             syn_records: (0..SYN_RECORDS).map(|_| SharedU64::new(0)).collect(),
             fragments: RefCell::default(),
             budgets: [const { SharedU64::new(0) }; BUDGETS as usize],
+            shed_relief: 0,
             sources: (0..SOURCE_CELLS).map(|_| SharedU64::new(0)).collect(),
             desired,
         };
@@ -357,6 +360,10 @@ impl Tables for MemoryTables {
 
     fn rate_limit(&self, budget: RateLimit) -> Option<&SharedU64> {
         self.budgets.get(budget as usize)
+    }
+
+    fn shed_relief(&self) -> u8 {
+        self.shed_relief
     }
 
     fn source_limit(&self, cell: u32) -> Option<&SharedU64> {
