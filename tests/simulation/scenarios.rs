@@ -258,6 +258,22 @@ fn primary_with_a_closed_service_yields_only_to_a_backend_that_serves_all() -> R
 }
 
 #[test]
+fn flood_of_a_tracked_service_denies_no_client_of_another() -> Result {
+    let mut site = start(Kind::Tier, 3, 3, |layout| {
+        let flooded = layout.add_service(0, Protocol::Tcp);
+        layout.services[flooded].is_stateful = true;
+        layout.flows = 1024;
+    })?;
+    for _ in 0..100 {
+        site.forge_handshakes(1, 100);
+        site.step()?;
+        assert_eq!(site.connect(0, 5, Habit::Short).len(), 5);
+    }
+    assert!(site.tracked_flows() >= 1024, "the flood must fill the table");
+    Ok(())
+}
+
+#[test]
 fn closed_port_moves_no_flow_of_the_33rd_service() -> Result {
     let mut site = start(Kind::Tier, 1, 3, |layout| {
         let other = layout.add_pool([7]);

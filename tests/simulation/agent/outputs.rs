@@ -213,7 +213,7 @@ impl Agent {
         }
     }
 
-    /// Scans the flow table. It is the only resource that a simulated node can run out of, so it sets the shed level too.
+    /// Scans the flow table, and sets the shed level. A simulated node can only fill that table, or replicate too late.
     fn scan_flows(&mut self, plane: &mut Plane, now: Time) -> Input {
         let memory = &plane.tables.memory;
         let draining = self.node.backends().drains.countable(now).map(|id| id.0).collect();
@@ -222,7 +222,9 @@ impl Agent {
         let scan = FlowScan::run(task.with_alive(memory.desired.alive), &plane.tables, &memory.flows);
 
         let occupancy = memory.flows.sample_occupancy(0, 1, &self.desired.node.idle, now.as_nanos());
-        let (load, _) = Load { flows: occupancy.percent() as u8, ..Load::default() }.greatest();
+        let is_late = self.replication.peers.values().any(|peer| peer.backlog > 0);
+        let queue = if is_late { 100 } else { 0 };
+        let (load, _) = Load { flows: occupancy.percent() as u8, queue, ..Load::default() }.greatest();
         self.shedding.observe(load, now);
         plane.tables.memory.desired.node.shed_level = self.shedding.level();
         Input::FlowsScanned(Box::new(scan.expect("reads from memory do not fail")))
