@@ -8,12 +8,16 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lab::testbed::{Config, Topology};
+use lab::testbed::{Config, Topology, client_addresses, vip4};
 use lab::traffic::{HTTP_PORT, Load, LoadReport, LongConnections};
 use redirector::api::view::Path;
 
+use crate::harness::backends::answering;
+use crate::harness::traffic::Idle;
 use crate::harness::views::paths;
-use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, all_service_kinds, targets, wait_until};
+use crate::harness::{
+    Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, all_service_kinds, output_text, targets, wait_at_most, wait_until,
+};
 
 /// New connections per second.
 const PER_SECOND: u32 = 60;
@@ -142,4 +146,35 @@ fn path_with_failing_flows_is_reported_ejected_and_retried() -> Result<()> {
     let long = long.finish();
     ensure!(long.broken == 0 && long.wrong == 0, "established connections broke: {long:#?}");
     Ok(())
+}
+
+#[test]
+fn new_flows_avoid_a_backend_without_a_route_to_the_clients() -> Result<()> {
+    let topology = Topology { nodes: 2, backends: 2, ..Topology::for_test("outlier") };
+    let mut config = Config::standard(&topology);
+    config.pool.iter_mut().for_each(|pool| pool.health.passive_check = Some("eject".into()));
+    let cluster = Cluster::up(&topology, config)?;
+    let web = [(vip4(1), HTTP_PORT).into()];
+    let backend = cluster.lab.host("b1")?;
+    let change_routes = |verb: &str| {
+        let clients = client_addresses(vip4(1).into());
+        backend.ip(&clients.iter().map(|client| format!("route {verb} blackhole {client}")).collect::<Vec<_>>())
+    };
+    let wait_for_backends = |backends: &[&str]| {
+        let is_so = || Ok(answering(&cluster, &web).is_ok_and(|found| found.iter().eq(backends)));
+        wait_at_most(3 * WAIT_TIMEOUT, &format!("new flows reach {backends:?}"), is_so)
+    };
+    let mut idle = Idle::open(&cluster, &web, 20)?;
+
+    change_routes("add")?;
+    let requests = Requests::start(&cluster, web.into(), Duration::from_secs(4))?;
+    wait_for_backends(&["b2"])?;
+    wait_until("`status` names the backend", || {
+        Ok(output_text(&cluster.run("n1", &["status"])?).contains("connections-fail: stateless4/b1"))
+    })?;
+
+    change_routes("delete")?;
+    drop(requests.finish()?);
+    wait_for_backends(&["b1", "b2"])?;
+    idle.ensure_on(&["b1", "b2"])
 }

@@ -106,6 +106,17 @@ impl Flows {
         is_bad && self.others.iter().any(|other| is_eligible(*other))
     }
 
+    /// Returns whether new flows may avoid its backend: it is the only path, and its SYNs get no response.
+    pub(crate) fn may_avoid_backend(&self) -> bool {
+        let is_unanswered = matches!(self.signals.complaint(), Some(PassiveFault::Unanswered(_)));
+        self.passive == PassiveCheckMode::Eject && self.others.is_empty() && is_unanswered
+    }
+
+    /// Returns why new flows avoid its backend, until its next trial.
+    pub(crate) fn why_avoided(&self, now: Time) -> Option<PassiveFault> {
+        self.signals.fault().filter(|_| self.passive == PassiveCheckMode::Eject && self.signals.is_out(now))
+    }
+
     /// Takes the path out until its next trial.
     pub(crate) fn eject(&mut self, now: Time) {
         self.signals.eject(now);

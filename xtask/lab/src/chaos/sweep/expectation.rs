@@ -25,7 +25,7 @@ impl Expectation {
             (_, Piece::Extra) => Self::NoEffect,
             // A UDP server need not reply, so a port that drops looks like an open one.
             (_, Piece::UdpService) => Self::Unobservable,
-            // Only the passive check sees the way back to the clients, and it takes no backend out.
+            // Only the passive check sees the way back to the clients, and by default it takes no backend out.
             (Role::Backend(_), Piece::Address | Piece::Route | Piece::Neighbour(Some(Role::Fabric)))
             | (Role::Fabric, Piece::Neighbour(Some(Role::Backend(_))))
                 if layout != Layout::Snat =>

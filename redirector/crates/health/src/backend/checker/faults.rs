@@ -3,11 +3,13 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
+use redirector_base::clock::TimeExt as _;
 use redirector_node::path_health::passive::PassiveFault;
 use redirector_node::path_health::path_state::PathState;
 use redirector_policy::backend::BackendId;
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::desired::checks::CheckedService;
+use redirector_types::time::Time;
 
 use super::Paths;
 use super::path::{MonitoredPath, why};
@@ -99,7 +101,11 @@ impl Paths {
                 is_outlier: working.contains(&flows.pool()),
             })
         });
-        failing.take(FAULTY_MAX).collect()
+        let avoided = self.states.with_ids(&self.avoided).filter_map(|path| {
+            let fault = path.tracking.flows.why_avoided(Time::now())?;
+            Some(FailingConnections { backend: path.backend.0, fault, is_outlier: true })
+        });
+        avoided.chain(failing).take(FAULTY_MAX).collect()
     }
 
     /// Returns the faulty paths. It takes no time if there are none.

@@ -66,6 +66,8 @@ pub struct Paths {
     checked_at: Time,
     checked: CheckedPaths,
     behind_faulty_links: BTreeSet<BackendId>,
+    /// The only paths of the backends that new flows avoid because of the passive check.
+    avoided: Vec<u16>,
 }
 
 impl Paths {
@@ -95,6 +97,7 @@ impl Paths {
             checked_at: Time::ZERO,
             checked: CheckedPaths::default(),
             behind_faulty_links: BTreeSet::new(),
+            avoided: Vec::new(),
         })
     }
 
@@ -305,6 +308,7 @@ impl Paths {
                 monitored.tracking.flows.evaluate(&monitored.tracking.name, &pools);
             }
         }
+        self.avoid_outliers(&active, clock);
         let is_eligible = |path: u16| {
             self.states
                 .paths
@@ -332,6 +336,26 @@ impl Paths {
             self.monitor_config.sampling = sampling;
             if let Err(error) = self.maps.set_monitor_config(&self.monitor_config) {
                 tracing::error!("cannot set the sampling rate of passive checks: {}", with_causes(&error));
+            }
+        }
+    }
+
+    /// Lets new flows avoid a backend on which they fail, while they work on another one of its pool.
+    fn avoid_outliers(&mut self, active: &[u16], now: Time) {
+        let paths = &mut self.states.paths;
+        self.avoided.retain(|id| paths.get(id).is_some_and(|path| path.tracking.flows.why_avoided(now).is_some()));
+        let mut pools: BTreeSet<u16> =
+            active.iter().filter_map(|id| paths.get(id)?.tracking.flows.working_pool()).collect();
+        // A client can fake this fault, so it must not cost a pool more than one backend.
+        for id in &self.avoided {
+            pools.remove(&paths[id].tracking.flows.pool());
+        }
+        for id in active {
+            let Some(Tracking { flows, name, .. }) = paths.get_mut(id).map(|path| &mut path.tracking) else { continue };
+            if flows.may_avoid_backend() && pools.remove(&flows.pool()) {
+                tracing::warn!(path = name, "new flows avoid this backend until its next trial");
+                flows.eject(now);
+                self.avoided.push(*id);
             }
         }
     }
@@ -377,7 +401,12 @@ impl Paths {
 
 impl PathChecks for Paths {
     fn results(&self, desired: &DesiredTables, policy: &BackendPolicy) -> CheckResults {
-        CheckResults { behind_faulty_links: self.behind_faulty_links.clone(), ..self.states.results(desired, policy) }
+        let mut results = self.states.results(desired, policy);
+        results.behind_faulty_links.extend(&self.behind_faulty_links);
+        results
+            .behind_faulty_links
+            .extend(self.states.with_ids(&self.avoided).filter(|path| path.health.admitted).map(|path| path.backend));
+        results
     }
 
     fn changes(&self) -> u64 {
