@@ -112,7 +112,7 @@ pub enum PassiveCheckMode {
     Off,
     /// `get backends` shows it.
     Warn,
-    /// The path is not used while its backend has another path that is alive.
+    /// New flows take the backend's next path, or another backend if it has only one path.
     Eject,
 }
 

@@ -129,10 +129,15 @@ impl Flows {
         *pool = *pool + self.signals.recent();
     }
 
+    /// Records that another check has found a fault of the path.
+    pub(crate) fn note_outage(&mut self, now: Time) {
+        self.signals.note_outage(now);
+    }
+
     /// Evaluates the path by its recent counts and those of its pool.
-    pub(crate) fn evaluate(&mut self, path: &str, pools: &BTreeMap<u16, Counts>) {
+    pub(crate) fn evaluate(&mut self, path: &str, pools: &BTreeMap<u16, Counts>, now: Time) {
         let had_fault = self.signals.complaint().is_some();
-        self.signals.evaluate(pools.get(&self.pool).copied().unwrap_or_default() - self.signals.recent());
+        self.signals.evaluate(pools.get(&self.pool).copied().unwrap_or_default() - self.signals.recent(), now);
         match self.signals.complaint() {
             Some(complaint) if !had_fault => tracing::warn!(path, "passive check failed: {complaint}"),
             None if had_fault => tracing::info!(path, "passive check passes again"),

@@ -44,6 +44,9 @@ const MIN_RESETS_PER_100: u64 = 50;
 /// It fails if there are this many times more resets than on the other paths.
 const RESET_FACTOR: u64 = 4;
 
+/// For this long after a known outage, clients reset the connections that they have given up during it.
+const AFTERMATH: Duration = Duration::from_secs(30);
+
 /// How long a path stays out before it is tried again: at first, and at most.
 const TRIAL_PAUSE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(80));
 
@@ -79,6 +82,8 @@ pub struct Signals {
     /// Why the path was last taken out.
     fault: Option<PassiveFault>,
     trial: FlapDamping,
+    /// Until then, resets say nothing about the path.
+    aftermath_until: Time,
 }
 
 impl Signals {
@@ -91,6 +96,7 @@ impl Signals {
             complaint: None,
             fault: None,
             trial: FlapDamping::new(now),
+            aftermath_until: Time::ZERO,
         }
     }
 
@@ -127,8 +133,13 @@ impl Signals {
         self.recent
     }
 
+    /// Records that another check has found a fault of the path.
+    pub fn note_outage(&mut self, now: Time) {
+        self.aftermath_until = now + AFTERMATH;
+    }
+
     /// Evaluates the path. `others` are the `recent` counts of the pool's other paths.
-    pub fn evaluate(&mut self, others: Counts) {
+    pub fn evaluate(&mut self, others: Counts, now: Time) {
         if self.recent == Counts::default() {
             self.complaint = None;
             return;
@@ -136,6 +147,7 @@ impl Signals {
         self.complaint = match WINDOWS.iter().find_map(|ticks| complaint(self.within(*ticks), others)) {
             // The long window would report a fault for many seconds after its end.
             Some(PassiveFault::Unanswered(_)) if is_answered(self.within(RECOVERY_TICKS)) => None,
+            Some(PassiveFault::Reset(..)) if now < self.aftermath_until => None,
             complaint => complaint,
         };
     }
@@ -209,7 +221,7 @@ mod tests {
             counted = counted + *tick;
             signals.tick(counted);
         }
-        signals.evaluate(others);
+        signals.evaluate(others, T);
         signals.complaint()
     }
 
@@ -269,5 +281,16 @@ mod tests {
             times.push((now - from).as_secs());
         }
         assert_eq!(times, [10, 20, 40]);
+    }
+
+    #[test]
+    fn resets_after_a_known_outage_are_no_new_fault() {
+        let mut signals = Signals::new(T, Counts::default());
+        signals.note_outage(T);
+        signals.tick(counts(100, 0, 90));
+        for (later, is_fault) in [(TICK, false), (AFTERMATH, true)] {
+            signals.evaluate(counts(400, 0, 8), T + later);
+            assert_eq!(signals.complaint().is_some(), is_fault);
+        }
     }
 }

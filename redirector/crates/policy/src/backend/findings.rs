@@ -38,7 +38,8 @@ pub struct CheckResults {
     pub verified: BTreeSet<BackendId>,
     /// The services that fail on backends with a working path.
     pub closed: ClosedServices,
-    /// The backends whose links lose large frames, or whose nodes have given their traffic up because of their links.
+    /// The backends that pass their checks, but fail clients: they lose large frames, the passive check has ejected them, or
+    /// their nodes have given their traffic up because of their links.
     pub behind_faulty_links: BTreeSet<BackendId>,
     /// Whether this node has given its traffic up. Its timeouts then say nothing about the backends.
     pub has_link_fault: bool,

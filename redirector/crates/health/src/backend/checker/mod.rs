@@ -305,10 +305,34 @@ impl Paths {
         }
         for id in &active {
             if let Some(monitored) = self.states.paths.get_mut(id) {
-                monitored.tracking.flows.evaluate(&monitored.tracking.name, &pools);
+                let fails_active_check =
+                    !monitored.health.admitted && !monitored.health.is_out_for(PathFault::PassiveCheckFails);
+                if fails_active_check
+                    || !monitored.closed.is_empty()
+                    || self.behind_faulty_links.contains(&monitored.backend)
+                {
+                    monitored.tracking.flows.note_outage(clock);
+                }
+                monitored.tracking.flows.evaluate(&monitored.tracking.name, &pools, clock);
             }
         }
         self.avoid_outliers(&active, clock);
+        self.eject_paths(&active, clock);
+        let evaluated = active.iter().filter_map(|id| Some((*id, &self.states.paths.get(id)?.tracking.flows)));
+        let opened = evaluated.clone().map(|(_, flows)| flows.opened()).sum();
+        self.checked.put_back(evaluated);
+        let sampling =
+            if self.checked.is_empty() { 0 } else { passive::sampling_rate(self.monitor_config.sampling, opened) };
+        if sampling != self.monitor_config.sampling {
+            self.monitor_config.sampling = sampling;
+            if let Err(error) = self.maps.set_monitor_config(&self.monitor_config) {
+                tracing::error!("cannot set the sampling rate of passive checks: {}", with_causes(&error));
+            }
+        }
+    }
+
+    /// Takes out the paths on which flows fail, if their backends have a better one.
+    fn eject_paths(&mut self, active: &[u16], clock: Time) {
         let is_eligible = |path: u16| {
             self.states
                 .paths
@@ -326,17 +350,6 @@ impl Paths {
         }
         if !ejected.is_empty() {
             self.states.schedule_full_pass();
-        }
-        let evaluated = active.iter().filter_map(|id| Some((*id, &self.states.paths.get(id)?.tracking.flows)));
-        let opened = evaluated.clone().map(|(_, flows)| flows.opened()).sum();
-        self.checked.put_back(evaluated);
-        let sampling =
-            if self.checked.is_empty() { 0 } else { passive::sampling_rate(self.monitor_config.sampling, opened) };
-        if sampling != self.monitor_config.sampling {
-            self.monitor_config.sampling = sampling;
-            if let Err(error) = self.maps.set_monitor_config(&self.monitor_config) {
-                tracing::error!("cannot set the sampling rate of passive checks: {}", with_causes(&error));
-            }
         }
     }
 
