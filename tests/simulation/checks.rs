@@ -370,6 +370,10 @@ impl World {
                 return None;
             }
             let copy = theirs.tables.memory.flows.find(&hash, &flow.record.tuple, flow.v6);
+            // A connection that has ended needs no replica. One that exists must still agree with it.
+            if copy.is_none() && flow.binding().has(Binding::ENDED) {
+                return None;
+            }
             let copied = copy.and_then(|copy| theirs.backend(copy.entry.backend()));
             let own = plane.backend(flow.entry.backend());
             // A crowded table evicts handshakes that may be forged, and each node does so by itself.

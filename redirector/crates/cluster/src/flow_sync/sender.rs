@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use redirector_ebpf::tables::flow::FlowState;
 use redirector_ebpf::tables::names::kind;
+use redirector_ebpf::tables::snat::Binding;
 use redirector_policy::flow_expiry::longest_timeouts;
 use redirector_tables::desired::ids::Registry;
 use redirector_tables::flows::Flow;
@@ -339,6 +340,18 @@ impl FlowSender {
         flow.binding().member() == self.own.node.0 && flow.binding().is_finished()
     }
 
+    /// Returns whether a connection has ended before any peer got it, so that none needs it. Only source NAT sees both FINs:
+    /// any other closed flow may be half-closed.
+    fn has_ended_unreplicated(&self, flow: &Flow, flows: &impl Flows, names: &Registry, now: Time) -> bool {
+        let claim = || {
+            let place = flow.port_place(&self.own.hash_key, &self.view.snat_sources, names)?;
+            flows.ports(now)?.state_of(flow, place)
+        };
+        self.has_own_finished_binding(flow)
+            && !flow.binding().has(Binding::ABORTED)
+            && claim().is_some_and(|state| !state.has_replicas())
+    }
+
     /// Releases a source port of this node from the replicas that know of the end of its flow.
     fn release_port(&self, key: &FlowKey, flows: &impl Flows, names: &Registry, now: Time) -> Option<()> {
         let flow = flows.find(key).filter(|flow| self.has_own_finished_binding(flow))?;
@@ -440,6 +453,9 @@ impl FlowSender {
                 || self.view.extra_replica_services.contains(&flow.record.service);
             let (held, origin) = self.live.known(&key, to);
             if !wanted || !needs_update(flows, &flow, held, now) {
+                continue;
+            }
+            if held.is_none() && !waiting.is_correction && self.has_ended_unreplicated(&flow, flows, names, now) {
                 continue;
             }
             let Some(port_place) = self.reserve_port(to, &flow, flows, names, now) else {
