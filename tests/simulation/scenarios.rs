@@ -274,6 +274,33 @@ fn flood_of_a_tracked_service_denies_no_client_of_another() -> Result {
 }
 
 #[test]
+fn closed_connections_make_room_for_new_ones() -> Result {
+    for nodes in [1, 3] {
+        let mut site = start(Kind::Snat, nodes, 3, |layout| layout.flows = 1024)?;
+        site.connect(0, 50, Habit::Idle);
+        // If each kept its place for 30 s, a table would hold 34 connections a second.
+        for _ in 0..400 {
+            assert_eq!(site.connect(0, 17, Habit::Short).len(), 17);
+            site.step()?;
+        }
+        finish(site)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn connection_that_ends_before_its_batch_is_not_replicated() -> Result {
+    let mut site = start(Kind::Snat, 3, 3, |_| {})?;
+    site.run_for(10)?;
+    let before = site.flows_with_replicas();
+    site.connect(0, 300, Habit::Short);
+    site.run_for(10)?;
+    let added = site.flows_with_replicas() - before;
+    assert!((300..600).contains(&added), "{added} entries");
+    Ok(())
+}
+
+#[test]
 fn closed_port_moves_no_flow_of_the_33rd_service() -> Result {
     let mut site = start(Kind::Tier, 1, 3, |layout| {
         let other = layout.add_pool([7]);

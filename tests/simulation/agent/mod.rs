@@ -105,6 +105,7 @@ pub struct Agent {
     /// When it last was part of a quorum.
     quorum_at: u64,
     shedding: Levels,
+    scanned_at: Time,
     scheduler: HeartbeatScheduler,
     replication: FlowReplication,
     addresses: AddressHolder,
@@ -214,6 +215,7 @@ impl Agent {
             unserved: BTreeSet::new(),
             quorum_at: now,
             shedding: Levels::default(),
+            scanned_at: Time::ZERO,
             config,
             desired,
             coordinator,

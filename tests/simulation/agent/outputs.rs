@@ -1,6 +1,7 @@
 //! Carries out the outputs of the product's `Node`, on maps in memory and a simulated disk.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use redirector_cluster::raft::commands;
@@ -10,6 +11,7 @@ use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_node::addresses::floating::FloatingGroup;
 use redirector_node::addresses::holder::AddressInput;
 use redirector_node::addresses::settings::AddressSettings;
+use redirector_node::flow_sync::FlowSync as _;
 use redirector_node::heartbeats::controller::{Host, SelfReport};
 use redirector_node::shedding::load::Load;
 use redirector_node::{CommittedState, Context, Input, Installed, Measurement, Output, RaftView, Timer};
@@ -20,6 +22,9 @@ use super::{Agent, AgentOutput, compile, heartbeat_keys};
 use crate::MS;
 use crate::data_plane::Plane;
 use crate::disk::Committed;
+
+/// An agent's fast scan takes a second, and the next one starts at a tick of [`Timer::Check`].
+const URGENT_SCAN_INTERVAL: Duration = Duration::from_millis(1400);
 
 /// How long the disk takes for a configuration. Ticks, messages and faults come in between.
 const WRITE_TIME: u64 = 5 * MS;
@@ -94,7 +99,13 @@ impl Agent {
             Output::Measure => return Some(Input::Measured(Box::new(self.measure(plane, now)))),
             Output::Timer(Timer::Repair) => return Some(self.scan_flows(plane, now)),
 
-            Output::Timer(Timer::Check) => self.check_confirmation(now),
+            Output::Timer(Timer::Check) => {
+                self.check_confirmation(now);
+                let is_due = now - self.scanned_at >= URGENT_SCAN_INTERVAL;
+                if is_due && plane.tables.memory.flows.has_many_closed_flows() {
+                    return Some(self.scan_flows(plane, now));
+                }
+            }
             Output::WriteOverlay(Some(_)) => plane.write_overlay(&self.desired),
             Output::ConfigurePlanner => {
                 self.coordinator.config = commands::planner(&self.config, self.node.reconciler().running_version());
@@ -215,11 +226,15 @@ impl Agent {
 
     /// Scans the flow table, and sets the shed level. A simulated node can only fill that table, or replicate too late.
     fn scan_flows(&mut self, plane: &mut Plane, now: Time) -> Input {
+        self.scanned_at = now;
         let memory = &plane.tables.memory;
         let draining = self.node.backends().drains.countable(now).map(|id| id.0).collect();
         let owners = plane.slots().iter().map(|slot| first_alive(slot, &memory.desired.alive));
         let task = ScanTask::new(&self.desired, draining, owners.map(|owner| owner == self.desired.node.id).collect());
-        let scan = FlowScan::run(task.with_alive(memory.desired.alive), &plane.tables, &memory.flows);
+        let alive = memory.desired.alive;
+        let synced = self.replication.delivered().map(|status| status.to).unwrap_or_default();
+        let is_replicated = self.desired.peers.keys().all(|peer| !alive.is_alive(peer.0) || synced.contains(peer));
+        let scan = FlowScan::run(task.with_alive(alive).with_replicated(is_replicated), &plane.tables, &memory.flows);
 
         let occupancy = memory.flows.sample_occupancy(0, 1, &self.desired.node.idle, now.as_nanos());
         let is_late = self.replication.peers.values().any(|peer| peer.backlog > 0);

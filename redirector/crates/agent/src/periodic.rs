@@ -90,7 +90,8 @@ impl Agent {
         let followed = self.cluster.followed();
         let is_migrating =
             followed.is_some_and(|state| state.pools.values().any(|pool| pool.phase() != MigrationPhase::Settled));
-        if let Some(scan) = self.data_plane.scan_flows(draining, is_migrating, &alive) {
+        let is_replicated = !self.cluster.has_unsynced_flows(self.config.running.node.id);
+        if let Some(scan) = self.data_plane.scan_flows(draining, is_migrating, is_replicated, &alive) {
             self.cluster.handle(Input::FlowsScanned(Box::new(scan)));
         }
     }

@@ -15,8 +15,12 @@ use redirector_ebpf::tables::flow::{FlowEntry, FlowState, REQUEST_DELAY_S};
 /// Timeouts begin to shrink when assured flows fill this much of the table, in per cent.
 const PRESSURE_BEGINS: u32 = 60;
 
-/// They halve with each such step, in per cent. Two hours are two minutes at 72 %, and four seconds at 82 %.
+/// Closed flows give up their place first.
+const CLOSED_PRESSURE_BEGINS: u32 = 30;
+/// Timeouts halve with each such step, in per cent. Two hours are two minutes at 72 %, and four seconds at 82 %.
 const HALVING_STEP: u32 = 2;
+/// A closed flow stays for at least so many seconds: for its last segments, and until its end is replicated.
+const CLOSED_MIN_S: u64 = 2;
 
 /// Whether a flow depends on its entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,6 +38,8 @@ pub struct FlowExpiry {
     pub timeouts: [u16; 8],
     /// Assured flows relative to the table's size.
     pub fill_percent: u32,
+    /// Whether replication keeps up. Otherwise a closed flow must stay, or its replicas would look open for hours.
+    pub is_replicated: bool,
 }
 
 impl FlowExpiry {
@@ -46,12 +52,15 @@ impl FlowExpiry {
     pub fn idle_limit_s(&self, entry: FlowEntry, need: EntryNeed) -> u64 {
         let timeout = |state: FlowState| u64::from(self.timeouts[state as usize]);
         let established = timeout(FlowState::Established);
-        let adaptive = established >> (self.fill_percent.saturating_sub(PRESSURE_BEGINS) / HALVING_STEP).min(u16::BITS);
+        let halvings = |from| (self.fill_percent.saturating_sub(from) / HALVING_STEP).min(u16::BITS);
+        let adaptive = established >> halvings(PRESSURE_BEGINS);
+        let closing = timeout(FlowState::Closing);
         match need {
-            EntryNeed::Redundant if entry.is_closed() => timeout(FlowState::Closing),
-            EntryNeed::Needed(promise) if entry.is_closed() => {
-                adaptive.min(promise.as_secs()).max(timeout(FlowState::Closing))
+            EntryNeed::Redundant if entry.is_closed() && self.is_replicated => {
+                (closing >> halvings(CLOSED_PRESSURE_BEGINS)).max(CLOSED_MIN_S).min(closing)
             }
+            EntryNeed::Redundant if entry.is_closed() => closing,
+            EntryNeed::Needed(promise) if entry.is_closed() => adaptive.min(promise.as_secs()).max(closing),
             EntryNeed::Redundant => adaptive.max(REQUEST_DELAY_S).min(established),
             EntryNeed::Needed(_) => adaptive.max(timeout(FlowState::SynSent)).min(established),
         }
@@ -76,14 +85,15 @@ mod tests {
         for (state, need, limits) in [
             (FlowState::Midstream, EntryNeed::Redundant, [7500, 7500, 117, 3]),
             (FlowState::Midstream, needed, [7500, 7500, 117, 20]),
-            (FlowState::Closing, EntryNeed::Redundant, [30; 4]),
+            (FlowState::Closing, EntryNeed::Redundant, [30, 2, 2, 2]),
             (FlowState::Closing, needed, [3600, 3600, 117, 30]),
         ] {
             let entry = FlowEntry::first(1, 1, state, false, 0).refreshed(state, true, 0);
             let timeouts = [30, 20, 7500, 30, 0, 0, 0, 7500];
             assert!(FlowExpiry::is_in_doubt(entry));
-            let found =
-                [0, 60, 72, 150].map(|fill_percent| FlowExpiry { timeouts, fill_percent }.idle_limit_s(entry, need));
+            let found = [0, 60, 72, 150].map(|fill_percent| {
+                FlowExpiry { timeouts, fill_percent, is_replicated: true }.idle_limit_s(entry, need)
+            });
             assert_eq!(found, limits, "{state:?}, {need:?}");
         }
     }

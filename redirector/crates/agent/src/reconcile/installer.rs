@@ -567,6 +567,7 @@ impl DataPlane {
         &mut self,
         draining: BTreeSet<u16>,
         is_migrating: bool,
+        is_replicated: bool,
         alive: &NodeSet,
     ) -> Option<ScanResult> {
         if self.flow_scanner.is_none() {
@@ -580,11 +581,12 @@ impl DataPlane {
         }
         // Some seconds do not matter to a migration of minutes or hours.
         let is_short = self.desired.pools.values().any(|pool| pool.rules.settle < Duration::from_secs(30));
-        let is_urgent = is_migrating && is_short || !draining.is_empty();
+        let is_urgent = is_migrating && is_short || !draining.is_empty() || self.maps.flows.has_many_closed_flows();
         let is_served = |slot| [0, self.desired.node.id].contains(&first_alive(slot, alive));
         let task = || {
             ScanTask::new(&self.desired, draining, self.desired.slots.iter().map(is_served).collect())
                 .with_alive(*alive)
+                .with_replicated(is_replicated)
         };
         let mut scan = self.flow_scanner.as_ref()?.exchange(is_urgent, task)?;
         if let Err(error) = Tickler::reset(&self.directory, &self.desired, std::mem::take(&mut scan.resets)) {

@@ -264,10 +264,20 @@ impl FlowTables {
     /// Returns how much of the fuller table assured entries take, in per cent. Expired ones count too. It is estimated
     /// from some thousand buckets.
     pub(crate) fn fill_percent(&self) -> u32 {
+        self.sample_percent(FlowEntry::is_assured)
+    }
+
+    /// Returns whether closed flows take so much of a table that it may fill up between two slow scans.
+    pub fn has_many_closed_flows(&self) -> bool {
+        const MANY_PERCENT: u32 = 15;
+        self.sample_percent(FlowEntry::is_closed) >= MANY_PERCENT
+    }
+
+    fn sample_percent(&self, is_counted: impl Fn(FlowEntry) -> bool) -> u32 {
         const SAMPLE_ENTRIES: usize = 1 << 15;
         let (v4, v6) = self.capacity();
         let parts = v4.min(v6).div_ceil(SAMPLE_ENTRIES);
-        self.occupancy(0, parts, |entry| entry.is_assured()).percent() as u32
+        self.occupancy(0, parts, is_counted).percent() as u32
     }
 
     /// Returns the occupancy of the fuller table, since one family's table may be full while the other is empty.

@@ -43,6 +43,7 @@ pub struct ScanTask {
     draining: BTreeSet<u16>,
     /// Whether this node serves the flows of each slot.
     serves: Vec<bool>,
+    is_replicated: bool,
 }
 
 impl ScanTask {
@@ -58,6 +59,7 @@ impl ScanTask {
             removed: desired.removed_backends().map(|(id, _)| id).collect(),
             draining,
             serves,
+            is_replicated: false,
         }
     }
 
@@ -65,6 +67,12 @@ impl ScanTask {
     #[must_use]
     pub fn with_alive(self, alive: NodeSet) -> Self {
         Self { alive, ..self }
+    }
+
+    /// Sets whether all live peers have this node's flows. Only then does a crowded table drop closed flows early.
+    #[must_use]
+    pub fn with_replicated(self, is_replicated: bool) -> Self {
+        Self { is_replicated, ..self }
     }
 
     /// Returns the index of a flow's entry in a Maglev table of this size.
@@ -169,7 +177,11 @@ impl FlowScan {
         let mut scan = Self {
             part: 0,
             tables: MaglevTables::new(),
-            expiry: FlowExpiry { timeouts: task.node.idle, fill_percent: flows.fill_percent() },
+            expiry: FlowExpiry {
+                timeouts: task.node.idle,
+                fill_percent: flows.fill_percent(),
+                is_replicated: task.is_replicated,
+            },
             // A service with a pool override may have flows on any backend.
             is_counted: vec![!task.overlay.pool_overrides.is_empty(); backend_ids],
             is_used: vec![false; backend_ids],
@@ -244,7 +256,8 @@ impl FlowScan {
                 Some(flow) if connections.is_answered(flow) => true,
                 _ if task.overlay.drained.contains(&BackendId(entry.backend())) => true,
                 Some(flow) if may_go(entry) => {
-                    has_dropped_open_flow.update(|before| before || !entry.expired(&task.node.idle, time));
+                    let is_open = !entry.is_closed() && !entry.expired(&task.node.idle, time);
+                    has_dropped_open_flow.update(|before| before || is_open);
                     entry.idle(time) > expiry.idle_limit_s(entry, task.need(flow, &mut tables.borrow_mut(), maps))
                 }
                 _ => {

@@ -21,7 +21,7 @@ use crate::maps::Maps;
 
 /// Pause between two parts of a scan. A whole scan takes 5 s.
 const PAUSE: Duration = Duration::from_millis(40);
-/// The same while a short migration runs or a backend drains. A whole scan takes 1 s.
+/// The same while a short migration runs, a backend drains, or closed flows fill the table. A whole scan takes 1 s.
 const SHORT_PAUSE: Duration = Duration::from_millis(8);
 
 /// The thread. It ends soon after this value is dropped.
