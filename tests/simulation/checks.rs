@@ -381,6 +381,12 @@ impl World {
             if copied.is_none() && flow.entry.is_handshake_only() && occupancy().percent() > 50 {
                 return None;
             }
+            // The same goes for closed flows.
+            let was_crowded =
+                theirs.crowded_at.is_some_and(|at| other.time(self.now) - at <= flow.entry.idle(time) * SECOND);
+            if copied.is_none() && flow.entry.is_closed() && was_crowded {
+                return None;
+            }
             copied.is_none().then(|| {
                 format!("{} on {own:?}, of slot {slot}: {:?}, {:?}", flow.source(), flow.state(), flow.binding())
             })

@@ -130,6 +130,8 @@ pub struct Plane {
     pub(crate) paths: PathTable,
     /// Packets that it has sent to backends.
     pub(crate) served_packets: u64,
+    /// When a scan last found so many flows that closed ones expire early, by this host's clock.
+    pub(crate) crowded_at: Option<u64>,
     me: NodeId,
 }
 
@@ -192,6 +194,7 @@ impl Plane {
             board,
             paths: PathTable::default(),
             served_packets: 0,
+            crowded_at: None,
             me: config.node.id,
         }
     }
