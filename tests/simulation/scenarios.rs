@@ -245,9 +245,10 @@ fn primary_stays_as_long_as_its_probe_allows() -> Result {
 }
 
 #[test]
-fn primary_with_a_closed_service_yields_only_to_a_backend_that_serves_all() -> Result {
+fn primary_with_a_closed_service_yields_only_to_a_backend_that_serves_more() -> Result {
     let mut site = start(Kind::Database, 3, 2, |layout| _ = layout.add_service(0, Protocol::Tcp))?;
-    for (standby, primary) in [(Health::FailsProbe, 1), (Health::Closed(0), 1), (Health::Up, 2)] {
+    for (standby, primary) in [(Health::Closed(1), 1), (Health::FailsProbe, 1), (Health::Closed(0), 1), (Health::Up, 2)]
+    {
         site.set_health(2, standby);
         site.set_health(1, Health::Closed(1));
         site.run_for(20)?;

@@ -167,7 +167,7 @@ impl Agent {
         host.link_watch.measure(&data_plane.desired, &cluster.node.backends().checks, Time::now());
         cluster.liveness.paths.set_lossy_link(host.link_watch.suspects_loss());
         let impaired = host.link_watch.hosts_without_large_frames().flat_map(|host| &host.backends);
-        cluster.liveness.paths.set_faulty_links(impaired.copied().collect());
+        cluster.liveness.paths.set_without_large_pings(impaired.copied().collect());
         let report =
             host.measure(&config.running, data_plane, cluster.messaging.as_ref(), || cluster.preferred_link_replies());
         cluster.liveness.paths.step();

@@ -61,13 +61,13 @@ impl Agent {
         self.cluster.liveness.paths.failing_connections().into_iter().filter_map(problem).collect()
     }
 
-    /// Names one backend of each host whose link loses large frames.
+    /// Names one backend of each host that has stopped answering large pings.
     pub(super) fn backend_link_problems(&self) -> Vec<ClusterProblem> {
         let problem = |host: &BackendHost| {
             let registry = &self.data_plane.desired.registry;
             let name = host.backends.iter().filter_map(|id| registry.name(kind::BACKEND, id.0.into())).min()?;
-            let cause = "its link loses large frames, so it gets new flows only if no other backend can: check the MTU of \
-                         its interface and of its switch port";
+            let cause = "it has stopped answering large pings, so clients may stall: check its MTU, that of its switch port, \
+                         and its firewall";
             let next = format!("ping -c 3 -M do -s 1452 {}", host.target.address);
             Some(ClusterProblem::new(ProblemKind::BackendDown, name, cause, next))
         };

@@ -1,6 +1,7 @@
 //! Passive checks: XDP counts TCP events of each path, and the agent evaluates the path by them.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use redirector_config::PassiveCheckMode;
 use redirector_dataplane::maps::paths::PathMaps;
@@ -14,6 +15,8 @@ use serde::{Deserialize, Serialize};
 /// If more flows per second than this open, XDP samples fewer of them. Below a quarter of it, XDP samples more. The
 /// table of recent SYNs must hold a few seconds of them.
 const MAX_SAMPLED_PER_SECOND: u64 = 4000;
+/// A backend on trial is still reported for this long. Its first clients need that time to repeat their SYNs.
+const TRIAL_TIME: Duration = Duration::from_secs(5);
 
 /// Passive check of one path.
 pub(crate) struct Flows {
@@ -112,9 +115,14 @@ impl Flows {
         self.passive == PassiveCheckMode::Eject && self.others.is_empty() && is_unanswered
     }
 
-    /// Returns why new flows avoid its backend, until its next trial.
+    /// Returns whether new flows avoid its backend until its next trial.
+    pub(crate) fn is_avoided(&self, now: Time) -> bool {
+        self.passive == PassiveCheckMode::Eject && self.signals.is_out(now)
+    }
+
+    /// Returns why they do. The fault counts until the trial could have shown it again.
     pub(crate) fn why_avoided(&self, now: Time) -> Option<PassiveFault> {
-        self.signals.fault().filter(|_| self.passive == PassiveCheckMode::Eject && self.signals.is_out(now))
+        self.signals.fault().filter(|_| self.is_avoided(now - TRIAL_TIME))
     }
 
     /// Takes the path out until its next trial.

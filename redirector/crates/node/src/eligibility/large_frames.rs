@@ -171,9 +171,10 @@ impl LargeFrameMeter {
 
     /// Returns the hosts whose own links have begun to lose large frames. A host that never got one may only filter pings.
     pub fn faulty_hosts(&self) -> impl Iterator<Item = IpAddr> {
-        // A reply from before the loss does not clear this node's own link.
+        // A reply from before the loss does not clear this node's own link. Nor does a peer's, which bypasses ICMP filters.
         let is_own_link_sound = |series: &&Series| {
-            let mut alike = self.0.iter().filter(|other| other.target.interface == series.target.interface);
+            let pinged = self.0.iter().filter(|other| !matches!(other.target.role, Role::Peer(_)));
+            let mut alike = pinged.filter(|other| other.target.interface == series.target.interface);
             alike.any(|other| other.passes() && other.passed_at > series.losing_since)
         };
         let losing = self.0.iter().filter(|series| series.last_large_reply > 0 && series.loses());

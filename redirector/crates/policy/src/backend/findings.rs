@@ -24,7 +24,7 @@ const RECOVERY: Duration = Duration::from_millis(700);
 /// After this node has reached no backend, its paths may wait out their hold-downs for so long.
 const READMISSION: Duration = Duration::from_secs(10);
 
-/// Least time for which the active backend may serve only in part while another one would serve fully.
+/// Least time for which the active backend may fail a service that another one would serve.
 const DEGRADED_PATIENCE: Duration = Duration::from_secs(2);
 
 /// What this node's checks say about its backends. Most healthy backends have no entry.
@@ -38,9 +38,11 @@ pub struct CheckResults {
     pub verified: BTreeSet<BackendId>,
     /// The services that fail on backends with a working path.
     pub closed: ClosedServices,
-    /// The backends that pass their checks, but fail clients: they lose large frames, the passive check has ejected them, or
-    /// their nodes have given their traffic up because of their links.
+    /// The backends that pass their checks, but fail clients: the passive check has ejected them, or their nodes have given
+    /// their traffic up because of their links.
     pub behind_faulty_links: BTreeSet<BackendId>,
+    /// The backends that have stopped answering large pings. That is weak evidence, since a firewall rule looks the same.
+    pub without_large_pings: BTreeSet<BackendId>,
     /// Whether this node has given its traffic up. Its timeouts then say nothing about the backends.
     pub has_link_fault: bool,
     /// Whether checks time out, and nothing responds on any path.
@@ -80,7 +82,7 @@ pub(super) struct Findings {
     pub(super) failures: Arc<BTreeMap<BackendId, Failure>>,
     /// Failed backends of pools with `one_active`, whose probe still has patience.
     pub(super) tolerated: BTreeSet<BackendId>,
-    /// Backends of such pools that have served only in part for too long, while another one would serve fully.
+    /// Backends of such pools that have failed a service for too long, while another one would serve it and all others.
     pub(super) degraded: BTreeSet<BackendId>,
     pub(super) verified: BTreeSet<BackendId>,
     pub(super) closed: ClosedServices,
@@ -117,7 +119,7 @@ pub(super) struct CheckHistory {
     catalog: Arc<Catalog>,
     /// The failed backends of pools with `one_active`, each with the patience of its probe.
     failed_in_one_active: Vec<(BackendId, Duration)>,
-    /// Since when each backend of such a pool serves only in part, while another one would serve fully.
+    /// Since when each backend of such a pool is in that state.
     degraded_since: BTreeMap<BackendId, Time>,
     /// The failed backends on peers.
     failed_on_peers: Vec<BackendId>,
@@ -198,14 +200,17 @@ impl CheckHistory {
     /// Other pools move single services to other backends. One with `one_active` can only switch as a whole.
     fn degraded(&mut self, catalog: &Catalog, checks: &CheckResults, now: Time) -> BTreeSet<BackendId> {
         let before = std::mem::take(&mut self.degraded_since);
-        let impaired: BTreeSet<BackendId> = checks.closed.keys().chain(&checks.behind_faulty_links).copied().collect();
-        let can_replace = |id: &BackendId| {
-            let has_weight = matches!(catalog.backends[id].admin, AdminState::Active { weight: 1.. });
-            has_weight && checks.verified.contains(id) && !impaired.contains(id)
-        };
         let mut degraded = BTreeSet::new();
-        for &id in &impaired {
+        for (&id, closed) in &checks.closed {
             let Some(pool) = catalog.pool_of(id).filter(|pool| pool.rules.has_one_active) else { continue };
+            let can_replace = |other: &BackendId| {
+                let has_weight = matches!(catalog.backends[other].admin, AdminState::Active { weight: 1.. });
+                let serves_more = checks.closed.get(other).is_none_or(|its| its != closed && its.is_subset(closed));
+                has_weight
+                    && serves_more
+                    && checks.verified.contains(other)
+                    && !checks.behind_faulty_links.contains(other)
+            };
             if !pool.backends.iter().any(can_replace) {
                 continue;
             }
@@ -289,19 +294,37 @@ impl CheckHistory {
             }
         }
 
-        // Checks may pass over a link that fails the clients. Such a backend serves only what no other one can.
         let is_sound = |id: &BackendId| !checks.behind_faulty_links.contains(id) && !checks.failed.contains_key(id);
         for &id in &checks.behind_faulty_links {
-            let Some(pool_id) = catalog.backends.get(&id).and_then(|backend| backend.pool) else { continue };
-            let Some(pool) = catalog.pool_of(id).filter(|pool| !pool.rules.has_one_active) else { continue };
-            for service in &pool.services {
-                let is_open = |other: &BackendId| checks.closed.get(other).is_none_or(|all| !all.contains(service));
-                let mut others = catalog.backends_of(pool_id);
-                if others.any(|(other, backend)| backend.admin.is_active() && is_sound(&other) && is_open(&other)) {
-                    closed.entry(id).or_default().insert(*service);
-                }
+            close_replaceable(&mut closed, id, catalog, checks, is_sound);
+        }
+        let is_beyond_doubt = |id: &BackendId| is_sound(id) && !checks.without_large_pings.contains(id);
+        for &id in &checks.without_large_pings {
+            let Some(pool) = catalog.pool_of(id) else { continue };
+            // A new firewall rule on one backend after another must not send all clients to the last one.
+            let active = pool.backends.iter().filter(|id| catalog.backends[id].admin.is_active());
+            if active.clone().filter(|id| is_beyond_doubt(id)).count() * 2 >= active.count() {
+                close_replaceable(&mut closed, id, catalog, checks, is_beyond_doubt);
             }
         }
         closed
+    }
+}
+
+/// Closes each service of a backend that a better one serves too. A pool with `one_active` has no other backend to use.
+fn close_replaceable(
+    closed: &mut ClosedServices,
+    id: BackendId,
+    catalog: &Catalog,
+    checks: &CheckResults,
+    is_better: impl Fn(&BackendId) -> bool,
+) {
+    let Some(pool) = catalog.pool_of(id).filter(|pool| !pool.rules.has_one_active) else { return };
+    for service in &pool.services {
+        let is_open = |other: &BackendId| checks.closed.get(other).is_none_or(|all| !all.contains(service));
+        let serves = |other: &BackendId| catalog.backends[other].admin.is_active() && is_open(other);
+        if pool.backends.iter().any(|other| is_better(other) && serves(other)) {
+            closed.entry(id).or_default().insert(*service);
+        }
     }
 }

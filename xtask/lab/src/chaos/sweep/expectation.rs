@@ -34,6 +34,8 @@ impl Expectation {
             }
             // With NAT, that way leads by a VIP, while checks come from the nodes' own addresses.
             (Role::Backend(_), Piece::Neighbour(None)) if layout == Layout::Nat => Self::Report,
+            // Only pings show this. A firewall rule looks the same, and must not reset all sessions of a database.
+            (Role::Backend(_), Piece::LargeFrames) if layout == Layout::Database => Self::Report,
             // A backend that answers ARP for a VIP takes clients away from the nodes.
             (Role::Backend(_), Piece::Sysctl) => Self::Report,
             (Role::Fabric, _) if case.other_end.is_some() => Self::Recovery,

@@ -65,8 +65,8 @@ pub struct Paths {
     /// Time of the last passive check.
     checked_at: Time,
     checked: CheckedPaths,
-    behind_faulty_links: BTreeSet<BackendId>,
-    /// The only paths of the backends that new flows avoid because of the passive check.
+    without_large_pings: BTreeSet<BackendId>,
+    /// The only paths of the backends that new flows avoid because of the passive check, or that are on trial.
     avoided: Vec<u16>,
 }
 
@@ -96,7 +96,7 @@ impl Paths {
             monitor_config: PathMonitorConfig::default(),
             checked_at: Time::ZERO,
             checked: CheckedPaths::default(),
-            behind_faulty_links: BTreeSet::new(),
+            without_large_pings: BTreeSet::new(),
             avoided: Vec::new(),
         })
     }
@@ -197,9 +197,9 @@ impl Paths {
         self.l4_checker.set_lossy_link(is_lossy);
     }
 
-    /// Sets the backends whose links pass the small packets of checks, but not those of clients.
-    pub fn set_faulty_links(&mut self, backends: BTreeSet<BackendId>) {
-        self.behind_faulty_links = backends;
+    /// Sets the backends that have stopped answering large pings.
+    pub fn set_without_large_pings(&mut self, backends: BTreeSet<BackendId>) {
+        self.without_large_pings = backends;
     }
 
     /// Writes a path monitor's interval, in ns, and what follows from it to the maps.
@@ -309,7 +309,7 @@ impl Paths {
                     !monitored.health.admitted && !monitored.health.is_out_for(PathFault::PassiveCheckFails);
                 if fails_active_check
                     || !monitored.closed.is_empty()
-                    || self.behind_faulty_links.contains(&monitored.backend)
+                    || self.without_large_pings.contains(&monitored.backend)
                 {
                     monitored.tracking.flows.note_outage(clock);
                 }
@@ -360,14 +360,15 @@ impl Paths {
         let mut pools: BTreeSet<u16> =
             active.iter().filter_map(|id| paths.get(id)?.tracking.flows.working_pool()).collect();
         // A client can fake this fault, so it must not cost a pool more than one backend.
-        for id in &self.avoided {
-            pools.remove(&paths[id].tracking.flows.pool());
+        for flows in self.avoided.iter().map(|id| &paths[id].tracking.flows).filter(|flows| flows.is_avoided(now)) {
+            pools.remove(&flows.pool());
         }
         for id in active {
             let Some(Tracking { flows, name, .. }) = paths.get_mut(id).map(|path| &mut path.tracking) else { continue };
             if flows.may_avoid_backend() && pools.remove(&flows.pool()) {
                 tracing::warn!(path = name, "new flows avoid this backend until its next trial");
                 flows.eject(now);
+                self.avoided.retain(|other| other != id);
                 self.avoided.push(*id);
             }
         }
@@ -415,10 +416,11 @@ impl Paths {
 impl PathChecks for Paths {
     fn results(&self, desired: &DesiredTables, policy: &BackendPolicy) -> CheckResults {
         let mut results = self.states.results(desired, policy);
-        results.behind_faulty_links.extend(&self.behind_faulty_links);
+        results.without_large_pings.clone_from(&self.without_large_pings);
+        let is_avoided = |path: &&MonitoredPath| path.health.admitted && path.tracking.flows.is_avoided(Time::now());
         results
             .behind_faulty_links
-            .extend(self.states.with_ids(&self.avoided).filter(|path| path.health.admitted).map(|path| path.backend));
+            .extend(self.states.with_ids(&self.avoided).filter(is_avoided).map(|path| path.backend));
         results
     }
 

@@ -189,7 +189,13 @@ mod tests {
             location: Location::Direct,
         };
         let ids = [1, 2, 3].map(BackendId);
-        let pool = PoolSpec { name: "web".to_owned(), backends: ids.into(), services: Vec::new(), backup: None, rules };
+        let pool = PoolSpec {
+            name: "web".to_owned(),
+            backends: ids.into(),
+            services: vec![ServiceId(1)],
+            backup: None,
+            rules,
+        };
         let backends = ids.map(|id| (id, backend(id))).into();
         Arc::new(Catalog { pools: [(PoolId(1), pool)].into(), backends, ..Catalog::default() })
     }
@@ -218,6 +224,23 @@ mod tests {
                 PolicyInput { catalog: &catalog, committed: None, installed: &installed, checks: &checks, cluster };
             policy.step(input, Time::ZERO + Duration::from_millis(ms));
             assert_eq!(policy.reports.get("web").map_or(0, BTreeMap::len), reported, "at {ms} ms");
+        }
+    }
+
+    #[test]
+    fn large_pings_steer_flows_only_while_half_of_the_pool_is_beyond_doubt() {
+        let ids = |numbers: &[u16]| numbers.iter().copied().map(BackendId).collect::<BTreeSet<_>>();
+        // Backends without large pings, those that fail clients for certain, and those that new flows avoid.
+        for (doubted, faulty, avoided) in [(&[1][..], &[][..], &[1][..]), (&[1, 2], &[], &[]), (&[1, 2], &[3], &[3])] {
+            let checks = CheckResults {
+                without_large_pings: ids(doubted),
+                behind_faulty_links: ids(faulty),
+                ..CheckResults::default()
+            };
+            let mut history = CheckHistory::new(&Overlay::default(), Time::ZERO);
+            let findings =
+                history.observe(&Findings::default(), &catalog(), &checks, ClusterView::default(), Time::ZERO);
+            assert_eq!(findings.closed.into_keys().collect::<BTreeSet<_>>(), ids(avoided), "{doubted:?}, {faulty:?}");
         }
     }
 }
