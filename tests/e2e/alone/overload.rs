@@ -1,4 +1,4 @@
-//! An overload denies only the clients that it concerns. All nodes have the default settings for shedding.
+//! An overload denies only the clients that it concerns.
 
 use std::fs::{self, DirEntry};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -25,9 +25,9 @@ const NODE: Role = Role::Node(1);
 const BURST: usize = 64;
 const SYNS: usize = 50;
 
-fn start(topology: &Topology) -> Result<Cluster> {
+fn start(topology: &Topology, shedding: &str) -> Result<Cluster> {
     let mut config = Config::standard(topology);
-    config.more = "[shedding]\n".into();
+    config.more = format!("[shedding]\n{shedding}\n");
     // The floods overload the backends too.
     config.pool.iter_mut().for_each(|pool| pool.health.l4_check = Some("off".into()));
     Cluster::up(topology, config)
@@ -55,14 +55,14 @@ fn pin(cpu: usize) -> Result<()> {
     Ok(sched_setaffinity(None, &cpus)?)
 }
 
-/// Runs `work` while the first backend repeats these frames at full speed, on the first CPU.
+/// Runs `work` while a host repeats these frames at full speed, on the first CPU.
 fn with_flood(
     cluster: &Cluster,
-    device: &str,
+    (host, device): (&str, &str),
     mut frames: Vec<Vec<u8>>,
     work: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
-    let socket = cluster.lab.host("b1")?.run(|| PacketSocket::open(interface::index(device)?))??;
+    let socket = cluster.lab.host(host)?.run(|| PacketSocket::open(interface::index(device)?))??;
     let [cpu, _] = two_cpus()?;
     let stop = AtomicBool::new(false);
     let deadline = Instant::now() + 4 * WAIT_TIMEOUT;
@@ -120,7 +120,8 @@ fn slow_down_replication(cluster: &Cluster, cpu: usize) -> Result<()> {
 
 #[test]
 fn forged_handshakes_cost_only_the_redundancy_of_tracked_flows() -> Result<()> {
-    let cluster = &start(&Topology { backends: 2, ..Topology::for_test("backlog") })?;
+    // This flood may saturate a CPU too, which would rightly deny flows.
+    let cluster = &start(&Topology { backends: 2, ..Topology::for_test("backlog") }, "count_softirq = false")?;
     let [flooding, free] = two_cpus()?;
     slow_down_replication(cluster, flooding)?;
     let handshake = |number| {
@@ -131,7 +132,7 @@ fn forged_handshakes_cost_only_the_redundancy_of_tracked_flows() -> Result<()> {
         };
         [segment().syn().bytes(), segment().bytes(), segment().flags(|tcp| tcp.fin = true).bytes()]
     };
-    with_flood(cluster, "eth0", (0..30_000).flat_map(handshake).collect(), || {
+    with_flood(cluster, ("b1", "eth0"), (0..30_000).flat_map(handshake).collect(), || {
         wait_until("`status` reports the late replication", || {
             Ok(output_text(&cluster.run("n1", &["status", "-o", "wide"])?)
                 .contains("replicates tracked flows too late"))
@@ -144,7 +145,7 @@ fn forged_handshakes_cost_only_the_redundancy_of_tracked_flows() -> Result<()> {
 fn heavy_flow_denies_new_flows_only_on_its_own_cpu() -> Result<()> {
     let [free, saturated] = two_cpus()?;
     let topology = Topology { nodes: 1, backends: 2, between: true, ..Topology::for_test("heavy") };
-    let cluster = &start(&topology)?;
+    let cluster = &start(&topology, "")?;
     // With RPS, the sender only fills the queue of the other CPU, as a NIC does.
     let port = Role::Backend(1).end(topology.fabric, Between::A);
     let steer = format!("echo {:x} > /sys/class/net/{port}/queues/rx-0/rps_cpus", 1u32 << saturated);
@@ -153,7 +154,7 @@ fn heavy_flow_denies_new_flows_only_on_its_own_cpu() -> Result<()> {
 
     let segment = tcp_between(forged_client(1), stateless_service());
     let frame = segment.to(NODE.mac_on(Between::A)).from(Role::Backend(1).mac_on(Between::A)).bytes();
-    with_flood(cluster, Between::A.interface(), vec![frame; BURST], || {
+    with_flood(cluster, ("b1", Between::A.interface()), vec![frame; BURST], || {
         wait_until("the saturated CPU denies new flows", || Ok(send_syns_on(cluster, saturated)?[1] > 0))?;
         let [served, denied] = send_syns_on(cluster, free)?;
         ensure!(served > 0 && denied == 0, "the free CPU has served {served} packets, and denied {denied}");
@@ -164,14 +165,14 @@ fn heavy_flow_denies_new_flows_only_on_its_own_cpu() -> Result<()> {
 #[test]
 fn soft_interrupts_of_other_traffic_deny_nothing() -> Result<()> {
     let [busy, _] = two_cpus()?;
-    let cluster = &start(&Topology { nodes: 1, backends: 2, ..Topology::for_test("busy") })?;
-    // The node's own firewall and TCP stack handle these.
+    let cluster = &start(&Topology { nodes: 1, backends: 2, ..Topology::for_test("busy") }, "")?;
+    // The node's own firewall takes long for each frame. On `lo` the sender waits for that, so no queue grows.
     let rules: String = (1000..2000).map(|port| format!("tcp dport {port} drop; ")).collect();
-    let firewall = format!("table inet wall {{ chain in {{ type filter hook input priority 0; {rules} }}; }}");
+    let firewall = format!("table inet wall {{ chain in {{ type filter hook prerouting priority 0; {rules} }}; }}");
     step::run(cluster.lab.host("n1")?.command("nft").arg(firewall))?;
     let syn = tcp_between((Role::Backend(1).v4(), 9).into(), (NODE.v4(), 9).into()).syn();
-    let frame = syn.to(NODE.mac_bytes()).from(Role::Backend(1).mac_bytes()).bytes();
-    with_flood(cluster, "eth0", vec![frame; BURST], || {
+    let frame = syn.to([0; 6]).from(Role::Backend(1).mac_bytes()).bytes();
+    with_flood(cluster, ("n1", "lo"), vec![frame; BURST], || {
         let before = CpuTime::per_cpu()?[busy];
         thread::sleep(Duration::from_secs(2));
         let time = CpuTime::per_cpu()?[busy].since(before);
