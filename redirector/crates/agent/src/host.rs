@@ -125,9 +125,12 @@ impl HostHealth {
             self.host.received = self.counts.news();
             self.host.denied = self.load_shedder.denied();
             self.measure_health(time);
+            self.load_shedder.set_receive_drops(self.probes.has_receive_drops().unwrap_or(false));
         }
-        let links =
-            LinkReading { has_receive_drops: self.probes.may_have_receive_drops(), ..self.link_watch.reading() };
+        let links = LinkReading {
+            has_receive_drops: self.probes.has_receive_drops().unwrap_or(true),
+            ..self.link_watch.reading()
+        };
         SelfReport {
             health: self.metrics.score(),
             load: self.load_shedder.load(),

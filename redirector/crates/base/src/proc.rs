@@ -23,8 +23,10 @@ pub struct CpuTime {
 pub struct ReceiveBacklog {
     /// The number of the CPU.
     pub cpu: usize,
-    /// Polls that ended with packets left (`time_squeeze`), plus packets that its backlog has dropped. It wraps.
-    pub overruns: u32,
+    /// Packets that its backlog has dropped. It wraps.
+    pub drops: u32,
+    /// Polls that ended with packets left (`time_squeeze`). It wraps.
+    pub squeezes: u32,
 }
 
 impl ReceiveBacklog {
@@ -40,7 +42,7 @@ impl ReceiveBacklog {
     /// The columns are those of `softnet_seq_show` in Linux 5.10 and later.
     fn parse(line: &str) -> Option<Self> {
         let column = |index| u32::from_str_radix(line.split(' ').nth(index)?, 16).ok();
-        Some(Self { cpu: column(12)? as usize, overruns: column(1)?.wrapping_add(column(2)?) })
+        Some(Self { cpu: column(12)? as usize, drops: column(1)?, squeezes: column(2)? })
     }
 }
 

@@ -78,9 +78,9 @@ impl HostCollector {
         collected.readings
     }
 
-    /// Returns whether the interfaces lose 1 % or more of the received packets, or whether that is not known yet.
-    pub fn may_have_receive_drops(&self) -> bool {
-        self.arrivals.lost().is_none_or(|percent| percent >= 1.0)
+    /// Returns whether the interfaces lose 1 % or more of the received packets. `None` if that is not known yet.
+    pub fn has_receive_drops(&self) -> Option<bool> {
+        self.arrivals.lost().map(|percent| percent >= 1.0)
     }
 
     /// Why the data directory fails; `None` if it works.

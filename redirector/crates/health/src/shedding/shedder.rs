@@ -53,6 +53,7 @@ pub struct LoadShedder {
     learnt: Option<Capacity>,
     measured: Time,
     part: usize,
+    has_receive_drops: bool,
     /// Packets that XDP has dropped until the last measurement.
     denied: u64,
     /// Level in the maps.
@@ -102,6 +103,11 @@ impl LoadShedder {
             capacity: self.capacity(&config.shedding),
             measured: self.learnt.clone().filter(|_| config.shedding.capacity == 0),
         }
+    }
+
+    /// Sets whether the interfaces lose received packets.
+    pub fn set_receive_drops(&mut self, has_receive_drops: bool) {
+        self.has_receive_drops = has_receive_drops;
     }
 
     /// Records that the maps were written with this level.
@@ -197,7 +203,7 @@ impl LoadShedder {
         add_cpu_times(&mut cpus);
         self.part = (self.part + 1) % PARTS;
         let flows = maps.flows.sample_occupancy(self.part, PARTS, &node.idle, now.as_nanos());
-        Ok(Sample { at: now, packets, cpus, flows, queue })
+        Ok(Sample { at: now, packets, cpus, has_receive_drops: self.has_receive_drops, flows, queue })
     }
 }
 
@@ -206,7 +212,13 @@ fn add_cpu_times(cpus: &mut [CpuSample]) {
     let backlogs = ReceiveBacklog::per_cpu().unwrap_or_default();
     for (backlog, time) in backlogs.iter().zip(CpuTime::per_cpu().unwrap_or_default()) {
         if let Some(cpu) = cpus.get_mut(backlog.cpu) {
-            *cpu = CpuSample { ticks: time.all, softirq_ticks: time.softirq, overruns: backlog.overruns, ..*cpu };
+            *cpu = CpuSample {
+                ticks: time.all,
+                softirq_ticks: time.softirq,
+                drops: backlog.drops,
+                squeezes: backlog.squeezes,
+                ..*cpu
+            };
         }
     }
 }

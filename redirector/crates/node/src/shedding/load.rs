@@ -1,7 +1,7 @@
 //! Calculates the load of this node and of each CPU, in per cent.
 //!
 //! Soft interrupts also run the TCP stack of the host's own applications, and the kernel does not account for the two
-//! separately. So they count fully only on a CPU that falls behind. Elsewhere they count as far as XDP can explain them.
+//! separately. So they count fully only on a CPU that loses packets. Elsewhere they count as far as XDP can explain them.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -17,8 +17,8 @@ const WINDOW: Duration = Duration::from_millis(500);
 const SAMPLES: usize = 64;
 /// CPU time that a packet explains, in ns. That is about the cost of the slow path.
 const PACKET_COST_NS: u64 = 1_000;
-/// A CPU falls behind with this many overruns in a window. A saturated one has one at least every two kernel ticks.
-const OVERRUNS_BEHIND: u32 = 20;
+/// So many drops or squeezes in a window are no accident. A saturated CPU has a squeeze at least every two kernel ticks.
+const OVERRUNS_MIN: u32 = 20;
 
 /// The counters of one CPU.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,16 +29,20 @@ pub struct CpuSample {
     pub softirq_ticks: u64,
     /// Packets that XDP has forwarded or dropped on it.
     pub packets: u64,
-    /// How often it has left received packets waiting, or has dropped one. It wraps.
-    pub overruns: u32,
+    /// Packets that its backlog has dropped. It wraps.
+    pub drops: u32,
+    /// How often it has left received packets waiting. It wraps.
+    pub squeezes: u32,
 }
 
 impl CpuSample {
-    fn load_since(&self, before: &Self, elapsed_ns: u64) -> u8 {
+    fn load_since(&self, before: &Self, elapsed_ns: u64, has_receive_drops: bool) -> u8 {
         let softirq =
             share(self.softirq_ticks.saturating_sub(before.softirq_ticks), self.ticks.saturating_sub(before.ticks));
         let explained = share(self.packets.saturating_sub(before.packets) * PACKET_COST_NS, elapsed_ns);
-        let is_behind = self.overruns.wrapping_sub(before.overruns) >= OVERRUNS_BEHIND;
+        // A host that keeps up has squeezes too. They only show which CPU causes the drops of a NIC.
+        let is_squeezed = self.squeezes.wrapping_sub(before.squeezes) >= OVERRUNS_MIN;
+        let is_behind = has_receive_drops && is_squeezed || self.drops.wrapping_sub(before.drops) >= OVERRUNS_MIN;
         if is_behind { softirq } else { softirq.min(explained) }
     }
 }
@@ -52,6 +56,8 @@ pub struct Sample {
     pub packets: u64,
     /// The counters of each CPU, by its number.
     pub cpus: Vec<CpuSample>,
+    /// Whether the interfaces have lately lost received packets.
+    pub has_receive_drops: bool,
     /// Assured flows and capacity, in the part of the flow tables that was checked.
     pub flows: Occupancy,
     /// Length and maximum length of the replication queue.
@@ -111,7 +117,7 @@ impl Meter {
             load.packets = share(packets, possible);
             self.cpu_loads.clear();
             for (cpu, before) in sample.cpus.iter().zip(&first.cpus) {
-                let own = if softirq { cpu.load_since(before, nanos) } else { 0 };
+                let own = if softirq { cpu.load_since(before, nanos, sample.has_receive_drops) } else { 0 };
                 load.softirq = load.softirq.max(own);
                 self.cpu_loads.push(own.max(load.packets));
             }
@@ -132,11 +138,13 @@ mod tests {
 
     fn sample(ms: u64, packets: u64, softirq: &[(u64, u64)]) -> Sample {
         let at = Time::from_millis(ms);
-        let cpu = |&(softirq_ticks, ticks)| CpuSample { ticks, softirq_ticks, packets: ms * 1000, overruns: 0 };
+        let cpu =
+            |&(softirq_ticks, ticks)| CpuSample { ticks, softirq_ticks, packets: ms * 1000, ..CpuSample::default() };
         Sample {
             at,
             packets,
             cpus: softirq.iter().map(cpu).collect(),
+            has_receive_drops: false,
             flows: Occupancy { used: 0, capacity: 800 },
             queue: (0, 100),
         }
@@ -188,11 +196,13 @@ mod tests {
 
     #[test]
     fn soft_interrupts_count_only_if_xdp_causes_them_or_the_cpu_falls_behind() {
-        let busy = |packets, overruns| CpuSample { ticks: 50, softirq_ticks: 45, packets, overruns };
-        let mut meter = Meter::default();
-        meter.observe(sample(0, 0, &[(0, 0); 3]), 0, true);
-        let cpus = vec![busy(50_000, 3), busy(50_000, 60), busy(2_000_000, 0)];
-        meter.observe(Sample { cpus, ..sample(500, 0, &[]) }, 0, true);
-        assert_eq!(meter.cpu_loads(), [10, 90, 90]);
+        let busy = |packets, squeezes, drops| CpuSample { ticks: 50, softirq_ticks: 45, packets, squeezes, drops };
+        for (has_receive_drops, loads) in [(false, [10, 10, 90, 90]), (true, [10, 90, 90, 90])] {
+            let mut meter = Meter::default();
+            meter.observe(sample(0, 0, &[(0, 0); 4]), 0, true);
+            let cpus = vec![busy(50_000, 3, 0), busy(50_000, 60, 0), busy(50_000, 0, 500), busy(2_000_000, 0, 0)];
+            meter.observe(Sample { cpus, has_receive_drops, ..sample(500, 0, &[]) }, 0, true);
+            assert_eq!(meter.cpu_loads(), loads);
+        }
     }
 }
