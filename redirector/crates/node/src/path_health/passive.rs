@@ -146,10 +146,16 @@ impl Signals {
         }
         self.complaint = match WINDOWS.iter().find_map(|ticks| complaint(self.within(*ticks), others)) {
             // The long window would report a fault for many seconds after its end.
-            Some(PassiveFault::Unanswered(_)) if is_answered(self.within(RECOVERY_TICKS)) => None,
+            Some(PassiveFault::Unanswered(_)) if self.has_recovered() => None,
             Some(PassiveFault::Reset(..)) if now < self.aftermath_until => None,
             complaint => complaint,
         };
+    }
+
+    /// All ticks since the last repeated SYN count. Otherwise a moment with few flows would bring an old fault back.
+    fn has_recovered(&self) -> bool {
+        let clean = self.ticks.iter().take_while(|tick| tick.retransmits == 0).count();
+        is_answered(self.within(clean.max(RECOVERY_TICKS)))
     }
 
     /// Returns whether recent connections show that the path works.
@@ -292,5 +298,11 @@ mod tests {
             signals.evaluate(counts(400, 0, 8), T + later);
             assert_eq!(signals.complaint().is_some(), is_fault);
         }
+    }
+
+    #[test]
+    fn fault_does_not_return_in_a_moment_with_few_flows() {
+        let ticks = [counts(10, 20, 0), counts(3, 0, 0), counts(1, 0, 0), counts(1, 0, 0)];
+        assert_eq!(evaluated(&ticks, Counts::default()), None);
     }
 }

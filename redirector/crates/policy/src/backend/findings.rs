@@ -119,7 +119,7 @@ pub(super) struct CheckHistory {
     catalog: Arc<Catalog>,
     /// The failed backends of pools with `one_active`, each with the patience of its probe.
     failed_in_one_active: Vec<(BackendId, Duration)>,
-    /// Since when each backend of such a pool is in that state.
+    /// Since when a backend of such a pool has failed a service that another one would serve.
     degraded_since: BTreeMap<BackendId, Time>,
     /// The failed backends on peers.
     failed_on_peers: Vec<BackendId>,
