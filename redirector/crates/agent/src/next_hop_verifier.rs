@@ -49,7 +49,7 @@ const UNICASTS_MAX: usize = 100;
 const BROADCASTS_MAX: usize = 10;
 
 impl Agent {
-    /// Runs one round.
+    /// Collects the next hops that have stopped responding, and runs one round of the verifier.
     pub(crate) async fn verify_next_hops(&mut self) {
         let desired = &self.data_plane.desired;
         let failed = self.cluster.node.backends().checks.failed.iter();

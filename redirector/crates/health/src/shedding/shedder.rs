@@ -163,7 +163,7 @@ impl LoadShedder {
     /// Exempts each CPU from the levels that it has not reached itself.
     fn write_reliefs(&mut self, config: &Config, maps: &Maps) -> Result<(), MapsError> {
         let minimum = config.limits.min_shed_level;
-        // Without an overload there are none, so that a new minimum applies at once.
+        // Only an overloaded node exempts CPUs, so that a new minimum otherwise applies at once.
         let cpus = self.cpu_levels.iter().filter(|_| self.levels.level() > minimum);
         let reliefs: Vec<u8> = cpus.map(|cpu| LEVEL_MAX - cpu.level().max(minimum)).collect();
         if self.reliefs.as_ref() != Some(&reliefs) {

@@ -50,7 +50,7 @@ fn neighbours(me: NodeId, desired: &DesiredTables, further: &[(u32, IpAddr)]) ->
     hosts
 }
 
-/// A host that gets only the pings for [large frames](super::large_frames).
+/// A host of backends. It gets the pings for [large frames](super::large_frames).
 pub struct BackendHost {
     /// Its address, and the way to it.
     pub target: Target,

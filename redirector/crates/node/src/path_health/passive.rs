@@ -152,7 +152,7 @@ impl Signals {
         };
     }
 
-    /// All ticks since the last repeated SYN count. Otherwise a moment with few flows would bring an old fault back.
+    /// Evaluates all ticks since the last retransmission. Otherwise a moment with few flows would bring an old fault back.
     fn has_recovered(&self) -> bool {
         let clean = self.ticks.iter().take_while(|tick| tick.retransmits == 0).count();
         is_answered(self.within(clean.max(RECOVERY_TICKS)))
