@@ -96,6 +96,18 @@ pub(crate) async fn wait_for_member_address(config: &Config) -> Result<()> {
 }
 
 impl PeerMessaging {
+    /// Returns which peers the sender has last found in sync. The rules must wait until it has applied a new slot table.
+    /// `status` must not report that wait as a fault: most changes need no further replicas.
+    pub(super) fn last_sync_status(&self) -> Option<FlowSyncStatus> {
+        let replication = self.replication.as_ref()?;
+        let from = replication.complete_from();
+        replication.read_peers(|peers| {
+            let mut status = sync_status(peers, from);
+            status.to.extend(peers.iter().filter(|(_, peer)| peer.was_in_sync).map(|(id, _)| id));
+            Some(status)
+        })
+    }
+
     /// Returns whether this node has peers, or hosts can join it.
     pub(super) fn is_needed(config: &Config) -> bool {
         let is_member = config.voters().any(|(id, _)| id == config.node.id);

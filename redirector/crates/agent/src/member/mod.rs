@@ -24,7 +24,6 @@ use redirector_dataplane::program::load;
 use redirector_node::addresses::liveness::ClusterLiveness;
 use redirector_node::configuration::confirm::limit_wait;
 use redirector_node::eligibility::Reach;
-use redirector_node::flow_sync::FlowSync as _;
 use redirector_node::heartbeats::detector::PeerState;
 use redirector_node::ownership::reconciler::Reconciler;
 use redirector_node::ownership::redundancy;
@@ -182,7 +181,7 @@ impl Cluster {
     /// Returns whether some peers do not have all flows of this node, so that its failure would break connections.
     pub(super) fn has_unsynced_flows(&self, me: NodeId) -> bool {
         let alive = self.liveness.maps.alive();
-        let delivered = self.messaging.as_ref().and_then(|messaging| messaging.delivered());
+        let delivered = self.messaging.as_ref().and_then(|messaging| messaging.last_sync_status());
         let is_alive = |id: NodeId| id == me || alive.is_alive(id.0);
         self.consensus.as_ref().is_some_and(|consensus| !consensus.are_flows_in_sync(is_alive, delivered.as_ref()))
     }
@@ -342,7 +341,7 @@ impl Cluster {
         view: &ClusterLiveness,
     ) -> Option<ConsensusStatus> {
         let alive = self.liveness.maps.alive();
-        let delivered = self.messaging.as_ref().and_then(|messaging| messaging.delivered());
+        let delivered = self.messaging.as_ref().and_then(|messaging| messaging.last_sync_status());
         let response = |id| if id == me { Some(own) } else { self.peer_versions.of(id) };
         let can_vote = |id| response(id).is_none_or(|response| !response.cannot_vote);
         let is_alive = |id: NodeId| id == me || alive.is_alive(id.0);

@@ -87,6 +87,9 @@ pub enum SyncState {
 pub struct PeerCounters {
     /// Sync state.
     pub state: SyncState,
+    /// Whether it was in sync before a change of the slot table, which the sender has not applied yet.
+    #[serde(skip)]
+    pub was_in_sync: bool,
     /// Flows sent.
     pub sent: u64,
     /// Flows that the peer has acknowledged.
@@ -119,6 +122,7 @@ pub fn outdate(peers: &mut BTreeMap<NodeId, PeerCounters>) {
     for peer in peers.values_mut() {
         if peer.state == SyncState::InSync {
             peer.state = SyncState::Syncing;
+            peer.was_in_sync = true;
         }
     }
 }
