@@ -25,8 +25,10 @@ pub mod program {
     pub const NAT_REPLY: u32 = 3;
     /// The program that finds the binding for source NAT, which the slow path calls.
     pub const SNAT: u32 = 4;
+    /// The program that schedules and counts connections, which the slow path calls.
+    pub const SCHEDULE: u32 = 5;
     /// Number of places.
-    pub const COUNT: usize = 5;
+    pub const COUNT: usize = 6;
 }
 
 /// Node ids are 1..=254; 0 means none.

@@ -150,6 +150,12 @@ impl FlowHash {
         Self { position: Self::of_parts(key, tuple, v6, hash_by::CLIENT).position, ..self }
     }
 
+    /// The same hash, with the slot that the flows of all scheduled services of a VIP share.
+    #[inline(always)]
+    pub fn with_slot_of_vip(self, destination: DestinationHash) -> Self {
+        Self { position: self.position & !0xffff | u64::from(destination.address_bits()), ..self }
+    }
+
     #[inline(always)]
     fn of_sum(sum: u64) -> Self {
         Self { sum, position: mix(sum, POSITION.0, POSITION.1) }
@@ -180,7 +186,7 @@ impl FlowHash {
         (self.position >> 48) as u16
     }
 
-    /// Location of the flow's entry: bucket (bits 0..32, below a mask of `buckets - 1`) and 30-bit tag (bits 32..62).
+    /// Location of the flow's entry: bucket (bits 0..32, below a mask of `buckets - 1`) and 29-bit tag (bits 32..61).
     #[inline(always)]
     pub fn entry(self, mask: u32) -> (u32, u32) {
         let flow = self.flow_bits();

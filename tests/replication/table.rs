@@ -24,7 +24,7 @@ const VIPS: [&str; 2] = ["198.51.100.1:443", "[2001:db8:100::1]:443"];
 struct SmallTable {
     maps: Maps,
     hash_key: [u64; 12],
-    idle: [u16; 8],
+    idle: [u32; 8],
     vip: SocketAddr,
     /// The time of all inserts.
     now: u64,

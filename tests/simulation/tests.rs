@@ -8,6 +8,7 @@ mod repeated_changes;
 mod restart;
 mod revert_after;
 mod scenarios;
+mod schedulers;
 mod source_nat;
 mod steps;
 mod syncing;

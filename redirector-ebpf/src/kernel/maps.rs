@@ -19,12 +19,13 @@ use redirector_ebpf::tables::flow_event::FlowEvent;
 use redirector_ebpf::tables::liveness::{
     HeartbeatConfig, LINKS, LinkRx, LinkTx, LocalStatus, SuspectLatch, TimerState, TrackedPeerCell,
 };
+use redirector_ebpf::tables::load::{BackendLoad, PoolClocks};
 use redirector_ebpf::tables::names::{Name, NameKey};
 use redirector_ebpf::tables::nat::NAT_PORTS;
 use redirector_ebpf::tables::passive_check::SYN_RECORDS as SYN_RECORD_COUNT;
 use redirector_ebpf::tables::path_monitor::{MONITORS, PathMonitorConfig, PathMonitorRx, PathMonitorTx};
 use redirector_ebpf::tables::service_cache::{LISTED_WORDS, SETS, ServiceCacheSet};
-use redirector_ebpf::tables::snat::{PORT_TABLE_SIZE, PortClaims};
+use redirector_ebpf::tables::snat::{PORT_TABLE_SIZE, PortClaims, SAVED_SYNS, SavedSyn};
 use redirector_ebpf::tables::trace::{CapturedPacket, PackedTrace, TraceFilter};
 use redirector_ebpf::tables::{
     BUDGETS as RATE_LIMIT_COUNT, Backend, Bucket, ClosedService, FlowRecord4, FlowRecord6, FragmentKey, LocalNode,
@@ -305,6 +306,26 @@ pub(crate) static FLOW_RECORDS4: Array<FlowRecord4, { 1 << 20 }, MMAPABLE> = Arr
 /// Records of the entries in `FLOWS6`. Written by XDP and the agent.
 #[btf_map]
 pub(crate) static FLOW_RECORDS6: Array<FlowRecord6, { 1 << 18 }, MMAPABLE> = Array::new();
+
+/// For each entry in `FLOWS4`, the backend whose load counts it. Written by XDP and the agent.
+#[btf_map]
+pub(crate) static FLOWS_COUNTED4: Array<SharedU64, 1, MMAPABLE> = Array::new();
+
+/// The same for `FLOWS6`.
+#[btf_map]
+pub(crate) static FLOWS_COUNTED6: Array<SharedU64, 1, MMAPABLE> = Array::new();
+
+/// Open connections and turns of backends, by id. Written by XDP, and by the agent for replicated and expired flows.
+#[btf_map]
+pub(crate) static BACKEND_LOADS: Array<BackendLoad, 1, MMAPABLE> = Array::new();
+
+/// The virtual clocks of the schedulers, by pool. Written by XDP.
+#[btf_map]
+pub(crate) static POOL_CLOCKS: Array<PoolClocks, 1> = Array::new();
+
+/// The latest SYNs with source NAT. Written by XDP.
+#[btf_map]
+pub(crate) static SNAT_SYNS: Array<SavedSyn, SAVED_SYNS> = Array::new();
 
 /// The claims on the source ports of source NAT. Written by XDP, and by the agent for replicated and expired flows.
 #[btf_map]

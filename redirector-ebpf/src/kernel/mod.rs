@@ -101,6 +101,16 @@ pub(crate) fn redirector_nat(ctx: XdpContext) -> u32 {
     }
 }
 
+/// Schedules and counts connections, after `redirector_slow`.
+#[xdp(frags)]
+#[inline(always)]
+pub(crate) fn redirector_schedule(ctx: XdpContext) -> u32 {
+    let Some(context) = maps::PACKET_CONTEXT.get_ptr_mut(0) else { return XDP_ABORTED };
+    // SAFETY: as above.
+    let context = unsafe { &mut *context };
+    xdp_action(pipeline::schedule::run(&mut XdpFrame::new(&ctx), &MapTables::new(&ctx), context))
+}
+
 /// Finds the binding of a request or a reply with source NAT, after `redirector_slow`.
 #[xdp(frags)]
 #[inline(always)]

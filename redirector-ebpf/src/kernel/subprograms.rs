@@ -8,7 +8,8 @@ use redirector_ebpf::abi::program;
 use redirector_ebpf::packet::{Frame, Packet};
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
 use redirector_ebpf::pipeline::{
-    PacketContext, admission, canary, client_sequence, headless, mark, neighbour, path, redispatch, reroute, snat,
+    PacketContext, admission, backend_search, canary, client_sequence, headless, mark, neighbour, path, redispatch,
+    reroute, service, snat,
 };
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::trace::switch;
@@ -117,10 +118,10 @@ fn is_snat_backend(ctx: &XdpContext, backend: u32) -> u32 {
 
 /// Changes the current packet's slot. Not inlined, since few services need it.
 #[inline(never)]
-fn select_slot_by_client(ctx: &XdpContext) -> u32 {
+fn select_shared_slot(ctx: &XdpContext) -> u32 {
     let Some(context) = maps::PACKET_CONTEXT.get_ptr_mut(0) else { return 0 };
     // SAFETY: a per-CPU value, which the caller has lent for this call.
-    snat::select_slot_by_client(&MapTables::new(ctx), unsafe { &mut *context });
+    service::select_shared_slot(&MapTables::new(ctx), unsafe { &mut *context });
     0
 }
 
@@ -129,6 +130,14 @@ extern "C" fn try_next_port(_: u64, ctx: *const XdpContext) -> u64 {
     let Some(context) = maps::PACKET_CONTEXT.get_ptr_mut(0) else { return 1 };
     // SAFETY: the caller of the loop has lent both values.
     let goes_on = unsafe { snat::try_next_port(&MapTables::new(&*ctx), &mut *context) };
+    (!goes_on).into()
+}
+
+/// The body of the search for a backend. Returns 1 to end the loop.
+extern "C" fn try_next_backend(_: u64, ctx: *const XdpContext) -> u64 {
+    let Some(context) = maps::PACKET_CONTEXT.get_ptr_mut(0) else { return 1 };
+    // SAFETY: the caller of the loop has lent both values.
+    let goes_on = unsafe { backend_search::try_next_backend(&MapTables::new(&*ctx), &mut *context) };
     (!goes_on).into()
 }
 
@@ -256,8 +265,27 @@ impl Subprograms for MapTables<'_> {
     }
 
     #[inline(always)]
-    fn select_slot_by_client(&self, context: &mut PacketContext) {
-        select_slot_by_client(self.ctx);
+    fn select_shared_slot(&self, context: &mut PacketContext) {
+        select_shared_slot(self.ctx);
+        barrier_ref(context);
+    }
+
+    #[inline(always)]
+    fn schedule<F: Frame>(&self, _: &mut F, _: &mut PacketContext) -> Verdict {
+        tail_call(self.ctx, program::SCHEDULE)
+    }
+
+    #[inline(always)]
+    fn process_again<F: Frame>(&self, _: &mut F, _: &mut PacketContext) -> Verdict {
+        tail_call(self.ctx, program::SLOW_PATH)
+    }
+
+    #[inline(always)]
+    fn search_backends(&self, context: &mut PacketContext) {
+        let ctx: *const XdpContext = self.ctx;
+        barrier_ref(context);
+        // SAFETY: the callback has the signature that the helper expects, and `ctx` is on this program's stack.
+        unsafe { bpf_loop(backend_search::STEPS_MAX, try_next_backend as *mut c_void, ctx.cast_mut().cast(), 0) };
         barrier_ref(context);
     }
 

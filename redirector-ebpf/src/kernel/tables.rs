@@ -11,8 +11,9 @@ use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::client_sequence::SequenceCell;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, SharedRecord, Timestamp};
 use redirector_ebpf::tables::liveness::{TimerState, link};
+use redirector_ebpf::tables::load::{BackendLoad, ENTRIES_PER_WORD, PoolClocks};
 use redirector_ebpf::tables::path::alive;
-use redirector_ebpf::tables::snat::PortClaims;
+use redirector_ebpf::tables::snat::{PortClaims, SavedSyn};
 use redirector_ebpf::tables::{
     Backend, Bucket, ClosedService, DeniedKey, ForwardedBy, FragmentKey, HeartbeatConfig, HeldVip, LinkRx, LinkTx,
     LocalNode, LocalStatus, MaglevEntry, NatKey, NatSource, NeighbourKey, NodeSet, Path, PathMonitorConfig,
@@ -293,6 +294,27 @@ impl Tables for MapTables<'_> {
         };
         // SAFETY: the last two aligned words of an array value, which lives as long as the program runs.
         Some(unsafe { &*since.cast() })
+    }
+
+    #[inline(always)]
+    fn counted_backends(&self, v6: bool, index: u32) -> Option<&SharedU64> {
+        let word = index / ENTRIES_PER_WORD;
+        if v6 { maps::FLOWS_COUNTED6.get(word) } else { maps::FLOWS_COUNTED4.get(word) }
+    }
+
+    #[inline(always)]
+    fn backend_load(&self, id: u16) -> Option<&BackendLoad> {
+        maps::BACKEND_LOADS.get(id.into())
+    }
+
+    #[inline(always)]
+    fn pool_clocks(&self, id: u16) -> Option<&PoolClocks> {
+        maps::POOL_CLOCKS.get(id.into())
+    }
+
+    #[inline(always)]
+    fn saved_syn(&self, cell: u32) -> Option<&SavedSyn> {
+        maps::SNAT_SYNS.get(cell)
     }
 
     #[inline(always)]

@@ -1,5 +1,6 @@
 //! What the stages know about a packet.
 
+use super::schedule_context::ScheduleContext;
 use super::snat_context::SnatContext;
 use crate::flow_hash::FlowHash;
 use crate::forward_header::UnverifiedForward;
@@ -31,6 +32,8 @@ pub struct PacketContext {
     pub owner: u8,
     /// Whether the flow table has an entry of the flow.
     pub has_flow_entry: bool,
+    /// That entry before this packet, as a word; 0: none.
+    pub entry_before: u64,
     /// Whether this packet has created or reopened that entry.
     pub has_new_entry: bool,
     /// 1: it is a SYN, and the last connection of its tuple has certainly ended.
@@ -65,6 +68,8 @@ pub struct PacketContext {
     pub translated: Tuple,
     /// The state of the source NAT stage.
     pub snat: SnatContext,
+    /// The state of the schedule stage.
+    pub schedule: ScheduleContext,
 }
 
 /// The state of a checksum over a packet. It is in a map, whose values the verifier does not track. So all iterations

@@ -248,8 +248,7 @@ fn next_entry(entry: FlowEntry, packet: &Packet, now: Timestamp, is_crowded: boo
         _ => FlowState::Other,
     };
     if entry.is_assured() {
-        let is_same = entry.idle_wrapping(now) == 0 && state as u8 == entry.state_bits();
-        return if is_same { entry } else { entry.refreshed(state, true, now) };
+        return entry.refreshed(state, true, now);
     }
     // The client may send nothing more for hours. Or it may not exist: see `FlowEntry::is_handshake_only`.
     let ends_handshake = entry.state_bits() == FlowState::SynSent as u8 && matches!(state, FlowState::Established);
@@ -424,8 +423,11 @@ fn find_evictable(node: &LocalNode, location: &FlowLocation<'_>, now: Timestamp)
     let mut way = 0;
     while way < WAYS {
         let entry = FlowEntry(location.bucket.word(way).load());
-        let priority =
-            if entry.expired(&node.idle, now) { entry.expired_priority() } else { entry.eviction_priority() };
+        let priority = if entry.expired_by_fine_stamp(&node.idle, now) {
+            entry.expired_priority()
+        } else {
+            entry.eviction_priority()
+        };
         let candidate = barrier_var(u64::from(location.tag), priority << PRIORITY | eviction_order(entry, way, now));
         best = barrier_var(u64::from(location.tag), if candidate > best { candidate } else { best });
         way += 1;

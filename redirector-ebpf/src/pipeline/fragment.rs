@@ -14,6 +14,7 @@ use super::service::{self, DefaultAction};
 use super::subprograms::Subprograms;
 use crate::packet::PacketKind;
 use crate::reason::{Reason, StageResult};
+use crate::tables::service::option;
 use crate::tables::{ForwardedBy, FragmentKey, LocalNode, Service, Tables, Vip};
 
 /// Words in the table of fragments, for packets without a service. That of an echo request has the offset of the last
@@ -45,7 +46,8 @@ pub(super) fn choose_destination<T: Subprograms>(
         && decision.node == 0
     {
         // Decided on this node. It owns the slot, or the owner has forwarded the first fragment to it.
-        let service = Service { id: decision.service, pool: decision.pool, ..Service::default() };
+        let service =
+            Service { id: decision.service, pool: decision.pool, options: decision.options, ..Service::default() };
         context.service = Some(service);
         return select_path(tables, context, &service, decision.backend).map(Some);
     }
@@ -77,7 +79,8 @@ pub(super) fn store_decision<T: Tables>(tables: &T, context: &PacketContext, des
     };
     let service = context.service.map_or(0, |service| service.id);
     let pool = tables.backend(backend).map_or(0, |backend| backend.pool);
-    let decision = FirstDecision { node, backend, service, pool };
+    let options = context.service.map_or(0, |service| service.options & option::PER_DATAGRAM);
+    let decision = FirstDecision { node, backend, service, pool, options };
     tables.store_fragment(&key(context), decision.to_word());
 }
 
@@ -128,12 +131,15 @@ pub(super) fn key(context: &PacketContext) -> FragmentKey {
     }
 }
 
-/// The decision for a fragmented packet. As a word: pool (16 bits), service (16), backend (16), one set bit, node (8).
+/// The decision for a fragmented packet. As a word: pool (16 bits), service (16), backend (16), one set bit, node (8),
+/// one option.
 struct FirstDecision {
     node: u8,
     backend: u16,
     service: u16,
     pool: u16,
+    /// [`option::PER_DATAGRAM`], or 0.
+    options: u8,
 }
 
 impl FirstDecision {
@@ -144,6 +150,7 @@ impl FirstDecision {
             | u64::from(self.backend) << 32
             | 1 << 48
             | u64::from(self.node) << 49
+            | u64::from(self.options) << 50
     }
 
     #[inline(always)]
@@ -156,6 +163,7 @@ impl FirstDecision {
             service: (word >> 16) as u16,
             backend: (word >> 32) as u16,
             node: (word >> 49) as u8,
+            options: (word >> 50) as u8 & option::PER_DATAGRAM,
         })
     }
 }

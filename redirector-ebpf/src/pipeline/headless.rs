@@ -21,6 +21,7 @@ use super::context::PacketContext;
 use super::flow;
 use super::owner::{Cause, OwnerDecision, Owners, choose_node};
 use crate::packet::protocol;
+use crate::tables::service::option;
 use crate::tables::{LocalNode, Tables};
 
 /// Bit beside the id of the target node: the packet came from another node, so it leaves as final.
@@ -56,9 +57,16 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u32> {
 
 /// Returns the node that may have got a connection from this node while it was headless. The packet's flow is unknown
 /// here. Only TCP needs this: each unknown flow of another protocol is chosen as the peer chose it.
+///
+/// A scheduled connection is always looked for there. The peer may have served the slot while this node was suspect, and the
+/// hash does not tell its choice.
 #[inline(always)]
 pub(super) fn find_former_target<T: Tables>(tables: &T, node: &LocalNode, context: &PacketContext) -> Option<u8> {
-    if node.was_headless == 0 || context.packet.tuple.protocol != protocol::TCP || context.packet.is_syn() {
+    let is_scheduled = context.service.as_ref().is_some_and(|service| service.has(option::SCHEDULED));
+    if node.was_headless == 0 && !is_scheduled
+        || context.packet.tuple.protocol != protocol::TCP
+        || context.packet.is_syn()
+    {
         return None;
     }
     let owners = Owners::of(tables.slot(context.hash.slot(node.slot_mask))?, tables.alive()?, node.id);

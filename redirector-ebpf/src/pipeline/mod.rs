@@ -4,8 +4,10 @@
 //! read a packet, and share everything behind that.
 
 pub mod admission;
+pub mod backend_search;
 pub mod canary;
 pub mod client_sequence;
+mod connection_count;
 mod context;
 mod decide;
 mod destination;
@@ -28,6 +30,8 @@ pub mod path_heartbeat;
 pub mod redispatch;
 pub mod reply;
 pub mod reroute;
+pub mod schedule;
+mod schedule_context;
 pub mod service;
 pub mod slow_path;
 pub mod snat;

@@ -175,7 +175,7 @@ fn echo<F: Frame>(frame: &mut F, packet: &Packet) -> StageResult<()> {
 
 /// Writes an IP header from the VIP to the client, for `len` bytes of payload. Returns the header's length.
 #[inline(always)]
-fn write_ip<F: Frame>(frame: &mut F, packet: &Packet, protocol: u8, len: usize) -> StageResult<usize> {
+pub(super) fn write_ip<F: Frame>(frame: &mut F, packet: &Packet, protocol: u8, len: usize) -> StageResult<usize> {
     let l3 = usize::from(packet.l3);
     let tuple = &packet.tuple;
     if packet.v6 {
@@ -272,7 +272,7 @@ fn error<F: Frame>(frame: &mut F, context: &mut PacketContext, reply: Reply) -> 
 
 /// Inserts `len` bytes behind the link-layer header, which ends at `l3`.
 #[inline(always)]
-fn insert_room<F: Frame>(frame: &mut F, l3: usize, len: usize) -> Option<()> {
+pub(super) fn insert_room<F: Frame>(frame: &mut F, l3: usize, len: usize) -> Option<()> {
     frame.adjust_head(-(len as i32))?;
     frame.write(0, frame.read::<Ethernet>(len)?)?;
     // The header's last eight bytes cover both tags.

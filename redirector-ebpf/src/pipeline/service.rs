@@ -1,5 +1,6 @@
 //! Finds the service. The VIP by address, exact before prefix; the service by port, exact before range.
 
+use super::context::PacketContext;
 use crate::packet::{Packet, PacketKind, protocol};
 use crate::reason::{Reason, StageResult};
 use crate::tables::{Service, ServiceKey, Tables, Vip};
@@ -35,6 +36,14 @@ pub fn find<T: Tables>(tables: &T, vip: &Vip, packet: &Packet) -> Option<Service
         Some(service) => Some(service),
         None if vip.ranges & 1 == 1 => tables.service_range(&key),
         None => None,
+    }
+}
+
+/// Gives the packet the slot that it [shares](Service::slot_hash) with other flows of its service.
+#[inline(always)]
+pub fn select_shared_slot<T: Tables>(tables: &T, context: &mut PacketContext) {
+    if let (Some(node), Some(service)) = (tables.node(), &context.service) {
+        context.hash = service.slot_hash(context.hash, &node.hash_key, &context.packet.tuple, context.packet.v6);
     }
 }
 

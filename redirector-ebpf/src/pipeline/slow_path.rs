@@ -13,7 +13,7 @@ use super::subprograms::Subprograms;
 use super::verdict::finish;
 use super::{
     client_sequence, drill, flow, fragment, headless, heartbeat, link_echo, maglev, neighbour, old_flow, parse, path,
-    service, snat, transmit,
+    schedule, service, snat, transmit,
 };
 use crate::flow_hash::{DestinationHash, FlowHash};
 use crate::forward_header;
@@ -44,6 +44,9 @@ pub fn process_packet<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, conte
     };
     context.destination = destination.word();
     let context = barrier_ref(context);
+    if schedule::is_needed(context) {
+        return tables.schedule(frame, context);
+    }
     if snat::is_needed(tables, context) { tables.snat(frame, context) } else { tables.transmit(frame, context) }
 }
 
@@ -116,8 +119,8 @@ fn choose_destination<F: Frame, T: Subprograms>(
     if service.has(option::RESTRICTED) && !tables.is_client_allowed(context) {
         return Err(Reason::ClientNotAllowed);
     }
-    if service.has(option::PAIRED) {
-        tables.select_slot_by_client(context);
+    if service.has(option::SHARED_SLOT) {
+        tables.select_shared_slot(context);
     }
     let destination = serve(tables, node, &service, context)?;
     // Without the barrier, the packet's kind stays on the stack during the whole decision.
@@ -200,6 +203,7 @@ fn serve<T: Subprograms>(
     let mut lookup = maglev::find_with_previous_pool(tables, service, pool, entry_hash)?;
     // A returning agent gets replicas before it has the tables by which their flows are tracked.
     lookup.needs_owner |= node.is_headless != 0;
+    lookup.needs_owner &= !service.has(option::PER_DATAGRAM);
     context.previous_backend = lookup.maglev_entry.previous_backend();
     if lookup.needs_owner {
         context.slot = context.hash.slot(node.slot_mask);
@@ -225,6 +229,10 @@ fn serve<T: Subprograms>(
     }
     // A flow that only leaves its backend does not count: it may do so with each packet, and would bounce between nodes.
     context.has_new_entry = matches!(decision, Decision::New(..) | Decision::Reopened(..));
+    context.entry_before = match decision {
+        Decision::Known(_, found) | Decision::Reopened(_, found, _) => found.entry.0,
+        _ => 0,
+    };
     let (decision, is_new_flow) = follow_backend_state(tables, service, &lookup, context, decision);
     context.is_new_flow = is_new_flow;
     let is_forwarded = || !context.forwarded_by(tables).is_none();
@@ -381,7 +389,7 @@ fn send_on_path<F: Frame, T: Subprograms>(
     let hash = match packet.kind {
         PacketKind::FirstFragment => FlowHash::of_fragment(&node.hash_key, &packet.tuple, packet.v6),
         // The receiver checks the tag before it knows the service.
-        _ if context.service.is_some_and(|service| service.has(option::PAIRED)) => {
+        _ if context.service.is_some_and(|service| service.has(option::SHARED_SLOT)) => {
             FlowHash::of(&node.hash_key, &packet.tuple, packet.v6)
         }
         _ => context.hash,

@@ -53,8 +53,14 @@ pub trait Subprograms: Tables {
     fn snat<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict;
     /// [`snat::translates`](super::snat::translates).
     fn is_snat_backend(&self, backend: u16) -> bool;
-    /// [`snat::select_slot_by_client`](super::snat::select_slot_by_client).
-    fn select_slot_by_client(&self, context: &mut PacketContext);
+    /// [`select_shared_slot`](super::service::select_shared_slot).
+    fn select_shared_slot(&self, context: &mut PacketContext);
+    /// [`schedule::run`](super::schedule::run). In XDP it is a program of its own, too.
+    fn schedule<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict;
+    /// [`process_packet`](super::process_packet), for a packet that a later stage has made. In XDP this does not return.
+    fn process_again<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict;
+    /// Calls [`try_next_backend`](super::backend_search::try_next_backend) until it returns false, like the next method.
+    fn search_backends(&self, context: &mut PacketContext);
     /// Calls [`snat::try_next_port`](super::snat::try_next_port) until it returns false. In XDP that is a `bpf_loop`, whose
     /// body the verifier checks once.
     fn search_ports(&self, context: &mut PacketContext);

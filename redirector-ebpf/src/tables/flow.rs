@@ -22,8 +22,15 @@ pub const REQUEST_DELAY_S: u64 = 3;
 
 const _: () = assert!(FlowState::Midstream as u8 & 0b11 == 0b11 && FlowState::Closing as u8 & 0b11 == 0b11);
 
-/// Maximum tag: 30 bits.
-pub const TAG_MAX: u32 = 0x3fff_ffff;
+/// Maximum tag: 29 bits.
+pub const TAG_MAX: u32 = 0x1fff_ffff;
+
+/// Longest idle timeout, in seconds.
+pub const TIMEOUT_MAX_S: u64 = 24 * 3600;
+/// Longest idle timeout that needs no [coarse](FlowEntry::coarsened) stamp, in seconds.
+pub const FINE_TIMEOUT_MAX_S: u64 = 130 * 60;
+/// A coarse stamp wraps after this many seconds.
+pub const COARSE_RANGE_S: u64 = (STAMP_MASK + 1) << COARSE_SHIFT;
 
 /// Returns the number of all buckets of a table with `main` main buckets, a power of two.
 pub const fn all_buckets(main: u32) -> u32 {
@@ -140,14 +147,16 @@ impl FlowState {
     }
 }
 
-/// An entry, in one word: tag (30 bits), backend (16), ambiguous (1), assured (1), state (3), stamp (13).
+/// An entry, in one word: tag (29 bits), coarse (1), backend (16), ambiguous (1), assured (1), state (3), stamp (13).
 ///
-/// The stamp is the time of the last packet modulo 8192: in seconds for an assured entry, else in milliseconds.
+/// The stamp is the time of the last packet modulo 8192: in seconds for an assured entry, else in milliseconds. A
+/// coarse stamp counts in units of 16 s.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FlowEntry(pub u64);
 
 const STAMP_MASK: u64 = 0x1fff;
+const COARSE_SHIFT: u64 = 4;
 
 /// Minimum age in milliseconds of a flow without a SYN before it is assured. Half of the range of its stamp.
 pub const LASTING: u64 = 4096;
@@ -155,11 +164,10 @@ pub const LASTING: u64 = 4096;
 /// Maximum lead of a stamp over the current time. Another CPU may have read the clock later.
 const AHEAD: u64 = 64;
 
-/// Time from a stamp to `now`, modulo 8192. Returns 0 if the stamp is at most [`AHEAD`] later.
-#[inline(always)]
-pub const fn stamps_between(stamp: u64, now: u64) -> u64 {
-    let passed = now.wrapping_sub(stamp) & STAMP_MASK;
-    if passed > STAMP_MASK - AHEAD { 0 } else { passed }
+/// Seconds from one time to `now_s`, modulo [`COARSE_RANGE_S`]. Returns 0 if that time is at most [`AHEAD`] later.
+pub const fn seconds_between(time_s: u64, now_s: u64) -> u64 {
+    let passed = now_s.wrapping_sub(time_s) % COARSE_RANGE_S;
+    if passed >= COARSE_RANGE_S - AHEAD { 0 } else { passed }
 }
 
 /// A time, with the values for stamps. The timer precomputes it: with a division for each entry that is checked,
@@ -190,6 +198,7 @@ impl From<u64> for Timestamp {
 }
 
 impl FlowEntry {
+    const COARSE: u32 = 29;
     const BACKEND: u32 = 30;
     const AMBIGUOUS: u32 = 46;
     const ASSURED: u32 = 47;
@@ -280,14 +289,17 @@ impl FlowEntry {
         (self.0 >> Self::STATE) as u8 & 7
     }
 
-    /// Time since the stamp, modulo 8192: in seconds if assured, else in milliseconds. Returns 0 if a packet has
+    /// Time since the stamp, modulo its range: in seconds if assured, else in milliseconds. Returns 0 if a packet has
     /// updated the entry after `now` was read.
     #[inline(always)]
     pub fn idle(self, now: impl Into<Timestamp>) -> u64 {
-        stamps_between(self.0 >> Self::STAMP, Self::stamp_of(self.is_assured(), now))
+        let now: Timestamp = now.into();
+        let now = if self.is_assured() { now.seconds } else { now.milliseconds };
+        let passed = now.wrapping_sub(self.0 >> Self::STAMP << self.stamp_shift()) & (self.stamp_range() - 1);
+        if passed >= self.stamp_range() - AHEAD { 0 } else { passed }
     }
 
-    /// Time since the stamp in seconds, up to about two hours; for an unassured entry up to 8.
+    /// Time since the stamp in seconds; for an unassured entry up to 8.
     #[inline(always)]
     pub fn idle_s(self, now: impl Into<Timestamp>) -> u64 {
         let idle = self.idle(now);
@@ -296,16 +308,40 @@ impl FlowEntry {
 
     /// The same without the check for a stamp that is ahead, which then looks very old. Only replicated entries can
     /// have one when a packet arrives. Without a branch, since each branch here doubles the paths that the verifier
-    /// checks.
+    /// checks. It has no meaning for a coarse stamp.
     #[inline(always)]
     pub fn idle_wrapping(self, now: impl Into<Timestamp>) -> u64 {
         Self::stamp_of(self.is_assured(), now).wrapping_sub(self.0 >> Self::STAMP) & STAMP_MASK
     }
 
+    #[inline(always)]
+    const fn stamp_shift(self) -> u64 {
+        (self.0 >> Self::COARSE & 1) * COARSE_SHIFT
+    }
+
+    #[inline(always)]
+    const fn stamp_range(self) -> u64 {
+        (STAMP_MASK + 1) << self.stamp_shift()
+    }
+
+    /// The same assured entry with a coarse stamp, for a flow that has been idle for `idle_s` seconds. The agent writes it
+    /// before the stamp wraps. It rounds towards the past, or replicas would keep each other alive.
+    #[must_use]
+    pub fn coarsened(self, idle_s: u64, now: impl Into<Timestamp>) -> Self {
+        let stamp = now.into().seconds.wrapping_sub(idle_s) >> COARSE_SHIFT;
+        Self(self.0 & ((1 << Self::STAMP) - 1) | 1 << Self::COARSE | stamp << Self::STAMP)
+    }
+
+    /// Whether its stamp would wrap before its timeout ends, so that it must be [coarsened](Self::coarsened) now.
+    pub fn needs_coarse_stamp(self, idle_s: u64, timeouts: &[u32; 8]) -> bool {
+        let has_long_timeout = u64::from(timeouts[usize::from(self.state_bits())]) > FINE_TIMEOUT_MAX_S;
+        self.is_assured() && self.stamp_shift() == 0 && has_long_timeout && idle_s > STAMP_MASK / 2
+    }
+
     /// The entry after another packet, with this state and a new stamp.
     #[inline(always)]
     pub fn refreshed(self, state: FlowState, assured: bool, now: impl Into<Timestamp>) -> Self {
-        let kept = self.0 & ((1 << Self::ASSURED) - 1);
+        let kept = self.0 & ((1 << Self::ASSURED) - 1) & !(1 << Self::COARSE);
         Self(
             kept | (assured as u64) << Self::ASSURED
                 | (state as u64) << Self::STATE
@@ -316,7 +352,8 @@ impl FlowEntry {
     /// The same entry with a new stamp.
     #[inline(always)]
     pub fn restamped(self, now: impl Into<Timestamp>) -> Self {
-        Self(self.0 & ((1 << Self::STAMP) - 1) | Self::stamp_of(self.is_assured(), now) << Self::STAMP)
+        let kept = self.0 & ((1 << Self::STAMP) - 1) & !(1 << Self::COARSE);
+        Self(kept | Self::stamp_of(self.is_assured(), now) << Self::STAMP)
     }
 
     /// Whether a change from `before` to this entry is replicated: the flow became assured, changed its backend, or is
@@ -330,8 +367,10 @@ impl FlowEntry {
     /// Whether an assured flow was idle for more than half of its timeout between `before` and this entry. Its replicas
     /// may expire before the agent's next refresh round.
     #[inline(always)]
-    pub const fn ends_long_pause(self, before: Self, idle: &[u16; 8]) -> bool {
+    pub const fn ends_long_pause(self, before: Self, idle: &[u32; 8]) -> bool {
         let pause = (self.0 >> Self::STAMP).wrapping_sub(before.0 >> Self::STAMP) & STAMP_MASK;
+        // The bit of a coarse stamp exceeds any timeout.
+        let pause = pause | before.0 & 1 << Self::COARSE;
         self.is_assured() && 2 * pause > idle[before.state_bits() as usize] as u64
     }
 
@@ -365,6 +404,17 @@ impl FlowEntry {
         CLOSED >> self.state_bits() & 1 == 1
     }
 
+    /// Whether it counts as an open connection: TCP from the end of its handshake until it closes, and other protocols
+    /// from their first packet.
+    #[inline(always)]
+    pub const fn is_open(self) -> bool {
+        use FlowState::{Established, Midstream, Other, UdpNew, UdpStream};
+        // Two bits for each state: unassured, and assured.
+        const TCP: u64 = 0b10 << (2 * Established as u8) | 0b10 << (2 * Midstream as u8);
+        const OTHERS: u64 = 0b11 << (2 * UdpNew as u8) | 0b11 << (2 * UdpStream as u8) | 0b11 << (2 * Other as u8);
+        (TCP | OTHERS) >> (self.0 >> Self::ASSURED & 0xf) & 1 == 1
+    }
+
     /// The same entry with another backend.
     #[inline(always)]
     pub const fn with_backend(self, backend: u16) -> Self {
@@ -385,8 +435,14 @@ impl FlowEntry {
 
     /// Whether the flow was idle for longer than its state's timeout. `idle` is [`super::LocalNode::idle`].
     #[inline(always)]
-    pub fn expired(self, idle: &[u16; 8], now: impl Into<Timestamp>) -> bool {
-        let limit = u64::from(idle[(self.state_bits() & 7) as usize]);
+    pub fn expired(self, idle: &[u32; 8], now: impl Into<Timestamp>) -> bool {
+        self.idle_s(now) > u64::from(idle[usize::from(self.state_bits())])
+    }
+
+    /// As [`Self::expired`], but never for a coarse stamp. It costs the verifier much less.
+    #[inline(always)]
+    pub fn expired_by_fine_stamp(self, idle: &[u32; 8], now: impl Into<Timestamp>) -> bool {
+        let limit = u64::from(idle[(self.state_bits() & 7) as usize]) | self.0 & 1 << Self::COARSE;
         let least = if self.is_assured() { limit + 1 } else { (limit + 1) * 1000 };
         // One comparison for both limits: a stamp that is ahead is not idle.
         self.idle_wrapping(now).wrapping_sub(least) < (STAMP_MASK + 1 - AHEAD).saturating_sub(least)

@@ -2,7 +2,7 @@
 //!
 //! Who writes:
 //! - The agent writes everything here that is not listed below.
-//! - XDP and the agent both write flow entries, claims on source ports and rate limits, one word at a time.
+//! - XDP and the agent both write flow entries, their counts, claims on source ports and rate limits, one word at a time.
 //! - XDP writes fragment decisions and counters.
 //!
 //! Values that are read without a lock are one word, or immutable data that a word points to. So a reader never sees
@@ -14,6 +14,7 @@ pub mod flow_event;
 mod fragment;
 pub mod held_vip;
 pub mod liveness;
+pub mod load;
 pub mod names;
 pub mod nat;
 pub mod passive_check;
@@ -119,6 +120,14 @@ pub trait Tables {
     fn record(&self, v6: bool, index: u32) -> Option<flow::FlowRecord>;
     /// The words of the record at this index that change during its flow.
     fn shared_record(&self, v6: bool, index: u32) -> Option<&flow::SharedRecord>;
+    /// The word that has the backend for which the flow entry at this index is [counted](load::recount).
+    fn counted_backends(&self, v6: bool, index: u32) -> Option<&SharedU64>;
+    /// The load of a backend.
+    fn backend_load(&self, id: u16) -> Option<&load::BackendLoad>;
+    /// The virtual clocks of a pool.
+    fn pool_clocks(&self, id: u16) -> Option<&load::PoolClocks>;
+    /// The cell that keeps a SYN for a retry.
+    fn saved_syn(&self, cell: u32) -> Option<&snat::SavedSyn>;
     /// The claims on a source port, by [`snat::Places::of`].
     fn port_claims(&self, place: u32) -> Option<&snat::PortClaims>;
     /// Sends an event to the agent: a packet changed the entry at this index to `entry`.
@@ -265,7 +274,7 @@ pub struct LocalNode {
     /// ICMP errors and TCP resets per second on each CPU.
     pub replies: u32,
     /// Idle timeout of flow entries in seconds, by [`flow::FlowState`].
-    pub idle: [u16; 8],
+    pub idle: [u32; 8],
     /// This node's id.
     pub id: u8,
     /// Shed level of the busiest CPU, 0..=3. The timer may lower it; see [`crate::peer_liveness::shed_level`].
@@ -444,7 +453,7 @@ macro_rules! no_padding {
 pub(crate) use no_padding;
 
 no_padding! {
-    LocalNode = 96 + 16 + 32 + 4 * 6 + 16 + 8 + 8 + size_of::<snat::SnatSources>(),
+    LocalNode = 96 + 16 + 32 + 4 * 6 + 32 + 8 + 8 + size_of::<snat::SnatSources>(),
     Slot = 16,
     NodeSet = 32,
     Traffic = 24,

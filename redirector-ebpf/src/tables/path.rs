@@ -10,6 +10,9 @@ pub const PERMANENT: u64 = 1 << 49;
 /// Set in a neighbour's word if its MAC address is known.
 pub const RESOLVED: u64 = 1 << 48;
 
+/// Steps in which a backend gets its weight during slow start.
+pub const WEIGHT_STEPS: u8 = 8;
+
 /// An interface with the XDP program attached, or a VLAN interface above one.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -59,7 +62,7 @@ pub struct NeighbourKey {
     pub pad: u32,
 }
 
-/// A backend, in two words that change separately. Flow entries refer to it, so that its paths can change.
+/// A backend, in words that change separately. Flow entries refer to it, so that its paths can change.
 #[repr(C, align(8))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Backend {
@@ -71,6 +74,16 @@ pub struct Backend {
     pub state: u32,
     /// The services that it does not serve while others work, each as [`Backend::service_bit`].
     pub closed_services: u32,
+    /// Most open connections; 0: no limit.
+    pub max_connections: u32,
+    /// Its configured weight.
+    pub weight: u32,
+    /// How many of the [`WEIGHT_STEPS`] of its weight it lacks: some during slow start, and all while it is not in rotation.
+    pub withheld_steps: u32,
+    /// The next configured backend of its pool. They form a ring.
+    pub next: u16,
+    /// 1: its pool has a backup pool.
+    pub has_backup: u16,
 }
 
 /// A service that fails on a backend whose other services work.
@@ -88,6 +101,18 @@ impl Backend {
     #[inline(always)]
     pub const fn service_bit(service: u16) -> u32 {
         1 << (service % 32)
+    }
+
+    /// The weight by which it is scheduled now.
+    #[inline(always)]
+    pub const fn effective_weight(&self) -> u64 {
+        self.weight as u64 * (WEIGHT_STEPS as u32).wrapping_sub(self.withheld_steps) as u64
+    }
+
+    /// Whether this many connections reach its limit.
+    #[inline(always)]
+    pub const fn is_full_with(&self, connections: u64) -> bool {
+        connections > (self.max_connections as u64).wrapping_sub(1)
     }
 
     /// Whether the clients of its new flows are rejected.
@@ -251,4 +276,4 @@ impl Path {
     }
 }
 
-no_padding! { XdpInterface = 16, SegmentId = 4, NeighbourKey = 16 + 4 + 4, Backend = 16, ClosedService = 4, Path = 64 }
+no_padding! { XdpInterface = 16, SegmentId = 4, NeighbourKey = 16 + 4 + 4, Backend = 32, ClosedService = 4, Path = 64 }

@@ -1,6 +1,8 @@
 //! VIPs, services, pools and Maglev entries.
 
 use super::no_padding;
+use crate::flow_hash::{DestinationHash, FlowHash, HashKey};
+use crate::packet::Tuple;
 use crate::verifier::barrier_var;
 
 /// Configuration of a VIP.
@@ -100,10 +102,32 @@ pub mod option {
     pub const ONE_REPLY: u8 = 4;
     /// With source NAT: the client's address selects the slot, so all its flows get the same node's source address.
     pub const PAIRED: u8 = 8;
+    /// Its new flows pass the [schedule stage](crate::pipeline::schedule). The VIP selects the slot, so one node counts them.
+    pub const SCHEDULED: u8 = 16;
+    /// That stage lets the backends take turns. Without this bit or the next one, it only enforces their limits.
+    pub const ROUND_ROBIN: u8 = 32;
+    /// That stage chooses the backend with the fewest open connections.
+    pub const LEAST_CONNECTIONS: u8 = 64;
+    /// Each datagram passes that stage on the node where it arrives. No flow is tracked.
+    pub const PER_DATAGRAM: u8 = 128;
+    /// The bits with which the flow's own hash does not select its slot.
+    pub const SHARED_SLOT: u8 = PAIRED | SCHEDULED;
 }
 
 impl Service {
-    /// Whether it has this bit of [`option`].
+    /// Returns the hash that selects the slot of one of its flows. `hash` is that of the tuple.
+    #[inline(always)]
+    pub fn slot_hash(&self, hash: FlowHash, key: &HashKey, tuple: &Tuple, v6: bool) -> FlowHash {
+        if self.has(option::SCHEDULED) {
+            hash.with_slot_of_vip(DestinationHash::of(key, tuple, v6))
+        } else if self.has(option::PAIRED) {
+            hash.with_slot_of_client(key, tuple, v6)
+        } else {
+            hash
+        }
+    }
+
+    /// Whether it has one of these bits of [`option`].
     #[inline(always)]
     pub const fn has(&self, option: u8) -> bool {
         self.options & option != 0

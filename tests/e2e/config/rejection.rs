@@ -20,6 +20,8 @@ const VOLATILE: &[&str] = &[
     "PACKET_CONTEXT",
     "RATE_LIMITS",
     "SNAT_PORTS",
+    "BACKEND_LOADS",
+    "POOL_CLOCKS",
     "SOURCE_LIMITS",
     "REASONS",
     "SERVICE_TRAFFIC",

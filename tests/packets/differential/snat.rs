@@ -193,8 +193,8 @@ fn packet_to_a_source_address_without_a_flow_reaches_no_client() {
     site.send(&tcp("10.0.0.19:8080", &source).bytes(), Reason::SnatUnknownReply);
     site.send(&tcp("10.0.0.11:8088", &source).bytes(), Reason::TcpResetSent);
     site.send(&udp(backend, &source).bytes(), Reason::IcmpUnreachableSent);
-    site.send(&tcp(backend, "10.0.0.101:1024").bytes(), Reason::SnatCheckReply);
-    for of_peer in [tcp(backend, "10.0.0.102:1024"), tcp(backend, "10.0.0.102:5000")] {
+    site.send(&tcp(backend, "10.0.0.101:1280").bytes(), Reason::SnatCheckReply);
+    for of_peer in [tcp(backend, "10.0.0.102:1280"), tcp(backend, "10.0.0.102:5000")] {
         assert_eq!(site.send(&of_peer.bytes(), Reason::Forwarded), sent(of_peer, mac(2, 0)).bytes());
     }
 }

@@ -94,7 +94,7 @@ proptest! {
     fn flow_entry_expires_after_timeout_of_its_state(
         state in states(),
         now in 1u64 << 40..1 << 60,
-        limit in 1u16..=7_200,
+        limit in 1u32..=7_200,
         idle in 0u64..8_127,
     ) {
         let limits = [limit; 8];
@@ -136,4 +136,21 @@ fn lowest_priorities_are_denied_first() {
         let denied: Vec<u8> = (0..=3).filter(|class| admission::is_shed(*class, level)).collect();
         assert_eq!(denied, (4 - level.min(3)..=3).collect::<Vec<u8>>(), "level {level}");
     }
+}
+
+#[test]
+fn unused_port_stays_free_for_a_year_if_its_claim_is_aged() {
+    use redirector_ebpf::tables::snat::ClaimState;
+    const HOUR_S: u64 = 3_600;
+
+    let unaged = ClaimState::new(1, 0).held_for(24 * HOUR_S, 0);
+    let mut aged = unaged;
+    let mut has_wrapped = false;
+    for hour in 0..365 * 24 {
+        let now_s = hour * HOUR_S + HOUR_S / 2;
+        assert_eq!(aged.is_held(now_s), hour < 24, "after {hour} hours");
+        has_wrapped |= hour >= 24 && unaged.is_held(now_s);
+        aged = aged.with_recent_deadline(now_s);
+    }
+    assert!(has_wrapped);
 }

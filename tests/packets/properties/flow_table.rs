@@ -279,7 +279,7 @@ proptest! {
 
     #[test]
     fn flow_entry_expires_after_idle_timeout(
-        (now, passed, ahead) in (10_000_000..20_000_000u64, 0..8_000u64, 0..64u64), limit in 1..7_200u16,
+        (now, passed, ahead) in (10_000_000..20_000_000u64, 0..8_000u64, 0..64u64), limit in 1..7_200u32,
     ) {
         const MILLISECOND: u64 = 1_000_000;
         let second = 1_000 * MILLISECOND;

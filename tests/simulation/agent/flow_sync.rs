@@ -130,7 +130,7 @@ impl Flows for DiscardingFlows {
         InsertResult::Inserted
     }
 
-    fn idle(&self) -> &[u16; 8] {
+    fn idle(&self) -> &[u32; 8] {
         self.0.idle()
     }
 }

@@ -233,8 +233,9 @@ impl Agent {
         let task = ScanTask::new(&self.desired, draining, owners.map(|owner| owner == self.desired.node.id).collect());
         let alive = memory.desired.alive;
         let synced = self.replication.delivered().map(|status| status.to).unwrap_or_default();
+        let task = task.with_unsynced_peer(self.desired.peers.keys().any(|peer| !synced.contains(peer)));
         let is_replicated = self.desired.peers.keys().all(|peer| !alive.is_alive(peer.0) || synced.contains(peer));
-        if memory.flows.sample_occupancy(0, 1, &[u16::MAX; 8], now.as_nanos()).percent() > 30 {
+        if memory.flows.sample_occupancy(0, 1, &[u32::MAX; 8], now.as_nanos()).percent() > 30 {
             plane.crowded_at = Some(now.as_nanos());
         }
         let scan = FlowScan::run(task.with_alive(alive).with_replicated(is_replicated), &plane.tables, &memory.flows);

@@ -4,11 +4,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use fixtures::node;
 use fixtures::packet::{self, ROUTER};
-use redirector_config::Protocol;
+use redirector_config::{Protocol, Scheduler};
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_ebpf::reason::Reason;
+use redirector_ebpf::tables::names::kind;
 use redirector_types::node::NodeId;
 
 use super::layout::{Kind, ServerId, port, server_of};
@@ -141,6 +142,9 @@ impl Site {
             }
         };
 
+        if self.layout.services[flow.service].scheduler == Scheduler::PerDatagram {
+            return Some(server);
+        }
         let now = self.world.now;
         let pool = self.layout.services[flow.service].pool;
         let connection = Connection {
@@ -260,6 +264,11 @@ impl Site {
     fn leads_to(&self, plane: &Plane, flow: Flow, node: u8) -> bool {
         let desired = &plane.tables.memory.desired;
         let hash = FlowHash::of(&plane.hash_key(), &self.tuple(flow), self.layout.is_ipv6);
+        let id = desired.registry.id(kind::SERVICE, &self.layout.services[flow.service].name).unwrap_or(0) as u16;
+        let hash = match desired.services_with_shared_slots().get(&id) {
+            Some(service) => service.slot_hash(hash, &plane.hash_key(), &self.tuple(flow), self.layout.is_ipv6),
+            None => hash,
+        };
         let slot = &plane.slots()[hash.slot(desired.node.slot_mask) as usize];
         slot.previous == node || first_alive(slot, &desired.alive) == node
     }
@@ -339,6 +348,11 @@ impl Site {
     /// Sends a packet, and its server's reply if the site simulates replies. Returns the outcome of the last packet.
     pub fn exchange(&mut self, flow: Flow, segment: Segment) -> Outcome {
         let outcome = self.send(flow, segment);
+        self.respond(flow, segment, outcome)
+    }
+
+    /// Lets the server that a packet has reached reply to it.
+    pub(super) fn respond(&mut self, flow: Flow, segment: Segment, outcome: Outcome) -> Outcome {
         let health = match outcome {
             Outcome::Reached(server) if self.has_replies() => self.servers.health(server),
             _ => return outcome,
@@ -400,8 +414,7 @@ impl Site {
                 let last = route[route.len() - 1];
                 let host = &mut self.world.hosts[usize::from(last) - 1];
                 host.record_assured_flow(&tuple, self.layout.is_ipv6, self.world.now);
-                let backend = host.plane.as_ref().and_then(|plane| plane.backend(done.backend));
-                let server = server_of(backend.unwrap_or_default());
+                let server = self.server_with_id(last, done.backend);
                 if self.has_replies() {
                     self.receive(flow, segment, server, &done.bytes);
                 }
@@ -413,6 +426,12 @@ impl Site {
         };
         self.trace(flow, format_args!("{segment:?} by {route:?}: {outcome:?}"));
         outcome
+    }
+
+    /// Returns the server of the backend that has this id on a node.
+    pub(super) fn server_with_id(&self, node: NodeId, backend: u16) -> ServerId {
+        let plane = self.world.hosts[usize::from(node) - 1].plane.as_ref();
+        server_of(plane.and_then(|plane| plane.backend(backend)).unwrap_or_default())
     }
 
     /// Logs a packet of the client in `SIM_FLOW`, with the entries of its flow.

@@ -1,6 +1,7 @@
 //! Draws a site from a seed, and what happens to it.
 
 use fixtures::random::Random;
+use redirector_config::Scheduler;
 
 use super::{Habit, Health, Kind, Layout, STEP, ServerId, Site};
 use crate::{Failure, SECOND, Summary, catch_panic};
@@ -17,6 +18,7 @@ enum Episode {
     ToggleDrain,
     Rename,
     MoveService,
+    ChangeScheduler,
     ServerFails,
     ServerFlaps,
     ServersRecover,
@@ -105,6 +107,9 @@ fn possible_episodes(layout: &Layout) -> Vec<Episode> {
     if layout.kind != Kind::Floating {
         episodes.extend([ForeignHost, UnconfirmedChange]);
     }
+    if layout.services.iter().any(|service| service.scheduler != Scheduler::Hash) {
+        episodes.push(ChangeScheduler);
+    }
     if layout.has_witness {
         episodes.extend([NodeDies, WitnessFails, NodesLoseEachOther]);
     }
@@ -153,6 +158,10 @@ impl Site {
                 layout.services[0].name += "x";
             }),
             Episode::MoveService => self.change(|layout| layout.services[0].pool = 1 - layout.services[0].pool),
+            Episode::ChangeScheduler => {
+                let scheduler = self.layout.services[0].draw_scheduler(self.layout.kind, &mut self.world.random);
+                self.change(|layout| layout.services[0].scheduler = scheduler)
+            }
             Episode::ServerFails => self.fail_server(server),
             Episode::ServerFlaps => self.flap_server(server),
             Episode::ServersRecover => self.recover_servers(),

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use clap::ValueEnum;
 use fixtures::random::Random;
-use redirector_config::Protocol;
+use redirector_config::{Protocol, Scheduler};
 use redirector_types::node::NodeId;
 
 use crate::witness::WITNESS;
@@ -50,6 +50,8 @@ pub struct Layout {
     pub has_probes: bool,
     pub pools: Vec<Pool>,
     pub services: Vec<Service>,
+    /// Further tables, as TOML.
+    pub settings: &'static str,
     /// A second VIP, without services, that comes from a foreign host.
     pub(super) migrated_vip: Option<MigratedVip>,
 }
@@ -69,6 +71,8 @@ pub struct Pool {
     pub backup: Option<usize>,
     /// The port of its backends, which all its services share. `None`: the port of each service.
     pub port: Option<u16>,
+    /// The limit of each backend.
+    pub max_connections: Option<u32>,
     /// Further keys, as TOML.
     pub settings: &'static str,
 }
@@ -85,6 +89,7 @@ pub struct Service {
     pub is_sticky: bool,
     /// Whether it has `one_reply = true`.
     pub has_one_reply: bool,
+    pub scheduler: Scheduler,
 }
 
 /// Returns the port of the service with this index.
@@ -104,6 +109,7 @@ impl Layout {
             has_probes: true,
             pools: Vec::new(),
             services: Vec::new(),
+            settings: "",
             migrated_vip: None,
         };
         if kind != Kind::Floating {
@@ -117,7 +123,15 @@ impl Layout {
     pub fn add_pool(&mut self, servers: impl IntoIterator<Item = ServerId>) -> usize {
         let name = format!("p{}", self.pools.len());
         let servers = servers.into_iter().collect();
-        self.pools.push(Pool { name, servers, draining: BTreeSet::new(), backup: None, port: None, settings: "" });
+        self.pools.push(Pool {
+            name,
+            servers,
+            draining: BTreeSet::new(),
+            backup: None,
+            port: None,
+            max_connections: None,
+            settings: "",
+        });
         self.pools.len() - 1
     }
 
@@ -125,7 +139,15 @@ impl Layout {
     pub fn add_service(&mut self, pool: usize, protocol: Protocol) -> usize {
         let name = format!("s{}", self.services.len());
         let is_stateful = self.kind == Kind::Snat;
-        self.services.push(Service { name, pool, protocol, is_stateful, is_sticky: false, has_one_reply: false });
+        self.services.push(Service {
+            name,
+            pool,
+            protocol,
+            is_stateful,
+            is_sticky: false,
+            has_one_reply: false,
+            scheduler: Scheduler::Hash,
+        });
         self.services.len() - 1
     }
 
@@ -172,6 +194,11 @@ impl Layout {
             layout.has_witness = true;
         }
         layout.has_probes = !random.once_in(3);
+        if random.once_in(2) {
+            layout.services.iter_mut().for_each(|service| service.scheduler = service.draw_scheduler(kind, random));
+            // No backend reaches this limit, but its services are counted.
+            layout.pools[1].max_connections = random.once_in(3).then_some(100_000);
+        }
         layout
     }
 
@@ -235,7 +262,8 @@ impl Layout {
             text += &format!("[[witness]]\nname = 'n{WITNESS}'\naddress = '10.0.9.{WITNESS}'\n");
         }
         for (index, service) in self.services.iter().enumerate() {
-            let Service { name, pool, protocol, is_stateful, is_sticky, has_one_reply } = service;
+            let Service { name, pool, protocol, is_stateful, is_sticky, has_one_reply, scheduler } = service;
+            let is_stateful = *is_stateful && *scheduler != Scheduler::PerDatagram;
             text += &format!(
                 "[[service]]\nname = '{name}'\nvip = '{vip}'\nprotocol = '{}'\nports = {}\npool = '{}'\n\
                  stateful = {is_stateful}\nhash = '{}'\n",
@@ -244,10 +272,11 @@ impl Layout {
                 self.pools[*pool].name,
                 if *is_sticky { "client" } else { "flow" },
             );
+            text.extend(scheduler.to_possible_value().map(|value| format!("scheduler = '{}'\n", value.get_name())));
             text.extend(has_one_reply.then_some("one_reply = true\n"));
         }
         text.extend(self.pools.iter().map(|pool| self.pool_text(pool)));
-        text
+        text + self.settings
     }
 
     fn pool_text(&self, pool: &Pool) -> String {
@@ -265,9 +294,23 @@ impl Layout {
             let state = if pool.draining.contains(server) { "draining" } else { "active" };
             let address = self.server_address(*server);
             text += &format!("[[pool.backend]]\nname = 'b{server}'\naddress = '{address}'\nstate = '{state}'\n");
+            text.extend(pool.max_connections.map(|limit| format!("max_connections = {limit}\n")));
             text.extend(pool.port.map(|port| format!("port = {port}\n")));
         }
         text
+    }
+}
+
+impl Service {
+    /// Draws one of the schedulers that it may have.
+    pub(super) fn draw_scheduler(&self, kind: Kind, random: &mut Random) -> Scheduler {
+        use Scheduler::{Hash, LeastConnections, PerDatagram, RoundRobin};
+        match self.protocol {
+            _ if self.is_sticky => Hash,
+            // All clients of these sites expect replies, which `per-datagram` does not pass with source NAT.
+            Protocol::Udp if kind != Kind::Snat => random.pick(&[Hash, RoundRobin, LeastConnections, PerDatagram]),
+            _ => random.pick(&[Hash, RoundRobin, LeastConnections]),
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use fixtures::decode::{Body, decode};
 use fixtures::node;
 use fixtures::packet::{self, Packet};
+use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::Route;
 use redirector_tables::address::{address, mac_word};
 use redirector_types::node::NodeId;
@@ -165,6 +166,12 @@ impl Site {
         let mut route: Vec<NodeId> = vec![holder];
         let frame = socket.packet(reply).from(node::mac_of(source.ip())).to(node::mac(holder.0, 0)).bytes();
         let outcome = match self.follow(frame, &mut route) {
+            // The node has turned a refusal into a SYN for another backend.
+            Ok(done) if done.reason == Reason::Served => {
+                let server = self.server_with_id(route[route.len() - 1], done.backend);
+                self.receive(flow, Segment::Syn, server, &done.bytes);
+                self.respond(flow, Segment::Syn, Outcome::Reached(server))
+            }
             Ok(_) if route.last() == self.world.segment.unplugged.as_ref() => Outcome::Lost,
             Ok(done) => {
                 let Received { tuple, next_sequence } = Received::decode(&done.bytes);

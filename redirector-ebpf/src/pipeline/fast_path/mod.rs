@@ -14,7 +14,7 @@ use super::decide::{Decision, commit, decide};
 use super::maglev::MaglevLookup;
 use super::subprograms::Subprograms;
 use super::transmit::{self, Link};
-use super::{admission, canary, flow, maglev, nat, old_flow, path};
+use super::{admission, canary, flow, maglev, nat, old_flow, path, schedule};
 use crate::abi::{FORWARD_PORT, HEARTBEAT_PORT};
 use crate::flow_hash::{DestinationHash, FlowHash};
 use crate::packet::headers::ethertype;
@@ -71,7 +71,13 @@ fn serve<F: Frame, T: Subprograms>(
     if service.has(option::RESTRICTED) && !tables.lists_client(service.id.into(), &packet.tuple.src) {
         return Some(finish(tables, Reason::ClientNotAllowed, ingress));
     }
-    let hash = FlowHash::from(&node.hash_key, destination_hash, &packet.tuple.src, packet.tuple.sport, v6);
+    let mut hash = FlowHash::from(&node.hash_key, destination_hash, &packet.tuple.src, packet.tuple.sport, v6);
+    if service.has(option::SHARED_SLOT | option::PER_DATAGRAM) {
+        if service.has(option::PAIRED | option::PER_DATAGRAM) {
+            return None;
+        }
+        hash = hash.with_slot_of_vip(destination_hash);
+    }
     let entry_hash = maglev::entry_hash(service, &node.hash_key, &packet.tuple, v6, hash);
     let lookup = maglev::find(tables, service, entry_hash).ok()?;
     let is_forwarded = || !tables.peer_of_mac(packet.source_mac).unwrap_or(ForwardedBy::NONE).is_none();
@@ -81,6 +87,9 @@ fn serve<F: Frame, T: Subprograms>(
     if let Decision::New(location, backend, version) = &mut decision {
         // Headless forwarding may have sent its flow to a peer.
         if node.was_headless != 0 && !packet.is_syn() {
+            return None;
+        }
+        if service.has(option::SCHEDULED) {
             return None;
         }
         if needs_entry(service, &lookup, packet) && !flow::has_room(tables, node, location) {
@@ -99,6 +108,9 @@ fn serve<F: Frame, T: Subprograms>(
             backend(tables, service, packet, id, |_| service.has_override())?
         }
         Decision::Known(_, found) => {
+            if service.has(option::SCHEDULED) && !schedule::keeps_open(packet, found.entry) {
+                return None;
+            }
             // A backend of another pool counts as draining, so a SYN may leave it.
             let stays = |pool| !packet.is_syn() && old_flow::stays_in_pool(tables, service, packet, pool);
             backend(tables, service, packet, found.entry.backend(), stays)?
@@ -111,8 +123,7 @@ fn serve<F: Frame, T: Subprograms>(
         kind::LOCAL => Link::new(0, 0),
         _ => return None,
     };
-    // The slow path gives the flows of a paired service another slot.
-    if service.has(option::PAIRED) || node.reply_to_denied != 0 && node.limits_new_flows() {
+    if node.reply_to_denied != 0 && node.limits_new_flows() {
         return None;
     }
     if path.kind == kind::NAT && nat::unfinished::is_unfinished(frame, &parse::with_offsets(frame, packet)) {

@@ -6,8 +6,8 @@
 use crate::atomic::SharedU64;
 use crate::packet::protocol;
 use crate::pipeline::context::PacketContext;
-use crate::pipeline::flow;
 use crate::pipeline::snat_context::{Action, Update};
+use crate::pipeline::{connection_count, flow};
 use crate::reason::{Reason, StageResult};
 use crate::tables::flow::{FlowEntry, FlowState, SharedRecord, TAG_MAX, Timestamp, WAYS};
 use crate::tables::snat::{Binding, Claim, ClaimState, Phase, REST_S};
@@ -63,6 +63,12 @@ impl<'a> BoundFlow<'a> {
     pub(super) fn remove_unless_assured(&self) {
         // With a branch here, LLVM shifts an undefined register that holds a pointer, which the verifier rejects.
         self.word.compare_exchange(self.entry.without_assured_bit().0, 0);
+    }
+
+    /// Moves the flow to another backend. `None` if its handshake has ended.
+    #[inline(always)]
+    pub(super) fn move_handshake(&self, backend: u16) -> Option<()> {
+        self.word.compare_exchange(self.entry.without_assured_bit().0, self.entry.with_backend(backend).0).then_some(())
     }
 
     /// Records the packet as the first one of its flow, whose binding changes from `old` to `new`. The entry may be that
@@ -211,6 +217,9 @@ fn refresh_entry<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketCo
     let is_news = is_stored && (after.needs_replication(before) || after.ends_long_pause(before, &node.idle));
     if node.emit_flow_events != 0 && (is_news || has_new_binding) {
         tables.emit_flow_event(context.packet.v6, context.snat.flow_index, after);
+    }
+    if is_stored && after.is_open() != before.is_open() {
+        connection_count::update(tables, context.packet.v6, context.snat.flow_index, before);
     }
     Ok(())
 }

@@ -23,6 +23,7 @@ mod mtu;
 mod ports;
 mod reply;
 mod request;
+mod retry;
 mod tcp;
 mod udp;
 
@@ -61,15 +62,6 @@ pub fn translates<T: Tables>(tables: &T, backend: u16) -> bool {
     path_to(tables, backend).is_some()
 }
 
-/// Gives the packet the slot that all flows of its client share, for a [paired](crate::tables::service::option::PAIRED)
-/// service.
-#[inline(always)]
-pub fn select_slot_by_client<T: Tables>(tables: &T, context: &mut PacketContext) {
-    if let Some(node) = tables.node() {
-        context.hash = context.hash.with_slot_of_client(&node.hash_key, &context.packet.tuple, context.packet.v6);
-    }
-}
-
 /// Finds the new tuple of a request or a reply, or another destination for it. Then sends it, and counts the verdict.
 #[inline(always)]
 pub fn run<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut PacketContext) -> Verdict {
@@ -85,6 +77,10 @@ pub fn run<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut Pa
         Err(reason) => reason,
     };
     context.verdict = Verdict { reason, interface: 0 };
+    let context = barrier_ref(context);
+    if context.verdict.reason == Reason::SnatSynRefused && retry::rebuild_syn(frame, tables, context).is_some() {
+        return tables.process_again(frame, context);
+    }
     verdict::finish(tables, context)
 }
 

@@ -12,7 +12,7 @@
 //! A SYN-ACK always goes to the member, which needs it to assure the flow.
 
 use super::bound_flow::{self, BoundFlow};
-use super::{has_transport_header, lacks_flows, leave_to_peer, mtu, path_to, tcp, udp};
+use super::{has_transport_header, lacks_flows, leave_to_peer, mtu, path_to, retry, tcp, udp};
 use crate::flow_hash::FlowHash;
 use crate::packet::tcp::{FIN, SYN};
 use crate::packet::{Frame, Packet, PacketKind, protocol};
@@ -20,19 +20,22 @@ use crate::pipeline::context::PacketContext;
 use crate::pipeline::destination::Destination;
 use crate::pipeline::reply::Reply;
 use crate::pipeline::snat_context::Action;
+use crate::pipeline::subprograms::Subprograms;
 use crate::pipeline::transmit::{self, Link};
 use crate::pipeline::{client_sequence, drill};
 use crate::reason::{Reason, StageResult, Verdict};
 use crate::tables::liveness::{NodeStatus, link, state};
 use crate::tables::nat::REPLY_COUNTER;
 use crate::tables::service::SNAT_BACKENDS;
-use crate::tables::snat::{Binding, CHECK_MAC_PREFIX, CHECK_PORTS, ClaimState, Phase, PortRange, ReplyKey};
+use crate::tables::snat::{
+    Binding, CHECK_MAC_PREFIX, CHECK_PORTS, ClaimState, ONE_WAY_PORTS, Phase, PortRange, ReplyKey,
+};
 use crate::tables::{ForwardedBy, LocalNode, Route, Tables};
 use crate::verifier::barrier_ref;
 
 /// Writes the new tuple and the verdict of a reply to its context, unless the reply gets another destination.
 #[inline(always)]
-pub(super) fn choose_destination<F: Frame, T: Tables>(
+pub(super) fn choose_destination<F: Frame, T: Subprograms>(
     frame: &mut F,
     tables: &T,
     node: &LocalNode,
@@ -41,6 +44,9 @@ pub(super) fn choose_destination<F: Frame, T: Tables>(
     let Packet { tuple, v6, .. } = &context.packet;
     context.snat.member = node.snat_sources.member_of(&tuple.dst, *v6).ok_or(Reason::SnatUnknownReply)?;
     let context = barrier_ref(context);
+    if ONE_WAY_PORTS.contains(&u16::from_be(context.packet.tuple.dport)) {
+        return Err(Reason::SnatOneWayReply);
+    }
     let is_check = CHECK_PORTS.contains(&u16::from_be(context.packet.tuple.dport));
     if is_check && context.snat.member == node.id {
         return Err(pass_to_checks(frame));
@@ -61,6 +67,11 @@ pub(super) fn choose_destination<F: Frame, T: Tables>(
     }
 
     track(tables, barrier_ref(context))?;
+    if retry::is_refusal(frame, barrier_ref(context))
+        && let Some(reason) = retry::redispatch(tables, barrier_ref(context))
+    {
+        return Err(reason);
+    }
     let context = barrier_ref(context);
     match context.snat.update.action {
         Action::Drop => return Err(Reason::SnatOutOfState),

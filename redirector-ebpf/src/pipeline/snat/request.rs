@@ -1,7 +1,7 @@
 //! Packets of clients: finds the binding of their flow, or makes one.
 
 use super::bound_flow::{self, BoundFlow};
-use super::{has_transport_header, lacks_flows, leave_to_peer, mtu, ports, tcp, udp};
+use super::{has_transport_header, lacks_flows, leave_to_peer, mtu, ports, retry, tcp, udp};
 use crate::flow_hash::FlowHash;
 use crate::packet::{Frame, Packet, PacketKind, protocol};
 use crate::pipeline::context::PacketContext;
@@ -11,7 +11,7 @@ use crate::pipeline::subprograms::Subprograms;
 use crate::pipeline::{flow, maglev, owner};
 use crate::reason::{Reason, StageResult};
 use crate::tables::service::option;
-use crate::tables::snat::{Binding, Phase, ReplyKey, address_index};
+use crate::tables::snat::{Binding, ONE_WAY_PORTS, Phase, ReplyKey, address_index};
 use crate::tables::{LocalNode, Tables};
 use crate::verifier::{barrier_ref, store_volatile};
 
@@ -26,6 +26,9 @@ pub(super) fn choose_destination<F: Frame, T: Subprograms>(
     node: &LocalNode,
     context: &mut PacketContext,
 ) -> StageResult<Destination> {
+    if context.service.as_ref().is_some_and(|service| service.has(option::PER_DATAGRAM)) {
+        return use_shared_port(tables, node, context);
+    }
     if let Some(destination) = find_flow(tables, node, context)? {
         return Ok(destination);
     }
@@ -45,7 +48,22 @@ pub(super) fn choose_destination<F: Frame, T: Subprograms>(
     let context = barrier_ref(context);
     context.binding = context.snat.update.binding;
     context.translated.sport = context.binding.port().to_be();
-    mtu::limit_reported_mtu(frame, &context.packet);
+    if context.snat.update.phase == Phase::SYN_SENT {
+        retry::save_syn(frame, tables, context);
+    }
+    mtu::limit_reported_mtu(frame, &barrier_ref(context).packet);
+    Ok(Destination::Backend)
+}
+
+/// Writes the new tuple of a datagram that has no flow.
+#[inline(always)]
+fn use_shared_port<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> StageResult<Destination> {
+    // Several ports let a backend spread its clients over receive queues and sockets.
+    let hash = FlowHash::of(&node.hash_key, &context.packet.tuple, context.packet.v6);
+    let port = ONE_WAY_PORTS.start + hash.entropy() % (ONE_WAY_PORTS.end - ONE_WAY_PORTS.start);
+    context.binding = Binding::new(node.id, 0, port);
+    context.translated.sport = port.to_be();
+    set_addresses(tables, node, barrier_ref(context)).ok_or(Reason::SnatNotReady)?;
     Ok(Destination::Backend)
 }
 

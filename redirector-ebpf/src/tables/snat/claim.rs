@@ -3,6 +3,7 @@
 use super::sources::{SOURCES, SnatSources, find};
 use crate::atomic::SharedU64;
 use crate::tables::LocalStatus;
+use crate::tables::flow::TIMEOUT_MAX_S;
 
 /// How long the port of a finished flow rests if others are free, in seconds: TIME_WAIT of Linux.
 pub const REST_S: u64 = 60;
@@ -14,7 +15,7 @@ const MIN_REST_S: u64 = 2;
 const REPLICA_SKEW_S: u64 = 4;
 
 /// No claim is held for longer, in seconds. A later deadline is an old one that has wrapped.
-const HOLD_MAX_S: u64 = 1 << 14;
+const HOLD_MAX_S: u64 = TIMEOUT_MAX_S + REST_S;
 
 /// The claims on one place of the port table: one for each member, in any order.
 #[repr(C)]
@@ -303,6 +304,13 @@ impl ClaimState {
     #[inline(always)]
     const fn with_deadline(self, time_s: u64) -> Self {
         Self(self.0 & ((1 << Self::DEADLINE) - 1) | time_s << Self::DEADLINE)
+    }
+
+    /// The same state, with a deadline at most a day ago. After eleven days, a deadline would wrap into the future.
+    pub const fn with_recent_deadline(self, now_s: u64) -> Self {
+        let age_s = now_s.wrapping_sub(self.0 >> Self::DEADLINE) & Self::TIME_MASK;
+        let is_old = self.member() != 0 && self.remaining_s(now_s) == 0 && age_s > HOLD_MAX_S;
+        if is_old { self.with_deadline(now_s.wrapping_sub(HOLD_MAX_S)) } else { self }
     }
 
     /// Whether any peer may have an open replica of the flow.

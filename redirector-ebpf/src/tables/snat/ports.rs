@@ -2,7 +2,8 @@
 //!
 //! | ports | used by |
 //! |---|---|
-//! | 1,024 to 2,047 | health checks |
+//! | 1,024 to 1,279 | datagrams without a flow |
+//! | 1,280 to 2,047 | health checks |
 //! | 2,048 to 49,151 | flows: the *main range* |
 //! | 49,152 to 65,535 | flows of a node that does not know yet which ports it used before: four *boot ranges* |
 //!
@@ -15,8 +16,10 @@ use crate::packet::{Address, Tuple, protocol};
 use crate::tables::LocalStatus;
 use crate::tables::flow::FlowState;
 
+/// Source ports of services that balance each datagram. Their clients share them, so replies are dropped.
+pub const ONE_WAY_PORTS: Range<u16> = 1024..1280;
 /// Source ports of health checks. No flow gets one.
-pub const CHECK_PORTS: Range<u16> = 1024..2048;
+pub const CHECK_PORTS: Range<u16> = 1280..2048;
 
 /// XDP passes the responses to those checks with a destination MAC address that begins so.
 pub const CHECK_MAC_PREFIX: [u8; 4] = *b"\x02RDC";
@@ -95,7 +98,7 @@ impl PortRange {
     /// Until all peers have sent their flows, any port of the main range may be in use behind a partition. UDP flows
     /// without a replica stay unknown even then, and their backends may send until they would have expired.
     #[inline(always)]
-    pub fn is_booting(status: &LocalStatus, idle: &[u16; 8], protocol: u8, now: u64) -> bool {
+    pub fn is_booting(status: &LocalStatus, idle: &[u32; 8], protocol: u8, now: u64) -> bool {
         let quarantine_ns = if protocol == protocol::TCP { 0 } else { Self::udp_timeout_s(idle) * 1_000_000_000 };
         match status.synced_at.load() {
             0 => true,
@@ -106,7 +109,7 @@ impl PortRange {
 
     /// Returns how long a backend may send for a UDP flow about which nothing is known.
     #[inline(always)]
-    pub fn udp_timeout_s(idle: &[u16; 8]) -> u64 {
+    pub fn udp_timeout_s(idle: &[u32; 8]) -> u64 {
         idle[FlowState::UdpStream as usize].max(idle[FlowState::UdpNew as usize]).into()
     }
 

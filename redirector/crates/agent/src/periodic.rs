@@ -91,7 +91,10 @@ impl Agent {
         let is_migrating =
             followed.is_some_and(|state| state.pools.values().any(|pool| pool.phase() != MigrationPhase::Settled));
         let is_replicated = !self.cluster.has_unsynced_flows(self.config.running.node.id);
-        if let Some(scan) = self.data_plane.scan_flows(draining, is_migrating, is_replicated, &alive) {
+        let has_unsynced_peer =
+            self.config.running.replication.enabled && !self.cluster.are_in_sync(self.data_plane.desired.peers.keys());
+        if let Some(scan) = self.data_plane.scan_flows(draining, is_migrating, is_replicated, has_unsynced_peer, &alive)
+        {
             self.cluster.handle(Input::FlowsScanned(Box::new(scan)));
         }
     }

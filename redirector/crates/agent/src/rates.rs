@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use redirector_base::clock::TimeExt as _;
+use redirector_config::configured_name;
 use redirector_dataplane::maps::{Maps, is_loss};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::Traffic;
@@ -247,8 +248,9 @@ fn between(before: &Reading, now: &Reading, maps: &Maps) -> Result<ServedRates, 
     let is_complete = services.len().max(backends.len()) <= BUSIEST_MAX;
     let busiest = |kind: u32, mut rates: Vec<(u16, Rate)>| {
         rates.sort_by(|(_, one), (_, other)| other.packets.total_cmp(&one.packets));
-        let named = |(id, rate): (u16, Rate)| Some((registry.name(kind, id.into())?.to_owned(), rate));
-        rates.into_iter().take(BUSIEST_MAX).filter_map(named).collect()
+        let named = |(id, rate): (u16, Rate)| Some((configured_name(registry.name(kind, id.into())?).to_owned(), rate));
+        // If a backend has two addresses, the busier one comes last and stays.
+        rates.into_iter().take(BUSIEST_MAX).rev().filter_map(named).collect()
     };
     Ok(ServedRates {
         services: busiest(kind::SERVICE, services),

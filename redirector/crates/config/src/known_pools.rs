@@ -40,7 +40,7 @@ pub fn read_changes(text: &str, own: &Config, own_text: &str) -> Option<Config> 
             config = Config { confirm_within: Duration::ZERO, ..own.clone() };
         }
         config.pools = pools.map(|pool| pool.or_else(|| new.next())).collect::<Option<_>>()?;
-        config.complete_snat();
+        config.add_implied();
         let config = config.with_local_names();
         validate::check(&config, notes);
         new.next().is_none().then_some(config)

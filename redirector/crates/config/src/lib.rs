@@ -70,7 +70,7 @@ pub use parse::files::{CLUSTER_FILE, ConfigFiles, NamedText};
 use parse::reader::Reader;
 use parse::sections;
 pub use renames::{NamedObjects, Renames};
-pub use resolved::{DnsRecord, ResolvedBackends, backends_of_records};
+pub use resolved::{DnsName, DnsRecord, ResolvedBackends, backends_of_records, configured_name};
 use toml::de::DeTable;
 pub use validate::detection_time::detection_times;
 pub use validate::warnings::warnings;

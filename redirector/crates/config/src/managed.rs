@@ -80,7 +80,7 @@ impl Bundle {
         if bundle.services.iter().any(|service| service.canary.is_some()) {
             return Err(ManagedError::Unsupported("a canary"));
         }
-        if bundle.pools.iter().any(|pool| pool.dns.is_some() || pool.one_active || pool.backup.is_some()) {
+        if bundle.pools.iter().any(|pool| pool.uses_dns() || pool.one_active || pool.backup.is_some()) {
             return Err(ManagedError::Unsupported("a pool with `dns`, `backup`, `one_active` or a group"));
         }
         if bundle.pools.iter().any(|pool| pool.mode != Mode::L2 && !pool.mode.is_tunnel()) {

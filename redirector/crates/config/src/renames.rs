@@ -89,7 +89,7 @@ fn is_same_pool(old: &PoolConfig, new: &PoolConfig) -> bool {
     }
     let mut backends = old.backends.iter();
     old.dns.is_some() && old.dns == new.dns
-        || backends.any(|old| new.backends.iter().any(|new| old.address == new.address))
+        || backends.any(|old| new.backends.iter().any(|new| old.address == new.address && old.dns == new.dns))
 }
 
 /// Pairs each object whose name has gone with the first new one that is the same.

@@ -1,5 +1,5 @@
-//! Backends that the DNS name of a pool has given. They are no part of a configuration version: a node adds them to the
-//! configuration when it computes its tables.
+//! Backends that DNS has given: further ones by the name of a pool, and configured ones by their own names. The answers are
+//! no part of a configuration version: a node adds them to the configuration when it computes its tables.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::parse::values;
-use super::{BackendConfig, BackendState, Config, Mode, PathConfig, PoolConfig, ServiceConfig, checked, validate};
+use super::{BackendConfig, BackendState, Config, Mode, PoolConfig, ServiceConfig, checked, validate};
 
 /// A host in a DNS answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,28 +32,103 @@ impl ResolvedBackends {
         self.0.get(pool).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns these backends with new answers. Only those of `pools` that have a DNS name keep theirs.
+    /// Returns these backends with new answers. Only the names that `pools` have keep theirs.
     pub fn updated(&self, answers: &BTreeMap<String, Vec<BackendConfig>>, pools: &[Arc<PoolConfig>]) -> Self {
         let newest = |pool: &Arc<PoolConfig>| {
             let backends = answers.get(&pool.name).or(self.0.get(&pool.name))?;
-            Some((pool.name.clone(), backends.clone()))
+            let is_needed = |backend: &&BackendConfig| DnsName::all_of(pool).any(|name| name.has_given(backend));
+            Some((pool.name.clone(), backends.iter().filter(is_needed).cloned().collect()))
         };
-        Self(Arc::new(pools.iter().filter(|pool| pool.dns.is_some()).filter_map(newest).collect()))
+        Self(Arc::new(pools.iter().filter(|pool| pool.uses_dns()).filter_map(newest).collect()))
     }
 
-    /// Returns the backends that a pool has beside its configured ones.
-    pub fn added_to<'a>(&'a self, pool: &'a PoolConfig) -> impl Iterator<Item = &'a BackendConfig> {
-        let resolved = if pool.dns.is_some() { self.of(&pool.name) } else { &[] };
-        resolved.iter().filter(|backend| !is_configured(pool, backend))
+    /// Lets each backend that gets a DNS name keep its address until the first answer. It would leave its pool otherwise.
+    #[must_use]
+    pub fn with_former_addresses(mut self, before: &[Arc<PoolConfig>], next: &[Arc<PoolConfig>]) -> Self {
+        for pool in next.iter().filter(|pool| pool.uses_dns()) {
+            let Some(old_pool) = before.iter().find(|old| old.name == pool.name) else { continue };
+            for backend in pool.backends.iter().filter(|backend| backend.dns.is_some()) {
+                if let Some(old) = old_pool.backends.iter().find(|old| old.name == backend.name && old.dns.is_none()) {
+                    Arc::make_mut(&mut self.0)
+                        .entry(pool.name.clone())
+                        .or_default()
+                        .push(backend.with_address(old.address));
+                }
+            }
+        }
+        self
     }
 
-    /// Returns a configuration whose pools have these backends too.
+    /// Returns all backends of a pool that have an address.
+    pub fn backends_of<'a>(&'a self, pool: &'a PoolConfig) -> impl Iterator<Item = Cow<'a, BackendConfig>> {
+        let resolved = self.of(&pool.name);
+        let configured = pool.backends.iter().filter_map(move |backend| {
+            if backend.dns.is_none() {
+                return Some(Cow::Borrowed(backend));
+            }
+            let answer = resolved.iter().find(|answer| answer.dns.is_some() && answer.name == backend.name)?;
+            // The one active backend stays active, and no connection may stay with a former primary.
+            let name = if pool.one_active { backend.name.clone() } else { name_at(&backend.name, answer.address) };
+            Some(Cow::Owned(BackendConfig { name, ..backend.with_address(answer.address) }))
+        });
+        let is_added =
+            |backend: &&BackendConfig| pool.dns.is_some() && backend.dns.is_none() && !is_configured(pool, backend);
+        configured.chain(resolved.iter().filter(is_added).map(Cow::Borrowed))
+    }
+
+    /// Returns a configuration whose pools have [these backends](Self::backends_of).
     pub fn add_to<'a>(&self, config: &'a Config) -> Cow<'a, Config> {
         let mut complete = Cow::Borrowed(config);
-        for (index, pool) in config.pools.iter().enumerate().filter(|(_, pool)| pool.dns.is_some()) {
-            Arc::make_mut(&mut complete.to_mut().pools[index]).backends.extend(self.added_to(pool).cloned());
+        for (index, pool) in config.pools.iter().enumerate().filter(|(_, pool)| pool.uses_dns()) {
+            Arc::make_mut(&mut complete.to_mut().pools[index]).backends =
+                self.backends_of(pool).map(Cow::into_owned).collect();
         }
         complete
+    }
+}
+
+/// Returns the name in the tables of a configured backend whose address is from DNS. With a new address it is another backend
+/// there, so that open connections stay with the old one.
+fn name_at(name: &str, address: IpAddr) -> String {
+    /// What the maps have room for beside the pool's name.
+    const LENGTH_MAX: usize = 69;
+    let address = address.to_string();
+    let excess = (name.len() + 1 + address.len()).saturating_sub(LENGTH_MAX);
+    format!("{name}@{}", address.get(excess..).unwrap_or_default())
+}
+
+/// Returns a backend's name as the configuration has it: `db1` for `db1@10.0.0.7`.
+pub fn configured_name(name: &str) -> &str {
+    name.split_once('@').map_or(name, |(configured, _)| configured)
+}
+
+/// A DNS name in the configuration.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DnsName {
+    /// The name of its pool.
+    pub pool: String,
+    /// The backend whose address it is. `None`: it gives the pool further backends.
+    pub backend: Option<String>,
+    /// The name to look up.
+    pub name: String,
+}
+
+impl DnsName {
+    /// Returns the names of a pool and of its backends.
+    pub fn all_of(pool: &PoolConfig) -> impl Iterator<Item = Self> {
+        let new = |backend: Option<&String>, name: &String| Self {
+            pool: pool.name.clone(),
+            backend: backend.cloned(),
+            name: name.clone(),
+        };
+        let of_backends =
+            pool.backends.iter().filter_map(move |backend| Some(new(Some(&backend.name), backend.dns.as_ref()?)));
+        pool.dns.iter().map(move |name| new(None, name)).chain(of_backends)
+    }
+
+    /// Returns whether a resolved backend of its pool comes from this name.
+    pub fn has_given(&self, backend: &BackendConfig) -> bool {
+        self.backend.as_ref() == backend.dns.as_ref().map(|_| &backend.name)
     }
 }
 
@@ -69,23 +144,18 @@ impl DnsRecord {
         // Only NAT can change the port.
         let port = self.port.filter(|_| mode.is_translated());
         let host = self.address.to_string().replace(':', "-");
-        BackendConfig {
-            name: port.map_or(host.clone(), |port| format!("{host}_{port}")),
-            address: self.address,
-            port,
-            // RFC 2782 gives a target of weight 0 a very small share.
-            weight: self.weight.max(1).into(),
-            state: BackendState::Active,
-            paths: vec![PathConfig::direct(self.address)],
-        }
+        let name = port.map_or(host.clone(), |port| format!("{host}_{port}"));
+        // RFC 2782 gives a target of weight 0 a very small share.
+        BackendConfig { port, weight: self.weight.max(1).into(), ..BackendConfig::new(name, self.address) }
     }
 }
 
 /// Returns the backends of a pool for a DNS answer, sorted by name. Leaves out those that `check` would reject, and returns
-/// why.
+/// why. The name of a `configured` backend gives that backend once for each address.
 pub fn backends_of_records(
     config: &Config,
     pool: &PoolConfig,
+    configured: Option<&BackendConfig>,
     records: &[DnsRecord],
 ) -> (Vec<BackendConfig>, Vec<String>) {
     // The other pools would only make each check slow.
@@ -94,10 +164,12 @@ pub fn backends_of_records(
     let mut site = Config { services, ..config.clone() };
     let mut backends = BTreeMap::new();
     let mut rejections = Vec::new();
-    for backend in records.iter().map(|record| record.backend(pool.mode)) {
-        site.pools = vec![Arc::new(PoolConfig { backup: None, backends: vec![backend.clone()], ..pool.clone() })];
+    for record in records {
+        let backend = configured.map_or_else(|| record.backend(pool.mode), |own| own.with_address(record.address));
+        let active = BackendConfig { state: BackendState::Active, ..backend.clone() };
+        site.pools = vec![Arc::new(PoolConfig { backup: None, backends: vec![active], ..pool.clone() })];
         match rejection(&site, backend.address) {
-            None => drop(backends.entry(backend.name.clone()).or_insert(backend)),
+            None => drop(backends.entry((backend.name.clone(), backend.address)).or_insert(backend)),
             Some(rejection) => rejections.push(rejection),
         }
     }
@@ -129,7 +201,7 @@ mod tests {
 
     fn backends(config: &Config, addresses: &[&str]) -> (Vec<BackendConfig>, Vec<String>) {
         let record = |address: &&str| DnsRecord { address: address.parse().unwrap(), port: None, weight: 0 };
-        backends_of_records(config, &config.pools[0], &addresses.iter().map(record).collect::<Vec<_>>())
+        backends_of_records(config, &config.pools[0], None, &addresses.iter().map(record).collect::<Vec<_>>())
     }
 
     fn names(backends: &[BackendConfig]) -> Vec<&str> {
@@ -162,7 +234,7 @@ mod tests {
         let with_ports = ["10.0.0.7_8080", "10.0.0.7_8081"];
         for (mode, expected) in [("l2", &["10.0.0.7"][..]), ("nat", &with_ports), ("snat", &with_ports)] {
             let config = parse("test", &format!("{SITE}mode = \"{mode}\"")).unwrap();
-            assert_eq!(names(&backends_of_records(&config, &config.pools[0], &records).0), expected);
+            assert_eq!(names(&backends_of_records(&config, &config.pools[0], None, &records).0), expected);
         }
     }
 
@@ -172,5 +244,30 @@ mod tests {
             let mistakes = parse("test", &SITE.replace("web.example.org.", name)).unwrap_err();
             assert!(matches!(mistakes.list(), [one] if one.field == "pool[0].dns"), "{mistakes}");
         }
+    }
+
+    #[test]
+    fn backend_with_a_dns_name_keeps_its_settings_and_its_last_address() {
+        let site = |address: &str| {
+            let pool = format!("mode = 'nat'\nbackend = [{{ name = 'db', address = '{address}:5433' }}]");
+            parse("test", &SITE.replace("dns = \"web.example.org.\"", &pool)).unwrap()
+        };
+        let named = site("db.example.org");
+        let resolves_to = |resolved: &ResolvedBackends, address| {
+            let expected = BackendConfig {
+                name: format!("db@{address}"),
+                dns: Some("db.example.org".into()),
+                ..site(address).pools[0].backends[0].clone()
+            };
+            resolved.add_to(&named).pools[0].backends == [expected]
+        };
+        assert_eq!(ResolvedBackends::default().add_to(&named).pools[0].backends, []);
+        let former = ResolvedBackends::default().with_former_addresses(&site("10.0.0.7").pools, &named.pools);
+        assert!(resolves_to(&former, "10.0.0.7"));
+
+        let answer = vec![named.pools[0].backends[0].with_address([10, 0, 0, 8].into())];
+        let moved = former.updated(&BTreeMap::from([("web".to_owned(), answer)]), &named.pools);
+        assert!(resolves_to(&moved, "10.0.0.8"));
+        assert_eq!(moved.updated(&BTreeMap::new(), &site("10.0.0.9").pools), ResolvedBackends::default());
     }
 }

@@ -1,6 +1,5 @@
 //! What mode `snat` implies: each source address is a VIP that its member holds, and the services are stateful.
 
-use std::collections::HashSet;
 use std::net::IpAddr;
 
 use crate::{Advertise, Config, DefaultAction, Echo, MemberConfig, Mode, Prefix, ServiceConfig, VipConfig};
@@ -38,12 +37,8 @@ impl Config {
     }
 
     /// Fills in what the text implies. The cluster commits the result, as it does all defaults.
-    pub(crate) fn complete_snat(&mut self) {
-        let translated: HashSet<String> = self.snat_services().map(|service| service.name.clone()).collect();
-        for service in &mut self.services {
-            service.stateful |= translated.contains(&service.name);
-        }
-
+    pub(crate) fn add_implied(&mut self) {
+        self.imply_stateful();
         for member in &self.members {
             for address in member.sources.iter().copied().map(Prefix::from) {
                 match self.vips.iter_mut().find(|vip| vip.address == address) {

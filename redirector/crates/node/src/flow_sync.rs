@@ -39,7 +39,7 @@ pub struct SyncInput<'a> {
     pub snat_sources: SnatSources,
 }
 
-/// Returns the services that have a pool override, or whose pool migrates. None in a cluster whose nodes all fit into
+/// Returns the services that are scheduled, have a pool override, or whose pool migrates. None in a cluster whose nodes all fit into
 /// the ranks.
 pub fn extra_replica_services(committed: CommittedView<'_>, desired: &DesiredTables) -> BTreeSet<u16> {
     let CommittedView::On(state) = committed else { return BTreeSet::new() };
@@ -49,7 +49,12 @@ pub fn extra_replica_services(committed: CommittedView<'_>, desired: &DesiredTab
     let migrating = state.pools.iter().filter(|(_, pool)| pool.phase() != MigrationPhase::Settled);
     let pools: BTreeSet<u32> = migrating.filter_map(|(name, _)| desired.registry.id(kind::POOL, name)).collect();
     let services = desired.service_pools.iter().filter(|(_, pool)| pools.contains(&u32::from(**pool)));
-    services.map(|(service, _)| service).copied().chain(desired.overlay.pool_overrides.keys().map(|id| id.0)).collect()
+    services
+        .map(|(service, _)| service)
+        .chain(&desired.scheduled)
+        .copied()
+        .chain(desired.overlay.pool_overrides.keys().map(|id| id.0))
+        .collect()
 }
 
 /// The agent's interface to flow sync.

@@ -35,7 +35,7 @@ pub enum EntryNeed {
 #[derive(Clone, Copy, Debug)]
 pub struct FlowExpiry {
     /// The configured timeouts in seconds, by [`FlowState`].
-    pub timeouts: [u16; 8],
+    pub timeouts: [u32; 8],
     /// Assured flows relative to the table's size.
     pub fill_percent: u32,
     /// Whether replication keeps up. Otherwise a closed flow must stay, or its replicas would look open for hours.
@@ -52,7 +52,7 @@ impl FlowExpiry {
     pub fn idle_limit_s(&self, entry: FlowEntry, need: EntryNeed) -> u64 {
         let timeout = |state: FlowState| u64::from(self.timeouts[state as usize]);
         let established = timeout(FlowState::Established);
-        let halvings = |from| (self.fill_percent.saturating_sub(from) / HALVING_STEP).min(u16::BITS);
+        let halvings = |from| (self.fill_percent.saturating_sub(from) / HALVING_STEP).min(u32::BITS);
         let adaptive = established >> halvings(PRESSURE_BEGINS);
         let closing = timeout(FlowState::Closing);
         match need {
@@ -68,7 +68,7 @@ impl FlowExpiry {
 }
 
 /// Returns the timeouts after which no node keeps a flow, given the configured ones.
-pub fn longest_timeouts(timeouts: &[u16; 8]) -> [u16; 8] {
+pub fn longest_timeouts(timeouts: &[u32; 8]) -> [u32; 8] {
     let mut longest = *timeouts;
     longest[FlowState::Closing as usize] =
         timeouts[FlowState::Closing as usize].max(timeouts[FlowState::Established as usize]);

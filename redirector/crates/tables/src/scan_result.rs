@@ -7,6 +7,7 @@ use redirector_policy::backend::catalog::ServiceId;
 use redirector_policy::backend::drain::DrainScan;
 use redirector_policy::maglev::idle_entries::ScannedEntry;
 
+use crate::flows::Flow;
 use crate::flows::{FlowCounts, Reset};
 
 /// What a scan has found.
@@ -28,6 +29,8 @@ pub struct ScanResult {
     pub drains: DrainScan,
     /// The connections with source NAT that the scan has ended.
     pub resets: Vec<Reset>,
+    /// Idle connections that a scheduler counts, whose clients are asked whether they still exist.
+    pub idle: Vec<Flow>,
 }
 
 /// A migrating pool, as it was at the start of the scan.

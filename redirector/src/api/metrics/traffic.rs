@@ -102,6 +102,8 @@ pub(super) fn backends(out: &mut Encoder, backends: &[Backend]) -> fmt::Result {
     t.gauge("backend_share_ratio", "Its share of the pool's new flows.", |row| from_percent(row.share))?;
     t.gauge("backend_paths_alive", "Its paths that are alive.", |row| row.paths_alive)?;
     t.gauge("backend_flows", "Its tracked flows at the last scan.", |row| row.flows)?;
+    t.gauge("backend_open_connections", "Its open connections, with replicas from peers.", |row| row.open_connections)?;
+    t.gauge("backend_max_connections", "Their configured limit.", |row| row.max_connections)?;
     t.counter("backend_packets", "Packets sent to a backend.", |row| row.packets)?;
     t.counter("backend_bytes", "Bytes sent to a backend.", |row| row.bytes)?;
     t.counter("backend_connections", "New connections sent to a backend.", |row| row.connections)?;

@@ -1,6 +1,6 @@
 //! Backends, their share of new flows, their paths and their flows.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 
 use redirector_agent::BackendStatus;
@@ -36,6 +36,9 @@ pub struct Backend {
     pub paths: usize,
     /// Flows that this node tracks.
     pub flows: usize,
+    /// Its open connections in this node's flow table, with the replicas. `None`: its services are stateless.
+    pub open_connections: Option<u64>,
+    pub max_connections: Option<u32>,
     pub packets: u64,
     pub bytes: u64,
     /// New connections that this node has sent to it. Stateless UDP and ICMP are not counted.
@@ -73,6 +76,9 @@ fn ask_agent(source: &dyn Source) -> (HashMap<u16, BackendStatus>, HashMap<u16, 
 fn list(source: &dyn Source, local: &LocalMaps) -> Result<Vec<(u16, Backend)>, MapsError> {
     let shares = source.known_shares().read(local)?;
     let flows = local.flow_counts(source);
+    let services = local.maps.services()?;
+    let tracked_pools: HashSet<u16> =
+        services.iter().filter(|service| service.is_stateful()).map(|service| service.pool).collect();
     let path_words = local.maps.alive_paths()?;
     let is_alive = |path: &&u16| path_words.get(usize::from(**path)) == Some(&alive::ON);
     let traffic = local.backend_traffic()?;
@@ -86,6 +92,7 @@ fn list(source: &dyn Source, local: &LocalMaps) -> Result<Vec<(u16, Backend)>, M
         let paths: Vec<u16> = row.paths.into_iter().filter(|path| *path != 0).collect();
         let [by_path @ .., replies] = traffic.get(usize::from(*id)).copied().unwrap_or_default();
         let traffic = Traffic::sum(by_path);
+        let open = local.maps.flows.open_connections(*id);
         let backend = Backend {
             pool,
             name,
@@ -97,6 +104,8 @@ fn list(source: &dyn Source, local: &LocalMaps) -> Result<Vec<(u16, Backend)>, M
             paths_alive: paths.iter().filter(is_alive).count(),
             paths: paths.len(),
             flows: flows.on(*id),
+            open_connections: (open > 0 || tracked_pools.contains(&row.pool)).then_some(open),
+            max_connections: (row.max_connections != 0).then_some(row.max_connections),
             packets: traffic.packets,
             bytes: traffic.bytes,
             connections: traffic.connections,

@@ -1,6 +1,6 @@
 //! The flows that this node tracks, filtered and in pages.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 
 use redirector_base::clock::now;
@@ -11,7 +11,7 @@ use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::pipeline::{owner, path};
 use redirector_ebpf::tables::flow::WAYS;
 use redirector_ebpf::tables::names::kind;
-use redirector_ebpf::tables::service::option;
+use redirector_ebpf::tables::service::{Service, option};
 use redirector_ebpf::tables::{NodeSet, Slot};
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::desired::ids::word;
@@ -198,8 +198,8 @@ pub(crate) struct FlowReader {
     alive: NodeSet,
     backends: HashMap<u16, OnBackend>,
     services: HashMap<u16, String>,
-    /// Services whose flows have the slot of their client.
-    paired: HashSet<u16>,
+    /// Services whose flows share slots.
+    shared_slots: HashMap<u16, Service>,
     nodes: Vec<String>,
     now: u64,
 }
@@ -209,13 +209,13 @@ impl FlowReader {
         let local = LocalMaps::open(source)?;
         let registry = &local.names.registry;
         let services = registry.of(kind::SERVICE).into_iter().map(|(id, name)| (id as u16, name.to_owned())).collect();
-        let paired = local.maps.services()?.into_iter().filter(|service| service.has(option::PAIRED));
+        let sharing = local.maps.services()?.into_iter().filter(|service| service.has(option::SHARED_SLOT));
         Ok(Self {
             slots: local.maps.slots()?,
             alive: local.maps.alive.get(&0, 0).map_err(read("ALIVE_NODES"))?,
             backends: backends(&local)?,
             services,
-            paired: paired.map(|service| service.id).collect(),
+            shared_slots: sharing.map(|service| (service.id, service)).collect(),
             nodes: (0..=u8::MAX).map(|id| local.names.node(NodeId(id))).collect(),
             now: now(),
             local,
@@ -258,8 +258,8 @@ impl FlowReader {
         let node = &self.local.node;
         let backend = self.backends.get(&flow.entry.backend())?;
         let mut hash = FlowHash::of(&node.hash_key, &flow.record.tuple, flow.v6);
-        if self.paired.contains(&flow.record.service) {
-            hash = hash.with_slot_of_client(&node.hash_key, &flow.record.tuple, flow.v6);
+        if let Some(service) = self.shared_slots.get(&flow.record.service) {
+            hash = service.slot_hash(hash, &node.hash_key, &flow.record.tuple, flow.v6);
         }
         let slot = hash.slot(node.slot_mask);
         let owner = match self.slots.get(slot as usize).map_or(0, |slot| owner::first_alive(slot, &self.alive)) {

@@ -1,10 +1,15 @@
 //! Names for the numbers in the maps.
 
+use std::collections::BTreeMap;
+
+use redirector_config::configured_name;
 use redirector_dataplane::maps::Maps;
 use redirector_ebpf::packet::headers::Mac;
 use redirector_ebpf::packet::protocol as number;
+use redirector_ebpf::tables::BackendState;
 use redirector_ebpf::tables::flow::FlowEntry;
 use redirector_ebpf::tables::flow::FlowState;
+use redirector_ebpf::tables::names::NameKey;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::{RESOLVED, kind as carried};
 use redirector_ebpf::tables::service::{echo as ping, unmatched as policy};
@@ -20,7 +25,10 @@ pub(crate) struct Names {
 }
 
 impl Names {
-    pub(crate) fn new(registry: Registry) -> Self {
+    pub(crate) fn new(mut registry: Registry) -> Self {
+        for (name, id) in current_dns_backends(&registry) {
+            registry.insert(NameKey { kind: kind::BACKEND, id }, name);
+        }
         Self { registry }
     }
 
@@ -92,6 +100,18 @@ impl Names {
         let name = self.name(kind::NEIGHBOUR, id);
         name.split_once('%').map_or(name.clone(), |(address, _)| address.to_owned())
     }
+}
+
+/// Returns the configured name of each backend whose address is from DNS, with the id of its current address: the one that
+/// serves, or else the newest. Former addresses keep names such as `web/db1@10.0.0.7`.
+fn current_dns_backends(registry: &Registry) -> BTreeMap<String, u32> {
+    let mut backends = registry.of(kind::BACKEND);
+    backends.retain(|(_, name)| registry.id(kind::BACKEND, configured_name(name)).is_none());
+    let serves = |id: u32| {
+        registry.backends.get(&(id as u16)).is_some_and(|backend| backend.state == BackendState::Active as u32)
+    };
+    backends.sort_by_key(|(id, _)| (serves(*id), *id));
+    backends.into_iter().map(|(id, name)| (configured_name(name).to_owned(), id)).collect()
 }
 
 /// Returns the name of an IP protocol.

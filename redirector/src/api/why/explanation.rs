@@ -135,8 +135,6 @@ impl Explanation {
     pub(crate) fn new(tables: &MemoryTables, names: &Names, query: &Query) -> Self {
         let node = &tables.desired.node;
         let hash = FlowHash::of(&node.hash_key, &query.tuple(), query.v6());
-        let slot_number = hash.slot(node.slot_mask);
-        let slot = tables.slot(slot_number).copied().unwrap_or_default();
         // The pipeline refreshes the entry, as it does in XDP, so read it before.
         let tracked = tables.flows.find(&node.hash_key, &query.tuple(), query.v6());
         let mac = tables.interface(tables.ingress).map_or(0, |interface| interface.mac);
@@ -144,6 +142,9 @@ impl Explanation {
         let verdict = pipeline::process_packet(&mut query.frame(mac), tables, &mut context);
 
         let service = context.service;
+        let slot_number = service.map_or(hash, |_| context.hash).slot(node.slot_mask);
+        let slot = tables.slot(slot_number).copied().unwrap_or_default();
+        let is_scheduled = service.is_some_and(|service| service.has(option::SCHEDULED | option::PER_DATAGRAM));
         let entry_hash = service
             .map_or(hash, |service| maglev::entry_hash(&service, &node.hash_key, &query.tuple(), query.v6(), hash));
         let pool = canary::find_pool(tables, &context);
@@ -153,6 +154,8 @@ impl Explanation {
         let is_forwarded = matches!(verdict.reason, Reason::Forwarded | Reason::ForwardedFinal)
             || context.owner != 0 && context.owner != node.id;
         let backend = match (context.backend, lookup) {
+            // The choice depends on the counts at that moment.
+            _ if is_scheduled => tracked.map_or(0, |flow| flow.entry.backend()),
             (0, Some(lookup)) if is_forwarded => lookup.maglev_entry.backend(),
             (backend, _) => backend,
         };
@@ -207,6 +210,7 @@ impl Explanation {
                 match context {
                     PacketContext { redispatched_from: 1.., .. } => "other",
                     PacketContext { has_flow_entry: true, .. } => "flow",
+                    _ if is_scheduled => "flow",
                     _ => "maglev",
                 }
                 .to_owned()
@@ -225,6 +229,11 @@ impl Explanation {
             notes: Vec::new(),
         };
         explanation.notes = notes(tables, &explanation, is_forwarded);
+        if is_scheduled && tracked.is_none() {
+            explanation
+                .notes
+                .push("the service's scheduler or a limit chooses the backend when the packet arrives".to_owned());
+        }
         explanation.notes.extend(canary_note(tables, names, &context, pool));
         let to_backend = selected.and_then(|selected| tables.path(selected.path));
         explanation.notes.extend(to_backend.and_then(|path| translation_note(&explanation, path)));

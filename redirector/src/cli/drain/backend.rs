@@ -6,11 +6,13 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use redirector_agent::DrainStatus;
 use redirector_base::clock::TimeExt as _;
+use redirector_config::configured_name;
 use redirector_config::{EditAction, ObjectEdit, ObjectKind};
 use redirector_policy::backend::record::BackendPhase;
 use redirector_types::time::Time;
 
 use super::{AGENT_TIMEOUT, POLL_INTERVAL};
+use crate::api::view::Backend;
 use crate::api::view::Drain;
 use crate::cli::connect::NodeAgent;
 use crate::cli::output::duration;
@@ -74,9 +76,19 @@ fn wait_until_drained(agent: &NodeAgent, name: &str, timeout: Duration) -> Resul
 
 /// Returns the progress of a backend's drain. `None`: it does not drain.
 fn read(agent: &NodeAgent, name: &str) -> Result<Option<DrainStatus>> {
-    let drains: Vec<Drain> = agent.client().get("/v1/drains")?;
-    let is_named = |drain: &Drain| name.split_once('/') == Some((&drain.pool, &drain.name));
-    Ok(drains.into_iter().find(is_named).map(|drain| drain.status))
+    let is_named = |pool: &str, backend: &str| name.split_once('/') == Some((pool, configured_name(backend)));
+    let mut drains: Vec<Drain> = agent.client().get("/v1/drains")?;
+    drains.retain(|drain| is_named(&drain.pool, &drain.name));
+    // A backend with a DNS name is drained when all its addresses are. A former one is listed before the current one drains.
+    let backends: Vec<Backend> = agent.client().get("/v1/backends")?;
+    let current = backends.iter().find(|backend| backend.address.is_some() && is_named(&backend.pool, &backend.name));
+    if current.is_some_and(|current| drains.iter().all(|drain| drain.name != current.name)) {
+        return Ok(None);
+    }
+    Ok(drains
+        .into_iter()
+        .map(|drain| drain.status)
+        .max_by_key(|status| (status.phase() == BackendPhase::Draining, status.flows)))
 }
 
 /// Decides when the wait for a drain is over.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 pub(super) use node::wait_until_drained;
+use redirector_config::configured_name;
 
 use super::target::Node;
 
@@ -44,14 +45,14 @@ impl Drain {
             redirector_types::node::set_names(&config.names());
         }
         let drain = if is_backend(&self.which) { backend::drain } else { node::drain };
-        drain(&self.node.agent()?, &self.which, self.wait)
+        drain(&self.node.agent()?, configured_name(&self.which), self.wait)
     }
 }
 
 impl Undrain {
     pub(super) fn run(self) -> Result<()> {
         let undrain = if is_backend(&self.which) { backend::undrain } else { node::undrain };
-        undrain(&self.node.agent()?, &self.which)
+        undrain(&self.node.agent()?, configured_name(&self.which))
     }
 }
 

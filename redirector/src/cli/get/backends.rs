@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use anyhow::{Result, ensure};
+use redirector_config::configured_name;
 use serde::Serialize;
 
 use super::rates::{ConnectionRates, Rated};
@@ -54,7 +55,9 @@ impl Backends {
     }
 
     fn shows(&self, pool: &str, name: &str) -> bool {
-        self.only.as_deref().is_none_or(|only| only == pool || only.split_once('/') == Some((pool, name)))
+        self.only.as_deref().is_none_or(|only| {
+            only == pool || configured_name(only).split_once('/') == Some((pool, configured_name(name)))
+        })
     }
 
     fn drains(&self, backends: &[Backend]) -> Result<Vec<Drain>> {
@@ -89,8 +92,8 @@ fn entries<'a>(backends: &'a [Backend], drains: &'a [Drain], paths: &'a [Path]) 
 
 impl Row for Rated<'_, Backend> {
     const HEADER: &'static str = "POOL NAME STATE ADDRESS WEIGHT SHARE ENTRIES ENTRIES-MIGRATING PATHS-ALIVE CONN/S \
-                                  FLOWS PACKETS BYTES SNAT-PORTS REASON";
-    const WIDE: &'static str = "ENTRIES ENTRIES-MIGRATING PATHS-ALIVE PACKETS BYTES SNAT-PORTS";
+                                  OPEN FLOWS PACKETS BYTES SNAT-PORTS REASON";
+    const WIDE: &'static str = "ENTRIES ENTRIES-MIGRATING PATHS-ALIVE FLOWS PACKETS BYTES SNAT-PORTS";
 
     fn cells(&self) -> Vec<String> {
         let backend = self.row;
@@ -106,6 +109,10 @@ impl Row for Rated<'_, Backend> {
             backend.entries_migrating.to_string(),
             format!("{}/{}", backend.paths_alive, backend.paths),
             self.rate(),
+            match backend.max_connections {
+                Some(limit) => format!("{}/{limit}", backend.open_connections.unwrap_or(0)),
+                None => cell(backend.open_connections),
+            },
             backend.flows.to_string(),
             backend.packets.to_string(),
             backend.bytes.to_string(),

@@ -121,6 +121,19 @@ fn vanished_client_loses_its_port_soon_after_the_fin_of_its_backend() {
 }
 
 #[test]
+fn raised_timeout_applies_to_a_connection_that_is_already_idle() {
+    let mut node = Node::new(1);
+    let source = node.connect(client(1));
+    let task = |node: &Node| ScanTask::new(&node.0.desired, BTreeSet::new(), Vec::new());
+    let before = task(&node);
+    node.wait_s(5_000);
+    node.0.desired.node.idle = [86_400; 8];
+    FlowScan::run(task(&node).following(&before), &node.0, &node.0.flows).unwrap();
+    assert!(node.wait_s(80_000).is_empty());
+    assert_eq!(node.source_of(request(client(1))), source);
+}
+
+#[test]
 fn both_ends_of_an_expired_connection_are_reset() {
     let node = Node::new(1);
     let source = node.connect(client(1)).unwrap();

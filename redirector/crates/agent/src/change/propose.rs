@@ -228,11 +228,12 @@ impl Agent {
 
     /// Checks that this host can run a configuration that includes the managed objects.
     pub(super) async fn check_host(&self, next: &Config) -> Result<(), ApplyError> {
+        let next = &*self.config.saved.resolved.add_to(next);
         host_addresses::check(next, &netlink::interfaces().await?)?;
         latency_check::evaluate(next)?;
         authorities::check(next)?;
         routes::check(&self.data_plane.unrouted_paths(next).await?)?;
-        self.data_plane.check(&self.config.saved.resolved.add_to(next), self.config.key).await
+        self.data_plane.check(next, self.config.key).await
     }
 
     /// Responds to another agent's request about this node's configuration.
@@ -345,7 +346,7 @@ impl Agent {
         self.cluster.check_messaging()?;
         let next = self.config.merge("the backup", &backup.text)?;
         // Fails here if this host cannot run the configuration.
-        self.data_plane.compile(&next, self.config.key).await?;
+        self.data_plane.compile(&self.config.saved.resolved.add_to(&next), self.config.key).await?;
         let version = backup.version.max(self.config.saved.version).next();
         let restored = SavedConfig {
             version,

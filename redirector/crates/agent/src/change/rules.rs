@@ -190,6 +190,29 @@ pub(super) fn lost_pools(now: &DesiredTables, next: &Config) -> Vec<String> {
     next.services.iter().filter_map(|service| warning(&service.name)).collect()
 }
 
+/// Returns a warning for each backend behind NAT that gets another address or port.
+fn moved_backends(now: &Config, next: &Config) -> Vec<String> {
+    let next_pools: HashMap<_, _> = next.pools.iter().map(|pool| (&pool.name, pool)).collect();
+    let mut warnings = Vec::new();
+    for pool in now.pools.iter().filter(|pool| pool.mode.is_translated()) {
+        let Some(next) = next_pools.get(&pool.name).filter(|next| **next != pool) else { continue };
+        let ends: HashMap<_, _> =
+            next.backends.iter().map(|backend| (&backend.name, (backend.address, backend.port))).collect();
+        for backend in pool.backends.iter().filter(|backend| backend.dns.is_none()) {
+            if ends
+                .get(&backend.name)
+                .is_some_and(|end| !end.0.is_unspecified() && *end != (backend.address, backend.port))
+            {
+                warnings.push(format!(
+                    "a new address or port ends the open connections of {}/{}: to keep them, change its name too",
+                    pool.name, backend.name
+                ));
+            }
+        }
+    }
+    warnings
+}
+
 /// Returns a warning for each change after which backends would see other addresses in open connections.
 pub(super) fn changed_translations(now: &Config, next: &Config) -> Vec<String> {
     let mut warnings = Vec::new();
@@ -203,6 +226,8 @@ pub(super) fn changed_translations(now: &Config, next: &Config) -> Vec<String> {
             ));
         }
     }
+
+    warnings.extend(moved_backends(now, next));
 
     if now.pools.iter().all(|pool| pool.mode != Mode::Snat) {
         return warnings;

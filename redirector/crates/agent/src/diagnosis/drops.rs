@@ -1,5 +1,5 @@
 //! Watches counters whose growth is a problem: frames that a driver drops after XDP has sent them, frames that XDP
-//! cannot read, heartbeats with a wrong key, and flows that source NAT rejects.
+//! cannot read, heartbeats with a wrong key, and rejected flows.
 //!
 //! A total says nothing about the present, so they are compared with their last values.
 
@@ -16,6 +16,7 @@ use redirector_tables::desired::DesiredTables;
 use redirector_types::time::Time;
 use tokio::task::{JoinHandle, spawn_blocking};
 
+use super::rejections::Rejections;
 use super::snat::SnatWatch;
 
 /// Time between two samples.
@@ -56,6 +57,7 @@ pub(crate) struct DropWatch {
     has_wrong_heartbeats: bool,
     has_unreadable_frames: bool,
     pub(super) snat: SnatWatch,
+    at_limits: Rejections,
 }
 
 impl DropWatch {
@@ -71,6 +73,7 @@ impl DropWatch {
             let wrong_heartbeats = count(&Reason::HeartbeatBadAuth);
             let not_linear = count(&Reason::NotLinear);
             self.snat.update(count, Time::now());
+            self.at_limits.update(count(&Reason::BackendsFull), Time::now());
             self.compare(Sample { dropped, sent, served, wrong_heartbeats, not_linear }, Time::now());
         }
         if self.reading.is_none() && self.started_at.is_none_or(|at| at.elapsed() >= INTERVAL) {
@@ -119,7 +122,14 @@ impl DropWatch {
                 format!("the driver of {interface} drops the frames that XDP sends: {dropped} within {INTERVAL:?}");
             ClusterProblem::on_node(ProblemKind::DriverDrops, node, cause, &format!("redirector doctor {interface}"))
         });
-        losses.chain(unreadable)
+        let full = (self.at_limits.recent > 0).then(|| {
+            let cause = format!(
+                "it has rejected {} new flows, because all backends of their pool had their `max_connections`",
+                self.at_limits.recent
+            );
+            ClusterProblem::on_node(ProblemKind::BackendsFull, node, cause, "redirector get backends")
+        });
+        losses.chain(unreadable).chain(full)
     }
 }
 

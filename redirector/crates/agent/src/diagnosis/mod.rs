@@ -7,6 +7,7 @@ mod drops;
 mod findings;
 mod host_policy;
 mod links;
+mod rejections;
 mod replies;
 mod snat;
 mod veths;
@@ -19,6 +20,7 @@ pub(super) use drops::DropWatch;
 pub use findings::{Findings, Heard, PeerFault};
 pub(super) use host_policy::PolicyWatch;
 use redirector_cluster::groups::Groups;
+use redirector_config::{DnsName, PoolConfig};
 use redirector_health::bfd::BfdState;
 use redirector_node::diagnosis::problem::{ClusterProblem, PROBLEMS_PER_KIND, ProblemKind, keep_first};
 use redirector_node::shedding::metric::Severity;
@@ -166,11 +168,20 @@ impl Agent {
 
     /// Only the leader asks DNS, so only it has such problems.
     fn dns_problems(&self) -> Vec<ClusterProblem> {
-        let problem = |(pool, name, failure): (&str, &str, &str)| {
-            let cause = format!("it keeps its last backends, since {name} has no usable answer: {failure}");
+        let problem = |(key, pool, failure): (&DnsName, &PoolConfig, &str)| {
+            let name = &key.name;
+            let is_resolved = self.config.saved.resolved.of(&pool.name).iter().any(|backend| key.has_given(backend));
+            let (subject, effect) = match &key.backend {
+                None => (pool.name.clone(), "it keeps its last backends"),
+                Some(backend) if is_resolved => (format!("{}/{backend}", pool.name), "it keeps its last address"),
+                Some(backend) => (format!("{}/{backend}", pool.name), "it has no address"),
+            };
+            let cause = format!("{effect}, since {name} has no usable answer: {failure}");
             let kind = if dns::is_srv(name) { "SRV" } else { "A" };
-            let next = format!("dig {name} {kind}   # on {}", self.config.running.node.name);
-            ClusterProblem::new(ProblemKind::DnsFailed, pool, cause, next)
+            let server =
+                pool.resolver.map(|server| format!(" @{} -p {}", server.ip(), server.port())).unwrap_or_default();
+            let next = format!("dig {name} {kind}{server}   # on {}", self.config.running.node.name);
+            ClusterProblem::new(ProblemKind::DnsFailed, subject, cause, next)
         };
         self.dns.failures().map(problem).collect()
     }

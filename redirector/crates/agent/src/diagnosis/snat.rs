@@ -11,35 +11,13 @@ use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::time::Time;
 
+use super::rejections::Rejections;
 use crate::Agent;
 
 const MAIN_PORTS: u32 = PortRange::MAIN.size();
 const BOOT_PORTS: u32 = PortRange::boot(0).size();
 
-/// How long a rejection counts. An operator looks only after a request has failed.
-const LIFETIME: Duration = Duration::from_secs(60);
-
-/// The flows that were rejected for one reason.
-#[derive(Debug, Default)]
-struct Rejections {
-    /// The counter at the last sample.
-    total: Option<u64>,
-    /// Its growth since the last pause of [`LIFETIME`].
-    recent: u64,
-    grown_at: Time,
-}
-
 impl Rejections {
-    fn update(&mut self, total: u64, now: Time) {
-        let before = self.total.replace(total).unwrap_or(total);
-        if total > before {
-            self.recent += total - before;
-            self.grown_at = now;
-        } else if now - self.grown_at >= LIFETIME {
-            self.recent = 0;
-        }
-    }
-
     /// Returns the problem of the node with this name, if it has rejected flows lately.
     fn problem(&self, node: &str, advice: impl FnOnce() -> Advice) -> Option<ClusterProblem> {
         let Advice { text, command } = (self.recent > 0).then(advice)?;

@@ -1,10 +1,11 @@
-//! Asks the name servers of `/etc/resolv.conf` for the hosts of a name.
+//! Asks the name servers of a pool or of `/etc/resolv.conf` for the hosts of a name.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::{try_join, try_join_all};
 use hickory_resolver::TokioResolver;
-use hickory_resolver::config::ResolveHosts;
+use hickory_resolver::config::{NameServerConfig, ResolveHosts, ResolverConfig};
 use hickory_resolver::net::NetError;
 use hickory_resolver::proto::rr::rdata::SRV;
 use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
@@ -53,9 +54,9 @@ pub(crate) fn is_srv(name: &str) -> bool {
 }
 
 /// Looks up a name. If one of its queries fails, all fails: a part of the answer would remove backends that still exist.
-pub(super) async fn look_up(name: &str) -> Result<DnsAnswer, LookupError> {
+pub(super) async fn look_up(name: &str, server: Option<SocketAddr>) -> Result<DnsAnswer, LookupError> {
     // A new resolver has no cache, and follows changes of its file. The disk must not delay the agent's loop.
-    let resolver = spawn_blocking(resolver).await?.map_err(LookupError::Settings)?;
+    let resolver = spawn_blocking(move || resolver(server)).await?.map_err(LookupError::Settings)?;
     // Search domains do not count, since they may differ between nodes.
     let complete = Name::from_ascii(format!("{name}.")).map_err(NetError::from)?;
     let hosts = async {
@@ -75,8 +76,16 @@ pub(super) async fn look_up(name: &str) -> Result<DnsAnswer, LookupError> {
     Ok(DnsAnswer { records, ttl: Duration::from_secs(ttl.into()) })
 }
 
-fn resolver() -> Result<TokioResolver, NetError> {
-    let mut builder = TokioResolver::builder_tokio()?;
+fn resolver(server: Option<SocketAddr>) -> Result<TokioResolver, NetError> {
+    let mut builder = match server {
+        Some(server) => {
+            let mut name_server = NameServerConfig::udp_and_tcp(server.ip());
+            name_server.connections.iter_mut().for_each(|connection| connection.port = server.port());
+            let config = ResolverConfig::from_parts(None, Vec::new(), vec![name_server]);
+            TokioResolver::builder_with_config(config, Default::default())
+        }
+        None => TokioResolver::builder_tokio()?,
+    };
     // The answer must not depend on which node leads.
     builder.options_mut().use_hosts_file = ResolveHosts::Never;
     builder.build()

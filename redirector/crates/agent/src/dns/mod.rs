@@ -15,7 +15,7 @@ pub(super) use lookup::is_srv;
 use lookup::{DnsAnswer, LookupError};
 use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
-use redirector_config::{BackendConfig, Config, ConfigVersion, DnsRecord, PoolConfig, ResolvedBackends};
+use redirector_config::{BackendConfig, Config, ConfigVersion, DnsName, DnsRecord, PoolConfig, ResolvedBackends};
 use redirector_policy::raft_status::Role;
 use redirector_types::time::Time;
 use tokio::task::JoinSet;
@@ -37,14 +37,13 @@ const LOOKUPS_MAX: usize = 32;
 /// The leader's lookups.
 #[derive(Default)]
 pub(super) struct DnsWatch {
-    /// By the pool's name.
-    names: BTreeMap<String, WatchedName>,
+    names: BTreeMap<DnsName, WatchedName>,
     /// Version of the configuration against which the answers were checked.
     version: ConfigVersion,
-    lookups: JoinSet<(Arc<PoolConfig>, Result<DnsAnswer, LookupError>)>,
+    lookups: JoinSet<(DnsName, Arc<PoolConfig>, Result<DnsAnswer, LookupError>)>,
 }
 
-/// The DNS name of a pool.
+/// The DNS name of a pool or of a backend.
 struct WatchedName {
     pool: Arc<PoolConfig>,
     /// When the next lookup starts. `None` while one runs.
@@ -56,39 +55,46 @@ struct WatchedName {
 }
 
 impl DnsWatch {
-    /// Returns the pools whose last lookup has given no backends, each with its DNS name and the reason.
-    pub(super) fn failures(&self) -> impl Iterator<Item = (&str, &str, &str)> {
-        self.names
-            .iter()
-            .filter_map(|(pool, name)| Some((&**pool, name.pool.dns.as_deref()?, name.failure.as_deref()?)))
+    /// Returns the names whose last lookup has given no backends, each with its pool and the reason.
+    pub(super) fn failures(&self) -> impl Iterator<Item = (&DnsName, &PoolConfig, &str)> {
+        self.names.iter().filter_map(|(key, name)| Some((key, &*name.pool, name.failure.as_deref()?)))
     }
 
     /// Watches the names of these pools, and starts the lookups that are due. A pool that has changed is due at once.
     fn start_lookups(&mut self, pools: &[Arc<PoolConfig>], now: Time) {
         let mut known = std::mem::take(&mut self.names);
-        for pool in pools.iter().filter(|pool| pool.dns.is_some()) {
-            let new = || WatchedName { pool: pool.clone(), due: Some(now), failure: None, usable: None };
-            let name = known.remove(&pool.name).filter(|name| name.pool == *pool).unwrap_or_else(new);
-            self.names.insert(pool.name.clone(), name);
+        for pool in pools {
+            for key in DnsName::all_of(pool) {
+                let new = || WatchedName { pool: pool.clone(), due: Some(now), failure: None, usable: None };
+                let name = known.remove(&key).filter(|name| name.pool == *pool).unwrap_or_else(new);
+                self.names.insert(key, name);
+            }
         }
-        let mut due: Vec<_> = self.names.values_mut().filter(|name| name.due.is_some_and(|due| due <= now)).collect();
-        due.sort_by_key(|name| name.due);
-        for name in due.into_iter().take(LOOKUPS_MAX - self.lookups.len()) {
+        let mut due: Vec<_> =
+            self.names.iter_mut().filter(|(_, name)| name.due.is_some_and(|due| due <= now)).collect();
+        due.sort_by_key(|(_, name)| name.due);
+        for (key, name) in due.into_iter().take(LOOKUPS_MAX - self.lookups.len()) {
             name.due = None;
+            let key = key.clone();
             let pool = name.pool.clone();
             self.lookups.spawn(async move {
-                let answer = lookup::look_up(pool.dns.as_deref().unwrap_or_default()).await;
-                (pool, answer)
+                let answer = lookup::look_up(&key.name, pool.resolver).await;
+                (key, pool, answer)
             });
         }
     }
 
-    /// Records how a pool's lookup has ended, and when the next one starts.
-    fn finish(&mut self, pool: &str, result: Result<Duration, String>) {
-        let Some(name) = self.names.get_mut(pool) else { return };
+    /// Records how a lookup has ended, and when the next one starts.
+    fn finish(&mut self, key: &DnsName, result: Result<Duration, String>) {
+        let Some(name) = self.names.get_mut(key) else { return };
         match (&result, &name.failure) {
-            (Err(failure), None) => tracing::warn!(pool, failure, "DNS lookup failed, keeping the last backends"),
-            (Ok(_), Some(_)) => tracing::info!(pool, "DNS lookup works again"),
+            (Err(failure), None) => tracing::warn!(
+                pool = key.pool,
+                name = key.name,
+                failure,
+                "DNS lookup failed, keeping the last backends"
+            ),
+            (Ok(_), Some(_)) => tracing::info!(pool = key.pool, name = key.name, "DNS lookup works again"),
             _ => {}
         }
         name.due = Some(Time::now() + result.as_ref().map_or(RETRY, |ttl| *ttl).clamp(TTL_MIN, TTL_MAX));
@@ -99,7 +105,7 @@ impl DnsWatch {
 impl Agent {
     /// On the leader: proposes new answers, and starts the lookups that are due.
     pub(super) async fn update_dns(&mut self) {
-        let has_names = self.config.running.pools.iter().any(|pool| pool.dns.is_some());
+        let has_names = self.config.running.pools.iter().any(|pool| pool.uses_dns());
         let consensus = self.cluster.consensus.as_ref();
         let leader = consensus.filter(|consensus| has_names && consensus.overview().status.role == Role::Leader);
         let Some(state) = leader.and_then(|leader| leader.state()) else {
@@ -124,30 +130,37 @@ impl Agent {
     /// Takes the results of the lookups that have ended. Returns the backends that differ from the committed ones.
     async fn poll_dns_lookups(&mut self, committed: &ResolvedBackends) -> BTreeMap<String, Vec<BackendConfig>> {
         let mut changed = BTreeMap::new();
+        let mut changed_names = Vec::new();
         while let Some(ended) = self.dns.lookups.try_join_next() {
             // Nobody aborts a single lookup, so it has panicked.
-            let (pool, answer) = ended.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
+            let (key, pool, answer) = ended.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
             if !self.config.running.pools.contains(&pool) {
                 // The pool may get these settings back before the next lookups start.
-                self.dns.names.remove(&pool.name);
+                self.dns.names.remove(&key);
                 continue;
             }
             let result = match answer {
-                Ok(DnsAnswer { records, ttl }) => self.usable_backends(&pool, records).await.map(|found| (found, ttl)),
+                Ok(DnsAnswer { records, ttl }) => {
+                    self.usable_backends(&key, &pool, records).await.map(|found| (found, ttl))
+                }
                 Err(error) => Err(error.to_string()),
             };
             let result = result.map(|(backends, ttl)| {
-                if backends == committed.of(&pool.name) {
-                    ttl
-                } else {
-                    changed.insert(pool.name.clone(), backends);
-                    ttl.min(RETRY)
+                let known = committed.of(&pool.name);
+                if known.iter().filter(|backend| key.has_given(backend)).eq(&backends) {
+                    return ttl;
                 }
+                let next = changed.entry(pool.name.clone()).or_insert_with(|| known.to_vec());
+                next.retain(|backend| !key.has_given(backend));
+                next.extend(backends);
+                changed_names.push(key.clone());
+                ttl.min(RETRY)
             });
-            self.dns.finish(&pool.name, result);
+            self.dns.finish(&key, result);
         }
         if let Err(failure) = self.check_dns_answers(committed, &changed).await {
-            std::mem::take(&mut changed).keys().for_each(|pool| self.dns.finish(pool, Err(failure.clone())));
+            changed.clear();
+            changed_names.iter().for_each(|key| self.dns.finish(key, Err(failure.clone())));
         }
         changed
     }
@@ -158,29 +171,52 @@ impl Agent {
     /// Says why none is left.
     async fn usable_backends(
         &mut self,
+        key: &DnsName,
         pool: &PoolConfig,
         records: Vec<DnsRecord>,
     ) -> Result<Vec<BackendConfig>, String> {
-        let last = self.dns.names.get(&pool.name).and_then(|name| name.usable.as_ref());
+        let last = self.dns.names.get(key).and_then(|name| name.usable.as_ref());
         if let Some((_, backends)) = last.filter(|(known, _)| *known == records) {
             return Ok(backends.clone());
         }
-        let (mut backends, mut rejections) =
-            redirector_config::backends_of_records(&self.config.running, pool, &records);
+        let configured = pool.backends.iter().find(|backend| Some(&backend.name) == key.backend.as_ref());
+        let (mut candidates, mut rejections) =
+            redirector_config::backends_of_records(&self.config.running, pool, configured, &records);
+        let known = self.config.saved.resolved.of(&pool.name).iter().filter(|backend| key.has_given(backend));
+        let mut backends = Vec::new();
+        if configured.is_some() {
+            // Each new address is a change of the pool, so it keeps the present one while the answer has that.
+            candidates.sort_by_key(|candidate| known.clone().all(|known| known.address != candidate.address));
+            while backends.is_empty() && !candidates.is_empty() {
+                backends = self.routed_backends(pool, vec![candidates.remove(0)], &mut rejections).await?;
+            }
+        } else {
+            backends = self.routed_backends(pool, candidates, &mut rejections).await?;
+        }
+        if backends.is_empty() {
+            return Err(rejections.swap_remove(0));
+        }
+        if !known.eq(&backends) && !rejections.is_empty() {
+            tracing::warn!(pool = pool.name, "ignoring unusable addresses from DNS: {}", super::summary(&rejections));
+        }
+        if let Some(name) = self.dns.names.get_mut(key) {
+            name.usable = rejections.is_empty().then(|| (records, backends.clone()));
+        }
+        Ok(backends)
+    }
+
+    /// Returns the backends that this node has a usable route to, and adds the others to `rejections`.
+    async fn routed_backends(
+        &self,
+        pool: &PoolConfig,
+        mut backends: Vec<BackendConfig>,
+        rejections: &mut Vec<String>,
+    ) -> Result<Vec<BackendConfig>, String> {
         let pools = vec![Arc::new(PoolConfig { backends: backends.clone(), ..pool.clone() })];
         let site = Config { pools, ..self.config.running.clone() };
         for error in self.data_plane.unrouted_paths(&site).await.map_err(|error| error.to_string())? {
             backends.retain(|backend| backend.name != error.backend);
             rejections.push(error.to_string());
-        }
-        if backends.is_empty() {
-            return Err(rejections.swap_remove(0));
-        }
-        if backends != self.config.saved.resolved.of(&pool.name) && !rejections.is_empty() {
-            tracing::warn!(pool = pool.name, "ignoring unusable addresses from DNS: {}", super::summary(&rejections));
-        }
-        if let Some(name) = self.dns.names.get_mut(&pool.name) {
-            name.usable = rejections.is_empty().then(|| (records, backends.clone()));
         }
         Ok(backends)
     }

@@ -276,7 +276,7 @@ impl Agent {
             ));
         }
         for pool in &config.pools {
-            let backends = pool.backends.iter().chain(self.config.saved.resolved.added_to(pool));
+            let backends = self.config.saved.resolved.backends_of(pool);
             for backend in backends.map(|backend| format!("{}/{}", pool.name, backend.name)) {
                 state.push((if observer.backends.is_down(&backend) { BackendDown } else { BackendUp }, backend));
             }

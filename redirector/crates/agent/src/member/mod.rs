@@ -186,6 +186,12 @@ impl Cluster {
         self.consensus.as_ref().is_some_and(|consensus| !consensus.are_flows_in_sync(is_alive, delivered.as_ref()))
     }
 
+    /// Returns whether all these peers have the flows of this node.
+    pub(super) fn are_in_sync<'a>(&self, mut peers: impl Iterator<Item = &'a NodeId>) -> bool {
+        let status = self.messaging.as_ref().and_then(|messaging| messaging.last_sync_status()).unwrap_or_default();
+        peers.all(|peer| status.to.contains(peer))
+    }
+
     /// Checks that this node can ask the others whether there is a cluster.
     ///
     /// # Errors

@@ -568,6 +568,7 @@ impl DataPlane {
         draining: BTreeSet<u16>,
         is_migrating: bool,
         is_replicated: bool,
+        has_unsynced_peer: bool,
         alive: &NodeSet,
     ) -> Option<ScanResult> {
         if self.flow_scanner.is_none() {
@@ -587,10 +588,14 @@ impl DataPlane {
             ScanTask::new(&self.desired, draining, self.desired.slots.iter().map(is_served).collect())
                 .with_alive(*alive)
                 .with_replicated(is_replicated)
+                .with_unsynced_peer(has_unsynced_peer)
         };
         let mut scan = self.flow_scanner.as_ref()?.exchange(is_urgent, task)?;
         if let Err(error) = Tickler::reset(&self.directory, &self.desired, std::mem::take(&mut scan.resets)) {
             tracing::error!(%error, "cannot send TCP resets for ended source NAT connections");
+        }
+        if let Err(error) = Tickler::ask_clients(std::mem::take(&mut scan.idle)) {
+            tracing::error!(%error, "cannot check whether idle connections still exist");
         }
         Some(scan)
     }

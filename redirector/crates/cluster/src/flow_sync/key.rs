@@ -2,7 +2,7 @@
 
 use std::hash::{Hash, Hasher};
 
-use redirector_ebpf::flow_hash::{FlowHash, HashKey};
+use redirector_ebpf::flow_hash::{DestinationHash, FlowHash, HashKey};
 use redirector_ebpf::packet::{Address, Tuple};
 use serde::{Deserialize, Serialize};
 
@@ -51,6 +51,11 @@ impl FlowKey {
     /// Returns the flow's slot. `mask` is the number of slots minus 1.
     pub fn slot(&self, key: &HashKey, mask: u32) -> u32 {
         FlowHash::of(key, &self.tuple(), self.v6).slot(mask)
+    }
+
+    /// Returns the slot that the flow has if its service is scheduled.
+    pub(crate) fn slot_of_vip(&self, key: &HashKey, mask: u32) -> u32 {
+        FlowHash::default().with_slot_of_vip(DestinationHash::of(key, &self.tuple(), self.v6)).slot(mask)
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use redirector_dataplane::flows::{InsertResult, PortHolder, Ports};
 use redirector_ebpf::flow_hash::FlowHash;
-use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
+use redirector_ebpf::tables::flow::{COARSE_RANGE_S, FlowEntry, FlowRecord, FlowState};
 use redirector_ebpf::tables::names::kind;
 use redirector_policy::codec::FrameError;
 use redirector_policy::flow_expiry::longest_timeouts;
@@ -26,8 +26,6 @@ use super::store::Flows;
 use super::wire::{Batch, BatchError, BatchStatus, FlowCopy, Header, Response, Source};
 
 const SECOND: u64 = 1_000_000_000;
-/// Packet times in flow entries are seconds modulo this.
-const STAMPS: u64 = 8192;
 
 /// A flow for which this node and a peer had chosen different backends. The conflict is resolved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -173,7 +171,9 @@ impl FlowReceiver {
     }
 
     fn is_new_extra_replica(&self, copy: &FlowCopy, flows: &impl Flows) -> bool {
-        self.view.is_outside(self.slot(copy), self.own.node) && flows.find(&copy.key).is_none()
+        let slot_of_vip = copy.key.slot_of_vip(&self.own.hash_key, (self.view.slots.len() as u32).saturating_sub(1));
+        [self.slot(copy), slot_of_vip].into_iter().all(|slot| self.view.is_outside(slot, self.own.node))
+            && flows.find(&copy.key).is_none()
     }
 
     fn slot(&self, copy: &FlowCopy) -> u32 {
@@ -273,9 +273,16 @@ impl FlowReceiver {
         let record =
             FlowRecord { tuple: copy.key.tuple(), service, since, version: copy.version, binding: copy.source.binding };
         // Adding the wrap-around period keeps the time positive shortly after boot.
-        let last = now.as_nanos() + STAMPS * SECOND - idle * SECOND;
-        let entry =
-            |tag| FlowEntry::first(tag, backend, copy.state, false, now.as_nanos()).refreshed(copy.state, true, last);
+        let last = now.as_nanos() + COARSE_RANGE_S * SECOND - idle * SECOND;
+        let entry = |tag| {
+            let entry =
+                FlowEntry::first(tag, backend, copy.state, false, now.as_nanos()).refreshed(copy.state, true, last);
+            if entry.needs_coarse_stamp(idle, &longest_timeouts(flows.idle())) {
+                entry.coarsened(idle, now.as_nanos())
+            } else {
+                entry
+            }
+        };
         let theirs = FlowClaim {
             backend,
             idle: u64::from(copy.idle),
@@ -325,7 +332,7 @@ impl FlowReceiver {
         let held = PeerCopy {
             digest: PeerCopy::digest(backend, copy.source.binding),
             state: copy.state as u8,
-            stamp: (last / SECOND % STAMPS) as u16,
+            stamp: (last / SECOND % COARSE_RANGE_S) as u32,
         };
         // The record of a node outside the ranks would replace that of an owner.
         if !self.view.is_outside(self.slot(copy), from) {

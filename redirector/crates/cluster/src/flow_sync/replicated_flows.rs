@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU8, AtomicU16, AtomicU64, Ordering};
 
 use dashmap::DashMap;
 use foldhash::fast::RandomState;
-use redirector_ebpf::tables::flow::{FlowEntry, stamps_between};
+use redirector_ebpf::tables::flow::{COARSE_RANGE_S, FlowEntry, seconds_between};
 use redirector_ebpf::tables::snat::Binding;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
@@ -30,15 +30,15 @@ pub(crate) struct PeerCopy {
     pub digest: u16,
     /// Number of the flow state.
     pub state: u8,
-    /// Time of the flow's last packet by this node's clock, in seconds modulo 8192.
-    pub stamp: u16,
+    /// Time of the flow's last packet by this node's clock, in seconds modulo [`COARSE_RANGE_S`].
+    pub stamp: u32,
 }
 
 impl PeerCopy {
     /// Creates the copy that a node with this assured entry and this binding has.
     pub(crate) fn of(entry: FlowEntry, binding: Binding, now: Time) -> Self {
-        let stamp = (now.as_nanos() / 1_000_000_000).wrapping_sub(entry.idle(now.as_nanos())) & 0x1fff;
-        Self { digest: Self::digest(entry.backend(), binding), state: entry.state_bits(), stamp: stamp as u16 }
+        let stamp = (now.as_nanos() / 1_000_000_000).wrapping_sub(entry.idle(now.as_nanos())) % COARSE_RANGE_S;
+        Self { digest: Self::digest(entry.backend(), binding), state: entry.state_bits(), stamp: stamp as u32 }
     }
 
     /// Combines a backend's id on this node with a binding. The whole binding would cost 27 more bytes for each flow.
@@ -49,18 +49,30 @@ impl PeerCopy {
 
     /// Returns the seconds since the flow's last packet.
     pub(crate) fn idle(&self, now: Time) -> u64 {
-        stamps_between(u64::from(self.stamp), now.as_nanos() / 1_000_000_000)
+        seconds_between(u64::from(self.stamp), now.as_nanos() / 1_000_000_000)
     }
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct NodeCopy {
     node: NodeId,
-    state: u8,
+    /// The stamp, and the state in the lowest three bits. Separate fields would cost 27 more bytes for each flow.
+    stamp_and_state: [u8; 3],
     digest: u16,
-    stamp: u16,
     /// Value of [`ReplicatedFlows::generation`] for the node. If the current value differs, this copy is outdated.
     epoch: u16,
+}
+
+impl NodeCopy {
+    fn new(node: NodeId, copy: PeerCopy, epoch: u16) -> Self {
+        let [stamp_and_state @ .., _] = (copy.stamp << 3 | u32::from(copy.state)).to_le_bytes();
+        Self { node, stamp_and_state, digest: copy.digest, epoch }
+    }
+
+    fn unpack(&self) -> PeerCopy {
+        let [low, middle, high] = self.stamp_and_state;
+        PeerCopy { digest: self.digest, state: low & 7, stamp: u32::from_le_bytes([low, middle, high, 0]) >> 3 }
+    }
 }
 
 /// Who chose the backend of a flow.
@@ -190,7 +202,7 @@ impl ReplicatedFlows {
         let epoch = self.generation(node);
         let Some(flow) = self.part(key).get(key) else { return (None, Origin::new(self.me)) };
         let copy = flow.copies.iter().find(|copy| copy.node == node && copy.epoch == epoch);
-        let held = copy.map(|copy| PeerCopy { digest: copy.digest, state: copy.state, stamp: copy.stamp });
+        let held = copy.map(NodeCopy::unpack);
         (held, self.origin_of(&flow))
     }
 
@@ -203,8 +215,7 @@ impl ReplicatedFlows {
         let unused =
             flow.copies.iter().position(|copy| copy.node == NodeId::NONE || copy.epoch != self.generation(copy.node));
         flow.copies[earlier.or(unused).unwrap_or(0)..].rotate_left(1);
-        flow.copies[MAX_COPIES - 1] =
-            NodeCopy { node, state: held.state, digest: held.digest, stamp: held.stamp, epoch };
+        flow.copies[MAX_COPIES - 1] = NodeCopy::new(node, held, epoch);
     }
 
     /// Returns a counter that changes when the copies of `node` are forgotten. The full sync of that node must then

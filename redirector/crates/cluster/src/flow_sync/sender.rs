@@ -316,7 +316,12 @@ impl FlowSender {
         }
         self.live.seen(key, flow.entry.backend());
         let is_outside = self.view.is_outside(slot, self.own.node);
-        if is_outside && self.live.origin(&key).node != self.own.node {
+        // A node that has taken over a scheduled VIP is the only one that sees its packets.
+        let may_serve = || {
+            self.view.extra_replica_services.contains(&flow.record.service)
+                && self.view.owner(key.slot_of_vip(&self.own.hash_key, self.mask())) == self.own.node
+        };
+        if is_outside && !may_serve() && self.live.origin(&key).node != self.own.node {
             return;
         }
         // A flow's record has room for three copies. So a node outside the ranks leaves the other owners to the first.
@@ -374,8 +379,11 @@ impl FlowSender {
         }
         let sources = &self.view.snat_sources;
         let ports = flows.ports(now)?;
-        let place =
-            flow.port_place(&self.own.hash_key, sources, names).filter(|place| ports.is_held_by(flow, *place))?;
+        // A peer that was away must still learn of the end when the port has finished resting.
+        let has_port = |place: &u32| {
+            ports.is_held_by(flow, *place) || binding.has(Binding::ENDED) && ports.state_of(flow, *place).is_some()
+        };
+        let place = flow.port_place(&self.own.hash_key, sources, names).filter(has_port)?;
         if binding.member() != self.own.node.0 || binding.is_finished() {
             return Some(place);
         }
@@ -517,7 +525,7 @@ fn copy_of(key: FlowKey, flow: &Flow, origin: Origin, port_place: u32, now: Time
         state: flow.state(),
         service: flow.record.service,
         backend: flow.entry.backend(),
-        idle: flow.entry.idle(now.as_nanos()) as u16,
+        idle: flow.entry.idle(now.as_nanos()) as u32,
         age: (now - Time::from_nanos(flow.record.since)).as_secs().min(u64::from(u32::MAX)) as u32,
         version: origin.version(flow.record.version),
         origin: origin.node,

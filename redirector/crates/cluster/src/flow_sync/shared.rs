@@ -37,7 +37,7 @@ pub(super) const TICK: Duration = Duration::from_millis(5);
 /// Settings from the maps: names, the backends' addresses, and idle timeouts.
 pub(super) struct Known {
     pub(super) names: Registry,
-    pub(super) idle: [u16; 8],
+    pub(super) idle: [u32; 8],
 }
 
 pub(super) struct Shared {

@@ -33,7 +33,7 @@ pub trait Flows {
     ) -> InsertResult;
 
     /// Idle timeouts in seconds, indexed by the number of the flow state.
-    fn idle(&self) -> &[u16; 8];
+    fn idle(&self) -> &[u32; 8];
 
     /// Returns the port table of source NAT, if there is one.
     fn ports(&self, _now: Time) -> Option<Ports<'_>> {
@@ -48,7 +48,7 @@ pub struct Mapped {
     /// Key of the flow hash.
     pub hash_key: HashKey,
     /// Idle timeouts in seconds, by flow state.
-    pub idle: [u16; 8],
+    pub idle: [u32; 8],
 }
 
 impl Flows for Mapped {
@@ -80,7 +80,7 @@ impl Flows for Mapped {
         )
     }
 
-    fn idle(&self) -> &[u16; 8] {
+    fn idle(&self) -> &[u32; 8] {
         &self.idle
     }
 

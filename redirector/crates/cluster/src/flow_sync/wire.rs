@@ -7,7 +7,7 @@ use std::collections::HashMap;
 
 use postcard::ser_flavors::Size;
 use redirector_ebpf::packet::protocol;
-use redirector_ebpf::tables::flow::FlowState;
+use redirector_ebpf::tables::flow::{COARSE_RANGE_S, FlowState};
 use redirector_ebpf::tables::snat::{Binding, CHECK_PORTS, Places};
 use redirector_policy::codec;
 use redirector_policy::codec::{FrameError, Kind};
@@ -23,7 +23,7 @@ pub(crate) const NAME_BYTES_MAX: usize = 135;
 /// Most bytes of a batch without names and flows.
 const BATCH_OVERHEAD: usize = 80;
 /// Longest idle time in seconds. Packet times in flow entries wrap here.
-const IDLE_MAX: u16 = 8191;
+const IDLE_MAX: u32 = COARSE_RANGE_S as u32 - 1;
 
 /// Why a batch or a response was rejected. A rejected message has no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -68,7 +68,7 @@ pub struct FlowCopy {
     /// Index into [`Batch::backends`].
     pub backend: u16,
     /// Seconds since the last packet.
-    pub idle: u16,
+    pub idle: u32,
     /// Seconds since the flow was recorded.
     pub age: u32,
     /// Version of its slot at that time.

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::text_form;
 use crate::{
-    BfdConfig, DecapConfig, HealthConfig, HeartbeatTiming, HookConfig, InterfaceName, Key, PoolConfig, ServiceConfig,
-    SheddingConfig, VipConfig,
+    BfdConfig, DecapConfig, HealthConfig, HeartbeatTiming, HookConfig, InterfaceName, Key, PoolConfig, Protocol,
+    Scheduler, ServiceConfig, SheddingConfig, VipConfig,
 };
 
 /// Time limit for the confirmation of a version. An operator needs some seconds to look at the result.
@@ -375,6 +375,26 @@ impl Config {
                 || with_backup.contains(&service.pool)
                 || service.canary.as_ref().is_some_and(|canary| wanted.contains(&canary.pool))
         })
+    }
+
+    /// Returns the services whose connections are counted: for their scheduler, or for the limit of a backend.
+    pub fn scheduled_services(&self) -> impl Iterator<Item = &ServiceConfig> {
+        let has_limit = |pool: &PoolConfig| pool.backends.iter().any(|backend| backend.max_connections.is_some());
+        let limited = self
+            .services_using(has_limit)
+            .filter(|service| service.scheduler == Scheduler::Hash && service.protocol != Protocol::Icmp);
+        let has_scheduler =
+            |service: &&ServiceConfig| matches!(service.scheduler, Scheduler::RoundRobin | Scheduler::LeastConnections);
+        self.services.iter().filter(has_scheduler).chain(limited)
+    }
+
+    /// Makes the services stateful whose mode, scheduler or limits need it.
+    pub(crate) fn imply_stateful(&mut self) {
+        let tracked = self.snat_services().chain(self.scheduled_services());
+        let tracked: HashSet<String> = tracked.map(|service| service.name.clone()).collect();
+        for service in self.services.iter_mut().filter(|service| service.scheduler != Scheduler::PerDatagram) {
+            service.stateful |= tracked.contains(&service.name);
+        }
     }
 
     /// Returns whether hosts can join through this node. Peers may then appear at any time, also while it is alone.

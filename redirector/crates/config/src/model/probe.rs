@@ -65,6 +65,12 @@ pub enum ProbeKind {
     Grpc { port: u16, service: String },
     /// MySQL or MariaDB accepts or denies a login without a password.
     Mysql { port: u16, user: String },
+    /// PostgreSQL accepts connections, as `pg_isready` finds out.
+    Postgres { port: u16, user: String },
+    /// Redis responds to `PING`, or asks for a password.
+    Redis { port: u16 },
+    /// An LDAP server accepts or denies an anonymous bind.
+    Ldap { port: u16 },
     /// The backend responds to an echo request.
     Icmp,
     /// The backend responds to a datagram with one that begins with `receive`.
@@ -185,6 +191,9 @@ enum Kind {
     Https,
     Grpc,
     Mysql,
+    Postgres,
+    Redis,
+    Ldap,
     Icmp,
     Udp,
     Dns,
@@ -202,6 +211,9 @@ impl ProbeKind {
             | Self::Https { port, .. }
             | Self::Grpc { port, .. }
             | Self::Mysql { port, .. }
+            | Self::Postgres { port, .. }
+            | Self::Redis { port }
+            | Self::Ldap { port }
             | Self::Udp { port, .. }
             | Self::Dns { port, .. }
             | Self::Sip { port, .. } => Some(port),
@@ -209,11 +221,36 @@ impl ProbeKind {
         }
     }
 
+    /// Replaces the destination port, if the probe has one.
+    pub(crate) fn set_port(&mut self, to: u16) {
+        match self {
+            Self::Tcp { port, .. }
+            | Self::Http { port, .. }
+            | Self::Https { port, .. }
+            | Self::Grpc { port, .. }
+            | Self::Mysql { port, .. }
+            | Self::Postgres { port, .. }
+            | Self::Redis { port }
+            | Self::Ldap { port }
+            | Self::Udp { port, .. }
+            | Self::Dns { port, .. }
+            | Self::Sip { port, .. } => *port = to,
+            Self::Icmp | Self::Neighbour | Self::Command { .. } => {}
+        }
+    }
+
     /// Returns whether it uses TCP.
     pub fn is_tcp(&self) -> bool {
         matches!(
             self,
-            Self::Tcp { .. } | Self::Http { .. } | Self::Https { .. } | Self::Grpc { .. } | Self::Mysql { .. }
+            Self::Tcp { .. }
+                | Self::Http { .. }
+                | Self::Https { .. }
+                | Self::Grpc { .. }
+                | Self::Mysql { .. }
+                | Self::Postgres { .. }
+                | Self::Redis { .. }
+                | Self::Ldap { .. }
         )
     }
 
@@ -225,6 +262,9 @@ impl ProbeKind {
             Self::Https { .. } => "https",
             Self::Grpc { .. } => "grpc",
             Self::Mysql { .. } => "mysql",
+            Self::Postgres { .. } => "postgres",
+            Self::Redis { .. } => "redis",
+            Self::Ldap { .. } => "ldap",
             Self::Icmp => "icmp",
             Self::Udp { .. } => "udp",
             Self::Dns { .. } => "dns",
@@ -246,8 +286,8 @@ const TEXT_MAX: usize = 1024;
 /// Reads `[pool.probe]`.
 pub(crate) fn probe(mut r: Reader<'_>) -> Option<ProbeConfig> {
     let kind = r.choice("kind");
-    let fix = "add kind = \"tcp\", \"http\", \"https\", \"grpc\", \"mysql\", \"icmp\", \"udp\", \"dns\", \"sip\", \"neighbour\" \
-               or \"command\"";
+    let fix = "add kind = \"tcp\", \"http\", \"https\", \"grpc\", \"mysql\", \"postgres\", \"redis\", \"ldap\", \"icmp\", \
+               \"udp\", \"dns\", \"sip\", \"neighbour\" or \"command\"";
     if kind.is_none() {
         r.must("kind", None, (), fix);
     }
@@ -308,6 +348,12 @@ fn request(r: &mut Reader<'_>, kind: Kind) -> ProbeKind {
             let user = r.parsed("user", plain).unwrap_or_else(|| "redirector".to_owned());
             ProbeKind::Mysql { port: port(r, Some(3306)), user }
         }
+        Kind::Postgres => {
+            let user = r.parsed("user", plain).unwrap_or_else(|| "postgres".to_owned());
+            ProbeKind::Postgres { port: port(r, Some(5432)), user }
+        }
+        Kind::Redis => ProbeKind::Redis { port: port(r, Some(6379)) },
+        Kind::Ldap => ProbeKind::Ldap { port: port(r, Some(389)) },
         Kind::Icmp => ProbeKind::Icmp,
         Kind::Udp => {
             let send = r.parsed("send", bytes);
@@ -374,12 +420,9 @@ fn http(r: &mut Reader<'_>) -> Http {
     (path.unwrap_or_else(|| "/".to_owned()), host, status, r.parsed("body", plain))
 }
 
+/// Returns 0 without a port or a default. The backend must have a port then.
 fn port(r: &mut Reader<'_>, default: Option<u16>) -> u16 {
-    let port = r.number("port", 1..=u16::MAX);
-    match default {
-        Some(default) => port.unwrap_or(default),
-        None => r.must("port", port, 0, "add the port to probe"),
-    }
+    r.number("port", 1..=u16::MAX).or(default).unwrap_or(0)
 }
 
 /// Reads a status, a range of statuses, or a list of these.

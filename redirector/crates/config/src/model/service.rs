@@ -1,6 +1,6 @@
 //! The settings of VIPs, services and pools. Names are those of the file, and `example.toml` explains each.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use clap::ValueEnum;
@@ -123,6 +123,9 @@ pub struct ServiceConfig {
     pub stateful: bool,
     /// The parts of a flow by which a backend is chosen.
     pub hash: HashBy,
+    /// How a new flow gets its backend.
+    #[serde(default, skip_serializing_if = "Scheduler::is_hash")]
+    pub scheduler: Scheduler,
     /// Whether each UDP request gets one reply, so that source NAT can reuse its port once that has come.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub one_reply: bool,
@@ -149,6 +152,27 @@ pub enum HashBy {
     ClientPort,
     /// The service's port.
     ServicePort,
+}
+
+/// How a service chooses the backend of a new flow. All schedulers follow the weights.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum Scheduler {
+    /// By a consistent hash, which needs no state.
+    #[default]
+    Hash,
+    /// The backends take turns.
+    RoundRobin,
+    /// The backend with the fewest open connections.
+    LeastConnections,
+    /// The backends take turns for each UDP datagram.
+    PerDatagram,
+}
+
+impl Scheduler {
+    fn is_hash(&self) -> bool {
+        *self == Self::Hash
+    }
 }
 
 /// The protocol of a service.
@@ -201,9 +225,24 @@ pub struct PoolConfig {
     pub group: Option<GroupConfig>,
     /// DNS name of further backends. A name that starts with `_` has SRV records, any other one A and AAAA records.
     pub dns: Option<String>,
+    /// The name server for that name and for those of its backends. `None`: those of `/etc/resolv.conf`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resolver: Option<SocketAddr>,
     /// Its configured backends. At least one is active, unless it has a DNS name.
     #[serde(rename = "backend")]
     pub backends: Vec<BackendConfig>,
+}
+
+impl PoolConfig {
+    /// Returns whether it has a DNS name, or a backend with one.
+    pub fn uses_dns(&self) -> bool {
+        self.dns.is_some() || self.backends.iter().any(|backend| backend.dns.is_some())
+    }
+
+    /// Returns its probe, and those of its backends.
+    pub fn probes(&self) -> impl Iterator<Item = &ProbeConfig> {
+        self.probe.iter().chain(self.backends.iter().filter_map(|backend| backend.probe.as_deref()))
+    }
 }
 
 /// How packets reach backends.
@@ -240,8 +279,11 @@ impl Mode {
 pub struct BackendConfig {
     /// Unique in the pool. The Maglev table is computed from the names.
     pub name: String,
-    /// Its address. With that of a member, it runs on that node.
+    /// Its address. With that of a member, it runs on that node. It is unspecified until its DNS name is resolved.
     pub address: IpAddr,
+    /// The DNS name that the file has in place of an address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dns: Option<String>,
     /// Its port in the modes `nat` and `snat`. `None`: that of the service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
@@ -249,9 +291,41 @@ pub struct BackendConfig {
     pub weight: u32,
     /// Whether it gets new flows.
     pub state: BackendState,
+    /// Most open connections. `None`: no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_connections: Option<u32>,
+    /// Its whole probe, if that differs from the pool's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub probe: Option<Box<ProbeConfig>>,
     /// One to three paths to it, best first.
     #[serde(rename = "path")]
     pub paths: Vec<PathConfig>,
+}
+
+impl BackendConfig {
+    /// Creates an active backend with the defaults of the file.
+    pub fn new(name: String, address: IpAddr) -> Self {
+        Self {
+            name,
+            address,
+            dns: None,
+            port: None,
+            weight: 1,
+            state: BackendState::Active,
+            max_connections: None,
+            probe: None,
+            paths: vec![PathConfig::direct(address)],
+        }
+    }
+
+    /// Returns it with the address that its DNS name has.
+    pub(crate) fn with_address(&self, address: IpAddr) -> Self {
+        let mut resolved = Self { address, ..self.clone() };
+        for path in resolved.paths.iter_mut().filter(|path| path.remote == self.address) {
+            path.remote = address;
+        }
+        resolved
+    }
 }
 
 /// Whether a backend gets new flows.

@@ -13,12 +13,8 @@ const CHECKS: &[&str] = &["health", "pool", "pool.backend", "pool.health", "pool
 
 /// Fields of other load balancers: the tables in which they are written, their names, and what to do instead.
 const FOREIGN_FIELDS: &[(&[&str], &str, &str)] = &[
-    (
-        SITE,
-        "balance algorithm algo scheduler lb_algo lvs_sched",
-        "remove it: a consistent hash spreads flows by the backends' `weight`, and `hash` in [[service]] says what \
-         is hashed",
-    ),
+    (SITE, "balance algorithm algo lb_algo lvs_sched least_conn ops", "write `scheduler` in [[service]]"),
+    (SITE, "maxconn max_conns uthreshold", "write `max_connections` in [[pool.backend]]"),
     (
         SITE,
         "persistence persistence_timeout persistent sticky stick affinity",
@@ -56,6 +52,10 @@ const FOREIGN_FIELDS: &[(&[&str], &str, &str)] = &[
 const FOREIGN_VALUES: &[(&str, &str)] = &[
     ("l2", "dr dsr direct gatewaying"),
     ("ipip", "tun tunnel"),
+    ("round-robin", "roundrobin static-rr rr wrr"),
+    ("least-connections", "leastconn least_conn lc wlc"),
+    ("per-datagram", "ops"),
+    ("postgres", "pgsql postgresql"),
     ("nat", "masq masquerading dnat"),
     ("snat", "fullnat full-nat proxy tcp"),
     ("native", "drv driver xdpdrv"),
@@ -215,7 +215,7 @@ mod tests {
             ("[[interface]]\nmode = 'skb'", "did you mean \"generic\""),
             ("[[interface]]\nmode = 'dr'", "write one of"),
             ("[[vip]]\nadvertise = 'bgp'", "did you mean \"route\""),
-            ("[[pool]]\nbalance = 'roundrobin'", "`hash` in [[service]]"),
+            ("[[pool]]\nbalance = 'roundrobin'", "`scheduler` in [[service]]"),
             ("[[service]]\npersistence_timeout = 50", "hash = \"client\""),
             ("[[pool]]\n[[pool.server]]", "[[pool.backend]]"),
             ("[[pool]]\n[pool.TCP_CHECK]", "[pool.probe]"),

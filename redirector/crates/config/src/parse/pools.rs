@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::reader::Reader;
+use super::values::Host;
 use super::values::{self, InvalidValue, NOWHERE, VLANS};
 use crate::model::{checks, group, probe};
 use crate::*;
@@ -29,11 +30,19 @@ pub(super) fn pool(mut r: Reader<'_>) -> PoolConfig {
         health.l4_check = None;
         health.passive_check = PassiveCheckMode::Off;
     }
-    let probe = r.table("probe").and_then(probe::probe);
+    let mut probe = r.table("probe").and_then(probe::probe);
     let backup = r.parsed("backup", values::name);
     let one_active = r.flag("one_active").unwrap_or(false) || group.is_some();
     let dns = r.parsed("dns", values::dns_name);
-    let backends = r.tables("backend").into_iter().map(|r| backend(r, mode)).collect();
+    let resolver = r.parsed("resolver", values::name_server);
+    let backends: Vec<_> = r.tables("backend").into_iter().map(|own| backend(own, &r, mode, probe.as_ref())).collect();
+    if let Some(probe) = probe.as_mut().filter(|probe| lacks_port(probe)) {
+        let have_own_probes = dns.is_none() && backends.iter().all(|backend| backend.probe.is_some());
+        match backends.iter().find_map(|backend| backend.probe.as_ref()?.request.port()).filter(|_| have_own_probes) {
+            Some(port) => probe.request.set_port(port),
+            None => require_probe_port(&mut r),
+        }
+    }
     r.done();
     PoolConfig {
         name,
@@ -46,33 +55,92 @@ pub(super) fn pool(mut r: Reader<'_>) -> PoolConfig {
         one_active,
         group,
         dns,
+        resolver,
         backends,
     }
 }
 
-fn backend(mut r: Reader<'_>, mode: Mode) -> BackendConfig {
+fn backend<'a>(mut r: Reader<'a>, pool: &Reader<'a>, mode: Mode, pool_probe: Option<&ProbeConfig>) -> BackendConfig {
     let name = r.parsed("name", values::name);
-    let address = r.parsed("address", values::address);
-    let address = r.must("address", address, NOWHERE, "add the backend's own address");
+    let host = r.parsed("address", values::host_and_port);
+    let (host, port_of_address) =
+        r.must("address", host, (Host::Address(NOWHERE), None), "add the backend's own address");
+    let (address, dns) = match host {
+        Host::Address(address) => (address, None),
+        Host::Name(name) => (NOWHERE, Some(name)),
+    };
     let mut paths: Vec<PathConfig> = r.tables("path").into_iter().map(|r| path(r, mode, address)).collect();
     if paths.is_empty() {
         paths.push(PathConfig::direct(address));
     }
-    let port = r.number("port", 1..=u16::MAX);
-    if port.is_some() && !mode.is_translated() {
-        let fix = "set mode = \"snat\" or \"nat\" in the pool, or let the backend listen at the service's port";
-        r.wrong("port", InvalidValue::new("only the modes \"snat\" and \"nat\" can change the port", fix));
-    }
+    let port = backend_port(&mut r, mode, port_of_address);
     let backend = BackendConfig {
         name: r.must("name", name, String::new(), "add a name, unique in the pool"),
         address,
+        dns,
         port,
         weight: weight(&mut r, "write 1 to 65535, or use state = \"draining\""),
         state: r.choice("state").unwrap_or(BackendState::Active),
+        max_connections: r.number("max_connections", 1..=u32::MAX),
+        probe: backend_probe(&mut r, pool, pool_probe, port),
         paths,
     };
     r.done();
     backend
+}
+
+fn backend_port(r: &mut Reader<'_>, mode: Mode, of_address: Option<u16>) -> Option<u16> {
+    let own = r.number("port", 1..=u16::MAX);
+    if own.is_some() && of_address.is_some() {
+        r.wrong("port", InvalidValue::new("the address has a port already", "keep one of the two"));
+    } else if own.or(of_address).is_some() && !mode.is_translated() {
+        let fix =
+            "set mode = \"snat\" or \"nat\" in the pool, or remove the port: the backend then gets that of the service";
+        let field = if own.is_some() { "port" } else { "address" };
+        r.wrong(field, InvalidValue::new("only the modes \"snat\" and \"nat\" can change the port", fix));
+    }
+    own.or(of_address)
+}
+
+/// Returns the probe of a backend, if it differs from that of its pool. A probe that names no port goes to the backend's.
+fn backend_probe<'a>(
+    r: &mut Reader<'a>,
+    pool: &Reader<'a>,
+    pool_probe: Option<&ProbeConfig>,
+    port: Option<u16>,
+) -> Option<Box<ProbeConfig>> {
+    let (mut own, names_port) = match r.table("probe") {
+        Some(table) => {
+            let table = if table.has("kind") { table } else { table.inheriting(pool, "probe") };
+            let names_port = table.has("port");
+            (probe::probe(table)?, names_port)
+        }
+        None => (pool_probe.filter(|_| port.is_some())?.clone(), pool.has_inner("probe", "port")),
+    };
+    if let Some(port) = port.filter(|_| !names_port) {
+        own.request.set_port(port);
+    }
+    if own.target == ProbeTarget::Vip && pool_probe.is_none_or(|probe| probe.target != ProbeTarget::Vip) {
+        r.wrong(
+            "probe",
+            InvalidValue::new("the probe of the pool does not go to the VIP", "move `target` to [pool.probe]"),
+        );
+    }
+    if lacks_port(&own) {
+        require_probe_port(r);
+    }
+    (Some(&own) != pool_probe).then(|| Box::new(own))
+}
+
+fn lacks_port(probe: &ProbeConfig) -> bool {
+    probe.request.port() == Some(0)
+}
+
+/// Reports that the probe of a pool or a backend has no port.
+fn require_probe_port(r: &mut Reader<'_>) {
+    if let Some(probe) = r.table("probe") {
+        probe.must("port", None, (), "add the port to probe");
+    }
 }
 
 /// Reads a weight. Zero has an error of its own: it is usually an attempt to take something out of service.

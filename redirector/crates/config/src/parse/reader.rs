@@ -21,6 +21,8 @@ use super::values::{self, InvalidValue};
 /// One table being read.
 pub(crate) struct Reader<'a> {
     table: &'a DeTable<'a>,
+    /// The table that has the fields which this one lacks.
+    defaults: Option<&'a DeTable<'a>>,
     /// Its full path, such as `pool[0]`.
     path: Rc<str>,
     known: Vec<&'static str>,
@@ -40,7 +42,7 @@ pub(crate) struct Item<'a> {
 
 impl<'a> Reader<'a> {
     pub(crate) fn root(table: &'a DeTable<'a>, notes: &'a DiagnosticCollector<'a>) -> Self {
-        Self { table, path: Rc::from(""), known: Vec::new(), notes }
+        Self { table, defaults: None, path: Rc::from(""), known: Vec::new(), notes }
     }
 
     /// Returns the full path of a field, such as `pool[0].name`.
@@ -49,7 +51,16 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn has(&self, name: &str) -> bool {
-        self.table.get(name).is_some()
+        self.get(name).is_some()
+    }
+
+    fn get(&self, name: &str) -> Option<&'a DeValue<'a>> {
+        Some(self.table.get(name).or_else(|| self.defaults?.get(name))?.get_ref())
+    }
+
+    /// Takes the fields that this table lacks from the table `name` in `outer`.
+    pub(super) fn inheriting(self, outer: &Self, name: &str) -> Self {
+        Self { defaults: outer.get(name).and_then(DeValue::as_table), ..self }
     }
 
     /// Returns whether a table of this one has a field.
@@ -70,7 +81,7 @@ impl<'a> Reader<'a> {
         #[cfg(test)]
         self.record(name, None);
         self.known.push(name);
-        let value = self.table.get(name)?.get_ref();
+        let value = self.get(name)?;
         Some(Item { value, table: self.path.clone(), name, index: None, notes: self.notes })
     }
 
@@ -267,7 +278,7 @@ impl<'a> Item<'a> {
 
     fn table(&self, fix: impl Fn() -> String) -> Option<Reader<'a>> {
         let Some(table) = self.value.as_table() else { return self.not_a("a table", &fix()) };
-        Some(Reader { table, path: self.field().into(), known: Vec::new(), notes: self.notes })
+        Some(Reader { table, defaults: None, path: self.field().into(), known: Vec::new(), notes: self.notes })
     }
 }
 

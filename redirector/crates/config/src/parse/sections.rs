@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_ebpf::abi::BACKENDS_MAX;
+use redirector_ebpf::tables::flow::TIMEOUT_MAX_S;
 use redirector_types::node::NodeId;
 
 use super::pools::pool;
@@ -19,8 +20,8 @@ use crate::*;
 
 /// Largest `key_file`. It has 32 digits, and perhaps white space.
 const KEY_FILE_BYTES_MAX: u64 = 4096;
-/// Range of idle times. The agent expires flows at most once a second. The stamp of a flow entry wraps after 8,192 s.
-const IDLE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(130 * 60);
+/// Range of idle times. The agent expires flows at most once a second.
+const IDLE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(TIMEOUT_MAX_S);
 
 /// How long a node is suspect before it is down. Within a second it may come back by itself. More than an hour is too
 /// long for a cluster that one more fault could break.
@@ -60,7 +61,7 @@ pub(crate) fn config(root: &mut Reader<'_>, beside: Option<&Path>, running: Opti
         decap: root.table("decap").map(decap::decap),
     };
     members::read(root, &mut config, running);
-    config.complete_snat();
+    config.add_implied();
     config.with_local_names()
 }
 
@@ -85,7 +86,7 @@ pub(crate) fn shared(root: &mut Reader<'_>, own: &Config) -> Config {
         ..own.clone()
     };
     members::read(root, &mut config, Some(own));
-    config.complete_snat();
+    config.add_implied();
     config.with_local_names()
 }
 
@@ -326,14 +327,35 @@ fn service(mut r: Reader<'_>) -> ServiceConfig {
         priority_from_dscp: r.flag("priority_from_dscp").unwrap_or(false),
         stateful: r.flag("stateful").unwrap_or(false),
         hash: r.choice("hash").unwrap_or(HashBy::Flow),
+        scheduler: r.choice("scheduler").unwrap_or_default(),
         one_reply: false,
         clients: clients(&mut r),
         pool: r.must("pool", pool, String::new(), "add the name of a [[pool]]"),
         canary: r.table("canary").map(canary::canary),
     };
     service.one_reply = one_reply(&mut r, protocol, &service.ports);
+    if let Some(conflict) = scheduler_conflict(&service).filter(|_| protocol.is_some()) {
+        r.wrong("scheduler", conflict);
+    }
     r.done();
     service
+}
+
+/// Returns why a service cannot have its scheduler.
+fn scheduler_conflict(service: &ServiceConfig) -> Option<InvalidValue> {
+    let (message, fix) = match service.scheduler {
+        Scheduler::Hash => return None,
+        _ if service.hash != HashBy::Flow => {
+            ("only the scheduler \"hash\" keeps flows together", "remove `scheduler` or `hash`")
+        }
+        _ if service.protocol == Protocol::Icmp => ("ICMP has no connections to schedule", "remove `scheduler`"),
+        Scheduler::PerDatagram if service.protocol == Protocol::Tcp => {
+            ("\"per-datagram\" is for UDP services only", "write \"round-robin\"")
+        }
+        Scheduler::PerDatagram if service.stateful => ("\"per-datagram\" tracks no flows", "remove `stateful`"),
+        _ => return None,
+    };
+    Some(InvalidValue::new(message, fix))
 }
 
 /// Reads `one_reply`. Only DNS has it by default: with a wrong guess, a second reply could reach the port's next client.

@@ -1,6 +1,6 @@
 //! Parsers for values: addresses, durations, ports, keys and names.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -103,6 +103,48 @@ pub(crate) fn address(text: &str) -> Result<IpAddr, InvalidValue> {
     })?;
     usable(address)?;
     Ok(address)
+}
+
+/// A host, as people write it.
+pub(super) enum Host {
+    Address(IpAddr),
+    Name(String),
+}
+
+/// Parses an address or a DNS name, each with an optional port.
+pub(super) fn host_and_port(text: &str) -> Result<(Host, Option<u16>), InvalidValue> {
+    let (host, port) = split_port(text)?;
+    // No top-level domain is a number, so a mistyped address does not pass as a name.
+    let last_label = host.trim_end_matches('.').rsplit('.').next().unwrap_or(host);
+    let is_name = last_label.starts_with(|first: char| first.is_ascii_alphabetic()) && !host.contains(':');
+    if !is_name {
+        return Ok((Host::Address(address(host)?), port));
+    }
+    if host.starts_with('_') {
+        return Err(InvalidValue::new(format!("{host} has SRV records"), "write it as `dns` of the [[pool]]"));
+    }
+    Ok((Host::Name(dns_name(host)?), port))
+}
+
+/// Parses the address of a name server, with an optional port. It may run on the node itself.
+pub(super) fn name_server(text: &str) -> Result<SocketAddr, InvalidValue> {
+    let (host, port) = split_port(text)?;
+    let fix = "write the name server's address, as in \"10.0.0.53\" or \"127.0.0.1:8600\"";
+    let address = host.parse().map_err(|_| InvalidValue::new(format!("{host:?} is not an IP address"), fix))?;
+    Ok(SocketAddr::new(address, port.unwrap_or(53)))
+}
+
+/// Splits `host:port` and `[IPv6]:port`. Any other text is a host alone.
+fn split_port(text: &str) -> Result<(&str, Option<u16>), InvalidValue> {
+    let parts = match text.strip_prefix('[') {
+        Some(bracketed) => bracketed.split_once("]:"),
+        None => text.split_once(':').filter(|(_, port)| !port.contains(':')),
+    };
+    let Some((host, port)) = parts else { return Ok((text, None)) };
+    match port.parse() {
+        Ok(port @ 1..) => Ok((host, Some(port))),
+        _ => Err(InvalidValue::new(format!("{port:?} is not a port"), "write a port from 1 to 65535")),
+    }
 }
 
 /// Parses a prefix. A single address is a prefix of full length.

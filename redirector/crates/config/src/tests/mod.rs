@@ -1,3 +1,4 @@
+mod backends;
 mod cases;
 mod conflicts;
 mod liveness;

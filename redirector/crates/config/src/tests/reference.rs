@@ -74,12 +74,15 @@ name = "calls"
 "#;
 
 /// What each kind of probe requires, if anything.
-const PROBES: [(&str, &str); 11] = [
+const PROBES: [(&str, &str); 14] = [
     ("tcp", "port = 80\n[[pool.probe.steps]]\nsend = \"PING\""),
     ("http", ""),
     ("https", ""),
     ("grpc", "port = 80"),
     ("mysql", ""),
+    ("postgres", ""),
+    ("redis", ""),
+    ("ldap", ""),
     ("icmp", ""),
     ("udp", "port = 80\nsend = \"00\""),
     ("dns", "name = \"example.org\""),
@@ -88,8 +91,8 @@ const PROBES: [(&str, &str); 11] = [
     ("command", "command = [\"/bin/true\"]"),
 ];
 
-/// This table has the keys of `[pool.probe]`, so the guide does not repeat them.
-const LOCAL_PROBE: &str = "vip.probe";
+/// These tables have the keys of `[pool.probe]`, so the guide does not repeat them.
+const OTHER_PROBES: [&str; 2] = ["vip.probe", "pool.backend.probe"];
 
 fn sample() -> String {
     let pool = |(kind, keys)| format!("[[pool]]\nname = \"{kind}\"\n[pool.probe]\nkind = \"{kind}\"\n{keys}\n");
@@ -148,7 +151,7 @@ impl Reference {
             if !self.texts.contains_key(header) {
                 gaps.push(format!("add [{header:?}] to keys.toml"));
             }
-            if !self.tables.contains_key(header) && header != LOCAL_PROBE {
+            if !self.tables.contains_key(header) && !OTHER_PROBES.contains(&header.as_str()) {
                 gaps.push(format!("add the table `{header}` to `REQUIRED`"));
             }
             for (name, key) in self.tables.get(header).into_iter().flatten() {
@@ -267,7 +270,9 @@ fn sample_reaches_every_key() {
     let kinds = PROBES.map(|(kind, _)| kind.to_owned()).to_vec();
     assert_eq!(known["pool.probe"]["kind"].kind, Some(ValueKind::Choice(kinds)));
     let (_, of_example) = recorder::record(|| read(EXAMPLE).unwrap());
-    for (header, keys) in of_example.iter().filter(|(header, _)| !header.starts_with(LOCAL_PROBE)) {
+    for (header, keys) in
+        of_example.iter().filter(|(header, _)| !OTHER_PROBES.iter().any(|probe| header.starts_with(probe)))
+    {
         for name in keys.keys() {
             assert!(known.get(header).is_some_and(|keys| keys.contains_key(name)), "`{name}` of `{header}`");
         }

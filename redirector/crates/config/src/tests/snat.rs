@@ -120,7 +120,7 @@ fn backup_pool_gets_only_addresses_of_its_services_family_from_dns() {
     let config = parse("test", &site).unwrap();
     let records = ["10.0.0.7", "2001:db8::7", "10.0.0.102"];
     let records = records.map(|address| DnsRecord { address: address.parse().unwrap(), port: None, weight: 1 });
-    let (backends, rejections) = backends_of_records(&config, &config.pools[0], &records);
+    let (backends, rejections) = backends_of_records(&config, &config.pools[0], None, &records);
     assert_eq!((backends.len(), rejections.len()), (1, 2), "{rejections:?}");
 }
 

@@ -23,7 +23,7 @@ pub(super) fn check(config: &Config, notes: &DiagnosticCollector) {
         if pool.dns.is_some() {
             report("dns", "the instances of a group are not found by DNS", "list them as [[pool.backend]]");
         }
-        if pool.probe.is_some() {
+        if pool.probes().next().is_some() {
             report(
                 "probe",
                 "the supervisor checks the application of a group",

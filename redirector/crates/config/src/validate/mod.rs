@@ -381,7 +381,7 @@ fn paths_are_sound(mode: Mode, backend: &BackendConfig, field: impl Fn(usize) ->
         }
         let Some(source) = path.source.filter(|_| mode.is_tunnel()) else { continue };
         let source_field = format!("{}.source", field(index));
-        if source.address().is_ipv4() != path.remote.is_ipv4() {
+        if !path.remote.is_unspecified() && source.address().is_ipv4() != path.remote.is_ipv4() {
             let message = format!("source {source} and far end {} are of different families", path.remote);
             notes.report(
                 &source_field,

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 
 use crate::parse::diagnostic::DiagnosticCollector;
-use crate::{Config, Mode, PoolConfig, PortRange, ProbeTarget, Protocol, ServiceConfig};
+use crate::{Config, Mode, PoolConfig, PortRange, ProbeTarget, Protocol, Scheduler, ServiceConfig};
 
 /// The ports of each backend that services use so far.
 type Used<'a> = HashMap<(IpAddr, Protocol), Vec<(PortRange, &'a str)>>;
@@ -43,10 +43,14 @@ fn problem<'a>(service: &'a ServiceConfig, pool: &PoolConfig, used: &mut Used<'a
     if !service.vip.is_single() {
         return Some(("NAT needs a single address as its VIP".into(), "use another mode for a prefix"));
     }
+    if pool.mode == Mode::Snat && service.scheduler == Scheduler::PerDatagram && service.one_reply {
+        let message = "in mode \"snat\", the scheduler \"per-datagram\" passes no replies, and this service has them";
+        return Some((message.into(), "write scheduler = \"round-robin\", or use another mode"));
+    }
     let has_one_port = matches!(service.ports[..], [PortRange { first, last }] if first == last);
     for backend in &pool.backends {
         let name = format!("{}/{}", pool.name, backend.name);
-        if backend.address.is_ipv4() != service.vip.address().is_ipv4() {
+        if !backend.address.is_unspecified() && backend.address.is_ipv4() != service.vip.address().is_ipv4() {
             let message = format!("{name} and the VIP {} are of different families", service.vip);
             return Some((message, "give each family a pool of its own"));
         }
@@ -58,7 +62,7 @@ fn problem<'a>(service: &'a ServiceConfig, pool: &PoolConfig, used: &mut Used<'a
             }
             None => service.ports.clone(),
         };
-        if pool.mode == Mode::Snat {
+        if pool.mode == Mode::Snat || backend.address.is_unspecified() {
             continue;
         }
         let taken = used.entry((backend.address, service.protocol)).or_default();

@@ -15,7 +15,7 @@ pub fn warnings(config: &Config, addresses: &[(IpAddr, u8)]) -> Vec<String> {
     if let Some(services) = listed(config.services_without_backends().map(|service| service.name.as_str()).collect()) {
         warnings.push(format!("these services are down until their pools get a backend: {services}"));
     }
-    let has_checks = |pool: &PoolConfig| pool.health.l4_check.is_some() || pool.probe.is_some();
+    let has_checks = |pool: &PoolConfig| pool.health.l4_check.is_some() || pool.probes().next().is_some();
     let tunnels = config.pools.iter().filter(|pool| pool.mode.is_tunnel() && !has_checks(pool));
     let tunnels = tunnels.map(|pool| pool.name.as_str());
     if config.cluster.path_heartbeat_key.is_none()

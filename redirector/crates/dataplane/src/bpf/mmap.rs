@@ -18,8 +18,9 @@ use redirector_ebpf::tables::PathTcpStats;
 use redirector_ebpf::tables::client_sequence::SequenceCell;
 use redirector_ebpf::tables::flow::{Bucket, SharedRecord};
 use redirector_ebpf::tables::liveness::{LinkRx, LinkTx, LocalStatus, SuspectLatch, TimerState, TrackedPeerCell};
+use redirector_ebpf::tables::load::{BackendLoad, PoolClocks};
 use redirector_ebpf::tables::path_monitor::{PathMonitorRx, PathMonitorTx};
-use redirector_ebpf::tables::snat::PortClaims;
+use redirector_ebpf::tables::snat::{PortClaims, SavedSyn};
 use redirector_tables::error::MapsError;
 
 /// The mappings of pinned maps, by the kernel's id of the map and their length. Each further mapping of a map would add its
@@ -181,6 +182,12 @@ unsafe impl Shared for SequenceCell {}
 unsafe impl Shared for Bucket {}
 // SAFETY: words.
 unsafe impl Shared for PortClaims {}
+// SAFETY: words.
+unsafe impl Shared for BackendLoad {}
+// SAFETY: words.
+unsafe impl Shared for PoolClocks {}
+// SAFETY: words.
+unsafe impl Shared for SavedSyn {}
 // SAFETY: words.
 unsafe impl Shared for SharedRecord {}
 

@@ -3,6 +3,8 @@
 //! If it only deleted a TCP connection, both ends would keep it, with its locks and its login. So the port's member resets them, and
 //! keeps the entry for a while as finished. Its replicas then end too, which frees the port.
 
+use std::collections::BTreeSet;
+
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowState, Timestamp};
 use redirector_ebpf::tables::snat::Binding;
@@ -21,6 +23,8 @@ pub(super) struct Expiry<'a> {
     pub(super) registry: &'a Registry,
     pub(super) overlay: &'a Overlay,
     pub(super) alive: &'a NodeSet,
+    /// Backends whose address or port has changed.
+    pub(super) moved: &'a BTreeSet<u16>,
     /// Monotonic nanoseconds.
     pub(super) now: u64,
 }
@@ -29,7 +33,7 @@ impl Expiry<'_> {
     /// Returns whether an assured entry needs [`Self::is_over`], and so its record.
     pub(super) fn is_due(&self, entry: FlowEntry) -> bool {
         let may_have_ended = || entry.is_closed() || entry.expired(&self.node.idle, self.now) || self.is_drained(entry);
-        !self.node.snat_sources.is_empty() && may_have_ended()
+        !self.node.snat_sources.is_empty() && (may_have_ended() || self.moved.contains(&entry.backend()))
     }
 
     /// Returns whether these rules apply to a flow: it is a connection with source NAT that one end may still have.
@@ -43,6 +47,11 @@ impl Expiry<'_> {
 
     /// Returns whether a connection is deleted now. If it has ended, this adds it to `resets`.
     pub(super) fn is_over(&self, flow: &Flow, resets: &mut Vec<Reset>) -> bool {
+        if self.moved.contains(&flow.entry.backend()) && !self.has_port(flow) {
+            // No packet can end it any more, and it would count against the backend's limit for hours.
+            resets.extend(self.abort(flow));
+            return false;
+        }
         let is_drained = self.is_drained(flow.entry);
         let is_expired = flow.entry.expired(&self.node.idle, self.now);
         let is_aborted = flow.binding().has(Binding::ABORTED);
@@ -73,6 +82,18 @@ impl Expiry<'_> {
         let ports = self.flows.ports(&self.node.hash_key, &self.node.idle, self.now);
         let state = self.place(flow).and_then(|place| ports.state_of(flow, place));
         state.is_some_and(|state| state.phase().is_finished() && !state.is_held(Timestamp::at(self.now).seconds))
+    }
+
+    /// Keeps the port of an idle flow for as long as its entry, after the timeout was raised.
+    pub(super) fn extend_claim(&self, flow: &Flow) {
+        if let Some(place) = self.place(flow).filter(|_| flow.entry.is_assured()) {
+            self.flows.ports(&self.node.hash_key, &self.node.idle, self.now).refresh(flow, place);
+        }
+    }
+
+    fn has_port(&self, flow: &Flow) -> bool {
+        let ports = self.flows.ports(&self.node.hash_key, &self.node.idle, self.now);
+        self.place(flow).and_then(|place| ports.state_of(flow, place)).is_some()
     }
 
     fn is_drained(&self, entry: FlowEntry) -> bool {

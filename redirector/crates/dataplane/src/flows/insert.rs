@@ -43,7 +43,7 @@ impl<R: CompactRecord> Table<R> {
 
     /// Selects the way for a new entry by the same rules as the flow stage. Also returns whether another entry of the
     /// bucket has the same tag.
-    fn find_free_way(&self, bucket: usize, tag: u32, idle: &[u16; 8], now: u64) -> Option<(usize, FlowEntry, bool)> {
+    fn find_free_way(&self, bucket: usize, tag: u32, idle: &[u32; 8], now: u64) -> Option<(usize, FlowEntry, bool)> {
         let mut best = None;
         let mut ambiguous = false;
         for way in 0..WAYS {
@@ -103,6 +103,7 @@ impl<R: CompactRecord> Table<R> {
             if word.compare_exchange(old.0, new.0) {
                 // Readers check the record against its entry's tag.
                 self.records.write(index, R::of(copy.record));
+                self.recount(index);
                 return result;
             }
         }
@@ -117,7 +118,7 @@ pub struct FlowInsert<'a> {
     /// Whether it is IPv6.
     pub v6: bool,
     /// Idle timeouts by flow state: [`redirector_ebpf::tables::LocalNode::idle`].
-    pub idle: &'a [u16; 8],
+    pub idle: &'a [u32; 8],
     /// Monotonic time in nanoseconds.
     pub now: u64,
 }

@@ -1,6 +1,8 @@
 //! The flow tables, mapped into memory, so that reading, sweeping and filling them needs no system call per flow.
 
+mod counts;
 mod expiry;
+mod idle;
 mod insert;
 mod ports;
 pub mod scan;
@@ -8,6 +10,7 @@ pub mod scan_thread;
 
 use std::ops::Range;
 use std::path::Path as FilePath;
+use std::sync::Arc;
 
 pub use insert::{FlowInsert, InsertResult};
 pub use ports::{PortHolder, PortUsage, Ports};
@@ -15,10 +18,11 @@ use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::flow_hash::{FlowHash, HashKey};
 use redirector_ebpf::packet::Tuple;
 use redirector_ebpf::tables::flow::{
-    Bucket, FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, LASTING, SharedRecord, WAYS, all_buckets, main_buckets,
-    spare_bucket,
+    Bucket, FINE_TIMEOUT_MAX_S, FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, LASTING, SharedRecord, WAYS,
+    all_buckets, main_buckets, spare_bucket,
 };
 use redirector_ebpf::tables::flow_event::{EVENT_VERSION, FlowEvent};
+use redirector_ebpf::tables::load::{BackendLoad, ENTRIES_PER_WORD};
 use redirector_ebpf::tables::snat::{PORT_TABLE_SIZE, PortClaims};
 use redirector_tables::error::MapsError;
 use redirector_tables::flows::{Flow, FlowCounts, Occupancy};
@@ -38,6 +42,10 @@ struct Table<R> {
     v6: bool,
     buckets: Mapped<Bucket>,
     records: Mapped<R>,
+    /// The backend for which each entry is counted.
+    counted: Mapped<SharedU64>,
+    /// Both tables count in the same loads.
+    loads: Arc<Mapped<BackendLoad>>,
 }
 
 /// Conversion between a flow record and the compact form of one address family.
@@ -141,7 +149,8 @@ impl<R: CompactRecord> Table<R> {
         on_kept: &mut impl FnMut(bool, FlowEntry, Option<Flow>),
     ) -> usize {
         let mut swept = 0;
-        for (bucket, way, entry) in self.entries(main).chain(self.entries(spare)) {
+        for (bucket, way, entry) in self.entries(main.clone()).chain(self.entries(spare.clone())) {
+            self.recount(bucket * WAYS + way);
             let (entry, flow) = if entry.is_assured() && !needs_record(entry) {
                 (entry, None)
             } else {
@@ -153,7 +162,20 @@ impl<R: CompactRecord> Table<R> {
             let clear = || self.word(bucket, way).is_some_and(|word| word.compare_exchange(entry.0, 0));
             if is_over(entry, flow.as_ref()) && clear() { swept += 1 } else { on_kept(self.v6, entry, flow) }
         }
+        self.uncount_deleted(main);
+        self.uncount_deleted(spare);
         swept
+    }
+
+    fn coarsen_stamps(&self, [main, spare]: [Range<usize>; 2], idle: &[u32; 8], now: u64) {
+        for (bucket, way, entry) in self.entries(main).chain(self.entries(spare)) {
+            let idle_s = entry.idle(now);
+            if entry.needs_coarse_stamp(idle_s, idle)
+                && let Some(word) = self.word(bucket, way)
+            {
+                word.compare_exchange(entry.0, entry.coarsened(idle_s, now).0);
+            }
+        }
     }
 
     fn flows<'a>(&'a self, key: &'a HashKey) -> impl Iterator<Item = Flow> + 'a {
@@ -174,26 +196,43 @@ impl FlowTables {
     /// # Errors
     /// Fails if a map is not pinned there, has another layout, or cannot be mapped into memory.
     pub fn open(directory: &FilePath) -> Result<Self, MapsError> {
+        let loads = Arc::new(Mapped::open(directory, "BACKEND_LOADS")?);
         let v4 = Table {
             v6: false,
             buckets: Mapped::open(directory, "FLOWS4")?,
             records: Mapped::open(directory, "FLOW_RECORDS4")?,
+            counted: Mapped::open(directory, "FLOWS_COUNTED4")?,
+            loads: loads.clone(),
         };
         let v6 = Table {
             v6: true,
             buckets: Mapped::open(directory, "FLOWS6")?,
             records: Mapped::open(directory, "FLOW_RECORDS6")?,
+            counted: Mapped::open(directory, "FLOWS_COUNTED6")?,
+            loads,
         };
         Ok(Self { v4, v6, ports: Mapped::open(directory, "SNAT_PORTS")? })
     }
 
     /// Creates empty tables in private memory, with `buckets` main buckets for each family; a power of two.
     pub(crate) fn in_memory(buckets: usize) -> Self {
-        fn table<R>(v6: bool, buckets: usize) -> Table<R> {
-            Table { v6, buckets: Mapped::in_memory(buckets), records: Mapped::in_memory(buckets * WAYS) }
+        fn table<R>(v6: bool, buckets: usize, loads: Arc<Mapped<BackendLoad>>) -> Table<R> {
+            let counted = Mapped::in_memory(buckets * WAYS / ENTRIES_PER_WORD as usize);
+            Table {
+                v6,
+                buckets: Mapped::in_memory(buckets),
+                records: Mapped::in_memory(buckets * WAYS),
+                counted,
+                loads,
+            }
         }
         let buckets = all_buckets(buckets as u32) as usize;
-        Self { v4: table(false, buckets), v6: table(true, buckets), ports: Mapped::in_memory(PORT_TABLE_SIZE) }
+        let loads = Arc::new(Mapped::in_memory(1 << u16::BITS));
+        Self {
+            v4: table(false, buckets, loads.clone()),
+            v6: table(true, buckets, loads),
+            ports: Mapped::in_memory(PORT_TABLE_SIZE),
+        }
     }
 
     /// Returns a bucket that packets also read and write.
@@ -257,7 +296,7 @@ impl FlowTables {
     }
 
     /// Counts the assured flows that have not expired, in part `part` of `parts` of the fuller table.
-    pub fn sample_occupancy(&self, part: usize, parts: usize, idle: &[u16; 8], now: u64) -> Occupancy {
+    pub fn sample_occupancy(&self, part: usize, parts: usize, idle: &[u32; 8], now: u64) -> Occupancy {
         self.occupancy(part, parts, |entry| entry.is_assured() && !entry.expired(idle, now))
     }
 
@@ -287,6 +326,14 @@ impl FlowTables {
         if v6.is_fuller_than(v4) { v6 } else { v4 }
     }
 
+    /// Keeps the stamps of flows that may be idle for many hours from wrapping, in part `part` of `parts` of both tables.
+    fn coarsen_stamps(&self, (part, parts): (usize, usize), idle: &[u32; 8], now: u64) {
+        if idle.iter().any(|timeout_s| u64::from(*timeout_s) > FINE_TIMEOUT_MAX_S) {
+            self.v4.coarsen_stamps(self.v4.part(part, parts), idle, now);
+            self.v6.coarsen_stamps(self.v6.part(part, parts), idle, now);
+        }
+    }
+
     /// Deletes the flows for which `is_over` holds, in part `part` of `parts` of both tables. Calls `on_kept` with the
     /// others, and whether they are IPv6. Returns the number of deleted flows. A flow that gets a packet during the
     /// sweep is kept. Of assured flows, only those that `needs_record` selects are read whole: there may be millions,
@@ -308,7 +355,7 @@ impl FlowTables {
 
 /// Returns whether a flow has been idle for longer than its timeout. The timestamp of an unassured entry wraps after
 /// eight seconds, so its record must confirm the age.
-pub fn is_over(entry: FlowEntry, record: Option<&FlowRecord>, idle: &[u16; 8], now: u64) -> bool {
+pub fn is_over(entry: FlowEntry, record: Option<&FlowRecord>, idle: &[u32; 8], now: u64) -> bool {
     if entry.is_assured() {
         return entry.expired(idle, now);
     }

@@ -39,19 +39,31 @@ pub enum PortHolder {
 pub struct Ports<'a> {
     tables: &'a FlowTables,
     hash_key: &'a HashKey,
-    idle: &'a [u16; 8],
+    idle: &'a [u32; 8],
     now: Timestamp,
 }
 
 impl FlowTables {
     /// Returns the port table at the monotonic time `now`, in nanoseconds. `idle` has the timeouts of flows.
-    pub fn ports<'a>(&'a self, hash_key: &'a HashKey, idle: &'a [u16; 8], now: u64) -> Ports<'a> {
+    pub fn ports<'a>(&'a self, hash_key: &'a HashKey, idle: &'a [u32; 8], now: u64) -> Ports<'a> {
         Ports { tables: self, hash_key, idle, now: Timestamp::at(now) }
     }
 
     /// Returns the claims on a place of the port table.
     pub fn port_claims(&self, place: u32) -> Option<&PortClaims> {
         self.ports.get(place as usize)
+    }
+
+    /// Keeps the deadlines of unused ports from wrapping. It must run at least once a week.
+    pub fn age_port_claims(&self, now_ns: u64) {
+        let now_s = Timestamp::at(now_ns).seconds;
+        for claim in (0..self.ports.count).flat_map(|place| &self.ports.shared(place).claims) {
+            let state = claim.state();
+            let aged = state.with_recent_deadline(now_s);
+            if aged != state {
+                claim.replace_state(state, aged);
+            }
+        }
     }
 
     /// Estimates how many ports this node uses on one of its source addresses for one backend.
@@ -204,6 +216,7 @@ impl<'a> Ports<'a> {
         let record = self.tables.shared_record(flow.v6, flow.index())?;
         let is_ended =
             word.compare_exchange(flow.entry.0, ended.entry.0) && record.replace_binding(flow.record.binding, binding);
+        self.tables.recount(flow.v6, flow.index());
         is_ended.then_some(ended)
     }
 }

@@ -5,13 +5,15 @@ use std::cell::{Cell, RefCell};
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowState};
-use redirector_ebpf::tables::{LocalNode, MaglevEntry, NodeSet};
+use redirector_ebpf::tables::path::kind;
+use redirector_ebpf::tables::{LocalNode, MaglevEntry, NodeSet, Service};
 use redirector_policy::backend::catalog::{BackendId, Catalog, Location, PoolId, PoolSpec, ServiceId};
 use redirector_policy::backend::overlay::Overlay;
-use redirector_policy::flow_expiry::{EntryNeed, FlowExpiry};
+use redirector_policy::flow_expiry::{EntryNeed, FlowExpiry, longest_timeouts};
 use redirector_policy::maglev::idle_entries::ScannedEntry;
 use redirector_tables::committed::ClusterTables;
 use redirector_tables::desired::DesiredTables;
@@ -21,6 +23,7 @@ use redirector_tables::flows::Flow;
 use redirector_tables::scan_result::{MigratingPool, ScanResult};
 
 use super::expiry::Expiry;
+use super::idle::{IdleConnections, TICKLES_MAX};
 use super::{FlowTables, is_over};
 
 /// A closed flow counts until it has sent no packet for this many seconds. Its client may have closed only its own
@@ -33,12 +36,18 @@ pub struct ScanTask {
     node: LocalNode,
     registry: Registry,
     alive: NodeSet,
+    has_unsynced_peer: bool,
     /// The parts of a flow by which each service chooses backends, if not by all.
     hash_by: HashMap<u16, u8>,
+    /// The services whose flows share slots.
+    shared_slots: HashMap<u16, Service>,
     catalog: Arc<Catalog>,
     overlay: Overlay,
     /// Backends that the configuration no longer has.
     removed: BTreeSet<u16>,
+    /// Backends with source NAT that have another address or port than in the last scan.
+    moved: BTreeSet<u16>,
+    has_new_timeouts: bool,
     /// Backends whose flows are counted.
     draining: BTreeSet<u16>,
     /// Whether this node serves the flows of each slot.
@@ -53,11 +62,15 @@ impl ScanTask {
             node: desired.node,
             registry: desired.registry.clone(),
             alive: desired.alive,
+            has_unsynced_peer: false,
             hash_by: desired.hash_by(),
+            shared_slots: desired.services_with_shared_slots(),
             catalog: desired.catalog.clone(),
             overlay: desired.overlay.clone(),
             removed: desired.removed_backends().map(|(id, _)| id).collect(),
             draining,
+            moved: BTreeSet::new(),
+            has_new_timeouts: false,
             serves,
             is_replicated: false,
         }
@@ -67,6 +80,27 @@ impl ScanTask {
     #[must_use]
     pub fn with_alive(self, alive: NodeSet) -> Self {
         Self { alive, ..self }
+    }
+
+    /// Lets the scan apply to flows with source NAT what has changed since the `last` one: backends and timeouts.
+    #[must_use]
+    pub fn following(self, last: &Self) -> Self {
+        let end = |registry: &Registry, id: &u16| {
+            let path = registry.paths.get(&registry.backends.get(id)?.paths[0])?;
+            (path.kind == kind::SNAT).then_some((path.remote, path.remote_port))
+        };
+        let has_moved = |id: &u16| end(&last.registry, id).is_some_and(|old| Some(old) != end(&self.registry, id));
+        Self {
+            moved: self.registry.backends.keys().copied().filter(has_moved).collect(),
+            has_new_timeouts: self.node.idle != last.node.idle,
+            ..self
+        }
+    }
+
+    /// Sets whether any peer lacks this node's flows, even one that is down or has no slots.
+    #[must_use]
+    pub fn with_unsynced_peer(self, has_unsynced_peer: bool) -> Self {
+        Self { has_unsynced_peer, ..self }
     }
 
     /// Sets whether all live peers have this node's flows. Only then does a crowded table drop closed flows early.
@@ -91,11 +125,15 @@ impl ScanTask {
 
     /// Returns whether a flow's packets would still reach its backend without its entry.
     fn need(&self, flow: &Flow, tables: &mut MaglevTables, maps: &impl ClusterTables) -> EntryNeed {
+        let service = ServiceId(flow.record.service);
+        // A peer that has missed the end of a connection would send it back as open, and it would count for hours.
+        if self.has_unsynced_peer && self.catalog.services.get(&service).is_some_and(|service| service.is_scheduled) {
+            return EntryNeed::Needed(Duration::MAX);
+        }
         // With source NAT, an entry is closed only after the backend has sent its FIN.
         if flow.record.binding.is_bound() {
             return EntryNeed::Redundant;
         }
-        let service = ServiceId(flow.record.service);
         let backend = BackendId(flow.entry.backend());
         let pool_of_untracked = match self.overlay.pool_overrides.get(&service) {
             Some(pool_override) => Some(PoolId(pool_override.previous_pool)),
@@ -127,6 +165,49 @@ impl ScanTask {
     fn count(&self, flow: &Flow, time: u64, tables: &MaglevTables, result: &mut ScanResult) {
         let backend = flow.entry.backend();
         let service = ServiceId(flow.record.service);
+        if self.catalog.services.get(&service).is_some_and(|service| service.is_scheduled) {
+            self.count_scheduled(flow, result);
+        } else {
+            self.count_hashed(flow, tables, result);
+        }
+        if let Some(served) = result.drains.served.get_mut(&BackendId(backend)) {
+            let is_open = !flow.entry.is_closed() || flow.entry.is_assured() && flow.entry.idle_s(time) < CLOSED_S;
+            *served += u64::from(is_open && self.serves(flow));
+        }
+    }
+
+    fn serves(&self, flow: &Flow) -> bool {
+        self.serves.get(self.slot(flow) as usize) == Some(&true)
+    }
+
+    fn slot(&self, flow: &Flow) -> u32 {
+        let key = &self.node.hash_key;
+        let hash = FlowHash::of(key, &flow.record.tuple, flow.v6);
+        let service = self.shared_slots.get(&flow.record.service);
+        service
+            .map_or(hash, |service| service.slot_hash(hash, key, &flow.record.tuple, flow.v6))
+            .slot(self.node.slot_mask)
+    }
+
+    /// A scheduled flow is in place on any active backend of its pool. By the Maglev table, no migration would ever end.
+    fn count_scheduled(&self, flow: &Flow, result: &mut ScanResult) {
+        let service = ServiceId(flow.record.service);
+        let Some(backend) = self.catalog.backends.get(&BackendId(flow.entry.backend())) else { return };
+        if backend.pool != Some(self.catalog.services[&service].pool) {
+            result.in_place.remove(&service);
+        }
+        // A node that boots learns of a removed backend only from the migration.
+        if !backend.admin.is_active()
+            && let Some(pool) = backend.pool.and_then(|pool| result.migrating.get_mut(&pool.0))
+        {
+            let index = self.maglev_index(flow, pool.entries.len());
+            pool.entries[index].has_old_flows = true;
+        }
+    }
+
+    fn count_hashed(&self, flow: &Flow, tables: &MaglevTables, result: &mut ScanResult) {
+        let backend = flow.entry.backend();
+        let service = ServiceId(flow.record.service);
         if result.in_place.contains(&service)
             && let Some(own) = self.catalog.services.get(&service)
             && self.maglev_entry(flow, own.pool, tables).is_some_and(|entry| entry.backend() != backend)
@@ -140,11 +221,6 @@ impl ScanTask {
             let scanned = &mut pool.entries[index];
             scanned.has_old_flows |= backend != scanned.entry.backend();
         }
-        if let Some(served) = result.drains.served.get_mut(&BackendId(backend)) {
-            let slot = FlowHash::of(&self.node.hash_key, &flow.record.tuple, flow.v6).slot(self.node.slot_mask);
-            let is_open = !flow.entry.is_closed() || flow.entry.is_assured() && flow.entry.idle_s(time) < CLOSED_S;
-            *served += u64::from(is_open && self.serves.get(slot as usize) == Some(&true));
-        }
     }
 }
 
@@ -157,6 +233,7 @@ pub struct FlowScan {
     part: usize,
     tables: MaglevTables,
     expiry: FlowExpiry,
+    idle: IdleConnections,
     /// By backend, whether the scan counts its flows.
     is_counted: Vec<bool>,
     /// By backend, whether a flow or a migrating Maglev entry uses it.
@@ -182,6 +259,7 @@ impl FlowScan {
                 fill_percent: flows.fill_percent(),
                 is_replicated: task.is_replicated,
             },
+            idle: IdleConnections::new(&task.catalog, &task.registry, flows),
             // A service with a pool override may have flows on any backend.
             is_counted: vec![!task.overlay.pool_overrides.is_empty(); backend_ids],
             is_used: vec![false; backend_ids],
@@ -236,21 +314,28 @@ impl FlowScan {
     /// Scans the next part: deletes flows that have expired or whose backend is drained, and looks at the others.
     /// Returns the result after the last part.
     pub(crate) fn step(&mut self, maps: &impl ClusterTables, flows: &FlowTables, time: u64) -> Option<ScanResult> {
-        let Self { task, part, tables, expiry, is_counted, is_used, result } = self;
+        let Self { task, part, tables, expiry, idle, is_counted, is_used, result } = self;
         // The record costs a cache miss, so it is read only when the entry would go if it were redundant.
         let may_go = |entry| {
             FlowExpiry::is_in_doubt(entry) && entry.idle(time) > expiry.idle_limit_s(entry, EntryNeed::Redundant)
         };
         let has_dropped_open_flow = Cell::new(false);
         let has_expired_pickups = Cell::new(false);
-        let ScanTask { node, registry, overlay, alive, .. } = &*task;
-        let connections = Expiry { flows, node, registry, overlay, alive, now: time };
+        let ScanTask { node, registry, overlay, alive, moved, .. } = &*task;
+        let connections = Expiry { flows, node, registry, overlay, alive, moved, now: time };
         let tables = RefCell::new(tables);
         let resets = RefCell::new(Vec::new());
+        flows.coarsen_stamps((*part, Self::PARTS), &longest_timeouts(&node.idle), time);
         let deleted = flows.sweep(
             (*part, Self::PARTS),
             &task.node.hash_key,
-            |entry| is_counted[usize::from(entry.backend())] || may_go(entry) || connections.is_due(entry),
+            |entry| {
+                is_counted[usize::from(entry.backend())]
+                    || may_go(entry)
+                    || connections.is_due(entry)
+                    || idle.is_due(entry, time)
+                    || task.has_new_timeouts
+            },
             |entry, flow| match flow {
                 Some(flow) if Expiry::applies_to(flow) => connections.is_over(flow, &mut resets.borrow_mut()),
                 Some(flow) if connections.is_answered(flow) => true,
@@ -271,6 +356,12 @@ impl FlowScan {
             |v6, entry, flow| {
                 result.kept.add(v6, entry);
                 is_used[usize::from(entry.backend())] = true;
+                if let Some(flow) = flow.filter(|_| task.has_new_timeouts) {
+                    connections.extend_claim(&flow);
+                }
+                if idle.is_due(entry, time) && result.idle.len() < TICKLES_MAX {
+                    result.idle.extend(flow.filter(|flow| task.serves(flow)));
+                }
                 if let Some(flow) = flow.filter(|_| is_counted[usize::from(entry.backend())]) {
                     task.count(&flow, time, &tables.borrow(), result);
                 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use parking_lot::Mutex;
@@ -23,6 +23,9 @@ use crate::maps::Maps;
 const PAUSE: Duration = Duration::from_millis(40);
 /// The same while a short migration runs, a backend drains, or closed flows fill the table. A whole scan takes 1 s.
 const SHORT_PAUSE: Duration = Duration::from_millis(8);
+
+/// Interval at which the claims on source ports are aged.
+const CLAIM_AGEING_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The thread. It ends soon after this value is dropped.
 pub struct FlowScanner {
@@ -91,12 +94,22 @@ impl FlowScanner {
 /// Scans until the agent has dropped the shared state.
 fn run(maps: &Arc<Maps>, shared: &Weak<Mutex<Shared>>, last: &LastScan) {
     let mut losses = Losses::read(maps);
+    let mut claims_aged_at = Instant::now();
+    let mut last_task = None;
     while let Some(waiting) = shared.upgrade() {
         let mut state = waiting.lock();
         let task = state.task.take();
         state.is_idle = task.is_none();
         drop(state);
         drop(waiting);
+        if claims_aged_at.elapsed() >= CLAIM_AGEING_INTERVAL {
+            claims_aged_at = Instant::now();
+            maps.flows.age_port_claims(now());
+        }
+        let task = task.map(|task| match last_task.replace(task.clone()) {
+            Some(last) => task.following(&last),
+            None => task,
+        });
         match task.map(|task| scan(task, maps, shared)) {
             None => thread::sleep(PAUSE),
             Some(Ok(result)) => {

@@ -61,6 +61,7 @@ pub struct Maps {
     pub nat_sources: HashMap<MapData, NatKey, NatSource>,
     pub pool_overrides: Array<MapData, PoolOverride>,
     pub pools: Array<MapData, Pool>,
+    pub pool_clocks: Array<MapData, [u64; 2]>,
     pub pool_tables: ArrayOfMaps<MapData>,
     /// The same map, for replacing many tables in one call.
     pub(super) all_pool_tables: MapData,
@@ -125,6 +126,7 @@ impl Maps {
             nat_sources: open(directory, "NAT_SOURCES", Map::HashMap)?,
             pool_overrides: open(directory, "POOL_OVERRIDES", Map::Array)?,
             pools: open(directory, "POOLS", Map::Array)?,
+            pool_clocks: open(directory, "POOL_CLOCKS", Map::Array)?,
             pool_tables: open(directory, "MAGLEV_TABLES", Map::ArrayOfMaps)?,
             all_pool_tables: open_data(directory, "MAGLEV_TABLES")?,
             slots: open(directory, "SLOTS", Map::ArrayOfMaps)?,

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use redirector_ebpf::tables::names::kind;
+use redirector_ebpf::tables::service::option;
 use redirector_ebpf::tables::{BackendState, ClosedService, Pool};
 use redirector_policy::backend::overlay::{ClosedServices, Overlay};
 use redirector_policy::backend::{BackendId, PoolId, ServiceId};
@@ -28,12 +29,16 @@ pub fn read_present(maps: &Maps) -> Result<DesiredTables, MapsError> {
             overlay.pool_overrides.insert(id, pool_override);
             overlay.on_backup.extend((pool_override.backup_pool == service.pool).then_some(id));
         }
+        overlay.scheduled.extend(service.has(option::SCHEDULED).then_some(id));
         if !overlay.on_backup.contains(&id) {
             present.service_pools.insert(service.id, service.pool);
         }
     }
     for (&id, backend) in present.registry.backends.iter().filter(|(_, backend)| backend.state != 0) {
         overlay.states.insert(BackendId(id), BackendState::from_number(backend.state));
+    }
+    for (&id, backend) in present.registry.backends.iter().filter(|(_, backend)| backend.withheld_steps != 0) {
+        overlay.withheld_steps.insert(BackendId(id), backend.withheld_steps as u8);
     }
     overlay.closed = read_closed(maps)?;
     for (id, _) in present.registry.of(kind::POOL) {
@@ -69,11 +74,10 @@ pub fn write_changes(maps: &mut Maps, desired: &DesiredTables, before: &Overlay)
     if overlay.closed != before.closed {
         write_closed(maps, overlay)?;
     }
-    write_backends(
-        maps,
-        desired,
-        &differing(&overlay.states, &before.states) | &differing(&overlay.closed, &before.closed),
-    )?;
+    let mut changed = differing(&overlay.states, &before.states);
+    changed.extend(differing(&overlay.closed, &before.closed));
+    changed.extend(differing(&overlay.withheld_steps, &before.withheld_steps));
+    write_backends(maps, desired, changed)?;
     write_panic_modes(maps, desired, &overlay.panic_pools ^ &before.panic_pools)?;
     if overlay.pool_overrides != before.pool_overrides || overlay.on_backup != before.on_backup {
         vips_and_services(maps, desired)?;

@@ -14,6 +14,7 @@ use redirector_base::process::has_capabilities;
 use redirector_config::Config;
 use redirector_ebpf::abi::{ABI_VERSION, EVERY_INTERFACE, program as place};
 use redirector_ebpf::tables::flow::{WAYS, all_buckets, main_buckets};
+use redirector_ebpf::tables::load::ENTRIES_PER_WORD;
 use redirector_tables::desired::paths_size;
 use rustix::thread::CapabilitySet;
 
@@ -48,6 +49,7 @@ pub const PINNED: &[&str] = &[
     "NEXT_HOP_USE",
     "POOL_OVERRIDES",
     "POOLS",
+    "POOL_CLOCKS",
     "MAGLEV_TABLES",
     "SLOTS",
     "ALIVE_NODES",
@@ -81,6 +83,9 @@ pub const PINNED: &[&str] = &[
     "FLOWS6",
     "FLOW_RECORDS4",
     "FLOW_RECORDS6",
+    "FLOWS_COUNTED4",
+    "FLOWS_COUNTED6",
+    "BACKEND_LOADS",
     "SNAT_PORTS",
     "FLOW_EVENTS",
     "FRAGMENTS",
@@ -167,6 +172,10 @@ fn sizes(config: &Config) -> Vec<(&'static str, u32)> {
         ("FLOWS6", flows6 / WAYS as u32),
         ("FLOW_RECORDS4", flows4),
         ("FLOW_RECORDS6", flows6),
+        ("FLOWS_COUNTED4", flows4 / ENTRIES_PER_WORD),
+        ("FLOWS_COUNTED6", flows6 / ENTRIES_PER_WORD),
+        ("BACKEND_LOADS", tables.backends),
+        ("POOL_CLOCKS", tables.pools),
         ("FRAGMENTS", FRAGMENTS),
         ("SERVICE_TRAFFIC", tables.services),
         ("BACKEND_TRAFFIC", tables.backends),
@@ -361,6 +370,7 @@ pub const SHARED_PROGRAMS: [(u32, &str); place::COUNT] = [
     (place::NAT, "redirector_nat"),
     (place::TRANSMIT, "redirector_transmit"),
     (place::SNAT, "redirector_snat"),
+    (place::SCHEDULE, "redirector_schedule"),
     (place::SLOW_PATH, "redirector_slow"),
     (place::NAT_REPLY, "redirector_nat_reply"),
 ];

@@ -145,6 +145,26 @@ impl Tickler {
         })
     }
 
+    /// Starts a thread that sends an ACK to the client of each flow. A client without that connection responds with a reset.
+    ///
+    /// # Errors
+    /// The thread cannot start.
+    pub fn ask_clients(flows: Vec<Flow>) -> io::Result<()> {
+        if flows.is_empty() {
+            return Ok(());
+        }
+        worker::spawn("tickle", move || {
+            let mut sockets = Sockets::default();
+            for burst in flows.chunks(BURST) {
+                if let Err(error) = burst.iter().try_for_each(|flow| sockets.tickle_client(flow, Segment::Ack)) {
+                    return tracing::error!(%error, "cannot send tickle ACKs to idle clients");
+                }
+                thread::sleep(Duration::from_millis(1));
+            }
+        })?;
+        Ok(())
+    }
+
     fn spawn(
         directory: &FilePath,
         desired: &DesiredTables,

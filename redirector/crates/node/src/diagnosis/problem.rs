@@ -49,7 +49,7 @@ kinds! {
     BackendDown "backend-down" "A backend fails its checks for another reason.";
     ConnectionsFail "connections-fail" "The connections of clients fail, although the checks pass.";
     PathDown "path-down" "A path to a backend fails, and another one serves.";
-    DnsFailed "dns-failed" "The DNS name of a pool has no usable answer.";
+    DnsFailed "dns-failed" "The DNS name of a pool or a backend has no usable answer.";
     GroupDown "group-down" "No instance of a group serves.";
     GroupDegraded "group-degraded" "An instance of a group has a problem, or could not be promoted.";
     ServiceDown "service-down" "A service has no healthy backend.";
@@ -69,6 +69,7 @@ kinds! {
     NodeUnhealthy "node-unhealthy" "A node gives slots away because of its health score.";
     NodeOverloaded "node-overloaded" "A node denies new flows because of its load.";
     SnatExhausted "snat-exhausted" "A node rejects new flows in mode `snat`, for lack of source ports or flow entries.";
+    BackendsFull "backends-full" "A node rejects new flows, since all backends of a pool have their `max_connections`.";
     VipExposed "vip-exposed" "A node's kernel accepts packets to a VIP that the configuration forbids.";
     CertificateExpiring "certificate-expiring" "A certificate expires within 30 days.";
     NotRedundant "not-redundant" "The failure of one more node may break connections.";
@@ -95,6 +96,7 @@ impl ProblemKind {
                 | Self::ConnectionsFail
                 | Self::NodeOverloaded
                 | Self::SnatExhausted
+                | Self::BackendsFull
         )
     }
 

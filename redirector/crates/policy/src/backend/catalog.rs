@@ -44,6 +44,8 @@ pub struct ServiceSpec {
     pub is_tcp: bool,
     /// Whether all its flows are tracked.
     pub is_stateful: bool,
+    /// Whether a scheduler or a limit may put its flows elsewhere than the Maglev table does.
+    pub is_scheduled: bool,
 }
 
 /// A pool that gets some of a service's new flows.

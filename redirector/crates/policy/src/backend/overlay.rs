@@ -7,11 +7,16 @@ use redirector_types::time::Time;
 
 use super::catalog::{BackendId, Catalog, PoolId, PoolRules, ServiceId, ServiceSpec};
 
-/// What the maps hold beyond the configuration. It is empty while all backends are healthy and active.
+/// What the maps hold beyond the configuration. Without schedulers, it is empty while all backends are healthy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Overlay {
     /// The states of all backends that are not active.
     pub states: BTreeMap<BackendId, BackendState>,
+    /// The steps of their weight that backends lack for schedulers. The Maglev tables have the same weights.
+    pub withheld_steps: BTreeMap<BackendId, u8>,
+    /// The services whose flows have the slot of their VIP. One that loses its scheduler stays here until its pool override
+    /// ends, since its newest flows are known to the owner of that slot only.
+    pub scheduled: BTreeSet<ServiceId>,
     /// The services that avoid a backend, while its other services use it.
     pub closed: ClosedServices,
     /// Backends that are past their drain timeout. Their flow entries are deleted.
@@ -46,6 +51,12 @@ impl Overlay {
         fenced.map(|(id, _)| *id).filter(|id| before.state(*id) != BackendState::Fenced)
     }
 
+    /// Updates [`Self::scheduled`] after the services or the pool overrides have changed.
+    pub(super) fn update_scheduled(&mut self, catalog: &Catalog) {
+        self.scheduled.retain(|id| self.pool_overrides.contains_key(id));
+        self.scheduled.extend(catalog.services.iter().filter(|(_, service)| service.is_scheduled).map(|(id, _)| id));
+    }
+
     /// Adapts the overlay of the catalog `before` to the `next` one. This needs neither checks nor a committed state, so
     /// it also works while an agent starts.
     #[must_use]
@@ -59,10 +70,20 @@ impl Overlay {
 
         for (&id, service) in &next.services {
             let pool_before = before.services.get(&id).map_or(service.pool, |before| before.pool);
-            if let Some(kept) = carry_over_service(self.pool_overrides.get(&id), pool_before, service, next, now) {
+            let mut installed = self.pool_overrides.get(&id).copied();
+            if before.services.contains_key(&id) && self.scheduled.contains(&id) != service.is_scheduled {
+                // Its open flows must stay where the last scheduler has put them.
+                let kept =
+                    installed.get_or_insert(PoolOverride { previous_pool: pool_before.0, ..PoolOverride::default() });
+                if service.is_scheduled && !before.services[&id].is_stateful {
+                    kept.migrating_until = (now + next.pools[&service.pool].rules.udp_settle).as_nanos();
+                }
+            }
+            if let Some(kept) = carry_over_service(installed.as_ref(), pool_before, service, next, now) {
                 overlay.pool_overrides.insert(id, kept);
             }
         }
+        overlay.update_scheduled(next);
 
         // Only a commit makes a backend the active one. A new backend may be a replica.
         for &backend in next.pools.values().filter(|pool| pool.rules.has_one_active).flat_map(|pool| &pool.backends) {

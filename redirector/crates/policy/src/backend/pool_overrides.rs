@@ -3,6 +3,7 @@
 //! | cause | new flows go to |
 //! |---|---|
 //! | the service has got another pool | that pool |
+//! | it has got or lost a scheduler | the backends that the new scheduler chooses |
 //! | it has a canary | the canary's pool, for some of them |
 //! | no backend of its pool serves it | the backup |
 //! | it is closed on some backends, while other services work there | the other backends |
@@ -104,6 +105,7 @@ impl OverrideTracker {
             }
             self.progress.insert(id, progress);
         }
+        overlay.update_scheduled(catalog);
     }
 
     /// See [`BackendPolicy::handle_scan`](super::BackendPolicy::handle_scan).

@@ -42,9 +42,10 @@ pub struct Member {
     pub id: u16,
 }
 
-/// Hashes a backend's name. The result is the same on every node and in every version.
+/// Hashes a backend's name. The result is the same on every node, in every version, and for each address that DNS gives.
 pub fn stable_hash(name: &str) -> u64 {
-    SipHasher24::new_with_keys(0x6d61_676c_6576, 0x0074_6162_6c65).hash(name.as_bytes())
+    SipHasher24::new_with_keys(0x6d61_676c_6576, 0x0074_6162_6c65)
+        .hash(redirector_config::configured_name(name).as_bytes())
 }
 
 /// Returns the table size for a pool. Count draining backends too: then a drain never changes the size, and a new

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use redirector_config::BackendConfig;
 use redirector_config::{Objects, PoolConfig};
 use redirector_types::time::Time;
 
@@ -137,6 +138,11 @@ fn first_healthy(
     votes: &Votes<'_>,
     waited: Duration,
 ) -> Option<String> {
+    // The first backend may still wait for its address.
+    let is_unresolved = |backend: &BackendConfig| !pool.configured.0.contains_key(&backend.name);
+    if last.is_none() && waited < CHECK_TIME && config.backends.iter().any(is_unresolved) {
+        return None;
+    }
     let in_file = config.backends.iter().map(|backend| &backend.name);
     // Backends from DNS are not in the file.
     let in_order = last.into_iter().chain(in_file).chain(pool.configured.0.keys());

@@ -1,5 +1,6 @@
 //! The effect of each command on the state.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -241,6 +242,7 @@ fn set_backends(
     answers: &BTreeMap<String, Vec<BackendConfig>>,
 ) -> Result<(), CommandError> {
     let resolved = state.resolved.updated(answers, objects.pools());
+    let resolved = resolved.with_former_addresses(state.config.content.objects.pools(), objects.pools());
     set_pools(state, index, &PoolWeights::of_all(objects, &managed, &resolved))?;
     record_removed_backends(state);
     state.resolved = resolved;
@@ -252,8 +254,9 @@ fn set_backends(
 fn record_removed_backends(state: &mut ClusterState) {
     for config in state.config.content.objects.pools().iter().chain(state.managed.pools()) {
         let Some(pool) = state.pools.get_mut(&config.name) else { continue };
-        let known = pool.removed.iter().chain(&config.backends).chain(state.resolved.added_to(config));
-        let removed: Vec<BackendConfig> = known.filter(|backend| pool.is_removed(&backend.name)).cloned().collect();
+        let known = pool.removed.iter().map(Cow::Borrowed).chain(state.resolved.backends_of(config));
+        let removed: Vec<BackendConfig> =
+            known.filter(|backend| pool.is_removed(&backend.name)).map(Cow::into_owned).collect();
         if removed != pool.removed {
             Arc::make_mut(pool).removed = removed;
         }
@@ -316,7 +319,7 @@ fn update_last_resort(state: &mut ClusterState, index: LogIndex) {
     let members = objects.members().iter().filter(|one| state.members.get(&one.id).is_some_and(|one| one.draining));
     let addresses: Vec<IpAddr> = members.map(|member| member.address).collect();
     for config in objects.pools().iter().chain(state.managed.pools()) {
-        let backends = config.backends.iter().chain(state.resolved.added_to(config));
+        let backends = state.resolved.backends_of(config);
         let backends = backends.filter(|backend| addresses.contains(&backend.address));
         let last_resort: BTreeSet<String> = backends.map(|backend| backend.name.clone()).collect();
         if let Some(pool) = state.pools.get_mut(&config.name).filter(|pool| pool.last_resort != last_resort) {

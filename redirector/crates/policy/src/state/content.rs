@@ -78,16 +78,13 @@ impl ContentChange {
 impl Content {
     /// Returns a content with any text, and pools with these weights. A backend of weight 0 drains.
     pub(crate) fn sample(text: &str, pools: std::collections::BTreeMap<String, super::PoolWeights>) -> Self {
-        use redirector_config::{BackendConfig, BackendState, Mode, PathConfig, PoolConfig};
+        use redirector_config::{BackendConfig, BackendState, Mode, PoolConfig};
 
         let address = [10, 0, 0, 1].into();
         let backend = |(name, weight): (String, u32)| BackendConfig {
-            name,
-            address,
-            port: None,
             weight: weight.max(1),
             state: if weight == 0 { BackendState::Draining } else { BackendState::Active },
-            paths: vec![PathConfig::direct(address)],
+            ..BackendConfig::new(name, address)
         };
         let pool = |(name, weights): (String, super::PoolWeights)| PoolConfig {
             name,
@@ -100,6 +97,7 @@ impl Content {
             one_active: false,
             group: None,
             dns: None,
+            resolver: None,
             backends: weights.0.into_iter().map(backend).collect(),
         };
         let pools = pools.into_iter().map(pool).map(Arc::new).collect();

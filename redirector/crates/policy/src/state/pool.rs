@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use redirector_config::{BackendConfig, BackendState, ManagedObjects, Objects, PoolConfig, ResolvedBackends};
 use redirector_ebpf::tables::MaglevEntry;
+use redirector_ebpf::tables::path::WEIGHT_STEPS;
 use serde::{Deserialize, Serialize};
 
 use super::CommandError;
@@ -25,7 +26,7 @@ const STEPS_MAX: usize = 512;
 const STEPS_TO_FOLD: usize = 16;
 
 /// Steps of slow start. Each is a change of the pool that moves entries to the starting backend only.
-pub const SLOW_START_STEPS: u8 = 8;
+pub const SLOW_START_STEPS: u8 = WEIGHT_STEPS;
 
 /// Parts of a backend's drain time. A new leader counts at most one of them twice.
 pub const DRAIN_PARTS: u8 = 16;
@@ -143,8 +144,8 @@ impl PoolWeights {
     ) -> BTreeMap<String, Self> {
         let weight = |backend: &BackendConfig| if backend.state == BackendState::Active { backend.weight } else { 0 };
         let weights = |pool: &PoolConfig| {
-            let backends = pool.backends.iter().chain(resolved.added_to(pool));
-            Self(backends.map(|one| (one.name.clone(), weight(one))).collect())
+            let backends = resolved.backends_of(pool);
+            Self(backends.map(|one| (one.name.clone(), weight(&one))).collect())
         };
         objects.pools().iter().chain(managed.pools()).map(|pool| (pool.name.clone(), weights(pool))).collect()
     }

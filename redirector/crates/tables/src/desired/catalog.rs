@@ -40,7 +40,10 @@ impl DesiredTables {
             let canary = self.canaries.get(&id.0).copied();
             let is_tcp = configured.get(name).is_some_and(|service| service.protocol == Protocol::Tcp);
             let is_stateful = configured.get(name).is_some_and(|service| service.stateful);
-            catalog.services.insert(id, ServiceSpec { name: name.to_owned(), pool, canary, is_tcp, is_stateful });
+            let is_scheduled = self.scheduled.contains(&id.0);
+            catalog
+                .services
+                .insert(id, ServiceSpec { name: name.to_owned(), pool, canary, is_tcp, is_stateful, is_scheduled });
         }
 
         for (id, name) in self.registry.of(named::BACKEND) {

@@ -150,6 +150,6 @@ impl DesiredTables {
     }
 }
 
-fn seconds(time: Duration) -> u16 {
-    u16::try_from(time.as_secs().max(1)).unwrap_or(u16::MAX)
+fn seconds(time: Duration) -> u32 {
+    u32::try_from(time.as_secs().max(1)).unwrap_or(u32::MAX)
 }

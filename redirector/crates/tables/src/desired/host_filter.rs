@@ -347,10 +347,8 @@ fn probes(config: &Config, desired: &DesiredTables) -> HashMap<IpAddr, Vec<Port>
     let services = probe_target::services_by_pool(config);
     let mut probes: HashMap<IpAddr, Vec<Port>> = HashMap::new();
     for pool in config.pools.iter().filter(|pool| local_pools.contains(pool.name.as_str())) {
-        if let Some(probe) = &pool.probe
-            && let Some(number) = probe.request.port()
-            && let Some(services) = services.get(pool.name.as_str())
-        {
+        let Some(services) = services.get(pool.name.as_str()) else { continue };
+        for (probe, number) in pool.probes().filter_map(|probe| Some((probe, probe.request.port()?))) {
             let protocol = if probe.request.is_tcp() { Protocol::Tcp } else { Protocol::Udp };
             for vip in probe_target::vips(pool, services).unwrap_or_default() {
                 probes.entry(vip).or_default().push(Port { protocol, number });

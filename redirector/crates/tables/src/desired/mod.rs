@@ -146,6 +146,8 @@ pub struct DesiredTables {
     pub service_pools: HashMap<u16, u16>,
     /// Pool and share of each configured canary, by service id.
     pub canaries: BTreeMap<u16, Canary>,
+    /// The ids of the [scheduled services](Config::scheduled_services).
+    pub scheduled: BTreeSet<u16>,
     pub services: HashMap<ServiceKey, Service>,
     /// By key and prefix length, of 64 bits.
     pub ranges: HashMap<(ServiceKey, u32), Service>,
@@ -412,7 +414,9 @@ impl DesiredTables {
             Some(services) => services.iter().fold(0, |bits, service| bits | Backend::service_bit(service.0)),
             None => backend.closed_services,
         };
-        Some(Backend { state, closed_services, ..*backend })
+        let withheld_steps =
+            self.overlay.withheld_steps.get(&BackendId(id)).map_or(backend.withheld_steps, |steps| (*steps).into());
+        Some(Backend { state, closed_services, withheld_steps, ..*backend })
     }
 
     /// Returns the backends that the configuration no longer has, but flows may still use.

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_config::{
-    BackendState, BfdConfig, ClusterConfig, Config, HeartbeatTiming, L4CheckTiming, MapSizesConfig, MemberConfig, Mode,
-    NamedObjects, NodeConfig, PathConfig, PoolConfig, ProbeKind, Protocol, Renames, ServiceConfig,
+    BackendConfig, BackendState, BfdConfig, ClusterConfig, Config, HeartbeatTiming, L4CheckTiming, MapSizesConfig,
+    MemberConfig, Mode, NamedObjects, NodeConfig, PathConfig, PoolConfig, ProbeConfig, ProbeKind, Protocol, Renames,
+    ServiceConfig,
 };
 use redirector_ebpf::abi::{GUE_PORT, PATHS};
 use redirector_ebpf::tables::names::kind as named;
@@ -31,13 +32,15 @@ const SETTLE_TIME: Duration = Duration::from_secs(60);
 
 /// Rejects a probe that runs a command which only another node allows.
 fn check_command(config: &Config, pool: &PoolConfig) -> Result<(), CompileError> {
-    let Some(ProbeKind::Command { command }) = pool.probe.as_ref().map(|probe| &probe.request) else { return Ok(()) };
-    match command.first() {
-        Some(program) if !config.node.check_commands.contains(command) => {
-            Err(CompileError::CommandNotAllowed { pool: pool.name.clone(), program: program.clone() })
+    for probe in pool.probes() {
+        if let ProbeKind::Command { command } = &probe.request
+            && let Some(program) = command.first()
+            && !config.node.check_commands.contains(command)
+        {
+            return Err(CompileError::CommandNotAllowed { pool: pool.name.clone(), program: program.clone() });
         }
-        _ => Ok(()),
     }
+    Ok(())
 }
 
 /// What the checks of a pool's backends ask for.
@@ -144,7 +147,7 @@ fn pool_rules(config: &Config, pool: &PoolConfig, services: &[&ServiceConfig]) -
         on_down: pool.health.on_down,
         panic_threshold: pool.health.panic_threshold,
         has_one_active: pool.one_active,
-        probe_patience: pool.probe.as_ref().map_or(Duration::ZERO, |probe| probe.interval * probe.fall),
+        probe_patience: pool.probes().map(|probe| probe.interval * probe.fall).max().unwrap_or_default(),
         drain_timeout: pool.health.drain_timeout,
         on_drain_timeout: pool.health.on_drain_timeout,
         has_untracked_connections: services.is_empty()
@@ -241,10 +244,15 @@ impl DesiredTables {
         check_vip_sources(config, pool, input.checks.vips.as_deref().unwrap_or_default(), links)?;
         let mut members = Vec::new();
         let mut out = BTreeSet::new();
-        let mut backends = HashSet::new();
+        let full_name = |backend: &BackendConfig| format!("{}/{}", pool.name, backend.name);
+        let mut ids = Vec::new();
         for backend in &pool.backends {
-            let name = format!("{}/{}", pool.name, backend.name);
-            let number = self.registry.assign(named::BACKEND, &name, config.map_sizes.backends)? as u16;
+            ids.push(self.registry.assign(named::BACKEND, &full_name(backend), config.map_sizes.backends)? as u16);
+        }
+        for (index, backend) in pool.backends.iter().enumerate() {
+            let name = full_name(backend);
+            let number = ids[index];
+            let probe = backend.probe.as_deref().or(pool.probe.as_ref());
             let mut paths = [0; PATHS];
             for (rank, path) in backend.paths.iter().take(PATHS).enumerate() {
                 let interface = in_vlan(links, path.interface_on(config), path.vlan);
@@ -258,15 +266,22 @@ impl DesiredTables {
                 let size = paths_size(config);
                 paths[rank] = self.registry.assign_path(&format!("{name}/{}", rank + 1), &path_entry, size)?;
                 put(&mut self.paths, paths[rank], path_entry);
-                let checks = self.path_checks(config, input, &path_entry, hop, links);
+                let checks = self.path_checks(config, input, probe, &path_entry, hop, links);
                 put(&mut self.watched, paths[rank], checks);
             }
-            let entry = Backend { pool: id, paths, ..Backend::default() };
+            let entry = Backend {
+                pool: id,
+                paths,
+                max_connections: backend.max_connections.unwrap_or(0),
+                weight: backend.weight,
+                next: ids[(index + 1) % ids.len()],
+                has_backup: pool.backup.is_some().into(),
+                ..Backend::default()
+            };
             put(&mut self.backends, number, entry);
             if self.registry.backends.get(&number) != Some(&entry) {
                 Arc::make_mut(&mut self.registry.backends).insert(number, entry);
             }
-            backends.insert(number);
             match backend.state {
                 BackendState::Active => {
                     let hash = maglev::stable_hash(&backend.name);
@@ -278,7 +293,7 @@ impl DesiredTables {
         }
         let maglev_entries = maglev::maglev_entries(pool.backends.len());
         let desired = DesiredPool { members, maglev_entries, out, rules: input.rules };
-        Ok((desired, backends))
+        Ok((desired, ids.into_iter().collect()))
     }
 
     /// Removes the entries that were taken over, and that the configuration does not have any more. `computed` are the
@@ -306,7 +321,7 @@ impl DesiredTables {
     }
 
     /// Returns the checks for the paths of removed backends, since they may still have flows. The checks are those of the
-    /// pool now.
+    /// pool now, but each backend keeps its last probe.
     fn checks_of_removed_backends(&self, config: &Config, links: &Links) -> BTreeMap<u16, PathChecks> {
         let mut checks = BTreeMap::new();
         for (id, backend) in self.removed_backends() {
@@ -322,7 +337,9 @@ impl DesiredTables {
                 if self.interface(interface).is_ok_and(|(number, _)| number == entry.interface)
                     || interface == XDP_END && config.node.local_clients
                 {
-                    checks.insert(path, self.path_checks(config, input, entry, (interface, next_hop), links));
+                    let last_probe = self.watched.get(&path).and_then(|checks| checks.probe.as_ref());
+                    let probe = last_probe.map(|target| &target.probe).or(input.config.probe.as_ref());
+                    checks.insert(path, self.path_checks(config, input, probe, entry, (interface, next_hop), links));
                 }
             }
         }
@@ -334,6 +351,7 @@ impl DesiredTables {
         &self,
         config: &Config,
         PoolInput { config: pool, checks, .. }: &PoolInput,
+        probe: Option<&ProbeConfig>,
         path_entry: &Path,
         (interface, next_hop): (&str, IpAddr),
         links: &Links,
@@ -349,7 +367,7 @@ impl DesiredTables {
         PathChecks {
             monitor: source(links, interface, target).ok().filter(|_| sends_heartbeats).map(monitor),
             heartbeats: pool.health.heartbeat.unwrap_or(config.liveness.heartbeat),
-            probe: self.probe_target(config, pool, path_entry, (interface, next_hop), checks.vips.as_deref(), links),
+            probe: self.probe_target(config, probe, path_entry, (interface, next_hop), checks.vips.as_deref(), links),
             services: self.l4_checks(config, pool, path_entry, (interface, next_hop), &checks.services, links),
             passive: pool.health.passive_check,
             session: config.bfds.iter().position(session),

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 
-use redirector_config::{Config, PoolConfig, ProbeTarget, Protocol, ServiceConfig};
+use redirector_config::{Config, PoolConfig, ProbeConfig, ProbeTarget, Protocol, ServiceConfig};
 use redirector_ebpf::tables::path::kind as carried;
 use redirector_ebpf::tables::{Path, XdpInterface};
 
@@ -84,21 +84,21 @@ pub(super) fn far_end(path_entry: &Path, next_hop: IpAddr) -> IpAddr {
 }
 
 impl DesiredTables {
-    /// Returns what the probe of a pool asks at the end of a path, which has this address.
+    /// Returns what a probe asks at the end of a path, which has this address.
     pub(super) fn probe_target(
         &self,
         config: &Config,
-        pool: &PoolConfig,
+        probe: Option<&ProbeConfig>,
         path_entry: &Path,
         (interface, next_hop): (&str, IpAddr),
         vips: Option<&[IpAddr]>,
         links: &Links,
     ) -> Option<Target> {
-        let probe = pool.probe.as_ref()?;
+        let probe = probe?;
         let is_local = path_entry.kind == carried::LOCAL;
         let mut address = far_end(path_entry, next_hop);
         let mut local_source = None;
-        let vips = match vips {
+        let vips = match vips.filter(|_| probe.target == ProbeTarget::Vip) {
             None => None,
             // This host has the VIP itself.
             Some(vips) if is_local => {

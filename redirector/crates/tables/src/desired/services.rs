@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-use redirector_config::{Config, DefaultAction, Echo, HashBy, PortRange, Prefix, Protocol, ServiceConfig};
+use redirector_config::{Config, DefaultAction, Echo, HashBy, PortRange, Prefix, Protocol, Scheduler, ServiceConfig};
 use redirector_ebpf::flow_hash::hash_by;
 use redirector_ebpf::tables::names::kind as named;
 use redirector_ebpf::tables::service::{CANARY_CLIENTS, echo, option, tracking, unmatched};
@@ -32,6 +32,10 @@ impl DesiredTables {
             if overlay.pool_overrides.contains_key(&id) {
                 service.tracking |= tracking::HAS_OVERRIDE;
             }
+            service.options &= !option::SCHEDULED;
+            if self.scheduled.contains(&service.id) || overlay.scheduled.contains(&id) {
+                service.options |= option::SCHEDULED;
+            }
         }
         std::mem::replace(&mut self.overlay, overlay)
     }
@@ -54,6 +58,12 @@ impl DesiredTables {
     pub fn hash_by(&self) -> HashMap<u16, u8> {
         let services = self.services.values().chain(self.ranges.values()).map(|service| (service.id, service.hash_by));
         services.filter(|(_, by)| *by != hash_by::FLOW).collect()
+    }
+
+    /// Returns the services whose flows share slots, by id.
+    pub fn services_with_shared_slots(&self) -> HashMap<u16, Service> {
+        let services = self.services.values().chain(self.ranges.values());
+        services.filter(|service| service.has(option::SHARED_SLOT)).map(|service| (service.id, *service)).collect()
     }
 
     pub(super) fn services(&mut self, config: &Config, links: &Links) -> Result<(), CompileError> {
@@ -81,6 +91,7 @@ impl DesiredTables {
         }
         self.vips.extend(own_addresses(config, links).into_iter().map(|address| (address, Vip::default())));
         let with_snat: HashSet<&String> = config.snat_services().map(|service| &service.name).collect();
+        let scheduled: HashSet<&String> = config.scheduled_services().map(|service| &service.name).collect();
         for service in &config.services {
             // The validation of the configuration ensures that VIP and pool exist.
             let (Some(vip), Some(pool)) =
@@ -94,14 +105,16 @@ impl DesiredTables {
             let id = self.registry.assign(named::SERVICE, &service.name, config.map_sizes.services)? as u16;
             // The connections of a backend can be reset at a switch only if they are known.
             let has_one_active = self.pools.get(&(pool as u16)).is_some_and(|pool| pool.rules.has_one_active);
-            let is_stateful = service.stateful || has_one_active && service.protocol == Protocol::Tcp;
+            let is_scheduled = scheduled.contains(&service.name);
+            self.scheduled.extend(is_scheduled.then_some(id));
+            let is_stateful = service.stateful || is_scheduled || has_one_active && service.protocol == Protocol::Tcp;
             let snat_options = if with_snat.contains(&service.name) { snat_options(service) } else { 0 };
             let service_entry = Service {
                 id,
                 pool: pool as u16,
                 class: service.priority as u8,
                 tracking: if is_stateful { tracking::STATEFUL } else { 0 },
-                options: options(service) | snat_options,
+                options: options(service) | snat_options | if is_scheduled { option::SCHEDULED } else { 0 },
                 hash_by: match service.hash {
                     HashBy::Flow => hash_by::FLOW,
                     HashBy::Client => hash_by::CLIENT,
@@ -150,7 +163,13 @@ impl DesiredTables {
 
 fn options(service: &ServiceConfig) -> u8 {
     let dscp = if service.priority_from_dscp { option::DSCP } else { 0 };
-    dscp | if service.clients.is_empty() { 0 } else { option::RESTRICTED }
+    let scheduler = match service.scheduler {
+        Scheduler::Hash => 0,
+        Scheduler::RoundRobin => option::ROUND_ROBIN,
+        Scheduler::LeastConnections => option::LEAST_CONNECTIONS,
+        Scheduler::PerDatagram => option::PER_DATAGRAM,
+    };
+    dscp | scheduler | if service.clients.is_empty() { 0 } else { option::RESTRICTED }
 }
 
 /// Returns the further options of a service that may use a pool in mode `snat`.

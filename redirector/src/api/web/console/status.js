@@ -6,7 +6,7 @@ import { feeds } from "./feeds.js";
 /** Problems that clients feel. */
 const OUTAGES = [
   "service-down", "group-down", "vip-not-held", "data-plane-missing", "checksums-unfinished", "driver-drops", "node-overloaded",
-  "snat-exhausted",
+  "snat-exhausted", "backends-full",
 ];
 /** Problems of one kind that are shown at first. */
 const PROBLEMS_SHOWN = 2;

@@ -21,6 +21,11 @@ function availability({ year }) {
   return h(`span.${year.down_ms > year.budget_ms ? "state.bad" : ""}`, { title }, `${percent} %`);
 }
 
+function openConnections({ open_connections: open, max_connections: limit }) {
+  if (open == null) return null;
+  return limit ? `${count(open)} of ${count(limit)}` : count(open);
+}
+
 function roundTrip({ links, alive }) {
   const times = links.map((link) => link.round_trip_us).filter((time) => time != null);
   return alive && times.length ? `${Math.round(Math.min(...times))}us` : null;
@@ -47,7 +52,7 @@ const TABLES = {
   backends: ["Backends", [
     ["Backend", (row) => name(row.id)], state, ["Address", (row) => row.address, "extra"],
     number("Share", (row) => `${row.share} %`), number("Paths", (row) => `${row.paths_alive} of ${row.paths}`),
-    connections, extraPackets, bits, reason,
+    number("Open", openConnections), connections, extraPackets, bits, reason,
   ]],
 };
 

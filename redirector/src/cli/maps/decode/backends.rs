@@ -6,6 +6,7 @@ use anyhow::Result;
 use redirector_base::clock::now;
 use redirector_config::CanaryShare;
 use redirector_dataplane::bpf::batch::read_array;
+use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::{BackendState, MaglevEntry, Pool, PoolOverride};
 use redirector_tables::address::ip;
 
@@ -82,6 +83,26 @@ pub(in crate::cli::maps) fn backends(decoder: &Decoder) -> Result<Contents<'_>> 
             bytes: backend.counters.bytes, closed_services: &backend.closed_services)
         .at(backend.id.into())
     })))
+}
+
+pub(in crate::cli::maps) fn loads(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
+    let now_s = now() / 1_000_000_000;
+    Ok(Contents::sorted(names.registry.backends.keys().filter_map(|&id| {
+        let load = maps.flows.backend_load(id)?;
+        Some(
+            entry!(backend: names.backend_if(id) => open: load.open(), handshakes: load.handshakes(now_s))
+                .at(id.into()),
+        )
+    })))
+}
+
+pub(in crate::cli::maps) fn pool_clocks(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
+    let mut entries = Vec::new();
+    for (id, name) in names.registry.of(kind::POOL) {
+        let [turn, debt] = maps.pool_clocks.get(&id, 0)?;
+        entries.push(entry!(pool: name => turn: turn, debt: debt).at(id));
+    }
+    Ok(Contents::sorted(entries))
 }
 
 pub(in crate::cli::maps) fn closed_services(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {

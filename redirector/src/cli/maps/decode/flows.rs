@@ -28,6 +28,14 @@ pub(in crate::cli::maps) fn records6(decoder: &Decoder) -> Result<Contents<'_>> 
     Ok(table::<true>(decoder, flow_record))
 }
 
+pub(in crate::cli::maps) fn counted4(decoder: &Decoder) -> Result<Contents<'_>> {
+    Ok(table::<false>(decoder, counted_backend))
+}
+
+pub(in crate::cli::maps) fn counted6(decoder: &Decoder) -> Result<Contents<'_>> {
+    Ok(table::<true>(decoder, counted_backend))
+}
+
 pub(in crate::cli::maps) fn snat_ports(decoder: &Decoder) -> Result<Contents<'_>> {
     Ok(flows(decoder, |flow| flow.record.binding.is_bound(), snat_port))
 }
@@ -65,6 +73,12 @@ fn flow_record(decoder: &Decoder, flow: &Flow) -> Entry {
     entry!(protocol: protocol(flow.record.tuple.protocol), client: flow.source(), vip: flow.destination() =>
         service: decoder.names.service(flow.record.service), age_s: age_s(flow),
         snat_source: flow.translated_source(&decoder.node.snat_sources), slot_version: flow.record.version)
+    .at(index(flow))
+}
+
+fn counted_backend(Decoder { maps, names, .. }: &Decoder, flow: &Flow) -> Entry {
+    entry!(protocol: protocol(flow.record.tuple.protocol), client: flow.source(), vip: flow.destination() =>
+        counted_for: names.backend_if(maps.flows.counted_backend(flow.v6, index(flow))))
     .at(index(flow))
 }
 

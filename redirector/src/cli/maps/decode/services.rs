@@ -124,6 +124,10 @@ fn options(service: &Service) -> Vec<&'static str> {
         ("restricted", service.has(option::RESTRICTED)),
         ("one-reply", service.has(option::ONE_REPLY)),
         ("paired", service.has(option::PAIRED)),
+        ("scheduled", service.has(option::SCHEDULED)),
+        ("round-robin", service.has(option::ROUND_ROBIN)),
+        ("least-connections", service.has(option::LEAST_CONNECTIONS)),
+        ("per-datagram", service.has(option::PER_DATAGRAM)),
     ];
     options.into_iter().filter_map(|(name, is_set)| is_set.then_some(name)).collect()
 }

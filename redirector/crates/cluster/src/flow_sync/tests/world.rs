@@ -37,7 +37,7 @@ const TIMEOUT: u64 = 300 * MILLISECOND;
 pub(super) const CLUSTER: u32 = 7;
 const SLOTS: usize = 64;
 const HASH_KEY: HashKey = [3, 5, 7, 11, 13, 17, 19, 23, 29, 31, 37, 41];
-const IDLE: [u16; 8] = [0, 40, 7_200, 40, 40, 40, 40, 0];
+const IDLE: [u32; 8] = [0, 40, 7_200, 40, 40, 40, 40, 0];
 
 /// A flow table without buckets.
 #[derive(Default)]
@@ -101,7 +101,7 @@ impl Flows for Table {
         put
     }
 
-    fn idle(&self) -> &[u16; 8] {
+    fn idle(&self) -> &[u32; 8] {
         &IDLE
     }
 }

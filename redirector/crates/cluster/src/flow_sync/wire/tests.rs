@@ -29,7 +29,7 @@ fn flow() -> impl Strategy<Value = FlowCopy> {
         (FlowState::Other, protocol::ICMP),
     ]);
     let addresses = (any::<bool>(), any::<[u32; 4]>(), any::<[u32; 4]>(), any::<u16>(), any::<u16>());
-    let numbers = (0..5u16, 0..5u16, 0..=8191u16, any::<u32>(), any::<u32>(), (1..=254u8).prop_map(NodeId));
+    let numbers = (0..5u16, 0..5u16, 0..=super::IDLE_MAX, any::<u32>(), any::<u32>(), (1..=254u8).prop_map(NodeId));
     (kinds, addresses, numbers).prop_map(
         |((state, protocol), (v6, src, dst, sport, dport), (service, backend, idle, age, version, origin))| {
             let address = |words: [u32; 4]| if v6 { Address { words } } else { Address::v4(words[0]) };
@@ -131,7 +131,7 @@ proptest! {
             for flow in &batch.flows {
                 let service = usize::from(flow.service);
                 let backend = usize::from(flow.backend);
-                prop_assert!(flow.origin.is_valid() && flow.idle <= 8191);
+                prop_assert!(flow.origin.is_valid() && flow.idle <= super::IDLE_MAX);
                 writer.push(flow, &batch.services[service], &batch.backends[backend]).unwrap();
             }
         }
@@ -224,7 +224,7 @@ fn other_versions_clusters_and_invalid_fields_are_rejected() {
         ("state", |batch, udp| batch.flows[0].key = udp),
         ("service", |batch, _| batch.flows[0].service = 1),
         ("backend", |batch, _| batch.flows[0].backend = 1),
-        ("idle time", |batch, _| batch.flows[0].idle = 8192),
+        ("idle time", |batch, _| batch.flows[0].idle = super::IDLE_MAX + 1),
         ("origin", |batch, _| batch.flows[0].origin = NodeId::NONE),
         ("origin", |batch, _| batch.flows[0].origin = NodeId(255)),
     ];

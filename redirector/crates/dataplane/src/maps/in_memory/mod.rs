@@ -15,18 +15,19 @@ use redirector_ebpf::packet::Packet;
 use redirector_ebpf::packet::{Address, Frame, Tuple};
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
 use redirector_ebpf::pipeline::{
-    PacketContext, admission, canary, client_sequence, headless, mark, nat, neighbour, path, redispatch, reroute, snat,
-    transmit_packet,
+    PacketContext, admission, backend_search, canary, client_sequence, headless, mark, nat, neighbour, path,
+    process_packet, redispatch, reroute, schedule, service, snat, transmit_packet,
 };
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::client_sequence::{SEQUENCE_CELLS, SequenceCell};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, SharedRecord, WAYS};
 use redirector_ebpf::tables::flow_event::FlowEvent;
 use redirector_ebpf::tables::liveness::{HeartbeatConfig, LINKS, LinkRx, LinkTx, LocalStatus};
+use redirector_ebpf::tables::load::{BackendLoad, PoolClocks};
 use redirector_ebpf::tables::passive_check::SYN_RECORDS;
 use redirector_ebpf::tables::path::{RESOLVED, alive};
 use redirector_ebpf::tables::path_monitor::{PathMonitorConfig, PathMonitorRx, PathMonitorTx};
-use redirector_ebpf::tables::snat::PortClaims;
+use redirector_ebpf::tables::snat::{PortClaims, SAVED_SYNS, SavedSyn};
 use redirector_ebpf::tables::{
     BUDGETS, Backend, Bucket, ClosedService, DeniedKey, ForwardedBy, FragmentKey, HeldVip, LocalNode, MaglevEntry,
     NatKey, NatSource, NeighbourKey, NodeSet, Path, PathTcpStats, Pool, PoolOverride, RateLimit, Route, SegmentId,
@@ -40,6 +41,7 @@ use redirector_tables::desired::service_cache::ServiceCache;
 use redirector_tables::error::MapsError;
 use redirector_types::node::NodeId;
 
+use crate::bpf::mmap::Mapped;
 use crate::flows::FlowTables;
 
 /// Number of path monitors in memory tables.
@@ -108,6 +110,8 @@ pub struct MemoryTables {
     fragments: RefCell<HashMap<FragmentKey, u64>>,
     budgets: [SharedU64; BUDGETS as usize],
     sources: Vec<SharedU64>,
+    pool_clocks: Mapped<PoolClocks>,
+    saved_syns: Mapped<SavedSyn>,
 }
 
 impl MemoryTables {
@@ -145,6 +149,8 @@ impl MemoryTables {
             fragments: RefCell::default(),
             budgets: [const { SharedU64::new(0) }; BUDGETS as usize],
             shed_relief: 0,
+            pool_clocks: Mapped::in_memory(1 << u16::BITS),
+            saved_syns: Mapped::in_memory(SAVED_SYNS),
             sources: (0..SOURCE_CELLS).map(|_| SharedU64::new(0)).collect(),
             desired,
         };
@@ -338,6 +344,22 @@ impl Tables for MemoryTables {
         self.flows.shared_record(v6, index)
     }
 
+    fn counted_backends(&self, v6: bool, index: u32) -> Option<&SharedU64> {
+        self.flows.counted_backends(v6, index)
+    }
+
+    fn backend_load(&self, id: u16) -> Option<&BackendLoad> {
+        self.flows.backend_load(id)
+    }
+
+    fn pool_clocks(&self, id: u16) -> Option<&PoolClocks> {
+        self.pool_clocks.get(id.into())
+    }
+
+    fn saved_syn(&self, cell: u32) -> Option<&SavedSyn> {
+        self.saved_syns.get(cell as usize)
+    }
+
     fn port_claims(&self, place: u32) -> Option<&PortClaims> {
         self.flows.port_claims(place)
     }
@@ -506,8 +528,20 @@ impl Subprograms for MemoryTables {
         snat::translates(self, backend)
     }
 
-    fn select_slot_by_client(&self, context: &mut PacketContext) {
-        snat::select_slot_by_client(self, context);
+    fn select_shared_slot(&self, context: &mut PacketContext) {
+        service::select_shared_slot(self, context);
+    }
+
+    fn schedule<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict {
+        schedule::run(frame, self, context)
+    }
+
+    fn process_again<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict {
+        process_packet(frame, self, context)
+    }
+
+    fn search_backends(&self, context: &mut PacketContext) {
+        while backend_search::try_next_backend(self, context) {}
     }
 
     fn search_ports(&self, context: &mut PacketContext) {

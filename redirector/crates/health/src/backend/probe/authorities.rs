@@ -27,14 +27,16 @@ pub struct AuthorityError {
 /// # Errors
 /// Fails for the first CA file of an HTTPS probe that [`read`] rejects.
 pub fn check(config: &Config) -> Result<(), AuthorityError> {
-    let check = |probe: &Option<ProbeConfig>, owner: fmt::Arguments<'_>| match probe {
+    let check = |probe: Option<&ProbeConfig>, owner: fmt::Arguments<'_>| match probe {
         Some(ProbeConfig { request: ProbeKind::Https { ca: Some(file), .. }, .. }) => read(file)
             .map(drop)
             .map_err(|reason| AuthorityError { owner: owner.to_string(), file: file.clone(), reason }),
         _ => Ok(()),
     };
-    config.pools.iter().try_for_each(|pool| check(&pool.probe, format_args!("pool `{}`", pool.name)))?;
-    config.vips.iter().try_for_each(|vip| check(&vip.probe, format_args!("VIP {}", vip.address)))
+    for pool in &config.pools {
+        pool.probes().try_for_each(|probe| check(Some(probe), format_args!("pool `{}`", pool.name)))?;
+    }
+    config.vips.iter().try_for_each(|vip| check(vip.probe.as_ref(), format_args!("VIP {}", vip.address)))
 }
 
 /// Reads the authorities in a PEM file.

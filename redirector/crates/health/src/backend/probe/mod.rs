@@ -17,9 +17,12 @@ mod datagram;
 mod early_reply;
 mod http;
 mod icmp;
+mod ldap;
 mod mysql;
 mod neighbour;
+mod postgres;
 mod prober;
+mod redis;
 mod steps;
 #[cfg(test)]
 mod tests;
@@ -73,6 +76,18 @@ async fn send_probe(
             let stream = open.insert(Box::new(connect::tcp(route, *port, deadline).await?));
             mysql::send_probe(stream, user, deadline).await
         }
+        ProbeKind::Postgres { port, user } => {
+            let stream = open.insert(Box::new(connect::tcp(route, *port, deadline).await?));
+            converse("the login", deadline, postgres::log_in(stream, user)).await
+        }
+        ProbeKind::Redis { port } => {
+            let stream = open.insert(Box::new(connect::tcp(route, *port, deadline).await?));
+            converse("PING", deadline, redis::ping(stream)).await
+        }
+        ProbeKind::Ldap { port } => {
+            let stream = open.insert(Box::new(connect::tcp(route, *port, deadline).await?));
+            converse("the bind", deadline, ldap::bind(stream)).await
+        }
         ProbeKind::Icmp => icmp::send_probe(route, deadline).await,
         ProbeKind::Udp { port, send, receive } => datagram::bytes(route, *port, &send.0, &receive.0, deadline).await,
         ProbeKind::Dns { port, name, query_type, response_codes } => {
@@ -82,4 +97,13 @@ async fn send_probe(
         ProbeKind::Neighbour => neighbours.send_probe(target, deadline).await,
         ProbeKind::Command { command } => command::send_probe(target, command, deadline).await,
     }
+}
+
+/// Runs a dialogue with a server that has accepted the connection. Any error makes that server unhealthy.
+async fn converse(
+    what: &str,
+    deadline: Deadline,
+    dialogue: impl Future<Output = std::io::Result<()>>,
+) -> Result<(), CheckFailure> {
+    deadline.within(what, dialogue).await?.map_err(|error| CheckFailure::unhealthy(format!("{what} failed: {error}")))
 }

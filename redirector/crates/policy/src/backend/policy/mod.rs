@@ -107,10 +107,18 @@ impl BackendPolicy {
     }
 
     fn overlay(&mut self, state: &ClusterState, installed: &Overlay) -> Overlay {
-        let mut overlay = Overlay { states: BTreeMap::new(), drained: BTreeSet::new(), ..installed.clone() };
+        let mut overlay = Overlay {
+            states: BTreeMap::new(),
+            withheld_steps: BTreeMap::new(),
+            drained: BTreeSet::new(),
+            ..installed.clone()
+        };
         for (&id, record) in &self.decision.records {
             if record.packet_state() != BackendState::Active {
                 overlay.states.insert(id, record.packet_state());
+            }
+            if record.withheld_steps() != 0 {
+                overlay.withheld_steps.insert(id, record.withheld_steps());
             }
             if record.eviction.is_some() && record.admin != AdminState::Removed {
                 overlay.drained.insert(id);

@@ -22,6 +22,7 @@ use std::fmt;
 
 use redirector_config::DownAction;
 use redirector_ebpf::tables::BackendState;
+use redirector_ebpf::tables::path::WEIGHT_STEPS;
 use serde::{Deserialize, Serialize};
 
 use super::catalog::AdminState;
@@ -143,6 +144,20 @@ impl BackendRecord {
             _ if self.rotation == Rotation::Out || self.has_failed_with_its_pool() => when_down,
             _ if self.admin.is_active() => BackendState::Active,
             _ => BackendState::Draining,
+        }
+    }
+
+    /// Returns how many steps of its weight it lacks, although its [state](Self::packet_state) may be active.
+    pub(crate) fn withheld_steps(&self) -> u8 {
+        match self.rotation {
+            Rotation::SlowStart(step) => WEIGHT_STEPS - step.clamp(1, WEIGHT_STEPS),
+            Rotation::Joining | Rotation::LastResort | Rotation::Leaving => WEIGHT_STEPS,
+            Rotation::In
+            | Rotation::Out
+            | Rotation::Orphaned
+            | Rotation::Active
+            | Rotation::Fenced
+            | Rotation::Paused => 0,
         }
     }
 

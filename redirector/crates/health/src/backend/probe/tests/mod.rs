@@ -2,6 +2,7 @@
 
 mod causes;
 mod closing;
+mod databases;
 mod datagram;
 mod early_reply;
 mod failed_start;

@@ -1,0 +1,144 @@
+//! Gives a connection another backend if its first one refuses the SYN, as `option redispatch` of HAProxy does.
+//!
+//! XDP cannot keep a packet, so it saves the SYN's header. It turns the refusal into that SYN, which passes the pipeline
+//! like a retransmission. If the header is lost or the SYN had data, the client's own retransmission takes its place.
+
+use super::bound_flow::BoundFlow;
+use crate::packet::headers::{Icmp, Tcp, icmp, icmpv6};
+use crate::packet::tcp::RST;
+use crate::packet::{Frame, Packet, PacketKind, protocol};
+use crate::pipeline::context::PacketContext;
+use crate::pipeline::snat_context::Action;
+use crate::pipeline::subprograms::Subprograms;
+use crate::pipeline::{backend_search, connection_count, reply, service};
+use crate::reason::Reason;
+use crate::tables::Tables;
+use crate::tables::snat::{Phase, SAVED_SYNS, SavedSyn};
+use crate::verifier::{barrier_ref, store_volatile};
+
+/// The client gets the refusal after this many retries.
+const RETRIES: u32 = 3;
+/// A refusal grows by this many bytes, so that all words of a saved header fit.
+const ROOM: usize = 44;
+
+/// Returns the cell of the packet's connection, and the number that identifies the connection there.
+#[inline(always)]
+fn find_cell<'a, T: Tables>(tables: &'a T, context: &PacketContext) -> Option<(&'a SavedSyn, u64)> {
+    let flow = context.snat.fingerprint;
+    let cell = tables.saved_syn(flow as u32 % SAVED_SYNS as u32)?;
+    Some((cell, flow ^ u64::from(context.snat.update.numbers.client) << 32))
+}
+
+/// Saves the header of a client's SYN.
+#[inline(always)]
+pub(super) fn save_syn<F: Frame, T: Tables>(frame: &F, tables: &T, context: &PacketContext) -> Option<()> {
+    let (cell, connection) = find_cell(tables, context)?;
+    if cell.connection.load() != connection {
+        cell.connection.store(connection);
+        cell.refused_by.store(0);
+    }
+    let mut index = 0;
+    while index < cell.header.len() {
+        // The frame may end after either half of a word.
+        let at = usize::from(context.packet.l4) + index * size_of::<u64>();
+        let low = u64::from(frame.read::<u32>(at)?);
+        cell.header[index].store(low);
+        cell.header[index].store(low | u64::from(frame.read::<u32>(at + size_of::<u32>())?) << 32);
+        index += 1;
+    }
+    Some(())
+}
+
+/// Whether a backend's packet refuses the SYN of its flow: by a reset, or by the ICMP error of a firewall or a router.
+#[inline(always)]
+pub(super) fn is_refusal<F: Frame>(frame: &F, context: &PacketContext) -> bool {
+    let packet = &context.packet;
+    let update = &context.snat.update;
+    if update.phase != Phase::SYN_SENT || update.action != Action::Pass {
+        return false;
+    }
+    if !matches!(packet.kind, PacketKind::Error) {
+        return packet.tcp_flags & RST != 0;
+    }
+    let unreachable = if packet.v6 { icmpv6::UNREACHABLE } else { icmp::UNREACHABLE };
+    frame.read::<Icmp>(packet.l4.into()).is_some_and(|header| header.kind == unreachable)
+}
+
+/// Moves the flow of a refusal to another backend, and returns why the refusal is dropped. `None`: the client gets it.
+#[inline(always)]
+pub(super) fn redispatch<T: Subprograms>(tables: &T, context: &mut PacketContext) -> Option<Reason> {
+    exclude_backends(tables, context)?;
+    find_service(tables, barrier_ref(context))?;
+    let Some(backend) = choose_backend(tables, barrier_ref(context)) else {
+        // The checks fail before the client retransmits, and the backup pool takes over.
+        return (tables.backend(context.snat.backend)?.has_backup != 0).then_some(Reason::SnatSynDeferred);
+    };
+    BoundFlow::read(tables, barrier_ref(context)).ok()?.move_handshake(backend)?;
+    connection_count::begin_handshake(tables, backend);
+    tables.count(Reason::SnatSynRetried);
+    Some(Reason::SnatSynRefused)
+}
+
+#[inline(always)]
+fn exclude_backends<T: Tables>(tables: &T, context: &mut PacketContext) -> Option<()> {
+    let (cell, connection) = find_cell(tables, context)?;
+    context.schedule.excluded = context.snat.backend.into();
+    if cell.connection.load() == connection {
+        context.schedule.excluded |= cell.refused_by.load() << u16::BITS;
+        cell.refused_by.store(context.schedule.excluded);
+    }
+    (context.schedule.excluded >> (RETRIES * u16::BITS) == 0).then_some(())
+}
+
+#[inline(always)]
+fn find_service<T: Tables>(tables: &T, context: &mut PacketContext) -> Option<()> {
+    let vip = tables.vip(&context.translated.src, context.packet.v6)?;
+    let request = Packet { tuple: context.translated.reversed(), ..Packet::default() };
+    context.schedule.service = service::find(tables, &vip, &request)?;
+    Some(())
+}
+
+#[inline(always)]
+fn choose_backend<T: Subprograms>(tables: &T, context: &mut PacketContext) -> Option<u16> {
+    if let Some(backend) = backend_search::choose(tables, context, context.snat.backend) {
+        return Some(backend);
+    }
+    let first = backend_search::in_own_pool(tables, barrier_ref(context)).filter(|id| tables.is_snat_backend(*id))?;
+    backend_search::choose(tables, context, first)
+}
+
+/// Turns a refusal into the client's SYN. `None` if that is not saved.
+#[inline(always)]
+pub(super) fn rebuild_syn<F: Frame, T: Tables>(frame: &mut F, tables: &T, context: &mut PacketContext) -> Option<()> {
+    let (cell, connection) = find_cell(tables, context)?;
+    let numbers = context.snat.update.numbers;
+    let had_data = numbers.backend != numbers.client;
+    if cell.connection.load() != connection || had_data {
+        return None;
+    }
+    let packet = &mut context.packet;
+    packet.l4 = packet.l3 + if packet.v6 { 40 } else { 20 };
+    // The SYN has the addresses of a response to the translated refusal.
+    store_volatile(&mut packet.tuple.src, context.translated.src);
+    store_volatile(&mut packet.tuple.dst, context.translated.dst);
+    reply::insert_room(frame, packet.l3.into(), ROOM)?;
+
+    let context = barrier_ref(context);
+    let l4 = usize::from(context.packet.l4);
+    let mut index = 0;
+    while index < cell.header.len() {
+        let word = cell.header[index].load();
+        let at = l4 + index * size_of::<u64>();
+        frame.write(at, word as u32)?;
+        frame.write(at + size_of::<u32>(), (word >> 32) as u32)?;
+        index += 1;
+    }
+    // Another CPU may have saved another client's SYN meanwhile.
+    let header: Tcp = frame.read(l4)?;
+    if cell.connection.load() != connection || u32::from_be(header.seq).wrapping_add(1) != numbers.client {
+        return None;
+    }
+    let length = usize::from(header.data_offset >> 4) * 4;
+    frame.truncate(l4 + length)?;
+    reply::write_ip(frame, &context.packet, protocol::TCP, length).ok().map(drop)
+}

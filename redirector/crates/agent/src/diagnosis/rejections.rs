@@ -1,0 +1,30 @@
+//! Follows a counter of rejected flows.
+
+use std::time::Duration;
+
+use redirector_types::time::Time;
+
+/// How long a rejection counts. An operator looks only after a request has failed.
+const LIFETIME: Duration = Duration::from_secs(60);
+
+/// The flows that were rejected for one reason.
+#[derive(Debug, Default)]
+pub(super) struct Rejections {
+    /// The counter at the last sample.
+    total: Option<u64>,
+    /// Its growth since the last pause of [`LIFETIME`].
+    pub(super) recent: u64,
+    grown_at: Time,
+}
+
+impl Rejections {
+    pub(super) fn update(&mut self, total: u64, now: Time) {
+        let before = self.total.replace(total).unwrap_or(total);
+        if total > before {
+            self.recent += total - before;
+            self.grown_at = now;
+        } else if now - self.grown_at >= LIFETIME {
+            self.recent = 0;
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! Schedulers, and the forms in which backends are written.
+
+use crate::{Config, Diagnostics, ProbeKind, parse};
+
+fn site(service: &str, pool: &str, backend: &str) -> Result<Config, Diagnostics> {
+    let text = format!(
+        "[[interface]]\nname = 'eth0'\n[[vip]]\naddress = '192.0.2.1'\n\
+         [[service]]\nname = 's'\nvip = '192.0.2.1'\nprotocol = 'tcp'\nports = 80\npool = 'p'\n{service}\n\
+         [[pool]]\nname = 'p'\n{pool}\nbackend = [{{ name = 'b', {backend} }}]"
+    );
+    parse("test", &text)
+}
+
+#[test]
+fn scheduler_and_limit_imply_a_stateful_service() {
+    for (service, backend, is_stateful) in [
+        ("", "address = '10.0.0.1'", false),
+        ("", "address = '10.0.0.1', max_connections = 9", true),
+        ("scheduler = 'round-robin'", "address = '10.0.0.1'", true),
+    ] {
+        assert_eq!(site(service, "", backend).unwrap().services[0].stateful, is_stateful, "{service} {backend}");
+    }
+}
+
+#[test]
+fn backend_overrides_fields_of_the_probe() {
+    let pool = "mode = 'nat'\nprobe = { kind = 'http', path = '/up', fall = 7 }";
+    for (backend, expected) in [
+        ("address = '10.0.0.1:8080'", (8080, "/up", 7)),
+        ("address = 'web1.example.org:8080', probe = { port = 9000 }", (9000, "/up", 7)),
+        ("address = '10.0.0.1', probe = { path = '/own' }", (80, "/own", 7)),
+        ("address = '10.0.0.1', probe = { kind = 'http' }", (80, "/", 3)),
+    ] {
+        let probe = site("", pool, backend).unwrap().pools[0].backends[0].probe.clone().unwrap();
+        let ProbeKind::Http { port, path, .. } = probe.request else { panic!("{probe:?}") };
+        assert_eq!((port, path.as_str(), probe.fall), expected, "{backend}");
+    }
+}
+
+#[test]
+fn mistakes_name_their_field() {
+    for (service, pool, backend, field) in [
+        ("", "", "address = '10.0.0.300'", "address"),
+        ("", "", "address = '10.0.0.1:8080'", "address"),
+        ("", "", "address = '_web._tcp.example.org'", "address"),
+        ("", "mode = 'nat'", "address = '[2001:db8::1]:0'", "address"),
+        ("", "mode = 'nat'", "address = '10.0.0.1:81', port = 82", "port"),
+        ("", "resolver = 'ns1'", "address = 'web1'", "resolver"),
+        ("", "", "address = '10.0.0.1', max_connections = 0", "max_connections"),
+        ("", "probe = { kind = 'redis' }", "address = '10.0.0.1', probe = { path = '/' }", "probe.path"),
+        ("scheduler = 'per-datagram'", "", "address = '10.0.0.1'", "scheduler"),
+        ("scheduler = 'round-robin'\nhash = 'client'", "", "address = '10.0.0.1'", "scheduler"),
+    ] {
+        let mistakes = site(service, pool, backend).unwrap_err();
+        assert!(matches!(mistakes.list(), [one] if one.field.ends_with(field)), "{mistakes}");
+    }
+}

@@ -1,0 +1,213 @@
+//! Schedulers, connection limits, retries and long timeouts. Each case also runs all invariants of sites.
+
+use redirector_config::{Protocol, Scheduler};
+use simulation::sites::{Habit, Health, Kind, Outcome, Segment, ServerId, Site};
+
+use crate::scenarios::{HOUR, Result, finish, start};
+
+const MODES: [Kind; 4] = [Kind::Tier, Kind::Tunnels, Kind::Nat, Kind::Snat];
+
+/// Starts three nodes with four backends.
+fn site(kind: Kind, scheduler: Scheduler, max_connections: Option<u32>) -> Result<Site> {
+    start(kind, 3, 4, |layout| {
+        layout.services[0].scheduler = scheduler;
+        layout.pools[0].max_connections = max_connections;
+    })
+}
+
+fn spread(servers: &[ServerId]) -> [usize; 4] {
+    [1, 2, 3, 4].map(|server| servers.iter().filter(|other| **other == server).count())
+}
+
+/// Closes all connections of a server.
+fn close_all_on(site: &mut Site, server: ServerId) {
+    let closed: Vec<_> = site.connections.extract_if(.., |connection| connection.server == server).collect();
+    for connection in closed {
+        assert_eq!(site.exchange(connection.flow, Segment::Fin), Outcome::Reached(server));
+    }
+}
+
+fn send_syn(site: &mut Site) -> Outcome {
+    let flow = site.new_flow(0);
+    site.exchange(flow, Segment::Syn)
+}
+
+#[test]
+fn least_connections_counts_across_nodes_and_failovers() -> Result {
+    for (kind, nodes) in MODES.into_iter().zip([3, 5, 2, 3]) {
+        let mut site = start(kind, nodes, 4, |layout| layout.services[0].scheduler = Scheduler::LeastConnections)?;
+        assert_eq!(spread(&site.connect(0, 20, Habit::Busy)), [5; 4], "{kind:?}");
+        for node in 1..=nodes {
+            site.run_for(2)?;
+            close_all_on(&mut site, 2);
+            site.run_for(1)?;
+            site.kill_node(node);
+            site.settle()?;
+            assert_eq!(spread(&site.connect(0, 5, Habit::Busy)), [0, 5, 0, 0], "{kind:?} without n{node}");
+            site.repair_nodes()?;
+        }
+        finish(site)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn round_robin_leaves_out_a_draining_backend_and_starts_a_returning_one_slowly() -> Result {
+    let mut site = start(Kind::Tier, 3, 4, |layout| {
+        layout.services[0].scheduler = Scheduler::RoundRobin;
+        layout.pools[0].settings = "health = { slow_start = '80s' }";
+    })?;
+    assert_eq!(site.connect(0, 8, Habit::Busy), [1, 2, 3, 4, 1, 2, 3, 4]);
+    site.change(|layout| _ = layout.pools[0].draining.insert(4))?;
+    site.set_health(1, Health::Dead);
+    site.settle()?;
+    assert_eq!(spread(&site.connect(0, 20, Habit::Short)), [0, 10, 10, 0]);
+    site.set_health(1, Health::Up);
+    site.settle()?;
+    assert_eq!(spread(&site.connect(0, 170, Habit::Short)), [10, 80, 80, 0]);
+    finish(site)
+}
+
+#[test]
+fn backend_that_fails_fast_gets_only_its_share() -> Result {
+    for kind in [Kind::Tier, Kind::Snat] {
+        let mut site = site(kind, Scheduler::LeastConnections, None)?;
+        let mut servers = Vec::new();
+        for _ in 0..120 {
+            servers.extend(site.connect(0, 1, Habit::Busy));
+            close_all_on(&mut site, 1);
+            site.step()?;
+        }
+        assert!(spread(&servers)[0] <= 35, "{kind:?}: {:?}", spread(&servers));
+    }
+    Ok(())
+}
+
+#[test]
+fn full_backends_reject_until_a_connection_ends() -> Result {
+    use Scheduler::{Hash, LeastConnections, RoundRobin};
+    for (kind, scheduler) in MODES.into_iter().zip([Hash, RoundRobin, LeastConnections, Hash]) {
+        let mut site = site(kind, scheduler, Some(3))?;
+        assert_eq!(spread(&site.connect(0, 12, Habit::Busy)), [3; 4], "{kind:?}");
+        assert_eq!(send_syn(&mut site), Outcome::Rejected);
+        close_all_on(&mut site, 3);
+        assert_eq!(site.connect(0, 3, Habit::Busy), [3; 3]);
+        assert_eq!(send_syn(&mut site), Outcome::Rejected);
+        site.run_for(2)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn handshakes_neither_fill_a_backend_nor_exceed_its_limit() -> Result {
+    for kind in [Kind::Tier, Kind::Snat] {
+        let mut site = site(kind, Scheduler::LeastConnections, Some(3))?;
+        let flows: Vec<_> = (0..100).map(|_| site.new_flow(0)).collect();
+        assert!(flows.iter().all(|flow| matches!(site.exchange(*flow, Segment::Syn), Outcome::Reached(_))));
+        let mut accepted = Vec::new();
+        for flow in flows {
+            match [site.send(flow, Segment::Ack), site.send(flow, Segment::Ack)] {
+                [Outcome::Reached(server), Outcome::Reached(_)] => accepted.push(server),
+                outcomes => assert_eq!(outcomes, [Outcome::Rejected; 2]),
+            }
+        }
+        assert_eq!(spread(&accepted), [3; 4], "{kind:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn connections_keep_their_backends_when_the_scheduler_changes() -> Result {
+    for protocol in [Protocol::Tcp, Protocol::Udp] {
+        let mut site = start(Kind::Tier, 3, 4, |layout| layout.services[0].protocol = protocol)?;
+        for scheduler in [Scheduler::RoundRobin, Scheduler::Hash] {
+            site.connect(0, 20, Habit::Busy);
+            site.run_for(2)?;
+            site.change(|layout| layout.services[0].scheduler = scheduler)?;
+            site.run_for(75)?;
+        }
+        assert_eq!(site.overridden_services(), 1);
+        site.connections.clear();
+        site.wait(3 * HOUR)?;
+        assert_eq!(site.overridden_services(), 0);
+    }
+    Ok(())
+}
+
+#[test]
+fn datagrams_of_one_sender_reach_all_backends_that_serve() -> Result {
+    let mut site = start(Kind::Tier, 3, 4, |layout| {
+        layout.services[0].protocol = Protocol::Udp;
+        layout.services[0].scheduler = Scheduler::PerDatagram;
+    })?;
+    let flow = site.new_flow(0);
+    for (health, expected) in [(Health::Up, [3; 4]), (Health::Dead, [0, 4, 4, 4]), (Health::Up, [3; 4])] {
+        site.set_health(1, health);
+        site.run_for(45)?;
+        let servers: Vec<_> = (0..12).filter_map(|_| site.open(flow, Habit::Short)).collect();
+        assert_eq!(spread(&servers), expected);
+    }
+    assert_eq!(site.tracked_flows(), 0);
+    Ok(())
+}
+
+#[test]
+fn refused_syn_reaches_another_backend_before_any_check_fails() -> Result {
+    let mut site = site(Kind::Snat, Scheduler::Hash, None)?;
+    (1..=3).for_each(|server| site.set_health(server, Health::Refusing));
+    assert_eq!(site.connect(0, 40, Habit::Busy), [4; 40]);
+    site.settle()?;
+    finish(site)
+}
+
+#[test]
+fn syn_that_the_last_backend_refuses_reaches_the_backup_pool() -> Result {
+    let mut site = start(Kind::Snat, 2, 1, |layout| layout.pools[0].backup = Some(layout.add_pool([105])))?;
+    site.set_health(1, Health::Refusing);
+    let flow = site.new_flow(0);
+    let first = site.exchange(flow, Segment::Syn);
+    assert!(matches!(first, Outcome::Dropped(_)), "{first:?}");
+    site.run_for(1)?;
+    assert_eq!(site.exchange(flow, Segment::Syn), Outcome::Reached(105));
+    Ok(())
+}
+
+#[test]
+fn connections_that_close_while_an_agent_is_stopped_do_not_return() -> Result {
+    for kind in [Kind::Tier, Kind::Snat] {
+        let mut site = site(kind, Scheduler::LeastConnections, Some(3))?;
+        for node in [1, 2, 3, 1] {
+            assert_eq!(spread(&site.connect(0, 12, Habit::Busy)), [3; 4], "{kind:?} before node {node}");
+            site.run_for(2)?;
+            site.kill_agent(node);
+            site.run_for(2)?;
+            (1..=4).for_each(|server| close_all_on(&mut site, server));
+            site.wait(100)?;
+            site.repair_nodes()?;
+            site.run_for(10)?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn connection_survives_23_idle_hours_and_its_node() -> Result {
+    let mut site = start(Kind::Snat, 2, 1, |layout| layout.settings = "[flow_timeouts]\ntcp_established = '24h'\n")?;
+    site.connect(0, 20, Habit::Idle);
+    let mut idle = std::mem::take(&mut site.connections);
+    site.wait(23 * HOUR)?;
+    // The second node gets the flows when they are already this old.
+    site.kill_node(2);
+    site.settle()?;
+    site.repair_nodes()?;
+    site.kill_node(1);
+    site.settle()?;
+    for connection in idle.split_off(10) {
+        assert_eq!(site.exchange(connection.flow, Segment::Ack), Outcome::Reached(1));
+    }
+    site.wait(2 * HOUR)?;
+    for connection in idle {
+        assert_ne!(site.exchange(connection.flow, Segment::Ack), Outcome::Reached(1));
+    }
+    Ok(())
+}
