@@ -1,13 +1,13 @@
-//! Converts keepalived's checks of real servers to the probe of their pool.
+//! Converts keepalived's checks of real servers to probes.
 //!
-//! keepalived allows several checks per real server, but a pool has one probe. A check that cannot be converted gives
+//! keepalived allows several checks per real server, but a backend has one probe. A check that cannot be converted gives
 //! `None`, and its statement is marked with the reason for the report.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
 use super::scripts;
-use super::site::{Probe, ProbeRequest, Timing, list, string};
+use super::site::{Pool, Probe, ProbeRequest, Timing, list, string};
 use super::statement::{Fate, Statement};
 
 const CHECKS: &str = "TCP_CHECK|HTTP_GET|SSL_GET|SMTP_CHECK|DNS_CHECK|MISC_CHECK|PING_CHECK|UDP_CHECK";
@@ -35,39 +35,30 @@ impl<'a> RealServer<'a> {
     }
 }
 
-/// Returns the probe of a pool, if all its real servers have the same check.
-pub(super) fn probe(servers: &[RealServer<'_>], check_user: &mut Option<String>) -> Option<Probe> {
-    let probes: Vec<Option<(&Statement, Probe)>> =
-        servers.iter().map(|server| first_check(server, check_user)).collect();
+/// Gives a pool the probe that all its real servers have, or else each backend its own.
+pub(super) fn add_probes(pool: &mut Pool, servers: &[RealServer<'_>], check_user: &mut Option<String>) {
+    let probes: Vec<Option<Probe>> = servers.iter().map(|server| first_check(server, check_user)).collect();
     for block in servers.iter().flat_map(|server| [server.block, server.virtual_server]) {
         for unused in block.all(INHERITED).into_iter().filter(|line| line.verdict().is_none()) {
             unused.mark(Fate::Unneeded, "no probe uses it");
         }
     }
-    let (_, first) = probes.iter().flatten().next()?;
-    let is_shared = probes.iter().all(|own| own.as_ref().is_some_and(|(_, own)| own.request == first.request));
-    for (server, (check, own)) in servers.iter().zip(&probes).filter_map(|(server, own)| Some((server, own.as_ref()?)))
-    {
-        if is_shared && own.timing != first.timing {
-            check.mark(Fate::Changed, "a pool has one probe, with the timing of its first check");
-        } else if !is_shared && own.request == ProbeRequest::Network("tcp", vec![("port", server.port.to_string())]) {
-            check.mark_all_unneeded("the L4 check connects to each backend's own port");
-        } else if !is_shared {
-            check.mark(Fate::Lost, "a pool has one probe, and these real servers differ; L4 checks watch them");
-        }
+    if probes.iter().all(|probe| *probe == probes[0]) {
+        pool.probe = probes.into_iter().next().flatten();
+    } else {
+        pool.backends.iter_mut().zip(probes).for_each(|(backend, probe)| backend.probe = probe);
     }
-    is_shared.then(|| first.clone())
 }
 
 /// Converts one check of a real server. It prefers a check that tests more than the L4 check does.
-fn first_check<'a>(server: &RealServer<'a>, check_user: &mut Option<String>) -> Option<(&'a Statement, Probe)> {
+fn first_check(server: &RealServer<'_>, check_user: &mut Option<String>) -> Option<Probe> {
     let mut checks = server.block.all(CHECKS);
     checks.sort_by_key(|check| ["TCP_CHECK", "PING_CHECK"].contains(&check.word(0)));
     let mut first = None;
     for check in checks {
         match first {
-            None => first = convert(server, check, check_user).map(|probe| (check, probe)),
-            Some(_) => check.mark(Fate::Lost, "a pool has one probe, beside its L4 check"),
+            None => first = convert(server, check, check_user),
+            Some(_) => check.mark(Fate::Lost, "a backend has one probe, beside its L4 check"),
         }
     }
     first

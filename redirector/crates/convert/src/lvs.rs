@@ -106,10 +106,10 @@ fn services<'a>(site: &Site, node: &'a Statement, block: &'a Statement) -> Optio
         Some("UDP") => "udp",
         Some(other) => return block.lose(format!("a service has TCP, UDP or ICMP, and not {other}")),
     };
-    let hash = hash(block);
+    let balancing = balancing(block, protocol);
     let mut services = Vec::<Service>::new();
     for &(vip, port, _) in &targets {
-        let mut service = Service { vip, protocol, port, hash, pool: String::new() };
+        let mut service = Service { vip, protocol, port, balancing, pool: String::new() };
         service.pool = services.first().unwrap_or(&service).name();
         let is_backend = site.pools.iter().flat_map(|pool| &pool.backends).any(|backend| backend.address == vip);
         if is_backend || site.members.contains(&Some(vip)) {
@@ -176,25 +176,44 @@ fn range(entry: &Statement) -> Option<Vec<IpAddr>> {
     }
 }
 
-/// Returns the `hash` that stands for scheduler and persistence.
-fn hash(block: &Statement) -> Option<&'static str> {
-    let mut hash = None;
-    if let Some(line) = block.take("lb_algo|lvs_sched") {
-        match line.word(1) {
-            "sh" | "mh" if block.take("sh-port|mh-port").is_some() => hash = Some("client-port"),
-            "sh" | "mh" => hash = Some("client"),
-            "rr" | "wrr" => {
-                line.mark(Fate::Changed, "a hash of the connection chooses the backend, in the same shares")
-            }
-            "fo" | "ovf" => line.mark(Fate::Lost, "all backends share the load; `one_active` uses only the first"),
-            _ => line.mark(Fate::Changed, "a hash of the connection chooses the backend, and not its load"),
-        }
-    }
+/// Returns the key and the value that stand for scheduler, persistence and `ops`.
+fn balancing(block: &Statement, protocol: &str) -> Option<(&'static str, &'static str)> {
+    let algorithm = block.take("lb_algo|lvs_sched");
+    let mut balancing = algorithm.and_then(|line| scheduler(block, line));
     if let Some(line) = block.take("persistence_timeout").filter(|line| line.word(1) != "0") {
         line.mark(Fate::Changed, "a client keeps its backend without a time limit, until the pool changes");
-        hash = Some("client");
+        if let (Some(algorithm), Some(("scheduler", _))) = (algorithm, balancing) {
+            algorithm.mark(Fate::Changed, "with persistence, a hash of the client's address chooses the backend");
+        }
+        balancing = Some(("hash", "client"));
     }
-    hash
+    match block.take("ops") {
+        Some(line) if protocol != "udp" => line.mark(Fate::Unneeded, "it has an effect on UDP only"),
+        Some(line) if matches!(balancing, Some(("hash", _))) => {
+            line.mark(Fate::Unneeded, "the hash chooses for each datagram")
+        }
+        Some(_) => return Some(("scheduler", "per-datagram")),
+        None => {}
+    }
+    balancing
+}
+
+fn scheduler(block: &Statement, line: &Statement) -> Option<(&'static str, &'static str)> {
+    match line.word(1) {
+        "sh" | "mh" if block.take("sh-port|mh-port").is_some() => Some(("hash", "client-port")),
+        "sh" | "mh" => Some(("hash", "client")),
+        "rr" | "wrr" => Some(("scheduler", "round-robin")),
+        "lc" | "wlc" => Some(("scheduler", "least-connections")),
+        "sed" | "nq" | "twos" => {
+            line.mark(Fate::Changed, "the backend with the fewest connections for its weight is chosen");
+            Some(("scheduler", "least-connections"))
+        }
+        "fo" | "ovf" => line.lose("all backends share the load; `one_active` uses only the first"),
+        _ => {
+            line.mark(Fate::Changed, "a hash of the connection chooses the backend, and not its load");
+            None
+        }
+    }
 }
 
 /// Returns the mode for a line such as `lb_kind DR`.
@@ -238,7 +257,7 @@ impl<'a> VirtualServer<'a> {
             let cause = cause.filter(|(fate, _)| *fate == Fate::Lost).map(|(_, reason)| format!(": {reason}"));
             return self.block.lose(format!("it has no real_server that gets flows{}", cause.unwrap_or_default()));
         }
-        pool.probe = checks::probe(&servers, &mut site.check_user);
+        checks::add_probes(&mut pool, &servers, &mut site.check_user);
         for (keyword, default) in [("quorum", "1"), ("hysteresis", "0")] {
             if let Some(line) = self.block.take(keyword).filter(|line| line.word(1) != default) {
                 line.mark(Fate::Lost, "a pool serves as long as one backend is healthy");
@@ -275,7 +294,13 @@ impl<'a> VirtualServer<'a> {
         let mode = mode.or_else(|| block.lose("no mode stands for its method"))?;
         let differs = |service: &Service| ![0, own_port].contains(&service.port);
         let is_translated = mode == "nat" && own_port != 0 && self.services.iter().any(differs);
-        let backend = Backend { address, port: is_translated.then_some(own_port), weight: self.weight(block) };
+        let backend = Backend {
+            address,
+            port: is_translated.then_some(own_port),
+            weight: self.weight(block),
+            max_connections: block.value("uthreshold").filter(|limit| *limit != 0),
+            probe: None,
+        };
         if self.vips.contains(&address) {
             return block.lose("a backend needs an address of its own, and this is a VIP");
         } else if mode != "l2" && site.members.contains(&Some(address)) {

@@ -75,7 +75,8 @@ pub(super) struct Service {
     pub(super) protocol: &'static str,
     /// 0 stands for all ports.
     pub(super) port: u16,
-    pub(super) hash: Option<&'static str>,
+    /// The key `hash` or `scheduler`, with its value.
+    pub(super) balancing: Option<(&'static str, &'static str)>,
     pub(super) pool: String,
 }
 
@@ -101,6 +102,15 @@ pub(super) struct Backend {
     pub(super) port: Option<u16>,
     /// 0 drains it.
     pub(super) weight: u16,
+    pub(super) max_connections: Option<u32>,
+    /// Its own probe, if the backends of its pool have different ones.
+    pub(super) probe: Option<Probe>,
+}
+
+impl Pool {
+    fn probes(&self) -> impl Iterator<Item = &Probe> {
+        self.probe.iter().chain(self.backends.iter().filter_map(|backend| backend.probe.as_ref()))
+    }
 }
 
 impl Backend {
@@ -167,7 +177,7 @@ impl Site {
             Role::Floating { check, .. } => check.as_ref().map(|check| &check.probe),
             _ => None,
         });
-        let probes = of_vips.chain(self.pools.iter().filter_map(|pool| pool.probe.as_ref()));
+        let probes = of_vips.chain(self.pools.iter().flat_map(Pool::probes));
         let commands = probes.filter_map(|probe| match &probe.request {
             ProbeRequest::Command(command) => Some(command),
             ProbeRequest::Network(..) => None,
@@ -263,11 +273,11 @@ fn check_keys(check: &LocalCheck) -> String {
 }
 
 fn service_table(service: &Service) -> String {
-    let Service { vip, protocol, port, hash, pool } = service;
+    let Service { vip, protocol, port, balancing, pool } = service;
     let ports = if *port == 0 { string("any") } else { port.to_string() };
-    let hash = hash.map(|hash| format!("hash = \"{hash}\"\n")).unwrap_or_default();
+    let balancing = balancing.map(|(key, value)| format!("{key} = \"{value}\"\n")).unwrap_or_default();
     format!(
-        "\n[[service]]\nname = \"{}\"\nvip = \"{vip}\"\nprotocol = \"{protocol}\"\nports = {ports}\n{hash}pool = \"{pool}\"\n",
+        "\n[[service]]\nname = \"{}\"\nvip = \"{vip}\"\nprotocol = \"{protocol}\"\nports = {ports}\n{balancing}pool = \"{pool}\"\n",
         service.name()
     )
 }
@@ -275,10 +285,10 @@ fn service_table(service: &Service) -> String {
 fn pool_table(pool: &Pool) -> String {
     let mut text = format!("\n[[pool]]\nname = \"{}\"\nmode = \"{}\"\n", pool.name, pool.mode);
     text.extend(pool.backup.iter().map(|backup| format!("backup = \"{backup}\"\n")));
-    if let Some(probe) = &pool.probe {
+    if pool.probes().next().is_some() {
         text += "\n[pool.health]\npanic_threshold = 0  # as in keepalived, a backend that fails is never used\n";
-        text += &probe_table("pool", probe);
     }
+    text.extend(pool.probe.iter().map(|probe| probe_table("pool", probe)));
     for backend in &pool.backends {
         text += &format!("\n[[pool.backend]]\nname = \"{}\"\naddress = \"{}\"\n", backend.name(), backend.address);
         text.extend(backend.port.map(|port| format!("port = {port}\n")));
@@ -287,6 +297,8 @@ fn pool_table(pool: &Pool) -> String {
             1 => {}
             weight => text += &format!("weight = {weight}\n"),
         }
+        text.extend(backend.max_connections.map(|limit| format!("max_connections = {limit}\n")));
+        text.extend(backend.probe.iter().map(|probe| probe_table("pool.backend", probe)));
     }
     text
 }

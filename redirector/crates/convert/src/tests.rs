@@ -299,6 +299,29 @@ fn other_names_of_interfaces_become_aliases() {
 }
 
 #[test]
+fn schedulers_limits_and_checks_of_single_servers_are_carried_over() {
+    let site = |protocol: &str, settings: &str, first_server: &str| {
+        let text = format!(
+            "vrrp_instance a {{\ninterface eth0\nvirtual_ipaddress {{\n192.0.2.10\n}}\n}}\n\
+             virtual_server 192.0.2.10 80 {{\nlb_kind DR\nprotocol {protocol}\n{settings}\n\
+             real_server 192.0.2.21 80 {{\n{first_server}\n}}\nreal_server 192.0.2.22 80 {{\n}}\n}}\n"
+        );
+        let converted = valid(&[&text]);
+        assert_eq!(losses(&converted), "");
+        converted.cluster
+    };
+    for (algorithm, scheduler) in
+        [("rr", "round-robin"), ("wrr", "round-robin"), ("lc", "least-connections"), ("wlc", "least-connections")]
+    {
+        assert_has(&site("TCP", &format!("lb_algo {algorithm}"), ""), &[&format!("scheduler = \"{scheduler}\"")]);
+    }
+    assert_has(&site("UDP", "lb_algo rr\nops", ""), &["scheduler = \"per-datagram\""]);
+    assert_has(&site("TCP", "lb_algo lc", "uthreshold 50"), &["max_connections = 50"]);
+    let own_checks = valid(&[&BALANCED.replacen("path /health", "path /other", 1)]);
+    assert_has(&own_checks.cluster, &["path = \"/other\"", "path = \"/health\""]);
+}
+
+#[test]
 fn losses_are_named_with_their_lines() {
     let second_vip = "}\nvirtual_server 192.0.2.11 80 { real_server 198.51.100.11 8080 }\nvirtual_server_group";
     for (text, from, to, loss) in [
@@ -310,7 +333,6 @@ fn losses_are_named_with_their_lines() {
         (FLOATING, "$NET=", "~SEQ(i, 2) x\n$NET=", "n1:6: `~SEQ(i, 2) x`: loops are not expanded"),
         (FLOATING, "$NET=", "auth x auth_pass y\n$NET=", "n1:6: `auth`: the converter does not know"),
         (BALANCED, "192.0.2.10 80", "fwmark 1", "n1:8-34: `virtual_server fwmark 1`: XDP runs before"),
-        (BALANCED, "path /health", "path /other", "n1:26-32: `HTTP_GET`: a pool has one probe"),
         (BALANCED, "}\nvirtual_server_group", second_vip, "n1:35: `virtual_server 192.0.2.11 80`: in mode \"nat\""),
         (BALANCED, "lvs_method TUN", "lvs_method NAT", "n1:36: `203.0.113.1-2 53`: in mode \"nat\""),
     ] {
