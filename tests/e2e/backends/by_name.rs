@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use lab::testbed::{Config, Role, Topology, vip4};
@@ -9,6 +10,7 @@ use lab::traffic::HTTP_PORT;
 use redirector::api::view::{Backend, ProblemKind, Summary};
 
 use crate::harness::backends::wait_for_backends;
+use crate::harness::examples::{wait_for_hosts, with_logs};
 use crate::harness::traffic::Idle;
 use crate::harness::{Cluster, wait_until};
 
@@ -142,4 +144,33 @@ fn follow_dns(cluster: &Cluster) -> Result<()> {
     serve_zone(cluster, &records(&[1]))?;
     wait_for_backends(cluster, &["b1"])?;
     wait_for_failures(cluster, 0, "")
+}
+
+/// One backend by name. The nodes' own name servers do not know it.
+fn pool_with_named_backend() -> String {
+    let resolver = Role::Client.v4();
+    format!(
+        "[[pool]]\nname = 'stateless4'\nresolver = '{resolver}'\nbackend = [{{ name = 'app', address = 'web.example.org', weight = 7 }}]\n"
+    )
+}
+
+#[test]
+fn named_backend_keeps_its_identity_at_a_new_address() -> Result<()> {
+    let topology = Topology { nodes: 2, backends: 2, ..Topology::for_test("onename") };
+    let mut config = Config { pool: Vec::new(), more: pool_with_named_backend(), ..Config::standard(&topology) };
+    config.vip.truncate(1);
+    config.service.truncate(1);
+    let cluster = Cluster::without_agents(&topology, config)?;
+    let targets = cluster.config.targets(HTTP_PORT);
+    let move_to = |number| {
+        serve_zone(&cluster, &format!("web A {}\n", Role::Backend(number).v4()))?;
+        wait_for_hosts(&cluster.lab, &targets, &[&format!("b{number}")], Instant::now())?;
+        wait_for_pool(&cluster, "stateless4", &["app 7"])
+    };
+
+    cluster.lab.start_agents()?;
+    with_logs(&cluster.lab, move_to(1))?;
+    let mut idle = Idle::open(&cluster, &targets, 16)?;
+    with_logs(&cluster.lab, move_to(2))?;
+    idle.ensure_on(&["b1"])
 }

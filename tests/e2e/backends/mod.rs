@@ -8,3 +8,4 @@ mod failover_table;
 mod new_flows;
 mod recovery;
 mod removed;
+mod schedulers;

@@ -1,5 +1,5 @@
-//! Runs the commands of `getting-started.md`, `source-nat.md` and `two-servers.md` as they are written, on hosts with the
-//! guides' names and addresses.
+//! Runs the commands of `getting-started.md`, `source-nat.md`, `haproxy.md` and `two-servers.md` as they are written, on
+//! hosts with the guides' names and addresses.
 //!
 //! These hosts have neither a package manager nor systemd: the tests in `packages` cover the steps that need them. Here
 //! the binary is in `PATH` instead of `apt install`, and the test starts the agent when `init` or `join` asks for that.
@@ -15,6 +15,7 @@ use crate::harness::{output_text, wait_until};
 
 const GETTING_STARTED: &str = include_str!("../../../redirector/docs/getting-started.md");
 const SOURCE_NAT: &str = include_str!("../../../redirector/docs/source-nat.md");
+const HAPROXY: &str = include_str!("../../../redirector/docs/haproxy.md");
 const TWO_SERVERS: &str = include_str!("../../../redirector/docs/two-servers.md");
 
 const TWO_SERVERS_HOSTS: [GuideHost; 3] = [
@@ -162,6 +163,17 @@ fn recipe_for_source_nat_serves_from_untouched_web_servers() -> Result<()> {
     let response = site.run("client", "curl -s http://192.0.2.10/")?;
     let is_from = |source: &str| response.contains(&format!("client: [::ffff:{source}]"));
     ensure!(["192.0.2.101", "192.0.2.102", "192.0.2.103"].into_iter().any(is_from), "{response}");
+    Ok(())
+}
+
+#[test]
+fn example_for_haproxy_users_balances_by_weight() -> Result<()> {
+    let (before, _) = GETTING_STARTED.split_once("\n## 3. ").context("there is no step 3")?;
+    let site = Site::boot(&GUIDE_HOSTS, Topology { backends: 2, ..Topology::for_test("guideproxy") })?;
+    site.check(&[before, HAPROXY].concat(), "lb3", &[", redundant", "2 alive (web/web1, web/web2)"])?;
+
+    let responses = site.run("client", "for _ in $(seq 30); do curl -s http://192.0.2.10/; done")?;
+    ensure!(responses.matches("backend: web1").count().abs_diff(20) <= 2, "{responses}");
     Ok(())
 }
 

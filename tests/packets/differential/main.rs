@@ -11,6 +11,7 @@ mod jumbo;
 mod kernel;
 mod linux;
 mod routes;
+mod schedulers;
 mod sites;
 mod snat;
 mod two_cpus;

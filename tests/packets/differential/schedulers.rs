@@ -1,0 +1,115 @@
+//! Schedulers, limits and retries give the same packets in the kernel and on the host, and as an independent builder.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use etherparse::icmpv4::DestUnreachableHeader;
+use etherparse::icmpv6::DestUnreachableCode;
+use etherparse::{Icmpv4Type, Icmpv6Type};
+use fixtures::node::{self, Done, mac_of};
+use fixtures::packet::{Layer, Packet, tcp, tcp_between, udp, udp_between};
+use redirector_ebpf::reason::Reason;
+use redirector_tables::address::ip;
+
+use super::sites::{ENDS, Site, error, sent, socket, unfinished};
+
+/// The bytes of a frame before its TCP header, by family.
+const TCP_OFFSETS: [usize; 2] = [34, 54];
+
+fn site() -> Site {
+    Site::of(&node::parse(include_str!("schedulers.toml")))
+}
+
+/// Returns source and destination of a packet after source NAT.
+fn translated(done: &Done) -> (SocketAddr, SocketAddr) {
+    let tuple = done.context.translated;
+    let end = |address, port| SocketAddr::new(ip(address, done.context.packet.v6), u16::from_be(port));
+    (end(&tuple.src, tuple.sport), end(&tuple.dst, tuple.dport))
+}
+
+fn syn(source: SocketAddr, destination: SocketAddr, option_bytes: usize) -> Packet {
+    tcp_between(source, destination).syn().sized(0).flags(|tcp| tcp.set_options_raw(&vec![1; option_bytes]).unwrap())
+}
+
+fn reset(source: SocketAddr, backend: SocketAddr) -> Packet {
+    tcp_between(backend, source).sized(0).flags(|tcp| {
+        tcp.rst = true;
+        tcp.sequence_number = 0;
+        tcp.acknowledgment_number = 1_001;
+    })
+}
+
+fn prohibited(source: SocketAddr, backend: SocketAddr) -> Packet {
+    let layer = if source.is_ipv4() {
+        Layer::Icmp4(Icmpv4Type::DestinationUnreachable(DestUnreachableHeader::HostProhibited))
+    } else {
+        Layer::Icmp6(Icmpv6Type::DestinationUnreachable(DestUnreachableCode::Prohibited))
+    };
+    Packet { layer, ..error(&backend.ip().to_string(), &syn(source, backend, 0)) }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn refusal_becomes_the_syn_for_another_backend() {
+    let site = site();
+    let mut client_ports = 40_000..;
+    for ([client, vip, ..], tcp_offset) in ENDS.into_iter().zip(TCP_OFFSETS) {
+        for (option_bytes, refuse) in
+            [0, 4, 20, 40].into_iter().flat_map(|bytes| [reset, prohibited].map(|how| (bytes, how)))
+        {
+            for frame_of in [Packet::bytes, unfinished] {
+                let client = SocketAddr::new(socket(client).ip(), client_ports.next().unwrap());
+                let first = site.run(&frame_of(&syn(client, socket(vip), option_bytes)), Reason::Served);
+                let (source, refusing) = translated(&first);
+
+                let second = site.run(&refuse(source, refusing).bytes(), Reason::Served);
+                let (source, backend) = translated(&second);
+                assert_ne!(backend, refusing);
+                assert_eq!(second.bytes[..6], mac_of(backend.ip()));
+                assert_eq!(second.bytes[tcp_offset..], syn(source, backend, option_bytes).bytes()[tcp_offset..]);
+
+                let last = site.run(&refuse(source, backend).bytes(), Reason::NatReply);
+                assert_eq!(translated(&last), (socket(vip), client));
+            }
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn datagrams_of_one_sender_follow_the_weights() {
+    let site = site();
+    for [client, vip, ..] in ENDS {
+        let mut counts = BTreeMap::new();
+        for _ in 0..30 {
+            let done = site.run(&udp(client, vip).bytes(), Reason::Served);
+            let (source, backend) = translated(&done);
+            assert_eq!(done.bytes, sent(udp_between(source, backend), mac_of(backend.ip())).bytes());
+            site.send(&udp_between(backend, source).bytes(), Reason::SnatOneWayReply);
+            *counts.entry(backend).or_insert(0) += 1;
+        }
+        assert!(counts.values().eq(&[10, 20]), "{counts:?}");
+
+        let fragments = udp(client, vip).sized(4_000).fragments(9, 1_200);
+        let frames: Vec<_> = fragments.iter().map(|fragment| site.send(fragment, Reason::Served)).collect();
+        assert!(frames.iter().all(|frame| frame[..6] == frames[0][..6]));
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn full_pool_rejects_clients_until_a_connection_closes() {
+    let site = site();
+    let segment = |port: u16| tcp(&format!("192.0.2.7:{port}"), "198.51.100.1:5432");
+    let connect = |port| {
+        let backend = site.run(&segment(port).syn().bytes(), Reason::Served).context.backend;
+        assert_eq!(site.run(&segment(port).bytes(), Reason::Served).context.backend, backend);
+        backend
+    };
+    let backends = [1, 2, 3, 4].map(connect);
+    assert!(backends[0] != backends[1] && backends[2] != backends[3], "{backends:?}");
+    site.send(&segment(5).syn().bytes(), Reason::TcpResetSent);
+
+    site.send(&segment(2).flags(|tcp| tcp.fin = true).bytes(), Reason::Served);
+    assert_eq!(connect(5), backends[1]);
+}
