@@ -10,6 +10,7 @@
 
 mod balancer;
 mod servers;
+mod slow_backend;
 mod workload;
 
 use std::collections::BTreeMap;
@@ -43,6 +44,9 @@ pub(super) struct Args {
     /// Workloads to run
     #[arg(long = "workload", value_enum, value_name = "NAME", value_delimiter = ',')]
     workloads: Vec<Workload>,
+    /// Run only the workload with long connections and one slow backend, beside HAProxy's `leastconn`
+    #[arg(long, conflicts_with_all = ["balancers", "workloads"])]
+    slow_backend: bool,
 }
 
 impl Args {
@@ -109,8 +113,17 @@ impl Figure {
 /// Measures the selected workloads through the selected balancers. `rounds` replaces the number of the scope.
 pub(super) fn run(args: &Args, scope: Scope, rounds: Option<usize>, rows: &mut Rows) -> Result<()> {
     let (planned, seconds) = if scope == Scope::Full { FULL } else { SHORT };
-    let length = (rounds.unwrap_or(planned), seconds);
+    let rounds = rounds.unwrap_or(planned);
+    if !args.slow_backend {
+        measure_rates(args, scope, (rounds, seconds), rows)?;
+    }
+    if scope != Scope::Overview && args.balancers.is_empty() && args.workloads.is_empty() {
+        slow_backend::run(rounds, rows)?;
+    }
+    Ok(())
+}
 
+fn measure_rates(args: &Args, scope: Scope, length: (usize, u32), rows: &mut Rows) -> Result<()> {
     // With one backend, direct does the same work as the others.
     let lab =
         Lab::up(&Topology { nodes: Balancer::ALL.len() as u8 - 1, backends: 1, ..Topology::for_test("compare") })?;

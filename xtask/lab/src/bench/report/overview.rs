@@ -97,7 +97,7 @@ pub(super) fn comparison(results: &Results) -> Option<Answer> {
 }
 
 fn measured_rates(results: &Results) -> impl Iterator<Item = &Value> {
-    results.rows("compare").iter().filter(|row| row["not_measured"].is_null())
+    results.rows("compare").iter().filter(|row| figure(row, "rate.ratio_median").is_some())
 }
 
 /// Returns the rate of a direct connection, or the share of a balancer.

@@ -62,6 +62,8 @@ pub(super) const ALL: &[Shape] = &[
             more("rate.ratio_median", "rate, share of direct", 0.25, 0.1),
             Figure { more_is_better: true, ..shown("rate_to_peer", "rate, ratio to HAProxy") },
             shown("p99_ms.median", "p99 ms"),
+            less("p99_to_peer", "p99, ratio to HAProxy", 0.25, 0.1),
+            shown("slow_connections", "connections on the slow backend"),
             shown("cpu_us.median", "CPU µs each"),
             less("cpu_us.ratio_median", "CPU, ratio to direct", 0.25, 0.1),
             shown("failed", "failed"),
