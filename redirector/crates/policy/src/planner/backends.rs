@@ -150,11 +150,17 @@ impl Planner {
         let reports = self.reports_of(nodes, now);
         let reporters = reports.len();
         let tallies = tallies(&reports, name, pool);
+        // A node that abstains still proves that a backend works. Without it, one lossy link could take the backend out.
+        let present = view.state.members.keys().filter(|id| view.state.is_present(**id));
+        let abstainers: Vec<_> =
+            present.filter(|id| !nodes.contains(id)).filter_map(|id| self.report(*id, now)).collect();
+        let objections: Vec<usize> =
+            tallies.keys().map(|backend| abstainers.len() - Tally::of(&abstainers, name, backend).unhealthy).collect();
 
         let mut backends = Vec::new();
-        for (backend, tally) in &tallies {
+        for ((backend, tally), objections) in tallies.iter().zip(objections) {
             // A removed backend is watched only by nodes that may have flows on it.
-            let voters = if pool.configured.0.contains_key(backend) { nodes.len() } else { tally.removed };
+            let voters = if pool.configured.0.contains_key(backend) { nodes.len() + objections } else { tally.removed };
             let is_down = tally.unhealthy * 2 > voters;
             // A backend that is back and only waits is no reason for panic mode either.
             let is_back = !is_down && pool.down.contains(backend) && !view.state.pools_in_panic.contains_key(name);
