@@ -3,6 +3,7 @@
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::packet::Tuple;
 use redirector_ebpf::pipeline::flow::preferred;
+use redirector_ebpf::tables::flow::REQUEST_DELAY_S;
 use redirector_ebpf::tables::flow::{Bucket, FlowEntry, FlowRecord, WAYS};
 use redirector_tables::flows::Flow;
 
@@ -43,7 +44,14 @@ impl<R: CompactRecord> Table<R> {
 
     /// Selects the way for a new entry by the same rules as the flow stage. Also returns whether another entry of the
     /// bucket has the same tag.
-    fn find_free_way(&self, bucket: usize, tag: u32, idle: &[u32; 8], now: u64) -> Option<(usize, FlowEntry, bool)> {
+    fn find_free_way(
+        &self,
+        bucket: usize,
+        new: FlowEntry,
+        idle: &[u32; 8],
+        now: u64,
+    ) -> Option<(usize, FlowEntry, bool)> {
+        let tag = new.tag();
         let mut best = None;
         let mut ambiguous = false;
         for way in 0..WAYS {
@@ -53,6 +61,7 @@ impl<R: CompactRecord> Table<R> {
                 entry if entry.is_empty() => 4 + u64::from(way == preferred(tag)),
                 entry if is_being_written(entry, now) => 0,
                 entry if entry.expired(idle, now) => entry.expired_priority(),
+                entry if yields_to(entry, new, now) => 1,
                 entry => 2 * u64::from(!entry.is_assured()),
             };
             let candidate = (fit, entry.idle(now));
@@ -76,11 +85,12 @@ impl<R: CompactRecord> Table<R> {
     ) -> InsertResult {
         for _ in 0..ATTEMPTS {
             let (bucket, tag) = self.bucket(key, &copy.record.tuple);
+            let new = entry(tag);
             let (way, old, ambiguous, result) = match self.find(key, &copy.record.tuple) {
                 Some(flow) if !should_replace(&flow) => return InsertResult::Kept,
                 Some(flow) if flow.place.0 as usize != bucket => continue,
                 Some(flow) => (flow.place.1, flow.entry, flow.entry.ambiguous(), InsertResult::Updated),
-                None => match self.find_free_way(bucket, tag, copy.idle, copy.now) {
+                None => match self.find_free_way(bucket, new, copy.idle, copy.now) {
                     // The selected entry may just have been marked as ambiguous, so read it again.
                     Some((way, _, ambiguous)) => {
                         let Some(word) = self.word(bucket, way) else { return InsertResult::Full };
@@ -89,11 +99,11 @@ impl<R: CompactRecord> Table<R> {
                     None => return InsertResult::Full,
                 },
             };
-            let is_in_use = old.is_assured() && !old.expired(copy.idle, copy.now) || is_being_written(old, copy.now);
+            let is_in_use = old.is_assured() && !old.expired(copy.idle, copy.now) && !yields_to(old, new, copy.now)
+                || is_being_written(old, copy.now);
             if result == InsertResult::Inserted && is_in_use {
                 continue;
             }
-            let new = entry(tag);
             let new = if ambiguous { new.marked_ambiguous() } else { new };
             let index = bucket * WAYS + way;
             let Some(word) = self.word(bucket, way).filter(|_| index < self.records.count) else {
@@ -109,6 +119,12 @@ impl<R: CompactRecord> Table<R> {
         }
         InsertResult::Full
     }
+}
+
+/// Returns whether a handshake without a request gives its place to a replica. Otherwise forged handshakes would cost
+/// established connections their redundancy.
+fn yields_to(old: FlowEntry, new: FlowEntry, now: u64) -> bool {
+    old.is_handshake_only() && old.idle(now) >= REQUEST_DELAY_S && new.is_open() && !new.is_handshake_only()
 }
 
 /// A flow from another node, with what is needed to evaluate the entries in its bucket.
@@ -144,8 +160,8 @@ impl FlowTables {
     }
 
     /// Inserts a flow; `entry` creates its entry from its tag. If the flow exists, it is replaced only if
-    /// `should_replace` agrees. Otherwise an empty, expired or unassured way is used. Assured flows of others are never
-    /// evicted.
+    /// `should_replace` agrees. Otherwise an empty, expired or unassured way is used, or that of a handshake without a
+    /// request.
     pub fn insert(
         &self,
         key: &HashKey,
