@@ -191,6 +191,21 @@ fn connections_that_close_while_an_agent_is_stopped_do_not_return() -> Result {
 }
 
 #[test]
+fn connections_that_open_while_an_agent_is_stopped_survive_the_move_of_its_slots() -> Result {
+    let mut site = site(Kind::Tier, Scheduler::RoundRobin, None)?;
+    for node in 1..=3 {
+        site.kill_agent(node);
+        for seconds in [0, 5, 40, 200] {
+            site.wait(seconds)?;
+            site.connect(0, 12, Habit::Busy);
+            site.use_all_connections();
+        }
+        site.repair_nodes()?;
+    }
+    finish(site)
+}
+
+#[test]
 fn connection_survives_23_idle_hours_and_its_node() -> Result {
     let mut site = start(Kind::Snat, 2, 1, |layout| layout.settings = "[flow_timeouts]\ntcp_established = '24h'\n")?;
     site.connect(0, 20, Habit::Idle);

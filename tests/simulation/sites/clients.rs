@@ -249,6 +249,17 @@ impl Site {
         plane.tables.memory.desired.node.is_headless != 0 && !self.must_survive(connection, node)
     }
 
+    /// As [`Self::is_only_on_headless_node`], for the backend that a scheduler has chosen.
+    fn is_scheduled_only_by_headless_node(&self, flow: Flow) -> bool {
+        let planes = self.world.hosts.iter().filter_map(|host| host.plane.as_ref());
+        let mut with_entry = planes.filter(|plane| {
+            plane.tables.memory.flows.find(&plane.hash_key(), &self.tuple(flow), self.layout.is_ipv6).is_some()
+        });
+        self.layout.services[flow.service].scheduler != Scheduler::Hash
+            && with_entry.next().is_some_and(|plane| plane.tables.memory.desired.node.is_headless != 0)
+            && with_entry.next().is_none()
+    }
+
     /// Returns whether only a node without an agent knows a flow's source port, and its peers no longer forward the slot's
     /// packets to it.
     fn is_only_on_former_owner(&self, connection: &Connection) -> bool {
@@ -312,6 +323,9 @@ impl Site {
                 continue;
             }
             if connection.assured_at.is_none() && self.may_lose_unassured_binding(connection.flow) {
+                continue;
+            }
+            if is_udp && self.is_scheduled_only_by_headless_node(connection.flow) {
                 continue;
             }
             if is_udp && (self.is_only_on_headless_node(&connection) || self.is_only_on_former_owner(&connection)) {
