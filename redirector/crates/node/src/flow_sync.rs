@@ -39,12 +39,13 @@ pub struct SyncInput<'a> {
     pub snat_sources: SnatSources,
 }
 
-/// Returns the services that are scheduled, have a pool override, or whose pool migrates. None in a cluster whose nodes all fit into
-/// the ranks.
+/// Returns the services that are scheduled, have a pool override, or whose pool migrates. Only the scheduled ones in a
+/// cluster whose nodes all fit into the ranks.
 pub fn extra_replica_services(committed: CommittedView<'_>, desired: &DesiredTables) -> BTreeSet<u16> {
     let CommittedView::On(state) = committed else { return BTreeSet::new() };
     if desired.peers.len() < RANKS {
-        return BTreeSet::new();
+        // A node that returns may own the slot of a VIP before it has a rank in the slots of that VIP's flows.
+        return desired.scheduled.iter().copied().collect();
     }
     let migrating = state.pools.iter().filter(|(_, pool)| pool.phase() != MigrationPhase::Settled);
     let pools: BTreeSet<u32> = migrating.filter_map(|(name, _)| desired.registry.id(kind::POOL, name)).collect();
