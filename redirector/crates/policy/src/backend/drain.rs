@@ -8,6 +8,7 @@ use redirector_types::node::{NodeId, name};
 use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 
+use super::catalog::PoolId;
 use super::catalog::{AdminState, BackendId, BackendName, BackendSpec, Catalog};
 use super::drain_estimate::DrainEstimator;
 use super::overlay::Overlay;
@@ -89,6 +90,8 @@ pub struct BackendDrains {
     scanned_at: Time,
     /// When this node's flow tables have last lost open flows.
     lost_flows_at: Option<Time>,
+    /// When each pool last had a stateless TCP service. Its idle connections stay untracked if it becomes stateful.
+    stateless_at: BTreeMap<PoolId, Time>,
     /// The live peers of the last step.
     peers: Vec<NodeId>,
     /// When one of them has last failed. Only a slot's owner knows an idle connection that has sent a single packet.
@@ -303,6 +306,10 @@ impl BackendDrains {
         // A lost peer's flows are in no count until the new owners of its slots have scanned again.
         let is_count_outdated = self.lost_peer_at.is_some_and(|at| self.scanned_at < at + COUNTED_AFTER);
 
+        self.stateless_at.retain(|pool, _| input.catalog.pools.contains_key(pool));
+        let stateless = input.catalog.services.values().filter(|service| service.is_tcp && !service.is_stateful);
+        self.stateless_at.extend(stateless.map(|service| (service.pool, now)));
+
         let mut before = std::mem::take(&mut self.all);
         let mut events = Vec::new();
         for (&id, backend) in input.catalog.backends.iter().filter(|(_, backend)| !backend.admin.is_active()) {
@@ -328,10 +335,12 @@ impl BackendDrains {
     /// Returns the time by which each untracked connection of a backend has sent a packet, or has lost its claim to the
     /// backend. `None` if it has no such connections.
     fn untracked_until(&self, id: BackendId, drain: &Drain, input: &DrainInput<'_>) -> Option<Time> {
-        let rules = input.overlay.pool_rules(input.catalog, input.catalog.backends.get(&id)?.pool?)?;
+        let pool = input.catalog.backends.get(&id)?.pool?;
+        let rules = input.overlay.pool_rules(input.catalog, pool)?;
         let began = drain.followed?;
         // A full table leaves connections of stateful services untracked too.
-        let has_lost_flows = self.lost_flows_at.is_some_and(|at| began < at + rules.migration_time());
+        let untracked_at = self.lost_flows_at.max(self.stateless_at.get(&pool).copied());
+        let has_lost_flows = untracked_at.is_some_and(|at| began < at + rules.migration_time());
         let may_have_any =
             self.scan.in_maglev_tables.contains(&id) && (rules.has_untracked_connections || has_lost_flows);
         let last_loss = self.lost_flows_at.max(self.lost_peer_at).unwrap_or_default();
