@@ -144,6 +144,8 @@ fn datagrams_of_one_sender_reach_all_backends_that_serve() -> Result {
     for (health, expected) in [(Health::Up, [3; 4]), (Health::Dead, [0, 4, 4, 4]), (Health::Up, [3; 4])] {
         site.set_health(1, health);
         site.run_for(45)?;
+        // A returning backend first takes its turn in the round that has begun.
+        site.open(flow, Habit::Short);
         let servers: Vec<_> = (0..12).filter_map(|_| site.open(flow, Habit::Short)).collect();
         assert_eq!(spread(&servers), expected);
     }

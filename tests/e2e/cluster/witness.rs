@@ -2,6 +2,7 @@
 //! state.
 
 use anyhow::{Context, Result, ensure};
+use lab::testbed::retry;
 use lab::testbed::{Config, Json, Lab, Topology};
 
 use crate::harness::consensus::{
@@ -50,7 +51,8 @@ fn cluster_with_witness_survives_any_single_failure() -> Result<()> {
     cluster.lab.start_agents()?;
     wait_until("the witness votes", || Ok(witness(&cluster, "n1")?["cluster_state"]["raft_role"] == "voter"))?;
     wait_until("all members are present", || is_whole(&cluster))?;
-    ensure_output_contains(&cluster, "n1", "redundant: any one node may fail\n")?;
+    // The node that has started first may still be handing VIPs over.
+    retry(|| ensure_output_contains(&cluster, "n1", "redundant: any one node may fail\n"))?;
     let seen = nodes(&cluster, HOST)?;
     ensure!(seen.len() == 3 && seen.iter().all(|one| one["state"] == "reached"), "the witness shows {seen:?}");
     let rejected = cluster.run_err(HOST, &["apply", &cluster.lab.config_file(HOST).display().to_string()])?;

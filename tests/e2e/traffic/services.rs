@@ -34,6 +34,8 @@ fn connections_of_a_client_stay_together(cluster: &Cluster) -> Result<()> {
     let next = file.with_file_name("next.toml");
     fs::write(&next, text)?;
     cluster.run_ok("n1", &["apply", "--force", &next.display().to_string()])?;
+    // A port of an earlier tracked flow would keep that flow's backend.
+    cluster.lab.client().run(|| fs::write("/proc/sys/net/ipv4/ip_local_port_range", "5000 9999"))??;
     cluster.lab.client().run(|| {
         for web in targets(&cluster.config, HTTP_PORT) {
             let mut backends = BTreeSet::new();
