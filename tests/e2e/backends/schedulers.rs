@@ -196,6 +196,15 @@ fn full_pool_rejects_clients(cluster: &Cluster) -> Result<()> {
     }
     let mut connections = open(cluster, target, 6)?;
     ensure_spread(cluster, &cluster.lab.nodes(), "snat", &connections, [1, 2, 3, 0])?;
+    retry(|| {
+        let metrics = cluster.lab.get_ok("n1", "/metrics")?;
+        for name in ["redirector_backend_open_connections", "redirector_backend_max_connections"] {
+            let line =
+                metrics.lines().find(|line| line.starts_with(name) && line.contains("snat") && line.contains("b3"));
+            ensure!(line.is_some_and(|line| line.ends_with(" 3.0")), "{name}: {line:?}");
+        }
+        Ok(())
+    })?;
     let rejected = open(cluster, target, 1).err().context("a full pool has accepted a client")?;
     ensure!(format!("{rejected:#}").contains("refused"), "{rejected:#}");
     retry(|| {
