@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::Result;
 use redirector_base::clock::TimeExt as _;
 use redirector_base::event_log::Kind;
+use redirector_base::memory;
 use redirector_base::netlink::Event;
 use redirector_base::signals::{ProcessSignal, ProcessSignals};
 use redirector_base::{netlink, systemd};
@@ -43,6 +44,7 @@ pub async fn run<S>(
 ) -> Result<Ending> {
     let mut signals = ProcessSignals::listen()?;
     data_dir::create_private_files();
+    memory::unmap_large_buffers();
     tracing::info!(config = %path.display(), "agent starting");
     let mut watch = netlink::watch()?;
     let mut node = Agent::start(path, mode).await?;
@@ -71,6 +73,7 @@ pub async fn run<S>(
     tracing::info!(node = node.config.running.node.name, version = %node.config.saved.version, "agent started");
     node.events.event_log.note(Kind::Agent, None, "the agent has started");
     systemd::ready();
+    memory::release_free_pages();
 
     let ending = loop {
         if let Some(ending) = node.ending.take() {

@@ -14,6 +14,7 @@ pub mod error;
 pub mod event_log;
 pub mod file;
 pub mod kill_timer;
+pub mod memory;
 pub mod moment;
 pub mod namespace;
 pub mod net;

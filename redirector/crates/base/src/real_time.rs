@@ -2,7 +2,7 @@
 
 use std::io;
 
-use rustix::mm::{MlockAllFlags, mlockall};
+use crate::memory;
 
 /// Gives this thread real-time priority and locks the process's memory, so that it is not paged out.
 ///
@@ -13,7 +13,7 @@ use rustix::mm::{MlockAllFlags, mlockall};
 pub fn be_real_time() -> io::Result<()> {
     const PRIORITY: i32 = 50;
     set_scheduler(libc::SCHED_FIFO | libc::SCHED_RESET_ON_FORK, PRIORITY)?;
-    Ok(mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT)?)
+    memory::lock()
 }
 
 /// Gives this thread a real-time priority (`SCHED_FIFO`) from 1 to 99.
