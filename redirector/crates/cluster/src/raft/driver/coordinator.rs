@@ -200,6 +200,11 @@ impl<D: Disk, A> Coordinator<D, A> {
         self.with_node(RaftNode::tick);
     }
 
+    /// Returns how many of the next ticks have no urgent effect, so that they may be made up for later.
+    pub fn idle_ticks(&self) -> u32 {
+        self.machine.idle_ticks()
+    }
+
     /// Sends the report to the leader. If this node leads, also proposes the planner's steps. Call it periodically.
     pub fn round(&mut self, now: Time) {
         let status = self.machine.status();

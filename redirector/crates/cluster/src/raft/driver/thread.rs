@@ -44,12 +44,22 @@ impl Thread {
         let mut next_round = Time::now();
         self.act();
         loop {
+            // Before a message: the ticks that were slept through would otherwise count as silence after it.
+            let now = Time::now();
+            next_tick = next_tick.max(now - MAX_CATCH_UP * TICK);
+            while next_tick <= now {
+                next_tick += TICK;
+                self.coordinator.tick();
+                self.act();
+            }
             match calls.try_recv() {
                 Ok(call) => {
                     call(&mut self);
                     self.act();
                 }
-                Err(TryRecvError::Empty) => waker.wait(next_tick),
+                Err(TryRecvError::Empty) => {
+                    waker.wait(next_round.min(next_tick + TICK * self.coordinator.idle_ticks()))
+                }
                 Err(TryRecvError::Disconnected) => return,
             }
             if let Some(ended) = self.ended.take() {
@@ -59,12 +69,6 @@ impl Thread {
                 return;
             }
             let now = Time::now();
-            next_tick = next_tick.max(now - MAX_CATCH_UP * TICK);
-            while next_tick <= now {
-                next_tick += TICK;
-                self.coordinator.tick();
-                self.act();
-            }
             if now >= next_round {
                 next_round = now + ROUND;
                 self.coordinator.round(now);

@@ -360,6 +360,11 @@ impl<D: Disk> RaftNode<D> {
         self.check_stopped();
     }
 
+    /// Returns how many ticks pass before the next Raft heartbeat, or before an election may begin.
+    pub(crate) fn idle_ticks(&self) -> u32 {
+        if let Phase::Running(running) = &self.phase { running.idle_ticks() as u32 } else { 0 }
+    }
+
     fn read_again(&mut self) {
         let Phase::Unread(disk) = std::mem::replace(&mut self.phase, Phase::Stopped) else { return };
         match self.own.open(disk) {

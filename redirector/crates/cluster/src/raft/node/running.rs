@@ -198,6 +198,15 @@ impl<D: Disk> Running<D> {
         self.process_ready(own);
     }
 
+    pub(super) fn idle_ticks(&self) -> usize {
+        let raft = self.raft();
+        match raft.state {
+            StateRole::Leader => HEARTBEAT.saturating_sub(raft.heartbeat_elapsed() + 1),
+            StateRole::Follower if self.leader().is_some() => LATE.saturating_sub(raft.election_elapsed + 1),
+            _ => 0,
+        }
+    }
+
     pub(super) fn propose(&mut self, own: &mut NodeCommon, proposal: ProposalId, command: &Command) {
         if let Err(why) = self.try_propose(own, proposal, command) {
             own.reject(proposal, why);
