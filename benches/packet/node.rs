@@ -168,6 +168,8 @@ fn fill(directory: &Path, config: &Config, interface: u32) -> Result<(Maps, Desi
     let mut maps = Maps::open(directory)?;
     let desired = desired::compile(config, [7; 16], &links, maps.registry()?)?;
     install::install(&mut maps, &desired)?;
+    maps.flows.grow_fully(&desired.table_needs)?;
+    maps.flows.update_filters(maps.flows.layouts());
     maps.liveness.local_status().synced_at.store(LocalStatus::SYNCED_LONG_AGO);
     // The agent's default: passive checks sample all flows.
     maps.path_health.set_monitor_config(&PathMonitorConfig { sampling: 1, ..PathMonitorConfig::default() })?;

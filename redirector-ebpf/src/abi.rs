@@ -27,8 +27,12 @@ pub mod program {
     pub const SNAT: u32 = 4;
     /// The program that schedules and counts connections, which the slow path calls.
     pub const SCHEDULE: u32 = 5;
+    /// The fast path for requests with source NAT, which the fast paths of the interfaces call.
+    pub const SNAT_REQUEST: u32 = 6;
+    /// The same for replies.
+    pub const SNAT_REPLY: u32 = 7;
     /// Number of places.
-    pub const COUNT: usize = 6;
+    pub const COUNT: usize = 8;
 }
 
 /// Node ids are 1..=254; 0 means none.

@@ -186,11 +186,10 @@ impl FlowHash {
         (self.position >> 48) as u16
     }
 
-    /// Location of the flow's entry: bucket (bits 0..32, below a mask of `buckets - 1`) and 29-bit tag (bits 32..61).
+    /// The tag of the flow's entry.
     #[inline(always)]
-    pub fn entry(self, mask: u32) -> (u32, u32) {
-        let flow = self.flow_bits();
-        (flow as u32 & mask, (flow >> 32) as u32 & crate::tables::flow::TAG_MAX)
+    pub fn tag(self) -> u32 {
+        crate::tables::flow_layout::tag_of(self.flow_bits())
     }
 
     /// 64 bits that are independent of slot, Maglev entry and entropy.

@@ -31,10 +31,13 @@ use crate::tables::liveness::{
     TrackedPeerCell, answered_at, link,
 };
 
-/// Nanoseconds between two rounds.
+/// Nanoseconds between two rounds while a response is overdue.
 pub const ROUND: u64 = 1_000_000;
 
-/// A round is late if it starts this long after the last one, nanoseconds.
+/// The longest time between two rounds otherwise: see [`HeartbeatConfig::idle_round_ms`].
+pub const IDLE_ROUND: u64 = 10_000_000;
+
+/// A round is late if it starts this long after the last one and its pause, nanoseconds.
 pub const LATE: u64 = 4 * ROUND;
 
 /// A service manager restarts an agent within this time, nanoseconds.
@@ -106,7 +109,10 @@ pub fn begin_round<W: PeerLivenessTables>(tables: &W, now: u64) -> Option<bool> 
     let timer = tables.timer_state()?;
     let status = tables.local_status()?;
     let last = timer.last.load();
-    let gap = now.saturating_sub(last);
+    let gap = now.saturating_sub(last + timer.pause.load());
+    timer.pause.store((u64::from(config.idle_round_ms) * 1_000_000).saturating_sub(ROUND));
+    timer.last_reports.store(timer.reports.load());
+    timer.reports.store(0);
     timer.last.store(now);
     timer.tick(now);
     timer.rounds.store(timer.rounds.load() + 1);
@@ -345,7 +351,42 @@ pub fn update_alive_bit<W: PeerLivenessTables>(tables: &W, index: u32) -> Option
         return Some(());
     }
     set(&timer.next_alive, node);
+    add_report(timer, node.into());
+    skip_pause_if_overdue(tables, node)?;
     collect_headless_request(tables, node)
+}
+
+/// Lets the timer run at its full rate from half an interval before a peer's timeout. So pauses delay no detection.
+#[inline(always)]
+fn skip_pause_if_overdue<W: PeerLivenessTables>(tables: &W, node: u8) -> Option<()> {
+    let config = tables.heartbeat_config()?;
+    let timer = tables.timer_state()?;
+    let link = link(node, tables.egress_interface(node)?.load() as u8);
+    let timeout_began = answered_at(config.interval, tables.link_tx(link)?, tables.link_rx(link)?);
+    if timer.now.load() + config.interval / 2 >= timeout_began + u64::from(config.multiplier) * config.interval {
+        timer.pause.store(0);
+    }
+    Some(())
+}
+
+/// Adds what a peer reports on its links to [`TimerState::reports`].
+#[inline(always)]
+pub fn collect_reports<W: PeerLivenessTables>(tables: &W, index: u32) -> Option<()> {
+    let timer = tables.timer_state()?;
+    let TrackedPeer { node, ports, .. } = TrackedPeer::of(tables.tracked_peer(index)?.word.load());
+    let mut interface = 0;
+    while interface < INTERFACES_MAX as u8 && ports >> interface != 0 {
+        let rx = tables.link_rx(link(node, interface))?;
+        rx.view.iter().for_each(|word| add_report(timer, word.load()));
+        add_report(timer, NodeStatus::of(rx.node_status.load()).state.into());
+        interface += 1;
+    }
+    Some(())
+}
+
+#[inline(always)]
+fn add_report(timer: &TimerState, word: u64) {
+    timer.reports.store(timer.reports.load().rotate_left(7).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ word);
 }
 
 /// Returns whether this node has no agent, and has heard no peer for so long that it may be the last node.
@@ -372,6 +413,7 @@ pub fn round<W: PeerLivenessTables>(tables: &W, now: u64) -> Option<[u64; 4]> {
     (0..peers).try_for_each(|index| check_peer(tables, index))?;
     decide_round(tables, can_suspect)?;
     (0..peers).try_for_each(|index| update_alive_bit(tables, index))?;
+    (0..peers).try_for_each(|index| collect_reports(tables, index))?;
     update_headless(tables)?;
     let alive = &tables.timer_state()?.next_alive;
     Some([alive[0].load(), alive[1].load(), alive[2].load(), alive[3].load()])

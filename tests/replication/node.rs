@@ -100,6 +100,7 @@ impl Node {
         }
         let mut maps = Maps::open(&directory)?;
         install::install(&mut maps, &host.desired)?;
+        maps.flows.grow_fully(&host.desired.table_needs)?;
         for (&id, &word) in host.neighbours.borrow().iter() {
             install::set_neighbour(&mut maps, id, word & !RESOLVED, host.desired.neighbours[&id].peer)?;
         }

@@ -39,7 +39,10 @@ impl SmallTable {
         let vip = vip.parse()?;
         drop(load::open(&directory, &config, 0)?);
         let node = node::desired(&config).node;
-        Ok(Self { maps: Maps::open(&directory)?, hash_key: node.hash_key, idle: node.idle, vip, now: now() + SECOND })
+        let maps = Maps::open(&directory)?;
+        maps.flows.grow(false, config.map_sizes.flows4)?;
+        maps.flows.grow(true, config.map_sizes.flows6)?;
+        Ok(Self { maps, hash_key: node.hash_key, idle: node.idle, vip, now: now() + SECOND })
     }
 
     fn client(&self, number: u32) -> SocketAddr {

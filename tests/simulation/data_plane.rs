@@ -132,6 +132,9 @@ pub struct Plane {
     pub(crate) served_packets: u64,
     /// When a scan last found so many flows that closed ones expire early, by this host's clock.
     pub(crate) crowded_at: Option<u64>,
+    /// Whether the timer has woken the heartbeat sender.
+    pub(crate) has_peer_event: bool,
+    next_round: u64,
     me: NodeId,
 }
 
@@ -195,6 +198,8 @@ impl Plane {
             paths: PathTable::default(),
             served_packets: 0,
             crowded_at: None,
+            has_peer_event: false,
+            next_round: 0,
             me: config.node.id,
         }
     }
@@ -211,17 +216,22 @@ impl Plane {
         Done { reason: verdict.reason, backend: tables.last_backend.take(), bytes: frame.bytes().to_vec() }
     }
 
-    /// Runs one timer round. Returns the newly suspected peers.
+    /// Runs a timer round, if one is due. Returns the newly suspected peers.
     pub fn tick(&mut self, now: u64) -> Vec<NodeId> {
         self.tables.memory.now.set(now);
         let watch = self.board.heartbeat_config.get();
         self.tables.memory.heartbeat_config = watch;
+        if now < self.next_round {
+            return Vec::new();
+        }
         let before = self.board.alive.get();
         let Some(words) = round(&Timer(&self.board, watch), now) else { return Vec::new() };
         if let Some(timer) = Timer(&self.board, watch).timer_state() {
             let node = &mut self.tables.memory.desired.node;
             node.is_headless = timer.is_headless.load() as u8;
             node.was_headless = timer.was_headless().into();
+            self.has_peer_event |= timer.has_changes();
+            self.next_round = now + timer.pause.load() + 1;
         }
         let mut alive = NodeSet { words };
         alive.set(self.me.0, true);

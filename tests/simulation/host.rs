@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use fixtures::random::Random;
 use redirector_ebpf::packet::Tuple;
+use redirector_ebpf::tables::flow::WAYS;
 use redirector_policy::state::ClusterState;
 use redirector_types::node::NodeId;
 
@@ -109,6 +110,13 @@ impl Host {
             self.is_serving = false;
             let file = crate::workload::parse(&self.text);
             self.plane = Some(Plane::new(&file, bug));
+        } else if let (Some(plane), None) = (&self.plane, &self.agent) {
+            // The operator has doubled the flow tables for this restart. So later faults meet flows of two generations.
+            let flows = &plane.tables.memory.flows;
+            let first = flows.layout(false).generations().next().expect("the table exists");
+            for v6 in [false, true] {
+                flows.grow(v6, 2 * first.size * WAYS as u32).expect("it may grow once");
+            }
         }
         if let (Some(plane), None) = (&mut self.plane, &self.agent) {
             let boot = u64::from(self.id.0) << 32 | self.boots;

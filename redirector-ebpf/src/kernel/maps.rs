@@ -16,6 +16,7 @@ use redirector_ebpf::pipeline::PacketContext;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::client_sequence::{SEQUENCE_CELLS, SequenceCell};
 use redirector_ebpf::tables::flow_event::FlowEvent;
+use redirector_ebpf::tables::flow_layout::{FlowSegment, SEGMENTS, SharedLayout};
 use redirector_ebpf::tables::liveness::{
     HeartbeatConfig, LINKS, LinkRx, LinkTx, LocalStatus, SuspectLatch, TimerState, TrackedPeerCell,
 };
@@ -28,9 +29,9 @@ use redirector_ebpf::tables::service_cache::{LISTED_WORDS, SETS, ServiceCacheSet
 use redirector_ebpf::tables::snat::{PORT_TABLE_SIZE, PortClaims, SAVED_SYNS, SavedSyn};
 use redirector_ebpf::tables::trace::{CapturedPacket, PackedTrace, TraceFilter};
 use redirector_ebpf::tables::{
-    BUDGETS as RATE_LIMIT_COUNT, Backend, Bucket, ClosedService, FlowRecord4, FlowRecord6, FragmentKey, LocalNode,
-    MaglevEntry, NatKey, NatSource, NeighbourKey, NodeSet, Path, PathTcpStats, Pool, PoolOverride, Route, RouteRanges,
-    SegmentId, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
+    BUDGETS as RATE_LIMIT_COUNT, Backend, ClosedService, FlowRecord4, FlowRecord6, FragmentKey, LocalNode, MaglevEntry,
+    NatKey, NatSource, NeighbourKey, NodeSet, Path, PathTcpStats, Pool, PoolOverride, Route, RouteRanges, SegmentId,
+    Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
 };
 
 /// Number of kinds of errors that the programs log.
@@ -72,16 +73,10 @@ const MMAPABLE: usize = 1 << 10;
 const WHOLE: usize = INNER_MAP | MMAPABLE;
 
 /// Number of the interface that this program instance is attached to. Set by the loader.
+///
+/// No constant may have its initial value: LLVM would merge both, and the loader would change that constant too.
 #[unsafe(no_mangle)]
-pub(crate) static INTERFACE: Global<u32> = Global::new(0);
-
-/// Number of buckets in the IPv4 flow table, minus one. Set by the loader.
-#[unsafe(no_mangle)]
-pub(crate) static BUCKET_MASK4: Global<u32> = Global::new((1 << 17) - 1);
-
-/// Number of buckets in the IPv6 flow table, minus one. Set by the loader.
-#[unsafe(no_mangle)]
-pub(crate) static BUCKET_MASK6: Global<u32> = Global::new((1 << 15) - 1);
+pub(crate) static INTERFACE: Global<u32> = Global::new(0x7e57_ab1e);
 
 /// This node. Written by the agent.
 #[btf_map]
@@ -213,6 +208,10 @@ pub(crate) static PEER_LATCHES: Array<SuspectLatch, NODES, MMAPABLE> = Array::ne
 #[btf_map]
 pub(crate) static TIMER_STATE: Array<TimerState, 1, MMAPABLE> = Array::new();
 
+/// Wakes the agent when alive bits or the reports of peers change. Written by the timer.
+#[btf_map]
+pub(crate) static PEER_EVENTS: RingBuf<u64, 4096> = RingBuf::new();
+
 /// The kernel timer itself. It stops when this map is removed.
 #[btf_map]
 pub(crate) static TIMER: Array<TimerCell, 1> = Array::new();
@@ -291,29 +290,17 @@ pub(crate) static HELD_VIPS4: HashMap<u32, u32, 4096, NO_PREALLOC> = HashMap::ne
 #[btf_map]
 pub(crate) static HELD_VIPS6: HashMap<Address, u32, 4096, NO_PREALLOC> = HashMap::new();
 
-/// The IPv4 flow table. Written by XDP, and by the agent for replicated and expired flows.
+/// The segments of the IPv4 flow table. Written by XDP, and by the agent for replicated and expired flows.
 #[btf_map]
-pub(crate) static FLOWS4: Array<Bucket, { 1 << 17 }, MMAPABLE> = Array::new();
+pub(crate) static FLOWS4: ArrayOfMaps<Array<FlowSegment<FlowRecord4>, 1, MMAPABLE>, SEGMENTS> = ArrayOfMaps::new();
 
-/// The IPv6 flow table. Written by XDP, and by the agent for replicated and expired flows.
+/// The same for IPv6.
 #[btf_map]
-pub(crate) static FLOWS6: Array<Bucket, { 1 << 15 }, MMAPABLE> = Array::new();
+pub(crate) static FLOWS6: ArrayOfMaps<Array<FlowSegment<FlowRecord6>, 1, MMAPABLE>, SEGMENTS> = ArrayOfMaps::new();
 
-/// Records of the entries in `FLOWS4`. Written by XDP and the agent.
+/// The layouts of both tables. Written by the agent, after it has added the segments.
 #[btf_map]
-pub(crate) static FLOW_RECORDS4: Array<FlowRecord4, { 1 << 20 }, MMAPABLE> = Array::new();
-
-/// Records of the entries in `FLOWS6`. Written by XDP and the agent.
-#[btf_map]
-pub(crate) static FLOW_RECORDS6: Array<FlowRecord6, { 1 << 18 }, MMAPABLE> = Array::new();
-
-/// For each entry in `FLOWS4`, the backend whose load counts it. Written by XDP and the agent.
-#[btf_map]
-pub(crate) static FLOWS_COUNTED4: Array<SharedU64, 1, MMAPABLE> = Array::new();
-
-/// The same for `FLOWS6`.
-#[btf_map]
-pub(crate) static FLOWS_COUNTED6: Array<SharedU64, 1, MMAPABLE> = Array::new();
+pub(crate) static FLOW_LAYOUTS: Array<SharedLayout, 2, MMAPABLE> = Array::new();
 
 /// Open connections and turns of backends, by id. Written by XDP, and by the agent for replicated and expired flows.
 #[btf_map]
@@ -327,9 +314,9 @@ pub(crate) static POOL_CLOCKS: Array<PoolClocks, 1> = Array::new();
 #[btf_map]
 pub(crate) static SNAT_SYNS: Array<SavedSyn, SAVED_SYNS> = Array::new();
 
-/// The claims on the source ports of source NAT. Written by XDP, and by the agent for replicated and expired flows.
+/// The claims on source ports, for TCP and for UDP. Written by XDP, and by the agent for replicated and expired flows.
 #[btf_map]
-pub(crate) static SNAT_PORTS: Array<PortClaims, PORT_TABLE_SIZE, MMAPABLE> = Array::new();
+pub(crate) static SNAT_PORTS: ArrayOfMaps<Array<PortClaims, PORT_TABLE_SIZE, MMAPABLE>, 2> = ArrayOfMaps::new();
 
 /// Flow events for the agent, which replicates them. Written by XDP.
 #[btf_map]

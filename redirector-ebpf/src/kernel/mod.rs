@@ -1,6 +1,7 @@
 //! The parts that exist only in the kernel: packets as pointers, tables as maps, and the programs.
 
 mod flow_event;
+mod flow_table;
 mod frame;
 mod log;
 mod maps;
@@ -31,16 +32,45 @@ pub(crate) fn redirector(ctx: XdpContext) -> u32 {
     match pipeline::fast_path::run(&mut XdpFrame::new(&ctx), &MapTables::new(&ctx)) {
         Some(verdict) => xdp_action(verdict),
         None => {
-            if let Some(context) = maps::PACKET_CONTEXT.get_ptr_mut(0) {
-                // SAFETY: a per-CPU value that no other program uses.
-                unsafe { (*context).ingress = maps::ingress() };
-            }
-            if maps::LOCAL_NODE.get(0).is_some_and(|node| node.has_nat != 0) {
-                return xdp_action(tail_call(&ctx, program::NAT_REPLY));
-            }
-            xdp_action(tail_call(&ctx, program::SLOW_PATH))
+            subprograms::begin_context();
+            leave_fast_path(&ctx)
         }
     }
+}
+
+/// The fast path for requests with source NAT, after `redirector`.
+#[xdp(frags)]
+#[inline(always)]
+pub(crate) fn redirector_request(ctx: XdpContext) -> u32 {
+    let Some(context) = maps::PACKET_CONTEXT.get_ptr_mut(0) else { return XDP_ABORTED };
+    // SAFETY: a per-CPU value that no other program uses.
+    let context = unsafe { &mut *context };
+    match pipeline::fast_path::snat::request(&mut XdpFrame::new(&ctx), &MapTables::new(&ctx), context) {
+        Some(verdict) => xdp_action(verdict),
+        None => leave_fast_path(&ctx),
+    }
+}
+
+/// The fast path for replies with source NAT, after `redirector`.
+#[xdp(frags)]
+#[inline(always)]
+pub(crate) fn redirector_reply(ctx: XdpContext) -> u32 {
+    let Some(context) = maps::PACKET_CONTEXT.get_ptr_mut(0) else { return XDP_ABORTED };
+    // SAFETY: as above.
+    let context = unsafe { &mut *context };
+    match pipeline::fast_path::snat::reply(&mut XdpFrame::new(&ctx), &MapTables::new(&ctx), context) {
+        Some(verdict) => xdp_action(verdict),
+        None => leave_fast_path(&ctx),
+    }
+}
+
+/// Calls the first program for a packet that no fast path has taken.
+#[inline(always)]
+fn leave_fast_path(ctx: &XdpContext) -> u32 {
+    if maps::LOCAL_NODE.get(0).is_some_and(|node| node.has_nat != 0) {
+        return xdp_action(tail_call(ctx, program::NAT_REPLY));
+    }
+    xdp_action(tail_call(ctx, program::SLOW_PATH))
 }
 
 /// The slow path.

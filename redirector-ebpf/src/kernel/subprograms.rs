@@ -12,6 +12,7 @@ use redirector_ebpf::pipeline::{
     reroute, service, snat,
 };
 use redirector_ebpf::reason::{Reason, Verdict};
+use redirector_ebpf::tables::Service;
 use redirector_ebpf::tables::trace::switch;
 use redirector_ebpf::tables::{ForwardedBy, Tables, XdpInterface};
 use redirector_ebpf::verifier::barrier_ref;
@@ -141,6 +142,15 @@ extern "C" fn try_next_backend(_: u64, ctx: *const XdpContext) -> u64 {
     (!goes_on).into()
 }
 
+/// Returns the packet context for the shared programs, which learn the packet's interface from it.
+#[inline(always)]
+pub(super) fn begin_context<'a>() -> Option<&'a mut PacketContext> {
+    // SAFETY: a per-CPU value that no other program uses.
+    let context = unsafe { &mut *maps::PACKET_CONTEXT.get_ptr_mut(0)? };
+    context.ingress = maps::INTERFACE.load();
+    Some(context)
+}
+
 /// Calls a shared program. Returns only if that is missing.
 #[inline(always)]
 pub(super) fn tail_call(ctx: &XdpContext, program: u32) -> Verdict {
@@ -257,6 +267,18 @@ impl Subprograms for MapTables<'_> {
     #[inline(always)]
     fn snat<F: Frame>(&self, _: &mut F, _: &mut PacketContext) -> Verdict {
         tail_call(self.ctx, program::SNAT)
+    }
+
+    #[inline(always)]
+    fn snat_request<F: Frame>(&self, _: &mut F, service: &Service) -> Option<Verdict> {
+        begin_context()?.service = Some(*service);
+        Some(tail_call(self.ctx, program::SNAT_REQUEST))
+    }
+
+    #[inline(always)]
+    fn snat_reply<F: Frame>(&self, _: &mut F) -> Option<Verdict> {
+        begin_context()?;
+        Some(tail_call(self.ctx, program::SNAT_REPLY))
     }
 
     #[inline(always)]

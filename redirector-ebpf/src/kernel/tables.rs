@@ -10,10 +10,11 @@ use redirector_ebpf::packet::{Address, Tuple};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::client_sequence::SequenceCell;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, SharedRecord, Timestamp};
+use redirector_ebpf::tables::flow_layout::FlowLayout;
 use redirector_ebpf::tables::liveness::{TimerState, link};
-use redirector_ebpf::tables::load::{BackendLoad, ENTRIES_PER_WORD, PoolClocks};
+use redirector_ebpf::tables::load::{BackendLoad, PoolClocks};
 use redirector_ebpf::tables::path::alive;
-use redirector_ebpf::tables::snat::{PortClaims, SavedSyn};
+use redirector_ebpf::tables::snat::{Places, PortClaims, SavedSyn};
 use redirector_ebpf::tables::{
     Backend, Bucket, ClosedService, DeniedKey, ForwardedBy, FragmentKey, HeartbeatConfig, HeldVip, LinkRx, LinkTx,
     LocalNode, LocalStatus, MaglevEntry, NatKey, NatSource, NeighbourKey, NodeSet, Path, PathMonitorConfig,
@@ -21,6 +22,7 @@ use redirector_ebpf::tables::{
     ServiceCacheSet, ServiceKey, Slot, Tables, Traffic, Vip, XdpInterface,
 };
 
+use super::flow_table::{self, record4, record6};
 use super::log::{self, ErrorKind};
 use super::{flow_event, maps, route};
 
@@ -259,47 +261,50 @@ impl Tables for MapTables<'_> {
 
     #[inline(always)]
     fn bucket(&self, v6: bool, index: u32) -> Option<&Bucket> {
-        if v6 { maps::FLOWS6.get(index) } else { maps::FLOWS4.get(index) }
+        flow_table::bucket(v6, index)
     }
 
     #[inline(always)]
-    fn bucket_mask(&self, v6: bool) -> u32 {
-        if v6 { maps::BUCKET_MASK6.load() } else { maps::BUCKET_MASK4.load() }
+    fn flow_layout(&self, v6: bool) -> FlowLayout {
+        flow_table::layout(v6)
+    }
+
+    #[inline(always)]
+    fn search_flow_table(&self, v6: bool, flow_bits: u64) -> u32 {
+        if v6 { flow_table::search_flows6(flow_bits) } else { flow_table::search_flows4(flow_bits) }
+    }
+
+    #[inline(always)]
+    fn eviction_rank(&self, v6: bool, index: u32, now: Timestamp) -> u32 {
+        flow_table::eviction_rank(v6.into(), index, now.seconds, now.milliseconds)
     }
 
     #[inline(always)]
     fn store_record(&self, v6: bool, index: u32, record: &FlowRecord) {
         if v6 {
-            if let Some(target) = maps::FLOW_RECORDS6.get_ptr_mut(index) {
-                // SAFETY: an array value; readers check a tuple against its entry's tag.
-                unsafe { *target = FlowRecord6::of(record) }
+            if let Some(target) = record6(index) {
+                *target = FlowRecord6::of(record);
             }
-        } else if let Some(target) = maps::FLOW_RECORDS4.get_ptr_mut(index) {
-            // SAFETY: as above.
-            unsafe { *target = FlowRecord4::of(record) }
+        } else if let Some(target) = record4(index) {
+            *target = FlowRecord4::of(record);
         }
     }
 
     #[inline(always)]
     fn record(&self, v6: bool, index: u32) -> Option<FlowRecord> {
-        Some(if v6 { maps::FLOW_RECORDS6.get(index)?.record() } else { maps::FLOW_RECORDS4.get(index)?.record() })
+        Some(if v6 { record6(index)?.record() } else { record4(index)?.record() })
     }
 
     #[inline(always)]
     fn shared_record(&self, v6: bool, index: u32) -> Option<&SharedRecord> {
-        let since = if v6 {
-            &raw const maps::FLOW_RECORDS6.get(index)?.since
-        } else {
-            &raw const maps::FLOW_RECORDS4.get(index)?.since
-        };
+        let since = if v6 { &raw const record6(index)?.since } else { &raw const record4(index)?.since };
         // SAFETY: the last two aligned words of an array value, which lives as long as the program runs.
         Some(unsafe { &*since.cast() })
     }
 
     #[inline(always)]
     fn counted_backends(&self, v6: bool, index: u32) -> Option<&SharedU64> {
-        let word = index / ENTRIES_PER_WORD;
-        if v6 { maps::FLOWS_COUNTED6.get(word) } else { maps::FLOWS_COUNTED4.get(word) }
+        flow_table::counted_backends(v6, index)
     }
 
     #[inline(always)]
@@ -319,7 +324,8 @@ impl Tables for MapTables<'_> {
 
     #[inline(always)]
     fn port_claims(&self, place: u32) -> Option<&PortClaims> {
-        maps::SNAT_PORTS.get(place)
+        let (table, index) = Places::split(place);
+        maps::SNAT_PORTS.get_value(table, &index)
     }
 
     #[inline(always)]
@@ -330,9 +336,9 @@ impl Tables for MapTables<'_> {
     #[inline(always)]
     fn prefetch_record(&self, v6: bool, index: u32) {
         let target = if v6 {
-            maps::FLOW_RECORDS6.get(index).map(|record| &raw const record.dst.words[0])
+            record6(index).map(|record| &raw const record.dst.words[0])
         } else {
-            maps::FLOW_RECORDS4.get(index).map(|record| &raw const record.dst)
+            record4(index).map(|record| &raw const record.dst)
         };
         // SAFETY: a word of an array's value, which exists as long as the map.
         target.map(|word| unsafe { word.read_volatile() });
@@ -341,9 +347,9 @@ impl Tables for MapTables<'_> {
     #[inline(always)]
     fn is_tuple(&self, v6: bool, index: u32, tuple: &Tuple) -> bool {
         if v6 {
-            maps::FLOW_RECORDS6.get(index).is_some_and(|record| record.is_of(tuple))
+            record6(index).is_some_and(|record| record.is_of(tuple))
         } else {
-            maps::FLOW_RECORDS4.get(index).is_some_and(|record| record.is_of(tuple))
+            record4(index).is_some_and(|record| record.is_of(tuple))
         }
     }
 

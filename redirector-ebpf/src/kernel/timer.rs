@@ -1,4 +1,4 @@
-//! The timer that writes the alive bits. It runs every millisecond until its map is removed, with or without the agent.
+//! The timer that writes the alive bits. It runs until its map is removed, with or without the agent.
 
 use core::ffi::c_void;
 
@@ -120,8 +120,10 @@ extern "C" fn tick(_map: *mut c_void, _key: *mut u32, cell: *mut TimerCell) -> i
     let _ = check_paths();
     let _ = peer_liveness::update_headless(&MapLiveness);
     let _ = update_local_node(now);
+    let _ = wake_agent();
+    let pause = MapLiveness.timer_state().map_or(0, |state| state.pause.load());
     // SAFETY: the timer that called this function.
-    let result = unsafe { bpf_timer_start(&raw mut (*cell).timer, ROUND, 0) };
+    let result = unsafe { bpf_timer_start(&raw mut (*cell).timer, ROUND + pause, 0) };
     if result != 0 {
         log::timer_failed(result);
     }
@@ -152,6 +154,21 @@ fn round(now: u64) -> Option<()> {
             }
         }
         word += 1;
+    }
+    Some(())
+}
+
+/// Wakes the agent if the alive bits or the reports of peers have changed.
+#[inline(always)]
+fn wake_agent() -> Option<()> {
+    let peers = MapLiveness.heartbeat_config()?.peers & 0xff;
+    // SAFETY: the callback has the parameters that the kernel passes, and needs no context.
+    unsafe { bpf_loop(peers, collect_reports as *mut c_void, core::ptr::null_mut(), 0) };
+    if MapLiveness.timer_state()?.has_changes() {
+        // If the ring is full, a wake-up is pending.
+        let mut event = maps::PEER_EVENTS.reserve(0)?;
+        event.write(0);
+        event.submit(0);
     }
     Some(())
 }
@@ -231,5 +248,11 @@ extern "C" fn check_peer(index: u32, _context: *mut c_void) -> i64 {
 #[inline(never)]
 extern "C" fn update_peer(index: u32, _context: *mut c_void) -> i64 {
     let _ = peer_liveness::update_alive_bit(&MapLiveness, index & 0xff);
+    0
+}
+
+#[inline(never)]
+extern "C" fn collect_reports(index: u32, _context: *mut c_void) -> i64 {
+    let _ = peer_liveness::collect_reports(&MapLiveness, index & 0xff);
     0
 }

@@ -165,6 +165,12 @@ impl Address {
         Self { words: [0, 0, 0xffff_u32.to_be(), word] }
     }
 
+    /// Returns the same address of this family. For IPv4, the compiler then knows that three words are zero.
+    #[inline(always)]
+    pub(crate) const fn in_family(&self, v6: bool) -> Self {
+        if v6 { *self } else { Self::v4(self.words[0]) }
+    }
+
     /// Returns two neighbouring words as one.
     #[inline(always)]
     pub(crate) const fn pair(&self, index: usize) -> u64 {

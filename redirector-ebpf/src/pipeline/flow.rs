@@ -17,7 +17,7 @@ use super::context::PacketContext;
 use crate::flow_hash::FlowHash;
 use crate::packet::{Packet, PacketKind, protocol, tcp};
 use crate::reason::{Reason, StageResult};
-use crate::tables::flow::{Bucket, FlowEntry, FlowRecord, FlowState, REQUEST_DELAY_S, Timestamp, WAYS, spare_bucket};
+use crate::tables::flow::{Bucket, EVICTION_PRIORITY, FlowEntry, FlowRecord, FlowState, Timestamp, WAYS};
 use crate::tables::snat::Binding;
 use crate::tables::{LocalNode, RateLimit, Service, Tables};
 use crate::verifier::barrier_var;
@@ -39,6 +39,12 @@ pub struct FoundFlow {
 }
 
 impl FlowLocation<'_> {
+    /// Returns the index of the record of a flow that was found here.
+    #[inline(always)]
+    pub(super) fn index_of(&self, found: FoundFlow) -> u32 {
+        tuple_index(self.index, found.way)
+    }
+
     /// Whether a new flow has no room here.
     #[inline(always)]
     pub fn is_full(&self) -> bool {
@@ -52,23 +58,35 @@ impl FlowLocation<'_> {
 /// [`Reason::TablesMissing`] if the flow table lacks one of the flow's buckets.
 #[inline(always)]
 pub fn locate<'a, T: Tables>(tables: &'a T, packet: &Packet, hash: FlowHash) -> StageResult<FlowLocation<'a>> {
-    let mask = tables.bucket_mask(packet.v6);
-    let (index, tag) = hash.entry(mask);
+    let layout = tables.flow_layout(packet.v6);
+    let index = layout.newest().main_bucket(hash.flow_bits());
+    let tag = hash.tag();
     if packet.is_syn() {
         // Buckets and record are far apart in memory, and rarely cached. Requested together, they are waited for only
         // once.
+        let spare = layout.newest().spare_bucket(hash.flow_bits());
         tables.prefetch_record(packet.v6, tuple_index(index, preferred(tag)));
-        tables.bucket(packet.v6, spare_bucket(index, tag, mask)).map(|spare| spare.word(0).load());
+        prefetch_bucket(tables, packet.v6, spare);
     }
     let bucket = tables.bucket(packet.v6, index).ok_or(Reason::TablesMissing)?;
-    if FlowEntry(bucket.word(preferred(tag)).load()).tag() != tag && !bucket.has_tag(tag) {
-        let index = spare_bucket(index, tag, mask);
-        let spare = tables.bucket(packet.v6, index).ok_or(Reason::TablesMissing)?;
-        if spare.has_tag(tag) || bucket.is_full() {
-            return Ok(FlowLocation { bucket: spare, index, tag });
-        }
+    if FlowEntry(bucket.word(preferred(tag)).load()).tag() == tag || bucket.has_tag(tag) {
+        return Ok(FlowLocation { bucket, index, tag });
     }
-    Ok(FlowLocation { bucket, index, tag })
+    let index = tables.search_flow_table(packet.v6, hash.flow_bits());
+    Ok(FlowLocation { bucket: tables.bucket(packet.v6, index).ok_or(Reason::TablesMissing)?, index, tag })
+}
+
+#[inline(always)]
+fn prefetch_bucket<T: Tables>(tables: &T, v6: bool, index: u32) {
+    tables.bucket(v6, index).map(|bucket| bucket.word(0).load());
+}
+
+/// Loads the likely entry and record of a known flow into the CPU cache, so that both are waited for only once.
+#[inline(always)]
+pub(super) fn prefetch<T: Tables>(tables: &T, v6: bool, hash: FlowHash) {
+    let index = tables.flow_layout(v6).newest().main_bucket(hash.flow_bits());
+    tables.prefetch_record(v6, tuple_index(index, preferred(hash.tag())));
+    prefetch_bucket(tables, v6, index);
 }
 
 /// Finds the flow's entry. For a SYN the full tuple is compared, so that it cannot take over another flow's entry.
@@ -305,7 +323,7 @@ pub fn insert<T: Tables>(
         tables.count(Reason::FlowInsertLimit);
         return false;
     }
-    let Some((way, old, ambiguous)) = find_free_way(node, location, now) else {
+    let Some((way, old, ambiguous)) = find_free_way(tables, packet.v6, location, now) else {
         tables.count(Reason::FlowBucketFull);
         return false;
     };
@@ -335,7 +353,7 @@ pub(super) fn replace_handshake<T: Tables>(tables: &T, context: &PacketContext, 
         return None;
     }
     let now = tables.timestamp();
-    // Priority, idle time and way of the best candidate are one number, as in `find_evictable`.
+    // Priority, idle time and way of the best candidate are one number, as in `Bucket::eviction_rank`.
     let mut best = 0;
     let mut way = 0;
     while way < WAYS {
@@ -373,7 +391,12 @@ fn is_within_insert_limit<T: Tables>(tables: &T, node: &LocalNode) -> bool {
 /// Finds the way for a new entry: an empty one, else one to evict. Also returns whether the bucket already has an entry
 /// with the same tag.
 #[inline(always)]
-fn find_free_way(node: &LocalNode, location: &FlowLocation<'_>, now: Timestamp) -> Option<(usize, FlowEntry, bool)> {
+fn find_free_way<T: Tables>(
+    tables: &T,
+    v6: bool,
+    location: &FlowLocation<'_>,
+    now: Timestamp,
+) -> Option<(usize, FlowEntry, bool)> {
     let first = preferred(location.tag);
     if FlowEntry(location.bucket.word(first).load()).is_empty() && !location.bucket.has_tag(location.tag) {
         return Some((first, FlowEntry(0), false));
@@ -398,40 +421,12 @@ fn find_free_way(node: &LocalNode, location: &FlowLocation<'_>, now: Timestamp) 
     if empty != 0 {
         return Some(((empty - 1) as usize & (WAYS - 1), FlowEntry(0), ambiguous != 0));
     }
-    let best = find_evictable(node, location, now)?;
+    let best = u64::from(tables.eviction_rank(v6, location.index, now));
+    if best == 0 {
+        return None;
+    }
     let way = best as usize & (WAYS - 1);
     // A packet on another CPU may have assured or refreshed the entry since.
     let entry = FlowEntry(location.bucket.word(way).load());
-    (eviction_order(entry, way, now) == best % (1 << PRIORITY)).then_some((way, entry, ambiguous != 0))
-}
-
-/// The lowest bit of the priority in an entry's rank for eviction. The bits below are its [`eviction_order`].
-const PRIORITY: u32 = 17;
-
-/// Returns idle time, assured bit and way of an entry as one number.
-#[inline(always)]
-fn eviction_order(entry: FlowEntry, way: usize, now: Timestamp) -> u64 {
-    entry.idle_wrapping(now) << 4 | u64::from(entry.is_assured()) << 3 | way as u64
-}
-
-/// Returns the rank of the entry to evict in a full bucket: an expired entry, else an unassured one, else a handshake
-/// without a request or an expired entry that may be half-closed. Among equals, it is the one that was idle longest.
-#[inline(always)]
-fn find_evictable(node: &LocalNode, location: &FlowLocation<'_>, now: Timestamp) -> Option<u64> {
-    // The best candidate so far. Its rank is one number, so that one comparison is enough.
-    let mut best = 0;
-    let mut way = 0;
-    while way < WAYS {
-        let entry = FlowEntry(location.bucket.word(way).load());
-        let priority = if entry.expired_by_fine_stamp(&node.idle, now) {
-            entry.expired_priority()
-        } else {
-            entry.eviction_priority()
-        };
-        let candidate = barrier_var(u64::from(location.tag), priority << PRIORITY | eviction_order(entry, way, now));
-        best = barrier_var(u64::from(location.tag), if candidate > best { candidate } else { best });
-        way += 1;
-    }
-    // The request of a young handshake may still come.
-    if best < (1 << PRIORITY | REQUEST_DELAY_S << 4) { None } else { Some(best) }
+    (entry.eviction_order(way, now) == best % (1 << EVICTION_PRIORITY)).then_some((way, entry, ambiguous != 0))
 }

@@ -77,6 +77,7 @@ fn schedule<T: Subprograms>(tables: &T, context: &mut PacketContext) -> StageRes
     let location = flow::locate(tables, &context.packet, context.hash)?;
     let Some(index) = flow::find_exactly(tables, &location, &context.packet) else {
         // Without an entry, its later packets will follow the hash.
+        note_unrecorded_flow(tables, barrier_ref(context));
         return if context.is_new_flow { check_limit(tables, context.backend) } else { Ok(()) };
     };
     context.schedule.flow_index = index;
@@ -88,6 +89,15 @@ fn schedule<T: Subprograms>(tables: &T, context: &mut PacketContext) -> StageRes
     let context = barrier_ref(context);
     connection_count::update(tables, context.packet.v6, context.schedule.flow_index, FlowEntry(context.entry_before));
     Ok(())
+}
+
+#[inline(always)]
+fn note_unrecorded_flow<T: Tables>(tables: &T, context: &PacketContext) -> Option<()> {
+    if context.packet.tuple.protocol != protocol::TCP {
+        let timeout_s = tables.node()?.idle[FlowState::UdpStream as usize];
+        tables.backend_load(context.backend)?.add_unrecorded_flow(tables.timestamp().seconds + u64::from(timeout_s));
+    }
+    Some(())
 }
 
 /// Whether the packet is the first one of its flow, or the first one after its backend has failed.
@@ -135,6 +145,12 @@ fn keeps_backend<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool>
     if before.backend() == id && before.idle_s(tables.timestamp()) < MIN_IDLE_S {
         return Some(true);
     }
+    // A datagram does not show whether its flow is one that had no room so far.
+    if context.packet.tuple.protocol != protocol::TCP
+        && tables.backend_load(id)?.may_have_unrecorded_flows(tables.timestamp().seconds)
+    {
+        return Some(true);
+    }
     let has_scheduler = context.schedule.service.has(option::ROUND_ROBIN | option::LEAST_CONNECTIONS);
     Some(!has_scheduler || !is_scheduling_node(tables, context)?)
 }
@@ -175,7 +191,7 @@ fn move_flow<T: Subprograms>(tables: &T, context: &mut PacketContext, backend: u
     let word = entry_word(tables, context.packet.v6, context.schedule.flow_index).ok_or(Reason::TablesMissing)?;
     let entry = FlowEntry(word.load());
     // Another CPU may have evicted the entry, or sent the flow's next packet.
-    let is_unchanged = entry.tag() == context.hash.entry(0).1 && !entry.is_assured();
+    let is_unchanged = entry.tag() == context.hash.tag() && !entry.is_assured();
     if is_unchanged && word.compare_exchange(entry.0, entry.with_backend(backend).0) {
         use_backend(tables, context, backend)?;
     }
@@ -208,7 +224,7 @@ fn check_limit<T: Tables>(tables: &T, id: u16) -> StageResult<()> {
 fn restore_entry<T: Tables>(tables: &T, context: &PacketContext) -> Option<()> {
     let word = entry_word(tables, context.packet.v6, context.schedule.flow_index)?;
     let entry = FlowEntry(word.load());
-    (entry.tag() == context.hash.entry(0).1 && word.compare_exchange(entry.0, context.entry_before)).then_some(())
+    (entry.tag() == context.hash.tag() && word.compare_exchange(entry.0, context.entry_before)).then_some(())
 }
 
 #[inline(always)]

@@ -342,6 +342,7 @@ fn send<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut Packe
     let node = tables.node().ok_or(Reason::TablesMissing)?;
     let reply = 'reply: {
         let (path, forwarded_by, reason) = match Destination::from_word(context.destination) {
+            Destination::Backend if is_futile_syn(tables, context) => return Err(Reason::NoBackend),
             Destination::Backend => {
                 (tables.path(context.path).ok_or(Reason::NoPath)?, ForwardedBy::NONE, Reason::Served)
             }
@@ -372,6 +373,15 @@ fn send<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut Packe
     let context = barrier_ref(context);
     let reply = Reply::from_word(context.destination as u32);
     reply::send(frame, tables, node, context, reply)
+}
+
+/// Whether the packet opens a tracked connection whose next segment [would be reset](old_flow). A backend that has just
+/// returned would accept it. Without the SYN, the client tries again.
+#[inline(always)]
+fn is_futile_syn<T: Subprograms>(tables: &T, context: &PacketContext) -> bool {
+    context.packet.is_syn()
+        && context.owner != 0
+        && tables.backend(context.backend).is_some_and(|backend| backend.state == BackendState::Unreachable as u32)
 }
 
 /// Sends the packet over a path, with this mark and reason, and counts it.

@@ -4,6 +4,7 @@
 use super::context::PacketContext;
 use crate::packet::{Frame, Packet};
 use crate::reason::Verdict;
+use crate::tables::Service;
 use crate::tables::{ForwardedBy, Tables, XdpInterface};
 
 /// A neighbour's request.
@@ -51,6 +52,10 @@ pub trait Subprograms: Tables {
     fn translate<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict;
     /// [`snat::run`](super::snat::run). In XDP it is a program of its own, too.
     fn snat<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict;
+    /// [`fast_path::snat::request`](super::fast_path::snat::request). In XDP it is a program of its own, too.
+    fn snat_request<F: Frame>(&self, frame: &mut F, service: &Service) -> Option<Verdict>;
+    /// [`fast_path::snat::reply`](super::fast_path::snat::reply), likewise.
+    fn snat_reply<F: Frame>(&self, frame: &mut F) -> Option<Verdict>;
     /// [`snat::translates`](super::snat::translates).
     fn is_snat_backend(&self, backend: u16) -> bool;
     /// [`select_shared_slot`](super::service::select_shared_slot).

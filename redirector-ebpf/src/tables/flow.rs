@@ -32,22 +32,9 @@ pub const FINE_TIMEOUT_MAX_S: u64 = 130 * 60;
 /// A coarse stamp wraps after this many seconds.
 pub const COARSE_RANGE_S: u64 = (STAMP_MASK + 1) << COARSE_SHIFT;
 
-/// Returns the number of all buckets of a table with `main` main buckets, a power of two.
-pub const fn all_buckets(main: u32) -> u32 {
-    main + main.div_ceil(2)
-}
-
-/// Returns the number of main buckets of a table with this many buckets.
-pub const fn main_buckets(all: u32) -> u32 {
-    all * 2 / 3
-}
-
-/// Returns the spare bucket of a flow. `mask` is the number of main buckets minus one. The tag spreads the flows of one
-/// main bucket over all spare ones.
-#[inline(always)]
-pub const fn spare_bucket(main: u32, tag: u32, mask: u32) -> u32 {
-    mask + 1 + ((main ^ (tag / WAYS as u32)) & mask) / 2
-}
+/// The lowest bit of the priority in an entry's rank for eviction. The bits below are its
+/// [order](FlowEntry::eviction_order).
+pub(crate) const EVICTION_PRIORITY: u32 = 17;
 
 /// One bucket: eight entries in one cache line.
 #[repr(C, align(64))]
@@ -90,6 +77,28 @@ impl Bucket {
             way += 1;
         }
         FlowEntry(common).is_assured()
+    }
+
+    /// Returns the rank of the entry to evict in a full bucket; 0: none. That is an expired entry, else an unassured one, else
+    /// a handshake without a request or an expired entry that may be half-closed. Among equals, it was idle longest.
+    #[inline(always)]
+    pub fn eviction_rank(&self, idle: &[u32; 8], now: Timestamp) -> u32 {
+        // The best candidate so far. Its rank is one number, so that one comparison is enough.
+        let mut best = 0;
+        let mut way = 0;
+        while way < WAYS {
+            let entry = FlowEntry(self.word(way).load());
+            let priority = if entry.expired_by_fine_stamp(idle, now) {
+                entry.expired_priority()
+            } else {
+                entry.eviction_priority()
+            };
+            let candidate = barrier_var(now.seconds, priority << EVICTION_PRIORITY | entry.eviction_order(way, now));
+            best = barrier_var(now.seconds, if candidate > best { candidate } else { best });
+            way += 1;
+        }
+        // The request of a young handshake may still come.
+        if best < (1 << EVICTION_PRIORITY | REQUEST_DELAY_S << 4) { 0 } else { best as u32 }
     }
 
     /// Whether at least half of the entries are assured. Without a branch, like [`FlowEntry::idle_wrapping`].
@@ -387,6 +396,12 @@ impl FlowEntry {
         // A table of two bits for each state, since the verifier would follow a comparison once for each way.
         const BY_STATE: u64 = 1 << (2 * FlowState::Midstream as u8);
         if self.is_assured() { BY_STATE >> (2 * self.state_bits()) & 3 } else { 2 }
+    }
+
+    /// Returns its idle time, its assured bit and its way as one number.
+    #[inline(always)]
+    pub(crate) fn eviction_order(self, way: usize, now: Timestamp) -> u64 {
+        self.idle_wrapping(now) << 4 | u64::from(self.is_assured()) << 3 | way as u64
     }
 
     /// Returns the [priority](Self::eviction_priority) of an expired entry: 3, or 1 after a FIN. That connection may be

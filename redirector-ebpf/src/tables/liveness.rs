@@ -49,8 +49,8 @@ pub struct HeartbeatConfig {
     pub multiplier: u32,
     /// Ids of the keys; 0: no key.
     pub key_ids: [u8; 2],
-    /// Zero.
-    pub pad: u16,
+    /// Milliseconds between two rounds of the timer while no response is overdue; 0: the same as otherwise.
+    pub idle_round_ms: u16,
     /// Number of tracked peers, which are the first elements in the list of [`TrackedPeerCell`].
     pub peers: u32,
 }
@@ -356,6 +356,12 @@ pub struct TimerState {
     pub is_headless: SharedU64,
     /// Until this time, a peer may have flows from headless forwarding that this node lacks.
     pub headless_flows_until: SharedU64,
+    /// How much later than after one [`ROUND`](crate::peer_liveness::ROUND) the next round is due, nanoseconds.
+    pub pause: SharedU64,
+    /// This round: a hash of the states and views that peers report, and of the alive bits.
+    pub reports: SharedU64,
+    /// The same of the round before.
+    pub last_reports: SharedU64,
 }
 
 impl TimerState {
@@ -372,6 +378,12 @@ impl TimerState {
     #[inline(always)]
     pub fn was_headless(&self) -> bool {
         self.now.load() < self.headless_flows_until.load()
+    }
+
+    /// Whether the last round has found a change for which the agent must wake up.
+    #[inline(always)]
+    pub fn has_changes(&self) -> bool {
+        self.reports.load() != self.last_reports.load()
     }
 
     /// The time of the last round; None before the first round.
@@ -392,6 +404,6 @@ macro_rules! words {
 
 words! {
     LocalStatus = 22, LinkTx = 4 + REMEMBERED, LinkRx = 16 + REMEMBERED, TrackedPeerCell = 2, SuspectLatch = 3,
-    TimerState = 33,
+    TimerState = 36,
 }
 super::no_padding! { HeartbeatConfig = 32 + 24 + 4 + 4 + 2 + 2 + 4 }

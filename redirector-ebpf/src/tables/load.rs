@@ -48,6 +48,8 @@ pub struct BackendLoad {
     repaid_at: SharedU64,
     /// What one connection adds to that; 0: it has never been scheduled.
     debt_cost: SharedU64,
+    /// Until this second, the hash may send it UDP flows for which the flow table had no room.
+    unrecorded_until_s: SharedU64,
 }
 
 impl BackendLoad {
@@ -100,6 +102,20 @@ impl BackendLoad {
         let before = self.repaid_at.load().max(now.saturating_sub(CREDIT_MAX * cost));
         self.repaid_at.store((before + amount).min(now + DEBT_MAX * cost));
         clocks.debt.store(now + DEBT_UNIT);
+    }
+
+    /// Records a datagram whose flow has no entry, and may continue until this second.
+    #[inline(always)]
+    pub fn add_unrecorded_flow(&self, until_s: u64) {
+        if self.unrecorded_until_s.load() != until_s {
+            self.unrecorded_until_s.store(until_s);
+        }
+    }
+
+    /// Whether such a flow may still exist.
+    #[inline(always)]
+    pub fn may_have_unrecorded_flows(&self, now_s: u64) -> bool {
+        now_s < self.unrecorded_until_s.load()
     }
 
     /// Records a SYN.

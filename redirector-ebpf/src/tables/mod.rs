@@ -11,6 +11,7 @@
 pub mod client_sequence;
 pub mod flow;
 pub mod flow_event;
+pub mod flow_layout;
 mod fragment;
 pub mod held_vip;
 pub mod liveness;
@@ -112,8 +113,14 @@ pub trait Tables {
     fn client_route(&self, address: &Address, v6: bool) -> Route;
     /// A bucket of the flow table.
     fn bucket(&self, v6: bool, index: u32) -> Option<&Bucket>;
-    /// Number of main buckets in the flow table, minus one. The number is a power of two.
-    fn bucket_mask(&self, v6: bool) -> u32;
+    /// The generations of the flow table.
+    fn flow_layout(&self, v6: bool) -> flow_layout::FlowLayout;
+    /// The result of [`SharedLayout::search`](flow_layout::SharedLayout::search); [`u32::MAX`]: none.
+    fn search_flow_table(&self, v6: bool, flow_bits: u64) -> u32;
+    /// The [`Bucket::eviction_rank`] of the bucket at this index.
+    fn eviction_rank(&self, v6: bool, index: u32, now: flow::Timestamp) -> u32 {
+        self.bucket(v6, index).zip(self.node()).map_or(0, |(bucket, node)| bucket.eviction_rank(&node.idle, now))
+    }
     /// Stores the record of a flow beside its entry.
     fn store_record(&self, v6: bool, index: u32, record: &flow::FlowRecord);
     /// The record at this index. It may belong to an older flow.
@@ -148,7 +155,7 @@ pub trait Tables {
     fn source_limit(&self, cell: u32) -> Option<&SharedU64>;
     /// Monotonic time in nanoseconds, with the resolution of the kernel's tick.
     fn now(&self) -> u64;
-    /// The time with which flow entries are stamped. It may be 1 ms old.
+    /// The time with which flow entries are stamped. It is that of the timer's last [round](crate::peer_liveness::IDLE_ROUND).
     fn timestamp(&self) -> flow::Timestamp {
         flow::Timestamp::at(self.now())
     }
@@ -300,6 +307,8 @@ pub struct LocalNode {
     pub was_headless: u8,
     /// Zero.
     pub pad: [u8; 5],
+    /// This node's first source address for IPv4 and for IPv6; zero: none. Replies to it skip the service lookup.
+    pub first_sources: [Address; 2],
     /// The members' addresses for [source NAT](crate::pipeline::snat).
     pub snat_sources: snat::SnatSources,
 }
@@ -453,7 +462,7 @@ macro_rules! no_padding {
 pub(crate) use no_padding;
 
 no_padding! {
-    LocalNode = 96 + 16 + 32 + 4 * 6 + 32 + 8 + 8 + size_of::<snat::SnatSources>(),
+    LocalNode = 96 + 16 + 32 + 4 * 6 + 32 + 8 + 8 + 32 + size_of::<snat::SnatSources>(),
     Slot = 16,
     NodeSet = 32,
     Traffic = 24,

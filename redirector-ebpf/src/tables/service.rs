@@ -90,6 +90,8 @@ pub mod tracking {
     pub const STATEFUL: u8 = 1;
     /// The service has a [`PoolOverride`](super::PoolOverride).
     pub const HAS_OVERRIDE: u8 = 2;
+    /// The service's own pool is in mode `snat`.
+    pub const SNAT: u8 = 4;
 }
 
 /// Bits of [`Service::options`].

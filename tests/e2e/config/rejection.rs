@@ -15,7 +15,8 @@ use crate::harness::Cluster;
 /// Prefixes of maps that XDP, the timer or packets change, and of pins that are no maps.
 const VOLATILE: &[&str] = &[
     "FLOWS",
-    "FLOW_RECORDS",
+    "FLOW_LAYOUTS",
+    "PEER_EVENTS",
     "FRAGMENTS",
     "PACKET_CONTEXT",
     "RATE_LIMITS",

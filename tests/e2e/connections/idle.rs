@@ -96,6 +96,51 @@ fn full_flow_table_breaks_no_connection() -> Result<()> {
     after.ensure_on(&["b1", "b2", "b3"])
 }
 
+/// With source NAT, a connection that loses its entry or its replica breaks.
+#[test]
+fn flow_table_grows_under_open_connections() -> Result<()> {
+    const FLOWS: u32 = 1 << 18;
+    let topology = Topology { backends: 2, ..Topology::for_test("growth") };
+    let config = Config { flows4: Some(1_024), ..Config::standard(&topology).with_source_nat() };
+    let mut cluster = Cluster::up(&topology, config)?;
+    wait_until_redundant(&cluster)?;
+    let web = [(vip4(2), HTTP_PORT).into()];
+    let mut before = Idle::open(&cluster, &web, 400)?;
+    let busy =
+        cluster.lab.client().run(|| LongConnections::open(&web, 50, Duration::from_millis(50), WAIT_TIMEOUT))??;
+
+    cluster.config.flows4 = Some(FLOWS);
+    cluster.lab.configure(&cluster.config)?;
+    restart_all_agents(&cluster)?;
+    for node in cluster.lab.nodes() {
+        let flows = cluster.maps(&node)?.flows;
+        wait_until("the crowded table has grown", || Ok(flows.capacity().0 == FLOWS as usize))?;
+    }
+    let mut after = Idle::open(&cluster, &web, 2_000)?;
+    before.ensure_on(&["b1", "b2"])?;
+    after.ensure_on(&["b1", "b2"])?;
+    kill_n3(&cluster)?;
+    before.ensure_on(&["b1", "b2"])?;
+    after.ensure_on(&["b1", "b2"])?;
+    ensure_unbroken(&busy.finish())
+}
+
+#[test]
+fn tables_are_created_when_a_service_needs_them() -> Result<()> {
+    let topology = Topology { nodes: 1, backends: 2, ..Topology::for_test("needs") };
+    let whole = Config { flows4: Some(1 << 20), ..Config::standard(&topology) };
+    let mut config = whole.clone();
+    config.service.truncate(1);
+    let cluster = Cluster::up(&topology, config)?;
+    let flows = cluster.maps("n1")?.flows;
+    ensure!(flows.capacity() == (65_536, 0) && flows.port_table_size() == (0, 0), "{:?}", flows.capacity());
+
+    cluster.lab.configure(&whole)?;
+    cluster.run_ok("n1", &["apply", &cluster.lab.config_file("n1").display().to_string()])?;
+    ensure!(flows.capacity() == (65_536, 65_536), "{:?}", flows.capacity());
+    Idle::open(&cluster, &whole.targets(HTTP_PORT), 100)?.ensure_on(&["b1", "b2"])
+}
+
 /// Puts b3 into pools of its own.
 fn with_other_pools(config: &mut Config) {
     add_backups(config, "b3");

@@ -1,5 +1,7 @@
 //! Flows that only the slot's owner may serve: stateful services, migrating Maglev entries, and flow entries.
 
+use std::ops::Range;
+
 use fixtures::decode::Body;
 use fixtures::node;
 use fixtures::node::{Done, backend, pool, send, set_maglev_entries};
@@ -7,6 +9,7 @@ use fixtures::packet::{Packet, tcp, udp};
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowState};
+use redirector_ebpf::tables::service::option;
 use redirector_ebpf::tables::{BackendState, MaglevEntry};
 use redirector_policy::backend::BackendId;
 
@@ -130,6 +133,34 @@ fn unknown_flows_of_down_backend_are_reset_and_others_served() {
     let reset = tcp("192.0.2.7:9", "198.51.100.1:443").flags(|tcp| tcp.rst = true);
     assert_eq!(send(&tables, &reset.bytes()).verdict.reason, Reason::NoServiceDrop, "a reset must not get a reset");
     assert_eq!(entry_count(&tables), before, "a reset flow was added to the flow table");
+}
+
+/// The backend may have returned. It would accept a connection that the node then resets.
+#[test]
+fn syn_for_an_unreachable_backend_is_dropped() {
+    let mut tables = owner("l2/a", "l2/a");
+    let only = BackendId(backend(&tables, "l2/a"));
+    tables.desired.overlay.states.insert(only, BackendState::Unreachable);
+    assert_eq!(send(&tables, &https(1).syn().bytes()).verdict.reason, Reason::NoBackend);
+}
+
+/// The flow follows the hash while the table has no room for it.
+#[test]
+fn scheduled_udp_flow_keeps_its_backend_when_it_gets_an_entry() {
+    let mut tables = owner("l2/a", "l2/a");
+    let services = tables.desired.services.values_mut().chain(tables.desired.ranges.values_mut());
+    services.for_each(|service| service.options |= option::SCHEDULED | option::ROUND_ROBIN);
+    tables.service_cache = tables.desired.service_cache();
+    let backends = |tables: &MemoryTables, ports: Range<u16>| -> Vec<u16> {
+        ports.map(|port| send(tables, &sip(port).bytes()).context.backend).collect()
+    };
+    tables.desired.node.flow_inserts_per_s = 1;
+    let without_room = backends(&tables, 1..9);
+    tables.desired.node.flow_inserts_per_s = 0;
+    assert_eq!(backends(&tables, 1..9), without_room);
+
+    wait_s(&tables, 180);
+    assert!(backends(&tables, 9..17).contains(&backend(&tables, "l2/b")), "the scheduler must resume");
 }
 
 /// The flow table still has entries from before the backend went down.

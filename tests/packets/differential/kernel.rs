@@ -38,8 +38,8 @@ use redirector_types::node::NodeId;
 /// A loaded program and its maps.
 pub(crate) struct Kernel {
     ebpf: Ebpf,
-    maps: Maps,
-    liveness: LivenessMaps,
+    pub(crate) maps: Maps,
+    pub(crate) liveness: LivenessMaps,
     paths: PathMaps,
     hash_key: HashKey,
 }
@@ -106,6 +106,7 @@ impl Kernel {
         let opened = open(&directory);
         std::fs::remove_dir_all(&pins).expect("remove the pins; the maps stay open");
         install::install(&mut maps, &host.desired).unwrap_or_else(|error| panic!("{error:?}"));
+        maps.flows.grow_fully(&host.desired.table_needs).expect("grow the flow tables");
         // Only the timer begins headless forwarding, and it does not run here.
         maps.node.set(0, host.desired.node, 0).expect("set the node");
         let mut kernel = Self { ebpf, maps, liveness, paths, hash_key: host.desired.node.hash_key };

@@ -14,6 +14,7 @@ mod routes;
 mod schedulers;
 mod sites;
 mod snat;
+mod snat_fast_path;
 mod two_cpus;
 
 use std::collections::HashSet;

@@ -24,8 +24,8 @@ pub(crate) const ENDS: [[&str; 4]; 2] = [
 ];
 
 pub(crate) struct Site {
-    host: MemoryTables,
-    kernel: Kernel,
+    pub(crate) host: MemoryTables,
+    pub(crate) kernel: Kernel,
 }
 
 impl Site {
@@ -35,6 +35,14 @@ impl Site {
 
     pub(crate) fn of(config: &Config) -> Self {
         assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
+        let host = Self::tables(config);
+        let kernel = Kernel::load(config, &host);
+        routes();
+        Self { host, kernel }
+    }
+
+    /// Returns the tables of a node that owns all slots, and has routes to the clients.
+    pub(crate) fn tables(config: &Config) -> MemoryTables {
         let mut host = node::tables(config);
         host.desired.slots.iter_mut().for_each(|slot| slot.ranks = [1, 2, 0, 0]);
         for [client, ..] in ENDS {
@@ -42,9 +50,7 @@ impl Site {
         }
         host.routes.insert(address([10, 0, 0, 99].into()), Route::new(0, 0, 0));
         add_vlan(&mut host);
-        let kernel = Kernel::load(config, &host);
-        routes();
-        Self { host, kernel }
+        host
     }
 
     /// Sends a frame through both, and returns what it has become.

@@ -83,7 +83,7 @@ fn exchanges(host: &MemoryTables) -> impl Iterator<Item = Exchange> {
         let client = SocketAddr::new(address, 1_024 + (number % 60_000) as u16);
         let vip = vips[usize::from(v6)];
         let tuple = node::tuple((address, client.port()), (vip.ip(), vip.port()), ip_protocol);
-        let (bucket, _) = FlowHash::of(&hash_key, &tuple, v6).entry(FLOWS / WAYS as u32 - 1);
+        let bucket = FlowHash::of(&hash_key, &tuple, v6).flow_bits() as u32 % (FLOWS / WAYS as u32);
         (bucket < BUCKETS).then(|| Exchange::new(client, ip_protocol, number.wrapping_mul(0x9e37_79b9)))
     })
 }

@@ -90,8 +90,8 @@ const PARTS: [Part; 8] = [
     ("Maglev entry, large table", |hash| hash.maglev_index(1 << 19) as usize & 15),
     ("entropy", |hash| usize::from(hash.entropy() & 15)),
     ("entropy, high bits", |hash| usize::from(hash.entropy() >> 12)),
-    ("bucket", |hash| hash.entry(0xf).0 as usize),
-    ("tag", |hash| hash.entry(0).1 as usize & 15),
+    ("bucket", |hash| hash.flow_bits() as usize & 15),
+    ("tag", |hash| hash.tag() as usize & 15),
 ];
 
 /// Pearson's chi-squared statistic against an even spread.
@@ -122,7 +122,7 @@ fn hash_parts_are_spread_evenly() {
         hashes.iter().for_each(|hash| maglev_entries[hash.maglev_index(1_000) as usize] += 1);
         assert!(chi_squared(&maglev_entries) < bound(1_000), "{population}: Maglev entries");
         let mut buckets = vec![0; 4_096];
-        hashes.iter().for_each(|hash| buckets[hash.entry(0xfff).0 as usize] += 1);
+        hashes.iter().for_each(|hash| buckets[hash.flow_bits() as usize & 0xfff] += 1);
         assert!(chi_squared(&buckets) < bound(4_096), "{population}: buckets");
     }
 }

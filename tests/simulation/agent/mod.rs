@@ -276,7 +276,7 @@ impl Agent {
 
     /// Runs all tasks that are due. `connected` are the agents with a connection to this one.
     pub fn run(&mut self, plane: &mut Plane, connected: &[NodeId], now: u64) {
-        if now >= self.due.heartbeats {
+        if std::mem::take(&mut plane.has_peer_event) || now >= self.due.heartbeats {
             self.send_heartbeats(plane, now);
         }
         if now >= self.due.copy {
@@ -331,7 +331,7 @@ impl Agent {
         if changes.alive {
             scheduler.send_requests(&plane.board, now, true, |_, link, heartbeat| send(link, heartbeat));
         }
-        self.due.heartbeats = self.scheduler.due(now);
+        self.due.heartbeats = self.scheduler.due();
         if changes.any {
             self.handle(Input::PeersChanged, plane, now);
         }

@@ -228,6 +228,13 @@ impl Site {
         !self.leads_to(plane, flow, node)
     }
 
+    /// Returns whether a full bucket has evicted a flow of a scheduled service. Nothing else knows its backend.
+    fn is_scheduled_and_evicted(&self, flow: Flow) -> bool {
+        let mut planes = self.world.hosts.iter().filter_map(|host| host.plane.as_ref());
+        self.layout.services[flow.service].scheduler != Scheduler::Hash
+            && planes.any(|plane| plane.tables.memory.evicted_flows.borrow().contains(&self.tuple(flow)))
+    }
+
     /// Returns whether a fault or its end has taken a flow from the only node with its entry, without a new slot table.
     fn has_lost_its_node(&self, connection: &Connection) -> bool {
         let flow = connection.flow;
@@ -323,6 +330,9 @@ impl Site {
                 continue;
             }
             if connection.assured_at.is_none() && self.may_lose_unassured_binding(connection.flow) {
+                continue;
+            }
+            if is_udp && connection.assured_at.is_none() && self.is_scheduled_and_evicted(connection.flow) {
                 continue;
             }
             if is_udp && self.is_scheduled_only_by_headless_node(connection.flow) {

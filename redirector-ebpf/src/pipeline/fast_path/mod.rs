@@ -9,6 +9,7 @@
 //! In the kernel it is a program of its own, small enough to keep its state in registers. It tail-calls the slow path.
 
 mod parse;
+pub mod snat;
 
 use super::decide::{Decision, commit, decide};
 use super::maglev::MaglevLookup;
@@ -22,6 +23,7 @@ use crate::packet::{Frame, Packet, protocol};
 use crate::reason::{Reason, Verdict};
 use crate::tables::path::kind;
 use crate::tables::service::option;
+use crate::tables::service::tracking;
 use crate::tables::{DeniedKey, ForwardedBy, LocalNode, Path, Service, Tables, service_cache};
 
 /// Processes a packet. `None`: the slow path must process it.
@@ -53,6 +55,11 @@ fn serve<F: Frame, T: Subprograms>(
     packet: &Packet,
     v6: bool,
 ) -> Option<Verdict> {
+    // The port of each flow would touch another line of the service cache.
+    let source = &node.first_sources[usize::from(v6)];
+    if source.words[0] == packet.tuple.dst.words[0] && (!v6 || source.same(&packet.tuple.dst)) {
+        return tables.snat_reply(frame);
+    }
     let destination_hash = DestinationHash::of(&node.hash_key, &packet.tuple, v6);
     // With NAT, half of all packets are replies. The port of each client would touch another line of the service cache.
     if node.has_nat != 0 && !may_be_handled(tables, node, packet, destination_hash)? {
@@ -64,12 +71,18 @@ fn serve<F: Frame, T: Subprograms>(
         Some(service) => service,
         None if may_be_handled(tables, node, packet, destination_hash)? => {
             let set = service_cache::set_of_range(&node.hash_key, &packet.tuple, v6);
-            tables.service_cache_set(set)?.find_range(&packet.tuple, v6)?
+            match tables.service_cache_set(set)?.find_range(&packet.tuple, v6) {
+                Some(service) => service,
+                None => return tables.snat_reply(frame),
+            }
         }
         None => return Some(finish(tables, Reason::NotVip, ingress)),
     };
     if service.has(option::RESTRICTED) && !tables.lists_client(service.id.into(), &packet.tuple.src) {
         return Some(finish(tables, Reason::ClientNotAllowed, ingress));
+    }
+    if service.tracking & tracking::SNAT != 0 {
+        return tables.snat_request(frame, service);
     }
     let mut hash = FlowHash::from(&node.hash_key, destination_hash, &packet.tuple.src, packet.tuple.sport, v6);
     if service.has(option::SHARED_SLOT | option::PER_DATAGRAM) {

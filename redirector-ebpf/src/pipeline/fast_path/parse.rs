@@ -6,6 +6,7 @@
 use crate::packet::headers::{Ipv4, Ipv6, Tcp, Udp, Vlan, ethertype};
 use crate::packet::{Address, Frame, Head, Packet, protocol};
 use crate::pipeline::parse;
+use crate::verifier::barrier_var;
 
 /// Ethernet, IPv4 and TCP without options.
 const HEAD4: usize = 14 + 20 + 20;
@@ -26,17 +27,24 @@ pub(super) struct Ingress {
 #[inline(always)]
 pub(super) fn link<F: Frame>(frame: &F, own_mac: u64) -> Option<Ingress> {
     let head = frame.head::<HEAD4>(0)?;
-    // The lower 48 bits of each word are a MAC address: the destination, and the source followed by the ethertype.
-    let to = head.get::<0, u64>().to_le();
+    if head.get::<0, u64>().to_le() & MAC == own_mac { Some(ingress(&head)) } else { None }
+}
+
+/// As [`link`], for a frame whose destination has been checked.
+#[inline(always)]
+pub(super) fn any_link<F: Frame>(frame: &F) -> Option<Ingress> {
+    Some(ingress(&frame.head::<HEAD4>(0)?))
+}
+
+#[inline(always)]
+fn ingress(head: &Head<'_, HEAD4>) -> Ingress {
+    // The source MAC address, followed by the ethertype.
     let from = head.get::<6, u64>().to_le();
-    if to & MAC != own_mac {
-        return None;
-    }
     let (ethertype, tag) = match (from >> 48) as u16 {
         kind if kind == ethertype::VLAN.to_be() => (head.get::<16, u16>(), Vlan::LEN),
         kind => (kind, 0),
     };
-    Some(Ingress { ethertype, source_mac: from & MAC, tag })
+    Ingress { ethertype, source_mac: from & MAC, tag }
 }
 
 /// Returns the packet with the offsets that it has in its frame.
@@ -44,6 +52,14 @@ pub(super) fn link<F: Frame>(frame: &F, own_mac: u64) -> Option<Ingress> {
 pub(super) fn with_offsets<F: Frame>(frame: &F, packet: &Packet) -> Packet {
     let is_tagged = frame.head::<14>(0).is_some_and(|head| head.get::<12, u16>() == ethertype::VLAN.to_be());
     let tag = if is_tagged { Vlan::LEN.into() } else { 0 };
+    Packet { l3: packet.l3 + tag, l4: packet.l4 + tag, ..*packet }
+}
+
+/// As [`with_offsets`], but hides from the verifier whether there is a tag. It would check all following code twice.
+#[inline(always)]
+pub(super) fn with_hidden_offsets<F: Frame>(frame: &F, packet: &Packet) -> Packet {
+    let tag = with_offsets(frame, packet).l3 - packet.l3;
+    let tag = barrier_var(packet.l3_len.into(), tag.into()) as u16 & u16::from(Vlan::LEN);
     Packet { l3: packet.l3 + tag, l4: packet.l4 + tag, ..*packet }
 }
 

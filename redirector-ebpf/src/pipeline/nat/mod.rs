@@ -8,7 +8,7 @@
 //! A packet is translated last, after all checks. So an ICMP error of the node quotes what the sender has sent.
 
 pub mod reply;
-mod rewrite;
+pub(super) mod rewrite;
 pub(super) mod unfinished;
 
 use rewrite::Side;

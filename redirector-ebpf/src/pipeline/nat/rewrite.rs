@@ -1,6 +1,8 @@
 //! Replaces one address and port of a packet, and updates its checksums (RFC 3022, section 4).
 
+use crate::packet::Tuple;
 use crate::packet::checksum::{after_change, difference};
+use crate::packet::headers::Ipv4;
 use crate::packet::{Address, Frame, Packet, PacketKind, protocol, quoted_header_length};
 
 /// The end of a flow that is translated.
@@ -41,6 +43,27 @@ pub(super) fn packet<F: Frame>(frame: &mut F, packet: &Packet, side: Side, to: &
         }
         _ => port(frame, l4, end, packet.tuple.protocol, side, to_port, outer).map(drop),
     }
+}
+
+/// Replaces both addresses and ports of an unfragmented TCP or UDP packet, and updates each checksum once.
+#[inline(always)]
+pub(in crate::pipeline) fn tuple<F: Frame>(frame: &mut F, packet: &Packet, to: &Tuple) -> Option<()> {
+    let l3 = usize::from(packet.l3);
+    let mut change = 0;
+    if packet.v6 {
+        change =
+            address(frame, l3, true, Side::Source, &to.src)? + address(frame, l3, true, Side::Destination, &to.dst)?;
+    } else {
+        frame.update(l3, |ip: &mut Ipv4| {
+            change = difference(ip.src, to.src.words[0]) + difference(ip.dst, to.dst.words[0]);
+            ip.src = to.src.words[0];
+            ip.dst = to.dst.words[0];
+            ip.checksum = after_change(ip.checksum, change);
+        })?;
+    }
+    frame.write(packet.l4.into(), to.sport)?;
+    change += difference(packet.tuple.sport.into(), to.sport.into());
+    port(frame, packet.l4.into(), usize::MAX, packet.tuple.protocol, Side::Destination, to.dport, change).map(drop)
 }
 
 /// Replaces an address of the IP header at `l3`. Returns the [`difference`].

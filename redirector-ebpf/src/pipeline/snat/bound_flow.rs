@@ -9,7 +9,8 @@ use crate::pipeline::context::PacketContext;
 use crate::pipeline::snat_context::{Action, Update};
 use crate::pipeline::{connection_count, flow};
 use crate::reason::{Reason, StageResult};
-use crate::tables::flow::{FlowEntry, FlowState, SharedRecord, TAG_MAX, Timestamp, WAYS};
+use crate::tables::flow::{FlowEntry, FlowState, SharedRecord, Timestamp, WAYS};
+use crate::tables::flow_layout::tag_of;
 use crate::tables::snat::{Binding, Claim, ClaimState, Phase, REST_S};
 use crate::tables::{LocalNode, Tables};
 use crate::verifier::barrier_ref;
@@ -33,7 +34,7 @@ impl<'a> BoundFlow<'a> {
         let bucket = tables.bucket(context.packet.v6, index / WAYS as u32).ok_or(Reason::SnatContention)?;
         let word = bucket.word(index as usize);
         let entry = FlowEntry(word.load());
-        if entry.is_empty() || entry.tag() != (context.snat.fingerprint >> 32) as u32 & TAG_MAX {
+        if entry.is_empty() || entry.tag() != tag_of(context.snat.fingerprint) {
             return Err(Reason::SnatContention);
         }
         let record = tables.shared_record(context.packet.v6, index).ok_or(Reason::SnatContention)?;
@@ -94,7 +95,17 @@ pub(super) fn claim<'a, T: Tables>(tables: &'a T, context: &PacketContext) -> Op
 /// Starts the update of the packet's flow. `None` unless the port in the context still belongs to this flow.
 #[inline(always)]
 pub(super) fn start_update<T: Tables>(tables: &T, context: &mut PacketContext, binding: Binding) -> Option<()> {
-    let claim = claim(tables, context)?;
+    start_update_of(tables, claim(tables, context)?, context, binding)
+}
+
+/// As [`start_update`], for a caller that has the claim.
+#[inline(always)]
+pub(super) fn start_update_of<T: Tables>(
+    tables: &T,
+    claim: &Claim,
+    context: &mut PacketContext,
+    binding: Binding,
+) -> Option<()> {
     let state = claim.state();
     if !is_own(claim, state, context) || state.remaining_s(tables.timestamp().seconds) == 0 {
         return None;
@@ -122,8 +133,12 @@ fn is_own(claim: &Claim, state: ClaimState, context: &PacketContext) -> bool {
 /// # Errors
 /// [`Reason::SnatContention`] if the flow has lost its entry or its port since the update began.
 #[inline(always)]
-pub(super) fn commit<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> StageResult<()> {
-    let claim = claim(tables, context).ok_or(Reason::SnatContention)?;
+pub(in crate::pipeline) fn commit<T: Tables>(
+    tables: &T,
+    node: &LocalNode,
+    claim: &Claim,
+    context: &mut PacketContext,
+) -> StageResult<()> {
     let update = &mut context.snat.update;
     if update.numbers != update.old_numbers {
         claim.replace_numbers(update.old_numbers, update.numbers);

@@ -19,7 +19,8 @@
 
 mod bound_flow;
 mod fragments;
-mod mtu;
+pub(super) mod known_flow;
+pub(super) mod mtu;
 mod ports;
 mod reply;
 mod request;
@@ -94,7 +95,8 @@ fn choose_destination<F: Frame, T: Subprograms>(
     if context.packet.is_fragment() {
         fragments::share_ports(frame, tables, context)?;
     }
-    tcp::read_segment(frame, barrier_ref(context));
+    let PacketContext { packet, snat, .. } = barrier_ref(context);
+    tcp::read_segment(frame, packet, &mut snat.segment);
     let context = barrier_ref(context);
     match Destination::from_word(context.destination) {
         Destination::Client => reply::choose_destination(frame, tables, node, context),

@@ -35,7 +35,7 @@ pub(super) fn limit_reported_mtu<F: Frame>(frame: &mut F, packet: &Packet) {
 
 /// Lets routers fragment an IPv4 reply of at most [`MIN_MTU`] bytes.
 #[inline(always)]
-pub(super) fn allow_fragmentation<F: Frame>(frame: &mut F, packet: &Packet) {
+pub(in crate::pipeline) fn allow_fragmentation<F: Frame>(frame: &mut F, packet: &Packet) {
     if packet.v6 || packet.l3_len > MIN_MTU || !matches!(packet.kind, PacketKind::Unfragmented) {
         return;
     }

@@ -14,6 +14,7 @@
 use super::bound_flow::{self, BoundFlow};
 use super::{has_transport_header, lacks_flows, leave_to_peer, mtu, path_to, retry, tcp, udp};
 use crate::flow_hash::FlowHash;
+use crate::packet::Tuple;
 use crate::packet::tcp::{FIN, SYN};
 use crate::packet::{Frame, Packet, PacketKind, protocol};
 use crate::pipeline::context::PacketContext;
@@ -27,6 +28,7 @@ use crate::reason::{Reason, StageResult, Verdict};
 use crate::tables::liveness::{NodeStatus, link, state};
 use crate::tables::nat::REPLY_COUNTER;
 use crate::tables::service::SNAT_BACKENDS;
+use crate::tables::snat::Claim;
 use crate::tables::snat::{
     Binding, CHECK_MAC_PREFIX, CHECK_PORTS, ClaimState, ONE_WAY_PORTS, Phase, PortRange, ReplyKey,
 };
@@ -66,7 +68,7 @@ pub(super) fn choose_destination<F: Frame, T: Subprograms>(
         return refuse_unknown_reply(tables, node, context);
     }
 
-    track(tables, barrier_ref(context))?;
+    track(tables, &BoundFlow::read(tables, barrier_ref(context))?, context);
     if retry::is_refusal(frame, barrier_ref(context))
         && let Some(reason) = retry::redispatch(tables, barrier_ref(context))
     {
@@ -76,16 +78,28 @@ pub(super) fn choose_destination<F: Frame, T: Subprograms>(
     match context.snat.update.action {
         Action::Drop => return Err(Reason::SnatOutOfState),
         Action::Reset => return reset_backend(tables, &context.packet),
-        _ => bound_flow::commit(tables, node, context)?,
-    }
-    let context = barrier_ref(context);
-    if context.snat.update.binding.has(Binding::BACKEND_FIN) && context.packet.tcp_flags & FIN != 0 {
-        client_sequence::record_backend_fin(tables, context.snat.fingerprint);
+        _ => commit(tables, node, bound_flow::claim(tables, context).ok_or(Reason::SnatContention)?, context)?,
     }
     let context = barrier_ref(context);
     context.binding = context.snat.update.binding;
     context.backend = context.snat.backend;
     route_to_client(frame, tables, context)
+}
+
+/// Writes the update of a reply that passes.
+#[inline(always)]
+pub(in crate::pipeline) fn commit<T: Tables>(
+    tables: &T,
+    node: &LocalNode,
+    claim: &Claim,
+    context: &mut PacketContext,
+) -> StageResult<()> {
+    bound_flow::commit(tables, node, claim, context)?;
+    let context = barrier_ref(context);
+    if context.snat.update.binding.has(Binding::BACKEND_FIN) && context.packet.tcp_flags & FIN != 0 {
+        client_sequence::record_backend_fin(tables, context.snat.fingerprint);
+    }
+    Ok(())
 }
 
 /// Gives the frame a foreign MAC address. The checks' packet sockets still get it, but a host that forwards does not
@@ -96,12 +110,17 @@ fn pass_to_checks<F: Frame>(frame: &mut F) -> Reason {
     Reason::SnatCheckReply
 }
 
+/// Returns the place of the source port that replies with this tuple go to.
+#[inline(always)]
+pub(super) fn place_of(node: &LocalNode, tuple: &Tuple) -> u32 {
+    let key = ReplyKey { source: tuple.dst, backend: tuple.src, backend_port: tuple.sport, protocol: tuple.protocol };
+    key.places(&node.hash_key).of(u16::from_be(tuple.dport))
+}
+
 /// Finds the flow of a reply, starts its update, and writes the reply's new tuple to the context.
 #[inline(always)]
 fn find_flow<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> Option<()> {
-    let tuple = &context.packet.tuple;
-    let key = ReplyKey { source: tuple.dst, backend: tuple.src, backend_port: tuple.sport, protocol: tuple.protocol };
-    context.snat.place = key.places(&node.hash_key).of(u16::from_be(tuple.dport));
+    context.snat.place = place_of(node, &context.packet.tuple);
     let context = barrier_ref(context);
     context.snat.flow_index = bound_flow::claim(tables, context)?.state().index();
 
@@ -116,13 +135,19 @@ fn find_flow<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContex
     let flow = BoundFlow::read(tables, context).ok()?;
     context.snat.backend = flow.entry.backend();
     bound_flow::start_update(tables, context, flow.binding())?;
-    has_reply_tuple(tables, node, barrier_ref(context))?.then_some(())
+    let context = barrier_ref(context);
+    has_reply_tuple(tables, node, context, &context.packet)?.then_some(())
 }
 
 /// Whether the flow that was found has the packet's tuple. Ports of other backends and addresses share its place.
 #[inline(always)]
-fn has_reply_tuple<T: Tables>(tables: &T, node: &LocalNode, context: &PacketContext) -> Option<bool> {
-    let Packet { tuple, v6, .. } = &context.packet;
+pub(super) fn has_reply_tuple<T: Tables>(
+    tables: &T,
+    node: &LocalNode,
+    context: &PacketContext,
+    packet: &Packet,
+) -> Option<bool> {
+    let Packet { tuple, v6, .. } = packet;
     let binding = context.snat.update.binding;
     let path = path_to(tables, context.snat.backend)?;
     Some(
@@ -136,8 +161,7 @@ fn has_reply_tuple<T: Tables>(tables: &T, node: &LocalNode, context: &PacketCont
 
 /// Applies the rules of the packet's protocol to the update in its context.
 #[inline(always)]
-fn track<T: Tables>(tables: &T, context: &mut PacketContext) -> StageResult<()> {
-    let flow = BoundFlow::read(tables, context)?;
+pub(super) fn track<T: Tables>(tables: &T, flow: &BoundFlow<'_>, context: &mut PacketContext) {
     let packet = &context.packet;
     let segment = &context.snat.segment;
     let update = &mut context.snat.update;
@@ -145,13 +169,12 @@ fn track<T: Tables>(tables: &T, context: &mut PacketContext) -> StageResult<()> 
         let is_about_syn = matches!(packet.kind, PacketKind::Error) && tcp::quotes_syn(update, segment);
         update.action = if update.phase == Phase::SYN_SENT && !is_about_syn { Action::Drop } else { Action::Pass };
     } else if packet.tuple.protocol != protocol::TCP {
-        udp::track_reply(update, &flow, tables.timestamp());
+        udp::track_reply(update, flow, tables.timestamp());
     } else if update.binding.as_of(flow.entry).has(Binding::ABORTED) && packet.tcp_flags & SYN == 0 {
         update.action = Action::Reset;
     } else {
         tcp::track_reply(update, segment);
     }
-    Ok(())
 }
 
 /// Ends the backend's side of a connection that no client has any more.
@@ -225,7 +248,7 @@ fn may_peer_have_flow<T: Tables>(tables: &T, context: &PacketContext) -> Option<
 
 /// Whether this node may translate a reply in place of the member that has bound its flow.
 #[inline(always)]
-fn may_translate_replica<T: Tables>(tables: &T, context: &PacketContext) -> bool {
+pub(super) fn may_translate_replica<T: Tables>(tables: &T, context: &PacketContext) -> bool {
     let packet = &context.packet;
     let member = context.snat.member;
     if packet.tcp_flags & SYN != 0 {

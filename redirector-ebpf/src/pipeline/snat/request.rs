@@ -38,12 +38,17 @@ pub(super) fn choose_destination<F: Frame, T: Subprograms>(
         return Ok(destination);
     }
 
-    track(tables, barrier_ref(context))?;
+    track(tables, &BoundFlow::read(tables, barrier_ref(context))?, context);
     let context = barrier_ref(context);
     match context.snat.update.action {
         Action::Drop => return Err(Reason::SnatOutOfState),
         Action::Reset => return reject(&context.packet),
-        _ => bound_flow::commit(tables, node, context)?,
+        _ => bound_flow::commit(
+            tables,
+            node,
+            bound_flow::claim(tables, context).ok_or(Reason::SnatContention)?,
+            context,
+        )?,
     }
     let context = barrier_ref(context);
     context.binding = context.snat.update.binding;
@@ -104,8 +109,7 @@ fn opens_flow(packet: &Packet) -> bool {
 fn use_binding<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> Option<()> {
     let flow = BoundFlow::read(tables, context).ok()?;
     let binding = flow.binding();
-    // A flow that opens again keeps its port, unless that is a peer's: the peer may give it to another client.
-    if !flow.entry.is_assured() && binding.member() != node.id {
+    if !keeps_port(node, &flow, binding) {
         return None;
     }
     context.binding = binding;
@@ -115,6 +119,12 @@ fn use_binding<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketCont
     context.snat.place = context.snat.search.places.of(binding.port());
     context.snat.member = binding.member();
     bound_flow::start_update(tables, barrier_ref(context), binding)
+}
+
+/// A flow that opens again keeps its port, unless that is a peer's: the peer may give it to another client.
+#[inline(always)]
+pub(super) fn keeps_port(node: &LocalNode, flow: &BoundFlow<'_>, binding: Binding) -> bool {
+    flow.entry.is_assured() || binding.member() == node.id
 }
 
 /// Writes the new tuple without its source port to the context, and the places of its ports. The binding in the context
@@ -232,19 +242,17 @@ fn reset_lost_connection<T: Tables>(tables: &T, context: &PacketContext) -> Stag
 
 /// Applies the rules of the packet's protocol to the update in its context.
 #[inline(always)]
-fn track<T: Tables>(tables: &T, context: &mut PacketContext) -> StageResult<()> {
-    let flow = BoundFlow::read(tables, context)?;
+pub(super) fn track<T: Tables>(tables: &T, flow: &BoundFlow<'_>, context: &mut PacketContext) {
     let has_one_reply = has_one_reply(context);
     let packet = &context.packet;
     let update = &mut context.snat.update;
     if !has_transport_header(packet) {
         update.action = if update.phase == Phase::SYN_SENT { Action::Drop } else { Action::Pass };
     } else if packet.tuple.protocol != protocol::TCP {
-        udp::track_request(update, &flow, has_one_reply, tables.timestamp());
+        udp::track_request(update, flow, has_one_reply, tables.timestamp());
     } else if update.binding.as_of(flow.entry).has(Binding::ABORTED) && !packet.is_syn() {
         update.action = if packet.is_rst() { Action::Pass } else { Action::Reset };
     } else {
         tcp::track_request(update, &context.snat.segment, flow.entry.is_assured());
     }
-    Ok(())
 }

@@ -16,7 +16,6 @@
 use crate::packet::headers::Tcp;
 use crate::packet::tcp::{ACK, FIN, RST, SYN};
 use crate::packet::{Frame, Packet, PacketKind, protocol, quoted_header_length};
-use crate::pipeline::context::PacketContext;
 use crate::pipeline::snat_context::{Action, Segment, Update};
 use crate::tables::snat::{Binding, Phase, SequenceNumbers};
 
@@ -49,11 +48,9 @@ impl Segment {
     }
 }
 
-/// Writes the packet's segment to its context. For an ICMP error, only the quoted sequence number is read.
+/// Reads the packet's segment. For an ICMP error, only the quoted sequence number is read.
 #[inline(always)]
-pub(super) fn read_segment<F: Frame>(frame: &F, context: &mut PacketContext) -> Option<()> {
-    let packet = &context.packet;
-    let segment = &mut context.snat.segment;
+pub(super) fn read_segment<F: Frame>(frame: &F, packet: &Packet, segment: &mut Segment) -> Option<()> {
     if packet.tuple.protocol != protocol::TCP || matches!(packet.kind, PacketKind::LaterFragment) {
         return None;
     }

@@ -4,6 +4,7 @@ use super::sources::{SOURCES, SnatSources, find};
 use crate::atomic::SharedU64;
 use crate::tables::LocalStatus;
 use crate::tables::flow::TIMEOUT_MAX_S;
+use crate::verifier::barrier_var;
 
 /// How long the port of a finished flow rests if others are free, in seconds: TIME_WAIT of Linux.
 pub const REST_S: u64 = 60;
@@ -29,7 +30,9 @@ impl PortClaims {
     /// Returns the claim of a member.
     #[inline(always)]
     pub fn of(&self, member: u8) -> Option<&Claim> {
-        find(&self.claims, |claim| claim.state().member() == member)
+        let position = self.claims.iter().position(|claim| claim.state().member() == member)?;
+        // Hidden from the verifier, which would check all following code once for each position.
+        Some(&self.claims[barrier_var(self.claims[0].state.load(), position as u64) as usize % SOURCES])
     }
 
     /// Returns the claim of a member, or else an unused one for it.

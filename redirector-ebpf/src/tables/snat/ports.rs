@@ -51,8 +51,11 @@ const PROTOCOL_PLACES: u32 = MAIN_PLACES + BOOT_RANGES * BOOT_PLACES;
 /// Further places, which hold the allocator's cursors in place of claims.
 const CURSORS: u32 = 256;
 
-/// Number of places in the port table.
-pub const PORT_TABLE_SIZE: usize = (2 * PROTOCOL_PLACES + CURSORS) as usize;
+/// Number of places in the port table of one protocol.
+pub const PORT_TABLE_SIZE: usize = (PROTOCOL_PLACES + CURSORS) as usize;
+
+/// The first place of UDP. That of TCP is 0.
+const UDP_REGION: u32 = PORT_TABLE_SIZE.next_power_of_two() as u32;
 
 // Two ports of one backend must never share a place.
 const _: () = assert!(BOOT_FIRST <= COMMON_PLACES && MAIN_RESERVE <= RESERVE_PLACES);
@@ -142,7 +145,7 @@ impl ReplyKey {
         // The unused words of an IPv4 address are zero, so the hash needs no family.
         let bits = FlowHash::of(hash_key, &tuple, true).position_bits();
         Places {
-            region: if protocol == protocol::TCP { 0 } else { PROTOCOL_PLACES },
+            region: if protocol == protocol::TCP { 0 } else { UDP_REGION },
             offset: bits as u32,
             stride: (bits >> 32) as u32 | 1,
         }
@@ -184,12 +187,18 @@ impl Places {
     /// Returns the place of the allocator's cursor. Several keys may share it.
     #[inline(always)]
     pub const fn cursor(&self) -> u32 {
-        2 * PROTOCOL_PLACES + self.offset % CURSORS
+        self.region + PROTOCOL_PLACES + self.offset % CURSORS
     }
 
     /// Whether a number is the place of a port.
     pub const fn is_valid(place: u32) -> bool {
-        place < 2 * PROTOCOL_PLACES
+        place & !UDP_REGION < PROTOCOL_PLACES
+    }
+
+    /// Returns the port table of a place, 0 for TCP and 1 for UDP, and the index in that table.
+    #[inline(always)]
+    pub const fn split(place: u32) -> (u32, u32) {
+        (place / UDP_REGION, place % UDP_REGION)
     }
 }
 

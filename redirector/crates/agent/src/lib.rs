@@ -83,6 +83,8 @@ use tokio::task::JoinSet;
 use unsent_replies::ReplySender;
 use upgrade::{Ending, Upgrade};
 
+use crate::reconcile::table_growth::TableGrowth;
+
 /// A running agent.
 struct Agent {
     config: ActiveConfig,
@@ -106,6 +108,7 @@ struct Agent {
     /// `None` until the maps have the committed state that this node knows at its start.
     vips: Option<vip::Vips>,
     host_repair: HostRepair,
+    table_growth: TableGrowth,
     /// The status that the API returns while the agent is busy, and when it is published next.
     snapshot: Snapshot,
     snapshot_due: Time,

@@ -15,6 +15,7 @@ impl Agent {
         match timer {
             Timer::Tick => {
                 self.update_drill();
+                self.table_growth.update(&self.data_plane, &self.events.event_log);
                 self.update_last_resorts();
                 self.host_repair.run(&mut self.data_plane, self.vips.as_mut()).await;
             }

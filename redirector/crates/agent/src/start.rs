@@ -38,6 +38,7 @@ use super::request::Snapshot;
 use super::unsent_replies::ReplySender;
 use super::upgrade::Upgrade;
 use super::{Agent, Handle, credentials, join};
+use crate::reconcile::table_growth::TableGrowth;
 
 impl Agent {
     /// Starts a node from its committed configuration, or from its files if there is none. `mode` overrides the XDP mode.
@@ -78,6 +79,7 @@ impl Agent {
             upgrade,
             vips: None,
             host_repair: HostRepair::default(),
+            table_growth: TableGrowth::default(),
             snapshot: Snapshot::default(),
             snapshot_due: Time::now(),
             jobs: JoinSet::new(),
@@ -128,6 +130,7 @@ pub async fn load_alone(path: &Path, mode: Option<XdpMode>) -> Result<Loaded> {
     let breakers = Breakers::default();
     let disk = breakers.breaker("data directory", DISK);
     let (config, mut data_plane, _) = load(path, mode, &breakers, &disk).await?;
+    data_plane.maps.flows.grow_fully(&data_plane.desired.table_needs)?;
     if data_plane.is_new {
         // Commands read the names of nodes from the maps, and no agent has written them yet.
         let mut names = config.running.names();

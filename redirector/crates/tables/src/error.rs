@@ -55,4 +55,14 @@ pub enum MapsError {
         /// The size of the map.
         size: usize,
     },
+    /// A flow table has grown too often, or its generations would be too large together.
+    #[error(
+        "a flow table of {size} flows cannot grow to {flows} any more: drain the node, and run `redirector unload`"
+    )]
+    GrowthLimit {
+        /// The configured size.
+        flows: u32,
+        /// The present size.
+        size: usize,
+    },
 }

@@ -72,6 +72,19 @@ impl Flow {
     }
 }
 
+/// The flow and port tables that a configuration needs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TableNeeds {
+    /// The size to which the IPv4 flow table may grow; 0: no service has this family.
+    pub flows4: u32,
+    /// The same for IPv6.
+    pub flows6: u32,
+    /// Whether a TCP service may use source NAT.
+    pub tcp_ports: bool,
+    /// The same for UDP.
+    pub udp_ports: bool,
+}
+
 /// Numbers of tracked flows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FlowCounts {
@@ -113,6 +126,12 @@ impl Occupancy {
     /// Returns the used share in per cent.
     pub fn percent(self) -> u64 {
         self.used * 100 / self.capacity.max(1)
+    }
+
+    /// Returns the fuller of two tables. One that does not exist is the emptier one.
+    #[must_use]
+    pub fn fuller(self, other: Self) -> Self {
+        if self.capacity == 0 || other.is_fuller_than(self) { other } else { self }
     }
 
     /// Compares the used shares. It cross-multiplies, so nothing is rounded.

@@ -68,10 +68,7 @@ const PATH_HEALTH: &[Map] = &[
 const FLOWS: &[Map] = &[
     map("FLOWS4", "tracked IPv4 flows: backend and state", flows::entries4),
     map("FLOWS6", "tracked IPv6 flows: backend and state", flows::entries6),
-    map("FLOW_RECORDS4", "tracked IPv4 flows: addresses, service and age", flows::records4),
-    map("FLOW_RECORDS6", "tracked IPv6 flows: addresses, service and age", flows::records6),
-    map("FLOWS_COUNTED4", "IPv4 flows that count as open connections", flows::counted4),
-    map("FLOWS_COUNTED6", "IPv6 flows that count as open connections", flows::counted6),
+    map("FLOW_LAYOUTS", "the sizes of both tables, and how they have grown", flows::layouts),
     map("BACKEND_LOADS", "open connections and handshakes of backends", backends::loads),
     map("POOL_CLOCKS", "virtual time of the schedulers", backends::pool_clocks),
     map("SNAT_PORTS", "source ports that flows have for source NAT", flows::snat_ports),
@@ -94,6 +91,7 @@ const HEARTBEATS: &[Map] = &[
     map("LINK_RX", "heartbeats received, and what each peer reports", nodes::link_rx),
     map("TRACKED_PEERS", "peers that the timer checks", nodes::tracked),
     map("PEER_LATCHES", "when the timer last suspected each peer", nodes::latches),
+    map("PEER_EVENTS", "wakes the agent when a peer changes", |decoder| decoder.ring("PEER_EVENTS")),
     map("TIMER", "the kernel timer that suspects peers and paths", nodes::timer),
     map("TIMER_STATE", "rounds and delays of that timer", nodes::timer_state),
 ];

@@ -192,7 +192,7 @@ fn flow_with_source_nat_shows_what_its_backend_sees() {
     let mut tables = translating();
     let tuple = web(false).tuple();
     let now = tables.now.get();
-    let (_, tag) = FlowHash::of(&tables.desired.node.hash_key, &tuple, false).entry(0);
+    let tag = FlowHash::of(&tables.desired.node.hash_key, &tuple, false).tag();
     let entry =
         FlowEntry::first(tag, 1, FlowState::Established, false, now).refreshed(FlowState::Established, true, now);
     let binding = Binding::new(2, 0, 40_000);
@@ -213,7 +213,7 @@ fn tracked_flow_keeps_its_backend() {
     let mut tables = tables(slot([1, 2, 0, 0]), MaglevEntry::new(2, 1, false));
     let tuple = web(false).tuple();
     let now = tables.now.get();
-    let (_, tag) = FlowHash::of(&tables.desired.node.hash_key, &tuple, false).entry(0);
+    let tag = FlowHash::of(&tables.desired.node.hash_key, &tuple, false).tag();
     let entry = FlowEntry::first(tag, 1, FlowState::Established, false, now).refreshed(
         FlowState::Established,
         true,

@@ -1,5 +1,6 @@
 //! Source NAT: which flows keep a port, who gets a backend's packets, and which node translates.
 
+mod growth;
 mod ports;
 mod replicas;
 mod tcp;

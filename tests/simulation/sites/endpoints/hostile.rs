@@ -139,11 +139,12 @@ impl Endpoints {
         let tables = &plane.tables.memory;
         for client in self.clients.values_mut().filter(|client| client.stack.is_none()) {
             let tuple = flow_tuple(client.address(), client.target, protocol::UDP);
-            let (index, tag) = FlowHash::of(&plane.hash_key(), &tuple, false).entry(tables.bucket_mask(false));
+            let hash = FlowHash::of(&plane.hash_key(), &tuple, false);
+            let index = tables.flow_layout(false).newest().main_bucket(hash.flow_bits());
             let bucket = tables.bucket(false, index).expect("the index fits the mask");
             // A flow that has found no port leaves the way empty that it has taken.
             let is_crowded = bucket.entries.iter().filter(|entry| entry.load() == 0).count() <= 1;
-            if is_crowded && !bucket.has_tag(tag) {
+            if is_crowded && !bucket.has_tag(hash.tag()) {
                 client.promise = Promise::None;
             }
         }

@@ -118,6 +118,16 @@ pub(crate) fn links(interfaces: Vec<Interface>) -> Links {
     interfaces.iter().map(link).collect()
 }
 
+fn warn_of_larger_tables(maps: &Maps, config: &Config) {
+    let (v4, v6) = maps.flows.capacity();
+    for (key, present, configured) in [("flows4", v4, config.map_sizes.flows4), ("flows6", v6, config.map_sizes.flows6)]
+    {
+        if present > configured as usize {
+            tracing::warn!(key, present, configured, "a smaller flow table takes effect after `redirector unload`");
+        }
+    }
+}
+
 /// Returns the interfaces that need a program. Several VLANs may share one.
 fn nics<'a>(config: &Config, all: &'a [Interface]) -> Vec<(&'a Interface, XdpMode)> {
     let mut nics: Vec<(&Interface, XdpMode)> = Vec::new();
@@ -168,6 +178,7 @@ impl DataPlane {
         let log =
             BpfLog::open(load::open(&directory, config, 0)?).context("cannot open the log of the BPF programs")?;
         let mut maps = Maps::open(&directory)?;
+        warn_of_larger_tables(&maps, config);
         let present = overlay::read_present(&maps)?;
         if config.node.local_clients {
             local_clients::create_veth(&directory).context("cannot set up `local_clients`")?;

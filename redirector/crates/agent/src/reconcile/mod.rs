@@ -12,3 +12,4 @@ mod path_mtus;
 mod reattach;
 pub(crate) mod routes;
 mod saved_sources;
+pub(crate) mod table_growth;

@@ -17,7 +17,7 @@ use super::mmap::Mapped;
 
 const BPF_MAP_LOOKUP_BATCH: libc::c_long = 24;
 const BPF_MAP_UPDATE_BATCH: libc::c_long = 26;
-const BPF_F_MMAPABLE: u32 = 1 << 10;
+pub(super) const BPF_F_MMAPABLE: u32 = 1 << 10;
 
 /// The kernel's `union bpf_attr` for batches.
 #[repr(C)]
@@ -110,7 +110,7 @@ unsafe fn read(map: &MapData, range: Range<u32>, values: *mut u8, size: usize) -
     Ok(done)
 }
 
-/// Reads all entries of a hash map. One system call returns thousands.
+/// Reads all entries of a hash map. One system call returns hundreds.
 ///
 /// # Errors
 /// [`MapsError::System`].
@@ -118,7 +118,7 @@ pub(crate) fn read_hash<K: Pod, V: Pod>(map: &MapData, name: &'static str) -> Re
     let mut entries = Vec::new();
     let mut position = None;
     // The kernel returns whole hash buckets, so one bucket must fit.
-    let mut room = 1 << 13;
+    let mut room = 1 << 9;
     loop {
         // Zeros are a valid `K` and `V`, so entries that the kernel does not fill are valid too.
         let mut keys: Vec<K> = std::iter::repeat_with(zeroed).take(room).collect();
@@ -247,17 +247,21 @@ pub(crate) fn new_array_of_size<V: Pod>(values: &[V], name: &'static str) -> Res
 }
 
 fn create_array<V: Pod>(values: &[V], name: &'static str, flags: u32) -> Result<MapData, MapsError> {
+    let map = zeroed_array::<V>(values.len(), name, flags)?;
+    write_array(&map, values, name)?;
+    Ok(map)
+}
+
+pub(super) fn zeroed_array<V>(count: usize, name: &'static str, flags: u32) -> Result<MapData, MapsError> {
     const BPF_MAP_TYPE_ARRAY: u32 = 2;
     let shape = aya_obj::Map::new_from_params(
         BPF_MAP_TYPE_ARRAY,
         size_of::<u32>() as u32,
         size_of::<V>() as u32,
-        values.len() as u32,
+        count as u32,
         flags,
     );
-    let map = MapData::create(shape, name, None).map_err(super::pinned::written(name))?;
-    write_array(&map, values, name)?;
-    Ok(map)
+    MapData::create(shape, name, None).map_err(super::pinned::written(name))
 }
 
 /// Writes `values` to the start of an array.

@@ -17,19 +17,22 @@ use redirector_ebpf::atomic::interleave;
 use redirector_ebpf::tables::PathTcpStats;
 use redirector_ebpf::tables::client_sequence::SequenceCell;
 use redirector_ebpf::tables::flow::{Bucket, SharedRecord};
+use redirector_ebpf::tables::flow_layout::SharedLayout;
 use redirector_ebpf::tables::liveness::{LinkRx, LinkTx, LocalStatus, SuspectLatch, TimerState, TrackedPeerCell};
 use redirector_ebpf::tables::load::{BackendLoad, PoolClocks};
 use redirector_ebpf::tables::path_monitor::{PathMonitorRx, PathMonitorTx};
 use redirector_ebpf::tables::snat::{PortClaims, SavedSyn};
 use redirector_tables::error::MapsError;
 
-/// The mappings of pinned maps, by the kernel's id of the map and their length. Each further mapping of a map would add its
+/// The mappings of pinned maps, by the kernel's id of the map, and their length or the place of an inner map. Each further mapping of a map would add its
 /// size to the resident memory, by which `top` and the OOM killer judge a process.
 static MAPPINGS: Mutex<BTreeMap<(u32, usize), Weak<MmapRaw>>> = Mutex::new(BTreeMap::new());
 
 /// The values of an array map, mapped into this process.
 pub(crate) struct Mapped<V> {
     mapping: Arc<MmapRaw>,
+    /// Bytes before the first value.
+    offset: usize,
     pub(crate) count: usize,
     /// The kernel shares the values anyway, so any thread may use them: by atomic words, or by copies that are checked.
     values: PhantomData<fn() -> V>,
@@ -43,7 +46,7 @@ impl<V> Mapped<V> {
     pub(super) fn of(map: &MapData, count: usize, name: &'static str) -> Result<Self, MapsError> {
         let mapping = MmapOptions::new().len(count * Self::STRIDE).map_raw(map.fd().as_fd().as_raw_fd());
         let mapping = mapping.map_err(|source| MapsError::System { name, doing: "mapped", source })?;
-        Ok(Self { mapping: Arc::new(mapping), count, values: PhantomData })
+        Ok(Self { mapping: Arc::new(mapping), offset: 0, count, values: PhantomData })
     }
 
     pub(crate) fn open(directory: &FilePath, name: &'static str) -> Result<Self, MapsError> {
@@ -52,12 +55,20 @@ impl<V> Mapped<V> {
         let map = MapData::from_pin(directory.join(name)).map_err(open)?;
         let info = map.info().map_err(open)?;
         let count = info.max_entries() as usize;
-        let key = (info.id(), count * Self::STRIDE);
+        Self::share((info.id(), count * Self::STRIDE), count, || Self::of(&map, count, name))
+    }
+
+    /// Returns this process's mapping for a key of [`MAPPINGS`]. Calls `map` if there is none.
+    pub(super) fn share(
+        key: (u32, usize),
+        count: usize,
+        map: impl FnOnce() -> Result<Self, MapsError>,
+    ) -> Result<Self, MapsError> {
         let mut mappings = MAPPINGS.lock();
         if let Some(mapping) = mappings.get(&key).and_then(Weak::upgrade) {
-            return Ok(Self { mapping, count, values: PhantomData });
+            return Ok(Self { mapping, offset: 0, count, values: PhantomData });
         }
-        let mapped = Self::of(&map, count, name)?;
+        let mapped = map()?;
         mappings.retain(|_, mapping| mapping.strong_count() > 0);
         mappings.insert(key, Arc::downgrade(&mapped.mapping));
         Ok(mapped)
@@ -67,7 +78,13 @@ impl<V> Mapped<V> {
     pub(crate) fn in_memory(count: usize) -> Self {
         let mapping = MmapOptions::new().len(count * Self::STRIDE).map_anon();
         let mapping = Arc::new(mapping.unwrap_or_else(|error| panic!("out of memory: {error}")).into());
-        Self { mapping, count, values: PhantomData }
+        Self { mapping, offset: 0, count, values: PhantomData }
+    }
+
+    /// Returns `count` values of another type, which begin `offset` bytes into the mapping.
+    pub(crate) fn part<W>(&self, offset: usize, count: usize) -> Mapped<W> {
+        assert!(offset + count * Mapped::<W>::STRIDE <= self.mapping.len() && offset.is_multiple_of(align_of::<W>()));
+        Mapped { mapping: self.mapping.clone(), offset, count, values: PhantomData }
     }
 
     /// Opens a map that must have at least `count` values.
@@ -82,7 +99,7 @@ impl<V> Mapped<V> {
     /// Returns the address of a value; `None` if it is not within the mapping.
     fn at(&self, index: usize) -> Option<*mut V> {
         if index < self.count {
-            Some(self.mapping.as_mut_ptr().wrapping_add(index * Self::STRIDE).cast())
+            Some(self.mapping.as_mut_ptr().wrapping_add(self.offset + index * Self::STRIDE).cast())
         } else {
             None
         }
@@ -181,6 +198,8 @@ unsafe impl Shared for SequenceCell {}
 // SAFETY: words.
 unsafe impl Shared for Bucket {}
 // SAFETY: words.
+unsafe impl Shared for SharedLayout {}
+// SAFETY: words.
 unsafe impl Shared for PortClaims {}
 // SAFETY: words.
 unsafe impl Shared for BackendLoad {}
@@ -200,6 +219,6 @@ impl<V: Shared> Mapped<V> {
     /// Returns the value at `index`; the last one if `index` is too large.
     pub(crate) fn shared(&self, index: usize) -> &V {
         // SAFETY: within the mapping, which lives as long as `self`; the type consists of shared words.
-        unsafe { &*self.mapping.as_ptr().add(index.min(self.count - 1) * Self::STRIDE).cast() }
+        unsafe { &*self.mapping.as_ptr().add(self.offset + index.min(self.count - 1) * Self::STRIDE).cast() }
     }
 }

@@ -1,10 +1,12 @@
 //! Calls of `bpf(2)` that the BPF library lacks, and pins.
 
 pub mod batch;
+pub(crate) mod inner_arrays;
 pub(crate) mod map_in_map;
 pub(crate) mod mmap;
 pub mod pin_lock;
 pub(crate) mod pinned;
+pub mod ring;
 
 /// Reads a value that the data plane has written. `None` if the bytes are too few.
 pub fn read_pod<T: aya::Pod>(bytes: &[u8]) -> Option<T> {

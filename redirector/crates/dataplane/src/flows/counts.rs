@@ -14,7 +14,7 @@ const PER_WORD: usize = ENTRIES_PER_WORD as usize;
 impl<R: CompactRecord> Table<R> {
     /// Makes the counts agree with the entry at this index.
     pub(super) fn recount(&self, index: usize) {
-        if let Some((entry, counted)) = self.word(index / WAYS, index % WAYS).zip(self.counted.get(index / PER_WORD)) {
+        if let Some((entry, counted)) = self.word(index / WAYS, index % WAYS).zip(self.counted(index)) {
             recount(entry, counted, index as u32, |backend| self.loads.get(backend.into()));
         }
     }
@@ -22,7 +22,7 @@ impl<R: CompactRecord> Table<R> {
     /// Recounts all entries of these buckets that are counted. Some may be empty by now.
     pub(super) fn uncount_deleted(&self, buckets: Range<usize>) {
         for word in buckets.start * WAYS / PER_WORD..buckets.end * WAYS / PER_WORD {
-            if self.counted.shared(word).load() != 0 {
+            if self.counted(word * PER_WORD).is_some_and(|counted| counted.load() != 0) {
                 (word * PER_WORD..(word + 1) * PER_WORD).for_each(|index| self.recount(index));
             }
         }
@@ -47,8 +47,7 @@ impl FlowTables {
     }
 
     pub(crate) fn counted_backends(&self, v6: bool, index: u32) -> Option<&SharedU64> {
-        let counted = if v6 { &self.v6.counted } else { &self.v4.counted };
-        counted.get(index as usize / PER_WORD)
+        if v6 { self.v6.counted(index as usize) } else { self.v4.counted(index as usize) }
     }
 
     pub(super) fn recount(&self, v6: bool, index: u32) {

@@ -1,10 +1,12 @@
 //! Inserts flows of other nodes into the flow table, and looks up single flows.
 
+use std::ops::Range;
+
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::packet::Tuple;
 use redirector_ebpf::pipeline::flow::preferred;
 use redirector_ebpf::tables::flow::REQUEST_DELAY_S;
-use redirector_ebpf::tables::flow::{Bucket, FlowEntry, FlowRecord, WAYS};
+use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, WAYS};
 use redirector_tables::flows::Flow;
 
 use super::{ATTEMPTS, CompactRecord, FlowTables, Table, is_being_written};
@@ -24,19 +26,15 @@ pub enum InsertResult {
 
 impl<R: CompactRecord> Table<R> {
     pub(super) fn places(&self) -> u64 {
-        (self.buckets.count * WAYS) as u64
-    }
-
-    /// Returns the bucket and the tag of a flow, by the same rules as the flow stage.
-    fn bucket(&self, key: &HashKey, tuple: &Tuple) -> (usize, u32) {
-        let ([main, spare], tag) = self.locate(key, tuple);
-        let has_tag = |index| self.shared_bucket(index).is_some_and(|bucket| bucket.has_tag(tag));
-        let is_spare = !has_tag(main) && (has_tag(spare) || self.shared_bucket(main).is_some_and(Bucket::is_full));
-        (if is_spare { spare } else { main }, tag)
+        (self.buckets() * WAYS) as u64
     }
 
     fn find(&self, key: &HashKey, tuple: &Tuple) -> Option<Flow> {
-        let (bucket, tag) = self.bucket(key, tuple);
+        let (bucket, tag) = self.locate(key, tuple)?;
+        self.find_in(bucket, tag, key, tuple)
+    }
+
+    fn find_in(&self, bucket: usize, tag: u32, key: &HashKey, tuple: &Tuple) -> Option<Flow> {
         let fits = |way: &usize| self.word(bucket, *way).is_some_and(|word| FlowEntry(word.load()).tag() == tag);
         let mut flows = (0..WAYS).filter(fits).filter_map(|way| self.flow(key, bucket, way));
         flows.find(|flow| flow.record.tuple == *tuple)
@@ -84,11 +82,10 @@ impl<R: CompactRecord> Table<R> {
         should_replace: impl Fn(&Flow) -> bool,
     ) -> InsertResult {
         for _ in 0..ATTEMPTS {
-            let (bucket, tag) = self.bucket(key, &copy.record.tuple);
+            let Some((bucket, tag)) = self.locate(key, &copy.record.tuple) else { break };
             let new = entry(tag);
-            let (way, old, ambiguous, result) = match self.find(key, &copy.record.tuple) {
+            let (way, old, ambiguous, result) = match self.find_in(bucket, tag, key, &copy.record.tuple) {
                 Some(flow) if !should_replace(&flow) => return InsertResult::Kept,
-                Some(flow) if flow.place.0 as usize != bucket => continue,
                 Some(flow) => (flow.place.1, flow.entry, flow.entry.ambiguous(), InsertResult::Updated),
                 None => match self.find_free_way(bucket, new, copy.idle, copy.now) {
                     // The selected entry may just have been marked as ambiguous, so read it again.
@@ -106,13 +103,13 @@ impl<R: CompactRecord> Table<R> {
             }
             let new = if ambiguous { new.marked_ambiguous() } else { new };
             let index = bucket * WAYS + way;
-            let Some(word) = self.word(bucket, way).filter(|_| index < self.records.count) else {
+            let Some(word) = self.word(bucket, way) else {
                 return InsertResult::Full;
             };
             // Write the entry first, as XDP does: the writer of the entry owns its record.
             if word.compare_exchange(old.0, new.0) {
                 // Readers check the record against its entry's tag.
-                self.records.write(index, R::of(copy.record));
+                self.set_record(index, copy.record);
                 self.recount(index);
                 return result;
             }
@@ -152,6 +149,21 @@ impl FlowTables {
             None => self.v4.flow(key, (place / ways) as usize, (place % ways) as usize),
             Some(place) => self.v6.flow(key, (place / ways) as usize, (place % ways) as usize),
         }
+    }
+
+    /// Returns the first of these positions whose bucket is not empty, or else their end.
+    pub fn skip_empty(&self, places: Range<u64>) -> u64 {
+        let ways = WAYS as u64;
+        let v4_buckets = self.v4.buckets();
+        let is_used = |bucket: &u64| {
+            let words = match (*bucket as usize).checked_sub(v4_buckets) {
+                None => self.v4.words(*bucket as usize),
+                Some(bucket) => self.v6.words(bucket),
+            };
+            words.is_some_and(|words| words != [0; WAYS])
+        };
+        let used = (places.start / ways..places.end.div_ceil(ways)).find(is_used);
+        used.map_or(places.end, |bucket| places.start.max(bucket * ways))
     }
 
     /// Returns the flow of this tuple.

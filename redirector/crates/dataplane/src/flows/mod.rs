@@ -2,11 +2,13 @@
 
 mod counts;
 mod expiry;
+mod growth;
 mod idle;
 mod insert;
 mod ports;
 pub mod scan;
 pub mod scan_thread;
+mod segment;
 
 use std::ops::Range;
 use std::path::Path as FilePath;
@@ -17,16 +19,19 @@ pub use ports::{PortHolder, PortUsage, Ports};
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::flow_hash::{FlowHash, HashKey};
 use redirector_ebpf::packet::Tuple;
+use redirector_ebpf::peer_liveness::IDLE_ROUND;
 use redirector_ebpf::tables::flow::{
     Bucket, FINE_TIMEOUT_MAX_S, FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, LASTING, SharedRecord, WAYS,
-    all_buckets, main_buckets, spare_bucket,
 };
 use redirector_ebpf::tables::flow_event::{EVENT_VERSION, FlowEvent};
-use redirector_ebpf::tables::load::{BackendLoad, ENTRIES_PER_WORD};
-use redirector_ebpf::tables::snat::{PORT_TABLE_SIZE, PortClaims};
+use redirector_ebpf::tables::flow_layout::{FlowLayout, Generation, SEGMENTS, SharedLayout, tag_of};
+use redirector_ebpf::tables::load::BackendLoad;
+use redirector_ebpf::tables::snat::PortClaims;
 use redirector_tables::error::MapsError;
-use redirector_tables::flows::{Flow, FlowCounts, Occupancy};
+use redirector_tables::flows::{Flow, FlowCounts, Occupancy, TableNeeds};
 
+use self::segment::Segment;
+use super::bpf::inner_arrays::InnerArrays;
 use super::bpf::mmap::Mapped;
 use super::bpf::read_pod;
 
@@ -34,16 +39,14 @@ use super::bpf::read_pod;
 const ATTEMPTS: usize = 8;
 
 /// XDP writes a new entry before its record. So the record of an entry that is younger than this, in milliseconds, may
-/// still be that of the previous flow.
-const RECORD_DELAY_MS: u64 = 10;
+/// still be that of the previous flow. Its stamp may be one round of the timer old.
+const RECORD_DELAY_MS: u64 = 10 + IDLE_ROUND / 1_000_000;
 
 /// The flow table of one address family.
 struct Table<R> {
     v6: bool,
-    buckets: Mapped<Bucket>,
-    records: Mapped<R>,
-    /// The backend for which each entry is counted.
-    counted: Mapped<SharedU64>,
+    layout: Mapped<SharedLayout>,
+    segments: InnerArrays<Segment<R>>,
     /// Both tables count in the same loads.
     loads: Arc<Mapped<BackendLoad>>,
 }
@@ -75,19 +78,56 @@ impl CompactRecord for FlowRecord6 {
 }
 
 impl<R: CompactRecord> Table<R> {
-    fn main_buckets(&self) -> usize {
-        main_buckets(self.buckets.count as u32) as usize
+    fn new(
+        v6: bool,
+        layouts: &Mapped<SharedLayout>,
+        segments: InnerArrays<Segment<R>>,
+        loads: Arc<Mapped<BackendLoad>>,
+    ) -> Self {
+        Self { v6, layout: layouts.part(usize::from(v6) * size_of::<SharedLayout>(), 1), segments, loads }
     }
 
-    /// Returns the main and the spare bucket of a flow, and its tag.
-    fn locate(&self, key: &HashKey, tuple: &Tuple) -> ([usize; 2], u32) {
-        let mask = self.main_buckets() as u32 - 1;
-        let (main, tag) = FlowHash::of(key, tuple, self.v6).entry(mask);
-        ([main as usize, spare_bucket(main, tag, mask) as usize], tag)
+    /// Maps all segments. One that cannot be mapped would look empty.
+    fn map_segments(&self) -> Result<(), MapsError> {
+        (0..self.layout().segments()).try_for_each(|place| self.segments.map(place).map(drop))
     }
 
-    fn shared_bucket(&self, index: usize) -> Option<&Bucket> {
-        self.buckets.get(index)
+    fn layout(&self) -> FlowLayout {
+        self.layout.shared(0).load()
+    }
+
+    fn capacity(&self) -> usize {
+        self.layout().newest().size as usize * WAYS
+    }
+
+    /// Returns the number of buckets in all generations.
+    fn buckets(&self) -> usize {
+        self.layout().newest().end() as usize
+    }
+
+    fn generation_of(&self, bucket: usize) -> Option<Generation> {
+        self.layout().generations().find(|generation| bucket < generation.end() as usize)
+    }
+
+    /// Returns the bucket and the tag of a flow, by the same rules as the flow stage. `None` if the table does not exist.
+    fn locate(&self, key: &HashKey, tuple: &Tuple) -> Option<(usize, u32)> {
+        let bits = FlowHash::of(key, tuple, self.v6).flow_bits();
+        let layout = Some(self.layout()).filter(|layout| *layout != FlowLayout::default())?;
+        let bucket = |index: u32| self.shared_bucket(index as usize);
+        let main = layout.newest().main_bucket(bits);
+        let index = if bucket(main)?.has_tag(tag_of(bits)) {
+            main
+        } else {
+            SharedLayout::search(|| self.layout.get(0), bits, bucket)?
+        };
+        Some((index as usize, tag_of(bits)))
+    }
+
+    /// Returns the main and the spare bucket of a flow.
+    fn both_buckets(&self, key: &HashKey, tuple: &Tuple) -> [usize; 2] {
+        let bits = FlowHash::of(key, tuple, self.v6).flow_bits();
+        let generation = self.locate(key, tuple).and_then(|(bucket, _)| self.generation_of(bucket));
+        generation.map_or([0; 2], |generation| generation.buckets_of(bits).map(|index| index as usize))
     }
 
     fn word(&self, bucket: usize, way: usize) -> Option<&SharedU64> {
@@ -100,9 +140,10 @@ impl<R: CompactRecord> Table<R> {
             return None;
         }
         // If a packet changes the record during the read, its hash does not match the entry.
-        let record = self.records.read(bucket * WAYS + way)?.record();
-        let (buckets, tag) = self.locate(key, &record.tuple);
-        let fits = buckets.contains(&bucket) && tag == entry.tag();
+        let record = self.record(bucket * WAYS + way)?;
+        let bits = FlowHash::of(key, &record.tuple, self.v6).flow_bits();
+        let fits =
+            tag_of(bits) == entry.tag() && self.generation_of(bucket)?.buckets_of(bits).contains(&(bucket as u32));
         fits.then_some(Flow { v6: self.v6, place: (bucket as u32, way), entry, record })
     }
 
@@ -124,16 +165,15 @@ impl<R: CompactRecord> Table<R> {
         Some(std::array::from_fn(|way| bucket.word(way).load()))
     }
 
-    /// Returns the main and the spare buckets of part `part` of `parts`.
-    fn part(&self, part: usize, parts: usize) -> [Range<usize>; 2] {
-        let main = self.main_buckets();
-        [(0, main), (main, self.buckets.count - main)]
-            .map(|(first, count)| first + count * part / parts..first + count * (part + 1) / parts)
+    /// Returns the buckets of part `part` of `parts`. A bucket stays in its part when the table grows, so a scan misses none.
+    fn part(&self, part: usize, parts: usize) -> impl Iterator<Item = Range<usize>> {
+        self.layout().generations().flat_map(move |generation| part_of(generation, part, parts))
     }
 
-    /// Counts the selected entries in part `part` of `parts`. Spare buckets add entries, but no capacity.
+    /// Counts the selected entries in part `part` of `parts` of the newest generation.
+    /// Spare buckets add entries, but no capacity.
     fn occupancy(&self, part: usize, parts: usize, is_counted: &impl Fn(FlowEntry) -> bool) -> Occupancy {
-        let [main, spare] = self.part(part, parts);
+        let [main, spare] = part_of(self.layout().newest(), part, parts);
         let capacity = (main.len() * WAYS) as u64;
         let used = self.entries(main).chain(self.entries(spare)).filter(|&(_, _, entry)| is_counted(entry)).count();
         Occupancy { used: capacity.min(used as u64), capacity }
@@ -142,14 +182,14 @@ impl<R: CompactRecord> Table<R> {
     /// See [`FlowTables::sweep`].
     fn sweep(
         &self,
-        [main, spare]: [Range<usize>; 2],
+        buckets: Range<usize>,
         key: &HashKey,
         needs_record: &impl Fn(FlowEntry) -> bool,
         is_over: &impl Fn(FlowEntry, Option<&Flow>) -> bool,
         on_kept: &mut impl FnMut(bool, FlowEntry, Option<Flow>),
     ) -> usize {
         let mut swept = 0;
-        for (bucket, way, entry) in self.entries(main.clone()).chain(self.entries(spare.clone())) {
+        for (bucket, way, entry) in self.entries(buckets.clone()) {
             self.recount(bucket * WAYS + way);
             let (entry, flow) = if entry.is_assured() && !needs_record(entry) {
                 (entry, None)
@@ -162,13 +202,12 @@ impl<R: CompactRecord> Table<R> {
             let clear = || self.word(bucket, way).is_some_and(|word| word.compare_exchange(entry.0, 0));
             if is_over(entry, flow.as_ref()) && clear() { swept += 1 } else { on_kept(self.v6, entry, flow) }
         }
-        self.uncount_deleted(main);
-        self.uncount_deleted(spare);
+        self.uncount_deleted(buckets);
         swept
     }
 
-    fn coarsen_stamps(&self, [main, spare]: [Range<usize>; 2], idle: &[u32; 8], now: u64) {
-        for (bucket, way, entry) in self.entries(main).chain(self.entries(spare)) {
+    fn coarsen_stamps(&self, buckets: Range<usize>, idle: &[u32; 8], now: u64) {
+        for (bucket, way, entry) in self.entries(buckets) {
             let idle_s = entry.idle(now);
             if entry.needs_coarse_stamp(idle_s, idle)
                 && let Some(word) = self.word(bucket, way)
@@ -179,15 +218,23 @@ impl<R: CompactRecord> Table<R> {
     }
 
     fn flows<'a>(&'a self, key: &'a HashKey) -> impl Iterator<Item = Flow> + 'a {
-        self.entries(0..self.buckets.count).filter_map(|(bucket, way, _)| self.flow(key, bucket, way))
+        self.entries(0..self.buckets()).filter_map(|(bucket, way, _)| self.flow(key, bucket, way))
     }
+}
+
+/// Returns the main and the spare buckets of part `part` of `parts` of a generation.
+fn part_of(generation: Generation, part: usize, parts: usize) -> [Range<usize>; 2] {
+    let [first, size, end] = [generation.first, generation.size, generation.end()].map(|index| index as usize);
+    [(first, size), (first + size, end - first - size)]
+        .map(|(first, count)| first + count * part / parts..first + count * (part + 1) / parts)
 }
 
 /// The flow tables of both address families, and the source ports of their flows.
 pub struct FlowTables {
     v4: Table<FlowRecord4>,
     v6: Table<FlowRecord6>,
-    ports: Mapped<PortClaims>,
+    /// For TCP and for UDP.
+    ports: InnerArrays<Mapped<PortClaims>>,
 }
 
 impl FlowTables {
@@ -197,42 +244,31 @@ impl FlowTables {
     /// Fails if a map is not pinned there, has another layout, or cannot be mapped into memory.
     pub fn open(directory: &FilePath) -> Result<Self, MapsError> {
         let loads = Arc::new(Mapped::open(directory, "BACKEND_LOADS")?);
-        let v4 = Table {
-            v6: false,
-            buckets: Mapped::open(directory, "FLOWS4")?,
-            records: Mapped::open(directory, "FLOW_RECORDS4")?,
-            counted: Mapped::open(directory, "FLOWS_COUNTED4")?,
-            loads: loads.clone(),
-        };
-        let v6 = Table {
-            v6: true,
-            buckets: Mapped::open(directory, "FLOWS6")?,
-            records: Mapped::open(directory, "FLOW_RECORDS6")?,
-            counted: Mapped::open(directory, "FLOWS_COUNTED6")?,
-            loads,
-        };
-        Ok(Self { v4, v6, ports: Mapped::open(directory, "SNAT_PORTS")? })
+        let layouts = Mapped::of_size(directory, "FLOW_LAYOUTS", 2)?;
+        let v4 = Table::new(false, &layouts, InnerArrays::open(directory, "FLOWS4")?, loads.clone());
+        let v6 = Table::new(true, &layouts, InnerArrays::open(directory, "FLOWS6")?, loads);
+        v4.map_segments()?;
+        v6.map_segments()?;
+        Ok(Self { v4, v6, ports: InnerArrays::open(directory, "SNAT_PORTS")? })
     }
 
     /// Creates empty tables in private memory, with `buckets` main buckets for each family; a power of two.
     pub(crate) fn in_memory(buckets: usize) -> Self {
-        fn table<R>(v6: bool, buckets: usize, loads: Arc<Mapped<BackendLoad>>) -> Table<R> {
-            let counted = Mapped::in_memory(buckets * WAYS / ENTRIES_PER_WORD as usize);
-            Table {
-                v6,
-                buckets: Mapped::in_memory(buckets),
-                records: Mapped::in_memory(buckets * WAYS),
-                counted,
-                loads,
-            }
-        }
-        let buckets = all_buckets(buckets as u32) as usize;
         let loads = Arc::new(Mapped::in_memory(1 << u16::BITS));
-        Self {
-            v4: table(false, buckets, loads.clone()),
-            v6: table(true, buckets, loads),
-            ports: Mapped::in_memory(PORT_TABLE_SIZE),
-        }
+        let layouts = Mapped::in_memory(2);
+        let tables = Self {
+            v4: Table::new(false, &layouts, InnerArrays::in_memory(SEGMENTS), loads.clone()),
+            v6: Table::new(true, &layouts, InnerArrays::in_memory(SEGMENTS), loads),
+            ports: InnerArrays::in_memory(2),
+        };
+        let flows = (buckets * WAYS) as u32;
+        let needs = TableNeeds { flows4: flows, flows6: flows, tcp_ports: true, udp_ports: true };
+        tables.create(&needs).and_then(|()| tables.grow_fully(&needs)).expect("a configuration allows no larger table");
+        tables
+    }
+
+    pub(super) fn shared_layout(&self, v6: bool) -> &SharedLayout {
+        if v6 { self.v6.layout.shared(0) } else { self.v4.layout.shared(0) }
     }
 
     /// Returns a bucket that packets also read and write.
@@ -242,25 +278,17 @@ impl FlowTables {
 
     /// Returns the record in an entry's place. It may belong to an older flow.
     pub(super) fn record(&self, v6: bool, index: u32) -> Option<FlowRecord> {
-        if v6 {
-            self.v6.records.read(index as usize).map(|record| record.record())
-        } else {
-            self.v4.records.read(index as usize).map(|record| record.record())
-        }
+        if v6 { self.v6.record(index as usize) } else { self.v4.record(index as usize) }
     }
 
     /// Returns the words of a record that packets also change.
     pub(super) fn shared_record(&self, v6: bool, index: u32) -> Option<&SharedRecord> {
-        if v6 { self.v6.records.tail(index as usize) } else { self.v4.records.tail(index as usize) }
+        if v6 { self.v6.shared_record(index as usize) } else { self.v4.shared_record(index as usize) }
     }
 
     /// Writes the record of an entry.
     pub(super) fn set_record(&self, v6: bool, index: u32, record: &FlowRecord) {
-        if v6 {
-            self.v6.records.write(index as usize, CompactRecord::of(record))
-        } else {
-            self.v4.records.write(index as usize, CompactRecord::of(record))
-        }
+        if v6 { self.v6.set_record(index as usize, record) } else { self.v4.set_record(index as usize, record) }
     }
 
     /// Returns all flows, IPv4 first, in table order. A flow that changes during the read may be missing.
@@ -270,10 +298,13 @@ impl FlowTables {
 
     /// Returns the flow of an event, as it is now. `None` if it has been removed since: its place may have another flow.
     pub fn of_event(&self, key: &HashKey, event: &FlowEvent) -> Option<Flow> {
-        let bucket = event.index as usize / WAYS;
-        let way = event.index as usize % WAYS;
-        let flow = if event.v6 != 0 { self.v6.flow(key, bucket, way) } else { self.v4.flow(key, bucket, way) };
-        flow.filter(|flow| flow.entry.tag() == event.entry.tag())
+        self.with_index(key, event.v6 != 0, event.index).filter(|flow| flow.entry.tag() == event.entry.tag())
+    }
+
+    fn with_index(&self, key: &HashKey, v6: bool, index: u32) -> Option<Flow> {
+        let bucket = index as usize / WAYS;
+        let way = index as usize % WAYS;
+        if v6 { self.v6.flow(key, bucket, way) } else { self.v4.flow(key, bucket, way) }
     }
 
     /// Counts all flows.
@@ -283,54 +314,48 @@ impl FlowTables {
         counts
     }
 
-    /// Returns the entries in the main and in the spare bucket of this tuple.
+    /// Returns the entries in the main and in the spare bucket of this tuple, in the generation that has it.
     pub fn buckets(&self, key: &HashKey, tuple: &Tuple, v6: bool) -> [[Option<Flow>; WAYS]; 2] {
-        let (buckets, _) = if v6 { self.v6.locate(key, tuple) } else { self.v4.locate(key, tuple) };
+        let buckets = if v6 { self.v6.both_buckets(key, tuple) } else { self.v4.both_buckets(key, tuple) };
         let flow = |bucket, way| if v6 { self.v6.flow(key, bucket, way) } else { self.v4.flow(key, bucket, way) };
         buckets.map(|bucket| std::array::from_fn(|way| flow(bucket, way)))
     }
 
-    /// Returns the capacity in flows: IPv4 and IPv6. Spare buckets do not count.
+    /// Returns the capacity in flows: IPv4 and IPv6. Spare buckets and older generations do not count.
     pub fn capacity(&self) -> (usize, usize) {
-        (self.v4.main_buckets() * WAYS, self.v6.main_buckets() * WAYS)
+        (self.v4.capacity(), self.v6.capacity())
     }
 
     /// Counts the assured flows that have not expired, in part `part` of `parts` of the fuller table.
     pub fn sample_occupancy(&self, part: usize, parts: usize, idle: &[u32; 8], now: u64) -> Occupancy {
-        self.occupancy(part, parts, |entry| entry.is_assured() && !entry.expired(idle, now))
+        let is_counted = |entry: FlowEntry| entry.is_assured() && !entry.expired(idle, now);
+        self.v4.occupancy(part, parts, &is_counted).fuller(self.v6.occupancy(part, parts, &is_counted))
     }
 
     /// Returns how much of the fuller table assured entries take, in per cent. Expired ones count too. It is estimated
     /// from some thousand buckets.
     pub(crate) fn fill_percent(&self) -> u32 {
-        self.sample_percent(FlowEntry::is_assured)
+        self.sample_percent(1 << 15, FlowEntry::is_assured)
     }
 
     /// Returns whether closed flows take so much of a table that it may fill up between two slow scans.
     pub fn has_many_closed_flows(&self) -> bool {
         const MANY_PERCENT: u32 = 15;
-        self.sample_percent(FlowEntry::is_closed) >= MANY_PERCENT
+        self.sample_percent(1 << 11, FlowEntry::is_closed) >= MANY_PERCENT
     }
 
-    fn sample_percent(&self, is_counted: impl Fn(FlowEntry) -> bool) -> u32 {
-        const SAMPLE_ENTRIES: usize = 1 << 15;
-        let (v4, v6) = self.capacity();
-        let parts = v4.min(v6).div_ceil(SAMPLE_ENTRIES);
-        self.occupancy(0, parts, is_counted).percent() as u32
-    }
-
-    /// Returns the occupancy of the fuller table, since one family's table may be full while the other is empty.
-    fn occupancy(&self, part: usize, parts: usize, is_counted: impl Fn(FlowEntry) -> bool) -> Occupancy {
-        let v4 = self.v4.occupancy(part, parts, &is_counted);
-        let v6 = self.v6.occupancy(part, parts, &is_counted);
-        if v6.is_fuller_than(v4) { v6 } else { v4 }
+    /// Estimates the occupancy of the fuller table from so many entries of each.
+    fn sample_percent(&self, entries: usize, is_counted: impl Fn(FlowEntry) -> bool) -> u32 {
+        let parts = |capacity: usize| capacity.div_ceil(entries).max(1);
+        let v4 = self.v4.occupancy(0, parts(self.v4.capacity()), &is_counted);
+        v4.fuller(self.v6.occupancy(0, parts(self.v6.capacity()), &is_counted)).percent() as u32
     }
 
     /// Keeps the stamps of flows that may be idle for many hours from wrapping, in part `part` of `parts` of both tables.
     fn coarsen_stamps(&self, (part, parts): (usize, usize), idle: &[u32; 8], now: u64) {
         if idle.iter().any(|timeout_s| u64::from(*timeout_s) > FINE_TIMEOUT_MAX_S) {
-            self.v4.coarsen_stamps(self.v4.part(part, parts), idle, now);
-            self.v6.coarsen_stamps(self.v6.part(part, parts), idle, now);
+            self.v4.part(part, parts).for_each(|buckets| self.v4.coarsen_stamps(buckets, idle, now));
+            self.v6.part(part, parts).for_each(|buckets| self.v6.coarsen_stamps(buckets, idle, now));
         }
     }
 
@@ -346,10 +371,14 @@ impl FlowTables {
         is_over: impl Fn(FlowEntry, Option<&Flow>) -> bool,
         mut on_kept: impl FnMut(bool, FlowEntry, Option<Flow>),
     ) -> usize {
-        let v4 = self.v4.part(part, parts);
-        let v6 = self.v6.part(part, parts);
-        self.v4.sweep(v4, key, &needs_record, &is_over, &mut on_kept)
-            + self.v6.sweep(v6, key, &needs_record, &is_over, &mut on_kept)
+        let mut swept = 0;
+        for buckets in self.v4.part(part, parts) {
+            swept += self.v4.sweep(buckets, key, &needs_record, &is_over, &mut on_kept);
+        }
+        for buckets in self.v6.part(part, parts) {
+            swept += self.v6.sweep(buckets, key, &needs_record, &is_over, &mut on_kept);
+        }
+        swept
     }
 }
 

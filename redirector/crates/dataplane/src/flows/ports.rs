@@ -6,10 +6,13 @@ use redirector_ebpf::tables::snat::{
     BOOT_RANGES, Binding, Claim, ClaimState, Phase, PortClaims, PortRange, REST_S, ReplyKey, SequenceNumbers,
     SnatSources,
 };
+use redirector_ebpf::tables::snat::{PORT_TABLE_SIZE, Places};
 use redirector_ebpf::tables::{LocalNode, LocalStatus};
 use redirector_tables::flows::Flow;
 
 use super::{ATTEMPTS, FlowTables};
+use crate::bpf::inner_arrays::InnerArray;
+use crate::bpf::mmap::Mapped;
 
 /// Ports from which [`FlowTables::port_usage`] is estimated.
 const SAMPLES: u32 = 256;
@@ -43,6 +46,15 @@ pub struct Ports<'a> {
     now: Timestamp,
 }
 
+impl InnerArray for Mapped<PortClaims> {
+    type Value = PortClaims;
+    const LENGTH: usize = PORT_TABLE_SIZE;
+
+    fn new(values: Self) -> Self {
+        values
+    }
+}
+
 impl FlowTables {
     /// Returns the port table at the monotonic time `now`, in nanoseconds. `idle` has the timeouts of flows.
     pub fn ports<'a>(&'a self, hash_key: &'a HashKey, idle: &'a [u32; 8], now: u64) -> Ports<'a> {
@@ -51,13 +63,20 @@ impl FlowTables {
 
     /// Returns the claims on a place of the port table.
     pub fn port_claims(&self, place: u32) -> Option<&PortClaims> {
-        self.ports.get(place as usize)
+        let (table, index) = Places::split(place);
+        self.ports.get(table as usize)?.get(index as usize)
+    }
+
+    /// Returns the port tables that exist.
+    pub(super) fn port_tables(&self) -> impl Iterator<Item = &Mapped<PortClaims>> {
+        (0..2).filter_map(|table| self.ports.get(table))
     }
 
     /// Keeps the deadlines of unused ports from wrapping. It must run at least once a week.
     pub fn age_port_claims(&self, now_ns: u64) {
         let now_s = Timestamp::at(now_ns).seconds;
-        for claim in (0..self.ports.count).flat_map(|place| &self.ports.shared(place).claims) {
+        for claim in self.port_tables().flat_map(|table| (0..table.count).flat_map(|index| &table.shared(index).claims))
+        {
             let state = claim.state();
             let aged = state.with_recent_deadline(now_s);
             if aged != state {
@@ -135,8 +154,7 @@ impl<'a> Ports<'a> {
         if !state.has_flow() || state.remaining_s(self.now.seconds) == 0 {
             return PortHolder::Nobody;
         }
-        let first = if state.is_v6() { self.tables.v4.places() } else { 0 };
-        match self.tables.at(self.hash_key, first + u64::from(state.index())) {
+        match self.tables.with_index(self.hash_key, state.is_v6(), state.index()) {
             Some(flow) if claim.has_fingerprint(self.fingerprint(&flow)) => PortHolder::Flow(flow),
             _ => PortHolder::Evicted,
         }

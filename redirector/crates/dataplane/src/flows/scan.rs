@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowState};
+use redirector_ebpf::tables::flow_layout::FlowLayout;
 use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::{LocalNode, MaglevEntry, NodeSet, Service};
 use redirector_policy::backend::catalog::{BackendId, Catalog, Location, PoolId, PoolSpec, ServiceId};
@@ -231,6 +232,8 @@ type MaglevTables = HashMap<PoolId, Vec<MaglevEntry>>;
 pub struct FlowScan {
     task: ScanTask,
     part: usize,
+    /// The layouts of the flow tables at the start.
+    layouts: [FlowLayout; 2],
     tables: MaglevTables,
     expiry: FlowExpiry,
     idle: IdleConnections,
@@ -253,6 +256,7 @@ impl FlowScan {
         let backend_ids = usize::from(u16::MAX) + 1;
         let mut scan = Self {
             part: 0,
+            layouts: flows.layouts(),
             tables: MaglevTables::new(),
             expiry: FlowExpiry {
                 timeouts: task.node.idle,
@@ -314,7 +318,7 @@ impl FlowScan {
     /// Scans the next part: deletes flows that have expired or whose backend is drained, and looks at the others.
     /// Returns the result after the last part.
     pub(crate) fn step(&mut self, maps: &impl ClusterTables, flows: &FlowTables, time: u64) -> Option<ScanResult> {
-        let Self { task, part, tables, expiry, idle, is_counted, is_used, result } = self;
+        let Self { task, part, layouts, tables, expiry, idle, is_counted, is_used, result } = self;
         // The record costs a cache miss, so it is read only when the entry would go if it were redundant.
         let may_go = |entry| {
             FlowExpiry::is_in_doubt(entry) && entry.idle(time) > expiry.idle_limit_s(entry, EntryNeed::Redundant)
@@ -375,6 +379,7 @@ impl FlowScan {
         if *part < Self::PARTS {
             return None;
         }
+        flows.update_filters(*layouts);
         let unused = task.removed.iter().copied().filter(|backend| !is_used[usize::from(*backend)]).collect();
         Some(ScanResult { unused, ..std::mem::take(result) })
     }

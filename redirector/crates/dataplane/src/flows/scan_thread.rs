@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::sync::{Arc, Weak};
-use std::thread;
+use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -24,11 +24,18 @@ const PAUSE: Duration = Duration::from_millis(40);
 /// The same while a short migration runs, a backend drains, or closed flows fill the table. A whole scan takes 1 s.
 const SHORT_PAUSE: Duration = Duration::from_millis(8);
 
+/// Pauses are saved up to this length while the parts take little time, so that an idle agent seldom wakes up.
+const LONGEST_PAUSE: Duration = Duration::from_millis(640);
+
+/// The longest that the thread works without a pause, unless one part takes longer.
+const LONGEST_BURST: Duration = Duration::from_millis(2);
+
 /// Interval at which the claims on source ports are aged.
 const CLAIM_AGEING_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The thread. It ends soon after this value is dropped.
 pub struct FlowScanner {
+    thread: Thread,
     shared: Arc<Mutex<Shared>>,
 }
 
@@ -76,13 +83,16 @@ impl FlowScanner {
         let maps = Arc::new(Maps::open(directory)?);
         let shared = Arc::<Mutex<Shared>>::default();
         let weak = Arc::downgrade(&shared);
-        worker::spawn("flow scan", move || run(&maps, &weak, &last))?;
-        Ok(Self { shared })
+        let thread = worker::spawn("flow scan", move || run(&maps, &weak, &last))?.thread().clone();
+        Ok(Self { thread, shared })
     }
 
     /// Takes the result of the last scan, and starts the next one if none runs. If `is_urgent`, scans are faster.
     pub fn exchange(&self, is_urgent: bool, task: impl FnOnce() -> ScanTask) -> Option<ScanResult> {
         let mut shared = self.shared.lock();
+        if shared.is_idle || is_urgent && !shared.is_urgent {
+            self.thread.unpark();
+        }
         shared.is_urgent = is_urgent;
         if std::mem::take(&mut shared.is_idle) {
             shared.task = Some(task());
@@ -111,7 +121,7 @@ fn run(maps: &Arc<Maps>, shared: &Weak<Mutex<Shared>>, last: &LastScan) {
             None => task,
         });
         match task.map(|task| scan(task, maps, shared)) {
-            None => thread::sleep(PAUSE),
+            None => thread::park_timeout(LONGEST_PAUSE),
             Some(Ok(result)) => {
                 if let Some(result) = &result {
                     last.set(Scanned { maps: maps.clone(), flows: Arc::new(result.kept.clone()) });
@@ -131,13 +141,20 @@ fn run(maps: &Arc<Maps>, shared: &Weak<Mutex<Shared>>, last: &LastScan) {
 /// Scans the flow tables once. Returns `None` if the agent ends.
 fn scan(task: ScanTask, maps: &Maps, shared: &Weak<Mutex<Shared>>) -> Result<Option<ScanResult>, MapsError> {
     let mut scan = FlowScan::start(task, maps, &maps.flows)?;
+    let mut pause = Duration::ZERO;
+    let mut woke_at = Instant::now();
     while let Some(shared) = shared.upgrade() {
         if let Some(result) = scan.step(maps, &maps.flows, now()) {
             return Ok(Some(result));
         }
         let is_urgent = shared.lock().is_urgent;
         drop(shared);
-        thread::sleep(if is_urgent { SHORT_PAUSE } else { PAUSE });
+        pause += PAUSE;
+        if is_urgent || pause >= LONGEST_PAUSE || woke_at.elapsed() >= LONGEST_BURST {
+            thread::park_timeout(if is_urgent { SHORT_PAUSE } else { pause });
+            pause = Duration::ZERO;
+            woke_at = Instant::now();
+        }
     }
     Ok(None)
 }
@@ -160,6 +177,7 @@ impl Losses {
     fn update(&mut self, maps: &Maps) -> bool {
         let before = std::mem::replace(self, Self::read(maps));
         let (v4, v6) = maps.flows.capacity();
-        self.unrecorded > before.unrecorded || self.evicted > before.evicted + (v4.min(v6) / WAYS) as u64
+        let smallest = [v4, v6].into_iter().filter(|capacity| *capacity > 0).min().unwrap_or(0);
+        self.unrecorded > before.unrecorded || self.evicted > before.evicted + (smallest / WAYS) as u64
     }
 }

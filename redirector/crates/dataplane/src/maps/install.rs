@@ -42,11 +42,12 @@ pub fn install_after(
     desired: &DesiredTables,
     before: Option<&DesiredTables>,
 ) -> Result<(), MapsError> {
+    maps.flows.create(&desired.table_needs)?;
     names(maps, desired)?;
     neighbour_ids(maps, desired)?;
     interfaces(maps, desired)?;
     peer_paths(maps, desired)?;
-    // The timer would restore its flags only after a millisecond of packets.
+    // The timer would restore its flags only in its next round.
     let LocalNode { is_headless, was_headless, is_in_drill, .. } = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
     maps.node
         .set(0, LocalNode { is_headless, was_headless, is_in_drill, ..desired.node }, 0)

@@ -13,8 +13,6 @@ use redirector_base::bpf::link::Mode;
 use redirector_base::process::has_capabilities;
 use redirector_config::Config;
 use redirector_ebpf::abi::{ABI_VERSION, EVERY_INTERFACE, program as place};
-use redirector_ebpf::tables::flow::{WAYS, all_buckets, main_buckets};
-use redirector_ebpf::tables::load::ENTRIES_PER_WORD;
 use redirector_tables::desired::paths_size;
 use rustix::thread::CapabilitySet;
 
@@ -59,6 +57,7 @@ pub const PINNED: &[&str] = &[
     "LINK_RX",
     "TRACKED_PEERS",
     "PEER_LATCHES",
+    "PEER_EVENTS",
     "TIMER_STATE",
     "TIMER",
     "PEER_PATHS",
@@ -81,10 +80,7 @@ pub const PINNED: &[&str] = &[
     "HELD_VIPS6",
     "FLOWS4",
     "FLOWS6",
-    "FLOW_RECORDS4",
-    "FLOW_RECORDS6",
-    "FLOWS_COUNTED4",
-    "FLOWS_COUNTED6",
+    "FLOW_LAYOUTS",
     "BACKEND_LOADS",
     "SNAT_PORTS",
     "FLOW_EVENTS",
@@ -150,9 +146,6 @@ const OTHER_NAMES: u32 = 8192;
 /// Returns the size of each map whose size is configurable.
 fn sizes(config: &Config) -> Vec<(&'static str, u32)> {
     let tables = &config.map_sizes;
-    let flows = |entries: u32| all_buckets((entries / WAYS as u32).next_power_of_two()) * WAYS as u32;
-    let flows4 = flows(tables.flows4);
-    let flows6 = flows(tables.flows6);
     vec![
         ("VIPS4", tables.vips),
         ("VIPS6", tables.vips),
@@ -168,12 +161,6 @@ fn sizes(config: &Config) -> Vec<(&'static str, u32)> {
         ("PATH_ALIVE", paths_size(config)),
         ("TRACKED_PATHS", paths_size(config)),
         ("PATH_LATCHES", paths_size(config)),
-        ("FLOWS4", flows4 / WAYS as u32),
-        ("FLOWS6", flows6 / WAYS as u32),
-        ("FLOW_RECORDS4", flows4),
-        ("FLOW_RECORDS6", flows6),
-        ("FLOWS_COUNTED4", flows4 / ENTRIES_PER_WORD),
-        ("FLOWS_COUNTED6", flows6 / ENTRIES_PER_WORD),
         ("BACKEND_LOADS", tables.backends),
         ("POOL_CLOCKS", tables.pools),
         ("FRAGMENTS", FRAGMENTS),
@@ -255,15 +242,10 @@ pub(crate) fn open_object(object: &[u8], directory: &Path, config: &Config, inte
             }
         }
     }
-    let mask = |name: &str| sizes.iter().find(|(map, _)| *map == name).map_or(0, |(_, size)| main_buckets(*size) - 1);
-    let mask4 = mask("FLOWS4");
-    let mask6 = mask("FLOWS6");
     let configured = |name: &str| sizes.iter().find(|(map, _)| *map == name).map(|(_, size)| *size);
     map_in_map::create(object, directory, configured)?;
     let mut loader = loader();
     loader.override_global("INTERFACE", &interface, true);
-    loader.override_global("BUCKET_MASK4", &mask4, true);
-    loader.override_global("BUCKET_MASK6", &mask6, true);
     shrink_decap(&mut loader);
     for (name, size) in &sizes {
         loader.map_max_entries(name, *size);
@@ -294,17 +276,7 @@ fn shrink_decap(loader: &mut EbpfLoader<'_>) {
 /// Fails if the kernel cannot create or pin a map, or if a pinned map cannot be reused.
 pub fn open_decap(directory: &Path) -> Result<Ebpf, LoadError> {
     let mut loader = loader();
-    let of_a_node = [
-        "FLOWS4",
-        "FLOWS6",
-        "FLOW_RECORDS4",
-        "FLOW_RECORDS6",
-        "SNAT_PORTS",
-        "SERVICE_TRAFFIC",
-        "BACKEND_TRAFFIC",
-        "SOURCE_LIMITS",
-        "PATHS",
-    ];
+    let of_a_node = ["SERVICE_TRAFFIC", "BACKEND_TRAFFIC", "SOURCE_LIMITS", "PATHS"];
     let of_paths = [
         "PATH_ALIVE",
         "MONITOR_TX",
@@ -373,6 +345,8 @@ pub const SHARED_PROGRAMS: [(u32, &str); place::COUNT] = [
     (place::SCHEDULE, "redirector_schedule"),
     (place::SLOW_PATH, "redirector_slow"),
     (place::NAT_REPLY, "redirector_nat_reply"),
+    (place::SNAT_REQUEST, "redirector_request"),
+    (place::SNAT_REPLY, "redirector_reply"),
 ];
 
 /// Loads the programs that the fast paths of all interfaces share. `ebpf` is the object for [`EVERY_INTERFACE`]. An
@@ -428,16 +402,11 @@ pub fn single(object: &[u8], directory: &Path, config: &Config) -> Result<Ebpf, 
 /// # Errors
 /// Fails if the kernel rejects a map or a program, or if the temporary pins cannot be created or removed.
 pub fn verify(config: &Config) -> Result<(), LoadError> {
-    /// Flow tables of the configured size could take as much memory as the running ones.
-    const FLOWS: u32 = 1 << 12;
-    let mut config = config.clone();
-    config.map_sizes.flows4 = FLOWS;
-    config.map_sizes.flows6 = FLOWS;
     let mut pins = config.node.pin_dir.components().collect::<PathBuf>().into_os_string();
     pins.push("-check");
     // A killed check may have left its pins.
     let _ = fs::remove_dir_all(&pins);
-    let loaded = single(redirector_object::OBJECT, &prepare(Path::new(&pins))?, &config)
+    let loaded = single(redirector_object::OBJECT, &prepare(Path::new(&pins))?, config)
         .and_then(|mut ebpf| program(&mut ebpf, "redirector_timer").map(drop));
     let removed = fs::remove_dir_all(&pins);
     loaded.and(removed.map_err(|source| LoadError::Directory { doing: "removing", path: pins.into(), source }))

@@ -1,6 +1,6 @@
-//! The thread that sends heartbeats. It has real-time priority, wakes at absolute times and never waits for a lock.
+//! The thread that sends heartbeats. It has real-time priority, and never waits for a lock.
 //!
-//! It wakes at every interval, and more often if the interval is long, to check the alive bits. It reports a change to
+//! It wakes at every interval, and when the kernel timer has changed the alive bits. It reports a change to
 //! the agent and at once to all peers that reply. If it wakes more than an interval late, it skips the missed rounds:
 //! its own stall must not look like unreachable peers.
 
@@ -8,14 +8,16 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path as FilePath;
 use std::sync::Arc;
+use std::time::Duration;
 
 use aya::maps::{Array, MapData};
 use parking_lot::Mutex;
-use redirector_base::clock::{now, sleep_until};
+use redirector_base::clock::now;
 use redirector_base::net;
 use redirector_base::net::packet_socket::PacketSocket;
 use redirector_base::real_time::be_real_time;
 use redirector_base::worker::{StopFlag, Worker};
+use redirector_dataplane::bpf::ring::Wakeups;
 use redirector_dataplane::maps;
 use redirector_dataplane::maps::paths::PathMaps;
 use redirector_dataplane::maps::peers::LivenessMaps;
@@ -89,6 +91,7 @@ impl HeartbeatSender {
         });
         let (changed, changes) = watch::channel(0);
         let mut sender = SenderThread {
+            peer_events: Wakeups::open(directory, "PEER_EVENTS")?,
             shared: shared.clone(),
             maps,
             neighbours,
@@ -148,6 +151,7 @@ struct Link {
 }
 
 struct SenderThread {
+    peer_events: Wakeups,
     shared: Arc<Shared>,
     maps: LivenessMaps,
     neighbours: Array<MapData, u64>,
@@ -175,7 +179,7 @@ impl SenderThread {
         }
         let mut due = now();
         while !stop.is_set() {
-            sleep_until(due);
+            self.peer_events.wait(Duration::from_nanos(due.saturating_sub(now())));
             let time = now();
             let lateness = (time.saturating_sub(due) / 1000).max(1);
             let missed = self.scheduler.round(time);
@@ -196,7 +200,7 @@ impl SenderThread {
             if missed.is_some() || monitors_due {
                 self.record(lateness);
             }
-            due = self.scheduler.due(time).min(self.monitors.due());
+            due = self.scheduler.due().min(self.monitors.due());
         }
     }
 

@@ -21,8 +21,8 @@ use super::work;
 /// Interval of the measurements.
 const INTERVAL: Duration = Duration::from_millis(80);
 
-/// Each measurement counts the flows in one of this many parts of the flow tables.
-const PARTS: usize = 64;
+/// Each measurement counts the flows in so many entries of the larger flow table.
+const SAMPLE_ENTRIES: usize = 1024;
 
 /// Load of this node, as in `get health`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
@@ -186,7 +186,7 @@ impl LoadShedder {
         let mut denied = 0;
         let mut cpus = Vec::new();
         maps.all_reasons.for_each(|index, counts| {
-            let Some(reason) = Reason::ALL.iter().find(|reason| **reason as usize == index && !reason.is_note()) else {
+            let Some(reason) = Reason::ALL.get(index).filter(|reason| !reason.is_note()) else {
                 return;
             };
             let sum: u64 = counts.iter().sum();
@@ -201,8 +201,10 @@ impl LoadShedder {
         })?;
         self.denied = denied;
         add_cpu_times(&mut cpus);
-        self.part = (self.part + 1) % PARTS;
-        let flows = maps.flows.sample_occupancy(self.part, PARTS, &node.idle, now.as_nanos());
+        let (v4, v6) = maps.flows.capacity();
+        let parts = (v4.max(v6) / SAMPLE_ENTRIES).max(1);
+        self.part = (self.part + 1) % parts;
+        let flows = maps.flows.sample_occupancy(self.part, parts, &node.idle, now.as_nanos());
         Ok(Sample { at: now, packets, cpus, has_receive_drops: self.has_receive_drops, flows, queue })
     }
 }

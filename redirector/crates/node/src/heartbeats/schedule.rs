@@ -1,17 +1,33 @@
 //! Decides which heartbeat requests are due, without threads and sockets. The sender thread sends them.
 
-use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use redirector_ebpf::heartbeat::{Heartbeat, HeartbeatKind};
+use redirector_ebpf::peer_liveness::{IDLE_ROUND, ROUND};
 use redirector_ebpf::pipeline::heartbeat::age_ms;
 use redirector_ebpf::tables::liveness::{HeartbeatConfig, NodeStatus, slot};
+use redirector_ebpf::tables::path_monitor::PATHS_PER_ROUND;
 use redirector_ebpf::tables::{NodeSet, Path};
+use redirector_tables::desired::DesiredTables;
 use redirector_tables::liveness::LivenessTables;
 use redirector_types::node::NodeId;
 
-/// How often the sender checks the alive bits, in nanoseconds: every half interval within these bounds, and at least
-/// once an interval. Every second check then coincides with a round and costs no extra wakeup.
-const POLL_INTERVAL_NS: RangeInclusive<u64> = 4_000_000..=10_000_000;
+/// Interval of the rounds until there is a plan, in nanoseconds.
+const STARTING_INTERVAL_NS: u64 = 4_000_000;
+
+/// Returns the time between two rounds of the kernel timer while no response is overdue: a tenth of the heartbeat interval.
+///
+/// The timer keeps its full rate where it switches to another link or path, since nothing announces the loss of a carrier.
+pub(super) fn idle_round(interval: Duration, desired: &DesiredTables) -> Duration {
+    let has_alternatives =
+        desired.links.len() > desired.peers.len() || desired.backends.values().any(|backend| backend.paths[1] != 0);
+    let has_monitors = desired.watched.values().any(|checks| checks.monitor.is_some());
+    let shortest = Duration::from_nanos(ROUND);
+    if has_alternatives || has_monitors || desired.watched.len() > PATHS_PER_ROUND as usize {
+        return shortest;
+    }
+    (interval / 10).clamp(shortest, Duration::from_nanos(IDLE_ROUND))
+}
 
 /// A link that carries heartbeats.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,7 +95,7 @@ impl HeartbeatScheduler {
     }
 
     fn interval(&self) -> u64 {
-        self.plan.as_ref().map_or(*POLL_INTERVAL_NS.start(), |plan| plan.heartbeat_config.interval.max(1_000_000))
+        self.plan.as_ref().map_or(STARTING_INTERVAL_NS, |plan| plan.heartbeat_config.interval.max(1_000_000))
     }
 
     /// Returns how many rounds were missed if a round is due, else `None`. Missed rounds are skipped: a stall of this
@@ -91,14 +107,9 @@ impl HeartbeatScheduler {
         Some(missed)
     }
 
-    /// When to wake next, for a round or a check.
-    pub fn due(&self, time: u64) -> u64 {
-        let interval = self.interval();
-        if self.plan.as_ref().is_some_and(|plan| plan.links.is_empty()) {
-            // Without peers, no alive bit changes.
-            return self.round;
-        }
-        self.round.min(time + (interval / 2).clamp(*POLL_INTERVAL_NS.start(), *POLL_INTERVAL_NS.end()).min(interval))
+    /// When the next round is due.
+    pub fn due(&self) -> u64 {
+        self.round
     }
 
     /// Creates the requests of a round. Calls `send` with each link's index in the plan, the link and the request.

@@ -41,6 +41,7 @@ pub use services::own_addresses;
 
 use crate::address::mapped;
 use crate::desired::checks::{L4Checks, Target};
+use crate::flows::TableNeeds;
 
 /// An interface of this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -130,6 +131,7 @@ pub type DesiredPools = Arc<BTreeMap<u16, DesiredPool>>;
 #[expect(missing_docs, reason = "each field is the content of the map of its name")]
 pub struct DesiredTables {
     pub node: LocalNode,
+    pub table_needs: TableNeeds,
     /// The attached interfaces and their VLANs, as the host had them when the tables were computed.
     pub host_interfaces: Links,
     /// The kernel's routes when the tables were computed.
@@ -382,6 +384,7 @@ pub fn compile_after(
     desired.host_filter = Arc::new(HostFilter::of(config, links, &desired, &local_services));
     desired.add_nat_sources(config, before);
     desired.add_snat_sources(config);
+    desired.set_table_needs(config);
     desired.add_next_hops();
     desired.update_catalog();
     Ok(desired)

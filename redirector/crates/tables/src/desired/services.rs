@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
+use redirector_config::Mode;
 use redirector_config::{Config, DefaultAction, Echo, HashBy, PortRange, Prefix, Protocol, Scheduler, ServiceConfig};
 use redirector_ebpf::flow_hash::hash_by;
 use redirector_ebpf::tables::names::kind as named;
+use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::service::{CANARY_CLIENTS, echo, option, tracking, unmatched};
 use redirector_ebpf::tables::{Service, ServiceKey, Vip};
 use redirector_policy::backend::catalog::{Canary, PoolId, ServiceId};
@@ -13,6 +15,7 @@ use redirector_types::time::Time;
 
 use super::{CompileError, DesiredTables, Links, protocol_number};
 use crate::address::address;
+use crate::flows::TableNeeds;
 
 /// Returns the addresses of this host that VIPs cover. The host gets their packets.
 pub fn own_addresses(config: &Config, links: &Links) -> BTreeSet<Prefix> {
@@ -91,6 +94,8 @@ impl DesiredTables {
         }
         self.vips.extend(own_addresses(config, links).into_iter().map(|address| (address, Vip::default())));
         let with_snat: HashSet<&String> = config.snat_services().map(|service| &service.name).collect();
+        let snat_pools = config.pools.iter().filter(|pool| pool.mode == Mode::Snat);
+        let snat_pools: HashSet<&String> = snat_pools.map(|pool| &pool.name).collect();
         let scheduled: HashSet<&String> = config.scheduled_services().map(|service| &service.name).collect();
         for service in &config.services {
             // The validation of the configuration ensures that VIP and pool exist.
@@ -109,11 +114,13 @@ impl DesiredTables {
             self.scheduled.extend(is_scheduled.then_some(id));
             let is_stateful = service.stateful || is_scheduled || has_one_active && service.protocol == Protocol::Tcp;
             let snat_options = if with_snat.contains(&service.name) { snat_options(service) } else { 0 };
+            let has_bindings = snat_pools.contains(&service.pool) && service.scheduler != Scheduler::PerDatagram;
+            let snat = if has_bindings { tracking::SNAT } else { 0 };
             let service_entry = Service {
                 id,
                 pool: pool as u16,
                 class: service.priority as u8,
-                tracking: if is_stateful { tracking::STATEFUL } else { 0 },
+                tracking: if is_stateful { tracking::STATEFUL | snat } else { 0 },
                 options: options(service) | snat_options | if is_scheduled { option::SCHEDULED } else { 0 },
                 hash_by: match service.hash {
                     HashBy::Flow => hash_by::FLOW,
@@ -151,6 +158,22 @@ impl DesiredTables {
             }
         }
         Ok(())
+    }
+
+    /// Sets which flow and port tables must exist. Any service tracks flows while its pool changes.
+    pub(super) fn set_table_needs(&mut self, config: &Config) {
+        let flows = |v6, size| {
+            if config.services.iter().any(|service| service.vip.address().is_ipv6() == v6) { size } else { 0 }
+        };
+        // A service may still have flows in a pool that it no longer uses, so its present pool does not decide.
+        let has_snat = self.paths.values().any(|path| path.kind == kind::SNAT);
+        let needs_ports = |protocol| has_snat && config.services.iter().any(|service| service.protocol == protocol);
+        self.table_needs = TableNeeds {
+            flows4: flows(false, config.map_sizes.flows4),
+            flows6: flows(true, config.map_sizes.flows6),
+            tcp_ports: needs_ports(Protocol::Tcp),
+            udp_ports: needs_ports(Protocol::Udp),
+        };
     }
 
     pub(super) fn list_clients(&mut self, list: u32, clients: &[Prefix]) {

@@ -13,38 +13,35 @@ use crate::api::view::names::{protocol, state};
 use crate::cli::maps::entry::{Entry, entry};
 
 pub(in crate::cli::maps) fn entries4(decoder: &Decoder) -> Result<Contents<'_>> {
-    Ok(table::<false>(decoder, flow_entry))
+    Ok(table::<false>(decoder))
 }
 
 pub(in crate::cli::maps) fn entries6(decoder: &Decoder) -> Result<Contents<'_>> {
-    Ok(table::<true>(decoder, flow_entry))
+    Ok(table::<true>(decoder))
 }
 
-pub(in crate::cli::maps) fn records4(decoder: &Decoder) -> Result<Contents<'_>> {
-    Ok(table::<false>(decoder, flow_record))
-}
-
-pub(in crate::cli::maps) fn records6(decoder: &Decoder) -> Result<Contents<'_>> {
-    Ok(table::<true>(decoder, flow_record))
-}
-
-pub(in crate::cli::maps) fn counted4(decoder: &Decoder) -> Result<Contents<'_>> {
-    Ok(table::<false>(decoder, counted_backend))
-}
-
-pub(in crate::cli::maps) fn counted6(decoder: &Decoder) -> Result<Contents<'_>> {
-    Ok(table::<true>(decoder, counted_backend))
+pub(in crate::cli::maps) fn layouts(decoder: &Decoder) -> Result<Contents<'_>> {
+    Ok(Contents::of([("ipv4", false), ("ipv6", true)].map(|(family, v6)| {
+        let layout = decoder.maps.flows.layout(v6);
+        let sizes: Vec<usize> = layout.generations().map(|generation| generation.size as usize * WAYS).collect();
+        entry!(family: family => generations: sizes, segments: layout.segments()).at(v6.into())
+    })))
 }
 
 pub(in crate::cli::maps) fn snat_ports(decoder: &Decoder) -> Result<Contents<'_>> {
-    Ok(flows(decoder, |flow| flow.record.binding.is_bound(), snat_port))
+    let (places, bytes) = decoder.maps.flows.port_table_size();
+    let mut contents = flows(decoder, |flow| flow.record.binding.is_bound(), snat_port);
+    contents.fill.capacity = Some(places);
+    contents.fill.inner_bytes = bytes;
+    Ok(contents)
 }
 
 /// Decodes the flows of one address family.
-fn table<const V6: bool>(decoder: &Decoder, decode: fn(&Decoder, &Flow) -> Entry) -> Contents<'_> {
+fn table<const V6: bool>(decoder: &Decoder) -> Contents<'_> {
     let (capacity4, capacity6) = decoder.maps.flows.capacity();
-    let mut contents = flows(decoder, |flow| flow.v6 == V6, decode);
+    let mut contents = flows(decoder, |flow| flow.v6 == V6, flow_entry);
     contents.fill.capacity = Some(if V6 { capacity6 } else { capacity4 });
+    contents.fill.inner_bytes = decoder.maps.flows.memory(V6);
     contents
 }
 
@@ -65,20 +62,10 @@ fn flow_entry(decoder: &Decoder, flow: &Flow) -> Entry {
     let idle_s = if flow.entry.is_assured() { flow.entry.idle(now()).min(age_s(flow)) } else { age_s(flow) };
     entry!(protocol: protocol(flow.record.tuple.protocol), client: flow.source(), vip: flow.destination() =>
         backend: decoder.names.backend_if(flow.entry.backend()), state: state(flow.entry), idle_s: idle_s,
-        assured: flow.entry.is_assured(), ambiguous: flow.entry.ambiguous().then_some(true))
-    .at(index(flow))
-}
-
-fn flow_record(decoder: &Decoder, flow: &Flow) -> Entry {
-    entry!(protocol: protocol(flow.record.tuple.protocol), client: flow.source(), vip: flow.destination() =>
+        assured: flow.entry.is_assured(), ambiguous: flow.entry.ambiguous().then_some(true),
         service: decoder.names.service(flow.record.service), age_s: age_s(flow),
-        snat_source: flow.translated_source(&decoder.node.snat_sources), slot_version: flow.record.version)
-    .at(index(flow))
-}
-
-fn counted_backend(Decoder { maps, names, .. }: &Decoder, flow: &Flow) -> Entry {
-    entry!(protocol: protocol(flow.record.tuple.protocol), client: flow.source(), vip: flow.destination() =>
-        counted_for: names.backend_if(maps.flows.counted_backend(flow.v6, index(flow))))
+        snat_source: flow.translated_source(&decoder.node.snat_sources), slot_version: flow.record.version,
+        counted_for: decoder.names.backend_if(decoder.maps.flows.counted_backend(flow.v6, index(flow))))
     .at(index(flow))
 }
 

@@ -155,7 +155,8 @@ pub(in crate::cli::maps) fn latches(Decoder { maps, names, .. }: &Decoder) -> Re
 /// Describes the timer by its effect, since the kernel hides the content of its map.
 pub(in crate::cli::maps) fn timer(decoder: &Decoder) -> Result<Contents<'_>> {
     let is_running = age_us(&decoder.maps.liveness.timer_state().last).is_some_and(|age| age < TIMER_STOPPED_US);
-    Ok(Contents::of([entry!(=> is_running: is_running, interval_us: ROUND / 1000)]))
+    let interval_ns = ROUND + decoder.maps.liveness.timer_state().pause.load();
+    Ok(Contents::of([entry!(=> is_running: is_running, interval_us: interval_ns / 1000)]))
 }
 
 pub(in crate::cli::maps) fn timer_state(decoder: &Decoder) -> Result<Contents<'_>> {

@@ -13,6 +13,7 @@ use redirector_ebpf::abi::SOURCE_CELLS;
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::packet::Packet;
 use redirector_ebpf::packet::{Address, Frame, Tuple};
+use redirector_ebpf::pipeline::fast_path;
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
 use redirector_ebpf::pipeline::{
     PacketContext, admission, backend_search, canary, client_sequence, headless, mark, nat, neighbour, path,
@@ -22,6 +23,7 @@ use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::client_sequence::{SEQUENCE_CELLS, SequenceCell};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, SharedRecord, WAYS};
 use redirector_ebpf::tables::flow_event::FlowEvent;
+use redirector_ebpf::tables::flow_layout::{FlowLayout, SharedLayout};
 use redirector_ebpf::tables::liveness::{HeartbeatConfig, LINKS, LinkRx, LinkTx, LocalStatus};
 use redirector_ebpf::tables::load::{BackendLoad, PoolClocks};
 use redirector_ebpf::tables::passive_check::SYN_RECORDS;
@@ -80,6 +82,10 @@ pub struct MemoryTables {
     pub flow_events: RefCell<Vec<FlowEvent>>,
     /// Counted reasons, in order.
     pub counted: RefCell<Vec<Reason>>,
+    /// The flows that a full bucket has evicted.
+    pub evicted_flows: RefCell<HashSet<Tuple>>,
+    /// The tuple that the last new record has overwritten.
+    overwritten: Cell<Option<Tuple>>,
     /// The backend of the last packet that was served.
     pub last_backend: Cell<u16>,
     /// Denied packets.
@@ -133,6 +139,8 @@ impl MemoryTables {
             flow_events: RefCell::default(),
             counted: RefCell::default(),
             last_backend: Cell::default(),
+            evicted_flows: RefCell::default(),
+            overwritten: Cell::default(),
             denied: RefCell::default(),
             connections: RefCell::default(),
             heartbeat_config: HeartbeatConfig::default(),
@@ -184,7 +192,7 @@ impl MemoryTables {
 
     /// Returns all non-empty entries of a family's flow table, with their positions.
     pub fn entries(&self, v6: bool) -> Vec<(u32, u64)> {
-        let buckets = (0..).map_while(|index| self.flows.shared_bucket(v6, index));
+        let buckets = (0..self.flows.layout(v6).newest().end()).map_while(|index| self.flows.shared_bucket(v6, index));
         let entries = buckets.flat_map(|bucket| &bucket.entries);
         entries.enumerate().map(|(at, word)| (at as u32, word.load())).filter(|(_, entry)| *entry != 0).collect()
     }
@@ -327,12 +335,17 @@ impl Tables for MemoryTables {
         self.flows.shared_bucket(v6, index)
     }
 
-    fn bucket_mask(&self, v6: bool) -> u32 {
-        let (v4, v6_places) = self.flows.capacity();
-        (if v6 { v6_places } else { v4 } / WAYS) as u32 - 1
+    fn flow_layout(&self, v6: bool) -> FlowLayout {
+        self.flows.layout(v6)
+    }
+
+    fn search_flow_table(&self, v6: bool, flow_bits: u64) -> u32 {
+        SharedLayout::search(|| Some(self.flows.shared_layout(v6)), flow_bits, |index| self.bucket(v6, index))
+            .unwrap_or(u32::MAX)
     }
 
     fn store_record(&self, v6: bool, index: u32, record: &FlowRecord) {
+        self.overwritten.set(self.flows.record(v6, index).map(|old| old.tuple));
         self.set_tuple(v6, index, *record);
     }
 
@@ -442,6 +455,9 @@ impl Tables for MemoryTables {
 
     fn count(&self, reason: Reason) {
         self.counted.borrow_mut().push(reason);
+        if reason == Reason::FlowEvicted {
+            self.evicted_flows.borrow_mut().extend(self.overwritten.take());
+        }
     }
 
     fn count_denied(&self, key: DeniedKey) {
@@ -522,6 +538,18 @@ impl Subprograms for MemoryTables {
 
     fn snat<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict {
         snat::run(frame, self, context)
+    }
+
+    fn snat_request<F: Frame>(&self, frame: &mut F, service: &Service) -> Option<Verdict> {
+        fast_path::snat::request(
+            frame,
+            self,
+            &mut PacketContext { service: Some(*service), ..PacketContext::default() },
+        )
+    }
+
+    fn snat_reply<F: Frame>(&self, frame: &mut F) -> Option<Verdict> {
+        fast_path::snat::reply(frame, self, &mut PacketContext::default())
     }
 
     fn is_snat_backend(&self, backend: u16) -> bool {

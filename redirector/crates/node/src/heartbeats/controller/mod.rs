@@ -27,6 +27,7 @@ use self::port_sync::{PortSync, quarantine_boot_range};
 use self::readiness::{FLOW_SYNC_TIMEOUT, ReadinessState, is_up_as};
 use super::detector::{FailureDetector, Observation, PeerAction, PeerState as Peer};
 use super::incarnation::Incarnation;
+use super::schedule::idle_round;
 use super::schedule::{HeartbeatPlan, LinkPlan};
 use super::{REPLY_TIMEOUT_DIVISOR, REPLY_TIMEOUT_MIN};
 use crate::addresses::liveness::{ClusterLiveness, Eligibility, OwnLink};
@@ -171,7 +172,7 @@ impl LivenessController {
             incarnation,
             multiplier: config.liveness.heartbeat.multiplier,
             key_ids: [0, 1].map(|index| key(index).map_or(0, |key| key.number())),
-            pad: 0,
+            idle_round_ms: idle_round(interval, desired).as_millis() as u16,
             peers: maps.track_peers(&listed),
         };
         maps.set_heartbeat_config(&heartbeat_config).context("liveness")?;

@@ -1,0 +1,179 @@
+//! Random conversations with source NAT, through the slow path, the fast path and the kernel's programs. All three have
+//! the same clock, and flow tables that overflow and grow.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use fixtures::node;
+use fixtures::packet::{Packet, tcp_between, udp_between};
+use fixtures::random::Random;
+use redirector_base::worker::in_new_thread;
+use redirector_config::Scheduler;
+use redirector_dataplane::flows::FlowTables;
+use redirector_dataplane::maps::in_memory::{MemoryFrame, MemoryTables};
+use redirector_ebpf::pipeline::fast_path;
+use redirector_ebpf::reason::{Reason, XdpAction};
+use redirector_tables::address::ip;
+use redirector_tables::desired::DesiredTables;
+use redirector_tables::flows::Flow;
+
+use crate::sites::{ENDS, Site, socket};
+
+const SEEDS: u64 = 3;
+const PACKETS: u32 = 16_000;
+const PACKETS_PER_GROWTH: u32 = 4_000;
+const CLIENTS: u16 = 64;
+const INITIAL_FLOWS: u32 = 8;
+
+/// One client's flow, with the next sequence numbers of the client and of the backend.
+struct Conversation {
+    client: SocketAddr,
+    vip: SocketAddr,
+    backend: SocketAddr,
+    source: Option<SocketAddr>,
+    is_tcp: bool,
+    next: [u32; 2],
+    sent: u32,
+}
+
+impl Conversation {
+    fn new(number: u16) -> Self {
+        let [client, vip, backend, _] = ENDS[usize::from(number % 2)];
+        let client = SocketAddr::new(socket(client).ip(), 40_000 + number);
+        Self {
+            client,
+            vip: socket(vip),
+            backend: socket(backend),
+            source: None,
+            is_tcp: number % 8 < 6,
+            next: [0; 2],
+            sent: 0,
+        }
+    }
+
+    /// Returns its next packet: a handshake first, then mostly segments in order.
+    fn packet(&mut self, random: &mut Random) -> Packet {
+        if random.once_in(25) || self.source.is_none() {
+            self.sent = 0;
+            self.next = [random.number() as u32, random.number() as u32];
+        }
+        self.sent += 1;
+        let is_reply = self.sent == 2 || self.sent > 3 && random.once_in(2);
+        let (from, to) = match self.source {
+            Some(source) if is_reply => (self.backend, source),
+            _ => (self.client, self.vip),
+        };
+        let length = if self.sent <= 3 { 0 } else { random.pick(&[0, 0, 33, 1_300, 1_600]) };
+        if !self.is_tcp {
+            return udp_between(from, to).sized(length);
+        }
+        let is_syn = self.sent <= 2 || random.once_in(50);
+        let [is_fin, is_rst, is_forged] = [10, 40, 15].map(|odds| !is_syn && random.once_in(odds));
+        let side = usize::from(is_reply);
+        let sequence = if is_forged { random.number() as u32 } else { self.next[side] };
+        if !is_forged {
+            self.next[side] = sequence.wrapping_add(length as u32 + u32::from(is_syn || is_fin));
+        }
+        tcp_between(from, to).sized(length).flags(|tcp| {
+            tcp.syn = is_syn;
+            tcp.ack = is_reply || !is_syn;
+            tcp.fin = is_fin;
+            tcp.rst = is_rst;
+            tcp.sequence_number = sequence;
+            tcp.acknowledgment_number = self.next[1 - side];
+        })
+    }
+}
+
+/// Describes all flows with their claims.
+fn state(tables: &FlowTables, desired: &DesiredTables) -> Vec<String> {
+    let node = &desired.node;
+    let claim = |flow: &Flow| {
+        let place = flow.port_place(&node.hash_key, &node.snat_sources, &desired.registry)?;
+        tables.port_claims(place)?.of(node.id).map(|claim| (claim.state(), claim.numbers()))
+    };
+    let describe = |flow: Flow| {
+        format!(
+            "{:?} {:?} {:?} {:?} {}",
+            flow.place,
+            flow.entry,
+            flow.record.binding,
+            claim(&flow),
+            tables.counted_backend(flow.v6, flow.index())
+        )
+    };
+    tables.iter(&node.hash_key).map(describe).collect()
+}
+
+/// Returns the reason and the frame if the fast path takes the packet. Otherwise the slow path gets it.
+fn try_fast_path(tables: &MemoryTables, bytes: &[u8]) -> Option<(Reason, Vec<u8>)> {
+    let mut frame = MemoryFrame::new(bytes);
+    let verdict = fast_path::run(&mut frame, tables);
+    if verdict.is_none() {
+        assert_eq!(frame.bytes(), bytes);
+        node::send(tables, bytes);
+    }
+    verdict.map(|verdict| (verdict.reason, frame.bytes().to_vec()))
+}
+
+fn compare(seed: u64, taken: &mut BTreeMap<&'static str, u32>) {
+    let random = &mut Random::new(seed);
+    let mut config = node::snat_configuration(1);
+    config.map_sizes.flows4 = INITIAL_FLOWS;
+    config.map_sizes.flows6 = INITIAL_FLOWS;
+    config.limits.replies_per_second = 0;
+    for service in &mut config.services {
+        service.one_reply = seed == 1 && service.name.starts_with("udp");
+        service.scheduler = if seed == 2 { Scheduler::LeastConnections } else { Scheduler::Hash };
+    }
+    let Site { host: slow, kernel } = Site::of(&config);
+    let fast = Site::tables(&config);
+    let mut conversations: Vec<_> = (0..CLIENTS).map(Conversation::new).collect();
+    for at in 0..PACKETS {
+        let pause_ms = if random.once_in(1_000) { 40_000 } else { random.pick(&[0, 1, 50]) };
+        slow.now.update(|now| now + pause_ms * 1_000_000);
+        fast.now.set(slow.now.get());
+        kernel.liveness.timer_state().tick(slow.now.get());
+        for tables in [&*slow.flows, &*fast.flows, &kernel.maps.flows] {
+            tables.grow(at % 2 == 0, INITIAL_FLOWS << (at / PACKETS_PER_GROWTH)).unwrap();
+        }
+        // The slow path searches all generations.
+        if at % 500 == 250 {
+            [&*fast.flows, &kernel.maps.flows].iter().for_each(|tables| tables.update_filters(tables.layouts()));
+        }
+
+        let conversation = &mut conversations[random.below(CLIENTS.into())];
+        let packet = conversation.packet(random).tags(random.pick(&[&[][..], &[], &[7]]));
+        let expected = node::send(&slow, &packet.bytes());
+        let reason = expected.verdict.reason;
+        if reason == Reason::Served {
+            let tuple = expected.context.translated;
+            conversation.source = Some((ip(&tuple.src, packet.src.is_ipv6()), u16::from_be(tuple.sport)).into());
+        }
+        if let Some(result) = try_fast_path(&fast, &packet.bytes()) {
+            assert_eq!(result, (reason, expected.bytes.clone()), "seed {seed}, packet {at}");
+            *taken.entry(reason.name()).or_default() += 1;
+        }
+        let counted = kernel.counted(reason);
+        let (_, bytes) = kernel.run(&packet.bytes());
+        assert_eq!(kernel.counted(reason), counted + 1, "seed {seed}, packet {at}: {reason:?}");
+        assert!(reason.action() == XdpAction::Drop || bytes == expected.bytes, "seed {seed}, packet {at}");
+        assert_eq!(fast.flow_events.take(), slow.flow_events.take(), "seed {seed}, packet {at}");
+        if at % 16 == 0 {
+            let expected = state(&slow.flows, &slow.desired);
+            assert_eq!(state(&fast.flows, &slow.desired), expected, "seed {seed}, packet {at}");
+            assert_eq!(state(&kernel.maps.flows, &slow.desired), expected, "seed {seed}, packet {at}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn snat_fast_path_equals_the_slow_path_while_the_tables_grow() {
+    let mut taken = BTreeMap::new();
+    // Each thread gets a network namespace of its own.
+    (0..SEEDS).for_each(|seed| in_new_thread(|| compare(seed, &mut taken)));
+    for reason in [Reason::Served, Reason::NatReply] {
+        assert!(taken[reason.name()] > PACKETS / 4, "the fast path took too few packets: {taken:?}");
+    }
+}
