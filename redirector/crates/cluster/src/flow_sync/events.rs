@@ -1,19 +1,25 @@
 //! Reads flow events from the ring buffer of XDP into a queue, and counts the lost ones.
 
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::time::Duration;
 
 use aya::maps::{Map, MapData, MapError, PerCpuArray, RingBuf};
-use redirector_base::waker::WakingSender;
+use crossbeam::channel::Sender;
+use redirector_base::waker::ThreadWaker;
 use redirector_dataplane::flows::{FlowTables, read_event};
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::reason::Reason;
 use redirector_tables::error::MapsError;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::event::{PollFd, PollFlags, poll};
 
 use super::key::FlowKey;
+
+const EVENTS_PER_WAKEUP: u64 = 1024;
+
+/// Most events that wait for the sender.
+pub(super) const EVENTS: usize = 1 << 16;
 
 /// A flow that XDP has reported.
 #[derive(Clone, Copy, Debug)]
@@ -75,17 +81,17 @@ impl Ring {
         lost.saturating_sub(std::mem::replace(&mut self.lost, lost))
     }
 
-    /// Sleeps until there is an event, or the timeout has passed.
-    pub(super) fn wait(&self, timeout: Duration) {
-        let timeout = Timespec::try_from(timeout).ok();
+    /// Sleeps until there is an event, or `stop` is readable.
+    pub(super) fn wait(&self, stop: &OwnedFd) {
         // After a signal, the caller only looks at the ring once more.
-        let _ = poll(&mut [PollFd::new(&self.ring, PollFlags::IN)], timeout.as_ref());
+        let _ = poll(&mut [PollFd::new(&self.ring, PollFlags::IN), PollFd::new(stop, PollFlags::IN)], None);
     }
 
     /// Moves all waiting events into the queue. Returns whether there were any.
     pub(super) fn drain(
         &mut self,
-        queue: &WakingSender<Changed>,
+        queue: &Sender<Changed>,
+        waker: &ThreadWaker,
         event_counts: &EventCounts,
         tables: &FlowTables,
         hash_key: &HashKey,
@@ -94,6 +100,10 @@ impl Ring {
         let mut lost = 0;
         while let Some(bytes) = self.ring.next() {
             events += 1;
+            // A wake-up costs more than an event. But the ring may not become empty for a long time.
+            if events % EVENTS_PER_WAKEUP == 0 {
+                waker.ring();
+            }
             // Another program version may emit events that we cannot read. A scan of the flow table finds these flows.
             let Some(event) = read_event(&bytes) else {
                 lost += 1;
@@ -103,12 +113,13 @@ impl Ring {
             let Some(flow) = tables.of_event(hash_key, &event) else { continue };
             let key = FlowKey::new(&flow.record.tuple, flow.v6);
             let changed = Changed { key, backend: event.entry.backend(), time: event.time };
-            lost += u64::from(queue.try_send(changed).is_err());
+            lost += u64::from(queue.len() >= EVENTS || queue.try_send(changed).is_err());
         }
         if events == 0 {
             // XDP loses events only if the ring is full, so an empty ring needs no check.
             return false;
         }
+        waker.ring();
         event_counts.events.fetch_add(events, Relaxed);
         lost += self.newly_lost();
         if lost > 0 {

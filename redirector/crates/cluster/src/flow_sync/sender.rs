@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_ebpf::tables::flow::FlowState;
+use redirector_ebpf::tables::flow::WAYS;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::snat::Binding;
 use redirector_policy::flow_expiry::longest_timeouts;
@@ -71,6 +72,8 @@ pub struct FlowSender {
     place_remainder: u64,
     /// Parts of [`ReplicatedFlows`] that were cleaned in this round.
     cleaned_parts: usize,
+    /// Flows at the end of the last round.
+    refreshed_flows: usize,
     last_tick: Option<Time>,
     /// Flows whose source ports may no longer need their reservation for a replica.
     finished: Vec<FlowKey>,
@@ -91,6 +94,7 @@ impl FlowSender {
             place: 0,
             place_remainder: 0,
             cleaned_parts: 0,
+            refreshed_flows: 0,
             last_tick: None,
             finished: Vec::new(),
         }
@@ -171,6 +175,11 @@ impl FlowSender {
     /// Returns whether no flow waits and no full sync runs.
     pub(crate) fn is_idle(&self) -> bool {
         self.peers.values().all(|peer| peer.pending.is_empty() && peer.full_sync.is_none())
+    }
+
+    /// Returns the number of flows at the end of the last refresh round.
+    pub(crate) fn refreshed_flows(&self) -> usize {
+        self.refreshed_flows
     }
 
     /// Starts a full sync of all peers after events were lost. It is unknown which flows they were about.
@@ -286,8 +295,28 @@ impl FlowSender {
         // Positions to check now: places * elapsed / round_ns. The remainder counts next time.
         let dividend = elapsed.as_nanos() * u128::from(flows.places()) + u128::from(self.place_remainder);
         self.place_remainder = (dividend % u128::from(round_ns)) as u64;
-        let positions = (dividend / u128::from(round_ns)).min(u128::from(flows.places())) as u64;
-        for _ in 0..positions {
+        let mut positions = (dividend / u128::from(round_ns)).min(u128::from(flows.places())) as u64;
+        while positions > 0 {
+            let end = (self.place + positions).min(flows.places());
+            positions -= end - self.place;
+            self.refresh_until(end, flows, now);
+            if self.place >= flows.places() {
+                self.collect_garbage_until(ReplicatedFlows::PARTS);
+                self.place = 0;
+                self.cleaned_parts = 0;
+                self.live.end_round();
+                self.refreshed_flows = self.live.len();
+            }
+        }
+        // Cleaning keeps pace with the scan of the flow table.
+        self.collect_garbage_until(
+            (u128::from(self.place) * ReplicatedFlows::PARTS as u128 / u128::from(flows.places().max(1))) as usize,
+        );
+    }
+
+    /// Continues the refresh round up to this position.
+    fn refresh_until(&mut self, end: u64, flows: &impl Flows, now: Time) {
+        while self.place < end {
             if let Some((key, flow)) = find_assured(flows, self.place, now) {
                 self.refresh_flow(flows, key, &flow, now);
                 if self.has_own_finished_binding(&flow) {
@@ -295,17 +324,10 @@ impl FlowSender {
                 }
             }
             self.place += 1;
-            if self.place >= flows.places() {
-                self.collect_garbage_until(ReplicatedFlows::PARTS);
-                self.place = 0;
-                self.cleaned_parts = 0;
-                self.live.end_round();
+            if self.place.is_multiple_of(WAYS as u64) {
+                self.place = flows.skip_empty(self.place..end);
             }
         }
-        // Cleaning keeps pace with the scan of the flow table.
-        self.collect_garbage_until(
-            (u128::from(self.place) * ReplicatedFlows::PARTS as u128 / u128::from(flows.places().max(1))) as usize,
-        );
     }
 
     /// Queues a flow for the owners whose copies are outdated. Its extra replicas are as old as theirs.

@@ -28,6 +28,12 @@ const RESPONSES: usize = 256;
 const SLOW_TICK: Duration = Duration::from_millis(50);
 /// Tick interval while no flow waits.
 const IDLE_TICK: Duration = Duration::from_millis(25);
+/// Tick interval after this long without any work. Whatever changes then wakes the thread.
+const RESTING_TICK: Duration = Duration::from_millis(500);
+
+/// With more flows, the thread does not rest: its part of the refresh round would delay new flows.
+const RESTING_FLOWS_MAX: usize = 10_000;
+
 /// Most events to handle before other work.
 const EVENTS_AT_ONCE: usize = 255;
 /// Interval for reading the connections again without a change: a peer's last batch may arrive after its connection has
@@ -98,6 +104,7 @@ impl Worker {
 
     pub(super) fn run(mut self) {
         let mut next = Time::now();
+        let mut active_at = next;
         self.waker.register();
         while !self.shared.is_stopping() {
             let event = self.changed.try_recv();
@@ -110,14 +117,35 @@ impl Worker {
             if let Ok(Answered { from, sequence, response }) = answered {
                 self.machine.handle_response(from, sequence, response, Time::now());
                 self.send();
+                // The response may have started a full sync.
+                if !self.machine.is_idle() {
+                    next = next.min(Time::now() + TICK);
+                }
             }
             if is_idle {
                 self.waker.wait(next);
             }
+            if self.shared.has_work.swap(false, Relaxed) {
+                active_at = Time::now();
+                next = next.min(active_at + TICK);
+            }
             if Time::now() >= next {
                 self.tick();
-                next = Time::now() + if self.machine.is_idle() { IDLE_TICK } else { TICK };
+                if !self.machine.is_idle() {
+                    active_at = Time::now();
+                }
+                next = Time::now() + self.tick_interval(active_at);
             }
+        }
+    }
+
+    fn tick_interval(&self, active_at: Time) -> Duration {
+        if !self.machine.is_idle() {
+            TICK
+        } else if active_at.elapsed() < RESTING_TICK || self.machine.refreshed_flows() > RESTING_FLOWS_MAX {
+            IDLE_TICK
+        } else {
+            RESTING_TICK
         }
     }
 
@@ -160,7 +188,7 @@ impl Worker {
     /// Updates what changes slowly: connections, counters, names.
     fn slow_tick(&mut self) {
         self.last_slow_tick = Time::now();
-        let changes = self.shared.transport.connection_changes();
+        let changes = *self.shared.transport.connection_changes().borrow();
         let is_same = |(known, at): (u64, Time)| known == changes && at.elapsed() < CONNECTIONS;
         if !self.connections_read.is_some_and(is_same) {
             self.connections_read = Some((changes, Time::now()));

@@ -9,6 +9,7 @@ use std::time::Duration;
 use aya::maps::{Array, MapData};
 use parking_lot::{Mutex, RwLock};
 use redirector_base::error::with_causes;
+use redirector_base::waker::ThreadWaker;
 use redirector_dataplane::flows::FlowTables;
 use redirector_dataplane::maps::{open_array, open_registry, read};
 use redirector_ebpf::tables::LocalNode;
@@ -57,9 +58,18 @@ pub(super) struct Shared {
     pub(super) tables: Arc<FlowTables>,
     pub(super) directory: PathBuf,
     pub(super) stopping: AtomicBool,
+    /// Set with a wake-up of the sender, so that it ticks soon.
+    pub(super) has_work: AtomicBool,
+    pub(super) waker: ThreadWaker,
 }
 
 impl Shared {
+    /// Lets the sender look at what has changed.
+    pub(super) fn wake_sender(&self) {
+        self.has_work.store(true, Relaxed);
+        self.waker.ring();
+    }
+
     pub(super) fn is_stopping(&self) -> bool {
         self.stopping.load(Relaxed)
     }

@@ -1,5 +1,6 @@
 //! Access to the flow tables for replication. Tests use their own implementation.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use redirector_dataplane::flows::{FlowInsert, FlowTables, InsertResult, Ports};
@@ -18,6 +19,10 @@ pub trait Flows {
     /// Returns the flow at a position.
     fn at(&self, place: u64) -> Option<Flow>;
 
+    /// Returns the first of these positions that may have a flow, or else their end.
+    fn skip_empty(&self, places: Range<u64>) -> u64 {
+        places.start
+    }
     /// Returns the flow with this key.
     fn find(&self, key: &FlowKey) -> Option<Flow>;
 
@@ -58,6 +63,10 @@ impl Flows for Mapped {
 
     fn at(&self, place: u64) -> Option<Flow> {
         self.tables.at(&self.hash_key, place)
+    }
+
+    fn skip_empty(&self, places: Range<u64>) -> u64 {
+        self.tables.skip_empty(places)
     }
 
     fn find(&self, key: &FlowKey) -> Option<Flow> {

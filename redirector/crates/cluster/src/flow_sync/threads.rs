@@ -1,27 +1,29 @@
 //! Runs replication: three threads (ring buffer, sender, inbox) and their shared state.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
 
 use crossbeam::channel::{self, Sender, bounded};
 use parking_lot::{Mutex, RwLock};
 use redirector_base::clock::TimeExt as _;
-use redirector_base::waker::{ThreadWaker, WakingSender};
+use redirector_base::waker::ThreadWaker;
 use redirector_base::worker;
 use redirector_dataplane::flows::FlowTables;
 use redirector_tables::error::MapsError;
 use redirector_transport::quic::{Incoming, Transport};
 use redirector_types::node::{NodeId, name};
 use redirector_types::time::Time;
+use rustix::event::{EventfdFlags, eventfd};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
 use super::counters::{Counters, FlowBytes, PeerCounters, Received, outdate};
+use super::events::EVENTS;
 use super::events::{Changed, EventCounts, Ring};
 use super::identity::Identity;
 use super::placement::View;
@@ -31,10 +33,7 @@ use super::sender::SendLimits;
 use super::sender_thread::Worker;
 use super::shared::{FLUSH_INTERVAL, RESYNC_RATE, Shared, TICK, look_up};
 
-const EVENTS: usize = 1 << 16;
 const DECIDED: usize = 1 << 12;
-/// How long the idle reader of the ring buffer may take to notice a stop.
-const STOP_DELAY: Duration = Duration::from_millis(100);
 /// Most flows that may wait for one peer.
 const PENDING: usize = 1 << 17;
 /// Largest batch, in bytes: about 3,000 flows.
@@ -57,6 +56,8 @@ pub struct Replication {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
     inbox_ends: Option<oneshot::Sender<()>>,
+    /// Wakes the reader of the ring buffer at the end.
+    stop: Arc<OwnedFd>,
     /// The sender's event queue. It is here only to read its length.
     waiting: channel::Receiver<Changed>,
 }
@@ -91,10 +92,12 @@ pub fn start(
         tables: Arc::new(FlowTables::open(directory)?),
         directory: directory.to_owned(),
         stopping: AtomicBool::new(false),
+        has_work: AtomicBool::new(false),
+        waker: ThreadWaker::default(),
     });
-    let (events, changed) = bounded(EVENTS);
-    let waker = ThreadWaker::default();
-    let events = WakingSender::new(events, waker.clone());
+    // A bounded queue would allocate all its memory now. The reader keeps the limit.
+    let (events, changed) = channel::unbounded();
+    let waker = shared.waker.clone();
     let (deciding, decided) = bounded(DECIDED);
     let (ending, ended) = oneshot::channel();
     let pace = SendLimits {
@@ -104,14 +107,21 @@ pub fn start(
         batch_bytes: BATCH_BYTES,
     };
     let waiting = changed.clone();
+    let stop = Arc::new(eventfd(0, EventfdFlags::CLOEXEC).map_err(|errno| StartError::Thread(errno.into()))?);
     let sender = Worker::new(shared.clone(), pace, runtime.clone(), changed, decided, waker);
-    let mut replication =
-        Replication { shared: shared.clone(), threads: Vec::new(), inbox_ends: Some(ending), waiting };
+    let mut replication = Replication {
+        shared: shared.clone(),
+        threads: Vec::new(),
+        inbox_ends: Some(ending),
+        stop: stop.clone(),
+        waiting,
+    };
     let ring_shared = shared.clone();
     let drain_ring = move || {
         while !ring_shared.is_stopping() {
-            let any = ring.drain(&events, &ring_shared.event_counts, &ring_shared.tables, &own.hash_key);
-            if any { thread::sleep(TICK) } else { ring.wait(STOP_DELAY) }
+            let any =
+                ring.drain(&events, &ring_shared.waker, &ring_shared.event_counts, &ring_shared.tables, &own.hash_key);
+            if any { thread::sleep(TICK) } else { ring.wait(&stop) }
         }
     };
     let receive = move || receive_batches(&shared, &runtime, inbox, ended, &deciding);
@@ -129,11 +139,15 @@ fn receive_batches(
     mut ended: oneshot::Receiver<()>,
     deciding: &Sender<ResolvedConflict>,
 ) {
+    let mut connections = shared.transport.connection_changes();
     let mut next = || {
         runtime.block_on(async {
-            tokio::select! {
-                _ = &mut ended => None,
-                incoming = inbox.recv() => incoming,
+            loop {
+                tokio::select! {
+                    _ = &mut ended => return None,
+                    incoming = inbox.recv() => return incoming,
+                    Ok(()) = connections.changed() => shared.wake_sender(),
+                }
             }
         })
     };
@@ -149,6 +163,7 @@ fn receive_batches(
                 // A full sync sends these flows too.
                 shared.event_counts.loss.store(true, Relaxed);
             }
+            shared.wake_sender();
         }
         if let Some(reply) = reply {
             // The peer may have disconnected. It then sends the batch again.
@@ -164,11 +179,13 @@ impl Replication {
         let mut next = self.shared.next_view.lock();
         outdate(&mut self.shared.counters.lock().peers);
         *next = Some(view);
+        self.shared.wake_sender();
     }
 
     /// Reports that names of services or backends may have changed.
     pub fn names_changed(&self) {
         self.shared.renamed.store(true, Relaxed);
+        self.shared.wake_sender();
     }
 
     /// Returns the connected peers from which this node has all flows that it needs, for the current slot table.
@@ -212,6 +229,8 @@ impl Replication {
 impl Drop for Replication {
     fn drop(&mut self) {
         self.shared.stopping.store(true, Relaxed);
+        self.shared.wake_sender();
+        let _ = rustix::io::write(&*self.stop, &1u64.to_ne_bytes());
         // The inbox thread waits for this signal.
         drop(self.inbox_ends.take());
         for thread in self.threads.drain(..) {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::{Acquire, Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
@@ -18,7 +18,7 @@ use redirector_policy::version::SupportedVersions;
 use redirector_types::node::{NodeId, name};
 use socket2::{Domain, Socket, Type};
 use tokio::runtime::Handle;
-use tokio::sync::{broadcast, mpsc, oneshot};
+use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use super::log_limiter::LogLimiter;
@@ -114,7 +114,7 @@ pub fn start(
         validity: Mutex::new(identity.validity()),
         lifetime: identity.lifetime,
         peers: RwLock::default(),
-        connection_changes: Arc::default(),
+        connection_changes: watch::Sender::default(),
         inboxes: [consensus.0, flows.0, control.0],
         supervisors: broadcast::Sender::new(INBOX),
         strangers: AtomicU64::new(0),
@@ -227,8 +227,8 @@ impl Transport {
     }
 
     /// Returns a number that changes with [`Transport::connections`].
-    pub fn connection_changes(&self) -> u64 {
-        self.shared.connection_changes.load(Acquire)
+    pub fn connection_changes(&self) -> watch::Receiver<u64> {
+        self.shared.connection_changes.subscribe()
     }
 
     /// Replaces the list of members. Connections to removed members close. New members are dialled, and those with a new

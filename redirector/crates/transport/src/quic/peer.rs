@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::{Relaxed, Release};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -38,7 +38,7 @@ pub(super) struct Peer {
     /// How many connections there were.
     connections_made: AtomicU64,
     /// Changes of the connections of all peers.
-    changes: Arc<AtomicU64>,
+    changes: watch::Sender<u64>,
     counters: Mutex<PeerCounters>,
     /// Limits log lines about failed and lost connections and bad frames.
     pub(super) pace: LogLimiter,
@@ -53,7 +53,7 @@ struct Connections {
 }
 
 impl Peer {
-    pub(super) fn new(own: NodeId, member: Member, lanes: [SendQueue; 3], changes: Arc<AtomicU64>) -> Arc<Self> {
+    pub(super) fn new(own: NodeId, member: Member, lanes: [SendQueue; 3], changes: watch::Sender<u64>) -> Arc<Self> {
         Arc::new(Self {
             id: member.id,
             own,
@@ -170,7 +170,7 @@ impl Peer {
     fn set_current(&self, connection: Option<Connection>) {
         self.current.send_replace(connection);
         // This comes last, so that a reader of the new number also sees the connection.
-        self.changes.fetch_add(1, Release);
+        self.changes.send_modify(|changes| *changes += 1);
     }
 
     /// Ties tasks to the peer: they are aborted when it is removed.

@@ -12,7 +12,7 @@ use redirector_policy::access::KeyHash;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 use tokio::runtime::Handle;
-use tokio::sync::{broadcast, mpsc};
+use tokio::sync::{broadcast, mpsc, watch};
 
 use super::clock::Validity;
 use super::log_limiter::LogLimiter;
@@ -39,7 +39,7 @@ pub(super) struct Shared {
     pub(super) lifetime: Option<Duration>,
     pub(super) peers: RwLock<BTreeMap<NodeId, Arc<Peer>>>,
     /// How often a connection for sending has changed.
-    pub(super) connection_changes: Arc<AtomicU64>,
+    pub(super) connection_changes: watch::Sender<u64>,
     pub(super) inboxes: [mpsc::Sender<Incoming>; 3],
     /// New connections of supervisors.
     pub(super) supervisors: broadcast::Sender<(NodeId, Connection)>,
