@@ -18,8 +18,9 @@ const DSCP_PORT: u16 = 81;
 const DSCPS: [u8; 4] = [46, 24, 16, 8];
 /// Configured capacity in packets per second. The shed levels start at 70, 85 and 95 % of it.
 const CAPACITY: u32 = 8_000;
-/// Packets per second between two thresholds, and the resulting shed level.
-const RATES: [(u32, u64); 3] = [(6_100, 1), (7_100, 2), (9_000, 3)];
+/// Packets per second between two thresholds, and the resulting shed level. Each is below the hysteresis of the next level,
+/// or one burst of the sender would keep the node there.
+const RATES: [(u32, u64); 3] = [(6_100, 1), (6_900, 2), (9_000, 3)];
 /// New connections per priority at each level.
 const ATTEMPTS: u64 = 10;
 /// Attempts per level, since the level may change during one.

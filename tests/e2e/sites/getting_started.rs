@@ -133,6 +133,9 @@ impl Site {
     fn check(&self, guide: &str, host: &str, expected: &[&str]) -> Result<()> {
         let start = Instant::now();
         let followed = self.follow_guide(guide).and_then(|()| self.wait_for_both_web_servers());
+        // The first health checks of new backends are spread over one interval.
+        let are_checked = || Ok(!self.run(host, "redirector status")?.contains("unwatched"));
+        let followed = followed.and_then(|()| wait_until("each backend has had a health check", are_checked));
         let status = match followed.and_then(|()| self.run(host, "redirector status")) {
             Ok(status) => status,
             Err(error) => {
