@@ -12,7 +12,7 @@ use lab::testbed::{Config, Lab, Topology};
 use serde::Serialize;
 
 use crate::flows::{Kind, Node};
-use crate::process::{Usage, memory};
+use crate::process::{Usage, memory, proportional_memory};
 
 const NODES: u8 = 5;
 /// New flows per second during replication.
@@ -28,7 +28,7 @@ const STABLE_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, Serialize)]
 struct Measurement {
     profile: &'static str,
-    /// The load: `idle` or `replicating`.
+    /// The load: `small site`, `idle` or `replicating`.
     at: &'static str,
     nodes: u8,
     flows_per_second: u64,
@@ -40,6 +40,9 @@ struct Measurement {
     resident_mib: Percentiles,
     /// Resident memory without the shared part, in MiB.
     own_mib: Percentiles,
+    /// PSS in MiB, with all BPF maps.
+    total_mib: Percentiles,
+    wakeups_per_second: Percentiles,
     #[serde(flatten)]
     disturbance: Disturbance,
 }
@@ -52,6 +55,7 @@ pub(crate) fn run(short: bool, rows: &mut Rows) -> Result<()> {
         "{:<9} {:<12} {:>20} {:>18} {:>8}  threads",
         "profile", "at", "cpu % p50/p99/max", "resident MiB p50", "steal %"
     );
+    rows.push(&measure_small_site(time)?)?;
     for profile in ["standard", "fast", "extreme"] {
         let topology = Topology { nodes: NODES, backends: 2, ..Topology::new(format!("cpu{}", std::process::id())) };
         let config = Config { heartbeat: Some(profile.into()), flows4: Some(1 << 20), ..Config::standard(&topology) };
@@ -74,6 +78,32 @@ pub(crate) fn run(short: bool, rows: &mut Rows) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Measures three idle nodes with one stateless IPv4 service, and default settings.
+fn measure_small_site(time: Duration) -> Result<Measurement> {
+    let topology = Topology { nodes: 3, backends: 2, ..Topology::new(format!("cpu{}", std::process::id())) };
+    let mut config = Config { flows4: Some(1 << 20), ..Config::standard(&topology).with_holders() };
+    config.vip.truncate(1);
+    config.service.truncate(1);
+    config.pool.truncate(1);
+    let lab = Lab::up(&topology)?;
+    lab.configure(&config)?;
+    lab.start_agents()?;
+    let mut nodes = (1..=topology.nodes).map(|number| Node::of(&lab, number)).collect::<Result<Vec<_>>>()?;
+    wait_until_stable(&nodes)?;
+    measure(&lab, "standard", "small site", &mut nodes, time, |_| {
+        thread::sleep(time);
+        Ok(0)
+    })
+}
+
+/// Returns the bytes of all BPF maps of a node.
+fn map_memory(lab: &Lab, node: &str) -> Result<u64> {
+    let mut list = lab.host(node)?.command(lab::testbed::binary()?);
+    list.args(["maps", "list", "--output=json", "--config"]).arg(lab.config_file(node));
+    let maps: Vec<serde_json::Value> = serde_json::from_slice(&list.output()?.stdout)?;
+    Ok(maps.iter().filter_map(|map| map["memory_bytes"].as_u64()).sum())
 }
 
 /// Waits until all nodes are up and all slots are at their owners, i.e. until Raft commits nothing for a while.
@@ -135,16 +165,24 @@ fn measure(
     threads.sort_by(|one, other| other.1.total_cmp(&one.1));
     threads.truncate(5);
     let memory = nodes.iter().map(|node| memory(node.pid)).collect::<Result<Vec<_>>>()?;
+    let total = lab
+        .nodes()
+        .into_iter()
+        .zip(&*nodes)
+        .map(|(name, node)| Ok(proportional_memory(node.pid)? + map_memory(lab, &name)?));
+    let total = total.collect::<Result<Vec<_>>>()?;
     let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
     let measurement = Measurement {
         profile,
         at,
-        nodes: NODES,
+        nodes: nodes.len() as u8,
         flows_per_second: (flows as f64 / time.as_secs_f64()) as u64,
         cpu_pct: Percentiles::of_ms(shares.iter().map(|share| share.all))?,
         threads_cpu_pct: threads,
         resident_mib: Percentiles::of_ms(memory.iter().map(|(_, all)| mib(*all)))?,
         own_mib: Percentiles::of_ms(memory.iter().map(|(own, _)| mib(*own)))?,
+        total_mib: Percentiles::of_ms(total.into_iter().map(mib))?,
+        wakeups_per_second: Percentiles::of_ms(shares.iter().map(|share| share.wakeups_per_second))?,
         disturbance: meter.disturbance(),
     };
     let Percentiles { p50, p99, max } = measurement.cpu_pct;

@@ -10,6 +10,8 @@ use anyhow::{Context as _, Result, ensure};
 /// The CPU time of a process at one moment.
 pub(crate) struct Usage {
     at: Instant,
+    /// How often its threads have gone to sleep.
+    sleeps: u64,
     /// By thread id: name, and CPU time in nanoseconds.
     threads: BTreeMap<i32, (String, u64)>,
 }
@@ -17,6 +19,7 @@ pub(crate) struct Usage {
 /// CPU time of a process in a period, in percent of one core.
 pub(crate) struct Share {
     pub(crate) all: f64,
+    pub(crate) wakeups_per_second: f64,
     /// By thread name, the largest first, without threads that did not run.
     pub(crate) threads: Vec<(String, f64)>,
 }
@@ -25,6 +28,7 @@ impl Usage {
     /// Reads the CPU time of a process.
     pub(crate) fn of(pid: i32) -> Result<Self> {
         let mut threads = BTreeMap::new();
+        let mut sleeps = 0;
         for entry in fs::read_dir(format!("/proc/{pid}/task")).with_context(|| format!("process {pid} does not run"))? {
             let path = entry?.path();
             // Skip threads that have just ended.
@@ -32,9 +36,11 @@ impl Usage {
                 continue;
             };
             threads.insert(id.parse()?, used);
+            let status = fs::read_to_string(path.join("status")).unwrap_or_default();
+            sleeps += status.lines().find_map(|line| number_after(line, "voluntary_ctxt_switches:")).unwrap_or(0);
         }
         ensure!(!threads.is_empty(), "no CPU times of threads: the kernel needs CONFIG_SCHED_INFO");
-        Ok(Self { at: Instant::now(), threads })
+        Ok(Self { at: Instant::now(), sleeps, threads })
     }
 
     /// The CPU time since `before`, without threads that have ended.
@@ -50,7 +56,8 @@ impl Usage {
         let used = by_name.into_iter().filter(|(_, time)| *time > 0);
         let mut threads: Vec<_> = used.map(|(name, time)| (name.to_owned(), share(time))).collect();
         threads.sort_by(|one, other| other.1.total_cmp(&one.1));
-        Share { all: share(all), threads }
+        let wakeups_per_second = self.sleeps.saturating_sub(before.sleeps) as f64 * 1e9 / period;
+        Share { all: share(all), wakeups_per_second, threads }
     }
 }
 
@@ -76,4 +83,23 @@ pub(crate) fn memory(pid: i32) -> Result<(u64, u64)> {
         Ok(line.trim().trim_end_matches(" kB").parse::<u64>()? * 1024)
     };
     Ok((field("RssAnon:")?, field("VmRSS:")?))
+}
+
+/// Proportional memory (PSS) of a process in bytes, without its mapped BPF maps.
+pub(crate) fn proportional_memory(pid: i32) -> Result<u64> {
+    let mut is_map = false;
+    let mut kib = 0;
+    for line in fs::read_to_string(format!("/proc/{pid}/smaps"))?.lines() {
+        is_map |= line.ends_with("bpf-map");
+        if let Some(pss) = number_after(line, "Pss:")
+            && !std::mem::take(&mut is_map)
+        {
+            kib += pss;
+        }
+    }
+    Ok(kib * 1024)
+}
+
+fn number_after(line: &str, name: &str) -> Option<u64> {
+    line.strip_prefix(name)?.split_whitespace().next()?.parse().ok()
 }

@@ -51,6 +51,8 @@ struct Measurement {
     events_lost: u64,
     /// CPU time of both agents together, in percent of one core.
     agents_cpu_pct: f64,
+    /// CPU time of one agent for each flow of the cluster.
+    cpu_us: f64,
     threads_cpu_pct: Vec<(String, f64)>,
     #[serde(flatten)]
     disturbance: Disturbance,
@@ -133,6 +135,7 @@ fn measure(flows: u64) -> Result<Measurement> {
         bytes: wire_bytes + memory_bytes,
         events_lost: sum(|one| one.events_lost) as u64,
         agents_cpu_pct: cpu,
+        cpu_us: cpu / 100.0 * elapsed.as_secs_f64() * 1e6 / nodes.len() as f64 / arrived.max(1.0),
         threads_cpu_pct: threads,
         disturbance,
     })

@@ -1,7 +1,10 @@
 //! Disables offloads. On veth they leave checksums incomplete and segments merged, and XDP would see such packets.
 
+use anyhow::ensure;
 use anyhow::{Context, Result};
 use redirector_base::net::ethtool::{Ethtool, Switch};
+
+use super::{Lab, stub};
 
 const OFFLOADS: [(&str, Switch); 5] = [
     ("tx checksumming", Switch::TxChecksum),
@@ -24,4 +27,25 @@ pub(super) fn disable(interface: &str) -> Result<()> {
         }
     }
     Ok(())
+}
+
+impl Lab {
+    /// Gives a host without XDP the TSO and GRO of a NIC. The switch segments its packets and finishes their checksums, so
+    /// other hosts get what a wire would carry.
+    ///
+    /// # Errors
+    /// The lab has no such host, or the kernel rejects a change.
+    pub fn enable_offloads(&self, host: &str) -> Result<()> {
+        // A veth has no TSO while its peer has an XDP program.
+        self.host("bridge")?.run(|| stub::detach(host).and_then(|()| disable(host)))??;
+        self.host(host)?.run(|| {
+            stub::detach("eth0")?;
+            let ethtool = Ethtool::open("eth0")?;
+            for feature in ["tx-checksum-ip-generic", "tx-generic-segmentation", "tx-tcp-segmentation", "rx-gro"] {
+                ethtool.set_feature(&ethtool.features()?, feature, true)?;
+                ensure!(ethtool.features()?.is_on(feature) == Some(true), "cannot enable {feature} on {host}");
+            }
+            Ok(())
+        })?
+    }
 }

@@ -1,6 +1,7 @@
 //! The balancers and their configurations. Each has its own host and VIP. None writes a log of requests.
 
 use std::net::Ipv4Addr;
+use std::ops::RangeInclusive;
 
 use anyhow::Result;
 
@@ -12,6 +13,9 @@ const BACKEND: Role = Role::Backend(1);
 
 /// A second address of the backend. Replies from it go through the node that translates.
 pub(super) const NAT_BACKEND: Ipv4Addr = Ipv4Addr::new(10, 77, 2, 101);
+
+/// The product's default of `flows4`.
+const DEFAULT_FLOWS: u32 = 1 << 20;
 
 /// A way to the backend. Its number is that of its host and its VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -28,16 +32,19 @@ pub(super) enum Balancer {
     Local,
     /// Redirector in mode `snat`.
     Snat,
+    /// The same with three nodes.
+    SnatCluster,
 }
 
 impl Balancer {
     /// In the order of the results.
-    pub(super) const ALL: [Self; 9] = [
+    pub(super) const ALL: [Self; 10] = [
         Self::Direct,
         Self::Redirector,
         Self::Local,
         Self::Nat,
         Self::Snat,
+        Self::SnatCluster,
         Self::Nftables,
         Self::Haproxy,
         Self::Nginx,
@@ -45,7 +52,8 @@ impl Balancer {
     ];
 
     /// Those of the default run.
-    pub(super) const MAIN: [Self; 5] = [Self::Redirector, Self::Snat, Self::Nftables, Self::Haproxy, Self::Ipvs];
+    pub(super) const MAIN: [Self; 6] =
+        [Self::Redirector, Self::Snat, Self::SnatCluster, Self::Nftables, Self::Haproxy, Self::Ipvs];
 
     /// Returns its name, with the method: only with DSR do the replies bypass the balancer.
     pub(super) fn name(self) -> &'static str {
@@ -59,17 +67,27 @@ impl Balancer {
             Self::Nat => "Redirector, NAT",
             Self::Local => "Redirector, local backend",
             Self::Snat => "Redirector, source NAT",
+            Self::SnatCluster => "Redirector, source NAT, 3 nodes",
         }
     }
 
     /// Returns the peer whose rate is its target.
     pub(super) fn peer(self) -> Option<Self> {
-        matches!(self, Self::Redirector | Self::Snat).then_some(Self::Haproxy)
+        match self {
+            Self::Redirector | Self::Snat => Some(Self::Haproxy),
+            Self::SnatCluster => Some(Self::Nftables),
+            _ => None,
+        }
     }
 
     /// Returns the address that clients use.
     pub(super) fn address(self) -> Ipv4Addr {
         if self == Self::Direct { BACKEND.v4() } else { vip4(self as u8) }
+    }
+
+    /// Returns the numbers of its hosts.
+    pub(super) fn nodes(self) -> RangeInclusive<u8> {
+        self as u8..=self as u8 + if self == Self::SnatCluster { 2 } else { 0 }
     }
 
     fn host(self) -> String {
@@ -92,7 +110,8 @@ impl Balancer {
     pub(super) fn start(self, lab: &Lab) -> Result<()> {
         let name = self.host();
         let vip = self.address();
-        if !matches!(self, Self::Direct | Self::Redirector | Self::Nat | Self::Local | Self::Snat) {
+        if matches!(self, Self::Haproxy | Self::Nginx | Self::Nftables | Self::Ipvs) {
+            lab.enable_offloads(&name)?;
             let host = lab.host(&name)?;
             host.ip(&[format!("address add {vip}/32 dev eth0")])?;
             // A proxy would run out of source ports within seconds. The backend ignores ARP requests from a VIP.
@@ -121,7 +140,7 @@ impl Balancer {
                 servers::start(lab, &name, &[vip])?;
                 self.start_redirector(lab, "l2", Role::Node(self as u8).v4())
             }
-            Self::Snat => self.start_redirector(lab, "snat", BACKEND.v4()),
+            Self::Snat | Self::SnatCluster => self.start_redirector(lab, "snat", BACKEND.v4()),
             Self::Haproxy => start_haproxy(lab, &name),
             Self::Nginx => servers::start_nginx(lab, &name, &nginx_stream(vip)),
             Self::Nftables => lab.host(&name)?.feed("nft", "nftables", &["-f", "-"], &dnat(vip)),
@@ -129,9 +148,8 @@ impl Balancer {
         }
     }
 
-    /// Starts a single node with the default kind of service for the mode, and L4 checks.
+    /// Starts its nodes with the default kind of service for the mode, and L4 checks.
     fn start_redirector(self, lab: &Lab, mode: &str, backend: Ipv4Addr) -> Result<()> {
-        let host = &self.host();
         let vip = self.address();
         let service = |(protocol, port): (&str, u16)| Service {
             name: format!("{protocol}{port}"),
@@ -139,7 +157,7 @@ impl Balancer {
             protocol: protocol.into(),
             ports: Ports::One(port),
             priority: "normal".into(),
-            stateful: self == Self::Snat,
+            stateful: mode == "snat",
             pool: format!("{protocol}{port}"),
         };
         let service = SERVICES.map(service).to_vec();
@@ -153,15 +171,19 @@ impl Balancer {
         for pool in pool.iter_mut().filter(|pool| pool.name == format!("tcp{IPERF_PORT}")) {
             pool.health.l4_check = Some("off".into());
         }
-        let members = [(self as u8, 1)].into();
-        let config = Config { vip: vec![Vip::new(vip.into())], service, pool, members, ..Config::default() };
+        let members = self.nodes().map(|node| (node, 1)).collect();
+        let flows4 = Some(DEFAULT_FLOWS);
+        let config = Config { vip: vec![Vip::new(vip.into())], service, pool, members, flows4, ..Config::default() };
         lab.configure(&config.with_holders())?;
 
         let mut addresses = vec![vip.into()];
-        addresses.extend((self == Self::Snat).then_some(source_addresses(self as u8)[0]));
-        lab.start_agent(host)?.wait_until("it holds its addresses", || {
-            let held = lab.held_vips(host)?;
-            Ok(addresses.iter().all(|address| held.contains(address)))
+        addresses.extend(self.nodes().filter(|_| mode == "snat").map(|node| source_addresses(node)[0]));
+        let hosts: Vec<String> = self.nodes().map(|node| format!("n{node}")).collect();
+        let agents = hosts.iter().map(|host| lab.start_agent(host)).collect::<Result<Vec<_>>>()?;
+        agents[0].wait_until("the nodes hold their addresses", || {
+            let held = hosts.iter().map(|host| lab.held_vips(host)).collect::<Result<Vec<_>>>()?;
+            let are_all_held = addresses.iter().all(|address| held.iter().any(|held| held.contains(address)));
+            Ok(are_all_held && held.iter().all(|held| !held.is_empty()))
         })
     }
 }

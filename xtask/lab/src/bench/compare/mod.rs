@@ -125,9 +125,14 @@ pub(super) fn run(args: &Args, scope: Scope, rounds: Option<usize>, rows: &mut R
 
 fn measure_rates(args: &Args, scope: Scope, length: (usize, u32), rows: &mut Rows) -> Result<()> {
     // With one backend, direct does the same work as the others.
-    let lab =
-        Lab::up(&Topology { nodes: Balancer::ALL.len() as u8 - 1, backends: 1, ..Topology::for_test("compare") })?;
+    let lab = Lab::up(&Topology {
+        nodes: *Balancer::SnatCluster.nodes().end(),
+        backends: 1,
+        ..Topology::for_test("compare")
+    })?;
     lab.route_vips_on_link()?;
+    lab.enable_offloads("c1")?;
+    lab.enable_offloads(servers::HOST)?;
     lab.host(servers::HOST)?.ip(&[format!("address add {NAT_BACKEND}/16 dev eth0")])?;
     servers::start(&lab, servers::HOST, &[&Balancer::ALL.map(Balancer::address)[..], &[NAT_BACKEND]].concat())?;
     let mut missing = Vec::new();

@@ -164,9 +164,8 @@ In each round, a workload runs through every balancer in turn, and without one.
 ![The same shares as bars](benchmarks.svg)
 
 - With DSR, replies bypass the balancer. They pass through source NAT and proxies, so compare those with each other.
-- Each balancer is a single host in front of one backend. A cluster also pays for the hop, and for copies \
-of tracked flows.
-- The links are veth pairs without segmentation offload. A NIC with it lowers the cost of streams through the others.
+- Each balancer is in front of one backend. Only the cluster of three pays for the hop to the owner and for replication.
+- All hosts without XDP have TSO and GRO. The switch segments their packets in software, as a NIC would in hardware.
 - No balancer is faster than a direct connection. A share above 1 shows the noise of the machine.
 {notes}"
     ))

@@ -55,12 +55,13 @@ pub(super) const ALL: &[Shape] = &[
         title: "Rate, latency and CPU time beside other balancers",
         how: "wrk and dnsperf keep 64 requests open, and iperf3 sends four streams. The servers are nginx, NSD and \
               iperf3. HAProxy has a thread for each CPU, `splice-auto` and the `tcp-smart` options. nftables does \
-              DNAT and masquerades. CPU time is that of the whole machine.",
+              DNAT and masquerades. CPU time is that of the whole machine. The peer of the cluster is nftables, and \
+              that of a single node HAProxy.",
         keys: &["workload", "balancer"],
         figures: &[
             shown("rate.median", "requests/s or Mbit/s"),
             more("rate.ratio_median", "rate, share of direct", 0.25, 0.1),
-            Figure { more_is_better: true, ..shown("rate_to_peer", "rate, ratio to HAProxy") },
+            Figure { more_is_better: true, ..shown("rate_to_peer", "rate, ratio to its peer") },
             shown("p99_ms.median", "p99 ms"),
             less("p99_to_peer", "p99, ratio to HAProxy", 0.25, 0.1),
             shown("slow_connections", "connections on the slow backend"),
@@ -198,6 +199,7 @@ pub(super) const ALL: &[Shape] = &[
             less("memory_bytes", "in memory", 0.05, 1.0),
             less("bytes", "in all", 0.05, 1.0),
             less("events_lost", "events lost", 0.0, 0.5),
+            less("cpu_us", "CPU µs for a flow on each node", 0.25, 0.5),
             less("agents_cpu_pct", "CPU % of both", 0.25, 10.0),
             shown("steal_pct", "steal %"),
         ],
@@ -254,13 +256,15 @@ pub(super) const ALL: &[Shape] = &[
         title: "CPU and memory of agents",
         how: "Runs five real agents on one machine, connected by veth. Shows each agent's share of one core and its \
               resident memory. The CPU time of sending a heartbeat over veth, including its reception, counts for \
-              the sender.",
+              the sender. The small site has three nodes, and one stateless IPv4 service.",
         keys: &["profile", "at"],
         figures: &[
             less("cpu_pct.p50", "CPU % p50", 0.25, 0.3),
             shown("cpu_pct.max", "max"),
             less("resident_mib.p50", "resident MiB p50", 0.15, 5.0),
             shown("own_mib.p50", "of it own"),
+            less("total_mib.p50", "PSS with all maps", 0.15, 5.0),
+            less("wakeups_per_second.p50", "wake-ups/s", 0.25, 20.0),
             shown("flows_per_second", "flows/s"),
             shown("steal_pct", "steal %"),
         ],

@@ -100,7 +100,7 @@ fn screen_names_missed_targets_and_what_was_not_measured() {
 
     let screen = Screen(&all).to_string();
     let end = "Not measured in forward: no live frames\n\nTargets: 1 of 2 met\n  \
-               missed: DNS, slow: rate, ratio to HAProxy 0.80, target ≥ 1\n";
+               missed: DNS, slow: rate, ratio to its peer 0.80, target ≥ 1\n";
     assert!(screen.ends_with(end) && !screen.contains("How fast?"), "{screen}");
 }
 
