@@ -1,4 +1,4 @@
-//! Lets crowded flow tables grow. That takes too long for the event loop, so another thread allocates the memory.
+//! Grows flow tables that are filling up. That takes too long for the event loop, so another thread allocates the memory.
 
 use std::path::Path;
 use std::time::Duration;
@@ -26,7 +26,7 @@ pub(crate) struct TableGrowth([Option<Attempt>; 2]);
 struct Attempt {
     task: JoinHandle<()>,
     began: Time,
-    /// The size of the table before it.
+    /// The size of the table before this attempt.
     from: usize,
 }
 

@@ -31,7 +31,7 @@ const IDLE_TICK: Duration = Duration::from_millis(25);
 /// Tick interval after this long without any work. Whatever changes then wakes the thread.
 const RESTING_TICK: Duration = Duration::from_millis(500);
 
-/// With more flows, the thread does not rest: its part of the refresh round would delay new flows.
+/// With more flows, the thread keeps its full tick rate: its part of the refresh round would delay new flows.
 const RESTING_FLOWS_MAX: usize = 10_000;
 
 /// Most events to handle before other work.

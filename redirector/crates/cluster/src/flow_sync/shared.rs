@@ -64,7 +64,7 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    /// Lets the sender look at what has changed.
+    /// Wakes the sender, so that it processes a change.
     pub(super) fn wake_sender(&self) {
         self.has_work.store(true, Relaxed);
         self.waker.ring();

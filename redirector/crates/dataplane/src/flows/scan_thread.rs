@@ -24,7 +24,7 @@ const PAUSE: Duration = Duration::from_millis(40);
 /// The same while a short migration runs, a backend drains, or closed flows fill the table. A whole scan takes 1 s.
 const SHORT_PAUSE: Duration = Duration::from_millis(8);
 
-/// Pauses are saved up to this length while the parts take little time, so that an idle agent seldom wakes up.
+/// Pauses accumulate up to this length while the parts take little time, so that an idle agent seldom wakes up.
 const LONGEST_PAUSE: Duration = Duration::from_millis(640);
 
 /// The longest that the thread works without a pause, unless one part takes longer.

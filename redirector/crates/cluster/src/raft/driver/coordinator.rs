@@ -200,7 +200,7 @@ impl<D: Disk, A> Coordinator<D, A> {
         self.with_node(RaftNode::tick);
     }
 
-    /// Returns how many of the next ticks have no urgent effect, so that they may be made up for later.
+    /// Returns how many of the next ticks have no urgent effect, so that they can be deferred.
     pub fn idle_ticks(&self) -> u32 {
         self.machine.idle_ticks()
     }

@@ -44,7 +44,7 @@ impl Thread {
         let mut next_round = Time::now();
         self.act();
         loop {
-            // Before a message: the ticks that were slept through would otherwise count as silence after it.
+            // Before a message: the deferred ticks would otherwise count as silence after it.
             let now = Time::now();
             next_tick = next_tick.max(now - MAX_CATCH_UP * TICK);
             while next_tick <= now {
