@@ -19,7 +19,7 @@ use crate::{
 pub struct Bundle {
     /// The source of the objects, as TOML. The controller compares it with what it wants.
     pub text: String,
-    /// Its VIPs.
+    /// Its VIPs. Bundles may share one on different ports, and the settings in the first of them apply.
     pub vips: Vec<VipConfig>,
     /// The services at these VIPs.
     pub services: Vec<ServiceConfig>,
@@ -181,8 +181,10 @@ impl ManagedObjects {
         if self.bundles.is_empty() {
             return config;
         }
+        let mut addresses = HashSet::new();
         for bundle in self.without_conflicts(&config.vips, config.named()).bundles.values() {
-            config.vips.extend_from_slice(&bundle.vips);
+            let new_vips = bundle.vips.iter().filter(|vip| addresses.insert(vip.address));
+            config.vips.extend(new_vips.map(|vip| VipConfig { is_managed: true, ..vip.clone() }));
             config.services.extend_from_slice(&bundle.services);
             config.pools.extend_from_slice(&bundle.pools);
         }
@@ -265,5 +267,12 @@ mod tests {
         for text in ["[limits]", "[[member]]\nname = 'n2'", "[[pool]]\nname = 'p'\ndns = 'example.org'"] {
             assert!(Bundle::parse(text).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn bundles_share_a_vip_on_different_ports() {
+        let second = service("b", "192.0.2.1").replace("80", "443");
+        let complete = managed(&[POOL, &service("a", "192.0.2.1"), &second]).check(&config("")).unwrap();
+        assert_eq!((complete.vips.len(), complete.services.len()), (1, 2));
     }
 }

@@ -74,5 +74,6 @@ fn source_vip(address: Prefix, member: &MemberConfig) -> VipConfig {
         prefix_length: None,
         one_active: None,
         probe: None,
+        is_managed: false,
     }
 }

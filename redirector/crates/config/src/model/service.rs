@@ -48,6 +48,9 @@ pub struct VipConfig {
     /// The check that a node must pass to hold a floating VIP. It goes to the node itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub probe: Option<ProbeConfig>,
+    /// Whether a controller manages it. A backend on a node then translates it, so the kernel does not get the address.
+    #[serde(skip)]
+    pub is_managed: bool,
 }
 
 impl VipConfig {

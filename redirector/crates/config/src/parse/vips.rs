@@ -25,6 +25,7 @@ pub(super) fn vip(mut r: Reader<'_>) -> VipConfig {
         prefix_length: r.number("prefix_length", 1..=128),
         one_active: r.flag("one_active"),
         probe: probe::local(&mut r),
+        is_managed: false,
     };
     let reject = |names: &[&str], why: &str, fix: &str| {
         for name in names.iter().filter(|name| r.has(name)) {

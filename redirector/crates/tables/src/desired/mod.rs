@@ -142,6 +142,8 @@ pub struct DesiredTables {
     pub vips: BTreeMap<Prefix, Vip>,
     /// The VIPs that the kernel accepts for the ports without a service.
     pub passed_vips: BTreeSet<Prefix>,
+    /// The VIPs of a controller. Backends on nodes translate them, as kube-proxy does.
+    pub managed_vips: BTreeSet<Prefix>,
     /// The backup of each pool that has one, by id.
     pub backups: BTreeMap<u16, u16>,
     /// The pool of each service by the configuration, by id. A backup may serve instead.
@@ -378,6 +380,7 @@ pub fn compile_after(
     desired.pools(config, links, before)?;
     desired.services(config, links)?;
     desired.passed_vips = local_vips::passed_to_holder(config);
+    desired.managed_vips = config.vips.iter().filter(|vip| vip.is_managed).map(|vip| vip.address).collect();
     let local_services = desired.mark_local_vips(config, before);
     desired.set_arp_interfaces(config);
     desired.local_clients = LocalClients::of(config, links, &desired);

@@ -124,6 +124,7 @@ impl DesiredTables {
     /// Returns the VIPs whose packets the kernel must accept.
     pub fn local_vips(&self) -> BTreeSet<Prefix> {
         let with_backend = self.vips.iter().filter(|(_, vip)| vip.is_local != 0).map(|(address, _)| address);
-        with_backend.chain(&self.passed_vips).copied().collect()
+        // While a translation is missing, the host's own sockets would answer at a managed VIP.
+        with_backend.chain(&self.passed_vips).filter(|vip| !self.managed_vips.contains(vip)).copied().collect()
     }
 }
