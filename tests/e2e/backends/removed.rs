@@ -136,3 +136,24 @@ fn connections_stay_on_a_removed_backend_while_all_nodes_reboot_in_turn() -> Res
     }
     Ok(())
 }
+
+/// No check would notice that the backend has stopped serving these flows.
+#[test]
+fn udp_flows_leave_a_removed_backend_without_l4_checks_and_connections_stay() -> Result<()> {
+    let topology = Topology { nodes: 1, ..Topology::for_test("unchecked") };
+    let mut config = all_service_kinds(&topology, &["l2"]);
+    config.pool.iter_mut().for_each(|pool| pool.health.l4_check = Some("off".into()));
+    let mut cluster = Cluster::up(&topology, config)?;
+    let udp = targets(&cluster.config, ECHO_PORT);
+    let flows = cluster.lab.client().run(|| Stream::new(320, &udp, 64).start())??;
+    let mut connections = Idle::open(&cluster, &targets(&cluster.config, HTTP_PORT), 100)?;
+    wait_until("all flows have begun", || Ok(flows.sent() > 3 * 64))?;
+
+    cluster.config.pool.iter_mut().for_each(|pool| pool.backend.truncate(2));
+    cluster.apply()?;
+    cluster.lab.refuse("b3", &format!("udp dport {ECHO_PORT} drop"))?;
+    let fault = Instant::now();
+    wait_until("all flows continue on other backends", || Ok(flows.reply_age() < fault.elapsed() / 2))?;
+    ensure!(flows.finish()?.moved > 0, "no flow was on b3");
+    connections.ensure_on(&["b1", "b2", "b3"])
+}

@@ -89,6 +89,8 @@ pub struct PoolRules {
     pub on_drain_timeout: DownAction,
     /// Whether a stateless TCP service may use it. No flow table has the idle connections of such a service.
     pub has_untracked_connections: bool,
+    /// Whether L4 checks are off. No check then takes the same way as clients' packets.
+    pub lacks_l4_checks: bool,
     /// Minimum time that a migration takes.
     pub settle: Duration,
     /// How much longer a Maglev entry migrates for idle connections, which no flow table may have.

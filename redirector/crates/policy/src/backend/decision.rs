@@ -7,7 +7,7 @@ use redirector_ebpf::tables::BackendState;
 
 use super::catalog::{AdminState, BackendId, BackendSpec, Catalog, PoolId, PoolSpec};
 use super::down_cause::DownCause;
-use super::findings::Findings;
+use super::findings::{Failure, Findings};
 use super::input::PolicyInput;
 use super::pool_verdict::{Backend, PoolDecision, evaluate};
 use super::record::{BackendRecord, PoolMode, Rotation};
@@ -89,6 +89,8 @@ impl Decision {
             }
             let rotation = if pool.rules.has_one_active {
                 role(committed.active() == Some(name), input.installed.state(id), findings)
+            } else if is_orphaned(backend, pool, findings.failures.get(&id)) {
+                Rotation::Orphaned
             } else {
                 of.rotation(name, &verdict)
             };
@@ -194,6 +196,14 @@ impl CommittedPool<'_> {
             Rotation::In
         }
     }
+}
+
+/// Returns whether a backend is removed, and could stop serving its UDP flows unnoticed.
+fn is_orphaned(backend: &BackendSpec, pool: &PoolSpec, failure: Option<&Failure>) -> bool {
+    // The connections of a dead host must still be reset.
+    let is_dead = failure.is_some_and(|failure| failure.lasting_cause == DownCause::Unreachable);
+    let is_unchecked = backend.admin == AdminState::Removed && pool.rules.lacks_l4_checks;
+    is_unchecked && pool.rules.on_down == DownAction::Auto && !is_dead
 }
 
 /// Returns the record of a backend about which nothing is decided.

@@ -152,6 +152,7 @@ fn pool_rules(config: &Config, pool: &PoolConfig, services: &[&ServiceConfig]) -
         on_drain_timeout: pool.health.on_drain_timeout,
         has_untracked_connections: services.is_empty()
             || services.iter().any(|service| service.protocol == Protocol::Tcp && !service.stateful),
+        lacks_l4_checks: pool.health.l4_check.is_none(),
         settle: migration_time.min(SETTLE_TIME),
         idle_time: migration_time.saturating_sub(SETTLE_TIME),
         tcp_idle_time: tcp_migration_time.saturating_sub(SETTLE_TIME),

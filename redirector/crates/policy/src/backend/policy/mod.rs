@@ -185,6 +185,7 @@ mod tests {
             drain_timeout: None,
             on_drain_timeout: DownAction::Keep,
             has_untracked_connections: false,
+            lacks_l4_checks: false,
             settle: Duration::ZERO,
             idle_time: Duration::ZERO,
             tcp_idle_time: Duration::ZERO,

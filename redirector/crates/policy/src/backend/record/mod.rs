@@ -63,7 +63,7 @@ pub enum Rotation {
     Leaving,
     /// It is down, and gets no new flows.
     Out,
-    /// Its pool is removed, so no check watches it.
+    /// It is removed, and no L4 check watches it: its pool has none, or is removed too.
     Orphaned,
     /// It is the one backend that serves a pool with `one_active`.
     Active,
