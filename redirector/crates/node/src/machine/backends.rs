@@ -50,6 +50,13 @@ impl Node {
             backends.checks.behind_faulty_links.extend(context.desired.backends_on(peer));
         }
 
+        // Only the data plane of a peer accepts frames for its backends. Probes also pass before that is loaded.
+        let catalog = &context.desired.catalog;
+        let lacks_l4_checks = |id: &_| catalog.pool_of(*id).is_some_and(|pool| pool.rules.lacks_l4_checks);
+        for peer in controller.peers_in(&[PeerState::Unknown, PeerState::Suspect]) {
+            backends.checks.behind_faulty_links.extend(context.desired.backends_on(peer).filter(lacks_l4_checks));
+        }
+
         // Peers still forward the flows of its slots to this node. Its own backends cannot reply to their clients.
         if controller.record().verdict == Verdict::LinkFault {
             backends.checks.behind_faulty_links.extend(context.desired.own_backends());
