@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 
-use redirector_config::{Config, PoolConfig, ProbeConfig, ProbeTarget, Protocol, ServiceConfig};
+use redirector_config::{Config, PoolConfig, ProbeConfig, ProbeKind, ProbeTarget, Protocol, ServiceConfig};
 use redirector_ebpf::tables::path::kind as carried;
 use redirector_ebpf::tables::{Path, XdpInterface};
 
@@ -114,8 +114,13 @@ impl DesiredTables {
                 Some(VipPath { path: Path { mtu: 0, ..*path_entry }, ifindex, mac, vips })
             }
         };
+        let mut probe = probe.clone();
+        // A host does not answer its own ARP requests.
+        if is_local && probe.request == ProbeKind::Neighbour {
+            probe.request = ProbeKind::Icmp;
+        }
         Some(Target {
-            probe: probe.clone(),
+            probe,
             address,
             next_hop,
             interface: interface.to_owned(),
