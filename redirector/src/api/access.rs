@@ -1,7 +1,7 @@
 //! Who may use the control socket. The kernel lets only the agent's user and the group `redirector` connect. Root and
 //! the agent's user may do everything. All others may read what has no secrets.
 //!
-//! A controller gets a second socket, which serves only its managed objects.
+//! A controller gets a second socket, which serves only its managed objects and the status.
 
 use std::fs::{self, Permissions};
 use std::io;

@@ -20,20 +20,31 @@ fn change(cluster: &Cluster, expect: u64, text: Option<&str>) -> Result<Value> {
 fn request(cluster: &Cluster, socket: &str, method: &str, path: &str, body: &str) -> Result<Value> {
     let mut curl = Command::new("curl");
     curl.args(["-gsS", "-X", method, "-d", body, &format!("http://localhost{path}"), "--unix-socket"]);
-    Ok(serde_json::from_str(&step::read(curl.arg(cluster.lab.directory().join("n1/run").join(socket)))?)?)
+    let response = step::read(curl.arg(cluster.lab.directory().join("n1/run").join(socket)))?;
+    Ok(if response.is_empty() { Value::Null } else { serde_json::from_str(&response)? })
 }
 
 /// Tries each operation in the description of the API.
 fn ensure_controller_may_do_nothing_else(cluster: &Cluster) -> Result<()> {
     let description = request(cluster, "n1.sock", "GET", "/v1/openapi.json", "")?;
     let paths = description["paths"].as_object().context("no paths")?;
-    for (path, methods) in paths.iter().filter(|(path, _)| !path.starts_with("/v1/managed")) {
+    for (path, methods) in paths.iter().filter(|(path, _)| !path.starts_with("/v1/managed") && *path != "/v1/status") {
         for method in methods.as_object().context("no methods")?.keys() {
             let response = request(cluster, "controller/n1.sock", &method.to_uppercase(), path, "")?;
             ensure!(response["status"] == 403, "{method} {path}: {response}");
         }
     }
     Ok(())
+}
+
+fn ensure_missing_controller_is_reported(cluster: &Cluster) -> Result<()> {
+    let is_reported = || {
+        let status = request(cluster, "controller/n1.sock", "GET", "/v1/status", "")?;
+        Ok(status["problems"].to_string().contains("controller-missing"))
+    };
+    wait_until("the controller is missing", is_reported)?;
+    request(cluster, "controller/n1.sock", "POST", "/v1/managed/heartbeat", "")?;
+    wait_until("the controller is back", || Ok(!is_reported()?))
 }
 
 #[test]
@@ -62,6 +73,7 @@ fn managed_service_outlives_apply_rollback_and_a_reboot() -> Result<()> {
     ensure!(cluster.run_ok("n1", &["get", "history"])? == history);
 
     ensure_controller_may_do_nothing_else(&cluster)?;
+    ensure_missing_controller_is_reported(&cluster)?;
 
     let file = lab.config_file("n1").display().to_string();
     for command in [&["apply", &file][..], &["rollback"], &["reload"], &["get", "config"]] {

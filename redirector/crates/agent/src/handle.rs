@@ -122,6 +122,10 @@ pub(crate) async fn respond(node: &mut Agent, message: Message) {
         Message::IsDraining(id, reply) => send(reply, is_draining(node, id)),
         Message::Managed(reply) => send(reply, Ok(node.managed_view())),
         Message::ManagedRevision(reply) => send(reply, Ok(node.managed_revision())),
+        Message::ControllerHeartbeat(reply) => {
+            node.controller_seen_at = Time::now();
+            send(reply, Ok(()));
+        }
         Message::Backup(reply) => send(reply, backup(node)),
     }
 }

@@ -96,6 +96,8 @@ struct Agent {
     drops: DropWatch,
     host_policy: PolicyWatch,
     dns: DnsWatch,
+    /// When the last heartbeat of a controller came, or the agent started.
+    controller_seen_at: Time,
     replies: ReplyWatch,
     port_usage: PortUsageWatch,
     reply_sender: ReplySender,

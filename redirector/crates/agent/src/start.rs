@@ -68,6 +68,7 @@ impl Agent {
             drops: DropWatch::default(),
             host_policy: PolicyWatch::default(),
             dns: DnsWatch::default(),
+            controller_seen_at: Time::now(),
             replies: ReplyWatch::default(),
             port_usage: PortUsageWatch::default(),
             reply_sender,

@@ -243,6 +243,7 @@ impl Witness {
             Message::IsDraining(_, reply) => send(reply, Err(self.only_votes())),
             Message::Managed(reply) => send(reply, Err(self.only_votes())),
             Message::ManagedRevision(reply) => send(reply, Err(self.only_votes())),
+            Message::ControllerHeartbeat(reply) => send(reply, Err(self.only_votes())),
         }
     }
 

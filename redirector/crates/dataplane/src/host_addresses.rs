@@ -43,7 +43,7 @@ pub fn check_advertise(file: &str, config: &Config, running: &[VipConfig]) -> Re
 }
 
 /// Returns the subnets of the configured interfaces, each with its interface's name.
-fn subnets(config: &Config) -> Vec<(String, Prefix)> {
+pub fn subnets(config: &Config) -> Vec<(String, Prefix)> {
     let addresses = netlink::interface::addresses().unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot read the subnets of this host: new VIPs without `advertise` count as routed");
         Vec::new()

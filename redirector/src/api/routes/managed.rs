@@ -1,6 +1,7 @@
 //! Routes for a controller, which keeps its objects beside the configuration.
 
 use axum::Json;
+use axum::http::StatusCode;
 use redirector_agent::change::managed::{ManagedChange, ManagedRevision, ManagedView};
 use redirector_agent::request::Operation;
 use utoipa_axum::routes;
@@ -11,7 +12,10 @@ use crate::api::Problem;
 use crate::api::types::Changed;
 
 pub(super) fn restricted() -> Routes {
-    Routes::new().routes(routes!(managed, manage)).routes(routes!(managed_revision))
+    Routes::new()
+        .routes(routes!(managed, manage))
+        .routes(routes!(managed_revision))
+        .routes(routes!(controller_heartbeat))
 }
 
 /// Show the VIPs, services and pools that a controller manages.
@@ -28,8 +32,15 @@ async fn manage(node: Node, user: User, JsonBody(body): JsonBody<ManagedChange>)
     change(node, user, Operation::Manage { change: body }).await
 }
 
-/// Show the revision of the managed objects, and whether this node leads.
+/// Show the revision of the managed objects, and whether this node can commit changes.
 #[utoipa::path(get, path = "/v1/managed/revision", tag = "admin", responses((status = OK, body = ManagedRevision)))]
 async fn managed_revision(node: Node) -> Result<Json<ManagedRevision>, Problem> {
     Ok(Json(node.agent.managed_revision().await?))
+}
+
+/// Report that the controller on this host works. After 15 s without this request, `status` reports it as missing.
+#[utoipa::path(post, path = "/v1/managed/heartbeat", tag = "admin", responses((status = NO_CONTENT)))]
+async fn controller_heartbeat(node: Node) -> Result<StatusCode, Problem> {
+    node.agent.controller_heartbeat().await?;
+    Ok(StatusCode::NO_CONTENT)
 }

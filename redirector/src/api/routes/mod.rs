@@ -122,8 +122,8 @@ pub(super) fn router(served: Served) -> Router {
 
 /// Returns the routes of the socket for a controller.
 pub(super) fn controller_router(served: Served) -> Router {
-    Router::from(managed::restricted())
-        .fallback(async || Problem::new(StatusCode::FORBIDDEN, "a controller may only use /v1/managed"))
+    Router::from(managed::restricted().merge(views::summary()))
+        .fallback(async || Problem::new(StatusCode::FORBIDDEN, "a controller may only use /v1/managed and /v1/status"))
         .layer(middleware::map_response(rejection_as_problem))
         .layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX))
         .with_state(Arc::new(served))

@@ -22,8 +22,7 @@ use crate::api::why::{Explanation, WhyRequest, explain};
 
 /// Returns the routes for all clients, also those of the HTTP listener.
 pub(super) fn readable() -> Routes {
-    Routes::new()
-        .routes(routes!(status))
+    summary()
         .routes(routes!(nodes))
         .routes(routes!(services))
         .routes(routes!(backends))
@@ -43,6 +42,11 @@ pub(super) fn readable() -> Routes {
         .routes(routes!(stats))
         .routes(routes!(rates))
         .routes(routes!(why))
+}
+
+/// Returns the only view that a controller may read too.
+pub(super) fn summary() -> Routes {
+    Routes::new().routes(routes!(status))
 }
 
 /// Returns the routes that only the control socket has. They name clients and users.

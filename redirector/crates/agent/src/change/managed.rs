@@ -1,12 +1,15 @@
 //! Requests of a controller, which keeps [its objects](redirector_config::ManagedObjects) beside the configuration.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
+use redirector_base::clock::TimeExt as _;
 use redirector_cluster::raft::driver::ProposeError;
-use redirector_config::{Bundle, BundleChanges, Config, ConfigVersion};
-use redirector_dataplane::host_addresses::decide_advertise;
-use redirector_policy::raft_status::Role;
+use redirector_config::{Bundle, BundleChanges, Config, ConfigVersion, Prefix};
+use redirector_dataplane::host_addresses::{decide_advertise, subnets};
+use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
 use redirector_policy::state::{Command, CommandError};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -15,6 +18,9 @@ use super::error::ApplyError;
 use super::outcome::PendingChange;
 use crate::Agent;
 
+/// Time without a heartbeat after which a controller counts as missing. The restart of a pod takes less.
+const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// What a controller polls.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ManagedRevision {
@@ -22,8 +28,8 @@ pub struct ManagedRevision {
     pub revision: u64,
     /// The running version of the configuration.
     pub version: ConfigVersion,
-    /// Whether this node leads a quorum. Of several controllers, only the one on this node should write.
-    pub is_leader: bool,
+    /// Whether this node is part of a quorum, and so can commit changes.
+    pub has_quorum: bool,
 }
 
 /// The committed objects of the controller.
@@ -35,6 +41,8 @@ pub struct ManagedView {
     pub bundles: BTreeMap<String, BundleView>,
     /// Addresses and prefixes that the configuration uses.
     pub reserved: Vec<String>,
+    /// The subnets of this node's interfaces, as prefixes. A backend in mode `l2` must be in one of them.
+    pub subnets: Vec<String>,
 }
 
 /// Objects that a controller puts and deletes together.
@@ -42,8 +50,8 @@ pub struct ManagedView {
 pub struct BundleView {
     /// The TOML that the controller has sent.
     pub text: String,
-    /// The addresses of its VIPs.
-    pub vips: Vec<String>,
+    /// The backends of its pools that have not passed their first check yet.
+    pub joining: Vec<String>,
 }
 
 /// A change of the managed objects.
@@ -62,21 +70,34 @@ impl Agent {
         ManagedRevision {
             revision: self.cluster.state().map_or(0, |state| state.managed.revision),
             version: self.config.saved.running_version(),
-            is_leader: status.is_some_and(|status| status.role == Role::Leader && status.has_quorum),
+            has_quorum: status.is_some_and(|status| status.has_quorum) && self.cluster.check_membership().is_ok(),
         }
     }
 
     pub(crate) fn managed_view(&self) -> ManagedView {
         let state = self.cluster.state().unwrap_or_default();
-        let view = |bundle: &Bundle| BundleView {
-            text: bundle.text.clone(),
-            vips: bundle.vips.iter().map(|vip| vip.address.to_string()).collect(),
+        let view = |bundle: &Bundle| {
+            let pools = bundle.pools.iter().filter_map(|pool| state.pools.get(&pool.name));
+            BundleView { text: bundle.text.clone(), joining: pools.flat_map(|pool| pool.joining.clone()).collect() }
         };
+        let subnets = subnets(&self.config.running).into_iter().map(|(_, subnet)| subnet).filter(has_neighbours);
         ManagedView {
             revision: state.managed.revision,
             bundles: state.managed.bundles.iter().map(|(name, bundle)| (name.clone(), view(bundle))).collect(),
             reserved: self.config.configured.used_addresses().map(|prefix| prefix.to_string()).collect(),
+            subnets: subnets.map(|subnet| subnet.to_string()).collect(),
         }
+    }
+
+    /// Returns a problem if this node has managed objects, and no controller that could update them.
+    pub(crate) fn controller_problem(&self) -> Option<ClusterProblem> {
+        if self.config.saved.managed.bundles.is_empty() || self.controller_seen_at.elapsed() < CONTROLLER_TIMEOUT {
+            return None;
+        }
+        let cause = "its controller does not run, or cannot reach the API server: Services change only while another \
+                     node has a working one";
+        let next = "kubectl get pods -A -o wide -l app.kubernetes.io/name=redirector";
+        Some(ClusterProblem::new(ProblemKind::ControllerMissing, &self.config.running.node.name, cause, next))
     }
 
     /// Checks a controller's change on this node, and prepares its proposal.
@@ -112,4 +133,9 @@ impl Agent {
             *vip = decided;
         }
     }
+}
+
+/// Returns whether backends or VIPs can be in a subnet.
+fn has_neighbours(subnet: &Prefix) -> bool {
+    !subnet.is_single() && !matches!(subnet.address(), IpAddr::V6(address) if address.is_unicast_link_local())
 }

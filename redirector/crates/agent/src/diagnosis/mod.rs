@@ -71,6 +71,7 @@ impl Agent {
         problems.extend(self.backend_link_problems());
         problems.extend(self.connection_problems());
         problems.extend(self.dns_problems());
+        problems.extend(self.controller_problem());
         problems.extend(self.vip_conflicts());
         problems.extend(self.exposure());
         problems.extend(self.down_services());

@@ -36,6 +36,7 @@ pub enum Message {
     IsDraining(NodeId, Reply<bool>),
     Managed(Reply<ManagedView>),
     ManagedRevision(Reply<ManagedRevision>),
+    ControllerHeartbeat(Reply<()>),
     Backup(Reply<Backup>),
 }
 
@@ -114,6 +115,14 @@ impl Handle {
     /// Fails on a witness, and if the agent is stopping.
     pub async fn managed_revision(&self) -> Result<ManagedRevision, Rejection> {
         self.call(Message::ManagedRevision).await?
+    }
+
+    /// Records that the controller on this host works.
+    ///
+    /// # Errors
+    /// Fails on a witness, and if the agent is stopping.
+    pub async fn controller_heartbeat(&self) -> Result<(), Rejection> {
+        self.call(Message::ControllerHeartbeat).await?
     }
 
     /// Returns a backup of the committed state.

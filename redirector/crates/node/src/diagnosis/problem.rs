@@ -50,6 +50,7 @@ kinds! {
     ConnectionsFail "connections-fail" "The connections of clients fail, although the checks pass.";
     PathDown "path-down" "A path to a backend fails, and another one serves.";
     DnsFailed "dns-failed" "The DNS name of a pool or a backend has no usable answer.";
+    ControllerMissing "controller-missing" "A node has managed objects, but no working controller.";
     GroupDown "group-down" "No instance of a group serves.";
     GroupDegraded "group-degraded" "An instance of a group has a problem, or could not be promoted.";
     ServiceDown "service-down" "A service has no healthy backend.";
