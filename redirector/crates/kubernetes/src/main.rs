@@ -10,12 +10,8 @@
 //! It stores nothing. The committed bundle of a Service is the allocation of its addresses.
 
 mod agent;
-mod commit;
-mod committed;
-mod plan;
+mod controller;
 mod range;
-mod report;
-mod watch;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -27,10 +23,10 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
 use crate::agent::Agent;
-use crate::commit::Committer;
-use crate::plan::{Plan, Settings};
-use crate::report::Reporter;
-use crate::watch::Watches;
+use crate::controller::commit::Committer;
+use crate::controller::plan::{Plan, Settings};
+use crate::controller::report::Reporter;
+use crate::controller::watch::Watches;
 
 /// Time between two looks at the agent and at the watches.
 const POLL: Duration = Duration::from_millis(200);

@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1::{Node, Service, ServiceSpec};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::ResourceExt as _;
 
-use crate::committed::Committed;
+use crate::agent::committed::Committed;
 use crate::range::AddressRange;
 
 /// Name of the pool that all Services with policy `Cluster` share, and of its bundle.

@@ -12,8 +12,8 @@ use kube::runtime::events::{Event, EventType, Recorder};
 use kube::{Api, Client, Resource as _, ResourceExt as _};
 use serde_json::json;
 
-use crate::committed::Committed;
-use crate::plan::{Problems, Services, published_addresses};
+use crate::agent::committed::Committed;
+use crate::controller::plan::{Problems, Services, published_addresses};
 
 /// Time limit for the writes of one round. The next round goes on with the rest, after newer changes of endpoints.
 const TIMEOUT: Duration = Duration::from_secs(5);

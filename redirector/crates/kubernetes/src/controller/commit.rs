@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 
 use crate::agent::{Agent, Decision};
-use crate::plan::{Change, EXCLUDE_LABEL, Problems, Services, WORKERS, is_local};
+use crate::controller::plan::{Change, EXCLUDE_LABEL, Problems, Services, WORKERS, is_local};
 
 /// Time until a refused change is tried again. Finding it among others takes many requests.
 const RETRY: Duration = Duration::from_secs(25);

@@ -1,5 +1,7 @@
 //! The client of the agent's control socket.
 
+pub(crate) mod committed;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,8 +17,8 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::net::UnixStream;
 
-use crate::committed::Committed;
-use crate::plan::Change;
+use crate::agent::committed::Committed;
+use crate::controller::plan::Change;
 
 /// Time limit for a response. A commit waits for the disks of a quorum.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,7 +1,7 @@
 use serde_json::{Value, from_value, json};
 
 use super::*;
-use crate::committed::CommittedBundle;
+use crate::agent::committed::CommittedBundle;
 
 struct Site {
     settings: Settings,

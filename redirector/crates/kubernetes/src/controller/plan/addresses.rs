@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::Service;
 use kube::ResourceExt as _;
 
 use super::{Resources, full_name, internal_addresses, published_addresses, spec};
-use crate::committed::Committed;
+use crate::agent::committed::Committed;
 use crate::range::{AddressRange, successor};
 
 /// Asks for addresses. Unlike `loadBalancerIP`, it can have one of each family.
