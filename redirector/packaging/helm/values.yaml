@@ -1,23 +1,38 @@
-# Addresses for Services: "FIRST-LAST", a prefix, or one address. Required.
-ranges: []
-# The loadBalancerClass to serve, and whether Services without a class are served too.
-class: redirector
-defaultClass: false
-# How the network reaches the addresses: auto, arp, route or none.
-advertise: auto
-
 # Where you have put the image, with its tag. Required.
 image: ""
 imagePullSecrets: []
 
-# The agents' run_dir.
+# Addresses for Services: "FIRST-LAST", a prefix, or one address. They form the pool "default".
+ranges: []
+# How the network reaches them: auto, arp, route or none.
+advertise: auto
+# Further pools. Only name and addresses are required.
+pools: []
+#  - name: public
+#    addresses: [198.51.100.16/28]
+#    namespaces: [ingress]
+#    autoAssign: false
+#    interface: eth1
+#    advertise: auto
+
+# The loadBalancerClass to serve, and whether Services without a class are served too.
+class: redirector
+defaultClass: false
+
+# The greatest number of pods that run an agent. The others are spares.
+# With 0, the pods use the agents of the hosts' package, whose run_dir is runDir.
+agents: 5
 runDir: /run/redirector
-# Each host with an agent needs a controller. On other hosts, it only waits.
+# Further tables of the agents' node.toml, such as {node: {http: "0.0.0.0:4202"}}.
+nodeConfig: {}
+
+# The Nodes that may run an agent. Other Nodes get traffic too.
 nodeSelector:
   kubernetes.io/os: linux
 tolerations:
   - operator: Exists
+# Set no CPU limit: throttling delays failover.
 resources:
   requests:
-    cpu: 10m
-    memory: 32Mi
+    cpu: 50m
+    memory: 128Mi

@@ -1,136 +1,120 @@
-//! The controller that serves Kubernetes Services of type `LoadBalancer`. One runs beside each agent, and only the one on
-//! the Raft leader works. Packets and failover never wait for it.
+//! The program in the pods of the Helm chart. Packets and failover never wait for it.
 //!
-//! ```text
-//! Services, EndpointSlices, Nodes ─► watch ─► plan ─► commit ─► agent: Raft, maps
-//!               ▲                              ▲        │
-//!               └──── status, Events ◄─ report ┴─ committed bundles
-//! ```
-//!
-//! It stores nothing. The committed bundle of a Service is the allocation of its addresses.
+//! | module | runs in | does |
+//! |---|---|---|
+//! | [`lease`] | each pod | elects one pod whose agent has a quorum |
+//! | [`controller`] | the elected pod | turns Services into bundles of the agents, and reports the result |
+//! | [`member`] | each pod, unless the hosts have agents | runs the agent, and keeps its cluster in step with the Nodes |
+//! | [`installation`] | each pod | tells an uninstallation from a restart |
 
 mod agent;
+mod api;
 mod controller;
+mod events;
+mod installation;
+mod lease;
+mod member;
+mod node;
+mod pool;
 mod range;
+mod readiness;
 
+use std::convert::Infallible;
+use std::net::IpAddr;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use clap::Parser;
 use kube::Client;
-use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::sleep;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::agent::Agent;
-use crate::controller::commit::Committer;
-use crate::controller::plan::{Plan, Settings};
-use crate::controller::report::Reporter;
-use crate::controller::watch::Watches;
+use crate::installation::{Installation, Pod};
+use crate::lease::Election;
+use crate::member::Member;
+use crate::readiness::{PodState, Readiness};
 
-/// Time between two looks at the agent and at the watches.
-const POLL: Duration = Duration::from_millis(200);
-
-/// Pause after a commit or a failure. Each commit makes all nodes write to their disks, and compute their tables.
-const PAUSE: Duration = Duration::from_millis(800);
-
-/// Longest time between two rounds. The cause of a refusal may end without any change in Kubernetes.
-const RESYNC: Duration = Duration::from_secs(30);
-
-/// Serve Kubernetes Services of type LoadBalancer. Run it as root beside each agent: in a pod, or with KUBECONFIG.
+/// Serve Kubernetes Services of type LoadBalancer. The Helm chart runs this program.
 #[derive(Parser)]
 #[command(version)]
+enum Command {
+    /// Run in a pod of the DaemonSet.
+    Run(Box<Options>),
+    /// Remove Redirector's addresses from the status of all Services, after an uninstallation.
+    Release,
+}
+
+#[derive(clap::Args)]
 struct Options {
-    /// The agent's `run_dir`. Only its subdirectory `controller` is used.
+    /// The agent's `run_dir`.
     #[arg(long, value_name = "DIR", default_value = "/run/redirector")]
     run_dir: PathBuf,
+    /// The primary address of this Node.
+    #[arg(long, env = "HOST_IP")]
+    address: IpAddr,
     #[command(flatten)]
-    settings: Settings,
+    pod: Pod,
+    #[command(flatten)]
+    services: controller::Settings,
+    #[command(flatten)]
+    agents: member::AgentSettings,
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
-    let options = Options::parse();
+    let command = Command::parse();
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_target(false).init();
-    let client = Client::try_default().await.context("cannot find the API server: run in a pod, or set KUBECONFIG")?;
-
     // The first process of a container ignores signals that have no handler.
-    let mut terminate = signal(SignalKind::terminate())?;
+    let terminate = signal(SignalKind::terminate())?;
+    let client = Client::try_default().await.context("cannot find the API server: run this program in a pod")?;
+    match command {
+        Command::Run(options) => run(*options, client, terminate).await,
+        Command::Release => controller::release_addresses(&client).await,
+    }
+}
+
+async fn run(options: Options, client: Client, mut terminate: Signal) -> Result<()> {
+    let Options { run_dir, address, pod, services, agents } = options;
+    pool::check(&services.pools)?;
+    let sockets = run_dir.join("controller");
+    let installation = Installation::watch(&client, &pod);
+    let election = Election::new(&client, &pod);
+    let mut readiness = Readiness::new(&client, &pod);
+    let control = async {
+        tokio::select! {
+            never = election.run(&sockets) => match never {},
+            never = controller::run(&client, &sockets, &services, &election) => match never {},
+            _ = terminate.recv() => {}
+        }
+    };
+
+    if agents.count == 0 {
+        election.set_eligible(true);
+        tokio::select! {
+            () = control => {}
+            never = follow_host_agent(&election, &mut readiness) => match never {},
+        }
+        if installation.is_removed().await {
+            controller::delete_bundles(&sockets).await?;
+        }
+        return Ok(());
+    }
+
+    let host = member::Host::open(&pod.node, address, run_dir, agents, &services.pools).await?;
+    let mut member = Member::new(&client, &pod, host, &election, &installation);
     tokio::select! {
-        () = run(&options, &client) => {}
-        _ = terminate.recv() => {}
+        () = control => {}
+        never = member.run(&mut readiness) => match never {},
     }
-    Ok(())
+    member.shut_down().await
 }
 
-async fn run(options: &Options, client: &Client) {
-    let mut last_failure = String::new();
+/// Keeps the readiness of a pod that runs no agent itself.
+async fn follow_host_agent(election: &Election, readiness: &mut Readiness) -> Infallible {
+    const NO_AGENT: &str = "no Node has an agent with a quorum: check `redirector status` on the hosts, or set `agents` \
+                            of the chart to run agents in the pods";
     loop {
-        let result = match Agent::find(&options.run_dir.join("controller")).await {
-            Ok(agent) => {
-                last_failure.clear();
-                lead_when_due(&agent, client, &options.settings).await
-            }
-            Err(error) => Err(error),
-        };
-        if let Err(error) = result.map_err(|error| format!("{error:#}"))
-            && error != last_failure
-        {
-            tracing::warn!("{error}");
-            last_failure = error;
-        }
-        sleep(PAUSE).await;
+        let state = if election.state().has_leader { PodState::Ready } else { PodState::Failed(NO_AGENT.to_owned()) };
+        readiness.update(state).await;
+        tokio::time::sleep(lease::POLL).await;
     }
-}
-
-/// Waits until the agent leads, and works until another controller may have written.
-///
-/// The watches begin after the revision was read. So this controller never knows less than the one before it, and
-/// cannot delete a Service that it has merely not heard of.
-async fn lead_when_due(agent: &Agent, client: &Client, settings: &Settings) -> Result<()> {
-    tracing::info!("standing by until this node leads");
-    while !agent.status().await?.is_leader {
-        sleep(POLL).await;
-    }
-
-    tracing::info!("this node leads: reading Services, EndpointSlices and Nodes");
-    let mut status = agent.status().await?;
-    let mut committer = Committer::new(agent, status.revision);
-    let mut reporter = Reporter::new(client.clone());
-    let watches = Watches::start(client);
-    let mut due = Instant::now();
-    while status.is_leader && status.revision == committer.revision() {
-        if watches.are_complete() && (watches.take_change() || due <= Instant::now()) {
-            due = Instant::now() + RESYNC;
-            if let Err(error) = run_round(agent, settings, &watches, &mut committer, &mut reporter).await {
-                tracing::warn!("will retry: {error:#}");
-                due = Instant::now() + PAUSE;
-            }
-        }
-        if status.revision != committer.revision() {
-            sleep(PAUSE).await;
-        }
-        sleep(POLL).await;
-
-        let before = std::mem::replace(&mut status, agent.status().await?);
-        // A deleted Service, or a new version of the configuration, may have freed an address.
-        if status != before {
-            due = Instant::now();
-        }
-    }
-    Ok(())
-}
-
-async fn run_round(
-    agent: &Agent,
-    settings: &Settings,
-    watches: &Watches,
-    committer: &mut Committer<'_>,
-    reporter: &mut Reporter,
-) -> Result<()> {
-    let resources = watches.resources();
-    let Plan { services, changes, mut problems } = Plan::new(settings, &resources, &agent.committed().await?);
-    committer.commit(changes).await?;
-    committer.add_refusals(&services, &mut problems);
-    reporter.report(&services, &agent.committed().await?, &problems).await
 }

@@ -19,6 +19,23 @@ impl AddressRange {
     pub(crate) fn contains(&self, address: IpAddr) -> bool {
         (self.first..=self.last).contains(&address)
     }
+
+    pub(crate) fn intersection(self, other: Self) -> Option<Self> {
+        let common = Self { first: self.first.max(other.first), last: self.last.min(other.last) };
+        (common.first <= common.last).then_some(common)
+    }
+}
+
+impl From<IpNet> for AddressRange {
+    fn from(prefix: IpNet) -> Self {
+        Self { first: prefix.network(), last: prefix.broadcast() }
+    }
+}
+
+impl From<IpAddr> for AddressRange {
+    fn from(address: IpAddr) -> Self {
+        Self { first: address, last: address }
+    }
 }
 
 /// Returns the next higher address, if its family has one.
@@ -37,7 +54,7 @@ impl FromStr for AddressRange {
         if let Ok(prefix) = text.parse::<IpNet>()
             && prefix == prefix.trunc()
         {
-            return Ok(Self { first: prefix.network(), last: prefix.broadcast() });
+            return Ok(prefix.into());
         }
         let (first, last) = text.split_once('-').unwrap_or((text, text));
         match (first.trim().parse::<IpAddr>(), last.trim().parse::<IpAddr>()) {

@@ -1,22 +1,107 @@
 //! The bundles as the agent reports them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use serde::Deserialize;
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
 
+use crate::pool::Advertise;
 use crate::range::AddressRange;
 
 /// What the cluster has committed.
 #[derive(Default, Deserialize)]
 pub(crate) struct Committed {
+    pub(crate) revision: u64,
     pub(crate) bundles: BTreeMap<String, CommittedBundle>,
     /// The addresses that the operator's configuration uses.
     pub(crate) reserved: Vec<AddressRange>,
+    /// The subnets of the interfaces that have the XDP program.
+    pub(crate) subnets: Vec<IpNet>,
 }
 
 #[derive(Deserialize)]
+#[serde(from = "BundleView")]
 pub(crate) struct CommittedBundle {
     pub(crate) text: String,
-    pub(crate) vips: Vec<IpAddr>,
+    /// The backends that have not passed their first probe yet.
+    pub(crate) joining: Vec<String>,
+    tables: Tables,
+}
+
+#[derive(Deserialize)]
+struct BundleView {
+    text: String,
+    joining: Vec<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Tables {
+    vip: Vec<Vip>,
+    service: Vec<ServiceTable>,
+    pool: Vec<PoolTable>,
+}
+
+/// A `[[vip]]`.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Vip {
+    pub(crate) address: IpAddr,
+    pub(crate) advertise: Advertise,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) interface: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct ServiceTable {
+    protocol: String,
+    ports: Vec<i32>,
+}
+
+#[derive(Deserialize)]
+struct PoolTable {
+    backend: Vec<BackendTable>,
+}
+
+#[derive(Deserialize)]
+struct BackendTable {
+    name: String,
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Port {
+    /// In lower case.
+    pub(crate) protocol: String,
+    pub(crate) number: i32,
+}
+
+impl From<BundleView> for CommittedBundle {
+    fn from(BundleView { text, joining }: BundleView) -> Self {
+        // A bundle that another program has written belongs to no Service, and is deleted.
+        Self { tables: toml::from_str(&text).unwrap_or_default(), text, joining }
+    }
+}
+
+impl CommittedBundle {
+    pub(crate) fn vips(&self) -> &[Vip] {
+        &self.tables.vip
+    }
+
+    pub(crate) fn addresses(&self) -> Vec<IpAddr> {
+        self.vips().iter().map(|vip| vip.address).collect()
+    }
+
+    /// Returns whether the agents have a backend, and have found it healthy once.
+    pub(crate) fn has_admitted(&self, name: &str) -> bool {
+        let mut backends = self.tables.pool.iter().flat_map(|pool| &pool.backend);
+        backends.any(|backend| backend.name == name) && !self.joining.iter().any(|joining| joining == name)
+    }
+
+    pub(crate) fn ports(&self) -> BTreeSet<Port> {
+        let mut all = BTreeSet::new();
+        for ServiceTable { protocol, ports } in &self.tables.service {
+            all.extend(ports.iter().map(|&number| Port { protocol: protocol.clone(), number }));
+        }
+        all
+    }
 }

@@ -3,10 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
+use tokio::time::sleep;
 
-use crate::agent::{Agent, Decision};
-use crate::controller::plan::{Change, EXCLUDE_LABEL, Problems, Services, WORKERS, is_local};
+use super::plan::{EXCLUDE_LABEL, Plan, WORKERS};
+use super::service::is_local;
+use crate::agent::{Agent, Change, Committed, Decision};
+use crate::events::Reason;
+
+/// How long a follower may take to apply a change that the Raft leader has committed.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
+const APPLY_POLL: Duration = Duration::from_millis(20);
 
 /// Time until a refused change is tried again. Finding it among others takes many requests.
 const RETRY: Duration = Duration::from_secs(25);
@@ -34,6 +41,13 @@ impl<'a> Committer<'a> {
         self.revision
     }
 
+    /// Returns the bundles with all changes of this controller. A plan from older ones could assign an address twice.
+    pub(crate) async fn committed(&self) -> Result<Committed> {
+        let committed = self.agent.committed().await?;
+        ensure!(committed.revision == self.revision, "the agent does not have revision {}", self.revision);
+        Ok(committed)
+    }
+
     /// Commits all changes that the agent accepts. A refused batch is halved until the changes at fault are alone.
     pub(crate) async fn commit(&mut self, mut changes: Vec<Change>) -> Result<()> {
         self.refusals.retain(|_, refusal| refusal.at.elapsed() < RETRY && changes.contains(&refusal.change));
@@ -48,6 +62,7 @@ impl<'a> Committer<'a> {
                 (Decision::Accepted, _) => {
                     self.revision += 1;
                     tracing::info!(revision = self.revision, first = batch[0].bundle, count = batch.len(), "committed");
+                    self.wait_until_applied().await?;
                 }
                 (Decision::Refused(reason), [change]) => {
                     let refusal = Refusal { change: change.clone(), reason, at: Instant::now() };
@@ -62,9 +77,18 @@ impl<'a> Committer<'a> {
         Ok(())
     }
 
+    async fn wait_until_applied(&self) -> Result<()> {
+        let started = Instant::now();
+        while self.agent.status().await?.revision < self.revision {
+            ensure!(started.elapsed() < APPLY_TIMEOUT, "the agent has not applied revision {}", self.revision);
+            sleep(APPLY_POLL).await;
+        }
+        Ok(())
+    }
+
     /// Adds the agent's reasons to the problems of the Services that they affect.
-    pub(crate) fn add_refusals(&self, services: &Services, problems: &mut Problems) {
-        for (name, service) in services {
+    pub(crate) fn add_refusals(&self, plan: &mut Plan) {
+        for (name, service) in &plan.services {
             let problem = match (self.refusals.get(WORKERS), self.refusals.get(name)) {
                 (Some(Refusal { reason, .. }), _) if !is_local(service) => {
                     format!("a worker cannot be used: correct this, or give it the label {EXCLUDE_LABEL}: {reason}")
@@ -72,7 +96,7 @@ impl<'a> Committer<'a> {
                 (_, Some(Refusal { reason, .. })) => reason.clone(),
                 _ => continue,
             };
-            problems.entry(name.clone()).or_insert(problem);
+            plan.problems.entry((name.clone(), Reason::Refused)).or_insert(problem);
         }
     }
 }

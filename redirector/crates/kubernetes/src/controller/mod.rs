@@ -1,6 +1,201 @@
-//! Turns Services into bundles of the agents.
+//! Turns Services of type `LoadBalancer` into bundles of the agents. It runs in the pod that holds the Lease.
+//!
+//! ```text
+//! Services, EndpointSlices, Nodes ─► watch ─► plan ─► commit ─► agent: Raft, maps
+//!               ▲                              ▲        │
+//!               └──── status, Events ◄─ report ┴─ committed bundles
+//! ```
+//!
+//! It stores nothing. The committed bundle of a Service is the allocation of its addresses.
 
-pub(crate) mod commit;
-pub(crate) mod plan;
-pub(crate) mod report;
-pub(crate) mod watch;
+mod commit;
+mod plan;
+mod report;
+mod service;
+mod survey;
+mod watch;
+
+use std::convert::Infallible;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use kube::Client;
+use tokio::time::sleep;
+
+use self::commit::Committer;
+use self::plan::Plan;
+pub(crate) use self::plan::Settings;
+use self::report::Reporter;
+pub(crate) use self::report::release_addresses;
+use self::survey::Survey;
+use self::watch::Watches;
+use crate::agent::{Agent, Change, Committed};
+use crate::api::FailureLog;
+use crate::lease::{Election, Role};
+
+/// Time between two looks at the agent and at the watches.
+const POLL: Duration = Duration::from_millis(200);
+
+/// Pause after a commit or a failure. Each commit makes all nodes write to their disks, and compute their tables.
+const PAUSE: Duration = Duration::from_millis(800);
+
+/// Longest time between two rounds. A problem may begin or end without any change in Kubernetes.
+const RESYNC: Duration = Duration::from_secs(3);
+
+/// Time for which rounds may fail before each Service gets an Event.
+const FAILURE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Does the work of this pod's role. `sockets` is the directory of the agent's socket.
+pub(crate) async fn run(client: &Client, sockets: &Path, settings: &Settings, election: &Election) -> Infallible {
+    let mut reporter = Reporter::new(client);
+    let mut failures = FailureLog::default();
+    loop {
+        let role = election.state().role;
+        let work = async {
+            match role {
+                Role::Standby => std::future::pending().await,
+                Role::Leader => lead(client, sockets, settings, &mut reporter).await,
+                Role::Reporter => report_missing_quorum(client, settings, &mut reporter).await,
+            }
+        };
+        tokio::select! {
+            result = work => {
+                failures.record(&result);
+                sleep(PAUSE).await;
+            }
+            () = wait_until(|| election.state().role != role) => {
+                tracing::info!(role = ?election.state().role, "the controller has a new role");
+            }
+        }
+    }
+}
+
+async fn wait_until(condition: impl Fn() -> bool) {
+    while !condition() {
+        sleep(POLL).await;
+    }
+}
+
+/// Works until another controller has written.
+///
+/// The watches begin after the revision was read. So this controller never knows less than the one before it, and
+/// cannot delete a Service that it has merely not heard of.
+async fn lead(client: &Client, sockets: &Path, settings: &Settings, reporter: &mut Reporter) -> Result<()> {
+    let (agent, status) = Agent::find(sockets).await?;
+    let committer = Committer::new(&agent, status.revision);
+    let watches = Watches::start(client);
+    wait_until(|| watches.are_complete()).await;
+
+    let survey = Survey::new(&watches).await;
+    let mut leader = Leader {
+        agent: &agent,
+        settings,
+        watches: &watches,
+        survey: &survey,
+        committer,
+        reporter,
+        in_sync_at: Instant::now(),
+    };
+    tokio::select! {
+        result = leader.run() => result,
+        never = survey.run(&agent, &watches) => match never {},
+    }
+}
+
+struct Leader<'a> {
+    agent: &'a Agent,
+    settings: &'a Settings,
+    watches: &'a Watches,
+    survey: &'a Survey,
+    committer: Committer<'a>,
+    reporter: &'a mut Reporter,
+    /// When the agent last had all changes that it accepts.
+    in_sync_at: Instant,
+}
+
+impl Leader<'_> {
+    async fn run(&mut self) -> Result<()> {
+        let mut failures = FailureLog::default();
+        while self.agent.status().await?.revision <= self.committer.revision() {
+            let revision = self.committer.revision();
+            let result = self.run_round().await;
+            failures.record(&result);
+            match result {
+                Ok(interval) if revision == self.committer.revision() => {
+                    let due = Instant::now() + interval;
+                    sleep(POLL).await;
+                    wait_until(|| self.watches.take_change() || due <= Instant::now()).await;
+                }
+                _ => sleep(PAUSE).await,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the time until the next round, if nothing changes in Kubernetes.
+    async fn run_round(&mut self) -> Result<Duration> {
+        match self.update_agent().await {
+            Ok((plan, committed)) => {
+                self.in_sync_at = Instant::now();
+                self.reporter.report(&plan, &committed).await?;
+                // A terminating pod waits for the first probe of its successor.
+                let is_settled = committed.bundles.values().all(|bundle| bundle.joining.is_empty());
+                Ok(if is_settled { RESYNC } else { PAUSE })
+            }
+            Err(error) if self.in_sync_at.elapsed() >= FAILURE_TIMEOUT => {
+                let plan = Plan::blocked(
+                    self.settings,
+                    &self.watches.resources(),
+                    &format!("the controller fails: {error:#}"),
+                );
+                self.reporter.report(&plan, &Committed::default()).await?;
+                Err(error)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn update_agent(&mut self) -> Result<(Plan, Committed)> {
+        let committed = self.committer.committed().await?;
+        // All workers would look unreachable.
+        ensure!(!committed.subnets.is_empty(), "the interfaces of this node are in no subnet");
+        let mut plan = Plan::new(self.settings, &self.watches.resources(), &committed, self.survey.worker_probe());
+        self.committer.commit(std::mem::take(&mut plan.changes)).await?;
+
+        let committed = self.committer.committed().await?;
+        self.committer.add_refusals(&mut plan);
+        plan.add_cluster_problems(&self.survey.problems(), &committed);
+        Ok((plan, committed))
+    }
+}
+
+/// Tells each Service that no controller can serve it.
+async fn report_missing_quorum(client: &Client, settings: &Settings, reporter: &mut Reporter) -> Result<()> {
+    let watches = Watches::start(client);
+    wait_until(|| watches.are_complete()).await;
+    loop {
+        let cause = "no agent of Redirector has a quorum: see the Events of Redirector's pods";
+        reporter.report(&Plan::blocked(settings, &watches.resources(), cause), &Committed::default()).await?;
+        sleep(RESYNC).await;
+    }
+}
+
+/// Takes all Services from the agent of this host, if it has one.
+pub(crate) async fn delete_bundles(sockets: &Path) -> Result<()> {
+    /// The pods of the other hosts make their changes at the same time.
+    const ATTEMPTS: usize = 10;
+
+    let Ok((agent, _)) = Agent::find(sockets).await else { return Ok(()) };
+    let mut result = Ok(());
+    for _ in 0..ATTEMPTS {
+        let Committed { revision, bundles, .. } = agent.committed().await?;
+        if bundles.is_empty() {
+            return Ok(());
+        }
+        let deletions: Vec<Change> = bundles.into_keys().map(|bundle| Change { bundle, text: None }).collect();
+        result = agent.change(revision, &deletions).await.map(drop);
+        sleep(PAUSE).await;
+    }
+    result
+}

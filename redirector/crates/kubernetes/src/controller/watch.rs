@@ -15,7 +15,7 @@ use kube::{Api, Client, Resource};
 use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
 
-use crate::controller::plan::Resources;
+use super::plan::Resources;
 
 /// Pause after a failed request. Only one controller watches, so it needs no backoff.
 const RETRY: Duration = Duration::from_secs(2);

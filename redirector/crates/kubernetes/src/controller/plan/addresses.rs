@@ -1,108 +1,178 @@
 //! Gives each Service one address of each of its families. The first of these that exists counts:
 //!
 //! 1. the address that the Service asks for,
-//! 2. the committed one,
-//! 3. the one in its status, which outlives a cluster that is restored from a backup,
-//! 4. the lowest free one.
+//! 2. the committed one, or else the one in its status, unless the Service asks for another pool,
+//! 3. the one that it had before an uninstallation, if that is still free,
+//! 4. that of Services with the same sharing key, if its ports are free there,
+//! 5. the lowest free one.
 
-use std::collections::HashMap;
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Service;
 use kube::ResourceExt as _;
 
-use super::{Resources, full_name, internal_addresses, published_addresses, spec};
-use crate::agent::committed::Committed;
+use super::claims::Claims;
+use super::{Resources, Services, list};
+use crate::agent::{Committed, Vip};
+use crate::controller::service::{
+    ADDRESSES, POOL, address_request, families, family_of, last_addresses, published_addresses, spec,
+};
+use crate::node::internal_addresses;
+use crate::pool::{AddressPool, Advertise};
 use crate::range::{AddressRange, successor};
 
-/// Asks for addresses. Unlike `loadBalancerIP`, it can have one of each family.
-const ANNOTATION: &str = "redirector.lb/addresses";
-
-pub(super) struct Allocator {
-    ranges: Vec<AddressRange>,
-    /// The addresses of hosts, and the operator's VIPs.
+pub(super) struct Allocator<'a> {
+    pools: &'a [AddressPool],
+    subnets: &'a [IpNet],
+    /// The addresses of hosts and of subnets, and the operator's VIPs.
     reserved: Vec<AddressRange>,
-    /// The Service that has each address. It may be one of another balancer.
-    users: HashMap<IpAddr, String>,
+    pub(super) claims: Claims,
 }
 
-impl Allocator {
-    pub(super) fn new(ranges: &[AddressRange], resources: &Resources, committed: &Committed) -> Self {
+impl<'a> Allocator<'a> {
+    pub(super) fn new(
+        pools: &'a [AddressPool],
+        resources: &Resources,
+        own: &Services,
+        committed: &'a Committed,
+    ) -> Self {
         let nodes = resources.nodes.iter().flat_map(|node| internal_addresses(node));
+        let edges = committed.subnets.iter().flat_map(|subnet| [subnet.network(), subnet.broadcast()]);
         let mut reserved = committed.reserved.clone();
-        reserved.extend(nodes.map(|address| AddressRange { first: address, last: address }));
-        reserved.retain(|one| ranges.iter().any(|range| one.first <= range.last && range.first <= one.last));
-
-        let mut users = HashMap::new();
-        for service in &resources.services {
-            users.extend(published_addresses(service).into_iter().map(|address| (address, full_name(service))));
-        }
-        for (name, bundle) in &committed.bundles {
-            users.extend(bundle.vips.iter().map(|address| (*address, name.clone())));
-        }
-        Self { ranges: ranges.to_vec(), reserved, users }
+        reserved.extend(nodes.chain(edges).map(AddressRange::from));
+        reserved.retain(|range| pools.iter().any(|pool| pool.overlaps(*range)));
+        Self { pools, subnets: &committed.subnets, reserved, claims: Claims::new(resources, own, committed) }
     }
 
-    /// Returns the addresses of a Service that has the `committed` ones so far, or why it cannot have them.
-    pub(super) fn allocate(&mut self, service: &Service, committed: &[IpAddr]) -> Result<Vec<IpAddr>, String> {
-        let name = full_name(service);
-        let families = spec(service).ip_families.as_deref().unwrap_or_default();
-        let is_one_enough = spec(service).ip_family_policy.as_deref() == Some("PreferDualStack");
-        let known = [&requested_addresses(service, families)?, committed, &published_addresses(service)].concat();
-        let none_free =
-            |family: &str| format!("no {family} address is free: add one to the `ranges` of the controller");
+    /// Returns the VIPs of a Service that has the `committed` ones so far, or why it cannot have them.
+    pub(super) fn choose(&self, service: &Service, committed: &[Vip]) -> Result<Vec<Vip>, String> {
+        let pools = self.pools_for(service)?;
+        let mut known = requested_addresses(service)?;
+        let present = committed.iter().map(|vip| vip.address).chain(published_addresses(service));
+        known.extend(present.filter(|address| !self.is_in_other_pool(service, *address)));
 
-        let mut addresses = Vec::new();
-        for family in families {
-            match known.iter().find(|address| family_of(**address) == family) {
-                // A mistake in the ranges must not take a running Service from its clients.
-                Some(address) if committed.contains(address) => addresses.push(*address),
-                Some(address) => addresses.push(self.check(*address, &name)?),
-                None => match self.lowest_free(family) {
-                    Some(address) => addresses.push(address),
-                    None if is_one_enough => {}
-                    None => return Err(none_free(family)),
-                },
+        let is_one_enough = spec(service).ip_family_policy.as_deref() == Some("PreferDualStack");
+        let mut vips = Vec::new();
+        let mut shortage = None;
+        for family in families(service) {
+            let address = known.iter().copied().find(|address| family_of(*address) == family);
+            match address.or_else(|| self.find_address(service, &pools, family)) {
+                Some(address) => vips.push(self.vip(service, address)?),
+                None => shortage = shortage.or_else(|| Some(self.describe_shortage(&pools, family))),
             }
         }
-        if addresses.is_empty() {
-            return Err(none_free(&families.join(" or ")));
+        match shortage {
+            Some(problem) if vips.is_empty() || !is_one_enough => Err(problem),
+            _ => Ok(vips),
         }
-        self.users.extend(addresses.iter().map(|address| (*address, name.clone())));
-        Ok(addresses)
     }
 
-    fn check(&self, address: IpAddr, service: &str) -> Result<IpAddr, String> {
-        // Without the ranges, a tenant could claim the address of the router.
-        let problem = if !self.ranges.iter().any(|range| range.contains(address)) {
-            "is outside the ranges of the controller"
-        } else if self.reserved.iter().any(|range| range.contains(address)) {
-            "belongs to a host, or to a VIP in Redirector's configuration"
-        } else if self.users.get(&address).is_some_and(|user| user != service) {
-            "belongs to another Service"
-        } else {
-            return Ok(address);
+    /// Returns the pools from which a Service may get a new address, the preferred one first.
+    fn pools_for(&self, service: &Service) -> Result<Vec<&'a AddressPool>, String> {
+        let namespace = service.namespace().unwrap_or_default();
+        let mut pools: Vec<_> = self.pools.iter().filter(|pool| pool.admits(&namespace)).collect();
+        let Some(name) = POOL.of(service) else {
+            pools.retain(|pool| pool.is_automatic());
+            pools.sort_by_key(|pool| pool.namespaces.is_empty());
+            return Ok(pools);
         };
-        let ranges: Vec<String> = self.ranges.iter().map(ToString::to_string).collect();
-        Err(format!("{address} {problem}: set the annotation {ANNOTATION} to a free address of {}", ranges.join(", ")))
+        match pools.iter().find(|pool| pool.name == name) {
+            Some(pool) => Ok(vec![pool]),
+            None => {
+                let names = list(pools.iter().map(|pool| &pool.name));
+                Err(format!("the namespace {namespace} has no pool {name}: ask for one of its pools ({names})"))
+            }
+        }
     }
 
-    fn lowest_free(&self, family: &str) -> Option<IpAddr> {
-        let mut ranges = self.ranges.iter().filter(|range| family_of(range.first) == family);
-        ranges.find_map(|range| self.lowest_free_in(range))
+    fn pool_of(&self, address: IpAddr) -> Option<&'a AddressPool> {
+        self.pools.iter().find(|pool| pool.contains(address))
     }
 
-    fn lowest_free_in(&self, range: &AddressRange) -> Option<IpAddr> {
+    fn is_in_other_pool(&self, service: &Service, address: IpAddr) -> bool {
+        POOL.of(service).zip(self.pool_of(address)).is_some_and(|(wanted, pool)| pool.name != wanted)
+    }
+
+    /// Returns the VIP with this address, if a Service may have it.
+    fn vip(&self, service: &Service, address: IpAddr) -> Result<Vip, String> {
+        let namespace = service.namespace().unwrap_or_default();
+        // Without the pools, a tenant could claim the address of the router.
+        let Some(pool) = self.pool_of(address).filter(|pool| pool.admits(&namespace)) else {
+            let ranges =
+                list(self.pools.iter().filter(|pool| pool.admits(&namespace)).flat_map(|pool| &pool.addresses));
+            return Err(format!(
+                "{address} is outside the ranges of this namespace ({ranges}): add it to the chart's values, or set the \
+                 annotation {} to another address",
+                ADDRESSES.name
+            ));
+        };
+        if self.is_in_other_pool(service, address) {
+            return Err(format!("{address} is in the pool {}: ask for that pool, or for another address", pool.name));
+        }
+        if !pool.reachable_ranges(self.subnets).iter().any(|range| range.contains(address)) {
+            return Err(self.describe_unreachable(&address.to_string(), pool));
+        }
+        if self.reserved.iter().any(|range| range.contains(address)) {
+            return Err(format!(
+                "{address} belongs to a host, to the subnet or to a VIP in Redirector's configuration: ask for another \
+                 address"
+            ));
+        }
+        self.claims.check(service, address)?;
+
+        let advertise = pool.advertise();
+        Ok(Vip { address, advertise, interface: pool.interface.clone().filter(|_| advertise == Advertise::Arp) })
+    }
+
+    fn find_address(&self, service: &Service, pools: &[&AddressPool], family: &str) -> Option<IpAddr> {
+        let mut preferred = last_addresses(service).into_iter().chain(self.claims.shared_with(service));
+        let is_possible = |address: &IpAddr| family_of(*address) == family && self.vip(service, *address).is_ok();
+        preferred.find(is_possible).or_else(|| {
+            let ranges = pools.iter().flat_map(|pool| pool.reachable_ranges(self.subnets));
+            ranges.filter(|range| family_of(range.first) == family).find_map(|range| self.lowest_free_in(range))
+        })
+    }
+
+    fn lowest_free_in(&self, range: AddressRange) -> Option<IpAddr> {
         let mut address = range.first;
         while address <= range.last {
             address = match self.reserved.iter().find(|reserved| reserved.contains(address)) {
                 // A prefix of IPv6 is too long to walk through.
                 Some(reserved) => successor(reserved.last)?,
-                None if self.users.contains_key(&address) || is_edge_of_subnet(address) => successor(address)?,
+                None if self.claims.is_used(address) || is_edge_of_subnet(address) => successor(address)?,
                 None => return Some(address),
             };
         }
         None
+    }
+
+    fn describe_shortage(&self, pools: &[&AddressPool], family: &str) -> String {
+        if pools.is_empty() {
+            return format!(
+                "no pool assigns addresses in this namespace automatically: set the annotation {}",
+                POOL.name
+            );
+        }
+        for pool in pools {
+            let reachable = pool.reachable_ranges(self.subnets);
+            let is_outside = |range: &&AddressRange| reachable.iter().all(|part| range.intersection(*part).is_none());
+            if let Some(range) = pool.addresses.iter().filter(|range| family_of(range.first) == family).find(is_outside)
+            {
+                return self.describe_unreachable(&range.to_string(), pool);
+            }
+        }
+        let names = list(pools.iter().map(|pool| &pool.name));
+        format!("no {family} address is free in its pools ({names}): add addresses in the chart's values")
+    }
+
+    fn describe_unreachable(&self, addresses: &str, pool: &AddressPool) -> String {
+        format!(
+            "{addresses} of the pool {} is in no subnet of the nodes ({}): correct the range in the chart's values, or \
+             set `interface` or `advertise` of the pool",
+            pool.name,
+            list(self.subnets)
+        )
     }
 }
 
@@ -114,22 +184,12 @@ fn is_edge_of_subnet(address: IpAddr) -> bool {
     }
 }
 
-/// Returns the family of an address, as Kubernetes writes it.
-fn family_of(address: IpAddr) -> &'static str {
-    if address.is_ipv4() { "IPv4" } else { "IPv6" }
-}
-
-/// Returns the text by which a Service asks for addresses.
-pub(super) fn request(service: &Service) -> Option<&String> {
-    service.annotations().get(ANNOTATION).or(spec(service).load_balancer_ip.as_ref()).filter(|text| !text.is_empty())
-}
-
-fn requested_addresses(service: &Service, families: &[String]) -> Result<Vec<IpAddr>, String> {
-    let mut open = families.to_vec();
+fn requested_addresses(service: &Service) -> Result<Vec<IpAddr>, String> {
+    let mut open = families(service).to_vec();
     let mut addresses = Vec::new();
-    for text in request(service).into_iter().flat_map(|list| list.split(',')) {
+    for text in address_request(service).into_iter().flat_map(|list| list.split(',')) {
         let Ok(address) = text.trim().parse() else {
-            return Err(format!("{text:?} is not an address: correct loadBalancerIP, or the annotation {ANNOTATION}"));
+            return Err(format!("{text:?} is not an address: correct loadBalancerIP, or the annotation that names it"));
         };
         let Some(index) = open.iter().position(|family| family == family_of(address)) else {
             return Err(format!("{address} is not possible: ask for at most one address of each of the ipFamilies"));

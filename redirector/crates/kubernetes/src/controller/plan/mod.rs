@@ -2,57 +2,55 @@
 
 mod addresses;
 mod bundle;
+mod claims;
 #[cfg(test)]
 mod tests;
+mod workers;
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
-use addresses::Allocator;
-use bundle::Workers;
-use k8s_openapi::api::core::v1::{Node, Service, ServiceSpec};
+use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::ResourceExt as _;
 
-use crate::agent::committed::Committed;
-use crate::range::AddressRange;
+use self::addresses::Allocator;
+use self::workers::Workers;
+pub(super) use self::workers::{EXCLUDE_LABEL, KUBE_PROXY_PORT, WORKERS, WorkerProbe};
+use super::service::{address_request, full_name, is_assigned, is_local, last_addresses, object_name, spec};
+use crate::agent::{Change, ClusterProblem, Committed};
+use crate::events::Reason;
+use crate::pool::AddressPool;
 
-/// Name of the pool that all Services with policy `Cluster` share, and of its bundle.
-pub(crate) const WORKERS: &str = "kubernetes-workers";
-
-/// A Node with this label gets no traffic.
-pub(crate) const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
-
-/// Services by `NAMESPACE/NAME`, which is also the name of their bundle.
-pub(crate) type Services = BTreeMap<String, Arc<Service>>;
-
-/// Why a Service is not served as it asks, with the fix, by the same name.
-pub(crate) type Problems = BTreeMap<String, String>;
+/// Services by their full name.
+type Services = BTreeMap<String, Arc<Service>>;
 
 #[derive(clap::Args)]
 pub(crate) struct Settings {
-    /// Addresses for Services: FIRST-LAST, a prefix, or one address. Repeat it for further ranges.
-    #[arg(long = "range", value_name = "RANGE", required = true)]
-    ranges: Vec<AddressRange>,
+    /// An address pool, as JSON with the fields of `pools` in the chart's values. Repeat it for further pools.
+    #[arg(long = "pool", value_name = "JSON", required = true)]
+    pub(crate) pools: Vec<AddressPool>,
     /// Serve the Services with this loadBalancerClass.
     #[arg(long, default_value = "redirector")]
     class: String,
     /// Also serve the Services without a loadBalancerClass.
     #[arg(long)]
     default_class: bool,
-    /// How the network reaches the addresses, as `advertise` of a VIP.
-    #[arg(long, default_value = "auto", value_parser = ["auto", "arp", "route", "none"])]
-    advertise: String,
 }
 
 impl Settings {
-    fn selects(&self, service: &Service) -> bool {
-        let has_class = match &spec(service).load_balancer_class {
+    fn has_class_of(&self, service: &Service) -> bool {
+        match &spec(service).load_balancer_class {
             Some(class) => *class == self.class,
             None => self.default_class,
-        };
-        has_class && spec(service).type_.as_deref() == Some("LoadBalancer")
+        }
+    }
+
+    fn select(&self, resources: &Resources) -> Services {
+        let balanced = resources.services.iter().filter(|one| spec(one).type_.as_deref() == Some("LoadBalancer"));
+        // A mistake in the chart's values must not take a running Service from its clients.
+        let own = balanced.filter(|service| self.has_class_of(service) || is_assigned(service));
+        own.map(|service| (full_name(service), Arc::clone(service))).collect()
     }
 }
 
@@ -64,75 +62,111 @@ pub(crate) struct Resources {
     pub(crate) nodes: Vec<Arc<Node>>,
 }
 
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Change {
-    pub(crate) bundle: String,
-    /// The new TOML. `None` deletes the bundle.
-    pub(crate) text: Option<String>,
-}
-
 #[derive(Default)]
 pub(crate) struct Plan {
     /// The Services of this controller.
     pub(crate) services: Services,
     /// No change depends on a later one.
     pub(crate) changes: Vec<Change>,
-    pub(crate) problems: Problems,
+    /// What is wrong with these Services, with the fix.
+    pub(crate) problems: BTreeMap<(String, Reason), String>,
+    /// The Nodes that cannot get traffic, each with the cause.
+    pub(crate) skipped_nodes: Vec<(Arc<Node>, String)>,
 }
 
 impl Plan {
-    pub(crate) fn new(settings: &Settings, resources: &Resources, committed: &Committed) -> Self {
-        let mut selected: Vec<_> = resources.services.iter().filter(|service| settings.selects(service)).collect();
-        // An address that one Service asks for must not go to another one that would take any. Then the older one wins.
-        selected
-            .sort_by_cached_key(|one| (addresses::request(one).is_none(), one.creation_timestamp(), full_name(one)));
-        let services = selected.iter().map(|service| (full_name(service), Arc::clone(service))).collect();
-        let mut plan = Self { services, ..Self::default() };
-
+    pub(super) fn new(settings: &Settings, resources: &Resources, committed: &Committed, probe: WorkerProbe) -> Self {
+        let mut plan = Self { services: settings.select(resources), ..Self::default() };
         for name in committed.bundles.keys().filter(|name| *name != WORKERS) {
             if !plan.services.contains_key(name) {
                 plan.set(name, None, committed);
             }
         }
 
-        let workers = Workers::new(resources);
-        let needs_shared_pool = selected.iter().any(|service| !is_local(service));
+        let workers = Workers::new(resources, committed, probe);
+        let needs_shared_pool = plan.services.values().any(|service| !is_local(service));
         if needs_shared_pool {
-            plan.set(WORKERS, Some(workers.shared_bundle()), committed);
+            plan.set(WORKERS, Some(bundle::of_workers(&workers)), committed);
         }
 
-        let mut allocator = Allocator::new(&settings.ranges, resources, committed);
-        for service in selected {
-            let name = full_name(service);
-            let Some(addresses) = plan.addresses_of(service, &mut allocator, committed) else { continue };
-            match bundle::of_service(service, &addresses, &settings.advertise, &workers) {
-                Ok(text) => plan.set(&name, Some(text), committed),
-                Err(problem) => _ = plan.problems.insert(name, problem),
+        let mut allocator = Allocator::new(&settings.pools, resources, &plan.services, committed);
+        for service in in_order_of_allocation(&plan.services) {
+            plan.add_service(&service, &mut allocator, &workers, committed);
+            if !settings.has_class_of(&service) {
+                let note = "it is still served, but new Services of its class are not: check `class` and `defaultClass` \
+                            in the chart's values";
+                plan.add_problem(&service, Reason::ClassNotSelected, note.to_owned());
             }
         }
 
         if !needs_shared_pool {
             plan.set(WORKERS, None, committed);
         }
-        plan
+        Self { skipped_nodes: workers.skipped, ..plan }
     }
 
-    /// Returns the addresses at which a Service is served. After a wrong edit, these are the ones that it has.
-    fn addresses_of(
-        &mut self,
-        service: &Service,
-        allocator: &mut Allocator,
-        committed: &Committed,
-    ) -> Option<Vec<IpAddr>> {
-        let name = full_name(service);
-        let present = committed.bundles.get(&name).map(|bundle| bundle.vips.as_slice());
-        match bundle::check_ports(service).and_then(|()| allocator.allocate(service, present.unwrap_or_default())) {
-            Ok(addresses) => Some(addresses),
-            Err(problem) => {
-                self.problems.insert(name, problem);
-                present.map(<[IpAddr]>::to_vec)
+    /// Returns a plan that changes nothing, and says why.
+    pub(super) fn blocked(settings: &Settings, resources: &Resources, cause: &str) -> Self {
+        let note = format!("it gets no new address, and its traffic does not follow its pods, since {cause}");
+        let services = settings.select(resources);
+        let problems = services.keys().map(|name| ((name.clone(), Reason::Unavailable), note.clone())).collect();
+        Self { services, problems, ..Self::default() }
+    }
+
+    /// Adds those problems of `redirector status` that keep clients from a Service.
+    pub(super) fn add_cluster_problems(&mut self, problems: &[ClusterProblem], committed: &Committed) {
+        for (name, service) in &self.services {
+            let Some(bundle) = committed.bundles.get(name) else { continue };
+            let object = object_name(service);
+            let describe = |ClusterProblem { kind, subject, cause }: &ClusterProblem| match kind.as_str() {
+                "vip-conflict" | "vip-not-held" if bundle.addresses().contains(&subject.parse().ok()?) => {
+                    Some(format!("{subject}: {cause}"))
+                }
+                "service-down" | "service-degraded" if subject.rsplit_once('.')?.0 == object => Some(
+                    "no worker passes its health check: check kube-proxy, and the firewall between the Nodes"
+                        .to_owned(),
+                ),
+                _ => None,
+            };
+            if let Some(note) = problems.iter().find_map(describe) {
+                self.problems.entry((name.clone(), Reason::Unavailable)).or_insert(note);
             }
         }
+    }
+
+    fn add_service(
+        &mut self,
+        service: &Service,
+        allocator: &mut Allocator<'_>,
+        workers: &Workers<'_>,
+        committed: &Committed,
+    ) {
+        let name = full_name(service);
+        let present = committed.bundles.get(&name).map(|bundle| bundle.vips()).unwrap_or_default();
+        let vips = match bundle::check_ports(service).and_then(|()| allocator.choose(service, present)) {
+            Ok(vips) => vips,
+            // After a wrong edit, a Service keeps its addresses and still follows its pods.
+            Err(problem) => {
+                self.add_problem(service, Reason::Refused, problem);
+                present.to_vec()
+            }
+        };
+        if vips.is_empty() {
+            return;
+        }
+
+        let ports = allocator.claims.grant(service, &vips);
+        match bundle::of_service(service, &vips, &ports, workers) {
+            Ok(text) => self.set(&name, Some(text), committed),
+            Err(problem) => self.add_problem(service, Reason::Refused, problem),
+        }
+        if let Some(cause) = workers.outage_of(service) {
+            self.add_problem(service, Reason::Unavailable, cause);
+        }
+    }
+
+    fn add_problem(&mut self, service: &Service, reason: Reason, note: String) {
+        self.problems.insert((full_name(service), reason), note);
     }
 
     /// Adds a change, unless it is committed.
@@ -143,28 +177,17 @@ impl Plan {
     }
 }
 
-fn spec(service: &Service) -> &ServiceSpec {
-    static EMPTY: LazyLock<ServiceSpec> = LazyLock::new(ServiceSpec::default);
-    service.spec.as_ref().unwrap_or(&EMPTY)
+/// An address that a Service asks for, or had before, must not go to one that would take any. Then the older one wins.
+fn in_order_of_allocation(services: &Services) -> Vec<Arc<Service>> {
+    let mut ordered: Vec<_> = services.values().cloned().collect();
+    ordered.sort_by_cached_key(|one| {
+        (address_request(one).is_none(), last_addresses(one).is_empty(), one.creation_timestamp())
+    });
+    ordered
 }
 
-fn full_name(service: &Service) -> String {
-    format!("{}/{}", service.namespace().unwrap_or_default(), service.name_any())
-}
-
-/// Returns whether a worker passes a Service's traffic only to its own pods.
-pub(crate) fn is_local(service: &Service) -> bool {
-    spec(service).external_traffic_policy.as_deref() == Some("Local")
-}
-
-/// Returns the addresses in the status of a Service.
-pub(crate) fn published_addresses(service: &Service) -> Vec<IpAddr> {
-    let ingress = service.status.as_ref().and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
-    ingress.into_iter().flatten().filter_map(|ingress| ingress.ip.as_ref()?.parse().ok()).collect()
-}
-
-/// Returns the addresses of a Node inside the cluster. The first is its primary one.
-fn internal_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
-    let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-    addresses.filter(|address| address.type_ == "InternalIP").filter_map(|address| address.address.parse().ok())
+/// Joins items for a message.
+fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
+    let texts: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
+    if texts.is_empty() { "none".to_owned() } else { texts.join(", ") }
 }

@@ -1,7 +1,10 @@
 use serde_json::{Value, from_value, json};
 
 use super::*;
-use crate::agent::committed::CommittedBundle;
+use crate::controller::service::ASSIGNED;
+
+/// The notes of refusals, by the name of the Service.
+type Problems = BTreeMap<String, String>;
 
 struct Site {
     settings: Settings,
@@ -12,15 +15,16 @@ struct Site {
 impl Site {
     /// Returns a site with the workers w1 to w3, at 192.0.2.1 to 192.0.2.3.
     fn new(ranges: &[&str]) -> Self {
-        let ranges = ranges.iter().map(|range| range.parse().unwrap()).collect();
-        let settings = Settings { ranges, class: "redirector".into(), default_class: true, advertise: "auto".into() };
+        let pools = vec![from_value(json!({ "name": "default", "addresses": ranges })).unwrap()];
+        let settings = Settings { pools, class: "redirector".into(), default_class: true };
         let mut resources = Resources::default();
         for number in 1..=3 {
             let status = json!({ "addresses": [{ "type": "InternalIP", "address": format!("192.0.2.{number}") }] });
             let node = json!({ "metadata": { "name": format!("w{number}") }, "status": status });
             resources.nodes.push(Arc::new(from_value(node).unwrap()));
         }
-        Self { settings, resources, committed: Committed::default() }
+        let subnets = ["192.0.2.0/24", "2001:db8::/48"].map(|text| text.parse().unwrap()).into();
+        Self { settings, resources, committed: Committed { subnets, ..Committed::default() } }
     }
 
     /// Adds or replaces a Service.
@@ -33,22 +37,29 @@ impl Site {
         Arc::make_mut(self.resources.services.last_mut().unwrap())
     }
 
-    /// Commits the plan, and returns its problems.
+    fn plan(&self) -> Plan {
+        Plan::new(&self.settings, &self.resources, &self.committed, WorkerProbe::KubeProxy)
+    }
+
+    fn annotate(&mut self, name: &str, fields: Value, annotation: &str, value: &str) {
+        self.apply(name, fields).annotations_mut().insert(annotation.to_owned(), value.to_owned());
+    }
+
+    /// Commits the plan, and returns its refusals.
     fn commit(&mut self) -> Problems {
-        let plan = Plan::new(&self.settings, &self.resources, &self.committed);
+        let plan = self.plan();
         for Change { bundle, text } in plan.changes {
             self.committed.bundles.remove(&bundle);
             let Some(text) = text else { continue };
-            let vips =
-                text.split("[[vip]]").skip(1).map(|vip| vip.split('"').nth(1).unwrap().parse().unwrap()).collect();
-            self.committed.bundles.insert(bundle, CommittedBundle { text, vips });
+            self.committed.bundles.insert(bundle, from_value(json!({ "text": text, "joining": [] })).unwrap());
         }
-        plan.problems
+        let refusals = plan.problems.into_iter().filter(|((_, reason), _)| *reason == Reason::Refused);
+        refusals.map(|((name, _), note)| (name, note)).collect()
     }
 
     fn vips(&self, name: &str) -> Vec<String> {
         let bundle = self.committed.bundles.get(&format!("shop/{name}"));
-        bundle.iter().flat_map(|bundle| &bundle.vips).map(ToString::to_string).collect()
+        bundle.iter().flat_map(|bundle| bundle.addresses()).map(|address| address.to_string()).collect()
     }
 
     fn text(&self, name: &str) -> &str {
@@ -75,9 +86,9 @@ fn committed_address_outlives_other_ranges_and_a_wrong_edit() {
     let mut site = Site::new(&["192.0.2.10"]);
     site.apply("web", json!({}));
     site.commit();
-    site.settings.ranges = vec!["192.0.2.20".parse().unwrap()];
+    site.settings.pools[0].addresses = vec!["192.0.2.20".parse().unwrap()];
     site.resources.nodes.reverse();
-    assert_eq!(Plan::new(&site.settings, &site.resources, &site.committed).changes, []);
+    assert_eq!(site.plan().changes, []);
 
     site.apply("web", json!({ "loadBalancerIP": "192.0.2.254", "ports": [{ "port": 443 }] }));
     assert!(site.commit()["shop/web"].contains("outside the ranges"));
@@ -117,7 +128,7 @@ fn source_ranges_of_one_family_close_the_other() {
 }
 
 #[test]
-fn worker_with_only_terminating_pods_drains_unless_it_is_the_last() {
+fn worker_with_only_terminating_pods_drains_once_another_one_is_admitted() {
     let mut site = Site::new(&["192.0.2.10"]);
     site.apply("web", json!({ "externalTrafficPolicy": "Local", "healthCheckNodePort": 30000 }));
     let endpoints = [
@@ -126,11 +137,96 @@ fn worker_with_only_terminating_pods_drains_unless_it_is_the_last() {
         json!({ "addresses": ["10.0.3.1"], "nodeName": "w3" }),
         json!({ "addresses": ["10.0.3.2"], "nodeName": "w3" }),
     ];
-    for (count, expected) in [(2, [true, false, false, false]), (4, [true, false, true, true])] {
+    for (count, expected) in
+        [(2, [true, false, false, false]), (4, [true, false, false, true]), (4, [true, false, true, true])]
+    {
         let metadata = json!({ "namespace": "shop", "labels": { "kubernetes.io/service-name": "web" } });
         let slice = json!({ "metadata": metadata, "addressType": "IPv4", "endpoints": endpoints[..count] });
         site.resources.slices = vec![Arc::new(from_value(slice).unwrap())];
         site.commit();
         assert_eq!(["w1", "w2", "draining", "weight = 2"].map(|word| site.text("web").contains(word)), expected);
     }
+}
+
+#[test]
+fn cordoned_worker_drains_unless_all_are_cordoned() {
+    let mut site = Site::new(&["192.0.2.10"]);
+    site.apply("web", json!({}));
+    for (index, draining) in [1, 2, 0].into_iter().enumerate() {
+        Arc::make_mut(&mut site.resources.nodes[index]).spec = from_value(json!({ "unschedulable": true })).unwrap();
+        site.commit();
+        assert_eq!(site.committed.bundles[WORKERS].text.matches("draining").count(), draining);
+    }
+}
+
+#[test]
+fn node_with_an_unusable_address_is_skipped() {
+    let mut site = Site::new(&["192.0.2.10"]);
+    site.apply("web", json!({}));
+    site.commit();
+    for address in ["198.51.100.1", "192.0.2.1", "192.0.2.10", ""] {
+        let status = json!({ "addresses": [{ "type": "InternalIP", "address": address }] });
+        Arc::make_mut(&mut site.resources.nodes[2]).status = from_value(status).unwrap();
+        site.commit();
+        assert_eq!(site.plan().skipped_nodes[0].0.name_any(), "w3");
+        assert!(!site.committed.bundles[WORKERS].text.contains("w3"), "{address}");
+    }
+}
+
+#[test]
+fn service_of_another_class_is_served_while_its_address_is_ours() {
+    let mut site = Site::new(&["192.0.2.10-192.0.2.11"]);
+    site.settings.default_class = false;
+    for (published, expected) in [("192.0.2.10", "192.0.2.10"), ("192.0.2.11", "")] {
+        let time = "2026-01-01T00:00:00Z";
+        let condition =
+            json!({ "type": ASSIGNED, "status": "True", "message": "192.0.2.10", "lastTransitionTime": time });
+        let status = json!({ "loadBalancer": { "ingress": [{ "ip": published }] }, "conditions": [condition] });
+        site.apply("web", json!({})).status = from_value(status).unwrap();
+        site.commit();
+        assert_eq!(site.vips("web").concat(), expected);
+    }
+}
+
+#[test]
+fn pool_serves_only_its_namespaces_and_only_on_request_if_it_is_manual() {
+    let mut site = Site::new(&["192.0.2.10"]);
+    let pools = [
+        json!({ "name": "manual", "addresses": ["192.0.2.20"], "autoAssign": false }),
+        json!({ "name": "bank", "addresses": ["192.0.2.30"], "namespaces": ["bank"] }),
+        json!({ "name": "shop", "addresses": ["192.0.2.40"], "namespaces": ["shop"] }),
+    ];
+    site.settings.pools.extend(pools.map(|pool| from_value(pool).unwrap()));
+    let names = ["a", "b", "c"];
+    for name in names {
+        site.apply(name, json!({}));
+    }
+    site.apply("thief", json!({ "loadBalancerIP": "192.0.2.30" }));
+    assert!(site.commit()["shop/thief"].contains("outside the ranges"));
+    assert_eq!(names.map(|name| site.vips(name).concat()), ["192.0.2.40", "192.0.2.10", ""]);
+
+    for (pool, expected) in [("bank", "192.0.2.40"), ("manual", "192.0.2.20")] {
+        site.annotate("a", json!({}), "redirector.lb/pool", pool);
+        site.commit();
+        assert_eq!(site.vips("a"), [expected]);
+    }
+}
+
+#[test]
+fn address_is_shared_with_the_same_key_and_other_ports() {
+    const KEY: &str = "metallb.io/allow-shared-ip";
+    let mut site = Site::new(&["192.0.2.10-192.0.2.20"]);
+    let services = [("a", 80, "one"), ("b", 443, "one"), ("c", 80, "one"), ("d", 25, "two")];
+    for (name, port, key) in services {
+        site.annotate(name, json!({ "ports": [{ "port": port }] }), KEY, key);
+    }
+    assert_eq!(site.commit(), Problems::new());
+    assert_eq!(
+        services.map(|(name, ..)| site.vips(name).concat()),
+        ["192.0.2.10", "192.0.2.10", "192.0.2.11", "192.0.2.12"]
+    );
+
+    site.annotate("a", json!({ "ports": [{ "port": 443 }, { "port": 8080 }] }), KEY, "one");
+    assert_eq!(site.commit().into_keys().collect::<Vec<_>>(), ["shop/a"]);
+    assert!(site.text("a").contains("[8080]") && site.text("b").contains("[443]"));
 }

@@ -1,0 +1,98 @@
+//! The fields of the agent's views that this program uses.
+
+use std::net::{IpAddr, SocketAddr};
+
+use serde::Deserialize;
+
+#[derive(Deserialize)]
+pub(super) struct Summary {
+    pub(super) problems: Vec<ClusterProblem>,
+}
+
+#[derive(Clone, Deserialize)]
+pub(crate) struct ClusterProblem {
+    pub(crate) kind: String,
+    /// The name of a node or service, or a VIP.
+    pub(crate) subject: String,
+    pub(crate) cause: String,
+}
+
+/// A row of `redirector get nodes`.
+#[derive(Deserialize)]
+pub(super) struct NodeView {
+    id: u8,
+    /// By heartbeats.
+    state: String,
+    /// Only the row of the agent's own node has it.
+    consensus: Option<Consensus>,
+}
+
+#[derive(Deserialize)]
+struct Consensus {
+    quorum: bool,
+    refused_by: Vec<String>,
+    members: Vec<RaftMember>,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct RaftMember {
+    #[serde(rename = "node")]
+    pub(crate) id: u8,
+    pub(crate) name: String,
+    pub(crate) state: MemberState,
+    address: String,
+    is_connected: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum MemberState {
+    Up,
+    Draining,
+    Drained,
+    /// It does not serve yet, or is down.
+    #[serde(other)]
+    Inactive,
+}
+
+/// The cluster as one agent sees it.
+pub(crate) struct Membership {
+    own_id: u8,
+    consensus: Consensus,
+    /// The nodes whose data plane answers heartbeats.
+    forwarding: Vec<u8>,
+}
+
+impl RaftMember {
+    pub(crate) fn address(&self) -> Option<IpAddr> {
+        self.address.parse().or_else(|_| self.address.parse().map(|with_port: SocketAddr| with_port.ip())).ok()
+    }
+}
+
+impl Membership {
+    pub(super) fn of(nodes: Vec<NodeView>) -> Option<Self> {
+        let forwarding = nodes.iter().filter(|node| !["unknown", "suspect", "down"].contains(&node.state.as_str()));
+        let forwarding = forwarding.map(|node| node.id).collect();
+        let (own_id, consensus) = nodes.into_iter().find_map(|node| Some((node.id, node.consensus?)))?;
+        Some(Self { own_id, consensus, forwarding })
+    }
+
+    /// Returns the agent's own member. `None` if it has not joined yet, or was removed.
+    pub(crate) fn own(&self) -> Option<&RaftMember> {
+        let own = self.consensus.members.iter().find(|member| member.id == self.own_id);
+        own.filter(|_| self.consensus.quorum || self.consensus.refused_by.is_empty())
+    }
+
+    pub(crate) fn has_quorum(&self) -> bool {
+        self.consensus.quorum && self.own().is_some()
+    }
+
+    pub(crate) fn peers(&self) -> impl Iterator<Item = &RaftMember> {
+        self.consensus.members.iter().filter(|member| member.id != self.own_id)
+    }
+
+    /// Returns the peers of which neither the agent nor the data plane responds.
+    pub(crate) fn lost_peers(&self) -> impl Iterator<Item = &RaftMember> {
+        self.peers().filter(|peer| !peer.is_connected && !self.forwarding.contains(&peer.id))
+    }
+}

@@ -1,0 +1,114 @@
+//! The DaemonSet of this pod. A restart and an uninstallation both send SIGTERM, and only the DaemonSet tells them apart.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use k8s_openapi::api::apps::v1::DaemonSet;
+use k8s_openapi::api::core::v1::{Namespace, Node, ObjectReference, PodSpec};
+use kube::runtime::watcher::watch_object;
+use kube::{Api, Client, ResourceExt as _};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use crate::api;
+
+/// Pause after a failed watch request.
+const RETRY: Duration = Duration::from_secs(5);
+
+/// The identity of this pod.
+#[derive(clap::Args)]
+pub(crate) struct Pod {
+    /// The name of the Helm release, and so of its DaemonSet, Lease and Secret.
+    #[arg(long)]
+    pub(crate) release: String,
+    /// The name of this Node.
+    #[arg(long, env = "NODE_NAME")]
+    pub(crate) node: String,
+    /// The name of this pod.
+    #[arg(long = "pod", env = "POD_NAME")]
+    name: String,
+    /// Its namespace.
+    #[arg(long, env = "POD_NAMESPACE")]
+    pub(crate) namespace: String,
+    /// Its UID.
+    #[arg(long, env = "POD_UID")]
+    uid: String,
+}
+
+impl Pod {
+    pub(crate) fn reference(&self) -> ObjectReference {
+        ObjectReference {
+            api_version: Some("v1".to_owned()),
+            kind: Some("Pod".to_owned()),
+            name: Some(self.name.clone()),
+            namespace: Some(self.namespace.clone()),
+            uid: Some(self.uid.clone()),
+            ..ObjectReference::default()
+        }
+    }
+}
+
+enum Observed {
+    Unknown,
+    /// With the template of its pods.
+    Present(Box<PodSpec>),
+    Deleted,
+}
+
+impl From<Option<DaemonSet>> for Observed {
+    fn from(set: Option<DaemonSet>) -> Self {
+        match set.filter(|set| set.metadata.deletion_timestamp.is_none()) {
+            Some(set) => Self::Present(Box::new(set.spec.and_then(|spec| spec.template.spec).unwrap_or_default())),
+            None => Self::Deleted,
+        }
+    }
+}
+
+pub(crate) struct Installation {
+    namespaces: Api<Namespace>,
+    namespace: String,
+    observed: watch::Receiver<Observed>,
+}
+
+impl Installation {
+    /// Starts to watch the DaemonSet. A request at SIGTERM would be too late, since Helm deletes the pod's rights too.
+    pub(crate) fn watch(client: &Client, pod: &Pod) -> Self {
+        let (sender, observed) = watch::channel(Observed::Unknown);
+        let sets = Api::<DaemonSet>::namespaced(client.clone(), &pod.namespace);
+        let name = pod.release.clone();
+        tokio::spawn(async move {
+            let mut changes = pin!(watch_object(sets, &name));
+            while let Some(change) = changes.next().await {
+                match change {
+                    Ok(set) => drop(sender.send_replace(set.into())),
+                    // The election logs failures of the API server.
+                    Err(_) => sleep(RETRY).await,
+                }
+            }
+        });
+        Self { namespaces: Api::all(client.clone()), namespace: pod.namespace.clone(), observed }
+    }
+
+    /// Returns whether the DaemonSet is deleted. Without proof, the data plane stays.
+    pub(crate) async fn is_removed(&self) -> bool {
+        // Kubernetes deletes the pods of a namespace before its DaemonSets.
+        let namespace = api::request(self.namespaces.get(&self.namespace)).await;
+        namespace.is_ok_and(|namespace| namespace.metadata.deletion_timestamp.is_some())
+            || matches!(*self.observed.borrow(), Observed::Deleted)
+    }
+
+    /// Returns whether the DaemonSet allows an agent on a Node.
+    pub(crate) fn selects(&self, node: &Node) -> bool {
+        let Observed::Present(template) = &*self.observed.borrow() else { return true };
+        let mut selector = template.node_selector.iter().flatten();
+        selector.all(|(label, value)| node.labels().get(label) == Some(value))
+    }
+
+    /// Returns the present value `agents` of the chart.
+    pub(crate) fn agents(&self) -> Option<usize> {
+        let Observed::Present(template) = &*self.observed.borrow() else { return None };
+        let mut arguments = template.containers.iter().flat_map(|container| container.args.iter().flatten());
+        arguments.find_map(|argument| argument.strip_prefix("--agents=")?.parse().ok())
+    }
+}

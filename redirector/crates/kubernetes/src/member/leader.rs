@@ -1,0 +1,62 @@
+//! What the member that holds the Lease does for the others.
+
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+
+use super::roster::Invitation;
+use super::{Member, process};
+
+/// A join token is valid for an hour.
+const INVITATION_INTERVAL: Duration = Duration::from_secs(20 * 60);
+
+impl Member<'_> {
+    pub(super) async fn lead(&mut self) -> Result<()> {
+        self.renew_invitation().await?;
+        if let Some(address) = self.find_unwanted_member().await? {
+            self.store.update(|roster| roster.remove(address)).await?;
+        }
+        self.remove_unlisted_member().await
+    }
+
+    /// Keeps a valid join token in the roster. Only the node that has made a token accepts it.
+    async fn renew_invitation(&mut self) -> Result<()> {
+        let server = self.host.address;
+        let is_own = self.store.roster().invitation.as_ref().is_some_and(|invitation| invitation.server == server);
+        if is_own && self.invited_at.is_some_and(|at| at.elapsed() < INVITATION_INTERVAL) {
+            return Ok(());
+        }
+        let command = process::run(&["pki", "token"]).await?;
+        let token = command.split_whitespace().last().context("`redirector pki token` has printed nothing")?.to_owned();
+        self.store.update(|roster| roster.invitation = Some(Invitation { server, token })).await?;
+        self.invited_at = Some(Instant::now());
+        Ok(())
+    }
+
+    /// Returns a member whose Node is gone, or one too many. A Node that is only `NotReady` may be rebooting, and stays.
+    async fn find_unwanted_member(&self) -> Result<Option<IpAddr>> {
+        let members = &self.store.roster().members;
+        let mut others = members.iter().filter(|(_, address)| **address != self.host.address);
+        for (name, address) in others.clone() {
+            if self.selected_node(name).await?.is_none() {
+                return Ok(Some(*address));
+            }
+        }
+        let has_too_many = members.len() > self.members_max();
+        Ok(others.next_back().map(|(_, address)| *address).filter(|_| has_too_many))
+    }
+
+    /// Removes one member from the agents' cluster that the roster does not list.
+    async fn remove_unlisted_member(&self) -> Result<()> {
+        let Some(membership) = &self.host.membership else { return Ok(()) };
+        // Lost members go first, since the removal of a live one may cost the quorum.
+        let mut peers = membership.lost_peers().chain(membership.peers());
+        if let Some(peer) = peers.find(|peer| peer.address().is_some_and(|address| !self.store.roster().lists(address)))
+        {
+            tracing::info!(member = peer.name, "removing a member");
+            process::run(&["remove", "member", &peer.name]).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,205 @@
+//! Runs the agent in this pod, and keeps the agents' cluster in step with the Nodes.
+//!
+//! ```text
+//!          create, or join                            no quorum, and no leader
+//! spare ───────────────────► member ──► leader        member ──► recover without the lost members
+//!   ▲                          │          │
+//!   └── not on the roster ─────┘          └─ keeps a join token in the roster, removes the members of deleted Nodes
+//! ```
+
+mod backoff;
+mod decide;
+mod files;
+mod host;
+mod join;
+mod leader;
+mod network;
+mod process;
+mod roster;
+
+use std::convert::Infallible;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use k8s_openapi::api::core::v1::Node;
+use kube::{Api, Client};
+use tokio::time::sleep;
+
+use self::backoff::Backoff;
+use self::decide::{AgentState, Situation, Step};
+pub(crate) use self::host::{AgentSettings, Host};
+use self::roster::RosterStore;
+use crate::api::{self, FailureLog};
+use crate::installation::{Installation, Pod};
+use crate::lease::{Election, IDLE_POLL, POLL, Role};
+use crate::node;
+use crate::readiness::{PodState, Readiness};
+
+/// Time between two steps of a ready member. Each makes the agent compute its view of the nodes.
+const MEMBER_POLL: Duration = Duration::from_secs(2);
+
+/// Longest pause between two attempts to join.
+const JOIN_PAUSE_MAX: Duration = Duration::from_secs(120);
+
+/// How long a member that leaves waits for its peers to remove it. A pod has 30 s after SIGTERM.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
+
+pub(crate) struct Member<'a> {
+    host: Host,
+    store: RosterStore,
+    nodes: Api<Node>,
+    election: &'a Election,
+    installation: &'a Installation,
+    joins: Backoff,
+    /// Whether the cluster needs no agent on this Node, or cannot have one there.
+    is_spare: bool,
+    /// Whether this Node existed and was selected, when the API server last responded.
+    is_selected: bool,
+    /// When this pod last made a join token.
+    invited_at: Option<Instant>,
+}
+
+impl<'a> Member<'a> {
+    pub(crate) fn new(
+        client: &Client,
+        pod: &Pod,
+        host: Host,
+        election: &'a Election,
+        installation: &'a Installation,
+    ) -> Self {
+        Self {
+            host,
+            store: RosterStore::new(client, pod),
+            nodes: Api::all(client.clone()),
+            election,
+            installation,
+            joins: Backoff::up_to(JOIN_PAUSE_MAX),
+            is_spare: false,
+            is_selected: true,
+            invited_at: None,
+        }
+    }
+
+    pub(crate) async fn run(&mut self, readiness: &mut Readiness) -> Infallible {
+        let mut failures = FailureLog::default();
+        loop {
+            // The agent is asked first. A host is on the roster before it joins, so it never looks like a stranger.
+            self.host.supervise().await;
+            failures.record(&self.step().await);
+            let state = self.pod_state(failures.last());
+            let pause = match state {
+                PodState::Ready if self.is_spare => IDLE_POLL,
+                PodState::Ready => MEMBER_POLL,
+                PodState::Waiting(_) | PodState::Failed(_) => POLL,
+            };
+            readiness.update(state).await;
+            sleep(pause).await;
+        }
+    }
+
+    /// Stops the agent at the end of the pod. The data plane stays if another pod will take it over.
+    pub(crate) async fn shut_down(mut self) -> Result<()> {
+        let (is_removed, node) = tokio::join!(self.installation.is_removed(), self.selected_node(&self.host.node));
+        if is_removed || self.members_max() == 0 {
+            tracing::info!("Redirector is uninstalled: unloading the data plane");
+            self.host.reset().await
+        } else if node.map_or(self.is_selected, |node| node.is_some()) {
+            self.host.stop().await
+        } else {
+            self.leave("its Node is deleted, or no longer selected").await
+        }
+    }
+
+    /// `failure` is the error of the last step.
+    fn pod_state(&self, failure: Option<&str>) -> PodState {
+        if self.host.identity.is_some() {
+            self.host.pod_state()
+        } else if self.is_spare {
+            PodState::Ready
+        } else if let Some(error) = self.joins.error() {
+            PodState::Failed(error.to_owned())
+        } else {
+            PodState::Waiting(failure.unwrap_or("waiting to join the cluster of the agents").to_owned())
+        }
+    }
+
+    async fn step(&mut self) -> Result<()> {
+        self.store.read().await?;
+        let situation = Situation {
+            node: &self.host.node,
+            address: self.host.address,
+            identity: self.host.identity.as_ref(),
+            agent: self.host.agent_state(),
+            roster: self.store.roster(),
+            roster_unchanged_for: self.store.unchanged_for(),
+            lease: self.election.state(),
+            members_max: self.members_max(),
+        };
+        let step = situation.next_step();
+        self.is_spare = step == Step::StandBy;
+        match step {
+            Step::Wait | Step::StandBy => Ok(()),
+            Step::Create => self.create().await,
+            Step::Join => self.join().await,
+            Step::Serve => self.serve().await,
+            Step::Restore => self.restore_roster().await,
+            Step::Recover => self.recover().await,
+            Step::Leave(reason) => self.leave(reason).await,
+        }
+    }
+
+    async fn serve(&mut self) -> Result<()> {
+        let node = self.selected_node(&self.host.node).await?;
+        self.is_selected = node.is_some();
+        // A member cannot remove itself, so another one must lead.
+        self.election.set_eligible(self.is_selected);
+        self.finish_joining().await?;
+        let drain = self.host.follow_cordon(node.as_ref().is_none_or(node::is_cordoned)).await;
+        if self.election.state().role == Role::Leader {
+            self.lead().await?;
+        }
+        drain
+    }
+
+    /// Continues without the lost members. The dry run succeeds only on the survivor with the longest log.
+    async fn recover(&mut self) -> Result<()> {
+        let Some(membership) = &self.host.membership else { return Ok(()) };
+        // A peer that forwards without its agent would not learn of its removal, and would keep its VIPs.
+        let lost: Vec<_> = membership.lost_peers().collect();
+        ensure!(!lost.is_empty(), "no quorum: waiting for the agents of peers that still forward");
+        let mut command = vec!["unsafe-recover"];
+        command.extend(lost.iter().flat_map(|peer| ["--remove", &peer.name]));
+        process::run(&[&command[..], &["--dry-run"]].concat()).await?;
+
+        // Of two survivors that cannot reach each other, only one gets past this.
+        let addresses = lost.iter().filter_map(|peer| peer.address());
+        self.store.update(|roster| addresses.for_each(|address| roster.remove(address))).await?;
+        tracing::warn!(command = command.join(" "), "the quorum is lost: continuing without the lost members");
+        process::run(&command).await.map(drop)
+    }
+
+    async fn leave(&mut self, reason: &str) -> Result<()> {
+        tracing::info!(reason, "leaving the cluster");
+        self.election.set_eligible(false);
+        // Until the peers have removed this member, they send frames that only its data plane accepts.
+        let started = Instant::now();
+        while self.host.agent_state() == AgentState::InQuorum && started.elapsed() < HANDOVER_TIMEOUT {
+            self.host.supervise().await;
+            sleep(POLL).await;
+        }
+        self.invited_at = None;
+        self.host.reset().await
+    }
+
+    /// During a chart upgrade, an old pod that went by its own setting would undo the changes of the new ones.
+    fn members_max(&self) -> usize {
+        self.installation.agents().unwrap_or(self.host.settings.count)
+    }
+
+    /// Returns a Node, unless it is deleted or the DaemonSet does not select it.
+    async fn selected_node(&self, name: &str) -> Result<Option<Node>> {
+        let node =
+            api::request(self.nodes.get_opt(name)).await.with_context(|| format!("cannot read the Node {name}"))?;
+        Ok(node.filter(|node| self.installation.selects(node)))
+    }
+}

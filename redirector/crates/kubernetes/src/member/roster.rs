@@ -1,0 +1,117 @@
+//! The list of the Nodes that run agents. It is kept in a Secret, and each change is a compare-and-swap.
+//!
+//! The agents' own membership follows this list. So the API server decides which side of a partition may continue.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::Secret;
+use kube::api::PostParams;
+use kube::{Api, Client};
+use serde::{Deserialize, Serialize};
+
+use crate::api;
+use crate::installation::Pod;
+
+const KEY: &str = "roster.json";
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Roster {
+    /// Distinguishes this cluster from earlier ones. Empty before the first.
+    pub(super) cluster: String,
+    /// The addresses of the members, by the name of their Node.
+    pub(super) members: BTreeMap<String, IpAddr>,
+    /// The member whose agent starts for the first time. Attaching XDP may reset a link, so the others wait.
+    pub(super) joining: Option<String>,
+    pub(super) invitation: Option<Invitation>,
+}
+
+/// The arguments of `redirector join`.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct Invitation {
+    pub(super) server: IpAddr,
+    pub(super) token: String,
+}
+
+impl Roster {
+    pub(super) fn lists(&self, address: IpAddr) -> bool {
+        self.members.values().any(|listed| *listed == address)
+    }
+
+    /// Adds a member that is about to join. It replaces one with its name or its address.
+    pub(super) fn admit(&mut self, node: &str, address: IpAddr) {
+        self.remove(address);
+        self.members.insert(node.to_owned(), address);
+        self.joining = Some(node.to_owned());
+    }
+
+    pub(super) fn remove(&mut self, address: IpAddr) {
+        self.members.retain(|_, listed| *listed != address);
+        self.joining.take_if(|node| !self.members.contains_key(node));
+    }
+}
+
+/// The Secret, as it was last read or written.
+pub(super) struct RosterStore {
+    secrets: Api<Secret>,
+    name: String,
+    secret: Secret,
+    roster: Roster,
+    changed_at: Instant,
+}
+
+impl RosterStore {
+    pub(super) fn new(client: &Client, pod: &Pod) -> Self {
+        Self {
+            secrets: Api::namespaced(client.clone(), &pod.namespace),
+            name: pod.release.clone(),
+            secret: Secret::default(),
+            roster: Roster::default(),
+            changed_at: Instant::now(),
+        }
+    }
+
+    pub(super) fn roster(&self) -> &Roster {
+        &self.roster
+    }
+
+    pub(super) fn unchanged_for(&self) -> Duration {
+        self.changed_at.elapsed()
+    }
+
+    pub(super) async fn read(&mut self) -> Result<()> {
+        let secret = api::request(self.secrets.get(&self.name)).await;
+        self.adopt(secret.with_context(|| format!("cannot read the Secret {} of the chart", self.name))?)
+    }
+
+    /// Changes the roster. Fails if another pod has changed it since it was read.
+    pub(super) async fn update(&mut self, change: impl FnOnce(&mut Roster)) -> Result<()> {
+        assert!(self.secret.metadata.resource_version.is_some(), "a write without a version would be unconditional");
+        let mut roster = self.roster.clone();
+        change(&mut roster);
+        if roster == self.roster {
+            return Ok(());
+        }
+        let data = [(KEY.to_owned(), ByteString(serde_json::to_vec(&roster)?))];
+        let secret = Secret { data: Some(data.into()), ..self.secret.clone() };
+        let written = api::request(self.secrets.replace(&self.name, &PostParams::default(), &secret)).await;
+        self.adopt(written.context("cannot update the list of members")?)
+    }
+
+    fn adopt(&mut self, secret: Secret) -> Result<()> {
+        let roster = match secret.data.as_ref().and_then(|data| data.get(KEY)) {
+            Some(ByteString(json)) => serde_json::from_slice(json)
+                .with_context(|| format!("{KEY} in the Secret {} is damaged: remove that key", self.name))?,
+            None => Roster::default(),
+        };
+        if roster != self.roster {
+            self.changed_at = Instant::now();
+        }
+        self.roster = roster;
+        self.secret = secret;
+        Ok(())
+    }
+}

@@ -1,0 +1,36 @@
+//! The addresses and the state of a Node.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Node;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Autoscalers set these taints in place of a cordon, before they remove a Node.
+const REMOVAL_TAINTS: [&str; 2] = ["ToBeDeletedByClusterAutoscaler", "karpenter.sh/disrupted"];
+
+/// Returns the addresses of a Node inside the cluster. The first is its primary one.
+pub(crate) fn internal_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
+    let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    addresses.filter(|address| address.type_ == "InternalIP").filter_map(|address| address.address.parse().ok())
+}
+
+/// Returns whether a Node is being taken out of service.
+pub(crate) fn is_cordoned(node: &Node) -> bool {
+    let Some(spec) = &node.spec else { return false };
+    let has_taint = spec.taints.iter().flatten().any(|taint| REMOVAL_TAINTS.contains(&taint.key.as_str()));
+    spec.unschedulable == Some(true) || has_taint || node.metadata.deletion_timestamp.is_some()
+}
+
+pub(crate) fn is_ready(node: &Node) -> bool {
+    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
+}
+
+/// Returns whether a TCP port of a Node is open to this host.
+pub(crate) async fn accepts_connections(address: IpAddr, port: u16) -> bool {
+    matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect((address, port))).await, Ok(Ok(_)))
+}
