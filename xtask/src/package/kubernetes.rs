@@ -1,4 +1,4 @@
-//! Packs the controller for Kubernetes: an archive in the OCI image layout, and its Helm chart. Neither needs an engine.
+//! Packs the image for Kubernetes, as an archive in the OCI image layout, and the Helm chart. Neither needs an engine.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,21 +12,31 @@ use super::tree::{copy, write};
 use crate::arch::Arch;
 use crate::step;
 
-const NAME: &str = "redirector-kubernetes";
+const CONTROLLER: &str = "redirector-kubernetes";
 
-/// Builds the image in the directory `output`, with the version as its tag. Returns its path.
+/// Builds the image of agent and controller in the directory `output`. Returns its path.
 ///
 /// # Errors
-/// The libraries of the controller cannot be found, or a file cannot be written.
-pub fn image(controller: &Path, output: &Path) -> Result<PathBuf> {
-    let arch = Arch::of(controller)?;
+/// As [`write_image`].
+pub fn image(redirector: &Path, controller: &Path, output: &Path) -> Result<PathBuf> {
+    let file = output.join(format!("redirector-{VERSION}-{}.oci.tar", Arch::of(controller)?.debian_name()));
+    write_image(&file, &[(CONTROLLER, controller), ("redirector", redirector)], &[CONTROLLER])?;
+    Ok(file)
+}
+
+/// Writes an image with the version as its tag. It has these programs in `/usr/bin`, by name, and their libraries.
+///
+/// # Errors
+/// The libraries of a program cannot be found, or a file cannot be written.
+pub fn write_image(file: &Path, programs: &[(&str, &Path)], entrypoint: &[&str]) -> Result<()> {
+    let arch = Arch::of(programs.first().context("an image needs a program")?.1)?;
     let layout = tempfile::tempdir()?;
     let layout = layout.path();
-    let layer = add_blob(layout, "layer.v1.tar", &layer(controller, arch)?)?;
+    let layer = add_blob(layout, "layer.v1.tar", &layer(programs, arch)?)?;
     let config = json!({
         "architecture": arch.debian_name(),
         "os": "linux",
-        "config": { "Entrypoint": [format!("/{NAME}")] },
+        "config": { "Entrypoint": entrypoint, "Env": ["PATH=/usr/bin"] },
         "rootfs": { "type": "layers", "diff_ids": [layer["digest"]] },
     });
     let manifest = json!({
@@ -40,9 +50,7 @@ pub fn image(controller: &Path, output: &Path) -> Result<PathBuf> {
     write(&layout.join("index.json"), json!({ "schemaVersion": 2, "manifests": [manifest] }).to_string())?;
     write(&layout.join("oci-layout"), json!({ "imageLayoutVersion": "1.0.0" }).to_string())?;
 
-    let file = output.join(format!("{NAME}-{VERSION}-{}.oci.tar", arch.debian_name()));
-    step::read(tar(&file, layout).args(["oci-layout", "index.json", "blobs"]))?;
-    Ok(file)
+    step::read(tar(file, layout).args(["oci-layout", "index.json", "blobs"])).map(drop)
 }
 
 /// Packs the chart in the directory `output`. Returns its path.
@@ -57,14 +65,18 @@ pub fn chart(output: &Path) -> Result<PathBuf> {
     Ok(file)
 }
 
-/// Returns an archive with the controller, and with the libraries that it needs.
-fn layer(controller: &Path, arch: Arch) -> Result<Vec<u8>> {
+/// Returns an archive with the programs, and with the libraries that they need.
+fn layer(programs: &[(&str, &Path)], arch: Arch) -> Result<Vec<u8>> {
     let root = tempfile::tempdir()?;
-    arch.strip(controller, &root.path().join(NAME))?;
+    let bin = root.path().join("usr/bin");
+    fs::create_dir_all(&bin)?;
     copy(&step::workspace().join("LICENSE"), &root.path().join("LICENSE"))?;
     let sysroot = arch.sysroot();
-    for library in arch.libraries(controller, &sysroot)? {
-        copy(&sysroot.join(&library).canonicalize()?, &root.path().join(library))?;
+    for (name, program) in programs {
+        arch.strip(program, &bin.join(name))?;
+        for library in arch.libraries(program, &sysroot)? {
+            copy(&sysroot.join(&library).canonicalize()?, &root.path().join(library))?;
+        }
     }
 
     let archive = tempfile::NamedTempFile::new()?;

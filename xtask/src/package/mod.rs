@@ -10,7 +10,7 @@ use std::process::Command;
 use std::{env, fs};
 
 use anyhow::{Context as _, Result, ensure};
-pub use kubernetes::{chart, image};
+pub use kubernetes::{chart, image, write_image};
 use tree::{Tree, copy, write};
 
 use crate::arch::Arch;
@@ -64,7 +64,7 @@ pub fn command(args: &Args) -> Result<()> {
         None => println!("left out the .rpm: rpmbuild is missing"),
     }
     if !args.no_kubernetes {
-        packages.push(image(&controller::build(Profile::Release, args.target)?, scratch.path())?);
+        packages.push(image(&binary, &controller::build(Profile::Release, args.target)?, scratch.path())?);
         packages.push(chart(scratch.path())?);
     }
     for built in packages {

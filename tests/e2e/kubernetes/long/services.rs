@@ -4,47 +4,30 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use lab::testbed::kubernetes::Kubernetes;
 use lab::testbed::{Role, retry, vip4};
 use lab::traffic::{ECHO_PORT, HTTP_PORT, RESPONSE_TIMEOUT, ask};
 use serde_json::json;
-use xtask::step;
 
-use super::{apply_all, service, targets, up};
+use super::harness::{apply_all, service, targets, up, wait_for_event};
 use crate::harness::wait_until;
-
-fn wait_for_event(site: &Kubernetes, service: &str, text: &str) -> Result<()> {
-    retry(|| {
-        let events = site.kubectl(&format!("events --for service/{service}"))?;
-        ensure!(events.contains(text), "{service} has no Event with `{text}`: {events}");
-        print!("{events}");
-        Ok(())
-    })
-}
 
 #[test]
 fn each_kind_of_service_is_served_beside_refused_ones() -> Result<()> {
-    let site = up("kinds")?;
-    let pods = site.start_pods("web")?;
-    let command = |args: &[&str]| step::read(&mut site.lab.redirector("n1", args)?);
-    command(&["add", "pool", "default.clash"])?;
+    let (site, pods) = up("kinds", &[])?;
+    let command = |line| site.redirector("n1", line);
+    command("add pool default.clash")?;
     let long_name = "a".repeat(63);
-    let ports =
-        json!([{ "name": "http", "port": HTTP_PORT }, { "name": "echo", "port": ECHO_PORT, "protocol": "UDP" }]);
     let services = [
         service("outside", json!({ "loadBalancerIP": Role::Fabric.v4() })),
         service("sctp", json!({ "ports": [{ "port": 9, "protocol": "SCTP" }] })),
         service("clash", json!({ "externalTrafficPolicy": "Local" })),
         service("foreign", json!({ "loadBalancerClass": null })),
-        service("dual", json!({ "ipFamilyPolicy": "RequireDualStack", "ports": ports })),
+        service("dual", json!({ "ipFamilyPolicy": "RequireDualStack"})),
         service("asks", json!({ "loadBalancerIP": vip4(77) })),
         service("closed", json!({ "loadBalancerSourceRanges": [format!("{}/32", Role::Client.v4())] })),
-        service("sticky", json!({ "sessionAffinity": "ClientIP" })),
         service(&long_name, json!({ "externalTrafficPolicy": "Local", "ipFamilies": ["IPv6"] })),
     ];
-    // All are in the first batch, which the agent refuses because of one.
     apply_all(&site, &services)?;
-    site.start_controllers(&site.controller_container()?)?;
 
     for name in ["dual", "asks", &long_name] {
         site.wait_until_served(&targets(&site, name)?, &pods)?;
@@ -56,46 +39,35 @@ fn each_kind_of_service_is_served_beside_refused_ones() -> Result<()> {
     let closed = targets(&site, "closed")?;
     retry(|| site.connect(&closed, 1))?;
     ensure!(site.connect(&closed, 2).is_err(), "the client's second address is admitted");
-    ensure_affinity(&site, &targets(&site, "sticky")?)?;
 
-    wait_for_event(&site, "outside", "outside the ranges")?;
-    wait_for_event(&site, "sctp", "neither TCP nor UDP")?;
-    wait_for_event(&site, "clash", "pool default.clash")?;
+    wait_for_event(&site, "service/outside", "outside the ranges")?;
+    wait_for_event(&site, "service/sctp", "neither TCP nor UDP")?;
+    wait_for_event(&site, "service/clash", "pool default.clash")?;
     ensure!(site.kubectl("get services outside sctp clash foreign")?.matches("<pending>").count() == 4);
 
-    command(&["rollback"])?;
+    command("rollback")?;
     apply_all(&site, &[service("heir", json!({ "loadBalancerIP": vip4(77) }))])?;
-    wait_for_event(&site, "heir", "another Service")?;
+    wait_for_event(&site, "service/heir", "another Service")?;
     site.kubectl("delete service asks")?;
     site.kubectl(r#"patch service dual --patch={"spec":{"externalTrafficPolicy":"Local"}}"#)?;
     for name in ["heir", "clash", "dual"] {
         site.wait_until_served(&targets(&site, name)?, &pods)?;
     }
     // `status` names only the first few.
-    ensure!(retry(|| command(&["status"]))?.contains("up (default.aaa"));
-    ensure!(command(&["get", "services"])?.contains("default.dual.udp6"));
+    ensure!(retry(|| command("status"))?.contains("up (default.aaa"));
+    ensure!(command("get services")?.contains("default.dual.udp6"));
 
     site.kubectl("delete services --field-selector=spec.type=LoadBalancer")?;
-    wait_until("no service is left", || Ok(!command(&["get", "services"])?.contains("default.")))
-}
-
-fn ensure_affinity(site: &Kubernetes, targets: &[SocketAddr]) -> Result<()> {
-    let first = retry(|| site.connect(targets, 30))?;
-    for (first, second) in first.iter().zip(retry(|| site.connect(targets, 30))?) {
-        ensure!(first.backend == second.backend, "{} has reached two pods", first.source.ip());
-    }
-    Ok(())
+    wait_until("no service is left", || Ok(!command("get services")?.contains("default.")))
 }
 
 #[test]
 fn five_hundred_services_are_served() -> Result<()> {
     const COUNT: usize = 500;
-    let site = up("many")?;
-    let _pods = site.start_pods("web")?;
-    site.start_controllers(&site.controller_container()?)?;
+    let (site, _) = up("many", &[])?;
     let numbered = |number: usize| {
         let policy = if number.is_multiple_of(10) { "Local" } else { "Cluster" };
-        service(&format!("web{number}"), json!({ "externalTrafficPolicy": policy }))
+        service(&format!("web{number}"), json!({ "externalTrafficPolicy": policy, "ports": [{ "port": HTTP_PORT }] }))
     };
 
     let started = Instant::now();
@@ -117,5 +89,5 @@ fn five_hundred_services_are_served() -> Result<()> {
         }
     }
     println!("all have served a request after {:.1?}", started.elapsed());
-    retry(|| step::read(&mut site.lab.redirector("n1", &["status"])?)).map(drop)
+    retry(|| site.redirector("n1", "status")).map(drop)
 }

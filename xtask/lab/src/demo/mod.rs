@@ -56,8 +56,12 @@ pub struct Args {
 enum Other {
     /// Kill the host of a call server under 100 calls: once with checkpoints, and once without
     Standby,
-    /// Create a Service in a real Kubernetes control plane, then stop the API server and kill a node
-    Kubernetes,
+    /// Install the Helm chart in a real Kubernetes cluster, create a Service, and cut the power of a node
+    Kubernetes {
+        /// Cut no power, and leave the cluster up
+        #[arg(long)]
+        keep: bool,
+    },
 }
 
 #[derive(Debug, Serialize)]
@@ -80,7 +84,8 @@ pub fn command(args: Args) -> Result<()> {
     let started = Instant::now();
     match args.other {
         Some(Other::Standby) => return run_step("two call servers and a witness in network namespaces", standby::run),
-        Some(Other::Kubernetes) => return kubernetes::run(),
+        Some(Other::Kubernetes { keep: false }) => return kubernetes::run(),
+        Some(Other::Kubernetes { keep: true }) => return kubernetes::start_and_keep(),
         None => {}
     }
     let topology = Topology::new(LAB);

@@ -218,7 +218,10 @@ impl Lab {
     }
 
     /// Finds a host that has a link to the fabric.
-    pub(super) fn member(&self, name: &str) -> Result<Role> {
+    ///
+    /// # Errors
+    /// The lab has no such host.
+    pub fn member(&self, name: &str) -> Result<Role> {
         let role = self.topology.find(name);
         self.host(name)?;
         role.filter(|&role| role != Role::Fabric).with_context(|| format!("`{name}` is the fabric, not a host"))

@@ -14,6 +14,7 @@
 
 mod agents;
 mod bpf;
+mod cgroup;
 mod changes;
 mod cleanup;
 mod command;
@@ -393,6 +394,7 @@ pub fn down(name: &str) -> Result<()> {
         deleted.or_else(|error| if file.exists() { Err(error) } else { Ok(()) })?;
     }
     remove_pins(&prefix)?;
+    cgroup::remove_all(&prefix)?;
     disk::unmount_all(&directory)?;
     match fs::remove_dir_all(&directory) {
         Err(error) if error.kind() != ErrorKind::NotFound => {

@@ -67,10 +67,10 @@ impl Lab {
     }
 }
 
-fn default_route(router: IpAddr) -> String {
+pub(super) fn default_route(router: IpAddr) -> String {
     format!("route add default via {router}")
 }
 
-fn add_addresses([v4, v6]: [IpAddr; 2], device: &str) -> [String; 2] {
+pub(super) fn add_addresses([v4, v6]: [IpAddr; 2], device: &str) -> [String; 2] {
     [format!("address add {v4}/16 dev {device}"), format!("address add {v6}/64 dev {device} nodad")]
 }

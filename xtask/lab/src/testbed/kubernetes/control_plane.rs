@@ -1,4 +1,4 @@
-//! Starts etcd, the API server and the controller manager.
+//! Starts etcd, the API server, the controller manager and the scheduler.
 
 use std::net::Ipv4Addr;
 
@@ -17,6 +17,10 @@ const ETCD_PORT: u16 = 2379;
 /// Only the hosts of the lab can reach its API server.
 const ADMIN_TOKEN: &str = "lab";
 
+/// The controllers that the tests need. All of them would take much CPU time to start.
+const CONTROLLERS: &str = "--controllers=endpointslice,serviceaccount,root-ca-cert-publisher,namespace,daemonset,\
+                           deployment,replicaset,job,nodelifecycle,podgc,garbagecollector";
+
 fn etcd_url() -> String {
     format!("http://{}:{ETCD_PORT}", Role::Backend(1).v4())
 }
@@ -25,19 +29,23 @@ impl Kubernetes {
     pub(super) fn start_control_plane(&self) -> Result<()> {
         step::read(self.command(CONTROL_PLANE, "openssl")?.args(["genrsa", "-out", "accounts.key", "2048"]))?;
         self.lab.write_file("tokens.csv", &format!("{ADMIN_TOKEN},admin,admin,system:masters\n"))?;
-        self.write_kubeconfig("admin.kubeconfig", ADMIN_TOKEN)?;
+        self.write_kubeconfig()?;
 
         let mut etcd = self.command(CONTROL_PLANE, "etcd")?;
         etcd.args(["--data-dir=etcd", "--listen-client-urls", &etcd_url(), "--advertise-client-urls", &etcd_url()]);
         self.lab.start_server(CONTROL_PLANE, "etcd", etcd, ETCD_PORT)?;
         self.start_api_server(CONTROL_PLANE)?;
 
+        let common = ["--kubeconfig=admin.kubeconfig", "--leader-elect=false", "--secure-port=0"];
         let mut manager = self.command(CONTROL_PLANE, "kube-controller-manager")?;
-        manager.args(["--kubeconfig=admin.kubeconfig", "--leader-elect=false", "--secure-port=0"]);
+        manager.args(common).args([CONTROLLERS, "--root-ca-file=certificates/apiserver.crt"]);
         // At the default rate, it would take 25 s to write the EndpointSlices of 500 Services.
-        manager.args(["--controllers=endpointslice,serviceaccount", "--kube-api-qps=500"]);
-        let manager = self.lab.spawn(CONTROL_PLANE, "controller-manager", manager)?;
-        manager.wait_until("pods can be created", || Ok(self.kubectl("get serviceaccount default").is_ok()))
+        manager.arg("--kube-api-qps=500");
+        self.lab.spawn(CONTROL_PLANE, "controller-manager", manager)?;
+
+        let mut scheduler = self.command(CONTROL_PLANE, "kube-scheduler")?;
+        scheduler.args(common);
+        self.lab.spawn(CONTROL_PLANE, "scheduler", scheduler).map(drop)
     }
 
     /// Starts an API server with the label `HOST-apiserver`, and waits until it is ready.
@@ -51,6 +59,8 @@ impl Kubernetes {
             "--cert-dir=certificates",
             "--token-auth-file=tokens.csv",
             "--authorization-mode=RBAC",
+            "--allow-privileged",
+            "--kubelet-preferred-address-types=InternalIP",
             "--service-cluster-ip-range=198.19.0.0/16,fd19::/112",
             "--service-account-issuer=https://lab",
             "--service-account-key-file=accounts.key",
@@ -70,7 +80,7 @@ impl Kubernetes {
         self.kubectl(&format!("get --raw /readyz --request-timeout=5s {server}")).map(drop)
     }
 
-    pub(super) fn write_kubeconfig(&self, name: &str, token: &str) -> Result<()> {
+    fn write_kubeconfig(&self) -> Result<()> {
         let cluster = json!({
             "server": format!("https://{}:{API_PORT}", Role::Backend(1).v4()),
             "certificate-authority": self.lab.directory().join("certificates/apiserver.crt"),
@@ -79,10 +89,10 @@ impl Kubernetes {
             "apiVersion": "v1",
             "kind": "Config",
             "clusters": [{ "name": "lab", "cluster": cluster }],
-            "users": [{ "name": "lab", "user": { "token": token } }],
+            "users": [{ "name": "lab", "user": { "token": ADMIN_TOKEN } }],
             "contexts": [{ "name": "lab", "context": { "cluster": "lab", "user": "lab" } }],
             "current-context": "lab",
         });
-        self.lab.write_file(name, &config.to_string()).map(drop)
+        self.lab.write_file("admin.kubeconfig", &config.to_string()).map(drop)
     }
 }

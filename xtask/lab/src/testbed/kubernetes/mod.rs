@@ -1,91 +1,76 @@
-//! Kubernetes in a lab: the real etcd, API server, controller manager and kube-proxy, and the Helm chart.
+//! Kubernetes in a lab: a real control plane, and workers with kubelet, containerd, a CNI plugin and kube-proxy.
 //!
 //! ```text
-//! b1: control plane      n1 .. n3: agent, controller, kube-proxy, pods      b2 and up: kube-proxy, pods
+//! c1: client      b1: control plane      n1 and up: workers      bridge: switch and default router
 //! ```
 //!
-//! There is no kubelet, since it would change the sysctls and cgroups of the machine. The lab does its work: it registers
-//! Nodes, makes a network namespace for each pod, and starts the controllers that the chart describes.
+//! Pods have no cgroups, so resource limits have no effect.
 
+mod chart;
 mod control_plane;
-mod workers;
+mod pods;
+mod worker;
 
+use std::fs;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 pub use control_plane::{API_PORT, CONTROL_PLANE};
-use serde_json::Value;
-pub use workers::Pod;
+pub use pods::Pod;
 use xtask::arch::Arch;
 use xtask::build::Profile;
 use xtask::setup::{self, Purpose};
 use xtask::{controller, package, step};
 
-use super::{Config, Lab, Process, Topology, retry};
+use super::{Lab, Topology, binary, names_in, retry};
 use crate::traffic::{KeptConnection, RESPONSE_TIMEOUT};
 
-/// The addresses for Services. They are in the subnets of the lab.
-const RANGES: &str = "{10.77.100.1-10.77.102.254,fd77::100:1-fd77::100:fff}";
+/// The image with the lab's server. It only sleeps by default, and so is the sandbox of each pod too.
+const SERVER_IMAGE: &str = concat!("localhost/server:", env!("CARGO_PKG_VERSION"));
 
-/// A lab with Kubernetes. The chart is installed, but no controller runs yet.
+/// A lab with Kubernetes.
 #[derive(Debug)]
 pub struct Kubernetes {
     pub lab: Lab,
-    /// The program of the controller.
-    pub controller: PathBuf,
 }
 
 impl Kubernetes {
-    /// Installs and builds what is missing, and starts agents with default settings, the control plane and the workers.
+    /// Installs and builds what is missing, and starts the control plane. The topology's nodes are the workers, which
+    /// are still off.
     ///
     /// # Errors
     /// A program is missing, or does not become ready.
-    pub fn up(topology: &Topology) -> Result<Self> {
+    pub fn up(topology: Topology) -> Result<Self> {
         setup::install_programs(Purpose::KubernetesDemo)?;
-        let site = Self { controller: controller::build(Profile::Dev, Arch::HOST)?, lab: Lab::up(topology)? };
-        site.start_control_plane()?;
-        site.start_workers()?;
-        site.install_chart()?;
+        let controller = controller::build(Profile::Dev, Arch::HOST)?;
+        let site = Self { lab: Lab::up(&Topology { backends: 1, mtu: 1500, ..topology })? };
+
+        let directory = site.lab.directory();
+        package::image(&binary()?, &controller, directory)?;
+        let server = step::target().join("debug/lab");
+        let sleep = setup::find("sleep").context("sleep is missing")?;
+        let programs = [("lab", server.as_path()), ("sleep", &sleep)];
+        package::write_image(&directory.join("server.oci.tar"), &programs, &["sleep", "infinity"])?;
+
         site.lab.route_vips_on_link()?;
-        site.lab.configure(&Config::default())?;
-        site.lab.start_agents()?;
+        site.route_workers()?;
+        site.start_control_plane()?;
         Ok(site)
     }
 
-    fn install_chart(&self) -> Result<()> {
-        let mut helm = self.command(CONTROL_PLANE, "helm")?;
-        helm.args(["install", "redirector"]).arg(package::chart(self.lab.directory())?).arg("--namespace=kube-system");
-        step::read(helm.arg("--set=image=localhost/controller").arg(format!("--set=ranges={RANGES}")))?;
-        let token = self.kubectl("create token redirector --namespace=kube-system")?;
-        self.lab.write_file("controller.token", token.trim())?;
-        self.write_kubeconfig("controller.kubeconfig", token.trim())
-    }
-
-    /// Returns the container of the chart's DaemonSet.
-    ///
-    /// # Errors
-    /// The API server does not respond.
-    pub fn controller_container(&self) -> Result<Value> {
-        let set: Value = serde_json::from_str(&self.kubectl("get daemonset redirector -n kube-system -o json")?)?;
-        Ok(set["spec"]["template"]["spec"]["containers"][0].clone())
-    }
-
-    /// Starts a controller on each node, with the arguments of `container` and the chart's service account.
-    ///
-    /// # Errors
-    /// A controller cannot be started.
-    pub fn start_controllers(&self, container: &Value) -> Result<Vec<Process>> {
-        let arguments: Vec<String> = serde_json::from_value(container["args"].clone())?;
-        let mut controllers = Vec::new();
-        for node in self.lab.nodes() {
-            let mut command = self.lab.host(&node)?.command(&self.controller);
-            command.args(&arguments).arg("--run-dir").arg(self.lab.directory().join(&node).join("run"));
-            command.env("KUBECONFIG", self.lab.directory().join("controller.kubeconfig"));
-            controllers.push(self.lab.spawn(&node, "controller", command)?);
+    /// Copies the logs of Redirector's pods to those of the lab, which a failed test keeps.
+    fn collect_logs(&self) -> Result<()> {
+        for worker in self.lab.nodes() {
+            let pods = self.disk(&worker).join("var/log/pods");
+            for pod in names_in(&pods, "kube-system_")? {
+                let container = pods.join(&pod).join("redirector");
+                for log in names_in(&container, "")? {
+                    fs::copy(container.join(&log), self.lab.directory().join(format!("{worker}-{pod}-{log}")))?;
+                }
+            }
         }
-        Ok(controllers)
+        Ok(())
     }
 
     /// Returns a command that runs on a host, in the lab's directory, as the administrator of the lab's Kubernetes.
@@ -140,17 +125,25 @@ impl Kubernetes {
         self.lab.client().run(|| (0..count).map(open).collect())?
     }
 
-    /// Waits until 60 requests in a row work, and reach each of these pods.
+    /// Waits until 100 requests in a row work, and reach each of these pods.
     ///
     /// # Errors
     /// That does not happen in time.
     pub fn wait_until_served(&self, targets: &[SocketAddr], pods: &[Pod]) -> Result<()> {
         retry(|| {
-            let connections = self.connect(targets, 60)?;
+            let connections = self.connect(targets, 100)?;
             for Pod { name, .. } in pods {
                 ensure!(connections.iter().any(|one| one.backend == *name), "no request to {targets:?} reaches {name}");
             }
             Ok(())
         })
+    }
+}
+
+impl Drop for Kubernetes {
+    fn drop(&mut self) {
+        if let Err(error) = self.collect_logs() {
+            eprintln!("cannot collect the logs of the pods: {error:#}");
+        }
     }
 }

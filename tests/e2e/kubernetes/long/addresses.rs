@@ -1,0 +1,91 @@
+//! Pools, shared addresses, and Services that MetalLB has served.
+
+use std::net::{IpAddr, SocketAddr};
+
+use anyhow::{Result, ensure};
+use lab::testbed::kubernetes::{CONTROL_PLANE, Kubernetes, Pod};
+use lab::testbed::{retry, vip4};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, RESPONSE_TIMEOUT, ask};
+use serde_json::{Value, json};
+
+use super::harness::{WORKERS, apply_all, boot, ensure_unbroken, serve, service, step, targets, wait_for_event};
+
+fn annotated(mut service: Value, annotation: &str, value: &str) -> Value {
+    service["metadata"]["annotations"][annotation] = value.into();
+    service
+}
+
+fn in_pool(name: &str, pool: &str) -> Value {
+    annotated(service(name, json!({})), "metallb.io/address-pool", pool)
+}
+
+#[test]
+fn services_of_metallb_keep_their_addresses_pools_and_sharing() -> Result<()> {
+    let site = boot("pools")?;
+    let pods = site.deploy("web", &WORKERS)?;
+    // The state that MetalLB leaves: an address in the status, for which a Node answers ARP.
+    let old = vip4(77);
+    apply_all(&site, &[service("old", json!({ "loadBalancerClass": null }))])?;
+    let status = json!({ "status": { "loadBalancer": { "ingress": [{ "ip": old }] } } });
+    site.kubectl(&format!("patch service old --subresource=status --patch={status}"))?;
+    site.shell("n2", &format!("ip address add {old}/32 dev lo"))?;
+    site.wait_until_served(&targets(&site, "old")?, &pods)?;
+
+    let pools = json!([
+        { "name": "shop", "addresses": ["10.77.110.0/28"], "namespaces": ["shop"] },
+        { "name": "second", "addresses": ["10.78.100.1"], "autoAssign": false, "interface": "eth1" },
+        { "name": "typo", "addresses": ["10.99.0.1-10.99.0.9"], "autoAssign": false },
+    ]);
+    site.helm("install", &["--set=defaultClass=true", &format!("--set-json=pools={pools}")])?;
+    site.wait_for_chart()?;
+    site.wait_until_served(&[(old, HTTP_PORT).into()], &pods)?;
+    site.shell("n2", &format!("ip address delete {old}/32 dev lo"))?;
+    site.lab.client().ip(&["neighbour flush dev eth0"])?;
+    site.wait_until_served(&[(old, HTTP_PORT).into()], &pods)?;
+
+    step("pools", || use_pools(&site))?;
+    step("a shared address", || share_address(&site, &pods))?;
+    step("another host has the address", || {
+        site.lab.host(CONTROL_PLANE)?.ip(&[format!("address add {}/32 dev eth0", vip4(88))])?;
+        let taken = annotated(service("taken", json!({})), "metallb.io/loadBalancerIPs", &vip4(88).to_string());
+        apply_all(&site, &[taken])?;
+        wait_for_event(&site, "service/taken", "answers for it")
+    })
+}
+
+fn use_pools(site: &Kubernetes) -> Result<()> {
+    site.kubectl("create namespace shop")?;
+    let mut cart = service("cart", json!({}));
+    cart["metadata"]["namespace"] = "shop".into();
+    apply_all(site, &[cart, in_pool("second", "second"), in_pool("stranger", "shop"), in_pool("typo", "typo")])?;
+    ensure!(site.addresses("cart --namespace=shop")? == [IpAddr::from([10, 77, 110, 1])]);
+    wait_for_event(site, "service/stranger", "has no pool shop")?;
+    wait_for_event(site, "service/typo", "in no subnet of the nodes")?;
+    wait_for_event(site, "service/cart", "no ready endpoint")?;
+    ensure!(site.kubectl("get services stranger typo")?.matches("<pending>").count() == 2);
+
+    let second = SocketAddr::from(([10, 78, 100, 1], ECHO_PORT));
+    let neighbour = site.lab.host(CONTROL_PLANE)?;
+    retry(|| neighbour.run(|| (0..30).try_for_each(|_| ask(second, None, b"echo", RESPONSE_TIMEOUT).map(drop)))?)
+}
+
+fn share_address(site: &Kubernetes, web_pods: &[Pod]) -> Result<()> {
+    const OTHER_PORT: u16 = 8080;
+    let shared = |name, spec| annotated(service(name, spec), "metallb.universe.tf/allow-shared-ip", "key");
+    let first = serve(site, shared("first", json!({})), web_pods)?[0].ip();
+    let pods = site.deploy("other", &["n3"])?;
+    let other = json!({
+        "externalTrafficPolicy": "Local",
+        "selector": { "app": "other" },
+        "ports": [{ "port": OTHER_PORT, "targetPort": HTTP_PORT }],
+    });
+    apply_all(site, &[shared("other", other), shared("clash", json!({ "loadBalancerIP": first }))])?;
+    let target = [SocketAddr::new(first, OTHER_PORT)];
+    site.wait_until_served(&target, &pods)?;
+    wait_for_event(site, "service/clash", "port 80/tcp")?;
+
+    let mut connections = site.connect(&target, 20)?;
+    site.kubectl("delete service first")?;
+    site.wait_until_served(&targets(site, "clash")?, web_pods)?;
+    ensure_unbroken(&mut connections)
+}

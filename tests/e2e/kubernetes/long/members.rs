@@ -1,0 +1,89 @@
+//! The cluster of the agents follows the Nodes.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+
+use super::harness::{WORKERS, boot, ensure_unbroken, local_service, serve, service, step, targets, up};
+
+#[test]
+fn all_nodes_are_replaced_one_by_one() -> Result<()> {
+    let (site, _) = up("replace", &["--set=agents=3"])?;
+    site.kubectl("delete deployment web")?;
+    // These connections end on a spare that becomes a member, and outlive all members that have seen them begin.
+    site.boot(&["n4"])?;
+    let pods = site.deploy("last", &["n4"])?;
+    let last = serve(&site, local_service("last"), &pods)?;
+    let mut connections = site.connect(&last, 60)?;
+    site.wait_for_chart()?;
+    site.wait_for_members(&WORKERS)?;
+
+    let all = ["n1", "n2", "n3", "n4", "n5", "n6"];
+    for (index, old) in WORKERS.into_iter().enumerate() {
+        step(&format!("{old} is replaced"), || {
+            site.kubectl(&format!("drain {old} --ignore-daemonsets --timeout=90s"))?;
+            site.power_off(&[old])?;
+            site.kubectl(&format!("delete node {old}"))?;
+            if index > 0 {
+                site.boot(&[all[index + 3]])?;
+            }
+            site.wait_for_members(&all[index + 1..=index + 3])?;
+            ensure_unbroken(&mut connections)
+        })?;
+    }
+    serve(&site, service("new", json!({ "selector": { "app": "last" } })), &pods).map(drop)
+}
+
+#[test]
+fn cluster_recovers_from_the_loss_of_two_of_three_nodes() -> Result<()> {
+    let (site, mut pods) = up("quorum", &[])?;
+    let web = serve(&site, local_service("web"), &pods)?;
+    site.wait_for_members(&WORKERS)?;
+    let leader = site.lease_holder()?;
+    let survivor = if leader == "n1" { "n2" } else { "n1" };
+    let lost: Vec<&str> = WORKERS.into_iter().filter(|worker| *worker != survivor).collect();
+    pods.retain(|pod| pod.worker == survivor);
+    let mut connections = site.connect(&web, 100)?;
+    connections.retain(|connection| connection.backend == pods[0].name);
+
+    site.power_off(&lost)?;
+    step("the survivor serves", || site.wait_until_served(&web, &pods))?;
+    step("it accepts a new Service", || {
+        serve(&site, service("new", json!({ "externalTrafficPolicy": "Local" })), &pods)
+    })?;
+    ensure_unbroken(&mut connections)?;
+
+    // Together, they have a quorum of the old cluster.
+    step("the lost Nodes return with their disks", || {
+        site.boot(&lost)?;
+        site.wait_for_members(&[survivor, lost[0], lost[1]])?;
+        site.wait_until_served(&targets(&site, "new")?, &site.wait_for_pods("web")?)?;
+        ensure_unbroken(&mut connections)
+    })?;
+    step("a Node returns without its data", || {
+        site.power_off(&lost[..1])?;
+        fs::remove_dir_all(site.disk(lost[0]).join("var/lib/redirector-kubernetes"))?;
+        site.boot(&lost[..1])?;
+        site.wait_for_members(&[lost[0], lost[1], survivor])?;
+        ensure_unbroken(&mut connections)
+    })
+}
+
+#[test]
+fn spare_replaces_a_cluster_whose_members_are_all_lost() -> Result<()> {
+    let site = boot("spare")?;
+    site.kubectl("label node n1 balancer=yes")?;
+    site.helm("install", &["--set=agents=1,nodeSelector.balancer=yes"])?;
+    let pods = site.deploy("web", &["n3"])?;
+    serve(&site, service("first", json!({})), &pods)?;
+    let web = serve(&site, local_service("web"), &pods)?;
+    site.kubectl("delete service first")?;
+    site.kubectl("label node n2 balancer=yes")?;
+    site.wait_for_chart()?;
+
+    site.power_off(&["n1"])?;
+    step("the spare serves", || site.wait_until_served(&web, &pods))?;
+    ensure!(targets(&site, "web")? == web, "the address has changed");
+    Ok(())
+}
