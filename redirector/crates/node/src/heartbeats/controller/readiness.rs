@@ -35,6 +35,8 @@ pub(super) struct ReadinessState {
     awaiting_state_since: Option<Time>,
     /// Since when the node has waited for flows of its peers.
     awaiting_flows_since: Option<Time>,
+    /// Whether the timeout of that wait was logged. A node that cannot join would repeat it at each tick.
+    has_logged_timeout: bool,
     /// Whether its health checks have not recovered from a dead link yet.
     awaits_checks: bool,
     /// Index of the applied state while a peer has a newer one, and since when.
@@ -227,9 +229,11 @@ impl LivenessController {
         }
         let since = *self.readiness.awaiting_flows_since.get_or_insert(time);
         if time - since < FLOW_SYNC_TIMEOUT {
+            self.readiness.has_logged_timeout = false;
             return true;
         }
-        if !self.record.may_serve() {
+        if !self.record.may_serve() && !self.readiness.has_logged_timeout {
+            self.readiness.has_logged_timeout = true;
             tracing::warn!("flow sync took longer than {FLOW_SYNC_TIMEOUT:?}: serving without the missing flows");
         }
         false
