@@ -100,7 +100,8 @@ pub fn check_ports(config: &Config, interfaces: &[Interface]) -> Result<(), Comp
 fn check_own(config: &Config, interfaces: &[Interface]) -> Result<(), CompileError> {
     for interface in interfaces.iter().filter(|interface| is_reachable(interface)) {
         for &(address, _) in &interface.addresses {
-            if let Some(vip) = config.vips.iter().find(|vip| vip.address.contains(address)) {
+            // Another node may have accepted a managed VIP. Rejecting it here would block all further changes.
+            if let Some(vip) = config.vips.iter().find(|vip| !vip.is_managed && vip.address.contains(address)) {
                 return Err(CompileError::OwnAddress { vip: vip.address, address, interface: interface.name.clone() });
             }
         }

@@ -39,7 +39,7 @@ pub struct ManagedView {
     pub revision: u64,
     /// The bundles, by name.
     pub bundles: BTreeMap<String, BundleView>,
-    /// Addresses and prefixes that the configuration uses.
+    /// Addresses and prefixes that the configuration or this host uses.
     pub reserved: Vec<String>,
     /// The subnets of this node's interfaces, as prefixes. A backend in mode `l2` must be in one of them.
     pub subnets: Vec<String>,
@@ -80,13 +80,28 @@ impl Agent {
             let pools = bundle.pools.iter().filter_map(|pool| state.pools.get(&pool.name));
             BundleView { text: bundle.text.clone(), joining: pools.flat_map(|pool| pool.joining.clone()).collect() }
         };
+        let reserved = self.config.configured.used_addresses().chain(self.own_addresses());
         let subnets = subnets(&self.config.running).into_iter().map(|(_, subnet)| subnet).filter(has_neighbours);
         ManagedView {
             revision: state.managed.revision,
             bundles: state.managed.bundles.iter().map(|(name, bundle)| (name.clone(), view(bundle))).collect(),
-            reserved: self.config.configured.used_addresses().map(|prefix| prefix.to_string()).collect(),
+            reserved: reserved.map(|prefix| prefix.to_string()).collect(),
             subnets: subnets.map(|subnet| subnet.to_string()).collect(),
         }
+    }
+
+    fn own_addresses(&self) -> impl Iterator<Item = Prefix> {
+        let interfaces = self.data_plane.desired.host_interfaces.values();
+        interfaces.flat_map(|interface| interface.addresses.iter().copied().map(Prefix::from))
+    }
+
+    /// Returns a problem for each managed VIP that is an address of this host. XDP leaves its packets to the host.
+    pub(crate) fn managed_vip_conflicts(&self) -> impl Iterator<Item = ClusterProblem> {
+        let me = &self.config.running.node.name;
+        self.own_addresses().filter(|own| self.data_plane.desired.managed_vips.contains(own)).map(move |vip| {
+            let cause = format!("it is an address of the node {me}: use another VIP, or remove the address there");
+            ClusterProblem::new(ProblemKind::VipConflict, vip.to_string(), cause, format!("ip address   # on {me}"))
+        })
     }
 
     /// Returns a problem if this node has managed objects, and no controller that could update them.

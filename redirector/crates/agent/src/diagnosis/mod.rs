@@ -73,6 +73,7 @@ impl Agent {
         problems.extend(self.dns_problems());
         problems.extend(self.controller_problem());
         problems.extend(self.vip_conflicts());
+        problems.extend(self.managed_vip_conflicts());
         problems.extend(self.exposure());
         problems.extend(self.down_services());
         keep_first(problems);
