@@ -13,6 +13,9 @@ use tokio::time::sleep;
 
 use crate::api;
 
+/// The pods have no right to create these objects again.
+pub(crate) const INCOMPLETE: &str = "the Lease or the Secret of the chart is deleted: `helm upgrade` restores it";
+
 /// Pause after a failed watch request.
 const RETRY: Duration = Duration::from_secs(5);
 

@@ -20,7 +20,7 @@ use tokio::time::sleep;
 
 use crate::agent::Agent;
 use crate::api::{self, FailureLog};
-use crate::installation::Pod;
+use crate::installation::{INCOMPLETE, Pod};
 
 /// Time between two requests of a pod.
 pub(crate) const POLL: Duration = Duration::from_secs(1);
@@ -61,6 +61,7 @@ pub(crate) struct Election {
     name: String,
     node: String,
     is_eligible: Cell<bool>,
+    is_deleted: Cell<bool>,
     state: Cell<LeaseState>,
 }
 
@@ -79,12 +80,17 @@ impl Election {
             name: pod.release.clone(),
             node: pod.node.clone(),
             is_eligible: Cell::new(false),
+            is_deleted: Cell::new(false),
             state: Cell::default(),
         }
     }
 
     pub(crate) fn state(&self) -> LeaseState {
         self.state.get()
+    }
+
+    pub(crate) fn is_deleted(&self) -> bool {
+        self.is_deleted.get()
     }
 
     /// Sets whether the agent on this host belongs to the cluster. An agent of a former cluster may have a quorum too.
@@ -126,8 +132,10 @@ impl Election {
 
     /// Takes or renews the Lease if it is available. Returns the role that this pod has then.
     async fn campaign(&self, wanted: Role, history: &mut History) -> Result<Role> {
-        let lease = api::request(self.leases.get(&self.name)).await;
-        let mut lease = lease.with_context(|| format!("cannot read the Lease {} of the chart", self.name))?;
+        let lease = api::request(self.leases.get_opt(&self.name)).await;
+        let lease = lease.context("cannot read the Lease")?;
+        self.is_deleted.set(lease.is_none());
+        let mut lease = lease.context(INCOMPLETE)?;
         history.observe(lease.spec.take().unwrap_or_default(), Instant::now());
         let identity = format!("{}{}", self.node, if wanted == Role::Reporter { REPORTER_SUFFIX } else { "" });
         if !history.is_available(&identity, wanted, Instant::now()) {

@@ -28,7 +28,7 @@ use clap::Parser;
 use kube::Client;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::installation::{Installation, Pod};
+use crate::installation::{INCOMPLETE, Installation, Pod};
 use crate::lease::Election;
 use crate::member::Member;
 use crate::readiness::{PodState, Readiness};
@@ -72,40 +72,43 @@ async fn main() -> Result<()> {
     }
 }
 
-async fn run(options: Options, client: Client, mut terminate: Signal) -> Result<()> {
+async fn run(options: Options, client: Client, terminate: Signal) -> Result<()> {
     let Options { run_dir, address, pod, services, agents } = options;
     pool::check(&services.pools)?;
     let sockets = run_dir.join("controller");
     let installation = Installation::watch(&client, &pod);
     let election = Election::new(&client, &pod);
     let mut readiness = Readiness::new(&client, &pod);
-    let control = async {
-        tokio::select! {
-            never = election.run(&sockets) => match never {},
-            never = controller::run(&client, &sockets, &services, &election) => match never {},
-            _ = terminate.recv() => {}
+
+    let until_shutdown = async {
+        if agents.count == 0 {
+            election.set_eligible(true);
+            until(terminate, follow_host_agent(&election, &mut readiness)).await;
+            return Ok(());
         }
+        let host = member::Host::open(&pod.node, address, run_dir, agents, &services.pools).await?;
+        let mut member = Member::new(&client, &pod, host, &election, &installation);
+        until(terminate, member.run(&mut readiness)).await;
+        member.shut_down().await
     };
-
-    if agents.count == 0 {
-        election.set_eligible(true);
-        tokio::select! {
-            () = control => {}
-            never = follow_host_agent(&election, &mut readiness) => match never {},
-        }
-        if installation.is_removed().await {
-            controller::delete_bundles(&sockets).await?;
-        }
-        return Ok(());
-    }
-
-    let host = member::Host::open(&pod.node, address, run_dir, agents, &services.pools).await?;
-    let mut member = Member::new(&client, &pod, host, &election, &installation);
     tokio::select! {
-        () = control => {}
-        never = member.run(&mut readiness) => match never {},
+    result = until_shutdown => result?,
+    never = election.run(&sockets) => match never {},
+    never = controller::run(&client, &sockets, &services, &election) => match never {},
     }
-    member.shut_down().await
+
+    // An agent of the host outlives the chart, and would keep its Services.
+    if installation.is_removed().await {
+        controller::delete_bundles(&sockets).await?;
+    }
+    Ok(())
+}
+
+async fn until(mut signal: Signal, work: impl Future<Output = Infallible>) {
+    tokio::select! {
+    _ = signal.recv() => {}
+    never = work => match never {},
+    }
 }
 
 /// Keeps the readiness of a pod that runs no agent itself.
@@ -113,7 +116,13 @@ async fn follow_host_agent(election: &Election, readiness: &mut Readiness) -> In
     const NO_AGENT: &str = "no Node has an agent with a quorum: check `redirector status` on the hosts, or set `agents` \
                             of the chart to run agents in the pods";
     loop {
-        let state = if election.state().has_leader { PodState::Ready } else { PodState::Failed(NO_AGENT.to_owned()) };
+        let state = if election.is_deleted() {
+            PodState::Failed(INCOMPLETE.to_owned())
+        } else if election.state().has_leader {
+            PodState::Ready
+        } else {
+            PodState::Failed(NO_AGENT.to_owned())
+        };
         readiness.update(state).await;
         tokio::time::sleep(lease::POLL).await;
     }

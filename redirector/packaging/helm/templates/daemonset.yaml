@@ -19,6 +19,8 @@ spec:
       serviceAccountName: {{ .Release.Name }}
       hostNetwork: true
       priorityClassName: system-node-critical
+      # If nodeSelector changes, the last agent waits for its successor. Other pods end within seconds.
+      terminationGracePeriodSeconds: 90
       imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
       nodeSelector: {{ toJson .Values.nodeSelector }}
       tolerations: {{ toJson .Values.tolerations }}

@@ -4,11 +4,12 @@ use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Result, ensure};
 use lab::testbed::kubernetes::{CONTROL_PLANE, Kubernetes, Pod};
-use lab::testbed::{retry, vip4};
+use lab::testbed::{Between, Place, retry, vip4};
 use lab::traffic::{ECHO_PORT, HTTP_PORT, RESPONSE_TIMEOUT, ask};
 use serde_json::{Value, json};
 
-use super::harness::{WORKERS, apply_all, boot, ensure_unbroken, serve, service, step, targets, wait_for_event};
+use super::harness::{WORKERS, apply_all, boot, ensure_unbroken, patch, serve, service, step, targets, wait_for_event};
+use crate::harness::wait_until;
 
 fn annotated(mut service: Value, annotation: &str, value: &str) -> Value {
     service["metadata"]["annotations"][annotation] = value.into();
@@ -33,7 +34,7 @@ fn services_of_metallb_keep_their_addresses_pools_and_sharing() -> Result<()> {
 
     let pools = json!([
         { "name": "shop", "addresses": ["10.77.110.0/28"], "namespaces": ["shop"] },
-        { "name": "second", "addresses": ["10.78.100.1"], "autoAssign": false, "interface": "eth1" },
+        { "name": "second", "addresses": ["10.78.100.1", "10.78.1.1-10.78.1.3"], "autoAssign": false, "interface": "eth1" },
         { "name": "typo", "addresses": ["10.99.0.1-10.99.0.9"], "autoAssign": false },
     ]);
     site.helm("install", &["--set=defaultClass=true", &format!("--set-json=pools={pools}")])?;
@@ -44,6 +45,14 @@ fn services_of_metallb_keep_their_addresses_pools_and_sharing() -> Result<()> {
     site.wait_until_served(&[(old, HTTP_PORT).into()], &pods)?;
 
     step("pools", || use_pools(&site))?;
+    step("a pool has addresses of the Nodes", || {
+        apply_all(&site, &[in_pool("host", "second")])?;
+        wait_for_event(&site, "service/host", "an address of the node")
+    })?;
+    step("the interface of a pool has no carrier", || {
+        site.lab.unlink(&Place::fabric(Between::A))?;
+        wait_for_event(&site, "service/second", "no carrier")
+    })?;
     step("a shared address", || share_address(&site, &pods))?;
     step("another host has the address", || {
         site.lab.host(CONTROL_PLANE)?.ip(&[format!("address add {}/32 dev eth0", vip4(88))])?;
@@ -87,5 +96,12 @@ fn share_address(site: &Kubernetes, web_pods: &[Pod]) -> Result<()> {
     let mut connections = site.connect(&target, 20)?;
     site.kubectl("delete service first")?;
     site.wait_until_served(&targets(site, "clash")?, web_pods)?;
+
+    // While it has the address in its status, kube-proxy may give it the clients of `other`.
+    patch(site, "clash", json!({ "ports": [{ "port": OTHER_PORT, "targetPort": HTTP_PORT }] }))?;
+    wait_until("it loses the address", || Ok(site.kubectl("get service clash")?.contains("<pending>")))?;
+    wait_until("only `other` answers", || {
+        Ok(site.connect(&target, 30).is_ok_and(|all| all.iter().all(|one| one.backend == pods[0].name)))
+    })?;
     ensure_unbroken(&mut connections)
 }

@@ -46,8 +46,10 @@ fn upgrade_that_forgets_the_default_class_breaks_no_connection() -> Result<()> {
     without_failed_requests(&site, &all, || {
         step("helm upgrade", || site.helm("upgrade", &[]).and_then(|()| site.wait_for_chart()))?;
         wait_for_event(&site, "service/classless", "still served")?;
-        step("the Secret is emptied", || {
-            site.kubectl(r#"patch secret redirector -n kube-system --patch={"data":null}"#)?;
+        step("Lease and Secret are deleted", || {
+            site.kubectl("delete lease/redirector secret/redirector -n kube-system")?;
+            wait_for_event(&site, &site.chart_pod("n1")?, "restores it")?;
+            site.helm("upgrade", &[])?;
             site.kubectl("wait secret/redirector -n kube-system --for=jsonpath={.data} --timeout=90s")?;
             site.wait_for_members(&WORKERS)
         })

@@ -5,7 +5,9 @@ use std::fs;
 use anyhow::{Result, ensure};
 use serde_json::json;
 
-use super::harness::{WORKERS, boot, ensure_unbroken, local_service, serve, service, step, targets, up};
+use super::harness::{
+    WORKERS, boot, ensure_unbroken, local_service, serve, service, step, targets, up, wait_for_event,
+};
 
 #[test]
 fn all_nodes_are_replaced_one_by_one() -> Result<()> {
@@ -86,4 +88,33 @@ fn spare_replaces_a_cluster_whose_members_are_all_lost() -> Result<()> {
     step("the spare serves", || site.wait_until_served(&web, &pods))?;
     ensure!(targets(&site, "web")? == web, "the address has changed");
     Ok(())
+}
+
+#[test]
+fn cluster_outlives_a_missing_image_and_moves_to_other_nodes() -> Result<()> {
+    let site = boot("move")?;
+    site.kubectl("label node n1 n2 balancer=old")?;
+    site.kubectl("label node n3 balancer=new")?;
+    site.helm("install", &["--set=agents=2,nodeSelector.balancer=old"])?;
+    let pods = site.deploy("web", &WORKERS)?;
+    let web = serve(&site, local_service("web"), &pods)?;
+    site.wait_for_chart()?;
+    let mut connections = site.connect(&web, 60)?;
+
+    step("the upgrade stops at one of two members", || {
+        site.helm("upgrade", &["--set=agents=2,nodeSelector.balancer=old,image=localhost/missing:1"])?;
+        wait_for_event(&site, "service/web", "has a quorum")?;
+        let updated =
+            site.kubectl("get daemonset redirector -n kube-system -o jsonpath={.status.updatedNumberScheduled}")?;
+        ensure!(updated == "1", "{updated} pods have the missing image");
+        site.helm("upgrade", &["--set=agents=2,nodeSelector.balancer=old"])?;
+        site.wait_for_chart()?;
+        ensure_unbroken(&mut connections)
+    })?;
+    step("the selector leaves out all members", || {
+        site.helm("upgrade", &["--set=agents=2,nodeSelector.balancer=new"])?;
+        site.kubectl("wait -n kube-system --for=delete pods --field-selector=spec.nodeName!=n3 --timeout=100s")?;
+        site.wait_for_members(&["n3"])?;
+        ensure_unbroken(&mut connections)
+    })
 }

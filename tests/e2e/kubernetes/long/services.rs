@@ -8,7 +8,7 @@ use lab::testbed::{Role, retry, vip4};
 use lab::traffic::{ECHO_PORT, HTTP_PORT, RESPONSE_TIMEOUT, ask};
 use serde_json::json;
 
-use super::harness::{apply_all, service, targets, up, wait_for_event};
+use super::harness::{apply_all, ensure_unbroken, patch, service, targets, up, wait_for_event};
 use crate::harness::wait_until;
 
 #[test]
@@ -21,6 +21,7 @@ fn each_kind_of_service_is_served_beside_refused_ones() -> Result<()> {
         service("outside", json!({ "loadBalancerIP": Role::Fabric.v4() })),
         service("sctp", json!({ "ports": [{ "port": 9, "protocol": "SCTP" }] })),
         service("clash", json!({ "externalTrafficPolicy": "Local" })),
+        service("unnamed", json!({ "ports": [{ "port": HTTP_PORT, "targetPort": "typo" }] })),
         service("foreign", json!({ "loadBalancerClass": null })),
         service("dual", json!({ "ipFamilyPolicy": "RequireDualStack"})),
         service("asks", json!({ "loadBalancerIP": vip4(77) })),
@@ -41,6 +42,7 @@ fn each_kind_of_service_is_served_beside_refused_ones() -> Result<()> {
     ensure!(site.connect(&closed, 2).is_err(), "the client's second address is admitted");
 
     wait_for_event(&site, "service/outside", "outside the ranges")?;
+    wait_for_event(&site, "service/unnamed", "targetPort")?;
     wait_for_event(&site, "service/sctp", "neither TCP nor UDP")?;
     wait_for_event(&site, "service/clash", "pool default.clash")?;
     ensure!(site.kubectl("get services outside sctp clash foreign")?.matches("<pending>").count() == 4);
@@ -52,6 +54,15 @@ fn each_kind_of_service_is_served_beside_refused_ones() -> Result<()> {
     site.kubectl(r#"patch service dual --patch={"spec":{"externalTrafficPolicy":"Local"}}"#)?;
     for name in ["heir", "clash", "dual"] {
         site.wait_until_served(&targets(&site, name)?, &pods)?;
+    }
+    for (name, policy) in [("clash", "Cluster"), ("heir", "Local")] {
+        let mut connections = site.connect(&targets(&site, name)?, 60)?;
+        let shared = || anyhow::Ok(command("get services -o wide")?.matches("kubernetes-workers").count());
+        let before = shared()?;
+        patch(&site, name, json!({ "externalTrafficPolicy": policy }))?;
+        wait_until("the policy applies", || Ok(shared()? != before))?;
+        site.wait_until_served(&targets(&site, name)?, &pods)?;
+        ensure_unbroken(&mut connections)?;
     }
     // `status` names only the first few.
     ensure!(retry(|| command("status"))?.contains("up (default.aaa"));

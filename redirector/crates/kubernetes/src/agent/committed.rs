@@ -91,6 +91,10 @@ impl CommittedBundle {
         self.vips().iter().map(|vip| vip.address).collect()
     }
 
+    pub(crate) fn has_pool(&self) -> bool {
+        !self.tables.pool.is_empty()
+    }
+
     /// Returns whether the agents have a backend, and have found it healthy once.
     pub(crate) fn has_admitted(&self, name: &str) -> bool {
         let mut backends = self.tables.pool.iter().flat_map(|pool| &pool.backend);

@@ -21,8 +21,7 @@ use tokio::net::UnixStream;
 
 pub(crate) use self::committed::{Committed, CommittedBundle, Port, Vip};
 pub(crate) use self::name::shorten;
-use self::views::Summary;
-pub(crate) use self::views::{ClusterProblem, MemberState, Membership};
+pub(crate) use self::views::{ClusterProblem, MemberState, Membership, Summary};
 
 /// Time limit for a commit, which waits for the disks of a quorum.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -84,9 +83,8 @@ impl Agent {
         self.get("/v1/managed").await
     }
 
-    /// Returns the problems that `redirector status` shows.
-    pub(crate) async fn problems(&self) -> Result<Vec<ClusterProblem>> {
-        Ok(self.get::<Summary>("/v1/status").await?.problems)
+    pub(crate) async fn summary(&self) -> Result<Summary> {
+        self.get("/v1/status").await
     }
 
     /// Tells the agent that its controller reaches the API server.

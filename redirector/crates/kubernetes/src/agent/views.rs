@@ -4,9 +4,16 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::Deserialize;
 
-#[derive(Deserialize)]
-pub(super) struct Summary {
-    pub(super) problems: Vec<ClusterProblem>,
+/// The result of `redirector status`.
+#[derive(Clone, Default, Deserialize)]
+pub(crate) struct Summary {
+    pub(crate) problems: Vec<ClusterProblem>,
+    nodes: Vec<StateCount>,
+}
+
+#[derive(Clone, Deserialize)]
+struct StateCount {
+    count: usize,
 }
 
 #[derive(Clone, Deserialize)]
@@ -63,6 +70,14 @@ pub(crate) struct Membership {
     forwarding: Vec<u8>,
 }
 
+impl Summary {
+    pub(crate) fn lacks_carrier_everywhere(&self, interface: &str) -> bool {
+        let down = self.problems.iter().filter(|problem| problem.kind == "interface-down");
+        let count = down.filter(|problem| problem.cause.split([' ', ',']).any(|word| word == interface)).count();
+        count > 0 && count == self.nodes.iter().map(|state| state.count).sum::<usize>()
+    }
+}
+
 impl RaftMember {
     pub(crate) fn address(&self) -> Option<IpAddr> {
         self.address.parse().or_else(|_| self.address.parse().map(|with_port: SocketAddr| with_port.ip())).ok()
@@ -85,6 +100,11 @@ impl Membership {
 
     pub(crate) fn has_quorum(&self) -> bool {
         self.consensus.quorum && self.own().is_some()
+    }
+
+    /// Returns whether the agent has a quorum, and has finished joining.
+    pub(crate) fn is_active(&self) -> bool {
+        self.has_quorum() && self.own().is_some_and(|own| own.state != MemberState::Inactive)
     }
 
     pub(crate) fn peers(&self) -> impl Iterator<Item = &RaftMember> {

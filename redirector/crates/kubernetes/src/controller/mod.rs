@@ -165,7 +165,7 @@ impl Leader<'_> {
 
         let committed = self.committer.committed().await?;
         self.committer.add_refusals(&mut plan);
-        plan.add_cluster_problems(&self.survey.problems(), &committed);
+        plan.add_cluster_problems(&self.survey.summary(), &committed);
         Ok((plan, committed))
     }
 }

@@ -37,6 +37,10 @@ impl Reporter {
     pub(super) async fn report(&mut self, plan: &Plan, committed: &Committed) -> Result<()> {
         let mut statuses = Vec::new();
         for (name, service) in &plan.services {
+            if plan.evicted.contains(name) {
+                statuses.push(write_status(&self.client, service, released("PortConflict")));
+                continue;
+            }
             let Some(bundle) = committed.bundles.get(name) else { continue };
             let addresses = bundle.addresses();
             if !is_assigned(service) || published_addresses(service) != addresses {
@@ -54,10 +58,8 @@ impl Reporter {
 pub(crate) async fn release_addresses(client: &Client) -> Result<()> {
     let services = Api::<Service>::all(client.clone()).list(&ListParams::default()).await;
     let services = services.context("cannot list the Services")?;
-    let condition = json!({ "type": ASSIGNED, "status": "False", "reason": "Uninstalled", "lastTransitionTime": Time(Timestamp::now()) });
-    let released = json!({ "loadBalancer": { "ingress": null }, "conditions": [condition] });
     let own = services.iter().filter(|service| is_assigned(service));
-    write_all(own.map(|service| write_status(client, service, released.clone())).collect()).await
+    write_all(own.map(|service| write_status(client, service, released("Uninstalled"))).collect()).await
 }
 
 fn warnings(plan: &Plan) -> Vec<Warning> {
@@ -84,6 +86,13 @@ fn assigned(addresses: &[IpAddr]) -> Value {
         "lastTransitionTime": Time(Timestamp::now()),
     });
     json!({ "loadBalancer": { "ingress": ingress }, "conditions": [condition] })
+}
+
+/// Returns the status of a Service that has lost its addresses.
+fn released(reason: &str) -> Value {
+    let condition =
+        json!({ "type": ASSIGNED, "status": "False", "reason": reason, "lastTransitionTime": Time(Timestamp::now()) });
+    json!({ "loadBalancer": { "ingress": null }, "conditions": [condition] })
 }
 
 async fn write_all(writes: Vec<impl Future<Output = Result<()>>>) -> Result<()> {

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use super::plan::{EXCLUDE_LABEL, KUBE_PROXY_PORT, WorkerProbe};
 use super::watch::Watches;
-use crate::agent::{Agent, ClusterProblem};
+use crate::agent::{Agent, Summary};
 use crate::node::{self, accepts_connections};
 
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -21,21 +21,21 @@ const SAMPLE_MAX: usize = 16;
 
 pub(super) struct Survey {
     worker_probe: Cell<WorkerProbe>,
-    problems: RefCell<Vec<ClusterProblem>>,
+    summary: RefCell<Summary>,
 }
 
 impl Survey {
     pub(super) async fn new(watches: &Watches) -> Self {
-        Self { worker_probe: Cell::new(choose_probe(watches).await), problems: RefCell::default() }
+        Self { worker_probe: Cell::new(choose_probe(watches).await), summary: RefCell::default() }
     }
 
     pub(super) fn worker_probe(&self) -> WorkerProbe {
         self.worker_probe.get()
     }
 
-    /// Returns the problems that `redirector status` has shown last.
-    pub(super) fn problems(&self) -> Vec<ClusterProblem> {
-        self.problems.borrow().clone()
+    /// Returns what `redirector status` has shown last.
+    pub(super) fn summary(&self) -> Summary {
+        self.summary.borrow().clone()
     }
 
     pub(super) async fn run(&self, agent: &Agent, watches: &Watches) -> Infallible {
@@ -46,8 +46,8 @@ impl Survey {
                 tracing::info!(?probe, "the workers get another probe");
             }
             // The controller itself reports an agent that does not respond.
-            if let Ok(problems) = agent.problems().await {
-                self.problems.replace(problems);
+            if let Ok(summary) = agent.summary().await {
+                self.summary.replace(summary);
             }
         }
     }

@@ -114,7 +114,7 @@ impl Situation<'_> {
         }
 
         let has_place = members.contains_key(self.node) || self.roster.lists(self.address);
-        if !has_place && members.len() >= self.members_max {
+        if !has_place && self.roster.staying().count() >= self.members_max {
             return Step::StandBy;
         }
         let has_turn =
@@ -140,8 +140,8 @@ mod tests {
         Roster {
             cluster: "a".to_owned(),
             members: members.iter().map(|number| (format!("n{number}"), address(*number))).collect(),
-            joining: None,
             invitation: Some(Invitation { server: address(2), token: String::new() }),
+            ..Roster::default()
         }
     }
 
@@ -167,6 +167,8 @@ mod tests {
         assert_eq!(Situation { roster_unchanged_for: LONG, ..situation(&busy) }.next_step(), Step::Join);
         assert_eq!(situation(&roster(&[2, 3, 4])).next_step(), Step::StandBy);
         assert_eq!(situation(&roster(&[1, 2, 3])).next_step(), Step::Join);
+        let handover = Roster { leaving: ["n2".to_owned()].into(), ..roster(&[2, 3, 4]) };
+        assert_eq!(situation(&handover).next_step(), Step::Join);
     }
 
     #[test]

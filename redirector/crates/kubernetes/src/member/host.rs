@@ -26,6 +26,9 @@ pub(super) const AGENT_PORT: u16 = 4201;
 /// Time after which an agent that does not respond is restarted. A slow host verifies the BPF programs for half of it.
 const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Time without a quorum after which an agent counts as cut off, if others have one.
+const ISOLATION_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// Longest pause before an agent that keeps failing starts again.
 const RESTART_PAUSE_MAX: Duration = Duration::from_secs(30);
 
@@ -68,6 +71,8 @@ pub(crate) struct Host {
     pub(super) membership: Option<Membership>,
     /// The failures of the agent since it last responded.
     pub(super) restarts: Backoff,
+    /// Whether the agent has been an active member of a quorum, since this pod started or joined.
+    pub(super) has_served: bool,
     run_dir: PathBuf,
     process: Option<AgentProcess>,
     responded_at: Instant,
@@ -92,6 +97,7 @@ impl Host {
             identity: files::read_identity()?,
             membership: None,
             restarts: Backoff::up_to(RESTART_PAUSE_MAX),
+            has_served: false,
             run_dir,
             process: None,
             responded_at: Instant::now(),
@@ -110,7 +116,8 @@ impl Host {
             self.restarts.fail(&error);
         }
         self.membership = async { self.agent().await?.membership().await }.await.ok();
-        if self.membership.is_some() {
+        if let Some(membership) = &self.membership {
+            self.has_served |= membership.is_active();
             self.responded_at = Instant::now();
             self.restarts.reset();
         }
@@ -151,23 +158,28 @@ impl Host {
         }
     }
 
-    /// Returns whether the agent of a member serves.
-    pub(super) fn pod_state(&self) -> PodState {
+    /// Returns whether the agent of a member serves. `has_leader`: some pod has an agent with a quorum.
+    pub(super) fn pod_state(&self, has_leader: bool) -> PodState {
         if let Some(error) = self.restarts.error() {
             return PodState::Failed(error.to_owned());
         }
         if let Err(error) = self.check_interfaces() {
             return PodState::Failed(error.to_string());
         }
-        let cause = match &self.membership {
-            None => "does not respond",
-            Some(membership) if !membership.has_quorum() => "has no quorum",
-            Some(membership) if membership.own().is_some_and(|own| own.state == MemberState::Inactive) => {
-                "does not serve yet"
+        let describe = |cause: &str| format!("the agent {cause}: run `redirector status` in this pod");
+        match self.agent_state() {
+            AgentState::InQuorum if self.membership.as_ref().is_some_and(Membership::is_active) => PodState::Ready,
+            AgentState::InQuorum => PodState::Waiting(describe("does not serve yet")),
+            AgentState::NotResponding => PodState::Waiting(describe("does not respond")),
+            AgentState::WithoutQuorum(time) | AgentState::NotAMember(time)
+                if has_leader && time >= ISOLATION_TIMEOUT =>
+            {
+                PodState::Failed(describe("cannot reach the other agents"))
             }
-            Some(_) => return PodState::Ready,
-        };
-        PodState::Waiting(format!("the agent {cause}: run `redirector status` in this pod"))
+            // It still serves. An upgrade replaces a pod that is not ready at once, even if it has the last working agent.
+            AgentState::WithoutQuorum(_) if self.has_served => PodState::Ready,
+            AgentState::WithoutQuorum(_) | AgentState::NotAMember(_) => PodState::Waiting(describe("has no quorum")),
+        }
     }
 
     /// Checks that this host can run an agent. Once it is a member, its pods get no traffic without one.
@@ -266,6 +278,7 @@ impl Host {
         unload().await?;
         files::delete_all()?;
         self.identity = None;
+        self.has_served = false;
         self.restarts.reset();
         Ok(())
     }

@@ -14,7 +14,6 @@ use super::network::Uplink;
 use super::roster::Roster;
 use crate::api;
 use crate::node::{accepts_connections, internal_addresses, is_ready};
-use crate::readiness::PodState;
 
 impl Member<'_> {
     /// Creates a cluster. The controller fills it again from the Services, whose status has their addresses.
@@ -72,7 +71,7 @@ impl Member<'_> {
         if let Some(error) = self.host.restarts.error() {
             return self.withdraw(anyhow!("{error}")).await;
         }
-        if self.host.pod_state() == PodState::Ready {
+        if self.host.has_served {
             self.joins.reset();
             self.store.update(|roster| roster.joining = None).await?;
         }

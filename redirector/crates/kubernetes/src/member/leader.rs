@@ -43,7 +43,7 @@ impl Member<'_> {
                 return Ok(Some(*address));
             }
         }
-        let has_too_many = members.len() > self.members_max();
+        let has_too_many = self.store.roster().staying().count() > self.members_max();
         Ok(others.next_back().map(|(_, address)| *address).filter(|_| has_too_many))
     }
 

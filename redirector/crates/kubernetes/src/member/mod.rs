@@ -23,14 +23,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use self::backoff::Backoff;
 use self::decide::{AgentState, Situation, Step};
 pub(crate) use self::host::{AgentSettings, Host};
 use self::roster::RosterStore;
 use crate::api::{self, FailureLog};
-use crate::installation::{Installation, Pod};
+use crate::installation::{INCOMPLETE, Installation, Pod};
 use crate::lease::{Election, IDLE_POLL, POLL, Role};
 use crate::node;
 use crate::readiness::{PodState, Readiness};
@@ -41,8 +41,11 @@ const MEMBER_POLL: Duration = Duration::from_secs(2);
 /// Longest pause between two attempts to join.
 const JOIN_PAUSE_MAX: Duration = Duration::from_secs(120);
 
-/// How long a member that leaves waits for its peers to remove it. A pod has 30 s after SIGTERM.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a member that is not on the roster waits for its peers to remove it.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long the pod of a Node that is no longer selected serves after SIGTERM. The chart gives it 90 s.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(70);
 
 pub(crate) struct Member<'a> {
     host: Host,
@@ -106,14 +109,28 @@ impl<'a> Member<'a> {
         } else if node.map_or(self.is_selected, |node| node.is_some()) {
             self.host.stop().await
         } else {
-            self.leave("its Node is deleted, or no longer selected").await
+            if timeout(HANDOVER_TIMEOUT, self.serve_until_removed()).await.is_err() {
+                tracing::warn!("no other member has taken over: unloading the data plane");
+            }
+            self.host.reset().await
+        }
+    }
+
+    async fn serve_until_removed(&mut self) {
+        let mut failures = FailureLog::default();
+        while self.host.identity.is_some() {
+            self.host.supervise().await;
+            failures.record(&self.step().await);
+            sleep(POLL).await;
         }
     }
 
     /// `failure` is the error of the last step.
     fn pod_state(&self, failure: Option<&str>) -> PodState {
-        if self.host.identity.is_some() {
-            self.host.pod_state()
+        if self.election.is_deleted() || self.store.is_deleted {
+            PodState::Failed(INCOMPLETE.to_owned())
+        } else if self.host.identity.is_some() {
+            self.host.pod_state(self.election.state().has_leader)
         } else if self.is_spare {
             PodState::Ready
         } else if let Some(error) = self.joins.error() {
@@ -151,8 +168,12 @@ impl<'a> Member<'a> {
     async fn serve(&mut self) -> Result<()> {
         let node = self.selected_node(&self.host.node).await?;
         self.is_selected = node.is_some();
-        // A member cannot remove itself, so another one must lead.
-        self.election.set_eligible(self.is_selected);
+        self.store.update(|roster| roster.set_leaving(&self.host.node, !self.is_selected)).await?;
+        // A member cannot remove itself. So one that is leaving leads only until another one has joined.
+        let roster = self.store.roster();
+        let has_successor = roster.staying().any(|node| roster.joining.as_ref() != Some(node));
+        self.election.set_eligible(self.is_selected || !has_successor);
+
         self.finish_joining().await?;
         let drain = self.host.follow_cordon(node.as_ref().is_none_or(node::is_cordoned)).await;
         if self.election.state().role == Role::Leader {
@@ -183,7 +204,7 @@ impl<'a> Member<'a> {
         self.election.set_eligible(false);
         // Until the peers have removed this member, they send frames that only its data plane accepts.
         let started = Instant::now();
-        while self.host.agent_state() == AgentState::InQuorum && started.elapsed() < HANDOVER_TIMEOUT {
+        while self.host.agent_state() == AgentState::InQuorum && started.elapsed() < REMOVAL_TIMEOUT {
             self.host.supervise().await;
             sleep(POLL).await;
         }

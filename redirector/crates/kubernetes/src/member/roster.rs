@@ -2,7 +2,7 @@
 //!
 //! The agents' own membership follows this list. So the API server decides which side of a partition may continue.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -14,11 +14,12 @@ use kube::{Api, Client};
 use serde::{Deserialize, Serialize};
 
 use crate::api;
-use crate::installation::Pod;
+use crate::installation::{INCOMPLETE, Pod};
 
 const KEY: &str = "roster.json";
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub(super) struct Roster {
     /// Distinguishes this cluster from earlier ones. Empty before the first.
     pub(super) cluster: String,
@@ -26,6 +27,8 @@ pub(super) struct Roster {
     pub(super) members: BTreeMap<String, IpAddr>,
     /// The member whose agent starts for the first time. Attaching XDP may reset a link, so the others wait.
     pub(super) joining: Option<String>,
+    /// The members whose Node is no longer selected. They serve until another member can remove them.
+    pub(super) leaving: BTreeSet<String>,
     pub(super) invitation: Option<Invitation>,
 }
 
@@ -41,6 +44,19 @@ impl Roster {
         self.members.values().any(|listed| *listed == address)
     }
 
+    /// Returns the members that count towards the size of the cluster.
+    pub(super) fn staying(&self) -> impl Iterator<Item = &String> {
+        self.members.keys().filter(|node| !self.leaving.contains(*node))
+    }
+
+    pub(super) fn set_leaving(&mut self, node: &str, is_leaving: bool) {
+        if is_leaving {
+            self.leaving.insert(node.to_owned());
+        } else {
+            self.leaving.remove(node);
+        }
+    }
+
     /// Adds a member that is about to join. It replaces one with its name or its address.
     pub(super) fn admit(&mut self, node: &str, address: IpAddr) {
         self.remove(address);
@@ -50,6 +66,7 @@ impl Roster {
 
     pub(super) fn remove(&mut self, address: IpAddr) {
         self.members.retain(|_, listed| *listed != address);
+        self.leaving.retain(|node| self.members.contains_key(node));
         self.joining.take_if(|node| !self.members.contains_key(node));
     }
 }
@@ -61,6 +78,7 @@ pub(super) struct RosterStore {
     secret: Secret,
     roster: Roster,
     changed_at: Instant,
+    pub(super) is_deleted: bool,
 }
 
 impl RosterStore {
@@ -71,6 +89,7 @@ impl RosterStore {
             secret: Secret::default(),
             roster: Roster::default(),
             changed_at: Instant::now(),
+            is_deleted: false,
         }
     }
 
@@ -83,8 +102,9 @@ impl RosterStore {
     }
 
     pub(super) async fn read(&mut self) -> Result<()> {
-        let secret = api::request(self.secrets.get(&self.name)).await;
-        self.adopt(secret.with_context(|| format!("cannot read the Secret {} of the chart", self.name))?)
+        let secret = api::request(self.secrets.get_opt(&self.name)).await.context("cannot read the Secret")?;
+        self.is_deleted = secret.is_none();
+        self.adopt(secret.context(INCOMPLETE)?)
     }
 
     /// Changes the roster. Fails if another pod has changed it since it was read.

@@ -9,8 +9,8 @@ use kube::ResourceExt as _;
 use serde_json::{Value, json};
 
 use super::workers::{Backend, KUBE_PROXY_PORT, WORKERS, WorkerProbe, Workers};
-use crate::agent::{Port, Vip, shorten};
-use crate::controller::service::{has_affinity, is_local, object_name, ports, spec};
+use crate::agent::{Committed, CommittedBundle, Vip, shorten};
+use crate::controller::service::{full_name, has_affinity, is_local, object_name, ports, published_addresses, spec};
 
 const PROTOCOLS: [&str; 2] = ["tcp", "udp"];
 
@@ -36,21 +36,27 @@ pub(super) fn of_workers(workers: &Workers<'_>) -> String {
 pub(super) fn of_service(
     service: &Service,
     vips: &[Vip],
-    ports: &BTreeSet<Port>,
     workers: &Workers<'_>,
+    committed: &Committed,
 ) -> Result<String, String> {
+    let bundle = committed.bundles.get(&full_name(service));
     let mut pools = Vec::new();
-    if is_local(service) {
+    // Removing the pool of a Service that had policy `Local` would end its connections.
+    if is_local(service) || bundle.is_some_and(CommittedBundle::has_pool) {
         pools.push(pool(&object_name(service), workers.local_probe(service), &workers.local_backends(service)));
     }
 
     let sources = source_ranges(service)?;
-    let services: Vec<Value> = vips.iter().flat_map(|vip| services_at(vip.address, service, ports, &sources)).collect();
+    // A new address gets its services one round later, when kube-proxy has seen the status. An earlier packet would leave a
+    // conntrack entry without a translation, which blocks the client's port for minutes.
+    let known = [published_addresses(service), bundle.map(CommittedBundle::addresses).unwrap_or_default()].concat();
+    let open = vips.iter().filter(|vip| known.contains(&vip.address));
+    let services: Vec<Value> = open.flat_map(|vip| services_at(vip.address, service, &sources)).collect();
     Ok(to_toml(&json!({ "vip": vips, "service": services, "pool": pools })))
 }
 
 /// Returns a service for each protocol at one address.
-fn services_at(vip: IpAddr, service: &Service, ports: &BTreeSet<Port>, sources: &BTreeSet<IpNet>) -> Vec<Value> {
+fn services_at(vip: IpAddr, service: &Service, sources: &BTreeSet<IpNet>) -> Vec<Value> {
     let clients: Vec<&IpNet> = sources.iter().filter(|range| range.addr().is_ipv4() == vip.is_ipv4()).collect();
     // An empty list would admit all clients of this family.
     if clients.is_empty() && !sources.is_empty() {
@@ -60,7 +66,8 @@ fn services_at(vip: IpAddr, service: &Service, ports: &BTreeSet<Port>, sources: 
     let name = object_name(service);
     let mut services = Vec::new();
     for protocol in PROTOCOLS {
-        let ports: Vec<i32> = ports.iter().filter(|port| port.protocol == protocol).map(|port| port.number).collect();
+        let ports: Vec<i32> =
+            ports(service).iter().filter(|port| port.protocol == protocol).map(|port| port.number).collect();
         if ports.is_empty() {
             continue;
         }

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Service;
 
 use super::{Resources, Services};
 use crate::agent::{Committed, Port, Vip};
-use crate::controller::service::{SHARING_KEY, full_name, ports, published_addresses};
+use crate::controller::service::{SHARING_KEY, full_name, ports, published_addresses, spec};
 
 /// By address, and by the full name of the Service.
 #[derive(Default)]
@@ -17,23 +17,24 @@ pub(super) struct Claims(BTreeMap<IpAddr, BTreeMap<String, Claim>>);
 struct Claim {
     /// `None` also for a Service of another balancer.
     sharing_key: Option<String>,
-    /// The ports that are committed, or granted in this plan.
+    /// The ports that are committed and still wanted, or granted in this plan.
     ports: BTreeSet<Port>,
 }
 
 impl Claims {
-    /// Collects the addresses in all statuses, and the bundles of this controller's `own` Services.
+    /// Collects the addresses of all Services, and the bundles of this controller's `own` Services.
     pub(super) fn new(resources: &Resources, own: &Services, committed: &Committed) -> Self {
         let mut claims = Self::default();
         for service in &resources.services {
-            for address in published_addresses(service) {
+            let external = spec(service).external_ips.iter().flatten().filter_map(|text| text.parse().ok());
+            for address in external.chain(published_addresses(service)) {
                 claims.0.entry(address).or_default().insert(full_name(service), Claim::default());
             }
         }
         for (name, service) in own {
             claims.add(service, &published_addresses(service), &BTreeSet::new());
             if let Some(bundle) = committed.bundles.get(name) {
-                claims.add(service, &bundle.addresses(), &bundle.ports());
+                claims.add(service, &bundle.addresses(), &(&bundle.ports() & &ports(service)));
             }
         }
         claims
@@ -54,32 +55,31 @@ impl Claims {
     /// another tenant.
     pub(super) fn check(&self, service: &Service, address: IpAddr) -> Result<(), String> {
         let key = SHARING_KEY.of(service);
-        for other in self.others(service, address) {
-            if key.is_none() || other.sharing_key.as_deref() != key {
-                let annotation = SHARING_KEY.name;
-                return Err(format!(
-                    "{address} belongs to another Service: ask for a free address, or give both the same annotation \
-                     {annotation}"
-                ));
-            }
-            if let Some(Port { protocol, number }) = ports(service).intersection(&other.ports).next() {
-                return Err(format!(
-                    "port {number}/{protocol} of {address} belongs to another Service: use another port or address"
-                ));
-            }
+        if self.others(service, address).any(|other| key.is_none() || other.sharing_key.as_deref() != key) {
+            let annotation = SHARING_KEY.name;
+            return Err(format!(
+                "{address} belongs to another Service: ask for a free address, or give both the same annotation {annotation}"
+            ));
         }
-        Ok(())
+        self.check_ports(service, address)
     }
 
-    /// Gives a Service those of its ports that are free at these VIPs, and returns them.
-    pub(super) fn grant(&mut self, service: &Service, vips: &[Vip]) -> BTreeSet<Port> {
-        let addresses: Vec<IpAddr> = vips.iter().map(|vip| vip.address).collect();
-        let mut granted = ports(service);
-        for other in addresses.iter().flat_map(|address| self.others(service, *address)) {
-            granted.retain(|port| !other.ports.contains(port));
+    /// Checks that no other Service has one of this one's ports at an address.
+    pub(super) fn check_ports(&self, service: &Service, address: IpAddr) -> Result<(), String> {
+        let wanted = ports(service);
+        match self.others(service, address).flat_map(|other| &other.ports).find(|port| wanted.contains(port)) {
+            Some(Port { protocol, number }) => Err(format!(
+                "port {number}/{protocol} of {address} belongs to another Service: this one can have that address only with \
+                 other ports"
+            )),
+            None => Ok(()),
         }
-        self.add(service, &addresses, &granted);
-        granted
+    }
+
+    /// Gives a Service its ports at these VIPs.
+    pub(super) fn grant(&mut self, service: &Service, vips: &[Vip]) {
+        let addresses: Vec<IpAddr> = vips.iter().map(|vip| vip.address).collect();
+        self.add(service, &addresses, &ports(service));
     }
 
     fn add(&mut self, service: &Service, addresses: &[IpAddr], ports: &BTreeSet<Port>) {

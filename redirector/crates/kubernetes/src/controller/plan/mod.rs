@@ -7,7 +7,7 @@ mod claims;
 mod tests;
 mod workers;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Service};
@@ -17,8 +17,10 @@ use kube::ResourceExt as _;
 use self::addresses::Allocator;
 use self::workers::Workers;
 pub(super) use self::workers::{EXCLUDE_LABEL, KUBE_PROXY_PORT, WORKERS, WorkerProbe};
-use super::service::{address_request, full_name, is_assigned, is_local, last_addresses, object_name, spec};
-use crate::agent::{Change, ClusterProblem, Committed};
+use super::service::{
+    address_request, full_name, is_assigned, is_local, last_addresses, object_name, published_addresses, spec,
+};
+use crate::agent::{Change, ClusterProblem, Committed, Summary};
 use crate::events::Reason;
 use crate::pool::AddressPool;
 
@@ -70,6 +72,8 @@ pub(crate) struct Plan {
     pub(crate) changes: Vec<Change>,
     /// What is wrong with these Services, with the fix.
     pub(crate) problems: BTreeMap<(String, Reason), String>,
+    /// The Services that must give up the addresses in their status.
+    pub(crate) evicted: BTreeSet<String>,
     /// The Nodes that cannot get traffic, each with the cause.
     pub(crate) skipped_nodes: Vec<(Arc<Node>, String)>,
 }
@@ -84,7 +88,9 @@ impl Plan {
         }
 
         let workers = Workers::new(resources, committed, probe);
-        let needs_shared_pool = plan.services.values().any(|service| !is_local(service));
+        // A Service that has changed its policy still has connections in its former pool.
+        let has_shared_pool = committed.bundles.contains_key(WORKERS);
+        let needs_shared_pool = plan.services.values().any(|service| has_shared_pool || !is_local(service));
         if needs_shared_pool {
             plan.set(WORKERS, Some(bundle::of_workers(&workers)), committed);
         }
@@ -114,7 +120,7 @@ impl Plan {
     }
 
     /// Adds those problems of `redirector status` that keep clients from a Service.
-    pub(super) fn add_cluster_problems(&mut self, problems: &[ClusterProblem], committed: &Committed) {
+    pub(super) fn add_cluster_problems(&mut self, status: &Summary, committed: &Committed) {
         for (name, service) in &self.services {
             let Some(bundle) = committed.bundles.get(name) else { continue };
             let object = object_name(service);
@@ -128,7 +134,10 @@ impl Plan {
                 ),
                 _ => None,
             };
-            if let Some(note) = problems.iter().find_map(describe) {
+            let mut interfaces = bundle.vips().iter().filter_map(|vip| vip.interface.as_deref());
+            let unplugged = interfaces.find(|interface| status.lacks_carrier_everywhere(interface));
+            let unplugged = unplugged.map(|interface| format!("{interface} of its pool has no carrier on any node"));
+            if let Some(note) = unplugged.or_else(|| status.problems.iter().find_map(describe)) {
                 self.problems.entry((name.clone(), Reason::Unavailable)).or_insert(note);
             }
         }
@@ -143,6 +152,15 @@ impl Plan {
     ) {
         let name = full_name(service);
         let present = committed.bundles.get(&name).map(|bundle| bundle.vips()).unwrap_or_default();
+        let mut addresses = present.iter().map(|vip| vip.address).chain(published_addresses(service));
+        // kube-proxy goes by the status alone, and would send the clients of the other Service to this one.
+        if let Err(problem) = addresses.try_for_each(|address| allocator.claims.check_ports(service, address)) {
+            self.add_problem(service, Reason::Refused, problem);
+            self.set(&name, None, committed);
+            self.evicted.insert(name);
+            return;
+        }
+
         let vips = match bundle::check_ports(service).and_then(|()| allocator.choose(service, present)) {
             Ok(vips) => vips,
             // After a wrong edit, a Service keeps its addresses and still follows its pods.
@@ -155,8 +173,8 @@ impl Plan {
             return;
         }
 
-        let ports = allocator.claims.grant(service, &vips);
-        match bundle::of_service(service, &vips, &ports, workers) {
+        allocator.claims.grant(service, &vips);
+        match bundle::of_service(service, &vips, workers, committed) {
             Ok(text) => self.set(&name, Some(text), committed),
             Err(problem) => self.add_problem(service, Reason::Refused, problem),
         }

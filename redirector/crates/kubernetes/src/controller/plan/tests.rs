@@ -45,8 +45,14 @@ impl Site {
         self.apply(name, fields).annotations_mut().insert(annotation.to_owned(), value.to_owned());
     }
 
-    /// Commits the plan, and returns its refusals.
+    /// Runs the two rounds that a new Service needs, and returns the refusals of the first.
     fn commit(&mut self) -> Problems {
+        let refusals = self.run_round();
+        self.run_round();
+        refusals
+    }
+
+    fn run_round(&mut self) -> Problems {
         let plan = self.plan();
         for Change { bundle, text } in plan.changes {
             self.committed.bundles.remove(&bundle);
@@ -73,11 +79,12 @@ fn new_service_gets_an_address_that_nothing_else_has_or_wants() {
     site.committed.reserved = ["192.0.2.4", "2001:db8::/64"].map(|text| text.parse().unwrap()).into();
     let status = |address: &str| from_value(json!({ "loadBalancer": { "ingress": [{ "ip": address }] } })).ok();
     site.apply("any", json!({ "ipFamilies": ["IPv6", "IPv4"] }));
+    site.apply("external", json!({ "type": "ClusterIP", "externalIPs": ["192.0.2.8"] }));
     site.apply("asks", json!({ "loadBalancerIP": "192.0.2.5" }));
     site.apply("restored", json!({})).status = status("192.0.2.6");
     site.apply("foreign", json!({ "loadBalancerClass": "other" })).status = status("192.0.2.7");
     assert_eq!(site.commit(), Problems::new());
-    assert_eq!(site.vips("any"), ["2001:db8:0:1::1", "192.0.2.8"]);
+    assert_eq!(site.vips("any"), ["2001:db8:0:1::1", "192.0.2.9"]);
     assert_eq!(["asks", "restored", "foreign"].map(|name| site.vips(name).concat()), ["192.0.2.5", "192.0.2.6", ""]);
 }
 
@@ -143,7 +150,7 @@ fn worker_with_only_terminating_pods_drains_once_another_one_is_admitted() {
         let metadata = json!({ "namespace": "shop", "labels": { "kubernetes.io/service-name": "web" } });
         let slice = json!({ "metadata": metadata, "addressType": "IPv4", "endpoints": endpoints[..count] });
         site.resources.slices = vec![Arc::new(from_value(slice).unwrap())];
-        site.commit();
+        site.run_round();
         assert_eq!(["w1", "w2", "draining", "weight = 2"].map(|word| site.text("web").contains(word)), expected);
     }
 }
@@ -227,6 +234,8 @@ fn address_is_shared_with_the_same_key_and_other_ports() {
     );
 
     site.annotate("a", json!({ "ports": [{ "port": 443 }, { "port": 8080 }] }), KEY, "one");
-    assert_eq!(site.commit().into_keys().collect::<Vec<_>>(), ["shop/a"]);
-    assert!(site.text("a").contains("[8080]") && site.text("b").contains("[443]"));
+    assert_eq!(site.run_round().into_keys().collect::<Vec<_>>(), ["shop/a"]);
+    assert!(site.vips("a").is_empty() && site.text("b").contains("[443]"));
+    site.commit();
+    assert_eq!(site.vips("a"), ["192.0.2.11"]);
 }

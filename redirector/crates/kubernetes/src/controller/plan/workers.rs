@@ -133,12 +133,21 @@ impl<'a> Workers<'a> {
             Some(format!("no Node can get traffic: {fix}"))
         } else if self.serving_endpoints(service).next().is_none() {
             Some("it has no ready endpoint: check its selector and its pods".to_owned())
+        } else if let Some(port) = self.port_without_endpoints(service) {
+            Some(format!("no pod has the targetPort of its port {port}: check the names of the containers' ports"))
         } else if is_local(service) && self.local_backends(service).is_empty() {
             let nodes = list(self.pods_by_node(service).keys());
             Some(format!("its policy is Local, and the Nodes of its pods ({nodes}) cannot get traffic: {fix}"))
         } else {
             None
         }
+    }
+
+    fn port_without_endpoints(&self, service: &Service) -> Option<i32> {
+        let resolved = self.slices.get(&full_name(service))?.iter().flat_map(|slice| slice.ports.iter().flatten());
+        let names: BTreeSet<&str> = resolved.map(|port| port.name.as_deref().unwrap_or_default()).collect();
+        let mut ports = spec(service).ports.iter().flatten();
+        ports.find(|port| !names.contains(port.name.as_deref().unwrap_or_default())).map(|port| port.port)
     }
 
     /// Returns the addresses of a Service's ready pods on each Node that has a ready or a terminating one.
