@@ -46,7 +46,7 @@ pub fn demo(args: &Args) -> Result<()> {
     }
     if args.has("kubernetes") {
         println!("    4 minutes  install Kubernetes and build its controller, the first time only");
-        println!("    2 minutes  install the chart, create a Service, and cut the power of a node\n");
+        println!("    1 minute   install the chart, create a Service, and cut the power of a node\n");
         return with_product(Purpose::KubernetesDemo, Profile::Dev);
     }
     if args.has("standby") {

@@ -42,7 +42,7 @@ impl Kubernetes {
     /// # Errors
     /// A program is missing, or does not become ready.
     pub fn up(topology: Topology) -> Result<Self> {
-        setup::install_programs(Purpose::KubernetesDemo)?;
+        install_programs()?;
         let controller = controller::build(Profile::Dev, Arch::HOST)?;
         let site = Self { lab: Lab::up(&Topology { backends: 1, mtu: 1500, ..topology })? };
 
@@ -138,6 +138,13 @@ impl Kubernetes {
             Ok(())
         })
     }
+}
+
+/// Installs what is missing. Tests run side by side, and apt fails if it runs twice.
+fn install_programs() -> Result<()> {
+    let lock = fs::File::open(step::workspace())?;
+    lock.lock().context("cannot lock the workspace")?;
+    setup::install_programs(Purpose::KubernetesDemo)
 }
 
 impl Drop for Kubernetes {
