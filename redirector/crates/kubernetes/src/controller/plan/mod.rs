@@ -195,11 +195,13 @@ impl Plan {
     }
 }
 
-/// An address that a Service asks for, or had before, must not go to one that would take any. Then the older one wins.
+/// Services with an address come first, so that they keep their ports in a new cluster. An address that a Service asks for,
+/// or had before, must not go to one that would take any. Then the older one wins.
 fn in_order_of_allocation(services: &Services) -> Vec<Arc<Service>> {
     let mut ordered: Vec<_> = services.values().cloned().collect();
     ordered.sort_by_cached_key(|one| {
-        (address_request(one).is_none(), last_addresses(one).is_empty(), one.creation_timestamp())
+        let is_pending = published_addresses(one).is_empty();
+        (is_pending, address_request(one).is_none(), last_addresses(one).is_empty(), one.creation_timestamp())
     });
     ordered
 }

@@ -239,3 +239,13 @@ fn address_is_shared_with_the_same_key_and_other_ports() {
     site.commit();
     assert_eq!(site.vips("a"), ["192.0.2.11"]);
 }
+
+#[test]
+fn pending_service_takes_no_port_from_one_that_is_adopted() {
+    let mut site = Site::new(&["192.0.2.10"]);
+    site.annotate("served", json!({}), "redirector.lb/sharing-key", "key");
+    let status = json!({ "loadBalancer": { "ingress": [{ "ip": "192.0.2.10" }] } });
+    Arc::make_mut(&mut site.resources.services[0]).status = from_value(status).unwrap();
+    site.annotate("pending", json!({ "loadBalancerIP": "192.0.2.10" }), "redirector.lb/sharing-key", "key");
+    assert_eq!(site.commit().into_keys().collect::<Vec<_>>(), ["shop/pending"]);
+}
