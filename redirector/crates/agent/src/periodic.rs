@@ -2,6 +2,7 @@
 
 use redirector_base::clock::TimeExt as _;
 use redirector_base::systemd;
+use redirector_node::heartbeats::detector::PeerState;
 use redirector_node::{Input, Timer};
 use redirector_policy::state::MigrationPhase;
 use redirector_tables::liveness::LivenessTables as _;
@@ -15,12 +16,24 @@ impl Agent {
         match timer {
             Timer::Tick => {
                 self.update_drill();
+                self.update_starting_peers();
                 self.table_growth.update(&self.data_plane, &self.events.event_log);
                 self.update_last_resorts();
                 self.host_repair.run(&mut self.data_plane, self.vips.as_mut()).await;
             }
             Timer::Check => self.run_checks().await,
             Timer::Repair => self.run_repairs(),
+        }
+    }
+
+    fn update_starting_peers(&mut self) {
+        let responding = [PeerState::Syncing, PeerState::Alive, PeerState::AgentUnreachable];
+        let mut has_new_paths = false;
+        for peer in self.cluster.node.controller().peers_in(&responding) {
+            has_new_paths |= self.data_plane.note_started_peer(peer);
+        }
+        if has_new_paths {
+            self.cluster.handle(Input::InterfacesChanged);
         }
     }
 

@@ -38,6 +38,7 @@ use redirector_tables::desired::routes::RouteError;
 use redirector_tables::desired::{DesiredTables, HostInterface, Links, NextHop, Vlan};
 use redirector_tables::scan_result::ScanResult;
 use redirector_types::net::interface::Interface;
+use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
 use super::fenced::FencedBackends;
@@ -308,6 +309,13 @@ impl DataPlane {
         let has_new_mtu = self.routes.mtus.update(&self.desired, event_log);
         self.routes.has_changed |= has_new_mtu;
         has_new_mtu || self.routes.check(&self.desired.routes).await
+    }
+
+    /// Records that a peer has answered a heartbeat. Returns whether the tables must be computed again.
+    pub(crate) fn note_started_peer(&mut self, peer: NodeId) -> bool {
+        let needs_marks = self.desired.starting_peers.remove(&peer) && !self.desired.managed_vips.is_empty();
+        self.routes.has_changed |= needs_marks;
+        needs_marks
     }
 
     /// Returns the addresses of this host that VIPs cover, if the host's interfaces or routes have changed since the tables

@@ -59,7 +59,7 @@ pub fn install_after(
         widen_vip_filter(maps, &desired.vip_filter())?;
         update(&mut maps.nat_sources, &desired.nat_sources, "NAT_SOURCES")?;
     }
-    if before.is_none_or(|before| desired.paths != before.paths) {
+    if before.is_none_or(|before| desired.paths != before.paths || desired.peers != before.peers) {
         paths(maps, desired, before)?;
     }
     if before.is_none_or(|before| !has_same_backends(desired, before)) {
@@ -105,7 +105,10 @@ fn backends(maps: &mut Maps, desired: &DesiredTables, before: Option<&DesiredTab
 
 /// Writes the paths to backends that `before` does not have.
 fn paths(maps: &mut Maps, desired: &DesiredTables, before: Option<&DesiredTables>) -> Result<(), MapsError> {
-    for (&id, path) in desired.paths.iter() {
+    // A removed backend gets another path when its node leaves the cluster.
+    let of_removed =
+        desired.removed_backends().filter_map(|(_, backend)| desired.registry.paths.get_key_value(&backend.paths[0]));
+    for (&id, path) in desired.paths.iter().chain(of_removed) {
         if before.is_some_and(|before| before.paths.get(&id) == Some(path)) {
             continue;
         }

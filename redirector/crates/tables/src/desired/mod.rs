@@ -178,6 +178,8 @@ pub struct DesiredTables {
     pub neighbours: BTreeMap<u32, NextHop>,
     /// The preferred path to each other node.
     pub peers: BTreeMap<NodeId, Path>,
+    /// The members that were added while this node ran, and have not answered a heartbeat yet.
+    pub starting_peers: BTreeSet<NodeId>,
     /// All paths for packets to other nodes, by node and interface.
     pub peer_paths: BTreeMap<(NodeId, u8), Path>,
     /// Paths of the heartbeats, by node and interface.
@@ -377,10 +379,11 @@ pub fn compile_after(
     desired.add_interfaces(config, links)?;
     desired.node(config, key);
     desired.members(config, links)?;
+    desired.set_starting_peers(before);
+    desired.managed_vips = config.vips.iter().filter(|vip| vip.is_managed).map(|vip| vip.address).collect();
     desired.pools(config, links, before)?;
     desired.services(config, links)?;
     desired.passed_vips = local_vips::passed_to_holder(config);
-    desired.managed_vips = config.vips.iter().filter(|vip| vip.is_managed).map(|vip| vip.address).collect();
     let local_services = desired.mark_local_vips(config, before);
     desired.set_arp_interfaces(config);
     desired.local_clients = LocalClients::of(config, links, &desired);

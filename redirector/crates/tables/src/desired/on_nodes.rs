@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
-use redirector_config::{Advertise, Config, Mode, PoolConfig, Prefix};
+use redirector_config::{Advertise, Config, Mode, PoolConfig, Prefix, ServiceConfig};
 use redirector_ebpf::tables::names::kind as named;
 use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::{Backend, Path};
@@ -11,7 +12,7 @@ use redirector_policy::backend::BackendId;
 use redirector_types::node::NodeId;
 
 use super::local_clients::XDP_END;
-use super::{CompileError, DesiredTables};
+use super::{CompileError, DesiredTables, paths_size};
 
 /// Returns whether a backend's path ends at the node to which the path `to_peer` leads.
 pub(super) fn ends_at(path: &Path, to_peer: &Path) -> bool {
@@ -29,12 +30,45 @@ impl DesiredTables {
         }
     }
 
+    pub(super) fn set_starting_peers(&mut self, before: &Self) {
+        let is_starting = |id: &NodeId| before.starting_peers.contains(id) || before.pool_inputs.lacks_member(*id);
+        self.starting_peers = self.peers.keys().copied().filter(is_starting).collect();
+    }
+
+    /// Returns the peers that get the packets of these services without a mark, since they have no data plane to remove it
+    /// yet. This is safe only for managed VIPs: a new member learns those after its first heartbeat, but would balance the
+    /// packets of configured VIPs a second time.
+    pub(super) fn unmarked_peers(&self, services: &[&ServiceConfig]) -> BTreeSet<NodeId> {
+        let is_managed = services.iter().any(|service| self.managed_vips.contains(&service.vip));
+        if is_managed { self.starting_peers.clone() } else { BTreeSet::new() }
+    }
+
+    /// Gives removed backends a path without a mark once their node has left the cluster. They may still have connections,
+    /// and a host without a data plane drops marked frames.
+    pub(super) fn unmark_paths_to_former_members(&mut self, config: &Config) -> Result<(), CompileError> {
+        let removed: Vec<(u16, Backend)> = self.removed_backends().map(|(id, backend)| (id, *backend)).collect();
+        for (id, mut backend) in removed {
+            let Some(path) = self.registry.paths.get(&backend.paths[0]).copied() else { continue };
+            if path.kind != kind::NODE || self.peers.values().any(|peer| ends_at(&path, peer)) {
+                continue;
+            }
+            let Some(name) = self.registry.name(named::PATH, backend.paths[0].into()).map(str::to_owned) else {
+                continue;
+            };
+            backend.paths[0] =
+                self.registry.assign_path(&name, &Path { kind: kind::L2, ..path }, paths_size(config))?;
+            Arc::make_mut(&mut self.registry.backends).insert(id, backend);
+        }
+        Ok(())
+    }
+
     /// Returns the path to the backend with this address, and the name of its interface, if it runs on a node.
     pub(super) fn path_to_node<'a>(
         &self,
         config: &'a Config,
         pool: &PoolConfig,
         backend: IpAddr,
+        unmarked_peers: &BTreeSet<NodeId>,
     ) -> Result<Option<(Path, &'a str)>, CompileError> {
         if pool.mode != Mode::L2 {
             return Ok(None);
@@ -42,7 +76,8 @@ impl DesiredTables {
         if let Some(member) = config.members.iter().find(|member| member.address == backend)
             && let Some(&Path { interface, vlan, neighbour, mtu, .. }) = self.peers.get(&member.id)
         {
-            let path = Path { kind: kind::NODE, interface, vlan, neighbour, mtu, ..Path::default() };
+            let kind = if unmarked_peers.contains(&member.id) { kind::L2 } else { kind::NODE };
+            let path = Path { kind, interface, vlan, neighbour, mtu, ..Path::default() };
             return Ok(Some((path, &member.interface)));
         }
         let own = config.members.iter().find(|member| member.id == config.node.id);

@@ -17,6 +17,7 @@ use redirector_ebpf::tables::{Backend, Path, SegmentId, XdpInterface};
 use redirector_policy::backend::catalog::PoolRules;
 use redirector_policy::maglev;
 use redirector_policy::maglev::Member;
+use redirector_types::node::NodeId;
 
 use super::interfaces::in_vlan;
 use super::local_clients::{NEXT_HOP, XDP_END};
@@ -104,6 +105,11 @@ impl PoolInputs {
         self.shared.as_ref().is_some_and(|shared| shared.routed_sources.contains(&source))
     }
 
+    /// Returns whether the tables are those of a configuration without this member. Tables from the maps do not tell.
+    pub(super) fn lacks_member(&self, id: NodeId) -> bool {
+        self.shared.as_ref().is_some_and(|shared| shared.members.iter().all(|member| member.id != id))
+    }
+
     /// Returns the configured services by name.
     pub(super) fn services(&self) -> HashMap<&str, &ServiceConfig> {
         self.services.iter().map(|service| (service.name.as_str(), service)).collect()
@@ -135,6 +141,7 @@ struct PoolInput {
     config: Arc<PoolConfig>,
     checks: PoolChecks,
     rules: PoolRules,
+    unmarked_peers: BTreeSet<NodeId>,
 }
 
 /// Returns the rules of a pool that these services use.
@@ -206,6 +213,7 @@ impl DesiredTables {
                 config: pool.clone(),
                 checks: PoolChecks::of(pool, services, &self.registry),
                 rules: pool_rules(config, pool, services),
+                unmarked_peers: self.unmarked_peers(services),
             };
             let id = self.registry.assign(named::POOL, &pool.name, config.map_sizes.pools)? as u16;
             let target = known.and_then(|known| known.pools.get(&id));
@@ -228,7 +236,9 @@ impl DesiredTables {
                 self.backups.insert(own, backup);
             }
         }
-        self.remove_old_entries(config, &computed, links);
+        self.remove_old_entries(config, &computed);
+        self.unmark_paths_to_former_members(config)?;
+        self.update_checks_of_removed_backends(config, links);
         Ok(())
     }
 
@@ -259,7 +269,9 @@ impl DesiredTables {
                 let interface = in_vlan(links, path.interface_on(config), path.vlan);
                 let (path_entry, hop) = if let Some(own) = self.path_through_veth(config, pool, backend)? {
                     (own, (XDP_END, NEXT_HOP))
-                } else if let Some((on_node, interface)) = self.path_to_node(config, pool, backend.address)? {
+                } else if let Some((on_node, interface)) =
+                    self.path_to_node(config, pool, backend.address, &input.unmarked_peers)?
+                {
                     (on_node, (in_vlan(links, interface, on_node.vlan), path.next_hop()))
                 } else {
                     (self.path(pool, path, backend.port, interface, links)?, (interface, path.next_hop()))
@@ -299,7 +311,7 @@ impl DesiredTables {
 
     /// Removes the entries that were taken over, and that the configuration does not have any more. `computed` are the
     /// backends of the pools that have changed.
-    fn remove_old_entries(&mut self, config: &Config, computed: &HashMap<u16, HashSet<u16>>, links: &Links) {
+    fn remove_old_entries(&mut self, config: &Config, computed: &HashMap<u16, HashSet<u16>>) {
         let configured: usize = config.pools.iter().map(|pool| pool.backends.len()).sum();
         if self.backends.len() != configured {
             let is_configured = |id: &u16, backend: &mut Backend| match computed.get(&backend.pool) {
@@ -313,6 +325,10 @@ impl DesiredTables {
             let paths: HashSet<u16> = paths.collect();
             Arc::make_mut(&mut self.paths).retain(|id, _| paths.contains(id));
         }
+    }
+
+    /// Replaces the checks of all paths that the configuration does not have.
+    fn update_checks_of_removed_backends(&mut self, config: &Config, links: &Links) {
         let removed = self.checks_of_removed_backends(config, links);
         if self.watched.len() != self.paths.len() + removed.len() {
             let is_used = |id: &u16| self.paths.contains_key(id) || removed.contains_key(id);
