@@ -67,6 +67,9 @@ impl Agent {
         self.update_upgrade();
         self.cluster.check_refusal();
         self.cluster.update_peer_versions(&self.config.running, &self.events.event_log);
+        if let Some(vips) = &mut self.vips {
+            vips.set_reported_macs(self.cluster.reported_macs());
+        }
         self.log_events(true);
 
         if is_settled {

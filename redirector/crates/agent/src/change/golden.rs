@@ -69,6 +69,8 @@ fn requests_keep_their_format() {
         suspects: [NodeId(2)].into(),
         partial_failures: vec!["has a fault".to_owned()],
         has_unsynced_flows: true,
+        macs: [[2, 0, 0, 0, 0, 1]].into(),
+        addresses: [[192, 0, 2, 1].into()].into(),
         rates: Vec::new(),
     };
     golden.message(Kind::PeerReply, &PeerReply::Done(response));

@@ -39,7 +39,7 @@ pub struct ManagedView {
     pub revision: u64,
     /// The bundles, by name.
     pub bundles: BTreeMap<String, BundleView>,
-    /// Addresses and prefixes that the configuration or this host uses.
+    /// Addresses and prefixes that the configuration or a member uses.
     pub reserved: Vec<String>,
     /// The subnets of this node's interfaces, as prefixes. A backend in mode `l2` must be in one of them.
     pub subnets: Vec<String>,
@@ -80,7 +80,9 @@ impl Agent {
             let pools = bundle.pools.iter().filter_map(|pool| state.pools.get(&pool.name));
             BundleView { text: bundle.text.clone(), joining: pools.flat_map(|pool| pool.joining.clone()).collect() }
         };
-        let reserved = self.config.configured.used_addresses().chain(self.own_addresses());
+        let peers = self.cluster.peer_versions.last_known().values();
+        let of_peers = peers.flat_map(|peer| peer.addresses.iter().copied().map(Prefix::from));
+        let reserved = self.config.configured.used_addresses().chain(self.own_addresses()).chain(of_peers);
         let subnets = subnets(&self.config.running).into_iter().map(|(_, subnet)| subnet).filter(has_neighbours);
         ManagedView {
             revision: state.managed.revision,

@@ -203,6 +203,8 @@ impl ConfigPeers {
 #[derive(Debug, Default)]
 pub(crate) struct PeerVersions {
     responses: BTreeMap<NodeId, ConfigResponse>,
+    /// The last response that each member has ever sent.
+    last_known: BTreeMap<NodeId, ConfigResponse>,
     queried_at: Option<Time>,
     waiting: Option<oneshot::Receiver<BTreeMap<NodeId, ConfigResponse>>>,
     /// The rates from their responses of the last minutes.
@@ -213,6 +215,11 @@ impl PeerVersions {
     /// Returns the last response of a node.
     pub(crate) fn of(&self, node: NodeId) -> Option<&ConfigResponse> {
         self.responses.get(&node)
+    }
+
+    /// Returns the last response of each member, also if its agent has stopped since.
+    pub(crate) fn last_known(&self) -> &BTreeMap<NodeId, ConfigResponse> {
+        &self.last_known
     }
 
     /// Returns how often the nodes ask each other.
@@ -230,6 +237,7 @@ impl PeerVersions {
         let (response, waiting) = oneshot::channel();
         self.queried_at = Some(Time::now());
         self.waiting = Some(waiting);
+        self.last_known.retain(|node, _| peers.nodes.contains_key(node));
         tokio::spawn(async move {
             let responses = peers.ask(peers.nodes.keys().copied().collect(), &ConfigRequest::Version).await.into_iter();
             // The agent may have stopped.
@@ -256,6 +264,7 @@ impl PeerVersions {
         }
         let latest = responses.iter().map(|(node, response)| (*node, response.rates.as_slice()));
         self.rates.update(&latest.collect(), Time::now());
+        self.last_known.extend(responses.clone());
         self.responses = responses;
     }
 }

@@ -33,6 +33,9 @@ use crate::reconcile::routes;
 use crate::request::config::{ConfigRequest, ConfigResponse};
 use crate::request::peer::Caller;
 
+/// Most addresses of an interface that a node reports to its peers. It may hold thousands of floating VIPs.
+const ADDRESSES_MAX: usize = 16;
+
 impl Agent {
     /// Proposes an operator's file, which may be stale or partial. The members that it does not list stay. `force`
     /// allows it to remove floating VIPs, all services, or some that have traffic.
@@ -253,6 +256,7 @@ impl Agent {
         let problem = self.cluster.node.problem().cloned().or(disk).or_else(|| self.cluster.problem.clone());
         let suspects = self.cluster.node.controller().peers_in(&[PeerState::Suspect, PeerState::Unknown]).collect();
         let has_unsynced_flows = self.cluster.has_unsynced_flows(self.config.running.node.id);
+        let interfaces = || self.data_plane.desired.host_interfaces.values();
         ConfigResponse {
             version: self.unchecked_since.unwrap_or(self.config.saved.running_version()),
             problem,
@@ -260,6 +264,11 @@ impl Agent {
             suspects,
             partial_failures: self.partial_failures(),
             has_unsynced_flows,
+            macs: interfaces().map(|interface| interface.mac).collect(),
+            addresses: interfaces()
+                .flat_map(|interface| interface.addresses.iter().take(ADDRESSES_MAX))
+                .copied()
+                .collect(),
             rates: self.host.rates.latest(self.cluster.peer_versions.interval()),
         }
     }

@@ -139,6 +139,10 @@ impl Agent {
     }
 
     fn vip_conflicts(&self) -> Vec<ClusterProblem> {
+        // That peer looks like a foreign host until then.
+        if self.cluster.awaits_report() {
+            return Vec::new();
+        }
         let problem = |(vip, mac): (IpAddr, [u8; 6])| {
             let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
             let cause =

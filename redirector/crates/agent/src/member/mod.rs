@@ -46,6 +46,7 @@ use super::events::EventRecorder;
 use super::host::HostHealth;
 use super::reconcile::installer::DataPlane;
 use super::request::config::ConfigResponse;
+use super::vip::ReportedMacs;
 
 /// The cluster as this node sees it.
 pub(super) struct Cluster {
@@ -337,6 +338,22 @@ impl Cluster {
         {
             self.peer_versions.ask(peers);
         }
+    }
+
+    /// Returns the MAC addresses that the peers have reported.
+    pub(super) fn reported_macs(&self) -> ReportedMacs {
+        let macs = self.peer_versions.last_known().values().flat_map(|peer| &peer.macs).copied().collect();
+        let cannot_ask = self.messaging.is_none() && self.lacks_report_of(PeerState::Alive);
+        ReportedMacs { macs, has_unknown_peer: cannot_ask || self.lacks_report_of(PeerState::AgentUnreachable) }
+    }
+
+    /// Returns whether the first report of a serving peer is still to come.
+    pub(super) fn awaits_report(&self) -> bool {
+        self.messaging.is_some() && self.lacks_report_of(PeerState::Alive)
+    }
+
+    fn lacks_report_of(&self, state: PeerState) -> bool {
+        self.node.controller().peers_in(&[state]).any(|peer| !self.peer_versions.last_known().contains_key(&peer))
     }
 
     /// Returns the status of consensus. `own` is what this node reports about its configuration.

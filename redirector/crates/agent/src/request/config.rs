@@ -1,7 +1,9 @@
 //! What agents ask each other about configurations.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
+use redirector_base::net::arp_nd::packet::Mac;
 use redirector_config::ConfigVersion;
 use redirector_policy::state::ContentChange;
 use redirector_types::node::NodeId;
@@ -36,6 +38,10 @@ pub struct ConfigResponse {
     pub(crate) partial_failures: Vec<String>,
     /// Whether some nodes lack flows that it must send them.
     pub(crate) has_unsynced_flows: bool,
+    /// The MAC addresses with which it answers for VIPs.
+    pub(crate) macs: BTreeSet<Mac>,
+    /// The first IP addresses of each of its interfaces. A controller must not assign them.
+    pub(crate) addresses: BTreeSet<IpAddr>,
     /// Its latest rates, which its peers keep in case it dies.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) rates: Vec<RateSample>,

@@ -1,7 +1,7 @@
 //! Tells members from hosts outside the cluster that answer for a VIP.
 //!
-//! Such a host is known by its MAC address, which is not that of a member. This node knows the members' addresses only on
-//! interfaces over which it forwards to all of them by MAC address. On other interfaces, every host counts as a member.
+//! Such a host is known by its MAC address, which is not that of a member. The maps have the members' addresses on the
+//! interfaces over which this node forwards to them. Their agents report the others.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,15 @@ use redirector_config::{Config, Forward, MemberConfig};
 use redirector_dataplane::maps::Maps;
 use redirector_tables::address::mac_word;
 
-/// Returns the interfaces on which this node knows the MAC addresses of all members.
+/// The MAC addresses that the agents of the peers have reported.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ReportedMacs {
+    pub(crate) macs: BTreeSet<Mac>,
+    /// Whether a peer serves that cannot report its addresses. Outside the [`known_interfaces`], any host may be that peer.
+    pub(crate) has_unknown_peer: bool,
+}
+
+/// Returns the interfaces for which the maps have the MAC addresses of all members.
 pub(super) fn known_interfaces(config: &Config) -> BTreeSet<String> {
     let is_neighbour = |member: &MemberConfig, name: &str| {
         let has_link = member.links.iter().any(|link| link.interface.as_str() == name && link.next_hop == link.address);

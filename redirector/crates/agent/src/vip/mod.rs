@@ -40,6 +40,7 @@ use advertise::route;
 use anyhow::{Context as _, Result};
 use crossbeam::channel::{Receiver, unbounded};
 use floating::{FloatingSettings, LocalChecks, LocalGroup};
+pub(crate) use foreign::ReportedMacs;
 pub use held_vips::held;
 pub(crate) use held_vips::note_restart;
 use redirector_base::breaker::{Breaker, Breakers, Policy};
@@ -74,6 +75,7 @@ pub struct Vips {
     /// The VIPs that this node neither holds nor announces.
     unserved: BTreeSet<Prefix>,
     view: ClusterLiveness,
+    reported: ReportedMacs,
     routing: Arc<Breaker>,
     /// Whether the kernel may have routes to VIPs.
     announces: bool,
@@ -106,6 +108,7 @@ impl Vips {
             withdrawn: BTreeSet::new(),
             unserved: BTreeSet::new(),
             view: ClusterLiveness::default(),
+            reported: ReportedMacs::default(),
             routing,
             // A killed agent leaves its routes in the kernel.
             announces: true,
@@ -128,7 +131,18 @@ impl Vips {
 
     /// Returns the VIPs for which a host outside the cluster answers, each with its MAC address.
     pub(crate) fn foreign_hosts(&self) -> Vec<(IpAddr, Mac)> {
-        self.handle.foreign_hosts.lock().clone()
+        let mut hosts = self.handle.foreign_hosts.lock().clone();
+        // A peer may have answered before its first report.
+        hosts.retain(|(_, mac)| !self.reported.macs.contains(mac));
+        hosts
+    }
+
+    /// Sets the MAC addresses of the peers.
+    pub(crate) fn set_reported_macs(&mut self, reported: ReportedMacs) {
+        if reported != self.reported {
+            self.reported.clone_from(&reported);
+            self.handle.set_reported_macs(reported);
+        }
     }
 
     /// Updates what this node knows about the cluster. A draining node withdraws its routes at once, because the routes

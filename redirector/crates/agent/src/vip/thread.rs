@@ -39,6 +39,7 @@ use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::floating::{self, FloatingSettings, LocalGroup};
+use super::foreign::ReportedMacs;
 use super::{foreign, held_vips};
 use crate::history::log;
 
@@ -54,7 +55,7 @@ pub struct VipSettings {
     pub addresses: AddressSettings,
     /// Interface of each VIP, also of the floating ones.
     pub interfaces: BTreeMap<IpAddr, String>,
-    /// Interfaces on which foreign hosts can be told from members.
+    /// Interfaces for which the maps have the MAC addresses of all members.
     pub known_interfaces: BTreeSet<String>,
     /// Interfaces that forward IPv6.
     pub routers: BTreeSet<String>,
@@ -97,6 +98,7 @@ enum Input {
     View(ClusterLiveness),
     Settings(VipSettings, FloatingSettings),
     Unserved(BTreeSet<IpAddr>),
+    ReportedMacs(ReportedMacs),
     ReopenInterfaces,
     RestoreHost,
 }
@@ -129,6 +131,11 @@ impl Handle {
     /// Sets the VIPs of the plan that this node must not hold. Returns at once.
     pub(super) fn set_unserved(&self, vips: BTreeSet<IpAddr>) {
         self.inner.send(Input::Unserved(vips));
+    }
+
+    /// Sets the MAC addresses of the peers. Returns at once.
+    pub(super) fn set_reported_macs(&self, reported: ReportedMacs) {
+        self.inner.send(Input::ReportedMacs(reported));
     }
 
     /// Sets up the host for the floating VIPs again. Returns at once.
@@ -197,6 +204,7 @@ struct VipThread {
     segments: BTreeMap<String, Segment>,
     /// Interfaces on which the last frame could not be sent, and when their sockets may be opened again.
     failing: BTreeMap<String, Time>,
+    reported: ReportedMacs,
     foreign_hosts: ForeignHosts,
     event_log: EventLog,
     changes: crossbeam::channel::Sender<HolderChange>,
@@ -217,6 +225,7 @@ impl VipThread {
             maps,
             segments: BTreeMap::new(),
             failing: BTreeMap::new(),
+            reported: ReportedMacs::default(),
             foreign_hosts: ForeignHosts::default(),
             event_log,
             changes,
@@ -283,6 +292,7 @@ impl VipThread {
                 self.rewrite_held_vips();
             }
             Input::Unserved(vips) => self.handle(AddressInput::Unserved(vips)),
+            Input::ReportedMacs(reported) => self.reported = reported,
             Input::ReopenInterfaces => {
                 self.open_segments();
                 self.rewrite_held_vips();
@@ -392,10 +402,9 @@ impl VipThread {
         for (name, segment) in &self.segments {
             for (vip, mac) in segment.claims() {
                 let Some(interface) = self.settings.interfaces.get(&vip) else { continue };
-                let is_foreign = self.settings.known_interfaces.contains(name) && !foreign::is_member(&self.maps, mac);
                 claims.insert(Claim {
                     vip,
-                    foreign_host: is_foreign.then_some(mac),
+                    foreign_host: self.is_foreign(name, mac).then_some(mac),
                     is_on_own_interface: interface == name,
                 });
             }
@@ -403,6 +412,11 @@ impl VipThread {
         for claim in claims {
             self.handle(AddressInput::Claim(claim));
         }
+    }
+
+    fn is_foreign(&self, interface: &str, mac: Mac) -> bool {
+        let knows_members = self.settings.known_interfaces.contains(interface) || !self.reported.has_unknown_peer;
+        knows_members && !self.reported.macs.contains(&mac) && !foreign::is_member(&self.maps, mac)
     }
 
     fn announce(&mut self) {
