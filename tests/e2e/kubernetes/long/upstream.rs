@@ -12,8 +12,8 @@ use lab::traffic::{ECHO_PORT, HTTP_PORT, RESPONSE_TIMEOUT, ask};
 use serde_json::json;
 
 use super::harness::{
-    POLICIES, UdpFlows, WORKERS, apply_all, local_service, patch, serve, service, step, up, wait_until_closed,
-    without_failed_requests,
+    POLICIES, UdpFlows, WORKERS, apply_all, ensure_unbroken, local_service, patch, serve, service, step, up,
+    wait_until_closed, without_failed_requests,
 };
 use crate::harness::wait_until;
 
@@ -93,6 +93,7 @@ fn switch_affinity(site: &Kubernetes, policy: &str, pods: &[Pod]) -> Result<()> 
     let name = policy.to_lowercase();
     let targets = serve(site, service(&name, json!({ "externalTrafficPolicy": policy })), pods)?;
     for affinity in ["ClientIP", "None", "ClientIP"] {
+        let mut connections = site.connect(&targets, 30)?;
         patch(site, &name, json!({ "sessionAffinity": affinity }))?;
         retry(|| {
             let reached = (0..30).map(|_| Ok(site.connect(&targets, 1)?.remove(0).backend));
@@ -100,6 +101,7 @@ fn switch_affinity(site: &Kubernetes, policy: &str, pods: &[Pod]) -> Result<()> 
             ensure!((reached.len() == 1) == (affinity == "ClientIP"), "with {affinity}, a client reaches {reached:?}");
             Ok(())
         })?;
+        ensure_unbroken(&mut connections)?;
     }
     Ok(())
 }

@@ -77,6 +77,8 @@ fn services_at(vip: IpAddr, service: &Service, sources: &BTreeSet<IpNet>) -> Vec
             "protocol": protocol,
             "ports": ports,
             "pool": if is_local(service) { &name } else { WORKERS },
+            // A change of `sessionAffinity` changes the hash, which would reset untracked connections.
+            "stateful": protocol == "tcp",
         });
         if has_affinity(service) {
             table["hash"] = "client".into();
