@@ -1,6 +1,6 @@
 //! Pools, shared addresses, and Services that MetalLB has served.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use anyhow::{Result, ensure};
 use lab::testbed::kubernetes::{CONTROL_PLANE, Kubernetes, Pod};
@@ -10,6 +10,9 @@ use serde_json::{Value, json};
 
 use super::harness::{WORKERS, apply_all, boot, ensure_unbroken, patch, serve, service, step, targets, wait_for_event};
 use crate::harness::wait_until;
+
+/// The last address of the pool on the second interface. Another host has it.
+const ROUTER: &str = "10.78.100.254";
 
 fn annotated(mut service: Value, annotation: &str, value: &str) -> Value {
     service["metadata"]["annotations"][annotation] = value.into();
@@ -34,7 +37,7 @@ fn services_of_metallb_keep_their_addresses_pools_and_sharing() -> Result<()> {
 
     let pools = json!([
         { "name": "shop", "addresses": ["10.77.110.0/28"], "namespaces": ["shop"] },
-        { "name": "second", "addresses": ["10.78.100.1", "10.78.1.1-10.78.1.3"], "autoAssign": false, "interface": "eth1" },
+        { "name": "second", "addresses": ["10.78.100.1", "10.78.1.1-10.78.1.3", ROUTER], "autoAssign": false, "interface": "eth1" },
         { "name": "typo", "addresses": ["10.99.0.1-10.99.0.9"], "autoAssign": false },
     ]);
     site.helm("install", &["--set=defaultClass=true", &format!("--set-json=pools={pools}")])?;
@@ -45,10 +48,8 @@ fn services_of_metallb_keep_their_addresses_pools_and_sharing() -> Result<()> {
     site.wait_until_served(&[(old, HTTP_PORT).into()], &pods)?;
 
     step("pools", || use_pools(&site))?;
-    step("a pool has addresses of the Nodes", || {
-        apply_all(&site, &[in_pool("host", "second")])?;
-        wait_for_event(&site, "service/host", "an address of the node")
-    })?;
+    step("a pool has addresses of the Nodes and of a router", || leave_addresses_of_hosts(&site))?;
+    step("the workers have a strict rp_filter", || report_strict_rp_filter(&site))?;
     step("the interface of a pool has no carrier", || {
         site.lab.unlink(&Place::fabric(Between::A))?;
         wait_for_event(&site, "service/second", "no carrier")
@@ -76,6 +77,31 @@ fn use_pools(site: &Kubernetes) -> Result<()> {
     let second = SocketAddr::from(([10, 78, 100, 1], ECHO_PORT));
     let neighbour = site.lab.host(CONTROL_PLANE)?;
     retry(|| neighbour.run(|| (0..30).try_for_each(|_| ask(second, None, b"echo", RESPONSE_TIMEOUT).map(drop)))?)
+}
+
+fn leave_addresses_of_hosts(site: &Kubernetes) -> Result<()> {
+    site.lab.host(CONTROL_PLANE)?.ip(&[format!("address add {ROUTER}/32 dev eth1")])?;
+    apply_all(site, &[in_pool("host", "second")])?;
+    ensure!(site.addresses("host")? == [ROUTER.parse::<IpAddr>()?], "it has the address of a Node");
+    wait_for_event(site, "service/host", "answers for it")?;
+    for worker in WORKERS {
+        let log = site.kubectl(&format!("logs -n kube-system {}", site.chart_pod(worker)?))?;
+        let is_takeover = |line: &str| line.contains("VIP acquired") && line.contains(ROUTER);
+        ensure!(!log.lines().any(is_takeover), "{worker} has taken the router's address");
+    }
+    Ok(())
+}
+
+fn report_strict_rp_filter(site: &Kubernetes) -> Result<()> {
+    for worker in WORKERS {
+        site.shell(worker, "echo 1 | tee /proc/sys/net/ipv4/conf/*/rp_filter")?;
+    }
+    let socket = || UdpSocket::bind("0.0.0.0:0");
+    let send = || (0..30).try_for_each(|_| socket()?.send_to(b"echo", ("10.78.100.1", ECHO_PORT)).map(drop));
+    wait_until("an Event names the setting", || {
+        site.lab.host(CONTROL_PLANE)?.run(send)??;
+        Ok(site.kubectl("events --for service/second")?.contains("rp_filter=2"))
+    })
 }
 
 fn share_address(site: &Kubernetes, web_pods: &[Pod]) -> Result<()> {

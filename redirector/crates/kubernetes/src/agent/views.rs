@@ -22,6 +22,8 @@ pub(crate) struct ClusterProblem {
     /// The name of a node or service, or a VIP.
     pub(crate) subject: String,
     pub(crate) cause: String,
+    /// The command that fixes it, or shows more.
+    pub(crate) next: String,
 }
 
 /// A row of `redirector get nodes`.

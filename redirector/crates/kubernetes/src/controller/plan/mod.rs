@@ -124,7 +124,7 @@ impl Plan {
         for (name, service) in &self.services {
             let Some(bundle) = committed.bundles.get(name) else { continue };
             let object = object_name(service);
-            let describe = |ClusterProblem { kind, subject, cause }: &ClusterProblem| match kind.as_str() {
+            let describe = |ClusterProblem { kind, subject, cause, next }: &ClusterProblem| match kind.as_str() {
                 "vip-conflict" | "vip-not-held" if bundle.addresses().contains(&subject.parse().ok()?) => {
                     Some(format!("{subject}: {cause}"))
                 }
@@ -132,6 +132,10 @@ impl Plan {
                     "no worker passes its health check: check kube-proxy, and the firewall between the Nodes"
                         .to_owned(),
                 ),
+                // Workers get the packets of such a pool on another interface than they reply by.
+                "host-policy" if bundle.vips().iter().any(|vip| vip.interface.is_some()) => {
+                    Some(format!("{subject}: {cause}: {next}"))
+                }
                 _ => None,
             };
             let mut interfaces = bundle.vips().iter().filter_map(|vip| vip.interface.as_deref());
