@@ -16,7 +16,7 @@ impl Agent {
         match timer {
             Timer::Tick => {
                 self.update_drill();
-                self.update_starting_peers();
+                self.update_membership();
                 self.table_growth.update(&self.data_plane, &self.events.event_log);
                 self.update_last_resorts();
                 self.host_repair.run(&mut self.data_plane, self.vips.as_mut()).await;
@@ -26,13 +26,13 @@ impl Agent {
         }
     }
 
-    fn update_starting_peers(&mut self) {
+    /// Keeps the backends on a node reachable while it joins or leaves.
+    fn update_membership(&mut self) {
         let responding = [PeerState::Syncing, PeerState::Alive, PeerState::AgentUnreachable];
-        let mut has_new_paths = false;
-        for peer in self.cluster.node.controller().peers_in(&responding) {
-            has_new_paths |= self.data_plane.note_started_peer(peer);
-        }
-        if has_new_paths {
+        let own = self.cluster.followed().and_then(|state| state.members.get(&self.config.running.node.id));
+        // A node with slots or VIPs also gets the packets of other hosts' connections, which its kernel would reset.
+        let has_left = self.cluster.node.record().is_removed && own.is_none_or(|own| own.drained);
+        if self.data_plane.note_membership(self.cluster.node.controller().peers_in(&responding), has_left) {
             self.cluster.handle(Input::InterfacesChanged);
         }
     }

@@ -6,8 +6,10 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 
 use super::harness::{
-    WORKERS, boot, ensure_unbroken, local_service, serve, service, step, targets, up, wait_for_event,
+    EXCLUDE_LABEL, WORKERS, boot, ensure_unbroken, local_service, serve, service, step, targets, up, wait_for_event,
+    without_failed_requests,
 };
+use crate::harness::wait_until;
 
 #[test]
 fn all_nodes_are_replaced_one_by_one() -> Result<()> {
@@ -35,6 +37,39 @@ fn all_nodes_are_replaced_one_by_one() -> Result<()> {
         })?;
     }
     serve(&site, service("new", json!({ "selector": { "app": "last" } })), &pods).map(drop)
+}
+
+#[test]
+fn pods_stay_reachable_while_their_node_joins_and_leaves() -> Result<()> {
+    let site = boot("rejoin")?;
+    site.kubectl("label node n1 n2 balancer=yes")?;
+    site.helm("install", &["--set=nodeSelector.balancer=yes"])?;
+    let only = serve(&site, local_service("only"), &site.deploy("only", &["n3"])?)?;
+    let web = serve(&site, local_service("web"), &site.deploy("web", &WORKERS)?)?;
+    site.wait_for_chart()?;
+    let mut connections = site.connect(&web, 60)?;
+
+    let set_label = |label: &str, members: &[&str]| {
+        without_failed_requests(&site, &[only[0], web[0]], || {
+            site.kubectl(&format!("label node n3 {label}"))?;
+            site.wait_for_members(members)?;
+            wait_until("only members have a pod", || Ok(site.chart_pod("n3").is_ok() == members.contains(&"n3")))
+        })
+    };
+    step("n3 joins", || set_label("balancer=yes", &WORKERS))?;
+    step("n3 leaves", || set_label("balancer-", &WORKERS[..2]))?;
+    step("n3 joins again", || set_label("balancer=yes", &WORKERS))?;
+    ensure_unbroken(&mut connections)?;
+
+    // The deletion of its Node does the same, but then Kubernetes soon ends its pods.
+    step("n3 leaves the pools and the cluster", || {
+        site.kubectl(&format!("label node n3 balancer- {EXCLUDE_LABEL}="))?;
+        wait_until("its pod has ended", || {
+            ensure_unbroken(&mut connections)?;
+            Ok(site.chart_pod("n3").is_err())
+        })?;
+        ensure_unbroken(&mut connections)
+    })
 }
 
 #[test]

@@ -311,11 +311,16 @@ impl DataPlane {
         has_new_mtu || self.routes.check(&self.desired.routes).await
     }
 
-    /// Records that a peer has answered a heartbeat. Returns whether the tables must be computed again.
-    pub(crate) fn note_started_peer(&mut self, peer: NodeId) -> bool {
-        let needs_marks = self.desired.starting_peers.remove(&peer) && !self.desired.managed_vips.is_empty();
-        self.routes.has_changed |= needs_marks;
-        needs_marks
+    /// Records which peers answer heartbeats, and whether this node has left the cluster. Returns whether the tables must
+    /// be computed again.
+    pub(crate) fn note_membership(&mut self, responding: impl Iterator<Item = NodeId>, has_left: bool) -> bool {
+        let mut has_changed = std::mem::replace(&mut self.desired.passes_managed_vips, has_left) != has_left;
+        for peer in responding {
+            has_changed |= self.desired.starting_peers.remove(&peer);
+        }
+        let is_stale = has_changed && !self.desired.managed_vips.is_empty();
+        self.routes.has_changed |= is_stale;
+        is_stale
     }
 
     /// Returns the addresses of this host that VIPs cover, if the host's interfaces or routes have changed since the tables

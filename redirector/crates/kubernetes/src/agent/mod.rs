@@ -21,7 +21,7 @@ use tokio::net::UnixStream;
 
 pub(crate) use self::committed::{Committed, CommittedBundle, Port, Vip};
 pub(crate) use self::name::shorten;
-pub(crate) use self::views::{ClusterProblem, MemberState, Membership, Summary};
+pub(crate) use self::views::{ClusterProblem, MemberState, Membership, RaftMember, Summary};
 
 /// Time limit for a commit, which waits for the disks of a quorum.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -143,7 +143,7 @@ impl Host {
         Ok(())
     }
 
-    async fn agent(&self) -> Result<Agent> {
+    pub(super) async fn agent(&self) -> Result<Agent> {
         Ok(Agent::find(&self.run_dir).await?.0)
     }
 

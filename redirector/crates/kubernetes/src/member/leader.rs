@@ -7,9 +7,13 @@ use anyhow::{Context as _, Result};
 
 use super::roster::Invitation;
 use super::{Member, process};
+use crate::agent::{MemberState, RaftMember};
 
 /// A join token is valid for an hour.
 const INVITATION_INTERVAL: Duration = Duration::from_secs(20 * 60);
+
+/// How long a member may drain before it is removed. A drain never ends if all other members are drained.
+pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Member<'_> {
     pub(super) async fn lead(&mut self) -> Result<()> {
@@ -47,15 +51,23 @@ impl Member<'_> {
         Ok(others.next_back().map(|(_, address)| *address).filter(|_| has_too_many))
     }
 
-    /// Removes one member from the agents' cluster that the roster does not list.
+    /// Drains or removes one member of the agents' cluster that the roster does not list.
     async fn remove_unlisted_member(&self) -> Result<()> {
         let Some(membership) = &self.host.membership else { return Ok(()) };
+        let is_unlisted =
+            |peer: &&RaftMember| peer.address().is_some_and(|address| !self.store.roster().lists(address));
+        let unlisted = || membership.peers().filter(is_unlisted);
+        // Only a drained member keeps passing packets to its own pods after its removal.
+        let is_overdue = self.store.unchanged_for() >= DRAIN_TIMEOUT;
+        let is_ready =
+            |peer: &&RaftMember| is_overdue || !matches!(peer.state, MemberState::Up | MemberState::Draining);
+
         // Lost members go first, since the removal of a live one may cost the quorum.
-        let mut peers = membership.lost_peers().chain(membership.peers());
-        if let Some(peer) = peers.find(|peer| peer.address().is_some_and(|address| !self.store.roster().lists(address)))
-        {
+        if let Some(peer) = membership.lost_peers().find(is_unlisted).or_else(|| unlisted().find(is_ready)) {
             tracing::info!(member = peer.name, "removing a member");
             process::run(&["remove", "member", &peer.name]).await?;
+        } else if let Some(peer) = unlisted().find(|peer| peer.state == MemberState::Up) {
+            self.host.agent().await?.drain(peer.id).await.with_context(|| format!("cannot drain {}", peer.name))?;
         }
         Ok(())
     }

@@ -42,7 +42,7 @@ const MEMBER_POLL: Duration = Duration::from_secs(2);
 const JOIN_PAUSE_MAX: Duration = Duration::from_secs(120);
 
 /// How long a member that is not on the roster waits for its peers to remove it.
-const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
+const REMOVAL_TIMEOUT: Duration = leader::DRAIN_TIMEOUT.saturating_mul(2);
 
 /// How long the pod of a Node that is no longer selected serves after SIGTERM. The chart gives it 90 s.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(70);

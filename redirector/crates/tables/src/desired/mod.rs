@@ -144,6 +144,8 @@ pub struct DesiredTables {
     pub passed_vips: BTreeSet<Prefix>,
     /// The VIPs of a controller. Backends on nodes translate them, as kube-proxy does.
     pub managed_vips: BTreeSet<Prefix>,
+    /// Whether their packets go to the kernel, as on a host without a data plane.
+    pub passes_managed_vips: bool,
     /// The backup of each pool that has one, by id.
     pub backups: BTreeMap<u16, u16>,
     /// The pool of each service by the configuration, by id. A backup may serve instead.
@@ -393,6 +395,9 @@ pub fn compile_after(
     desired.set_table_needs(config);
     desired.add_next_hops();
     desired.update_catalog();
+    if before.passes_managed_vips {
+        desired.pass_managed_vips();
+    }
     Ok(desired)
 }
 

@@ -43,6 +43,13 @@ impl DesiredTables {
         if is_managed { self.starting_peers.clone() } else { BTreeSet::new() }
     }
 
+    /// Stops balancing the managed VIPs. Its former peers send to a removed node without a mark, and it would return their
+    /// packets until its data plane is unloaded.
+    pub(super) fn pass_managed_vips(&mut self) {
+        self.passes_managed_vips = true;
+        self.vips.retain(|address, vip| vip.id == 0 || !self.managed_vips.contains(address));
+    }
+
     /// Gives removed backends a path without a mark once their node has left the cluster. They may still have connections,
     /// and a host without a data plane drops marked frames.
     pub(super) fn unmark_paths_to_former_members(&mut self, config: &Config) -> Result<(), CompileError> {
