@@ -14,6 +14,7 @@ use redirector_base::clock::now;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::{MaglevEntry, Slot};
+use xtask::step;
 
 use crate::harness::consensus::slot_tables_match;
 use crate::harness::flows::{flows_off_maglev_choice, is_in_sync, send_new_flows_to};
@@ -117,11 +118,36 @@ fn both_sides_of_a_partition_serve_and_converge_after_it() -> Result<()> {
         ensure!(tables(&cluster, node)? == before, "{node} changed its tables without a quorum");
     }
     steer_vips_to(&cluster, &["n1", "n2", "n3", "n4", "n5"])?;
-    conflicts.resolve(&cluster)?;
+    conflicts.resolve(&cluster, || cluster.lab.heal())?;
     ensure_requests_succeed(&cluster, &["n1", "n2", "n3", "n4", "n5"])?;
     let long = long.finish();
     ensure!(long.broken == 0 && long.wrong == 0, "{long:#?}");
     cluster.lab.wait_until_healthy()
+}
+
+#[test]
+fn flows_of_the_minority_survive_an_agent_that_reconnects_late() -> Result<()> {
+    /// Longer than the leader waits for a single node.
+    const DELAY: Duration = Duration::from_secs(3);
+    let mut cluster = start_five_nodes("late")?;
+    cluster.lab.partition(&MAJORITY, &MINORITY, Cut::BothWays)?;
+    wait_until_node_sees(&cluster, "n1", "n4 and n5 are down", |nodes| {
+        MINORITY.iter().all(|away| committed_state(nodes, away) == "down")
+    })?;
+    send_new_flows_to(&mut cluster.config, "b3");
+    cluster.lab.configure(&cluster.config)?;
+    cluster.run_ok("n1", &["apply", &cluster.lab.config_file("n1").display().to_string()])?;
+
+    FlowConflicts::create(&cluster)?.resolve(&cluster, || {
+        // Heartbeats bypass the firewall, so only the agent of n5 stays cut off.
+        cluster.lab.refuse("n5", &format!("ip saddr != {} udp dport 4201 drop", cluster.lab.member("n4")?.v4()))?;
+        cluster.lab.heal()?;
+        wait_until_node_sees(&cluster, "n4", "it has a quorum", |nodes| {
+            nodes["n4"].consensus.as_ref().is_some_and(|own| own.quorum)
+        })?;
+        thread::sleep(DELAY);
+        step::run(cluster.lab.host("n5")?.command("nft").args(["flush", "ruleset"]))
+    })
 }
 
 /// Connections that both sides have recorded with different backends.
@@ -169,11 +195,11 @@ impl FlowConflicts {
     }
 
     /// Ends the partition while all these connections send packets, and checks which backends win.
-    fn resolve(&self, cluster: &Cluster) -> Result<()> {
+    fn resolve(&self, cluster: &Cluster, heal: impl FnOnce() -> Result<()>) -> Result<()> {
         let healed = AtomicBool::new(false);
         thread::scope(|scope| {
             let packets = scope.spawn(|| self.send_packets(cluster, &healed));
-            let result = self.heal_and_check(cluster);
+            let result = self.heal_and_check(cluster, heal);
             healed.store(true, Ordering::Relaxed);
             let packets = packets.join().unwrap_or_else(|payload| std::panic::resume_unwind(payload));
             result.and(packets)
@@ -193,9 +219,9 @@ impl FlowConflicts {
         Ok(())
     }
 
-    fn heal_and_check(&self, cluster: &Cluster) -> Result<()> {
+    fn heal_and_check(&self, cluster: &Cluster, heal: impl FnOnce() -> Result<()>) -> Result<()> {
         thread::sleep(RECENT + Duration::from_secs(2));
-        cluster.lab.heal()?;
+        heal()?;
         let started = Instant::now();
         wait_until("all nodes have the same slot table and digest", || slot_tables_match(cluster))?;
         println!("identical slot tables {:.1} s after the partition", started.elapsed().as_secs_f32());

@@ -112,6 +112,7 @@ pub(super) const SLOW_TESTS: &[&str] = &[
     "nodes::partial_failures::vip_moves_while_a_drained_node_is_upgraded",
     "nodes::partial_failures::vips_leave_an_interface_without_carrier",
     "nodes::partial_failures::vips_leave_an_unreachable_interface",
+    "nodes::partition::flows_of_the_minority_survive_an_agent_that_reconnects_late",
     "nodes::partition::last_remaining_node_serves_all_connections",
     "nodes::shutdown::node_is_drained_from_shutdown_to_boot",
     "nodes::unhealthy::node_with_failed_disk_drains_and_returns",

@@ -173,6 +173,7 @@ fn report_keeps_its_format() {
         share: 3,
         installed: LogIndex(30),
         resynced: LogIndex(29),
+        is_sending_flows: true,
         entries_with_old_flows: named("web", [0, 9].into_iter().collect()),
         backends: named(
             "web",

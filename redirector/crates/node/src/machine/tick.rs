@@ -18,6 +18,7 @@ use crate::addresses::rejoin::{Observation, OtherSide};
 use crate::committed_view::CommittedView;
 use crate::eligibility::Reach;
 use crate::flow_sync::{FlowSyncStatus, SyncInput, extra_replica_services};
+use crate::heartbeats::detector::PeerState;
 
 /// How often to check the peers while all nodes serve. A change of an alive bit or of a peer's state is handled at once.
 const PEERS_INTERVAL: Duration = Duration::from_millis(200);
@@ -67,7 +68,7 @@ impl Node {
         self.update_backends(context, now);
         self.update_rejoin(context, now);
         if context.raft.is_some() {
-            self.report(delivered.as_ref(), now);
+            self.report(delivered.as_ref(), self.is_sending_flows(context), now);
         }
 
         // The end of the deferral depends on the alive bits and on the time, and no commit announces it.
@@ -115,9 +116,17 @@ impl Node {
         });
     }
 
+    /// Returns whether this node returns from a partition, and a peer that it hears again still lacks its flows.
+    fn is_sending_flows(&self, context: &Context<'_, impl MapTypes>) -> bool {
+        let flow_sync = context.flow_sync.as_ref().filter(|_| self.reconciler.blocks_new_peers());
+        let Some(delivered) = flow_sync.and_then(|flow_sync| flow_sync.delivered()) else { return false };
+        self.controller.peers_in(&[PeerState::Syncing]).any(|peer| !delivered.to.contains(&peer))
+    }
+
     /// Sends the report to the leader if it has changed, or after [`REPORT_INTERVAL`].
-    fn report(&mut self, delivered: Option<&FlowSyncStatus>, now: Time) {
+    fn report(&mut self, delivered: Option<&FlowSyncStatus>, is_sending_flows: bool, now: Time) {
         let report = self.backends.policy.complete_report(NodeReport {
+            is_sending_flows,
             has_withdrawn: self.measurement.has_withdrawn,
             turn: self.measurement.turn.clone(),
             ..self.reconciler.report(&self.controller, delivered, now)

@@ -71,6 +71,8 @@ pub struct PlannerTimeouts {
     pub agent_down_at_failure: Duration,
     /// A node that is down must report for this long, suspected by no node, before it is marked syncing.
     pub back: Duration,
+    /// It waits at most this long for the flows of the nodes that return with it.
+    pub back_max: Duration,
     /// Older reports are ignored.
     pub report: Duration,
     /// Packets are forwarded to previous owners for at least this long, since flow updates may still be in flight.
@@ -97,6 +99,7 @@ impl Default for PlannerTimeouts {
             agent_down: Duration::from_secs(30),
             agent_down_at_failure: Duration::from_secs(1),
             back: Duration::from_secs(2),
+            back_max: Duration::from_secs(8),
             report: Duration::from_secs(1),
             forwarding: Duration::from_secs(10),
             draining: Duration::from_secs(3),
@@ -419,11 +422,11 @@ impl Planner {
         if let Some((&id, member)) = nodes().filter(is_dead).min_by_key(|(id, _)| worth(**id)) {
             return Some(Command::NodeDown { id, incarnation: member.incarnation });
         }
+        let back = if self.awaits_returning_nodes(state, now) { self.timeouts.back_max } else { self.timeouts.back };
         nodes().find_map(|(&id, member)| {
             let incarnation = member.incarnation;
             let report = self.report(id, now)?;
-            let is_back =
-                member.serving_state == ServingState::Down && for_long(&self.well_since, id, self.timeouts.back);
+            let is_back = member.serving_state == ServingState::Down && for_long(&self.well_since, id, back);
             if report.incarnation > incarnation || is_back && report.incarnation == incarnation {
                 return Some(Command::NodeSyncing { id, incarnation: report.incarnation });
             }
@@ -431,6 +434,18 @@ impl Planner {
             let is_up =
                 is_ready && self.has_its_flows(state, id, report) && self.has_all_pool_overrides(state, report, now);
             is_up.then_some(Command::NodeUp { id, incarnation })
+        })
+    }
+
+    /// Returns whether a node that returns from a partition may have flows that the owners lack. Each connection between
+    /// agents comes back at a time of its own, and a syncing node from the same side would forward these flows too early.
+    fn awaits_returning_nodes(&self, state: &ClusterState, now: Time) -> bool {
+        let down = state.members.iter().filter(|(_, member)| member.serving_state == ServingState::Down);
+        let mut returning = down.map(|(id, _)| *id).filter(|id| !self.suspected_since.contains_key(id));
+        returning.any(|id| {
+            // A node learns that it was down only when it has caught up with the log.
+            let has_caught_up = self.well_since.get(&id).is_some_and(|&at| now - at >= self.timeouts.report);
+            !has_caught_up || self.report(id, now).is_none_or(|report| report.is_sending_flows)
         })
     }
 

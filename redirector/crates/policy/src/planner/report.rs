@@ -37,6 +37,9 @@ pub struct NodeReport {
     pub installed: LogIndex,
     /// It has the flows of all slots that list it and have not changed since this log index.
     pub resynced: LogIndex,
+    /// Whether it returns from a partition, and some peers still lack its flows.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_sending_flows: bool,
     /// Entries with flows that are not on their current backend, by pool. A missing pool has not been checked since the
     /// installed state, or all its migrating entries may have such flows.
     pub entries_with_old_flows: BTreeMap<String, EntrySet>,
@@ -156,6 +159,7 @@ impl Default for NodeReport {
             entries_with_old_flows: BTreeMap::new(),
             backends: BackendReports::new(),
             abstains: false,
+            is_sending_flows: false,
             has_withdrawn: false,
             name: String::new(),
             versions: SupportedVersions::OWN,
