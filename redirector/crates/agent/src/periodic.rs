@@ -2,12 +2,12 @@
 
 use redirector_base::clock::TimeExt as _;
 use redirector_base::systemd;
-use redirector_node::heartbeats::detector::PeerState;
 use redirector_node::{Input, Timer};
 use redirector_policy::state::MigrationPhase;
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::time::Time;
 
+use crate::member::RESPONDING;
 use crate::upgrade::Ending;
 use crate::{Agent, handle};
 
@@ -28,11 +28,10 @@ impl Agent {
 
     /// Keeps the backends on a node reachable while it joins or leaves.
     fn update_membership(&mut self) {
-        let responding = [PeerState::Syncing, PeerState::Alive, PeerState::AgentUnreachable];
         let own = self.cluster.followed().and_then(|state| state.members.get(&self.config.running.node.id));
         // A node with slots or VIPs also gets the packets of other hosts' connections, which its kernel would reset.
         let has_left = self.cluster.node.record().is_removed && own.is_none_or(|own| own.drained);
-        if self.data_plane.note_membership(self.cluster.node.controller().peers_in(&responding), has_left) {
+        if self.data_plane.note_membership(self.cluster.node.controller().peers_in(&RESPONDING), has_left) {
             self.cluster.handle(Input::InterfacesChanged);
         }
     }

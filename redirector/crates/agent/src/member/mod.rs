@@ -48,6 +48,9 @@ use super::reconcile::installer::DataPlane;
 use super::request::config::ConfigResponse;
 use super::vip::ReportedMacs;
 
+/// The states of a peer whose data plane answers heartbeats.
+pub(crate) const RESPONDING: [PeerState; 3] = [PeerState::Syncing, PeerState::Alive, PeerState::AgentUnreachable];
+
 /// The cluster as this node sees it.
 pub(super) struct Cluster {
     pub(crate) node: Node,
@@ -342,18 +345,14 @@ impl Cluster {
 
     /// Returns the MAC addresses that the peers have reported.
     pub(super) fn reported_macs(&self) -> ReportedMacs {
-        let macs = self.peer_versions.last_known().values().flat_map(|peer| &peer.macs).copied().collect();
-        let cannot_ask = self.messaging.is_none() && self.lacks_report_of(PeerState::Alive);
-        ReportedMacs { macs, has_unknown_peer: cannot_ask || self.lacks_report_of(PeerState::AgentUnreachable) }
+        let peers = self.peer_versions.last_known().values();
+        peers.flat_map(|peer| peer.macs.iter().map(|mac| (*mac, peer.addresses.clone()))).collect()
     }
 
-    /// Returns whether the first report of a serving peer is still to come.
+    /// Returns whether a peer answers heartbeats, and its first report is still to come.
     pub(super) fn awaits_report(&self) -> bool {
-        self.messaging.is_some() && self.lacks_report_of(PeerState::Alive)
-    }
-
-    fn lacks_report_of(&self, state: PeerState) -> bool {
-        self.node.controller().peers_in(&[state]).any(|peer| !self.peer_versions.last_known().contains_key(&peer))
+        let mut peers = self.node.controller().peers_in(&RESPONDING);
+        self.messaging.is_some() && peers.any(|peer| !self.peer_versions.last_known().contains_key(&peer))
     }
 
     /// Returns the status of consensus. `own` is what this node reports about its configuration.

@@ -3,34 +3,40 @@
 //! Such a host is known by its MAC address, which is not that of a member. The maps have the members' addresses on the
 //! interfaces over which this node forwards to them. Their agents report the others.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use redirector_base::net::arp_nd::packet::Mac;
 use redirector_config::{Config, Forward, MemberConfig};
 use redirector_dataplane::maps::Maps;
 use redirector_tables::address::mac_word;
 
-/// The MAC addresses that the agents of the peers have reported.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ReportedMacs {
-    pub(crate) macs: BTreeSet<Mac>,
-    /// Whether a peer serves that cannot report its addresses. Outside the [`known_interfaces`], any host may be that peer.
-    pub(crate) has_unknown_peer: bool,
-}
+/// The MAC addresses that the agents of the peers have reported, each with the IP addresses of its host.
+pub(crate) type ReportedMacs = BTreeMap<Mac, BTreeSet<IpAddr>>;
 
-/// Returns the interfaces for which the maps have the MAC addresses of all members.
+/// Returns the interfaces on which this node can learn the MAC addresses of all members.
 pub(super) fn known_interfaces(config: &Config) -> BTreeSet<String> {
     let is_neighbour = |member: &MemberConfig, name: &str| {
         let has_link = member.links.iter().any(|link| link.interface.as_str() == name && link.next_hop == link.address);
         member.id == config.node.id || member.forward == Forward::L2 && (member.interface.as_str() == name || has_link)
     };
     let names = config.interfaces.iter().map(|interface| &interface.name);
-    names.filter(|name| config.members.iter().all(|member| is_neighbour(member, name))).cloned().collect()
+    // Without a certificate, the agents cannot report to each other.
+    let gets_reports = config.cluster.identity.is_some();
+    names
+        .filter(|name| gets_reports || config.members.iter().all(|member| is_neighbour(member, name)))
+        .cloned()
+        .collect()
 }
 
-/// Returns whether a MAC address is one of this node or of a peer. It is if the maps cannot be read.
-pub(super) fn is_member(maps: &Maps, mac: Mac) -> bool {
+/// Returns whether an answer for a VIP comes from its holder, and not from a host that has this address itself.
+pub(super) fn is_holder(maps: &Maps, reported: &ReportedMacs, mac: Mac, vip: IpAddr, is_managed: bool) -> bool {
     let word = mac_word(mac);
-    !matches!(maps.peer_macs.get(&word, 0), Err(aya::maps::MapError::KeyNotFound))
-        || maps.interfaces.iter().flatten().any(|interface| interface.mac == word)
+    let is_peer = if is_managed {
+        // A controller may have assigned the address of a host before that joined. Only its report shows this.
+        reported.get(&mac).is_some_and(|own| !own.contains(&vip))
+    } else {
+        reported.contains_key(&mac) || !matches!(maps.peer_macs.get(&word, 0), Err(aya::maps::MapError::KeyNotFound))
+    };
+    is_peer || maps.interfaces.iter().flatten().any(|interface| interface.mac == word)
 }

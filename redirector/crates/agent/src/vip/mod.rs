@@ -132,8 +132,8 @@ impl Vips {
     /// Returns the VIPs for which a host outside the cluster answers, each with its MAC address.
     pub(crate) fn foreign_hosts(&self) -> Vec<(IpAddr, Mac)> {
         let mut hosts = self.handle.foreign_hosts.lock().clone();
-        // A peer may have answered before its first report.
-        hosts.retain(|(_, mac)| !self.reported.macs.contains(mac));
+        // A peer may have answered before its first report. It reports a conflict with its own address itself.
+        hosts.retain(|(_, mac)| !self.reported.contains_key(mac));
         hosts
     }
 

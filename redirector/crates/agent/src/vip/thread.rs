@@ -55,8 +55,10 @@ pub struct VipSettings {
     pub addresses: AddressSettings,
     /// Interface of each VIP, also of the floating ones.
     pub interfaces: BTreeMap<IpAddr, String>,
-    /// Interfaces for which the maps have the MAC addresses of all members.
+    /// Interfaces on which foreign hosts can be told from members.
     pub known_interfaces: BTreeSet<String>,
+    /// The VIPs of a controller.
+    pub managed: BTreeSet<IpAddr>,
     /// Interfaces that forward IPv6.
     pub routers: BTreeSet<String>,
 }
@@ -71,6 +73,7 @@ impl VipSettings {
             addresses: AddressSettings::of(config, committed),
             interfaces: held.map(|vip| (vip.address.address(), vip.interface_on(config).to_owned())).collect(),
             known_interfaces: foreign::known_interfaces(config),
+            managed: config.vips.iter().filter(|vip| vip.is_managed).map(|vip| vip.address.address()).collect(),
             routers: names.filter(|name| net::interface::is_ipv6_router(name)).cloned().collect(),
         }
     }
@@ -404,7 +407,7 @@ impl VipThread {
                 let Some(interface) = self.settings.interfaces.get(&vip) else { continue };
                 claims.insert(Claim {
                     vip,
-                    foreign_host: self.is_foreign(name, mac).then_some(mac),
+                    foreign_host: self.is_foreign(name, mac, vip).then_some(mac),
                     is_on_own_interface: interface == name,
                 });
             }
@@ -414,9 +417,9 @@ impl VipThread {
         }
     }
 
-    fn is_foreign(&self, interface: &str, mac: Mac) -> bool {
-        let knows_members = self.settings.known_interfaces.contains(interface) || !self.reported.has_unknown_peer;
-        knows_members && !self.reported.macs.contains(&mac) && !foreign::is_member(&self.maps, mac)
+    fn is_foreign(&self, interface: &str, mac: Mac, vip: IpAddr) -> bool {
+        self.settings.known_interfaces.contains(interface)
+            && !foreign::is_holder(&self.maps, &self.reported, mac, vip, self.settings.managed.contains(&vip))
     }
 
     fn announce(&mut self) {
