@@ -160,6 +160,8 @@ pub(crate) struct VipStateMachine {
     taken: BTreeSet<IpAddr>,
     /// The other VIPs for which a foreign host has answered.
     foreign: BTreeSet<IpAddr>,
+    /// VIPs that have entered the plan since the start.
+    added: BTreeSet<IpAddr>,
 }
 
 impl VipStateMachine {
@@ -178,6 +180,7 @@ impl VipStateMachine {
             defended: BTreeMap::new(),
             taken: held.clone(),
             foreign: BTreeSet::new(),
+            added: BTreeSet::new(),
         }
     }
 
@@ -226,6 +229,8 @@ impl VipStateMachine {
             Some((before, VipState::Standby)) if before != ranks => VipState::Off,
             known => known.map_or(VipState::Off, |(_, state)| *state),
         };
+        self.added.retain(|vip| plan.contains_key(vip));
+        self.added.extend(plan.keys().filter(|vip| !self.vips.contains_key(vip)));
         self.vips = plan.iter().map(|(vip, ranks)| (*vip, (ranks.clone(), state(vip, ranks)))).collect();
         self.taken.retain(|vip| plan.contains_key(vip));
         self.foreign.retain(|vip| plan.contains_key(vip));
@@ -443,7 +448,7 @@ impl VipStateMachine {
             (VipState::Held | VipState::TemporaryHolder { .. }, _) => state,
             (_, ShouldHold::Other) => VipState::Standby,
             // This node saw the holder before, and knows that it is out now.
-            (VipState::Standby, ShouldHold::Mine) if !self.foreign.contains(&vip) => hold(vip, actions),
+            (VipState::Standby, ShouldHold::Mine) if !self.may_be_foreign(vip) => hold(vip, actions),
             (VipState::Contested { .. }, _) if !lost => state,
             // The lost node may be the holder. It could answer one last probe, and start another hold-down.
             (VipState::Contested { .. }, ShouldHold::Mine) if !self.foreign.contains(&vip) => hold(vip, actions),
@@ -494,6 +499,11 @@ impl VipStateMachine {
             }
             other => other,
         }
+    }
+
+    /// Returns whether a foreign host may have a VIP. Only the node that probes for a new one hears such a host.
+    fn may_be_foreign(&self, vip: IpAddr) -> bool {
+        self.foreign.contains(&vip) || self.added.contains(&vip) && !self.taken.contains(&vip)
     }
 
     /// Returns how many probes must time out.
