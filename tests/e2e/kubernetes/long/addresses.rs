@@ -1,6 +1,8 @@
 //! Pools, shared addresses, and Services that MetalLB has served.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::thread;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use lab::testbed::kubernetes::{CONTROL_PLANE, Kubernetes, Pod};
@@ -11,8 +13,11 @@ use serde_json::{Value, json};
 use super::harness::{WORKERS, apply_all, boot, ensure_unbroken, patch, serve, service, step, targets, wait_for_event};
 use crate::harness::wait_until;
 
-/// The last address of the pool on the second interface. Another host has it.
+/// The address of a host on the second interface that is not a Node.
 const ROUTER: &str = "10.78.100.254";
+
+/// Several times as long as a node needs to take a VIP from a peer.
+const OBSERVATION: Duration = Duration::from_secs(5);
 
 fn annotated(mut service: Value, annotation: &str, value: &str) -> Value {
     service["metadata"]["annotations"][annotation] = value.into();
@@ -63,6 +68,36 @@ fn services_of_metallb_keep_their_addresses_pools_and_sharing() -> Result<()> {
     })
 }
 
+#[test]
+fn addresses_of_hosts_stay_theirs_through_joins_and_restarts() -> Result<()> {
+    let site = boot("hosts")?;
+    site.lab.host(CONTROL_PLANE)?.ip(&[format!("address add {ROUTER}/32 dev eth1")])?;
+    let pods = site.deploy("web", &WORKERS)?;
+    // The first member cannot know the addresses of the others.
+    let owners = [("router", ROUTER), ("n1", "10.78.1.1"), ("n2", "10.78.1.2"), ("n3", "10.78.1.3")];
+    apply_all(&site, &owners.map(|(name, address)| service(name, json!({ "loadBalancerIP": address }))))?;
+    let pools = json!([{ "name": "second", "addresses": ["10.78.0.0/16"], "autoAssign": false, "interface": "eth1" }]);
+    site.helm("install", &[&format!("--set-json=pools={pools}")])?;
+
+    let ensure_not_taken = |new_service: &str| {
+        site.wait_for_chart()?;
+        serve(&site, service(new_service, json!({})), &pods)?;
+        thread::sleep(OBSERVATION);
+        for worker in WORKERS {
+            let log = site.kubectl(&format!("logs -n kube-system {}", site.chart_pod(worker)?))?;
+            for (owner, address) in owners.iter().filter(|(owner, _)| *owner != worker) {
+                let is_taken = log.contains(&format!("VIP acquired vip={address}"));
+                ensure!(!is_taken, "{worker} has taken the address of {owner}");
+            }
+        }
+        Ok(())
+    };
+    step("the Nodes join", || ensure_not_taken("first"))?;
+    site.kubectl("delete pods --all -n kube-system")?;
+    step("all pods restart", || ensure_not_taken("second"))?;
+    owners.iter().try_for_each(|(owner, address)| wait_for_event(&site, &format!("service/{owner}"), address))
+}
+
 fn use_pools(site: &Kubernetes) -> Result<()> {
     site.kubectl("create namespace shop")?;
     let mut cart = service("cart", json!({}));
@@ -83,13 +118,7 @@ fn leave_addresses_of_hosts(site: &Kubernetes) -> Result<()> {
     site.lab.host(CONTROL_PLANE)?.ip(&[format!("address add {ROUTER}/32 dev eth1")])?;
     apply_all(site, &[in_pool("host", "second")])?;
     ensure!(site.addresses("host")? == [ROUTER.parse::<IpAddr>()?], "it has the address of a Node");
-    wait_for_event(site, "service/host", "answers for it")?;
-    for worker in WORKERS {
-        let log = site.kubectl(&format!("logs -n kube-system {}", site.chart_pod(worker)?))?;
-        let is_takeover = |line: &str| line.contains("VIP acquired") && line.contains(ROUTER);
-        ensure!(!log.lines().any(is_takeover), "{worker} has taken the router's address");
-    }
-    Ok(())
+    wait_for_event(site, "service/host", "answers for it")
 }
 
 fn report_strict_rp_filter(site: &Kubernetes) -> Result<()> {
