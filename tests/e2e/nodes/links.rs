@@ -202,7 +202,7 @@ fn node_without_primary_link_drains(cluster: &Cluster) -> Result<()> {
         wait_until(&format!("{by} sees that n3 has drained"), || {
             let n3 = &peers(cluster, by)?["n3"];
             // It reaches no backend, so its peers send it nothing. They do not suspect it.
-            Ok(n3.state == NodeState::Syncing && n3.primary_slots == 0)
+            Ok(n3.state == NodeState::LinkFaulty && n3.primary_slots == 0)
         })?;
     }
     wait_until("all flows get replies from their new owners", || Ok(traffic.all_flows_get_replies()))?;
