@@ -68,8 +68,8 @@ fn ensure_refused(host: &Container, line: &str, advice: &str) -> Result<()> {
 #[test]
 fn recovery_guide_works_as_written() -> Result<()> {
     let site = Site::up(&Topology { nodes: 3, backends: 2, ..Topology::for_test("recovery") })?;
-    let backends = [site.boot("b1")?, site.boot("b2")?];
     let mut hosts = Hosts { nodes: [site.boot("n1")?, site.boot("n2")?, site.boot("n3")?], site };
+    let backends = [hosts.site.boot("b1")?, hosts.site.boot("b2")?];
     hosts.nodes.iter().chain(&backends).try_for_each(|host| host.run(INSTALL).map(drop))?;
     backends.iter().try_for_each(|host| host.run(&prepare_backend()).map(drop))?;
     let steps = [
@@ -102,7 +102,7 @@ fn first_of_two_is_reinstalled(hosts: &mut Hosts) -> Result<()> {
     let [first, second, _] = &hosts.nodes;
     ensure_refused(first, "redirector init", "belongs to a cluster that still runs")?;
     ensure_refused(first, &second.run("redirector pki token")?, "`--replace`")?;
-    ensure_refused(second, "redirector status", "--replace")?;
+    ensure_refused(second, "redirector status", "recovery.md")?;
     hosts.follow("A host was reinstalled")?;
     hosts.wait_until_well(2)
 }
