@@ -203,7 +203,7 @@ impl ConfigPeers {
 #[derive(Debug, Default)]
 pub(crate) struct PeerVersions {
     responses: BTreeMap<NodeId, ConfigResponse>,
-    /// The last response that each member has ever sent.
+    /// Unlike `responses`, it keeps the members that have stopped responding.
     last_known: BTreeMap<NodeId, ConfigResponse>,
     queried_at: Option<Time>,
     waiting: Option<oneshot::Receiver<BTreeMap<NodeId, ConfigResponse>>>,

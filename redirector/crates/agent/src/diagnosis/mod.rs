@@ -139,7 +139,7 @@ impl Agent {
     }
 
     fn vip_conflicts(&self) -> Vec<ClusterProblem> {
-        // That peer looks like a foreign host until then.
+        // A peer looks like a foreign host until it has reported its MAC addresses.
         if self.cluster.awaits_report() {
             return Vec::new();
         }
