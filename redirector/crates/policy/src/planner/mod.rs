@@ -437,8 +437,8 @@ impl Planner {
         })
     }
 
-    /// Returns whether a node that returns from a partition may have flows that the owners lack. Each connection between
-    /// agents comes back at a time of its own, and a syncing node from the same side would forward these flows too early.
+    /// Returns whether a node that returns from a partition may have flows that the owners lack. Each pair of agents
+    /// reconnects after its own backoff, and a syncing node from the same side would forward these flows too early.
     fn awaits_returning_nodes(&self, state: &ClusterState, now: Time) -> bool {
         let down = state.members.iter().filter(|(_, member)| member.serving_state == ServingState::Down);
         let mut returning = down.map(|(id, _)| *id).filter(|id| !self.suspected_since.contains_key(id));

@@ -43,8 +43,8 @@ impl DesiredTables {
         if is_managed { self.starting_peers.clone() } else { BTreeSet::new() }
     }
 
-    /// Stops balancing the managed VIPs. Its former peers send to a removed node without a mark, and it would return their
-    /// packets until its data plane is unloaded.
+    /// Stops balancing the managed VIPs. A removed node gets unmarked packets from its former peers, and would send
+    /// them back until its data plane is unloaded.
     pub(super) fn pass_managed_vips(&mut self) {
         self.passes_managed_vips = true;
         self.vips.retain(|address, vip| vip.id == 0 || !self.managed_vips.contains(address));

@@ -132,7 +132,7 @@ impl Plan {
                     "no worker passes its health check: check kube-proxy, and the firewall between the Nodes"
                         .to_owned(),
                 ),
-                // Workers get the packets of such a pool on another interface than they reply by.
+                // A pool with its own interface is routed asymmetrically, so a strict `rp_filter` drops its packets.
                 "host-policy" if bundle.vips().iter().any(|vip| vip.interface.is_some()) => {
                     Some(format!("{subject}: {cause}: {next}"))
                 }
