@@ -74,7 +74,7 @@ impl HostHealth {
             links: None,
             link_watch: LinkWatch::default(),
             metrics: Metrics::default(),
-            slot_share: SlotShare::default(),
+            slot_share: crate::speedup::slot_share(),
             host: Host::default(),
             received: counts.subscribe(),
             counts,

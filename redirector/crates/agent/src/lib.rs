@@ -34,6 +34,7 @@ mod port_usage;
 pub mod rates;
 mod reconcile;
 pub mod request;
+mod speedup;
 mod start;
 mod unsent_replies;
 pub mod upgrade;

@@ -153,7 +153,7 @@ impl Witness {
             machine: commands::machine(&config, 0, u128::from_le_bytes(seed)),
             file: config.node.data_dir.join("raft.redb"),
             breaker: breakers.breaker("data directory", DISK),
-            timeouts: commands::timeouts(&config),
+            timeouts: crate::speedup::planner_timeouts(&config),
             planner: commands::planner(&config, ConfigVersion::NONE),
         };
         let handle = driver::start(settings, Some((transport.clone(), inboxes.consensus)))?;

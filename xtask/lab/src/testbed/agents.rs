@@ -25,6 +25,8 @@ const POLL: Duration = Duration::from_millis(20);
 const PRELOAD: &str = "preload";
 /// File that the agents see as `/etc/resolv.conf`.
 const RESOLV_CONF: &str = "resolv.conf";
+/// Passes the factor for the planner's waits to an agent.
+const PLANNER_SPEEDUP_ENV: &str = "REDIRECTOR_PLANNER_SPEEDUP";
 
 impl Lab {
     /// The host of the witness. It has no data plane.
@@ -252,7 +254,9 @@ impl Lab {
     /// # Errors
     /// The program is not built, or cannot be started on that host.
     pub fn start_witness(&self) -> Result<()> {
-        self.spawn(Self::WITNESS_HOST, "agent", self.redirector(Self::WITNESS_HOST, &["run", "--witness"])?).map(drop)
+        let mut command = self.redirector(Self::WITNESS_HOST, &["run", "--witness"])?;
+        command.env(PLANNER_SPEEDUP_ENV, self.topology.planner_speedup.to_string());
+        self.spawn(Self::WITNESS_HOST, "agent", command).map(drop)
     }
 
     /// Starts the decapsulator of every backend, labelled `BACKEND-decap`, and waits until its program is attached.
@@ -308,6 +312,7 @@ impl Lab {
         if let Ok(library) = fs::read_to_string(self.directory.join(PRELOAD)) {
             command.env("LD_PRELOAD", library);
         }
+        command.env(PLANNER_SPEEDUP_ENV, self.topology.planner_speedup.to_string());
         self.spawn(node, "agent", command)
     }
 

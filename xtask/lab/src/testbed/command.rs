@@ -182,6 +182,7 @@ fn up(args: Up) -> Result<()> {
         fabric,
         between: args.fabrics,
         mtu: args.mtu,
+        planner_speedup: 1,
     };
     let mut lab = if args.bare {
         let lab = Lab::up(&topology)?;

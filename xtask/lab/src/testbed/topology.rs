@@ -85,6 +85,8 @@ pub struct Topology {
     pub between: bool,
     /// MTU of the nodes' and backends' links. The default fits the client's 1,500 bytes and an encapsulation.
     pub mtu: u16,
+    /// Factor by which the agents shorten the planner's long waits. 1 keeps the defaults.
+    pub planner_speedup: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,12 +101,25 @@ pub enum Role {
 impl Topology {
     /// Returns three nodes and three backends on one segment.
     pub fn new(name: impl Into<String>) -> Self {
-        Self { name: name.into(), nodes: 3, backends: 3, fabric: Fabric::Switched, between: false, mtu: 1600 }
+        Self {
+            name: name.into(),
+            nodes: 3,
+            backends: 3,
+            fabric: Fabric::Switched,
+            between: false,
+            mtu: 1600,
+            planner_speedup: 1,
+        }
     }
 
     /// As [`Topology::new`], with the process id in the name, so that tests can run in parallel.
     pub fn for_test(name: &str) -> Self {
         Self::new(format!("{name}{}", std::process::id()))
+    }
+
+    /// Shortens the planner's long waits to a quarter, also a configured `down_after`. Tests of failover must not use this.
+    pub fn with_fast_planner(self) -> Self {
+        Self { planner_speedup: 4, ..self }
     }
 
     /// Checks that the lab can be built and taken down.

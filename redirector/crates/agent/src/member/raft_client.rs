@@ -95,7 +95,7 @@ impl ConsensusClient {
         getrandom::fill(&mut seed)
             .map_err(|error| anyhow::anyhow!("cannot get random bytes from the kernel: {error}"))?;
         let machine = commands::machine(config, incarnation, u128::from_le_bytes(seed));
-        let timeouts = commands::timeouts(config);
+        let timeouts = crate::speedup::planner_timeouts(config);
         let planner = commands::planner(config, running_version);
         let file = config.node.data_dir.join("raft.redb");
         let settings = ConsensusSettings { machine, file, breaker: disk, timeouts, planner };

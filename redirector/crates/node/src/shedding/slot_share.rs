@@ -12,8 +12,11 @@ const DEGRADED_BELOW: u8 = 80;
 /// Below this score, the node gives up all slots and VIPs. That takes more than two areas at their worst.
 const CRITICAL_BELOW: u8 = 50;
 
-/// How long a score must last before the share falls, so that a short stall moves no slot. It rises after twice as long.
+/// How long a score must last before the share falls, so that a short stall moves no slot.
 const DWELL: Duration = Duration::from_secs(3);
+
+/// How long a healthy score must last before the share rises by a quarter.
+pub const RECOVERY_STEP: Duration = Duration::from_secs(6);
 
 /// The share rises only if the score is this many points above [`DEGRADED_BELOW`].
 const HYSTERESIS: u8 = 5;
@@ -35,15 +38,15 @@ pub struct SlotShare {
     range: Range,
     /// When the score entered its range, or the share last changed.
     since: Time,
-}
-
-impl Default for SlotShare {
-    fn default() -> Self {
-        Self { share: FULL_SHARE, range: Range::Healthy, since: Time::ZERO }
-    }
+    recovery_step: Duration,
 }
 
 impl SlotShare {
+    /// Returns the share of a healthy node. `recovery_step` is [`RECOVERY_STEP`], except in tests.
+    pub fn full(recovery_step: Duration) -> Self {
+        Self { share: FULL_SHARE, range: Range::Healthy, since: Time::ZERO, recovery_step }
+    }
+
     /// The share in quarters: 4 for a healthy node, 3 to 1 for a degraded one, 0 if it must give up all slots.
     pub fn share(&self) -> u8 {
         self.share
@@ -67,7 +70,7 @@ impl SlotShare {
             (Range::Critical, _) if held >= DWELL => 0,
             // From a share of 0, the node must become healthy before it takes slots again.
             (Range::Degraded, 2..) if held >= DWELL => self.share - 1,
-            (Range::Healthy, 0..FULL_SHARE) if held >= 2 * DWELL => self.share + 1,
+            (Range::Healthy, 0..FULL_SHARE) if held >= self.recovery_step => self.share + 1,
             (_, share) => share,
         };
         let has_changed = next != self.share;
@@ -107,7 +110,7 @@ mod tests {
         for &(score, has_failed, by_share) in TABLE {
             for (share, expected) in (0..).zip(by_share) {
                 for (held, expected) in [DWELL - MS, DWELL, 2 * DWELL].into_iter().zip(expected) {
-                    let mut slot_share = SlotShare { share, range: Range::Between, since: Time::ZERO };
+                    let mut slot_share = SlotShare { share, range: Range::Between, ..SlotShare::full(RECOVERY_STEP) };
                     slot_share.observe(score, has_failed, T0);
                     let before = slot_share.share();
                     assert!(before == share || score == 84 || score == 80, "the share does not change at once");
@@ -126,7 +129,7 @@ mod tests {
             let healthy: Vec<MetricValue> =
                 Metric::ALL.into_iter().map(|metric| reading(metric, metric.good)).collect();
             let mut metrics = Metrics::default();
-            let mut slot_share = SlotShare::default();
+            let mut slot_share = SlotShare::full(RECOVERY_STEP);
             let mut now = T0;
             let mut shares = |readings: &[MetricValue]| {
                 let mut seen = vec![slot_share.share()];
@@ -150,7 +153,7 @@ mod tests {
 
     #[test]
     fn share_falls_step_by_step_and_rises_more_slowly() {
-        let mut slot_share = SlotShare::default();
+        let mut slot_share = SlotShare::full(RECOVERY_STEP);
         let mut now = T0;
         let mut shares = |score: u8, steps: u32| {
             let mut seen = vec![slot_share.share()];
