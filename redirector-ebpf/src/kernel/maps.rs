@@ -82,7 +82,7 @@ pub(crate) static INTERFACE: Global<u32> = Global::new(0x7e57_ab1e);
 #[btf_map]
 pub(crate) static LOCAL_NODE: Array<LocalNode, 1> = Array::new();
 
-/// The slow-path programs, by interface. Written by the loader.
+/// The shared programs that the configuration needs. Written by the loader.
 #[btf_map]
 pub(crate) static PROGRAMS: ProgramArray<{ program::COUNT }> = ProgramArray::new();
 

@@ -278,7 +278,10 @@ impl Subprograms for MapTables<'_> {
     #[inline(always)]
     fn snat_reply<F: Frame>(&self, _: &mut F) -> Option<Verdict> {
         begin_context()?;
-        Some(tail_call(self.ctx, program::SNAT_REPLY))
+        // SAFETY: the map is an array of programs of this type.
+        unsafe { maps::PROGRAMS.tail_call(self.ctx, program::SNAT_REPLY) };
+        // A node without source NAT does not load that program, and the packet is no reply.
+        None
     }
 
     #[inline(always)]
