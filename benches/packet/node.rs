@@ -10,6 +10,8 @@ use redirector_base::clock::now;
 use redirector_config::Config;
 use redirector_dataplane::bpf::batch;
 use redirector_dataplane::maps::{Maps, install, services};
+use redirector_dataplane::program::loader;
+use redirector_dataplane::program::shared::ProgramSet;
 use redirector_dataplane::program::{attach, load};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowState};
@@ -112,7 +114,7 @@ impl Node {
         let config = redirector_config::parse("node.toml", &text)?;
         let directory = load::prepare(&pins)?;
         let pins = Pins(pins);
-        let ebpf = load::single(object, &directory, &config)?;
+        let ebpf = loader::single(object, &directory, &config, ProgramSet::ALL)?;
         let (maps, desired) = fill(&directory, &config, interface)?;
         let events = RingBuf::try_from(Map::RingBuf(MapData::from_pin(directory.join("FLOW_EVENTS"))?))?;
         Ok(Self { maps, desired, ebpf, directory, events, events_read: 0, _pins: pins })

@@ -206,7 +206,11 @@ fn text(size: &Size) -> String {
 fn memory(directory: &Path) -> Result<u64> {
     let mut sum = 0;
     for entry in fs::read_dir(directory)? {
-        let Ok(map) = MapData::from_pin(entry?.path()) else { continue };
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().starts_with(PIN_PREFIX) {
+            continue;
+        }
+        let Ok(map) = MapData::from_pin(entry.path()) else { continue };
         let text = fs::read_to_string(format!("/proc/self/fdinfo/{}", map.fd().as_fd().as_raw_fd()))?;
         let bytes = text.lines().find_map(|line| line.strip_prefix("memlock:")?.trim().parse::<u64>().ok());
         sum += bytes.context("the kernel reports no memory for a map")?;

@@ -19,6 +19,8 @@ use redirector_config::{Config, IdentityFiles, PoolConfig, PortRange};
 use redirector_dataplane::bpf::batch;
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_dataplane::maps::{Maps, install};
+use redirector_dataplane::program::loader;
+use redirector_dataplane::program::shared::ProgramSet;
 use redirector_dataplane::program::{attach, load};
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::RESOLVED;
@@ -91,8 +93,8 @@ impl Node {
         attach::unload(&pins)?;
         let directory = load::prepare(&pins)?;
         let config = configuration(id, nodes);
-        let ebpf = load::single(redirector_object::OBJECT, &directory, &config)?;
         let mut host = node::tables(&config);
+        let ebpf = loader::single(load::OBJECT, &directory, &config, ProgramSet::needed_by(&host.desired))?;
         for slot in &mut host.desired.slots {
             let ranks = std::array::from_fn(|rank| if rank < usize::from(nodes) { rank as u8 + 1 } else { 0 });
             slot.ranks = ranks;

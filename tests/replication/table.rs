@@ -37,7 +37,7 @@ impl SmallTable {
         config.map_sizes.flows6 = 1_024;
         let directory = load::prepare("/sys/fs/bpf/small".as_ref())?;
         let vip = vip.parse()?;
-        drop(load::open(&directory, &config, 0)?);
+        drop(load::open(load::OBJECT, &directory, &config)?);
         let node = node::desired(&config).node;
         let maps = Maps::open(&directory)?;
         maps.flows.grow(false, config.map_sizes.flows4)?;

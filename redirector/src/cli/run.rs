@@ -1,8 +1,10 @@
 //! `run`, `reload`, `load`, `unload`: start and remove the data plane.
 
-use std::fs;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
+use std::{fs, thread};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use redirector_agent::history::note_data_plane;
@@ -113,11 +115,12 @@ impl Load {
 }
 
 fn load_data_plane(file: &Path, mode: Option<XdpMode>) -> Result<()> {
-    let Loaded { config, nics, mode, is_new } = runtime()?.block_on(redirector_agent::load_alone(file, mode))?;
+    let Loaded { config, nics, mode, is_new } =
+        with_progress(|| runtime()?.block_on(redirector_agent::load_alone(file, mode)))?;
     let is_found = config_link::write(file, &config.node);
 
     let nics = nics.join(", ");
-    let done = if is_new { "attached" } else { "replaced" };
+    let done = if is_new { "attached" } else { "updated" };
     let services = count(config.services.len(), "service");
     let backends = count(config.pools.iter().map(|pool| pool.backends.len()).sum(), "backend");
     let pins = config.node.pin_dir.display();
@@ -127,6 +130,18 @@ fn load_data_plane(file: &Path, mode: Option<XdpMode>) -> Result<()> {
          maps: {services} and {backends}, pinned in {pins}\n\
          next: `redirector run{flag}` starts the agent, which announces the VIPs and checks the backends\n"
     ))
+}
+
+/// Runs `load`, and tells the user what it waits for if that takes over a second.
+fn with_progress<T>(load: impl FnOnce() -> T) -> T {
+    // A timer of the runtime would not fire, since the verifier blocks its thread.
+    let (_loading, finished) = mpsc::channel::<()>();
+    thread::spawn(move || {
+        if finished.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
+            tracing::info!("loading: the kernel verifies the XDP programs and resolves the next hops");
+        }
+    });
+    load()
 }
 
 fn count(number: usize, noun: &str) -> String {

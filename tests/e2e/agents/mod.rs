@@ -4,6 +4,7 @@ mod audit;
 mod bpf_log;
 mod clock;
 mod down;
+mod programs;
 mod restarts;
 mod startup;
 mod supervised;

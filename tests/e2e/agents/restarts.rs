@@ -2,13 +2,14 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use lab::testbed::{Backend, Topology};
+use lab::testbed::{Backend, Topology, binary};
 use lab::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, Stream};
 
 use crate::harness::agents::{Flows, assured_flows, data_plane_ids, flows_with, restart_all_agents};
+use crate::harness::programs::copy_with_invalid_program;
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, ensure_all_ok, targets, wait_until};
 
 /// Returns the assured flows without those of single requests.
@@ -39,7 +40,7 @@ fn restarted_agents_adopt_data_plane_and_break_no_connection() -> Result<()> {
             restart_one_agent(&cluster)?;
             restart_all_agents(&cluster)?;
             add_backend(&mut cluster)?;
-            replace_program(&cluster)
+            replace_programs(&cluster)
         };
         let changed = apply_changes();
         stop.store(true, Ordering::Relaxed);
@@ -61,7 +62,7 @@ fn restart_one_agent(cluster: &Cluster) -> Result<()> {
     cluster.lab.process("n2-agent")?.kill()?;
     thread::sleep(Duration::from_millis(500));
     cluster.lab.start_agent("n2")?;
-    ensure!(data_plane_ids(cluster, "n2")? == before.0, "the maps were created again, before: {:#?}", before.0);
+    ensure!(data_plane_ids(cluster, "n2")? == before.0, "maps or programs were created again, before: {:#?}", before.0);
     let after = assured_flows(cluster, "n2")?;
     let lost = before.1.iter().filter(|flow| !after.contains(flow)).count();
     ensure!(lost == 0, "{lost} of {} flows were lost", before.1.len());
@@ -83,19 +84,17 @@ fn add_backend(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
-fn replace_program(cluster: &Cluster) -> Result<()> {
+/// Restarts each agent with another BPF object. It differs in a program that this site does not need.
+fn replace_programs(cluster: &Cluster) -> Result<()> {
+    let other = cluster.lab.directory().join("redirector-other");
+    copy_with_invalid_program(&binary()?, &other, "redirector_snat")?;
     for node in cluster.lab.nodes() {
         let before = cluster.program(&node)?;
-        let agent = cluster.lab.process(&format!("{node}-agent"))?;
-        let started = Instant::now();
-        agent.stop()?;
+        cluster.lab.install(&node, &other)?;
+        cluster.lab.process(&format!("{node}-agent"))?.stop()?;
         cluster.lab.start_agent(&node)?;
         let after = cluster.program(&node)?;
-        ensure!(
-            after.is_some() && after != before,
-            "{node} kept its program, {:?} after its restart",
-            started.elapsed()
-        );
+        ensure!(after.is_some() && after != before, "{node} kept its program");
     }
     Ok(())
 }

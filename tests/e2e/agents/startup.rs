@@ -47,7 +47,7 @@ fn signals_are_handled_while_a_program_starts() -> Result<()> {
     // The data plane must be complete: its program is attached, and the next agent adopts it.
     let program = cluster.program("n1")?.context("no program is attached")?;
     cluster.lab.start_agent("n1")?;
-    ensure!(cluster.program("n1")?.is_some_and(|next| next != program), "the program was not replaced");
+    ensure!(cluster.program("n1")? == Some(program), "the program was replaced");
     let vip = cluster.config.targets(HTTP_PORT)[0];
     cluster.lab.client().run(|| fetch(vip, "/", None, REPLY_TIMEOUT))??;
     Ok(())

@@ -1,4 +1,4 @@
-//! `trace` shows packets of the fast and the slow path, also after the agent has replaced the programs.
+//! `trace` shows packets of the fast and the slow path, also after a restart of the agent.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -47,10 +47,8 @@ fn trace_shows_both_paths_and_survives_agent_restart() -> Result<()> {
     })?;
     wait_for_traces(&cluster, vip)?;
 
-    let program = cluster.program("n1")?;
     cluster.lab.process("n1-agent")?.stop()?;
     cluster.lab.start_agent("n1")?;
-    ensure!(cluster.program("n1")? != program, "the program was not replaced");
     wait_until("the trace is on again", is_on)?;
     wait_for_traces(&cluster, vip)?;
 

@@ -44,6 +44,7 @@ const VOLATILE: &[&str] = &[
     "NEXT_HOP_USE",
     "PATH_TCP_STATS",
     "link-",
+    "program-",
 ];
 
 #[test]

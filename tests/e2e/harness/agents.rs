@@ -1,5 +1,6 @@
 //! Restarts of agents, and what must outlive them.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::thread;
 use std::time::Duration;
@@ -11,20 +12,23 @@ use redirector_ebpf::tables::flow::FlowEntry;
 use redirector_ebpf::tables::names::NameKey;
 
 use crate::harness::Cluster;
+use crate::harness::programs::pinned_programs;
 
-/// Ids that must stay the same when an agent restarts: those of maps, and those in the registry.
+/// Ids that must stay the same when an agent restarts: those of maps and programs, and those in the registry.
 #[derive(Debug, PartialEq)]
 pub(crate) struct DataPlaneIds {
     pub(crate) maps: Vec<(String, u32)>,
+    programs: BTreeMap<String, u32>,
     registered_ids: Vec<(NameKey, String)>,
 }
 
 pub(crate) fn data_plane_ids(cluster: &Cluster, node: &str) -> Result<DataPlaneIds> {
+    let programs = pinned_programs(cluster, node)?;
     let mut maps = Vec::new();
     for entry in load::directory(&cluster.pins(node)?).read_dir()? {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        if !name.starts_with("link-") {
+        if !name.starts_with("link-") && !programs.contains_key(&name) {
             maps.push((name, MapInfo::from_pin(&path)?.id()));
         }
     }
@@ -32,7 +36,7 @@ pub(crate) fn data_plane_ids(cluster: &Cluster, node: &str) -> Result<DataPlaneI
     let registry = cluster.maps(node)?.registry()?;
     let mut registered_ids: Vec<_> = registry.names().map(|(key, name)| (key, name.to_owned())).collect();
     registered_ids.sort();
-    Ok(DataPlaneIds { maps, registered_ids })
+    Ok(DataPlaneIds { maps, programs, registered_ids })
 }
 
 /// Client, VIP and backend of flows.

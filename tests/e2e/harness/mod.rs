@@ -7,6 +7,7 @@ pub(crate) mod consensus;
 pub(crate) mod examples;
 pub(crate) mod flows;
 pub(crate) mod loss;
+pub(crate) mod programs;
 pub(crate) mod raw_frames;
 pub(crate) mod requests;
 pub(crate) mod servers;

@@ -6,13 +6,13 @@ use std::process::Command;
 use std::{fs, io};
 
 use anyhow::{Context, Result, ensure};
-use aya::maps::{MapInfo, loaded_maps};
+use aya::maps::loaded_maps;
 use aya::programs::loaded_programs;
 use lab::testbed::{Config, Topology, binary};
 use lab::traffic::{HTTP_PORT, fetch};
-use redirector_dataplane::program::load;
 use redirector_ebpf::abi::ABI_VERSION;
 
+use crate::harness::agents::data_plane_ids;
 use crate::harness::{Cluster, REPLY_TIMEOUT, output_text, targets, wait_until};
 
 #[test]
@@ -137,13 +137,7 @@ fn second_agent_is_rejected(cluster: &Cluster) -> Result<()> {
 
 /// Returns the ids of n1's maps, including inner maps.
 fn maps_of(cluster: &Cluster) -> Result<BTreeSet<u32>> {
-    let mut ids = BTreeSet::new();
-    for entry in load::directory(&cluster.pins("n1")?).read_dir()? {
-        let path = entry?.path();
-        if !path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("link-")) {
-            ids.insert(MapInfo::from_pin(path)?.id());
-        }
-    }
+    let mut ids: BTreeSet<u32> = data_plane_ids(cluster, "n1")?.maps.into_iter().map(|(_, id)| id).collect();
     let maps = cluster.maps("n1")?;
     for pool in 0..u32::from(u8::MAX) {
         let tables = [maps.pool_tables.get(&pool, 0), maps.slots.get(&pool, 0)];

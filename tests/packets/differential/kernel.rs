@@ -20,6 +20,8 @@ use redirector_dataplane::maps::paths::PathMaps;
 use redirector_dataplane::maps::peers::LivenessMaps;
 use redirector_dataplane::maps::{Maps, install};
 use redirector_dataplane::program::load;
+use redirector_dataplane::program::loader;
+use redirector_dataplane::program::shared::ProgramSet;
 use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::decap::DecapParams;
 use redirector_ebpf::flow_hash::HashKey;
@@ -98,8 +100,10 @@ impl Kernel {
     /// As [`Self::load`], and calls `open` with the directory of the pins before they are removed.
     pub(crate) fn load_and<T>(config: &Config, host: &MemoryTables, open: impl FnOnce(&Path) -> T) -> (Self, T) {
         let (pins, directory) = pins();
+        // Only these, so that each comparison also checks that no packet needs another program.
+        let programs = ProgramSet::needed_by(&host.desired);
         let ebpf =
-            load::single(redirector_object::OBJECT, &directory, config).unwrap_or_else(|error| panic!("{error:?}"));
+            loader::single(load::OBJECT, &directory, config, programs).unwrap_or_else(|error| panic!("{error:?}"));
         let mut maps = Maps::open(&directory).unwrap_or_else(|error| panic!("{error:?}"));
         let liveness = LivenessMaps::open(&directory).unwrap_or_else(|error| panic!("{error:?}"));
         let paths = PathMaps::open(&directory).unwrap_or_else(|error| panic!("{error:?}"));

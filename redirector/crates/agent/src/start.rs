@@ -119,7 +119,7 @@ pub struct Loaded {
     pub nics: Vec<String>,
     /// Their XDP mode.
     pub mode: Mode,
-    /// `false` if it has replaced the programs of one that was forwarding.
+    /// `false` if it has adopted one that was forwarding.
     pub is_new: bool,
 }
 

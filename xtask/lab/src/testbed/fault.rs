@@ -298,6 +298,7 @@ impl Fault {
 
 fn replace_program(lab: &Lab, node: &str) -> Result<()> {
     lab.process(&format!("{node}-agent"))?.stop()?;
+    lab.unpin_programs(node)?;
     step::read(&mut lab.redirector(node, &["load"])?).map(drop)
 }
 

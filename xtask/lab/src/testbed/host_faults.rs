@@ -31,7 +31,7 @@ impl Lab {
         ensure!(!self.is_dead(node), "{node} is already killed; revive it with: cargo xtask lab heal");
         // Prepare first, so that the fault itself is quick.
         let dropper = Stub::drop()?;
-        let links = self.links(node)?;
+        let links = self.pins_named(node, LINK)?;
         let link_fds: Vec<_> = links
             .iter()
             .map(|link| Link::open(link).with_context(|| format!("cannot open {}", link.display())))
@@ -182,17 +182,22 @@ impl Lab {
         Path::new(BPFFS).join(namespace(&self.topology.name, node))
     }
 
-    /// Returns the pinned BPF links of a node's data plane.
-    fn links(&self, node: &str) -> Result<Vec<PathBuf>> {
-        let mut links = Vec::new();
+    /// Removes the pins of a node's programs, so that its next start loads new ones. The attached ones keep running.
+    pub(super) fn unpin_programs(&self, node: &str) -> Result<()> {
+        Ok(self.pins_named(node, "program-")?.iter().try_for_each(fs::remove_file)?)
+    }
+
+    /// Returns the pins of a node's data plane whose names have this prefix.
+    fn pins_named(&self, node: &str, prefix: &str) -> Result<Vec<PathBuf>> {
+        let mut pins = Vec::new();
         for version in entries(&self.pins(node))? {
             for pin in entries(&version)? {
-                if pin.file_name().is_some_and(|name| name.to_string_lossy().starts_with(LINK)) {
-                    links.push(pin);
+                if pin.file_name().is_some_and(|name| name.to_string_lossy().starts_with(prefix)) {
+                    pins.push(pin);
                 }
             }
         }
-        Ok(links)
+        Ok(pins)
     }
 
     /// Returns the processes that the lab started on a host.

@@ -7,6 +7,7 @@ use redirector_cluster::raft::driver::ProposeError;
 use redirector_cluster::raft::node::BootstrapError;
 use redirector_config::{ConfigVersion, Diagnostics, EditError, ManagedError, Prefix};
 use redirector_dataplane::program::host_setup::HostSetupError;
+use redirector_dataplane::program::load::LoadError;
 use redirector_health::backend::probe::authorities::AuthorityError;
 use redirector_health::doctor::latency_check::LatencyCheckError;
 use redirector_policy::state::CommandError;
@@ -166,6 +167,9 @@ pub enum ApplyError {
     /// This host lacks a file that a probe needs.
     #[error(transparent)]
     Authority(#[from] AuthorityError),
+    /// The kernel rejects a program that the configuration needs.
+    #[error(transparent)]
+    Program(#[from] Box<LoadError>),
     /// A map cannot be read or written.
     #[error(transparent)]
     Maps(#[from] MapsError),

@@ -134,10 +134,11 @@ impl Agent {
             bundles.insert(name, text.as_deref().map(Bundle::parse).transpose()?.map(Arc::new));
         }
         self.decide_advertise_in(&mut bundles);
-        self.check_host(&state.managed.changed(&bundles).check(&self.config.configured)?).await?;
+        let programs = self.check_host(&state.managed.changed(&bundles).check(&self.config.configured)?).await?;
 
         let command = Command::SetManagedObjects { version, revision: change.expect, bundles };
-        Ok(PendingChange::of(self.cluster.consensus()?.proposal(Some(command)), "managed objects".to_owned()))
+        let change = PendingChange::of(self.cluster.consensus()?.proposal(Some(command)), "managed objects".to_owned());
+        Ok(PendingChange { programs: Some(programs), ..change })
     }
 
     /// Decides how the VIPs without `advertise` are reached. It reads the host's addresses once for all bundles.

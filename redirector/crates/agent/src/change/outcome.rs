@@ -4,9 +4,10 @@ use redirector_base::error::with_causes;
 
 use super::applied::{Applied, LaggingNode};
 use super::error::ApplyError;
-use super::preflight::ConfigPeers;
+use super::preflight::{CHECK_TIMEOUT, ConfigPeers, VERIFIER_TIMEOUT};
 use super::writer::ConfigWriter;
 use crate::member::raft_client::Proposal;
+use crate::reconcile::new_programs::NewPrograms;
 use crate::request::config::ConfigRequest;
 
 /// The result of a request for a change.
@@ -44,12 +45,14 @@ pub(crate) struct PendingChange {
     pub(super) configuration: Option<(ConfigRequest, ConfigPeers)>,
     /// Tests this host's disk first. Without it, this host could not keep the change.
     pub(crate) disk: Option<ConfigWriter>,
+    /// They are loaded before the proposal, so that a rejection by the verifier fails the change and not the traffic.
+    pub(super) programs: Option<NewPrograms>,
 }
 
 impl PendingChange {
     /// A change that is no configuration.
     pub(crate) fn of(proposal: Proposal, change: String) -> Self {
-        Self { proposal, changes: vec![change], configuration: None, disk: None }
+        Self { proposal, changes: vec![change], configuration: None, disk: None, programs: None }
     }
 
     /// Waits for the decision. Asks the other nodes before whether they could use a new configuration, and afterwards
@@ -58,8 +61,13 @@ impl PendingChange {
         if let Some(disk) = self.disk {
             disk.write().await?;
         }
+        let mut timeout = CHECK_TIMEOUT;
+        if let Some(programs) = self.programs.filter(|programs| !programs.is_empty()) {
+            programs.load().await?;
+            timeout = VERIFIER_TIMEOUT;
+        }
         if let Some((request, peers)) = &mut self.configuration {
-            let (incompatible, unreachable) = peers.check(request).await;
+            let (incompatible, unreachable) = peers.check(request, timeout).await;
             if let Some(LaggingNode { node, reason, .. }) = incompatible {
                 return Err(ApplyError::Incompatible { node, reason });
             }

@@ -25,7 +25,10 @@ use crate::request::config::{ConfigRequest, ConfigResponse};
 use crate::request::peer::{CallError, call};
 
 /// How long a node may take to check a configuration. A node that times out does not prevent a change.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The same if its kernel must verify programs for the configuration.
+pub(super) const VERIFIER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// [`ConfigPeers::install_timeout`] of a change that needs no confirmation.
 pub(crate) const INSTALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -74,10 +77,14 @@ pub(crate) struct ConfigPeers {
 impl ConfigPeers {
     /// Asks all nodes whether they can run a configuration. Returns the first that cannot, and the names of those that
     /// do not respond.
-    pub(super) async fn check(&mut self, request: &ConfigRequest) -> (Option<LaggingNode>, Vec<String>) {
+    pub(super) async fn check(
+        &mut self,
+        request: &ConfigRequest,
+        timeout: Duration,
+    ) -> (Option<LaggingNode>, Vec<String>) {
         let mut incompatible = None;
         let mut unreachable = Vec::new();
-        for (id, response) in self.ask(self.nodes.keys().copied().collect(), request).await {
+        for (id, response) in self.ask(self.nodes.keys().copied().collect(), request, timeout).await {
             match response {
                 Ok(response) => incompatible = incompatible.or_else(|| Some(self.lagging(id, response.problem?))),
                 Err(_) => unreachable.push(self.nodes[&id].clone()),
@@ -92,7 +99,7 @@ impl ConfigPeers {
     /// [`BootstrapError::Outdated`] if a node runs a newer version. Also fails if [`driver::wait_for_peers`] does.
     pub(super) async fn check_newest(mut self, version: ConfigVersion) -> Result<(), BootstrapError> {
         driver::wait_for_peers(&self.transport).await?;
-        for (node, response) in self.ask(self.nodes.keys().copied().collect(), &ConfigRequest::Version).await {
+        for (node, response) in self.versions(self.nodes.keys().copied().collect()).await {
             if let Some(newer) = response.ok().map(|response| response.version).filter(|newer| *newer > version) {
                 return Err(BootstrapError::Outdated { node, newer, version });
             }
@@ -111,7 +118,7 @@ impl ConfigPeers {
         let mut waiting: BTreeSet<NodeId> = self.nodes.keys().copied().collect();
         loop {
             let mut lagging = Vec::new();
-            for (id, response) in self.ask(waiting.clone(), &ConfigRequest::Version).await {
+            for (id, response) in self.versions(waiting.clone()).await {
                 match reason(response, version) {
                     Some(reason) => lagging.push(self.lagging(id, reason)),
                     None => drop(waiting.remove(&id)),
@@ -131,7 +138,7 @@ impl ConfigPeers {
             let is_live = |id: &NodeId| self.nodes.contains_key(id) && !self.down.contains(id);
             let unreachable: BTreeSet<NodeId> =
                 self.unreachable_agents.borrow().iter().copied().filter(is_live).collect();
-            self.ask(unreachable.clone(), &ConfigRequest::Version).await;
+            self.versions(unreachable.clone()).await;
             if !self.dead.is_disjoint(&unreachable) {
                 return;
             }
@@ -153,18 +160,24 @@ impl ConfigPeers {
             .collect()
     }
 
+    /// Asks nodes which version they run.
+    async fn versions(&mut self, nodes: BTreeSet<NodeId>) -> Vec<(NodeId, Result<ConfigResponse, String>)> {
+        self.ask(nodes, &ConfigRequest::Version, CHECK_TIMEOUT).await
+    }
+
     /// Asks nodes at the same time. Does not wait for dead agents.
     async fn ask(
         &mut self,
         nodes: BTreeSet<NodeId>,
         request: &ConfigRequest,
+        timeout: Duration,
     ) -> Vec<(NodeId, Result<ConfigResponse, String>)> {
         self.dead.retain(|id| self.unreachable_agents.borrow().contains(id));
         let mut queries = JoinSet::new();
         for &node in nodes.difference(&self.dead) {
             let peers = self.clone();
             let request = request.clone();
-            queries.spawn(async move { (node, peers.query_node(node, request).await) });
+            queries.spawn(async move { (node, peers.query_node(node, request, timeout).await) });
         }
         let mut responses = Vec::new();
         for (node, response) in queries.join_all().await {
@@ -178,7 +191,12 @@ impl ConfigPeers {
     }
 
     /// Sends a request to a node. Returns `None` if its agent is dead.
-    async fn query_node(&self, node: NodeId, request: ConfigRequest) -> Option<Result<ConfigResponse, String>> {
+    async fn query_node(
+        &self,
+        node: NodeId,
+        request: ConfigRequest,
+        timeout: Duration,
+    ) -> Option<Result<ConfigResponse, String>> {
         let is_unreachable = || self.unreachable_agents.borrow().contains(&node);
         let is_dead = async {
             let received = self.transport.datagrams_from(node);
@@ -188,7 +206,7 @@ impl ConfigPeers {
             }
         };
         let response = tokio::select! {
-            response = call(&self.transport, node, request, CHECK_TIMEOUT) => response,
+            response = call(&self.transport, node, request, timeout) => response,
             () = is_dead => return None,
         };
         match response {
@@ -239,7 +257,7 @@ impl PeerVersions {
         self.waiting = Some(waiting);
         self.last_known.retain(|node, _| peers.nodes.contains_key(node));
         tokio::spawn(async move {
-            let responses = peers.ask(peers.nodes.keys().copied().collect(), &ConfigRequest::Version).await.into_iter();
+            let responses = peers.versions(peers.nodes.keys().copied().collect()).await.into_iter();
             // The agent may have stopped.
             let _ = response.send(responses.filter_map(|(node, response)| Some((node, response.ok()?))).collect());
         });

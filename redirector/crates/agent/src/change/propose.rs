@@ -29,6 +29,7 @@ use super::store::SavedConfig;
 use super::summary::summary;
 use super::warnings::Warnings;
 use crate::Agent;
+use crate::reconcile::new_programs::NewPrograms;
 use crate::reconcile::routes;
 use crate::request::config::{ConfigRequest, ConfigResponse};
 use crate::request::peer::Caller;
@@ -76,8 +77,9 @@ impl Agent {
         let mut next = self.config.parse(name, text)?;
         next.confirm_within = confirm.unwrap_or_default();
         let mut change = self.change(&next, text, expect, removals, by)?;
-        self.check_compatibility(&next).await?;
+        let programs = self.check_compatibility(&next).await?;
         if let Change::Asked(pending) = &mut change {
+            pending.programs = Some(programs);
             pending.disk = Some(self.config.writer.for_test_write(&self.config.saved));
         }
         Ok(change)
@@ -171,7 +173,7 @@ impl Agent {
             let origin = commands::origin(next, by, summary(&changes));
             consensus.ok_or(ApplyError::NoCluster)?.propose(&content, origin, expected)
         };
-        Ok(Change::Asked(Box::new(PendingChange { proposal, changes, configuration, disk: None })))
+        Ok(Change::Asked(Box::new(PendingChange { proposal, changes, configuration, disk: None, programs: None })))
     }
 
     /// Returns the request that asks another node to check a new content.
@@ -214,23 +216,29 @@ impl Agent {
 
     /// Checks a change that another node is about to propose. A node whose log is at another version cannot evaluate
     /// it, and does not object.
-    async fn check_for_peer(&self, base: ConfigVersion, change: &ContentChange, force: bool) -> Result<(), ApplyError> {
+    async fn check_for_peer(
+        &self,
+        base: ConfigVersion,
+        change: &ContentChange,
+        force: bool,
+    ) -> Result<Option<NewPrograms>, ApplyError> {
         let state = self.cluster.state().filter(|state| state.config.version == base);
-        let Some((content, _)) = state.and_then(|state| change.apply(&state.config.content)) else { return Ok(()) };
+        let Some((content, _)) = state.and_then(|state| change.apply(&state.config.content)) else { return Ok(None) };
         let next = content.for_node(&self.config.running, "the new configuration")?;
         if !force {
             self.check_services(&next)?;
         }
-        self.check_compatibility(&next).await
+        self.check_compatibility(&next).await.map(Some)
     }
 
     /// Checks that this host can run a configuration beside the managed objects.
-    async fn check_compatibility(&self, next: &Config) -> Result<(), ApplyError> {
+    async fn check_compatibility(&self, next: &Config) -> Result<NewPrograms, ApplyError> {
         self.check_host(&self.config.saved.managed.check(next)?).await
     }
 
-    /// Checks that this host can run a configuration that includes the managed objects.
-    pub(super) async fn check_host(&self, next: &Config) -> Result<(), ApplyError> {
+    /// Checks that this host can run a configuration that includes the managed objects. Returns the programs that
+    /// the kernel has yet to accept.
+    pub(super) async fn check_host(&self, next: &Config) -> Result<NewPrograms, ApplyError> {
         let next = &*self.config.saved.resolved.add_to(next);
         host_addresses::check(next, &netlink::interfaces().await?)?;
         latency_check::evaluate(next)?;
@@ -242,11 +250,20 @@ impl Agent {
     /// Responds to another agent's request about this node's configuration.
     pub(crate) async fn serve_config_request(&self, request: ConfigRequest, caller: Caller) {
         let mut response = self.config_response();
-        if let ConfigRequest::Check { base, change, force } = &request {
-            let checked = self.check_for_peer(*base, change, *force).await;
-            response.problem = checked.err().map(|error| with_causes(&error));
-        }
-        caller.responder(&request).send(&response);
+        let responder = caller.responder(&request);
+        let ConfigRequest::Check { base, change, force } = &request else {
+            responder.send(&response);
+            return;
+        };
+        let checked = self.check_for_peer(*base, change, *force).await;
+        tokio::spawn(async move {
+            let loaded = match checked {
+                Ok(Some(programs)) => programs.load().await,
+                other => other.map(drop),
+            };
+            response.problem = loaded.err().map(|error| with_causes(&error));
+            responder.send(&response);
+        });
     }
 
     /// Returns which version this node uses, and why it could not use a newer one.

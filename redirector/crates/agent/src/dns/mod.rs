@@ -232,6 +232,6 @@ impl Agent {
         }
         let next = committed.updated(answers, &self.config.running.pools).add_to(&self.config.running);
         let checked = self.data_plane.check(&next, self.config.key).await;
-        checked.map_err(|error| with_causes(&error))
+        checked.map(drop).map_err(|error| with_causes(&error))
     }
 }

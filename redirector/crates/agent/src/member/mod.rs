@@ -20,7 +20,6 @@ use redirector_base::clock::TimeExt as _;
 use redirector_base::event_log::EventLog;
 use redirector_cluster::raft::commands::is_alone;
 use redirector_config::{Config, ConfigVersion};
-use redirector_dataplane::program::load;
 use redirector_node::addresses::liveness::ClusterLiveness;
 use redirector_node::configuration::confirm::limit_wait;
 use redirector_node::eligibility::Reach;
@@ -82,7 +81,7 @@ impl Cluster {
         let keys = config.heartbeat_keys();
         let (mut liveness, controller) =
             Liveness::start(directory, running, &keys, &data_plane.desired, &host.breakers, event_log)?;
-        load::start_timer(&mut load::open(directory, running, 0)?)?;
+        data_plane.timer.start()?;
         let mut busy_port = None;
         let (mut messaging, problem) = match PeerMessaging::start(running, directory) {
             Ok(messaging) => (messaging, None),

@@ -1,7 +1,7 @@
 //! Applies a configuration. The slow steps run in the background, so that the agent ticks meanwhile.
 //!
 //! ```text
-//! read, compile ─► job: write to disk, resolve new next hops ─► write the maps
+//! read, compile ─► job: write to disk, load new programs, resolve new next hops ─► write the maps
 //! ```
 
 use std::collections::BTreeMap;
@@ -50,8 +50,8 @@ pub(crate) struct Prepared {
     saved: SavedConfig,
     /// `None` if the maps have its content already.
     compiled: Option<Compiled>,
-    /// The new next hops that the agent must refresh itself, or why the configuration is not on disk.
-    result: io::Result<Vec<NextHop>>,
+    /// The new next hops that the agent must refresh itself, or why a step has failed.
+    result: Result<Vec<NextHop>, ApplyError>,
 }
 
 /// A configuration with its tables.
@@ -183,19 +183,22 @@ impl Agent {
     ) -> Result<(), ApplyError> {
         let mut compiled = None;
         let mut hops = Vec::new();
+        let mut programs = None;
         if let Some(config) = next {
             let desired = self.data_plane.compile(&saved.with_additions(&config), self.config.key).await?;
             hops = next_hops::added(&self.data_plane.desired.neighbours, &desired.neighbours);
+            programs = Some(self.data_plane.new_programs(&desired));
             compiled = Some(Compiled { config, desired, registry: self.data_plane.desired.registry.changes() });
         }
         let written = self.config.writer.commit(&saved);
-        self.jobs.spawn(async move {
-            let result = match written.await {
-                Ok(()) => Ok(next_hops::resolve(&hops).await),
-                Err(error) => Err(error),
-            };
-            finished(Box::new(Prepared { saved, compiled, result }))
-        });
+        let steps = async move {
+            written.await?;
+            if let Some(programs) = programs {
+                programs.load().await?;
+            }
+            Ok(next_hops::resolve(&hops).await)
+        };
+        self.jobs.spawn(async move { finished(Box::new(Prepared { saved, compiled, result: steps.await })) });
         Ok(())
     }
 

@@ -21,9 +21,10 @@ use redirector_dataplane::flows::scan_thread::{FlowScanner, LastScan};
 use redirector_dataplane::host_addresses;
 use redirector_dataplane::maps::install::GcStats;
 use redirector_dataplane::maps::{Maps, install, overlay};
+use redirector_dataplane::program::loader::{Loader, Timer};
 use redirector_dataplane::program::log::BpfLog;
+use redirector_dataplane::program::shared::ProgramSet;
 use redirector_dataplane::program::{attach, host_setup, load, local_clients, offloads};
-use redirector_ebpf::abi::EVERY_INTERFACE;
 use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::NodeSet;
@@ -44,6 +45,7 @@ use redirector_types::time::Time;
 use super::fenced::FencedBackends;
 use super::host_filter::FilterWatch;
 use super::local_clients::LocalClientsWatch;
+use super::new_programs::NewPrograms;
 use super::reattach::{Attachments, Programs};
 use super::routes::{RouteWatch, Routed};
 use super::saved_sources::SavedSources;
@@ -79,6 +81,7 @@ pub(crate) struct DataPlane {
     pub(crate) local_clients: LocalClientsWatch,
     programs: Programs,
     attachments: Attachments,
+    pub(crate) timer: Timer,
     pub(crate) log: BpfLog,
     flow_scanner: Option<FlowScanner>,
     pub(crate) last_scan: LastScan,
@@ -175,9 +178,9 @@ impl DataPlane {
         lock: File,
     ) -> Result<Self> {
         vip::note_restart(&directory, config)?;
-        // Creates or opens the maps. The programs are loaded below.
-        let log =
-            BpfLog::open(load::open(&directory, config, 0)?).context("cannot open the log of the BPF programs")?;
+        let had_maps = directory.join("PROGRAMS").exists();
+        let mut opened = load::open(load::OBJECT, &directory, config)?;
+        let log = BpfLog::open(&mut opened).context("cannot open the log of the BPF programs")?;
         let mut maps = Maps::open(&directory)?;
         warn_of_larger_tables(&maps, config);
         let present = overlay::read_present(&maps)?;
@@ -197,24 +200,28 @@ impl DataPlane {
         let wanted = nics(config, &all);
         let claim = attach::claim(&directory, &wanted)?;
         let is_new = !attach::is_attached(&directory)?;
-        if is_new {
+        // Flows of an earlier configuration may still need programs that this one does not.
+        let installed = ProgramSet::installed(&directory);
+        if is_new && had_maps {
             load::remove_program_array(&directory)?;
+            opened = load::open(load::OBJECT, &directory, config)?;
         }
         let mode = claim.mode();
-        let mut shared = load::open_in(mode, &directory, config, EVERY_INTERFACE)?;
-        load::shared_programs(&mut shared)?;
+        let mut loader = Loader::new(load::OBJECT, &directory, mode, Some(opened))?;
         let mut programs = Vec::new();
         for (interface, _) in &wanted {
             if interface.name == CLIENT_END {
                 // Without a program, a veth does not receive the resets and ICMP errors of its peer's native XDP.
-                programs.push((interface.name.clone(), load::passing(&mut shared)?));
+                programs.push((interface.name.clone(), loader.passing()?));
                 continue;
             }
             let number = desired.interface_id(&interface.name);
             let number = number.with_context(|| format!("interface {} has no id", interface.name))?;
-            let mut ebpf = load::open_in(mode, &directory, config, u32::from(number))?;
-            programs.push((interface.name.clone(), load::fast_path(&mut ebpf)?));
+            programs.push((interface.name.clone(), loader.fast_path(number.into())?));
         }
+        let timer = loader.timer()?;
+        loader.install(installed | ProgramSet::needed_by(&desired))?;
+        loader.unpin_outdated()?;
         reconciler::adopt(committed, &mut desired, maps.slots()?, &mut maps.liveness)?;
         reconciler::adopt_overlay(&mut desired, present, Time::now());
         let refreshed_by_agent = next_hops::resolve(&next_hops::added(&BTreeMap::new(), &desired.neighbours)).await;
@@ -249,6 +256,7 @@ impl DataPlane {
             local_clients: LocalClientsWatch::default(),
             programs: Programs::default(),
             attachments: Attachments::new(mode, wanted.iter().map(|(interface, _)| *interface)),
+            timer,
             log,
             flow_scanner: None,
             last_scan: LastScan::default(),
@@ -278,19 +286,26 @@ impl DataPlane {
         Ok(DesiredTables { routes, ..desired })
     }
 
-    /// Checks that this host can run a configuration. Keeps its tables, since it will probably be committed.
+    /// Checks that this host can run a configuration. Keeps its tables, since it will probably be committed. The
+    /// caller completes the check by loading the returned programs.
     ///
     /// # Errors
     /// This host cannot run the configuration.
-    pub(crate) async fn check(&self, config: &Config, key: [u8; 16]) -> Result<(), ApplyError> {
+    pub(crate) async fn check(&self, config: &Config, key: [u8; 16]) -> Result<NewPrograms, ApplyError> {
         let interfaces = routes::interfaces(config, &self.desired).await?;
         let config = self.routes.complete(config, &interfaces, &self.desired).await?.config.into_owned();
         let links = links(interfaces);
         let registry = self.desired.registry.changes();
         let desired = compile(&config, key, &links, &self.desired)?;
-        let checked = Checked { config, links, registry, desired };
-        *self.checked.lock() = Some(checked);
-        Ok(())
+        let programs = self.new_programs(&desired);
+        *self.checked.lock() = Some(Checked { config, links, registry, desired });
+        Ok(programs)
+    }
+
+    /// Returns the programs that must be loaded before the maps get these tables.
+    pub(super) fn new_programs(&self, next: &DesiredTables) -> NewPrograms {
+        let programs = ProgramSet::needed_by(next) - ProgramSet::needed_by(&self.desired);
+        NewPrograms { programs, directory: self.directory.clone(), mode: self.mode() }
     }
 
     /// Returns the new paths of a configuration that have no usable route.
@@ -343,12 +358,14 @@ impl DataPlane {
     /// kernel does not keep resolved.
     ///
     /// # Errors
-    /// The maps cannot be written.
+    /// The kernel rejects a program that the tables need, or the maps cannot be written.
     pub(crate) async fn install(
         &mut self,
         mut desired: DesiredTables,
         refreshed_by_agent: Vec<NextHop>,
     ) -> Result<(), ApplyError> {
+        // A committed change has loaded them already. But a new address or route can also bring a service into the tables.
+        self.new_programs(&desired).load().await?;
         self.routes.mtus.lower_peers(&mut desired);
         next_hops::write_new_macs(&mut self.maps, &desired, &self.desired.neighbours).await;
         let is_used: HashSet<&NextHop> = desired.neighbours.values().collect();

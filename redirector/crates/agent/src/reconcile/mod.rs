@@ -7,6 +7,7 @@ mod host_filter;
 pub(crate) mod host_repair;
 pub(crate) mod installer;
 mod local_clients;
+pub(crate) mod new_programs;
 pub(crate) mod next_hops;
 mod path_mtus;
 mod reattach;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use redirector_base::net::reserved_port::BLOCK;
-use redirector_dataplane::program::load;
+use redirector_dataplane::program::loader;
 use redirector_ebpf::abi::ABI_VERSION;
 use redirector_health::backend::test_packets::{PacketTest, Reaches};
 use redirector_policy::version::{ClusterVersion, SupportedVersions};
@@ -53,7 +53,7 @@ pub fn check_own_binary(file: &Path) -> Result<Build> {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(error).context("cannot read the running configuration"),
         }
-        load::verify(&config)?;
+        loader::verify(&config)?;
     }
     Ok(Build::own())
 }

@@ -359,13 +359,13 @@ fn restore_offloads(directory: &Path, fits: impl Fn(u32) -> bool) -> Vec<Restore
     })
 }
 
-fn pins(directory: &Path) -> Result<Vec<PathBuf>, LoadError> {
+pub(super) fn pins(directory: &Path) -> Result<Vec<PathBuf>, LoadError> {
     let error = |source| LoadError::Directory { doing: "reading", path: directory.to_owned(), source };
     let entries = fs::read_dir(directory).map_err(error)?;
     entries.map(|entry| Ok(entry.map_err(error)?.path())).collect()
 }
 
-fn remove(path: &Path) -> Result<(), LoadError> {
+pub(super) fn remove(path: &Path) -> Result<(), LoadError> {
     let removed = if path.is_dir() { fs::remove_dir(path) } else { fs::remove_file(path) };
     removed.map_err(|source| LoadError::Directory { doing: "removing", path: path.to_owned(), source })
 }

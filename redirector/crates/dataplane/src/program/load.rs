@@ -1,18 +1,19 @@
 //! Loads the embedded BPF object and pins its maps, so that the data plane outlives the agent.
 //!
-//! The configured directory has a subdirectory for each ABI version, with a pin for each map and each interface's link.
-//! A new agent adopts these pins: it replaces the program on its link atomically and keeps the maps.
+//! The configured directory has a subdirectory for each ABI version, with a pin for each map, each program and each
+//! interface's link. A new agent adopts these pins.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use aya::maps::{MapInfo, ProgramArray};
-use aya::programs::{ProgramError, ProgramFd, TestRun as _, TestRunOptions, Xdp};
+use aya::maps::MapInfo;
+use aya::programs::{ProgramError, Xdp};
 use aya::{Ebpf, EbpfLoader, VerifierLogLevel};
 use redirector_base::bpf::link::Mode;
 use redirector_base::process::has_capabilities;
 use redirector_config::Config;
-use redirector_ebpf::abi::{ABI_VERSION, EVERY_INTERFACE, program as place};
+use redirector_ebpf::abi::{ABI_VERSION, EVERY_INTERFACE};
+pub use redirector_object::OBJECT;
 use redirector_tables::desired::paths_size;
 use rustix::thread::CapabilitySet;
 
@@ -170,23 +171,13 @@ fn sizes(config: &Config) -> Vec<(&'static str, u32)> {
     ]
 }
 
-/// Loads the object for one interface. Uses the maps pinned in `directory`; creates and pins those that are missing.
-///
-/// # Errors
-/// Fails if the kernel cannot create or pin a map, or if a pinned map cannot be reused.
-pub fn open(directory: &Path, config: &Config, interface: u32) -> Result<Ebpf, LoadError> {
-    open_object(redirector_object::OBJECT, directory, config, interface)
-}
-
-/// Loads the object for one interface, for this XDP mode.
-///
-/// # Errors
-/// Fails if the kernel cannot create or pin a map, or if a pinned map cannot be reused.
-pub fn open_in(mode: Mode, directory: &Path, config: &Config, interface: u32) -> Result<Ebpf, LoadError> {
-    match mode {
-        Mode::Native => open(directory, config, interface),
-        Mode::Generic => open_object(&without_fragments(redirector_object::OBJECT), directory, config, interface),
-    }
+/// Parses the object for one interface and XDP mode. [`open`] must have pinned its maps.
+pub(super) fn instantiate(object: &[u8], directory: &Path, mode: Mode, interface: u32) -> Result<Ebpf, LoadError> {
+    let mut loader = node_loader(directory, &interface);
+    Ok(match mode {
+        Mode::Native => loader.load(object)?,
+        Mode::Generic => loader.load(&without_fragments(object))?,
+    })
 }
 
 /// Returns the object with programs that receive each packet in one piece.
@@ -220,11 +211,12 @@ pub fn remove_program_array(directory: &Path) -> Result<(), LoadError> {
     }
 }
 
-/// Loads another build of the object for one interface.
+/// Creates and pins the maps that `directory` lacks. Returns the object for native XDP and [`EVERY_INTERFACE`], without
+/// any loaded program.
 ///
 /// # Errors
-/// [`LoadError`].
-pub(crate) fn open_object(object: &[u8], directory: &Path, config: &Config, interface: u32) -> Result<Ebpf, LoadError> {
+/// Fails if the kernel cannot create or pin a map, or if a pinned map cannot be reused.
+pub fn open(object: &[u8], directory: &Path, config: &Config) -> Result<Ebpf, LoadError> {
     let mut sizes = sizes(config);
     for (name, size) in &mut sizes {
         let path = directory.join(*name);
@@ -243,17 +235,26 @@ pub(crate) fn open_object(object: &[u8], directory: &Path, config: &Config, inte
         }
     }
     let configured = |name: &str| sizes.iter().find(|(map, _)| *map == name).map(|(_, size)| *size);
-    map_in_map::create(object, directory, configured)?;
-    let mut loader = loader();
-    loader.override_global("INTERFACE", &interface, true);
-    shrink_decap(&mut loader);
+    if PINNED.iter().any(|name| !directory.join(name).exists()) {
+        map_in_map::create(object, directory, configured)?;
+    }
+    let mut loader = node_loader(directory, &EVERY_INTERFACE);
     for (name, size) in &sizes {
         loader.map_max_entries(name, *size);
     }
+    Ok(loader.load(object)?)
+}
+
+/// Creates a loader that uses the pinned maps of a node.
+fn node_loader<'a>(directory: &Path, interface: &'a u32) -> EbpfLoader<'a> {
+    let mut loader = loader();
+    loader.override_global("INTERFACE", interface, true);
+    // The object always contains the decap program's maps; on a node they are made as small as possible.
+    loader.map_max_entries("DECAP_SOURCES", 1).map_max_entries("DECAP_VIPS", 1);
     for name in PINNED {
         loader.map_pin_path(name, directory.join(name));
     }
-    Ok(loader.load(object)?)
+    loader
 }
 
 /// Creates a loader that requests only the verifier's statistics. The full log of a large program has many megabytes,
@@ -262,11 +263,6 @@ fn loader<'a>() -> EbpfLoader<'a> {
     let mut loader = EbpfLoader::new();
     loader.verifier_log_level(VerifierLogLevel::STATS);
     loader
-}
-
-/// The object always contains the decap program's maps; on a node they are made as small as possible.
-fn shrink_decap(loader: &mut EbpfLoader<'_>) {
-    loader.map_max_entries("DECAP_SOURCES", 1).map_max_entries("DECAP_VIPS", 1);
 }
 
 /// Loads the object for the decap program, whose maps are pinned in `directory`. The node's maps are made as small as
@@ -298,7 +294,7 @@ pub fn open_decap(directory: &Path) -> Result<Ebpf, LoadError> {
     for name in PINNED_DECAP {
         loader.map_pin_path(name, directory.join(name));
     }
-    Ok(loader.load(redirector_object::OBJECT)?)
+    Ok(loader.load(OBJECT)?)
 }
 
 /// Loads a program of the object into the kernel.
@@ -336,97 +332,3 @@ fn last_lines(log: &str) -> String {
     let last = &lines[lines.len().saturating_sub(LINES)..];
     last.iter().map(|line| format!("  {line}")).collect::<Vec<_>>().join("\n")
 }
-
-/// The places and names of the shared programs. Each follows those that it calls.
-pub const SHARED_PROGRAMS: [(u32, &str); place::COUNT] = [
-    (place::NAT, "redirector_nat"),
-    (place::TRANSMIT, "redirector_transmit"),
-    (place::SNAT, "redirector_snat"),
-    (place::SCHEDULE, "redirector_schedule"),
-    (place::SLOW_PATH, "redirector_slow"),
-    (place::NAT_REPLY, "redirector_nat_reply"),
-    (place::SNAT_REQUEST, "redirector_request"),
-    (place::SNAT_REPLY, "redirector_reply"),
-];
-
-/// Loads the programs that the fast paths of all interfaces share. `ebpf` is the object for [`EVERY_INTERFACE`]. An
-/// attached fast path of this version calls them from now on.
-///
-/// # Errors
-/// Fails if a program is missing, is rejected by the kernel, or cannot be put into the tail-call array.
-pub fn shared_programs(ebpf: &mut Ebpf) -> Result<(), LoadError> {
-    for (index, name) in SHARED_PROGRAMS {
-        let error = |source| LoadError::Program { program: name, source };
-        let program = file_descriptor(ebpf, name)?;
-        let programs = ebpf.map_mut("PROGRAMS").ok_or_else(|| error(ProgramError::NotLoaded))?;
-        let mut programs = ProgramArray::try_from(programs).map_err(|source| error(source.into()))?;
-        programs.set(index, &program, 0).map_err(|source| error(source.into()))?;
-    }
-    Ok(())
-}
-
-/// Loads the fast path for the object's interface.
-///
-/// # Errors
-/// Fails if the object lacks the program, or the kernel rejects it.
-pub fn fast_path(ebpf: &mut Ebpf) -> Result<ProgramFd, LoadError> {
-    file_descriptor(ebpf, "redirector")
-}
-
-/// Loads the program that passes all packets.
-///
-/// # Errors
-/// The kernel rejects the program.
-pub fn passing(ebpf: &mut Ebpf) -> Result<ProgramFd, LoadError> {
-    file_descriptor(ebpf, "redirector_pass")
-}
-
-fn file_descriptor(ebpf: &mut Ebpf, name: &'static str) -> Result<ProgramFd, LoadError> {
-    let error = |source| LoadError::Program { program: name, source };
-    program(ebpf, name)?.fd().and_then(|fd| Ok(fd.try_clone()?)).map_err(error)
-}
-
-/// Loads the data plane for a single interface with the number 0.
-///
-/// # Errors
-/// Fails if a map cannot be created or reused, or if the kernel rejects a program.
-pub fn single(object: &[u8], directory: &Path, config: &Config) -> Result<Ebpf, LoadError> {
-    shared_programs(&mut open_object(object, directory, config, EVERY_INTERFACE)?)?;
-    let mut ebpf = open_object(object, directory, config, 0)?;
-    fast_path(&mut ebpf)?;
-    Ok(ebpf)
-}
-
-/// Lets the kernel verify all programs of a node. They get maps of their own for that time, and are not attached.
-///
-/// # Errors
-/// Fails if the kernel rejects a map or a program, or if the temporary pins cannot be created or removed.
-pub fn verify(config: &Config) -> Result<(), LoadError> {
-    let mut pins = config.node.pin_dir.components().collect::<PathBuf>().into_os_string();
-    pins.push("-check");
-    // A killed check may have left its pins.
-    let _ = fs::remove_dir_all(&pins);
-    let loaded = single(redirector_object::OBJECT, &prepare(Path::new(&pins))?, config)
-        .and_then(|mut ebpf| program(&mut ebpf, "redirector_timer").map(drop));
-    let removed = fs::remove_dir_all(&pins);
-    loaded.and(removed.map_err(|source| LoadError::Directory { doing: "removing", path: pins.into(), source }))
-}
-
-/// Starts the kernel timer that writes the alive bits. A timer that is running already continues with this object's
-/// program.
-///
-/// # Errors
-/// Fails if the timer's program cannot be loaded or run, or if the kernel creates no timer.
-pub fn start_timer(ebpf: &mut Ebpf) -> Result<(), LoadError> {
-    let program = program(ebpf, "redirector_timer")?;
-    let frame = [0; 64];
-    let options = TestRunOptions { data_in: Some(&frame), repeat: 1, ..TestRunOptions::default() };
-    let ran = program.test_run(options).map_err(|e| LoadError::Timer { reason: e.to_string() })?;
-    match ran.return_value {
-        XDP_PASS => Ok(()),
-        _ => Err(LoadError::Timer { reason: "the kernel did not create a timer".to_owned() }),
-    }
-}
-
-/// The verdict that passes a packet to the kernel's network stack.
-const XDP_PASS: u32 = 2;

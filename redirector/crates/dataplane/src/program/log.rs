@@ -13,8 +13,8 @@ impl BpfLog {
     ///
     /// # Errors
     /// If the object has none, or it cannot be mapped.
-    pub fn open(mut ebpf: Ebpf) -> Result<Self, aya_log::Error> {
-        EbpfLogger::init(&mut ebpf).map(Self)
+    pub fn open(ebpf: &mut Ebpf) -> Result<Self, aya_log::Error> {
+        EbpfLogger::init(ebpf).map(Self)
     }
 
     /// Logs all waiting lines.

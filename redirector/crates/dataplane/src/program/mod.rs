@@ -1,14 +1,15 @@
 //! Loads the XDP programs, and attaches them to interfaces.
 //!
-//! Start with [`load`], which pins the maps, and [`attach`], which pins the BPF links. The pins keep the data plane
-//! forwarding without an agent. [`host_setup`] and [`offloads`] change settings of the host, which [`attach::unload`]
-//! restores.
+//! [`load`] pins the maps, [`loader`] the programs, and [`attach`] the BPF links. The pins keep the data plane forwarding
+//! without an agent. [`host_setup`] and [`offloads`] change settings of the host, which [`attach::unload`] restores.
 
 pub mod attach;
 pub(crate) mod error;
 pub mod host_setup;
 pub mod load;
+pub mod loader;
 pub mod local_clients;
 pub mod log;
 pub mod offloads;
 pub mod other_program;
+pub mod shared;

@@ -4,7 +4,7 @@ use anyhow::Result;
 use redirector_base::clock::now;
 use redirector_dataplane::maps::open_array;
 use redirector_dataplane::maps::route_ranges::address_at;
-use redirector_dataplane::program::load::SHARED_PROGRAMS;
+use redirector_dataplane::program::shared::ProgramSet;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::PERMANENT;
 use redirector_ebpf::tables::{RouteRanges, XdpInterface, next_hop_place};
@@ -45,7 +45,7 @@ pub(in crate::cli::maps) fn by_ifindex(Decoder { maps, names, .. }: &Decoder) ->
 pub(in crate::cli::maps) fn programs(decoder: &Decoder) -> Result<Contents<'_>> {
     // Reading an entry returns the program's id.
     let programs = open_array::<u32>(&decoder.directory, "PROGRAMS")?;
-    Ok(Contents::sorted(SHARED_PROGRAMS.into_iter().filter_map(|(place, name)| {
+    Ok(Contents::sorted(ProgramSet::ALL.iter().filter_map(|(place, name)| {
         let id = programs.get(&place, 0).ok()?;
         Some(entry!(program: name => kernel_id: id).at(place))
     })))

@@ -1,0 +1,71 @@
+//! The kernel verifies each BPF program once, when a configuration first needs it.
+
+use anyhow::{Result, ensure};
+use lab::testbed::{Config, Topology, binary};
+use lab::traffic::{HTTP_PORT, fetch};
+
+use crate::harness::programs::{copy_with_invalid_program, pinned_programs};
+use crate::harness::{Cluster, REPLY_TIMEOUT};
+
+/// Fast path, slow path, transmission and timer.
+const DSR_PROGRAMS: usize = 4;
+const SET_SCHEDULER: [&str; 4] = ["set", "service", "stateful4", "scheduler=round-robin"];
+
+#[test]
+fn programs_load_once_and_a_rejected_one_fails_only_its_change() -> Result<()> {
+    let topology = Topology { nodes: 2, backends: 1, ..Topology::for_test("programs") };
+    let cluster = Cluster::without_agents(&topology, Config::standard(&topology))?;
+    let invalid = cluster.lab.directory().join("redirector-invalid");
+    copy_with_invalid_program(&binary()?, &invalid, "redirector_schedule")?;
+    cluster.lab.install("n2", &invalid)?;
+
+    agent_adopts_the_programs_of_load(&cluster)?;
+    rejected_program_fails_the_change(&cluster)?;
+    another_object_replaces_all_programs(&cluster)?;
+
+    cluster.run_ok("n1", &SET_SCHEDULER)?;
+    for node in cluster.lab.nodes() {
+        let programs = pinned_programs(&cluster, &node)?;
+        ensure!(programs.len() == DSR_PROGRAMS + 1, "{node} has {programs:?}");
+    }
+    ensure_served(&cluster)
+}
+
+fn agent_adopts_the_programs_of_load(cluster: &Cluster) -> Result<()> {
+    cluster.run_ok("n1", &["load"])?;
+    let loaded = pinned_programs(cluster, "n1")?;
+    ensure!(loaded.len() == DSR_PROGRAMS, "{loaded:?}");
+    cluster.lab.start_agents()?;
+    ensure!(pinned_programs(cluster, "n1")? == loaded, "the agent has loaded programs again");
+    Ok(())
+}
+
+/// Only the kernel of n2 rejects it, whichever node is asked.
+fn rejected_program_fails_the_change(cluster: &Cluster) -> Result<()> {
+    for node in cluster.lab.nodes() {
+        let error = cluster.run_err(&node, &SET_SCHEDULER)?;
+        ensure!(error.contains("rejects the BPF program `redirector_schedule`"), "{error}");
+        ensure!(!cluster.run_ok(&node, &["get", "config"])?.contains("round-robin"), "the change was committed");
+    }
+    ensure_served(cluster)
+}
+
+fn another_object_replaces_all_programs(cluster: &Cluster) -> Result<()> {
+    let before = pinned_programs(cluster, "n2")?;
+    cluster.lab.install("n2", &binary()?)?;
+    cluster.lab.kill_agent("n2")?;
+    cluster.lab.start_agent("n2")?;
+
+    let after = pinned_programs(cluster, "n2")?;
+    ensure!(before.keys().all(|pin| !after.contains_key(pin)), "old programs are still pinned: {after:?}");
+    let attached = cluster.program("n2")?;
+    ensure!(after.values().any(|id| Some(*id) == attached), "an old program is still attached");
+    cluster.lab.wait_until_healthy()
+}
+
+fn ensure_served(cluster: &Cluster) -> Result<()> {
+    for target in cluster.config.targets(HTTP_PORT).repeat(8) {
+        cluster.lab.client().run(|| fetch(target, "/", None, REPLY_TIMEOUT))??;
+    }
+    cluster.ensure_no_drops()
+}
