@@ -28,9 +28,9 @@ pub fn build(profile: Profile, arch: Arch) -> Result<PathBuf> {
 ///
 /// # Errors
 /// One of these fails.
-pub fn check() -> Result<()> {
+pub(crate) fn check() -> Result<()> {
     step::run(step::cargo().args(["fmt", "--check", MANIFEST]))?;
-    let built = Built::by(cargo(Profile::Dev, Arch::HOST)?.arg("--tests"))?;
+    let built = Built::by(cargo(Profile::Dev, Arch::HOST)?.args(["--bins", "--tests"]))?;
     built.check_warnings()?;
     step::run(&mut Command::new(built.test("redirector-kubernetes")?))
 }

@@ -2,4 +2,4 @@
 
 mod commands;
 mod contents;
-mod long;
+mod systemd;

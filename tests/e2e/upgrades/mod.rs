@@ -1,7 +1,7 @@
-//! Rolling upgrades under busy and idle connections. The tests here need no second build: their new binary is a copy of
+//! Rolling upgrades under busy and idle connections. The tests in this file need no second build: their new binary is a copy of
 //! the old one, or a script that fails after its check.
 
-mod long;
+mod next_release;
 mod site;
 
 use anyhow::{Result, ensure};

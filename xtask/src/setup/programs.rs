@@ -18,7 +18,7 @@ pub enum Purpose {
     Chaos,
     /// Run the demo of hot standby.
     StandbyDemo,
-    /// Run the demo and the long tests of Kubernetes.
+    /// Run the demo and the tests of Kubernetes.
     KubernetesDemo,
     /// Run chaos with a standby group.
     StandbyChaos,
@@ -30,8 +30,6 @@ pub enum Purpose {
     Test,
     /// Run the tests of CI.
     Ci,
-    /// Run the long tests too.
-    LongTests,
     /// Run all tests, and check the dependencies.
     Full,
     /// Run the benchmarks that compare with other balancers.
@@ -47,9 +45,10 @@ impl Purpose {
             Self::Arm64 => &[Self::Ebpf],
             Self::Chaos | Self::StandbyDemo | Self::KubernetesDemo | Self::Bench => &[Self::Demo],
             Self::StandbyChaos | Self::Test => &[Self::Chaos],
-            Self::Ci => &[Self::Test, Self::StandbyDemo, Self::StandbyChaos, Self::Package, Self::Ebpf],
-            Self::LongTests => &[Self::Ci],
-            Self::Full => &[Self::LongTests, Self::Arm64],
+            Self::Ci => {
+                &[Self::Test, Self::StandbyDemo, Self::StandbyChaos, Self::KubernetesDemo, Self::Package, Self::Ebpf]
+            }
+            Self::Full => &[Self::Ci, Self::Arm64],
         };
         self == other || smaller.iter().any(|purpose| purpose.includes(other))
     }
@@ -108,10 +107,10 @@ pub(super) const PROGRAMS: &[Program] = &[
     debian("/usr/aarch64-linux-gnu/lib/libc.so", "libc6-dev-arm64-cross", Purpose::Arm64, "is their C library"),
     debian("qemu-aarch64", "qemu-user", Purpose::Arm64, "runs them, to generate the man pages"),
     debian("qemu-system-aarch64", "qemu-system-arm", Purpose::Full, "boots a kernel for arm64"),
-    debian("debootstrap", "debootstrap", Purpose::LongTests, "installs a clean Debian for the test of the package"),
-    debian("systemd-nspawn", "systemd-container", Purpose::LongTests, "boots it"),
-    debian("ansible-playbook", "ansible-core", Purpose::LongTests, "runs the playbook"),
-    debian("ssh", "openssh-client", Purpose::LongTests, "connects Ansible to its hosts"),
+    debian("debootstrap", "debootstrap", Purpose::Ci, "installs a clean Debian for the test of the package"),
+    debian("systemd-nspawn", "systemd-container", Purpose::Ci, "boots it"),
+    debian("ansible-playbook", "ansible-core", Purpose::Ci, "runs the playbook"),
+    debian("ssh", "openssh-client", Purpose::Ci, "connects Ansible to its hosts"),
     debian("keepalived", "keepalived", Purpose::Bench, "is the reference in failover measurements"),
     debian("keepalived", "keepalived", Purpose::Ci, "is the reference in the test of `convert`"),
     debian("haproxy", "haproxy", Purpose::Bench, "is a balancer to compare with"),
@@ -152,11 +151,11 @@ pub(super) const PROGRAMS: &[Program] = &[
     kubernetes("kube-proxy", KUBERNETES_SERVER, "passes packets from a worker to its pods"),
     kubernetes("kubectl", "kubernetes-client=1.34", "creates Services and pods"),
     kubernetes("helm", "kubernetes-helm", "installs the chart"),
-    python("schemathesis", "4.32.5", Purpose::LongTests, "tests the API against its description"),
+    python("schemathesis", "4.32.5", Purpose::Ci, "tests the API against its description"),
     cargo("cargo-nextest", "0.9.143", Purpose::Test, "runs the tests"),
     cargo("fsx", "0.3.2", Purpose::Ci, "exercises the replicated directory"),
-    debian("/usr/include/sys/acl.h", "libacl1-dev", Purpose::LongTests, "is a library of pjdfstest"),
-    cargo("pjdfstest", "0.2.2", Purpose::LongTests, "checks the replicated directory against POSIX"),
+    debian("/usr/include/sys/acl.h", "libacl1-dev", Purpose::Ci, "is a library of pjdfstest"),
+    cargo("pjdfstest", "0.2.2", Purpose::Ci, "checks the replicated directory against POSIX"),
     cargo("cargo-deny", "0.22.3", Purpose::Full, "checks the licences of dependencies"),
 ];
 

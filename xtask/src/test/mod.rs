@@ -2,7 +2,6 @@
 
 mod logs;
 mod nextest;
-mod slow;
 mod tier;
 mod verdict;
 
@@ -37,7 +36,7 @@ pub struct Args {
     /// Build and run only the unit tests of this crate, such as redirector-policy.
     #[arg(short, long, value_name = "CRATE", conflicts_with_all = ["only", "record", "full"])]
     package: Option<String>,
-    /// Run everything: all cluster tests, the long tests, all kernels from Linux 6.1, all emulated NICs, and arm64.
+    /// Run everything: the whole sweep, all cases of Kubernetes, more seeds, all kernels from Linux 6.1, all emulated NICs, and arm64.
     #[arg(long)]
     full: bool,
     /// Run only this step.
@@ -57,6 +56,8 @@ enum Step {
     Objects,
     /// Licences, duplicates and sources of the dependencies.
     Deny,
+    /// Lints and unit tests of the controller for Kubernetes.
+    Controller,
     /// Unit, packet, property, differential and namespace tests.
     Test,
     /// Whole clusters in network namespaces, side by side.
@@ -78,7 +79,7 @@ impl Step {
     fn tier(self) -> Tier {
         match self {
             Self::Lint | Self::Test | Self::E2e | Self::Sim => Tier::Default,
-            Self::Objects | Self::Alone | Self::Kernel => Tier::Ci,
+            Self::Objects | Self::Controller | Self::Alone | Self::Kernel => Tier::Ci,
             Self::Deny | Self::Nics | Self::Arm64 => Tier::Full,
         }
     }
@@ -162,14 +163,8 @@ fn test_crate(args: &Args, package: &str) -> Result<()> {
 fn test_by_name(names: &[String], runner: &Runner<'_>) -> Result<()> {
     let filters: Vec<String> = names.iter().map(|name| format!("test(~{name})")).collect();
     let filter = filters.join(" | ");
-    for (tier, beyond) in [(Tier::Default, Purpose::Ci), (Tier::Ci, Purpose::LongTests)] {
-        if !runner.list(&format!("({filter}) - {}", tier.filter()))?.is_empty() {
-            setup::install_programs(beyond)?;
-        }
-    }
-    // These tests build a release with other BPF programs.
-    if !runner.list(&format!("({filter}) & test(/^upgrades::long::/)"))?.is_empty() {
-        setup::command(Purpose::Ebpf)?;
+    if !runner.list(&format!("({filter}) - {}", Tier::Default.filter()))?.is_empty() {
+        setup::command(Purpose::Ci)?;
     }
     runner.run(&filter)
 }
@@ -210,6 +205,9 @@ fn compare_objects(objects: Result<Objects>, report: &mut Report) {
 }
 
 fn test_on_host(args: &Args, built: &Built, runner: &Runner<'_>, report: &mut Report) {
+    if args.selects(Step::Controller) {
+        report.step("controller", "lints and unit tests of the controller for Kubernetes", controller::check);
+    }
     if args.selects(Step::Test) {
         report.step("test", "unit, packet, property, differential and namespace tests", || {
             runner.run(&args.filter(SHORT_TESTS))
@@ -292,7 +290,7 @@ fn note_left_out(args: &Args, runner: &Runner<'_>, report: &mut Report) -> Resul
     if args.tier() < Tier::Ci {
         let count = runner.list(&format!("{} - {}", Tier::Ci.filter(), Tier::Default.filter()))?.len();
         report.note(format!(
-            "left out: {count} cluster tests, two kernels, compiling BPF, lint of benches; CI=true adds them"
+            "left out: {count} cluster tests, Kubernetes, two kernels, compiling BPF, lint of benches; CI=true adds them"
         ));
     }
     if args.tier() < Tier::Full {

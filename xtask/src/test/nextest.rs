@@ -118,7 +118,7 @@ impl<'a> Runner<'a> {
 
     /// Returns the settings that depend on this run and on the number of CPUs.
     fn config(&self, store: &Path) -> String {
-        let clusters = self.tier.clusters_per_cpu() * step::cpus();
+        let clusters = self.tier.clusters(step::cpus());
         let threads = 2 * clusters;
         // Tests of idle connections only sleep, so they take no place in the group.
         format!(

@@ -2,7 +2,6 @@
 
 use std::hash::{BuildHasher as _, RandomState};
 
-use super::slow::SLOW_TESTS;
 use crate::build::Profile;
 use crate::setup::Purpose;
 
@@ -11,7 +10,7 @@ pub(super) const PROMISES: &[&str] = &[
     // Its first section works as it is written.
     "sites::readme::first_section_serves_a_request_and_prints_what_it_shows",
     // Connections survive the death of a node.
-    "nodes::failures::silent_node_failure_breaks_no_connection",
+    "nodes::failures::failure_of_a_vip_holder_breaks_no_connection",
     // Flows that need state are copied.
     "connections::replicated::replicated_flows_survive_failure_of_any_node",
     // Every node can serve, for IPv4 and IPv6.
@@ -36,7 +35,7 @@ pub(super) const PROMISES: &[&str] = &[
     "upgrades::two_nodes_and_a_witness_are_upgraded_without_a_broken_connection",
 ];
 
-/// Tests that take many minutes, boot systemd, or build the product again.
+/// Further cases of features that CI covers: the whole sweep, the largest cluster, most of Kubernetes, and many seeds.
 const LONG_TESTS: &str = "test(/(^|::)long::/) | test(=known_bugs_are_found)";
 
 /// The tests of the simulation use the seeds before this one.
@@ -47,9 +46,9 @@ const FIRST_SEED: u64 = 5;
 pub(super) enum Tier {
     /// Lint, all tests without a cluster, the simulation, and [`PROMISES`].
     Default,
-    /// Also a cluster test of most subjects, two kernels, and a rebuild of the BPF objects.
+    /// Also the cluster tests of all features, the controller for Kubernetes, two kernels, and a rebuild of the BPF objects.
     Ci,
-    /// Also the long tests, [`SLOW_TESTS`], all kernels and NICs, and the rules for dependencies.
+    /// Also the long tests, all kernels and NICs, and the rules for dependencies.
     Full,
 }
 
@@ -58,7 +57,7 @@ impl Tier {
     pub(super) fn filter(self) -> String {
         match self {
             Self::Default => format!("(not (binary(e2e) | {LONG_TESTS}) | {})", any_of(PROMISES)),
-            Self::Ci => format!("(not ({LONG_TESTS} | {}))", any_of(SLOW_TESTS)),
+            Self::Ci => format!("(not ({LONG_TESTS}))"),
             Self::Full => "all()".to_owned(),
         }
     }
@@ -90,9 +89,9 @@ impl Tier {
         }
     }
 
-    /// Returns how many clusters share a CPU. The default tier must also pass on a busy machine.
-    pub(super) fn clusters_per_cpu(self) -> usize {
-        if self == Self::Default { 1 } else { 2 }
+    /// Returns how many clusters run at once. The default tier has a slower build, and must also pass on a busy machine.
+    pub(super) fn clusters(self, cpus: usize) -> usize {
+        if self == Self::Default { cpus * 3 / 2 } else { cpus * 5 / 2 }
     }
 }
 

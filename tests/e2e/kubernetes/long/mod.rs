@@ -8,15 +8,3 @@ mod members;
 mod services;
 mod upstream;
 mod workers;
-
-use anyhow::Result;
-
-#[test]
-fn controller_passes_its_lints_and_unit_tests() -> Result<()> {
-    xtask::controller::check()
-}
-
-#[test]
-fn demo_breaks_no_connection_to_other_workers() -> Result<()> {
-    lab::demo::kubernetes::run()
-}

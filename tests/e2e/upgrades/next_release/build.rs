@@ -1,11 +1,12 @@
 //! Builds the next release: a copy of the sources with another version, map layout and cluster version.
 //!
-//! It shares the target directory, so only the product's own crates are compiled. Later builds are incremental.
+//! It shares the target directory, so only the product's own crates are compiled.
 
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{panic, thread};
 
 use anyhow::{Context as _, Result, ensure};
 use redirector_ebpf::abi::ABI_VERSION;
@@ -53,7 +54,7 @@ fn edits() -> Vec<Edit> {
 }
 
 /// Builds the next release, and returns the path of its binary.
-pub(super) fn build() -> Result<PathBuf> {
+pub(super) fn next_release() -> Result<PathBuf> {
     let target = step::target();
     let edits = edits();
     let sources = target.join("next-release");
@@ -66,7 +67,13 @@ pub(super) fn build() -> Result<PathBuf> {
     })?;
     let mut cargo = step::cargo();
     cargo.current_dir(&sources).args(["build", "--offline", "--workspace", "--example=redirector-next"]);
-    step::read(cargo.arg("--target-dir").arg(&target))?;
+    cargo.arg("--config").arg(step::workspace().join(".cargo/quick.toml")).arg("--target-dir").arg(&target);
+    let compiler = thread::spawn(move || {
+        // The compiler must not starve the agents of other tests. On Linux this changes only this thread and its children.
+        rustix::process::nice(15)?;
+        step::read(&mut cargo)
+    });
+    compiler.join().unwrap_or_else(|payload| panic::resume_unwind(payload))?;
     Ok(target.join("debug/examples/redirector-next"))
 }
 

@@ -1,6 +1,6 @@
 //! Rolling upgrades between two real builds that differ in map layout and cluster version.
 
-mod next_release;
+mod build;
 
 use std::net::SocketAddr;
 
@@ -17,8 +17,8 @@ use crate::harness::traffic::Idle;
 use crate::harness::{all_service_kinds, wait_until};
 
 fn three_nodes(name: &str) -> Result<Site> {
-    let topology = Topology::for_test(name);
-    Site::up(&topology, all_service_kinds(&topology, &["l2", "ipip"]))
+    let topology = Topology::for_test(name).with_fast_planner();
+    Site::up(&topology, all_service_kinds(&topology, &["ipip"]))
 }
 
 /// Checks that each node has the maps of this layout, and no others.
@@ -33,7 +33,7 @@ fn ensure_layout(site: &Site, layout: u32) -> Result<()> {
 
 #[test]
 fn cluster_goes_to_the_next_release_and_back() -> Result<()> {
-    let next = next_release::build()?;
+    let next = build::next_release()?;
     let site = three_nodes("upback")?;
     let run = || {
         let clients = start_clients(&site.cluster)?;
@@ -54,7 +54,7 @@ fn cluster_goes_to_the_next_release_and_back() -> Result<()> {
 
 #[test]
 fn upgrade_outlives_the_leader_on_which_it_was_started_and_is_finished() -> Result<()> {
-    let next = next_release::build()?;
+    let next = build::next_release()?;
     let site = three_nodes("updeath")?;
     let run = || {
         let lab = &site.cluster.lab;
@@ -88,14 +88,14 @@ fn upgrade_outlives_the_leader_on_which_it_was_started_and_is_finished() -> Resu
 
 #[test]
 fn each_bad_binary_is_caught_at_the_first_node() -> Result<()> {
-    let next = next_release::build()?;
+    let next = build::next_release()?;
     let site = three_nodes("upbad")?;
     let run = || {
         let lab = &site.cluster.lab;
         let clients = start_clients(&site.cluster)?;
         site.ensure_caught(&site.script("crashes", &next, CRASH)?, &[], "has crashed")?;
         site.ensure_caught(&site.script("hangs", &next, HANG)?, &["--timeout", "5s"], "hangs")?;
-        site.ensure_caught(&next_release::dropping(&next, lab.directory())?, &[], "test packets")?;
+        site.ensure_caught(&build::dropping(&next, lab.directory())?, &[], "test packets")?;
         ensure_layout(&site, ABI_VERSION)?;
 
         // The node whose turn it is loses its power. It boots with the new binary installed.
@@ -116,7 +116,7 @@ fn each_bad_binary_is_caught_at_the_first_node() -> Result<()> {
 
 #[test]
 fn single_node_changes_its_map_layout_only_by_force() -> Result<()> {
-    let next = next_release::build()?;
+    let next = build::next_release()?;
     let topology = Topology { nodes: 1, ..Topology::for_test("upalone") };
     let site = Site::up(&topology, all_service_kinds(&topology, &["l2"]))?;
     let run = || {
@@ -130,7 +130,7 @@ fn single_node_changes_its_map_layout_only_by_force() -> Result<()> {
 
 #[test]
 fn holder_of_a_floating_vip_keeps_its_connections() -> Result<()> {
-    let next = next_release::build()?;
+    let next = build::next_release()?;
     let files = SiteFiles::example("floating")?.with_addresses(&[
         ("192.0.2.1", Role::Node(1).v4().into()),
         ("192.0.2.2", Role::Node(2).v4().into()),
