@@ -45,6 +45,7 @@ impl Node {
         if self.reconciler.is_newer(state) || *has_new_additions {
             self.outputs.push_back(Output::Install(state.clone()));
         } else {
+            self.cannot_catch_up = false;
             self.steps.record(Step::Configuration, Ok(()));
         }
         self.steps.schedule(Step::RemovedBackends);
@@ -57,6 +58,7 @@ impl Node {
             Ok(Installed::Later) => return,
             Ok(installed) => {
                 self.is_unlisted = false;
+                self.cannot_catch_up = false;
                 self.reconciler.set_active_version(state.config.version);
                 self.steps.record(Step::Configuration, Ok(()));
                 if installed == Installed::Changed {
@@ -67,6 +69,7 @@ impl Node {
             }
             Err(error) => {
                 self.is_unlisted = !is_listed;
+                self.cannot_catch_up |= is_listed && !self.record().may_serve();
                 let error =
                     if is_listed { error } else { anyhow!("the cluster's configuration has no [[member]] for it") };
                 self.steps.record(Step::Configuration, Err(error));

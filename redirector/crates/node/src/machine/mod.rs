@@ -66,6 +66,8 @@ pub struct Node {
     measurement: Measurement,
     /// Whether the committed configuration lacks this node.
     is_unlisted: bool,
+    /// Whether this node has failed to install the committed configuration, ever since it returned to the cluster.
+    cannot_catch_up: bool,
     /// Whether the members refuse its connections.
     is_refused: bool,
     /// `None`: the next tick checks the peers.
@@ -98,6 +100,7 @@ impl Node {
             scan: None,
             measurement: Measurement::default(),
             is_unlisted: false,
+            cannot_catch_up: false,
             is_refused: false,
             quiet: None,
             reported: None,

@@ -45,7 +45,13 @@ impl Node {
         if measurement.links != self.measurement.links || measurement.turn != self.measurement.turn {
             self.quiet = None;
         }
-        self.controller.set_self_report(self.backends.lower_report(measurement.host, &self.controller, now));
+        let mut report = self.backends.lower_report(measurement.host, &self.controller, now);
+        // With its old configuration, this node would break the connections of newer services. So any peer is healthier.
+        if self.cannot_catch_up {
+            report.health = 0;
+            report.share = 0;
+        }
+        self.controller.set_self_report(report);
         self.measurement = measurement;
         self.steps.schedule(Step::Tick);
     }
