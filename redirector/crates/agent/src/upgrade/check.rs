@@ -87,7 +87,7 @@ impl Check {
         let Some(digest) = spawn_blocking(move || copy_unless_own(&copies, binary.as_deref())).await?? else {
             return Ok(None);
         };
-        let advice = format!("run `{} upgrade check` there to see why", path.display());
+        let advice = format!("run `{} upgrade --dry-run` there to see why", path.display());
         let build = run_self_check(&store.binary(&digest), &file).await;
         let build = build.map_err(|error| anyhow::anyhow!("the new binary fails its check ({error:#}): {advice}"))?;
         ensure!(
