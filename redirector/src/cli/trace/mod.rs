@@ -79,7 +79,12 @@ impl Trace {
             // Listen first: a signal that kills this process would leave the flag set.
             let signals = ProcessSignals::listen()?;
             let switch = TraceFlag::on(maps, if capture.is_some() { switch::CAPTURE } else { switch::LOG })?;
-            self.follow(signals, switch, &mut decisions, &mut capture, &names).await
+            self.follow(signals, switch, &mut decisions, &mut capture, &names).await?;
+            // The last decisions that were printed may be newer than the last packets that were written.
+            if let Some(capture) = &mut capture {
+                capture.drain()?;
+            }
+            Ok(())
         })
     }
 
