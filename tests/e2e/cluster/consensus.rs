@@ -9,7 +9,7 @@ use lab::testbed::{Config, Topology};
 use lab::traffic::{HTTP_PORT, Load};
 
 use crate::harness::consensus::{committed_state, have_applied_config, nodes, slot_tables_match};
-use crate::harness::traffic::ensure_unbroken;
+use crate::harness::traffic::finish_lossless;
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, ensure_all_ok, output_text, targets, wait_until};
 
 /// Starts a cluster in which migrations end soon, and failed nodes are soon down.
@@ -219,8 +219,6 @@ fn bootstrap_of_a_serving_cluster_moves_no_slot() -> Result<()> {
         let versions: BTreeSet<u64> = cluster.maps(node)?.slots()?.iter().map(|slot| slot.version).collect();
         ensure!(versions == [1].into(), "slots of {node} have changed: {versions:?}");
     }
-    let (stream, long) = traffic.finish()?;
-    ensure_unbroken(&long)?;
-    ensure!(stream.lost == 0 && stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
+    finish_lossless(traffic)?;
     cluster.ensure_no_drops()
 }

@@ -10,7 +10,7 @@ use redirector_policy::codec;
 use redirector_policy::codec::Kind;
 
 use crate::harness::consensus::{apply_change, consensus_status, have_applied_config, slot_tables_match};
-use crate::harness::traffic::ensure_unbroken;
+use crate::harness::traffic::finish_lossless;
 use crate::harness::{Cluster, wait_until};
 
 fn start_cluster(name: &str) -> Result<Cluster> {
@@ -106,8 +106,5 @@ fn bit_flip_on_disk_is_repaired_from_peers() -> Result<()> {
     wait_until("all nodes have applied it", || {
         Ok(have_applied_config(&cluster, &nodes)? && slot_tables_match(&cluster)?)
     })?;
-    let (stream, long) = traffic.finish()?;
-    ensure_unbroken(&long)?;
-    ensure!(stream.lost == 0 && stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
-    Ok(())
+    finish_lossless(traffic)
 }

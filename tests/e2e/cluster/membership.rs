@@ -8,7 +8,7 @@ use lab::testbed::{Json, Topology, VIPS4, VIPS6};
 use redirector_ebpf::tables::ForwardedBy;
 
 use crate::harness::consensus::{have_applied_config, nodes, slot_tables_match_on, wait_until_member};
-use crate::harness::traffic::ensure_unbroken;
+use crate::harness::traffic::{ensure_unbroken, finish_lossless};
 use crate::harness::views::values_of;
 use crate::harness::{Cluster, all_service_kinds, output_text, wait_until};
 
@@ -146,9 +146,7 @@ fn node_joins_changes_weight_and_leaves_without_loss() -> Result<()> {
             Ok(all && senders.len() == 2 && senders.iter().all(|(_, sender)| ForwardedBy(*sender).sender() != 4))
         })
     })?;
-    let (stream, long) = traffic.finish()?;
-    ensure_unbroken(&long)?;
-    ensure!(stream.lost == 0 && stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
+    finish_lossless(traffic)?;
 
     // The node still has its old log.
     apply_weights(&mut cluster, "n2", &[1, 1, 1, 1])?;
@@ -177,8 +175,5 @@ fn single_node_becomes_a_cluster_of_two_without_loss() -> Result<()> {
     wait_for_members(&cluster, &[1, 1])?;
     steer_vips_to(&cluster, &["n1", "n2"])?;
     wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
-    let (stream, long) = traffic.finish()?;
-    ensure_unbroken(&long)?;
-    ensure!(stream.lost == 0 && stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
-    Ok(())
+    finish_lossless(traffic)
 }

@@ -10,7 +10,7 @@ use lab::testbed::{Config, Json, Topology};
 use crate::harness::consensus::{
     apply_change, committed_state, consensus_status, have_applied_config, nodes, slot_tables_match,
 };
-use crate::harness::traffic::ensure_unbroken;
+use crate::harness::traffic::finish_lossless;
 use crate::harness::{Cluster, all_service_kinds, wait_until};
 
 const DRY_RUN: &str = "--dry-run";
@@ -99,10 +99,7 @@ fn last_node_recovers_without_quorum_and_others_rejoin() -> Result<()> {
     let events = cluster.run_ok("n2", &["get", "events"])?;
     // It hears that from n1, or from n3 if that has joined first.
     ensure!(events.contains("an operator has removed this node from the cluster of"), "{events}");
-    let (stream, long) = traffic.finish()?;
-    ensure_unbroken(&long)?;
-    ensure!(stream.lost == 0 && stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
-    Ok(())
+    finish_lossless(traffic)
 }
 
 #[test]
@@ -155,8 +152,5 @@ fn new_cluster_starts_from_a_backup() -> Result<()> {
     ensure!(committed_state(&cluster, "n1", "n3")? == "up" && Path::new(&file).exists());
     let traffic = cluster.start_workload()?;
     std::thread::sleep(Duration::from_secs(1));
-    let (stream, long) = traffic.finish()?;
-    ensure_unbroken(&long)?;
-    ensure!(stream.lost == 0, "{stream:#?}");
-    Ok(())
+    finish_lossless(traffic)
 }

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use lab::testbed::{Topology, binary};
 
 use crate::harness::consensus::{apply_change, consensus_status};
-use crate::harness::traffic::ensure_unbroken;
+use crate::harness::traffic::finish_unbroken;
 use crate::harness::{Cluster, all_service_kinds, output_text, wait_until};
 
 const CLUSTER: &str = "7";
@@ -92,8 +92,5 @@ fn ca_is_replaced_without_agent_restarts() -> Result<()> {
         Ok(log(&cluster, "n1")?.contains("cannot load the new certificate"))
     })?;
     ensure!(all_connected(&cluster)?, "an invalid file broke a connection");
-    let (stream, long) = traffic.finish()?;
-    ensure_unbroken(&long)?;
-    ensure!(stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
-    Ok(())
+    finish_unbroken(traffic).map(drop)
 }

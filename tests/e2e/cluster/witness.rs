@@ -8,7 +8,7 @@ use lab::testbed::{Config, Json, Lab, Topology};
 use crate::harness::consensus::{
     apply_change, committed_state, consensus_status, have_applied_config, nodes, slot_tables_match,
 };
-use crate::harness::traffic::ensure_unbroken;
+use crate::harness::traffic::finish_unbroken;
 use crate::harness::{Cluster, all_service_kinds, wait_until};
 
 const HOST: &str = Lab::WITNESS_HOST;
@@ -110,8 +110,5 @@ fn cluster_with_witness_survives_any_single_failure() -> Result<()> {
     wait_until("all nodes have the same slot table", || {
         Ok(have_applied_config(&cluster, &cluster.lab.nodes())? && slot_tables_match(&cluster)?)
     })?;
-    let (stream, long) = traffic.finish()?;
-    ensure_unbroken(&long)?;
-    ensure!(stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
-    Ok(())
+    finish_unbroken(traffic).map(drop)
 }

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use lab::traffic::{ECHO_PORT, HTTP_PORT, KeptConnection, LongReport, Stream};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, KeptConnection, LongReport, Stream, StreamReport};
 use lab::workload::Workload;
 
 use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, targets};
@@ -58,6 +58,21 @@ impl Cluster {
         workload.start_stream(&Stream::new(PER_SECOND, &targets(&self.config, ECHO_PORT), FLOWS))?;
         Ok(workload)
     }
+}
+
+/// Ends a workload. No connection may have broken, and no flow may have changed its backend. Returns the stream's results.
+pub(crate) fn finish_unbroken(traffic: Workload) -> Result<StreamReport> {
+    let (stream, long) = traffic.finish()?;
+    ensure_unbroken(&long)?;
+    ensure!(stream.wrong == 0 && stream.moved == 0, "flows changed backends: {stream:#?}");
+    Ok(stream)
+}
+
+/// As [`finish_unbroken`], and no datagram may be lost.
+pub(crate) fn finish_lossless(traffic: Workload) -> Result<()> {
+    let stream = finish_unbroken(traffic)?;
+    ensure!(stream.lost == 0, "datagrams were lost: {stream:#?}");
+    Ok(())
 }
 
 pub(crate) fn ensure_unbroken(long: &LongReport) -> Result<()> {

@@ -10,7 +10,7 @@ use lab::testbed::{NodeView, Topology, VIPS4, VIPS6};
 
 use crate::harness::agents::{assured_flows, data_plane_ids};
 use crate::harness::flows::is_in_sync;
-use crate::harness::traffic::{CONNECTIONS, ensure_no_suspicions, ensure_unbroken};
+use crate::harness::traffic::{CONNECTIONS, ensure_no_suspicions, ensure_unbroken, finish_lossless, finish_unbroken};
 use crate::harness::views::holds_on_all;
 use crate::harness::{Cluster, all_service_kinds, vips, wait_until};
 
@@ -129,10 +129,8 @@ fn failure_with_extreme_heartbeats_breaks_no_connection() -> Result<()> {
     }
     wait_until(&format!("all flows get replies without {victim}"), || Ok(traffic.all_flows_get_replies()))?;
     wait_until("connections exchange lines", || Ok(traffic.lines() > lines + 8 * CONNECTIONS as u64))?;
-    let (stream, long) = traffic.finish()?;
-    ensure_unbroken(&long)?;
+    let stream = finish_unbroken(traffic)?;
     println!("longest gap: {} us", stream.gap_max_us);
-    ensure!(stream.moved == 0 && stream.wrong == 0, "flows changed backends: {stream:#?}");
     ensure!(Duration::from_micros(stream.gap_max_us) < MAX_GAP, "a flow had a too long gap: {stream:#?}");
     Ok(())
 }
@@ -157,9 +155,7 @@ fn nodes_keep_forwarding_if_all_agents_are_killed() -> Result<()> {
     ensure_no_suspicions(&cluster)?;
     cluster.lab.start_agents()?;
     ensure_no_suspicions(&cluster)?;
-    let (stream, long) = traffic.finish()?;
-    ensure_unbroken(&long)?;
-    ensure!(stream.lost == 0 && stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
+    finish_lossless(traffic)?;
     for (node, before) in nodes.iter().zip(before) {
         ensure!(tables(node)? == before, "{node} has created new maps or changed its tables");
     }
@@ -179,8 +175,6 @@ fn stalled_agent_causes_no_suspicion() -> Result<()> {
     ensure_no_suspicions(&cluster)?;
     cluster.lab.resume("n2")?;
     ensure_no_suspicions(&cluster)?;
-    let (stream, long) = traffic.finish()?;
-    ensure_unbroken(&long)?;
-    ensure!(stream.lost == 0 && stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
+    finish_lossless(traffic)?;
     cluster.ensure_no_drops()
 }

@@ -10,7 +10,7 @@ use redirector::api::view::{Node, NodeState};
 use redirector_ebpf::reason::Reason;
 
 use crate::harness::flows::is_in_sync;
-use crate::harness::traffic::ensure_unbroken;
+use crate::harness::traffic::{finish_lossless, finish_unbroken};
 use crate::harness::views::holds_on_all;
 use crate::harness::{Cluster, RECOVERY_TIMEOUT, all_service_kinds, wait_at_most, wait_until};
 
@@ -103,10 +103,7 @@ fn failure_of_the_second_link_loses_nothing(cluster: &Cluster) -> Result<()> {
     ensure_no_suspicion_was_counted(cluster)?;
     cluster.lab.heal()?;
     wait_until("all nodes reply over the second link", || is(false))?;
-    let (stream, long) = traffic.finish()?;
-    ensure_unbroken(&long)?;
-    ensure!(stream.lost == 0 && stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
-    Ok(())
+    finish_lossless(traffic)
 }
 
 /// Cuts only the connection between nodes 1 and 2 on the shared segment.
@@ -122,10 +119,8 @@ fn failure_of_the_primary_link_moves_traffic(cluster: &Cluster) -> Result<()> {
     wait_until("n1 logs the change of the interface", || {
         Ok(cluster.run_ok("n1", &["get", "events"])?.lines().any(|line| line.contains(&event)))
     })?;
-    let (stream, long) = traffic.finish()?;
-    ensure_unbroken(&long)?;
+    let stream = finish_unbroken(traffic)?;
     println!("{} of {} datagrams were lost until traffic used the second link", stream.lost, stream.sent);
-    ensure!(stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
 
     // Now all packets enter at node 1, and node 2 owns a third of them. After the repair, they use the primary link
     // again.
@@ -139,10 +134,7 @@ fn failure_of_the_primary_link_moves_traffic(cluster: &Cluster) -> Result<()> {
     cluster.lab.heal()?;
     wait_for_interface(cluster, "n1", "n2", PRIMARY)?;
     wait_for_interface(cluster, "n2", "n1", PRIMARY)?;
-    let (stream, long) = traffic.finish()?;
-    ensure_unbroken(&long)?;
-    ensure!(stream.lost == 0 && stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
-    Ok(())
+    finish_lossless(traffic)
 }
 
 /// Starts traffic and waits until its flows are replicated. Newer flows may be lost with their owner.
@@ -182,10 +174,7 @@ fn unhealthy_node_keeps_a_quarter_of_its_share(cluster: &Cluster) -> Result<()> 
     wait_at_most(RECOVERY_TIMEOUT, "n3 has its full share again", || {
         holds_on_all(&others, |by| Ok(peers(cluster, by)?["n3"].primary_slots.abs_diff(share) <= 3))
     })?;
-    let (stream, long) = traffic.finish()?;
-    ensure_unbroken(&long)?;
-    ensure!(stream.lost == 0 && stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
-    Ok(())
+    finish_lossless(traffic)
 }
 
 /// Cuts node 3's primary link, which also leads to clients and backends. Its peers still reach it over the second link,
@@ -217,10 +206,8 @@ fn node_without_primary_link_drains(cluster: &Cluster) -> Result<()> {
     wait_at_most(RECOVERY_TIMEOUT, "n3 has its share again", || {
         holds_on_all(&others, |by| Ok(peers(cluster, by)?["n3"].primary_slots.abs_diff(share) <= 3))
     })?;
-    let (stream, long) = traffic.finish()?;
-    ensure_unbroken(&long)?;
+    let stream = finish_unbroken(traffic)?;
     println!("{} of {} datagrams were lost until n3 had drained", stream.lost, stream.sent);
-    ensure!(stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
     Ok(())
 }
 
@@ -249,10 +236,8 @@ fn nodes_use_their_own_view_of_reachability(cluster: &Cluster) -> Result<()> {
     })?;
     cluster.lab.heal()?;
     cluster.lab.wait_until_healthy()?;
-    let (stream, long) = traffic.finish()?;
-    ensure_unbroken(&long)?;
+    let stream = finish_unbroken(traffic)?;
     println!("{} of {} datagrams were lost during the one-way cut", stream.lost, stream.sent);
-    ensure!(stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
     Ok(())
 }
 
@@ -275,8 +260,5 @@ fn node_without_both_links_is_suspected(cluster: &Cluster) -> Result<()> {
     wait_until("all flows get replies without n3", || Ok(traffic.all_flows_get_replies()))?;
     cluster.lab.heal()?;
     cluster.lab.wait_until_healthy()?;
-    let (stream, long) = traffic.finish()?;
-    ensure_unbroken(&long)?;
-    ensure!(stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
-    Ok(())
+    finish_unbroken(traffic).map(drop)
 }

@@ -9,7 +9,7 @@ use lab::traffic::{HTTP_PORT, Load};
 use redirector::api::view::Summary;
 
 use crate::harness::consensus::{consensus_status, wait_until_redundant};
-use crate::harness::traffic::ensure_unbroken;
+use crate::harness::traffic::finish_unbroken;
 use crate::harness::vips::neighbour;
 use crate::harness::{Cluster, all_service_kinds, ensure_all_ok, wait_until};
 
@@ -52,9 +52,7 @@ fn ensure_served(cluster: &Cluster, fault: impl FnOnce() -> Result<()>) -> Resul
     wait_until("all flows get replies again", || Ok(traffic.all_flows_get_replies()))?;
     let load = Load::new(cluster.config.targets(HTTP_PORT), 150, Duration::from_secs(1));
     ensure_all_ok(&cluster.lab.client().run(|| load.run())?)?;
-    let (stream, long) = traffic.finish()?;
-    ensure_unbroken(&long)?;
-    ensure!(stream.moved == 0 && stream.wrong == 0, "{stream:#?}");
+    let stream = finish_unbroken(traffic)?;
     let gap = Duration::from_micros(stream.gap_max_us);
     println!("longest gap: {gap:.2?}");
     ensure!(gap < MAX_GAP, "too slow: a flow had no reply for {gap:?}");
