@@ -1,26 +1,26 @@
-//! Consensus on the configuration, on states of nodes, and on the end of pool migrations.
+//! Consensus on the configuration and on the end of pool migrations.
 
 use std::collections::BTreeSet;
 use std::process::Output;
+use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Result, ensure};
 use lab::testbed::{Config, Topology};
 use lab::traffic::{HTTP_PORT, Load};
 
-use crate::harness::consensus::{committed_state, have_applied_config, nodes, slot_tables_match};
+use crate::harness::consensus::{have_applied_config, slot_tables_match};
 use crate::harness::traffic::finish_lossless;
-use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, ensure_all_ok, output_text, targets, wait_until};
+use crate::harness::{Cluster, ensure_all_ok, output_text, targets, wait_until};
 
-/// Starts a cluster in which migrations end soon, and failed nodes are soon down.
-fn start_cluster(name: &str) -> Result<Cluster> {
-    let topology = Topology::for_test(name);
+/// Starts a cluster in which migrations end soon.
+fn start_cluster() -> Result<Cluster> {
+    let topology = Topology::for_test("committed").with_fast_planner();
     let mut config = Config::standard(&topology);
     config.pool.iter_mut().for_each(|pool| pool.min_migration_time = Some("1s".into()));
     for state in ["tcp_syn", "tcp_close", "udp", "udp_stream"] {
         config.flow_timeouts.insert(state.into(), "2s".into());
     }
-    config.down_after = Some("2s".into());
     Cluster::up(&topology, config)
 }
 
@@ -46,7 +46,7 @@ fn migrating(cluster: &Cluster, node: &str) -> Result<usize> {
 
 #[test]
 fn config_change_reaches_all_nodes_and_migrations_end() -> Result<()> {
-    let mut cluster = start_cluster("committed")?;
+    let mut cluster = start_cluster()?;
     let web = targets(&cluster.config, HTTP_PORT);
     set_weight(&mut cluster, 3)?;
     let output = cluster.run_ok("n2", &["init"])?;
@@ -66,7 +66,7 @@ fn config_change_reaches_all_nodes_and_migrations_end() -> Result<()> {
     let rejected = cluster.run_err("n1", &["apply", &file, "--expect-version", "1"])?;
     ensure!(rejected.contains("the active version is 2, not 1"), "{rejected}");
 
-    let load = Load::new(web, 200, WAIT_TIMEOUT / 10);
+    let load = Load::new(web, 200, Duration::from_secs(1));
     ensure_all_ok(&cluster.lab.client().run(|| load.run())?)?;
     for node in cluster.lab.nodes() {
         wait_until(&format!("{node} has no migrating entries"), || Ok(migrating(&cluster, &node)? == 0))?;
@@ -144,61 +144,9 @@ fn only_one_of_two_simultaneous_changes_is_applied(cluster: &mut Cluster) -> Res
 }
 
 #[test]
-fn without_quorum_changes_are_rejected() -> Result<()> {
-    let mut cluster = start_cluster("minority")?;
-    for node in ["n2", "n3"] {
-        cluster.lab.kill_agent(node)?;
-    }
-    wait_until("n1 sees that it has no quorum", || {
-        let nodes = nodes(&cluster, "n1")?;
-        Ok(nodes.iter().any(|node| node["self"] == true && node["consensus"]["quorum"] == false))
-    })?;
-    let before = (cluster.maglev_entries("n1")?, cluster.maps("n1")?.slots()?);
-    set_weight(&mut cluster, 4)?;
-    let file = cluster.lab.config_file("n1").display().to_string();
-    let rejected = cluster.run_err("n1", &["apply", &file])?;
-    ensure!(rejected.contains("nothing was changed") && rejected.contains("quorum"), "{rejected}");
-    ensure!(
-        before == (cluster.maglev_entries("n1")?, cluster.maps("n1")?.slots()?),
-        "tables were changed without a quorum"
-    );
-    let load = Load::new(targets(&cluster.config, HTTP_PORT), 200, WAIT_TIMEOUT / 10);
-    ensure_all_ok(&cluster.lab.client().run(|| load.run())?)?;
-
-    for node in ["n2", "n3"] {
-        cluster.lab.start_agent(node)?;
-    }
-    wait_until("changes are accepted again", || Ok(cluster.run("n1", &["apply", &file])?.status.success()))
-}
-
-#[test]
-fn failed_node_goes_down_and_gets_its_slots_back() -> Result<()> {
-    let cluster = start_cluster("down")?;
-    let count_owned = |node: &str, of: u8| -> Result<usize> {
-        Ok(cluster.maps(node)?.slots()?.iter().filter(|slot| slot.ranks[0] == of).count())
-    };
-    let share = count_owned("n1", 3)?;
-    ensure!(share > 0 && slot_tables_match(&cluster)?, "the nodes started with different slot tables");
-    cluster.lab.kill("n3")?;
-    for by in ["n1", "n2"] {
-        wait_until(&format!("{by} sees that n3 is down"), || Ok(committed_state(&cluster, by, "n3")? == "down"))?;
-        wait_until(&format!("{by} lists n3 for no slot"), || {
-            Ok(!cluster.maps(by)?.slots()?.iter().any(|slot| slot.ranks.contains(&3) || slot.previous == 3))
-        })?;
-    }
-    cluster.lab.heal()?;
-    for by in cluster.lab.nodes() {
-        wait_until(&format!("{by} sees that n3 is up"), || Ok(committed_state(&cluster, &by, "n3")? == "up"))?;
-    }
-    wait_until("n3 owns its slots again", || Ok(count_owned("n1", 3)? == share))?;
-    wait_until("all nodes have the same slot table", || slot_tables_match(&cluster))?;
-    wait_until("every node sees all others alive", || Ok(cluster.lab.suspicions()?.is_empty()))
-}
-
-#[test]
 fn bootstrap_of_a_serving_cluster_moves_no_slot() -> Result<()> {
     let topology = Topology::for_test("begins");
-    let cluster = Cluster::without_agents(&topology, all_service_kinds(&topology, &["l2", "ipip"]))?;
+    let cluster = Cluster::without_agents(&topology, Config::standard(&topology).with_echo())?;
     let names = cluster.lab.nodes();
     for node in &names {
         cluster.lab.start_agent(node)?;

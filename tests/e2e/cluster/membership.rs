@@ -1,19 +1,19 @@
-//! A node joins, gets a greater weight and leaves again, by the operator's commands and under traffic.
+//! A single node gets a peer. A third node joins, gets a greater weight and leaves again, all under traffic.
 
 use std::collections::BTreeMap;
 use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
-use lab::testbed::{Json, Topology, VIPS4, VIPS6};
+use lab::testbed::{Config, Json, Topology, VIPS4, VIPS6};
 use redirector_ebpf::tables::ForwardedBy;
 
 use crate::harness::consensus::{have_applied_config, nodes, slot_tables_match_on, wait_until_member};
-use crate::harness::traffic::{ensure_unbroken, finish_lossless};
-use crate::harness::views::values_of;
-use crate::harness::{Cluster, all_service_kinds, output_text, wait_until};
+use crate::harness::traffic::finish_lossless;
+use crate::harness::views::{holds_on_all, values_of};
+use crate::harness::{Cluster, output_text, wait_until};
 
-/// Initial members. `n4` joins and leaves.
-const INITIAL: [&str; 3] = ["n1", "n2", "n3"];
+/// The members that stay. `n3` joins and leaves.
+const STAYING: [&str; 2] = ["n1", "n2"];
 const SLOTS: u64 = 16384;
 
 /// Returns members 1, 2, … with these weights.
@@ -21,20 +21,15 @@ fn members_with(weights: &[u32]) -> BTreeMap<u8, u32> {
     (1..).zip(weights.iter().copied()).collect()
 }
 
-/// Bootstraps a cluster of the initial members, with the commands of `clusters.md`.
-fn bootstrap(cluster: &Cluster) -> Result<()> {
-    INITIAL.iter().try_for_each(|node| cluster.lab.start_agent(node).map(drop))?;
-    cluster.run_ok("n1", &["init"])?;
-    for node in &INITIAL[1..] {
-        wait_until_member(cluster, node)?;
-    }
-    Ok(())
+/// Writes members with these weights to the files of all nodes.
+fn write_weights(cluster: &mut Cluster, weights: &[u32]) -> Result<()> {
+    cluster.config.members = members_with(weights);
+    cluster.lab.configure(&cluster.config)
 }
 
 /// Applies these weights on one node.
 fn apply_weights(cluster: &mut Cluster, at: &str, weights: &[u32]) -> Result<()> {
-    cluster.config.members = members_with(weights);
-    cluster.lab.configure(&cluster.config)?;
+    write_weights(cluster, weights)?;
     let file = cluster.lab.config_file(at).display().to_string();
     let output = cluster.run_ok(at, &["apply", &file])?;
     ensure!(output.contains("durable on "), "{output}");
@@ -90,90 +85,75 @@ fn steer_vips_to(cluster: &Cluster, nodes: &[&str]) -> Result<()> {
 }
 
 #[test]
-fn node_joins_changes_weight_and_leaves_without_loss() -> Result<()> {
-    let topology = Topology { nodes: 4, ..Topology::for_test("members") };
-    let mut config = all_service_kinds(&topology, &["l2", "ipip"]);
-    config.members = members_with(&[1, 1, 1]);
-    let mut cluster = Cluster::without_agents(&topology, config)?;
-    steer_vips_to(&cluster, &INITIAL)?;
-    bootstrap(&cluster)?;
-    wait_for_members(&cluster, &[1, 1, 1])?;
-    // Ignore losses just after the start, while nodes resolve next hops.
-    let first = cluster.start_workload()?;
-    wait_until("every flow gets replies", || Ok(first.is_warmed_up() && first.all_flows_get_replies()))?;
-    ensure_unbroken(&first.finish()?.1)?;
+fn nodes_join_change_weight_and_leave_without_loss() -> Result<()> {
+    let topology = Topology::for_test("members").with_fast_planner();
+    let config = Config { members: members_with(&[1]), ..Config::standard(&topology).with_echo() };
+    let cluster = &mut Cluster::without_agents(&topology, config)?;
+    steer_vips_to(cluster, &["n1"])?;
+    cluster.lab.start_agent("n1")?;
     let traffic = cluster.start_workload()?;
     wait_until("connections have assured flows", || Ok(traffic.is_warmed_up()))?;
 
-    apply_weights(&mut cluster, "n2", &[1, 1, 1, 1])?;
-    cluster.lab.start_agent("n4")?;
-    wait_until_member(&cluster, "n4")?;
-    wait_for_members(&cluster, &[1, 1, 1, 1])?;
-    steer_vips_to(&cluster, &["n1", "n2", "n3", "n4"])?;
-    wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
-
-    apply_weights(&mut cluster, "n4", &[1, 1, 1, 2])?;
-    wait_for_members(&cluster, &[1, 1, 1, 2])?;
-    wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
-
-    // A file removes no member.
-    cluster.config.members = members_with(&[1, 1]);
-    cluster.lab.configure(&cluster.config)?;
-    for command in [&["apply", &cluster.lab.config_file("n1").display().to_string()][..], &["reload"]] {
-        let output = output_text(&cluster.run("n1", command)?);
-        ensure!(output.contains("does not list stay: n3, n4") && !output.contains("- member"), "{output}");
+    for step in [single_node_gets_a_peer, third_node_joins, weight_doubles, file_removes_no_member, third_node_leaves] {
+        step(cluster)?;
+        wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
     }
-    cluster.config.members = members_with(&[1, 1, 1, 2]);
-    cluster.lab.configure(&cluster.config)?;
-
-    steer_vips_to(&cluster, &INITIAL)?;
-    let output = cluster.run_ok("n1", &["remove", "member", "n4"])?;
-    ensure!(output.contains("n4 has left the cluster"), "{output}");
-    // Keep the file of the node that left: a node's file must list the node itself.
-    let file = cluster.lab.config_file("n4");
-    let own = fs::read(&file)?;
-    cluster.config.members = members_with(&[1, 1, 1]);
-    cluster.lab.configure(&cluster.config)?;
-    fs::write(&file, own)?;
-    wait_for_members(&cluster, &[1, 1, 1])?;
-    cluster.lab.process("n4-agent")?.stop()?;
-    cluster.run_ok("n4", &["unload"])?;
-    wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
-    wait_for_members(&cluster, &[1, 1, 1])?;
-    wait_until("no node accepts n4 as a sender", || {
-        INITIAL.iter().try_fold(true, |all, node| {
-            let senders = cluster.maps(node)?.peer_macs.iter().collect::<Result<Vec<_>, _>>()?;
-            Ok(all && senders.len() == 2 && senders.iter().all(|(_, sender)| ForwardedBy(*sender).sender() != 4))
-        })
-    })?;
     finish_lossless(traffic)?;
 
-    // The node still has its old log.
-    apply_weights(&mut cluster, "n2", &[1, 1, 1, 1])?;
-    cluster.lab.start_agent("n4")?;
-    wait_until_member(&cluster, "n4")?;
-    wait_for_members(&cluster, &[1, 1, 1, 1])
+    third_node_joins(cluster).context("with its old log")
 }
 
 /// The operator adds the second node to the first one's file and reloads it.
-#[test]
-fn single_node_becomes_a_cluster_of_two_without_loss() -> Result<()> {
-    let topology = Topology { nodes: 2, ..Topology::for_test("growth") };
-    let mut config = all_service_kinds(&topology, &["l2"]);
-    config.members = members_with(&[1]);
-    let mut cluster = Cluster::without_agents(&topology, config)?;
-    steer_vips_to(&cluster, &["n1"])?;
-    cluster.lab.start_agent("n1")?;
-    let traffic = cluster.start_workload()?;
-    wait_until("connections have assured flows", || Ok(traffic.is_warmed_up() && traffic.all_flows_get_replies()))?;
-
-    cluster.config.members = members_with(&[1, 1]);
-    cluster.lab.configure(&cluster.config)?;
+fn single_node_gets_a_peer(cluster: &mut Cluster) -> Result<()> {
+    write_weights(cluster, &[1, 1])?;
     cluster.run_ok("n1", &["reload"])?;
     cluster.lab.start_agent("n2")?;
-    wait_until_member(&cluster, "n2")?;
-    wait_for_members(&cluster, &[1, 1])?;
-    steer_vips_to(&cluster, &["n1", "n2"])?;
-    wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
-    finish_lossless(traffic)
+    wait_until_member(cluster, "n2")?;
+    wait_for_members(cluster, &[1, 1])?;
+    steer_vips_to(cluster, &STAYING)
+}
+
+fn third_node_joins(cluster: &mut Cluster) -> Result<()> {
+    apply_weights(cluster, "n2", &[1, 1, 1])?;
+    cluster.lab.start_agent("n3")?;
+    wait_until_member(cluster, "n3")?;
+    wait_for_members(cluster, &[1, 1, 1])?;
+    steer_vips_to(cluster, &["n1", "n2", "n3"])
+}
+
+fn weight_doubles(cluster: &mut Cluster) -> Result<()> {
+    apply_weights(cluster, "n3", &[1, 1, 2])?;
+    wait_for_members(cluster, &[1, 1, 2])
+}
+
+fn file_removes_no_member(cluster: &mut Cluster) -> Result<()> {
+    write_weights(cluster, &[1, 1])?;
+    for command in [&["apply", &cluster.lab.config_file("n1").display().to_string()][..], &["reload"]] {
+        let output = output_text(&cluster.run("n1", command)?);
+        ensure!(output.contains("does not list stay: n3") && !output.contains("- member"), "{output}");
+    }
+    write_weights(cluster, &[1, 1, 2])
+}
+
+fn third_node_leaves(cluster: &mut Cluster) -> Result<()> {
+    steer_vips_to(cluster, &STAYING)?;
+    let output = cluster.run_ok("n1", &["remove", "member", "n3"])?;
+    ensure!(output.contains("n3 has left the cluster"), "{output}");
+
+    // Keep the file of the node that left: a node's file must list the node itself.
+    let file = cluster.lab.config_file("n3");
+    let own = fs::read(&file)?;
+    write_weights(cluster, &[1, 1])?;
+    fs::write(&file, own)?;
+    wait_for_members(cluster, &[1, 1])?;
+
+    cluster.lab.process("n3-agent")?.stop()?;
+    cluster.run_ok("n3", &["unload"])?;
+    wait_for_members(cluster, &[1, 1])?;
+    wait_until("no node accepts n3 as a sender", || {
+        holds_on_all(&STAYING, |node| {
+            let senders = cluster.maps(node)?.peer_macs.iter().collect::<Result<Vec<_>, _>>()?;
+            Ok(matches!(senders[..], [(_, only)] if ForwardedBy(only).sender() != 3))
+        })
+    })
 }

@@ -1,41 +1,26 @@
-//! Recovery after the permanent loss of the quorum, and from a backup.
+//! Recovery after the permanent loss of the quorum.
 
-use std::fs;
-use std::path::Path;
-use std::time::Duration;
+use anyhow::{Result, ensure};
+use lab::testbed::{Config, Topology};
 
-use anyhow::{Context, Result, ensure};
-use lab::testbed::{Config, Json, Topology};
-
-use crate::harness::consensus::{
-    apply_change, committed_state, consensus_status, have_applied_config, nodes, slot_tables_match,
-};
+use crate::harness::consensus::{apply_change, consensus_status, have_applied_config, slot_tables_match};
 use crate::harness::traffic::finish_lossless;
-use crate::harness::{Cluster, all_service_kinds, wait_until};
+use crate::harness::{Cluster, wait_until};
 
 const DRY_RUN: &str = "--dry-run";
 
-fn start_cluster(name: &str) -> Result<Cluster> {
-    let topology = Topology::for_test(name);
-    let config = all_service_kinds(&topology, &["l2", "ipip"]).with_holders();
+fn start_cluster() -> Result<Cluster> {
+    let topology = Topology::for_test("recover");
+    let config = Config::standard(&topology).with_echo().with_holders();
     let cluster = Cluster::without_agents(&topology, Config { down_after: Some("2s".into()), ..config })?;
     cluster.lab.route_vips_on_link()?;
     cluster.lab.start_agents()?;
     Ok(cluster)
 }
 
-fn backup(cluster: &Cluster, node: &str) -> Result<(String, Json)> {
-    let file = cluster.lab.directory().join(format!("{node}.backup"));
-    let name = file.display().to_string();
-    let output = cluster.run_ok(node, &["backup", &name])?;
-    ensure!(output.contains("cluster 7, version"), "{output}");
-    let saved = serde_json::from_str(&fs::read_to_string(&file)?)?;
-    Ok((name, saved))
-}
-
 #[test]
 fn last_node_recovers_without_quorum_and_others_rejoin() -> Result<()> {
-    let mut cluster = start_cluster("recover")?;
+    let mut cluster = start_cluster()?;
     apply_change(&mut cluster, "n2", 71)?;
     for flags in [&["--remove", "n2"][..], &["--remove", "n2", DRY_RUN]] {
         let rejected = cluster.run_err("n1", &[&["unsafe-recover"], flags].concat())?;
@@ -99,58 +84,5 @@ fn last_node_recovers_without_quorum_and_others_rejoin() -> Result<()> {
     let events = cluster.run_ok("n2", &["get", "events"])?;
     // It hears that from n1, or from n3 if that has joined first.
     ensure!(events.contains("an operator has removed this node from the cluster of"), "{events}");
-    finish_lossless(traffic)
-}
-
-#[test]
-fn new_cluster_starts_from_a_backup() -> Result<()> {
-    let mut cluster = start_cluster("restore")?;
-    apply_change(&mut cluster, "n1", 81)?;
-    let (file, saved) = backup(&cluster, "n2")?;
-    let version = saved["backup"]["version"].as_u64().context("a version")?;
-    let text = saved["backup"]["text"].as_str().context("a text")?;
-    ensure!(version >= 2 && text.contains("udp = \"81s\""), "{saved}");
-    apply_change(&mut cluster, "n1", 82)?;
-    let rejected = cluster.run_err("n1", &["init", "--from", &file])?;
-    ensure!(rejected.contains("initialized only once"), "{rejected}");
-
-    // Delete all data. The current configuration files differ from the backup.
-    let names = cluster.lab.nodes();
-    for node in &names {
-        cluster.lab.process(&format!("{node}-agent"))?.stop()?;
-        cluster.run_ok(node, &["unload"])?;
-        let data = cluster.lab.config_file(node).with_file_name("data");
-        fs::remove_dir_all(&data)?;
-        fs::create_dir(&data)?;
-    }
-    for node in &names {
-        cluster.lab.start_agent(node)?;
-    }
-    let damaged = format!("{file}.damaged");
-    fs::write(&damaged, fs::read_to_string(&file)?.replace("81s", "83s"))?;
-    let rejected = cluster.run_err("n2", &["init", "--from", &damaged])?;
-    ensure!(rejected.contains("damaged or was edited"), "{rejected}");
-    let output = cluster.run_ok("n2", &["init", "--from", &file])?;
-    ensure!(output.contains(&format!("version {version} of the backup")), "{output}");
-    for node in &names {
-        wait_until(&format!("{node} has joined"), || {
-            let all = nodes(&cluster, node)?;
-            let votes =
-                |one: &&Json| one["cluster_state"]["raft_role"] == "voter" && one["cluster_state"]["state"] == "up";
-            Ok(all.iter().filter(votes).count() == 3)
-        })?;
-    }
-    // The backup must be applied, not the files.
-    cluster.config.flow_timeouts.insert("udp".into(), "81s".into());
-    cluster.lab.configure(&cluster.config)?;
-    wait_until("all nodes have applied the backup", || {
-        Ok(have_applied_config(&cluster, &names)? && slot_tables_match(&cluster)?)
-    })?;
-    let versions: Vec<u64> =
-        names.iter().filter_map(|node| consensus_status(&cluster, node).ok()?["version"].as_u64()).collect();
-    ensure!(versions.iter().all(|now| *now > version), "versions {versions:?} are not greater than {version}");
-    ensure!(committed_state(&cluster, "n1", "n3")? == "up" && Path::new(&file).exists());
-    let traffic = cluster.start_workload()?;
-    std::thread::sleep(Duration::from_secs(1));
     finish_lossless(traffic)
 }

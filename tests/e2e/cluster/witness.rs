@@ -9,7 +9,7 @@ use crate::harness::consensus::{
     apply_change, committed_state, consensus_status, have_applied_config, nodes, slot_tables_match,
 };
 use crate::harness::traffic::finish_unbroken;
-use crate::harness::{Cluster, all_service_kinds, wait_until};
+use crate::harness::{Cluster, wait_until};
 
 const HOST: &str = Lab::WITNESS_HOST;
 const ID: u8 = 9;
@@ -39,7 +39,7 @@ fn is_whole(cluster: &Cluster) -> Result<bool> {
 #[test]
 fn cluster_with_witness_survives_any_single_failure() -> Result<()> {
     let topology = Topology { nodes: 2, ..Topology::for_test("witness") };
-    let config = all_service_kinds(&topology, &["l2", "ipip"]).with_holders();
+    let config = Config::standard(&topology).with_echo().with_holders();
     let mut cluster =
         Cluster::without_agents(&topology, Config { down_after: Some("2s".into()), has_witness: true, ..config })?;
     cluster.lab.route_vips_on_link()?;

@@ -15,6 +15,11 @@ pub(crate) fn nodes(cluster: &Cluster, by: &str) -> Result<Vec<Json>> {
     cluster.lab.ask(by, &["get", "nodes"])
 }
 
+/// Returns the text of `get nodes`.
+pub(crate) fn nodes_text(cluster: &Cluster, node: &str) -> Result<String> {
+    cluster.run_ok(node, &["get", "nodes"])
+}
+
 pub(crate) fn committed_state(cluster: &Cluster, by: &str, of: &str) -> Result<String> {
     let nodes = nodes(cluster, by)?;
     let node = nodes.iter().find(|node| node["name"] == of).with_context(|| format!("{by} does not list {of}"))?;

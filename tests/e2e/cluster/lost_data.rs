@@ -1,0 +1,130 @@
+//! A cluster returns after most or all of its nodes have lost their data.
+
+use std::time::Duration;
+use std::{fs, thread};
+
+use anyhow::{Context as _, Result, ensure};
+use lab::testbed::{Config, Json, Topology};
+
+use super::run_steps;
+use crate::harness::consensus::{
+    apply_change, consensus_status, have_applied_config, nodes, nodes_text, slot_tables_match,
+};
+use crate::harness::traffic::finish_lossless;
+use crate::harness::{Cluster, wait_until};
+
+#[test]
+fn cluster_returns_after_a_loss_of_data() -> Result<()> {
+    let topology = Topology { backends: 2, ..Topology::for_test("lostdata").with_fast_planner() };
+    let cluster = &mut Cluster::up(&topology, Config::standard(&topology).with_echo().with_holders())?;
+    cluster.lab.route_vips_on_link()?;
+    new_cluster_starts_from_a_backup(cluster).context("all data is lost")?;
+    run_steps(
+        cluster,
+        &[
+            cluster_begins_again_after_all_raft_logs_are_lost,
+            cluster_recovers_after_two_of_three_nodes_have_lost_their_data,
+        ],
+    )
+}
+
+fn backup(cluster: &Cluster, node: &str) -> Result<(String, Json)> {
+    let file = cluster.lab.directory().join(format!("{node}.backup"));
+    let name = file.display().to_string();
+    let output = cluster.run_ok(node, &["backup", &name])?;
+    ensure!(output.contains("cluster 7, version"), "{output}");
+    let saved = serde_json::from_str(&fs::read_to_string(&file)?)?;
+    Ok((name, saved))
+}
+
+fn new_cluster_starts_from_a_backup(cluster: &mut Cluster) -> Result<()> {
+    apply_change(cluster, "n1", 81)?;
+    let (file, saved) = backup(cluster, "n2")?;
+    let version = saved["backup"]["version"].as_u64().context("a version")?;
+    let text = saved["backup"]["text"].as_str().context("a text")?;
+    ensure!(version >= 2 && text.contains("udp = \"81s\""), "{saved}");
+    apply_change(cluster, "n1", 82)?;
+    let rejected = cluster.run_err("n1", &["init", "--from", &file])?;
+    ensure!(rejected.contains("initialized only once"), "{rejected}");
+
+    // Delete all data. The current configuration files differ from the backup.
+    let names = cluster.lab.nodes();
+    for node in &names {
+        cluster.lab.process(&format!("{node}-agent"))?.stop()?;
+        cluster.run_ok(node, &["unload"])?;
+        let data = cluster.lab.config_file(node).with_file_name("data");
+        fs::remove_dir_all(&data)?;
+        fs::create_dir(&data)?;
+    }
+    for node in &names {
+        cluster.lab.start_agent(node)?;
+    }
+    let damaged = format!("{file}.damaged");
+    fs::write(&damaged, fs::read_to_string(&file)?.replace("81s", "83s"))?;
+    let rejected = cluster.run_err("n2", &["init", "--from", &damaged])?;
+    ensure!(rejected.contains("damaged or was edited"), "{rejected}");
+    let output = cluster.run_ok("n2", &["init", "--from", &file])?;
+    ensure!(output.contains(&format!("version {version} of the backup")), "{output}");
+    for node in &names {
+        wait_until(&format!("{node} has joined"), || {
+            let all = nodes(cluster, node)?;
+            let votes =
+                |one: &&Json| one["cluster_state"]["raft_role"] == "voter" && one["cluster_state"]["state"] == "up";
+            Ok(all.iter().filter(votes).count() == 3)
+        })?;
+    }
+    // The backup must be applied, not the files.
+    cluster.config.flow_timeouts.insert("udp".into(), "81s".into());
+    cluster.lab.configure(&cluster.config)?;
+    wait_until("all nodes have applied the backup", || {
+        Ok(have_applied_config(cluster, &names)? && slot_tables_match(cluster)?)
+    })?;
+    let versions: Vec<u64> =
+        names.iter().filter_map(|node| consensus_status(cluster, node).ok()?["version"].as_u64()).collect();
+    ensure!(versions.iter().all(|now| *now > version), "versions {versions:?} are not greater than {version}");
+    let traffic = cluster.start_workload()?;
+    thread::sleep(Duration::from_secs(1));
+    finish_lossless(traffic)
+}
+
+fn cluster_begins_again_after_all_raft_logs_are_lost(cluster: &Cluster) -> Result<()> {
+    cluster.lab.kill_agent("n3")?;
+    cluster.run("n1", &["set", "backend", "stateless4/b1", "weight=7"])?;
+    ["n1", "n2"].iter().try_for_each(|node| cluster.lab.kill_agent(node).map(drop))?;
+    for node in cluster.lab.nodes() {
+        fs::remove_file(cluster.lab.config_file(&node).with_file_name("data").join("raft.redb"))?;
+        cluster.lab.start_agent(&node)?;
+    }
+    wait_until("n1 knows that there is no cluster", || {
+        Ok(nodes_text(cluster, "n1")?.contains("there is no cluster yet"))
+    })?;
+    let output = cluster.run_err("n3", &["init"])?;
+    ensure!(output.contains("and this node only version"), "{output}");
+    cluster.run_ok("n1", &["init"])?;
+    cluster.lab.wait_until_healthy()?;
+    wait_until("n3 has the newest configuration", || {
+        Ok(cluster.run_ok("n3", &["get", "config"])?.contains("weight = 7"))
+    })
+}
+
+fn cluster_recovers_after_two_of_three_nodes_have_lost_their_data(cluster: &Cluster) -> Result<()> {
+    cluster.run_ok("n1", &["remove", "backend", "stateless4/b2"])?;
+    for node in ["n2", "n3"] {
+        cluster.lab.kill_agent(node)?;
+        cluster.run_ok(node, &["unload"])?;
+        fs::remove_dir_all(cluster.lab.config_file(node).with_file_name("data"))?;
+    }
+    cluster.lab.start_agent("n2")?;
+    cluster.lab.start_agent("n3")?;
+    // Their files still have the removed backend.
+    wait_until("n2 and n3 serve nothing", || {
+        Ok(nodes(cluster, "n1")?.iter().all(|node| node["alive"] == (node["name"] == "n1")))
+    })?;
+    wait_until("n2 waits for a quorum", || {
+        Ok(nodes_text(cluster, "n2")?.contains("as soon as a quorum of the cluster's voters is reachable"))
+    })?;
+    let output = cluster.run_err("n1", &["remove", "member", "n3"])?;
+    ensure!(output.contains("redirector unsafe-recover"), "{output}");
+    cluster.run_ok("n1", &["unsafe-recover", "--remove", "n2", "--remove", "n3"])?;
+    cluster.lab.wait_until_healthy()
+}
