@@ -3,15 +3,13 @@
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use lab::testbed::{Json, Topology};
-use lab::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream};
+use anyhow::{Result, ensure};
+use lab::testbed::{Config, Topology};
 
-use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, targets, wait_until};
+use crate::harness::consensus::committed_state;
+use crate::harness::traffic::finish_lossless;
+use crate::harness::{Cluster, wait_until};
 
-const PER_SECOND: u32 = 500;
-const FLOWS: usize = 32;
-const CONNECTIONS: usize = 64;
 const VICTIM: &str = "n1";
 const ID: u8 = 1;
 
@@ -20,31 +18,23 @@ fn listed_slots(cluster: &Cluster, by: &str) -> Result<usize> {
     Ok(cluster.maps(by)?.slots()?.iter().filter(|slot| slot.ranks.contains(&ID) || slot.previous == ID).count())
 }
 
-fn committed_state(cluster: &Cluster, by: &str) -> Result<String> {
-    let nodes: Vec<Json> = cluster.lab.ask(by, &["get", "nodes"])?;
-    let node = nodes.iter().find(|node| node["name"] == VICTIM).with_context(|| format!("{by} does not list it"))?;
-    Ok(node["cluster_state"]["state"].as_str().unwrap_or("not committed").to_owned())
-}
-
 #[test]
 fn drained_node_fails_and_returns_without_loss() -> Result<()> {
     let topology = Topology::for_test("drain");
-    let cluster = Cluster::without_agents(&topology, all_service_kinds(&topology, &["l2", "ipip"]).with_holders())?;
+    let cluster = Cluster::without_agents(&topology, Config::standard(&topology).with_echo().with_holders())?;
     cluster.lab.route_vips_on_link()?;
     cluster.lab.start_agents()?;
     let held = cluster.lab.held_vips(VICTIM)?;
     ensure!(!held.is_empty() && listed_slots(&cluster, "n2")? > 0, "{VICTIM} holds no VIP or owns no slots");
-    let web = targets(&cluster.config, HTTP_PORT);
-    let echo = targets(&cluster.config, ECHO_PORT);
-    let client = cluster.lab.client();
-    let long = client.run(|| LongConnections::open(&web, CONNECTIONS, Duration::from_millis(150), WAIT_TIMEOUT))??;
-    let stream = client.run(|| Stream::new(PER_SECOND, &echo, FLOWS).start())??;
-    wait_until("every flow gets replies", || Ok(stream.reply_age() < Duration::from_millis(200)))?;
+    let traffic = cluster.start_workload()?;
+    wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
 
     let output = cluster.run_ok("n2", &["drain", VICTIM])?;
     ensure!(output.contains("n1 is drained"), "{output}");
     for by in cluster.lab.nodes() {
-        wait_until(&format!("{by} shows that it is drained"), || Ok(committed_state(&cluster, &by)? == "drained"))?;
+        wait_until(&format!("{by} shows that it is drained"), || {
+            Ok(committed_state(&cluster, &by, VICTIM)? == "drained")
+        })?;
         wait_until(&format!("{by} lists it for no slot"), || Ok(listed_slots(&cluster, &by)? == 0))?;
     }
     ensure!(cluster.lab.held_vips(VICTIM)?.is_empty(), "it still holds {:?}", cluster.lab.held_vips(VICTIM)?);
@@ -53,21 +43,12 @@ fn drained_node_fails_and_returns_without_loss() -> Result<()> {
     }
     cluster.lab.kill(VICTIM)?;
     thread::sleep(Duration::from_secs(1));
-    let drained = stream.finish()?;
-    ensure!(
-        drained.lost == 0 && drained.moved == 0 && drained.wrong == 0,
-        "losses during the drain or the failure: {drained:#?}"
-    );
 
-    let stream = client.run(|| Stream::new(PER_SECOND, &echo, FLOWS).start())??;
     cluster.lab.heal()?;
-    wait_until("it is back and still drained", || Ok(committed_state(&cluster, "n2")? == "drained"))?;
+    wait_until("it is back and still drained", || Ok(committed_state(&cluster, "n2", VICTIM)? == "drained"))?;
     ensure!(listed_slots(&cluster, "n2")? == 0, "it owns slots although it is drained");
     cluster.lab.undrain(VICTIM)?;
     cluster.lab.wait_until_healthy()?;
-    let back = stream.finish()?;
-    ensure!(back.lost == 0 && back.moved == 0 && back.wrong == 0, "losses during the return: {back:#?}");
-    let long = long.finish();
-    ensure!(long.broken == 0 && long.wrong == 0 && long.lines > long.opened, "{long:#?}");
+    finish_lossless(traffic)?;
     cluster.ensure_no_drops()
 }

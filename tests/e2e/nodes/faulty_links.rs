@@ -125,10 +125,31 @@ fn node_with_a_faulty_link_gives_up_vips_routes_and_slots() -> Result<()> {
 
     let node = holder(&cluster, targets[0].ip())?;
     let clients = Clients { vip: targets[0].ip(), targets: &targets, hosts: &BACKENDS };
-    ensure_leaves(&cluster, &node, clients, || lose_frames(&cluster, &node, 20))?;
+    lossy_node_leaves_although_its_agent_gets_little_cpu_time(&cluster, &node, clients)?;
     repair(&cluster)?;
     wait_until("the VIP is back", || Ok(lab.holders(targets[0].ip())? == [node.as_str()]))?;
     ensure_leaves(&cluster, &node, clients, || lab.partition(&[&node], &["c1"], Cut::BothWays))
+}
+
+fn lossy_node_leaves_although_its_agent_gets_little_cpu_time(
+    cluster: &Cluster,
+    node: &str,
+    clients: Clients<'_>,
+) -> Result<()> {
+    let is_done = AtomicBool::new(false);
+    thread::scope(|scope| {
+        // Busy loops would slow down all hosts of the lab. This starves only one agent, as its own overloaded CPUs do.
+        scope.spawn(|| {
+            while !is_done.load(Ordering::Relaxed) && cluster.lab.pause(node).is_ok() {
+                thread::sleep(Duration::from_millis(230));
+                let _ = cluster.lab.resume(node);
+                thread::sleep(Duration::from_millis(150));
+            }
+        });
+        let result = ensure_leaves(cluster, node, clients, || lose_frames(cluster, node, 20));
+        is_done.store(true, Ordering::Relaxed);
+        result
+    })
 }
 
 #[test]
@@ -211,28 +232,4 @@ fn vip_moves_once_if_half_of_the_frames_are_lost() -> Result<()> {
     let node = holder(&cluster, targets[0].ip())?;
     let clients = Clients { vip: targets[0].ip(), targets: &targets, hosts: &BACKENDS };
     ensure_leaves(&cluster, &node, clients, || lose_frames(&cluster, &node, 50))
-}
-
-#[test]
-fn lossy_node_leaves_although_its_agent_gets_little_cpu_time() -> Result<()> {
-    let topology = Topology { backends: 2, ..Topology::for_test("lossybusy") };
-    let cluster = Cluster::without_agents(&topology, all_service_kinds(&topology, &["l2"]).with_holders())?;
-    start(&cluster)?;
-    let targets = cluster.config.targets(HTTP_PORT);
-    let node = holder(&cluster, targets[0].ip())?;
-    let clients = Clients { vip: targets[0].ip(), targets: &targets, hosts: &BACKENDS };
-    let is_done = AtomicBool::new(false);
-    thread::scope(|scope| {
-        // Busy loops would slow down all hosts of the lab. This starves only one agent, as its own overloaded CPUs do.
-        scope.spawn(|| {
-            while !is_done.load(Ordering::Relaxed) && cluster.lab.pause(&node).is_ok() {
-                thread::sleep(Duration::from_millis(230));
-                let _ = cluster.lab.resume(&node);
-                thread::sleep(Duration::from_millis(150));
-            }
-        });
-        let result = ensure_leaves(&cluster, &node, clients, || lose_frames(&cluster, &node, 20));
-        is_done.store(true, Ordering::Relaxed);
-        result
-    })
 }

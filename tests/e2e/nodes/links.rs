@@ -58,7 +58,7 @@ fn wait_for_interface(cluster: &Cluster, from: &str, to: &str, interface: &str) 
 
 #[test]
 fn node_is_suspected_only_if_both_links_fail() -> Result<()> {
-    let topology = Topology { between: true, ..Topology::for_test("links") };
+    let topology = Topology { between: true, ..Topology::for_test("links").with_fast_planner() };
     let mut config = all_service_kinds(&topology, &["l2"]).with_holders();
     config.links = vec![Between::A];
     let cluster = Cluster::without_agents(&topology, config)?;

@@ -5,21 +5,23 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use lab::testbed::{Config, Topology};
+use lab::testbed::{Config, Cut, Topology};
 use redirector::api::view::{Node, NodeState};
 use redirector_ebpf::reason::Reason;
 use redirector_tables::liveness::LivenessTables as _;
 
-use crate::harness::{Cluster, output_text, wait_until};
+use crate::harness::agents::{assured_flows, data_plane_ids};
+use crate::harness::flows::is_in_sync;
+use crate::harness::traffic::{ensure_no_suspicions, finish_lossless};
+use crate::harness::views::holds_on_all;
+use crate::harness::{Cluster, wait_until};
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
 fn start_cluster(name: &str, heartbeats: &str) -> Result<Cluster> {
-    let topology = Topology { nodes: 3, backends: 1, ..Topology::for_test(name) };
-    let config = Config { heartbeat: Some(heartbeats.into()), ..Config::standard(&topology) };
-    let cluster = Cluster::without_agents(&topology, config)?;
-    cluster.lab.start_agents()?;
-    Ok(cluster)
+    let topology = Topology { backends: 2, ..Topology::for_test(name) };
+    let config = Config { heartbeat: Some(heartbeats.into()), ..Config::standard(&topology).with_echo() };
+    Cluster::up(&topology, config)
 }
 
 /// Returns the nodes as one of them sees them, by name.
@@ -97,6 +99,7 @@ fn node_without_agent_stays_alive_and_keys_can_change() -> Result<()> {
     wait_for_all(&cluster)?;
     ensure_no_suspicion_was_counted(&cluster, &NODES)?;
     ensure_links_are_shown(&cluster)?;
+    let traffic = cluster.start_workload()?;
 
     cluster.lab.process("n1-agent")?.signal(libc::SIGSTOP);
     let result = ensure_alive_without_agent(&cluster, "n1", &["n2", "n3"]);
@@ -105,12 +108,37 @@ fn node_without_agent_stays_alive_and_keys_can_change() -> Result<()> {
     wait_for_all(&cluster)?;
     ensure_no_suspicion_was_counted(&cluster, &NODES)?;
 
-    cluster.lab.process("n2-agent")?.kill()?;
-    ensure_alive_without_agent(&cluster, "n2", &["n1", "n3"])?;
-    cluster.lab.start_agent("n2")?;
-    wait_for_all(&cluster)?;
-    ensure_no_suspicion_was_counted(&cluster, &NODES)?;
+    nodes_keep_forwarding_if_all_agents_are_killed(&cluster)?;
+    finish_lossless(traffic)?;
+    cluster.ensure_no_drops()?;
     rotate_key(&cluster)
+}
+
+fn nodes_keep_forwarding_if_all_agents_are_killed(cluster: &Cluster) -> Result<()> {
+    let tables =
+        |node| Ok((data_plane_ids(cluster, node)?, cluster.maglev_entries(node)?, cluster.maps(node)?.slots()?));
+    wait_until("all nodes are in sync", || holds_on_all(&NODES, |node| is_in_sync(cluster, node, &NODES)))?;
+    let before: Vec<_> = NODES.into_iter().map(tables).collect::<Result<_>>()?;
+    let flows: Vec<_> = NODES.iter().map(|node| assured_flows(cluster, node)).collect::<Result<_>>()?;
+
+    cluster.lab.kill_agent("n2")?;
+    ensure_alive_without_agent(cluster, "n2", &["n1", "n3"])?;
+    cluster.lab.kill_agent("n1")?;
+    cluster.lab.kill_agent("n3")?;
+    ensure_no_suspicions(cluster)?;
+    cluster.lab.start_agents()?;
+    ensure_no_suspicions(cluster)?;
+    ensure_no_suspicion_was_counted(cluster, &NODES)?;
+
+    for (node, before) in NODES.into_iter().zip(before) {
+        ensure!(tables(node)? == before, "{node} has created new maps or changed its tables");
+    }
+    for (node, before) in NODES.iter().zip(flows) {
+        let after = assured_flows(cluster, node)?;
+        let lost = before.iter().filter(|flow| !after.contains(flow)).count();
+        ensure!(!before.is_empty() && lost == 0, "{node} lost or changed {lost} of {} flows", before.len());
+    }
+    Ok(())
 }
 
 /// Checks that `get nodes` shows a line with measurements for each link.
@@ -147,7 +175,7 @@ fn isolated_node_is_suspected_and_returns() -> Result<()> {
     wait_for_all(&cluster)?;
     for round in 1..=2 {
         let before = (suspicions(&cluster, &["n1", "n2"])?, suspicions(&cluster, &["n3"])?);
-        on_bridge(&cluster, "ip", &["link", "set", "n3", "down"])?;
+        cluster.lab.host("bridge")?.ip(&["link set n3 down"])?;
         let cut_at = Instant::now();
         wait_for_state(&cluster, "n3", &["n1", "n2"], "suspect")?;
         wait_for_state(&cluster, "n3", &["n3"], "isolated")?;
@@ -156,7 +184,7 @@ fn isolated_node_is_suspected_and_returns() -> Result<()> {
             ensure!(!seen_by(&cluster, by)?[of].alive, "{by} sees {of} both suspect and alive");
         }
         let cut_us = cut_at.elapsed().as_micros() as u64;
-        on_bridge(&cluster, "ip", &["link", "set", "n3", "up"])?;
+        cluster.lab.host("bridge")?.ip(&["link set n3 up"])?;
         wait_for_all(&cluster)?;
         for (by, of) in [("n1", "n3"), ("n3", "n1")] {
             let measured = seen_by(&cluster, by)?.remove(of).and_then(|node| node.measured).context("an agent")?;
@@ -178,14 +206,7 @@ fn isolated_node_is_suspected_and_returns() -> Result<()> {
 
 /// Cuts only the direction from node 1 to node 2.
 fn one_way_cut_causes_mutual_suspicion(cluster: &Cluster) -> Result<()> {
-    let rules = [
-        "add table bridge cut".to_owned(),
-        "add chain bridge cut forward { type filter hook forward priority 0 ; }".to_owned(),
-        "add rule bridge cut forward iifname n1 oifname n2 drop".to_owned(),
-    ];
-    for rule in &rules {
-        on_bridge(cluster, "nft", &[rule])?;
-    }
+    cluster.lab.partition(&["n1"], &["n2"], Cut::OneWay)?;
     wait_for_state(cluster, "n2", &["n1"], "suspect")?;
     wait_for_state(cluster, "n1", &["n2"], "suspect")?;
     wait_for_state(cluster, "n1", &["n3"], "alive")?;
@@ -196,14 +217,6 @@ fn one_way_cut_causes_mutual_suspicion(cluster: &Cluster) -> Result<()> {
             && seen["n2"].sees_alive == ["n2", "n3"]
             && seen["n3"].sees_alive == NODES)
     })?;
-    on_bridge(cluster, "nft", &["delete table bridge cut"])?;
+    cluster.lab.heal()?;
     wait_for_all(cluster)
-}
-
-/// Runs a program on the host with the bridge.
-fn on_bridge(cluster: &Cluster, program: &str, args: &[&str]) -> Result<()> {
-    let output = cluster.lab.host("bridge")?.command(program).args(args).output();
-    let output = output.with_context(|| format!("cannot run {program}"))?;
-    ensure!(output.status.success(), "{program} {args:?}: {}", output_text(&output));
-    Ok(())
 }

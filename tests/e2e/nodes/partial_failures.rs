@@ -16,8 +16,8 @@ use crate::harness::{Cluster, all_service_kinds, ensure_all_ok, wait_until};
 /// Limit for a gap. Each fault here costs two seconds at most, and 45 s or more without its remedy.
 const MAX_GAP: Duration = Duration::from_secs(5);
 
-fn start(name: &str, nodes: u8) -> Result<Cluster> {
-    let topology = Topology { nodes, ..Topology::for_test(name) };
+fn start(name: &str) -> Result<Cluster> {
+    let topology = Topology::for_test(name);
     start_with(&topology, all_service_kinds(&topology, &["l2"]))
 }
 
@@ -59,85 +59,6 @@ fn ensure_served(cluster: &Cluster, fault: impl FnOnce() -> Result<()>) -> Resul
     Ok(())
 }
 
-#[test]
-fn vip_moves_past_a_node_without_an_agent() -> Result<()> {
-    let cluster = start("noagent", 3)?;
-    let (holder, successor) = holder_and_successor(&cluster)?;
-    ensure_served(&cluster, || {
-        cluster.lab.kill_agent(&successor)?;
-        cluster.lab.kill(&holder).map(drop)
-    })
-}
-
-#[test]
-fn vip_moves_while_a_drained_node_is_upgraded() -> Result<()> {
-    let cluster = start("upgrading", 3)?;
-    cluster.lab.drain("n1")?;
-    cluster.lab.process("n1-agent")?.stop()?;
-    ensure_served(&cluster, || {
-        let holders = cluster.lab.holders(vip4(1).into())?;
-        cluster.lab.kill(holders.first().context("no holder")?).map(drop)
-    })
-}
-
-#[test]
-fn drained_node_serves_while_it_is_the_last() -> Result<()> {
-    let cluster = start("lastresort", 2)?;
-    cluster.lab.drain("n1")?;
-    wait_for_reason(&cluster, "n1", "without n2, no node would have the flows of its slots")?;
-    ensure_served(&cluster, || cluster.lab.kill("n2").map(drop))?;
-    ensure_served(&cluster, || {
-        cluster.lab.heal()?;
-        wait_until("n1 has handed its VIPs back", || Ok(cluster.lab.held_vips("n1")?.is_empty()))
-    })
-}
-
-#[test]
-fn holder_that_is_isolated_from_the_backends_uses_other_nodes() -> Result<()> {
-    let cluster = start("reroute", 3)?;
-    let (holder, other) = holder_and_successor(&cluster)?;
-    ensure_served(&cluster, || cluster.lab.partition(&[&holder], &["b1", "b2", "b3"], Cut::BothWays))?;
-    wait_for_reason(&cluster, &other, &format!("{holder} does not reach"))?;
-    let why = cluster.run_ok(&holder, &["why", "tcp", "10.77.3.1:40000", &format!("{}:{HTTP_PORT}", vip4(1))])?;
-    ensure!(why.contains("rerouted"), "{why}");
-    ensure_served(&cluster, || cluster.lab.heal().and_then(|()| wait_until_redundant(&cluster)))
-}
-
-#[test]
-fn one_of_two_nodes_loses_its_carrier_to_the_backends() -> Result<()> {
-    let topology = Topology { nodes: 2, between: true, ..Topology::for_test("backcard") };
-    let mut config = all_service_kinds(&topology, &["l2"]).with_fabrics(&topology);
-    config.path_heartbeat_key = false;
-    config.pool.iter_mut().flat_map(|pool| &mut pool.backend).for_each(|backend| backend.path.truncate(1));
-    let cluster = start_with(&topology, config)?;
-    // Routers keep sending to both nodes.
-    [VIPS4, VIPS6].iter().try_for_each(|vips| cluster.lab.steer(vips, &["n1", "n2"]))?;
-    ensure_served(&cluster, || Fault::new(FaultKind::Link, "n1-a").inject(&cluster.lab).map(drop))?;
-    wait_for_reason(&cluster, "n2", "n1 does not reach")?;
-    // Its health has fallen by now.
-    ensure_served(&cluster, || Ok(()))
-}
-
-/// Starts three nodes whose heartbeats and agents use eth1. Clients and backends are on eth0.
-fn start_with_two_nics(name: &str) -> Result<Cluster> {
-    let topology = Topology { between: true, ..Topology::for_test(name) };
-    let cluster = Cluster::without_agents(&topology, all_service_kinds(&topology, &["l2"]).with_holders())?;
-    cluster.lab.join_nodes_by_fabric_a()?;
-    cluster.lab.route_vips_on_link()?;
-    cluster.lab.start_agents()?;
-    wait_until_redundant(&cluster)?;
-    Ok(cluster)
-}
-
-/// Breaks the holder's eth0.
-fn ensure_vips_leave_dead_interface(name: &str, kind: FaultKind) -> Result<()> {
-    let cluster = start_with_two_nics(name)?;
-    let (holder, successor) = holder_and_successor(&cluster)?;
-    ensure_served(&cluster, || Fault::new(kind, &holder).inject(&cluster.lab).map(drop))?;
-    wait_for_reason(&cluster, &successor, &format!("{holder} does not reach"))?;
-    ensure_served(&cluster, || cluster.lab.heal().and_then(|()| wait_until_client_uses(&cluster, &holder)))
-}
-
 fn wait_until_client_uses(cluster: &Cluster, node: &str) -> Result<()> {
     let mac = cluster.lab.topology().find(node).context("no such node")?.mac();
     wait_until(&format!("only {node} holds the VIP, and the client has its address"), || {
@@ -145,57 +66,137 @@ fn wait_until_client_uses(cluster: &Cluster, node: &str) -> Result<()> {
     })
 }
 
-#[test]
-fn vips_leave_an_interface_without_carrier() -> Result<()> {
-    ensure_vips_leave_dead_interface("nocarrier", FaultKind::Link)
+/// Ends all faults, so that the next step finds each VIP at its planned holder.
+fn repair(cluster: &Cluster) -> Result<()> {
+    cluster.lab.heal()?;
+    cluster.lab.wait_until_healthy()?;
+    wait_until_redundant(cluster)
 }
 
 #[test]
-fn vips_leave_an_unreachable_interface() -> Result<()> {
-    ensure_vips_leave_dead_interface("deadcard", FaultKind::Cut)
+fn vip_moves_although_a_peer_of_its_holder_is_impaired() -> Result<()> {
+    let cluster = &start("impaired")?;
+    successor_with_a_full_log_pipe_takes_over(cluster).context("a full log pipe")?;
+    repair(cluster)?;
+    vip_moves_while_a_drained_node_is_upgraded(cluster).context("a drained node without an agent")
+}
+
+fn successor_with_a_full_log_pipe_takes_over(cluster: &Cluster) -> Result<()> {
+    let (holder, successor) = holder_and_successor(cluster)?;
+    cluster.lab.block_log(&successor)?;
+    wait_until_redundant(cluster)?;
+    ensure_served(cluster, || cluster.lab.kill(&holder).map(drop))?;
+    ensure!(cluster.lab.holder(vip4(1).into())? == successor, "another node took over");
+    let health: Json = cluster.lab.ask(&successor, &["get", "health"])?;
+    ensure!(health["dropped_log_lines"] == 0, "a few lines did not fit into the queue: {health}");
+    Ok(())
+}
+
+fn vip_moves_while_a_drained_node_is_upgraded(cluster: &Cluster) -> Result<()> {
+    cluster.lab.drain("n1")?;
+    cluster.lab.process("n1-agent")?.stop()?;
+    ensure_served(cluster, || {
+        let holders = cluster.lab.holders(vip4(1).into())?;
+        cluster.lab.kill(holders.first().context("no holder")?).map(drop)
+    })
 }
 
 #[test]
-fn last_node_serves_when_a_dead_switch_takes_the_majority() -> Result<()> {
-    let cluster = start_with_two_nics("deadswitch")?;
-    let (holder, successor) = holder_and_successor(&cluster)?;
+fn clients_of_an_isolated_holder_are_served() -> Result<()> {
+    let cluster = &start("reroute")?;
+    holder_that_is_isolated_from_the_backends_uses_other_nodes(cluster).context("isolated from the backends")?;
+    repair(cluster)?;
+    clients_return_to_a_holder_that_was_isolated_for_a_moment(cluster).context("isolated for a moment")
+}
+
+fn holder_that_is_isolated_from_the_backends_uses_other_nodes(cluster: &Cluster) -> Result<()> {
+    let (holder, other) = holder_and_successor(cluster)?;
+    ensure_served(cluster, || cluster.lab.partition(&[&holder], &["b1", "b2", "b3"], Cut::BothWays))?;
+    wait_for_reason(cluster, &other, &format!("{holder} does not reach"))?;
+    let why = cluster.run_ok(&holder, &["why", "tcp", "10.77.3.1:40000", &format!("{}:{HTTP_PORT}", vip4(1))])?;
+    ensure!(why.contains("rerouted"), "{why}");
+    ensure_served(cluster, || cluster.lab.heal().and_then(|()| wait_until_redundant(cluster)))
+}
+
+fn clients_return_to_a_holder_that_was_isolated_for_a_moment(cluster: &Cluster) -> Result<()> {
+    let (holder, successor) = holder_and_successor(cluster)?;
+    // A new holder repeats its announcements for ten seconds anyway.
+    thread::sleep(Duration::from_secs(10));
+    ensure_served(cluster, || {
+        Fault::new(FaultKind::ShortCut, &holder).inject(&cluster.lab)?;
+        wait_until_client_uses(cluster, &holder)?;
+        wait_until_redundant(cluster)?;
+        cluster.lab.kill(&successor).map(drop)
+    })
+}
+
+/// The backends are on eth1.
+#[test]
+fn two_nodes_stand_in_for_each_other() -> Result<()> {
+    let topology = Topology { nodes: 2, between: true, ..Topology::for_test("standin") };
+    let mut config = all_service_kinds(&topology, &["l2"]).with_fabrics(&topology);
+    config.path_heartbeat_key = false;
+    config.pool.iter_mut().flat_map(|pool| &mut pool.backend).for_each(|backend| backend.path.truncate(1));
+    let cluster = &start_with(&topology, config)?;
+    drained_node_serves_while_it_is_the_last(cluster).context("a drained node")?;
+    cluster.lab.undrain("n1")?;
+    repair(cluster)?;
+    one_of_two_nodes_loses_its_carrier_to_the_backends(cluster).context("a lost carrier")
+}
+
+fn drained_node_serves_while_it_is_the_last(cluster: &Cluster) -> Result<()> {
+    cluster.lab.drain("n1")?;
+    wait_for_reason(cluster, "n1", "without n2, no node would have the flows of its slots")?;
+    ensure_served(cluster, || cluster.lab.kill("n2").map(drop))?;
+    ensure_served(cluster, || {
+        cluster.lab.heal()?;
+        wait_until("n1 has handed its VIPs back", || Ok(cluster.lab.held_vips("n1")?.is_empty()))
+    })
+}
+
+fn one_of_two_nodes_loses_its_carrier_to_the_backends(cluster: &Cluster) -> Result<()> {
+    // Routers keep sending to both nodes.
+    [VIPS4, VIPS6].iter().try_for_each(|vips| cluster.lab.steer(vips, &["n1", "n2"]))?;
+    ensure_served(cluster, || Fault::new(FaultKind::Link, "n1-a").inject(&cluster.lab).map(drop))?;
+    wait_for_reason(cluster, "n2", "n1 does not reach")?;
+    // Its health has fallen by now.
+    ensure_served(cluster, || Ok(()))
+}
+
+/// Heartbeats and agents use eth1. Clients and backends are on eth0.
+#[test]
+fn vips_leave_dead_interfaces() -> Result<()> {
+    let topology = Topology { between: true, ..Topology::for_test("deadnics") };
+    let cluster = &Cluster::without_agents(&topology, all_service_kinds(&topology, &["l2"]).with_holders())?;
+    cluster.lab.join_nodes_by_fabric_a()?;
+    cluster.lab.route_vips_on_link()?;
+    cluster.lab.start_agents()?;
+    wait_until_redundant(cluster)?;
+    vips_leave_an_interface_without_carrier(cluster).context("a lost carrier")?;
+    repair(cluster)?;
+    last_node_serves_when_a_dead_switch_takes_the_majority(cluster).context("a dead switch")
+}
+
+fn vips_leave_an_interface_without_carrier(cluster: &Cluster) -> Result<()> {
+    let (holder, successor) = holder_and_successor(cluster)?;
+    ensure_served(cluster, || Fault::new(FaultKind::Link, &holder).inject(&cluster.lab).map(drop))?;
+    wait_for_reason(cluster, &successor, &format!("{holder} does not reach"))?;
+    ensure_served(cluster, || cluster.lab.heal().and_then(|()| wait_until_client_uses(cluster, &holder)))
+}
+
+fn last_node_serves_when_a_dead_switch_takes_the_majority(cluster: &Cluster) -> Result<()> {
+    let (holder, successor) = holder_and_successor(cluster)?;
     let faulty = [&holder, &successor];
-    ensure_served(&cluster, || {
+    ensure_served(cluster, || {
         faulty.iter().try_for_each(|node| Fault::new(FaultKind::Cut, node).inject(&cluster.lab).map(drop))
     })?;
 
     let last = cluster.lab.nodes().into_iter().find(|node| !faulty.contains(&node)).context("no third node")?;
+    wait_for_reason(cluster, &last, &format!("{holder} does not reach"))?;
     wait_until("`status` blames the two nodes, and no backend", || {
         let summary: Summary = serde_json::from_slice(&cluster.run(&last, &["status", "-o", "json"])?.stdout)?;
         let blamed: Vec<&String> = summary.problems.iter().map(|problem| &problem.subject).collect();
         Ok(faulty.iter().all(|node| blamed.contains(node)) && blamed.iter().all(|subject| !subject.contains('/')))
     })?;
-    ensure_served(&cluster, || cluster.lab.heal().and_then(|()| wait_until_client_uses(&cluster, &holder)))
-}
-
-#[test]
-fn clients_return_to_a_holder_that_was_isolated_for_a_moment() -> Result<()> {
-    let cluster = start("moment", 3)?;
-    let (holder, successor) = holder_and_successor(&cluster)?;
-    // A new holder repeats its announcements for ten seconds anyway.
-    thread::sleep(Duration::from_secs(10));
-    ensure_served(&cluster, || {
-        Fault::new(FaultKind::ShortCut, &holder).inject(&cluster.lab)?;
-        wait_until_client_uses(&cluster, &holder)?;
-        wait_until_redundant(&cluster)?;
-        cluster.lab.kill(&successor).map(drop)
-    })
-}
-
-#[test]
-fn successor_with_a_full_log_pipe_takes_over() -> Result<()> {
-    let cluster = start("fullpipe", 3)?;
-    let (holder, successor) = holder_and_successor(&cluster)?;
-    cluster.lab.block_log(&successor)?;
-    wait_until_redundant(&cluster)?;
-    ensure_served(&cluster, || cluster.lab.kill(&holder).map(drop))?;
-    ensure!(cluster.lab.holder(vip4(1).into())? == successor, "another node took over");
-    let health: Json = cluster.lab.ask(&successor, &["get", "health"])?;
-    ensure!(health["dropped_log_lines"] == 0, "a few lines did not fit into the queue: {health}");
-    Ok(())
+    ensure_served(cluster, || cluster.lab.heal().and_then(|()| wait_until_client_uses(cluster, &holder)))
 }

@@ -6,15 +6,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use lab::testbed::{Config, Json, Topology};
-use lab::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, Stream};
+use lab::testbed::{Json, Topology};
+use lab::traffic::{HTTP_PORT, Load};
+use redirector_agent::vip::advertise::route::TABLE;
 use xtask::step;
 
+use crate::harness::bird::routes;
 use crate::harness::consensus::consensus_status;
+use crate::harness::traffic::finish_lossless;
 use crate::harness::views::health_part;
-use crate::harness::{
-    Cluster, RECOVERY_TIMEOUT, WAIT_TIMEOUT, all_service_kinds, ensure_all_ok, targets, wait_at_most, wait_until,
-};
+use crate::harness::{Cluster, RECOVERY_TIMEOUT, all_service_kinds, ensure_all_ok, wait_at_most, wait_until};
 
 /// Returns a node's entry in `get nodes` of n1.
 fn node_entry(cluster: &Cluster, name: &str) -> Result<Json> {
@@ -29,32 +30,37 @@ fn remove_reserve_of_log(cluster: &Cluster) -> Result<()> {
     step::run(Command::new("sh").args(["-c", script]).arg(log).arg(cluster.lab.directory().join("n3-log")))
 }
 
+fn announces_route(cluster: &Cluster) -> Result<bool> {
+    Ok(!routes(&cluster.lab.host("n3")?, &["show", "table", &TABLE.to_string()])?.is_empty())
+}
+
 fn has_drained(cluster: &Cluster) -> Result<bool> {
     let n3 = node_entry(cluster, "n3")?;
-    Ok(n3["state"] == "draining" && n3["health"].as_u64() < Some(80) && n3["primary_slots"] == 0)
+    Ok(n3["state"] == "draining"
+        && n3["health"].as_u64() < Some(80)
+        && n3["primary_slots"] == 0
+        && !announces_route(cluster)?)
 }
 
 fn has_its_share(cluster: &Cluster) -> Result<bool> {
     let n2 = node_entry(cluster, "n2")?;
     let n3 = node_entry(cluster, "n3")?;
     let slots = |node: &Json| node["primary_slots"].parse::<u64>();
-    Ok(n3["state"] == "alive" && slots(&n3)? > 0 && slots(&n3)?.abs_diff(slots(&n2)?) < 10)
+    Ok(n3["state"] == "alive" && slots(&n3)? > 0 && slots(&n3)?.abs_diff(slots(&n2)?) < 10 && announces_route(cluster)?)
 }
 
 #[test]
 fn node_with_failed_disk_drains_and_returns() -> Result<()> {
-    let topology = Topology::for_test("unhealthy");
-    let config = all_service_kinds(&topology, &["l2"]);
+    let topology = Topology::for_test("unhealthy").with_fast_planner();
+    let mut config = all_service_kinds(&topology, &["l2"]);
+    config.vip.iter_mut().for_each(|vip| vip.advertise = "route".into());
     let cluster = Cluster::without_agents(&topology, config)?;
     cluster.lab.give_disk("n3")?;
     cluster.lab.start_agents()?;
     let client = cluster.lab.client();
     let stop = AtomicBool::new(false);
-    let web = targets(&cluster.config, HTTP_PORT);
-    let echo = targets(&cluster.config, ECHO_PORT);
-    let long = client.run(|| LongConnections::open(&web, 24, Duration::from_millis(150), WAIT_TIMEOUT))??;
-    let datagrams = client.run(|| Stream::new(400, &echo, 8).start())??;
-    let load = Load::new(web, 50, Duration::from_secs(600));
+    let traffic = cluster.start_workload()?;
+    let load = Load::new(cluster.config.targets(HTTP_PORT), 50, Duration::from_secs(600));
     let (result, load) = std::thread::scope(|scope| {
         let load = scope.spawn(|| client.run(|| load.run_until(&stop, |_, _| {})));
         let result = fail_and_repair_disk(&cluster);
@@ -63,11 +69,9 @@ fn node_with_failed_disk_drains_and_returns() -> Result<()> {
     });
     result?;
     ensure_all_ok(&load.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?)?;
-    let long = long.finish();
-    let datagrams = datagrams.finish()?;
-    ensure!(long.broken == 0 && long.opened == 24, "{long:#?}");
-    ensure!(datagrams.answered == datagrams.sent && datagrams.wrong == 0, "{datagrams:?}");
-    cluster.ensure_no_drops()
+    finish_lossless(traffic)?;
+    cluster.ensure_no_drops()?;
+    node_without_a_log_joins_when_its_disk_has_space(&cluster)
 }
 
 fn fail_and_repair_disk(cluster: &Cluster) -> Result<()> {
@@ -113,12 +117,7 @@ fn fail_and_repair_disk(cluster: &Cluster) -> Result<()> {
 }
 
 /// The node has lost its log too.
-#[test]
-fn node_without_a_log_joins_when_its_disk_has_space() -> Result<()> {
-    let topology = Topology { backends: 1, ..Topology::for_test("newlog") };
-    let cluster = Cluster::without_agents(&topology, Config::standard(&topology))?;
-    cluster.lab.give_disk("n3")?;
-    cluster.lab.start_agents()?;
+fn node_without_a_log_joins_when_its_disk_has_space(cluster: &Cluster) -> Result<()> {
     cluster.lab.process("n3-agent")?.kill()?;
     fs::remove_file(cluster.lab.config_file("n3").with_file_name("data").join("raft.redb"))?;
     cluster.lab.fill("n3")?;

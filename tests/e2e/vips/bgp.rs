@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, thread};
 
@@ -18,7 +17,7 @@ use crate::harness::examples::{
 };
 use crate::harness::traffic::Idle;
 use crate::harness::vips::configure;
-use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, ensure_all_ok, targets, wait_until};
+use crate::harness::{Cluster, REPLY_TIMEOUT, ensure_all_ok, targets, wait_until};
 
 const BGP_PORT: u16 = 179;
 
@@ -32,7 +31,6 @@ fn router_sends_only_to_nodes_that_announce_routes() -> Result<()> {
     let result = start_example(&cluster)
         .and_then(|()| wait_until_all_is_well(&cluster.lab))
         .and_then(|()| nodes_out_of_service_withdraw_their_routes(&cluster))
-        .and_then(|()| unhealthy_node_withdraws_its_routes(&cluster))
         .and_then(|()| site_survives_a_node_and_a_server(&cluster));
     with_logs(&cluster.lab, result)
 }
@@ -64,7 +62,6 @@ fn start_example(cluster: &Cluster) -> Result<()> {
         start_nginx(lab, &backend, HTTP_PORT)?;
     }
     lab.start_decaps()?;
-    lab.give_disk("n2")?;
     // From here on, the router learns VIPs' routes only by BGP.
     lab.host("r1")?.ip(&[VIPS4, VIPS6].map(|vips| format!("route del {vips}")))?;
     lab.start_agents()?;
@@ -104,30 +101,6 @@ fn nodes_out_of_service_withdraw_their_routes(cluster: &Cluster) -> Result<()> {
         cluster.lab.start_agent(node)?;
     }
     cluster.run_ok("n3", &["undrain", "n2"])?;
-    wait_for_next_hops(cluster, &[1, 2, 3])
-}
-
-/// The disk of node 2 is full. It withdraws its routes while it can still serve, and announces them again afterwards.
-fn unhealthy_node_withdraws_its_routes(cluster: &Cluster) -> Result<()> {
-    let client = cluster.lab.client();
-    let load = Load::new(targets(&cluster.config, HTTP_PORT), 100, 2 * WAIT_TIMEOUT);
-    let stop = AtomicBool::new(false);
-    let load = thread::scope(|scope| -> Result<_> {
-        let running = scope.spawn(|| client.run(|| load.run_until(&stop, |_, _| ())));
-        let withdrawn = wait_until("node 2 has withdrawn its routes", || {
-            // Fill the space that became free again.
-            cluster.lab.fill("n2")?;
-            Ok(announced(cluster, "n2")?.is_empty())
-        });
-        let result = withdrawn.and_then(|()| wait_for_next_hops(cluster, &[1, 3]));
-        stop.store(true, Ordering::Relaxed);
-        let load = running.join().unwrap_or_else(|payload| std::panic::resume_unwind(payload));
-        result.and(load)
-    })?;
-    ensure_all_ok(&load)?;
-    let health = cluster.run_ok("n2", &["get", "health"])?;
-    ensure!(health.contains("storage fails"), "{health}");
-    cluster.lab.empty("n2")?;
     wait_for_next_hops(cluster, &[1, 2, 3])
 }
 

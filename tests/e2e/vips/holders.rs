@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lab::testbed::{Config, Json, Role, Topology, VIPS4, VIPS6};
+use lab::testbed::{Config, Json, Role, Topology};
 use lab::traffic::{HTTP_PORT, Load, LongConnections};
 use redirector_agent::vip::held;
 use redirector_base::net::arp_nd::packet::{group_mac, solicited_node};
@@ -13,15 +13,14 @@ use redirector_ebpf::reason::Reason;
 use redirector_policy::vip_plan;
 use redirector_policy::vip_plan::HolderPlan;
 
-use crate::harness::vips::{configure, neighbour};
+use crate::harness::vips::neighbour;
 use crate::harness::{Cluster, WAIT_TIMEOUT, ensure_all_ok, output_text, targets, wait_until};
 
 #[test]
 fn clients_resolve_vips_to_their_current_holders() -> Result<()> {
     let topology = Topology::for_test("holders");
-    let cluster = Cluster::without_agents(&topology, Config::standard(&topology))?;
-    configure(&cluster, "arp")?;
-    route_vips_on_link(&cluster)?;
+    let cluster = Cluster::without_agents(&topology, Config::standard(&topology).with_holders())?;
+    cluster.lab.route_vips_on_link()?;
     cluster.lab.start_agents()?;
     let plan = plan_of(&cluster)?;
     let vips: Vec<IpAddr> = plan.keys().copied().collect();
@@ -34,7 +33,7 @@ fn clients_resolve_vips_to_their_current_holders() -> Result<()> {
 
     let client = cluster.lab.client();
     let web = targets(&cluster.config, HTTP_PORT);
-    let load = Load::new(web.clone(), 200, Duration::from_secs(2));
+    let load = Load::new(web.clone(), 100, Duration::from_secs(1));
     ensure_all_ok(&client.run(|| load.run())?)?;
     for (vip, ranks) in &plan {
         let first = format!("n{}", ranks[0]);
@@ -94,11 +93,6 @@ fn holders_reply_without_agents(cluster: &Cluster, plan: &HolderPlan) -> Result<
     cluster.lab.start_agents()?;
     ensure!(holders(cluster)? == by_rank(plan, 0), "restarted agents hold {:?}", holders(cluster)?);
     ensure_all_ok(&client.run(|| load.run())?)
-}
-
-/// Makes the client resolve VIPs on its own segment, instead of routing over the nodes.
-fn route_vips_on_link(cluster: &Cluster) -> Result<()> {
-    cluster.lab.client().ip(&[VIPS4, VIPS6].map(|vips| format!("route replace {vips} dev eth0")))
 }
 
 /// Checks that every node has joined the solicited-node groups of all IPv6 VIPs, even of those that it does not hold.

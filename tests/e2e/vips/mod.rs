@@ -3,4 +3,3 @@
 mod bgp;
 mod holders;
 mod other_hosts;
-mod takeover;
