@@ -129,14 +129,6 @@ fn older_image_boots_first_and_is_not_promoted(site: &GroupSite) -> Result<()> {
     ensure_numbered(site, &active, 0..100)
 }
 
-#[test]
-fn empty_or_older_host_is_not_promoted() -> Result<()> {
-    with_site("older", GroupOptions::default(), |site| {
-        first_start_serves_the_existing_data(site).context("the first start")?;
-        older_image_boots_first_and_is_not_promoted(site).context("an older image")
-    })
-}
-
 fn emptied_active_host_hands_over_and_is_repaired(site: &GroupSite) -> Result<()> {
     let (active, _) = site.wait_until_redundant()?;
     write_numbered(&mount(site, &active), 0..20)?;
@@ -302,9 +294,10 @@ fn accepted_damage_sets_the_good_copy_aside(site: &GroupSite) -> Result<()> {
 }
 
 #[test]
-fn interrupted_resync_never_overwrites_the_good_copy() -> Result<()> {
+fn empty_older_or_inconsistent_copy_is_not_promoted() -> Result<()> {
     with_site("torn", GroupOptions::default(), |site| {
-        heal(site, |node| start(site, node))?;
+        first_start_serves_the_existing_data(site).context("the first start")?;
+        older_image_boots_first_and_is_not_promoted(site).context("an older image")?;
         inconsistent_copy_refuses_force_and_waits_for_the_good_one(site).context("plain --force")?;
         accepted_damage_sets_the_good_copy_aside(site).context("--accept-damage")
     })

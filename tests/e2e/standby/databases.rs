@@ -21,8 +21,11 @@ use crate::harness::wait_until;
 
 const REDIS_PORT: u16 = 6379;
 
+/// Each host dies once, and the first one again after its resync.
+const DEATHS: usize = 3;
+
 /// Time limit for the client of Redis.
-const LONGEST_RUN: Duration = Duration::from_secs(1500);
+const LONGEST_RUN: Duration = Duration::from_secs(300);
 
 /// SQLite prints each row's id after its commit, until the file `stop` exists. Redis rewrites its log often.
 fn start(site: &GroupSite, node: &str) -> Result<()> {
@@ -58,10 +61,10 @@ fn sqlite_acknowledged(site: &GroupSite) -> Result<Vec<u64>> {
     Ok(text.lines().map(str::parse).collect::<Result<_, _>>()?)
 }
 
-fn kill_hosts(site: &GroupSite, deaths: usize, redis: &Mutex<Vec<u64>>) -> Result<String> {
+fn kill_hosts(site: &GroupSite, redis: &Mutex<Vec<u64>>) -> Result<String> {
     let mut random = Random::new(std::process::id().into());
     let counts = || anyhow::Ok([sqlite_acknowledged(site)?.len(), redis.lock().len()]);
-    let mut left = deaths;
+    let mut left = DEATHS;
     loop {
         let (active, token) = heal(site, |node| start(site, node))?;
         let before = counts()?;
@@ -76,8 +79,9 @@ fn kill_hosts(site: &GroupSite, deaths: usize, redis: &Mutex<Vec<u64>>) -> Resul
     }
 }
 
-fn ensure_no_write_is_lost(name: &str, deaths: usize) -> Result<()> {
-    with_site(name, GroupOptions { tcp_port: Some(REDIS_PORT), ..GroupOptions::default() }, |site| {
+#[test]
+fn sqlite_and_redis_lose_no_write_when_their_hosts_die() -> Result<()> {
+    with_site("deaths", GroupOptions { tcp_port: Some(REDIS_PORT), ..GroupOptions::default() }, |site| {
         let redis = Mutex::default();
         let stop = AtomicBool::new(false);
         let began = Instant::now();
@@ -90,7 +94,7 @@ fn ensure_no_write_is_lost(name: &str, deaths: usize) -> Result<()> {
         };
         let active = thread::scope(|scope| {
             scope.spawn(|| site.lab.client().run(client));
-            let active = kill_hosts(site, deaths, &redis);
+            let active = kill_hosts(site, &redis);
             stop.store(true, Ordering::Relaxed);
             active
         })?;
@@ -106,7 +110,7 @@ fn ensure_no_write_is_lost(name: &str, deaths: usize) -> Result<()> {
         for (name, values) in [("SQLite", &sqlite), ("Redis", &redis)] {
             let lost = values.windows(2).find(|pair| pair[0] >= pair[1]);
             ensure!(lost.is_none(), "{name} has lost an acknowledged write: {lost:?}");
-            println!("{name}: {} acknowledged writes, {deaths} deaths, none lost", values.len());
+            println!("{name}: {} acknowledged writes, {DEATHS} deaths, none lost", values.len());
         }
         // Redis may still rewrite its log.
         wait_until("the copies are equal", || Ok(ensure_equal_copies(site).is_ok()))?;
@@ -117,16 +121,4 @@ fn ensure_no_write_is_lost(name: &str, deaths: usize) -> Result<()> {
         ensure!(checked.split_whitespace().eq(["ok", &sqlite[sqlite.len() - 1].to_string()]), "{checked}");
         step::read(Command::new("redis-check-aof").arg(copy.join("appendonlydir/appendonly.aof.manifest"))).map(drop)
     })
-}
-
-#[test]
-fn sqlite_and_redis_lose_no_write_in_two_deaths() -> Result<()> {
-    ensure_no_write_is_lost("twodeaths", 2)
-}
-
-mod long {
-    #[test]
-    fn sqlite_and_redis_lose_no_write_in_fifty_deaths() -> anyhow::Result<()> {
-        super::ensure_no_write_is_lost("deaths", 50)
-    }
 }

@@ -2,12 +2,14 @@
 
 use std::fs;
 use std::net::SocketAddr;
+use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
-use lab::testbed::{Cut, Disks, GROUP, GroupOptions, GroupSite, Lab, Role};
+use lab::testbed::{Cut, Disks, GROUP, GroupOptions, GroupSite, Lab, Role, binary};
 use lab::traffic::HTTP_PORT;
 use rustix::process::{Pid, Signal, kill_process};
+use xtask::step;
 
 use super::checkpoints::commit;
 use super::{BOTH, heal, run, run_ok, wait_for_problem, with_site};
@@ -76,22 +78,8 @@ fn ensure_failovers(site: &GroupSite, faults: &[Case<'_>]) -> Result<()> {
 }
 
 #[test]
-fn failures_of_application_and_disk_lead_to_a_failover() -> Result<()> {
-    with_site("appfaults", OPTIONS, |site| {
-        ensure_failovers(
-            site,
-            &[
-                ("a crash", &|node| signal_application(site, node, Signal::KILL)),
-                ("a hang", &|node| signal_application(site, node, Signal::STOP)),
-                ("a dead disk", &|node| site.lab.freeze(node)),
-            ],
-        )
-    })
-}
-
-#[test]
-fn failures_of_host_and_supervisor_lead_to_a_failover() -> Result<()> {
-    with_site("hostfaults", OPTIONS, |site| {
+fn failures_of_application_supervisor_and_host_lead_to_a_failover() -> Result<()> {
+    with_site("faults", OPTIONS, |site| {
         let stop = |node: &str| {
             let supervisor = site.supervisor(node)?;
             supervisor.signal(libc::SIGSTOP);
@@ -102,7 +90,14 @@ fn failures_of_host_and_supervisor_lead_to_a_failover() -> Result<()> {
         let cut_power = |node: &str| site.lab.cut_power(node).map(drop);
         ensure_failovers(
             site,
-            &[("a stopped supervisor", &stop), ("a partition", &isolate), ("a power cut", &cut_power)],
+            &[
+                ("a crash", &|node| signal_application(site, node, Signal::KILL)),
+                ("a hang", &|node| signal_application(site, node, Signal::STOP)),
+                ("a dead disk", &|node| site.lab.freeze(node)),
+                ("a stopped supervisor", &stop),
+                ("a partition", &isolate),
+                ("a power cut", &cut_power),
+            ],
         )
     })
 }
@@ -230,28 +225,19 @@ fn agents_come_and_go_and_only_an_operator_moves_the_instance() -> Result<()> {
     })
 }
 
-mod long {
-    use std::process::Command;
-
-    use lab::testbed::binary;
-    use xtask::step;
-
-    use super::*;
-
-    #[test]
-    fn upgrade_switches_over_before_it_restarts_a_node() -> Result<()> {
-        with_site("upgraded", OPTIONS, |site| {
-            heal(site, |node| start(site, node))?;
-            let new = site.lab.directory().join("redirector-new");
-            step::run(Command::new("strip").arg("-o").arg(&new).arg(binary()?))?;
-            let output = run_ok(site, "n1", &["upgrade", "--watch", "1s", "--binary", &new.display().to_string()])?;
-            ensure!(output.matches("is upgraded").count() == 3, "{output}");
-            let (active, _) = site.wait_until_redundant()?;
-            wait_for_hosts(&site.lab, &[site.target], &[&active], Instant::now())?;
-            let logs = site.output("n1")? + &site.output("n2")?;
-            let handovers = logs.matches("lease handed over").count();
-            ensure!((1..=2).contains(&handovers) && !logs.contains("lease lost"), "{handovers} handovers");
-            ensure_no_overlap(site, handovers + 1)
-        })
-    }
+#[test]
+fn upgrade_switches_over_before_it_restarts_a_node() -> Result<()> {
+    with_site("upgraded", OPTIONS, |site| {
+        heal(site, |node| start(site, node))?;
+        let new = site.lab.directory().join("redirector-new");
+        step::run(Command::new("strip").arg("-o").arg(&new).arg(binary()?))?;
+        let output = run_ok(site, "n1", &["upgrade", "--watch", "1s", "--binary", &new.display().to_string()])?;
+        ensure!(output.matches("is upgraded").count() == 3, "{output}");
+        let (active, _) = site.wait_until_redundant()?;
+        wait_for_hosts(&site.lab, &[site.target], &[&active], Instant::now())?;
+        let logs = site.output("n1")? + &site.output("n2")?;
+        let handovers = logs.matches("lease handed over").count();
+        ensure!((1..=2).contains(&handovers) && !logs.contains("lease lost"), "{handovers} handovers");
+        ensure_no_overlap(site, handovers + 1)
+    })
 }

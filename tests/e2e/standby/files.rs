@@ -16,7 +16,7 @@ use rustix::thread::{Pid, gettid};
 use xtask::{setup, step};
 
 use super::{BOTH, heal, run_ok, wait_for_problem, with_site};
-use crate::harness::wait_until;
+use crate::harness::{output_text, wait_until};
 
 /// Operations of `fsx` that the directory supports, with their weights.
 const FSX: &str = "flen = 1048576\n[weights]\nclose_open = 2\nread = 10\nwrite = 10\nmapread = 10\nmapwrite = 10\ninvalidate = 1\n\
@@ -26,6 +26,22 @@ const FSX: &str = "flen = 1048576\n[weights]\nclose_open = 2\nread = 10\nwrite =
 const SCRIPT: &str = "set -e; mkdir -p a/b/c empty; echo one >a/b/file; ln -s b/file a/link; chmod 640 a/b/file; chown 7:8 a/b/file
     touch -d 2001-02-03 a/b/file; mv a z; cp -a z copy; echo two >z/new; mv z/new z/b/other; rm -r copy/b/c; rmdir empty
     exec 3>gone; rm gone; echo unlinked >&3; printf x >\"$(printf 'not\\377utf8')\"; test \"$(cat z/link)\" = one; sync .";
+
+const PJDFSTEST: &str = "[features]\nutimensat = {}\nutime_now = {}\nrename_ctime = {}\n[settings]\nnaptime = 0.02\n\
+                         allow_remount = false\nexpected_failures = []\n\
+                         [dummy_auth]\nentries = [['nobody', 'nogroup'], ['daemon', 'daemon']]\n";
+
+/// Parts of the names of the cases that need what the guide lists as not supported.
+const SPECIAL_FILES: &[&str] =
+    &["mkfifo", "mknod", "fifo", "block", "char", "socket", "socket_error", "fifo_nonblock_wronly"];
+const HARD_LINKS: &[&str] = &[
+    "link",
+    "to_multiply_linked",
+    "rename::preserve_metadata",
+    "unlink::update_ctime_success",
+    "unlink::unchanged_ctime_failed",
+];
+const ACCESS_TIMES: &[&str] = &["subsecond", "utimensat::follow_symlink", "changes_timestamps", "y2038", "utime_omit"];
 
 pub(super) fn mount(site: &GroupSite, node: &str) -> PathBuf {
     site.path(node, "mount")
@@ -133,6 +149,20 @@ fn ensure_waiting_fsyncs_block_no_lookup(site: &GroupSite) -> Result<()> {
     bail!("a lookup has waited for the `fsync` of other files")
 }
 
+fn pjdfstest_fails_only_where_the_guide_says_so(site: &GroupSite, directory: &Path) -> Result<()> {
+    let mut suite =
+        Command::new(setup::find("pjdfstest").context("pjdfstest is missing: run `cargo xtask setup --for ci`")?);
+    suite.arg("-c").arg(site.lab.write_file("pjdfstest.toml", PJDFSTEST)?).arg("-p").arg(directory);
+    let report = output_text(&suite.output()?);
+    println!("{report}");
+    let cases = |result| report.lines().filter_map(move |line| line.strip_suffix(result)).map(str::trim);
+    let listed = [SPECIAL_FILES, HARD_LINKS, ACCESS_TIMES].concat();
+    let is_listed = |case: &&str| listed.iter().any(|part| format!("::{case}::").contains(&format!("::{part}::")));
+    let failed: Vec<&str> = cases(" FAILED").filter(|case| !is_listed(case)).collect();
+    ensure!(failed.is_empty() && cases(" ok").count() > 100, "{failed:#?}");
+    Ok(())
+}
+
 #[test]
 fn exerciser_passes_and_both_copies_are_equal() -> Result<()> {
     // No step expects a failover, so a stall of the machine must not end the lease.
@@ -143,6 +173,7 @@ fn exerciser_passes_and_both_copies_are_equal() -> Result<()> {
         let mut fsx = Command::new(setup::find("fsx").context("fsx is missing: run `cargo xtask setup --for ci`")?);
         fsx.args(["-N", "3000", "-S", "1", "-f"]).arg(site.lab.write_file("fsx.toml", FSX)?);
         step::read(fsx.arg("-P").arg(site.lab.directory()).arg(here.join("fsx")))?;
+        pjdfstest_fails_only_where_the_guide_says_so(site, &here)?;
         shell(&here, SCRIPT)?;
         ensure_replaced_file_takes_a_mode(&here)?;
         ensure_equal_copies(site)?;
@@ -217,46 +248,4 @@ fn returning_host_copies_what_differs_and_full_disks_lose_nothing() -> Result<()
         ensure!(fs::read(mount(site, &active).join("new"))? == b"old");
         Ok(())
     })
-}
-
-mod long {
-    use super::*;
-
-    const PJDFSTEST: &str = "[features]\nutimensat = {}\nutime_now = {}\nrename_ctime = {}\n[settings]\nnaptime = 0.02\n\
-                             allow_remount = false\nexpected_failures = []\n\
-                             [dummy_auth]\nentries = [['nobody', 'nogroup'], ['daemon', 'daemon']]\n";
-
-    /// Parts of the names of the cases that need what the guide lists as not supported.
-    const SPECIAL_FILES: &[&str] =
-        &["mkfifo", "mknod", "fifo", "block", "char", "socket", "socket_error", "fifo_nonblock_wronly"];
-    const HARD_LINKS: &[&str] = &[
-        "link",
-        "to_multiply_linked",
-        "rename::preserve_metadata",
-        "unlink::update_ctime_success",
-        "unlink::unchanged_ctime_failed",
-    ];
-    const ACCESS_TIMES: &[&str] =
-        &["subsecond", "utimensat::follow_symlink", "changes_timestamps", "y2038", "utime_omit"];
-
-    #[test]
-    fn pjdfstest_fails_only_where_the_guide_says_so() -> Result<()> {
-        with_site("posix", GroupOptions { lease: Some("3s"), ..GroupOptions::default() }, |site| {
-            let (active, _) = heal(site, |node| start(site, node))?;
-            let mut suite = Command::new(
-                setup::find("pjdfstest").context("pjdfstest is missing: run `cargo xtask setup --for full`")?,
-            );
-            suite.arg("-c").arg(site.lab.write_file("pjdfstest.toml", PJDFSTEST)?).arg("-p").arg(mount(site, &active));
-            let report = crate::harness::output_text(&suite.output()?);
-            println!("{report}");
-            let cases = |result| report.lines().filter_map(move |line| line.strip_suffix(result)).map(str::trim);
-            let listed = [SPECIAL_FILES, HARD_LINKS, ACCESS_TIMES].concat();
-            let is_listed =
-                |case: &&str| listed.iter().any(|part| format!("::{case}::").contains(&format!("::{part}::")));
-            let failed: Vec<&str> = cases(" FAILED").filter(|case| !is_listed(case)).collect();
-            ensure!(failed.is_empty() && cases(" ok").count() > 100, "{failed:#?}");
-            shell(&mount(site, &active), SCRIPT)?;
-            ensure_equal_copies(site)
-        })
-    }
 }
