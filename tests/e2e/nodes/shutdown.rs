@@ -4,22 +4,18 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use lab::testbed::{Json, Role, Topology, vip4, vip6};
+use lab::testbed::{Json, Topology, vip4, vip6};
 use lab::traffic::HTTP_PORT;
 
 use crate::harness::examples::{
-    SiteFiles, answering_host, kill_nginx, start_nginx, wait_for_hosts, wait_until_all_is_well, with_logs,
+    answering_host, kill_nginx, start_nginx, wait_for_hosts, wait_until_all_is_well, with_logs,
 };
 use crate::harness::{Cluster, WAIT_TIMEOUT, wait_until};
+use crate::sites::two_servers_example;
 
 #[test]
 fn node_is_drained_from_shutdown_to_boot() -> Result<()> {
-    let files = SiteFiles::example("two-servers")?.with_addresses(&[
-        ("192.0.2.1", Role::Node(1).v4().into()),
-        ("192.0.2.2", Role::Node(2).v4().into()),
-        ("192.0.2.10", vip4(1).into()),
-        ("2001:db8::10", vip6(1).into()),
-    ]);
+    let files = two_servers_example()?;
     let cluster = files.lab(&Topology { nodes: 2, backends: 0, ..Topology::for_test("shutdown") }, &[])?;
     let run = || {
         ["n1", "n2"].iter().try_for_each(|node| start_nginx(&cluster.lab, node, HTTP_PORT))?;

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use lab::testbed::{Lab, Role, Topology, vip4, vip6};
 use lab::traffic::HTTP_PORT;
-use xtask::step;
 
+use super::{shell, two_servers_example};
 use crate::harness::backends::{has_state, wait_for_state};
 use crate::harness::consensus::wait_until_redundant;
-use crate::harness::examples::{SiteFiles, answering_host, start_nginx, wait_for_hosts, with_logs};
+use crate::harness::examples::{answering_host, start_nginx, wait_for_hosts, with_logs};
 use crate::harness::{Cluster, REPLY_TIMEOUT, ensure_for, wait_until};
 
 /// The lab's backends play the containers.
@@ -34,18 +34,9 @@ fn targets() -> [SocketAddr; 2] {
     [(vip4(1), HTTP_PORT).into(), (vip6(1), HTTP_PORT).into()]
 }
 
-fn shell(lab: &Lab, host: &str, script: &str) -> Result<String> {
-    step::read(lab.host(host)?.command("sh").args(["-ec", script]))
-}
-
 #[test]
 fn nodes_check_their_containers_as_clients_do_and_restore_their_hosts() -> Result<()> {
-    let files = SiteFiles::example("two-servers")?.with_addresses(&[
-        ("192.0.2.1", Role::Node(1).v4().into()),
-        ("192.0.2.2", Role::Node(2).v4().into()),
-        ("192.0.2.10", vip4(1).into()),
-        ("2001:db8::10", vip6(1).into()),
-    ]);
+    let files = two_servers_example()?;
     let cluster = files.lab(&Topology { nodes: 2, backends: 2, ..Topology::for_test("containers") }, &[])?;
     let lab = &cluster.lab;
     let run = || {

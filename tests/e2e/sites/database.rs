@@ -159,7 +159,6 @@ fn only_one_server_takes_writes() -> Result<()> {
     with_example("database", |cluster| {
         replicas_get_nothing(cluster)?;
         enter_at(cluster, "n1")?;
-        restart_of_an_agent_keeps_connections(cluster)?;
         old_primary_gets_nothing(cluster)?;
         partitioned_node_does_not_serve(cluster)
     })
@@ -251,6 +250,10 @@ fn partitioned_node_does_not_serve(cluster: &Cluster) -> Result<()> {
 #[test]
 fn hosts_of_the_leader_and_of_the_primary_die() -> Result<()> {
     with_example("dbhosts", |cluster| {
+        enter_at(cluster, "n1")?;
+        wait_for_writer(cluster, "db2")?;
+        restart_of_an_agent_keeps_connections(cluster)?;
+
         let leader = cluster.lab.leader()?;
         let survivor = if leader == "n1" { "n2" } else { "n1" };
         enter_at(cluster, survivor)?;

@@ -8,18 +8,14 @@ use anyhow::{Result, ensure};
 use lab::testbed::{Lab, Role, Topology};
 use lab::traffic::HTTP_PORT;
 use redirector_base::net::arp_nd::socket::Segment;
-use xtask::step;
 
+use super::shell;
 use crate::harness::backends::TRY;
 use crate::harness::examples::{SiteFiles, answering_host, kill_nginx, start_nginx, with_logs};
 use crate::harness::{Cluster, output_text, wait_until};
 
 fn vips() -> [IpAddr; 2] {
     [[192, 0, 2, 10].into(), [0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x10].into()]
-}
-
-fn shell(lab: &Lab, host: &str, script: &str) -> Result<String> {
-    step::read(lab.host(host)?.command("sh").args(["-ec", script]))
 }
 
 #[test]

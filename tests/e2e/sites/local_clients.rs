@@ -8,8 +8,8 @@ use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use anyhow::{Context as _, Result, ensure};
 use lab::testbed::{HostProfile, Lab, Role, Topology, retry, vip4, vip6};
 use lab::traffic::{ECHO_PORT, HTTP_PORT, Server, ask, upload};
-use xtask::step;
 
+use super::shell;
 use crate::harness::backends::TRY;
 use crate::harness::examples::{SiteFiles, wait_until_all_is_well, with_logs};
 use crate::harness::{Cluster, REPLY_TIMEOUT};
@@ -219,8 +219,4 @@ fn targets(vip: u8, port: u16) -> [SocketAddr; 2] {
 fn edit_node_file(lab: &Lab, node: &str, old: &str, new: &str) -> Result<()> {
     let file = lab.config_file(node);
     Ok(fs::write(&file, fs::read_to_string(&file)?.replace(old, new))?)
-}
-
-fn shell(lab: &Lab, host: &str, script: &str) -> Result<String> {
-    step::read(lab.host(host)?.command("sh").args(["-ec", script]))
 }

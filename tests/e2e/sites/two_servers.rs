@@ -5,10 +5,11 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use lab::testbed::{Role, Topology, vip4, vip6};
+use lab::testbed::{Topology, vip4, vip6};
 use lab::traffic::{ECHO_PORT, HTTP_PORT, Server, ask};
 use xtask::step;
 
+use super::two_servers_example;
 use crate::harness::backends::{TRY, wait_for_state};
 use crate::harness::consensus::wait_until_redundant;
 use crate::harness::examples::{
@@ -25,12 +26,7 @@ fn targets(port: u16) -> [SocketAddr; 2] {
 
 #[test]
 fn two_servers_share_the_load_and_survive_each_other() -> Result<()> {
-    let files = SiteFiles::example("two-servers")?.with_addresses(&[
-        ("192.0.2.1", Role::Node(1).v4().into()),
-        ("192.0.2.2", Role::Node(2).v4().into()),
-        ("192.0.2.10", vip4(1).into()),
-        ("2001:db8::10", vip6(1).into()),
-    ]);
+    let files = two_servers_example()?;
     let cluster = files.lab(&Topology { nodes: 2, backends: 0, ..Topology::for_test("twoservers") }, &[])?;
     apply_host_profiles(&cluster.lab, &[HTTP_PORT, ECHO_PORT])?;
     with_logs(&cluster.lab, run(&cluster, files))

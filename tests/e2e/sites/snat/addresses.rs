@@ -13,7 +13,7 @@ use super::site::{self, Cases, Service, advertised, member, vip};
 use crate::harness::backends::TRY;
 use crate::harness::consensus::wait_until_redundant;
 use crate::harness::examples::{apply_host_profiles, wait_until_all_is_well, with_logs};
-use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, wait_at_most, wait_until};
+use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, wait_at_most};
 
 const SNAT_PORT: u16 = 8000;
 const NAT_PORT: u16 = 8001;
@@ -42,9 +42,11 @@ fn services() -> Vec<Service> {
     snat.into_iter().chain(nat).collect()
 }
 
-fn cluster_file(sources_of_n1: &[IpAddr]) -> String {
+fn cluster_file() -> String {
+    let [first, v6] = source_addresses(1);
+    let second = source_addresses(11)[0];
     let paired = |port| Service { hash: "client", ..Service::new("tcp", Role::Backend(1).v4().into(), port) };
-    let mut text = member(1, sources_of_n1) + &member(2, &source_addresses(2));
+    let mut text = member(1, &[first, second, v6]) + &member(2, &source_addresses(2));
     text.extend(vips().into_iter().chain(gateways()).map(|address| advertised(address, "arp")));
     text.extend(services().iter().chain(&PAIRED_PORTS.map(paired)).map(Service::tables));
     text
@@ -52,7 +54,7 @@ fn cluster_file(sources_of_n1: &[IpAddr]) -> String {
 
 #[test]
 fn clients_keep_their_source_address_and_may_change_their_mac_address() -> Result<()> {
-    let cluster = site::build("snataddr", 2, cluster_file(&source_addresses(1)))?;
+    let cluster = site::build("snataddr", 2, cluster_file())?;
     apply_host_profiles(&cluster.lab, &[])?;
     cluster.lab.enable_forwarding()?;
     with_logs(&cluster.lab, run(&cluster))
@@ -70,7 +72,6 @@ fn run(cluster: &Cluster) -> Result<()> {
     wait_until_redundant(cluster)?;
 
     let mut cases = Cases::default();
-    cases.run("a node uses both of its source addresses", || second_source_is_used(cluster));
     cases.run("a client has one source address", || each_client_has_one_source(lab));
     cases.run("a new MAC address is served", || new_mac_is_served(lab, &clients, &[mac_change(1)]));
     cases.run("a new MAC address is served without a request for the VIP", || {
@@ -89,21 +90,6 @@ fn run(cluster: &Cluster) -> Result<()> {
 fn seen_sources(lab: &Lab, client: IpAddr, ports: &[u16]) -> Result<BTreeSet<IpAddr>> {
     let see = |port: &u16| Ok(read_greeting(client, vip(*port), REPLY_TIMEOUT)?.seen_source);
     lab.client().run(|| ports.iter().cycle().take(CONNECTIONS).map(see).collect())?
-}
-
-fn second_source_is_used(cluster: &Cluster) -> Result<()> {
-    let [first, v6] = source_addresses(1);
-    let second = source_addresses(11)[0];
-    site::apply(cluster, cluster_file(&[first, second, v6]))?;
-    wait_until_all_is_well(&cluster.lab)?;
-
-    let expected = BTreeSet::from([first, second, source_addresses(2)[0]]);
-    let mut seen = BTreeSet::new();
-    let all_are_used = wait_until(&format!("the backend sees {expected:?}"), || {
-        seen.extend(seen_sources(&cluster.lab, Role::Client.v4().into(), &[SNAT_PORT])?);
-        Ok(seen == expected)
-    });
-    all_are_used.with_context(|| format!("it sees {seen:?}"))
 }
 
 /// RFC 4787, REQ-2.

@@ -52,7 +52,9 @@ fn append_address(cluster: &Cluster) -> Result<()> {
 
     cluster.run_ok("n1", &["set", "member", "n1", &format!("source=[\"{first}\", \"{second}\"]")])?;
     wait_until("n1 holds the new address", || Ok(cluster.lab.holder(second).is_ok_and(|node| node == "n1")))?;
-    open.extend(open_through(cluster, second, 10)?);
+    for address in [second, first] {
+        open.extend(open_through(cluster, address, 10)?);
+    }
     ensure_unbroken(&mut open)
 }
 

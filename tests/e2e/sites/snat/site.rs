@@ -74,22 +74,12 @@ impl Service {
 
 /// Builds a lab with two backends and this cluster file, and starts nothing.
 pub(super) fn build(name: &str, nodes: u8, cluster_file: String) -> Result<Cluster> {
-    let files = files(cluster_file)?;
+    let files = SiteFiles { cluster: cluster_file, ..SiteFiles::example("snat")? };
     let mut cluster = files.lab(&Topology { nodes, backends: 2, mtu: 1500, ..Topology::for_test(name) }, &[])?;
     cluster.config.flows4 = Some(FLOWS4);
     cluster.lab.configure(&cluster.config)?;
     files.write(&cluster.lab)?;
     Ok(cluster)
-}
-
-/// Applies another cluster file.
-pub(super) fn apply(cluster: &Cluster, cluster_file: String) -> Result<()> {
-    files(cluster_file)?.write(&cluster.lab)?;
-    cluster.run_ok("n1", &["apply", &cluster.lab.config_file("n1").display().to_string()]).map(drop)
-}
-
-fn files(cluster: String) -> Result<SiteFiles> {
-    Ok(SiteFiles { cluster, ..SiteFiles::example("snat")? })
 }
 
 /// The failures of independent cases. A test runs all its cases, so that one failure does not hide another.
