@@ -126,7 +126,9 @@ fn nodes_keep_forwarding_if_all_agents_are_killed(cluster: &Cluster) -> Result<(
     cluster.lab.kill_agent("n1")?;
     cluster.lab.kill_agent("n3")?;
     ensure_no_suspicions(cluster)?;
-    cluster.lab.start_agents()?;
+    // The first agent's heartbeats reach two nodes that do not hear each other.
+    NODES.iter().try_for_each(|node| cluster.lab.start_agent(node).map(drop))?;
+    wait_for_all(cluster)?;
     ensure_no_suspicions(cluster)?;
     ensure_no_suspicion_was_counted(cluster, &NODES)?;
 

@@ -15,6 +15,9 @@ use redirector_types::node::NodeId;
 /// Interval of the rounds until there is a plan, in nanoseconds.
 const STARTING_INTERVAL_NS: u64 = 4_000_000;
 
+/// The timer notices an agent within this time, even if some of its rounds are late.
+const TIMER_DELAY_NS: u64 = 10 * IDLE_ROUND;
+
 /// Returns the time between two rounds of the kernel timer while no response is overdue: a tenth of the heartbeat interval.
 ///
 /// The timer keeps its full rate where it switches to another link or path, since nothing announces the loss of a carrier.
@@ -70,6 +73,8 @@ pub struct HeartbeatScheduler {
     nonce_base: u64,
     /// When the next round of requests is due.
     round: u64,
+    /// When the agent has started, or has last continued after missed rounds.
+    resumed_at: u64,
     alive: NodeSet,
     views_hash: u64,
 }
@@ -78,7 +83,14 @@ impl HeartbeatScheduler {
     /// Creates a schedule without links. `nonce_base` must be random at every start: replies to older requests then do
     /// not match.
     pub fn new(nonce_base: u64, time: u64) -> Self {
-        Self { plan: None, nonce_base: nonce_base >> 1, round: time, alive: NodeSet::default(), views_hash: 0 }
+        Self {
+            plan: None,
+            nonce_base: nonce_base >> 1,
+            round: time,
+            resumed_at: time,
+            alive: NodeSet::default(),
+            views_hash: 0,
+        }
     }
 
     /// Replaces the plan.
@@ -89,6 +101,7 @@ impl HeartbeatScheduler {
                 // Responses to requests of the previous agent no longer match. So their timeout starts again.
                 tx.times.iter().for_each(|sent_at| sent_at.store(time));
                 tx.nonce_base.store(self.nonce_base);
+                self.resumed_at = time;
             }
         }
         self.plan = Some(plan);
@@ -104,6 +117,9 @@ impl HeartbeatScheduler {
         let interval = self.interval();
         let missed = time.checked_sub(self.round)? / interval;
         self.round += (missed + 1) * interval;
+        if missed > 0 {
+            self.resumed_at = time;
+        }
         Some(missed)
     }
 
@@ -128,7 +144,7 @@ impl HeartbeatScheduler {
         let mut node_status = NodeStatus::of(local_status.node_status.load());
         node_status.agent_age = age_ms(local_status.agent.load(), time);
         let tables = [local_status.applied.load(), local_status.slots.load(), local_status.pools.load()];
-        let view = maps.alive();
+        let view = self.reported_view(maps, plan, time);
         for (at, link) in plan.links.iter().enumerate() {
             let node = link.node;
             let interface = link.path.interface;
@@ -152,6 +168,20 @@ impl HeartbeatScheduler {
             send(at, link, &heartbeat);
         }
         local_status.sender.store(time);
+    }
+
+    /// Returns the nodes that this node reports as alive.
+    ///
+    /// Without an agent, the timer clears the alive bits of peers that it does not hear, but does not suspect them. The
+    /// agent's first requests must still list these peers. Otherwise those without an agent would suspect each other.
+    fn reported_view(&self, maps: &impl LivenessTables, plan: &HeartbeatPlan, time: u64) -> NodeSet {
+        let mut view = maps.alive();
+        if time < self.resumed_at + TIMER_DELAY_NS {
+            for link in plan.links.iter().filter(|link| maps.is_marked_alive(link.node)) {
+                view.set(link.node.0, true);
+            }
+        }
+        view
     }
 
     /// Returns what changed since the last call.
