@@ -51,7 +51,7 @@ impl Witness {
         let raft_node = RaftNode::new(commands::machine(&config, 0, seed), self.disk.clone())
             .unwrap_or_else(|error| panic!("the witness cannot open its log: {error}"));
         let planner = commands::planner(&config, ConfigVersion::NONE);
-        let coordinator = Coordinator::new(raft_node, commands::timeouts(&config), planner);
+        let coordinator = Coordinator::new(raft_node, planner);
         self.process = Some(Process { config, coordinator, tick_at: 0, round_at: 0 });
         self.starts += 1;
     }

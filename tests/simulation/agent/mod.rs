@@ -195,7 +195,7 @@ impl Agent {
         let raft_node = RaftNode::new(commands::machine(&config, incarnation, seed), disk.clone())
             .unwrap_or_else(|error| panic!("node {me} cannot open its log: {error}"));
         let planner = commands::planner(&config, committed.as_ref().map_or(ConfigVersion::NONE, |known| known.version));
-        let coordinator = Coordinator::new(raft_node, commands::timeouts(&config), planner);
+        let coordinator = Coordinator::new(raft_node, planner);
         let active_version = committed.map_or(ConfigVersion::NONE, |known| known.version);
         let applied = plane.board.local_status().applied.load();
         let reconciler = Reconciler::new(me, incarnation, Some(coordinator.state()), LogIndex(applied), active_version);

@@ -146,8 +146,7 @@ impl Host {
         if self.agent.is_none() {
             let seed = u128::from(random.number()) << 64 | u128::from(random.number());
             let node = RaftNode::new(commands::machine(config, 1, seed), self.disk.clone()).expect("the disk works");
-            let coordinator =
-                Coordinator::new(node, commands::timeouts(config), commands::planner(config, ConfigVersion::FIRST));
+            let coordinator = Coordinator::new(node, commands::planner(config, ConfigVersion::FIRST));
             let voter = GroupVoter::new(self.id, time);
             self.agent = Some(Agent {
                 coordinator,

@@ -6,7 +6,8 @@ use std::env;
 use std::num::NonZeroU32;
 
 use redirector_cluster::raft::commands;
-use redirector_config::Config;
+use redirector_cluster::raft::driver::coordinator::PlannerConfig;
+use redirector_config::{Config, ConfigVersion};
 use redirector_node::shedding::slot_share::{RECOVERY_STEP, SlotShare};
 use redirector_policy::planner::PlannerTimeouts;
 
@@ -19,9 +20,13 @@ fn factor() -> u32 {
     }
 }
 
-/// Returns the timeouts for this agent's planner.
-pub(crate) fn planner_timeouts(config: &Config) -> PlannerTimeouts {
-    let timeouts = commands::timeouts(config);
+/// Returns the settings for this agent's planner.
+pub(crate) fn planner(config: &Config, version: ConfigVersion) -> PlannerConfig {
+    let planner = commands::planner(config, version);
+    PlannerConfig { timeouts: shorten(planner.timeouts), ..planner }
+}
+
+fn shorten(timeouts: PlannerTimeouts) -> PlannerTimeouts {
     let factor = factor();
     PlannerTimeouts {
         down: timeouts.down / factor,

@@ -153,8 +153,7 @@ impl Witness {
             machine: commands::machine(&config, 0, u128::from_le_bytes(seed)),
             file: config.node.data_dir.join("raft.redb"),
             breaker: breakers.breaker("data directory", DISK),
-            timeouts: crate::speedup::planner_timeouts(&config),
-            planner: commands::planner(&config, ConfigVersion::NONE),
+            planner: crate::speedup::planner(&config, ConfigVersion::NONE),
         };
         let handle = driver::start(settings, Some((transport.clone(), inboxes.consensus)))?;
         let groups = Groups::start(&transport, handle.clone());
@@ -188,7 +187,7 @@ impl Witness {
             match content.for_node(&self.config, &format!("version {version}")) {
                 Ok(mut next) => {
                     next.confirm_within = state.history.present.confirm_within;
-                    let planner = commands::planner(&state.managed.add_to(next.clone()), *version);
+                    let planner = crate::speedup::planner(&state.managed.add_to(next.clone()), *version);
                     self.handle.configure(PlannerConfig { managed_revision, ..planner });
                     self.config = next;
                     self.save(&state);

@@ -95,10 +95,9 @@ impl ConsensusClient {
         getrandom::fill(&mut seed)
             .map_err(|error| anyhow::anyhow!("cannot get random bytes from the kernel: {error}"))?;
         let machine = commands::machine(config, incarnation, u128::from_le_bytes(seed));
-        let timeouts = crate::speedup::planner_timeouts(config);
-        let planner = commands::planner(config, running_version);
+        let planner = crate::speedup::planner(config, running_version);
         let file = config.node.data_dir.join("raft.redb");
-        let settings = ConsensusSettings { machine, file, breaker: disk, timeouts, planner };
+        let settings = ConsensusSettings { machine, file, breaker: disk, planner };
         std::fs::create_dir_all(&config.node.data_dir)?;
         let handle = driver::start(settings, peers)?;
         let state = handle.state();
@@ -289,7 +288,7 @@ impl ConsensusClient {
 
     /// Applies the list of possible members and the planner's settings. The leader also corrects the members' weights.
     pub(crate) fn configure(&self, config: &Config, version: ConfigVersion, managed_revision: u64) {
-        let planner = commands::planner(config, version);
+        let planner = crate::speedup::planner(config, version);
         self.handle.configure(PlannerConfig { managed_revision, ..planner });
         let Some(state) = self.state().filter(|_| self.handle.overview().borrow().status.role == Role::Leader) else {
             return;

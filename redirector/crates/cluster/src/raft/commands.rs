@@ -62,6 +62,7 @@ pub fn planner(config: &Config, version: ConfigVersion) -> PlannerConfig {
         vips: vips(config),
         service_pools: config.services.iter().map(|service| (service.name.clone(), service.pool.clone())).collect(),
         times: times(config),
+        timeouts: PlannerTimeouts { down: config.liveness.down_after, ..PlannerTimeouts::default() },
     }
 }
 
@@ -108,11 +109,6 @@ pub fn machine(config: &Config, incarnation: u64, seed: u128) -> node::RaftConfi
         snapshot_every: SNAPSHOT_EVERY,
         versions: SupportedVersions::OWN,
     }
-}
-
-/// Returns the planner's timeouts.
-pub fn timeouts(config: &Config) -> PlannerTimeouts {
-    PlannerTimeouts { down: config.liveness.down_after, ..PlannerTimeouts::default() }
 }
 
 /// Returns the origin of a version that is proposed now. `by` says who asked for it.

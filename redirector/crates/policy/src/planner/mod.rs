@@ -213,7 +213,8 @@ pub struct PoolTimers {
 
 /// Plans the leader's own proposals.
 pub struct Planner {
-    timeouts: PlannerTimeouts,
+    /// They may change at any time, and then apply to waits that have begun.
+    pub timeouts: PlannerTimeouts,
     reports: BTreeMap<NodeId, (Time, NodeReport)>,
     suspected_since: BTreeMap<NodeId, Time>,
     well_since: BTreeMap<NodeId, Time>,

@@ -56,6 +56,8 @@ pub struct PlannerConfig {
     pub service_pools: BTreeMap<String, String>,
     /// Times for slow start and drains.
     pub times: PoolTimers,
+    /// How long the planner waits for nodes.
+    pub timeouts: PlannerTimeouts,
 }
 
 enum Waiting<A> {
@@ -82,7 +84,7 @@ pub struct Coordinator<D: Disk, A> {
 
 impl<D: Disk, A> Coordinator<D, A> {
     /// Creates a coordinator. All its times are in ms of any monotonic clock.
-    pub fn new(machine: RaftNode<D>, timeouts: PlannerTimeouts, config: PlannerConfig) -> Self {
+    pub fn new(machine: RaftNode<D>, config: PlannerConfig) -> Self {
         let node = machine.config().node;
         let cluster = machine.config().cluster;
         let incarnation = machine.config().incarnation;
@@ -90,7 +92,7 @@ impl<D: Disk, A> Coordinator<D, A> {
         let report = NodeReport { incarnation, name, versions: machine.config().versions, ..NodeReport::default() };
         let mut coordinator = Self {
             machine,
-            planner: Planner::new(timeouts),
+            planner: Planner::new(config.timeouts),
             waiting: BTreeMap::new(),
             config,
             report,
@@ -219,7 +221,9 @@ impl<D: Disk, A> Coordinator<D, A> {
             vips,
             service_pools,
             times,
+            timeouts,
         } = &self.config;
+        self.planner.timeouts = *timeouts;
         // Another version may list more members.
         let may_leave = *version == state.config.version && !awaits_confirmation;
         let is_removed = |id: &&NodeId| may_leave && **id != self.node && !allowed_members.contains(id);

@@ -27,7 +27,7 @@ use redirector_policy::access::KeyHash;
 use redirector_policy::access::{PeerRole, Permission, author};
 use redirector_policy::codec;
 use redirector_policy::codec::Kind;
-use redirector_policy::planner::{NodeReport, PlannerTimeouts};
+use redirector_policy::planner::NodeReport;
 use redirector_policy::raft_status::RaftStatus;
 use redirector_policy::state::{ClusterState, Command, LogIndex};
 use redirector_transport::quic;
@@ -84,8 +84,6 @@ pub struct ConsensusSettings {
     pub file: PathBuf,
     /// Circuit breaker for that file's disk.
     pub breaker: Arc<Breaker>,
-    /// Timeouts of the planner.
-    pub timeouts: PlannerTimeouts,
     /// The planner's part of the configuration.
     pub planner: PlannerConfig,
 }
@@ -123,7 +121,7 @@ pub fn start(
     settings: ConsensusSettings,
     peers: Option<(Transport, mpsc::Receiver<Incoming>)>,
 ) -> Result<Handle, OpenError> {
-    let ConsensusSettings { machine: config, file, breaker, timeouts, planner } = settings;
+    let ConsensusSettings { machine: config, file, breaker, planner } = settings;
     let me = config.node;
     let cluster = config.cluster;
     let machine = RaftNode::new(config, BreakerDisk::new(File::new(file), breaker, peers.is_some()))?;
@@ -136,7 +134,7 @@ pub fn start(
     let (events, first) = broadcast::channel(64);
     let progress = Arc::new(AtomicCell::new(Time::now()));
     let thread = Thread {
-        coordinator: Coordinator::new(machine, timeouts, planner),
+        coordinator: Coordinator::new(machine, planner),
         transport: transport.clone(),
         state: publish_state,
         overview: publish_overview,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use redirector_base::breaker::{Breaker, Policy};
 use redirector_config::{ConfigVersion, IdentityFiles};
 use redirector_policy::access::PeerRole;
-use redirector_policy::planner::{NodeReport, PlannerTimeouts};
+use redirector_policy::planner::NodeReport;
 use redirector_policy::raft_status::Role;
 use redirector_policy::state::{Command, CommandError, MemberState};
 use redirector_policy::version::{ClusterVersion, SupportedVersions};
@@ -81,7 +81,7 @@ impl Cluster {
         let file = self.scratch.path().join(format!("node{id}.redb"));
         let planner = PlannerConfig { allowed_members: peers.into_iter().collect(), ..PlannerConfig::default() };
         let breaker = Arc::new(Breaker::new("disk", policy));
-        let settings = ConsensusSettings { machine, file, breaker, timeouts: PlannerTimeouts::default(), planner };
+        let settings = ConsensusSettings { machine, file, breaker, planner };
         let handle = driver::start(settings, Some((transport.clone(), inboxes.consensus))).unwrap();
         self.nodes.insert(id, (handle, transport));
         let mut members = Vec::new();
