@@ -383,9 +383,12 @@ fn rebooted_node_serves_the_connections_of_a_removed_backend() -> Result {
     site.connect(0, 100, Habit::Idle);
     site.connect(0, 100, Habit::Busy);
     site.change(|layout| layout.pools[0].servers.truncate(2))?;
-    site.kill_node(1);
-    site.settle()?;
-    site.repair_nodes()?;
+    // After the reboots, no node has ever had the backend in its configuration.
+    for node in 1..=3 {
+        site.kill_node(node);
+        site.settle()?;
+        site.repair_nodes()?;
+    }
     finish(site)
 }
 

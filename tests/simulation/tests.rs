@@ -3,6 +3,7 @@
 mod floods;
 mod foreign_claims;
 mod path_health;
+mod pool_changes;
 mod races;
 mod repeated_changes;
 mod restart;

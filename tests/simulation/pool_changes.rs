@@ -1,0 +1,83 @@
+//! Single cases of backends that join, leave or die while nodes have trouble too. Each also runs all invariants of a site.
+
+use redirector_config::Protocol;
+use simulation::sites::{Flow, Habit, Health, Kind, Outcome, Segment};
+
+use crate::scenarios::{Result, finish, servers_of, start};
+
+/// The connections send only their handshake, as those of a database pool do.
+#[test]
+fn idle_connections_survive_a_new_backend_and_a_dead_node() -> Result {
+    for is_stateful in [false, true] {
+        let mut site = start(Kind::Tier, 3, 2, |layout| layout.services[0].is_stateful = is_stateful)?;
+        site.connect(0, 150, Habit::Idle);
+        site.change(|layout| layout.pools[0].servers.push(3))?;
+        assert!(site.connect(0, 150, Habit::Idle).contains(&3));
+        site.wait(600)?;
+        site.kill_node(3);
+        site.settle()?;
+        assert_eq!(site.connections.len(), 300);
+        finish(site)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn full_flow_table_breaks_no_connection() -> Result {
+    let mut site = start(Kind::Tier, 3, 2, |layout| {
+        layout.services[0].is_stateful = true;
+        layout.flows = 1024;
+    })?;
+    site.connect(0, 820, Habit::Idle);
+    site.use_all_connections();
+    site.change(|layout| layout.pools[0].servers.push(3))?;
+    for _ in 0..10 {
+        site.connect(0, 100, Habit::Idle);
+        site.step()?;
+    }
+    assert_eq!(site.connections.len(), 1820);
+    assert!(site.flows_with_replicas() < 3 * 1820 && site.tracked_flows() >= 1000, "the table never was full");
+    finish(site)
+}
+
+#[test]
+fn last_of_three_nodes_follows_its_own_checks() -> Result {
+    let mut site = start(Kind::Tier, 3, 3, |layout| layout.has_probes = false)?;
+    site.kill_node(2);
+    site.kill_node(3);
+    for (dead, left) in [(1, &[2, 3][..]), (2, &[3])] {
+        site.set_health(dead, Health::Dead);
+        site.settle()?;
+        assert_eq!(servers_of(&mut site, 0), left);
+    }
+    site.connect(0, 100, Habit::Idle);
+
+    // The other nodes never learn that these backends were down.
+    site.set_health(1, Health::Up);
+    site.set_health(2, Health::Up);
+    site.settle()?;
+    site.repair_nodes()?;
+    finish(site)
+}
+
+/// The death changes no Maglev table. The node without an agent must use headless forwarding all the same.
+#[test]
+fn flows_leave_a_dead_removed_backend_while_an_agent_is_away() -> Result {
+    let mut site = start(Kind::Tier, 3, 3, |layout| {
+        layout.services[0].protocol = Protocol::Udp;
+        layout.services[0].is_stateful = true;
+    })?;
+    site.connect(0, 150, Habit::Busy);
+    site.run_for(2)?;
+    let flows: Vec<Flow> = site.connections.iter().filter(|one| one.server == 3).map(|one| one.flow).collect();
+    site.change(|layout| layout.pools[0].servers.truncate(2))?;
+    assert!(!flows.is_empty() && flows.iter().all(|flow| site.send(*flow, Segment::Ack) == Outcome::Reached(3)));
+
+    site.kill_agent(3);
+    site.set_health(3, Health::Dead);
+    site.run_for(4)?;
+    for flow in flows {
+        assert!(matches!(site.send(flow, Segment::Ack), Outcome::Reached(1 | 2)), "{flow:?}");
+    }
+    finish(site)
+}
