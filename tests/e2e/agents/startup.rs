@@ -47,21 +47,18 @@ fn signals_are_handled_while_a_program_starts() -> Result<()> {
     // The data plane must be complete: its program is attached, and the next agent adopts it.
     let program = cluster.program("n1")?.context("no program is attached")?;
     cluster.lab.start_agent("n1")?;
-    ensure!(cluster.program("n1")? == Some(program), "the program was replaced");
+    ensure!(cluster.program("n1")? == Some(program), "the program was not adopted");
     let vip = cluster.config.targets(HTTP_PORT)[0];
     cluster.lab.client().run(|| fetch(vip, "/", None, REPLY_TIMEOUT))??;
-    Ok(())
+    decap_that_ends_while_starting_leaves_nothing(&cluster)
 }
 
-#[test]
-fn decap_that_ends_while_starting_leaves_nothing() -> Result<()> {
-    let topology = Topology { nodes: 1, backends: 1, ..Topology::for_test("brief") };
-    let cluster = Cluster::without_agents(&topology, Config::standard(&topology))?;
+fn decap_that_ends_while_starting_leaves_nothing(cluster: &Cluster) -> Result<()> {
     cluster.lab.process("b1-decap")?.stop()?;
     let host = cluster.lab.host("b1")?;
     let pins = format!("redirector-decap-{}-", fs::metadata(Path::new("/run/netns").join(host.namespace()))?.ino());
     for signal in [libc::SIGTERM, libc::SIGINT] {
-        let decap = start(&cluster, "b1", "decap", &["run", "--decap"], &pins)?;
+        let decap = start(cluster, "b1", "decap", &["run", "--decap"], &pins)?;
         decap.signal(signal);
         wait_until("the decapsulator ends", || Ok(!decap.alive()))?;
         let log = decap.log_tail();

@@ -9,22 +9,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use lab::testbed::{Json, Lab, Role, Topology, binary};
-use lab::traffic::{HTTP_PORT, Load};
+use lab::testbed::{Lab, Role, Topology, binary};
+use lab::traffic::HTTP_PORT;
 use rustix::process::{Pid, Signal, kill_process_group};
 
+use crate::harness::backends::{ensure_new_connections_reach, wait_for_entries, wait_for_port, wait_for_state};
+use crate::harness::consensus::committed_state;
 use crate::harness::examples::{answering_host, nginx, with_logs};
-use crate::harness::{Cluster, REPLY_TIMEOUT, all_service_kinds, ensure_all_ok, targets, wait_until};
-
-fn committed_state(cluster: &Cluster, name: &str) -> Result<String> {
-    let nodes: Vec<Json> = cluster.lab.ask("n1", &["get", "nodes"])?;
-    let node = nodes.iter().find(|node| node["name"] == name).with_context(|| format!("{name} is a node"))?;
-    Ok(node["cluster_state"]["state"].as_str().unwrap_or("not committed").to_owned())
-}
+use crate::harness::{Cluster, REPLY_TIMEOUT, all_service_kinds, wait_until};
 
 #[test]
 fn node_drains_while_its_application_fails() -> Result<()> {
-    let topology = Topology::for_test("guarded");
+    let topology = Topology { backends: 1, ..Topology::for_test("guarded") }.with_fast_planner();
     let cluster = Cluster::up(&topology, all_service_kinds(&topology, &["l2"]))?;
     let run = cluster.lab.config_file("n3").with_file_name("run");
     let is_healthy = run.join("well");
@@ -43,11 +39,13 @@ fn node_drains_while_its_application_fails() -> Result<()> {
     let supervisor = start_supervisor("guard")?;
     wait_until("the supervisor cannot reach the agent", || Ok(supervisor.log_tail().contains("drain request failed")))?;
     cluster.lab.start_agent("n3")?;
-    wait_until("n3, whose application fails, drains", || Ok(committed_state(&cluster, "n3")?.starts_with("drain")))?;
+    wait_until("n3, whose application fails, drains", || {
+        Ok(committed_state(&cluster, "n1", "n3")?.starts_with("drain"))
+    })?;
     let log = supervisor.log_tail();
     ensure!(log.contains("exited with status 7") && log.contains("left processes behind"), "{log}");
     ensure!(
-        committed_state(&cluster, "n1")? == "up" && committed_state(&cluster, "n2")? == "up",
+        committed_state(&cluster, "n1", "n1")? == "up" && committed_state(&cluster, "n1", "n2")? == "up",
         "another node drains too"
     );
     supervisor.kill()?;
@@ -63,7 +61,7 @@ fn node_drains_while_its_application_fails() -> Result<()> {
             drop(UnixStream::connect(&keepalives).and_then(|mut stream| stream.write_all(b"alive\n")));
             std::thread::sleep(Duration::from_millis(250));
         }
-        Ok(committed_state(&cluster, "n3")? == "up")
+        Ok(committed_state(&cluster, "n1", "n3")? == "up")
     })?;
     // Without keepalives, the supervisor kills and restarts the application. The node drains only after two failures.
     wait_until("the hung application is killed", || Ok(supervisor.log_tail().contains("no liveness check")))?;
@@ -84,7 +82,7 @@ const HEALTH_PORT: u16 = 8099;
 
 #[test]
 fn backend_gets_no_flows_while_its_application_hangs() -> Result<()> {
-    let topology = Topology { nodes: 2, backends: 3, ..Topology::for_test("guardedb") };
+    let topology = Topology { nodes: 1, ..Topology::for_test("guardedb") };
     let mut config = all_service_kinds(&topology, &["l2"]);
     let probe = format!(
         "kind = \"http\"\nport = {HEALTH_PORT}\ninterval = \"200ms\"\ntimeout = \"200ms\"\n\
@@ -126,27 +124,9 @@ fn backend_gets_no_flows_while_its_application_hangs() -> Result<()> {
 
 fn check_failure_and_recovery(cluster: &Cluster, unresponsive: &AtomicBool) -> Result<()> {
     cluster.lab.start_agents()?;
-    let only_these_serve = |names: &[&str]| -> Result<bool> {
-        let mut matches = true;
-        for node in cluster.lab.nodes() {
-            let backends: Vec<Json> = cluster.lab.ask(&node, &["get", "backends"])?;
-            matches &= backends.iter().all(|one| {
-                if names.iter().any(|name| one["name"] == *name) {
-                    one["entries"].as_u64() > Some(0) && one["health"]["state"] == "alive"
-                } else {
-                    one["entries"] == 0
-                }
-            });
-        }
-        Ok(matches)
-    };
-    wait_until("all backends serve", || only_these_serve(&["b1", "b2", "b3"]))?;
-    let load = || {
-        let load = Load::new(targets(&cluster.config, HTTP_PORT), 100, Duration::from_secs(1));
-        cluster.lab.client().run(|| load.run())
-    };
+    cluster.lab.backends().iter().try_for_each(|backend| wait_for_state(cluster, backend, "alive"))?;
     unresponsive.store(true, Ordering::Relaxed);
-    wait_until("b1 gets no flows while its application hangs", || only_these_serve(&["b2", "b3"]))?;
+    wait_for_entries(cluster, &["b2", "b3"])?;
     let supervisor = cluster.lab.process("b1-guard")?.log_tail();
     ensure!(
         supervisor.contains("no liveness check") && supervisor.contains("backend taken out of service"),
@@ -154,12 +134,9 @@ fn check_failure_and_recovery(cluster: &Cluster, unresponsive: &AtomicBool) -> R
     );
     let backends = cluster.run_ok("n1", &["get", "backends", "-o", "wide"])?;
     ensure!(backends.contains("its probes fail") && backends.contains("Connection refused"), "{backends}");
-    let without = load()?;
-    ensure_all_ok(&without)?;
-    ensure!(!without.backends.contains_key("b1"), "{without:#?}");
+    ensure_new_connections_reach(cluster, &["b2", "b3"])?;
     unresponsive.store(false, Ordering::Relaxed);
-    wait_until("b1 serves again", || only_these_serve(&["b1", "b2", "b3"]))?;
-    ensure_all_ok(&load()?)
+    wait_for_port(cluster, HTTP_PORT, &["b1", "b2", "b3"])
 }
 
 fn label(cluster: &Cluster, name: &str) -> String {

@@ -92,7 +92,7 @@ fn drained(cluster: &Cluster, node: &str) -> Result<BTreeSet<String>> {
 
 #[test]
 fn backend_is_not_drained_before_its_last_download_ends() -> Result<()> {
-    let topology = Topology { nodes: 3, backends: 2, ..Topology::for_test("download") };
+    let topology = Topology { nodes: 2, backends: 2, ..Topology::for_test("download") };
     let mut config = all_service_kinds(&topology, &["l2"]);
     let web: Vec<Service> = config.service.iter().filter(|service| service.protocol == "tcp").cloned().collect();
     let more =

@@ -5,13 +5,15 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use lab::testbed::{Config, Json, Topology, vip4};
-use lab::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, LongReport, Stream};
+use lab::testbed::{Topology, vip4};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, LongReport};
 use redirector::api::view::Drain;
 use redirector_ebpf::reason::Reason;
 
+use crate::harness::backends::wait_for_entries;
+use crate::harness::clients::{ensure_calls_move, ensure_reset_on, open_busy, start_calls, wait_for_lines};
 use crate::harness::views::values_of;
-use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, targets, wait_until};
+use crate::harness::{Cluster, all_service_kinds, targets, wait_until};
 
 /// `on_drain_timeout` of each pool: stateless and stateful, for IPv4 and IPv6.
 const ON_TIMEOUT: [&str; 4] = ["reset", "rehash", "rehash", "reset"];
@@ -68,21 +70,8 @@ fn set_timeout(cluster: &mut Cluster, timeout: &str) {
     }
 }
 
-fn open(cluster: &Cluster, targets: &[SocketAddr], count: usize) -> Result<LongConnections> {
-    cluster.lab.client().run(|| LongConnections::open(targets, count, Duration::from_millis(150), WAIT_TIMEOUT))?
-}
-
 fn on_b1(long: &LongReport) -> u64 {
     long.backends.get("b1").copied().unwrap_or_default()
-}
-
-/// Checks that all connections to b1 were reset, and no others.
-fn ensure_reset_on_b1(long: &LongReport) -> Result<()> {
-    let resets = long.errors.iter().filter(|error| error.contains("Connection reset by peer")).count() as u64;
-    let on_b1 = on_b1(long);
-    ensure!(on_b1 > 0 && long.broken == on_b1 && resets == on_b1 && long.wrong == 0, "{long:#?}");
-    ensure!(long.backends.len() > 1, "no connection was on another backend: {long:#?}");
-    Ok(())
 }
 
 fn wait_for_drain_timeout(cluster: &Cluster) -> Result<()> {
@@ -99,53 +88,56 @@ fn wait_for_drain_timeout(cluster: &Cluster) -> Result<()> {
 fn flows_of_draining_backend_are_counted_and_end_at_timeout() -> Result<()> {
     let topology = Topology { nodes: 2, backends: 3, ..Topology::for_test("drains") };
     let mut cluster = Cluster::up(&topology, all_service_kinds(&topology, &["ipip"]))?;
-    let web = targets_of(&cluster, HTTP_PORT, "reset");
-    let ending = open(&cluster, &web, 36)?;
-    let staying = open(&cluster, &web, 36)?;
-    let echo = targets_of(&cluster, ECHO_PORT, "rehash");
-    let moving = cluster.lab.client().run(|| Stream::new(200, &echo, 24).start())??;
+    drain_command_waits_and_says_what_it_cannot_know(&cluster)?;
+    wait_for_entries(&cluster, &["b1", "b2", "b3"])?;
+    flows_are_counted_and_end_at_the_timeout(&mut cluster)
+}
 
-    set_state(&mut cluster, "draining");
+fn flows_are_counted_and_end_at_the_timeout(cluster: &mut Cluster) -> Result<()> {
+    let web = targets_of(cluster, HTTP_PORT, "reset");
+    let ending = open_busy(cluster, &web, 36)?;
+    let staying = open_busy(cluster, &web, 36)?;
+    let echo = targets_of(cluster, ECHO_PORT, "rehash");
+    let moving = start_calls(cluster, &echo)?;
+
+    set_state(cluster, "draining");
     cluster.apply()?;
     let mut total = 0;
     wait_until("flows are counted", || {
         let before = total;
-        total = total.max(flows_left(&reset_drains(&cluster, "n1")?));
+        total = total.max(flows_left(&reset_drains(cluster, "n1")?));
         std::thread::sleep(Duration::from_millis(1500));
         Ok(total > 0 && before == total)
     })?;
     let ended = ending.finish();
     ensure!(ended.broken == 0 && on_b1(&ended) > 0, "{ended:#?}");
     wait_until("the number falls as flows end, and an estimate is shown", || {
-        let drains = reset_drains(&cluster, "n1")?;
+        let drains = reset_drains(cluster, "n1")?;
         Ok(flows_left(&drains) < total
             && drains.iter().any(|drain| drain.status.empty_in_ms > Some(0) && drain.status.flows > 0))
     })?;
     let output = cluster.run_ok("n1", &["get", "backends", "-o", "wide"])?;
     ensure!(output.contains("draining") && output.contains("left, the last ends in about"), "{output}");
     ensure!(
-        drains(&cluster, "n1")?
+        drains(cluster, "n1")?
             .iter()
             .all(|drain| drain.status.timeout_in_ms.is_none() && drain.status.flows_left_at_timeout.is_none())
     );
-    let left = flows_left(&reset_drains(&cluster, "n1")?);
+    let left = flows_left(&reset_drains(cluster, "n1")?);
     println!("of {total} flows, {} ended and {left} are left", on_b1(&ended));
-    wait_for_flows(&cluster, left)?;
+    wait_for_flows(cluster, left)?;
 
-    set_timeout(&mut cluster, "3s");
+    set_timeout(cluster, "3s");
     cluster.apply()?;
-    wait_for_drain_timeout(&cluster)?;
+    wait_for_drain_timeout(cluster)?;
     let staying = staying.finish();
-    ensure_reset_on_b1(&staying)?;
+    ensure_reset_on(&staying, "b1")?;
     ensure!(on_b1(&staying) == left, "{left} flows were counted: {staying:#?}");
     let flow_resets =
         cluster.lab.nodes().iter().map(|node| cluster.count(node, Reason::FlowReset)).sum::<Result<u64>>()?;
     ensure!(flow_resets >= left, "nodes sent {flow_resets} resets for {left} connections");
-    let recently = Duration::from_millis(500);
-    wait_until("flows move to other backends", || Ok(moving.reply_age() < recently))?;
-    let moving = moving.finish()?;
-    ensure!(moving.moved > 0 && moving.wrong == 0, "{moving:#?}");
-    wait_for_flows(&cluster, 0)?;
+    ensure_calls_move(moving)?;
+    wait_for_flows(cluster, 0)?;
     let event_log = cluster.run_ok("n1", &["get", "events"])?;
     ensure!(event_log.contains("/b1: drain timeout reached, the remaining flows are reset"), "{event_log}");
     Ok(())
@@ -158,25 +150,24 @@ fn single_node_applies_drain_timeout_and_changed_on_down() -> Result<()> {
     config.heartbeat = Some("50ms x 3".into());
     let mut cluster = Cluster::up(&topology, config)?;
     let web = targets_of(&cluster, HTTP_PORT, "reset");
-    let long = open(&cluster, &web, 24)?;
+    let long = open_busy(&cluster, &web, 36)?;
     set_state(&mut cluster, "draining");
     set_timeout(&mut cluster, "2s");
     cluster.apply()?;
     wait_for_drain_timeout(&cluster)?;
-    ensure_reset_on_b1(&long.finish())?;
+    ensure_reset_on(&long.finish(), "b1")?;
 
     set_state(&mut cluster, "active");
     cluster.config.pool.iter_mut().for_each(|pool| pool.health = Default::default());
     cluster.apply()?;
-    let long = open(&cluster, &web, 24)?;
+    let long = open_busy(&cluster, &web, 36)?;
     let resets = cluster.count("n1", Reason::FlowReset)?;
     set_state(&mut cluster, "out");
     cluster.apply()?;
     wait_until("connections to b1 are reset", || Ok(cluster.count("n1", Reason::FlowReset)? > resets))?;
     // A connection is reset when it sends its next line.
-    let lines = long.lines();
-    wait_until("each other connection has sent several lines", || Ok(long.lines() > lines + 5 * 24))?;
-    ensure_reset_on_b1(&long.finish())?;
+    wait_for_lines(&long)?;
+    ensure_reset_on(&long.finish(), "b1")?;
     wait_until("the reason is shown", || {
         Ok(cluster.run_ok("n1", &["get", "backends", "-o", "wide"])?.contains("its flows are reset"))
     })?;
@@ -184,42 +175,35 @@ fn single_node_applies_drain_timeout_and_changed_on_down() -> Result<()> {
     set_state(&mut cluster, "active");
     cluster.config.pool.iter_mut().for_each(|pool| pool.health.on_down = Some("keep".into()));
     cluster.apply()?;
-    let long = open(&cluster, &web, 24)?;
+    let long = open_busy(&cluster, &web, 36)?;
     cluster.lab.unplug("b1")?;
-    let entries_of_b1 = |cluster: &Cluster| -> Result<u64> {
-        let backends: Vec<Json> = cluster.lab.ask("n1", &["get", "backends"])?;
-        Ok(backends.iter().filter(|one| one["name"] == "b1").filter_map(|one| one["entries"].as_u64()).sum())
-    };
-    wait_until("b1 is down and has no entries", || Ok(entries_of_b1(&cluster)? == 0))?;
+    wait_for_entries(&cluster, &["b2", "b3"])?;
     ensure!(cluster.count("n1", Reason::FlowReset)? > 0, "no resets at the drain timeout");
     // Its flows are still kept. The changed `on_down` must apply to them at once.
     cluster.config.pool.iter_mut().for_each(|pool| pool.health.on_down = Some("reset".into()));
     cluster.apply()?;
-    ensure_reset_on_b1(&long.finish())
+    ensure_reset_on(&long.finish(), "b1")
 }
 
-#[test]
-fn drain_command_waits_for_a_backend_and_says_what_it_cannot_know() -> Result<()> {
-    let topology = Topology { nodes: 2, backends: 2, ..Topology::for_test("draincmd") };
-    let cluster = Cluster::up(&topology, Config::standard(&topology))?;
-    let long = open(&cluster, &[(vip4(2), HTTP_PORT).into()], 24)?;
-    let error = cluster.run_err("n2", &["drain", "stateful4/b1", "--wait", "5s"])?;
-    ensure!(error.contains("stateful4/b1 is not drained after 5s"), "{error}");
-    let shown = cluster.run_ok("n1", &["get", "backends", "stateful4/b1"])?;
+fn drain_command_waits_and_says_what_it_cannot_know(cluster: &Cluster) -> Result<()> {
+    let long = open_busy(cluster, &[(vip4(2), HTTP_PORT).into()], 36)?;
+    let error = cluster.run_err("n2", &["drain", "ipip-stateful-v4/b1", "--wait", "5s"])?;
+    ensure!(error.contains("ipip-stateful-v4/b1 is not drained after 5s"), "{error}");
+    let shown = cluster.run_ok("n1", &["get", "backends", "ipip-stateful-v4/b1"])?;
     ensure!(shown.contains("EMPTY-IN") && shown.contains("NEXT-HOP") && !shown.contains("b2"), "{shown}");
     let long = long.finish();
     ensure!(long.broken == 0 && on_b1(&long) > 0, "{long:#?}");
-    let output = cluster.run_ok("n1", &["drain", "stateful4/b1", "--wait", "1m"])?;
-    ensure!(output.contains("stateful4/b1 is drained"), "{output}");
+    let output = cluster.run_ok("n1", &["drain", "ipip-stateful-v4/b1", "--wait", "1m"])?;
+    ensure!(output.contains("ipip-stateful-v4/b1 is drained"), "{output}");
 
     let stateless = format!("{}/b1", cluster.config.pool[0].name);
     let output = cluster.run_err("n1", &["drain", &stateless, "--wait", "1m"])?;
     ensure!(output.contains("idle connections that no node tracks"), "{output}");
 
-    cluster.run_ok("n1", &["undrain", "stateful4/b1"])?;
+    cluster.run_ok("n1", &["undrain", "ipip-stateful-v4/b1"])?;
     cluster.run_ok("n2", &["undrain", &stateless])?;
-    wait_until("no backend drains", || Ok(drains(&cluster, "n1")?.is_empty()))?;
+    wait_until("no backend drains", || Ok(drains(cluster, "n1")?.is_empty()))?;
     ensure!(cluster.run_err("n1", &["drain", "b1"])?.contains("POOL/NAME"));
-    ensure!(cluster.run_err("n1", &["drain", "stateful4/b9"])?.contains("there is no backend"));
+    ensure!(cluster.run_err("n1", &["drain", "ipip-stateful-v4/b9"])?.contains("there is no backend"));
     Ok(())
 }

@@ -1,22 +1,18 @@
 //! L4 checks: a pool with nothing but names and addresses is watched.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use lab::testbed::{Backend, BackendPath, Config, Topology};
-use lab::traffic::{HTTP_PORT, Load};
+use lab::traffic::HTTP_PORT;
 use redirector::api::view;
 
-use crate::harness::{Cluster, all_service_kinds, ensure_all_ok, output_text, wait_until};
-
-/// Returns the backends by pool and name.
-fn backends(cluster: &Cluster) -> Result<BTreeMap<(String, String), view::Backend>> {
-    let backends: Vec<view::Backend> = cluster.lab.ask("n1", &["get", "backends"])?;
-    Ok(backends.into_iter().map(|backend| ((backend.pool.clone(), backend.name.clone()), backend)).collect())
-}
+use crate::harness::agents::restart_all_agents;
+use crate::harness::backends::backends;
+use crate::harness::traffic::Idle;
+use crate::harness::{Cluster, all_service_kinds, wait_until};
 
 /// Waits until b1 is down in exactly these pools, for this reason, and all other backends are alive.
 fn wait_for_b1(cluster: &Cluster, what: &str, is_down: impl Fn(&str) -> bool, why: &str) -> Result<()> {
@@ -31,7 +27,7 @@ fn wait_for_b1(cluster: &Cluster, what: &str, is_down: impl Fn(&str) -> bool, wh
                 health.state.to_string() == "alive" && backend.entries > 0
             }
         };
-        Ok(backends(cluster)?.values().all(is_expected))
+        Ok(backends(cluster, "n1")?.iter().all(is_expected))
     })?;
     println!("{what}: after {:?}", began.elapsed());
     Ok(())
@@ -40,10 +36,9 @@ fn wait_for_b1(cluster: &Cluster, what: &str, is_down: impl Fn(&str) -> bool, wh
 /// Sends requests to all TCP services. `by_b1`: whether b1 must serve the pool.
 fn ensure_served(cluster: &Cluster, by_b1: impl Fn(&str) -> bool) -> Result<()> {
     for service in cluster.config.service.iter().filter(|service| service.protocol == "tcp") {
-        let load = Load::new(vec![SocketAddr::new(service.vip.parse()?, HTTP_PORT)], 40, Duration::from_secs(1));
-        let load = cluster.lab.client().run(|| load.run())?;
-        ensure_all_ok(&load)?;
-        ensure!(load.backends.contains_key("b1") == by_b1(&service.pool), "{}: {load:#?}", service.pool);
+        let expected = if by_b1(&service.pool) { &["b1", "b2"][..] } else { &["b2"] };
+        let mut connections = Idle::open(cluster, &[SocketAddr::new(service.vip.parse()?, HTTP_PORT)], 30)?;
+        connections.ensure_on(expected).with_context(|| service.pool.clone())?;
     }
     Ok(())
 }
@@ -76,7 +71,8 @@ fn pool_without_settings_is_watched() -> Result<()> {
 
     cluster.lab.stop_server("b1");
     wait_for_b1(&cluster, "the server of b1 is dead", |_| true, "")?;
-    let reasons: Vec<String> = backends(&cluster)?.into_values().filter_map(|backend| backend.health?.reason).collect();
+    let reasons: Vec<String> =
+        backends(&cluster, "n1")?.into_iter().filter_map(|backend| backend.health?.reason).collect();
     let count = |why: &str| reasons.iter().filter(|reason| reason.ends_with(why)).count();
     ensure!((count("connection refused"), count("port unreachable")) == (10, 2), "{reasons:#?}");
     ensure_served(&cluster, |_| false)?;
@@ -87,7 +83,19 @@ fn pool_without_settings_is_watched() -> Result<()> {
     wait_for_b1(&cluster, "b1 is dead", |_| true, "no response")?;
     ensure_served(&cluster, |_| false)?;
     cluster.lab.heal()?;
-    wait_for_b1(&cluster, "b1 is back", |_| false, "")
+    wait_for_b1(&cluster, "b1 is back", |_| false, "")?;
+    checks_come_from_the_present_address_of_the_node(&cluster)
+}
+
+fn checks_come_from_the_present_address_of_the_node(cluster: &Cluster) -> Result<()> {
+    cluster.lab.host("n1")?.ip(&["addr del 10.77.1.1/16 dev eth0", "addr add 10.77.9.1/16 dev eth0"])?;
+    // Longer than it takes to notice a dead backend.
+    thread::sleep(Duration::from_secs(5));
+    // Tunnels need the node's address at their other end.
+    wait_until("all backends without a tunnel are alive", || {
+        let mut direct = backends(cluster, "n1")?.into_iter().filter(|backend| backend.pool.starts_with("l2"));
+        Ok(direct.all(|backend| backend.health.is_some_and(|health| health.state.to_string() == "alive")))
+    })
 }
 
 /// Its kernel takes two SYNs from the same port for one connection.
@@ -116,23 +124,14 @@ fn many_paths_to_one_host_are_alive() -> Result<()> {
     let count = |state: &str| -> Result<usize> {
         let is_so =
             |backend: &view::Backend| backend.health.as_ref().is_some_and(|health| health.state.to_string() == state);
-        Ok(backends(&cluster)?.values().filter(|backend| is_so(backend)).count())
+        Ok(backends(&cluster, "n1")?.iter().filter(|backend| is_so(backend)).count())
     };
     let all = cluster.config.pool.len() * usize::from(PATHS);
     wait_until("all backends are alive", || Ok(count("alive")? == all))?;
     for _ in 0..20 {
         thread::sleep(Duration::from_millis(100));
-        ensure!(count("alive")? == all, "{:#?}", backends(&cluster)?);
+        ensure!(count("alive")? == all, "{:#?}", backends(&cluster, "n1")?);
     }
-    Ok(())
-}
-
-/// Lets a backend drop all TCP packets.
-fn drop_tcp(cluster: &Cluster, backend: &str) -> Result<()> {
-    let rules = "add table inet wall\nadd chain inet wall in { type filter hook input priority 0; }\n\
-                 add rule inet wall in meta l4proto tcp drop";
-    let output = cluster.lab.host(backend)?.command("nft").arg(rules).output()?;
-    ensure!(output.status.success(), "{}", output_text(&output));
     Ok(())
 }
 
@@ -146,11 +145,11 @@ fn firewalled_udp_servers_are_watched_by_arp_and_nd() -> Result<()> {
         pool.health.l4_check = Some("off".into());
     }
     let cluster = Cluster::without_agents(&topology, config)?;
-    cluster.lab.backends().iter().try_for_each(|backend| drop_tcp(&cluster, backend))?;
+    cluster.lab.backends().iter().try_for_each(|backend| cluster.lab.refuse(backend, "meta l4proto tcp drop"))?;
     cluster.lab.start_agents()?;
     let wait_for = |what: &str, b1: &str| {
         wait_until(what, || {
-            Ok(backends(&cluster)?.values().all(|backend| {
+            Ok(backends(&cluster, "n1")?.iter().all(|backend| {
                 let expected = match backend.name.as_str() {
                     _ if is_unwatched(&backend.pool) => "unwatched",
                     "b1" => b1,
@@ -163,20 +162,14 @@ fn firewalled_udp_servers_are_watched_by_arp_and_nd() -> Result<()> {
     wait_for("next hops answer", "alive")?;
     cluster.lab.unplug("b1")?;
     wait_for("the next hop b1 is unreachable", "down")?;
-    let reasons: Vec<String> = backends(&cluster)?.into_values().filter_map(|backend| backend.health?.reason).collect();
+    let reasons: Vec<String> =
+        backends(&cluster, "n1")?.into_iter().filter_map(|backend| backend.health?.reason).collect();
     ensure!(reasons.iter().any(|why| why.ends_with("its host does not answer ARP or ND")), "{reasons:#?}");
-    cluster.lab.heal()?;
-    wait_for("it answers again", "alive")
-}
 
-#[test]
-fn checks_come_from_the_present_address_of_the_node() -> Result<()> {
-    let topology = Topology { nodes: 1, backends: 2, ..Topology::for_test("newsource") };
-    // Tunnels need the node's address at their other end.
-    let cluster = Cluster::up(&topology, all_service_kinds(&topology, &["l2"]))?;
-    wait_for_b1(&cluster, "all backends are alive", |_| false, "")?;
-    cluster.lab.host("n1")?.ip(&["addr del 10.77.1.1/16 dev eth0", "addr add 10.77.9.1/16 dev eth0"])?;
-    // Longer than it takes to notice a dead backend.
+    restart_all_agents(&cluster)?;
+    // Time for the first checks, and for the leader to take a backend back.
     thread::sleep(Duration::from_secs(5));
-    wait_for_b1(&cluster, "all backends are alive again", |_| false, "")
+    wait_for("b1 is still down after a restart", "down")?;
+    cluster.lab.plug("b1")?;
+    wait_for("it answers again", "alive")
 }

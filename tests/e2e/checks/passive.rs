@@ -1,18 +1,15 @@
 //! Passive checks: heartbeats get replies on a path, but connections fail there.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
-use std::thread::JoinHandle;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use lab::testbed::{Config, Topology, client_addresses, vip4};
-use lab::traffic::{HTTP_PORT, Load, LoadReport, LongConnections};
+use lab::traffic::{HTTP_PORT, Load};
 use redirector::api::view::Path;
 
 use crate::harness::backends::answering;
+use crate::harness::clients::{Requests, open_busy};
 use crate::harness::traffic::Idle;
 use crate::harness::views::paths;
 use crate::harness::{
@@ -22,26 +19,9 @@ use crate::harness::{
 /// New connections per second.
 const PER_SECOND: u32 = 60;
 
-/// Requests in the background, until [`Requests::finish`].
-struct Requests {
-    stop_flag: Arc<AtomicBool>,
-    thread: JoinHandle<LoadReport>,
-}
-
-impl Requests {
-    fn start(cluster: &Cluster, targets: Vec<SocketAddr>, timeout: Duration) -> Result<Self> {
-        let stop_flag = Arc::new(AtomicBool::new(false));
-        let load = Load { threads: 256, timeout, ..Load::new(targets, PER_SECOND, Duration::from_secs(120)) };
-        let stop = stop_flag.clone();
-        // A thread inherits the network namespace of its creator.
-        let thread = cluster.lab.client().run(|| thread::spawn(move || load.run_until(&stop, |_, _| {})))?;
-        Ok(Self { stop_flag, thread })
-    }
-
-    fn finish(self) -> Result<LoadReport> {
-        self.stop_flag.store(true, Ordering::Relaxed);
-        self.thread.join().ok().context("the requests' thread panicked")
-    }
+/// Starts requests whose rate holds while many of them wait.
+fn start_requests(cluster: &Cluster, targets: Vec<SocketAddr>, timeout: Duration) -> Result<Requests> {
+    Requests::of(cluster, Load { threads: 256, timeout, ..Load::new(targets, PER_SECOND, Duration::from_secs(120)) })
 }
 
 /// Sets a firewall on a backend that drops SYNs on these interfaces, so that only established connections work there.
@@ -75,7 +55,7 @@ fn is_ejected(path: &Path) -> bool {
 #[test]
 fn path_with_failing_flows_is_reported_ejected_and_retried() -> Result<()> {
     let topology = Topology { nodes: 2, backends: 2, between: true, ..Topology::for_test("passive") };
-    let mut config = Config { heartbeat: Some("fast".into()), ..all_service_kinds(&topology, &["l2", "ipip"]) };
+    let mut config = Config { heartbeat: Some("50ms x 3".into()), ..all_service_kinds(&topology, &["l2", "ipip"]) };
     config = config.with_fabrics(&topology);
     for pool in &mut config.pool {
         pool.health.panic_threshold = Some(100);
@@ -88,11 +68,10 @@ fn path_with_failing_flows_is_reported_ejected_and_retried() -> Result<()> {
     let web = targets(&cluster.config, HTTP_PORT);
     let (warned, ejected): (Vec<_>, Vec<_>) =
         web.iter().copied().partition(|target| crate::harness::pool_of(&cluster.config, target.ip()).starts_with("l2"));
-    let long =
-        cluster.lab.client().run(|| LongConnections::open(&web, 32, Duration::from_millis(150), WAIT_TIMEOUT))??;
+    let long = open_busy(&cluster, &web, 32)?;
     // With few flows, the check takes some seconds. Use a long timeout, so that retransmitted SYNs take the other path.
-    let requests = Requests::start(&cluster, ejected.clone(), WAIT_TIMEOUT)?;
-    let warned_requests = Requests::start(&cluster, warned, REPLY_TIMEOUT)?;
+    let requests = start_requests(&cluster, ejected.clone(), WAIT_TIMEOUT)?;
+    let warned_requests = start_requests(&cluster, warned, REPLY_TIMEOUT)?;
     wait_until("passive checks see flows without failures", || {
         let paths = paths(&cluster, "n1")?;
         let is_checked = |path: &&Path| path.rank == 1;
@@ -132,7 +111,7 @@ fn path_with_failing_flows_is_reported_ejected_and_retried() -> Result<()> {
 
     // The last path of a backend is never ejected.
     drop_syns(&cluster, "b1", &["eth0", "eth1", "eth2"])?;
-    let requests = Requests::start(&cluster, ejected, REPLY_TIMEOUT)?;
+    let requests = start_requests(&cluster, ejected, REPLY_TIMEOUT)?;
     wait_until("all paths to b1 are reported, and one stays in use", || {
         let of_b1 =
             paths(&cluster, "n1")?.into_iter().filter(|path| path.backend == "b1" && path.pool.starts_with("ipip"));
@@ -167,7 +146,7 @@ fn new_flows_avoid_a_backend_without_a_route_to_the_clients() -> Result<()> {
     let mut idle = Idle::open(&cluster, &web, 20)?;
 
     change_routes("add")?;
-    let requests = Requests::start(&cluster, web.into(), Duration::from_secs(4))?;
+    let requests = start_requests(&cluster, web.into(), Duration::from_secs(4))?;
     wait_for_backends(&["b2"])?;
     wait_until("`status` names the backend", || {
         Ok(output_text(&cluster.run("n1", &["status"])?).contains("connections-fail: stateless4/b1"))

@@ -7,28 +7,38 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use lab::testbed::{Between, Config, Impairment, Json, Place, Topology, client_addresses};
-use lab::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream};
+use lab::traffic::{ECHO_PORT, HTTP_PORT};
 use redirector::api::view::{Path, PathState};
 use redirector::api::why::Explanation;
 
+use crate::harness::clients::{open_busy, start_calls, wait_for_lines, wait_for_replies};
 use crate::harness::views::paths;
-use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, ensure_for, pool_of, targets, wait_until};
+use crate::harness::{Cluster, all_service_kinds, ensure_for, pool_of, targets, wait_until};
 
 const CONNECTIONS: usize = 40;
-const PER_SECOND: u32 = 500;
-const FLOWS: usize = 32;
 
-fn start_cluster(name: &str, modes: &[&str]) -> Result<Cluster> {
-    let cluster = start_without_agents(name, modes)?;
+#[test]
+fn traffic_takes_the_first_fabric_that_works() -> Result<()> {
+    let cluster = start_without_agents("fabrics", &["l2", "ipip", "gue"])?;
     cluster.lab.start_agents()?;
-    Ok(cluster)
+    traffic_moves_to_the_other_fabric_and_back_without_loss(&cluster)?;
+    restarted_agent_uses_no_dead_path(&cluster)
 }
 
-/// As [`start_cluster`], without agents.
+#[test]
+fn faulty_paths_are_reported_and_used_only_as_a_fallback() -> Result<()> {
+    let cluster = start_without_agents("spoilt", &["l2", "ipip"])?;
+    verify_neighbours_often(&cluster, "n1")?;
+    cluster.lab.start_agents()?;
+    fallback_path_is_used_if_no_path_is_alive(&cluster)?;
+    corrupt_heartbeats_fail_a_path_but_rare_losses_do_not(&cluster)?;
+    unresolved_next_hops_are_reported(&cluster)
+}
+
 fn start_without_agents(name: &str, modes: &[&str]) -> Result<Cluster> {
     let topology = Topology { nodes: 2, backends: 2, between: true, ..Topology::for_test(name) };
     let mut config =
-        Config { heartbeat: Some("fast".into()), ..all_service_kinds(&topology, modes).with_fabrics(&topology) };
+        Config { heartbeat: Some("50ms x 3".into()), ..all_service_kinds(&topology, modes).with_fabrics(&topology) };
     // Test only paths: with this, no backend leaves its pool.
     config.pool.iter_mut().for_each(|pool| pool.health.panic_threshold = Some(100));
     Cluster::without_agents(&topology, config)
@@ -67,13 +77,11 @@ fn why(cluster: &Cluster, vip: IpAddr, port: u16) -> Result<Explanation> {
     cluster.lab.ask("n1", &["why", "tcp", &source, &target])
 }
 
-#[test]
-fn traffic_moves_to_the_other_fabric_and_back_without_loss() -> Result<()> {
-    let cluster = start_cluster("fabrics", &["l2", "ipip", "gue"])?;
+fn traffic_moves_to_the_other_fabric_and_back_without_loss(cluster: &Cluster) -> Result<()> {
     let web = targets(&cluster.config, HTTP_PORT);
     let echo = targets(&cluster.config, ECHO_PORT);
-    wait_for_ranks(&cluster, &[1, 2, 3], "")?;
-    for path in paths(&cluster, "n1")? {
+    wait_for_ranks(cluster, &[1, 2, 3], "")?;
+    for path in paths(cluster, "n1")? {
         let heartbeats = path.health.as_ref().and_then(|health| health.heartbeats.as_ref());
         ensure!(
             heartbeats.is_some_and(|heartbeats| heartbeats.answered > 0),
@@ -81,44 +89,36 @@ fn traffic_moves_to_the_other_fabric_and_back_without_loss() -> Result<()> {
         );
     }
     let fabric = Place::fabric(Between::A);
-    let long = cluster
-        .lab
-        .client()
-        .run(|| LongConnections::open(&web, CONNECTIONS, Duration::from_millis(150), WAIT_TIMEOUT))??;
-    let wait_for_lines = |what: &str| {
-        let lines = long.lines();
-        wait_until(what, || Ok(long.lines() > lines + 4 * CONNECTIONS as u64))
-    };
+    let long = open_busy(cluster, &web, CONNECTIONS)?;
     for cut in ["silently", "with its carrier"] {
         match cut {
             "silently" => cluster.lab.cut(&fabric)?,
             _ => cluster.lab.unlink(&fabric)?,
         };
-        wait_for_ranks(&cluster, &[2, 3], "")?;
-        let before = packets_by_rank(&cluster)?;
-        wait_for_lines("connections work over fabric B")?;
-        let after = packets_by_rank(&cluster)?;
+        wait_for_ranks(cluster, &[2, 3], "")?;
+        let before = packets_by_rank(cluster)?;
+        wait_for_lines(&long)?;
+        let after = packets_by_rank(cluster)?;
         ensure!(after[0] == before[0] && after[1] > before[1] && after[2] == before[2], "{cut}: {before:?} {after:?}");
         for vip in web.iter().map(SocketAddr::ip) {
-            let explanation = why(&cluster, vip, 5000)?;
+            let explanation = why(cluster, vip, 5000)?;
             let is_expected = explanation.path == Some(2)
                 && explanation.path_reason.as_deref() == Some("rank 2 is the first that is alive");
             ensure!(is_expected, "{} cut {cut}: {explanation:?}", pool_of(&cluster.config, vip));
         }
         // The stream runs from before the repair until all paths are used again.
-        let stream = cluster.lab.client().run(|| Stream::new(PER_SECOND, &echo, FLOWS).start())??;
-        thread::sleep(Duration::from_millis(300));
+        let stream = start_calls(cluster, &echo)?;
         match cut {
             "silently" => drop(cluster.lab.repair(&fabric)?),
             _ => cluster.lab.heal()?,
         }
-        wait_for_ranks(&cluster, &[1, 2, 3], "")?;
-        thread::sleep(Duration::from_millis(300));
+        wait_for_ranks(cluster, &[1, 2, 3], "")?;
+        wait_for_replies(&stream)?;
         let stream = stream.finish()?;
         ensure!(stream.lost == 0 && stream.wrong == 0 && stream.moved == 0, "losses after the repair: {stream:#?}");
-        let before = packets_by_rank(&cluster)?;
-        wait_for_lines("connections work over fabric A")?;
-        let after = packets_by_rank(&cluster)?;
+        let before = packets_by_rank(cluster)?;
+        wait_for_lines(&long)?;
+        let after = packets_by_rank(cluster)?;
         ensure!(after[0] > before[0] && after[1] == before[1] && after[2] == before[2], "{before:?} {after:?}");
     }
     let long = long.finish();
@@ -127,53 +127,45 @@ fn traffic_moves_to_the_other_fabric_and_back_without_loss() -> Result<()> {
 }
 
 /// A restarted agent must not use dead paths, even if they failed while no agent ran.
-#[test]
-fn restarted_agent_uses_no_dead_path() -> Result<()> {
+fn restarted_agent_uses_no_dead_path(cluster: &Cluster) -> Result<()> {
     const OBSERVATION: Duration = Duration::from_millis(1500);
-    let cluster = start_cluster("again", &["l2", "ipip"])?;
     let web = targets(&cluster.config, HTTP_PORT);
-    wait_for_ranks(&cluster, &[1, 2, 3], "")?;
+    wait_for_ranks(cluster, &[1, 2, 3], "")?;
     let fabric = Place::fabric(Between::A);
-    // A fabric that fails without an agent loses packets until the agent is back. TCP's backoff doubles that time.
-    let timeout = 4 * WAIT_TIMEOUT;
-    let long = cluster
-        .lab
-        .client()
-        .run(|| LongConnections::open(&web, CONNECTIONS, Duration::from_millis(150), timeout))??;
+    let long = open_busy(cluster, &web, CONNECTIONS)?;
     for (silently, with_agent) in [(true, true), (false, true), (true, false), (false, false)] {
         let what = format!("silent cut: {silently}, with running agent: {with_agent}");
         let cut = || if silently { cluster.lab.cut(&fabric) } else { cluster.lab.unlink(&fabric) };
         if with_agent {
             cut()?;
-            wait_for_ranks(&cluster, &[2, 3], "")?;
+            wait_for_ranks(cluster, &[2, 3], "")?;
         }
         cluster.lab.kill_agent("n1")?;
         if !with_agent {
             cut()?;
         }
-        let before = first_rank(&cluster)?;
+        let before = first_rank(cluster)?;
         cluster.lab.start_agent("n1")?;
         if !with_agent {
-            wait_for_ranks(&cluster, &[2, 3], "").with_context(|| what.clone())?;
+            wait_for_ranks(cluster, &[2, 3], "").with_context(|| what.clone())?;
         }
-        let initial = first_rank(&cluster)?;
+        let initial = first_rank(cluster)?;
         ensure!(
             !with_agent || initial == before,
             "{what}: packets used dead paths while the agent started: {before:?} {initial:?}"
         );
         ensure_for(OBSERVATION, || {
-            ensure!(first_rank(&cluster)? == initial, "{what}: packets used the cut fabric");
+            ensure!(first_rank(cluster)? == initial, "{what}: packets used the cut fabric");
             Ok(())
         })?;
-        let lines = long.lines();
-        wait_until("connections work over fabric B", || Ok(long.lines() > lines + 4 * CONNECTIONS as u64))?;
-        wait_for_ranks(&cluster, &[2, 3], "").with_context(|| what.clone())?;
+        wait_for_lines(&long)?;
+        wait_for_ranks(cluster, &[2, 3], "").with_context(|| what.clone())?;
         if silently {
             cluster.lab.repair(&fabric)?;
         } else {
             cluster.lab.heal()?
         }
-        wait_for_ranks(&cluster, &[1, 2, 3], "").with_context(|| what.clone())?;
+        wait_for_ranks(cluster, &[1, 2, 3], "").with_context(|| what.clone())?;
     }
     let long = long.finish();
     ensure!(long.opened == CONNECTIONS as u64 && long.broken == 0 && long.wrong == 0, "{long:#?}");
@@ -186,25 +178,23 @@ fn first_rank(cluster: &Cluster) -> Result<(u64, bool)> {
     Ok((first.iter().map(|path| path.packets).sum(), first.iter().any(|path| path.alive)))
 }
 
-#[test]
-fn fallback_path_is_used_if_no_path_is_alive() -> Result<()> {
-    let cluster = start_cluster("leastbad", &["l2"])?;
-    let web = targets(&cluster.config, HTTP_PORT);
-    wait_for_ranks(&cluster, &[1, 2, 3], "")?;
-    let long =
-        cluster.lab.client().run(|| LongConnections::open(&web, 24, Duration::from_millis(150), WAIT_TIMEOUT))??;
+fn fallback_path_is_used_if_no_path_is_alive(cluster: &Cluster) -> Result<()> {
+    // The services in mode l2.
+    let web = &targets(&cluster.config, HTTP_PORT)[..4];
+    wait_for_ranks(cluster, &[1, 2, 3], "")?;
+    let long = open_busy(cluster, web, 24)?;
     // Without the decapsulator, b1 does not reply to path heartbeats, but serves packets without tunnel.
     cluster.lab.process("b1-decap")?.stop()?;
-    wait_for_ranks(&cluster, &[], "b1")?;
-    wait_for_ranks(&cluster, &[1, 2, 3], "b2")?;
-    let unreachable = paths(&cluster, "n1")?.into_iter().find(|path| path.backend == "b1").context("b1 has paths")?;
+    wait_for_ranks(cluster, &[], "b1")?;
+    wait_for_ranks(cluster, &[1, 2, 3], "b2")?;
+    let is_direct = |path: &Path| path.backend == "b1" && path.pool.starts_with("l2");
+    let unreachable = paths(cluster, "n1")?.into_iter().find(is_direct).context("b1 has paths")?;
     let reason = unreachable.health.and_then(|health| health.reason);
     ensure!(reason.as_deref() == Some("its heartbeats went unanswered"), "{reason:?}");
-    let lines = long.lines();
-    wait_until("connections work over the fallback path", || Ok(long.lines() > lines + 400))?;
+    wait_for_lines(&long)?;
     let mut seen = BTreeSet::new();
     for port in 5000..5032 {
-        let explanation = why(&cluster, web[0].ip(), port)?;
+        let explanation = why(cluster, web[0].ip(), port)?;
         let alive = "the first path is alive";
         let bad = "no path is alive: the first one is the fallback";
         let expected = if explanation.backend.as_deref() == Some("b1") { bad } else { alive };
@@ -214,12 +204,12 @@ fn fallback_path_is_used_if_no_path_is_alive() -> Result<()> {
     ensure!(seen.len() == 2, "the flows did not use both backends: {seen:?}");
     // The interface of the first path loses its carrier.
     cluster.lab.unlink(&Place::fabric(Between::A))?;
-    wait_for_ranks(&cluster, &[2, 3], "b2")?;
+    wait_for_ranks(cluster, &[2, 3], "b2")?;
     wait_until("connections work over fabric B", || {
         let lines = long.lines();
-        let all = paths(&cluster, "n1")?;
+        let all = paths(cluster, "n1")?;
         thread::sleep(Duration::from_millis(200));
-        let later = paths(&cluster, "n1")?;
+        let later = paths(cluster, "n1")?;
         let packets_sent = |rank| {
             let packets =
                 |all: &[Path]| all.iter().filter(|path| path.rank == rank).map(|path| path.packets).sum::<u64>();
@@ -228,21 +218,20 @@ fn fallback_path_is_used_if_no_path_is_alive() -> Result<()> {
         Ok(long.lines() > lines && packets_sent(1) == 0 && packets_sent(2) > 0)
     })?;
     for port in 5000..5032 {
-        let explanation = why(&cluster, web[0].ip(), port)?;
+        let explanation = why(cluster, web[0].ip(), port)?;
         let bad = "no path is alive: rank 2 is the first whose interface has a carrier";
         let expected =
             if explanation.backend.as_deref() == Some("b1") { bad } else { "rank 2 is the first that is alive" };
         ensure!(explanation.path == Some(2) && explanation.path_reason.as_deref() == Some(expected), "{explanation:?}");
     }
-    let lines = long.lines();
-    wait_until("connections work over the fallback path", || Ok(long.lines() > lines + 400))?;
+    wait_for_lines(&long)?;
     cluster.lab.heal()?;
     let long = long.finish();
     ensure!(long.broken == 0 && long.wrong == 0, "{long:#?}");
     // All decapsulators start again, which fails where one still runs.
     cluster.lab.process("b2-decap")?.stop()?;
     cluster.lab.start_decaps()?;
-    wait_for_ranks(&cluster, &[1, 2, 3], "")
+    wait_for_ranks(cluster, &[1, 2, 3], "")
 }
 
 /// Unresolved next hops on fabric A must be reported, and reduce the node's network score.
@@ -290,22 +279,16 @@ fn unresolved(cluster: &Cluster, node: &str) -> Result<(Json, Json)> {
     Ok((metric.clone(), health))
 }
 
-#[test]
-fn corrupt_heartbeats_fail_a_path_but_rare_losses_do_not() -> Result<()> {
-    let cluster = start_without_agents("spoilt", &["l2", "ipip"])?;
-    verify_neighbours_often(&cluster, "n1")?;
-    cluster.lab.start_agents()?;
-    wait_for_ranks(&cluster, &[1, 2, 3], "")?;
+fn corrupt_heartbeats_fail_a_path_but_rare_losses_do_not(cluster: &Cluster) -> Result<()> {
     cluster.lab.impair(&Place::fabric(Between::A), Impairment::Corrupt(100.0))?;
-    wait_for_ranks(&cluster, &[2, 3], "")?;
+    wait_for_ranks(cluster, &[2, 3], "")?;
     cluster.lab.heal()?;
-    wait_for_ranks(&cluster, &[1, 2, 3], "")?;
+    wait_for_ranks(cluster, &[1, 2, 3], "")?;
     cluster.lab.impair(&Place::fabric(Between::B), Impairment::Loss(1.0))?;
     thread::sleep(Duration::from_secs(2));
     let web = targets(&cluster.config, HTTP_PORT);
-    let long =
-        cluster.lab.client().run(|| LongConnections::open(&web, 8, Duration::from_millis(150), WAIT_TIMEOUT))??;
-    wait_for_ranks(&cluster, &[1, 2, 3], "")?;
+    let long = open_busy(cluster, &web, 8)?;
+    wait_for_ranks(cluster, &[1, 2, 3], "")?;
     ensure!(long.finish().broken == 0, "connections broke");
-    unresolved_next_hops_are_reported(&cluster)
+    Ok(())
 }

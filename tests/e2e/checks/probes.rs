@@ -10,13 +10,15 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use lab::testbed::Topology;
-use lab::traffic::{HTTP_PORT, Load};
+use lab::traffic::HTTP_PORT;
 use redirector::api::view::{CheckResult, Path, PathState};
 use redirector_agent::PathStatus;
 
+use crate::harness::backends::wait_for_port;
 use crate::harness::servers::wait_for_connection;
+use crate::harness::traffic::Idle;
 use crate::harness::views::paths;
-use crate::harness::{Cluster, all_service_kinds, ensure_all_ok, pool_of, targets, wait_until};
+use crate::harness::{Cluster, all_service_kinds, pool_of, targets, wait_until};
 
 /// Port for health checks of the application, which serves on another.
 const PORT: u16 = 8080;
@@ -104,10 +106,10 @@ fn wait_for(cluster: &Cluster, what: &str, dead: impl Fn(&Path) -> bool) -> Resu
 fn served_by_b1(cluster: &Cluster) -> Result<Vec<String>> {
     let mut pools = Vec::new();
     for target in targets(&cluster.config, HTTP_PORT) {
-        let load = Load::new(vec![target], 40, Duration::from_secs(2));
-        let load = cluster.lab.client().run(|| load.run())?;
-        ensure_all_ok(&load)?;
-        if load.backends.contains_key("b1") {
+        let mut connections = Idle::open(cluster, &[target], 30)?;
+        let errors = connections.speak()?;
+        ensure!(errors.is_empty(), "{errors:?}");
+        if connections.0.iter().any(|connection| connection.backend == "b1") {
             pools.push(pool_of(&cluster.config, target.ip()).to_owned());
         }
     }
@@ -169,7 +171,7 @@ fn paths_follow_their_probes() -> Result<()> {
 
     cluster.lab.unplug("b1")?;
     wait_for(&cluster, "all probes of b1 fail", |_| true)?;
-    wait_until("b1 gets no new flows at all", || Ok(served_by_b1(&cluster)?.is_empty()))?;
+    wait_for_port(&cluster, HTTP_PORT, &["b2"])?;
     cluster.lab.heal()?;
     wait_for(&cluster, "all probes succeed again", |_| false)
 }

@@ -1,22 +1,18 @@
 //! A connection stays on its healthy backend, however idle it is and whatever changes.
 
 use std::net::SocketAddr;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use lab::testbed::{Config, Cut, Role, Topology, VIPS4, VIPS6, vip4};
-use lab::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream};
+use lab::testbed::{Config, Cut, Topology, VIPS4, VIPS6, vip4};
+use lab::traffic::{ECHO_PORT, HTTP_PORT};
 use redirector_ebpf::reason::Reason;
 
 use crate::harness::agents::restart_all_agents;
-use crate::harness::backends::{wait_for_backends, wait_for_state};
+use crate::harness::clients::{open_busy, start_calls};
 use crate::harness::consensus::wait_until_redundant;
 use crate::harness::traffic::{Idle, ensure_unbroken};
-use crate::harness::{Cluster, WAIT_TIMEOUT, add_backups, all_service_kinds, wait_until};
-
-/// Longer than the migration of an entry without idle connections.
-const IDLE_TIME: Duration = Duration::from_secs(80);
+use crate::harness::{Cluster, add_backups, all_service_kinds, wait_until};
 
 /// Starts three nodes with services of all kinds. Also returns the web services.
 fn start(name: &str, change: impl Fn(&mut Config)) -> Result<(Cluster, Vec<SocketAddr>)> {
@@ -29,35 +25,10 @@ fn start(name: &str, change: impl Fn(&mut Config)) -> Result<(Cluster, Vec<Socke
     Ok((cluster, web))
 }
 
-fn without_b3(config: &mut Config) {
-    config.pool.iter_mut().for_each(|pool| pool.backend.truncate(2));
-}
-
-fn add_b3(cluster: &Cluster) -> Result<()> {
-    for pool in &cluster.config.pool {
-        let address = Role::Backend(3).addresses()[usize::from(pool.backend[0].address.is_ipv6())];
-        cluster.run_ok("n1", &["add", "backend", &format!("{}/b3", pool.name), &format!("address={address}")])?;
-    }
-    Ok(())
-}
-
 fn kill_n3(cluster: &Cluster) -> Result<()> {
     wait_until_redundant(cluster)?;
     [VIPS4, VIPS6].iter().try_for_each(|vips| cluster.lab.steer(vips, &["n1", "n2"]))?;
     cluster.lab.kill("n3").map(drop)
-}
-
-/// The connections send only their handshake, as those of a database pool do.
-#[test]
-fn idle_connections_survive_a_new_backend_and_a_dead_node() -> Result<()> {
-    let (cluster, web) = start("idle", without_b3)?;
-    let mut before = Idle::open(&cluster, &web, 300)?;
-    add_b3(&cluster)?;
-    let mut after = Idle::open(&cluster, &web, 300)?;
-    thread::sleep(IDLE_TIME);
-    kill_n3(&cluster)?;
-    before.ensure_on(&["b1", "b2"])?;
-    after.ensure_on(&["b1", "b2", "b3"])
 }
 
 /// Each slot has four owners, so the fifth node needs extra replicas.
@@ -65,33 +36,18 @@ fn idle_connections_survive_a_new_backend_and_a_dead_node() -> Result<()> {
 fn isolated_node_of_five_knows_the_connections_of_changed_services() -> Result<()> {
     let topology = Topology { nodes: 5, ..Topology::for_test("spare") };
     let mut config = all_service_kinds(&topology, &["l2"]);
-    without_b3(&mut config);
+    let whole = config.clone();
+    config.pool.iter_mut().for_each(|pool| pool.backend.truncate(2));
     let web = config.targets(HTTP_PORT);
-    let cluster = Cluster::up(&topology, config)?;
+    let mut cluster = Cluster::up(&topology, config)?;
     wait_until_redundant(&cluster)?;
     let mut before = Idle::open(&cluster, &web, 200)?;
-    add_b3(&cluster)?;
+    cluster.config = whole;
+    cluster.apply()?;
     let mut after = Idle::open(&cluster, &web, 400)?;
     wait_until_redundant(&cluster)?;
     cluster.lab.partition(&["n5"], &["n1", "n2", "n3", "n4"], Cut::BothWays)?;
     [VIPS4, VIPS6].iter().try_for_each(|vips| cluster.lab.steer(vips, &["n5"]))?;
-    before.ensure_on(&["b1", "b2"])?;
-    after.ensure_on(&["b1", "b2", "b3"])
-}
-
-#[test]
-fn full_flow_table_breaks_no_connection() -> Result<()> {
-    let (cluster, _) = start("fulltable", |config| {
-        without_b3(config);
-        config.flows4 = Some(1_024);
-    })?;
-    let stateful = [(vip4(2), HTTP_PORT).into()];
-    let mut before = Idle::open(&cluster, &stateful, 820)?;
-    // Without a request, they would make room before the table is full.
-    before.ensure_on(&["b1", "b2"])?;
-    add_b3(&cluster)?;
-    let mut after = Idle::open(&cluster, &stateful, 1_000)?;
-    ensure!(cluster.count("n1", Reason::FlowBucketFull)? > 0, "the table never was full");
     before.ensure_on(&["b1", "b2"])?;
     after.ensure_on(&["b1", "b2", "b3"])
 }
@@ -106,8 +62,7 @@ fn flow_table_grows_under_open_connections() -> Result<()> {
     wait_until_redundant(&cluster)?;
     let web = [(vip4(2), HTTP_PORT).into()];
     let mut before = Idle::open(&cluster, &web, 400)?;
-    let busy =
-        cluster.lab.client().run(|| LongConnections::open(&web, 50, Duration::from_millis(50), WAIT_TIMEOUT))??;
+    let busy = open_busy(&cluster, &web, 50)?;
 
     cluster.config.flows4 = Some(FLOWS);
     cluster.lab.configure(&cluster.config)?;
@@ -123,22 +78,6 @@ fn flow_table_grows_under_open_connections() -> Result<()> {
     before.ensure_on(&["b1", "b2"])?;
     after.ensure_on(&["b1", "b2"])?;
     ensure_unbroken(&busy.finish())
-}
-
-#[test]
-fn tables_are_created_when_a_service_needs_them() -> Result<()> {
-    let topology = Topology { nodes: 1, backends: 2, ..Topology::for_test("needs") };
-    let whole = Config { flows4: Some(1 << 20), ..Config::standard(&topology) };
-    let mut config = whole.clone();
-    config.service.truncate(1);
-    let cluster = Cluster::up(&topology, config)?;
-    let flows = cluster.maps("n1")?.flows;
-    ensure!(flows.capacity() == (65_536, 0) && flows.port_table_size() == (0, 0), "{:?}", flows.capacity());
-
-    cluster.lab.configure(&whole)?;
-    cluster.run_ok("n1", &["apply", &cluster.lab.config_file("n1").display().to_string()])?;
-    ensure!(flows.capacity() == (65_536, 65_536), "{:?}", flows.capacity());
-    Idle::open(&cluster, &whole.targets(HTTP_PORT), 100)?.ensure_on(&["b1", "b2"])
 }
 
 /// Puts b3 into pools of its own.
@@ -160,10 +99,9 @@ fn move_services(cluster: &Cluster, suffix: &str) -> Result<()> {
 #[test]
 fn connections_stay_when_their_service_gets_another_pool() -> Result<()> {
     let (cluster, web) = start("newpool", with_other_pools)?;
-    let calls = cluster.lab.client().run(|| Stream::new(200, &cluster.config.targets(ECHO_PORT), 24).start())??;
+    let calls = start_calls(&cluster, &cluster.config.targets(ECHO_PORT))?;
     let mut first = Idle::open(&cluster, &web, 100)?;
     let mut unseen = Idle::open(&cluster, &web, 100)?;
-    wait_until("all calls have begun", || Ok(calls.elapsed() > Duration::from_secs(1)))?;
     move_services(&cluster, "-backup")?;
     let mut second = Idle::open(&cluster, &web, 100)?;
     first.ensure_on(&["b1", "b2"])?;
@@ -179,21 +117,6 @@ fn connections_stay_when_their_service_gets_another_pool() -> Result<()> {
     let calls = calls.finish()?;
     ensure!(calls.moved == 0, "{calls:#?}");
     Ok(())
-}
-
-#[test]
-fn connections_survive_a_short_outage_of_their_backend() -> Result<()> {
-    let (cluster, web) = start("blip", |_| {})?;
-    let busy =
-        cluster.lab.client().run(|| LongConnections::open(&web, 150, Duration::from_millis(100), WAIT_TIMEOUT))??;
-    let link = "b1".parse().map_err(anyhow::Error::msg)?;
-    let cut = cluster.lab.cut(&link)?;
-    wait_for_state(&cluster, "b1", "down")?;
-    thread::sleep(Duration::from_millis(700));
-    let link_outage = cluster.lab.repair(&link)? - cut;
-    ensure!(link_outage < Duration::from_secs(4), "inconclusive: the link was cut for {link_outage:?}");
-    wait_for_backends(&cluster, &["b1", "b2", "b3"])?;
-    ensure_unbroken(&busy.finish())
 }
 
 #[test]

@@ -1,21 +1,15 @@
 //! Changes of pools under traffic.
 
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::thread;
-use std::time::{Duration, Instant};
-
 use anyhow::{Result, ensure};
-use lab::testbed::{Backend, Config, Ports, Role, Service, Topology};
-use lab::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, LongReport, Response, Stream};
+use lab::testbed::{Backend, Config, Ports, Role, Service, Topology, VIPS4, VIPS6};
+use lab::traffic::{ECHO_PORT, HTTP_PORT, LongReport};
 use redirector_base::netlink;
 use redirector_ebpf::tables::names::kind;
 
-use crate::harness::traffic::Idle;
-use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, ensure_all_ok, targets, wait_at_most, wait_until};
-
-/// Entries without old flows stop migrating after 30 s.
-const SETTLING_LIMIT: Duration = Duration::from_secs(60);
+use crate::harness::backends::wait_for_entries;
+use crate::harness::clients::{Requests, open_busy, start_calls, wait_for_lines, wait_for_replies};
+use crate::harness::consensus::wait_until_redundant;
+use crate::harness::{Cluster, all_service_kinds, ensure_all_ok, targets, wait_until};
 
 /// Returns a configuration with three backends, in which migrations end soon.
 fn three_backends(topology: &Topology, modes: &[&str]) -> Config {
@@ -55,68 +49,60 @@ fn ensure_unbroken_on(long: &LongReport, on: &str) -> Result<()> {
 fn pool_changes_break_no_connection() -> Result<()> {
     let topology = Topology { backends: 4, ..Topology::for_test("change") };
     let mut cluster = Cluster::up(&topology, three_backends(&topology, &["l2", "ipip"]))?;
-    let client = cluster.lab.client();
-    let web = targets(&cluster.config, HTTP_PORT);
-    let echo = targets(&cluster.config, ECHO_PORT);
-    let long = client.run(|| LongConnections::open(&web, 64, Duration::from_millis(150), WAIT_TIMEOUT))??;
-    let streams = client.run(|| Stream::new(480, &echo, 24).start())??;
-
-    let load = Load::new(web, 200, Duration::from_secs(12));
-    let drained = OnceLock::new();
-    let late_flows = AtomicU64::new(0);
-    let count_late = |_, response: &Response| {
-        let started = Instant::now() - response.elapsed;
-        if response.backend == "b1" && drained.get().is_some_and(|since| started > *since) {
-            late_flows.fetch_add(1, Ordering::Relaxed);
-        }
-    };
-    let never = AtomicBool::new(false);
-    let load = thread::scope(|scope| -> Result<_> {
-        let load = scope.spawn(|| client.run(|| load.run_until(&never, count_late)));
-        let changed = change_twice(&mut cluster, &drained);
-        let load = load.join().unwrap_or_else(|payload| std::panic::resume_unwind(payload));
-        changed.and(load)
-    })?;
-    ensure_all_ok(&load)?;
-    ensure!(load.backends.contains_key("b4"), "the new backend got no requests: {load:#?}");
-    ensure!(late_flows.load(Ordering::Relaxed) == 0, "{late_flows:?} new flows went to the draining backend");
-    let streams = streams.finish()?;
-    ensure!(streams.sent == streams.answered && streams.wrong == 0 && streams.moved == 0, "{streams:#?}");
+    let busy = open_busy(&cluster, &cluster.config.targets(HTTP_PORT), 64)?;
+    let calls = start_calls(&cluster, &cluster.config.targets(ECHO_PORT))?;
+    change_twice(&mut cluster)?;
+    wait_for_replies(&calls)?;
+    let calls = calls.finish()?;
+    ensure!(calls.sent == calls.answered && calls.wrong == 0 && calls.moved == 0, "{calls:#?}");
 
     // Established connections survive the removal of their backend, and an agent that starts after it.
     remove(&mut cluster, "b1");
     cluster.apply()?;
-    cluster.lab.process("n1-agent")?.kill()?;
+    cluster.lab.kill_agent("n1")?;
     cluster.lab.start_agent("n1")?;
-    wait_for_lines(&long)?;
-    ensure_unbroken_on(&long.finish(), "b1")?;
-    cluster.ensure_no_drops()
+    wait_for_lines(&busy)?;
+    cluster.ensure_no_drops()?;
+
+    // After its boot, this node has never had b1 in its configuration.
+    wait_until_redundant(&cluster)?;
+    let steer = |nodes: &[&str]| [VIPS4, VIPS6].iter().try_for_each(|vips| cluster.lab.steer(vips, nodes));
+    // As with BGP, the router sends it packets only when it serves again.
+    steer(&["n1", "n3"])?;
+    cluster.lab.kill("n2")?;
+    cluster.lab.heal()?;
+    cluster.lab.wait_until_healthy()?;
+    cluster.lab.wait_for_voters()?;
+    steer(&["n1", "n2", "n3"])?;
+    wait_for_lines(&busy)?;
+
+    change(&mut cluster, |config| {
+        config.pool.iter_mut().for_each(|pool| pool.name += "-renamed");
+        config.service.iter_mut().for_each(|service| service.pool += "-renamed");
+    })?;
+    wait_for_lines(&busy)?;
+    ensure_unbroken_on(&busy.finish(), "b1")?;
+    new_service_starts_at_zero(&mut cluster)
 }
 
 /// Adds a backend and drains another, then changes weights during the migration.
-fn change_twice(cluster: &mut Cluster, drained: &OnceLock<Instant>) -> Result<()> {
-    let topology = cluster.lab.topology().clone();
-    thread::sleep(Duration::from_secs(1));
+fn change_twice(cluster: &mut Cluster) -> Result<()> {
+    let requests = Requests::start(cluster)?;
     for pool in &mut cluster.config.pool {
         let v6 = pool.backend[0].address.is_ipv6();
-        pool.backend.push(Backend::new(&topology, 4, v6));
+        pool.backend.push(Backend::new(cluster.lab.topology(), 4, v6));
     }
     drain(cluster, "b1");
     cluster.apply()?;
-    let _ = drained.set(Instant::now());
+    let later_requests = Requests::start(cluster)?;
     for node in cluster.lab.nodes() {
         ensure!(migrating(cluster, &node, "")? > 0, "{node} has no migrating entries after a change");
     }
-    for pool in &mut cluster.config.pool {
-        pool.backend[1].weight = 3;
-    }
-    cluster.apply()
-}
+    ensure_all_ok(&requests.finish()?)?;
 
-/// Waits until every connection has exchanged many lines.
-fn wait_for_lines(long: &LongConnections) -> Result<()> {
-    let before = long.lines();
-    wait_until("connections exchange lines", || Ok(long.lines() > before + 64 * 20))
+    wait_for_entries(cluster, &["b2", "b3", "b4"])?;
+    change(cluster, |config| config.pool.iter_mut().for_each(|pool| pool.backend[1].weight = 3))?;
+    later_requests.ensure_served_by(&["b2", "b3", "b4"])
 }
 
 /// Returns how many backends with this name still have a registered id.
@@ -128,18 +114,15 @@ fn registered_ids(cluster: &Cluster, node: &str, backend: &str) -> Result<usize>
 
 #[test]
 fn migration_lasts_until_old_flows_end() -> Result<()> {
-    let topology = Topology { nodes: 1, ..Topology::for_test("migration") };
+    let topology = Topology { nodes: 1, ..Topology::for_test("migration") }.with_fast_planner();
     let mut cluster = Cluster::up(&topology, three_backends(&topology, &["l2"]))?;
     let web = targets(&cluster.config, HTTP_PORT);
-    let client = cluster.lab.client();
     // So many that each of the four pools has one on b1.
-    let long = client.run(|| LongConnections::open(&web, 120, Duration::from_millis(150), WAIT_TIMEOUT))??;
+    let long = open_busy(&cluster, &web, 120)?;
     drain(&mut cluster, "b1");
     cluster.apply()?;
     let all = migrating(&cluster, "n1", "")?;
-    wait_at_most(SETTLING_LIMIT, "entries without old flows stop migrating", || {
-        Ok(migrating(&cluster, "n1", "")? < all / 2)
-    })?;
+    wait_until("entries without old flows stop migrating", || Ok(migrating(&cluster, "n1", "")? < all / 2))?;
     ensure!(
         migrating(&cluster, "n1", "stateless")? > 0 && migrating(&cluster, "n1", "stateful")? > 0,
         "entries with old flows stopped migrating"
@@ -164,33 +147,18 @@ fn is_kept_resolved(cluster: &Cluster, host: Role) -> Result<bool> {
     Ok(neighbours.iter().any(|entry| entry.managed && host.addresses().contains(&entry.address)))
 }
 
-#[test]
-fn renamed_pools_keep_their_connections_and_new_services_start_at_zero() -> Result<()> {
-    let topology = Topology { nodes: 2, ..Topology::for_test("rename") };
-    let mut cluster = Cluster::up(&topology, all_service_kinds(&topology, &["l2"]))?;
-    let web = cluster.config.targets(HTTP_PORT);
-    let mut before = Idle::open(&cluster, &web, 100)?;
-    before.ensure_on(&["b1", "b2", "b3"])?;
-    change(&mut cluster, |config| config.pool.iter_mut().for_each(|pool| pool.backend.truncate(2)))?;
-    let mut after = Idle::open(&cluster, &web, 100)?;
-    change(&mut cluster, |config| {
-        config.pool.iter_mut().for_each(|pool| pool.name += "-renamed");
-        config.service.iter_mut().for_each(|service| service.pool += "-renamed");
-    })?;
-    before.ensure_on(&["b1", "b2", "b3"])?;
-    after.ensure_on(&["b1", "b2"])?;
-
-    // The next service gets the id of the first one.
+/// The next service gets the id of the first one.
+fn new_service_starts_at_zero(cluster: &mut Cluster) -> Result<()> {
     let packets = |cluster: &Cluster| {
         let services: Vec<redirector::api::view::Service> = cluster.lab.ask("n1", &["get", "services"])?;
         anyhow::Ok(services.iter().map(|service| service.packets).sum::<u64>())
     };
-    change(&mut cluster, |config| config.service.truncate(1))?;
-    ensure!(packets(&cluster)? > 0, "the first service has had no traffic");
+    change(cluster, |config| config.service.truncate(1))?;
+    ensure!(packets(cluster)? > 0, "the first service has had no traffic");
     let next = Service { name: "next".into(), ports: Ports::One(81), ..cluster.config.service[0].clone() };
-    change(&mut cluster, |config| config.service.clear())?;
-    change(&mut cluster, |config| config.service.push(next))?;
-    ensure!(packets(&cluster)? == 0, "a new service has inherited {} packets", packets(&cluster)?);
+    change(cluster, |config| config.service.clear())?;
+    change(cluster, |config| config.service.push(next))?;
+    ensure!(packets(cluster)? == 0, "a new service has inherited {} packets", packets(cluster)?);
     Ok(())
 }
 

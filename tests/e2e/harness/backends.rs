@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use lab::testbed::Json;
 use lab::traffic::{ECHO_PORT, HTTP_PORT, ask, fetch};
+use redirector::api::view::Backend;
 
+use crate::harness::traffic::Idle;
 use crate::harness::{Cluster, wait_until};
 
 /// Time limit for one try. A lost SYN is repeated only after a second.
@@ -45,4 +47,26 @@ pub(crate) fn has_state(cluster: &Cluster, backend: &str, state: &str) -> Result
 
 pub(crate) fn wait_for_state(cluster: &Cluster, backend: &str, state: &str) -> Result<()> {
     wait_until(&format!("{backend} is {state}"), || has_state(cluster, backend, state))
+}
+
+/// Returns `get backends` of a node.
+pub(crate) fn backends(cluster: &Cluster, node: &str) -> Result<Vec<Backend>> {
+    cluster.lab.ask(node, &["get", "backends"])
+}
+
+/// Waits until these backends have Maglev entries in all of their pools on every node, and the others have none.
+pub(crate) fn wait_for_entries(cluster: &Cluster, with: &[&str]) -> Result<()> {
+    for node in cluster.lab.nodes() {
+        wait_until(&format!("on {node} only {with:?} have entries"), || {
+            Ok(backends(cluster, &node)?
+                .iter()
+                .all(|backend| (backend.entries > 0) == with.contains(&backend.name.as_str())))
+        })?;
+    }
+    Ok(())
+}
+
+/// Checks that new connections to all web services work at once, and reach exactly these backends.
+pub(crate) fn ensure_new_connections_reach(cluster: &Cluster, backends: &[&str]) -> Result<()> {
+    Idle::open(cluster, &cluster.config.targets(HTTP_PORT), 80)?.ensure_on(backends)
 }

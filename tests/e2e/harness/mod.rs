@@ -3,10 +3,10 @@
 pub(crate) mod agents;
 pub(crate) mod backends;
 pub(crate) mod bird;
+pub(crate) mod clients;
 pub(crate) mod consensus;
 pub(crate) mod examples;
 pub(crate) mod flows;
-pub(crate) mod loss;
 pub(crate) mod programs;
 pub(crate) mod raw_frames;
 pub(crate) mod requests;
@@ -34,8 +34,6 @@ use redirector_tables::committed::ClusterTables as _;
 
 /// Time limit for any expected event, on a busy machine too.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time limit for a node without an agent to lose its slots. The cluster waits 30 s for the agent.
-pub(crate) const AGENT_DOWN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit for a node that is healthy again to get its full share of the slots. That is four steps of 6 s.
 pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit for a reply.

@@ -10,7 +10,6 @@ use std::time::Duration;
 use std::{slice, thread};
 
 use anyhow::{Context, Result, ensure};
-use lab::traffic::{ECHO_PORT, HTTP_PORT};
 use redirector_base::clock::timespec;
 use rustix::event::{PollFd, PollFlags, poll};
 use socket2::{Domain, Socket, Type};
@@ -66,18 +65,6 @@ pub(crate) fn wait_for_connection(listeners: &[TcpListener]) {
     let mut events: Vec<_> = listeners.iter().map(|listener| PollFd::new(listener, PollFlags::IN)).collect();
     // A signal only ends the wait early.
     let _ = poll(&mut events, Some(&timespec(Duration::from_millis(50))));
-}
-
-/// Lets a backend's host refuse everything, as after the end of its servers.
-pub(crate) fn refuse(cluster: &Cluster, backend: &str) -> Result<()> {
-    let rules = format!(
-        "add table inet wall; add chain inet wall in {{ type filter hook input priority 0; }}; add rule inet wall in \
-         tcp dport {{ {HTTP_PORT}, {HEALTH_PORT} }} reject with tcp reset; add rule inet wall in udp dport \
-         {ECHO_PORT} reject"
-    );
-    let output = cluster.lab.host(backend)?.command("nft").arg(rules).output()?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    Ok(())
 }
 
 /// Connects from this port.

@@ -1,8 +1,6 @@
 //! The console in Chromium, while a node dies and an agent hangs.
 
 use std::net::TcpListener;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -12,6 +10,7 @@ use redirector::api::view::Rates;
 use redirector::api::why::Explanation;
 
 use super::browser::Browser;
+use crate::harness::clients::Requests;
 use crate::harness::{Cluster, wait_until};
 
 #[test]
@@ -24,7 +23,9 @@ fn console_shows_a_dead_node_and_says_when_it_is_stale() -> Result<()> {
     page.wait_for_text("#status", "3 alive")?;
     page.wait_for_text(&format!("[data-key='vip {}']", vip4(1)), "held by n")?;
     page.wait_for_text("#freshness", "live")?;
-    with_traffic(&cluster, || ensure_rates_are_shown(&cluster, &mut page))?;
+    let requests = Requests::of(&cluster, Load::new(cluster.config.targets(HTTP_PORT), 40, Duration::from_secs(240)))?;
+    ensure_rates_are_shown(&cluster, &mut page)?;
+    requests.finish()?;
     ensure_why_matches_command(&cluster, &mut page)?;
 
     page.evaluate("filter.value = 'stateful6'; filter.dispatchEvent(new Event('input'))")?;
@@ -75,17 +76,6 @@ fn ensure_dead_node_keeps_colour_and_past(page: &mut Browser) -> Result<()> {
     let past = page.evaluate("document.querySelector('.plot .curve.series-1').getBBox().height")?;
     ensure!(past.as_f64() > Some(0.0), "the plot does not have the traffic that n2 has served");
     Ok(())
-}
-
-fn with_traffic(cluster: &Cluster, work: impl FnOnce() -> Result<()>) -> Result<()> {
-    let load = Load::new(cluster.config.targets(HTTP_PORT), 40, Duration::from_secs(240));
-    let stop = AtomicBool::new(false);
-    thread::scope(|scope| {
-        scope.spawn(|| cluster.lab.client().run(|| load.run_until(&stop, |_, _| ())));
-        let result = work();
-        stop.store(true, Ordering::Relaxed);
-        result
-    })
 }
 
 fn ensure_rates_are_shown(cluster: &Cluster, page: &mut Browser) -> Result<()> {
