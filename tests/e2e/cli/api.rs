@@ -93,14 +93,13 @@ fn set_weight(weight: u32, expect: u64) -> String {
     json!({"expect": expect, "edits": [edit]}).to_string()
 }
 
-fn topology(name: &str) -> Topology {
-    Topology { nodes: 1, backends: 2, ..Topology::for_test(name) }
-}
-
 #[test]
 fn curl_reads_and_changes_a_node() -> Result<()> {
-    let topology = topology("api");
-    let cluster = Cluster::up(&topology, Config::standard(&topology))?;
+    let topology = Topology { nodes: 1, backends: 2, ..Topology::for_test("api") };
+    let cluster = Cluster::without_agents(&topology, Config::standard(&topology))?;
+    start_agent_with_group(&cluster)?;
+    group_reads_without_root_and_changes_nothing(&cluster)?;
+
     let curl = Curl::of(&cluster, None);
     views_are_those_of_the_commands(&cluster, &curl)?;
     flows_come_in_pages(&cluster, &curl)?;
@@ -190,7 +189,7 @@ fn change_needs_its_version_and_is_followed(cluster: &Cluster, curl: &Curl) -> R
     ensure!(changed.version.0 == version + 1 && changed.changes.len() == 1, "{changed:?}");
     let late: Problem = curl.send("PATCH", "/v1/config", &set_weight(8, version), 409)?;
     ensure!(late.present == Some(ConfigVersion(version + 1)) && curl.version()? == version + 1, "{late:?}");
-    wait_until("the change is shown", || Ok(followers.iter().all(|one| one.log_tail().contains("stateful4/b1"))))
+    wait_until("the change is shown", || Ok(followers.iter().all(|one| one.log_tail().contains("6 -> 7"))))
 }
 
 fn versions_are_listed_undone_and_confirmed(cluster: &Cluster, curl: &Curl) -> Result<()> {
@@ -227,16 +226,12 @@ fn guide_works_as_written(cluster: &Cluster, curl: &Curl) -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn group_reads_without_root_and_changes_nothing() -> Result<()> {
-    let topology = topology("group");
-    let cluster = Cluster::without_agents(&topology, Config::standard(&topology))?;
-    start_agent_with_group(&cluster)?;
-    let [root, member, stranger] = [None, Some(GROUP), Some(NOBODY)].map(|group| Curl::of(&cluster, group));
+fn group_reads_without_root_and_changes_nothing(cluster: &Cluster) -> Result<()> {
+    let [root, member, stranger] = [None, Some(GROUP), Some(NOBODY)].map(|group| Curl::of(cluster, group));
     wait_until("a change is possible", || {
         Ok(root
             .version()
-            .and_then(|version| root.send::<Changed>("PATCH", "/v1/config", &set_weight(7, version), 200))
+            .and_then(|version| root.send::<Changed>("PATCH", "/v1/config", &set_weight(6, version), 200))
             .is_ok())
     })?;
     let refused = stranger.command("/v1/version").output()?;
@@ -245,7 +240,7 @@ fn group_reads_without_root_and_changes_nothing() -> Result<()> {
         member.get::<Value>(&format!("/v1/{view}"))?;
     }
     member_has_no_secrets_and_no_changes(&root, &member)?;
-    commands_work_for_a_member(&cluster, &member)?;
+    commands_work_for_a_member(cluster, &member)?;
     members_cannot_lock_root_out(&root, &member)
 }
 

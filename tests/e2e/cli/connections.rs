@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket};
 
 use anyhow::{Context as _, Result, ensure};
-use lab::testbed::{Config, Topology, VIPS4, vip4};
+use lab::testbed::{VIPS4, vip4};
 use lab::traffic::{ECHO_PORT, HTTP_PORT, fetch};
 use redirector::api::view::{Backend, Service};
 use redirector_ebpf::reason::Reason;
@@ -17,17 +17,15 @@ const CONNECTIONS: u64 = 30;
 /// Connections by service, and by backend as `pool/name`.
 type Counts = BTreeMap<String, u64>;
 
-#[test]
-fn connections_are_counted_once_in_the_cluster() -> Result<()> {
-    let topology = Topology { nodes: 2, backends: 2, ..Topology::for_test("counts") };
-    let cluster = Cluster::up(&topology, Config::standard(&topology).with_echo())?;
-    wait_until_redundant(&cluster)?;
+/// Needs two nodes that have had no clients yet.
+pub(super) fn connections_are_counted_once_in_the_cluster(cluster: &Cluster) -> Result<()> {
+    wait_until_redundant(cluster)?;
     cluster.lab.steer(VIPS4, &["n1"])?;
 
     let made = cluster.lab.client().run(connect)??;
-    let mut counted = counts(&cluster)?;
+    let mut counted = counts(cluster)?;
     ensure!(cluster.count("n1", Reason::Forwarded)? > 0, "no packet went to its owner");
-    let repeated = repeated_syns(&cluster)?;
+    let repeated = repeated_syns(cluster)?;
     counted.retain(|_, count| *count > 0);
     let is_right = |(name, count): (&String, &u64)| (*count..=count + repeated).contains(&counted[name]);
     ensure!(counted.keys().eq(made.keys()) && made.iter().all(is_right), "made {made:?}, counted {counted:?}");

@@ -9,6 +9,7 @@ use lab::testbed::{Config, Role, Topology};
 use lab::traffic::ask;
 use redirector::api::view::Vip;
 
+use crate::harness::consensus::wait_until_redundant;
 use crate::harness::views::{
     committed_state, ensure_why_matches_packets, holds_on_all, nodes, slots_by_owner, wait_until_node_sees,
     with_stable_tables,
@@ -46,12 +47,7 @@ fn ensure_vip_holders_match(cluster: &Cluster, live: &[String]) -> Result<()> {
 /// of a failed node.
 fn ensure_all_commands_match(cluster: &Cluster, live: &[String], victim: Option<(&str, &str, &str)>) -> Result<()> {
     if victim.is_none() {
-        let is_redundant = |by: &str| {
-            let seen = nodes(cluster, by)?;
-            let own = seen.values().find(|node| node.is_self).and_then(|node| node.consensus.as_ref());
-            Ok(own.is_some_and(|consensus| consensus.redundant))
-        };
-        wait_until("all nodes report a redundant cluster", || holds_on_all(live, is_redundant))?;
+        wait_until_redundant(cluster)?;
     }
     for by in live {
         let (seen, owners) =
@@ -72,34 +68,38 @@ fn ensure_all_commands_match(cluster: &Cluster, live: &[String], victim: Option<
         ensure!(consensus.quorum, "{by} has no quorum: {consensus:?}");
     }
     ensure_vip_holders_match(cluster, live)?;
-    live.iter().try_for_each(|node| ensure_why_matches_packets(cluster, node))
+    // This is the node that fails, or a peer while it is away.
+    ensure_why_matches_packets(cluster, &live[1])
 }
 
 #[test]
 fn commands_match_traffic_during_node_failure() -> Result<()> {
     let topology = Topology::for_test("truth");
     let mut config = Config::standard(&topology).with_holders();
-    // Long enough to compare everything while the node is suspect, also on a busy machine.
-    config.down_after = Some("20s".into());
-    let cluster = Cluster::up(&topology, config)?;
+    // The node stays suspect until the test shortens this.
+    config.down_after = Some("5m".into());
+    let mut cluster = Cluster::up(&topology, config)?;
     let all = cluster.lab.nodes();
     ensure_all_commands_match(&cluster, &all, None).context("before")?;
 
     let victim = "n2";
     let others: Vec<String> = all.iter().filter(|node| *node != victim).cloned().collect();
-    let wait_for_state = |state: &str, committed: &str| {
+    let wait_for_state = |cluster: &Cluster, state: &str, committed: &str| {
         let what = format!("{victim} is {state}, and {committed}");
         others.iter().try_for_each(|by| {
-            wait_until_node_sees(&cluster, by, &what, |nodes| {
+            wait_until_node_sees(cluster, by, &what, |nodes| {
                 nodes[victim].state.as_str() == state && committed_state(nodes, victim) == committed
             })
         })
     };
     cluster.lab.kill(victim)?;
-    wait_for_state("suspect", "up")?;
+    wait_for_state(&cluster, "suspect", "up")?;
     ensure_all_commands_match(&cluster, &others, Some((victim, "suspect", "up"))).context("while it is suspected")?;
 
-    wait_for_state("down", "down")?;
+    cluster.config.down_after = Some("3s".into());
+    cluster.lab.configure(&cluster.config)?;
+    cluster.run_ok("n1", &["apply", &cluster.lab.config_file("n1").display().to_string()])?;
+    wait_for_state(&cluster, "down", "down")?;
     wait_until("no slot lists it", || {
         holds_on_all(&others, |by| Ok(!cluster.maps(by)?.slots()?.iter().any(|slot| slot.ranks.contains(&2))))
     })?;

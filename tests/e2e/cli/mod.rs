@@ -3,7 +3,7 @@
 mod api;
 mod closed_pipe;
 mod connections;
-mod long;
+mod description;
 mod maps;
 mod matches_traffic;
 mod output;

@@ -1,6 +1,7 @@
 //! The form of output: width of tables, colour, and formats of the log.
 
-use std::fs::{self, Permissions};
+use std::fs;
+use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 
 use anyhow::{Context as _, Result, ensure};
@@ -10,19 +11,23 @@ use redirector::api::view::Backend;
 use serde_json::Value;
 use xtask::step;
 
+use super::connections::connections_are_counted_once_in_the_cluster;
+use super::tracing::trace_shows_both_paths_and_survives_agent_restart;
 use crate::harness::{Cluster, REPLY_TIMEOUT, output_text, wait_until};
 
 const ESCAPE: char = '\x1b';
 
 #[test]
-fn output_suits_its_reader() -> Result<()> {
+fn commands_count_trace_and_suit_their_reader() -> Result<()> {
     let topology = Topology { nodes: 2, backends: 2, ..Topology::for_test("output") };
     let mut config = Config::standard(&topology).with_echo();
     config.pool[0].backend[1].weight = 3;
     let cluster = Cluster::up(&topology, config)?;
     wait_until("all is well", || Ok(cluster.run("n1", &["status"])?.status.success()))?;
+    connections_are_counted_once_in_the_cluster(&cluster)?;
     runbooks_work_as_written(&cluster)?;
     colour_needs_a_terminal(&cluster)?;
+    trace_shows_both_paths_and_survives_agent_restart(&cluster)?;
     tables_fit_100_columns(&cluster)?;
     log_is_json_with_priorities(&cluster)
 }

@@ -8,8 +8,8 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Context as _, Result, ensure};
-use lab::testbed::{Backend, BackendPath, Config, Cut, Pool, Ports, Role, Service, Topology, VIPS4, Vip, binary, vip4};
-use lab::traffic::{ECHO_PORT, HTTP_PORT, fetch};
+use lab::testbed::{Backend, BackendPath, Config, Cut, Pool, Ports, Role, Service, Topology, Vip, binary, vip4};
+use lab::traffic::ECHO_PORT;
 use redirector::api::view::{ProblemKind, Summary};
 use xtask::step;
 
@@ -300,23 +300,4 @@ fn healthy_cluster_has_no_problem_until_nodes_fail() -> Result<()> {
     wait_until("n1 has lost quorum", || {
         Ok(status(&cluster, "n1")?.problems.iter().any(|problem| problem.cause.contains("no quorum")))
     })
-}
-
-#[test]
-fn driver_that_drops_is_named_on_every_node() -> Result<()> {
-    let topology = Topology { nodes: 2, backends: 1, between: true, ..Topology::for_test("driver") };
-    let cluster = Cluster::without_agents(&topology, Config::standard(&topology))?;
-    // Heartbeats take another interface, so only clients notice the fault.
-    cluster.lab.join_nodes_by_fabric_a()?;
-    cluster.lab.start_agents()?;
-    cluster.lab.steer(VIPS4, &["n2"])?;
-    wait_for(&cluster, &["n1", "n2"], &[])?;
-    cluster.lab.host("bridge")?.ip(&["link set dev n2 xdpdrv off"])?;
-    wait_until("a request is lost, and n1 knows why", || {
-        let request = || fetch((vip4(1), HTTP_PORT).into(), "/", None, Duration::from_millis(300));
-        Ok(cluster.lab.client().run(request)?.is_err() && !status(&cluster, "n1")?.problems.is_empty())
-    })?;
-    let summary = wait_for(&cluster, &["n1", "n2"], &["driver-drops n2"])?;
-    ensure!(summary.backends.iter().all(|backends| backends.state == "alive"), "{summary:#?}");
-    Ok(())
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
-use lab::testbed::{Config, Json, Topology};
+use lab::testbed::{Json, VIPS4};
 use lab::traffic::{HTTP_PORT, ask, fetch};
 
 use crate::harness::{Cluster, REPLY_TIMEOUT, wait_until};
@@ -34,10 +34,8 @@ fn wait_for_traces(cluster: &Cluster, vip: SocketAddr) -> Result<()> {
     })
 }
 
-#[test]
-fn trace_shows_both_paths_and_survives_agent_restart() -> Result<()> {
-    let topology = Topology { nodes: 1, backends: 1, ..Topology::for_test("trace") };
-    let cluster = Cluster::up(&topology, Config::standard(&topology))?;
+pub(super) fn trace_shows_both_paths_and_survives_agent_restart(cluster: &Cluster) -> Result<()> {
+    cluster.lab.steer(VIPS4, &["n1"])?;
     let vip = cluster.config.targets(HTTP_PORT)[0];
     let trace = cluster.lab.spawn("n1", "trace", cluster.lab.redirector("n1", &["trace", "-o", "json"])?)?;
     let is_on = || Ok(cluster.maps("n1")?.node.get(&0, 0)?.trace != 0);
@@ -45,12 +43,12 @@ fn trace_shows_both_paths_and_survives_agent_restart() -> Result<()> {
         ensure!(trace.alive(), "the trace has ended: {}", trace.log_tail());
         is_on()
     })?;
-    wait_for_traces(&cluster, vip)?;
+    wait_for_traces(cluster, vip)?;
 
     cluster.lab.process("n1-agent")?.stop()?;
     cluster.lab.start_agent("n1")?;
     wait_until("the trace is on again", is_on)?;
-    wait_for_traces(&cluster, vip)?;
+    wait_for_traces(cluster, vip)?;
 
     trace.signal(libc::SIGHUP);
     wait_until("the trace ends and is off", || Ok(!trace.alive() && !is_on()?))

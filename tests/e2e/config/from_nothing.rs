@@ -9,6 +9,7 @@ use lab::traffic::{HTTP_PORT, fetch};
 use redirector::api::view::ProblemKind;
 use redirector_config::text;
 
+use crate::harness::backends::ensure_new_connections_reach;
 use crate::harness::traffic::Idle;
 use crate::harness::views::problems;
 use crate::harness::{Cluster, REPLY_TIMEOUT, wait_until};
@@ -16,7 +17,7 @@ use crate::harness::{Cluster, REPLY_TIMEOUT, wait_until};
 #[test]
 fn site_is_built_by_add_and_can_lose_its_last_backend() -> Result<()> {
     let topology = Topology { nodes: 1, backends: 1, ..Topology::for_test("nothing") };
-    let cluster = Cluster::without_agents(&topology, Config::standard(&topology))?;
+    let cluster = Cluster::without_agents(&topology, Config { flows4: Some(1 << 20), ..Config::standard(&topology) })?;
     let file = cluster.lab.config_file("n1");
     // The lab's nodes share CPUs, so soft interrupts say nothing about their load.
     fs::write(&file, text::with_shared(&fs::read_to_string(&file)?, "[shedding]\ncount_softirq = false\n")?)?;
@@ -48,5 +49,16 @@ fn site_is_built_by_add_and_can_lose_its_last_backend() -> Result<()> {
 
     run(&add_backend)?;
     wait_until("the service is served again", is_served)?;
-    idle.ensure_on(&["b1"])
+    idle.ensure_on(&["b1"])?;
+    tables_are_created_when_a_service_needs_them(&cluster)
+}
+
+fn tables_are_created_when_a_service_needs_them(cluster: &Cluster) -> Result<()> {
+    let flows = cluster.maps("n1")?.flows;
+    ensure!(flows.capacity() == (65_536, 0) && flows.port_table_size() == (0, 0), "{:?}", flows.capacity());
+
+    cluster.lab.configure(&cluster.config)?;
+    cluster.run_ok("n1", &["apply", "--force", &cluster.lab.config_file("n1").display().to_string()])?;
+    ensure!(flows.capacity() == (65_536, 65_536), "{:?}", flows.capacity());
+    ensure_new_connections_reach(cluster, &["b1"])
 }

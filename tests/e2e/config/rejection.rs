@@ -7,9 +7,9 @@ use std::{fs, io};
 
 use anyhow::{Context, Result, ensure};
 use aya::maps::MapData;
-use lab::testbed::{Config, Topology};
 use redirector_dataplane::program::load;
 
+use super::next_file;
 use crate::harness::Cluster;
 
 /// Prefixes of maps that XDP, the timer or packets change, and of pins that are no maps.
@@ -47,31 +47,29 @@ const VOLATILE: &[&str] = &[
     "program-",
 ];
 
-#[test]
-fn rejected_configuration_changes_nothing() -> Result<()> {
-    let topology = Topology { nodes: 1, backends: 2, ..Topology::for_test("refusal") };
-    let cluster = Cluster::up(&topology, Config::standard(&topology))?;
+/// Needs a single node that has been at rest since its start.
+pub(super) fn rejected_configuration_changes_nothing(cluster: &Cluster) -> Result<()> {
     let good = fs::read_to_string(cluster.lab.config_file("n1"))?;
     let before = dump(&load::directory(&cluster.pins("n1")?))?;
     ensure!(before.len() > 20 && before.values().any(|values| values.len() > 1), "the dump has too few maps");
-    let version = cluster.run_ok("n1", &["apply", "--dry-run", &file(&cluster, &good)?])?;
+    let version = cluster.run_ok("n1", &["apply", "--dry-run", &next_file(cluster, &good)?])?;
 
     let line = good.lines().position(|line| line == "weight = 1").context("no weight in the file")? + 1;
     let wrong =
         good.replacen("weight = 1", "weight = 0", 1).replacen("address = \"10.77.2.2\"", "adress = \"10.77.2.2\"", 1);
-    let path = file(&cluster, &wrong)?;
+    let path = next_file(cluster, &wrong)?;
     let error = cluster.run_err("n1", &["apply", &path])?;
     for part in [format!("{path}:{line}"), "weight".into(), "adress".into()] {
         ensure!(error.contains(&part), "`{part}` is not in: {error}");
     }
 
     let other = good.replacen("weight = 1", "weight = 2", 1);
-    let path = file(&cluster, &other)?;
+    let path = next_file(cluster, &other)?;
     let error = cluster.run_err("n1", &["apply", &path, "--expect-version", "99"])?;
     ensure!(error.contains("99") && error.contains("--dry-run"), "{error}");
 
     let elsewhere = good.replacen("/data\"", "/other\"", 1);
-    let error = cluster.run_err("n1", &["apply", &file(&cluster, &elsewhere)?])?;
+    let error = cluster.run_err("n1", &["apply", &next_file(cluster, &elsewhere)?])?;
     ensure!(error.contains("[node]"), "{error}");
 
     let after = dump(&load::directory(&cluster.pins("n1")?))?;
@@ -79,17 +77,10 @@ fn rejected_configuration_changes_nothing() -> Result<()> {
         ensure!(after.get(map) == Some(values), "{map} was changed");
     }
     ensure!(
-        cluster.run_ok("n1", &["apply", "--dry-run", &file(&cluster, &good)?])? == version,
+        cluster.run_ok("n1", &["apply", "--dry-run", &next_file(cluster, &good)?])? == version,
         "the version was changed"
     );
     Ok(())
-}
-
-/// Writes a configuration beside the node's own, and returns its path.
-fn file(cluster: &Cluster, text: &str) -> Result<String> {
-    let path = cluster.lab.config_file("n1").with_file_name("next.toml");
-    fs::write(&path, text)?;
-    Ok(path.display().to_string())
 }
 
 type Values = BTreeMap<Vec<u8>, Vec<u8>>;

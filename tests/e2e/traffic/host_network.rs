@@ -8,8 +8,10 @@ use anyhow::{Context as _, Result, ensure};
 use lab::testbed::{Config, Role, Topology, vip6};
 use lab::traffic::{HTTP_PORT, fetch};
 use redirector::api::view::ProblemKind;
+use redirector_base::bpf::link::Link;
 use redirector_base::net::arp_nd::packet::solicited_node;
 use redirector_base::net::interface;
+use redirector_dataplane::program::load;
 use redirector_ebpf::tables::path::PERMANENT;
 use redirector_tables::address::ip;
 use xtask::step;
@@ -46,12 +48,8 @@ fn node_follows_its_addresses_neighbours_and_interface() -> Result<()> {
     )
 }
 
-#[test]
-fn backends_with_new_mac_addresses_are_found_without_an_announcement() -> Result<()> {
-    on_single_node("newmacs", &[backends_change_their_mac_addresses])
-}
-
 fn backends_change_their_mac_addresses(cluster: &mut Cluster) -> Result<()> {
+    wait_until_served(cluster)?;
     // The kernel must not age its entries by itself.
     let freeze =
         ["arp_cache", "ndisc_cache"].map(|table| format!("ntable change name {table} dev eth0 base_reachable 3600000"));
@@ -150,8 +148,16 @@ fn dead_backend_is_noticed(cluster: &mut Cluster) -> Result<()> {
 }
 
 #[test]
-fn node_serves_behind_snooping_and_on_a_bridge() -> Result<()> {
-    on_single_node("snoop", &[vip_is_found_without_an_agent, port_of_a_bridge_is_refused])
+fn node_serves_behind_snooping_on_a_bridge_and_after_silent_changes() -> Result<()> {
+    on_single_node(
+        "snoop",
+        &[
+            lost_program_is_attached_again,
+            vip_is_found_without_an_agent,
+            backends_change_their_mac_addresses,
+            port_of_a_bridge_is_refused,
+        ],
+    )
 }
 
 fn vip_is_found_without_an_agent(cluster: &mut Cluster) -> Result<()> {
@@ -203,4 +209,18 @@ fn port_of_a_bridge_is_refused(cluster: &mut Cluster) -> Result<()> {
     cluster.run_ok("n1", &["apply", &file.display().to_string()])?;
     ensure!(problems(cluster, "n1", ProblemKind::FileNotApplied)?.is_empty(), "the file is still provisional");
     dead_backend_is_noticed(cluster)
+}
+
+/// vmxnet3 loses its program when the NIC is reset. This test detaches the BPF link instead.
+fn lost_program_is_attached_again(cluster: &mut Cluster) -> Result<()> {
+    Link::open(&load::directory(&cluster.pins("n1")?).join("link-eth0"))?.detach()?;
+    ensure!(cluster.program("n1")?.is_none(), "the program is still there");
+    cluster.lab.host("n1")?.ip(&["link set eth0 mtu 1550"])?;
+    wait_until("the program is back", || Ok(cluster.program("n1")?.is_some()))?;
+    // The node has released its VIPs, and must acquire them again.
+    cluster.lab.client().ip(&["neighbour flush dev eth0"])?;
+    wait_until_served(cluster)?;
+    let events = cluster.run_ok("n1", &["get", "events"])?;
+    ensure!(events.contains("eth0: the driver dropped the XDP program, reattached it"), "{events}");
+    Ok(())
 }

@@ -5,10 +5,8 @@ use std::net::{SocketAddr, UdpSocket};
 
 use anyhow::{Context as _, Result, ensure};
 use aya::programs::{Xdp, XdpMode};
-use lab::testbed::{BackendPath, Config, Topology};
+use lab::testbed::{BackendPath, Topology};
 use lab::traffic::{ECHO_PORT, HTTP_PORT, fetch};
-use redirector_base::bpf::link::Link;
-use redirector_dataplane::program::load;
 use redirector_ebpf::reason::Reason;
 use redirector_health::doctor;
 use redirector_health::doctor::TestMode;
@@ -16,9 +14,18 @@ use redirector_health::doctor::TestMode;
 use crate::harness::servers::set_mtu_probing;
 use crate::harness::{Cluster, REPLY_TIMEOUT, all_service_kinds, targets, wait_until};
 
-fn start_cluster(name: &str) -> Result<Cluster> {
-    let topology = Topology { nodes: 1, backends: 1, ..Topology::for_test(name) };
-    Cluster::without_agents(&topology, all_service_kinds(&topology, &["l2", "ipip"]))
+#[test]
+fn second_interface_is_attached_in_the_same_mode_and_restored() -> Result<()> {
+    let topology = Topology { nodes: 1, backends: 1, ..Topology::for_test("interfaces") };
+    let mut cluster = Cluster::without_agents(&topology, all_service_kinds(&topology, &["l2", "ipip"]))?;
+    for check in [attaching_is_all_or_nothing, all_interfaces_run_in_one_mode, long_packets_get_replies_in_generic_mode]
+    {
+        check(&cluster)?;
+        cluster.run_ok("n1", &["unload"])?;
+        cluster.lab.host("n1")?.ip(&["link delete eth1"])?;
+        wait_until("nothing is attached", || Ok(cluster.program("n1")?.is_none()))?;
+    }
+    vlan_tags_are_kept_while_a_program_is_attached(&mut cluster)
 }
 
 /// Writes these interfaces and modes to the node's configuration.
@@ -47,9 +54,7 @@ fn link_info(cluster: &Cluster, interface: &str) -> Result<String> {
     Ok(String::from_utf8(link.stdout)?)
 }
 
-#[test]
-fn attaching_is_all_or_nothing() -> Result<()> {
-    let cluster = start_cluster("allornone")?;
+fn attaching_is_all_or_nothing(cluster: &Cluster) -> Result<()> {
     let node = cluster.lab.host("n1")?;
     node.ip(&["link add eth1 type veth peer name far1", "link set eth1 up", "link set far1 up"])?;
     // An XDP program of another application. Dropping `other` detaches it.
@@ -59,7 +64,7 @@ fn attaching_is_all_or_nothing() -> Result<()> {
     node.run(|| program.attach("eth1", XdpMode::Driver))??;
 
     let both = [("eth0", "auto"), ("eth1", "auto")];
-    set_interfaces(&cluster, &both)?;
+    set_interfaces(cluster, &both)?;
     let ensure_rejected = || -> Result<()> {
         let error = cluster.run_err("n1", &["load"])?;
         ensure!(error.contains("cannot attach to eth1") && error.contains("another XDP program"), "{error}");
@@ -68,56 +73,52 @@ fn attaching_is_all_or_nothing() -> Result<()> {
         Ok(())
     };
     ensure_rejected()?;
-    ensure!(cluster.program("n1")?.is_none(), "eth0 still has a program: {}", link_info(&cluster, "eth0")?);
+    ensure!(cluster.program("n1")?.is_none(), "eth0 still has a program: {}", link_info(cluster, "eth0")?);
     ensure!(!cluster.pins("n1")?.exists(), "maps are still pinned");
 
-    set_interfaces(&cluster, &both[..1])?;
+    set_interfaces(cluster, &both[..1])?;
     cluster.run_ok("n1", &["load"])?;
     let before = cluster.program("n1")?;
-    ensure_requests_succeed(&cluster)?;
-    set_interfaces(&cluster, &both)?;
+    ensure_requests_succeed(cluster)?;
+    set_interfaces(cluster, &both)?;
     ensure_rejected()?;
     ensure!(before.is_some() && cluster.program("n1")? == before, "the running data plane was changed");
-    ensure_requests_succeed(&cluster)?;
+    ensure_requests_succeed(cluster)?;
 
     drop(other);
     cluster.run_ok("n1", &["load"])?;
-    ensure!(link_info(&cluster, "eth1")?.contains("xdp "), "{}", link_info(&cluster, "eth1")?);
-    ensure_requests_succeed(&cluster)
+    ensure!(link_info(cluster, "eth1")?.contains("xdp "), "{}", link_info(cluster, "eth1")?);
+    ensure_requests_succeed(cluster)
 }
 
-#[test]
-fn all_interfaces_run_in_one_mode() -> Result<()> {
-    let cluster = start_cluster("onemode")?;
+fn all_interfaces_run_in_one_mode(cluster: &Cluster) -> Result<()> {
     // A macvlan has no native XDP.
     cluster.lab.host("n1")?.ip(&[
-        "link add far1 type veth peer name far2",
-        "link set far1 up",
-        "link add link far1 name eth1 type macvlan",
+        "link add lower type veth peer name far2",
+        "link set lower up",
+        "link add link lower name eth1 type macvlan",
         "link set eth1 up",
     ])?;
-    set_interfaces(&cluster, &[("eth0", "native"), ("eth1", "generic")])?;
+    set_interfaces(cluster, &[("eth0", "native"), ("eth1", "generic")])?;
     let error = cluster.run_err("n1", &["load"])?;
     ensure!(error.contains("eth0 uses native XDP and eth1 generic") && error.contains("same `mode`"), "{error}");
-    set_interfaces(&cluster, &[("eth0", "native"), ("eth1", "auto")])?;
+    set_interfaces(cluster, &[("eth0", "native"), ("eth1", "auto")])?;
     let error = cluster.run_err("n1", &["load"])?;
     ensure!(error.contains("cannot attach to eth1 in native mode") && error.contains("mode = \"generic\""), "{error}");
 
-    set_interfaces(&cluster, &[("eth0", "auto"), ("eth1", "auto")])?;
-    // The second time, it replaces the attached programs.
+    set_interfaces(cluster, &[("eth0", "auto"), ("eth1", "auto")])?;
+    // The second time, the programs are attached already.
     for _ in 0..2 {
         cluster.run_ok("n1", &["load"])?;
         for interface in ["eth0", "eth1"] {
-            ensure!(link_info(&cluster, interface)?.contains("xdpgeneric"), "{}", link_info(&cluster, interface)?);
+            ensure!(link_info(cluster, interface)?.contains("xdpgeneric"), "{}", link_info(cluster, interface)?);
         }
-        ensure_requests_succeed(&cluster)?;
+        ensure_requests_succeed(cluster)?;
     }
     Ok(())
 }
 
-#[test]
-fn vlan_tags_are_kept_while_a_program_is_attached() -> Result<()> {
-    let mut cluster = start_cluster("tags")?;
+fn vlan_tags_are_kept_while_a_program_is_attached(cluster: &mut Cluster) -> Result<()> {
     let tagged = BackendPath { interface: "eth1".into(), next_hop: "10.99.0.2".parse()?, vlan: 12, remote: None };
     let pool = cluster.config.pool.iter_mut().find(|pool| pool.backend[0].address.is_ipv4());
     pool.context("there is a pool for IPv4")?.backend[0].path.push(tagged);
@@ -128,7 +129,7 @@ fn vlan_tags_are_kept_while_a_program_is_attached() -> Result<()> {
         Ok(facts.interfaces.first().context("the interface is there")?.vlan_stripping)
     };
     ensure!(strips("eth1")? == Some(true), "a veth strips VLAN tags by default");
-    set_interfaces(&cluster, &[("eth0", "auto"), ("eth1", "auto")])?;
+    set_interfaces(cluster, &[("eth0", "auto"), ("eth1", "auto")])?;
     // The second time, it is already off.
     for _ in 0..2 {
         cluster.run_ok("n1", &["load"])?;
@@ -141,20 +142,18 @@ fn vlan_tags_are_kept_while_a_program_is_attached() -> Result<()> {
 }
 
 /// In generic mode, some kernels corrupt memory if a program shortens a packet that is larger than a page.
-#[test]
-fn long_packets_get_replies_in_generic_mode() -> Result<()> {
+fn long_packets_get_replies_in_generic_mode(cluster: &Cluster) -> Result<()> {
     const BAD_PAGE: u64 = 1 << 5;
     let has_bad_pages = || -> Result<bool> {
         Ok(fs::read_to_string("/proc/sys/kernel/tainted")?.trim().parse::<u64>()? & BAD_PAGE != 0)
     };
     let had_bad_pages = has_bad_pages()?;
-    let cluster = start_cluster("long")?;
     let node = cluster.lab.host("n1")?;
     let client = cluster.lab.client();
     let to_client = format!("link add eth1 mtu 9000 type veth peer name eth1 mtu 9000 netns {}", client.namespace());
     node.ip(&[&to_client, "address add 10.99.0.1/24 dev eth1", "link set eth1 up"])?;
     client.ip(&["address add 10.99.0.2/24 dev eth1", "link set eth1 up"])?;
-    set_interfaces(&cluster, &[("eth0", "generic"), ("eth1", "generic")])?;
+    set_interfaces(cluster, &[("eth0", "generic"), ("eth1", "generic")])?;
     cluster.run_ok("n1", &["load"])?;
     for target in targets(&cluster.config, ECHO_PORT).iter().filter(|target| target.is_ipv4()) {
         client.ip(&[format!("route replace {} via 10.99.0.1", target.ip())])?;
@@ -174,19 +173,4 @@ fn wait_for_too_big(target: SocketAddr) -> Result<()> {
         let error = socket.send(&[b'x'; 8000]).err();
         Ok(error.is_some_and(|error| error.raw_os_error() == Some(libc::EMSGSIZE)))
     })
-}
-
-/// vmxnet3 loses its program when the NIC is reset. This test detaches the BPF link instead.
-#[test]
-fn program_that_a_driver_lost_is_attached_again() -> Result<()> {
-    let topology = Topology { nodes: 1, backends: 1, ..Topology::for_test("forgot") };
-    let cluster = Cluster::up(&topology, Config::standard(&topology))?;
-    ensure_requests_succeed(&cluster)?;
-    Link::open(&load::directory(&cluster.pins("n1")?).join("link-eth0"))?.detach()?;
-    ensure!(cluster.program("n1")?.is_none(), "the program is still there");
-    cluster.lab.host("n1")?.ip(&["link set eth0 mtu 1550"])?;
-    wait_until("requests are served again", || Ok(ensure_requests_succeed(&cluster).is_ok()))?;
-    let events = cluster.run_ok("n1", &["get", "events"])?;
-    ensure!(events.contains("eth0: the driver dropped the XDP program, reattached it"), "{events}");
-    Ok(())
 }

@@ -13,7 +13,7 @@ use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, pool_of, targets,
 
 #[test]
 fn clients_learn_the_mtu_of_tunnels() -> Result<()> {
-    let topology = Topology { mtu: 1500, ..Topology::for_test("pmtu") };
+    let topology = Topology { nodes: 2, backends: 1, mtu: 1500, ..Topology::for_test("pmtu") };
     let config = all_service_kinds(&topology, &["ipip", "gue"]);
     let cluster = Cluster::without_agents(&topology, config)?;
     // Without Docker, forwarding is off.

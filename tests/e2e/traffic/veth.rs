@@ -1,14 +1,13 @@
 //! A node on a veth with default settings, as in a container.
 
-use std::path::Path;
-use std::{env, fs};
+use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
 use lab::testbed::{Config, Topology, binary};
 use lab::traffic::{HTTP_PORT, upload};
 use redirector::api::view::ProblemKind;
-use xtask::step;
 
+use super::run_on_node;
 use crate::harness::views::problems;
 use crate::harness::{Cluster, WAIT_TIMEOUT, output_text, wait_until};
 
@@ -34,7 +33,7 @@ fn log_status_and_doctor_name_the_whole_fix() -> Result<()> {
             fixes = lines.filter_map(|line| Some(line.split_once("; run: ")?.1.to_owned())).collect();
             Ok(fixes.len() == commands)
         })?;
-        fixes.iter().try_for_each(|fix| run_on_node(&cluster, fix))?;
+        fixes.iter().try_for_each(|fix| run_on_node(&cluster, fix).map(drop))?;
         ensure_uploads_succeed(&cluster).with_context(|| format!("{mode} XDP, after {fixes:?}"))?;
         wait_until("status names them no more", || Ok(!is_named()?))?;
         ensure!(!doctor_warns(&cluster)?, "doctor still warns");
@@ -60,13 +59,6 @@ fn use_default_settings(cluster: &Cluster) -> Result<()> {
 fn doctor_warns(cluster: &Cluster) -> Result<bool> {
     let output = cluster.lab.host("n1")?.command(binary()?).args(["doctor", "eth0", "-o", "json"]).output()?;
     Ok(output_text(&output).contains("checksums stay incomplete"))
-}
-
-fn run_on_node(cluster: &Cluster, command: &str) -> Result<()> {
-    let program = binary()?;
-    let directory = Path::new(&program).parent().context("the program is in no directory")?.display().to_string();
-    let path = format!("{directory}:{}", env::var("PATH")?);
-    step::read(cluster.lab.host("n1")?.command("sh").args(["-c", command]).env("PATH", path)).map(drop)
 }
 
 fn ensure_uploads_succeed(cluster: &Cluster) -> Result<()> {

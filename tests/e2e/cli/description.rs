@@ -1,11 +1,12 @@
 //! Schemathesis makes requests from the API's description, and checks the responses against it.
 
+use std::env;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use lab::testbed::{Config, Topology};
-use tokio::io::copy_bidirectional;
-use tokio::net::{TcpListener, UnixStream};
+use tokio::io::{AsyncWriteExt as _, copy, sink};
+use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio::process::Command;
 use tokio::runtime::Builder;
 
@@ -31,7 +32,7 @@ fn api_keeps_to_its_description() -> Result<()> {
 /// Runs Schemathesis. It can use only TCP, so this forwards its connections to the control socket.
 async fn schemathesis(directory: &Path, filter: &str) -> Result<()> {
     let program =
-        xtask::setup::find("schemathesis").context("schemathesis is missing: run `cargo xtask test --full`")?;
+        xtask::setup::find("schemathesis").context("schemathesis is missing: run `cargo xtask setup --for ci`")?;
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let url = format!("http://{}/v1/openapi.json", listener.local_addr()?);
     let mut command = Command::new(program);
@@ -50,9 +51,24 @@ async fn schemathesis(directory: &Path, filter: &str) -> Result<()> {
 
 async fn forward(listener: &TcpListener, socket: &Path) -> Result<()> {
     loop {
-        let (mut client, _) = listener.accept().await?;
+        let (client, _) = listener.accept().await?;
         client.set_nodelay(true)?;
-        let mut agent = UnixStream::connect(socket).await.context("the agent has ended")?;
-        tokio::spawn(async move { copy_bidirectional(&mut client, &mut agent).await });
+        let agent = UnixStream::connect(socket).await.context("the agent has ended")?;
+        tokio::spawn(relay(client, agent));
     }
+}
+
+/// The agent may reject a request and close before the body arrives. Its response must reach the client all the same.
+async fn relay(mut client: TcpStream, mut agent: UnixStream) {
+    let (mut request, mut to_client) = client.split();
+    let (mut response, mut to_agent) = agent.split();
+    let send = async {
+        let _ = copy(&mut request, &mut to_agent).await;
+        copy(&mut request, &mut sink()).await
+    };
+    let respond = async {
+        let _ = copy(&mut response, &mut to_client).await;
+        to_client.shutdown().await
+    };
+    let _ = tokio::join!(send, respond);
 }
