@@ -191,3 +191,63 @@ impl Hook {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use redirector_config::HookAction;
+
+    use super::*;
+
+    /// Delivers a notice to a script, with one retry. Also returns what the script has written to the file `$0`.
+    async fn deliver_to(script: &str, is_repeat: bool) -> (Result<(), String>, String) {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let command = ["/bin/sh", "-c", script, file.path().to_str().unwrap()].map(str::to_owned).to_vec();
+        let action = HookAction::Run { command };
+        let event = HookEvent::NodeDown;
+        let timeout = Duration::from_secs(30);
+        let hook = Hook {
+            config: HookConfig { name: "a".to_owned(), on: vec![event], action, timeout, retries: 1 },
+            outbox: Mutex::default(),
+            has_news: Notify::new(),
+            breaker: Breakers::default().breaker("a", policy(timeout)),
+            event_log: EventLog::none(),
+        };
+        let notice = Notice { event, subject: "n2".to_owned(), node: "n1".to_owned(), at_ms: 1, is_repeat };
+        let result = hook.deliver(&notice).await;
+        (result, fs::read_to_string(file.path()).unwrap())
+    }
+
+    #[tokio::test]
+    async fn failed_command_is_retried_unless_it_got_a_repeat() {
+        for (is_repeat, attempts) in [(false, 2), (true, 1)] {
+            let (result, written) = deliver_to(r#"echo secret >>"$0"; exit 3"#, is_repeat).await;
+            assert_eq!(result.unwrap_err(), "/bin/sh ended with exit status: 3");
+            assert_eq!(written.lines().count(), attempts);
+        }
+    }
+
+    #[tokio::test]
+    async fn command_runs_once_with_the_notice_as_its_environment() {
+        let script =
+            r#"echo $REDIRECTOR_EVENT $REDIRECTOR_SUBJECT $REDIRECTOR_NODE $REDIRECTOR_IS_REPEAT $HOME >>"$0""#;
+        for is_repeat in [false, true] {
+            assert_eq!(deliver_to(script, is_repeat).await, (Ok(()), format!("node-down n2 n1 {is_repeat}\n")));
+        }
+    }
+
+    #[tokio::test]
+    async fn processes_that_a_command_leaves_behind_are_killed() {
+        let (result, pid) = deliver_to(r#"sleep 60 & echo $! >"$0""#, false).await;
+        result.unwrap();
+        let path = format!("/proc/{}/stat", pid.trim());
+        let ended = async {
+            // A zombie has ended too.
+            while fs::read_to_string(&path).is_ok_and(|stat| !stat.contains(") Z ")) {
+                sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(30), ended).await.unwrap();
+    }
+}
