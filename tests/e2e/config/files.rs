@@ -47,11 +47,14 @@ fn files_are_never_written(cluster: &Cluster, cluster_file: &Path) -> Result<()>
         let mut command = cluster.lab.redirector("n1", &["apply", "--edit"])?;
         Ok(output_text(&command.env("EDITOR", format!("sed -i '{change}'")).env_remove("VISUAL").output()?))
     };
-    let rejected = edit("s/weight = 5/weight = -5/")?;
-    let kept = rejected.split("your text is kept in ").nth(1).and_then(|rest| rest.split_whitespace().next());
-    let kept = kept.with_context(|| format!("the text is not kept: {rejected}"))?.trim_end_matches(':');
-    ensure!(fs::read_to_string(kept)?.contains("weight = -5"), "{kept} has another text");
-    fs::remove_file(kept)?;
+    // The second text is valid, but its editor fails.
+    for (text, ending) in [("weight = -5", ""), ("weight = 9", ";$q1")] {
+        let rejected = edit(&format!("s/weight = 5/{text}/{ending}"))?;
+        let kept = rejected.split("your text is kept in ").nth(1).and_then(|rest| rest.split_whitespace().next());
+        let kept = kept.with_context(|| format!("the text is not kept: {rejected}"))?.trim_end_matches(':');
+        ensure!(fs::read_to_string(kept)?.contains(text), "{kept} has another text");
+        fs::remove_file(kept)?;
+    }
     let output = edit("s/weight = 5/weight = 6/")?;
     ensure!(output.contains("weight 5 -> 6") && is_applied("weight = 6")?, "{output}");
 

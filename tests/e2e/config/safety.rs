@@ -19,11 +19,14 @@ fn harmful_and_old_configurations_change_nothing() -> Result<()> {
     let topology = Topology { backends: 2, ..Topology::for_test("safety") };
     let mut cluster = Cluster::up(&topology, Config::standard(&topology))?;
     harmful_configurations_are_refused(&cluster)?;
+    impossible_commands_are_refused(&cluster)?;
     new_address_within_a_vip_reaches_the_kernel(&cluster)?;
     old_files_change_nothing(&mut cluster)?;
     small_changes_are_versions(&cluster)?;
     copy_of_an_old_version_undoes_nothing(&cluster)?;
     service_with_traffic_on_any_node_is_only_removed_by_force(&cluster)?;
+    rollback_removes_a_service_with_traffic_only_by_force(&cluster)?;
+    backup_is_private_and_replaces_no_other_file(&cluster)?;
     data_is_private(&cluster)
 }
 
@@ -46,6 +49,24 @@ fn harmful_configurations_are_refused(cluster: &Cluster) -> Result<()> {
     ] {
         let error = cluster.run_err("n1", &["apply", &next_file(cluster, &text)?])?;
         ensure!(parts.iter().all(|part| error.contains(part)), "{error}");
+    }
+    Ok(())
+}
+
+fn impossible_commands_are_refused(cluster: &Cluster) -> Result<()> {
+    let move_vip = format!("move {} n2", vip4(1));
+    for (line, why) in [
+        ("remove member n1", "cannot remove itself"),
+        ("rollback 999", "has no version 999"),
+        ("drill n2 --duration 1s --dry-run", "it lasts from"),
+        ("drill n2 --duration 61s --dry-run", "it lasts from"),
+        ("drill n9", "has no member `n9`"),
+        ("move 192.0.2.99 n2", "there is no VIP"),
+        (move_vip.as_str(), "is not a floating VIP"),
+        ("canary abort none", "there is no service none"),
+    ] {
+        let error = cluster.run_err("n1", &line.split(' ').collect::<Vec<_>>())?;
+        ensure!(error.contains(why), "{line}: {error}");
     }
     Ok(())
 }
@@ -118,6 +139,9 @@ fn small_changes_are_versions(cluster: &Cluster) -> Result<()> {
     let to_come = cluster.run_ok("n2", &["rollback", version, "--dry-run"])?;
     let changed = cluster.run_ok("n2", &["get", "history", version, &next])?;
     ensure!(to_come.contains("weight 3 -> 1") && changed.contains("weight 1 -> 3"), "{to_come}\n{changed}");
+    ensure!(config("n2")?.contains("weight = 3"), "the dry run has changed the configuration");
+    let earlier = cluster.run_ok("n2", &["get", "config", "--version", version])?;
+    ensure!(earlier.contains("[[pool]]") && !earlier.contains("weight = 3"), "{earlier}");
     cluster.run_ok("n2", &["rollback", version])?;
     let (_, before) = before.split_once('\n').context("the text")?;
     ensure!(config("n3")?.ends_with(before), "the old version is not applied");
@@ -147,8 +171,35 @@ fn service_with_traffic_on_any_node_is_only_removed_by_force(cluster: &Cluster) 
         request(cluster, (vip4(1), HTTP_PORT).into())?;
         let rejected = cluster.run_err(node, &["remove", "service", "stateless4"])?;
         ensure!(rejected.contains("have traffic (stateless4)"), "{rejected}");
+        let rejected = cluster.run_err(node, &["set", "service", "stateless4", "hash=client"])?;
+        ensure!(rejected.contains("another `hash` breaks"), "{rejected}");
     }
     let output = cluster.run_ok("n1", &["remove", "service", "stateless4", "--force"])?;
     ensure!(output.contains("- service stateless4"), "{output}");
+    Ok(())
+}
+
+/// The last change must have removed the service `stateless4`.
+fn rollback_removes_a_service_with_traffic_only_by_force(cluster: &Cluster) -> Result<()> {
+    let without = version_of(&cluster.run_ok("n1", &["get", "config"])?)?;
+    cluster.run_ok("n1", &["rollback", &(without - 1).to_string()])?;
+    wait_until("the service is back", || Ok(request(cluster, (vip4(1), HTTP_PORT).into()).is_ok()))?;
+
+    let rejected = cluster.run_err("n2", &["rollback", &without.to_string()])?;
+    ensure!(rejected.contains("have traffic (stateless4)"), "{rejected}");
+    let output = cluster.run_ok("n2", &["rollback", &without.to_string(), "--force"])?;
+    ensure!(output.contains("- service stateless4"), "{output}");
+    Ok(())
+}
+
+fn backup_is_private_and_replaces_no_other_file(cluster: &Cluster) -> Result<()> {
+    let file = next_file(cluster, "precious")?;
+    let rejected = cluster.run_err("n1", &["backup", &file])?;
+    ensure!(rejected.contains("is no backup") && fs::read_to_string(&file)? == "precious", "{rejected}");
+
+    fs::remove_file(&file)?;
+    cluster.run_ok("n1", &["backup", &file])?;
+    let mode = fs::metadata(&file)?.permissions().mode();
+    ensure!(mode & 0o077 == 0, "the backup has mode {mode:o}");
     Ok(())
 }
