@@ -97,6 +97,10 @@ fn gap_is_that_of_a_client(cluster: &Cluster) -> Result<()> {
         let mut outages = availability()?.services.into_iter().flat_map(|service| service.outages);
         Ok(outages.any(|outage| outage.cause.contains("drill")))
     })?;
+    wait_until("an old drill does not count, and another node is next", || {
+        let output = cluster.run(&other, &["drill", "--next", "--unless-within", "1s", "--dry-run", "-o", "json"])?;
+        Ok(serde_json::from_slice::<DrillReport>(&output.stdout).is_ok_and(|next| next.node != holder))
+    })?;
     // This is what the timers of the other nodes do.
     let timer = cluster.run(&other, &["drill", "--next", "--unless-within", "20d"])?;
     ensure!(timer.status.success() && output_text(&timer).contains("nothing to do"), "{}", output_text(&timer));
@@ -126,9 +130,10 @@ fn drill_ends_without_agent_and_command(cluster: &Cluster) -> Result<()> {
     })?;
     let holder = holder.context("no holder")?;
     let other = other_than(cluster, &holder)?;
-    let is_refused =
-        |words: &str| Ok(output_text(&cluster.run(&other, &["drill", &holder, "--dry-run"])?).contains(words));
-    wait_until("the drill needs `--force`", || is_refused(&floating))?;
+    wait_until("the drill needs `--force`", || {
+        let output = cluster.run(&other, &["drill", &holder, "--dry-run"])?;
+        Ok(!output.status.success() && output_text(&output).contains(&floating))
+    })?;
     wait_until_possible(cluster, &other, &holder)?;
 
     let command = cluster.lab.redirector(&other, &["drill", &holder, "--duration", "3s", "--force"])?;

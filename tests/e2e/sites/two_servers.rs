@@ -77,6 +77,10 @@ fn drill_is_accepted(cluster: &Cluster) -> Result<()> {
         let status = output_text(&cluster.run("n2", &["status"])?);
         Ok(status.contains(", redundant, but a change needs both nodes\n") && status.contains("all is well"))
     })?;
+    wait_until("the drill is refused without `--force`", || {
+        let output = cluster.run("n2", &["drill", "n1", "--dry-run"])?;
+        Ok(!output.status.success() && output_text(&output).contains("a backend runs on n1"))
+    })?;
     wait_until("a drill is possible", || {
         Ok(cluster.run("n2", &["drill", "n1", "--force", "--dry-run"])?.status.success())
     })?;
