@@ -163,10 +163,29 @@ fn pjdfstest_fails_only_where_the_guide_says_so(site: &GroupSite, directory: &Pa
     Ok(())
 }
 
+/// Starts a supervisor on n1 with these two directories. It must end, and say why.
+fn ensure_start_is_refused(site: &GroupSite, directory: &str, storage: &str, why: &str) -> Result<()> {
+    let mut command = site.lab.redirector("n1", &["supervise", "--group", GROUP])?;
+    command.arg("--directory").arg(site.path("n1", directory)).arg("--storage").arg(site.path("n1", storage));
+    command.args(["--", "sleep", "1000"]);
+    let supervisor = site.lab.spawn("n1", storage, command)?;
+    wait_until(&format!("the supervisor ends with `{why}`"), || Ok(!supervisor.alive()))?;
+    ensure!(supervisor.log_tail().contains(why), "{}", supervisor.log_tail());
+    Ok(())
+}
+
+fn ensure_unsafe_directories_are_refused(site: &GroupSite) -> Result<()> {
+    shell(&site.path("n1", "."), "mkdir used foreign && touch used/precious && chown 7 foreign")?;
+    ensure_start_is_refused(site, "used", "empty", "the mount would hide its files")?;
+    ensure_start_is_refused(site, "outer/inner", "outer", "lie within each other")?;
+    ensure_start_is_refused(site, "unused", "foreign", "belongs to another user")
+}
+
 #[test]
 fn exerciser_passes_and_both_copies_are_equal() -> Result<()> {
     // No step expects a failover, so a stall of the machine must not end the lease.
     with_site("fsx", GroupOptions { lease: Some("3s"), ..GroupOptions::default() }, |site| {
+        ensure_unsafe_directories_are_refused(site)?;
         let (active, _) = heal(site, |node| start(site, node))?;
         let here = mount(site, &active);
         let there = mount(site, GroupSite::other(&active));

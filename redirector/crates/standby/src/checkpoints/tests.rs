@@ -36,6 +36,15 @@ async fn refused_commit_changes_nothing() {
 }
 
 #[tokio::test]
+async fn commit_is_refused_without_checkpoints_and_on_a_standby() {
+    for (is_enabled, error) in [(false, CheckpointError::Disabled), (true, CheckpointError::NotActive)] {
+        let checkpoints = Checkpoints::new(is_enabled, Arc::default());
+        assert_eq!(checkpoints.commit(vec![Change::put("call", b"x")], Mode::Timed).await, Err(error));
+        assert!(names(&checkpoints).is_empty());
+    }
+}
+
+#[tokio::test]
 async fn timed_commits_travel_together_and_before_a_later_synchronous_one() {
     let (checkpoints, source) = active();
     let (_link, mut queue) = Link::open(&source, NodeId(2), CopyId(2)).unwrap();
