@@ -120,6 +120,8 @@ fn views_are_those_of_the_commands(cluster: &Cluster, curl: &Curl) -> Result<()>
     }
     let backends: Vec<Backend> = curl.get("/v1/backends")?;
     ensure!(backends.len() == 8 && backends.iter().all(|backend| backend.health.is_some()), "{backends:?}");
+    let events: Vec<Event> = curl.get("/v1/events?last=1")?;
+    ensure!(events.len() == 1, "{events:?}");
     let nodes: Vec<Node> = curl.get("/v1/nodes")?;
     ensure!(matches!(&nodes[..], [Node { is_self: true, consensus: Some(_), .. }]), "{nodes:?}");
     Ok(())
@@ -168,6 +170,14 @@ fn bad_requests_change_nothing(curl: &Curl) -> Result<()> {
         ("GET", "/v1/flows?state=alive", "", 400, "established"),
         ("GET", "/v1/flows?service=none", "", 404, "none"),
         ("GET", "/v1/why?protocol=tcp&client=10.0.0.1&vip=10.0.0.2:80", "", 400, "no port"),
+        ("GET", "/v1/why?protocol=tcp&client=10.0.0.1:1&vip=10.0.0.2:80&dscp=64", "", 400, "0 to 63"),
+        ("GET", "/v1/flows?path=4", "", 400, "rank"),
+        ("GET", "/v1/availability?target=100", "", 400, "between 0 and 100"),
+        ("GET", "/v1/availability?date=today", "", 400, "not a date"),
+        ("PUT", "/v1/nodes/1/drain?unless_last=true", "", 422, "the last node"),
+        ("POST", "/v1/nodes/1/vips", r#"{"address": "192.0.2.1"}"#, 422, "not a floating VIP"),
+        ("POST", "/v1/upgrade/start", r#"{"binary": "redirector"}"#, 400, "absolute path"),
+        ("POST", "/v1/upgrade/start", r#"{"timeout": "2h"}"#, 400, "`timeout` is"),
     ] {
         let problem: Problem = curl.send(method, path, body, status)?;
         ensure!(problem.status == status && problem.error.contains(part), "{method} {path}: {problem:?}");

@@ -6,6 +6,7 @@ mod connections;
 mod description;
 mod maps;
 mod matches_traffic;
+mod offline;
 mod output;
 mod status;
 mod tracing;

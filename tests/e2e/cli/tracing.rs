@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use lab::testbed::{Json, VIPS4};
 use lab::traffic::{HTTP_PORT, ask, fetch};
 
-use crate::harness::{Cluster, REPLY_TIMEOUT, wait_until};
+use crate::harness::{Cluster, REPLY_TIMEOUT, output_text, wait_until};
 
 /// Port without a service, whose packets the slow path handles.
 const UNUSED_PORT: u16 = 9;
@@ -50,6 +50,34 @@ pub(super) fn trace_shows_both_paths_and_survives_agent_restart(cluster: &Cluste
     wait_until("the trace is on again", is_on)?;
     wait_for_traces(cluster, vip)?;
 
+    // The agent may clear the flag for a moment.
+    wait_until("a second trace is refused", || {
+        let output = cluster.run("n1", &["trace", "--duration", "10ms"])?;
+        Ok(!output.status.success() && output_text(&output).contains("another trace is running"))
+    })?;
     trace.signal(libc::SIGHUP);
-    wait_until("the trace ends and is off", || Ok(!trace.alive() && !is_on()?))
+    wait_until("the trace ends and is off", || Ok(!trace.alive() && !is_on()?))?;
+
+    let killed = cluster.lab.spawn("n1", "killed", cluster.lab.redirector("n1", &["trace"])?)?;
+    wait_until("the next trace is on", is_on)?;
+    killed.kill()?;
+    cluster.run_ok("n1", &["trace", "--force", "--duration", "10ms"])?;
+    trace_filters_and_counts(cluster, vip)
+}
+
+fn trace_filters_and_counts(cluster: &Cluster, vip: SocketAddr) -> Result<()> {
+    let wanted = vip.to_string();
+    let command = cluster.lab.redirector("n1", &["trace", "--vip", wanted.as_str(), "--count", "20", "-o", "json"])?;
+    let trace = cluster.lab.spawn("n1", "filtered", command)?;
+    wait_until("the trace has ended by itself", || {
+        for target in cluster.config.targets(HTTP_PORT) {
+            cluster.lab.client().run(|| fetch(target, "/", None, REPLY_TIMEOUT))??;
+        }
+        Ok(!trace.alive())
+    })?;
+    let log = fs::read_to_string(cluster.lab.directory().join("n1-filtered.log"))?;
+    let decisions: Vec<Json> = log.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
+    let is_wanted = |decision: &Json| decision["vip"].as_str() == Some(wanted.as_str());
+    ensure!(decisions.len() == 20 && decisions.iter().all(is_wanted), "{log}");
+    Ok(())
 }
