@@ -128,7 +128,15 @@ fn node_with_a_faulty_link_gives_up_vips_routes_and_slots() -> Result<()> {
     lossy_node_leaves_although_its_agent_gets_little_cpu_time(&cluster, &node, clients)?;
     repair(&cluster)?;
     wait_until("the VIP is back", || Ok(lab.holders(targets[0].ip())? == [node.as_str()]))?;
-    ensure_leaves(&cluster, &node, clients, || lab.partition(&[&node], &["c1"], Cut::BothWays))
+    ensure_leaves(&cluster, &node, clients, || lab.partition(&[&node], &["c1"], Cut::BothWays))?;
+    node_without_default_route_leaves(&cluster, if node == "n1" { "n2" } else { "n1" })
+}
+
+/// Its router still responds.
+fn node_without_default_route_leaves(cluster: &Cluster, node: &str) -> Result<()> {
+    wait_until(&format!("{node} serves"), || attracts_traffic(cluster, node))?;
+    cluster.lab.host(node)?.ip(&["route del default"])?;
+    wait_until(&format!("{node} has left because of its route"), || Ok(!attracts_traffic(cluster, node)?))
 }
 
 fn lossy_node_leaves_although_its_agent_gets_little_cpu_time(
