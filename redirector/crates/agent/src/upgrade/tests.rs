@@ -28,7 +28,7 @@ fn reason() -> String {
     "why".to_owned()
 }
 
-fn ready_node() -> Condition {
+pub(super) fn ready_node() -> Condition {
     Condition { can_drain: true, has_data_plane: true, ..Condition::default() }
 }
 
@@ -47,7 +47,7 @@ fn checked(layout: MapLayout) -> Attempt {
     Attempt::Checked(Checked { digest: Digest(String::new()), build, reaches: Reaches::new() })
 }
 
-fn trial(old: &Digest, new: &Digest) -> Trial {
+pub(super) fn trial(old: &Digest, new: &Digest) -> Trial {
     Trial {
         turn: LogIndex(7),
         asked_at: LogIndex(9),

@@ -202,3 +202,37 @@ impl OnTrial {
         Observation { step: turn.map(|turn| turn.step), is_handed_over, not_ready, failure }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::upgrade::store::Digest;
+    use crate::upgrade::tests::{ready_node, trial};
+
+    fn on_trial() -> OnTrial {
+        let digest = Digest(String::new());
+        OnTrial::new(trial(&digest, &digest))
+    }
+
+    /// Ends a round of test packets, and observes the node with these counters.
+    fn end_round(agent: &mut OnTrial, reach: Reach, packets: PacketCounts) -> Observation {
+        let (result, running) = oneshot::channel();
+        result.send(Ok(Reaches::from([("web".to_owned(), reach)]))).unwrap();
+        agent.rounds.running = Some(running);
+        agent.observe(&ClusterState::default(), None, Condition { packets, ..ready_node() })
+    }
+
+    #[test]
+    fn drops_add_up_from_the_first_good_round() {
+        let mut agent = on_trial();
+        for (reach, forwarded, dropped, failure) in [
+            (Reach::Dropped, 0, 0, None),
+            (Reach::Answered, 0, 500, None),
+            (Reach::Answered, 485, 515, None),
+            (Reach::Answered, 970, 530, Some("its data plane has dropped 30 of 1000 packets")),
+        ] {
+            let observed = end_round(&mut agent, reach, PacketCounts { forwarded, dropped });
+            assert_eq!(observed.failure.as_deref(), failure, "after {dropped} drops");
+        }
+    }
+}
