@@ -235,4 +235,23 @@ mod tests {
             assert_eq!(observed.failure.as_deref(), failure, "after {dropped} drops");
         }
     }
+
+    #[test]
+    fn binary_is_not_ready_before_its_first_round() {
+        let observed = on_trial().observe(&ClusterState::default(), None, ready_node());
+        assert_eq!(observed.not_ready.as_deref(), Some("it sends test packets"));
+    }
+
+    #[test]
+    fn only_consecutive_bad_rounds_fail_the_binary() {
+        let mut agent = on_trial();
+        let mut round = |reach| end_round(&mut agent, reach, PacketCounts::default());
+        round(Reach::Sent);
+        assert_eq!(round(Reach::Answered).not_ready, None);
+        for count in 1..=FAILED_ROUNDS_MAX {
+            let observed = round(Reach::Sent);
+            assert!(observed.not_ready.is_some(), "round {count}");
+            assert_eq!(observed.failure.is_some(), count == FAILED_ROUNDS_MAX, "round {count}");
+        }
+    }
 }
