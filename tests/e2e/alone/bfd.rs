@@ -8,10 +8,10 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, bail, ensure};
 use lab::testbed::{Config, Fabric, Json, Role, Topology};
-use redirector::api::view::{BfdState, BfdStatus, Path, PathState};
+use redirector::api::view::{BfdState, BfdStatus, Path, PathState, ProblemKind};
 
 use crate::harness::bird::{ROUTER, next_hops, node_bird_config, router_bird_config, start_bird, wait_for_next_hops};
-use crate::harness::views::{health_part, paths};
+use crate::harness::views::{health_part, paths, wait_for_problem};
 use crate::harness::vips::configure;
 use crate::harness::{Cluster, output_text, wait_until};
 
@@ -246,6 +246,7 @@ fn bfd_flood_of_a_peer_takes_no_other_session_down() -> Result<()> {
         all.into_iter().find(|one| one["peer"] == peer.to_string()).context("a session of each peer")
     };
     wait_until("the nodes' session is up", || Ok(session_with(peers[1])?["state"] == "up"))?;
+    wait_for_problem(&cluster, "n1", ProblemKind::BfdDown, &peers[2].to_string())?;
     let before = session_with(peers[1])?;
     let flood = cluster.lab.host("b1")?;
     let (sent, malformed) = flood.run(|| -> Result<(u64, u64)> {

@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use lab::testbed::{Config, Json, Pool, Ports, Service, Topology, Vip, vip4};
 use lab::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream, fetch};
+use redirector::api::view::ProblemKind;
 
+use crate::harness::views::wait_for_problem;
 use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, wait_until};
 
 const PRIORITIES: [&str; 4] = ["critical", "high", "normal", "low"];
@@ -208,7 +210,8 @@ fn each_shed_level_denies_exactly_its_priorities() -> Result<()> {
             }
         }
         let learned =
-            wait_until("n2 learns the shed level from heartbeats", || Ok(level_of_n1(&cluster, "n2")?.0 == level));
+            wait_until("n2 learns the shed level from heartbeats", || Ok(level_of_n1(&cluster, "n2")?.0 == level))
+                .and_then(|()| wait_for_problem(&cluster, "n1", ProblemKind::NodeOverloaded, "denies new flows"));
         let stream = streaming.finish()?;
         learned?;
         let Some(answered) = answered else { bail!("n1 did not stay at level {level} for long enough") };

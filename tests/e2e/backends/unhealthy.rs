@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use lab::testbed::Topology;
 use lab::traffic::{ECHO_PORT, HTTP_PORT};
+use redirector::api::view::ProblemKind;
 
 use super::{PROBE, fail_probes, pass_probes, start_with_endpoints};
 use crate::harness::backends::{
@@ -16,6 +17,7 @@ use crate::harness::clients::{Requests, start_calls, wait_for_replies};
 use crate::harness::consensus::wait_until_redundant;
 use crate::harness::servers::HealthEndpoint;
 use crate::harness::traffic::Idle;
+use crate::harness::views::wait_for_problem;
 use crate::harness::{Cluster, all_service_kinds, wait_until};
 
 #[test]
@@ -94,6 +96,7 @@ fn all_backends_are_used_in_panic_mode(cluster: &Cluster, endpoints: &[HealthEnd
             "{backend:?}"
         );
     }
+    wait_for_problem(cluster, "n1", ProblemKind::ServiceDegraded, "panic mode")?;
     pass_probes(endpoints);
     wait_until("panic mode ends", || Ok(!cluster.run_ok("n1", &["get", "services"])?.contains("(PANIC)")))?;
     ensure_new_connections_reach(cluster, &["b1", "b2", "b3"])

@@ -8,11 +8,11 @@ use std::{fs, thread};
 use anyhow::{Context, Result, ensure};
 use lab::testbed::{Between, Config, Impairment, Json, Place, Topology, client_addresses};
 use lab::traffic::{ECHO_PORT, HTTP_PORT};
-use redirector::api::view::{Path, PathState};
+use redirector::api::view::{Path, PathState, ProblemKind};
 use redirector::api::why::Explanation;
 
 use crate::harness::clients::{open_busy, start_calls, wait_for_lines, wait_for_replies};
-use crate::harness::views::paths;
+use crate::harness::views::{paths, wait_for_problem};
 use crate::harness::{Cluster, all_service_kinds, ensure_for, pool_of, targets, wait_until};
 
 const CONNECTIONS: usize = 40;
@@ -105,6 +105,9 @@ fn traffic_moves_to_the_other_fabric_and_back_without_loss(cluster: &Cluster) ->
             let is_expected = explanation.path == Some(2)
                 && explanation.path_reason.as_deref() == Some("rank 2 is the first that is alive");
             ensure!(is_expected, "{} cut {cut}: {explanation:?}", pool_of(&cluster.config, vip));
+        }
+        if cut == "silently" {
+            wait_for_problem(cluster, "n1", ProblemKind::PathDown, "another one serves")?;
         }
         // The stream runs from before the repair until all paths are used again.
         let stream = start_calls(cluster, &echo)?;

@@ -5,12 +5,14 @@ use std::{fs, thread};
 
 use anyhow::{Context as _, Result, ensure};
 use lab::testbed::{Config, Json, Topology};
+use redirector::api::view::ProblemKind;
 
 use super::run_steps;
 use crate::harness::consensus::{
     apply_change, consensus_status, have_applied_config, nodes, nodes_text, slot_tables_match,
 };
 use crate::harness::traffic::finish_lossless;
+use crate::harness::views::wait_for_problem;
 use crate::harness::{Cluster, wait_until};
 
 #[test]
@@ -98,6 +100,7 @@ fn cluster_begins_again_after_all_raft_logs_are_lost(cluster: &Cluster) -> Resul
     wait_until("n1 knows that there is no cluster", || {
         Ok(nodes_text(cluster, "n1")?.contains("there is no cluster yet"))
     })?;
+    wait_for_problem(cluster, "n1", ProblemKind::NoCluster, "no change is possible")?;
     let output = cluster.run_err("n3", &["init"])?;
     ensure!(output.contains("and this node only version"), "{output}");
     cluster.run_ok("n1", &["init"])?;

@@ -5,9 +5,11 @@ use std::{fs, thread};
 
 use anyhow::{Result, ensure};
 use lab::testbed::{Config, Topology};
+use redirector::api::view::ProblemKind;
 
 use super::run_steps;
 use crate::harness::consensus::{nodes, nodes_text};
+use crate::harness::views::wait_for_problem;
 use crate::harness::{Cluster, output_text, wait_until};
 
 #[test]
@@ -37,6 +39,7 @@ fn node_that_gets_no_new_state_hands_over(cluster: &Cluster) -> Result<()> {
     cluster.lab.start_agent("n3")?;
     let output = cluster.run_ok("n3", &["get", "nodes"])?;
     ensure!(output.contains("cannot talk to other agents: the certificate is for n2"), "{output}");
+    wait_for_problem(cluster, "n3", ProblemKind::NotAMember, "cannot talk to other agents")?;
 
     let output = output_text(&cluster.run("n1", &["set", "backend", "stateless4/b1", "weight=3"])?);
     ensure!(output.contains("n3: "), "{output}");

@@ -5,9 +5,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use lab::testbed::{Config, Topology};
+use redirector::api::view::ProblemKind;
 
 use crate::harness::backends::backends;
-use crate::harness::views::wait_until_node_sees;
+use crate::harness::views::{wait_for_problem, wait_until_node_sees};
 use crate::harness::{Cluster, output_text, wait_until};
 
 /// Exit status of `apply` if a committed version is not applied on all live nodes.
@@ -138,6 +139,7 @@ fn probe_of_a_vip_without_tun_is_reported_until_it_starts(cluster: &mut Cluster)
     // `apply` has waited for longer than the agent waits between two attempts.
     let nodes = cluster.run_ok("n2", &["get", "nodes"])?;
     ensure!(nodes.contains("n2 stays at version ") && nodes.contains("/dev/net/tun"), "{nodes}");
+    wait_for_problem(cluster, "n2", ProblemKind::ConfigNotApplied, "/dev/net/tun")?;
     let has_probes = || Ok(cluster.run_ok("n2", &["get", "health"])?.contains("probe of VIPs"));
     ensure!(!has_probes()?, "n2 probes without a device");
 

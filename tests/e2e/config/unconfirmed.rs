@@ -4,9 +4,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use lab::testbed::{Config, Cut, Topology};
+use redirector::api::view::ProblemKind;
 
 use super::version_of;
-use crate::harness::views::holds_on_all;
+use crate::harness::views::{holds_on_all, wait_for_problem};
 use crate::harness::{Cluster, wait_until};
 
 const WITHIN: Duration = Duration::from_secs(8);
@@ -65,6 +66,7 @@ fn leader_undoes_a_version_after_its_own_time(cluster: &mut Cluster) -> Result<(
     let applied = Instant::now();
     change(cluster, 43)?;
     ensure!(all_run(cluster, 43)?, "the unconfirmed version is not applied");
+    wait_for_problem(cluster, "n1", ProblemKind::ChangeUnconfirmed, "is undone in")?;
     wait_until("the leader undoes the version", || all_run(cluster, 42))?;
     ensure!(applied.elapsed() >= WITHIN, "the version was undone after {:?}", applied.elapsed());
     Ok(())

@@ -40,6 +40,13 @@ pub(crate) fn problems(cluster: &Cluster, node: &str, kind: ProblemKind) -> Resu
     Ok(summary.problems.into_iter().filter(|problem| problem.kind == kind).collect())
 }
 
+/// Waits until `status` on a node names a problem of this kind, with these words in its cause.
+pub(crate) fn wait_for_problem(cluster: &Cluster, node: &str, kind: ProblemKind, words: &str) -> Result<()> {
+    wait_until(&format!("`status` on {node} names {kind:?} with `{words}`"), || {
+        Ok(problems(cluster, node, kind)?.iter().any(|problem| problem.cause.contains(words)))
+    })
+}
+
 /// Waits until `get nodes` of a node fulfils a condition.
 pub(crate) fn wait_until_node_sees(
     cluster: &Cluster,

@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lab::testbed::{Config, Cut, Topology};
-use redirector::api::view::{Node, NodeState};
+use redirector::api::view::{Node, NodeState, ProblemKind};
 use redirector_ebpf::reason::Reason;
 use redirector_tables::liveness::LivenessTables as _;
 
 use crate::harness::agents::{assured_flows, data_plane_ids};
 use crate::harness::flows::is_in_sync;
 use crate::harness::traffic::{ensure_no_suspicions, finish_lossless};
-use crate::harness::views::holds_on_all;
+use crate::harness::views::{holds_on_all, wait_for_problem};
 use crate::harness::{Cluster, wait_until};
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
@@ -203,7 +203,10 @@ fn isolated_node_is_suspected_and_returns() -> Result<()> {
             ensure!(after.1 >= before.1 + 2, "too few false suspicions in round {round}: {before:?}, {after:?}");
         }
     }
-    one_way_cut_causes_mutual_suspicion(&cluster)
+    one_way_cut_causes_mutual_suspicion(&cluster)?;
+
+    cluster.lab.host("bridge")?.ip(&["link set n3 down"])?;
+    wait_for_problem(&cluster, "n3", ProblemKind::NodeIsolated, "check its link")
 }
 
 /// Cuts only the direction from node 1 to node 2.

@@ -8,13 +8,14 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use lab::testbed::{Json, Topology};
 use lab::traffic::{HTTP_PORT, Load};
+use redirector::api::view::ProblemKind;
 use redirector_agent::vip::advertise::route::TABLE;
 use xtask::step;
 
 use crate::harness::bird::routes;
 use crate::harness::consensus::consensus_status;
 use crate::harness::traffic::finish_lossless;
-use crate::harness::views::health_part;
+use crate::harness::views::{health_part, problems};
 use crate::harness::{Cluster, RECOVERY_TIMEOUT, all_service_kinds, ensure_all_ok, wait_at_most, wait_until};
 
 /// Returns a node's entry in `get nodes` of n1.
@@ -100,6 +101,10 @@ fn fail_and_repair_disk(cluster: &Cluster) -> Result<()> {
     })?;
     let health = cluster.run_ok("n3", &["get", "health"])?;
     ensure!(health.contains("storage fails") && health.contains("No space left"), "{health}");
+    wait_until("`status` names n3 as unhealthy", || {
+        cluster.lab.fill("n3")?;
+        Ok(problems(cluster, "n1", ProblemKind::NodeUnhealthy)?.iter().any(|problem| problem.subject == "n3"))
+    })?;
     // An agent that starts with a full disk must serve, and join the consensus when there is space.
     cluster.lab.process("n3-agent")?.kill()?;
     remove_reserve_of_log(cluster)?;
