@@ -130,6 +130,13 @@ fn node_without_data_plane_withdraws_its_routes() -> Result<()> {
     configure(&cluster, "route")?;
     cluster.lab.start_agent("n1")?;
     wait_until("the routes are announced", || Ok(announced(&cluster, "n1")?.len() == 4))?;
+    cluster.lab.process("n1-agent")?.kill()?;
+    ensure!(announced(&cluster, "n1")?.len() == 4, "the routes have ended with the agent");
+    cluster.run_ok("n1", &["unload"])?;
+    ensure!(announced(&cluster, "n1")?.is_empty(), "`unload` has left routes");
+
+    cluster.lab.start_agent("n1")?;
+    wait_until("the routes are announced again", || Ok(announced(&cluster, "n1")?.len() == 4))?;
     fs::remove_file(redirector_dataplane::program::load::directory(&cluster.pins("n1")?).join("link-eth0"))?;
     wait_until("the routes are withdrawn", || Ok(announced(&cluster, "n1")?.is_empty()))
 }
