@@ -32,6 +32,11 @@ fn last_node_recovers_without_quorum_and_others_rejoin() -> Result<()> {
 
     let traffic = cluster.start_workload()?;
     wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
+    wait_until("n1 is ready without a quorum", || Ok(cluster.lab.get_ok("n1", "/readyz").is_ok()))?;
+    wait_until("`status` names the lost quorum as an effect", || {
+        let status = cluster.run("n1", &["status", "-o", "json"])?;
+        Ok(String::from_utf8(status.stdout)?.contains("has no quorum meanwhile"))
+    })?;
     let file = cluster.lab.config_file("n1").display().to_string();
     cluster.config.flow_timeouts.insert("udp".into(), "72s".into());
     cluster.lab.configure(&cluster.config)?;

@@ -48,7 +48,12 @@ fn listener_only_reads_and_survives_hostile_clients() -> Result<()> {
     cluster.run_ok("n1", &["drain", "n2", "--wait", "0s"])?;
     wait_for_status(&cluster, "n2", "/readyz", 503)?;
     ensure!(cluster.lab.get("n2", "/readyz")?.body.contains("n2 is drain"));
-    cluster.lab.get_ok("n2", "/healthz").map(drop)
+    cluster.lab.get_ok("n2", "/healthz")?;
+
+    // A witness is ready only with a quorum.
+    cluster.lab.kill_agent("n1")?;
+    cluster.lab.kill_agent("n2")?;
+    wait_for_status(&cluster, WITNESS, "/readyz", 503)
 }
 
 fn ensure_only_reads(cluster: &Cluster) -> Result<()> {
