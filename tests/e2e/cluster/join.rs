@@ -214,6 +214,9 @@ fn refuse_and_repeat(cluster: &Cluster) -> Result<()> {
     ensure!(cluster.run_ok("n2", join)?.contains("this host is node n2"));
     cluster.lab.start_agent("n2")?;
     wait_until_member(cluster, "n2")?;
+    wait_until("an event names the join", || {
+        Ok(cluster.run_ok("n1", &["get", "events"])?.contains("n2 issued to the host at 10.77.1.2"))
+    })?;
 
     let mut repeated = cluster.lab.redirector("n2", &["join", join[1], "--token", "-"])?;
     let mut repeated = repeated.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
