@@ -154,3 +154,48 @@ fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Outcome<T> {
     serde_json::from_slice(bytes)
         .map_err(|error| Refused(StatusCode::BAD_REQUEST, format!("cannot read the request: {error}")))
 }
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::{FutureExt as _, LocalBoxFuture};
+    use redirector_types::node::NodeId;
+    use redirector_types::time::Time;
+
+    use super::*;
+    use crate::stream::Writer;
+    use crate::stream::source::Source;
+
+    /// Returns one request of each kind that commits, to an instance whose standby acknowledges nothing.
+    fn requests(uri: &str) -> (Arc<Source>, [LocalBoxFuture<'static, Outcome>; 3]) {
+        let source = Source::new(Token(1), Default::default(), Time::from_secs(u64::MAX), [NodeId(2)]);
+        let writer = Arc::<Writer>::default();
+        writer.replace(Some(source.clone()));
+        let shared = State(Arc::new(Checkpoints::new(true, writer)));
+        let options = || Query::<Options>::try_from_uri(&uri.parse().unwrap()).unwrap();
+        let requests = [
+            put(shared.clone(), Path("a".to_owned()), options(), HeaderMap::new(), Bytes::new()).boxed_local(),
+            delete(shared.clone(), Path("a".to_owned()), options()).boxed_local(),
+            commit(shared, options(), Bytes::from(r#"[{"name": "a", "data": "dXA="}]"#)).boxed_local(),
+        ];
+        (source, requests)
+    }
+
+    /// Returns the status of a request, or `None` while it waits.
+    fn status(request: &mut LocalBoxFuture<'static, Outcome>) -> Option<u16> {
+        request.now_or_never().map(|outcome| outcome.into_response().status().as_u16())
+    }
+
+    #[test]
+    fn commits_wait_for_the_standby_until_the_lease_ends() {
+        let (source, mut requests) = requests("/");
+        assert_eq!(requests.each_mut().map(status), [None; 3]);
+        source.end();
+        assert_eq!(requests.each_mut().map(status), [Some(503); 3]);
+    }
+
+    #[test]
+    fn timed_commits_return_at_once() {
+        let (_source, mut requests) = requests("/?mode=timed");
+        assert_eq!(requests.each_mut().map(status), [Some(204); 3]);
+    }
+}
