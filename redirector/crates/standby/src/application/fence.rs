@@ -76,3 +76,29 @@ impl Fence {
         self.running = None;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_promotion_fences_all_its_nodes_again() {
+        let mut fence = Fence::new(Some(r#"test "$REDIRECTOR_TOKEN $REDIRECTOR_FENCE" = "7 n1 n2""#.to_owned()));
+        for (token, succeeds) in [(Token(7), true), (Token(8), false)] {
+            assert!(!fence.is_done(token, &["n1", "n2"], Time::ZERO));
+            fence.running.as_mut().unwrap().0.wait().unwrap();
+            assert_eq!(fence.is_done(token, &["n1", "n2"], Time::ZERO), succeeds);
+        }
+    }
+
+    #[test]
+    fn hook_that_hangs_is_killed_and_has_failed() {
+        let mut fence = Fence::new(Some("exec sleep 60".to_owned()));
+        let later = Time::ZERO + TIMEOUT;
+        assert!(!fence.is_done(Token(1), &["n1"], Time::ZERO));
+        fence.reap(later);
+        fence.running.as_mut().unwrap().0.wait().unwrap();
+        assert!(!fence.is_done(Token(1), &["n1"], later));
+        assert!(fence.failure(later).is_some());
+    }
+}
