@@ -483,3 +483,78 @@ impl DesiredTables {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use redirector_ebpf::flow_hash::hash_by;
+
+    use super::*;
+    use crate::desired::{HostInterface, compile};
+
+    /// Compiles a service with these keys. Its pool has a probe, whose `fall` the second backend overrides.
+    fn tables(service: &str) -> DesiredTables {
+        let text = format!(
+            "node = {{ name = 'n1', check_user = 'checker' }}
+             interface = [{{ name = 'eth0' }}]
+             member = [{{ name = 'n1', address = '192.0.2.1', interface = 'eth0' }}]
+             vip = [{{ address = '192.0.2.10' }}]
+             service = [{{ name = 'web', vip = '192.0.2.10', pool = 'web', {service} }}]
+             [[pool]]
+             name = 'web'
+             probe = {{ kind = 'tcp', port = 80, interval = '2s', fall = 3 }}
+             backend = [
+                 {{ name = 'b1', address = '192.0.2.21' }},
+                 {{ name = 'b2', address = '192.0.2.22', probe = {{ fall = 5 }} }},
+             ]"
+        );
+        let config = redirector_config::parse("test", &text).unwrap();
+        let addresses = vec![[192, 0, 2, 1].into()];
+        let link = HostInterface { index: 2, mac: [2; 6], mtu: 1500, addresses, is_reachable: true, vlan: None };
+        compile(&config, [0; 16], &[("eth0".to_owned(), link)].into(), Registry::default()).unwrap()
+    }
+
+    fn checked(service: &str) -> Vec<(u16, Expected)> {
+        let checks = tables(service).watched.values().next().unwrap().services.clone().unwrap();
+        checks.services.iter().map(|(_, service)| (service.port, service.expected)).collect()
+    }
+
+    #[test]
+    fn only_the_host_is_checked_for_a_range_of_ports() {
+        assert_eq!(checked("protocol = 'tcp', ports = '80-90'"), [(80, Expected::Response)]);
+        assert_eq!(checked("protocol = 'udp', ports = '80-90'"), [(80, Expected::Response)]);
+    }
+
+    #[test]
+    fn first_sixteen_ports_are_checked() {
+        let ports: Vec<u16> = (100..140).step_by(2).collect();
+        let expected: Vec<_> = ports[..16].iter().map(|port| (*port, Expected::Connection)).collect();
+        assert_eq!(checked(&format!("protocol = 'tcp', ports = {ports:?}")), expected);
+    }
+
+    #[test]
+    fn probes_have_the_keys_of_their_backend_and_the_user_of_the_node() {
+        let desired = tables("protocol = 'tcp', ports = 80");
+        let targets = desired.watched.values().filter_map(|checks| checks.probe.as_ref());
+        let found: BTreeSet<_> = targets.map(|target| (target.probe.fall, target.check_user.as_str())).collect();
+        assert_eq!(found, BTreeSet::from([(3, "checker"), (5, "checker")]));
+    }
+
+    #[test]
+    fn rules_wait_for_the_slowest_probe_and_for_idle_connections() {
+        let rules = tables("protocol = 'tcp', ports = 80").pools.values().next().unwrap().rules;
+        assert_eq!(rules.probe_patience, Duration::from_secs(10));
+        assert_eq!(rules.settle + rules.idle_time, Duration::from_secs(125 * 60));
+    }
+
+    #[test]
+    fn each_hash_reaches_the_service_entry() {
+        for (hash, expected) in [
+            ("client", hash_by::CLIENT),
+            ("client-port", hash_by::CLIENT_PORT),
+            ("service-port", hash_by::SERVICE_PORT),
+        ] {
+            let desired = tables(&format!("protocol = 'tcp', ports = 80, hash = '{hash}'"));
+            assert_eq!(desired.services.values().next().unwrap().hash_by, expected, "{hash}");
+        }
+    }
+}
