@@ -235,3 +235,26 @@ impl Agent {
         checked.map(drop).map_err(|error| with_causes(&error))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn next_lookup_follows_the_ttl_within_limits() {
+        let text = "node = { name = 'n1' }
+            interface = [{ name = 'eth0' }]
+            member = [{ name = 'n1', address = '192.0.2.1', interface = 'eth0' }]
+            pool = [{ name = 'web', dns = 'web.example.org' }]";
+        let pool = redirector_config::parse("test", text).unwrap().pools[0].clone();
+        let key = DnsName::all_of(&pool).next().unwrap();
+        let mut watch = DnsWatch::default();
+        watch.names.insert(key.clone(), WatchedName { pool, due: None, failure: None, usable: None });
+        for (ttl, expected) in [(0, 2), (60, 60), (86_400, 300)] {
+            let wait = Duration::from_secs(expected);
+            let earliest = Time::now() + wait;
+            watch.finish(&key, Ok(Duration::from_secs(ttl)));
+            assert!((earliest..=Time::now() + wait).contains(&watch.names[&key].due.unwrap()), "TTL {ttl}");
+        }
+    }
+}
