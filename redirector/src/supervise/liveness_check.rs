@@ -86,3 +86,22 @@ impl redirector_standby::LivenessCheck for LivenessCheck {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use redirector_standby::LivenessCheck as _;
+
+    use super::*;
+
+    #[test]
+    fn timeout_says_how_long_a_probe_may_fail_and_keepalives_do_not_replace_it() {
+        // Nothing listens at this port.
+        let table = "{ kind = 'http', port = 1, interval = '2s', timeout = '1s', fall = 5 }";
+        let probe = redirector_config::parse_local_probe("test", table).unwrap();
+        for (timeout, expected) in [(None, 12), (Some(Duration::from_secs(7)), 7)] {
+            let mut check = LivenessCheck::of(timeout, probe.as_ref()).unwrap();
+            assert_eq!(check.timeout(), Duration::from_secs(expected));
+            assert!(!check.has_passed(true));
+        }
+    }
+}
