@@ -207,7 +207,8 @@ fn supervisor_without_a_group_has_the_same_options() -> Result<()> {
         lab.spawn("b1", label, command)
     };
     let test = || {
-        let script = "trap 'echo goes on' USR1; test -w $NOTIFY_SOCKET && echo $(id -u) $(id -G) $HOME; while :; do sleep 1; done";
+        let script = "trap 'echo goes on' USR1; test -w \"$NOTIFY_SOCKET\" && test -w \"$KEEPALIVE_SOCKET\" && \
+                      echo $(id -u) $(id -G) $HOME; while :; do sleep 1; done";
         let reluctant =
             supervise("user", &["--user", "alice", "--kill-signal", "USR1", "--timeout-stop", "3s"], script)?;
         wait_until("it runs as its user", || Ok(reluctant.log_tail().contains("4001 4002 4003 /home/alice")))?;

@@ -104,6 +104,9 @@ fn commits_reach_the_standby(site: &GroupSite, active: &str, standby: &str) -> R
     ensure!(reader.get("call/1")?.is_none() && reader.sections()? == writer.sections()?);
     ensure!(is_refused(reader.put("a", b"", Mode::Sync), 409, "not active"));
     ensure!(is_refused(writer.put("a", &vec![0; (1 << 20) + 1], Mode::Sync), 413, "the limit is 1048576"));
+    // This is more than the HTTP library accepts by default. Only a request that was read can get status 409.
+    let large = ["a", "b"].map(|name| Change::put(name, &vec![0; 1 << 20]));
+    ensure!(is_refused(reader.commit(&large, Mode::Sync), 409, "not active"));
     let damaged = curl(site, active, "/sections/a", &["-X", "PUT", "-H", "crc32c: 1", "-d", "x"])?;
     ensure!(damaged.contains("does not match the checksum"), "{damaged}");
     Ok(())
