@@ -99,6 +99,10 @@ fn create_tun(name: &str) -> File {
     // SAFETY: `TUNSETIFF` takes an `ifreq`, which outlives the call.
     let result = unsafe { libc::ioctl(device.as_raw_fd(), libc::TUNSETIFF, &raw mut request) };
     assert_eq!(result, 0, "create the TUN device {name}: {}", io::Error::last_os_error());
+
+    // While another CPU sends from a device's queue, such as a router solicitation, `write` leaves its packet to that CPU.
+    // The packet would then arrive too late, and count as dropped.
+    run("tc", &format!("qdisc replace dev {name} root noqueue"));
     device
 }
 

@@ -23,6 +23,7 @@ mod flow;
 mod masquerade;
 mod network;
 mod redirector;
+mod transcript;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -32,6 +33,7 @@ use fixtures::random::Random;
 use masquerade::Masquerade;
 use network::{Fault, Network};
 use redirector::Redirector;
+use transcript::Transcript;
 
 use super::{NOT_ROOT, SEED_ENV, SEEDS_ENV};
 
@@ -65,7 +67,7 @@ fn ends(packet: &Ip) -> (SocketAddr, SocketAddr) {
 /// Runs the events of one seed, and returns a line for each kind of failure.
 fn run(seed: u64) -> Vec<String> {
     let redirector = Redirector::new(TABLE_SIZES[seed as usize % TABLE_SIZES.len()]);
-    let mut network = Network::new(redirector, Masquerade::new(), Random::new(!seed));
+    let mut network = Network::new(redirector, Masquerade::new(), Random::new(!seed), Transcript::create(seed));
     for event in events::generate(seed) {
         network.handle(event);
     }
@@ -81,6 +83,9 @@ fn run(seed: u64) -> Vec<String> {
     }
     if network.counts.delivered_tcp.min(network.counts.delivered_udp) < DELIVERED_MIN {
         failures.push(format!("seed {seed}: too few packets were delivered: {:?}", network.counts));
+    }
+    if failures.is_empty() {
+        network.transcript.delete();
     }
     failures
 }

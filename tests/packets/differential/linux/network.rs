@@ -14,6 +14,7 @@ use super::events::{Event, Kind, Numbers, Protocol, Recent};
 use super::flow::{Flow, Socket, describe};
 use super::masquerade::Masquerade;
 use super::redirector::Redirector;
+use super::transcript::Transcript;
 use super::{BACKEND, SOURCE, ends};
 
 /// A flood has more strangers than an address has ports.
@@ -69,10 +70,11 @@ pub(super) struct Network {
     is_outage: bool,
     pub(super) findings: Vec<Finding>,
     pub(super) counts: Counts,
+    pub(super) transcript: Transcript,
 }
 
 impl Network {
-    pub(super) fn new(redirector: Redirector, linux: Masquerade, random: Random) -> Self {
+    pub(super) fn new(redirector: Redirector, linux: Masquerade, random: Random, transcript: Transcript) -> Self {
         Self {
             redirector,
             linux,
@@ -84,10 +86,12 @@ impl Network {
             is_outage: false,
             findings: Vec::new(),
             counts: Counts::default(),
+            transcript,
         }
     }
 
     pub(super) fn handle(&mut self, event: Event) {
+        self.transcript.add(format_args!("{event:?}"));
         match event {
             Event::Open(protocol) => {
                 let client = self.new_client();
@@ -193,13 +197,20 @@ impl Network {
         let reason = self.redirector.last_reason();
         let by_linux = if passes_linux { "passes" } else { "drops" };
         let line = format!("{time:.3?} {}: {reason}, Linux {by_linux}", describe(packet));
+        self.transcript.add(format_args!("  Redirector: {line}: {:?}", sent.as_ref().map(ends)));
         self.histories.entry(client).or_default().push(line);
+        sent
+    }
+
+    fn send_to_linux(&mut self, packet: &Packet) -> Option<Ip> {
+        let sent = if packet.dst == SOURCE { self.linux.reply(packet) } else { self.linux.request(packet) };
+        self.transcript.add(format_args!("  Linux: {}: {:?}", describe(packet), sent.as_ref().map(ends)));
         sent
     }
 
     /// Returns whether Linux has sent the packet to the backend.
     fn request_through_linux(&mut self, id: usize, packet: &Packet) -> bool {
-        let Some(sent) = self.linux.request(packet) else { return false };
+        let Some(sent) = self.send_to_linux(packet) else { return false };
         if !matches!(sent.body, Body::Icmp4(..)) {
             assert_eq!(sent.src, SOURCE, "Linux does not masquerade");
             self.flows[id].linux_source = Some(ends(&sent).0);
@@ -293,11 +304,13 @@ impl Network {
     fn compare_reply(&mut self, id: usize, source: SocketAddr, kind: Kind, numbers: Numbers) {
         let flow = &self.flows[id];
         let client = flow.client;
-        let by_linux = flow.linux_source.and_then(|source| self.linux.reply(&flow.reply(source, kind, numbers)));
+        let for_linux = flow.linux_source.map(|source| flow.reply(source, kind, numbers));
+        let by_linux = for_linux.and_then(|packet| self.send_to_linux(&packet));
         let passes_linux = by_linux.is_some_and(|sent| ends(&sent).1 == client);
         self.counts.replies += 1;
         self.counts.delivered_by_linux += usize::from(passes_linux);
 
+        let flow = &self.flows[id];
         let must_pass = passes_linux && flow.is_open() && kind == Kind::Data && numbers == Numbers::Right;
         let may_miss_window = flow.protocol == Protocol::Tcp && (numbers == Numbers::Wrong || flow.has_other_syn);
         let packet = flow.reply(source, kind, numbers);
