@@ -39,4 +39,21 @@ exemptions! {
     // Of the simulations.
 
     // Of chaos and the fault sweep.
+    NO_GOOD_LINK: "a node keeps its traffic on a bad link while no peer does clearly better",
+    TAKEOVER_NEEDS_AGENT: "the holder of the address has failed, and the only other node has no agent",
+    PEER_LOST_WITH_AGENT: "known fault: a node that loses its agent and its last peer at once assumes that both agents were stopped",
+    SERVER_REPLACED: "a floating VIP or a pool with one active backend may move away from the connection's server",
+    SERVERS_APART: "two servers that lose each other both hold the VIP, and each uses only its own application",
+    SERVER_ON_BAD_LINK: "the server runs on the node whose link loses frames",
+    CLIENT_CHANGES_SIDES: "the connection was opened in a partition, so only one side has its flow",
+    UDP_FOLLOWS_HEALTH: "a UDP flow leaves an unreachable backend at once, and may return with it",
+    TCP_BACKOFF: "TCP doubles its timeout, so a retransmission may come as long after an outage as that has lasted",
+    VIEW_OF_FAULTY_NODE: "a faulty node cannot tell its own fault from that of all others",
+    ROUTER_FAILED: "no node can replace the router, so `status` must name it",
+    RETURN_PATH: "only the passive check sees a backend's way back to the clients, and by default it only reports",
+    PINGS_MOVE_NO_DATABASE: "a firewall looks like lost large frames, and must not reset all sessions of a database",
+    BACKEND_ANSWERS_ARP: "a backend that answers ARP for a VIP takes clients away from the nodes",
+    SILENT_UDP_PORT: "a UDP server need not reply, so a port that drops looks like an open one",
+    ROUTER_SENDS_NO_CLIENT: "the router responds to the nodes, but no packet of a client reaches them",
+    UNDONE_BY_AGENT: "the fault has not lasted, since an agent restores its own VIPs",
 }

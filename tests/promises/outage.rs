@@ -24,3 +24,5 @@ pub const SWITCHOVER: Duration = Duration::from_secs(2);
 pub const NEIGHBOUR_CHANGE: Duration = Duration::from_secs(2);
 /// A node without an agent loses its last peer.
 pub const LAST_PEER_WITHOUT_AGENT: Duration = Duration::from_millis(2_300);
+/// A host loses one piece of its network, such as an address, a route or its large frames.
+pub const PARTIAL_FAILURE: Duration = Duration::from_secs(8);

@@ -1,6 +1,7 @@
 //! Hot standby: `supervise --group` on two nodes with a witness.
 
 mod applications;
+mod chaos;
 mod checkpoints;
 mod copies;
 mod databases;

@@ -42,14 +42,11 @@ impl FaultKind {
             Self::ForeignHost => !shape.is_routed && !shape.layout.is_on_nodes(),
             Self::MoveService => shape.layout == Layout::Tier,
             Self::DrainBackend | Self::Weight => shape.layout != Layout::Floating,
-            Self::DeadBackend | Self::ShortCutBackend | Self::ClosedPort | Self::AddBackend | Self::ForgedReply => {
-                !shape.layout.is_on_nodes()
-            }
-            // Two servers that lose each other both answer for the VIP.
-            Self::Partition
-            | Self::PartitionFromOne
-            | Self::PartitionOneWay
-            | Self::PartitionHeartbeats
+            Self::DeadBackend
+            | Self::ShortCutBackend
+            | Self::ClosedPort
+            | Self::AddBackend
+            | Self::ForgedReply
             | Self::PartitionFromBackends => !shape.layout.is_on_nodes(),
             _ => true,
         }

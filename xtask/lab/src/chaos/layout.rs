@@ -128,6 +128,7 @@ impl Layout {
     }
 }
 
-fn gateways() -> [IpAddr; 2] {
+/// Returns the backends' gateways in a site with NAT, for IPv4 and IPv6.
+pub(super) fn gateways() -> [IpAddr; 2] {
     [vip4(254).into(), vip6(254).into()]
 }

@@ -17,23 +17,25 @@ mod status;
 pub mod sweep;
 mod verdict;
 
+use std::net::SocketAddr;
 use std::sync::LazyLock;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::ValueEnum;
 use clap::builder::PossibleValue;
 use fastrand::Rng;
 pub use layout::Layout;
-use promise::{BAD_LINK_OUTAGE, BAD_LINKS, Promise};
+use promise::{BAD_LINKS, Promise};
+use promises::{Tally, outage};
 use site::{Shape, Site};
 pub use standby::run_standby_round;
 use status::DIAGNOSIS_TIME;
 use verdict::Episode;
 use xtask::step;
 
-use crate::testbed::{Fault, HostProfile};
+use crate::testbed::{Fault, FaultKind, HostProfile};
 use crate::traffic::{CONNECTION_TIMEOUT, ECHO_PORT, HTTP_PORT, Pattern, RESPONSE_TIMEOUT};
 use crate::workload::Workload;
 
@@ -64,6 +66,9 @@ pub struct Args {
     /// The kind of site
     #[arg(long, value_enum, default_value = "tier")]
     site: SiteKind,
+    /// Inject these faults in place of drawn ones, such as 'kill-agent n1 + loss n2 20'. Repeat it for further episodes
+    #[arg(long, requires = "round")]
+    episode: Vec<String>,
 }
 
 /// What a site promises, and so how it is evaluated.
@@ -100,14 +105,19 @@ impl ValueEnum for SiteKind {
 pub fn command(args: &Args) -> Result<()> {
     let started = Instant::now();
     let mut failures = Vec::new();
+    let mut tally = Tally::default();
     for round in args.round.unwrap_or(1).. {
         failures.extend(match args.site {
-            SiteKind::Balancer(layout) => run_round(layout, args.seed, round)?,
-            SiteKind::Standby => run_standby_round(args.seed, round)?,
+            SiteKind::Balancer(layout) => run_round(layout, args.seed, round, &args.episode, &mut tally)?,
+            SiteKind::Standby if args.episode.is_empty() => run_standby_round(args.seed, round)?,
+            SiteKind::Standby => bail!("the site `standby` has a fixed set of episodes: leave --episode out"),
         });
         if args.round.is_some() || started.elapsed().as_secs() / 60 >= args.minutes {
             break;
         }
+    }
+    if matches!(args.site, SiteKind::Balancer(_)) {
+        println!("{tally}");
     }
     failures.iter().for_each(|failure| println!("\n{failure}"));
     ensure!(failures.is_empty(), "failed episodes: {}", failures.len());
@@ -115,11 +125,12 @@ pub fn command(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Runs one round. Returns a report for each episode that has failed.
+/// Runs one round, with the `chosen` episodes if there are any. Returns a report for each episode that has failed.
 ///
 /// # Errors
-/// The lab does not start.
-pub fn run_round(layout: Layout, seed: u64, round: u64) -> Result<Vec<String>> {
+/// A chosen episode is invalid, or the lab does not start.
+pub fn run_round(layout: Layout, seed: u64, round: u64, chosen: &[String], tally: &mut Tally) -> Result<Vec<String>> {
+    let mut planned = chosen.iter().rev().map(|text| parse_faults(text)).collect::<Result<Vec<_>>>()?;
     let mut random = Rng::with_seed(seed << 32 ^ round);
     let shape = Shape::nth(layout, seed.wrapping_add(round));
     println!("round {round}: {shape}");
@@ -127,24 +138,24 @@ pub fn run_round(layout: Layout, seed: u64, round: u64) -> Result<Vec<String>> {
     let mut workload = start_workload(&site)?;
     let logs = step::target().join(format!("chaos/{layout}-{seed}-{round}"));
     let mut reports = Vec::new();
-    let mut changes = if round.is_multiple_of(NETWORK_ROUNDS) {
-        draw::network_changes(shape, &site.config, &mut random)
-    } else {
-        Vec::new()
-    };
-    for _ in 0..EPISODES.max(changes.len()) {
-        let faults = changes.pop().map_or_else(|| draw::faults(shape, &mut random), |change| vec![change]);
+    if chosen.is_empty() && round.is_multiple_of(NETWORK_ROUNDS) {
+        planned.extend(draw::network_changes(shape, &site.config, &mut random).into_iter().map(|change| vec![change]));
+    }
+    let episodes = if chosen.is_empty() { EPISODES.max(planned.len()) } else { chosen.len() };
+    for _ in 0..episodes {
+        let faults = planned.pop().unwrap_or_else(|| draw::faults(shape, &mut random));
         let names = faults.iter().map(ToString::to_string).collect::<Vec<_>>().join(" + ");
         let (failures, can_go_on) = match run_episode(&site, &mut workload, faults, &mut random) {
             Ok(episode) => {
                 println!("  {names}: {}", episode.summary());
-                (episode.failures(), true)
+                (episode.failures(tally), true)
             }
             Err(error) => (vec![format!("{error:#}")], false),
         };
         if !failures.is_empty() {
             println!("  FAILED: {}", failures.join("; "));
-            let replay = format!("cargo xtask chaos --site {layout} --seed {seed} --round {round}");
+            let options: String = chosen.iter().map(|text| format!(" --episode '{text}'")).collect();
+            let replay = format!("cargo xtask chaos --site {layout} --seed {seed} --round {round}{options}");
             let failures = failures.join("\n  ");
             let logs = logs.display();
             reports.push(format!("{shape}: {names}\n  {failures}\n  logs: {logs}\n  replay: {replay}"));
@@ -157,6 +168,17 @@ pub fn run_round(layout: Layout, seed: u64, round: u64) -> Result<Vec<String>> {
         site.lab.save_logs(&logs)?;
     }
     Ok(reports)
+}
+
+fn parse_faults(episode: &str) -> Result<Vec<Fault>> {
+    let mut faults = Vec::new();
+    for text in episode.split('+') {
+        let mut words = text.split_whitespace();
+        let kind = FaultKind::from_str(words.next().unwrap_or_default(), false).map_err(anyhow::Error::msg)?;
+        let target = words.next().with_context(|| format!("`{text}` needs a target"))?;
+        faults.push(Fault { argument: words.next().map(str::to_owned), ..Fault::new(kind, target) });
+    }
+    Ok(faults)
 }
 
 fn start_workload(site: &Site) -> Result<Workload> {
@@ -172,20 +194,22 @@ fn start_workload(site: &Site) -> Result<Workload> {
     Ok(workload)
 }
 
-fn open_idle(site: &Site, workload: &mut Workload) -> Result<()> {
-    workload.open_idle(&site.config.targets(HTTP_PORT), IDLE_CONNECTIONS, RESPONSE_TIMEOUT * 3, CONNECTION_TIMEOUT)
+fn open_idle(web: &[SocketAddr], workload: &mut Workload) -> Result<()> {
+    workload.open_idle(web, IDLE_CONNECTIONS, RESPONSE_TIMEOUT * 3, CONNECTION_TIMEOUT)
 }
 
 fn run_episode(site: &Site, workload: &mut Workload, faults: Vec<Fault>, random: &mut Rng) -> Result<Episode> {
     let mut duration = Duration::from_secs(DURATIONS_S[random.usize(..DURATIONS_S.len())]);
     if faults.iter().any(|fault| BAD_LINKS.contains(&fault.kind)) {
-        duration += BAD_LINK_OUTAGE;
+        duration += outage::LOSSY_LINK;
     }
     let pause = Duration::from_millis(if random.bool() { 0 } else { random.u64(..2_000) });
-    open_idle(site, workload)?;
+    let mut web = site.config.targets(HTTP_PORT);
+    open_idle(&web, workload)?;
     // Their copies are on the way for some milliseconds.
     thread::sleep(Duration::from_millis(100));
     site.wait_until_whole()?;
+    let holders = site.holders()?;
     let began = Instant::now();
     let mut disturbances = Vec::new();
     for (number, fault) in faults.iter().enumerate() {
@@ -196,9 +220,9 @@ fn run_episode(site: &Site, workload: &mut Workload, faults: Vec<Fault>, random:
     }
     thread::sleep(duration - Duration::from_secs(1));
     workload.wake_some_idle();
-    if (Promise { shape: site.shape, faults: &faults }).covers_new_connections() {
-        open_idle(site, workload).context("cannot connect during the fault")?;
-    }
+    let promise = Promise { shape: site.shape, faults: &faults, holders: &holders, disturbances: &disturbances };
+    web.retain(|target| promise.new_connection_exemption(target.ip()).is_none());
+    let connect_error = if web.is_empty() { None } else { open_idle(&web, workload).err() };
     thread::sleep(Duration::from_secs(1));
     let statuses = if duration >= DIAGNOSIS_TIME { site.statuses() } else { Vec::new() };
     let healing = Instant::now();
@@ -210,5 +234,15 @@ fn run_episode(site: &Site, workload: &mut Workload, faults: Vec<Fault>, random:
     let mut observations = workload.collect();
     // A reset behind a buffered response shows only with the next request. It must not count for the next episode.
     observations.extend(workload.collect());
-    Ok(Episode { shape: site.shape, faults, began, disturbances, recovery, observations, statuses })
+    Ok(Episode {
+        shape: site.shape,
+        faults,
+        holders,
+        began,
+        disturbances,
+        recovery,
+        observations,
+        connect_error,
+        statuses,
+    })
 }

@@ -1,61 +1,121 @@
-//! What the guides promise for the faults of an episode. The figures are those of "What faults cost" in `clusters.md`.
+//! Selects the outage and the exemptions of the crate `promises` for the faults of an episode.
 
-use std::time::Duration;
+use std::net::IpAddr;
+use std::ops::Range;
+use std::time::{Duration, Instant};
 
-use super::layout::Layout;
-use super::site::Shape;
-use crate::testbed::{Fault, FaultKind as Kind};
+use promises::{Exemption, outage};
+
+use super::layout::{Layout, gateways};
+use super::site::{Holders, Shape};
+use crate::testbed::{Fault, FaultKind as Kind, vip4, vip6};
+use crate::traffic::Pattern;
 
 /// Faults that make a link lose some of its frames.
 pub(super) const BAD_LINKS: [Kind; 2] = [Kind::Loss, Kind::Corrupt];
-/// Time for a node with such a link to give up its traffic. It must count lost frames first.
-pub(super) const BAD_LINK_OUTAGE: Duration = Duration::from_secs(5);
 const PARTITIONS: [Kind; 4] =
     [Kind::Partition, Kind::PartitionFromOne, Kind::PartitionOneWay, Kind::PartitionHeartbeats];
-const STOPPED_AGENTS: [Kind; 2] = [Kind::KillAgent, Kind::Pause];
+pub(super) const STOPPED_AGENTS: [Kind; 2] = [Kind::KillAgent, Kind::Pause];
+/// Faults that take a node off the network until the healing.
+const LOST_NODES: [Kind; 3] = [Kind::Kill, Kind::Unplug, Kind::Cut];
 
 /// The faults of an episode, in their site.
 #[derive(Clone, Copy)]
 pub(super) struct Promise<'a> {
     pub(super) shape: Shape,
     pub(super) faults: &'a [Fault],
+    pub(super) holders: &'a Holders,
+    /// When each fault was injected.
+    pub(super) disturbances: &'a [Range<Instant>],
 }
 
 impl Promise<'_> {
     /// Returns for how long new requests may fail after a fault, and after its end.
-    pub(super) fn outage(&self) -> Duration {
-        self.faults.iter().map(|fault| Duration::from_millis(self.outage_ms(fault.kind))).sum()
+    pub(super) fn outage(&self, pattern: Pattern) -> Duration {
+        self.faults.iter().map(|fault| self.outage_of(fault.kind, pattern)).sum()
     }
 
-    fn outage_ms(&self, kind: Kind) -> u64 {
+    fn outage_of(&self, kind: Kind, pattern: Pattern) -> Duration {
         let layout = self.shape.layout;
+        let is_partition = PARTITIONS.contains(&kind);
+        let loses_peer = is_partition || LOST_NODES.contains(&kind);
         match kind {
-            Kind::Loss | Kind::Corrupt => BAD_LINK_OUTAGE.as_millis() as u64,
+            Kind::Loss | Kind::Corrupt => outage::LOSSY_LINK,
             Kind::NewMac | Kind::NewInterface | Kind::Bridge | Kind::ForeignHost | Kind::SmallMtu | Kind::DeadSite => {
-                2_000
+                outage::NEIGHBOUR_CHANGE
             }
-            // The only host that serves is replaced.
-            _ if matches!(layout, Layout::Database | Layout::Floating) && self.fatal_faults().contains(&kind) => 2_000,
-            Kind::ClosedPort => 1_500,
-            Kind::DeadBackend if self.count(&STOPPED_AGENTS) > 0 => 1_300,
-            _ if self.fatal_faults().contains(&kind) => 1_100,
-            Kind::ShortCutBackend if self.count(&PARTITIONS) > 0 => 1_600,
-            Kind::ShortCutBackend => 700,
-            Kind::PartitionFromBackends | Kind::PartitionFromOneBackend => 900,
-            Kind::Kill | Kind::Unplug | Kind::Cut | Kind::ShortCut => 800,
-            _ if PARTITIONS.contains(&kind) => 800,
-            _ => 0,
+            _ if self.switchovers().contains(&kind) => outage::SWITCHOVER,
+            _ if matches!(layout, Layout::Database | Layout::Floating) && self.deaths().contains(&kind) => {
+                outage::SWITCHOVER
+            }
+            _ if is_partition && layout == Layout::Floating => outage::SWITCHOVER,
+            // Each server loses a backend too.
+            _ if is_partition && layout == Layout::TwoServers => outage::BACKEND_FAILURE,
+            Kind::ClosedPort if matches!(pattern, Pattern::Dns | Pattern::Sip) => Duration::ZERO,
+            Kind::ClosedPort => outage::CLOSED_PORT,
+            Kind::DeadBackend if self.has(&STOPPED_AGENTS) => outage::BACKEND_FAILURE_WITHOUT_AGENT,
+            _ if self.deaths().contains(&kind) => outage::BACKEND_FAILURE,
+            // The partition adds its own part.
+            Kind::ShortCutBackend if self.has(&PARTITIONS) => {
+                outage::BACKEND_LINK_FLAP_IN_PARTITION - outage::NODE_FAILURE
+            }
+            Kind::ShortCutBackend => outage::BACKEND_LINK_FLAP,
+            Kind::PartitionFromBackends | Kind::PartitionFromOneBackend => outage::BACKENDS_UNREACHABLE,
+            _ if loses_peer && self.loses_last_peer_without_agent() => outage::LAST_PEER_WITHOUT_AGENT,
+            _ if loses_peer || kind == Kind::ShortCut => outage::NODE_FAILURE,
+            _ => Duration::ZERO,
         }
     }
 
-    /// Returns whether connections must survive that are opened during the faults. Clients may change sides in a partition.
-    pub(super) fn covers_new_connections(&self) -> bool {
-        self.exception().is_none() && self.count(&PARTITIONS) == 0
+    /// Returns why requests to a VIP may fail until the healing.
+    pub(super) fn lasting_outage(&self, vip: IpAddr) -> Option<Exemption> {
+        let is_pair = self.shape.nodes == 2;
+        let gone = self.count(&LOST_NODES) + self.count(&[Kind::PartitionFromBackends]);
+        let is_peer_impaired = gone > 0
+            || self.has(&PARTITIONS)
+            || self.has(&STOPPED_AGENTS)
+            || self.has(&[Kind::Drain, Kind::PartitionFromOneBackend]);
+        if self.has(&[Kind::DeadSite]) {
+            Some(Exemption::NO_BACKEND)
+        } else if is_pair && gone == 2 {
+            Some(Exemption::NO_NODE)
+        } else if self.loses_last_peer_without_agent() && self.has_lost_holder(vip) {
+            Some(Exemption::TAKEOVER_NEEDS_AGENT)
+        } else if self.loses_last_peer_without_agent() && self.are_simultaneous() && self.is_stateful(vip) {
+            Some(Exemption::PEER_LOST_WITH_AGENT)
+        } else if self.count(&BAD_LINKS) == 2 || is_pair && self.has(&BAD_LINKS) && is_peer_impaired {
+            Some(Exemption::NO_GOOD_LINK)
+        } else {
+            None
+        }
     }
 
-    /// Returns whether the faults may end the flows of a backend.
-    pub(super) fn has_failed(&self, backend: &str) -> bool {
-        self.count(&[Kind::DeadSite]) > 0 || self.affects(backend, self.fatal_faults())
+    /// Returns why open flows may get no replies until the healing. With source NAT, these go to the lost peer's address.
+    pub(super) fn lasting_stall(&self) -> Option<Exemption> {
+        let has_lost_source = self.shape.layout == Layout::Snat && self.loses_last_peer_without_agent();
+        has_lost_source.then_some(Exemption::TAKEOVER_NEEDS_AGENT)
+    }
+
+    /// Returns why connections may break that are opened during the faults.
+    pub(super) fn new_connection_exemption(&self, vip: IpAddr) -> Option<Exemption> {
+        if self.has(&PARTITIONS) { Some(Exemption::CLIENT_CHANGES_SIDES) } else { self.lasting_outage(vip) }
+    }
+
+    /// Returns why the faults may end the flows of a backend.
+    pub(super) fn backend_exemption(&self, backend: &str) -> Option<Exemption> {
+        if self.has(&[Kind::DeadSite]) || self.affects(backend, self.deaths()) {
+            Some(Exemption::BACKEND_FAILED)
+        } else if self.affects(backend, self.switchovers()) {
+            Some(Exemption::SERVER_REPLACED)
+        } else if self.are_servers_apart() {
+            Some(Exemption::SERVERS_APART)
+        } else {
+            None
+        }
+    }
+
+    pub(super) fn are_servers_apart(&self) -> bool {
+        self.shape.layout.is_on_nodes() && self.has(&PARTITIONS)
     }
 
     /// Returns whether a host has one of these faults.
@@ -67,44 +127,48 @@ impl Promise<'_> {
         self.faults.iter().filter(|fault| kinds.contains(&fault.kind)).count()
     }
 
-    /// Returns why requests may fail until the healing. Each reason takes more than one fault.
-    pub(super) fn exception(&self) -> Option<&'static str> {
-        let gone = self.count(&[Kind::Kill, Kind::Unplug, Kind::Cut, Kind::PartitionFromBackends]);
-        let without_agent = self.count(&STOPPED_AGENTS);
-        let apart = self.count(&PARTITIONS);
-        let bad_links = self.count(&BAD_LINKS);
-        let drained = self.count(&[Kind::Drain]);
-        let rerouting = self.count(&[Kind::PartitionFromOneBackend]);
-        if self.count(&[Kind::DeadSite]) > 0 {
-            Some("no backend can serve")
-        } else if self.shape.nodes == 2 && gone == 2 {
-            Some("no node can serve")
-        } else if self.shape.nodes == 2 && without_agent > 0 && gone + apart > 0 {
-            Some("a node without an agent has lost its last peer")
-        } else if bad_links == 2 {
-            Some("two links are bad")
-        } else if self.shape.nodes == 2 && bad_links > 0 && gone + apart + without_agent + drained + rerouting > 0 {
-            Some("no node can take over from the one with the bad link")
+    fn has(&self, kinds: &[Kind]) -> bool {
+        self.count(kinds) > 0
+    }
+
+    fn loses_last_peer_without_agent(&self) -> bool {
+        let loses_last_peer = self.shape.nodes == 2 && (self.has(&LOST_NODES) || self.has(&PARTITIONS));
+        let is_agent_first = STOPPED_AGENTS.contains(&self.faults[0].kind);
+        loses_last_peer && self.has(&STOPPED_AGENTS) && (is_agent_first || self.are_simultaneous())
+    }
+
+    /// Returns whether the second fault has come before the nodes could get over the first.
+    fn are_simultaneous(&self) -> bool {
+        self.disturbances[1].start < self.disturbances[0].end + outage::NODE_FAILURE
+    }
+
+    fn is_stateful(&self, vip: IpAddr) -> bool {
+        self.shape.layout == Layout::Snat || vip == vip4(2) || vip == vip6(2)
+    }
+
+    /// Returns whether the faults take away the holder of a VIP, or that of the gateway for its replies.
+    fn has_lost_holder(&self, vip: IpAddr) -> bool {
+        let gateway = gateways()[usize::from(vip.is_ipv6())];
+        [vip, gateway]
+            .iter()
+            .filter_map(|address| self.holders.get(address))
+            .any(|node| self.affects(node, &LOST_NODES))
+    }
+
+    /// Returns the faults that take a server off the network.
+    fn deaths(&self) -> &'static [Kind] {
+        if self.shape.layout.is_on_nodes() {
+            &[Kind::Kill, Kind::Unplug, Kind::Cut, Kind::ShortCut, Kind::NewInterface, Kind::NewMac]
         } else {
-            None
+            &[Kind::DeadBackend]
         }
     }
 
-    /// Returns the faults of a backend that may end its flows.
-    fn fatal_faults(&self) -> &'static [Kind] {
+    /// Returns the further faults after which the only active server may be replaced.
+    fn switchovers(&self) -> &'static [Kind] {
         match self.shape.layout {
-            Layout::Tier | Layout::Nat | Layout::Snat | Layout::Tunnels => &[Kind::DeadBackend],
-            Layout::Database => &[Kind::DeadBackend, Kind::ShortCutBackend, Kind::ClosedPort, Kind::DrainBackend],
-            Layout::TwoServers => {
-                &[Kind::Kill, Kind::Unplug, Kind::Cut, Kind::ShortCut, Kind::NewInterface, Kind::NewMac]
-            }
+            Layout::Database => &[Kind::ShortCutBackend, Kind::ClosedPort, Kind::DrainBackend],
             Layout::Floating => &[
-                Kind::Kill,
-                Kind::Unplug,
-                Kind::Cut,
-                Kind::ShortCut,
-                Kind::NewInterface,
-                Kind::NewMac,
                 Kind::Drain,
                 Kind::KillAgent,
                 Kind::Pause,
@@ -113,6 +177,7 @@ impl Promise<'_> {
                 Kind::FrozenDisk,
                 Kind::FullDisk,
             ],
+            _ => &[],
         }
     }
 }

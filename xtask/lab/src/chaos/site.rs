@@ -1,5 +1,7 @@
 //! The clusters that chaos runs on. All settings have their defaults.
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Instant;
 use std::{fmt, fs, thread};
 
@@ -8,12 +10,18 @@ use serde::Deserialize;
 use xtask::step;
 
 use super::layout::Layout;
+use super::promise::STOPPED_AGENTS;
 use super::router::{self, Router};
-use crate::testbed::{Config, Fabric, Fault, FaultKind, HostProfile, Json, Lab, Topology, retry, vip4, vip6};
+use crate::testbed::{
+    Config, Fabric, Fault, FaultKind, HostProfile, Json, Lab, Role, Topology, client_addresses, retry, vip4, vip6,
+};
 use crate::traffic::{ECHO_PORT, HTTP_PORT, Server};
 
 /// Number of backends. Each pool begins with three of them.
 pub(super) const BACKENDS: u8 = 4;
+
+/// The node that answers ARP or ND for each address.
+pub(super) type Holders = BTreeMap<IpAddr, String>;
 
 /// The shape of a site.
 #[derive(Clone, Copy, Debug)]
@@ -146,6 +154,9 @@ impl Site {
 
     /// Injects a fault, with its effects on the routes of the site.
     pub(super) fn inject(&self, fault: &Fault) -> Result<()> {
+        if self.shape.layout == Layout::Snat && STOPPED_AGENTS.contains(&fault.kind) {
+            self.resolve_clients(&fault.target)?;
+        }
         match (fault.kind, fault.inject(&self.lab)) {
             (FaultKind::Delay, Err(_)) => println!("  skipped {fault}: this kernel has no netem"),
             (_, Err(error)) => return Err(error),
@@ -164,11 +175,34 @@ impl Site {
         Ok(())
     }
 
+    /// Avoids a known fault: with source NAT, a node needs its agent to resolve a client in its own segment.
+    fn resolve_clients(&self, node: &str) -> Result<()> {
+        let mac = Role::Client.mac();
+        let clients = Role::Client.addresses().into_iter().flat_map(client_addresses);
+        let lines: Vec<String> =
+            clients.map(|client| format!("neighbour replace {client} dev eth0 lladdr {mac} nud reachable")).collect();
+        self.lab.host(node)?.ip(&lines)
+    }
+
     fn ensure_routes_withdrawn(&self) -> Result<()> {
         for node in self.lab.nodes() {
             ensure!(!router::announces(&self.lab, &node)?, "{node} has not withdrawn its routes");
         }
         Ok(())
+    }
+
+    /// Reads the holders from the neighbour tables of the client and the backends, so that no node has a say.
+    pub(super) fn holders(&self) -> Result<Holders> {
+        let mut holders = Holders::new();
+        for host in self.lab.topology().hosts().into_iter().filter(|host| !matches!(host, Role::Node(_))) {
+            let entries = step::read(self.lab.role(host).command("ip").arg("neighbour"))?;
+            for (address, entry) in entries.lines().filter_map(|line| line.split_once(' ')) {
+                if let Some(node) = (1..=self.shape.nodes).find(|&node| entry.contains(&Role::Node(node).mac())) {
+                    holders.entry(address.parse()?).or_insert(format!("n{node}"));
+                }
+            }
+        }
+        Ok(holders)
     }
 
     /// Returns what `status` says on each node that can run it.

@@ -5,6 +5,8 @@
 
 use std::time::{Duration, Instant};
 
+use promises::{Exemption, Tally};
+
 use super::site::{Problem, Status};
 use super::verdict::Episode;
 use crate::testbed::{Fault, FaultKind as Kind};
@@ -27,18 +29,17 @@ impl Problem {
 
 impl Episode {
     /// Returns a line for each wrong statement of `status`.
-    pub(super) fn wrong_statements(&self) -> Vec<String> {
+    pub(super) fn wrong_statements(&self, tally: &mut Tally) -> Vec<String> {
         let mut wrong = Vec::new();
         for Status { node, problems, asked_at } in &self.statuses {
             if problems.is_empty() && self.have_clients_failed_until(*asked_at) {
                 wrong.push(format!("clients have failed for {DIAGNOSIS_TIME:?}, but {node} says that all is well"));
             }
-            // An isolated node cannot tell its own fault from that of all others.
-            if self.is_faulty(node) {
-                continue;
-            }
             for problem in problems {
-                if let Some(host) = problem.wrongly_blamed(|host| self.is_faulty(host)) {
+                let Some(host) = problem.wrongly_blamed(|host| self.is_faulty(host)) else { continue };
+                if self.is_faulty(node) {
+                    tally.excuse(Exemption::VIEW_OF_FAULTY_NODE);
+                } else {
                     wrong.push(format!("{node} blames the healthy {host}: {}: {}", problem.kind, problem.cause));
                 }
             }
@@ -75,7 +76,6 @@ impl Episode {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::chaos::{Layout, Shape};
     use crate::traffic::{Observation, Pattern};
 
     #[test]
@@ -101,15 +101,18 @@ mod tests {
         ] {
             let problem = subject.map(|it| Problem { kind: String::new(), subject: it.into(), cause: String::new() });
             let episode = Episode {
-                shape: Shape::nth(Layout::Tier, 2),
-                faults: vec![Fault::new(Kind::Loss, "n1")],
-                began,
-                disturbances: Vec::new(),
-                recovery: Duration::ZERO,
-                observations: (0..seconds).map(failure).collect(),
                 statuses: vec![Status { node: "n2".into(), problems: problem.into_iter().collect(), asked_at }],
+                ..Episode::example(
+                    vec![Fault::new(Kind::Loss, "n1")],
+                    began..asked_at,
+                    (0..seconds).map(failure).collect(),
+                )
             };
-            assert_eq!(!episode.wrong_statements().is_empty(), is_wrong, "{seconds} s, {subject:?}");
+            assert_eq!(
+                !episode.wrong_statements(&mut Tally::default()).is_empty(),
+                is_wrong,
+                "{seconds} s, {subject:?}"
+            );
         }
     }
 }

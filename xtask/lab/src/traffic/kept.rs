@@ -1,7 +1,7 @@
 //! HTTP connections that stay open, and send nothing between two requests.
 
 use std::io::BufReader;
-use std::net::{SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -30,7 +30,12 @@ impl KeptConnection {
     pub fn open(targets: &[SocketAddr], number: usize, timeout: Duration) -> Result<Self> {
         let target = targets[number % targets.len()];
         let sources = client_addresses(target.ip());
-        let stream = connect(target, Some(sources[number / targets.len() % sources.len()]), timeout)?;
+        Self::open_from(Some(sources[number / targets.len() % sources.len()]), target, timeout)
+    }
+
+    /// Connects from this address, or from the one that the kernel selects.
+    pub(crate) fn open_from(source: Option<IpAddr>, target: SocketAddr, timeout: Duration) -> Result<Self> {
+        let stream = connect(target, source, timeout)?;
         Ok(Self { source: stream.local_addr()?, stream, target, backend: String::new(), seen_source: None })
     }
 

@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
+use promises::{Exemption, Tally};
 use xtask::step;
 
 use crate::testbed::{Lab, Role};
@@ -34,6 +35,8 @@ pub(super) enum Piece {
 pub(super) struct Change {
     pub(super) host: Role,
     pub(super) apply: String,
+    /// Succeeds if the change is still in place. A filter must also have matched a packet.
+    pub(super) confirm: String,
     pub(super) undo: String,
 }
 
@@ -52,6 +55,17 @@ pub(super) struct Case {
 impl Case {
     pub(super) fn inject(&self, lab: &Lab) -> Result<()> {
         self.changes.iter().try_for_each(|change| run_script(lab, change.host, &change.apply).map(drop))
+    }
+
+    /// Checks that the fault has taken effect, and has lasted.
+    pub(super) fn confirm(&self, lab: &Lab, tally: &mut Tally) -> Result<()> {
+        for change in self.changes.iter().filter(|change| run_script(lab, change.host, &change.confirm).is_err()) {
+            match (self.host, self.piece) {
+                (Role::Node(_), Piece::Vip) => tally.excuse(Exemption::UNDONE_BY_AGENT),
+                _ => bail!("the fault has had no effect: `{}` fails on {}", change.confirm, name(change.host)),
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn repair(&self, lab: &Lab) -> Result<()> {

@@ -1,6 +1,6 @@
 //! Clients that open new flows at a fixed rate, however many fail.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::thread;
@@ -8,20 +8,33 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use parking_lot::Mutex;
+use promises::outage;
 
+use super::POLL;
+use super::verdict::Service;
 use crate::chaos::site::Site;
 use crate::traffic::{ECHO_PORT, HTTP_PORT, RESPONSE_TIMEOUT, ask, fetch_large};
 
 /// Clients count as served if no request of this time has failed.
 pub(super) const WINDOW: Duration = Duration::from_millis(1_800);
+/// During a fault, service must last this long.
+const LASTING: Duration = Duration::from_secs(5);
+/// Least time for which a fault lasts. Nodes need this long for their slowest reaction.
+const FAULT_TIME: Duration = Duration::from_secs(6);
 /// Younger requests may still be on their way.
 const IN_FLIGHT: Duration = Duration::from_millis(300);
 const INTERVAL: Duration = Duration::from_millis(15);
 /// A client retransmits its SYN before it gives up, as real ones do.
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(3_500);
 
-/// When each request was sent, and the server that has responded without a retransmitted SYN.
-type Requests = Mutex<BTreeMap<Instant, Option<String>>>;
+/// Requests by the time at which they were sent.
+type Requests = Mutex<BTreeMap<Instant, Request>>;
+
+struct Request {
+    target: SocketAddr,
+    /// The server that has responded without a retransmitted SYN.
+    server: Option<String>,
+}
 
 /// Dropping it ends the clients.
 pub(super) struct Clients(Arc<Requests>);
@@ -37,21 +50,36 @@ impl Clients {
     }
 
     pub(super) fn are_served(&self) -> bool {
-        self.last_failure().is_none_or(|sent| sent.elapsed() > WINDOW)
+        self.last_failure(IN_FLIGHT).is_none_or(|sent| sent.elapsed() > WINDOW)
     }
 
-    /// Returns when the last failed request was sent.
-    pub(super) fn last_failure(&self) -> Option<Instant> {
+    /// Waits until service has lasted since a fault, or until a request has failed after the promised outage.
+    pub(super) fn watch(&self, fault: Instant) -> Service {
+        thread::sleep(FAULT_TIME);
+        loop {
+            let outage = self.last_failure(RESPONSE_TIMEOUT).and_then(|sent| sent.checked_duration_since(fault));
+            if outage > Some(outage::PARTIAL_FAILURE) {
+                return Service::Fails;
+            }
+            if self.last_failure(IN_FLIGHT).is_none_or(|sent| sent.elapsed() > LASTING) {
+                return outage.map_or(Service::Uninterrupted, Service::BackAfter);
+            }
+            thread::sleep(POLL);
+        }
+    }
+
+    /// Returns when the last request was sent that has at least this age, and no response.
+    fn last_failure(&self, age: Duration) -> Option<Instant> {
         let requests = self.0.lock();
-        let failed = requests.range(..Instant::now() - IN_FLIGHT).rfind(|(_, server)| server.is_none());
+        let failed = requests.range(..Instant::now() - age).rfind(|(_, request)| request.server.is_none());
         failed.map(|(sent, _)| *sent)
     }
 
-    /// Returns whether the server whose pieces are broken gets requests. After a failover, a database does not.
-    pub(super) fn reach_first_server(&self) -> bool {
+    /// Returns the servers that respond at present, each with its targets.
+    pub(super) fn servers(&self) -> BTreeSet<(String, SocketAddr)> {
         let requests = self.0.lock();
-        let mut servers = requests.range(Instant::now() - WINDOW..).filter_map(|(_, server)| server.as_deref());
-        servers.any(|server| ["b1", "n1"].contains(&server))
+        let recent = requests.range(Instant::now() - WINDOW..);
+        recent.filter_map(|(_, request)| Some((request.server.clone()?, request.target))).collect()
     }
 }
 
@@ -59,7 +87,7 @@ fn send_requests(targets: &[SocketAddr], shared: &Weak<Requests>) {
     for &target in targets.iter().cycle() {
         let sent = Instant::now();
         match shared.upgrade() {
-            Some(requests) => requests.lock().insert(sent, None),
+            Some(requests) => requests.lock().insert(sent, Request { target, server: None }),
             None => return,
         };
         let shared = shared.clone();
@@ -69,7 +97,7 @@ fn send_requests(targets: &[SocketAddr], shared: &Weak<Requests>) {
                 _ => fetch_large(target, CLIENT_TIMEOUT),
             };
             if let Some(requests) = shared.upgrade().filter(|_| sent.elapsed() < RESPONSE_TIMEOUT) {
-                requests.lock().insert(sent, response.ok());
+                requests.lock().insert(sent, Request { target, server: response.ok() });
             }
         });
         thread::sleep(INTERVAL);

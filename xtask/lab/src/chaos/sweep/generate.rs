@@ -84,19 +84,21 @@ impl<'a> Interface<'a> {
     }
 
     /// Returns a change whose end also restores addresses and routes, which the kernel removes as a side effect.
-    fn change(&self, apply: String, undo: &str) -> Vec<Change> {
+    fn change(&self, apply: String, confirm: String, undo: &str) -> Vec<Change> {
         let is_of_agent = |address: &&String| is_vip(address) && matches!(self.host, Role::Node(_));
         let addresses = self.addresses.iter().filter(|address| !is_of_agent(address));
         let mut lines = vec![undo.to_owned()];
         lines.extend(addresses.map(|address| format!("ip address replace {address} nodad")));
         lines.extend(self.routes.iter().map(|route| format!("ip route replace {route}")));
-        vec![Change { host: self.host, apply, undo: lines.join("\n") }]
+        vec![Change { host: self.host, apply, confirm, undo: lines.join("\n") }]
     }
 
     fn addresses(&self) -> impl Iterator<Item = Case> {
         self.addresses.iter().map(|address| {
             let piece = if is_vip(address) { Piece::Vip } else { Piece::Address };
-            let changes = self.change(format!("ip address delete {address}"), "");
+            let (prefix, device) = address.split_once(' ').unwrap_or_default();
+            let confirm = format!("! ip address show {device} | grep -F ' {prefix} '");
+            let changes = self.change(format!("ip address delete {address}"), confirm, "");
             self.case(piece, format!("loses the address {address}"), changes)
         })
     }
@@ -104,8 +106,10 @@ impl<'a> Interface<'a> {
     fn routes(&self) -> impl Iterator<Item = Case> {
         self.routes.iter().map(|route| {
             let words: Vec<&str> = route.split(' ').take(if route.contains(" via ") { 3 } else { 1 }).collect();
-            let changes = self.change(format!("ip route delete {route}"), "");
-            self.case(Piece::Route, format!("loses the route {}", words.join(" ")), changes)
+            let short = words.join(" ");
+            let confirm = format!("! (ip route; ip -6 route) | grep '^{short} dev {} '", self.device);
+            let changes = self.change(format!("ip route delete {route}"), confirm, "");
+            self.case(Piece::Route, format!("loses the route {short}"), changes)
         })
     }
 
@@ -127,6 +131,7 @@ impl<'a> Interface<'a> {
             seen.push(kind);
             let changes = self.change(
                 format!("ip neighbour replace {address} dev {device} lladdr {WRONG_MAC} nud permanent"),
+                format!("ip neighbour show {address} dev {device} | grep {WRONG_MAC}"),
                 &format!("ip neighbour delete {address} dev {device}"),
             );
             let description = format!("has a wrong neighbour entry for {address}");
@@ -141,7 +146,11 @@ impl<'a> Interface<'a> {
             let file = format!("/proc/sys/net/{setting}");
             let value: u8 = run_script(self.lab, self.host, &format!("cat {file}"))?.trim().parse()?;
             let other = u8::from(value == 0);
-            let changes = self.change(format!("echo {other} > {file}"), &format!("echo {value} > {file}"));
+            let changes = self.change(
+                format!("echo {other} > {file}"),
+                format!("grep -x {other} {file}"),
+                &format!("echo {value} > {file}"),
+            );
             let piece = if setting.ends_with("disable_ipv6") { Piece::Address } else { Piece::Sysctl };
             let case = self.case(piece, format!("sets {setting} to {other}"), changes);
             cases.push(Case { other_end: self.other_end.filter(|_| piece == Piece::Address), ..case });
@@ -162,7 +171,7 @@ impl<'a> Interface<'a> {
         }
         let case = |(protocol, port): (&str, u16)| {
             let piece = if port == ECHO_PORT { Piece::UdpService } else { Piece::Port };
-            let change = filter(self.host, "inet", "input", &format!("{protocol} dport {port} drop"));
+            let change = filter(self.host, "inet", "input", &format!("{protocol} dport {port} counter drop"));
             self.case(piece, format!("drops {protocol} port {port}"), vec![change])
         };
         Ok(ports.into_iter().map(case).collect())
@@ -170,7 +179,8 @@ impl<'a> Interface<'a> {
 
     fn link(&self) -> Vec<Case> {
         let set_mtu = |mtu| format!("ip link set {} mtu {mtu}", self.device);
-        let changes = self.change(set_mtu(1280), &set_mtu(self.lab.topology().mtu));
+        let confirm = format!("ip link show {} | grep 'mtu 1280'", self.device);
+        let changes = self.change(set_mtu(1280), confirm, &set_mtu(self.lab.topology().mtu));
         let mut cases = vec![self.case(Piece::LargeFrames, "lowers its MTU".to_owned(), changes)];
         // The frames of nodes and backends are dropped in the fabric, since XDP bypasses their own filters.
         let (port, directions) = match (self.host, self.other_end) {
@@ -180,7 +190,7 @@ impl<'a> Interface<'a> {
         };
         for (direction, hook) in directions {
             for (piece, frames, rule) in
-                [(Piece::Link, "all", "drop"), (Piece::LargeFrames, "large", "meta length > 1350 drop")]
+                [(Piece::Link, "all", "counter drop"), (Piece::LargeFrames, "large", "meta length > 1350 counter drop")]
             {
                 let change = filter(Role::Fabric, "netdev", &format!("{hook} device {port}"), rule);
                 cases.push(self.case(piece, format!("loses {frames} {direction} frames"), vec![change]));
@@ -224,7 +234,8 @@ impl<'a> Interface<'a> {
              ip -netns {namespace} link set eth9 up
              ip link set {port} master br0 up"
         );
-        Change { host: Role::Fabric, apply, undo: format!("ip link delete {port}") }
+        let confirm = format!("ip link show {port} | grep LOWER_UP");
+        Change { host: Role::Fabric, apply, confirm, undo: format!("ip link delete {port}") }
     }
 }
 
@@ -235,27 +246,36 @@ fn is_vip(text: &str) -> bool {
 /// Lets the router resolve its neighbours again, as it would after some minutes.
 fn flush_neighbours() -> Change {
     let flush = "ip neighbour flush dev br0";
-    Change { host: Role::Fabric, apply: format!("sleep 1; {flush}"), undo: flush.to_owned() }
+    let confirm = "ip neighbour show dev br0 | grep lladdr".to_owned();
+    Change { host: Role::Fabric, apply: format!("sleep 1; {flush}"), confirm, undo: flush.to_owned() }
 }
 
+/// Returns a change that adds rules of nftables. One of them must have a counter.
 fn filter(host: Role, family: &str, hook: &str, rules: &str) -> Change {
     let table = format!("table {family} sweep");
     let apply = format!("nft '{table} {{ chain filter {{ type filter hook {hook} priority 0; {rules}; }}; }}'");
-    Change { host, apply, undo: format!("nft delete {table}") }
+    let confirm = format!("nft list {table} | grep 'counter packets [1-9]'");
+    Change { host, apply, confirm, undo: format!("nft delete {table}") }
 }
 
 fn icmp_limit(host: Role) -> Change {
     let rules = ["icmp", "icmpv6"].map(|icmp| format!("{icmp} type echo-request limit rate over 5/second drop"));
-    filter(host, "inet", "input", &rules.join("; "))
+    // Nodes should stay below the limit, so it need not drop anything.
+    filter(host, "inet", "input", &format!("counter; {}", rules.join("; ")))
 }
 
 /// Tracks the connections of clients, and answers no ping.
 fn perimeter_firewall() -> Change {
-    let rules = "iifname c1 ct state invalid drop; icmp type echo-request drop; icmpv6 type echo-request drop";
+    let rules = "iifname c1 counter ct state invalid drop; icmp type echo-request drop; icmpv6 type echo-request drop";
     filter(Role::Fabric, "inet", "prerouting", rules)
 }
 
 fn host_firewall(host: Role) -> Change {
     let rules = firewall_rules(&[HTTP_PORT, ECHO_PORT, BGP_PORT]);
-    Change { host, apply: format!("echo '{rules}' | nft -f -"), undo: "nft delete table inet host_firewall".to_owned() }
+    Change {
+        host,
+        apply: format!("echo '{rules}' | nft -f -"),
+        confirm: "nft list table inet host_firewall".to_owned(),
+        undo: "nft delete table inet host_firewall".to_owned(),
+    }
 }

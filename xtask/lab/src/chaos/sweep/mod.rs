@@ -8,6 +8,7 @@
 
 mod case;
 mod clients;
+mod connections;
 mod expectation;
 mod generate;
 mod verdict;
@@ -17,21 +18,20 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
+use promises::{Exemption, Tally, outage};
 use xtask::step;
 
-use self::case::Case;
+use self::case::{Case, Piece};
 use self::clients::Clients;
+use self::connections::Connections;
 use self::expectation::Expectation;
-use self::verdict::Sample;
+use self::verdict::{Sample, Service};
 use super::layout::Layout;
 use super::site::Site;
+use crate::traffic::KeptConnection;
 
-/// Time within which clients must be served again, and `status` must be right.
-const RECOVERY_TIME: Duration = Duration::from_secs(8);
-/// Least time for which a fault lasts. It must show its effects.
-const FAULT_TIME: Duration = Duration::from_millis(2_500);
-/// The same for a harmless change, to which nodes might react only slowly.
-const HARMLESS_TIME: Duration = Duration::from_secs(6);
+/// Time within which clients must count as served again, and `status` must be right.
+const RECOVERY_TIME: Duration = outage::PARTIAL_FAILURE.saturating_add(clients::WINDOW);
 /// A site that is not whole this long after a repair is replaced. Flap damping would delay each further case more.
 const HOLD_DOWN_MAX: Duration = Duration::from_secs(8);
 const POLL: Duration = Duration::from_millis(300);
@@ -55,34 +55,38 @@ pub struct Args {
 /// A case fails, a filter matches none, or the lab does not start.
 pub fn command(args: &Args) -> Result<()> {
     let layouts = if args.site.is_empty() { Layout::value_variants() } else { &args.site };
-    let mut tally = Tally::default();
+    let mut results = Results::default();
     for &layout in layouts {
-        sweep_site(layout, args, &mut tally)?;
+        sweep_site(layout, args, &mut results)?;
     }
-    println!("{} cases, {} failed", tally.names.len(), tally.failed.len());
+    if !args.list {
+        println!("{}", results.tally);
+    }
+    println!("{} cases, {} failed", results.names.len(), results.failed.len());
     for text in &args.filter {
-        ensure!(tally.names.iter().any(|name| name.contains(text)), "no case matches `{text}`: --list shows all");
+        ensure!(results.names.iter().any(|name| name.contains(text)), "no case matches `{text}`: --list shows all");
     }
-    ensure!(tally.failed.is_empty(), "replay the failed cases with:\n{}", tally.failed.join("\n"));
+    ensure!(results.failed.is_empty(), "replay the failed cases with:\n{}", results.failed.join("\n"));
     Ok(())
 }
 
 #[derive(Default)]
-struct Tally {
+struct Results {
     /// The names of all selected cases.
     names: Vec<String>,
     /// The command that replays each failed one.
     failed: Vec<String>,
+    tally: Tally,
 }
 
-fn sweep_site(layout: Layout, args: &Args, tally: &mut Tally) -> Result<()> {
+fn sweep_site(layout: Layout, args: &Args, results: &mut Results) -> Result<()> {
     let mut running = RunningSite::start(layout)?;
     for (number, case) in generate::cases(&running.site)?.into_iter().enumerate() {
         let name = format!("{layout} {case}");
         if !args.filter.is_empty() && !args.filter.iter().any(|text| name.contains(text)) {
             continue;
         }
-        tally.names.push(name.clone());
+        results.names.push(name.clone());
         let expectation = Expectation::of(&case, layout);
         if args.list {
             println!("{name}: {expectation}");
@@ -92,13 +96,13 @@ fn sweep_site(layout: Layout, args: &Args, tally: &mut Tally) -> Result<()> {
             drop(running);
             running = RunningSite::start(layout)?;
         }
-        match running.run(&case, expectation) {
+        match running.run(&case, expectation, &mut results.tally) {
             Ok(sample) => println!("ok      {name}: {sample}"),
             Err(error) => {
                 let logs = step::target().join(format!("sweep/{layout}-{number}"));
                 running.site.lab.save_logs(&logs)?;
                 println!("FAILED  {name}: {error:#}\n        logs: {}", logs.display());
-                tally.failed.push(format!("cargo xtask sweep --site {layout} '{case}'"));
+                results.failed.push(format!("cargo xtask sweep --site {layout} '{case}'"));
             }
         }
     }
@@ -120,35 +124,69 @@ impl RunningSite {
 
     fn is_whole(&self) -> bool {
         self.clients.are_served()
-            && self.clients.reach_first_server()
+            && self.is_first_server_used()
             && self.site.status("n2").is_ok_and(|status| status.problems.is_empty())
     }
 
-    fn run(&self, case: &Case, expectation: Expectation) -> Result<Sample> {
+    /// Returns whether the server whose pieces are broken gets requests. After a failover, a database does not.
+    fn is_first_server_used(&self) -> bool {
+        let servers = self.clients.servers();
+        if self.site.shape.layout == Layout::Floating {
+            // A VIP that is still moving back would break the connections of the next case.
+            return servers.iter().all(|(server, _)| server == "n1");
+        }
+        servers.iter().any(|(server, _)| server == "b1" || server == "n1")
+    }
+
+    fn run(&self, case: &Case, expectation: Expectation, tally: &mut Tally) -> Result<Sample> {
+        let lab = &self.site.lab;
+        let mut connections = Connections::open(&self.site).context("cannot connect before the fault")?;
         let takeovers = self.count_takeovers()?;
         let began = Instant::now();
-        case.inject(&self.site.lab).context("cannot inject it")?;
-        thread::sleep(if expectation == Expectation::NoEffect { HARMLESS_TIME } else { FAULT_TIME });
-        let verdict = loop {
-            let is_last = began.elapsed() >= RECOVERY_TIME + clients::WINDOW;
-            let sample = Sample {
-                are_clients_served: self.clients.are_served(),
-                outage: self.clients.last_failure().and_then(|sent| sent.checked_duration_since(began)),
-                statuses: self.site.statuses(),
-                takeovers: self.count_takeovers()? - takeovers,
-            };
+        case.inject(lab).context("cannot inject it")?;
+        // In an outage until the repair, TCP would back off for longer than the whole case takes.
+        if matches!(expectation, Expectation::NoEffect | Expectation::Recovery) {
+            connections.wake_half();
+        }
+
+        let service = self.clients.watch(began);
+        let takeovers = self.count_takeovers()? - takeovers;
+        let (sample, verdict) = loop {
+            let is_last = began.elapsed() >= RECOVERY_TIME || expectation == Expectation::NoEffect;
+            let sample = Sample { service, statuses: self.site.statuses(), takeovers };
             let verdict = sample.evaluate(case, expectation);
-            if verdict.is_ok() || is_last || expectation == Expectation::NoEffect {
-                break verdict.with_context(|| sample.to_string()).map(|()| sample);
+            if verdict.is_ok() || is_last {
+                break (sample, verdict.map(|exemptions| tally.add(&exemptions)));
             }
             thread::sleep(2 * POLL);
         };
+        let confirmation = case.confirm(lab, tally);
 
-        case.repair(&self.site.lab).context("cannot repair it")?;
-        let sample = verdict?;
-        let has_recovered = holds_within(RECOVERY_TIME + clients::WINDOW, || self.clients.are_served());
-        ensure!(has_recovered, "clients still fail {RECOVERY_TIME:?} after the repair");
+        // Open connections must work as soon as new ones do.
+        let exemption = self.connection_exemption(case);
+        let survival = if service == Service::Fails {
+            self.repair(case).and_then(|()| connections.check(exemption, tally))
+        } else {
+            connections.check(exemption, tally).and(self.repair(case))
+        };
+        confirmation.and(verdict).and(survival).with_context(|| sample.to_string())?;
         Ok(sample)
+    }
+
+    /// Returns the rule for connections that may break: the fault involves their server, and new requests miss it too.
+    fn connection_exemption(&self, case: &Case) -> impl Fn(&KeptConnection) -> Option<Exemption> {
+        let servers = self.clients.servers();
+        move |KeptConnection { backend, target, .. }| {
+            let is_faulty = case.piece != Piece::Extra && case.involves(backend);
+            (is_faulty && !servers.contains(&(backend.clone(), *target))).then_some(Exemption::BACKEND_FAILED)
+        }
+    }
+
+    fn repair(&self, case: &Case) -> Result<()> {
+        case.repair(&self.site.lab).context("cannot repair it")?;
+        let has_recovered = holds_within(RECOVERY_TIME, || self.clients.are_served());
+        ensure!(has_recovered, "clients still fail {:?} after the repair", outage::PARTIAL_FAILURE);
+        Ok(())
     }
 
     fn count_takeovers(&self) -> Result<usize> {

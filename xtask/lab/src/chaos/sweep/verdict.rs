@@ -5,16 +5,26 @@ use std::fmt;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use promises::{Exemption, Tally};
 
-use super::case::Case;
+use super::case::{Case, name};
 use super::expectation::Expectation;
-use crate::chaos::site::Status;
+use crate::chaos::site::{Problem, Status};
+use crate::testbed::Role;
 
-/// The site at one moment of a case.
+/// What new requests have met since a fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Service {
+    Uninterrupted,
+    /// The last failed request was sent this long after the fault, and service has lasted since.
+    BackAfter(Duration),
+    /// A request has failed after the promised outage.
+    Fails,
+}
+
+/// The site at the end of a fault.
 pub(super) struct Sample {
-    pub(super) are_clients_served: bool,
-    /// Time from the fault to the last failed request. `None` if none has failed.
-    pub(super) outage: Option<Duration>,
+    pub(super) service: Service,
     /// What each node says.
     pub(super) statuses: Vec<Status>,
     /// How often a node has acquired a VIP since the fault.
@@ -22,23 +32,27 @@ pub(super) struct Sample {
 }
 
 impl Sample {
-    /// Returns the first violated rule as an error.
-    pub(super) fn evaluate(&self, case: &Case, expectation: Expectation) -> Result<()> {
+    /// Returns the first violated rule as an error, or else the exemptions that the case needs.
+    pub(super) fn evaluate(&self, case: &Case, expectation: Expectation) -> Result<Tally> {
         ensure!(!self.statuses.is_empty(), "`status` fails on all nodes");
-        match expectation {
-            Expectation::NoEffect => {
-                ensure!(self.are_clients_served, "a harmless change lets clients fail");
+        let mut tally = Tally::default();
+        match (expectation, self.service) {
+            (Expectation::NoEffect, service) => {
+                ensure!(service == Service::Uninterrupted, "a harmless change lets clients fail");
                 ensure!(self.takeovers == 0, "a harmless change moves a VIP");
                 if let Some(problem) = self.statuses.iter().flat_map(|status| &status.problems).next() {
                     bail!("a harmless change is reported: {}", problem.cause);
                 }
             }
-            Expectation::Recovery => ensure!(self.are_clients_served, "clients do not recover"),
-            Expectation::Report => {
+            (_, Service::Uninterrupted) => {}
+            (_, Service::BackAfter(_)) => tally.excuse(Exemption::FAILOVER),
+            (Expectation::Recovery, Service::Fails) => bail!("clients do not recover"),
+            (Expectation::Report(exemption), Service::Fails) => {
                 let is_reported = self.statuses.iter().all(|status| !status.problems.is_empty());
-                ensure!(self.are_clients_served || is_reported, "`status` says that all is well");
+                ensure!(is_reported, "`status` says that all is well");
+                tally.excuse(exemption);
             }
-            Expectation::Unobservable => {}
+            (Expectation::Unobservable(exemption), Service::Fails) => tally.excuse(exemption),
         }
         for Status { node, problems, .. } in &self.statuses {
             for problem in problems {
@@ -46,17 +60,33 @@ impl Sample {
                     bail!("{node} blames the healthy {host}: {}: {}", problem.kind, problem.cause);
                 }
             }
+            if !problems.is_empty() && !problems.iter().any(|problem| names_faulty_host(problem, case)) {
+                match expectation {
+                    Expectation::Unobservable(exemption) => tally.excuse(exemption),
+                    _ => bail!("{node} does not name the faulty host: {problems:?}"),
+                }
+            }
         }
-        Ok(())
+        Ok(tally)
     }
+}
+
+fn names_faulty_host(problem: &Problem, case: &Case) -> bool {
+    // Nodes know the router only by its address, and cannot tell its link from the switch.
+    let is_router = problem.subject.parse().is_ok_and(|address| Role::Fabric.addresses().contains(&address));
+    if is_router || problem.kind == "network-faulty" {
+        return case.involves(&name(Role::Fabric));
+    }
+    let text = format!("{} {}", problem.subject, problem.cause);
+    text.split(|letter: char| !letter.is_alphanumeric()).any(|word| case.involves(word))
 }
 
 impl fmt::Display for Sample {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.outage {
-            _ if !self.are_clients_served => write!(f, "clients fail")?,
-            Some(outage) => write!(f, "served after {:.1} s", outage.as_secs_f64())?,
-            None => write!(f, "served")?,
+        match self.service {
+            Service::Uninterrupted => write!(f, "served")?,
+            Service::BackAfter(outage) => write!(f, "served after {:.1} s", outage.as_secs_f64())?,
+            Service::Fails => write!(f, "clients fail")?,
         }
         let problems = self.statuses.iter().flat_map(|status| &status.problems);
         let names: BTreeSet<String> = problems.map(|problem| format!("{} {}", problem.kind, problem.subject)).collect();
