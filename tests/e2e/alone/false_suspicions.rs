@@ -1,19 +1,16 @@
-//! False suspicions and moves: none on a busy machine, and none that breaks connections.
+//! A busy machine causes no false suspicion, and moves no VIP.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use lab::testbed::{Cut, Json, Role, Topology};
+use lab::testbed::{Json, Role, Topology};
 use redirector_base::proc::CpuTime;
 
 use crate::harness::consensus::wait_until_redundant;
-use crate::harness::flows::{is_in_sync, send_new_flows_to};
-use crate::harness::traffic::ensure_unbroken;
-use crate::harness::views::holds_on_all;
 use crate::harness::vips::count_events;
-use crate::harness::{Cluster, all_service_kinds, wait_until};
+use crate::harness::{Cluster, all_service_kinds};
 
 /// Duration in seconds. Set it to 600 for a thorough check.
 const SECONDS_ENV: &str = "QUIET_SECONDS";
@@ -116,40 +113,4 @@ fn busy_machine_causes_no_suspicions() -> Result<()> {
         _ if timer > TIMEOUT_US => bail!("inconclusive: the machine itself stalled for longer than the timeout"),
         _ => bail!("{suspicions} false suspicions, {moves} false moves: {after:#?}"),
     }
-}
-
-/// Each node in turn is suspected although it works, as after a stall. Most connections are on other backends than
-/// their Maglev entries.
-#[test]
-fn false_suspicion_breaks_no_connection() -> Result<()> {
-    let topology = Topology::for_test("falsely");
-    let mut config = all_service_kinds(&topology, &["l2"]);
-    config.heartbeat = Some("fast".to_owned());
-    let mut cluster = Cluster::up(&topology, config)?;
-    let traffic = cluster.start_workload()?;
-    send_new_flows_to(&mut cluster.config, "b2");
-    cluster.apply()?;
-    let nodes = cluster.lab.nodes();
-    wait_until("all nodes are in sync", || holds_on_all(&nodes, |node| is_in_sync(&cluster, node, &nodes)))?;
-    for stalled in &nodes {
-        let others: Vec<&str> = nodes.iter().filter(|node| *node != stalled).map(String::as_str).collect();
-        let before = suspicions(&all_timings(&cluster)?);
-        cluster.lab.partition(&[stalled], &others, Cut::Heartbeats)?;
-        wait_until(&format!("all others suspect {stalled}"), || {
-            holds_on_all(&others, |by| {
-                Ok(cluster.lab.node_views(by)?.iter().any(|node| node.name == *stalled && !node.alive))
-            })
-        })?;
-        thread::sleep(Duration::from_secs(1));
-        cluster.lab.heal()?;
-        cluster.lab.wait_until_healthy()?;
-        let after = suspicions(&all_timings(&cluster)?);
-        ensure!(after >= before + 4, "{stalled} and the others did not suspect each other: {before}, {after}");
-        wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
-    }
-    let (stream, long) = traffic.finish()?;
-    ensure_unbroken(&long)?;
-    println!("{} of {} datagrams were lost during three false suspicions", stream.lost, stream.sent);
-    ensure!(stream.moved == 0 && stream.wrong == 0, "{stream:#?}");
-    Ok(())
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
-use lab::testbed::{Config, Json, Topology, vip4};
+use lab::testbed::{Json, Topology};
 use lab::traffic::HTTP_PORT;
 use redirector_base::clock::now;
 use redirector_dataplane::flows::{FlowInsert, InsertResult};
@@ -19,23 +19,16 @@ use crate::harness::{Cluster, all_service_kinds, wait_until};
 
 const FLOWS: usize = 1_000_000;
 
-#[test]
-fn million_flows_are_listed() -> Result<()> {
-    let topology = Topology { nodes: 1, backends: 2, ..Topology::for_test("million") };
-    let cluster = Cluster::without_agents(&topology, Config::standard(&topology))?;
-    enlarge_flow_table(&cluster)?;
-    cluster.lab.start_agent("n1")?;
-    fill(&cluster, "stateful4", "stateful4/b1", vip4(2))?;
-
+fn ensure_flows_are_listed(cluster: &Cluster) -> Result<()> {
     let page = cluster.run_ok("n1", &["get", "flows", "--limit", "20"])?;
-    ensure!(page.lines().filter(|line| line.contains("stateful4")).count() == 20, "{page}");
+    ensure!(page.lines().filter(|line| line.contains("l2-stateful-v4")).count() == 20, "{page}");
     let all: Vec<IgnoredAny> = serde_json::from_str(&cluster.run_ok("n1", &["get", "flows", "-o", "json"])?)?;
     ensure!(all.len() == FLOWS, "{} of {FLOWS} flows were listed", all.len());
     Ok(())
 }
 
 #[test]
-fn migrations_do_not_stall_the_agent() -> Result<()> {
+fn flows_are_listed_and_migrations_do_not_stall_the_agent() -> Result<()> {
     const POOLS: usize = 8;
     let topology = Topology { nodes: 1, backends: 3, ..Topology::for_test("stall") };
     let mut config = all_service_kinds(&topology, &["l2", "ipip"]);
@@ -71,7 +64,7 @@ fn migrations_do_not_stall_the_agent() -> Result<()> {
     println!("longest delay of the agent {longest:?}; one walk through the flow tables takes {walk:?}");
     ensure!(migrating()? > 0, "the migrations ended too soon to measure anything");
     ensure!(longest < walk / 4, "too slow: the agent stalled for {longest:?}; one walk takes {walk:?}");
-    Ok(())
+    ensure_flows_are_listed(&cluster)
 }
 
 /// Returns the longest delay of the agent's main task within the last seconds.

@@ -6,7 +6,6 @@ mod false_suspicions;
 mod flapping;
 mod floods;
 mod million;
-mod mysql;
 mod overload;
 mod shedding;
 mod standby;

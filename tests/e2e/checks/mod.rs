@@ -1,6 +1,7 @@
 //! Heartbeats, probes and other checks of paths and backends.
 
 mod l4_checks;
+mod mysql;
 mod passive;
 mod paths;
 mod probes;

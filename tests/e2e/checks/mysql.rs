@@ -76,15 +76,19 @@ fn mysql_probes_do_not_block_the_node() -> Result<()> {
     }
     cluster.lab.start_agents()?;
     for (backend, _) in servers {
-        wait_for_successes(&cluster, backend, MAX_ERRORS + 10)?;
+        // Each step has its own time limit, since a busy machine starts the server late and lets some probes time out.
+        for count in (10..=MAX_ERRORS + 10).step_by(10) {
+            wait_for_successes(&cluster, backend, count)?;
+        }
     }
     let denied = cluster.lab.process("b2-mariadb")?.log_tail();
     ensure!(denied.contains("Access denied for user 'redirector'@'n1'"), "{denied}");
 
     cluster.lab.process("b1-mariadb")?.stop()?;
-    wait_until("the stopped server is out", || Ok(health(&cluster, "b1")?.state == PathState::Suspect))?;
-    let reason = health(&cluster, "b1")?.reason.unwrap_or_default();
-    ensure!(reason.contains("Connection refused"), "{reason}");
+    wait_until("the stopped server is out, since it refuses connections", || {
+        let health = health(&cluster, "b1")?;
+        Ok(health.state == PathState::Suspect && health.reason.unwrap_or_default().contains("Connection refused"))
+    })?;
 
     // The server does count: connections without a login block the node.
     let server = SocketAddr::new(Role::Backend(2).v4().into(), PORT);
