@@ -5,6 +5,7 @@ mod chaos;
 mod false_suspicions;
 mod flapping;
 mod floods;
+mod long;
 mod million;
 mod overload;
 mod shedding;
