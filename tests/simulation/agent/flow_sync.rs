@@ -49,13 +49,13 @@ pub(super) struct FlowReplication {
 impl FlowReplication {
     pub(super) fn new(config: &Config, plane: &Plane, bug: InjectedBug, random: &mut Random) -> Self {
         let me = config.node.id;
-        let live = Arc::new(ReplicatedFlows::new(me));
         let own = Identity {
             node: me,
             cluster: config.cluster.id,
             incarnation: random.number() | 1,
             hash_key: plane.hash_key(),
         };
+        let live = Arc::new(ReplicatedFlows::new(me, own.incarnation));
         let pace = SendLimits {
             flush_interval: flow_sync::FLUSH_INTERVAL,
             // With the normal rate, copies arrive within ms, and this bug would have no effect.

@@ -8,7 +8,7 @@ use std::hash::BuildHasher as _;
 use std::sync::atomic::{AtomicU8, AtomicU16, AtomicU64, Ordering};
 
 use dashmap::DashMap;
-use foldhash::fast::RandomState;
+use foldhash::fast::{FixedState, RandomState};
 use redirector_ebpf::tables::flow::{COARSE_RANGE_S, FlowEntry, seconds_between};
 use redirector_ebpf::tables::snat::Binding;
 use redirector_types::node::NodeId;
@@ -117,8 +117,9 @@ pub(crate) const FLOW_BYTES: usize = (size_of::<(FlowKey, Flow)>() + 1) * 16 / 7
 pub struct ReplicatedFlows {
     me: NodeId,
     parts: [DashMap<FlowKey, Flow, RandomState>; Self::PARTS],
-    /// Chooses the part for a flow.
-    hash: RandomState,
+    /// Chooses the part for a flow. The part decides when an ended flow is removed, so a simulation must be able to
+    /// repeat this choice. The order within a part has no effect.
+    hash: FixedState,
     epochs: [AtomicU16; 256],
     incarnations: [AtomicU64; 256],
     round: AtomicU8,
@@ -129,12 +130,12 @@ impl ReplicatedFlows {
     /// it does, so parts are small.
     pub(crate) const PARTS: usize = 64;
 
-    /// Creates an empty map on node `me`.
-    pub fn new(me: NodeId) -> Self {
+    /// Creates an empty map on node `me`. Clients must not know `seed`, or they could put all their flows into one part.
+    pub fn new(me: NodeId, seed: u64) -> Self {
         Self {
             me,
             parts: array::from_fn(|_| DashMap::with_hasher_and_shard_amount(RandomState::default(), SHARDS)),
-            hash: RandomState::default(),
+            hash: FixedState::with_seed(seed),
             epochs: [const { AtomicU16::new(0) }; 256],
             incarnations: [const { AtomicU64::new(0) }; 256],
             round: AtomicU8::new(0),
@@ -275,7 +276,7 @@ mod tests {
 
     #[test]
     fn renew_forgets_copies_of_one_node() {
-        let live = ReplicatedFlows::new(NodeId(1));
+        let live = ReplicatedFlows::new(NodeId(1), 1);
         live.seen(key(1), 4);
         live.holds(&key(1), NodeId(2), HELD);
         live.holds(&key(1), NodeId(3), HELD);
@@ -287,7 +288,7 @@ mod tests {
 
     #[test]
     fn oldest_record_is_dropped_when_full() {
-        let live = ReplicatedFlows::new(NodeId(1));
+        let live = ReplicatedFlows::new(NodeId(1), 1);
         live.seen(key(1), 4);
         let known_after = |nodes: &[NodeId]| {
             nodes.iter().for_each(|node| live.holds(&key(1), *node, HELD));
@@ -300,7 +301,7 @@ mod tests {
 
     #[test]
     fn flows_missing_in_a_round_are_removed() {
-        let live = ReplicatedFlows::new(NodeId(1));
+        let live = ReplicatedFlows::new(NodeId(1), 1);
         (0..10).for_each(|port| live.seen(key(port), 4));
         let round = || {
             live.end_round();
@@ -318,6 +319,22 @@ mod tests {
         live.seen(key(20), 8);
         assert_eq!(live.origin(&key(20)).node, NodeId(1));
         assert_eq!([0, 20].map(|port| live.origin(&key(port)).version(7)), [7, 8]);
+    }
+
+    #[test]
+    fn equal_seeds_remove_ended_flows_at_the_same_pace() {
+        let lengths = |seed| {
+            let live = ReplicatedFlows::new(NodeId(1), seed);
+            (0..1000).for_each(|port| live.seen(key(port), 4));
+            live.end_round();
+            live.end_round();
+            array::from_fn::<_, { ReplicatedFlows::PARTS }, _>(|part| {
+                live.collect_garbage(part);
+                live.len()
+            })
+        };
+        assert_eq!(lengths(1), lengths(1));
+        assert_ne!(lengths(1), lengths(2));
     }
 
     #[test]

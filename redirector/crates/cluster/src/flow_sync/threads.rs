@@ -76,7 +76,7 @@ pub fn start(
     // Zero means that the incarnation is unknown.
     let incarnation = getrandom::u64()? | 1;
     let own = Identity { node: NodeId(node.id), cluster: node.cluster, incarnation, hash_key: node.hash_key };
-    let live = Arc::new(ReplicatedFlows::new(NodeId(node.id)));
+    let live = Arc::new(ReplicatedFlows::new(own.node, incarnation));
     let mut ring = Ring::open(directory)?;
     let shared = Arc::new(Shared {
         own,

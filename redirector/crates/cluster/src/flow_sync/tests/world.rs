@@ -120,7 +120,7 @@ pub(super) struct Node {
 
 impl Node {
     fn new(id: NodeId, incarnation: u64, view: View) -> Self {
-        let live = Arc::new(ReplicatedFlows::new(id));
+        let live = Arc::new(ReplicatedFlows::new(id, incarnation));
         let own = Identity { node: id, cluster: CLUSTER, incarnation, hash_key: HASH_KEY };
         let flush_interval = Duration::from_millis(50);
         let pace = SendLimits { flush_interval, flows_per_second: 1_000, pending: PENDING, batch_bytes: 2_000 };
