@@ -18,6 +18,7 @@ use redirector_policy::state::{ClusterState, LogIndex};
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
 
+use super::data_plane::Done;
 use super::host::Host;
 use super::world::World;
 use super::{MS, SECOND};
@@ -85,6 +86,14 @@ impl Checks {
     /// Adds an event to the digest.
     pub(super) fn mix(&mut self, value: u64) {
         self.digest = mix(self.digest, value);
+    }
+
+    /// Adds what a node has made of a packet to the digest.
+    pub(super) fn mix_packet(&mut self, done: &Done) {
+        self.mix(done.reason as u64);
+        for word in done.bytes.as_chunks().0 {
+            self.mix(u64::from_le_bytes(*word));
+        }
     }
 
     /// Forgets what depended on a node's old tables.

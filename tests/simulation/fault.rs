@@ -110,7 +110,7 @@ impl World {
         self.recovered = false;
         self.has_faults = true;
         self.last_disturbance = self.now;
-        let at = self.random.below(self.hosts.len());
+        let at = self.script.below(self.hosts.len());
         self.log(format_args!("{fault:?} (n{})", at + 1));
         match fault {
             Fault::Kill => self.hosts[at].power_off(self.now),
@@ -157,23 +157,23 @@ impl World {
             }
             Fault::FillDisk => self.hosts[at].disk.set_full(true),
             Fault::Partition => {
-                let part: Vec<bool> = (0..HOSTS).map(|_| self.random.once_in(2)).collect();
+                let part: Vec<bool> = (0..HOSTS).map(|_| self.script.once_in(2)).collect();
                 self.cut(|one, other| part[usize::from(one) - 1] != part[usize::from(other) - 1]);
             }
             Fault::OneWay => {
-                let part: Vec<bool> = (0..HOSTS).map(|_| self.random.once_in(3)).collect();
+                let part: Vec<bool> = (0..HOSTS).map(|_| self.script.once_in(3)).collect();
                 self.cut(|one, other| part[usize::from(one) - 1] && !part[usize::from(other) - 1]);
             }
             Fault::NonTransitive => {
-                let other = (at + 1 + self.random.below(4)) as u8 % HOSTS + 1;
+                let other = (at + 1 + self.script.below(4)) as u8 % HOSTS + 1;
                 let one = NodeId(at as u8 + 1);
                 let other = NodeId(other);
                 self.cut(|from, to| (from, to) == (one, other) || (from, to) == (other, one));
             }
             Fault::Storm => {
-                self.network.loss = 1 + self.random.below(20);
-                self.network.duplication = self.random.below(20);
-                self.network.jitter = self.random.number() % (self.heartbeats.1 / 4);
+                self.network.loss = 1 + self.script.below(20);
+                self.network.duplication = self.script.below(20);
+                self.network.jitter = self.script.number() % (self.heartbeats.1 / 4);
             }
             Fault::KillAllButOne => {
                 for other in (0..self.hosts.len()).filter(|&other| other != at) {

@@ -31,7 +31,7 @@ struct Contested {
 impl World {
     /// Separates two nodes from the other three.
     pub(super) fn run_split_brain(&mut self) -> Result<(), Failure> {
-        let first = self.random.below(5) as u8;
+        let first = self.script.below(5) as u8;
         let minority = [first + 1, (first + 2) % 5 + 1].map(NodeId);
         let majority: Vec<NodeId> = NodeId::up_to(5).filter(|id| !minority.contains(id)).collect();
         self.change_at = u64::MAX;

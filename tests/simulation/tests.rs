@@ -6,6 +6,7 @@ mod path_health;
 mod pool_changes;
 mod races;
 mod repeated_changes;
+mod replay;
 mod restart;
 mod revert_after;
 mod scenarios;
@@ -24,13 +25,6 @@ use simulation::{replay, run};
 
 /// Number of fault episodes in each run.
 const EPISODES: usize = 3;
-
-#[test]
-fn equal_seeds_give_equal_runs() {
-    let [one, other] = [(); 2].map(|()| run(3, 1, InjectedBug::None).unwrap_or_else(|failure| panic!("{failure}")));
-    assert_eq!(one, other);
-    assert_ne!(one.digest, 0);
-}
 
 #[test]
 fn first_seeds_pass() {

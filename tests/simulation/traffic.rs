@@ -52,6 +52,7 @@ impl World {
                 break Some("a failed node".to_owned());
             };
             let done = plane.run(&frame, time);
+            self.checks.mix_packet(&done);
             match done.reason {
                 Reason::Served if !plane.tables.memory.paths_off.is_empty() => {
                     self.summary.lost += 1;
@@ -60,7 +61,7 @@ impl World {
                 Reason::Served => {
                     let backend = plane.backend(done.backend).unwrap_or_default().to_owned();
                     host.record_assured_flow(&self.connections[connection].tuple(), false, self.now);
-                    self.check_route(connection, &visited);
+                    self.check_route(&visited);
                     self.log_packet(connection, &visited, &backend);
                     self.check_backend(connection, &visited, backend);
                     return;
@@ -78,7 +79,7 @@ impl World {
                 reason => break Some(format!("n{at}: {}", reason.name())),
             }
         };
-        self.check_route(connection, &visited);
+        self.check_route(&visited);
         if let Some(lost) = lost {
             self.log_packet(connection, &visited, &lost);
             self.summary.lost += 1;
@@ -96,11 +97,8 @@ impl World {
 
     /// Checks that a packet is forwarded at most twice. Only rerouting or headless forwarding may add a hop, or lead
     /// back to a node.
-    pub(super) fn check_route(&mut self, connection: usize, visited: &[NodeId]) {
+    pub(super) fn check_route(&mut self, visited: &[NodeId]) {
         let visits_node_twice = (1..visited.len()).any(|at| visited[..at].contains(&visited[at]));
-        for node in visited {
-            self.checks.mix(u64::from(node.0) << 24 | connection as u64);
-        }
         let mut planes = visited.iter().filter_map(|node| self.hosts[usize::from(*node) - 1].plane.as_ref());
         let has_reroute = planes.any(|plane| {
             !plane.tables.memory.paths_off.is_empty() || plane.tables.memory.desired.node.was_headless != 0

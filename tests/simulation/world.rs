@@ -45,7 +45,10 @@ pub(crate) struct World {
     pub(super) now: u64,
     /// The VIP of all services.
     pub(super) vip: IpAddr,
+    /// Draws what hosts, clients and the network do.
     pub(super) random: Random,
+    /// Draws the episodes. One more message of the product must not change the later faults of a seed.
+    pub(super) script: Random,
     pub(super) hosts: Vec<Host>,
     pub(super) witness: Option<Witness>,
     pub(super) network: Network,
@@ -91,6 +94,7 @@ impl World {
         Self {
             now: 0,
             vip: VIP,
+            script: Random::new(random.clone().number()),
             random,
             hosts,
             witness: None,
@@ -129,15 +133,18 @@ impl World {
         self.opened = workload::CONNECTIONS as u64;
         self.advance(1_500 * MS)?;
         for _ in 0..episodes {
-            let episode = Episode::draw(&mut self.random);
+            let episode = Episode::draw(&mut self.script);
             self.run_episode(&episode)?;
         }
-        if self.random.once_in(SPLIT_BRAIN_ONE_IN) {
+        if self.script.once_in(SPLIT_BRAIN_ONE_IN) {
             self.run_split_brain()?;
         }
-        self.summary.virtual_seconds = self.now / SECOND;
-        self.summary.digest = self.checks.digest;
-        Ok(self.summary)
+        Ok(self.finish(episodes))
+    }
+
+    /// Ends a run of this many episodes.
+    pub(crate) fn finish(self, episodes: usize) -> Summary {
+        Summary { virtual_seconds: self.now / SECOND, episodes, digest: self.checks.digest, ..self.summary }
     }
 
     fn run_episode(&mut self, episode: &Episode) -> Result<(), Failure> {
@@ -148,7 +155,7 @@ impl World {
         }
         self.advance(episode.back)?;
         for at in 0..self.hosts.len() {
-            if self.random.once_in(2) {
+            if self.script.once_in(2) {
                 self.start(at);
             }
         }
@@ -168,7 +175,6 @@ impl World {
             world.has_recovered()
         })?;
         self.change_at = self.now + self.random.number() % CHANGE_INTERVAL;
-        self.summary.episodes += 1;
         self.checks.events.drain(..first.min(self.checks.events.len()));
         Ok(())
     }
@@ -284,6 +290,8 @@ impl World {
                 _ => hosts[usize::from(id) - 1].is_agent_running(),
             };
             let Some((at, transmission)) = self.network.arrival(self.now, listens) else { return };
+            // Each delay is random, so this covers the number and the order of all transmissions.
+            self.checks.mix(at);
             if self.is_witness(transmission.to) {
                 self.deliver_to_witness(transmission);
                 continue;

@@ -477,6 +477,7 @@ impl Site {
             let host = &mut self.world.hosts[usize::from(at) - 1];
             let time = host.time(self.world.now);
             let done = host.plane.as_mut().ok_or(Outcome::Lost)?.run(&frame, time);
+            self.world.checks.mix_packet(&done);
             match done.reason {
                 Reason::Served | Reason::Delivered | Reason::NatReply => return Ok(done),
                 Reason::TcpResetSent | Reason::IcmpUnreachableSent | Reason::ReplyViaKernel => {

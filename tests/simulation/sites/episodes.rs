@@ -59,20 +59,13 @@ pub fn run(seed: u64, kind: Option<Kind>) -> Result<Summary, Failure> {
         site.has_arrivals = *kind != Kind::Floating;
         site.run_for(2)?;
         for number in 0..EPISODES {
-            let episode = site.world.random.pick(&possible_episodes(&site.layout));
+            let episode = site.world.script.pick(&possible_episodes(&site.layout));
             site.world.log(format_args!("{episode:?}"));
             site.run_episode(episode, number)?;
         }
         site.use_all_connections();
         site.run_for(1)?;
-
-        let world = site.world;
-        Ok(Summary {
-            virtual_seconds: world.now / SECOND,
-            episodes: EPISODES.into(),
-            digest: world.checks.digest,
-            ..world.summary
-        })
+        Ok(site.world.finish(EPISODES.into()))
     })
 }
 
@@ -143,8 +136,8 @@ impl Site {
     }
 
     fn run_episode(&mut self, episode: Episode, number: u8) -> Result<(), Failure> {
-        let node = 1 + self.world.random.below(self.layout.nodes.into()) as u8;
-        let server = self.layout.pools.first().map_or(node, |pool| self.world.random.pick(&pool.servers));
+        let node = 1 + self.world.script.below(self.layout.nodes.into()) as u8;
+        let server = self.layout.pools.first().map_or(node, |pool| self.world.script.pick(&pool.servers));
         let is_last = self.layout.pools.first().is_some_and(|pool| pool.active() == [server]);
         match episode {
             Episode::AddBackend => self.change(|layout| layout.pools[0].servers.push(200 + number)),
@@ -159,7 +152,7 @@ impl Site {
             }),
             Episode::MoveService => self.change(|layout| layout.services[0].pool = 1 - layout.services[0].pool),
             Episode::ChangeScheduler => {
-                let scheduler = self.layout.services[0].draw_scheduler(self.layout.kind, &mut self.world.random);
+                let scheduler = self.layout.services[0].draw_scheduler(self.layout.kind, &mut self.world.script);
                 self.change(|layout| layout.services[0].scheduler = scheduler)
             }
             Episode::ServerFails => self.fail_server(server),
@@ -190,7 +183,7 @@ impl Site {
             Episode::LongPartition => {
                 self.isolate(node);
                 self.settle()?;
-                let seconds = self.world.random.pick(&[70, 1800, 8000]);
+                let seconds = self.world.script.pick(&[70, 1800, 8000]);
                 self.wait(seconds)?;
                 self.repair_nodes()
             }
@@ -211,7 +204,7 @@ impl Site {
                 self.settle()
             }
             Episode::TimePasses => {
-                let seconds = self.world.random.pick(&[40, 70, 1800, 8000]);
+                let seconds = self.world.script.pick(&[40, 70, 1800, 8000]);
                 self.wait(seconds)
             }
         }
@@ -224,7 +217,7 @@ impl Site {
             Kind::Database => &[Health::Dead, Health::Refusing, Health::FailsProbe],
             _ => &[Health::Dead, Health::Dead, Health::Refusing, Health::FailsProbe, Health::Closed(0)],
         };
-        let health = match self.world.random.pick(faults) {
+        let health = match self.world.script.pick(faults) {
             Health::FailsProbe if !self.layout.has_probes => Health::Refusing,
             health => health,
         };
@@ -237,10 +230,10 @@ impl Site {
     /// Lets a server fail and recover at about the pace of its checks, so that the nodes disagree.
     fn flap_server(&mut self, server: ServerId) -> Result<(), Failure> {
         let can_die = !self.layout.has_servers_on_nodes();
-        let fault = if can_die && self.world.random.once_in(2) { Health::Dead } else { Health::Refusing };
+        let fault = if can_die && self.world.script.once_in(2) { Health::Dead } else { Health::Refusing };
         for health in [fault, Health::Up].repeat(4) {
             self.set_health(server, health);
-            let steps = 3 + self.world.random.number() % 12;
+            let steps = 3 + self.world.script.number() % 12;
             self.advance(steps * STEP)?;
         }
 
@@ -305,7 +298,7 @@ impl Site {
 
         // The other nodes must cope with a failed backend, or with a change, on their own.
         self.settle()?;
-        if !self.layout.has_servers_on_nodes() && self.world.random.once_in(2) {
+        if !self.layout.has_servers_on_nodes() && self.world.script.once_in(2) {
             self.run_for(6)?;
             self.fail_server(self.layout.pools[0].servers[0])?;
         } else if !self.layout.has_servers_on_nodes()
@@ -313,7 +306,7 @@ impl Site {
             && self.world.network.cuts.is_empty()
         {
             self.run_episode(Episode::AddBackend, number)?;
-            let seconds = self.world.random.pick(&[0, 8, 20]);
+            let seconds = self.world.script.pick(&[0, 8, 20]);
             self.run_for(seconds)?;
         }
         self.repair_nodes()

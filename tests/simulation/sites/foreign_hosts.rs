@@ -68,15 +68,15 @@ impl Site {
 
     /// Lets a foreign host answer for a while, before or after the cluster has the VIP. `node` may die in that time.
     pub(super) fn meet_foreign_host(&mut self, node: u8) -> Result<(), Failure> {
-        if self.layout.migrated_vip.is_none() && self.world.random.once_in(2) {
+        if self.layout.migrated_vip.is_none() && self.world.script.once_in(2) {
             self.add_vip_of_foreign_host()?;
-            if self.world.random.once_in(3) {
+            if self.world.script.once_in(3) {
                 self.preempt_foreign_host()?;
             }
         } else {
             self.start_foreign_host()?;
         }
-        if self.layout.nodes > 1 && self.world.random.once_in(2) {
+        if self.layout.nodes > 1 && self.world.script.once_in(2) {
             self.kill_node(node);
             self.settle()?;
             self.repair_nodes()?;

@@ -59,10 +59,10 @@ impl Site {
             return Ok(());
         }
 
-        let sent = self.world.random.pick(&[20, 50]);
-        let received = self.world.random.pick(&[0, sent]);
+        let sent = self.world.script.pick(&[20, 50]);
+        let received = self.world.script.pick(&[0, sent]);
         self.run_with_lossy_link(LinkLoss { node: NodeId(node), sent, received }, 4)?;
-        if !self.layout.has_servers_on_nodes() && self.world.random.once_in(2) {
+        if !self.layout.has_servers_on_nodes() && self.world.script.once_in(2) {
             self.fail_server(self.layout.pools[0].servers[0])?;
         }
         self.repair_link()

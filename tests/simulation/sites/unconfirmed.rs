@@ -74,21 +74,21 @@ impl Site {
     /// Adds a backend or drains one, with `--revert-after`. The leader or `node` may fail before the deadline.
     pub(super) fn try_change(&mut self, node: u8, new_server: ServerId) -> Result<(), Failure> {
         let active = self.layout.pools[0].active();
-        let adds = active.len() == 1 || self.layout.kind != Kind::TwoServers && self.world.random.once_in(2);
+        let adds = active.len() == 1 || self.layout.kind != Kind::TwoServers && self.world.script.once_in(2);
         let unconfirmed = self.change_unconfirmed(|layout| match layout.kind {
             Kind::TwoServers if adds => layout.pools[0].draining.clear(),
             _ if adds => layout.pools[0].servers.push(new_server),
             _ => _ = layout.pools[0].draining.insert(active[0]),
         })?;
 
-        let has_fault = self.layout.nodes > 1 && !self.world.random.once_in(3);
-        let is_confirmed = (!has_fault || self.layout.has_spare_vote()) && self.world.random.once_in(3);
-        if !is_confirmed && self.world.random.once_in(2) {
+        let has_fault = self.layout.nodes > 1 && !self.world.script.once_in(3);
+        let is_confirmed = (!has_fault || self.layout.has_spare_vote()) && self.world.script.once_in(3);
+        if !is_confirmed && self.world.script.once_in(2) {
             self.approach_deadline(&unconfirmed)?;
         }
         if has_fault {
-            let node = if self.world.random.once_in(2) { self.await_leader()? } else { node };
-            if self.layout.has_servers_on_nodes() || self.world.random.once_in(2) {
+            let node = if self.world.script.once_in(2) { self.await_leader()? } else { node };
+            if self.layout.has_servers_on_nodes() || self.world.script.once_in(2) {
                 self.kill_node(node);
             } else {
                 self.isolate(node);

@@ -53,7 +53,7 @@ impl Site {
 
     /// Lets the witness fail in a random way. The nodes must still commit a change.
     pub(super) fn fail_witness(&mut self) -> Result<(), Failure> {
-        if self.world.random.once_in(2) {
+        if self.world.script.once_in(2) {
             self.kill_witness();
         } else {
             self.isolate_witness();

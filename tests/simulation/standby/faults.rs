@@ -84,16 +84,16 @@ impl World {
     pub(super) fn inject_fault(&mut self) {
         let faults: &[Fault] = match self.hosts[0].application.hooks {
             Hooks::WithoutFence => &HOOK_FAULTS,
-            Hooks::WithFence if self.random.once_in(3) => &HOOK_FAULTS,
+            Hooks::WithFence if self.script.once_in(3) => &HOOK_FAULTS,
             Hooks::WithFence | Hooks::None => &FAULTS,
         };
-        let fault = self.random.pick(faults);
-        let index = self.random.below(self.hosts.len());
+        let fault = self.script.pick(faults);
+        let index = self.script.below(self.hosts.len());
         let other = self.draw_other(index);
         let node = self.hosts[index].id;
         let other = self.hosts[other].id;
-        let longest = self.random.pick(&[300, 1_000, 4_000]);
-        let length = (50 + self.random.number() % longest) * MS;
+        let longest = self.script.pick(&[300, 1_000, 4_000]);
+        let length = (50 + self.script.number() % longest) * MS;
         let mut repair = Repair::Network;
         match fault {
             Fault::Isolate => {
@@ -101,7 +101,7 @@ impl World {
             }
             Fault::CutPair => self.cuts.extend([(node, other), (other, node)]),
             Fault::CutOneWay => self.cuts.extend([(node, other)]),
-            Fault::BadNetwork => (self.loss, self.delay) = (self.random.below(50), self.random.number() % (300 * MS)),
+            Fault::BadNetwork => (self.loss, self.delay) = (self.script.below(50), self.script.number() % (300 * MS)),
             // Raft survives the loss of one disk at a time.
             Fault::LoseDisk if !self.do_all_vote() => return,
             Fault::DamageCopy | Fault::PowerCut if !self.hosts[index].replica.is_on_disk => return,
@@ -118,16 +118,16 @@ impl World {
 
     /// Returns the index of a random host other than this one.
     pub(super) fn draw_other(&mut self, index: usize) -> usize {
-        (index + 1 + self.random.below(self.hosts.len() - 1)) % self.hosts.len()
+        (index + 1 + self.script.below(self.hosts.len() - 1)) % self.hosts.len()
     }
 
     fn cut_power(&mut self, other: NodeId) {
         for index in 0..self.hosts.len() {
             self.harm_host(Fault::KillHost, index, other);
-            let fault = self.random.pick(&[Fault::KillHost, Fault::KillHost, Fault::RestoreCopy, Fault::EmptyCopy]);
+            let fault = self.script.pick(&[Fault::KillHost, Fault::KillHost, Fault::RestoreCopy, Fault::EmptyCopy]);
             self.harm_host(fault, index, other);
             self.note(format!("{fault:?} of {} in a power cut", self.hosts[index].id));
-            self.repairs.push((self.now + self.random.number() % (5_000 * MS), Repair::Host(index)));
+            self.repairs.push((self.now + self.script.number() % (5_000 * MS), Repair::Host(index)));
         }
     }
 
@@ -138,7 +138,7 @@ impl World {
             (Fault::KillAgent | Fault::KillHost | Fault::LoseDisk, agent) => *agent = None,
             (Fault::Switchover | Fault::Force, Some(agent)) => {
                 let forces = if let Fault::Force = fault { [Force::Stale, Force::Damaged] } else { [Force::None; 2] };
-                let successor = Successor { node: other, force: self.random.pick(&forces) };
+                let successor = Successor { node: other, force: self.script.pick(&forces) };
                 agent.coordinator.propose(&Command::Switchover { group: GROUP.to_owned(), successor }, ());
             }
             _ => {}
@@ -155,7 +155,7 @@ impl World {
             Fault::CrashApplication => host.application.crash(),
             Fault::FailPromote => host.application.failing.promote = true,
             // It fails only if something makes it run.
-            Fault::FailDemote if self.random.once_in(2) => host.application.failing.demote = true,
+            Fault::FailDemote if self.script.once_in(2) => host.application.failing.demote = true,
             Fault::FailDemote => {
                 host.application.failing.demote = true;
                 host.application.crash();
@@ -168,9 +168,9 @@ impl World {
                 host.disk.lose();
                 host.replica.empty();
             }
-            Fault::RestoreCopy => host.replica.restore(self.random.number()),
+            Fault::RestoreCopy => host.replica.restore(self.script.number()),
             Fault::EmptyCopy => host.replica.empty(),
-            Fault::DamageCopy => host.replica.damage(self.random.pick(&[1, 1000])),
+            Fault::DamageCopy => host.replica.damage(self.script.pick(&[1, 1000])),
             _ => return,
         }
         self.summary.harmed_copies += 1;

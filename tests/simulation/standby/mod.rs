@@ -28,6 +28,7 @@ use host::{Host, Message};
 use redirector_policy::lease::{Condition, Copies, NoRecovery, Origin, Token, recoverable};
 use redirector_types::node::NodeId;
 
+use crate::checks::mix;
 use crate::{Failure, MS, SECOND};
 
 const STEP: u64 = 5 * MS;
@@ -65,11 +66,15 @@ pub struct Summary {
     pub commits: usize,
     /// Whether faults have destroyed all copies that were in sync. Then no instance may be promoted.
     pub has_lost_all_copies: bool,
+    /// Digest of all events. Equal runs have equal digests.
+    pub digest: u64,
 }
 
 struct World {
     now: u64,
     random: Random,
+    /// Draws the faults. One more message of the product must not change the later faults of a seed.
+    script: Random,
     flaw: Flaw,
     hosts: Vec<Host>,
     /// Messages by their arrival and their number, with sender and receiver.
@@ -99,6 +104,7 @@ pub fn run(seed: u64, flaw: Flaw) -> Result<Summary, Failure> {
     let mut world = World {
         now: 0,
         hosts: Host::cluster(&mut random, flaw),
+        script: Random::new(random.number()),
         random,
         flaw,
         in_flight: BTreeMap::new(),
@@ -134,7 +140,7 @@ impl World {
     fn step(&mut self) -> Result<(), String> {
         self.now += STEP;
         self.repair();
-        if (FAULTS_FROM..FAULTS_UNTIL).contains(&self.now) && self.random.once_in(300) {
+        if (FAULTS_FROM..FAULTS_UNTIL).contains(&self.now) && self.script.once_in(300) {
             self.inject_fault();
         }
         self.deliver();
@@ -155,7 +161,7 @@ impl World {
             return Ok(());
         }
         let other = self.draw_other(index);
-        if self.random.once_in(2) {
+        if self.script.once_in(2) {
             self.hosts[other].claim_other_group();
         }
         let active = self.hosts[index].id;
@@ -212,6 +218,7 @@ impl World {
     }
 
     fn note(&mut self, event: String) {
+        self.summary.digest = event.bytes().map(u64::from).fold(self.summary.digest, mix);
         self.events.push(format!("{:9.3} s  {event}", self.now as f64 / SECOND as f64));
     }
 
@@ -274,6 +281,7 @@ impl World {
 
     fn deliver(&mut self) {
         while let Some(entry) = self.in_flight.first_entry().filter(|entry| entry.key().0 <= self.now) {
+            self.summary.digest = mix(self.summary.digest, entry.key().0 ^ self.last_commit);
             let (from, to, message) = entry.remove();
             self.hosts[usize::from(to) - 1].inbox.push((from, message));
         }

@@ -70,14 +70,7 @@ pub fn run(seed: u64) -> Result<Summary, Failure> {
             endpoints.run_episode(episode, node, (number == flooded_episode).then_some(flood))?;
         }
         endpoints.check_connections_work()?;
-
-        let world = endpoints.site.world;
-        Ok(Summary {
-            virtual_seconds: world.now / SECOND,
-            episodes: EPISODES,
-            digest: world.checks.digest,
-            ..world.summary
-        })
+        Ok(endpoints.site.world.finish(EPISODES))
     })
 }
 
@@ -159,7 +152,7 @@ impl Endpoints {
         self.has_fault = !matches!(episode, Episode::TimePasses | Episode::ForgedSegments);
         self.begin(episode, node)?;
         let is_isolated = matches!(episode, Episode::NodeIsIsolated | Episode::NodeRebootsIntoPartition);
-        if let Some(flood) = flood.take_if(|_| is_isolated && self.site.world.random.once_in(2)) {
+        if let Some(flood) = flood.take_if(|_| is_isolated && self.site.world.script.once_in(2)) {
             self.flood_and_wait(flood, node)?;
         }
         self.end(episode, node)?;
@@ -190,7 +183,7 @@ impl Endpoints {
             }
             Episode::BackendIsUnreachable(server) => {
                 self.cut_off_backend(server);
-                let seconds = self.site.world.random.pick(&[2, 9, 12]);
+                let seconds = self.site.world.script.pick(&[2, 9, 12]);
                 self.advance(seconds * SECOND)?;
                 self.pass_time(&[0, 0, 40, 200])
             }
@@ -281,7 +274,7 @@ impl Endpoints {
     }
 
     fn isolate(&mut self, node: NodeId) {
-        if self.site.world.random.once_in(2) {
+        if self.site.world.script.once_in(2) {
             self.site.isolate(node.0);
         } else {
             self.site.isolate_by_firewall(node.0);
@@ -314,7 +307,7 @@ impl Endpoints {
 
     /// Lets one of these numbers of seconds pass, in leaps.
     fn pass_time(&mut self, choices_s: &[u64]) -> Result<(), Failure> {
-        let time = self.site.world.random.pick(choices_s) * SECOND;
+        let time = self.site.world.script.pick(choices_s) * SECOND;
         let leap = if time < LEAP_MAX { SHORT_LEAP } else { LEAP_MAX };
         self.site.world.log(format_args!("{} s pass", time / SECOND));
         (0..time.div_ceil(leap)).try_for_each(|_| self.leap(leap))

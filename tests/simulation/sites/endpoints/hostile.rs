@@ -82,7 +82,7 @@ impl Endpoints {
     /// Sends segments with wrong sequence numbers in the name of half of the TCP clients.
     pub(super) fn forge_segments(&mut self) {
         use TcpControl::{Fin, Rst, Syn};
-        let random = &mut self.site.world.random;
+        let random = &mut self.site.world.script;
         // A first segment may teach a node the number that the second one has.
         let controls = random.pick(&[&[Rst][..], &[Rst], &[Fin], &[TcpControl::None, Rst], &[Syn, Rst], &[Fin, Rst]]);
         self.site.world.log(format_args!("forged segments: {controls:?}"));

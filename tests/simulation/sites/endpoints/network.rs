@@ -93,6 +93,7 @@ impl Endpoints {
             let host = &mut world.hosts[usize::from(at) - 1];
             let time = host.time(world.now);
             let done = host.plane.as_mut()?.run(&frame, time);
+            world.checks.mix_packet(&done);
             if !matches!(done.reason, Reason::Forwarded | Reason::ForwardedFinal) {
                 return Some(done);
             }
