@@ -484,6 +484,22 @@ fn connections_of_a_node_without_agent_outlast_the_move_of_its_slots() -> Result
     Ok(())
 }
 
+#[test]
+fn returning_agent_sends_no_client_to_a_port_that_has_closed_meanwhile() -> Result {
+    for node in 1..=3 {
+        let mut site = start(Kind::Tier, 3, 3, |layout| _ = layout.add_service(0, Protocol::Tcp))?;
+        site.kill_agent(node);
+        site.set_health(1, Health::Closed(0));
+        site.settle()?;
+        site.end_node_faults()?;
+        for _ in 0..30 {
+            assert_eq!(servers_of(&mut site, 0), [2, 3]);
+            site.step()?;
+        }
+    }
+    Ok(())
+}
+
 /// The new agent gets the replicas of these connections before it learns that their service is tracked.
 #[test]
 fn connections_that_avoid_a_closed_port_survive_the_return_of_an_agent() -> Result {

@@ -15,6 +15,9 @@ use super::{CommittedView, LivenessController};
 use crate::flow_sync::FlowSyncStatus;
 use crate::heartbeats::detector::AGENT_TIMEOUT;
 
+/// A new agent has found the closed ports of its backends after this time.
+const FIRST_CHECKS: Duration = Duration::from_secs(2);
+
 /// What this node knows about headless forwarding on its peers.
 #[derive(Default)]
 pub(super) struct HeadlessPeers {
@@ -63,7 +66,7 @@ impl LivenessController {
     }
 
     /// Asks for headless forwarding when a peer without an agent has outdated tables. The request ends when the
-    /// peer's agent is back, and has the committed state and the flows of this node.
+    /// peer's agent is back, and has the committed state, the flows of this node, and the results of its own checks.
     pub(crate) fn update_headless_peers(
         &mut self,
         maps: &impl LivenessTables,
@@ -90,6 +93,8 @@ impl LivenessController {
             let last_away = match before.get(&node) {
                 Some(_) if is_away => time,
                 Some(&at) if !has_caught_up && time - at < FLOW_SYNC_TIMEOUT => at,
+                // Otherwise the peer would send new flows to a port that has closed while its agent was away.
+                Some(&at) if has_uncommitted_choices(desired) && time - at < FIRST_CHECKS => at,
                 Some(_) => continue,
                 None if !has_outdated_tables(node, applied, desired, committed) => continue,
                 None => {
@@ -111,11 +116,16 @@ impl LivenessController {
     }
 }
 
-/// Returns whether a node with the tables of the log index `applied` must leave new flows to its peers.
-fn has_outdated_tables(node: NodeId, applied: LogIndex, desired: &DesiredTables, committed: CommittedView<'_>) -> bool {
+/// Returns whether this node avoids backends by its own checks, so that the committed state does not show it.
+fn has_uncommitted_choices(desired: &DesiredTables) -> bool {
     let overlay = &desired.overlay;
     let has_substitutes = overlay.pool_overrides.values().any(|pool_override| pool_override.substitutes[0] != 0);
-    if has_substitutes || !overlay.on_backup.is_empty() {
+    has_substitutes || !overlay.on_backup.is_empty()
+}
+
+/// Returns whether a node with the tables of the log index `applied` must leave new flows to its peers.
+fn has_outdated_tables(node: NodeId, applied: LogIndex, desired: &DesiredTables, committed: CommittedView<'_>) -> bool {
+    if has_uncommitted_choices(desired) {
         return true;
     }
     let CommittedView::On(state) = committed else { return false };
