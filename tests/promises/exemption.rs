@@ -37,6 +37,26 @@ exemptions! {
     NO_NODE: "no node can serve",
 
     // Of the simulations.
+    NO_REPLICA_YET: "a node has failed before the connection was 100 ms old",
+    NOT_REDUNDANT: "the connection was opened before the cluster had recovered from a fault",
+    SEVERAL_FAULTS: "only one fault at a time is covered",
+    AGENT_AWAY: "a node without an agent replicates nothing, checks nothing, and follows its peers",
+    NODE_BOOTS: "a node that has lost its maps must get the flows first",
+    CUT_OFF: "a node knows neither the flows nor the changes on the other side of a partition",
+    FRAME_LOSS: "the network loses frames at random, so heartbeats and copies can take any time",
+    REROUTED: "a node that reaches no backend sends through a peer",
+    BACKEND_RETURNS: "a backend must pass its checks for a while, and for longer after many failures",
+    BACKEND_REPLACED: "the operator has removed the connection's backend, or made another one active",
+    PATIENT_PROBE: "a pool with one active backend waits for its probe before it replaces a dead host",
+    REUSED_PORT: "known fault: with source NAT, a client that reconnects at once keeps the port of a failed node",
+    SINGLE_DATAGRAM: "a UDP flow of one datagram has no replica, and stays behind when its slot moves",
+    SILENT_FLOW: "a UDP flow or a half-closed connection has been silent for longer than its timeout",
+    UDP_FOLLOWS_POOL: "a UDP flow has no end, so it leaves a backup, and a stateless one follows its pool",
+    CROWDED_TABLE: "clients have crowded the flow table, which then drops single datagrams and half-closed connections",
+    REQUEST_IN_FLIGHT: "a fault or a leap of the clocks has met a short exchange, whose deadline then means nothing",
+    STATUS_LAGS: "the states that nodes show may differ in a partition, and for 5 s after a change",
+    FORCED_PROMOTION: "the operator has promoted a stale copy by force",
+    COPIES_LOST: "faults have destroyed the newest copies of a standby group",
 
     // Of chaos and the fault sweep.
     NO_GOOD_LINK: "a node keeps its traffic on a bad link while no peer does clearly better",

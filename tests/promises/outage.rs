@@ -4,6 +4,8 @@ use std::time::Duration;
 
 /// A node dies, or loses its link or its peers.
 pub const NODE_FAILURE: Duration = Duration::from_millis(800);
+/// The holder of a VIP loses its link to the clients, but keeps its carrier, and its heartbeats use another NIC.
+pub const SILENT_HOLDER: Duration = Duration::from_millis(1_100);
 /// A node does not reach the backends.
 pub const BACKENDS_UNREACHABLE: Duration = Duration::from_millis(900);
 /// A node's link loses 20 % of its frames or more. The node must count lost frames first.

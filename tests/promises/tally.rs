@@ -21,6 +21,12 @@ impl Tally {
         self.checked += 1;
     }
 
+    /// Allows a connection to break that was counted by [`Self::check_connection`].
+    pub fn exempt_checked_connection(&mut self, exemption: Exemption) {
+        self.checked -= 1;
+        self.exempt_connection(exemption);
+    }
+
     /// Counts a connection that was allowed to break.
     pub fn exempt_connection(&mut self, exemption: Exemption) {
         self.unchecked += 1;

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use promises::{Exemption, Tally};
 use redirector_cluster::flow_sync::key::FlowKey;
 use redirector_cluster::raft::log::disk::key;
 use redirector_config::ConfigVersion;
 use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_ebpf::tables::Slot;
-use redirector_ebpf::tables::snat::Binding;
 use redirector_node::heartbeats::controller::digest;
 use redirector_policy::codec;
 use redirector_policy::codec::Kind;
@@ -26,11 +26,9 @@ use super::{MS, SECOND};
 /// Longest time until an assured flow has its copies, in ns.
 const MAX_COPY_DELAY: u64 = SECOND;
 /// Age from which a connection must survive a fault of a redundant cluster, in ns.
-const GUARANTEED_AGE: u64 = 100 * MS;
+pub(crate) const REPLICATION_TIME: u64 = 100 * MS;
 /// Time limit for flow sync, in ns. After it, a syncing node serves without the missing flows.
 const SYNC_TIMEOUT: u64 = 10 * SECOND;
-/// Longest time without a serving node after the last disturbance, in ns.
-const MAX_OUTAGE: u64 = 8 * SECOND;
 
 /// A sent heartbeat.
 #[derive(Clone, Copy, Debug)]
@@ -70,7 +68,10 @@ pub(crate) struct Checks {
     acknowledged: BTreeMap<ConfigVersion, String>,
     /// Digest of all events.
     pub digest: u64,
-    served_at: u64,
+    /// What was checked, and what was excused.
+    pub tally: Tally,
+    /// The clients of a site that have an open connection, which needs its replicas.
+    pub open_clients: Vec<SocketAddr>,
 }
 
 /// Returns a digest with one more value.
@@ -81,6 +82,21 @@ pub(crate) fn mix(digest: u64, value: u64) -> u64 {
 impl Checks {
     pub(super) fn fail(&mut self, what: impl std::fmt::Display) {
         self.violation.get_or_insert_with(|| what.to_string());
+    }
+
+    /// Reports a broken promise, or counts the exemption that covers it.
+    pub(super) fn fail_unless(&mut self, exemption: Option<Exemption>, what: impl std::fmt::Display) {
+        match exemption {
+            Some(exemption) => self.tally.excuse(exemption),
+            None => self.fail(what),
+        }
+    }
+
+    /// Counts the first exemption of a connection, and clears the connection's flag.
+    pub(super) fn exempt(&mut self, is_checked: &mut bool, exemption: Exemption) {
+        if std::mem::take(is_checked) {
+            self.tally.exempt_checked_connection(exemption);
+        }
     }
 
     /// Adds an event to the digest.
@@ -167,13 +183,9 @@ impl World {
             self.check_leaders();
         }
         if self.now.is_multiple_of(100 * MS) {
-            self.check_service_is_up();
             self.check_vip_is_served();
             self.check_foreign_host();
-            if !self.has_faults && !self.recovered && self.has_recovered() {
-                self.recovered = true;
-                self.guarantee();
-            } else if self.recovered {
+            if self.recovered {
                 self.guarantee();
             }
         }
@@ -270,6 +282,7 @@ impl World {
         let Some(plane) = &host.plane else { return };
         let Ok(watch) = plane.board.heartbeat_config() else { return };
         let time = host.time(self.now);
+        let has_rebooted = self.now - self.hosts[usize::from(peer) - 1].booted_at < SYNC_TIMEOUT;
         let rejoined = plane.board.find_tracked_peer(peer).is_some_and(|(row, _)| {
             let heard = plane.board.link_rx(peer, 0).incarnation.load();
             heard != 0 && heard != plane.board.tracked_peer(row).incarnation.load()
@@ -296,13 +309,18 @@ impl World {
         let waits = self.checks.has_waiting_response(id, peer, self.now);
         self.checks.mix(u64::from(id.0) << 8 | u64::from(peer.0));
         self.summary.suspicions += 1;
-        if rejoined || follows_peers {
-            return;
-        }
+        // Only the fault permits an early suspicion. The node must have seen the signs of that fault too.
+        let exemption = if has_rebooted && rejoined {
+            Some(Exemption::NODE_BOOTS)
+        } else {
+            (self.now - host.agent_running_since < SECOND && follows_peers).then_some(Exemption::AGENT_AWAY)
+        };
         if !is_timed_out {
-            self.checks.fail(format_args!("n{id} suspects n{peer} without enough unanswered heartbeats"));
+            self.checks
+                .fail_unless(exemption, format_args!("n{id} suspects n{peer} without enough unanswered heartbeats"));
         } else if waits {
-            self.checks.fail(format_args!("n{id} suspects n{peer}, although a response waits for delivery"));
+            self.checks
+                .fail_unless(exemption, format_args!("n{id} suspects n{peer}, although a response waits for delivery"));
         }
     }
 
@@ -311,39 +329,18 @@ impl World {
         let host = &self.hosts[at];
         let other = &self.hosts[usize::from(peer) - 1];
         self.checks.mix(u64::from(host.id.0) << 16 | u64::from(peer.0));
-        let (Some(plane), Some(theirs)) = (&host.plane, &other.plane) else {
-            // The peer may have failed after its last reply.
-            return;
+        // A node that does not serve yet marks peers alive one by one. It gets no packets of clients.
+        let Some(missing) = self.missing(host, other).filter(|_| host.is_serving) else { return };
+        let exemption = if self.now - host.agent_running_since < MAX_COPY_DELAY {
+            Some(Exemption::AGENT_AWAY)
+        } else {
+            (self.network.loss > 0 || self.network.link_loss.is_some()).then_some(Exemption::FRAME_LOSS)
         };
-        // A node that does not serve yet marks peers alive one by one. It does not forward packets of clients.
-        let Some(agent) = host.agent.as_ref().filter(|_| host.is_serving) else { return };
-        // An agent that was paused uses old information for a moment. If the network loses frames, copies can take any
-        // time.
-        if self.now - host.agent_running_since < MAX_COPY_DELAY
-            || self.network.loss > 0
-            || self.network.link_loss.is_some()
-        {
-            return;
-        }
-        let time = host.time(self.now);
-        let long = |since: u64| time.saturating_sub(since) >= SYNC_TIMEOUT;
-        let state = agent.node.controller().detector().peers().get(&peer);
-        if state.is_some_and(|state| long(state.since.as_nanos())) {
-            return;
-        }
-        let incarnation = theirs.board.heartbeat_config().map_or(0, |watch| u64::from(watch.incarnation));
-        let admitted =
-            plane.board.find_tracked_peer(peer).map_or(0, |(row, _)| plane.board.tracked_peer(row).incarnation.load());
-        if incarnation != admitted {
-            return;
-        }
-        if let Some(missing) = self.missing(host, other) {
-            let id = host.id;
-            self.checks.fail(format_args!("n{id} marks n{peer} alive, which lacks the flow {missing}"));
-        }
+        let id = host.id;
+        self.checks.fail_unless(exemption, format_args!("n{id} marks n{peer} alive, which lacks the flow {missing}"));
     }
 
-    /// Returns a flow of `host` that belongs to `other` by the slot table of `host`, but is missing there.
+    /// Returns an open connection of `host` that belongs to `other` by the slot table of `host`, but is missing there.
     fn missing(&self, host: &Host, other: &Host) -> Option<String> {
         let plane = host.plane.as_ref()?;
         let theirs = other.plane.as_ref()?;
@@ -366,37 +363,14 @@ impl World {
             if !live || first_alive(&memory.desired.slots[slot], &memory.desired.alive) != other.id.0 {
                 return None;
             }
-            // The entry of a finished connection outlasts its source port, and no node can use it then.
-            let place = flow.port_place(&hash, &memory.desired.node.snat_sources, &memory.desired.registry);
-            let has_lost_port =
-                place.is_some_and(|place| !memory.flows.ports(&hash, &idle, time).is_held_by(&flow, place));
-            if flow.binding().is_finished() && has_lost_port {
-                return None;
-            }
-            // The scan that ends a connection renews its entry, perhaps after a sync has skipped it as expired. A peer
-            // resets its segments with or without a replica.
-            if flow.binding().has(Binding::ABORTED) {
-                return None;
-            }
             let copy = theirs.tables.memory.flows.find(&hash, &flow.record.tuple, flow.v6);
-            // A connection that has ended needs no replica. One that exists must still agree with it.
-            if copy.is_none() && flow.binding().has(Binding::ENDED) {
-                return None;
-            }
             let copied = copy.and_then(|copy| theirs.backend(copy.entry.backend()));
             let own = plane.backend(flow.entry.backend());
-            // A crowded table evicts handshakes that may be forged, and each node does so by itself.
-            let occupancy = || memory.flows.sample_occupancy(0, 1, &idle, time);
-            if copied.is_none() && flow.entry.is_handshake_only() && occupancy().percent() > 50 {
-                return None;
-            }
-            // The same goes for closed flows.
-            let was_crowded =
-                theirs.crowded_at.is_some_and(|at| other.time(self.now) - at <= flow.entry.idle(time) * SECOND);
-            if copied.is_none() && flow.entry.is_closed() && was_crowded {
-                return None;
-            }
-            copied.is_none().then(|| {
+            let is_open = || {
+                self.checks.open_clients.contains(&flow.source())
+                    || self.connections.iter().any(|one| one.client == flow.source())
+            };
+            (copied.is_none() && is_open()).then(|| {
                 format!("{} on {own:?}, of slot {slot}: {:?}, {:?}", flow.source(), flow.state(), flow.binding())
             })
         })
@@ -415,18 +389,6 @@ impl World {
     pub(super) fn holders_of(&self, vip: IpAddr) -> Vec<NodeId> {
         let holds = |host: &&Host| host.plane.as_ref().is_some_and(|plane| plane.answers_for(vip));
         self.hosts.iter().filter(|host| host.forwards()).filter(holds).map(|host| host.id).collect()
-    }
-
-    /// Checks that a node serves, as long as one runs.
-    fn check_service_is_up(&mut self) {
-        let lives = self.hosts.iter().any(Host::is_agent_running);
-        let serves = self.hosts.iter().any(|host| host.forwards() && host.is_serving);
-        let formed = self.checks.last.0 > LogIndex::NONE;
-        if serves || !lives || !formed {
-            self.checks.served_at = self.now;
-        } else if self.now - self.checks.served_at.max(self.last_disturbance) > MAX_OUTAGE {
-            self.checks.fail(format_args!("no node has served for {} s", MAX_OUTAGE / SECOND));
-        }
     }
 
     /// Returns whether there is one leader, one slot table, and two owners of each slot.
@@ -476,8 +438,8 @@ impl World {
             if connection.may_be_broken {
                 // Its client reconnects in place of its next packet.
                 connection.ends = connection.ends.min(self.now);
-            } else if connection.works_since.is_some_and(|since| self.now - since >= GUARANTEED_AGE) {
-                connection.guaranteed = true;
+            } else if connection.works_since.is_some_and(|since| self.now - since >= REPLICATION_TIME) {
+                connection.exemption = None;
             }
         }
     }

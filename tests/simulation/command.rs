@@ -7,10 +7,11 @@ use std::thread;
 use std::time::Instant;
 
 use clap::{Parser, ValueEnum as _};
+use promises::Tally;
 use simulation::injected_bugs::InjectedBug;
 use simulation::sites::{Kind, endpoints};
 use simulation::standby::{self, Flaw};
-use simulation::{replay, run};
+use simulation::{Failure, Summary, replay, run};
 
 /// Simulate five nodes under virtual time with random faults.
 #[derive(Parser)]
@@ -35,89 +36,61 @@ struct Args {
     kind: Option<Kind>,
 }
 
-fn main() -> ExitCode {
-    let Args { seeds, first, episodes, standby, sites, kind } = Args::parse();
-    if standby {
-        return run_standby(first, seeds);
-    }
-    let began = Instant::now();
-    let next = AtomicU64::new(first);
-    let failed = AtomicU64::new(0);
-    let seconds = AtomicU64::new(0);
-    let suspicions = AtomicU64::new(0);
-    let packets = AtomicU64::new(0);
-    let work = || loop {
-        let seed = next.fetch_add(1, Ordering::Relaxed);
-        if seed >= first + seeds {
-            return;
+impl Args {
+    /// Runs a seed, and prints its digest.
+    fn run(&self, seed: u64) -> Result<Tally, Failure> {
+        if self.standby {
+            let standby::Summary { faults, promotions, commits, digest, tally } = standby::run(seed, Flaw::None)?;
+            println!("seed {seed}: digest {digest:016x}; {faults} faults, {promotions} promotions, {commits} commits");
+            return Ok(tally);
         }
-        let result = if !sites {
-            run(seed, episodes, InjectedBug::None)
-        } else if endpoints::is_chosen(seed, kind) {
-            endpoints::run(seed)
+        let Summary { virtual_seconds, packets, suspicions, digest, tally, .. } = if !self.sites {
+            run(seed, self.episodes, InjectedBug::None)?
+        } else if endpoints::is_chosen(seed, self.kind) {
+            endpoints::run(seed)?
         } else {
-            simulation::sites::run(seed, kind)
+            simulation::sites::run(seed, self.kind)?
         };
-        match result {
-            Ok(summary) => {
-                seconds.fetch_add(summary.virtual_seconds, Ordering::Relaxed);
-                suspicions.fetch_add(summary.suspicions, Ordering::Relaxed);
-                packets.fetch_add(summary.packets, Ordering::Relaxed);
-                if seeds == 1 {
-                    println!("{summary:?}");
-                }
-            }
-            Err(failure) => {
-                failed.fetch_add(1, Ordering::Relaxed);
-                let mut flags = String::from(if sites { " --sites" } else { "" });
-                if let Some(kind) = kind.and_then(|kind| kind.to_possible_value()) {
-                    flags += &format!(" --kind {}", kind.get_name());
-                }
-                println!("seed {seed} fails:\n{failure}\nreplay it with: {}{flags}\n", replay(seed));
-            }
+        println!("seed {seed}: digest {digest:016x}; {virtual_seconds} s, {suspicions} suspicions, {packets} packets");
+        Ok(tally)
+    }
+
+    /// Returns the command that replays a seed.
+    fn replay(&self, seed: u64) -> String {
+        let mut command = replay(seed);
+        command.extend(self.standby.then_some(" --standby"));
+        command.extend(self.sites.then_some(" --sites"));
+        if let Some(kind) = self.kind.and_then(|kind| kind.to_possible_value()) {
+            command += &format!(" --kind {}", kind.get_name());
         }
-    };
-    let cores = thread::available_parallelism().map_or(1, usize::from);
-    thread::scope(|scope| (0..cores).for_each(|_| drop(scope.spawn(work))));
-    let failed = failed.into_inner();
-    println!(
-        "{seeds} seeds from {first}, {failed} failed; {} s of virtual time, {} suspicions, {} packets, in {:.1} s",
-        seconds.into_inner(),
-        suspicions.into_inner(),
-        packets.into_inner(),
-        began.elapsed().as_secs_f64()
-    );
-    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+        command
+    }
 }
 
-fn run_standby(first: u64, seeds: u64) -> ExitCode {
+fn main() -> ExitCode {
+    let args = Args::parse();
     let began = Instant::now();
-    let next = AtomicU64::new(first);
-    let results = Mutex::new(Vec::new());
+    let next = AtomicU64::new(args.first);
+    let failed = AtomicU64::new(0);
+    let total = Mutex::new(Tally::default());
     let work = || loop {
         let seed = next.fetch_add(1, Ordering::Relaxed);
-        if seed >= first + seeds {
+        if seed >= args.first + args.seeds {
             return;
         }
-        let result = standby::run(seed, Flaw::None);
-        if let Err(failure) = &result {
-            println!("seed {seed} fails:\n{failure}\nreplay it with: {} --standby\n", replay(seed));
+        match args.run(seed) {
+            Ok(tally) => total.lock().expect("no thread panics").add(&tally),
+            Err(failure) => {
+                failed.fetch_add(1, Ordering::Relaxed);
+                println!("seed {seed} fails:\n{failure}\nreplay it with: {}\n", args.replay(seed));
+            }
         }
-        results.lock().expect("no thread panics").push(result.ok());
     };
     let cores = thread::available_parallelism().map_or(1, usize::from);
     thread::scope(|scope| (0..cores).for_each(|_| drop(scope.spawn(work))));
-    let passed: Vec<_> = results.into_inner().expect("no thread panics").into_iter().flatten().collect();
-    let sum = |of: fn(&standby::Summary) -> usize| passed.iter().map(of).sum::<usize>();
-    let failed = seeds as usize - passed.len();
-    println!(
-        "standby: {seeds} seeds from {first}, {failed} failed; {} faults, {} promotions, {} acknowledged commits; {} runs lost \
-         all copies in sync, and stayed down; in {:.1} s",
-        sum(|run| run.faults),
-        sum(|run| run.promotions),
-        sum(|run| run.commits),
-        sum(|run| usize::from(run.has_lost_all_copies)),
-        began.elapsed().as_secs_f64()
-    );
+
+    let failed = failed.into_inner();
+    println!("{}", total.into_inner().expect("no thread panics"));
+    println!("{} seeds from {}, {failed} failed, in {:.1} s", args.seeds, args.first, began.elapsed().as_secs_f64());
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

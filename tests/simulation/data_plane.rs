@@ -130,8 +130,6 @@ pub struct Plane {
     pub(crate) paths: PathTable,
     /// Packets that it has sent to backends.
     pub(crate) served_packets: u64,
-    /// When a scan last found so many flows that closed ones expire early, by this host's clock.
-    pub(crate) crowded_at: Option<u64>,
     /// Whether the timer has woken the heartbeat sender.
     pub(crate) has_peer_event: bool,
     next_round: u64,
@@ -197,7 +195,6 @@ impl Plane {
             board,
             paths: PathTable::default(),
             served_packets: 0,
-            crowded_at: None,
             has_peer_event: false,
             next_round: 0,
             me: config.node.id,

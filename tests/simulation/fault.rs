@@ -1,10 +1,14 @@
 //! Random faults of hosts and of the network.
 
+use std::time::Duration;
+
 use fixtures::random::Random;
+use promises::{Exemption, outage};
 use redirector_ebpf::tables::path::alive;
 use redirector_policy::raft_status::Role;
 use redirector_types::node::NodeId;
 
+use super::checks::REPLICATION_TIME;
 use super::host::Host;
 use super::world::{World, answered_nonce};
 use super::{HOSTS, MS};
@@ -71,6 +75,21 @@ const ALL: [Fault; 18] = [
     Fault::CutFromBackends,
 ];
 
+impl Fault {
+    /// Returns for how long it may cost packets.
+    fn outage(self) -> Duration {
+        match self {
+            Self::KillAgent | Self::KillAllAgents | Self::PauseAgent | Self::RestartAgent | Self::FillDisk => {
+                Duration::ZERO
+            }
+            Self::DeadNic => outage::SILENT_HOLDER,
+            Self::CutFromBackends => outage::BACKENDS_UNREACHABLE,
+            Self::KillLeaderAndHolder | Self::KillAllButOne => 2 * outage::NODE_FAILURE,
+            _ => outage::NODE_FAILURE,
+        }
+    }
+}
+
 /// A series of faults, then recovery.
 #[derive(Clone, Debug)]
 pub struct Episode {
@@ -96,19 +115,38 @@ impl Episode {
 }
 
 impl World {
-    pub(super) fn inject_fault(&mut self, fault: Fault) {
+    /// Exempts the connections that a fault may break.
+    fn exempt_connections(&mut self, fault: Fault) {
         // A second fault before recovery ends all guarantees, unless it affects only an agent or a disk. A fault of
         // several hosts always ends them.
         let keeps = matches!(fault, Fault::KillAgent | Fault::RestartAgent | Fault::PauseAgent | Fault::FillDisk);
         let ends_guarantees =
-            !self.recovered && !keeps || matches!(fault, Fault::KillLeaderAndHolder | Fault::KillAllButOne);
+            self.faults > 0 && !keeps || matches!(fault, Fault::KillLeaderAndHolder | Fault::KillAllButOne);
         for connection in &mut self.connections {
+            let is_replicated = connection.works_since.is_some_and(|since| self.now - since >= REPLICATION_TIME);
+            let exemption = if ends_guarantees {
+                Exemption::SEVERAL_FAULTS
+            } else if !is_replicated {
+                Exemption::NO_REPLICA_YET
+            } else {
+                continue;
+            };
             connection.works_since = None;
-            connection.guaranteed &= !ends_guarantees;
             connection.may_be_broken |= ends_guarantees;
+            connection.exemption = Some(exemption);
+            self.checks.exempt(&mut connection.is_checked, exemption);
+        }
+    }
+
+    pub(super) fn inject_fault(&mut self, fault: Fault) {
+        self.exempt_connections(fault);
+        self.allow_outage(fault.outage());
+        if self.segment.dead_nic.is_some() {
+            // These are two faults: the VIP may return to the silent node, and must leave it again.
+            self.allow_outage(outage::SILENT_HOLDER);
         }
         self.recovered = false;
-        self.has_faults = true;
+        self.faults += 1;
         self.last_disturbance = self.now;
         let at = self.script.below(self.hosts.len());
         self.log(format_args!("{fault:?} (n{})", at + 1));
@@ -137,6 +175,7 @@ impl World {
                 if let Some(plane) = &mut self.hosts[at].plane {
                     let memory = &mut plane.tables.memory;
                     memory.paths_off = memory.desired.paths.keys().map(|path| (*path, alive::OFF)).collect();
+                    self.hosts[at].is_cut_from_backends = true;
                 }
             }
             Fault::KillAgent => self.hosts[at].kill_agent(),
@@ -191,6 +230,9 @@ impl World {
     }
 
     pub(super) fn heal(&mut self) {
+        for host in self.hosts.iter_mut().filter(|host| self.network.cuts_off(host.id)) {
+            host.cut_off_at = Some(self.now);
+        }
         self.network.heal();
         self.segment.dead_nic = None;
         self.segment.unplugged = None;
@@ -199,6 +241,7 @@ impl World {
             let host = &mut self.hosts[at];
             host.disk.set_full(false);
             host.plane.iter_mut().for_each(|plane| plane.tables.memory.paths_off.clear());
+            host.is_cut_from_backends = false;
             host.paused = false;
             host.agent_paused = false;
             let waiting = std::mem::take(&mut host.waiting);
@@ -214,7 +257,7 @@ impl World {
         if let Some(witness) = &mut self.witness {
             witness.start(&mut self.random);
         }
-        self.has_faults = false;
+        self.faults = 0;
         self.last_disturbance = self.now;
         self.log("all faults end");
     }

@@ -2,7 +2,9 @@
 
 use std::net::IpAddr;
 
-use crate::SECOND;
+use promises::outage;
+
+use crate::nanos;
 use crate::world::World;
 
 /// Its MAC address.
@@ -10,7 +12,7 @@ pub(crate) const FOREIGN_MAC: [u8; 6] = [2, 0xf0, 0, 0, 0, 1];
 
 /// Longest time for which clients send to a foreign host instead of the cluster, after the last disturbance. A holder
 /// replies to at most one claim per second.
-const DIVERSION_MAX: u64 = 2 * SECOND;
+const DIVERSION_MAX: u64 = nanos(outage::NEIGHBOUR_CHANGE);
 
 /// A foreign host. It reaches all nodes, also in a partition.
 pub(crate) struct ForeignHost {

@@ -39,6 +39,14 @@ pub struct Host {
     pub waiting: Vec<Vec<u8>>,
     /// Whether the node last reported that it serves.
     pub is_serving: bool,
+    /// When its data plane last started.
+    pub booted_at: u64,
+    /// Whether it has served since then.
+    pub has_served: bool,
+    /// Whether a fault keeps it from all backends.
+    pub is_cut_from_backends: bool,
+    /// When a fault of the network last kept it from several peers.
+    pub cut_off_at: Option<u64>,
     /// Text of its configuration file.
     pub text: String,
     boots: u64,
@@ -66,6 +74,10 @@ impl Host {
             agent_paused: false,
             waiting: Vec::new(),
             is_serving: false,
+            booted_at: 0,
+            has_served: false,
+            is_cut_from_backends: false,
+            cut_off_at: None,
             text,
             boots: 0,
             failed_at: 0,
@@ -107,6 +119,7 @@ impl Host {
         let time = self.time(now);
         if self.plane.is_none() {
             self.boots += 1;
+            self.booted_at = now;
             self.is_serving = false;
             let file = crate::workload::parse(&self.text);
             self.plane = Some(Plane::new(&file, bug));
@@ -141,6 +154,8 @@ impl Host {
         self.paused = false;
         self.agent_paused = false;
         self.is_serving = false;
+        self.has_served = false;
+        self.is_cut_from_backends = false;
         self.waiting.clear();
         self.assured.clear();
     }

@@ -34,8 +34,10 @@ mod world;
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
 
 use injected_bugs::InjectedBug;
+use promises::Tally;
 
 /// One millisecond, in ns.
 pub(crate) const MS: u64 = 1_000_000;
@@ -46,6 +48,11 @@ pub(crate) const HOSTS: u8 = 5;
 /// The VIP of all services.
 pub(crate) const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 100));
 
+/// Returns a time in ns.
+pub(crate) const fn nanos(time: Duration) -> u64 {
+    time.as_nanos() as u64
+}
+
 /// Result of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
@@ -55,16 +62,14 @@ pub struct Summary {
     pub episodes: usize,
     /// Packets that clients sent.
     pub packets: u64,
-    /// Packets that were lost.
-    pub lost: u64,
-    /// Times that a connection without a guarantee moved to another backend.
-    pub moved: u64,
     /// Number of suspicions.
     pub suspicions: u64,
     /// Number of committed configuration changes.
     pub changes: u64,
     /// Digest of all events. Equal runs have equal digests.
     pub digest: u64,
+    /// What the run has checked, and what it has excused.
+    pub tally: Tally,
 }
 
 /// A violated invariant.

@@ -7,7 +7,7 @@ use fixtures::random::Random;
 use redirector_policy::backend::catalog::BackendName;
 use redirector_types::node::NodeId;
 
-use super::{MS, SECOND};
+use super::{HOSTS, MS, SECOND};
 
 /// A connection without traffic for this long is closed.
 const IDLE_TIMEOUT: u64 = 5 * SECOND;
@@ -93,6 +93,11 @@ impl Network {
     /// Returns whether frames from one host reach another.
     pub fn is_open(&self, from: NodeId, to: NodeId) -> bool {
         !self.cuts.contains(&(from, to))
+    }
+
+    /// Returns whether a node has lost several peers. These may have all copies of a flow.
+    pub(crate) fn cuts_off(&self, node: NodeId) -> bool {
+        NodeId::up_to(HOSTS).filter(|peer| !self.is_open(node, *peer) || !self.is_open(*peer, node)).count() > 1
     }
 
     /// Draws whether the lossy link drops a frame. `None` is a host that is no node.

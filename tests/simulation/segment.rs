@@ -4,15 +4,16 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use fixtures::random::Random;
+use promises::{Exemption, outage};
 use redirector_types::node::NodeId;
 
-use super::SECOND;
 use super::foreign_host::ForeignHost;
 use super::host::Host;
 use super::world::World;
+use super::{SECOND, nanos};
 
-/// Longest time without service after the last disturbance, in ns.
-const MAX_OUTAGE: u64 = 2 * SECOND;
+/// After a boot, a node may wait this long for the flows of its peers, in ns.
+const BOOT_TIME: u64 = 8 * SECOND;
 
 /// The state of the segment.
 #[derive(Default)]
@@ -29,7 +30,9 @@ pub(crate) struct Segment {
     announcers: BTreeMap<IpAddr, NodeId>,
     /// How often clients were sent to another node for the VIP of the services.
     pub vip_moves: u64,
-    /// When the VIPs were last served, or could not be.
+    /// When no node could serve for the last time.
+    no_node_at: u64,
+    /// When the VIPs were last served.
     served_at: u64,
 }
 
@@ -121,14 +124,28 @@ impl World {
 
     /// Checks that a VIP which can be served is served: a node answers ARP, and clients send to a live node.
     pub(super) fn check_vip_is_served(&mut self) {
-        let can_serve = |host: &Host| host.is_agent_running() && host.is_serving && self.is_on_segment(host, self.vip);
+        let serves = self.hosts.iter().any(|host| host.forwards() && host.is_serving);
         let mut addresses = self.segment.announcers.keys().copied().chain([self.vip]);
-        if !self.hosts.iter().any(can_serve) || addresses.all(|vip| self.is_served(vip)) {
+        if serves && addresses.all(|vip| self.is_served(vip)) {
             self.segment.served_at = self.now;
-        } else if self.now - self.segment.served_at.max(self.last_disturbance) > MAX_OUTAGE {
+            return;
+        }
+
+        let able = || self.hosts.iter().filter(|host| host.is_agent_running() && self.is_on_segment(host, self.vip));
+        let is_booting = |host: &Host| {
+            self.now - host.booted_at < BOOT_TIME && (!host.has_served || host.booted_at >= self.segment.served_at)
+        };
+        let exemption = if able().all(is_booting) {
+            let exemption = if able().count() == 0 { Exemption::NO_NODE } else { Exemption::NODE_BOOTS };
+            self.segment.no_node_at = self.now;
+            exemption
+        } else if self.now < self.outage_until.max(self.segment.no_node_at + nanos(outage::NODE_FAILURE)) {
+            Exemption::FAILOVER
+        } else {
             let announcers = &self.segment.announcers;
             let status = self.cluster_status();
-            self.checks.fail(format_args!("a VIP is not served: clients send to {announcers:?}\n{status}"));
-        }
+            return self.checks.fail(format_args!("a VIP is not served: clients send to {announcers:?}\n{status}"));
+        };
+        self.checks.tally.excuse(exemption);
     }
 }

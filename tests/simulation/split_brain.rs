@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use promises::outage;
 use redirector_policy::state::ServingState;
 use redirector_types::node::NodeId;
 
-use super::workload::Connection;
 use super::world::World;
 use super::{Failure, MS, SECOND};
 
@@ -36,7 +36,8 @@ impl World {
         let majority: Vec<NodeId> = NodeId::up_to(5).filter(|id| !minority.contains(id)).collect();
         self.change_at = u64::MAX;
         self.recovered = false;
-        self.has_faults = true;
+        self.faults += 1;
+        self.allow_outage(outage::NODE_FAILURE);
         self.last_disturbance = self.now;
         self.connections.clear();
         self.cut(|one, other| minority.contains(&one) != minority.contains(&other));
@@ -97,7 +98,7 @@ impl World {
     fn open_contested(&mut self, minority: NodeId, majority: NodeId) -> Result<Vec<Contested>, Failure> {
         let first = self.connections.len();
         for number in 0..FLOWS as u64 {
-            let mut connection = Connection::new(59_000 + number, self.now, &mut self.random);
+            let mut connection = self.new_connection(59_000 + number);
             connection.service.set_port(443);
             connection.next = u64::MAX;
             connection.ends = u64::MAX;

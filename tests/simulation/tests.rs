@@ -2,6 +2,7 @@
 
 mod floods;
 mod foreign_claims;
+mod outages;
 mod path_health;
 mod pool_changes;
 mod races;

@@ -2,16 +2,38 @@
 
 use fixtures::node;
 use fixtures::packet::ROUTER;
+use promises::Exemption;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::reason::Reason;
 use redirector_types::node::NodeId;
 
-use super::MS;
 use super::host::Host;
 use super::workload::Connection;
 use super::world::World;
+use super::{MS, SECOND};
+
+/// After a partition, nodes have connected again and exchanged their flows within this time.
+const REJOIN_TIME: u64 = 3 * SECOND;
+
+/// A node forwards headless until its new agent has caught up, which takes less than this time.
+const CATCH_UP_TIME: u64 = 10 * SECOND;
 
 impl World {
+    /// Creates a connection, and counts it.
+    pub(super) fn new_connection(&mut self, number: u64) -> Connection {
+        let mut connection = Connection::new(number, self.now, &mut self.random);
+        self.checks.tally.check_connection();
+        if !self.recovered {
+            connection.exemption = Some(Exemption::NOT_REDUNDANT);
+            self.checks.exempt(&mut connection.is_checked, Exemption::NOT_REDUNDANT);
+        }
+        connection
+    }
+
+    fn host(&self, node: NodeId) -> &Host {
+        &self.hosts[usize::from(node) - 1]
+    }
+
     /// Sends the packets that are due.
     pub(super) fn use_connections(&mut self) {
         for at in 0..self.connections.len() {
@@ -22,7 +44,7 @@ impl World {
             self.connections[at].next = self.now + wait;
             if self.connections[at].ends <= self.now {
                 self.opened += 1;
-                self.connections[at] = Connection::new(self.opened, self.now, &mut self.random);
+                self.connections[at] = self.new_connection(self.opened);
             }
             let eligible: Vec<NodeId> =
                 self.hosts.iter().filter(|host| host.forwards() && host.is_serving).map(|host| host.id).collect();
@@ -54,10 +76,7 @@ impl World {
             let done = plane.run(&frame, time);
             self.checks.mix_packet(&done);
             match done.reason {
-                Reason::Served if !plane.tables.memory.paths_off.is_empty() => {
-                    self.summary.lost += 1;
-                    return self.check_reroute(&visited);
-                }
+                Reason::Served if host.is_cut_from_backends => return self.check_reroute(&visited),
                 Reason::Served => {
                     let backend = plane.backend(done.backend).unwrap_or_default().to_owned();
                     host.record_assured_flow(&self.connections[connection].tuple(), false, self.now);
@@ -82,38 +101,36 @@ impl World {
         self.check_route(&visited);
         if let Some(lost) = lost {
             self.log_packet(connection, &visited, &lost);
-            self.summary.lost += 1;
             self.check_service(connection, &visited, sender, &lost);
         }
     }
 
     /// Checks that a node without a path to the backend reroutes the packets of clients, if all peers are healthy.
     fn check_reroute(&mut self, visited: &[NodeId]) {
-        let is_only_fault = self.hosts.iter().all(Host::is_agent_running) && self.has_recovered();
-        if is_only_fault && visited.len() == 1 {
-            self.checks.fail(format_args!("n{} sent a packet over a dead path", visited[0]));
-        }
+        let exemption = if visited.len() > 1 {
+            Some(Exemption::REROUTED)
+        } else {
+            (self.faults > 1).then_some(Exemption::SEVERAL_FAULTS)
+        };
+        self.checks.fail_unless(exemption, format_args!("a packet took {visited:?} and a dead path"));
     }
 
     /// Checks that a packet is forwarded at most twice. Only rerouting or headless forwarding may add a hop, or lead
     /// back to a node.
     pub(super) fn check_route(&mut self, visited: &[NodeId]) {
         let visits_node_twice = (1..visited.len()).any(|at| visited[..at].contains(&visited[at]));
-        let mut planes = visited.iter().filter_map(|node| self.hosts[usize::from(*node) - 1].plane.as_ref());
-        let has_reroute = planes.any(|plane| {
-            !plane.tables.memory.paths_off.is_empty() || plane.tables.memory.desired.node.was_headless != 0
-        });
-        if visited.len() > 3 + usize::from(has_reroute) || visits_node_twice && !has_reroute {
-            self.checks.fail(format_args!("a packet took the route {visited:?}"));
+        if visited.len() <= 3 && !visits_node_twice {
+            return;
         }
-    }
-
-    /// Returns whether the entry node sees an owner of the slot alive.
-    fn reaches_an_owner(&self, connection: usize, entry: NodeId) -> bool {
-        let Some(plane) = &self.hosts[usize::from(entry) - 1].plane else { return false };
-        let slot = self.connections[connection].slot(&plane.hash_key(), plane.slots().len() as u32 - 1);
-        let alive = &plane.tables.memory.desired.alive;
-        plane.slots()[slot as usize].ranks.iter().any(|&owner| owner != 0 && alive.is_alive(owner))
+        let mut hosts = visited.iter().map(|node| self.host(*node));
+        let exemption = if visited.len() > 4 {
+            None
+        } else if hosts.clone().any(|host| host.is_cut_from_backends) {
+            Some(Exemption::REROUTED)
+        } else {
+            hosts.any(|host| self.now - host.agent_running_since < CATCH_UP_TIME).then_some(Exemption::AGENT_AWAY)
+        };
+        self.checks.fail_unless(exemption, format_args!("a packet took the route {visited:?}"));
     }
 
     /// Returns what each node knows of a flow, for failure reports.
@@ -148,44 +165,46 @@ impl World {
         self.hosts.iter().filter_map(place).collect()
     }
 
-    /// Checks that guaranteed connections stay on their backend.
+    /// Checks that a connection stays on its backend.
     pub(super) fn check_backend(&mut self, at: usize, visited: &[NodeId], backend: String) {
-        let is_reached = self.reaches_an_owner(at, visited[0]);
-        let host = |node: NodeId| &self.hosts[usize::from(node) - 1];
-        let by_rejoined =
-            matches!(*visited, [.., sender, last] if !host(sender).is_agent_running() && !host(last).is_serving);
+        let route_exemption = self.exemption_of_route(visited, self.connections[at].strayed);
         let connection = &mut self.connections[at];
         connection.served += 1;
-        connection.may_be_broken |= connection.backend.as_ref().is_some_and(|first| *first != backend);
         if self.recovered && connection.served > 1 {
             connection.works_since.get_or_insert(self.now);
         }
-        match &connection.backend {
-            None => connection.backend = Some(backend),
-            Some(first) if *first == backend => {}
-            // The node chose this backend while it reached no owner, and the connection broke then. As the slot's
-            // previous owner, it keeps the choice until it has sent the flow to the owner.
-            Some(_) if connection.guaranteed && connection.strayed == visited.last().copied() => {
-                self.summary.moved += 1
+        let first = connection.backend.get_or_insert_with(|| backend.clone());
+        if *first == backend {
+            return;
+        }
+
+        connection.may_be_broken = true;
+        if connection.exemption.is_some() {
+            *first = backend;
+        } else if let Some(exemption) = route_exemption {
+            connection.strayed = visited.last().copied();
+            self.checks.exempt(&mut connection.is_checked, exemption);
+        } else {
+            let port = connection.service.port();
+            let what = format!("{} to port {port} moved from {first} to {backend} by {visited:?}", connection.client);
+            self.checks.fail(format_args!("{what}: {}", self.describe_flow(at)));
+        }
+    }
+
+    /// Returns why the nodes on a packet's route may not know its flow.
+    fn exemption_of_route(&self, visited: &[NodeId], strayed: Option<NodeId>) -> Option<Exemption> {
+        let entry = self.host(visited[0]);
+        let is_cut_off =
+            self.network.cuts_off(entry.id) || entry.cut_off_at.is_some_and(|at| self.now - at < REJOIN_TIME);
+        match *visited {
+            _ if is_cut_off => Some(Exemption::CUT_OFF),
+            // As the slot's previous owner, a node keeps its wrong choice until it has sent the flow to the owner.
+            [.., last] if strayed == Some(last) => Some(Exemption::CUT_OFF),
+            // The owner has lost its flows, and the sender has no agent that would notice that.
+            [.., sender, last] if !self.host(sender).is_agent_running() && !self.host(last).has_served => {
+                Some(Exemption::SEVERAL_FAULTS)
             }
-            // This takes two faults: the owner lost its flows, and the sender has no agent that would notice the
-            // owner's new incarnation.
-            Some(_) if connection.guaranteed && by_rejoined => self.summary.moved += 1,
-            Some(first) if connection.guaranteed && is_reached => {
-                let client = connection.client;
-                let port = connection.service.port();
-                let message = format!("{client} to port {port} moved from {first} to {backend} by {visited:?}");
-                let what = format!("{message}: {}", self.describe_flow(at));
-                self.checks.fail(what);
-            }
-            Some(_) if connection.guaranteed => {
-                connection.strayed = visited.last().copied();
-                self.summary.moved += 1;
-            }
-            Some(_) => {
-                connection.backend = Some(backend);
-                self.summary.moved += 1;
-            }
+            _ => None,
         }
     }
 
@@ -193,14 +212,16 @@ impl World {
     /// packet.
     pub(super) fn check_service(&mut self, at: usize, visited: &[NodeId], sender: NodeId, lost: &str) {
         let (_, timeout) = &self.heartbeats;
-        // One timeout for the last heartbeat, and two if most peers become unreachable at once.
+        // Fast heartbeats must beat the guide's figure: one timeout for the last heartbeat, and two if most peers
+        // become unreachable at once.
         let detection_time = 3 * timeout + 100 * MS;
-        let storm = self.network.loss > 0 || self.network.jitter > 0;
-        // Without a running agent, a node does not detect failures.
-        let since = self.last_disturbance.max(self.hosts[usize::from(sender) - 1].agent_running_since);
-        if self.now - since > detection_time && !storm {
-            let client = self.connections[at].client;
-            self.checks.fail(format_args!("a packet of {client} was lost on the route {visited:?}: {lost}"));
-        }
+        let exemption = if self.now < self.outage_until && self.now - self.last_disturbance <= detection_time {
+            Some(Exemption::FAILOVER)
+        } else {
+            (self.now - self.host(sender).agent_running_since <= detection_time).then_some(Exemption::AGENT_AWAY)
+        };
+        let client = self.connections[at].client;
+        self.checks
+            .fail_unless(exemption, format_args!("a packet of {client} was lost on the route {visited:?}: {lost}"));
     }
 }

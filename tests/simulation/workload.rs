@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use fixtures::packet::Packet;
 use fixtures::random::Random;
 use fixtures::{node, packet};
-use redirector_ebpf::flow_hash::FlowHash;
+use promises::Exemption;
 use redirector_ebpf::packet::Tuple;
 use redirector_types::node::NodeId;
 
@@ -28,13 +28,15 @@ pub(crate) struct Connection {
     pub next: u64,
     /// Time at which it ends.
     pub ends: u64,
-    /// When a packet after its SYN was first served by a redundant cluster, since the last fault.
+    /// When a packet after its SYN was first served by a redundant cluster.
     pub works_since: Option<u64>,
     /// Whether it has changed its backend, or more hosts have failed than the cluster tolerates.
     pub may_be_broken: bool,
-    /// Whether it must stay on its backend.
-    pub guaranteed: bool,
-    /// A node that served it with another backend because it could not reach an owner of the slot.
+    /// Why it need not stay on its backend for now.
+    pub exemption: Option<Exemption>,
+    /// Whether it has never had an exemption.
+    pub is_checked: bool,
+    /// A node that served it with another backend while it was cut off.
     pub strayed: Option<NodeId>,
 }
 
@@ -54,7 +56,8 @@ impl Connection {
             ends,
             works_since: None,
             may_be_broken: false,
-            guaranteed: false,
+            exemption: None,
+            is_checked: true,
             strayed: None,
         }
     }
@@ -68,11 +71,6 @@ impl Connection {
     /// Returns the tuple, as in the flow tables.
     pub(crate) fn tuple(&self) -> Tuple {
         node::tuple((self.client.ip(), self.client.port()), (self.service.ip(), self.service.port()), 6)
-    }
-
-    /// Returns its slot in a table of `mask + 1` slots.
-    pub(crate) fn slot(&self, key: &redirector_ebpf::flow_hash::HashKey, mask: u32) -> u32 {
-        FlowHash::of(key, &self.tuple(), false).slot(mask)
     }
 
     /// Returns the time until the next packet.

@@ -1,7 +1,8 @@
 //! The simulated world: hosts, network and workload. It advances in steps of 1 ms.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use fixtures::random::Random;
 use redirector_cluster::raft::commands;
@@ -24,7 +25,7 @@ use super::network::{Content, Network};
 use super::segment::Segment;
 use super::witness::{WITNESS, Witness};
 use super::workload::{self, Connection, configuration};
-use super::{Failure, HOSTS, MS, SECOND, Summary, VIP};
+use super::{Failure, HOSTS, MS, SECOND, Summary, VIP, nanos};
 
 /// Average interval of the operator's changes.
 const CHANGE_INTERVAL: u64 = 900 * MS;
@@ -65,8 +66,12 @@ pub(crate) struct World {
     pub(super) change_at: u64,
     /// Time of the last event that nodes have to detect.
     pub(super) last_disturbance: u64,
-    /// Whether a fault is active.
-    pub(super) has_faults: bool,
+    /// Until then, the faults of nodes so far may cost packets.
+    pub(super) outage_until: u64,
+    /// Number of active faults.
+    pub(super) faults: usize,
+    /// The client in `SIM_FLOW`.
+    pub(super) traced: Option<SocketAddr>,
     /// Whether the cluster has recovered completely since the last fault.
     pub(super) recovered: bool,
     /// Changes that were committed since the last faults ended.
@@ -111,7 +116,9 @@ impl World {
             proposed: 0,
             change_at: u64::MAX,
             last_disturbance: 0,
-            has_faults: false,
+            outage_until: 0,
+            faults: 0,
+            traced: std::env::var("SIM_FLOW").ok().and_then(|client| client.parse().ok()),
             recovered: false,
             done_since_healed: 0,
             summary: Summary::default(),
@@ -127,9 +134,8 @@ impl World {
         self.bootstrap();
         self.advance_until("the cluster is formed", 40 * SECOND, |world| world.has_recovered())?;
         self.change_at = self.now;
-        for number in 0..workload::CONNECTIONS as u64 {
-            self.connections.push(Connection::new(number, self.now, &mut self.random));
-        }
+        self.recovered = true;
+        self.connections = (0..workload::CONNECTIONS as u64).map(|number| self.new_connection(number)).collect();
         self.opened = workload::CONNECTIONS as u64;
         self.advance(1_500 * MS)?;
         for _ in 0..episodes {
@@ -144,7 +150,13 @@ impl World {
 
     /// Ends a run of this many episodes.
     pub(crate) fn finish(self, episodes: usize) -> Summary {
-        Summary { virtual_seconds: self.now / SECOND, episodes, digest: self.checks.digest, ..self.summary }
+        Summary {
+            virtual_seconds: self.now / SECOND,
+            episodes,
+            digest: self.checks.digest,
+            tally: self.checks.tally,
+            ..self.summary
+        }
     }
 
     fn run_episode(&mut self, episode: &Episode) -> Result<(), Failure> {
@@ -174,6 +186,7 @@ impl World {
         self.advance_until("all nodes see each other alive and have all copies", 60 * SECOND, |world| {
             world.has_recovered()
         })?;
+        self.recovered = true;
         self.change_at = self.now + self.random.number() % CHANGE_INTERVAL;
         self.checks.events.drain(..first.min(self.checks.events.len()));
         Ok(())
@@ -181,6 +194,11 @@ impl World {
 
     pub(super) fn nodes(&self) -> impl Iterator<Item = NodeId> + use<> {
         NodeId::up_to(self.hosts.len() as u8)
+    }
+
+    /// Lets a fault cost packets for this long. The times of two faults add up.
+    pub(super) fn allow_outage(&mut self, outage: Duration) {
+        self.outage_until = self.outage_until.max(self.now) + nanos(outage);
     }
 
     /// Logs an event for failure reports.
@@ -193,8 +211,8 @@ impl World {
 
     /// Logs what happened to a packet of the client in `SIM_FLOW`, and what all nodes know of its flow.
     pub(super) fn log_packet(&mut self, connection: usize, visited: &[NodeId], what: &str) {
-        let client = self.connections[connection].client.to_string();
-        if std::env::var("SIM_FLOW").is_ok_and(|followed| followed == client) {
+        let client = self.connections[connection].client;
+        if self.traced == Some(client) {
             self.log(format_args!("{client} by {visited:?}: {what}; {}", self.describe_flow(connection)));
         }
     }
@@ -375,6 +393,7 @@ impl World {
         agent.lacks_carrier = self.segment.unplugged == Some(host.id);
         agent.run(plane, &self.network.connected(host.id), time);
         host.is_serving = agent.is_serving();
+        host.has_served |= host.is_serving;
         self.execute_outputs(at);
     }
 

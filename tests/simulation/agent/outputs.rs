@@ -235,9 +235,6 @@ impl Agent {
         let synced = self.replication.delivered().map(|status| status.to).unwrap_or_default();
         let task = task.with_unsynced_peer(self.desired.peers.keys().any(|peer| !synced.contains(peer)));
         let is_replicated = self.desired.peers.keys().all(|peer| !alive.is_alive(peer.0) || synced.contains(peer));
-        if memory.flows.sample_occupancy(0, 1, &[u32::MAX; 8], now.as_nanos()).percent() > 30 {
-            plane.crowded_at = Some(now.as_nanos());
-        }
         let scan = FlowScan::run(task.with_alive(alive).with_replicated(is_replicated), &plane.tables, &memory.flows);
 
         let occupancy = memory.flows.sample_occupancy(0, 1, &self.desired.node.idle, now.as_nanos());

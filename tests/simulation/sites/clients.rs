@@ -4,33 +4,22 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use fixtures::node;
 use fixtures::packet::{self, ROUTER};
+use promises::Exemption;
 use redirector_config::{Protocol, Scheduler};
-use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::packet::protocol;
-use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_ebpf::reason::Reason;
-use redirector_ebpf::tables::names::kind;
 use redirector_types::node::NodeId;
 
-use super::layout::{Kind, ServerId, port, server_of};
+use super::layout::{ServerId, port, server_of};
 use super::replies::{Reply, Tuple};
 use super::{Health, Site};
 use crate::SECOND;
 use crate::agent::Agent;
-use crate::data_plane::{Done, Plane};
+use crate::data_plane::Done;
 use crate::host::Host;
 
 /// A packet is forwarded twice at most, and once more for a reroute.
 const NODES_ON_ROUTE_MAX: usize = 4;
-
-/// The default idle timeout of a UDP flow is longer than this.
-const UDP_IDLE_MAX: u64 = 20 * SECOND;
-
-/// The default of `udp_migration_time`.
-pub(super) const UDP_MIGRATION_TIME: u64 = 10 * SECOND;
-
-/// Linux gives a connection up after retransmitting for this long.
-const RETRANSMIT_MAX: u64 = 15 * 60 * SECOND;
 
 /// What a client does after it has connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,9 +83,9 @@ pub struct Connection {
     pub(super) opened_at: u64,
     /// When a packet has assured its flow. Only then does it get replicas, and is safe from eviction.
     pub(super) assured_at: Option<u64>,
-    sent_at: u64,
-    /// Version of the slot table when it was opened.
-    slots_version: u64,
+    pub(super) sent_at: u64,
+    /// Whether it has never had an exemption.
+    pub(super) is_checked: bool,
 }
 
 impl Habit {
@@ -133,6 +122,23 @@ impl Site {
 
     /// Opens a connection, and sends a request. Returns the server if it has responded.
     pub fn open(&mut self, flow: Flow, habit: Habit) -> Option<ServerId> {
+        let connection = self.handshake(flow, habit)?;
+        if habit.pause().is_some() && self.layout.services[flow.service].scheduler != Scheduler::PerDatagram {
+            self.world.checks.tally.check_connection();
+            self.keep_open(connection);
+        }
+        Some(connection.server)
+    }
+
+    fn keep_open(&mut self, mut connection: Connection) {
+        match self.exemption_from_start(&connection) {
+            Some(exemption) => self.world.checks.exempt(&mut connection.is_checked, exemption),
+            None => self.connections.push(connection),
+        }
+    }
+
+    /// Sends the first packets of a connection. Returns it if its server has responded.
+    fn handshake(&mut self, flow: Flow, habit: Habit) -> Option<Connection> {
         let outcome = self.exchange(flow, Segment::Syn);
         let server = match outcome {
             Outcome::Reached(server) if self.servers.health(server).serves(flow.service) => server,
@@ -142,9 +148,6 @@ impl Site {
             }
         };
 
-        if self.layout.services[flow.service].scheduler == Scheduler::PerDatagram {
-            return Some(server);
-        }
         let now = self.world.now;
         let pool = self.layout.services[flow.service].pool;
         let connection = Connection {
@@ -156,16 +159,14 @@ impl Site {
             opened_at: now,
             assured_at: (!self.is_udp(flow)).then_some(now),
             sent_at: now,
-            slots_version: self.slots_version(),
+            is_checked: true,
         };
         // One datagram is enough to ask for a stream.
-        if habit != Habit::Listens || !self.is_udp(flow) {
+        let is_stream = habit == Habit::Listens && self.is_udp(flow);
+        if !is_stream && self.layout.services[flow.service].scheduler != Scheduler::PerDatagram {
             self.send_request(&connection);
         }
-        if habit.pause().is_some() && self.is_guaranteed(&connection) {
-            self.connections.push(connection);
-        }
-        Some(server)
+        Some(connection)
     }
 
     /// Ends the handshake, sends a request, and closes if that is the client's habit.
@@ -184,121 +185,13 @@ impl Site {
         self.check_stays(connection, outcome);
     }
 
-    fn is_udp(&self, flow: Flow) -> bool {
+    pub(super) fn is_udp(&self, flow: Flow) -> bool {
         self.layout.services[flow.service].protocol == Protocol::Udp
-    }
-
-    /// Returns whether the product promises that a new connection keeps its server.
-    fn is_guaranteed(&self, connection: &Connection) -> bool {
-        // Until they detect a one-way cut, peers forward new flows to a node that cannot replicate their source ports.
-        let network = &self.world.network;
-        let is_one_way = network.cuts.iter().any(|(from, to)| network.is_open(*to, *from));
-        if self.has_replies() && is_one_way && self.world.now < self.nodes_troubled_at + SECOND {
-            return false;
-        }
-        let index = connection.flow.service;
-        let service = &self.layout.services[index];
-        // A flow without an end leaves a backup, and the active backend may be about to change.
-        let may_move = service.protocol == Protocol::Udp || self.layout.kind == Kind::Database;
-        !may_move || self.is_calm(index) && self.servers.health(connection.server).passes(index)
-    }
-
-    /// Returns whether a stateless UDP flow has been silent for `udp_migration_time` after a change of its pool. No node has
-    /// recorded it then, so its next datagram is that of a new flow.
-    fn has_missed_udp_migration(&self, connection: &Connection) -> bool {
-        let index = connection.flow.service;
-        let Some(&changed_at) = self.troubled_at.get(&index) else { return false };
-        let is_tracked = self.layout.services[index].is_stateful || self.has_replies();
-        !is_tracked && connection.sent_at <= changed_at && self.world.now >= changed_at + UDP_MIGRATION_TIME
-    }
-
-    fn is_younger_than_partition(&self, connection: &Connection) -> bool {
-        self.has_replies() && !self.world.network.cuts.is_empty() && connection.opened_at >= self.nodes_troubled_at
-    }
-
-    /// Returns whether a flow that is not assured may have lost its source port: a full bucket has evicted it, or its
-    /// node is no longer the previous owner of its slot.
-    fn may_lose_unassured_binding(&self, flow: Flow) -> bool {
-        let Some(node) = self.binding_node(flow) else { return false };
-        let Some(plane) = &self.world.hosts[usize::from(node) - 1].plane else { return true };
-        if plane.tables.memory.flows.find(&plane.hash_key(), &self.tuple(flow), self.layout.is_ipv6).is_none() {
-            // A scan may have made room in its bucket since. Buckets are hardly ever full in an emptier table.
-            return self.tracked_flows() > self.layout.flows / 8;
-        }
-        !self.leads_to(plane, flow, node)
-    }
-
-    /// Returns whether a full bucket has evicted a flow of a scheduled service. Nothing else knows its backend.
-    fn is_scheduled_and_evicted(&self, flow: Flow) -> bool {
-        let mut planes = self.world.hosts.iter().filter_map(|host| host.plane.as_ref());
-        self.layout.services[flow.service].scheduler != Scheduler::Hash
-            && planes.any(|plane| plane.tables.memory.evicted_flows.borrow().contains(&self.tuple(flow)))
-    }
-
-    /// Returns whether a fault or its end has taken a flow from the only node with its entry, without a new slot table.
-    fn has_lost_its_node(&self, connection: &Connection) -> bool {
-        let flow = connection.flow;
-        let plane_of = |node: u8| self.world.hosts[usize::from(node) - 1].plane.as_ref();
-        let has_entry = |plane: &Plane| {
-            plane.tables.memory.flows.find(&plane.hash_key(), &self.tuple(flow), self.layout.is_ipv6).is_some()
-        };
-        let nodes: Vec<NodeId> = self.world.nodes().filter(|node| plane_of(node.0).is_some_and(has_entry)).collect();
-        let (Some(ingress), &[node]) = (self.ingress_node(flow).and_then(plane_of), &nodes[..]) else { return false };
-        let is_reached = self.leads_to(ingress, flow, node.0) && ingress.tables.memory.desired.alive.is_alive(node.0);
-        self.nodes_troubled_at >= connection.opened_at && !is_reached
-    }
-
-    /// Returns whether only a node with headless forwarding knows a flow's source port. That node leaves all datagrams to
-    /// its peers, since their backend may have failed.
-    fn is_only_on_headless_node(&self, connection: &Connection) -> bool {
-        let Some(node) = self.binding_node(connection.flow) else { return false };
-        let Some(plane) = &self.world.hosts[usize::from(node) - 1].plane else { return false };
-        plane.tables.memory.desired.node.is_headless != 0 && !self.must_survive(connection, node)
-    }
-
-    /// As [`Self::is_only_on_headless_node`], for the backend that a scheduler has chosen.
-    fn is_scheduled_only_by_headless_node(&self, flow: Flow) -> bool {
-        let planes = self.world.hosts.iter().filter_map(|host| host.plane.as_ref());
-        let mut with_entry = planes.filter(|plane| {
-            plane.tables.memory.flows.find(&plane.hash_key(), &self.tuple(flow), self.layout.is_ipv6).is_some()
-        });
-        self.layout.services[flow.service].scheduler != Scheduler::Hash
-            && with_entry.next().is_some_and(|plane| plane.tables.memory.desired.node.is_headless != 0)
-            && with_entry.next().is_none()
-    }
-
-    /// Returns whether only a node without an agent knows a flow's source port, and its peers no longer forward the slot's
-    /// packets to it.
-    fn is_only_on_former_owner(&self, connection: &Connection) -> bool {
-        let flow = connection.flow;
-        let Some(node) = self.binding_node(flow).filter(|node| self.agents_died_at.contains_key(node)) else {
-            return false;
-        };
-        let mut peers = self.running_hosts().filter_map(|host| host.plane.as_ref());
-        !self.must_survive(connection, node) && peers.any(|plane| !self.leads_to(plane, flow, node))
-    }
-
-    /// Returns whether a slot table has this node as the owner of a flow, or as its previous owner.
-    fn leads_to(&self, plane: &Plane, flow: Flow, node: u8) -> bool {
-        let desired = &plane.tables.memory.desired;
-        let hash = FlowHash::of(&plane.hash_key(), &self.tuple(flow), self.layout.is_ipv6);
-        let id = desired.registry.id(kind::SERVICE, &self.layout.services[flow.service].name).unwrap_or(0) as u16;
-        let hash = match desired.services_with_shared_slots().get(&id) {
-            Some(service) => service.slot_hash(hash, &plane.hash_key(), &self.tuple(flow), self.layout.is_ipv6),
-            None => hash,
-        };
-        let slot = &plane.slots()[hash.slot(desired.node.slot_mask) as usize];
-        slot.previous == node || first_alive(slot, &desired.alive) == node
     }
 
     fn tuple(&self, flow: Flow) -> redirector_ebpf::packet::Tuple {
         let protocol = if self.is_udp(flow) { protocol::UDP } else { protocol::TCP };
         node::tuple((flow.client.ip(), flow.client.port()), (self.layout.vip(), port(flow.service)), protocol)
-    }
-
-    fn slots_version(&self) -> u64 {
-        let planes = self.running_hosts().filter_map(|host| host.plane.as_ref());
-        planes.flat_map(|plane| plane.slots()).map(|slot| slot.version).max().unwrap_or(0)
     }
 
     /// Sends a packet on each open connection.
@@ -312,60 +205,48 @@ impl Site {
     }
 
     fn use_connections(&mut self, is_due: impl Fn(&Connection) -> bool) {
-        let now = self.world.now;
         let due: Vec<Connection> = self.connections.extract_if(.., |connection| is_due(connection)).collect();
-        for connection in due {
-            let is_udp = self.is_udp(connection.flow);
-            if is_udp && now - connection.sent_at > UDP_IDLE_MAX {
-                continue;
+        due.into_iter().for_each(|connection| self.use_connection(connection));
+    }
+
+    /// Sends the next packet of a connection, and puts it back among the open ones unless it has ended.
+    fn use_connection(&mut self, mut connection: Connection) {
+        let Connection { flow, habit, .. } = connection;
+        if self.has_timed_out(&connection) {
+            return self.world.checks.exempt(&mut connection.is_checked, Exemption::SILENT_FLOW);
+        }
+        let exemption = self.packet_exemption(&connection);
+        let reconnects = habit == Habit::ReusesPort && !self.is_udp(flow);
+        let is_reply = self.has_replies() && matches!(habit, Habit::Listens | Habit::HalfClosed);
+        let outcome = if is_reply {
+            self.reply(flow, Reply::Data)
+        } else {
+            self.exchange(flow, if reconnects { Segment::Fin } else { Segment::Ack })
+        };
+        if let Some(exemption) = exemption {
+            self.world.checks.exempt(&mut connection.is_checked, exemption);
+            let has_stayed = outcome == Outcome::Reached(connection.server)
+                && self.sockets.reply_tuple(flow) == connection.reply_tuple;
+            if reconnects || !has_stayed {
+                return;
             }
-            if is_udp && self.has_missed_udp_migration(&connection) {
-                continue;
+        }
+        self.check_stays(&connection, outcome);
+
+        // The response to a single query does not assure a UDP flow.
+        let now = self.world.now;
+        let assures = now > connection.opened_at + if is_reply { SECOND } else { 0 };
+        let assured_at = connection.assured_at.or(assures.then_some(now));
+        match outcome {
+            Outcome::Reached(_) if reconnects => {
+                // All connections from one port count as one, or they would outnumber the lasting ones.
+                if let Some(next) = self.handshake(flow, habit) {
+                    self.keep_open(Connection { is_checked: connection.is_checked, ..next });
+                }
             }
-            // A single burst of datagrams is not assured, so a new owner of its slot does not get its entry.
-            if connection.assured_at.is_none() && connection.slots_version != self.slots_version() {
-                continue;
-            }
-            if connection.assured_at.is_none() && self.has_lost_its_node(&connection) {
-                continue;
-            }
-            if connection.assured_at.is_none() && self.may_lose_unassured_binding(connection.flow) {
-                continue;
-            }
-            if is_udp && connection.assured_at.is_none() && self.is_scheduled_and_evicted(connection.flow) {
-                continue;
-            }
-            if is_udp && self.is_scheduled_only_by_headless_node(connection.flow) {
-                continue;
-            }
-            if is_udp && (self.is_only_on_headless_node(&connection) || self.is_only_on_former_owner(&connection)) {
-                continue;
-            }
-            let reconnects = connection.habit == Habit::ReusesPort && !is_udp;
-            // A client that reconnects at once keeps its source port, and only that port's node may translate the SYN-ACK.
-            // If it is lost there, the retransmitted SYN gets a port of another node.
-            if reconnects && self.binding_node(connection.flow).is_some_and(|node| self.loses_packets_at(NodeId(node)))
-            {
-                continue;
-            }
-            let is_reply = self.has_replies() && matches!(connection.habit, Habit::Listens | Habit::HalfClosed);
-            let outcome = if is_reply {
-                self.reply(connection.flow, Reply::Data)
-            } else {
-                self.exchange(connection.flow, if reconnects { Segment::Fin } else { Segment::Ack })
-            };
-            // The response to a single query does not assure a UDP flow.
-            let assures = now > connection.opened_at + if is_reply { SECOND } else { 0 };
-            let assured_at = connection.assured_at.or(assures.then_some(now));
-            self.check_stays(&connection, outcome);
-            match outcome {
-                Outcome::Reached(_) if reconnects => _ = self.open(connection.flow, connection.habit),
-                Outcome::Reached(_) => self.connections.push(Connection { sent_at: now, assured_at, ..connection }),
-                // A port that was bound during a partition is unknown on the other side, which may get the replies.
-                _ if self.is_younger_than_partition(&connection) && now - connection.sent_at > RETRANSMIT_MAX => {}
-                // The client retransmits.
-                _ => self.connections.push(connection),
-            }
+            Outcome::Reached(_) => self.connections.push(Connection { sent_at: now, assured_at, ..connection }),
+            // The client retransmits.
+            _ => self.connections.push(connection),
         }
     }
 
@@ -430,6 +311,9 @@ impl Site {
 
     /// Sends a packet to this node, and follows it to its end.
     pub fn send_by(&mut self, node: u8, flow: Flow, segment: Segment) -> Outcome {
+        if self.has_arrivals {
+            self.note_packet(flow, segment);
+        }
         let mut route = vec![NodeId(node)];
         let frame = self.packet(flow, segment).from(ROUTER).to(node::mac(node, 0)).bytes();
         let outcome = match self.follow(frame, &mut route) {
@@ -460,7 +344,7 @@ impl Site {
 
     /// Logs a packet of the client in `SIM_FLOW`, with the entries of its flow.
     pub(super) fn trace(&mut self, flow: Flow, what: impl std::fmt::Display) {
-        if self.traced == Some(flow.client) {
+        if self.world.traced == Some(flow.client) {
             let entries: Vec<String> =
                 self.world.hosts.iter().filter_map(|host| describe_entry(host, flow, self.world.now)).collect();
             self.world.log(format_args!("{what}; {}", entries.join("; ")));

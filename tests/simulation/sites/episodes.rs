@@ -1,10 +1,11 @@
 //! Draws a site from a seed, and what happens to it.
 
 use fixtures::random::Random;
+use promises::Exemption;
 use redirector_config::Scheduler;
 
 use super::{Habit, Health, Kind, Layout, STEP, ServerId, Site};
-use crate::{Failure, SECOND, Summary, catch_panic};
+use crate::{Failure, Summary, catch_panic};
 
 const EPISODES: u8 = 7;
 
@@ -121,18 +122,6 @@ impl Site {
             self.connections.swap_remove(random.below(CONNECTIONS_MAX));
         }
         self.connect(service, 1, habit);
-
-        // Time may leap before the next full second.
-        if habit == HalfClosed || self.world.now.is_multiple_of(SECOND) {
-            self.excuse_half_closed_under_pressure(self.tracked_flows());
-        }
-    }
-
-    /// Under pressure, a flow table drops the idle flows that their clients have closed.
-    fn excuse_half_closed_under_pressure(&mut self, tracked_flows: usize) {
-        if tracked_flows * 2 > self.layout.flows {
-            self.connections.retain(|connection| connection.habit != Habit::HalfClosed);
-        }
     }
 
     fn run_episode(&mut self, episode: Episode, number: u8) -> Result<(), Failure> {
@@ -197,10 +186,7 @@ impl Site {
             Episode::ForeignHost => self.meet_foreign_host(node),
             Episode::UnconfirmedChange => self.try_change(node, 200 + number),
             Episode::ForgedHandshakes => {
-                // Each forged flow has one entry at first, and is in the fullest table a moment later.
-                let in_other_tables = self.flows_with_replicas() - self.tracked_flows();
                 self.forge_handshakes(0, self.layout.flows / 2);
-                self.excuse_half_closed_under_pressure(self.flows_with_replicas().saturating_sub(in_other_tables));
                 self.settle()
             }
             Episode::TimePasses => {
@@ -263,7 +249,7 @@ impl Site {
         }
         // These are two faults, so only the connections from before them are guaranteed.
         let has_arrivals = std::mem::take(&mut self.has_arrivals);
-        self.connections.retain(|connection| connection.habit != Habit::ReusesPort);
+        self.exempt(Exemption::SEVERAL_FAULTS, |_, one| one.habit == Habit::ReusesPort);
         self.run_for(2)?;
 
         self.kill_agent(node);

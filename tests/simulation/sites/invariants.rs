@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use promises::Exemption;
 use redirector_config::Protocol;
 use redirector_ebpf::tables::BackendState;
-use redirector_node::path_health::path_state::PathState;
 use redirector_policy::backend::record::BackendPhase;
 use redirector_types::time::Time;
 
-use super::clients::{Connection, Flow, Habit, Outcome, UDP_MIGRATION_TIME};
+use super::clients::{Connection, Flow, Habit, Outcome};
+use super::exemptions::UDP_MIGRATION_TIME;
 use super::layout::{Kind, ServerId, server_of};
 use super::{Health, SETTLING_TIME, Site};
 use crate::SECOND;
@@ -20,12 +21,9 @@ const EXCESS_MOVES_MAX: f64 = 0.04;
 /// After a change, unknown UDP flows count as old ones for a while. The change takes a moment too.
 const UDP_DRAIN_TIME: u64 = UDP_MIGRATION_TIME + SECOND;
 
-/// From this number of failures, the hold-down of a path outlasts the settling time.
-const DAMPED_FALLS: u64 = 6;
-
 impl Site {
     /// Returns whether neither a service nor the nodes have had trouble lately.
-    pub(super) fn is_calm(&self, service: usize) -> bool {
+    fn is_calm(&self, service: usize) -> bool {
         self.are_nodes_calm() && self.time_since_trouble(service) >= SETTLING_TIME
     }
 
@@ -40,15 +38,23 @@ impl Site {
 
     /// Returns the time since a service, a node or the network last changed.
     fn time_since_trouble(&self, service: usize) -> u64 {
+        self.time_since_own_trouble(service).min(self.world.now - self.nodes_troubled_at)
+    }
+
+    /// Returns the time since the pool or a server of a service last changed.
+    pub(super) fn time_since_own_trouble(&self, service: usize) -> u64 {
         let troubled_at = self.troubled_at.get(&service).max(self.rechecked_at.get(&service)).copied().unwrap_or(0);
-        self.world.now.saturating_sub(troubled_at.max(self.nodes_troubled_at))
+        self.world.now.saturating_sub(troubled_at)
     }
 
     /// A connection stays on its healthy backend, and keeps its reply tuple.
     pub(super) fn check_stays(&mut self, connection: &Connection, outcome: Outcome) {
         match outcome {
             Outcome::Reached(server) if server == connection.server => {}
-            Outcome::Lost | Outcome::Dropped(_) if !self.have_nodes_settled() => self.world.summary.lost += 1,
+            Outcome::Lost | Outcome::Dropped(_) => {
+                let exemption = self.loss_exemption();
+                self.world.checks.fail_unless(exemption, format_args!("a packet is lost: {connection:?}: {outcome:?}"));
+            }
             _ => self.world.checks.fail(format_args!("a connection has left its backend: {connection:?}: {outcome:?}")),
         }
         let tuple = self.sockets.reply_tuple(connection.flow);
@@ -59,16 +65,10 @@ impl Site {
 
     /// One service's trouble does not touch another: a new flow fails only for a reason of its own service.
     pub(super) fn check_refusal(&mut self, flow: Flow, outcome: Outcome) {
-        let has_settled = self.time_since_trouble(flow.service) >= SETTLING_TIME;
-        if has_settled && self.has_healthy_server(flow.service) && !self.has_reverted_to_failed_servers(flow) {
-            self.world.checks.fail(format_args!("a healthy service does not serve: {flow:?}: {outcome:?}"));
-        }
-    }
-
-    fn has_healthy_server(&self, service: usize) -> bool {
-        let pool = &self.layout.pools[self.layout.services[service].pool];
-        let backup = pool.backup.into_iter().flat_map(|backup| self.layout.pools[backup].active());
-        pool.active().into_iter().chain(backup).any(|server| self.servers.health(server).passes(service))
+        let exemption = self.request_exemption(flow);
+        self.world
+            .checks
+            .fail_unless(exemption, format_args!("a healthy service does not serve: {flow:?}: {outcome:?}"));
     }
 
     /// Returns the server for new flows of each Maglev entry of a pool.
@@ -96,6 +96,8 @@ impl Site {
             if self.is_calm(service) {
                 let servers = self.connect(service, 1, Habit::Short);
                 lies.extend(self.running_hosts().filter_map(|host| self.lie_about(host, service, &servers)));
+            } else {
+                self.world.checks.tally.excuse(Exemption::STATUS_LAGS);
             }
         }
         if self.layout.kind == Kind::Floating && self.are_nodes_calm() {
@@ -111,10 +113,10 @@ impl Site {
 
     /// Returns what a node gets wrong about a service. `served_by` have just got new flows.
     fn lie_about(&self, host: &Host, index: usize, served_by: &[ServerId]) -> Option<String> {
-        use BackendPhase::{Active, Alive, Down, Drained, Draining, Panic, Partial, SlowStart, Standby, Suspect};
+        use BackendPhase::{Active, Alive, Down, Drained, Draining, Panic, Partial, SlowStart, Standby};
         let service = &self.layout.services[index];
         let is_down = host.agent.as_ref()?.node.backends().policy.summary().down_services.contains(&service.name);
-        if is_down == self.has_healthy_server(index) {
+        if is_down != self.healthy_servers(&self.layout, index).is_empty() {
             return Some(format!("n{} says {is_down} to: is {} down?", host.id, service.name));
         }
         for &server in &self.layout.pools[service.pool].servers {
@@ -131,7 +133,6 @@ impl Site {
                 }
                 Standby | Draining => !served_by.contains(&server),
                 Drained => !served_by.contains(&server) && !self.has_open_connection(index, server),
-                Suspect => is_damped(host, server),
                 _ => false,
             };
             if !is_true {
@@ -172,15 +173,4 @@ impl Site {
         let (id, _) = backends.find(|(_, backend)| server_of(&backend.name.backend) == server)?;
         agent.node.backends().phase(id, Time::from_nanos(host.time(self.world.now)))
     }
-}
-
-/// Returns whether a node's path to a server works again, and waits out the hold-down after many failures.
-fn is_damped(host: &Host, server: ServerId) -> bool {
-    let Some(agent) = &host.agent else { return false };
-    agent.checks.states.paths.values().any(|path| {
-        let backend = agent.catalog().backends.get(&path.backend);
-        backend.is_some_and(|backend| server_of(&backend.name.backend) == server)
-            && path.health.state == PathState::Recovering
-            && path.health.falls >= DAMPED_FALLS
-    })
 }

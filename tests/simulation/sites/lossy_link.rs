@@ -3,12 +3,12 @@
 //! Heartbeats, ARP, pings, checks and the agents' connections lose frames at random. The packets of clients pass while the
 //! site settles, as if they were retransmitted. After that, each one that uses the link counts as lost.
 
-use redirector_config::Protocol;
+use promises::{Exemption, outage};
 use redirector_types::node::NodeId;
 
-use super::{Habit, Kind, SETTLING_TIME, Site};
-use crate::Failure;
+use super::{Habit, Kind, Site};
 use crate::network::LinkLoss;
+use crate::{Failure, nanos};
 
 /// A node that has often been lossy stays out for up to a minute, after some seconds without loss.
 const RETURN_SECONDS_MAX: u64 = 90;
@@ -21,7 +21,8 @@ impl Site {
         self.note_node_trouble(format_args!("{loss:?}"));
         self.world.network.link_loss = Some(loss);
         self.let_udp_flows_move();
-        self.advance(SETTLING_TIME)?;
+        self.world.allow_outage(outage::LOSSY_LINK);
+        self.advance(nanos(outage::LOSSY_LINK))?;
 
         let vip_moves = self.world.segment.vip_moves;
         self.check_has_given_up(loss.node, vip_moves)?;
@@ -43,6 +44,7 @@ impl Site {
         self.world.network.link_loss = None;
         for _ in 0..RETURN_SECONDS_MAX {
             self.let_udp_flows_move();
+            self.slots_disturbed_at = self.world.now;
             let mut agents = self.world.hosts.iter().filter_map(|host| host.agent.as_ref());
             if self.world.has_recovered() && agents.all(|agent| !agent.node.record().is_impaired()) {
                 return self.settle();
@@ -78,7 +80,7 @@ impl Site {
     /// UDP flows leave the backend on a node with a lossy link, and return with it.
     fn let_udp_flows_move(&mut self) {
         if self.layout.kind == Kind::TwoServers {
-            self.connections.retain(|one| self.layout.services[one.flow.service].protocol != Protocol::Udp);
+            self.exempt(Exemption::UDP_FOLLOWS_POOL, |site, one| site.is_udp(one.flow));
             (0..self.layout.services.len()).for_each(|service| self.note_trouble(service));
         }
     }

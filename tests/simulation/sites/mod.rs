@@ -8,11 +8,13 @@
 mod clients;
 pub mod endpoints;
 mod episodes;
+mod exemptions;
 mod foreign_hosts;
 mod invariants;
 mod layout;
 mod lossy_link;
 mod moments;
+mod outages;
 mod replies;
 mod responders;
 mod servers;
@@ -20,12 +22,12 @@ mod unconfirmed;
 mod witness;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 
 pub use clients::{Connection, Flow, Habit, Outcome, Segment};
 pub use episodes::run;
 use fixtures::random::Random;
 pub use layout::{Kind, Layout, ServerId};
+use promises::{Exemption, outage};
 use redirector_config::Protocol;
 use redirector_policy::state::Command;
 use redirector_types::node::NodeId;
@@ -45,7 +47,7 @@ use crate::{Failure, MS, SECOND};
 /// Interval of clients and invariants.
 const STEP: u64 = 100 * MS;
 
-/// The site must have coped with any fault or change after this time.
+/// The nodes must show the right states this long after any fault or change. Clients must be served sooner: see `outages`.
 const SETTLING_TIME: u64 = 5 * SECOND;
 
 /// A router uses the routes of a node this long after the repair of its link. BFD and BGP are not faster.
@@ -74,8 +76,18 @@ pub struct Site {
     replugged: Option<NodeId>,
     /// Whether random clients arrive.
     has_arrivals: bool,
-    /// The client in `SIM_FLOW`.
-    traced: Option<SocketAddr>,
+    /// Until when new requests to each service may fail after a fault of its own, by its index.
+    outages_until: BTreeMap<usize, u64>,
+    /// When each server last recovered, or came to a service that had no healthy one.
+    returned_at: BTreeMap<ServerId, u64>,
+    /// When a fault, a repair or the operator last gave the cluster a reason to move slots.
+    slots_disturbed_at: u64,
+    /// When the flow of each random client times out.
+    flow_deadlines: BTreeMap<Flow, u64>,
+    /// When these flows last crowded the flow table.
+    crowded_at: u64,
+    /// The layout to which a node reverts if it has missed the last confirmation.
+    layout_before_confirmation: Option<Layout>,
 }
 
 #[expect(clippy::missing_errors_doc, reason = "the type's documentation says it")]
@@ -96,7 +108,12 @@ impl Site {
             agents_died_at: BTreeMap::new(),
             replugged: None,
             has_arrivals: false,
-            traced: std::env::var("SIM_FLOW").ok().and_then(|client| client.parse().ok()),
+            outages_until: BTreeMap::new(),
+            returned_at: BTreeMap::new(),
+            slots_disturbed_at: 0,
+            flow_deadlines: BTreeMap::new(),
+            crowded_at: 0,
+            layout_before_confirmation: None,
         };
         site.world.vip = site.layout.vip();
         site.world.witness = site.layout.has_witness.then(|| Witness::new(site.layout.text(WITNESS)));
@@ -177,6 +194,14 @@ impl Site {
             if old.pool == pool && active == was_active {
                 continue;
             }
+            let had_served = self.healthy_servers(&before, index);
+            if had_served.is_empty() {
+                self.returned_at
+                    .extend(self.healthy_servers(&self.layout, index).iter().map(|server| (*server, self.world.now)));
+            }
+            if self.layout.kind == Kind::Database && !had_served.iter().all(|server| active.contains(server)) {
+                self.allow_service_outage(index, outage::SWITCHOVER);
+            }
             if old.pool == pool && active.starts_with(&was_active) && self.servers.faulty().is_empty() {
                 // A further backend moves no flow, not even a stateless UDP flow.
                 self.troubled_at.insert(index, self.world.now);
@@ -185,7 +210,9 @@ impl Site {
             }
         }
         if self.layout.kind == Kind::Database {
-            self.connections.retain(|one| self.layout.pools[one.pool].active().contains(&one.server));
+            self.exempt(Exemption::BACKEND_REPLACED, |site, one| {
+                !site.layout.pools[one.pool].active().contains(&one.server)
+            });
         }
     }
 
@@ -214,6 +241,12 @@ impl Site {
         self.world.log(format_args!("b{server} is {health:?}"));
         let before = self.servers.health(server);
         self.servers.set(server, health);
+        if before != Health::Up {
+            self.returned_at.insert(server, self.world.now);
+        }
+        if self.layout.kind == Kind::Floating && health != Health::Dead {
+            self.world.allow_outage(outage::SWITCHOVER);
+        }
         if before == Health::Refusing {
             self.expect_late_udp_checks(server);
         }
@@ -224,11 +257,16 @@ impl Site {
             if uses_server && !(before.passes(service) && health.passes(service)) {
                 self.note_trouble(service);
             }
+            if uses_server && !health.passes(service) {
+                self.allow_service_outage(service, self.server_outage(health));
+            }
         }
         let keeps_flows = if self.layout.kind == Kind::Database { Health::passes } else { Health::serves };
-        self.connections.retain(|one| one.server != server || keeps_flows(health, one.flow.service));
+        self.exempt(Exemption::BACKEND_FAILED, |_, one| one.server == server && !keeps_flows(health, one.flow.service));
         // A UDP flow without a replica is new to the node that it is rerouted to, and new flows avoid a failed backend.
-        self.connections.retain(|one| one.server != server || health != Health::FailsProbe || one.assured_at.is_some());
+        self.exempt(Exemption::SINGLE_DATAGRAM, |_, one| {
+            one.server == server && health == Health::FailsProbe && one.assured_at.is_none()
+        });
     }
 
     /// Cuts the power of a node.
@@ -236,25 +274,10 @@ impl Site {
         self.note_node_trouble(format_args!("n{node} dies"));
         let now = self.world.now;
         self.world.hosts[usize::from(node) - 1].power_off(now);
-        let mut connections = std::mem::take(&mut self.connections);
-        connections.retain(|connection| self.must_survive(connection, node));
-        self.connections = connections;
+        self.exempt_unreplicated(node);
+        self.allow_node_outage(node);
         if self.layout.has_servers_on_nodes() {
             self.set_health(node, Health::Dead);
-        }
-    }
-
-    /// Returns whether a connection must survive if a node dies now. The youngest flows have no replica yet.
-    fn must_survive(&self, connection: &Connection, node: u8) -> bool {
-        let now = self.world.now;
-        if let Some(binding_node) = self.binding_node(connection.flow) {
-            let copied_until = self.agents_died_at.get(&node).copied().unwrap_or(now);
-            return binding_node != node || connection.assured_at.is_some_and(|at| at < copied_until);
-        }
-        match self.layout.services[connection.flow.service].protocol {
-            Protocol::Tcp => connection.opened_at < now,
-            // A UDP flow gets its replica with its second datagram.
-            _ => connection.habit == Habit::Busy && connection.opened_at + SECOND < now,
         }
     }
 
@@ -272,12 +295,14 @@ impl Site {
     /// Lets a node hand its slots over. It is their previous owner for at least 3 s.
     pub fn begin_drain(&mut self, node: u8) {
         self.world.log(format_args!("n{node} drains"));
+        self.slots_disturbed_at = self.world.now;
         self.world.propose_command(&Command::Drain(NodeId(node)));
     }
 
     /// Ends the drain of a node, and lets the site settle.
     pub fn undrain_node(&mut self, node: u8) -> Result<(), Failure> {
         self.world.log(format_args!("n{node} is undrained"));
+        self.slots_disturbed_at = self.world.now;
         self.world.propose_command(&Command::Undrain(NodeId(node)));
         self.settle()
     }
@@ -294,8 +319,10 @@ impl Site {
         self.note_node_trouble(format_args!("n{node} is isolated"));
         if self.layout.kind != Kind::Database {
             // Without a replica, a flow's source port and its backend are known on one side only.
-            self.connections.retain(|one| one.assured_at.is_some_and(|at| at < self.world.now));
+            self.exempt(Exemption::SINGLE_DATAGRAM, |_, one| one.assured_at.is_none());
+            self.exempt(Exemption::NO_REPLICA_YET, |site, one| one.assured_at == Some(site.world.now));
         }
+        self.allow_node_outage(node);
         self.world.cut(|from, to| from.0 == node || to.0 == node);
     }
 
@@ -343,6 +370,7 @@ impl Site {
         self.layout.nodes += 1;
         let node = NodeId(self.layout.nodes);
         self.world.log(format_args!("n{node} joins"));
+        self.slots_disturbed_at = self.world.now;
         self.world.hosts.truncate(usize::from(node) - 1);
         self.world.hosts.push(Host::new(node, self.layout.text(node), 50, &mut self.world.random));
         self.commit_layout()?;
@@ -354,6 +382,7 @@ impl Site {
     /// Starts a dead node. Faults of the network go on.
     pub fn start_node(&mut self, node: u8) {
         self.nodes_troubled_at = self.world.now;
+        self.slots_disturbed_at = self.world.now;
         self.world.start(usize::from(node) - 1);
     }
 
@@ -376,6 +405,10 @@ impl Site {
         self.replugged = self.world.segment.unplugged;
         let was_blocked = self.world.segment.dead_nic.is_some();
         self.note_node_trouble("all nodes are repaired");
+        if self.layout.kind == Kind::Floating && !self.world.network.cuts.is_empty() {
+            // Both sides have held the VIP, so it moves for the clients of one.
+            self.world.allow_outage(outage::SWITCHOVER);
+        }
         self.agents_died_at.clear();
         self.world.heal();
         if was_blocked {
@@ -387,7 +420,7 @@ impl Site {
     /// Sends a SYN and an ACK each from forged addresses.
     pub fn forge_handshakes(&mut self, service: usize, count: usize) {
         // A single datagram may be forged too, so its entry is the first to be evicted.
-        self.connections.retain(|one| one.assured_at.is_some());
+        self.exempt(Exemption::CROWDED_TABLE, |_, one| one.assured_at.is_none());
         for _ in 0..count {
             let flow = self.new_flow(service);
             self.exchange(flow, Segment::Syn);
@@ -425,17 +458,17 @@ impl Site {
     fn note_trouble(&mut self, index: usize) {
         self.troubled_at.insert(index, self.world.now);
         // UDP flows have no end. They leave a backup, and only a stateful service promises to keep them at all.
-        let service = &self.layout.services[index];
-        if service.protocol == Protocol::Udp {
-            let own = &self.layout.pools[service.pool].servers;
-            self.connections
-                .retain(|one| one.flow.service != index || service.is_stateful && own.contains(&one.server));
-        }
+        self.exempt(Exemption::UDP_FOLLOWS_POOL, |site, one| {
+            let service = &site.layout.services[index];
+            let stays = || service.is_stateful && site.layout.pools[service.pool].servers.contains(&one.server);
+            one.flow.service == index && service.protocol == Protocol::Udp && !stays()
+        });
     }
 
     fn note_node_trouble(&mut self, what: impl std::fmt::Display) {
         self.world.log(what);
         self.nodes_troubled_at = self.world.now;
+        self.slots_disturbed_at = self.world.now;
         self.world.last_disturbance = self.world.now;
     }
 
@@ -452,9 +485,12 @@ impl Site {
 
     fn advance(&mut self, time: u64) -> Result<(), Failure> {
         for _ in 0..time / STEP {
+            self.note_crowding();
+            self.world.checks.open_clients = self.clients_with_replicas();
             self.advance_cluster(STEP)?;
             self.use_due_connections();
             if self.has_arrivals {
+                self.check_ended_outages();
                 self.draw_client();
             }
             if self.layout.kind == Kind::Database {

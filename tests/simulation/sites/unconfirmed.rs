@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use redirector_cluster::raft::commands;
-use redirector_config::{BackendState, Config};
+use redirector_config::Config;
 use redirector_policy::state::{ClusterState, Content, Origin};
 use redirector_types::node::NodeId;
 
-use super::layout::server_of;
 use super::{Flow, Kind, Layout, STEP, ServerId, Site};
 use crate::host::Host;
 use crate::{Failure, MS, SECOND, workload};
@@ -55,6 +54,7 @@ impl Site {
     /// Confirms a change, and lets its deadline pass. Each node with a quorum must keep it.
     pub fn confirm(&mut self, unconfirmed: Unconfirmed) -> Result<(), Failure> {
         self.world.log("the change is confirmed");
+        self.layout_before_confirmation = Some(unconfirmed.before);
         self.apply_layout(Duration::ZERO)?;
         self.advance(unconfirmed.deadline.saturating_sub(self.world.now))?;
         self.run_for(REVERT_TIME_S)?;
@@ -65,6 +65,7 @@ impl Site {
     /// Ends all faults. The cluster must then commit the layout, and all nodes must run it.
     pub fn repair_after_deadline(&mut self) -> Result<(), Failure> {
         self.repair_nodes()?;
+        self.layout_before_confirmation = None;
         self.advance_until("no version awaits its confirmation", |site| {
             site.world.has_recovered() && site.running_hosts().all(|host| !host.seen.history.is_unconfirmed())
         })?;
@@ -107,14 +108,9 @@ impl Site {
     /// Returns whether a client's node has missed a confirmation, and the version before has no healthy server for it.
     /// That node cannot know whether the change has cut it off, so it must revert.
     pub(super) fn has_reverted_to_failed_servers(&self, flow: Flow) -> bool {
-        let agent = self.ingress_node(flow).and_then(|node| self.world.hosts[usize::from(node) - 1].agent.as_ref());
-        let Some(agent) = agent.filter(|agent| agent.has_reverted() && !agent.status().has_quorum) else {
-            return false;
-        };
-        let pool = &agent.config().pools[self.layout.services[flow.service].pool];
-        let mut active = pool.backends.iter().filter(|backend| backend.state == BackendState::Active);
-        pool.backup.is_none()
-            && active.all(|backend| !self.servers.health(server_of(&backend.name)).passes(flow.service))
+        let Some(before) = &self.layout_before_confirmation else { return false };
+        let is_cut_off = self.ingress_node(flow).is_some_and(|node| self.world.network.cuts_off(NodeId(node)));
+        is_cut_off && self.healthy_servers(before, flow.service).is_empty()
     }
 
     /// Commits the layout with this time for its confirmation. Zero: it needs none.

@@ -1,5 +1,6 @@
 //! Faults of two nodes with a witness, and what the guide promises for each.
 
+use promises::Exemption;
 use redirector_policy::state::ServingState;
 
 use super::Site;
@@ -27,9 +28,7 @@ impl Site {
         self.isolate(1);
         if self.layout.has_servers_on_nodes() {
             // No path is left between a client's node and the backend on the other one.
-            let mut connections = std::mem::take(&mut self.connections);
-            connections.retain(|one| self.ingress_node(one.flow) == Some(one.server));
-            self.connections = connections;
+            self.exempt(Exemption::CUT_OFF, |site, one| site.ingress_node(one.flow) != Some(one.server));
             (0..self.layout.services.len()).for_each(|service| self.note_trouble(service));
         }
         self.world.log("n1 still reaches the witness");

@@ -121,6 +121,12 @@ impl World {
         (index + 1 + self.script.below(self.hosts.len() - 1)) % self.hosts.len()
     }
 
+    /// Cuts the power of a host for good.
+    pub(super) fn kill_host(&mut self, index: usize) {
+        self.note(format!("{} dies", self.hosts[index].id));
+        self.harm_host(Fault::KillHost, index, NodeId::NONE);
+    }
+
     fn cut_power(&mut self, other: NodeId) {
         for index in 0..self.hosts.len() {
             self.harm_host(Fault::KillHost, index, other);
@@ -139,6 +145,7 @@ impl World {
             (Fault::Switchover | Fault::Force, Some(agent)) => {
                 let forces = if let Fault::Force = fault { [Force::Stale, Force::Damaged] } else { [Force::None; 2] };
                 let successor = Successor { node: other, force: self.script.pick(&forces) };
+                self.forced.extend((successor.force != Force::None).then_some(other));
                 agent.coordinator.propose(&Command::Switchover { group: GROUP.to_owned(), successor }, ());
             }
             _ => {}
@@ -173,7 +180,9 @@ impl World {
             Fault::DamageCopy => host.replica.damage(self.script.pick(&[1, 1000])),
             _ => return,
         }
-        self.summary.harmed_copies += 1;
+        self.harmed_copies += 1;
+        let vanished: Vec<u64> = self.acknowledged.iter().copied().filter(|commit| !self.survives(*commit)).collect();
+        self.vanished.extend(vanished);
     }
 
     /// Returns whether all agents run, and all are voters.

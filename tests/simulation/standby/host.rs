@@ -21,6 +21,7 @@ use super::Flaw;
 use super::application::{Application, Hooks};
 use super::replica::Replica;
 use super::replication::Source;
+use crate::MS;
 use crate::disk::SimulatedDisk;
 
 pub(super) const GROUP: &str = "app";
@@ -59,6 +60,8 @@ pub(super) struct Supervisor {
 pub(super) struct Host {
     pub(super) id: NodeId,
     config: Config,
+    /// The lease of the group, in ns.
+    pub(super) lease: u64,
     /// Rate of its clock, in thousandths.
     rate: u64,
     pub(super) disk: SimulatedDisk,
@@ -108,6 +111,7 @@ impl Host {
             let mut host = Self {
                 id: NodeId(id),
                 config,
+                lease: u64::from(lease_ms) * MS,
                 // Two rates differ by up to 9 %.
                 rate: if flaw == Flaw::SlowClock && id == 1 { 500 } else { 955 + random.number() % 86 },
                 disk: SimulatedDisk::default(),

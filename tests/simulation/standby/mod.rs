@@ -10,7 +10,8 @@
 //! | tokens rise, and the new instance has every acknowledged commit that faults have left | at each promotion |
 //! | no acknowledged commit is removed from a disk without being set aside | at each resync |
 //! | an instance serves again, unless an operator must choose a copy | after the faults |
-//! | commits go on, though the active host is isolated from one other host | at the end |
+//! | commits go on within 2 s if the active host dies | at the end |
+//! | or they go on, though the active host is isolated from one other host | at the end |
 //! | with witnesses, all standby groups are then active on a host with a quorum, so that they get traffic | at the end
 //! |
 
@@ -25,11 +26,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use faults::Repair;
 use fixtures::random::Random;
 use host::{Host, Message};
+use promises::{Exemption, Tally, outage};
 use redirector_policy::lease::{Condition, Copies, NoRecovery, Origin, Token, recoverable};
 use redirector_types::node::NodeId;
 
 use crate::checks::mix;
-use crate::{Failure, MS, SECOND};
+use crate::{Failure, MS, SECOND, nanos};
 
 const STEP: u64 = 5 * MS;
 
@@ -40,6 +42,10 @@ const FAULTS_UNTIL: u64 = 36 * SECOND;
 const END: u64 = 90 * SECOND;
 /// How long the group may take to recover from a lasting cut.
 const CUT_TIMEOUT: u64 = 10 * SECOND;
+/// A voter takes part in a failover 3 s after its agent has started, by its own clock.
+const CALM_TIME: u64 = 4 * SECOND;
+/// The lease for which the guide's figure holds.
+const DEFAULT_LEASE: u64 = 500 * MS;
 
 /// A broken assumption, which the checks must find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,15 +65,13 @@ pub enum Flaw {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
     pub faults: usize,
-    /// How often a copy was restored, emptied or damaged.
-    pub harmed_copies: usize,
     pub promotions: usize,
     /// Acknowledged commits.
     pub commits: usize,
-    /// Whether faults have destroyed all copies that were in sync. Then no instance may be promoted.
-    pub has_lost_all_copies: bool,
     /// Digest of all events. Equal runs have equal digests.
     pub digest: u64,
+    /// What the run has excused.
+    pub tally: Tally,
 }
 
 struct World {
@@ -89,8 +93,18 @@ struct World {
     acknowledged: BTreeSet<u64>,
     /// Those that were lost with their copies, or by an operator's order.
     given_up: BTreeSet<u64>,
+    /// Those that no copy had after some fault. An image may bring them back when the group has already chosen a copy.
+    vanished: BTreeSet<u64>,
     last_commit: u64,
     last_token: Token,
+    /// Index of the host that was promoted last.
+    last_active: usize,
+    /// How often a copy was restored, emptied or damaged.
+    harmed_copies: usize,
+    /// The hosts that the operator has tried to promote by force.
+    forced: BTreeSet<NodeId>,
+    /// Whether faults have destroyed all copies that were in sync. Then no instance may be promoted.
+    has_lost_all_copies: bool,
     summary: Summary,
     events: Vec<String>,
 }
@@ -115,8 +129,13 @@ pub fn run(seed: u64, flaw: Flaw) -> Result<Summary, Failure> {
         repairs: Vec::new(),
         acknowledged: BTreeSet::new(),
         given_up: BTreeSet::new(),
+        vanished: BTreeSet::new(),
         last_commit: 0,
         last_token: Token(0),
+        last_active: 0,
+        harmed_copies: 0,
+        forced: BTreeSet::new(),
+        has_lost_all_copies: false,
         summary: Summary::default(),
         events: Vec::new(),
     };
@@ -134,7 +153,12 @@ impl World {
             }
             self.step()?;
         }
-        self.cut_for_good()
+        if self.has_lost_all_copies {
+            self.summary.tally.excuse(Exemption::COPIES_LOST);
+            return Ok(());
+        }
+        (0..CALM_TIME / STEP).try_for_each(|_| self.step())?;
+        if self.script.once_in(2) { self.cut_for_good() } else { self.kill_active_host() }
     }
 
     fn step(&mut self) -> Result<(), String> {
@@ -156,10 +180,7 @@ impl World {
 
     /// Cuts the active host off from one other host, which may be the leader. The rest reach both.
     fn cut_for_good(&mut self) -> Result<(), String> {
-        let Some(index) = self.hosts.iter().position(|host| host.may_act(self.now)) else { return Ok(()) };
-        if !self.do_all_vote() || self.summary.has_lost_all_copies {
-            return Ok(());
-        }
+        let index = self.last_active;
         let other = self.draw_other(index);
         if self.script.once_in(2) {
             self.hosts[other].claim_other_group();
@@ -169,16 +190,29 @@ impl World {
         self.cuts.extend([(active, other), (other, active)]);
         self.note(format!("{active} is isolated from {other}"));
         let deadline = self.now + CUT_TIMEOUT;
-        let last_before = self.last_commit;
-        while self.acknowledged.last().is_none_or(|commit| *commit <= last_before) {
-            if self.now >= deadline {
-                return Err(format!("commits wait while {active} is isolated from {other}"));
-            }
-            self.step()?;
-        }
+        self.await_commit(deadline)?;
         while self.has_witness() && !self.do_all_groups_get_traffic() {
             if self.now >= deadline {
                 return Err(format!("a group gets no traffic while {active} is isolated from {other}"));
+            }
+            self.step()?;
+        }
+        Ok(())
+    }
+
+    /// Lets the host of the active instance die in a calm group. Another one must commit within the guide's figure.
+    fn kill_active_host(&mut self) -> Result<(), String> {
+        self.kill_host(self.last_active);
+        self.summary.tally.excuse(Exemption::FAILOVER);
+        self.await_commit(self.now + nanos(outage::SWITCHOVER) + self.hosts[0].lease - DEFAULT_LEASE)
+    }
+
+    /// Runs until a new commit is acknowledged.
+    fn await_commit(&mut self, deadline: u64) -> Result<(), String> {
+        let last_before = self.last_commit;
+        while self.acknowledged.last().is_none_or(|commit| *commit <= last_before) {
+            if self.now >= deadline {
+                return Err("commits still wait after the last fault".to_owned());
             }
             self.step()?;
         }
@@ -211,10 +245,12 @@ impl World {
             instances().filter_map(|(host, copy)| Some((host.id, (copy, host.replica.state()?)))).collect();
         let Some(view) = self.hosts[0].view().filter(|view| view.record == *record) else { return false };
         let needs_operator = copies.is_empty() || recoverable(view, &copies) == Err(NoRecovery::NeedsOperator);
-        self.summary.has_lost_all_copies = in_sync == 0 && needs_operator;
+        // Only a harmed copy permits an outage. The group must then say that it needs an operator.
+        self.has_lost_all_copies =
+            instances().any(|(host, _)| host.replica.is_harmed) && in_sync == 0 && needs_operator;
         let is_serving =
             record.is_serving && record.successor.is_none() && self.hosts.iter().any(|host| host.may_act(self.now));
-        self.summary.has_lost_all_copies || in_sync == instances().count() && is_serving
+        self.has_lost_all_copies || in_sync == instances().count() && is_serving
     }
 
     fn note(&mut self, event: String) {
@@ -253,26 +289,34 @@ impl World {
         let node = self.hosts[index].id;
         self.note(format!("{node} is promoted with {token:?}, as {origin:?}"));
         self.summary.promotions += 1;
+        self.last_active = index;
         if token <= std::mem::replace(&mut self.last_token, token) {
             return Err(format!("{token:?} does not rise"));
         }
 
         let expected = self.acknowledged.difference(&self.given_up).copied();
         let missing: Vec<u64> = expected.filter(|it| !self.hosts[index].replica.present.commits.contains(it)).collect();
-        let images = || self.hosts.iter().map(|host| &host.replica.present).filter(|it| !it.history.is_inconsistent);
-        let survives = |commit: &&u64| images().any(|image| image.has(**commit));
-        let lost = match origin {
-            Origin::InSync => missing.first(),
+        if let Some(lost) = missing.first() {
             // Two older images outvote a third host that is stale and absent. Its files are set aside later.
-            Origin::Recovered if !self.has_witness() && self.summary.harmed_copies >= 2 => None,
-            Origin::Recovered => missing.iter().find(survives),
-            Origin::Forced => None,
-        };
-        if let Some(lost) = lost {
-            return Err(format!("{node} lacks the acknowledged commit {lost}"));
+            let is_outvoted = !self.has_witness() && self.harmed_copies >= 2;
+            let is_destroyed =
+                self.harmed_copies > 0 && missing.iter().all(|it| self.vanished.contains(it) || !self.survives(*it));
+            // Only the faults permit a loss. The promotion must admit it too, by its origin.
+            let exemption = match origin {
+                Origin::Forced if self.forced.contains(&node) => Exemption::FORCED_PROMOTION,
+                Origin::Recovered if is_outvoted || is_destroyed => Exemption::COPIES_LOST,
+                _ => return Err(format!("{node} lacks the acknowledged commit {lost}")),
+            };
+            self.summary.tally.excuse(exemption);
         }
         self.given_up.extend(missing);
         Ok(())
+    }
+
+    /// Returns whether a consistent copy has a commit.
+    fn survives(&self, commit: u64) -> bool {
+        let mut images = self.hosts.iter().map(|host| &host.replica.present);
+        images.any(|image| !image.history.is_inconsistent && image.has(commit))
     }
 
     fn has_witness(&self) -> bool {

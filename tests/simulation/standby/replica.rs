@@ -29,6 +29,8 @@ pub(super) struct Replica {
     images: Vec<Image>,
     /// Whether a read or the scrub has met the damage.
     pub(super) knows_damage: bool,
+    /// Whether it was restored, emptied or damaged since it last was promoted or resynchronised.
+    pub(super) is_harmed: bool,
 }
 
 impl Replica {
@@ -61,17 +63,20 @@ impl Replica {
     pub(super) fn restore(&mut self, random: u64) {
         if !self.images.is_empty() {
             self.present = self.images[random as usize % self.images.len()].clone();
+            self.is_harmed = true;
         }
     }
 
     pub(super) fn empty(&mut self) {
         self.present = Image::default();
+        self.is_harmed = true;
     }
 
     /// Destroys the data of every `step`th commit.
     pub(super) fn damage(&mut self, step: usize) {
         self.present.damaged.extend(self.present.commits.iter().step_by(step));
         self.knows_damage = false;
+        self.is_harmed = true;
     }
 
     pub(super) fn begin_generation(&mut self, token: Token, origin: Origin, random: u64) {
@@ -79,6 +84,7 @@ impl Replica {
             self.accept_damage();
         }
         self.present.history.begin(token, origin, random);
+        self.is_harmed = self.is_damaged();
     }
 
     fn accept_damage(&mut self) {
@@ -107,6 +113,7 @@ impl Replica {
     pub(super) fn end_resync(&mut self, source: &Image) -> bool {
         self.present.commits.extend(source.commits.difference(&source.damaged));
         self.present.history.is_inconsistent = !source.commits.is_subset(&self.present.commits);
+        self.is_harmed = self.is_damaged() || self.present.history.is_inconsistent;
         !self.present.history.is_inconsistent
     }
 }

@@ -62,6 +62,8 @@ pub(super) enum Promise {
 /// A client with one TCP connection or UDP flow.
 pub(super) struct Client {
     pub(super) promise: Promise,
+    /// Whether it has never had an exemption.
+    pub(super) is_checked: bool,
     /// Index of its service.
     pub(super) service: usize,
     pub(super) target: SocketAddrV4,
@@ -95,7 +97,8 @@ impl Client {
             random.pick(&[Short, Short, AsksTwice, Busy, Listens])
         };
         Self {
-            promise: Promise::None,
+            promise: Promise::WhileCalm,
+            is_checked: true,
             service,
             target,
             stack: is_tcp.then(|| Stack::connect(address, target, random.number())),
@@ -115,7 +118,8 @@ impl Client {
         let client = Identity { serial: self.request.client.serial + 1, ..self.request.client };
         let reconnects = matches!(self.habit, Habit::ReusesPort | Habit::Restarts);
         (reconnects && client.serial < CONNECTIONS_PER_PORT).then(|| Self {
-            promise: Promise::None,
+            promise: Promise::WhileCalm,
+            is_checked: true,
             stack: Some(Stack::connect(client.address, self.target, random.number())),
             server: None,
             served_at: None,
@@ -132,11 +136,14 @@ impl Client {
         self.request.client.address
     }
 
-    /// Lets it expect service from a calm site, unless its replies come after a timeout.
-    pub(super) fn expect_service(&mut self) {
-        if self.request.pause_s <= PAUSE_MAX_S {
-            self.promise = Promise::WhileCalm;
-        }
+    /// Returns whether its replies come after the timeout of its flow.
+    pub(super) fn outwaits_timeout(&self) -> bool {
+        self.request.pause_s > PAUSE_MAX_S
+    }
+
+    /// Returns whether it has sent a datagram whose reply takes a while.
+    pub(super) fn awaits_slow_datagram(&self) -> bool {
+        self.stack.is_none() && self.request.pause_s > 0
     }
 
     /// Makes the promise last if the connection is old enough, and known to work. The site must be calm.

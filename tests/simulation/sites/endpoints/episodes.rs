@@ -1,6 +1,7 @@
 //! Draws a site from a seed, its faults, and a flood during or after one of them.
 
 use fixtures::random::Random;
+use promises::Exemption;
 use redirector_config::Protocol;
 use redirector_policy::state::Command;
 use redirector_types::node::NodeId;
@@ -193,7 +194,9 @@ impl Endpoints {
                 self.pass_time(&[200])
             }
             Episode::BackendIsRemoved(server) => {
-                self.end_promises(|client| client.server == Some(server) && client.service < FLOODED_TCP);
+                self.end_promises(Exemption::BACKEND_REPLACED, |client| {
+                    client.server == Some(server) && client.service < FLOODED_TCP
+                });
                 self.change(|layout| layout.pools[0].servers.retain(|other| *other != server))?;
                 self.pass_time(&[0, 40, 200])
             }
@@ -207,7 +210,7 @@ impl Endpoints {
 
     fn cut_off_backend(&mut self, server: ServerId) {
         self.note_disturbance();
-        self.end_promises(|client| client.server == Some(server));
+        self.end_promises(Exemption::BACKEND_FAILED, |client| client.server == Some(server));
         self.site.set_health(server, Health::Dead);
     }
 
@@ -218,13 +221,14 @@ impl Endpoints {
                 self.advance(3 * SECOND)
             }
             Episode::AllNodesReboot => {
-                self.end_promises(|_| true);
+                self.end_promises(Exemption::SEVERAL_FAULTS, |_| true);
                 self.site.world.nodes().for_each(|node| self.site.kill_node(node.0));
                 self.advance(2 * SECOND)
             }
             Episode::NodeDiesAfterItsAgent => {
                 self.site.kill_agent(node.0);
                 self.advance(2 * SECOND)?;
+                self.note_disturbance();
                 self.begin_node_fault(Episode::NodeDies, node)
             }
             Episode::NodeDies => {
@@ -239,7 +243,7 @@ impl Endpoints {
             }
             Episode::NodeRebootsIntoPartition => {
                 // The node may serve without any flows, and then resets the connections that reach it.
-                self.end_promises(|_| true);
+                self.end_promises(Exemption::SEVERAL_FAULTS, |_| true);
                 self.site.kill_node(node.0);
                 self.isolate(node);
                 self.advance(2 * SECOND)?;

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use fixtures::random::Random;
+use promises::Exemption;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::pipeline::owner::first_alive;
-use redirector_ebpf::tables::Tables as _;
 use redirector_types::node::NodeId;
 use smoltcp::wire::{TcpControl, TcpSeqNumber};
 
-use super::clients::Promise;
+use super::clients::{Client, Promise};
 use super::packet::{Header, Identity, Message, Packet, flow_tuple};
 use super::{Endpoints, FLOODED_TCP, FLOODED_UDP, target};
 use crate::{Failure, SECOND};
@@ -115,7 +115,7 @@ impl Endpoints {
             // In a fuller table, many buckets have no room for a new flow.
             let may_evict = passed + FLOWS_PER_STEP > self.site.layout.flows * 3 / 8;
             if flood.is_distributed || may_evict {
-                self.note_disturbance();
+                self.end_promises(Exemption::CROWDED_TABLE, |client| client.promise == Promise::WhileCalm);
                 self.crowded_until = self.site.world.now + FLOOD_TIMEOUT;
             }
             let packets = sources.by_ref().filter(|source| self.owner_of(*source, flood.attack, node) == Some(node));
@@ -125,29 +125,15 @@ impl Endpoints {
                     Attack::Scan | Attack::Hoard => self.send_syn(flood.attack, source, node),
                 });
             }
-            self.excuse_evicted_flows(node);
+            // Some buckets are full much earlier. A single datagram may be forged, so its entry goes first. The client
+            // loses its reply, but nobody else may get it.
+            if passed > self.site.layout.flows / 8 {
+                self.end_promises(Exemption::CROWDED_TABLE, Client::awaits_slow_datagram);
+            }
             self.step()?;
         }
         self.site.world.log(format_args!("{passed} flows of the flood have reached the backend"));
         Ok(())
-    }
-
-    /// Ends the promise to each UDP client whose entry a full bucket has evicted. A single datagram may be forged, so its
-    /// entry goes first. The client loses its reply, but nobody else may get it.
-    fn excuse_evicted_flows(&mut self, node: NodeId) {
-        let Some(plane) = &self.site.world.hosts[usize::from(node) - 1].plane else { return };
-        let tables = &plane.tables.memory;
-        for client in self.clients.values_mut().filter(|client| client.stack.is_none()) {
-            let tuple = flow_tuple(client.address(), client.target, protocol::UDP);
-            let hash = FlowHash::of(&plane.hash_key(), &tuple, false);
-            let index = tables.flow_layout(false).newest().main_bucket(hash.flow_bits());
-            let bucket = tables.bucket(false, index).expect("the index fits the mask");
-            // A flow that has found no port leaves the way empty that it has taken.
-            let is_crowded = bucket.entries.iter().filter(|entry| entry.load() == 0).count() <= 1;
-            if is_crowded && !bucket.has_tag(hash.tag()) {
-                client.promise = Promise::None;
-            }
-        }
     }
 
     /// Returns the owner of a flow by the tables of a node. Flows of other owners would only cost time.

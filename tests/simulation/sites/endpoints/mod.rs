@@ -25,9 +25,10 @@ use clients::{Client, Promise};
 pub use episodes::{is_chosen, run, run_flood};
 pub use hostile::Attack;
 use hostile::Scanner;
+use promises::Exemption;
 
 use super::layout::port;
-use super::{STEP, Site};
+use super::{Flow, STEP, Site};
 use crate::{Failure, SECOND, VIP};
 
 /// The services that floods go to. Their only backend also serves the other services, from the same port.
@@ -83,7 +84,9 @@ impl Endpoints {
     }
 
     fn step(&mut self) -> Result<(), Failure> {
-        self.site.advance(STEP)?;
+        let promised = self.clients.values().filter(|client| client.promise != Promise::None);
+        self.site.world.checks.open_clients = promised.map(|client| client.address().into()).collect();
+        self.site.advance_cluster(STEP)?;
         self.draw_client();
 
         let now = self.site.world.now;
@@ -119,9 +122,21 @@ impl Endpoints {
     }
 
     fn add_client(&mut self, mut client: Client) {
-        let has_room = self.site.world.now >= self.crowded_until;
-        if has_room && self.site.is_calm(client.service) && self.site.servers.faulty().is_empty() {
-            client.expect_service();
+        let exemption = if client.outwaits_timeout() {
+            Some(Exemption::SILENT_FLOW)
+        } else if self.site.world.now < self.crowded_until {
+            Some(Exemption::CROWDED_TABLE)
+        } else if !self.site.world.network.cuts.is_empty() {
+            Some(Exemption::CUT_OFF)
+        } else if !self.site.world.hosts.iter().any(|host| host.has_served) {
+            Some(Exemption::NO_NODE)
+        } else {
+            self.site.request_exemption(Flow { client: client.address().into(), service: client.service })
+        };
+        self.site.world.checks.tally.check_connection();
+        if let Some(exemption) = exemption {
+            client.promise = Promise::None;
+            self.site.world.checks.exempt(&mut client.is_checked, exemption);
         }
         self.clients.insert(client.address(), client);
     }
@@ -138,11 +153,12 @@ impl Endpoints {
 
     /// Ends the promises that hold only while the site is calm.
     fn note_disturbance(&mut self) {
-        self.end_promises(|client| client.promise == Promise::WhileCalm);
+        self.end_promises(Exemption::REQUEST_IN_FLIGHT, |client| client.promise == Promise::WhileCalm);
     }
 
-    fn end_promises(&mut self, is_affected: impl Fn(&Client) -> bool) {
+    fn end_promises(&mut self, exemption: Exemption, is_affected: impl Fn(&Client) -> bool) {
         for client in self.clients.values_mut().filter(|client| is_affected(client)) {
+            self.site.world.checks.exempt(&mut client.is_checked, exemption);
             client.promise = Promise::None;
         }
     }

@@ -157,13 +157,13 @@ impl Endpoints {
 
     /// Returns whether a packet has the address in `SIM_FLOW`, or a source port that this client has had.
     fn is_traced(&self, packet: &Packet) -> bool {
-        let Some(SocketAddr::V4(traced)) = self.site.traced else { return false };
+        let Some(SocketAddr::V4(traced)) = self.site.world.traced else { return false };
         [packet.source, packet.destination].iter().any(|end| *end == traced || self.traced_ports.contains(end))
     }
 
     fn trace(&mut self, packet: &Packet, left: Option<&Packet>, way: std::fmt::Arguments<'_>) {
         let Some(left) = left else { return self.site.world.log(format_args!("{packet} {way}")) };
-        if self.site.traced == Some(packet.source.into()) && self.is_backend(left.destination) {
+        if self.site.world.traced == Some(packet.source.into()) && self.is_backend(left.destination) {
             self.traced_ports.insert(left.source);
         }
         self.site.world.log(format_args!("{packet} {way}: {left}"));
