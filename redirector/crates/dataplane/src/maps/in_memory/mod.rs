@@ -82,10 +82,6 @@ pub struct MemoryTables {
     pub flow_events: RefCell<Vec<FlowEvent>>,
     /// Counted reasons, in order.
     pub counted: RefCell<Vec<Reason>>,
-    /// The flows that a full bucket has evicted.
-    pub evicted_flows: RefCell<HashSet<Tuple>>,
-    /// The tuple that the last new record has overwritten.
-    overwritten: Cell<Option<Tuple>>,
     /// The backend of the last packet that was served.
     pub last_backend: Cell<u16>,
     /// Denied packets.
@@ -139,8 +135,6 @@ impl MemoryTables {
             flow_events: RefCell::default(),
             counted: RefCell::default(),
             last_backend: Cell::default(),
-            evicted_flows: RefCell::default(),
-            overwritten: Cell::default(),
             denied: RefCell::default(),
             connections: RefCell::default(),
             heartbeat_config: HeartbeatConfig::default(),
@@ -345,7 +339,6 @@ impl Tables for MemoryTables {
     }
 
     fn store_record(&self, v6: bool, index: u32, record: &FlowRecord) {
-        self.overwritten.set(self.flows.record(v6, index).map(|old| old.tuple));
         self.set_tuple(v6, index, *record);
     }
 
@@ -455,9 +448,6 @@ impl Tables for MemoryTables {
 
     fn count(&self, reason: Reason) {
         self.counted.borrow_mut().push(reason);
-        if reason == Reason::FlowEvicted {
-            self.evicted_flows.borrow_mut().extend(self.overwritten.take());
-        }
     }
 
     fn count_denied(&self, key: DeniedKey) {
