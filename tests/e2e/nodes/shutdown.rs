@@ -1,4 +1,4 @@
-//! The commands of `redirector-shutdown.service`, on two servers. `packages::long` runs the unit under systemd.
+//! The commands of `redirector-shutdown.service`, on two servers. `packages::systemd` runs the unit under systemd.
 
 use std::net::SocketAddr;
 use std::time::Instant;
