@@ -20,7 +20,7 @@ use redirector_ebpf::tables::liveness::{
 };
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::RESOLVED;
-use redirector_ebpf::tables::{ForwardedBy, HeldVip, MaglevEntry, NodeSet, Pool, Slot};
+use redirector_ebpf::tables::{ForwardedBy, HeldVip, LocalNode, MaglevEntry, NodeSet, Pool, Slot};
 use redirector_node::MapTypes;
 use redirector_policy::backend::PoolId;
 use redirector_tables::address::mac_word;
@@ -251,7 +251,10 @@ impl Plane {
         let alive = memory.desired.alive;
         // The maps keep the paths of removed backends.
         let paths = Arc::new(desired.registry.paths.iter().map(|(id, path)| (*id, *path)).collect());
-        memory.desired = DesiredTables { slots, alive, paths, ..desired.clone() };
+        // They also keep what the timer has written.
+        let LocalNode { is_headless, was_headless, .. } = memory.desired.node;
+        let node = LocalNode { is_headless, was_headless, ..desired.node };
+        memory.desired = DesiredTables { node, slots, alive, paths, ..desired.clone() };
         committed::follow(&mut self.tables, desired).expect("writes to memory do not fail");
         self.write_overlay(desired);
         let SimulatedTables { memory, bug } = &mut self.tables;

@@ -1,5 +1,5 @@
 //! The figures of the guides for each fault, under many requests. The invariants of a site enforce "What faults cost" in
-//! `clusters.md`. The figures here are those of "When a backend is down" in `backends.md`.
+//! `clusters.md`. The faults of backends are those of "When a backend is down" in `backends.md`.
 
 use std::time::Duration;
 
@@ -76,15 +76,15 @@ fn removed_host_dies(site: &mut Site) -> Result<Vec<u8>> {
 fn failed_backend_costs_no_more_than_the_guide_says() -> Result {
     use Protocol::{Tcp, Udp};
     let rows = [
-        ("a host, under DNS queries", longest_loss(Udp, Ports::New, host_dies)?, 600),
-        ("a server process, under DNS queries", longest_loss(Udp, Ports::New, server_dies)?, 800),
-        ("a host, under a SIP trunk", longest_loss(Udp, Ports::Used, host_dies)?, 900),
-        ("a removed host, under a SIP trunk", longest_loss(Udp, Ports::Used, removed_host_dies)?, 900),
-        ("a host, under new web requests", longest_loss(Tcp, Ports::New, host_dies)?, 1000),
-        ("two of three web servers", longest_loss(Tcp, Ports::New, two_servers_die)?, 1500),
-        ("a host, while clients reuse their ports", longest_loss(Tcp, Ports::Used, host_dies)?, 2000),
+        ("a host, under DNS queries", longest_loss(Udp, Ports::New, host_dies)?),
+        ("a server process, under DNS queries", longest_loss(Udp, Ports::New, server_dies)?),
+        ("a host, under a SIP trunk", longest_loss(Udp, Ports::Used, host_dies)?),
+        ("a removed host, under a SIP trunk", longest_loss(Udp, Ports::Used, removed_host_dies)?),
+        ("a host, under new web requests", longest_loss(Tcp, Ports::New, host_dies)?),
+        ("two of three web servers", longest_loss(Tcp, Ports::New, two_servers_die)?),
+        ("a host, while clients reuse their ports", longest_loss(Tcp, Ports::Used, host_dies)?),
     ];
-    assert!(rows.iter().all(|(_, loss, limit_ms)| (1..=*limit_ms).contains(&loss.as_millis())), "{rows:#?}");
+    assert!(rows.iter().all(|(_, loss)| (STEP..=outage::BACKEND_FAILURE).contains(loss)), "{rows:#?}");
     Ok(())
 }
 

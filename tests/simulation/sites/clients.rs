@@ -235,7 +235,8 @@ impl Site {
 
         // The response to a single query does not assure a UDP flow.
         let now = self.world.now;
-        let assures = now > connection.opened_at + if is_reply { SECOND } else { 0 };
+        let assures =
+            now > connection.opened_at + if is_reply { SECOND } else { 0 } && !self.may_restart_unnoticed(flow);
         let assured_at = connection.assured_at.or(assures.then_some(now));
         match outcome {
             Outcome::Reached(_) if reconnects => {

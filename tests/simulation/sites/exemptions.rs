@@ -103,7 +103,7 @@ impl Site {
         } else if connection.opened_at < self.slots_disturbed_at + SLOT_MOVE_TIME {
             Some(Exemption::SINGLE_DATAGRAM)
         } else {
-            (self.crowded_at >= connection.sent_at).then_some(Exemption::CROWDED_TABLE)
+            self.may_evict().then_some(Exemption::CROWDED_TABLE)
         }
     }
 
@@ -118,9 +118,18 @@ impl Site {
     /// Returns the clients whose connections a returning node must get. Closed flows expire early in a table that is a
     /// quarter full, and a half-closed connection looks like one.
     pub(super) fn clients_with_replicas(&self) -> Vec<SocketAddr> {
-        let has_room = self.flow_deadlines.len() * 4 <= self.layout.flows;
-        let lasting = self.connections.iter().filter(|one| has_room || one.habit != Habit::HalfClosed);
+        let lasting = self.connections.iter().filter(|one| !self.may_evict() || one.habit != Habit::HalfClosed);
         lasting.map(|one| one.flow.client).collect()
+    }
+
+    /// Returns whether the flows of clients could fill a quarter of the flow table. Some buckets are full then.
+    fn may_evict(&self) -> bool {
+        self.flow_deadlines.len() * 4 > self.layout.flows
+    }
+
+    /// Returns whether a datagram may have started its flow anew, and have got the same backend by chance.
+    pub(super) fn may_restart_unnoticed(&self, flow: Flow) -> bool {
+        self.may_evict() && !self.has_replies() && self.layout.services[flow.service].scheduler != Scheduler::Hash
     }
 
     /// Records for how long a client's packet may occupy an entry of the flow table.

@@ -3,15 +3,17 @@
 use std::time::Duration;
 
 use promises::{Exemption, outage};
+use redirector_types::node::NodeId;
 
 use super::{Flow, Habit, Health, Kind, Layout, SETTLING_TIME, STEP, ServerId, Site};
-use crate::{MS, nanos};
+use crate::world::World;
+use crate::{MS, SECOND, nanos};
 
 /// This many clients arrive when an outage must be over. The usual arrivals would seldom notice a late end.
 const CLIENTS_AT_DEADLINE: usize = 16;
 
-/// An isolated node claims the source addresses of its peers for 100 ms, and these repeat theirs every 100 ms.
-const SOURCE_CONTEST_TIME: u64 = 200 * MS;
+/// After a repair, two nodes have elected a leader and committed their findings within this time.
+const FIRST_COMMIT_TIME: u64 = 3 * SECOND;
 
 /// The interval of the sites' probes.
 const PROBE_INTERVAL: u64 = 500 * MS;
@@ -77,6 +79,8 @@ impl Site {
             Some(Exemption::BACKEND_RETURNS)
         } else if self.awaits_probe(flow.service) {
             Some(Exemption::PATIENT_PROBE)
+        } else if self.regains_quorum() && !self.servers.faulty().is_empty() {
+            Some(Exemption::QUORUM_RETURNS)
         } else if self.has_reverted_to_failed_servers(flow) {
             Some(Exemption::CUT_OFF)
         } else {
@@ -86,13 +90,29 @@ impl Site {
 
     /// Returns why any packet may be lost now.
     pub(super) fn loss_exemption(&self) -> Option<Exemption> {
-        let world = &self.world;
-        let contests_sources = self.has_replies() && !world.network.cuts.is_empty() && !world.segment.spans_cuts;
-        if world.now < world.outage_until {
+        if self.world.now < self.world.outage_until {
             Some(Exemption::FAILOVER)
+        } else if self.world.is_in_cold_start() {
+            Some(Exemption::COLD_START)
         } else {
-            (contests_sources && world.now < world.outage_until + SOURCE_CONTEST_TIME).then_some(Exemption::CUT_OFF)
+            let is_contested = !self.have_nodes_settled() && self.world.nodes().any(|node| self.has_stray_source(node));
+            is_contested.then_some(Exemption::CONTESTED_SOURCE)
         }
+    }
+
+    /// Returns whether backends have last heard the source address of a node from the wrong side of a partition.
+    fn has_stray_source(&self, node: NodeId) -> bool {
+        let Some(holder) = self.source_holder(node.0).map(NodeId) else { return false };
+        let World { network, segment, .. } = &self.world;
+        let has_link = ![segment.unplugged, segment.dead_nic].contains(&Some(node));
+        let is_cut = !network.is_open(holder, node) || !network.is_open(node, holder);
+        segment.unplugged == Some(holder) || has_link && is_cut
+    }
+
+    /// Returns whether two nodes without a witness have just been repaired.
+    fn regains_quorum(&self) -> bool {
+        let is_whole = self.running_hosts().count() == 2 && self.world.network.cuts.is_empty();
+        is_whole && !self.layout.has_spare_vote() && self.world.now < self.nodes_troubled_at + FIRST_COMMIT_TIME
     }
 
     /// Returns whether the last probe of a dead primary may still run.

@@ -202,9 +202,21 @@ impl World {
 
     /// Lets the host of the active instance die in a calm group. Another one must commit within the guide's figure.
     fn kill_active_host(&mut self) -> Result<(), String> {
+        // An application that has failed several times waits before its next start.
+        while !self.has_ready_standby() {
+            if self.now >= END {
+                return Err("no standby becomes ready".to_owned());
+            }
+            self.step()?;
+        }
         self.kill_host(self.last_active);
         self.summary.tally.excuse(Exemption::FAILOVER);
         self.await_commit(self.now + nanos(outage::SWITCHOVER) + self.hosts[0].lease - DEFAULT_LEASE)
+    }
+
+    fn has_ready_standby(&self) -> bool {
+        let mut standbys = self.hosts.iter().filter(|host| !host.may_act(self.now));
+        standbys.any(|host| host.supervisor.as_ref().is_some_and(|supervisor| supervisor.can_take_over))
     }
 
     /// Runs until a new commit is acknowledged.
