@@ -147,11 +147,16 @@ impl World {
             let has_rebooted = host.booted_at > 0;
             self.now - host.booted_at < BOOT_TIME && (has_rebooted || !self.segment.was_served)
         };
+        // Agents that return must still notice the fault.
+        let mut takeover = outage::NODE_FAILURE;
+        if self.segment.dead_nic.is_some() {
+            takeover += outage::SILENT_HOLDER;
+        }
         let exemption = if able().all(is_booting) {
             let exemption = if able().count() == 0 { Exemption::NO_NODE } else { Exemption::NODE_BOOTS };
             self.segment.no_node_at = self.now;
             exemption
-        } else if self.now < self.outage_until.max(self.segment.no_node_at + nanos(outage::NODE_FAILURE)) {
+        } else if self.now < self.outage_until.max(self.segment.no_node_at + nanos(takeover)) {
             Exemption::FAILOVER
         } else if self.is_in_cold_start() {
             Exemption::COLD_START
