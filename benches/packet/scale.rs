@@ -11,6 +11,7 @@ use aya::maps::MapData;
 use lab::bench::machine::{Disturbance, DisturbanceMeter, Slices};
 use lab::bench::percentiles::{Ratios, median};
 use lab::bench::rows::Rows;
+use redirector_dataplane::program::loader::PIN_PREFIX;
 use serde::Serialize;
 
 use crate::Options;
