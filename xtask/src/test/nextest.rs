@@ -120,7 +120,6 @@ impl<'a> Runner<'a> {
     fn config(&self, store: &Path) -> String {
         let clusters = self.tier.clusters(step::cpus());
         let threads = 2 * clusters;
-        // Tests of idle connections only sleep, so they take no place in the group.
         format!(
             "store.dir = {store:?}
             test-groups.'@tool:xtask:clusters'.max-threads = {clusters}
@@ -128,7 +127,7 @@ impl<'a> Runner<'a> {
             junit.path = 'junit.xml'
             test-threads = {threads}
             [[profile.default.overrides]]
-            filter = 'binary(e2e) - test(/::idle_connections_/)'
+            filter = 'binary(e2e)'
             test-group = '@tool:xtask:clusters'"
         )
     }
