@@ -1,7 +1,7 @@
-//! Rolling upgrades under busy and idle connections. The tests in this file need no second build: their new binary is a copy of
-//! the old one, or a script that fails after its check.
+//! Rolling upgrades under busy and idle connections. The tests in this file need no second build: their new binary is
+//! the old one with another BPF object, or a script that fails after its check.
 
-mod next_release;
+mod long;
 mod site;
 
 use anyhow::{Result, ensure};
@@ -19,10 +19,12 @@ fn two_nodes_and_a_witness_are_upgraded_without_a_broken_connection() -> Result<
     let run = || {
         let clients = start_clients(&site.cluster)?;
         let new = site.copy_of_old()?;
+        let old_program = site.cluster.program("n1")?;
         site.install(&new)?;
         let output = site.upgrade("n1", &[])?;
         ensure!(output.contains("small share") && output.matches("is upgraded").count() == 3, "{output}");
         site.ensure_all_run(&new)?;
+        ensure!(site.cluster.program("n1")? != old_program, "the XDP program of the old binary is still attached");
         let output = site.cluster.run_ok("n2", &["upgrade", "finish"])?;
         ensure!(output.contains("the cluster version stays"), "{output}");
         ensure_undisturbed(clients)

@@ -1,8 +1,7 @@
 //! A cluster whose hosts have an installed binary that a test can replace, and its clients.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File, Permissions};
-use std::io::Write as _;
+use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -14,6 +13,7 @@ use lab::traffic::HTTP_PORT;
 use lab::workload::Workload;
 use redirector::api::Client;
 use redirector_agent::upgrade::{MemberStep, UpgradeStatus};
+use redirector_object::OBJECT;
 use xtask::step;
 
 use crate::harness::traffic::ensure_unbroken;
@@ -61,11 +61,16 @@ impl Site {
         Ok(Self { cluster, old, members })
     }
 
-    /// Returns the old binary with one more byte.
+    /// Returns a copy of the old binary whose BPF object differs in an unused byte, so that it replaces all programs.
     pub(super) fn copy_of_old(&self) -> Result<PathBuf> {
+        /// The last byte of the padding in an ELF header's identification.
+        const PADDING: usize = 15;
+        let mut content = fs::read(&self.old)?;
+        let object = memchr::memmem::find(&content, &OBJECT[..64]).context("the binary has another BPF object")?;
+        content[object + PADDING] ^= 1;
         let copy = self.old.with_file_name("redirector-copy");
-        fs::copy(&self.old, &copy)?;
-        File::options().append(true).open(&copy)?.write_all(b"\n")?;
+        fs::write(&copy, content)?;
+        fs::set_permissions(&copy, Permissions::from_mode(0o755))?;
         Ok(copy)
     }
 
