@@ -1,6 +1,7 @@
 //! One broken piece of a host's network, with the commands that break and repair it.
 
 use std::fmt;
+use std::net::IpAddr;
 
 use anyhow::{Result, bail};
 use promises::{Exemption, Tally};
@@ -46,6 +47,8 @@ pub(super) struct Case {
     pub(super) host: Role,
     /// The host at the other end, if the piece serves only that one.
     pub(super) other_end: Option<Role>,
+    /// The address that the host cannot send to any more, if it is only one.
+    pub(super) lost_address: Option<IpAddr>,
     pub(super) piece: Piece,
     /// Continues a sentence that begins with the host.
     pub(super) description: String,

@@ -80,7 +80,7 @@ impl<'a> Interface<'a> {
     }
 
     fn case(&self, piece: Piece, description: String, changes: Vec<Change>) -> Case {
-        Case { host: self.host, other_end: self.other_end, piece, description, changes }
+        Case { host: self.host, other_end: self.other_end, lost_address: None, piece, description, changes }
     }
 
     /// Returns a change whose end also restores addresses and routes, which the kernel removes as a side effect.
@@ -135,7 +135,8 @@ impl<'a> Interface<'a> {
                 &format!("ip neighbour delete {address} dev {device}"),
             );
             let description = format!("has a wrong neighbour entry for {address}");
-            cases.push(Case { other_end: owner, ..self.case(Piece::Neighbour(owner), description, changes) });
+            let case = self.case(Piece::Neighbour(owner), description, changes);
+            cases.push(Case { other_end: owner, lost_address: Some(address), ..case });
         }
         Ok(cases)
     }

@@ -173,12 +173,15 @@ impl RunningSite {
         Ok(sample)
     }
 
-    /// Returns the rule for connections that may break: the fault involves their server, and new requests miss it too.
+    /// Returns the rule for connections that may break: the fault involves their server, and new requests miss it too, or
+    /// it cannot send to the address by which it knows the connection. No node can change that address.
     fn connection_exemption(&self, case: &Case) -> impl Fn(&KeptConnection) -> Option<Exemption> {
         let servers = self.clients.servers();
-        move |KeptConnection { backend, target, .. }| {
+        move |KeptConnection { backend, target, seen_source, .. }| {
             let is_faulty = case.piece != Piece::Extra && case.involves(backend);
-            (is_faulty && !servers.contains(&(backend.clone(), *target))).then_some(Exemption::BACKEND_FAILED)
+            let is_out = !servers.contains(&(backend.clone(), *target));
+            let cannot_reply = seen_source.is_some_and(|source| case.lost_address == Some(source.ip()));
+            (is_faulty && (is_out || cannot_reply)).then_some(Exemption::BACKEND_FAILED)
         }
     }
 
