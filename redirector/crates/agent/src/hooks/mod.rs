@@ -197,26 +197,47 @@ mod tests {
     use std::fs;
 
     use redirector_config::HookAction;
+    use tempfile::NamedTempFile;
 
     use super::*;
 
-    /// Delivers a notice to a script, with one retry. Also returns what the script has written to the file `$0`.
-    async fn deliver_to(script: &str, is_repeat: bool) -> (Result<(), String>, String) {
-        let file = tempfile::NamedTempFile::new().unwrap();
+    /// Returns a hook with one retry. Its script gets the file as `$0`.
+    fn hook(script: &str, file: &NamedTempFile) -> Hook {
         let command = ["/bin/sh", "-c", script, file.path().to_str().unwrap()].map(str::to_owned).to_vec();
         let action = HookAction::Run { command };
-        let event = HookEvent::NodeDown;
         let timeout = Duration::from_secs(30);
-        let hook = Hook {
-            config: HookConfig { name: "a".to_owned(), on: vec![event], action, timeout, retries: 1 },
+        Hook {
+            config: HookConfig { name: "a".to_owned(), on: vec![HookEvent::NodeDown], action, timeout, retries: 1 },
             outbox: Mutex::default(),
             has_news: Notify::new(),
             breaker: Breakers::default().breaker("a", policy(timeout)),
             event_log: EventLog::none(),
-        };
-        let notice = Notice { event, subject: "n2".to_owned(), node: "n1".to_owned(), at_ms: 1, is_repeat };
-        let result = hook.deliver(&notice).await;
+        }
+    }
+
+    fn node_down(is_repeat: bool) -> Notice {
+        Notice { event: HookEvent::NodeDown, subject: "n2".to_owned(), node: "n1".to_owned(), at_ms: 1, is_repeat }
+    }
+
+    /// Delivers a notice to a script. Also returns what the script has written to its file.
+    async fn deliver_to(script: &str, is_repeat: bool) -> (Result<(), String>, String) {
+        let file = NamedTempFile::new().unwrap();
+        let result = hook(script, &file).deliver(&node_down(is_repeat)).await;
         (result, fs::read_to_string(file.path()).unwrap())
+    }
+
+    #[tokio::test]
+    async fn state_is_repeated_after_a_failed_delivery() {
+        let file = NamedTempFile::new().unwrap();
+        let hook = hook(r#"$REDIRECTOR_IS_REPEAT && echo $REDIRECTOR_EVENT >"$0""#, &file);
+        hook.outbox.lock().push(node_down(false));
+        tokio::spawn(Arc::new(hook).run());
+        let repeat = async {
+            while fs::read_to_string(file.path()).unwrap() != "node-down\n" {
+                sleep(Duration::from_millis(50)).await;
+            }
+        };
+        tokio::time::timeout(REPEAT_PAUSE + Duration::from_secs(60), repeat).await.expect("no repeat has come");
     }
 
     #[tokio::test]
