@@ -1,6 +1,8 @@
 //! `load` and `unload`: the data plane without an agent, errors of loading, and complete removal.
 
 use std::collections::BTreeSet;
+use std::fs::Permissions;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::{fs, io};
@@ -22,6 +24,7 @@ fn data_plane_loads_and_unloads_without_agent() -> Result<()> {
     unusable_interfaces_are_reported(&cluster)?;
     commands_require_root(&cluster)?;
     pins_of_another_version_are_kept(&cluster)?;
+    directory_of_another_user_is_refused(&cluster)?;
     mode_option_overrides_the_file(&cluster)?;
     unload_removes_everything(&cluster)?;
     second_agent_is_rejected(&cluster)
@@ -38,6 +41,7 @@ fn unload_removes_everything(cluster: &Cluster) -> Result<()> {
     })??;
     let ours = maps_of(cluster)?;
     let program = cluster.program("n1")?.context("no program was attached")?;
+    ensure!(fs::metadata(cluster.pins("n1")?)?.mode() & 0o777 == 0o700, "other users can lock the pins");
     ensure!(ours.len() > 20 && ours.is_subset(&maps()?) && programs()?.contains(&program), "{ours:?}, {program}");
 
     cluster.run_ok("n1", &["unload"])?;
@@ -121,6 +125,17 @@ fn pins_of_another_version_are_kept(cluster: &Cluster) -> Result<()> {
     ensure!(error.contains("another version") && error.contains(&advice), "{error}");
     ensure!(other.exists(), "the other version's pins are gone");
     cluster.run_ok("n1", &["unload"])?;
+    Ok(())
+}
+
+fn directory_of_another_user_is_refused(cluster: &Cluster) -> Result<()> {
+    let pins = cluster.pins("n1")?;
+    fs::create_dir(&pins)?;
+    chown(&pins, Some(65534), None)?;
+    fs::set_permissions(&pins, Permissions::from_mode(0o777))?;
+    let error = cluster.run_err("n1", &["load"])?;
+    fs::remove_dir(&pins)?;
+    ensure!(error.contains("another user") && error.contains("chmod 700 /sys/fs/bpf"), "{error}");
     Ok(())
 }
 

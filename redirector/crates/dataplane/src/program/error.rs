@@ -36,6 +36,14 @@ pub enum LoadError {
         #[source]
         source: io::Error,
     },
+    /// Another user has made a directory of the pins, or can write to it.
+    #[error("another user can replace the pins in {path}: remove it if it is not yours, and run `chmod 700 {shared}`")]
+    Exposed {
+        /// The directory of the pins, or the one above it that the other user controls.
+        path: PathBuf,
+        /// The directory to which other users can write.
+        shared: PathBuf,
+    },
     /// The BPF object cannot be loaded.
     #[error("cannot load the BPF object")]
     Object(#[from] EbpfError),
@@ -115,7 +123,7 @@ pub enum LoadError {
 fn hint(source: &io::Error) -> &'static str {
     match source.kind() {
         io::ErrorKind::PermissionDenied => ": run as root, or with CAP_DAC_OVERRIDE",
-        io::ErrorKind::NotFound => ": is bpffs mounted? `mount -t bpf bpf /sys/fs/bpf`",
+        io::ErrorKind::NotFound => ": is bpffs mounted? `mount -t bpf -o mode=700 bpf /sys/fs/bpf`",
         _ => "",
     }
 }

@@ -18,6 +18,7 @@ use redirector_tables::desired::paths_size;
 use rustix::thread::CapabilitySet;
 
 pub use super::error::LoadError;
+use super::private_directory;
 use crate::bpf::map_in_map;
 
 /// Fragmented packets in transit. An entry is needed only until the last fragment has passed, and the oldest one yields.
@@ -120,24 +121,24 @@ pub fn is_permitted() -> bool {
     has_capabilities(CapabilitySet::NET_ADMIN) && (may_load || has_capabilities(CapabilitySet::SYS_ADMIN))
 }
 
-/// Creates the directory of pins.
+/// Creates the directory of pins, which only its owner can use.
 ///
 /// # Errors
+/// - [`LoadError::Exposed`] if another user can replace the pins.
 /// - [`LoadError::OtherVersion`] if another version's pins exist.
 /// - [`LoadError::Directory`] if the directory cannot be listed or created.
 pub fn prepare(pins: &Path) -> Result<PathBuf, LoadError> {
     let own = directory(pins);
-    if pins.exists() {
-        let error = |source| LoadError::Directory { doing: "reading", path: pins.to_owned(), source };
-        for entry in fs::read_dir(pins).map_err(error)? {
-            let path = entry.map_err(error)?.path();
-            if path != own && path.is_dir() {
-                let found = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-                return Err(LoadError::OtherVersion { path, parent: pins.display().to_string(), found });
-            }
+    private_directory::create(pins)?;
+    let error = |source| LoadError::Directory { doing: "reading", path: pins.to_owned(), source };
+    for entry in fs::read_dir(pins).map_err(error)? {
+        let path = entry.map_err(error)?.path();
+        if path != own && path.is_dir() {
+            let found = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+            return Err(LoadError::OtherVersion { path, parent: pins.display().to_string(), found });
         }
     }
-    fs::create_dir_all(&own).map_err(|source| LoadError::Directory { doing: "making", path: own.clone(), source })?;
+    private_directory::create(&own)?;
     Ok(own)
 }
 

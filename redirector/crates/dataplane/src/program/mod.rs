@@ -12,4 +12,5 @@ pub mod local_clients;
 pub mod log;
 pub mod offloads;
 pub mod other_program;
+mod private_directory;
 pub mod shared;

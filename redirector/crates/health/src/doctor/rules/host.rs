@@ -65,7 +65,7 @@ fn bpffs(mounts: &[String]) -> Finding {
             "BPF file system",
             "not mounted: maps and links cannot be pinned, so forwarding would stop with the agent",
         )
-        .fix("mount -t bpf bpf /sys/fs/bpf"),
+        .fix("mount -t bpf -o mode=700 bpf /sys/fs/bpf"),
         mounts => Finding::ok("BPF file system", format!("mounted at {}", mounts.join(", "))),
     }
 }
