@@ -119,7 +119,9 @@ impl RotateKeys {
             println!("the CA is NOT replaced, since this node has no `ca_key`");
         }
         if cluster.path_heartbeat_key.is_some() {
-            println!("`path_heartbeat_key` is NOT replaced, since the backends have it in their files");
+            println!(
+                "`path_heartbeat_key` is NOT replaced, since the backends have it in their files: see security.md"
+            );
         }
         Ok(())
     }

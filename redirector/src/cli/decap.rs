@@ -9,7 +9,7 @@ use redirector_agent::logging;
 use redirector_base::boot::boot_id;
 use redirector_base::bpf::link::Mode;
 use redirector_base::netlink::{Event, Watch};
-use redirector_base::signals::ProcessSignals;
+use redirector_base::signals::{ProcessSignal, ProcessSignals};
 use redirector_base::{netlink, systemd};
 use redirector_config::{DecapConfig as Settings, LogFormat, Prefix, XdpMode};
 use redirector_dataplane::bpf::pin_lock;
@@ -26,7 +26,7 @@ use super::target::interface_pins;
 pub(super) fn run(file: &Path, mode: XdpMode, log_format: LogFormat) -> Result<()> {
     let settings = redirector_config::load_decap(file)?;
     let _log = logging::start(log_format);
-    runtime()?.block_on(serve(&settings, mode))
+    runtime()?.block_on(serve(file, &settings, mode))
 }
 
 /// The maps with this host's addresses, for the program of one interface.
@@ -34,15 +34,15 @@ struct AddressMaps {
     /// The index of that interface.
     interface: u32,
     ip_addresses: LpmTrie<MapData, [u32; 4], u32>,
-    /// It has the MAC address.
+    /// It has the MAC address and the key.
     params: Array<MapData, Own>,
 }
 
 /// Attaches the program, or takes over the one of a killed process, and waits for a signal. Then detaches it: a stopped
 /// backend must get no packets, so it must not respond to heartbeats.
-async fn serve(settings: &Settings, mode: XdpMode) -> Result<()> {
+async fn serve(file: &Path, settings: &Settings, mode: XdpMode) -> Result<()> {
     let mut signals = ProcessSignals::listen()?;
-    let watch = netlink::watch()?;
+    let mut watch = netlink::watch()?;
     let addresses = own_addresses(&netlink::interfaces().await?);
     let mut locks = Vec::new();
     let mut pin_dirs = Vec::new();
@@ -67,10 +67,7 @@ async fn serve(settings: &Settings, mode: XdpMode) -> Result<()> {
     }
     if result.is_ok() {
         systemd::ready();
-        tokio::select! {
-            _ = signals.stop() => {}
-            _ = follow_addresses(watch, &mut maps) => {}
-        }
+        follow_changes(file, &mut signals, &mut watch, &mut maps).await;
         systemd::stopping();
     }
     for pins in pin_dirs {
@@ -80,16 +77,41 @@ async fn serve(settings: &Settings, mode: XdpMode) -> Result<()> {
     result
 }
 
-/// Writes this host's IP and MAC addresses to the maps whenever they change. Never returns.
-async fn follow_addresses(mut watch: Watch, maps: &mut [AddressMaps]) {
-    while let Some(event) = watch.next().await {
-        if matches!(event, Event::AddressesChanged | Event::Link { .. } | Event::Missed)
-            && let Err(error) = update_addresses(maps).await
-        {
-            tracing::error!("tunnels to new addresses of this host do not work until decap restarts: {error:#}");
+/// Keeps this host's addresses and the heartbeat key in the maps current, until a signal stops the process.
+async fn follow_changes(file: &Path, signals: &mut ProcessSignals, watch: &mut Watch, maps: &mut [AddressMaps]) {
+    loop {
+        tokio::select! {
+            signal = signals.next() => match signal {
+                ProcessSignal::Stop => return,
+                ProcessSignal::Reload => match reload_key(file, maps) {
+                    Ok(()) => tracing::info!("path_heartbeat_key reloaded; other changes need a restart"),
+                    Err(error) => tracing::error!("reload failed, keeping the old path_heartbeat_key: {error:#}"),
+                },
+            },
+            Some(event) = watch.next() => {
+                if matches!(event, Event::AddressesChanged | Event::Link { .. } | Event::Missed)
+                    && let Err(error) = update_addresses(maps).await
+                {
+                    tracing::error!("tunnels to new addresses of this host do not work until decap restarts: {error:#}");
+                }
+            }
         }
     }
-    std::future::pending().await
+}
+
+/// Replaces the key of path heartbeats. A restart would detach the program, and interrupt the tunnels.
+fn reload_key(file: &Path, all: &mut [AddressMaps]) -> Result<()> {
+    let (key, key_id) = heartbeat_key(&redirector_config::load_decap(file)?);
+    for maps in all {
+        let params = Own { key, key_id, ..maps.params.get(&0, 0)? };
+        maps.params.set(0, params, 0)?;
+    }
+    Ok(())
+}
+
+/// Returns the key of path heartbeats and its id. Id 0: there is none.
+fn heartbeat_key(settings: &Settings) -> ([u64; 2], u8) {
+    settings.path_heartbeat_key.map_or(([0; 2], 0), |key| (key.words(), key.number()))
 }
 
 async fn update_addresses(all: &mut [AddressMaps]) -> Result<()> {
@@ -118,7 +140,7 @@ fn attach(
     addresses: &[Prefix],
 ) -> Result<(Mode, AddressMaps)> {
     let mut ebpf = load::open_decap(directory)?;
-    let (key, key_id) = settings.path_heartbeat_key.map_or(([0; 2], 0), |key| (key.words(), key.number()));
+    let (key, key_id) = heartbeat_key(settings);
     let own = Own {
         mac: mac_word(interface.mac),
         key,

@@ -22,7 +22,8 @@ fn traffic_takes_the_first_fabric_that_works() -> Result<()> {
     let cluster = start_without_agents("fabrics", &["l2", "ipip", "gue"])?;
     cluster.lab.start_agents()?;
     traffic_moves_to_the_other_fabric_and_back_without_loss(&cluster)?;
-    restarted_agent_uses_no_dead_path(&cluster)
+    restarted_agent_uses_no_dead_path(&cluster)?;
+    heartbeat_key_is_replaced_without_loss(&cluster)
 }
 
 #[test]
@@ -127,6 +128,50 @@ fn traffic_moves_to_the_other_fabric_and_back_without_loss(cluster: &Cluster) ->
     let long = long.finish();
     ensure!(long.opened == CONNECTIONS as u64 && long.broken == 0 && long.wrong == 0, "{long:#?}");
     Ok(())
+}
+
+/// Follows the steps of `security.md`.
+fn heartbeat_key_is_replaced_without_loss(cluster: &Cluster) -> Result<()> {
+    const NEW_KEY: &str = "e0e1e2e3e4e5e6e7e8e9eaebecedeeef";
+    let lab = &cluster.lab;
+    let stream = start_calls(cluster, &targets(&cluster.config, ECHO_PORT))?;
+    let restart_nodes_with = |key| {
+        for node in lab.nodes() {
+            set_heartbeat_key(cluster, &node, "cluster", key)?;
+            lab.process(&format!("{node}-agent"))?.stop()?;
+            lab.start_agent(&node)?;
+            wait_for_ranks(cluster, &[1, 2, 3], "")?;
+        }
+        anyhow::Ok(())
+    };
+
+    restart_nodes_with(None)?;
+    for backend in lab.backends() {
+        set_heartbeat_key(cluster, &backend, "decap", Some(NEW_KEY))?;
+        let decap = lab.process(&format!("{backend}-decap"))?;
+        decap.signal(libc::SIGHUP);
+        wait_until("the backend has its new key", || Ok(decap.log_tail().contains("path_heartbeat_key reloaded")))?;
+    }
+    restart_nodes_with(Some(NEW_KEY))?;
+
+    let is_answered = |path: &Path| {
+        let heartbeats = path.health.as_ref().and_then(|health| health.heartbeats.as_ref());
+        heartbeats.is_some_and(|heartbeats| heartbeats.answered > 0)
+    };
+    wait_until("heartbeats with the new key get replies", || Ok(paths(cluster, "n2")?.iter().all(is_answered)))?;
+    wait_for_replies(&stream)?;
+    let stream = stream.finish()?;
+    ensure!(stream.lost == 0 && stream.wrong == 0 && stream.moved == 0, "{stream:#?}");
+    Ok(())
+}
+
+fn set_heartbeat_key(cluster: &Cluster, host: &str, section: &str, key: Option<&str>) -> Result<()> {
+    let path = cluster.lab.config_file(host);
+    let mut file: toml::Table = fs::read_to_string(&path)?.parse()?;
+    let section = file[section].as_table_mut().context("the section is no table")?;
+    section.remove("path_heartbeat_key");
+    section.extend(key.map(|key| ("path_heartbeat_key".to_owned(), key.into())));
+    Ok(fs::write(&path, toml::to_string(&file)?)?)
 }
 
 /// A restarted agent must not use dead paths, even if they failed while no agent ran.

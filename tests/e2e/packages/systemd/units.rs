@@ -98,6 +98,7 @@ fn install(site: &Site, node: &Container, backend: &Container) -> Result<()> {
     site.share("b1.toml", &format!("[decap]\ninterface = \"eth0\"\nsources = [\"{source}\"]\nvips = [\"{vip}\"]\n"))?;
     println!("{}", backend.run(&prepare_backend())?);
     backend.run(&format!("install -m 600 /mnt/b1.toml {FILE}; systemctl enable --now redirector-decap; {HAS_XDP}"))?;
+    backend.run("systemctl reload redirector-decap")?;
     site.share("n1.toml", &node_file())?;
     site.share("identify", IDENTIFY)?;
     node.run("install /mnt/identify /usr/local/bin/")?;
