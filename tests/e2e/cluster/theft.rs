@@ -1,8 +1,10 @@
 //! A node is stolen with all its keys. The cluster removes it, and replaces its keys under open connections.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -37,6 +39,19 @@ const REJECTION_TIME: Duration = Duration::from_secs(5);
 
 /// A flood has this many handshakes at each port, 100 in a second.
 const FLOOD_HANDSHAKES: usize = 12_000;
+
+/// The files in which a rotation leaves anything that looks like a key, and why that gives no access.
+const KEPT: &[(&str, &str)] = &[
+    ("ca.crt", "it is public"),
+    ("node.crt", "it is public"),
+    ("ca.key.old", "no member trusts that CA, and the heartbeat key no longer follows from it"),
+    ("cluster.key", "it gives the flow hash, but heartbeat keys also need the key of the CA"),
+    ("data/key", "`init` has copied it to cluster.key"),
+    ("data/token.salt", "tokens also need the key of the CA"),
+    ("data/spent-tokens", "it has the tokens without their secrets"),
+    ("data/health-probe", "it has a fixed pattern"),
+    ("data/raft.redb", "old entries have public salts and hashes of keys; the backup shows the present state"),
+];
 
 /// A program on a backend's host that dials the first node as a supervisor does.
 struct Intruder {
@@ -154,9 +169,9 @@ fn replace_keys(cluster: &Cluster, intruder: &Intruder) -> Result<()> {
     let heartbeat_keys = |node| anyhow::Ok(cluster.maps(node)?.liveness.heartbeat_config()?.keys);
     let old_ca = read("n1", "ca.crt")?;
     let copies = ["n1", "n2", "n3", WITNESS].map(|host| copy_files(cluster, host));
-    let stolen_ca_key = read("n1", "ca.key")?;
     let old_heartbeat_key = heartbeat_keys("n1")?[0];
     let old_token = cluster.run_ok("n1", &["pki", "token"])?;
+    let old_keys: BTreeSet<Vec<u8>> = read_all_files(cluster)?.into_iter().flat_map(|(_, keys)| keys).collect();
 
     let output = cluster.run_ok("n2", &["pki", "rotate"])?;
     ensure!(output.contains("the CA is replaced"), "{output}");
@@ -169,7 +184,7 @@ fn replace_keys(cluster: &Cluster, intruder: &Intruder) -> Result<()> {
         ensure!(cluster.count(node, Reason::HeartbeatBadAuth)? == 0, "{node} has rejected heartbeats");
     }
 
-    ensure!(read("n1", "ca.key")? != stolen_ca_key, "the CA has kept its key");
+    ensure_keys_are_gone(cluster, &old_keys)?;
     let both_cas = cluster.lab.write_file("both.crt", &(old_ca + &new_ca))?;
     let members = member_addresses(cluster)?;
     ensure!(
@@ -184,6 +199,37 @@ fn replace_keys(cluster: &Cluster, intruder: &Intruder) -> Result<()> {
         }
     }
     ensure_token_is_void(cluster, intruder, join_commands(&old_token)[0][3])
+}
+
+/// Returns each file of each member, with all in it that looks like a key. A backup stands for the committed state.
+fn read_all_files(cluster: &Cluster) -> Result<Vec<(PathBuf, BTreeSet<Vec<u8>>)>> {
+    cluster.run_ok("n1", &["backup", &path(cluster, "n1", "state.json").display().to_string()])?;
+    let listed =
+        step::read(Command::new("find").args(MEMBERS.map(|host| path(cluster, host, ""))).args(["-type", "f"]))?;
+    // An agent may have renamed a temporary file meanwhile.
+    let read = |file: &str| Some((file.into(), key_like_words(&fs::read(file).ok()?)));
+    Ok(listed.lines().filter_map(read).collect())
+}
+
+/// Returns the long words in hexadecimal or Base64, or else the whole content of a short binary file.
+fn key_like_words(content: &[u8]) -> BTreeSet<Vec<u8>> {
+    if (16..=256).contains(&content.len()) && !content.is_ascii() {
+        return BTreeSet::from([content.to_vec()]);
+    }
+    let words = content.split(|byte| !byte.is_ascii_alphanumeric() && !b"+/".contains(byte));
+    words.filter(|word| word.len() >= 32).map(<[u8]>::to_vec).collect()
+}
+
+/// Fails if a file still has one of these keys, unless [`KEPT`] explains it.
+fn ensure_keys_are_gone(cluster: &Cluster, old_keys: &BTreeSet<Vec<u8>>) -> Result<()> {
+    let mut kept = Vec::new();
+    for (file, keys) in read_all_files(cluster)? {
+        if !KEPT.iter().any(|(name, _)| file.ends_with(name)) {
+            kept.extend(keys.intersection(old_keys).map(|key| format!("{}: {}", file.display(), key.escape_ascii())));
+        }
+    }
+    ensure!(kept.is_empty(), "these have survived the rotation:\n{}", kept.join("\n"));
+    Ok(())
 }
 
 /// Copies the keys and certificates of a host. Returns their directory.

@@ -66,8 +66,8 @@ pub(super) fn join_command(config: &Config, role: MemberRole, validity: Validity
             config.node.name
         );
     };
-    let ca = Authority::read(&files.ca, ca_key)?.fingerprint();
-    let token = Token::new(&config.node.data_dir, role, cluster.id, ca, validity.valid_for)?;
+    let ca = Authority::read(&files.ca, ca_key)?;
+    let token = Token::new(&config.node.data_dir, role, cluster.id, &ca, validity.valid_for)?;
     let address = match cluster.agent_port {
         DEFAULT_PORT => own.address.to_string(),
         port => SocketAddr::new(own.address, port).to_string(),

@@ -233,12 +233,11 @@ impl Server {
         let is_blocked = self.refusals.lock().is_blocked(source, Time::now());
         ensure!(!is_blocked, "too many attempts from {source} were refused: try again in a minute");
         let token: Token = request.token.parse()?;
-        token.verify(&self.own.node.data_dir)?;
+        token.verify(&self.own.node.data_dir, authority)?;
         ensure!(
             token.role == MemberRole::Node || request.role == MemberRole::Witness,
             "the token is for a witness: add `--witness`, or use a token for a node"
         );
-        ensure!(token.ca == authority.fingerprint(), "the token is of a CA that was replaced: make a new one");
         ensure!(!self.state().rotates_keys(), "the cluster replaces its keys: wait, and then make a new token");
 
         let (_, shared) = self.configuration().await?;

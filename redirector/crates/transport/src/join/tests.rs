@@ -49,7 +49,7 @@ async fn only_a_holder_of_the_cas_key_gets_the_token() {
     let other = tempfile::tempdir().unwrap();
     let ca = authority(own.path());
     let foreign = authority(other.path());
-    let token = Token::new(own.path(), MemberRole::Node, 7, ca.fingerprint(), Duration::from_secs(60)).unwrap();
+    let token = Token::new(own.path(), MemberRole::Node, 7, &ca, Duration::from_secs(60)).unwrap();
     let (chain, key) = ca.join_server(7).unwrap();
     let public_ca = chain[1].clone();
     assert!(gets_token(&token, chain, key).await);

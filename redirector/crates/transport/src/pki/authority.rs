@@ -11,6 +11,7 @@ use rcgen::{
 };
 use redirector_base::file::{self, SECRET};
 use redirector_policy::access::KeyHash;
+use ring::hmac;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
 use super::certificate::{Certificate, pem, sha256};
@@ -56,6 +57,11 @@ impl Authority {
     /// Returns the SHA-256 hash of its certificate.
     pub fn fingerprint(&self) -> [u8; 32] {
         self.certificate.fingerprint
+    }
+
+    /// Returns the key of join tokens. It follows from the CA's key, so that a rotation replaces both.
+    pub(super) fn token_key(&self) -> hmac::Key {
+        hmac::Key::new(hmac::HMAC_SHA256, self.issuer.key().serialized_der())
     }
 
     /// Returns a member's certificate for the key in a signing request. It ignores the names and rights that the request

@@ -6,8 +6,11 @@
 //!           cluster
 //! ```
 //!
-//! The secret is the HMAC-SHA256 of all that precedes it. Its key is a file of the node that makes the token. So that node
-//! lists only spent tokens, the same clock sets and checks the end, and a holder can change neither role nor end.
+//! The secret is the HMAC-SHA256 of a salt and of all that precedes it, so a holder can change neither role nor end.
+//!
+//! - The key is that of the CA. After a rotation, no earlier copy of a node's files can make a token.
+//! - The salt is a file of the node that makes the token. So only that node accepts the token, lists it as spent, and
+//!   compares its end with a clock.
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -20,12 +23,12 @@ use redirector_base::file::{self, SECRET};
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
-use super::Error;
+use super::{Authority, Error};
 
 const FORMAT: &str = "rdr1";
 
-/// Length of the key, and of a secret.
-const KEY_BYTES: usize = 32;
+const SALT_BYTES: usize = 16;
+const SECRET_BYTES: usize = 32;
 
 /// What a host becomes when it joins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,7 +58,7 @@ pub struct Token {
     expires_at_s: u32,
     /// Distinguishes tokens that were made in the same second.
     serial: u32,
-    secret: [u8; KEY_BYTES],
+    secret: [u8; SECRET_BYTES],
 }
 
 /// Why a join token is not accepted.
@@ -69,34 +72,51 @@ pub enum TokenError {
          prints"
     )]
     Wrong,
+    #[error("the token is of a CA that was replaced: make a new one")]
+    OtherCa,
     #[error("the token expired at {}: run `redirector pki token` on a node for a new one", humantime::format_rfc3339_seconds(*.0))]
     Expired(SystemTime),
 }
 
 impl Token {
-    /// Makes a token that the node with this data directory accepts. The first call creates its key.
+    /// Makes a token that the node with this data directory accepts. The first call creates its salt.
     ///
     /// # Errors
-    /// The key cannot be written.
-    pub fn new(data: &Path, role: MemberRole, cluster: u32, ca: [u8; 32], valid_for: Duration) -> Result<Self, Error> {
+    /// The salt cannot be written.
+    pub fn new(
+        data: &Path,
+        role: MemberRole,
+        cluster: u32,
+        ca: &Authority,
+        valid_for: Duration,
+    ) -> Result<Self, Error> {
         let end = UNIX_EPOCH.elapsed().unwrap_or_default().saturating_add(valid_for);
         let expires_at_s = u32::try_from(end.as_secs()).unwrap_or(u32::MAX);
-        let mut token = Self { role, cluster, ca, expires_at_s, serial: getrandom::u32()?, secret: [0; KEY_BYTES] };
-        let key = read_key(data).map_or_else(|| create_key(data), Ok)?;
-        let tag = hmac::sign(&key, token.claims().as_bytes());
-        token.secret.copy_from_slice(tag.as_ref());
-        Ok(token)
+        let serial = getrandom::u32()?;
+        let token = Self { role, cluster, ca: ca.fingerprint(), expires_at_s, serial, secret: [0; SECRET_BYTES] };
+        let salt = fs::read(salt_file(data)).or_else(|_| create_salt(data))?;
+        Ok(token.signed(ca, &salt))
+    }
+
+    fn signed(mut self, ca: &Authority, salt: &[u8]) -> Self {
+        let tag = hmac::sign(&ca.token_key(), &self.salted_claims(salt));
+        self.secret.copy_from_slice(tag.as_ref());
+        self
     }
 
     /// Checks that the node with this data directory has made the token, and that it is still valid. The comparison takes
     /// constant time.
     ///
     /// # Errors
-    /// [`TokenError::Wrong`] if the token was altered, revoked or made by another node, or the key cannot be read.
-    /// [`TokenError::Expired`] if it is genuine but too old.
-    pub fn verify(&self, data: &Path) -> Result<(), TokenError> {
-        let key = read_key(data).ok_or(TokenError::Wrong)?;
-        hmac::verify(&key, self.claims().as_bytes(), &self.secret).map_err(|_| TokenError::Wrong)?;
+    /// - [`TokenError::OtherCa`] if the token names another CA.
+    /// - [`TokenError::Wrong`] if it was altered, revoked or made by another node, or the salt cannot be read.
+    /// - [`TokenError::Expired`] if it is genuine but too old.
+    pub fn verify(&self, data: &Path, ca: &Authority) -> Result<(), TokenError> {
+        if self.ca != ca.fingerprint() {
+            return Err(TokenError::OtherCa);
+        }
+        let salt = fs::read(salt_file(data)).map_err(|_| TokenError::Wrong)?;
+        hmac::verify(&ca.token_key(), &self.salted_claims(&salt), &self.secret).map_err(|_| TokenError::Wrong)?;
         if SystemTime::now() >= self.expires_at() { Err(TokenError::Expired(self.expires_at())) } else { Ok(()) }
     }
 
@@ -128,6 +148,10 @@ impl Token {
     fn claims(&self) -> String {
         let Self { role, cluster, ca, expires_at_s, serial, secret: _ } = self;
         format!("{FORMAT}.{role}.{cluster}.{expires_at_s}.{}.{serial:x}", BASE64.encode(ca))
+    }
+
+    fn salted_claims(&self, salt: &[u8]) -> Vec<u8> {
+        [salt, self.claims().as_bytes()].concat()
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -162,57 +186,59 @@ impl FromStr for Token {
 /// Makes all tokens invalid that the node with this data directory has made.
 ///
 /// # Errors
-/// Their key cannot be removed.
+/// Their salt cannot be removed.
 pub fn revoke_tokens(data: &Path) -> Result<(), Error> {
-    match fs::remove_file(key_file(data)) {
-        Err(source) if source.kind() != io::ErrorKind::NotFound => Err(Error::File { path: key_file(data), source }),
+    match fs::remove_file(salt_file(data)) {
+        Err(source) if source.kind() != io::ErrorKind::NotFound => Err(Error::File { path: salt_file(data), source }),
         _ => Ok(()),
     }
 }
 
-fn key_file(data: &Path) -> PathBuf {
-    data.join("token.key")
+fn salt_file(data: &Path) -> PathBuf {
+    data.join("token.salt")
 }
 
-/// Returns `None` also for a file that is cut short. Anybody could guess an empty key.
-fn read_key(data: &Path) -> Option<hmac::Key> {
-    let bytes = fs::read(key_file(data)).ok().filter(|bytes| bytes.len() == KEY_BYTES)?;
-    Some(hmac::Key::new(hmac::HMAC_SHA256, &bytes))
-}
-
-fn create_key(data: &Path) -> Result<hmac::Key, Error> {
-    let mut bytes = [0; KEY_BYTES];
-    let path = key_file(data);
-    getrandom::fill(&mut bytes)?;
-    let written = fs::create_dir_all(data).and_then(|()| file::replace(&path, &bytes, SECRET));
+fn create_salt(data: &Path) -> Result<Vec<u8>, Error> {
+    let mut salt = vec![0; SALT_BYTES];
+    let path = salt_file(data);
+    getrandom::fill(&mut salt)?;
+    let written = fs::create_dir_all(data).and_then(|()| file::replace(&path, &salt, SECRET));
     written.map_err(|source| Error::File { path, source })?;
-    Ok(hmac::Key::new(hmac::HMAC_SHA256, &bytes))
+    Ok(salt)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn authority(directory: &Path) -> Authority {
+        let files = crate::pki::init(directory, 7, false).unwrap();
+        Authority::read(&files.certificate, &files.key).unwrap()
+    }
+
     #[test]
     fn only_the_unchanged_token_of_this_node_is_accepted() {
         let own = tempfile::tempdir().unwrap();
         let other = tempfile::tempdir().unwrap();
-        let make = |data: &Path, seconds| {
-            Token::new(data, MemberRole::Witness, 7, [1; 32], Duration::from_secs(seconds)).unwrap()
-        };
-        let check = |text: &str| text.parse::<Token>()?.verify(own.path());
+        let ca = authority(own.path());
+        let earlier_ca = authority(other.path());
+        let make =
+            |data: &Path, seconds| Token::new(data, MemberRole::Witness, 7, &ca, Duration::from_secs(seconds)).unwrap();
+        let check = |text: &str| text.parse::<Token>()?.verify(own.path(), &ca);
         let token = make(own.path(), 3600);
         let expired = make(own.path(), 0);
         assert_eq!(check(&format!("{token}\n")), Ok(()));
         assert_eq!(check(&expired.to_string()), Err(TokenError::Expired(expired.expires_at())));
+        assert_eq!(check(&Token { ca: [2; 32], ..token.clone() }.to_string()), Err(TokenError::OtherCa));
         for changed in [
             Token { role: MemberRole::Node, ..token.clone() },
             Token { serial: !token.serial, ..token.clone() },
             Token { cluster: 8, ..token.clone() },
-            Token { ca: [2; 32], ..token.clone() },
             Token { expires_at_s: u32::MAX, ..expired },
-            Token { secret: [0; KEY_BYTES], ..token.clone() },
+            Token { secret: [0; SECRET_BYTES], ..token.clone() },
             make(other.path(), 3600),
+            // A thief has all files from before a rotation, and the public hash of the new CA.
+            token.clone().signed(&earlier_ca, &fs::read(salt_file(own.path())).unwrap()),
         ] {
             assert_eq!(check(&changed.to_string()), Err(TokenError::Wrong), "{changed}");
         }
@@ -222,15 +248,5 @@ mod tests {
         assert_eq!(check(&text), Err(TokenError::Wrong));
         assert_eq!(check(&make(own.path(), 3600).to_string()), Ok(()));
         assert_eq!(check(&text), Err(TokenError::Wrong));
-    }
-
-    #[test]
-    fn empty_key_accepts_no_token() {
-        let data = tempfile::tempdir().unwrap();
-        let mut forged = Token::new(data.path(), MemberRole::Node, 7, [1; 32], Duration::MAX).unwrap();
-        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &[]), forged.claims().as_bytes());
-        forged.secret.copy_from_slice(tag.as_ref());
-        fs::write(key_file(data.path()), "").unwrap();
-        assert_eq!(forged.verify(data.path()), Err(TokenError::Wrong));
     }
 }
