@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::mpsc;
 use std::thread;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use lab::testbed::{Disks, GROUP, GroupOptions, GroupSite};
@@ -108,8 +109,10 @@ fn is_in_fsync(thread: &Pid) -> bool {
     call.is_ok_and(|call| call.starts_with(&format!("{} ", libc::SYS_fsync)))
 }
 
-/// Lets many `fsync` wait for a frozen standby. Returns whether a lookup has ended while all of them still waited.
+/// Lets many `fsync` wait for a frozen standby. Returns whether all of them still wait some time after a lookup has ended.
 fn lookup_overtakes_fsyncs(site: &GroupSite) -> Result<bool> {
+    /// Longer than the active host's own disk needs, and shorter than its patience with a standby.
+    const OBSERVATION: Duration = Duration::from_millis(400);
     let (active, _) = site.wait_until_redundant()?;
     let here = mount(site, &active);
     let standby = GroupSite::other(&active);
@@ -130,8 +133,9 @@ fn lookup_overtakes_fsyncs(site: &GroupSite) -> Result<bool> {
             Ok(threads.iter().all(is_in_fsync) || syncs.iter().any(|sync| sync.is_finished()))
         });
         // The kernel has no cached answer for this name.
-        let has_overtaken =
-            fails_with(fs::metadata(here.join("missing")), libc::ENOENT) && threads.iter().all(is_in_fsync);
+        let is_missing = fails_with(fs::metadata(here.join("missing")), libc::ENOENT);
+        thread::sleep(OBSERVATION);
+        let has_overtaken = is_missing && threads.iter().all(is_in_fsync);
         site.lab.thaw(standby)?;
         waited?;
         syncs.into_iter().try_for_each(|sync| sync.join().expect("no thread panics"))?;
@@ -146,7 +150,7 @@ fn ensure_waiting_fsyncs_block_no_lookup(site: &GroupSite) -> Result<()> {
             return Ok(());
         }
     }
-    bail!("a lookup has waited for the `fsync` of other files")
+    bail!("`fsync` does not wait for the standby, or a lookup waits for the `fsync` of other files")
 }
 
 fn pjdfstest_fails_only_where_the_guide_says_so(site: &GroupSite, directory: &Path) -> Result<()> {
