@@ -215,6 +215,18 @@ fn only_node_that_returns_from_a_power_failure_serves() -> Result {
 }
 
 #[test]
+fn node_that_returns_first_keeps_the_vip_while_peers_with_a_newer_state_boot() -> Result {
+    let mut site = site(3)?;
+    site.kill_node(1);
+    site.run_for(13)?;
+    site.kill_node(2);
+    site.kill_node(3);
+    site.start_node(1);
+    site.run_for(10)?;
+    site.repair_nodes()
+}
+
+#[test]
 fn forged_handshakes_do_not_last() -> Result {
     let mut site = site(2)?;
     site.connect(TCP, 50, Habit::Idle);

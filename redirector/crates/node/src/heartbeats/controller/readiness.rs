@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use redirector_ebpf::tables::NodeSet;
-use redirector_ebpf::tables::liveness::state::DRAINING;
+use redirector_ebpf::tables::liveness::state::{DRAINING, SYNCING};
 use redirector_ebpf::tables::liveness::{LinkRx, NodeStatus};
 use redirector_policy::state::{ClusterState, LogIndex, ServingState};
 use redirector_tables::liveness::LivenessTables;
@@ -31,6 +31,8 @@ pub(super) struct ReadinessState {
     pub(super) starting_since: Option<Time>,
     /// Whether the node could serve at the last call, which an earlier agent may have made.
     pub(super) served: bool,
+    /// When each peer was last heard before the cluster had marked it up.
+    booting_peers: BTreeMap<NodeId, Time>,
     /// Since when the node has waited to learn the committed state.
     awaiting_state_since: Option<Time>,
     /// Since when the node has waited for flows of its peers.
@@ -190,9 +192,23 @@ impl LivenessController {
 
     /// Returns whether a peer that serves is reachable, or a peer that has applied a newer state. This node's state may
     /// be old. If there is no such peer, this node serves.
-    fn hears_serving_peer(&self, maps: &impl LivenessTables, state: &ClusterState, time: Time) -> bool {
-        let serves = |node, rx: &LinkRx| is_up_as(state, node, rx.incarnation.load() as u32);
-        self.live_links(maps, time).any(|(node, rx)| serves(node, rx) || rx.applied.load() > state.index.0)
+    ///
+    /// A node that serves does not stop for a peer that it has just seen boot: after all nodes were down, that peer has
+    /// neither other flows nor the VIPs. The time limit is for a node that the cluster never marks up.
+    fn hears_serving_peer(&mut self, maps: &impl LivenessTables, state: &ClusterState, time: Time) -> bool {
+        let mut booting_peers = std::mem::take(&mut self.readiness.booting_peers);
+        booting_peers.retain(|_, heard_at| time - *heard_at < FLOW_SYNC_TIMEOUT);
+        let mut hears_one = false;
+        for (node, rx) in self.live_links(maps, time) {
+            let is_up = is_up_as(state, node, rx.incarnation.load() as u32);
+            let is_ahead = rx.applied.load() > state.index.0;
+            if !is_up && (!is_ahead || NodeStatus::of(rx.node_status.load()).state == SYNCING) {
+                booting_peers.insert(node, time);
+            }
+            hears_one |= (is_up || is_ahead) && !(self.readiness.served && booting_peers.contains_key(&node));
+        }
+        self.readiness.booting_peers = booting_peers;
+        hears_one
     }
 
     /// Returns whether this node must wait until it knows the committed state.
