@@ -295,6 +295,12 @@ impl AddressHolder {
         }
     }
 
+    /// Returns whether this is the source address of a member that serves, but does not get this node's frames.
+    fn is_source_of_unreached_member(&self, vip: IpAddr) -> bool {
+        let (Some(view), Some(&member)) = (&self.view, self.settings.sources.get(&vip)) else { return false };
+        view.serving_apart.contains(member.0) && view.suspecting(self.settings.me).any(|peer| peer == member)
+    }
+
     fn queue(&mut self, actions: Vec<VipAction>, now: Time) {
         for action in actions {
             match action {
@@ -302,6 +308,11 @@ impl AddressHolder {
                 VipAction::Release(vip) => {
                     self.announcements.stop(vip);
                     self.outputs.push_back(AddressOutput::Release(vip));
+                }
+                // The probe would time out, and this node's announcements would draw that member's replies.
+                VipAction::Probe(vip) if self.is_source_of_unreached_member(vip) && !self.held().contains(&vip) => {
+                    let actions = self.election.handle_response(vip, now);
+                    self.queue(actions, now);
                 }
                 VipAction::Probe(vip) => self.outputs.push_back(AddressOutput::Probe(vip)),
                 VipAction::Evict(vip) => self.outputs.push_back(AddressOutput::Evict(vip)),

@@ -46,6 +46,9 @@ pub struct ClusterLiveness {
     pub ineligible: NodeSet,
     /// Peers whose XDP replies, but whose agent is inactive.
     pub without_agent: NodeSet,
+    /// Peers that are not alive, although their heartbeats arrive and say that they serve and reach other hosts. They
+    /// probably do not hear this node.
+    pub serving_apart: NodeSet,
     /// Eligibility of this node.
     pub eligibility: Eligibility,
     /// The state of its own link.

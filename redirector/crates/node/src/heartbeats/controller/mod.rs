@@ -528,7 +528,7 @@ pub fn peer_views(
     for (node, interface) in links {
         let rx = maps.link_rx(*node, *interface);
         let status = NodeStatus::of(rx.node_status.load());
-        let is_out = LinkGrade::of(status.link_grade).is_out;
+        let LinkGrade { is_out, reach, .. } = LinkGrade::of(status.link_grade);
         let age = time - Time::from_nanos(rx.at.load());
         if age > timeout {
             // A peer with a lossy link must not look eligible whenever some of its heartbeats are lost.
@@ -541,6 +541,8 @@ pub fn peer_views(
         view.peers.insert(*node, peer_view);
         view.ineligible.set(node.0, status.state == state::DRAINING || is_out);
         view.without_agent.set(node.0, status.agent_age >= AGENT_LATE_MS);
+        let serves = status.state == state::ACTIVE && status.agent_age < AGENT_LATE_MS && !reach.shows_isolation();
+        view.serving_apart.set(node.0, serves && !view.alive.is_alive(node.0));
     }
     view
 }

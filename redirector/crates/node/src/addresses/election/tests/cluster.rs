@@ -53,6 +53,7 @@ impl Cluster {
                     .map(|other| other as u8 + 1),
             ),
             without_agent: NodeSet::default(),
+            serving_apart: NodeSet::default(),
             eligibility: self.eligibility[node],
         }
     }

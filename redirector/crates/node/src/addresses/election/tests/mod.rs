@@ -26,6 +26,7 @@ fn view(alive: &[u8], seen_by_3: &[u8]) -> ClusterLiveness {
         peers: [(NodeId(3), nodes(seen_by_3.iter().copied()))].into(),
         ineligible: NodeSet::default(),
         without_agent: NodeSet::default(),
+        serving_apart: NodeSet::default(),
         own_link: Default::default(),
         eligibility: Eligibility::Ready,
     }
