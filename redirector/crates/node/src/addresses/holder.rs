@@ -9,11 +9,12 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
+use std::time::Duration;
 
 use redirector_policy::state::VipMove;
 use redirector_types::time::Time;
 
-use super::announcements::AnnouncementSchedule;
+use super::announcements::{AnnouncementSchedule, Repetition};
 use super::election::{Timing, VipAction, VipStateMachine};
 use super::floating::groups::FloatingGroups;
 use super::floating::{FloatingGroup, HostEligibility};
@@ -21,6 +22,9 @@ use super::foreign::{ForeignClaims, Mac};
 use super::liveness::{ClusterLiveness, Eligibility, OwnLink};
 use super::settings::AddressSettings;
 use super::watch::HolderWatch;
+
+/// Hold-down between two replies to claims for a peer's source address. It is as long as the announcements of one reply.
+const SOURCE_HOLD_DOWN: Duration = Duration::from_millis(100);
 
 /// Another host has answered for an address, or has announced it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -263,6 +267,11 @@ impl AddressHolder {
             Some(_) if self.settings.preempting.contains(&vip) => self.election.overrule_foreign_host(vip, now),
             Some(_) => self.election.handle_foreign_response(vip, now),
         };
+        // A member without a carrier claims its address until it suspects all peers. Backends would then keep sending to it.
+        let is_peer_source = self.announcements.repetitions.get(&vip) == Some(&Repetition::PeerSource);
+        if is_peer_source && is_on_own_interface && foreign_host.is_none() {
+            self.election.end_hold_down_by(vip, now + SOURCE_HOLD_DOWN);
+        }
         self.queue(actions, now);
     }
 
@@ -325,7 +334,6 @@ impl AddressHolder {
 #[cfg(test)]
 mod tests {
     use std::net::Ipv4Addr;
-    use std::time::Duration;
 
     use redirector_types::node::NodeId;
 

@@ -325,6 +325,11 @@ impl VipStateMachine {
         defence
     }
 
+    /// Lets the hold-down after a reply to a claim end by this time.
+    pub(crate) fn end_hold_down_by(&mut self, vip: IpAddr, until: Time) {
+        self.defended.entry(vip).and_modify(|defence| defence.until = defence.until.min(until));
+    }
+
     /// Returns the VIPs that this node would take over next. It must watch whether their holders answer.
     pub(crate) fn watched(&self) -> BTreeSet<IpAddr> {
         let is_next = |ranks: &[NodeId]| watcher(&self.view, self.me, ranks) == Some(self.me);
