@@ -35,7 +35,8 @@ pub(super) enum Repetition {
     /// seconds.
     OwnSource,
     /// As `OwnSource`, but at least every second, while a member is unreachable. That member may hold the address too, and
-    /// announces it again after each change on its side.
+    /// announces it again after each change on its side. The first 600 ms keep the pace of the first five, since a node that
+    /// loses most peers at once takes their addresses one heartbeat timeout later.
     ContestedSource,
     /// Never.
     PeerSource,
@@ -45,8 +46,8 @@ impl Repetition {
     /// Returns the pause after this many announcements; `None` after the last one.
     fn pause(self, announcements: usize) -> Option<Duration> {
         match (self, announcements) {
-            (_, ..FIRST_ANNOUNCEMENTS) => Some(Duration::from_millis(25)),
-            (Self::OwnSource | Self::ContestedSource, ..25) => Some(Duration::from_millis(100)),
+            (_, ..FIRST_ANNOUNCEMENTS) | (Self::ContestedSource, ..25) => Some(Duration::from_millis(25)),
+            (Self::OwnSource, ..25) | (Self::ContestedSource, ..40) => Some(Duration::from_millis(100)),
             (Self::Vip, ..15) | (Self::OwnSource, ..35) | (Self::ContestedSource, _) => Some(Duration::from_secs(1)),
             (Self::OwnSource, _) => Some(Duration::from_secs(10)),
             (Self::Vip, _) => Some(Duration::from_secs(60)),
@@ -211,6 +212,17 @@ mod tests {
             let last = of_peer.last().unwrap() + peer_delay_ms;
             assert!(own.iter().any(|at| (last + 1..=last + 100).contains(at)), "{peer_delay_ms} ms");
         }
+    }
+
+    #[test]
+    fn member_follows_an_isolated_node_at_once() {
+        let begin = Time::from_secs(1000);
+        let source = IpAddr::from([192, 0, 2, 101]);
+        let mut schedule = AnnouncementSchedule::new(begin);
+        schedule.repetitions.insert(source, Repetition::ContestedSource);
+        schedule.start(source, begin);
+        let times = times(&run(&mut schedule, begin, Duration::from_millis(600)));
+        assert_eq!(times[&(source, 0)], Vec::from_iter((0..=600).step_by(25)));
     }
 
     #[test]
