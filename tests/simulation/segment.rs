@@ -34,8 +34,6 @@ pub(crate) struct Segment {
     no_node_at: u64,
     /// Whether the VIPs have ever been served.
     was_served: bool,
-    /// Whether all hosts have been down at once, and some have not finished their boot since.
-    is_cold: bool,
 }
 
 impl Segment {
@@ -124,17 +122,8 @@ impl World {
         self.holders_of(vip).into_iter().any(works) && self.segment.announcer(vip).is_some_and(works)
     }
 
-    /// Returns whether a host boots after all have been down.
-    pub(super) fn is_in_cold_start(&self) -> bool {
-        self.segment.is_cold && self.hosts.iter().any(|host| self.now - host.booted_at < BOOT_TIME)
-    }
-
     /// Checks that a VIP which can be served is served: a node answers ARP, and clients send to a live node.
     pub(super) fn check_vip_is_served(&mut self) {
-        self.segment.is_cold |= self.hosts.iter().all(|host| host.plane.is_none());
-        self.segment.is_cold &=
-            self.hosts.iter().any(|host| host.plane.is_none() || self.now - host.booted_at < BOOT_TIME);
-
         let serves = self.hosts.iter().any(|host| host.forwards() && host.is_serving);
         let mut addresses = self.segment.announcers.keys().copied().chain([self.vip]);
         if serves && addresses.all(|vip| self.is_served(vip)) {
@@ -158,8 +147,6 @@ impl World {
             exemption
         } else if self.now < self.outage_until.max(self.segment.no_node_at + nanos(takeover)) {
             Exemption::FAILOVER
-        } else if self.is_in_cold_start() {
-            Exemption::COLD_START
         } else {
             let announcers = &self.segment.announcers;
             let status = self.cluster_status();

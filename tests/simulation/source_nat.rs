@@ -236,17 +236,16 @@ fn forged_handshakes_do_not_last() -> Result {
     finish(site)
 }
 
-/// Checks that old and new connections work while a fault of one node lasts.
+/// Checks that old and new connections work while a fault of one node lasts. The invariants excuse only its outage.
 fn serve_during(fault: fn(&mut Site, u8), is_ipv6: bool) -> Result {
-    for nodes in [2, 3] {
+    for nodes in [2, 3, 4] {
         let mut site = start(Kind::Snat, nodes, 1, |layout| layout.is_ipv6 = is_ipv6)?;
         site.connect(TCP, 50, Habit::Busy);
         site.run_for(1)?;
         fault(&mut site, 2);
-        site.settle()?;
-        for _ in 0..10 {
-            assert_eq!(site.connect(TCP, 30, Habit::Short).len(), 30);
-            site.run_for(1)?;
+        for _ in 0..150 {
+            site.connect(TCP, 5, Habit::Short);
+            site.step()?;
         }
         site.repair_nodes()?;
         finish(site)?;

@@ -3,10 +3,8 @@
 use std::time::Duration;
 
 use promises::{Exemption, outage};
-use redirector_types::node::NodeId;
 
 use super::{Flow, Habit, Health, Kind, Layout, SETTLING_TIME, STEP, ServerId, Site};
-use crate::world::World;
 use crate::{MS, SECOND, nanos};
 
 /// This many clients arrive when an outage must be over. The usual arrivals would seldom notice a late end.
@@ -90,23 +88,7 @@ impl Site {
 
     /// Returns why any packet may be lost now.
     pub(super) fn loss_exemption(&self) -> Option<Exemption> {
-        if self.world.now < self.world.outage_until {
-            Some(Exemption::FAILOVER)
-        } else if self.world.is_in_cold_start() {
-            Some(Exemption::COLD_START)
-        } else {
-            let is_contested = !self.have_nodes_settled() && self.world.nodes().any(|node| self.has_stray_source(node));
-            is_contested.then_some(Exemption::CONTESTED_SOURCE)
-        }
-    }
-
-    /// Returns whether backends have last heard the source address of a node from the wrong side of a partition.
-    fn has_stray_source(&self, node: NodeId) -> bool {
-        let Some(holder) = self.source_holder(node.0).map(NodeId) else { return false };
-        let World { network, segment, .. } = &self.world;
-        let has_link = ![segment.unplugged, segment.dead_nic].contains(&Some(node));
-        let is_cut = !network.is_open(holder, node) || !network.is_open(node, holder);
-        segment.unplugged == Some(holder) || has_link && is_cut
+        (self.world.now < self.world.outage_until).then_some(Exemption::FAILOVER)
     }
 
     /// Returns whether two nodes without a witness have just been repaired.
