@@ -46,6 +46,7 @@ impl Node {
         }
         backends.checks = context.paths.results(context.desired, &backends.policy);
         backends.checks.has_link_fault = controller.record().verdict.is_link_fault();
+        backends.checks.has_only_lossier_peers = controller.has_only_lossier_peers();
         for &peer in controller.faulty_peers().keys() {
             backends.checks.behind_faulty_links.extend(context.desired.backends_on(peer));
         }

@@ -45,6 +45,8 @@ pub struct CheckResults {
     pub without_large_pings: BTreeSet<BackendId>,
     /// Whether this node has given its traffic up. Its timeouts then say nothing about the backends.
     pub has_link_fault: bool,
+    /// Whether all its peers lose far more frames than this node.
+    pub has_only_lossier_peers: bool,
     /// Whether checks time out, and nothing responds on any path.
     pub is_isolated: bool,
     /// Whether a host has timed out, and no other one has responded since. An isolation begins like this.
@@ -284,8 +286,12 @@ impl CheckHistory {
             }
         }
 
-        // A backend that has died with its node may have taken the quorum along, so clients cannot wait for a commit.
-        for &id in &self.failed_on_peers {
+        // Clients cannot wait for a commit in two cases. A backend that has died with its node may have taken the quorum
+        // along. And a peer with a lossy link votes seconds late, since it blames its own link for the first timeouts.
+        let lacks_votes = |id: &&BackendId| {
+            checks.has_only_lossier_peers && catalog.pool_of(**id).is_some_and(|pool| !pool.rules.has_one_active)
+        };
+        for &id in checks.failed.keys().filter(lacks_votes).chain(&self.failed_on_peers) {
             if checks.failed.get(&id) == Some(&DownCause::Unreachable)
                 && !checks.has_link_fault
                 && let Some(pool) = catalog.pool_of(id)
