@@ -49,7 +49,6 @@ exemptions! {
     BACKEND_REPLACED: "the operator has removed the connection's backend, or made another one active",
     PATIENT_PROBE: "a pool with one active backend waits for its probe before it replaces a dead host",
     REUSED_PORT: "known fault: with source NAT, a client that reconnects at once keeps the port of a failed node",
-    QUORUM_RETURNS: "known fault: two nodes that regain their quorum use a failed backend until they have committed that",
     SINGLE_DATAGRAM: "a UDP flow of one datagram has no replica, and stays behind when its slot moves",
     SILENT_FLOW: "a UDP flow or a half-closed connection has been silent for longer than its timeout",
     UDP_FOLLOWS_POOL: "a UDP flow has no end, so it leaves a backup, and a stateless one follows its pool",

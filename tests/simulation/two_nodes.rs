@@ -79,6 +79,22 @@ fn survivor_in_panic_mode_avoids_the_backend_of_its_dead_peer() -> Result {
 }
 
 #[test]
+fn failed_backends_stay_out_while_the_quorum_returns() -> Result {
+    for fault in [Site::kill_node, Site::kill_agent, Site::isolate] {
+        let mut site = start(Kind::Tier, 2, 1, |layout| layout.pools[0].backup = Some(layout.add_pool([2])))?;
+        fault(&mut site, 2);
+        site.set_health(1, Health::Dead);
+        site.settle()?;
+        site.end_node_faults()?;
+        for _ in 0..40 {
+            site.step()?;
+            assert_eq!(servers_of(&mut site, 0), [2]);
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn half_closed_connections_to_a_peer_survive_a_partition() -> Result {
     // The nodes scan their flows every 5 s. One of these runs does so just after the repair.
     for delay in 0..5 {

@@ -5,13 +5,10 @@ use std::time::Duration;
 use promises::{Exemption, outage};
 
 use super::{Flow, Habit, Health, Kind, Layout, SETTLING_TIME, STEP, ServerId, Site};
-use crate::{MS, SECOND, nanos};
+use crate::{MS, nanos};
 
 /// This many clients arrive when an outage must be over. The usual arrivals would seldom notice a late end.
 const CLIENTS_AT_DEADLINE: usize = 16;
-
-/// After a repair, two nodes have elected a leader and committed their findings within this time.
-const FIRST_COMMIT_TIME: u64 = 3 * SECOND;
 
 /// The interval of the sites' probes.
 const PROBE_INTERVAL: u64 = 500 * MS;
@@ -77,8 +74,6 @@ impl Site {
             Some(Exemption::BACKEND_RETURNS)
         } else if self.awaits_probe(flow.service) {
             Some(Exemption::PATIENT_PROBE)
-        } else if self.regains_quorum() && !self.servers.faulty().is_empty() {
-            Some(Exemption::QUORUM_RETURNS)
         } else if self.has_reverted_to_failed_servers(flow) {
             Some(Exemption::CUT_OFF)
         } else {
@@ -89,12 +84,6 @@ impl Site {
     /// Returns why any packet may be lost now.
     pub(super) fn loss_exemption(&self) -> Option<Exemption> {
         (self.world.now < self.world.outage_until).then_some(Exemption::FAILOVER)
-    }
-
-    /// Returns whether two nodes without a witness have just been repaired.
-    fn regains_quorum(&self) -> bool {
-        let is_whole = self.running_hosts().count() == 2 && self.world.network.cuts.is_empty();
-        is_whole && !self.layout.has_spare_vote() && self.world.now < self.nodes_troubled_at + FIRST_COMMIT_TIME
     }
 
     /// Returns whether the last probe of a dead primary may still run.

@@ -1,6 +1,7 @@
 //! Adds time to the results of the checks: how long a backend has failed, and whether the fault may be this node's own.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,6 +24,9 @@ const RECOVERY: Duration = Duration::from_millis(700);
 
 /// After this node has reached no backend, its paths may wait out their hold-downs for so long.
 const READMISSION: Duration = Duration::from_secs(10);
+
+/// After the return of a quorum, a restarted peer has checked the backends, and the votes are committed, within this time.
+const FIRST_VERDICT: Duration = Duration::from_secs(3);
 
 /// Least time for which the active backend may fail a service that another one would serve.
 const DEGRADED_PATIENCE: Duration = Duration::from_secs(2);
@@ -88,7 +92,7 @@ pub(super) struct Findings {
     pub(super) degraded: BTreeSet<BackendId>,
     pub(super) verified: BTreeSet<BackendId>,
     pub(super) closed: ClosedServices,
-    /// Whether this node decides by its own checks, since it has no quorum.
+    /// Whether this node decides by its own checks, since it has no quorum, or the quorum has had no time to decide.
     pub(super) is_alone: bool,
     /// Whether the failures may all be this node's own fault.
     pub(super) abstains: bool,
@@ -112,6 +116,8 @@ pub(super) struct CheckHistory {
     adopted: ClosedServices,
     /// Since when this node has had no quorum, although it reaches some backend.
     alone_since: Option<Time>,
+    /// The time in which it goes on deciding alone, although the quorum is back.
+    grace_period: Range<Time>,
     /// When it last reached no backend at all, or had a faulty link.
     pub(super) isolated_at: Option<Time>,
     /// When it last reached no backend at all.
@@ -133,6 +139,7 @@ impl CheckHistory {
             started_at: now,
             adopted: installed.closed.clone(),
             alone_since: None,
+            grace_period: Range::default(),
             isolated_at: None,
             reached_nothing_at: None,
             contact: Contact::default(),
@@ -164,8 +171,15 @@ impl CheckHistory {
 
         // A node whose own link has failed would take all backends out, and then those that recover last.
         let has_own_fault = self.isolated_at.is_some_and(|at| now < at + RECOVERY);
-        let is_alone = !cluster.has_quorum && !self.is_starting(now) && !has_own_fault;
-        self.alone_since = is_alone.then(|| self.alone_since.unwrap_or(now));
+        let lacks_quorum = !cluster.has_quorum && !self.is_starting(now) && !has_own_fault;
+        self.alone_since = lacks_quorum.then(|| self.alone_since.unwrap_or(now));
+        if let Some(since) = self.alone_since {
+            // Peers with a quorum of their own have decided already. And an election must not suspend rerouting for long.
+            let time = if self.contact.is_in_doubt() { Duration::ZERO } else { FIRST_VERDICT.min(now - since) };
+            self.grace_period = now..now + time;
+        }
+        // Otherwise a failed backend would get new flows again, from the return of the quorum until its first commits.
+        let is_alone = lacks_quorum || !has_own_fault && self.awaits_verdict(before, now);
 
         let failures = if Arc::ptr_eq(&self.catalog, catalog) && self.has_same_failures(before, checks, now) {
             before.failures.clone()
@@ -262,6 +276,12 @@ impl CheckHistory {
         now < at + READMISSION && failures.values().any(|failure| failure.since <= at)
     }
 
+    /// Returns whether the committed state may still lack failures from the time without a quorum.
+    fn awaits_verdict(&self, before: &Findings, now: Time) -> bool {
+        self.grace_period.contains(&now)
+            && before.failures.values().any(|failure| failure.since <= self.grace_period.start)
+    }
+
     fn is_starting(&self, now: Time) -> bool {
         now < self.started_at + FIRST_CHECKS
     }
@@ -272,8 +292,11 @@ impl CheckHistory {
 
         // Timeouts say nothing about a backend while this node's own fault may cause them.
         let own_fault_until = self.alone_since.max(self.isolated_at).unwrap_or_default();
-        let is_short = cause == DownCause::Unreachable && now < own_fault_until.max(cause_since) + RESET_AFTER;
-        let lasting_cause = if is_short { DownCause::Uncertain } else { cause };
+        let is_short = now < own_fault_until.max(cause_since) + RESET_AFTER;
+        // After a partition, this node gets the connections of its peers before its own checks have recovered.
+        let is_in_grace = self.alone_since.is_none() && self.grace_period.contains(&now);
+        let is_uncertain = cause == DownCause::Unreachable && (is_short || is_in_grace);
+        let lasting_cause = if is_uncertain { DownCause::Uncertain } else { cause };
         Failure { cause, lasting_cause, since, cause_since }
     }
 
