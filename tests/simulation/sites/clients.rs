@@ -317,12 +317,9 @@ impl Site {
         }
         let mut route = vec![NodeId(node)];
         let frame = self.packet(flow, segment).from(ROUTER).to(node::mac(node, 0)).bytes();
-        let outcome = match self.follow(frame, &mut route) {
+        let outcome = match self.follow(flow, frame, &mut route) {
             Ok(done) => {
-                let tuple = self.tuple(flow);
                 let last = route[route.len() - 1];
-                let host = &mut self.world.hosts[usize::from(last) - 1];
-                host.record_assured_flow(&tuple, self.layout.is_ipv6, self.world.now);
                 let server = self.server_with_id(last, done.backend);
                 if self.has_replies() {
                     self.receive(flow, segment, server, &done.bytes);
@@ -353,7 +350,8 @@ impl Site {
     }
 
     /// Follows a packet from the last node in `route` until it leaves the cluster. The error says why it does not.
-    pub(super) fn follow(&mut self, mut frame: Vec<u8>, route: &mut Vec<NodeId>) -> Result<Done, Outcome> {
+    pub(super) fn follow(&mut self, flow: Flow, mut frame: Vec<u8>, route: &mut Vec<NodeId>) -> Result<Done, Outcome> {
+        let tuple = self.tuple(flow);
         self.world.summary.packets += 1;
         while let Some(&at) = route.last().filter(|_| route.len() <= NODES_ON_ROUTE_MAX) {
             if self.loses_packets_at(at) {
@@ -364,7 +362,10 @@ impl Site {
             let done = host.plane.as_mut().ok_or(Outcome::Lost)?.run(&frame, time);
             self.world.checks.mix_packet(&done);
             match done.reason {
-                Reason::Served | Reason::Delivered | Reason::NatReply => return Ok(done),
+                Reason::Served | Reason::Delivered | Reason::NatReply => {
+                    host.record_assured_flow(&tuple, self.layout.is_ipv6, self.world.now);
+                    return Ok(done);
+                }
                 Reason::TcpResetSent | Reason::IcmpUnreachableSent | Reason::ReplyViaKernel => {
                     return Err(Outcome::Rejected);
                 }

@@ -165,7 +165,7 @@ impl Site {
 
         let mut route: Vec<NodeId> = vec![holder];
         let frame = socket.packet(reply).from(node::mac_of(source.ip())).to(node::mac(holder.0, 0)).bytes();
-        let outcome = match self.follow(frame, &mut route) {
+        let outcome = match self.follow(flow, frame, &mut route) {
             // The node has turned a refusal into a SYN for another backend.
             Ok(done) if done.reason == Reason::Served => {
                 let server = self.server_with_id(route[route.len() - 1], done.backend);
