@@ -116,6 +116,19 @@ fn previous_owner_serves_reused_ports_while_the_owner_has_no_agent() -> Result {
     finish(site)
 }
 
+/// A previous owner takes new UDP flows, and those without a replica break when it is cleared. So that must not be late.
+#[test]
+fn previous_owners_of_all_moves_that_are_due_are_cleared_at_once() -> Result {
+    let mut site = start(Kind::Snat, 2, 2, |_| {})?;
+    site.begin_drain(2);
+    site.run_for(2)?;
+    site.undrain_node(2)?;
+    assert!(site.is_previous_owner(1));
+    site.wait(70)?;
+    assert!(!site.is_previous_owner(1));
+    Ok(())
+}
+
 /// With five nodes, a node that gives a slot up is no longer in its list.
 #[test]
 fn last_keepalive_at_a_previous_owner_is_replicated() -> Result {

@@ -182,8 +182,9 @@ impl Forwarding {
         if self.changed.back().is_none_or(|&(version, _)| version < newest) {
             self.changed.push_back((newest, now));
         }
-        let (unchanged_since, _) = *self.changed.front().filter(|(_, at)| now - *at >= long)?;
-        self.changed.pop_front();
+        // Slots move faster than the planner ticks. With one change per tick, previous owners would stay for seconds more.
+        let due = self.changed.partition_point(|(_, at)| now - *at >= long);
+        let (unchanged_since, _) = self.changed.drain(..due).next_back()?;
         let is_due = clearable.any(|slot| slot.since <= unchanged_since);
         is_due.then(|| Command::ClearPreviousOwners { unchanged_since, except: self.kept.clone() })
     }
