@@ -22,6 +22,9 @@ const CLOSED_FLOW_TIMEOUT: u64 = 35 * SECOND;
 /// Slots move for up to this long after a node or its agent has left or returned.
 const SLOT_MOVE_TIME: u64 = 40 * SECOND;
 
+/// The default of `tcp_syn`. A slot's previous owner gets the unknown flows for this long after the move.
+const PREVIOUS_OWNER_TIME: u64 = 60 * SECOND;
+
 impl Site {
     /// Stops using the connections that an event may break.
     pub(super) fn exempt(&mut self, exemption: Exemption, may_break: impl Fn(&Self, &Connection) -> bool) {
@@ -74,10 +77,14 @@ impl Site {
     /// of its pool, a stateless one must send within `udp_migration_time`, or no node records it.
     pub(super) fn has_timed_out(&self, connection: &Connection) -> bool {
         let Connection { flow, sent_at, .. } = *connection;
-        let is_tracked = self.layout.services[flow.service].is_stateful || self.has_replies();
         let has_missed = |changed_at: &u64| sent_at <= *changed_at && self.world.now >= changed_at + UDP_MIGRATION_TIME;
-        let has_missed_migration = !is_tracked && self.troubled_at.get(&flow.service).is_some_and(has_missed);
+        let has_missed_migration =
+            !self.is_tracked(flow) && self.troubled_at.get(&flow.service).is_some_and(has_missed);
         self.is_udp(flow) && (self.world.now - sent_at > UDP_IDLE_MAX || has_missed_migration)
+    }
+
+    fn is_tracked(&self, flow: Flow) -> bool {
+        self.layout.services[flow.service].is_stateful || self.has_replies()
     }
 
     /// Returns why the next packet of a connection may find it broken. If it does not, the connection is checked again.
@@ -96,12 +103,17 @@ impl Site {
         // Unlike a hash, these choices cannot be repeated without the flow's entry.
         let is_scheduled = self.layout.services[connection.flow.service].scheduler != Scheduler::Hash;
         let may_have_chosen = |node: u8| binding_node.map_or(is_scheduled, |own| own == node);
+        let slots_moved_at = self.slots_disturbed_at + SLOT_MOVE_TIME;
+        let may_have_previous_owner =
+            self.layout.nodes > 1 && connection.opened_at < slots_moved_at + PREVIOUS_OWNER_TIME;
         if self.agents_died_at.keys().any(|node| may_have_chosen(*node) && self.has_missed_agent(connection, *node)) {
             Some(Exemption::AGENT_AWAY)
         } else if connection.assured_at.is_some() {
             None
-        } else if connection.opened_at < self.slots_disturbed_at + SLOT_MOVE_TIME {
+        } else if connection.opened_at < slots_moved_at {
             Some(Exemption::SINGLE_DATAGRAM)
+        } else if may_have_previous_owner && self.is_tracked(connection.flow) {
+            Some(Exemption::LEFT_AT_PREVIOUS_OWNER)
         } else {
             self.may_evict().then_some(Exemption::CROWDED_TABLE)
         }
