@@ -112,7 +112,7 @@ impl Site {
             None
         } else if connection.opened_at < slots_moved_at {
             Some(Exemption::SINGLE_DATAGRAM)
-        } else if may_have_previous_owner && self.is_tracked(connection.flow) {
+        } else if may_have_previous_owner && (is_scheduled || self.is_tracked(connection.flow)) {
             Some(Exemption::LEFT_AT_PREVIOUS_OWNER)
         } else {
             self.may_evict().then_some(Exemption::CROWDED_TABLE)
