@@ -15,6 +15,8 @@ use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, add_backups, all_serv
 /// A stateless service on b1 and b2, and a pool with b3.
 const WEB: &str = "l2-stateless-v4-tcp";
 const NEW: &str = "l2-stateless-v4-backup";
+/// Another pool with b3. It has no health checks.
+const UNCHECKED: &str = "l2-stateful-v4-backup";
 
 #[test]
 fn canary_gets_its_share_and_keeps_open_connections() -> Result<()> {
@@ -22,6 +24,8 @@ fn canary_gets_its_share_and_keeps_open_connections() -> Result<()> {
     let mut config = all_service_kinds(&topology, &["l2"]);
     add_backups(&mut config, "b3");
     config.pool.iter_mut().for_each(|pool| pool.backup = None);
+    let unchecked = config.pool.iter_mut().find(|pool| pool.name == UNCHECKED).context("no such pool")?;
+    unchecked.health.l4_check = Some("off".into());
     let mut cluster = Cluster::up(&topology, config)?;
     wait_until_redundant(&cluster)?;
     let result = run_steps(&mut cluster);
@@ -54,6 +58,7 @@ fn run_steps(cluster: &mut Cluster) -> Result<()> {
     cluster.lab.kill("n3")?;
     ensure_unbroken().context("after the death of a node")?;
     failed_canary_is_aborted(cluster)?;
+    canary_without_a_passed_check_is_not_promoted(cluster)?;
     before.ensure_on(&["b1", "b2"])
 }
 
@@ -120,4 +125,11 @@ fn failed_canary_is_aborted(cluster: &mut Cluster) -> Result<()> {
     ensure!(history.contains(&format!("failed check of {NEW}")), "{history}");
     wait_until("both nodes know that", || Ok(!cluster.run_ok("n2", &["get", "services"])?.contains("SIDE")))?;
     Idle::open(cluster, &[web()], 100)?.ensure_on(&["b1", "b2"])
+}
+
+fn canary_without_a_passed_check_is_not_promoted(cluster: &Cluster) -> Result<()> {
+    cluster.run_ok("n1", &["canary", "start", WEB, "--pool", UNCHECKED, "--share", "5%"])?;
+    let refusal = cluster.run_err("n1", &["canary", "promote", WEB])?;
+    ensure!(refusal.contains("nothing was changed") && canaries(cluster)?.len() == 1, "{refusal}");
+    Ok(())
 }
