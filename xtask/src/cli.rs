@@ -20,7 +20,7 @@ pub enum Command {
     ///
     /// Also build the image and the Helm chart of the controller for Kubernetes.
     Package(package::Args),
-    /// Run the tests. With CI=true, add all other cluster tests and two kernels.
+    /// Run the tests. With CI=true, add the cluster tests of all features.
     Test(test::Args),
     /// Simulate five nodes with virtual time and random faults. Prints how to replay a failed seed.
     Sim(sim::Args),

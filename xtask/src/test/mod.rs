@@ -36,7 +36,8 @@ pub struct Args {
     /// Build and run only the unit tests of this crate, such as redirector-policy.
     #[arg(short, long, value_name = "CRATE", conflicts_with_all = ["only", "record", "full"])]
     package: Option<String>,
-    /// Run everything: the whole sweep, all cases of Kubernetes, more seeds, all kernels from Linux 6.1, all emulated NICs, and arm64.
+    /// Run everything: the whole sweep, all cases of Kubernetes, upgrades to a second build, more seeds, other kernels,
+    /// emulated NICs, and arm64.
     #[arg(long)]
     full: bool,
     /// Run only this step.
@@ -79,8 +80,8 @@ impl Step {
     fn tier(self) -> Tier {
         match self {
             Self::Lint | Self::Test | Self::E2e | Self::Sim => Tier::Default,
-            Self::Objects | Self::Controller | Self::Alone | Self::Kernel => Tier::Ci,
-            Self::Deny | Self::Nics | Self::Arm64 => Tier::Full,
+            Self::Objects | Self::Controller | Self::Alone => Tier::Ci,
+            Self::Deny | Self::Kernel | Self::Nics | Self::Arm64 => Tier::Full,
         }
     }
 }
@@ -255,8 +256,7 @@ fn test_under_qemu(args: &Args, built: &Built, report: &mut Report) {
     if args.selects(Step::Kernel) {
         let skipped = report.step("kernel", "other kernels, under qemu", || {
             let mut lab = Command::new(built.program(LAB)?);
-            lab.arg("kernels").arg(built.test("kernel")?);
-            lab.args((args.tier() == Tier::Full).then_some("--all"));
+            lab.args(["kernels", "--all"]).arg(built.test("kernel")?);
             run_virtual_machines(lab.args(args.record.then_some("--record")), built)
         });
         skipped.into_iter().flatten().for_each(|kernel| report.note(kernel));
@@ -290,12 +290,12 @@ fn note_left_out(args: &Args, runner: &Runner<'_>, report: &mut Report) -> Resul
     if args.tier() < Tier::Ci {
         let count = runner.list(&format!("{} - {}", Tier::Ci.filter(), Tier::Default.filter()))?.len();
         report.note(format!(
-            "left out: {count} cluster tests, Kubernetes, two kernels, compiling BPF, lint of benches; CI=true adds them"
+            "left out: {count} cluster tests, Kubernetes, compiling BPF, lint of benches; CI=true adds them"
         ));
     }
     if args.tier() < Tier::Full {
         let count = runner.list(&format!("not {}", Tier::Ci.filter()))?.len();
-        report.note(format!("left out: {count} long tests, more kernels, NICs, arm64, cargo-deny; --full adds them"));
+        report.note(format!("left out: {count} long tests, other kernels, NICs, arm64, cargo-deny; --full adds them"));
     }
     Ok(())
 }

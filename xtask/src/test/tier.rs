@@ -35,7 +35,8 @@ pub(super) const PROMISES: &[&str] = &[
     "upgrades::two_nodes_and_a_witness_are_upgraded_without_a_broken_connection",
 ];
 
-/// Further cases of features that CI covers: the whole sweep, the largest cluster, most of Kubernetes, and many seeds.
+/// Further cases of features that CI covers: the whole sweep, the largest cluster, most of Kubernetes, upgrades to a
+/// second build, and many seeds.
 const LONG_TESTS: &str = "test(/(^|::)long::/) | test(=known_bugs_are_found)";
 
 /// The tests of the simulation use the seeds before this one.
@@ -46,9 +47,9 @@ const FIRST_SEED: u64 = 5;
 pub(super) enum Tier {
     /// Lint, all tests without a cluster, the simulation, and [`PROMISES`].
     Default,
-    /// Also the cluster tests of all features, the controller for Kubernetes, two kernels, and a rebuild of the BPF objects.
+    /// Also the cluster tests of all features, the controller for Kubernetes, and a rebuild of the BPF objects.
     Ci,
-    /// Also the long tests, all kernels and NICs, and the rules for dependencies.
+    /// Also the long tests, other kernels and NICs, and the rules for dependencies.
     Full,
 }
 
