@@ -8,6 +8,7 @@ use promises::Exemption;
 use redirector_config::{Protocol, Scheduler};
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::reason::Reason;
+use redirector_policy::backend::BackendId;
 use redirector_types::node::NodeId;
 
 use super::layout::{ServerId, port, server_of};
@@ -400,9 +401,10 @@ fn describe_entry(host: &Host, flow: Flow, now: u64) -> Option<String> {
     let plane = host.plane.as_ref()?;
     let found = plane.tables.memory.flows.iter(&plane.hash_key()).find(|found| found.source() == flow.client)?;
     Some(format!(
-        "n{}: {} {:?} v{}, idle for {} s{}",
+        "n{}: {} ({:?}) {:?} v{}, idle for {} s{}",
         host.id,
         plane.backend(found.entry.backend())?,
+        plane.tables.memory.desired.overlay.state(BackendId(found.entry.backend())),
         found.state(),
         found.record.version,
         found.entry.idle_s(host.time(now)),
