@@ -51,6 +51,7 @@ exemptions! {
     REUSED_PORT: "known fault: with source NAT, a client that reconnects at once keeps the port of a failed node",
     SINGLE_DATAGRAM: "a UDP flow of one datagram has no replica, and stays behind when its slot moves",
     LEFT_AT_PREVIOUS_OWNER: "known fault: a slot's previous owner opens new UDP flows, and hands over only the assured ones",
+    PAUSED_PREVIOUS_OWNER: "known fault: a slot's previous owner that has paused a pool drops the flows that only it has picked up",
     SILENT_FLOW: "a UDP flow or a half-closed connection has been silent for longer than its timeout",
     UDP_FOLLOWS_POOL: "a UDP flow has no end, so it leaves a backup, and a stateless one follows its pool",
     CROWDED_TABLE: "clients have crowded the flow table, which then drops single datagrams and half-closed connections",

@@ -4,9 +4,10 @@ use std::net::SocketAddr;
 
 use promises::Exemption;
 use redirector_config::Scheduler;
+use redirector_ebpf::reason::Reason;
 use redirector_types::node::NodeId;
 
-use super::{Connection, Flow, Habit, Kind, SETTLING_TIME, Segment, Site};
+use super::{Connection, Flow, Habit, Kind, Outcome, SETTLING_TIME, Segment, Site};
 use crate::SECOND;
 
 /// The default idle timeout of a UDP flow is longer than this.
@@ -117,6 +118,17 @@ impl Site {
         } else {
             self.may_evict().then_some(Exemption::CROWDED_TABLE)
         }
+    }
+
+    /// Returns why a node that returns from isolation may drop a packet. The retransmission must still reach the server.
+    pub(super) fn pause_exemption(&self, connection: &Connection, outcome: Outcome) -> Option<Exemption> {
+        let may_be_paused = self.layout.kind == Kind::Database
+            && self.isolation_ended_at.is_some_and(|at| self.world.now < at + SETTLING_TIME);
+        // Its last packet came after its flow had timed out. The new entry is unassured, so it has no replica.
+        let was_picked_up =
+            connection.habit == Habit::HalfClosed && connection.sent_at > connection.opened_at + CLOSED_FLOW_TIMEOUT;
+        let is_dropped = outcome == Outcome::Dropped(Reason::NoBackend);
+        (may_be_paused && was_picked_up && is_dropped).then_some(Exemption::PAUSED_PREVIOUS_OWNER)
     }
 
     /// Returns whether a fault keeps the replies to its source address from a node. Only it may translate their SYN-ACKs.

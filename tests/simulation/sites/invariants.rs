@@ -52,7 +52,7 @@ impl Site {
         match outcome {
             Outcome::Reached(server) if server == connection.server => {}
             Outcome::Lost | Outcome::Dropped(_) => {
-                let exemption = self.loss_exemption();
+                let exemption = self.loss_exemption().or(self.pause_exemption(connection, outcome));
                 self.world.checks.fail_unless(exemption, format_args!("a packet is lost: {connection:?}: {outcome:?}"));
             }
             _ => self.world.checks.fail(format_args!("a connection has left its backend: {connection:?}: {outcome:?}")),

@@ -70,6 +70,8 @@ pub struct Site {
     rechecked_at: BTreeMap<usize, u64>,
     /// When a node or the network last changed.
     nodes_troubled_at: u64,
+    /// When the isolation of a node last ended.
+    isolation_ended_at: Option<u64>,
     /// When the agent of each node died, until it is repaired.
     agents_died_at: BTreeMap<u8, u64>,
     /// The node whose carrier has just returned. It has no routing session yet, so it gets clients only as the VIP's holder.
@@ -105,6 +107,7 @@ impl Site {
             troubled_at: BTreeMap::new(),
             rechecked_at: BTreeMap::new(),
             nodes_troubled_at: 0,
+            isolation_ended_at: None,
             agents_died_at: BTreeMap::new(),
             replugged: None,
             has_arrivals: false,
@@ -408,6 +411,9 @@ impl Site {
         if self.layout.kind == Kind::Floating && !self.world.network.cuts.is_empty() {
             // Both sides have held the VIP, so it moves for the clients of one.
             self.world.allow_outage(outage::SWITCHOVER);
+        }
+        if self.world.hosts.iter().any(|host| self.world.network.cuts_off(host.id)) {
+            self.isolation_ended_at = Some(self.world.now);
         }
         self.agents_died_at.clear();
         self.world.heal();
