@@ -155,8 +155,10 @@ fn measure(cluster: &mut Cluster, fault: impl FnOnce(&mut Cluster) -> Result<Ins
 fn matching_outage(cluster: &Cluster, node: &str, measured: &Measured, more_ms: u64) -> Result<Outage> {
     /// The client needs an announcement to find a new holder, and its requests may fail for lack of a CPU.
     const LESS_MS: u64 = 750;
-    let is_it =
-        |one: &Outage| !one.is_open && (one.started_at_ms..one.started_at_ms + one.down_ms).contains(&measured.at_ms);
+    // The time that the nodes do not count may be at the start: see the known faults in `limits.md`.
+    let is_it = |one: &Outage| {
+        !one.is_open && (one.started_at_ms - LESS_MS..one.started_at_ms + one.down_ms).contains(&measured.at_ms)
+    };
     let find = || anyhow::Ok(web(cluster, node)?.outages.into_iter().find(is_it));
     wait_until(&format!("an outage is recorded around {measured:?}"), || Ok(find()?.is_some()))?;
     let outage = find()?.context("the outage is gone")?;
