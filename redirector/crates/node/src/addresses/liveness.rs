@@ -84,6 +84,11 @@ impl ClusterLiveness {
         self.members.iter().any(|member| !self.alive.is_alive(member.0))
     }
 
+    /// Returns whether some member is alive, but has no active agent.
+    pub(crate) fn lacks_an_agent(&self) -> bool {
+        self.members.iter().any(|member| self.alive.is_alive(member.0) && self.without_agent.contains(member.0))
+    }
+
     /// Returns whether the view of a node counts.
     pub fn has_vote(&self, node: NodeId) -> bool {
         self.alive.is_alive(node.0) && !self.without_agent.contains(node.0)

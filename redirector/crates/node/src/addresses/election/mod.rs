@@ -42,7 +42,7 @@ use redirector_types::time::Time;
 
 pub use self::rules::ShouldHold;
 pub(crate) use self::rules::should_hold;
-use self::rules::{has_quorum, is_first_only_without_agent, may_be_unannounced, watcher};
+use self::rules::{has_new_failure, has_quorum, is_first_only_without_agent, may_be_unannounced, watcher};
 use super::liveness::{ClusterLiveness, Eligibility};
 
 /// Timing of the state machine.
@@ -68,6 +68,9 @@ const CONTESTED_RETRY: u32 = 10;
 /// A live holder whose agent is late gets so many times more probes. They are repeated for as long as it is late, so a
 /// little loss or delay would soon move its VIPs.
 const LIVE_HOLDER_FACTOR: u8 = 4;
+
+/// Within this time, a running agent has noticed a failure and announced its new VIPs, or has been found late.
+const TAKEOVER_TIME: Duration = Duration::from_secs(1);
 
 /// Least time between two probes of all VIPs that foreign hosts have. Switches drop more than 1,000 per second.
 const FOREIGN_PROBE_INTERVAL: Duration = Duration::from_millis(2);
@@ -162,6 +165,8 @@ pub(crate) struct VipStateMachine {
     foreign: BTreeSet<IpAddr>,
     /// VIPs that have entered the plan since the start.
     added: BTreeSet<IpAddr>,
+    /// When a node last failed, or an agent returned after that. `None`: all agents have run for [`TAKEOVER_TIME`] since.
+    takeover_since: Option<Time>,
 }
 
 impl VipStateMachine {
@@ -181,6 +186,7 @@ impl VipStateMachine {
             taken: held.clone(),
             foreign: BTreeSet::new(),
             added: BTreeSet::new(),
+            takeover_since: None,
         }
     }
 
@@ -195,6 +201,7 @@ impl VipStateMachine {
             view.eligibility = Eligibility::Draining;
         }
         let old = std::mem::replace(&mut self.view, view);
+        self.note_takeover(&old, now);
         let has_new_node =
             |from: &NodeSet, to: &NodeSet| from.words.iter().zip(to.words).any(|(from, to)| to & !from != 0);
         let gained = has_new_node(&old.alive, &self.view.alive);
@@ -218,6 +225,16 @@ impl VipStateMachine {
             next
         });
         actions
+    }
+
+    /// Tracks whether clients may still have the address of a failed node. Otherwise each stall of the new holder's agent would
+    /// move its VIPs, for as long as that node is away.
+    fn note_takeover(&mut self, old: &ClusterLiveness, now: Time) {
+        let was_held_up = self.takeover_since.is_some() && old.lacks_an_agent();
+        if was_held_up || has_new_failure(old, &self.view, self.me) {
+            self.takeover_since = Some(now);
+        }
+        self.takeover_since.take_if(|since| now - *since >= TAKEOVER_TIME);
     }
 
     /// Applies a new committed plan.
@@ -248,7 +265,11 @@ impl VipStateMachine {
             VipState::Probing { .. } => match self.should_hold(ranks) {
                 ShouldHold::Mine => VipState::Contested { turn: ShouldHold::Mine, due: now + self.timing.damping },
                 // The response may come from a node without an agent, which cannot call the clients of a failed holder.
-                ShouldHold::Perhaps if may_be_unannounced(&self.view, self.me, ranks) => hold(vip, &mut actions),
+                ShouldHold::Perhaps
+                    if self.takeover_since.is_some() && may_be_unannounced(&self.view, self.me, ranks) =>
+                {
+                    hold(vip, &mut actions)
+                }
                 // Without a quorum, this node cannot know whether the other one is about to release the VIP.
                 turn => VipState::Contested { turn, due: now + CONTESTED_RETRY * self.timing.response },
             },

@@ -58,12 +58,17 @@ fn has_failed(view: &ClusterLiveness, me: NodeId, node: NodeId) -> bool {
     }
 }
 
+/// Returns whether a member has failed that was working or unknown in the `old` view.
+pub(super) fn has_new_failure(old: &ClusterLiveness, view: &ClusterLiveness, me: NodeId) -> bool {
+    let had_failed = |node: &NodeId| old.members.contains(node) && has_failed(old, me, *node);
+    view.members.iter().any(|node| has_failed(view, me, *node) && !had_failed(node))
+}
+
 /// Returns whether clients may still send to a failed node although another one answers: a better node has failed, and
 /// a live node has no agent.
 pub(super) fn may_be_unannounced(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> bool {
     let mut better = ranks.iter().take_while(|node| **node != me).filter(|node| view.members.contains(node));
-    let lacks_agent = |node: &NodeId| view.alive.is_alive(node.0) && view.without_agent.contains(node.0);
-    better.any(|node| has_failed(view, me, *node)) && view.members.iter().any(lacks_agent)
+    better.any(|node| has_failed(view, me, *node)) && view.lacks_an_agent()
 }
 
 /// Returns whether the first node of a VIP is a peer that serves, but has no agent. It probably still holds the VIP.

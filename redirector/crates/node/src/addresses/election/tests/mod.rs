@@ -432,6 +432,23 @@ fn failed_holder_is_replaced_without_a_quorum_if_a_node_without_an_agent_may_ans
     }
 }
 
+/// Node 1 is dead, and node 3 has taken the VIP over.
+#[test]
+fn new_holder_keeps_the_vip_if_its_agent_stalls_after_it_had_time_to_announce() {
+    for (stalls_after, expected) in [(Duration::from_millis(300), "HA"), (TAKEOVER_TIME, "")] {
+        let failed_at = Time::from_secs(1000);
+        let mut machine = machine(Standby, failed_at);
+        machine.vips.insert(VIP, (vec![NodeId(1), NodeId(3), ME], VipState::Standby));
+        machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), failed_at);
+        assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), failed_at)), "");
+
+        let now = failed_at + stalls_after;
+        let stalled = ClusterLiveness { without_agent: nodes([3]), ..view(&[2, 3], &[2, 3]) };
+        assert_eq!(initials(&machine.handle_view(stalled, now)), "P");
+        assert_eq!(initials(&machine.handle_response(VIP, now)), expected, "after {stalls_after:?}");
+    }
+}
+
 #[test]
 fn holder_announces_again_whenever_another_may_have() {
     let now = Time::from_secs(1000);
