@@ -123,8 +123,13 @@ fn nodes_keep_forwarding_if_all_agents_are_killed(cluster: &Cluster) -> Result<(
 
     cluster.lab.kill_agent("n2")?;
     ensure_alive_without_agent(cluster, "n2", &["n1", "n3"])?;
-    cluster.lab.kill_agent("n1")?;
-    cluster.lab.kill_agent("n3")?;
+    // A node whose peers have outlived its agent would take their silence for their deaths. So all agents end together.
+    cluster.lab.start_agent("n2")?;
+    wait_for_all(cluster)?;
+    let agents: Vec<_> =
+        NODES.iter().map(|node| cluster.lab.process(&format!("{node}-agent"))).collect::<Result<_>>()?;
+    agents.iter().for_each(|agent| agent.signal(libc::SIGSTOP));
+    NODES.iter().try_for_each(|node| cluster.lab.kill_agent(node).map(drop))?;
     ensure_no_suspicions(cluster)?;
     // The first agent's heartbeats reach two nodes that do not hear each other.
     NODES.iter().try_for_each(|node| cluster.lab.start_agent(node).map(drop))?;
