@@ -2,8 +2,7 @@
 
 mod ansible;
 mod cluster;
-mod formats;
-mod recovery;
+mod long;
 mod units;
 
 use std::net::SocketAddr;

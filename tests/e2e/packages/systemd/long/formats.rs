@@ -4,9 +4,9 @@ use anyhow::{Context as _, Result};
 use lab::testbed::{Topology, binary};
 use xtask::package;
 
-use super::{SERVICES, Site, in_lab, prepare_backend, wait_until_well, with_journals};
+use crate::packages::systemd::{SERVICES, Site, in_lab, prepare_backend, wait_until_well, with_journals};
 
-const GUIDE: &str = include_str!("../../../../redirector/docs/install.md");
+const GUIDE: &str = include_str!("../../../../../redirector/docs/install.md");
 
 /// Debian's `rpm` does not know the libraries that dpkg has installed.
 const INSTALL_RPM: &str = "rpm --install --nodeps /mnt/redirector-*.rpm";

@@ -7,10 +7,12 @@ use anyhow::{Context as _, Result, ensure};
 use lab::testbed::{Container, Role, Topology};
 use serde_json::Value;
 
-use super::{INSTALL, SERVICES, Site, in_lab, prepare_backend, wait_for_success, wait_until_well, with_journals};
 use crate::harness::output_text;
+use crate::packages::systemd::{
+    INSTALL, SERVICES, Site, in_lab, prepare_backend, wait_for_success, wait_until_well, with_journals,
+};
 
-const GUIDE: &str = include_str!("../../../../redirector/docs/recovery.md");
+const GUIDE: &str = include_str!("../../../../../redirector/docs/recovery.md");
 
 /// How long all nodes are off.
 const OUTAGE: Duration = Duration::from_secs(20);
