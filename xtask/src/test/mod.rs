@@ -176,8 +176,8 @@ fn lint(args: &Args, built: &Built, report: &mut Report) {
             step::run(step::cargo().args(["fmt", "--all", "--check"]))?;
             built.check_warnings()?;
             refresh::ensure_current(step::workspace())?;
-            // It checks all dependencies a second time, which is too slow for the default tier.
-            if args.tier() == Tier::Default { Ok(()) } else { check_documentation() }
+            // It checks all dependencies a second time, which is takes three minutes on two cores.
+            if args.tier() == Tier::Full { check_documentation() } else { Ok(()) }
         });
     }
     if args.selects(Step::Deny) {

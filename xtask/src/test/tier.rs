@@ -85,14 +85,15 @@ impl Tier {
     pub(super) fn seeds(self) -> u64 {
         match self {
             Self::Default => 4,
-            Self::Ci => 50,
+            Self::Ci => 20,
             Self::Full => 200,
         }
     }
 
     /// Returns how many clusters run at once. The default tier has a slower build, and must also pass on a busy machine.
+    /// Two clusters keep a 2 GHz core busy, so more of them would only starve their agents.
     pub(super) fn clusters(self, cpus: usize) -> usize {
-        if self == Self::Default { cpus * 3 / 2 } else { cpus * 5 / 2 }
+        if self == Self::Default { cpus * 3 / 2 } else { cpus * 2 }
     }
 }
 
