@@ -11,7 +11,7 @@ use xtask::step;
 
 use super::run_steps;
 use crate::harness::consensus::{nodes, nodes_text, wait_until_member};
-use crate::harness::{Cluster, output_text, wait_until};
+use crate::harness::{Cluster, output_text, wait_at_most, wait_until};
 
 /// Removes several members in one change, which only the API can.
 fn remove_at_once(cluster: &Cluster, names: &[&str]) -> Result<String> {
@@ -148,7 +148,8 @@ fn two_drained_nodes_can_be_removed_while_one_of_them_leads() -> Result<()> {
     let output = remove_at_once(&cluster, &["n3", "n4"])?;
     ensure!(output.contains("removes n3 and n4, which serve"), "{output}");
     ["n3", "n4"].iter().try_for_each(|node| cluster.run_ok("n1", &["drain", node]).map(drop))?;
-    wait_until("n3 or n4 leads", || {
+    // Each round takes several seconds, and the other undrained node may win many elections in a row.
+    wait_at_most(Duration::from_secs(180), "n3 or n4 leads", || {
         let Some(name) = leader()? else { return Ok(false) };
         if ["n3", "n4"].contains(&name.as_str()) {
             return Ok(true);
