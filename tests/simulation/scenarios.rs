@@ -518,3 +518,23 @@ fn connections_that_avoid_a_closed_port_survive_the_return_of_an_agent() -> Resu
     }
     Ok(())
 }
+
+/// With doubt about the two dead backends, panic mode would use them.
+#[test]
+fn restart_of_an_agent_brings_no_dead_backend_back() -> Result {
+    for health in [Health::Dead, Health::Refusing] {
+        let mut site = start(Kind::Tier, 2, 3, |_| {})?;
+        site.set_health(1, health);
+        site.set_health(2, health);
+        site.settle()?;
+        for node in 1..=2 {
+            site.kill_agent(node);
+            site.end_node_faults()?;
+            for _ in 0..40 {
+                assert_eq!(servers_of(&mut site, 0), [3]);
+                site.step()?;
+            }
+        }
+    }
+    Ok(())
+}

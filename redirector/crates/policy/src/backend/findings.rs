@@ -98,6 +98,8 @@ pub(super) struct Findings {
     pub(super) abstains: bool,
     /// Whether this node has just reached a first backend again, and the others may follow.
     pub(super) is_recovering: bool,
+    /// Whether the failures may be those that an earlier agent has left, without their causes.
+    pub(super) is_starting: bool,
     pub(super) is_current: bool,
     pub(super) trust: Trust,
 }
@@ -208,6 +210,7 @@ impl CheckHistory {
             verified: checks.verified.clone(),
             closed: self.closed(catalog, checks, now),
             is_alone,
+            is_starting: self.is_starting(now),
             is_current: cluster.is_current,
             trust: self.contact.trust,
         }

@@ -164,9 +164,11 @@ impl Planner {
             let is_down = tally.unhealthy * 2 > voters;
             // A backend that is back and only waits is no reason for panic mode either.
             let is_back = !is_down && pool.down.contains(backend) && !view.state.pools_in_panic.contains_key(name);
-            let cause = if is_back || tally.refusing * 2 > voters {
+            // A node without results casts no doubt on the cause. Its restart would put dead backends into panic mode.
+            let is_known_dead = tally.unreachable > 0 || pool.down.contains(backend);
+            let cause = if is_back || tally.refusing * 2 > voters.saturating_sub(tally.unchecked) {
                 DownCause::Refusing
-            } else if tally.unreachable == reporters {
+            } else if is_known_dead && tally.unreachable + tally.unchecked == reporters {
                 DownCause::Unreachable
             } else {
                 DownCause::Uncertain

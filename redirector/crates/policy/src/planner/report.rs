@@ -75,7 +75,7 @@ pub type BackendReports = BTreeMap<String, BTreeMap<String, BackendReport>>;
 pub struct BackendReport {
     /// The sum of its checks. Only joining backends and those of pools with `one_active` are reported as healthy.
     pub result: CheckResult,
-    /// Why no path works.
+    /// Why no path works. `None` also while a new agent has not found that out.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cause: Option<DownCause>,
     /// Whether it is removed, and may still have flows on this node.
@@ -90,6 +90,8 @@ pub(super) struct Tally {
     pub(super) unhealthy: usize,
     pub(super) refusing: usize,
     pub(super) unreachable: usize,
+    /// Votes against it that only repeat an earlier verdict, since the node's checks have no result yet.
+    pub(super) unchecked: usize,
     pub(super) removed: usize,
 }
 
@@ -101,6 +103,7 @@ impl Tally {
             tally.unhealthy += usize::from(report.result == CheckResult::Unhealthy);
             tally.refusing += usize::from(report.cause == Some(DownCause::Refusing));
             tally.unreachable += usize::from(report.cause == Some(DownCause::Unreachable));
+            tally.unchecked += usize::from(report.result == CheckResult::Unhealthy && report.cause.is_none());
             tally.removed += usize::from(report.is_removed);
         }
         tally

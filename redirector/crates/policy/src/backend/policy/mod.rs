@@ -11,6 +11,7 @@ use redirector_types::time::Time;
 use super::catalog::{AdminState, BackendId, Catalog, ServiceId};
 use super::check_result::CheckResult;
 use super::decision::Decision;
+use super::down_cause::DownCause;
 use super::findings::{CheckHistory, Findings};
 use super::input::PolicyInput;
 use super::overlay::Overlay;
@@ -138,7 +139,9 @@ impl BackendPolicy {
         let mut reports = BackendReports::new();
         for (&id, record) in &self.decision.records {
             let is_removed = record.admin == AdminState::Removed;
-            let report = BackendReport { result: self.vote(id, record), cause: record.cause(), is_removed };
+            // A new agent gives the least grave cause to each path that was out, until it has checked it.
+            let cause = record.cause().filter(|cause| !self.findings.is_starting || *cause != DownCause::Unhealthy);
+            let report = BackendReport { result: self.vote(id, record), cause, is_removed };
             if report != BackendReport::default() {
                 let name = &self.catalog.backends[&id].name;
                 reports.entry(name.pool.clone()).or_default().insert(name.backend.clone(), report);
@@ -172,7 +175,6 @@ mod tests {
 
     use super::*;
     use crate::backend::catalog::{BackendName, BackendSpec, Location, PoolId, PoolRules, PoolSpec};
-    use crate::backend::down_cause::DownCause;
     use crate::backend::findings::{CheckResults, ClusterView};
 
     /// Returns a pool with the backends b1 to b3.

@@ -8,6 +8,7 @@ use redirector_types::time::Time;
 
 use super::*;
 use crate::backend::check_result::CheckResult;
+use crate::backend::down_cause::DownCause;
 use crate::slots::{FULL_SHARE, target};
 use crate::state::{
     Content, EntrySet, LogIndex, Member, MemberState, MigrationPhase, PoolWeights, PreviousPool, RaftMembership,
@@ -558,5 +559,6 @@ fn reports(backends: BTreeMap<String, BTreeSet<String>>, report: BackendReport) 
 }
 
 fn failing(backends: BTreeMap<String, BTreeSet<String>>) -> BackendReports {
-    reports(backends, BackendReport { result: CheckResult::Unhealthy, ..BackendReport::default() })
+    let cause = Some(DownCause::Unhealthy);
+    reports(backends, BackendReport { result: CheckResult::Unhealthy, cause, is_removed: false })
 }
