@@ -538,3 +538,19 @@ fn restart_of_an_agent_brings_no_dead_backend_back() -> Result {
     }
     Ok(())
 }
+
+/// The node keeps its old Maglev tables until its peers have its flows.
+#[test]
+fn node_that_returns_from_isolation_keeps_avoiding_a_failed_backend() -> Result {
+    let mut site = start(Kind::Tier, 3, 2, |_| {})?;
+    site.isolate(2);
+    site.run_for(10)?;
+    site.set_health(1, Health::Refusing);
+    site.settle()?;
+    site.end_node_faults()?;
+    for _ in 0..50 {
+        site.step()?;
+        assert_eq!(servers_of(&mut site, 0), [2]);
+    }
+    Ok(())
+}

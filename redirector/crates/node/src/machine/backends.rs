@@ -40,9 +40,9 @@ impl Node {
 
     /// Reads the results of the checks, and applies the states of the backends.
     pub(super) fn update_backends(&mut self, context: &mut Context<'_, impl MapTypes>, now: Time) {
-        let Self { backends, controller, .. } = self;
+        let Self { backends, controller, reconciler, .. } = self;
         if let Some(RaftView { state: Some(state), can_commit, .. }) = &context.raft {
-            backends.cluster = cluster_view(controller.me(), state, *can_commit, controller, context.liveness);
+            backends.cluster = cluster_view(state, *can_commit, controller, reconciler, context.liveness);
         }
         backends.checks = context.paths.results(context.desired, &backends.policy);
         backends.checks.has_link_fault = controller.record().verdict.is_link_fault();

@@ -10,10 +10,10 @@ use redirector_policy::state::ClusterState;
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::liveness::LivenessTables;
 use redirector_tables::scan_result::ScanResult;
-use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
 use crate::heartbeats::controller::{LivenessController, SelfReport};
+use crate::ownership::reconciler::Reconciler;
 
 /// The health checks of the paths to backends.
 pub trait PathChecks {
@@ -91,16 +91,22 @@ impl Backends {
     }
 }
 
-/// Returns the place of the node `me` in the cluster, by its committed state and its heartbeats.
+/// Returns the place of this node in the cluster, by its committed state and its heartbeats.
 pub(crate) fn cluster_view(
-    me: NodeId,
     state: &ClusterState,
     has_quorum: bool,
     controller: &LivenessController,
+    reconciler: &Reconciler,
     maps: &impl LivenessTables,
 ) -> ClusterView {
+    let me = controller.me();
     let alive = maps.alive();
     let voters =
         Voters::new(state, |id| id == me || alive.is_alive(id.0), controller.peers_ahead(maps, Some(state.index)));
-    ClusterView { has_quorum, is_current: state.index.0 >= maps.local_status().applied.load(), voters: Some(voters) }
+    ClusterView {
+        has_quorum,
+        is_current: state.index.0 >= maps.local_status().applied.load(),
+        has_old_tables: reconciler.followed().is_some_and(|followed| followed.index < state.index),
+        voters: Some(voters),
+    }
 }

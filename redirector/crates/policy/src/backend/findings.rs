@@ -64,6 +64,8 @@ pub struct ClusterView {
     pub has_quorum: bool,
     /// Whether its committed state is as new as its maps. After a restart, its log may lack the last change.
     pub is_current: bool,
+    /// Whether its Maglev tables are still those of an earlier state. After an isolation, that lasts for seconds.
+    pub has_old_tables: bool,
     /// What heartbeats say about the other voters. `None` without a committed state.
     pub voters: Option<Voters>,
 }

@@ -33,6 +33,7 @@ pub struct BackendPolicy {
     catalog: Arc<Catalog>,
     index: LogIndex,
     findings: Findings,
+    keeps_pools_frozen: bool,
 
     // Its results.
     decision: Decision,
@@ -51,6 +52,7 @@ impl BackendPolicy {
             catalog: Arc::default(),
             index: LogIndex::NONE,
             findings: Findings::default(),
+            keeps_pools_frozen: false,
             decision: Decision::default(),
             reports: BackendReports::new(),
             summary: Arc::default(),
@@ -64,14 +66,24 @@ impl BackendPolicy {
     pub fn step(&mut self, input: PolicyInput<'_>, now: Time) -> Option<Overlay> {
         let findings = self.history.observe(&self.findings, input.catalog, input.checks, input.cluster, now);
         let index = input.committed.map_or(LogIndex::NONE, |state| state.index);
-        if Arc::ptr_eq(&self.catalog, input.catalog) && self.index == index && self.findings == findings {
+        let keeps_pools_frozen = input.cluster.has_old_tables && !self.decision.frozen_pools.is_empty();
+        if Arc::ptr_eq(&self.catalog, input.catalog)
+            && self.index == index
+            && self.findings == findings
+            && self.keeps_pools_frozen == keeps_pools_frozen
+        {
             return None;
         }
         self.catalog = input.catalog.clone();
         self.index = index;
         self.findings = findings;
+        self.keeps_pools_frozen = keeps_pools_frozen;
 
-        self.decision = Decision::new(&input, &self.findings);
+        let before = std::mem::replace(&mut self.decision, Decision::new(&input, &self.findings));
+        // The committed tables may avoid a failed backend already, but those in the maps still send new flows to it.
+        if keeps_pools_frozen {
+            self.decision.frozen_pools.extend(before.frozen_pools);
+        }
         let overlay = match input.committed {
             Some(state) => self.overlay(state, input.installed),
             None => input.installed.clone(),
