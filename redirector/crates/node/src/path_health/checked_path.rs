@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use redirector_config::ProbeKind;
 use redirector_ebpf::abi::PATHS;
 use redirector_policy::backend::BackendId;
 use redirector_policy::backend::check_result::{CheckResult, PathFault};
@@ -32,6 +33,8 @@ pub struct CheckedPath<P, T> {
     pub tracking: T,
     /// Whether the probe goes the way of the packets. One to the backend's own address bypasses a tunnel.
     probe_uses_path: bool,
+    /// Whether the probe uses UDP, where only the application responds, and not its host.
+    has_udp_probe: bool,
     /// Whether it has heartbeats or a BFD session, whose changes nothing announces.
     needs_polling: bool,
     /// The results of L4 checks and probe at the last observation.
@@ -50,6 +53,7 @@ impl<P: SharedProbe, T> CheckedPath<P, T> {
             probed: None,
             tracking,
             probe_uses_path: false,
+            has_udp_probe: false,
             needs_polling: false,
             seen_results: [CheckResult::Unknown; 2],
         }
@@ -61,6 +65,9 @@ impl<P: SharedProbe, T> CheckedPath<P, T> {
         self.backend = backend;
         self.siblings = desired.registry.backends.get(&backend.0).copied().unwrap_or_default().paths;
         self.probe_uses_path = !row.is_tunnel() || watched.probe.as_ref().is_some_and(|probe| probe.vips.is_some());
+        self.has_udp_probe = watched.probe.as_ref().is_some_and(|target| {
+            matches!(target.probe.request, ProbeKind::Udp { .. } | ProbeKind::Dns { .. } | ProbeKind::Sip { .. })
+        });
         self.needs_polling = has_monitor || watched.session.is_some();
     }
 
@@ -88,11 +95,18 @@ impl<P: SharedProbe, T> CheckedPath<P, T> {
 
     /// Returns why it is out.
     pub(super) fn down_cause(&self) -> DownCause {
-        match self.health.state {
-            // It responds, and only waits for the end of its hold-down.
-            PathState::Recovering => DownCause::Unhealthy,
-            _ => DownCause::of_path(self.health.why, self.failure().as_ref(), self.is_usable()),
+        // It responds, and only waits for the end of its hold-down.
+        if self.health.state == PathState::Recovering {
+            return DownCause::Unhealthy;
         }
+        let cause = DownCause::of_path(self.health.why, self.failure().as_ref(), self.is_usable());
+        // The host responds to its L4 checks, so a lost probe or a filtered port must not end its flows. A frozen UDP
+        // server looks the same, and its flows must move.
+        let only_probe_fails = self.health.why == Some(PathFault::ProbesFail) && self.is_usable();
+        if cause == DownCause::Unreachable && only_probe_fails && !self.has_udp_probe {
+            return DownCause::Unhealthy;
+        }
+        cause
     }
 
     pub(super) fn probe_result(&self) -> CheckResult {

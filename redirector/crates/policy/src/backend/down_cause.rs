@@ -10,7 +10,7 @@ use super::check_result::PathFault;
 /// Why a backend is down. The least grave cause comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum DownCause {
-    /// A check got an unexpected response. Established flows may still work.
+    /// A check got an unexpected response, or only a probe times out. Established flows may still work.
     Unhealthy,
     /// Its heartbeats or its BFD session have timed out, but the last check through its path succeeded. Either the host
     /// is dead, or only their responder has stopped.
