@@ -84,9 +84,10 @@ impl ClusterLiveness {
         self.members.iter().any(|member| !self.alive.is_alive(member.0))
     }
 
-    /// Returns whether some member is alive, but has no active agent.
+    /// Returns whether some member responds, but has no active agent. It need not be alive: after a cold start, a node may
+    /// hold VIPs before its peers have marked it alive.
     pub(crate) fn lacks_an_agent(&self) -> bool {
-        self.members.iter().any(|member| self.alive.is_alive(member.0) && self.without_agent.contains(member.0))
+        self.members.iter().any(|member| self.without_agent.contains(member.0))
     }
 
     /// Returns whether the view of a node counts.

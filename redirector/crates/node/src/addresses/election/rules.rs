@@ -65,7 +65,7 @@ pub(super) fn has_new_failure(old: &ClusterLiveness, view: &ClusterLiveness, me:
 }
 
 /// Returns whether clients may still send to a failed node although another one answers: a better node has failed, and
-/// a live node has no agent.
+/// a node that responds has no agent.
 pub(super) fn may_be_unannounced(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> bool {
     let mut better = ranks.iter().take_while(|node| **node != me).filter(|node| view.members.contains(node));
     better.any(|node| has_failed(view, me, *node)) && view.lacks_an_agent()

@@ -415,20 +415,20 @@ fn failed_holder_is_replaced_although_a_node_without_an_agent_answers() {
 /// Nodes 1, 3 and 5 are dead. Node 4 answers for the VIP, but clients have the address of node 1.
 #[test]
 fn failed_holder_is_replaced_without_a_quorum_if_a_node_without_an_agent_may_answer() {
-    for (without_agent, expected) in [(4, "HA"), (5, "")] {
+    for (alive, without_agent, expected) in [(&[2, 4][..], Some(4), "HA"), (&[2], Some(4), "HA"), (&[2, 4], None, "")] {
         let now = Time::from_secs(1000);
         let mut machine = machine(Standby, now);
         machine.vips.insert(VIP, (vec![NodeId(1), ME, NodeId(4), NodeId(3), NodeId(5)], VipState::Standby));
-        let alive = nodes([2, 4]);
+        let alive = nodes(alive.iter().copied());
         let view = ClusterLiveness {
             members: NodeId::up_to(5).collect(),
             alive,
             peers: [(NodeId(4), alive)].into(),
-            without_agent: nodes([without_agent]),
+            without_agent: nodes(without_agent),
             ..view(&[], &[])
         };
         assert_eq!(initials(&machine.handle_view(view, now)), "P");
-        assert_eq!(initials(&machine.handle_response(VIP, now)), expected, "node {without_agent} has no agent");
+        assert_eq!(initials(&machine.handle_response(VIP, now)), expected, "{alive:?}, {without_agent:?}");
     }
 }
 
