@@ -3,8 +3,10 @@
 use std::net::IpAddr;
 
 use promises::outage;
+use redirector_node::addresses::holder::Claim;
 
 use crate::nanos;
+use crate::segment::reply;
 use crate::world::World;
 
 /// Its MAC address.
@@ -35,7 +37,7 @@ impl World {
             // The advertisement goes to all hosts (RFC 4861, section 7.2.4).
             self.announce_foreign_host();
         } else {
-            self.deliver_claim(at, vip, Some(FOREIGN_MAC));
+            self.deliver_claim(at, Claim { foreign_host: Some(FOREIGN_MAC), ..reply(vip) });
         }
     }
 
@@ -45,7 +47,7 @@ impl World {
         foreign.has_clients_since.get_or_insert(self.now);
         let vip = foreign.vip;
         for at in 0..self.hosts.len() {
-            self.deliver_claim(at, vip, Some(FOREIGN_MAC));
+            self.deliver_claim(at, Claim { foreign_host: Some(FOREIGN_MAC), ..reply(vip) });
         }
     }
 

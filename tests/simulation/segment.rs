@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use fixtures::random::Random;
 use promises::{Exemption, outage};
+use redirector_node::addresses::holder::Claim;
 use redirector_types::node::NodeId;
 
 use super::foreign_host::ForeignHost;
@@ -68,7 +69,7 @@ impl World {
                 // The advertisement goes to all hosts (RFC 4861, section 7.2.4).
                 self.announce(holder, vip);
             } else if self.hears(holder, at, vip) {
-                self.deliver_claim(at, vip, None);
+                self.deliver_claim(at, reply(vip));
                 break;
             }
         }
@@ -103,17 +104,17 @@ impl World {
         }
         for other in 0..self.hosts.len() {
             if self.hears(at, other, vip) {
-                self.deliver_claim(other, vip, None);
+                self.deliver_claim(other, Claim { is_broadcast: true, ..reply(vip) });
             }
         }
     }
 
-    pub(super) fn deliver_claim(&mut self, at: usize, vip: IpAddr, foreign_host: Option<[u8; 6]>) {
+    pub(super) fn deliver_claim(&mut self, at: usize, claim: Claim) {
         let host = &mut self.hosts[at];
         let time = host.time(self.now);
         let is_running = host.is_agent_running();
         if let (Some(plane), Some(agent), true) = (&mut host.plane, &mut host.agent, is_running) {
-            agent.handle_claim(plane, vip, foreign_host, time);
+            agent.handle_claim(plane, claim, time);
         }
     }
 
@@ -154,4 +155,9 @@ impl World {
         };
         self.checks.tally.excuse(exemption);
     }
+}
+
+/// Returns a node's reply to a probe.
+pub(super) fn reply(vip: IpAddr) -> Claim {
+    Claim { vip, foreign_host: None, is_on_own_interface: true, is_broadcast: false }
 }

@@ -120,7 +120,7 @@ fn ensure_one_host_answers(lab: &Lab) -> Result<()> {
         for vip in vips().into_iter().cycle().take(20) {
             segment.probe(vip)?;
         }
-        segment.claims().into_iter().for_each(|claim| *counts.entry(claim).or_default() += 1);
+        segment.claims().into_iter().for_each(|claim| *counts.entry((claim.address, claim.sender)).or_default() += 1);
         counts.retain(|(address, _), _| vips().contains(address));
         Ok(counts.values().filter(|count| **count >= 20).count() >= 2)
     })?;

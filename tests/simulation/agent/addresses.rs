@@ -14,9 +14,8 @@ use crate::injected_bugs::InjectedBug;
 const IFINDEX: u32 = 2;
 
 impl Agent {
-    /// Handles an ARP reply or an announcement of another node, or of the foreign host with this MAC address.
-    pub fn handle_claim(&mut self, plane: &mut Plane, vip: IpAddr, foreign_host: Option<[u8; 6]>, now: u64) {
-        let claim = Claim { vip, foreign_host, is_on_own_interface: true };
+    /// Handles an ARP reply or an announcement of another node, or of a foreign host.
+    pub fn handle_claim(&mut self, plane: &mut Plane, claim: Claim, now: u64) {
         self.handle_address(AddressInput::Claim(claim), plane, Time::from_nanos(now));
     }
 

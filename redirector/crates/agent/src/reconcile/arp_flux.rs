@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 use anyhow::Result;
 use redirector_base::net::arp_nd::packet::Mac;
-use redirector_base::net::arp_nd::socket::Segment;
+use redirector_base::net::arp_nd::socket::{AddressClaim, Segment};
 use redirector_base::netlink;
 use redirector_config::Prefix;
 use redirector_tables::desired::Links;
@@ -76,7 +76,7 @@ impl ArpFluxWatch {
     /// Reads the replies. Returns whether they show another interface.
     pub(super) fn read_replies(&mut self) -> bool {
         let before = self.found.len();
-        for (_, sender) in self.segments.iter().flat_map(|(segment, _)| segment.replies()) {
+        for AddressClaim { sender, .. } in self.segments.iter().flat_map(|(segment, _)| segment.replies()) {
             self.found.extend(self.candidates.iter().filter(|(mac, _)| *mac == sender).map(|(_, name)| name.clone()));
         }
         let has_new = self.found.len() > before;

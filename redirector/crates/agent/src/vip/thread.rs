@@ -17,7 +17,7 @@ use redirector_base::clock::{TimeExt as _, timespec};
 use redirector_base::error::with_causes;
 use redirector_base::event_log::EventLog;
 use redirector_base::net::arp_nd::packet::Mac;
-use redirector_base::net::arp_nd::socket::Segment;
+use redirector_base::net::arp_nd::socket::{AddressClaim, Segment};
 use redirector_base::real_time::be_real_time;
 use redirector_base::{net, worker};
 use redirector_config::Config;
@@ -403,12 +403,13 @@ impl VipThread {
     fn read_claims(&mut self) {
         let mut claims = BTreeSet::new();
         for (name, segment) in &self.segments {
-            for (vip, mac) in segment.claims() {
+            for AddressClaim { address: vip, sender: mac, is_broadcast } in segment.claims() {
                 let Some(interface) = self.settings.interfaces.get(&vip) else { continue };
                 claims.insert(Claim {
                     vip,
                     foreign_host: self.is_foreign(name, mac, vip).then_some(mac),
                     is_on_own_interface: interface == name,
+                    is_broadcast,
                 });
             }
         }

@@ -35,6 +35,8 @@ pub struct Claim {
     pub foreign_host: Option<Mac>,
     /// Whether the frame arrived on the interface of that address.
     pub is_on_own_interface: bool,
+    /// Whether the frame went to all hosts, so that the clients have got it too.
+    pub is_broadcast: bool,
 }
 
 /// An event for the [`AddressHolder`].
@@ -253,13 +255,17 @@ impl AddressHolder {
         self.queue(actions, now);
     }
 
-    fn handle_claim(&mut self, Claim { vip, foreign_host, is_on_own_interface }: Claim, now: Time) {
+    fn handle_claim(&mut self, claim: Claim, now: Time) {
+        let Claim { vip, foreign_host, is_on_own_interface, is_broadcast } = claim;
         // Another interface on the same segment hears this node's own announcements.
         if is_on_own_interface {
             self.floating.handle_response(vip);
         }
         if let Some(mac) = foreign_host {
             self.foreign_claims.note(vip, mac, now);
+        }
+        if is_broadcast && is_on_own_interface && foreign_host.is_none() {
+            self.election.note_announcement(vip);
         }
         self.watch.forget(vip);
         let actions = match foreign_host {
@@ -341,6 +347,7 @@ mod tests {
 
     const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 10));
     const START: Time = Time::from_secs(1000);
+    const PEER_CLAIM: Claim = Claim { vip: VIP, foreign_host: None, is_on_own_interface: true, is_broadcast: false };
 
     fn settings(ranks: &[u8]) -> AddressSettings {
         AddressSettings {
@@ -369,7 +376,7 @@ mod tests {
             holder.handle(AddressInput::Timeout, now);
             while let Some(output) = holder.poll_output() {
                 if output == AddressOutput::Probe(VIP) {
-                    let claim = Claim { vip: VIP, foreign_host: Some([2; 6]), is_on_own_interface: true };
+                    let claim = Claim { foreign_host: Some([2; 6]), ..PEER_CLAIM };
                     holder.handle(AddressInput::Claim(claim), now);
                 }
             }
@@ -406,10 +413,7 @@ mod tests {
         for ms in 0..5000 {
             let now = START + Duration::from_millis(ms);
             if [0, 300].contains(&ms) {
-                holder.handle(
-                    AddressInput::Claim(Claim { vip: VIP, foreign_host: None, is_on_own_interface: true }),
-                    now,
-                );
+                holder.handle(AddressInput::Claim(PEER_CLAIM), now);
             }
             if holder.poll_timeout().is_some_and(|due| due <= now) {
                 holder.handle(AddressInput::Timeout, now);

@@ -15,6 +15,9 @@ use crate::net::{interface, packet_socket};
 /// Longest frame to read, in bytes. The expected frames are shorter.
 const FRAME_MAX: usize = 256;
 
+/// Set in the first byte of a broadcast or multicast MAC address.
+const GROUP_BIT: u8 = 1;
+
 /// Socket filter that accepts neighbour advertisements without VLAN tags and extension headers; see `linux/filter.h`.
 const ADVERTISEMENTS: [SockFilter; 6] = [
     // Load the next-header byte. If it is not ICMPv6, jump to the end.
@@ -28,6 +31,17 @@ const ADVERTISEMENTS: [SockFilter; 6] = [
 
 const fn filter(code: u32, jt: u8, jf: u8, k: u32) -> SockFilter {
     SockFilter::new(code as u16, jt, jf, k)
+}
+
+/// A frame by which another host has claimed an address.
+#[derive(Clone, Copy, Debug)]
+pub struct AddressClaim {
+    /// The claimed address.
+    pub address: IpAddr,
+    /// The MAC address that the frame came from.
+    pub sender: Mac,
+    /// Whether the frame went to all hosts, by broadcast or multicast.
+    pub is_broadcast: bool,
 }
 
 /// An interface with its sockets.
@@ -109,27 +123,28 @@ impl Segment {
 
     /// Returns the addresses that other nodes have claimed since the last call.
     pub fn claimed_addresses(&self) -> Vec<IpAddr> {
-        self.claims().into_iter().map(|(address, _)| address).collect()
+        self.claims().into_iter().map(|claim| claim.address).collect()
     }
 
-    /// As [`Segment::claimed_addresses`], each with the MAC address that its frame came from.
-    pub fn claims(&self) -> Vec<(IpAddr, Mac)> {
+    /// Returns the claims of other hosts since the last call.
+    pub fn claims(&self) -> Vec<AddressClaim> {
         self.read_claims(|_| true)
     }
 
     /// As [`Segment::claims`], but only replies to this host. They show that both directions work.
-    pub fn replies(&self) -> Vec<(IpAddr, Mac)> {
+    pub fn replies(&self) -> Vec<AddressClaim> {
         self.read_claims(|frame| frame.starts_with(&self.mac) && !packet::is_arp_request(frame))
     }
 
-    fn read_claims(&self, counts: impl Fn(&[u8]) -> bool) -> Vec<(IpAddr, Mac)> {
+    fn read_claims(&self, counts: impl Fn(&[u8]) -> bool) -> Vec<AddressClaim> {
         let mut claimed = Vec::new();
         for mut socket in [&self.arp, &self.ip6] {
             let mut frame = [0u8; FRAME_MAX];
             while let Ok(len) = socket.read(&mut frame) {
                 let sender = std::array::from_fn(|byte| frame[6 + byte]);
                 let address = packet::claimed_address(&frame[..len], self.mac).filter(|_| counts(&frame[..len]));
-                claimed.extend(address.map(|address| (address, sender)));
+                let is_broadcast = frame[0] & GROUP_BIT != 0;
+                claimed.extend(address.map(|address| AddressClaim { address, sender, is_broadcast }));
             }
         }
         claimed

@@ -276,13 +276,13 @@ impl Work {
             if claims.is_empty() {
                 continue;
             }
-            let claimed: BTreeSet<IpAddr> = claims.iter().map(|(address, _)| *address).collect();
+            let claimed: BTreeSet<IpAddr> = claims.iter().map(|claim| claim.address).collect();
             // With NAT, the checks ask for a host's own address.
             let own: HashSet<IpAddr> = self.hosts.values().map(|host| own_address(&host.checks)).collect();
             let vips: BTreeMap<[u8; 6], IpAddr> = claims
                 .iter()
-                .filter(|(address, _)| self.vips.contains(address) && !own.contains(address))
-                .map(|(vip, mac)| (*mac, *vip))
+                .filter(|claim| self.vips.contains(&claim.address) && !own.contains(&claim.address))
+                .map(|claim| (claim.sender, claim.address))
                 .collect();
             for host in self.hosts.values_mut().filter(|host| host.checks.ifindex == *ifindex) {
                 if claimed.contains(&host.checks.next_hop) {

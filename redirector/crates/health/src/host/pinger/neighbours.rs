@@ -63,7 +63,7 @@ impl NeighbourPings {
 
     /// Returns the replies since the last call. They have no numbers, so each counts for the newest pending request.
     pub(super) fn replies(&mut self) -> Vec<(IpAddr, u64)> {
-        let senders = self.segments.values().flat_map(Segment::replies).map(|(address, _)| address);
+        let senders = self.segments.values().flat_map(Segment::replies).map(|claim| claim.address);
         senders.filter_map(|from| Some((from, self.hosts.get_mut(&from)?.pending.pop_front()?))).collect()
     }
 }

@@ -9,7 +9,7 @@
 //! A node without an agent has no vote, since its view is frozen. It cannot take a VIP over, but may still hold one. So
 //! it is out if probes time out, or if another better node has failed. A draining node holds such VIPs while
 //! no other node can take them. A node without an agent announces nothing either. So while there is one, the successor
-//! of a failed node holds the VIP even if probes are answered.
+//! of a failed node holds the VIP even if probes are answered, unless it has heard a peer announce it.
 //!
 //! | state | left when |
 //! |---|---|
@@ -167,6 +167,8 @@ pub(crate) struct VipStateMachine {
     added: BTreeSet<IpAddr>,
     /// When a node last failed, or an agent returned after that. `None`: all agents have run for [`TAKEOVER_TIME`] since.
     takeover_since: Option<Time>,
+    /// VIPs that a peer has announced since a node last failed.
+    announced: BTreeSet<IpAddr>,
 }
 
 impl VipStateMachine {
@@ -187,6 +189,7 @@ impl VipStateMachine {
             foreign: BTreeSet::new(),
             added: BTreeSet::new(),
             takeover_since: None,
+            announced: BTreeSet::new(),
         }
     }
 
@@ -231,10 +234,22 @@ impl VipStateMachine {
     /// move its VIPs, for as long as that node is away.
     fn note_takeover(&mut self, old: &ClusterLiveness, now: Time) {
         let was_held_up = self.takeover_since.is_some() && old.lacks_an_agent();
-        if was_held_up || has_new_failure(old, &self.view, self.me) {
+        let has_new_failure = has_new_failure(old, &self.view, self.me);
+        if has_new_failure {
+            self.announced.clear();
+        }
+        if was_held_up || has_new_failure {
             self.takeover_since = Some(now);
         }
         self.takeover_since.take_if(|since| now - *since >= TAKEOVER_TIME);
+    }
+
+    /// Notes that a peer has announced a VIP to all hosts. Its takeover is complete then, even if its agent stalls next.
+    pub(crate) fn note_announcement(&mut self, vip: IpAddr) {
+        // While the successor has no agent, the announcement may come from a failed holder that still sends.
+        if self.takeover_since.is_some() && !self.view.lacks_an_agent() {
+            self.announced.insert(vip);
+        }
     }
 
     /// Applies a new committed plan.
@@ -266,7 +281,9 @@ impl VipStateMachine {
                 ShouldHold::Mine => VipState::Contested { turn: ShouldHold::Mine, due: now + self.timing.damping },
                 // The response may come from a node without an agent, which cannot call the clients of a failed holder.
                 ShouldHold::Perhaps
-                    if self.takeover_since.is_some() && may_be_unannounced(&self.view, self.me, ranks) =>
+                    if self.takeover_since.is_some()
+                        && !self.announced.contains(&vip)
+                        && may_be_unannounced(&self.view, self.me, ranks) =>
                 {
                     hold(vip, &mut actions)
                 }

@@ -434,13 +434,17 @@ fn failed_holder_is_replaced_without_a_quorum_if_a_node_without_an_agent_may_ans
 
 /// Node 1 is dead, and node 3 has taken the VIP over.
 #[test]
-fn new_holder_keeps_the_vip_if_its_agent_stalls_after_it_had_time_to_announce() {
-    for (stalls_after, expected) in [(Duration::from_millis(300), "HA"), (TAKEOVER_TIME, "")] {
+fn new_holder_keeps_the_vip_if_its_agent_stalls_after_it_has_announced() {
+    let soon = Duration::from_millis(300);
+    for (is_heard, stalls_after, expected) in [(false, soon, "HA"), (true, soon, ""), (false, TAKEOVER_TIME, "")] {
         let failed_at = Time::from_secs(1000);
         let mut machine = machine(Standby, failed_at);
         machine.vips.insert(VIP, (vec![NodeId(1), NodeId(3), ME], VipState::Standby));
         machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), failed_at);
         assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), failed_at)), "");
+        if is_heard {
+            machine.note_announcement(VIP);
+        }
 
         let now = failed_at + stalls_after;
         let stalled = ClusterLiveness { without_agent: nodes([3]), ..view(&[2, 3], &[2, 3]) };
