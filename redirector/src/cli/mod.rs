@@ -45,6 +45,8 @@ use std::io::{self, Write as _};
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
+use rustix::fs::Mode;
+use rustix::process::umask;
 
 /// Exit status if a committed change is not applied on all live nodes.
 const NOT_APPLIED: u8 = 3;
@@ -141,6 +143,10 @@ enum Command {
 
 /// Runs a command.
 pub fn main(arguments: Arguments) -> ExitCode {
+    // With a umask of 0, any user could replace the control socket or a configuration.
+    let others_write = Mode::WGRP | Mode::WOTH;
+    umask(umask(others_write) | others_write);
+
     let result = match arguments.command {
         Command::Run(command) => command.run(),
         Command::Reload(node) => run::reload(&node),
