@@ -374,12 +374,25 @@ impl Site {
         let node = NodeId(self.layout.nodes);
         self.world.log(format_args!("n{node} joins"));
         self.slots_disturbed_at = self.world.now;
+        let host = self.new_host(node);
         self.world.hosts.truncate(usize::from(node) - 1);
-        self.world.hosts.push(Host::new(node, self.layout.text(node), 50, &mut self.world.random));
+        self.world.hosts.push(host);
         self.commit_layout()?;
         self.world.start(usize::from(node) - 1);
         self.advance_until("the node has joined", |site| site.world.has_recovered())?;
         self.settle()
+    }
+
+    /// Creates the host for a node. Its clock may be ahead of that of the host that it replaces, or behind it. But it does not
+    /// repeat the time of that host's last boot, which would give both the same incarnation.
+    fn new_host(&mut self, node: NodeId) -> Host {
+        let last_boot = self.world.hosts.get(usize::from(node) - 1).map(|old| old.time(old.booted_at));
+        loop {
+            let host = Host::new(node, self.layout.text(node), 50, &mut self.world.random);
+            if last_boot.is_none_or(|at| at.abs_diff(host.time(self.world.now)) > 10 * SECOND) {
+                return host;
+            }
+        }
     }
 
     /// Starts a dead node. Faults of the network go on.
