@@ -4,6 +4,7 @@ use fixtures::node;
 use fixtures::packet::ROUTER;
 use promises::Exemption;
 use redirector_ebpf::flow_hash::FlowHash;
+use redirector_ebpf::peer_liveness::AFTER_HEADLESS;
 use redirector_ebpf::reason::Reason;
 use redirector_types::node::NodeId;
 
@@ -127,6 +128,12 @@ impl World {
             None
         } else if hosts.clone().any(|host| host.is_cut_from_backends) {
             Some(Exemption::REROUTED)
+        } else if let [entry, owner, last] = *visited
+            && entry == last
+            && self.now - self.host(owner).agent_running_since < CATCH_UP_TIME + AFTER_HEADLESS
+        {
+            // An owner that was headless looks for an unknown flow on a peer, and only the sender may be left.
+            Some(Exemption::AGENT_AWAY)
         } else {
             hosts.any(|host| self.now - host.agent_running_since < CATCH_UP_TIME).then_some(Exemption::AGENT_AWAY)
         };

@@ -82,6 +82,8 @@ pub struct Connection {
     pub(super) pool: usize,
     pub(super) habit: Habit,
     pub(super) opened_at: u64,
+    /// Whether it may have counted as older than its pool's last change, and so have got its entry's previous backend.
+    pub(super) may_count_as_old: bool,
     /// When a packet has assured its flow. Only then does it get replicas, and is safe from eviction.
     pub(super) assured_at: Option<u64>,
     pub(super) sent_at: u64,
@@ -158,6 +160,7 @@ impl Site {
             pool,
             habit,
             opened_at: now,
+            may_count_as_old: self.do_unknown_flows_count_as_old(flow.service),
             assured_at: (!self.is_udp(flow)).then_some(now),
             sent_at: now,
             is_checked: true,

@@ -84,6 +84,12 @@ impl Site {
         self.is_udp(flow) && (self.world.now - sent_at > UDP_IDLE_MAX || has_missed_migration)
     }
 
+    /// Returns whether the pool of a service has just changed, or an agent has just returned that may have missed a change.
+    pub(super) fn do_unknown_flows_count_as_old(&self, service: usize) -> bool {
+        let Some(&changed_at) = self.troubled_at.get(&service) else { return false };
+        self.world.now < changed_at.max(self.agents_returned_at.unwrap_or(0)) + UDP_MIGRATION_TIME + SECOND
+    }
+
     fn is_tracked(&self, flow: Flow) -> bool {
         self.layout.services[flow.service].is_stateful || self.has_replies()
     }
@@ -103,7 +109,8 @@ impl Site {
 
         // Unlike a hash, these choices cannot be repeated without the flow's entry.
         let is_scheduled = self.layout.services[connection.flow.service].scheduler != Scheduler::Hash;
-        let may_have_chosen = |node: u8| binding_node.map_or(is_scheduled, |own| own == node);
+        let needs_entry = is_scheduled || connection.may_count_as_old;
+        let may_have_chosen = |node: u8| binding_node.map_or(needs_entry, |own| own == node);
         let slots_moved_at = self.slots_disturbed_at + SLOT_MOVE_TIME;
         let may_have_previous_owner =
             self.layout.nodes > 1 && connection.opened_at < slots_moved_at + PREVIOUS_OWNER_TIME;

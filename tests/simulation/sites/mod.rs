@@ -74,6 +74,8 @@ pub struct Site {
     isolation_ended_at: Option<u64>,
     /// When the agent of each node died, until it is repaired.
     agents_died_at: BTreeMap<u8, u64>,
+    /// When agents have last returned.
+    agents_returned_at: Option<u64>,
     /// The node whose carrier has just returned. It has no routing session yet, so it gets clients only as the VIP's holder.
     replugged: Option<NodeId>,
     /// Whether random clients arrive.
@@ -109,6 +111,7 @@ impl Site {
             nodes_troubled_at: 0,
             isolation_ended_at: None,
             agents_died_at: BTreeMap::new(),
+            agents_returned_at: None,
             replugged: None,
             has_arrivals: false,
             outages_until: BTreeMap::new(),
@@ -428,7 +431,9 @@ impl Site {
         if self.world.hosts.iter().any(|host| self.world.network.cuts_off(host.id)) {
             self.isolation_ended_at = Some(self.world.now);
         }
-        self.agents_died_at.clear();
+        if !std::mem::take(&mut self.agents_died_at).is_empty() {
+            self.agents_returned_at = Some(self.world.now);
+        }
         self.world.heal();
         if was_blocked {
             self.advance_cluster(ROUTING_SESSION_TIME)?;

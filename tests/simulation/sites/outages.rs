@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use promises::{Exemption, outage};
+use redirector_types::node::NodeId;
 
 use super::{Flow, Habit, Health, Kind, Layout, SETTLING_TIME, STEP, ServerId, Site};
 use crate::{MS, nanos};
@@ -70,7 +71,7 @@ impl Site {
             Some(Exemption::NO_BACKEND)
         } else if now < self.outage_until(flow.service) {
             Some(Exemption::FAILOVER)
-        } else if healthy.iter().all(|server| self.is_returning(*server, flow.service)) {
+        } else if self.are_only_returning_servers_left(flow, &healthy) {
             Some(Exemption::BACKEND_RETURNS)
         } else if self.awaits_probe(flow.service) {
             Some(Exemption::PATIENT_PROBE)
@@ -91,6 +92,15 @@ impl Site {
         let has_dead_server = self.servers.faulty().iter().any(|server| self.servers.health(*server) == Health::Dead);
         let is_patient = self.layout.kind == Kind::Database && self.layout.has_probes && has_dead_server;
         is_patient && self.world.now < self.outage_until(service) + PROBE_INTERVAL
+    }
+
+    /// Returns whether the client's node reaches some of the `healthy` servers, and all of those have only just returned.
+    fn are_only_returning_servers_left(&self, flow: Flow, healthy: &[ServerId]) -> bool {
+        let node = self.ingress_node(flow).filter(|_| self.layout.has_servers_on_nodes());
+        let is_reachable =
+            |server: &&ServerId| node.is_none_or(|node| self.world.network.is_open(NodeId(node), NodeId(**server)));
+        let mut reachable = healthy.iter().filter(is_reachable).peekable();
+        reachable.peek().is_some() && reachable.all(|server| self.is_returning(*server, flow.service))
     }
 
     /// Returns whether a server has not been healthy for long enough to get the flows of a service.
