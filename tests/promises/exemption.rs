@@ -43,7 +43,6 @@ exemptions! {
     AGENT_AWAY: "a node without an agent replicates nothing, checks nothing, and follows its peers",
     NODE_BOOTS: "a node that has lost its maps must get the flows first",
     CUT_OFF: "a node knows neither the flows nor the changes on the other side of a partition",
-    FRAME_LOSS: "the network loses frames at random, so heartbeats and copies can take any time",
     REROUTED: "a node that reaches no backend sends through a peer",
     BACKEND_RETURNS: "a backend must pass its checks for a while, and for longer after many failures",
     BACKEND_REPLACED: "the operator has removed the connection's backend, or made another one active",

@@ -331,11 +331,7 @@ impl World {
         self.checks.mix(u64::from(host.id.0) << 16 | u64::from(peer.0));
         // A node that does not serve yet marks peers alive one by one. It gets no packets of clients.
         let Some(missing) = self.missing(host, other).filter(|_| host.is_serving) else { return };
-        let exemption = if self.now - host.agent_running_since < MAX_COPY_DELAY {
-            Some(Exemption::AGENT_AWAY)
-        } else {
-            (self.network.loss > 0 || self.network.link_loss.is_some()).then_some(Exemption::FRAME_LOSS)
-        };
+        let exemption = (self.now - host.agent_running_since < MAX_COPY_DELAY).then_some(Exemption::AGENT_AWAY);
         let id = host.id;
         self.checks.fail_unless(exemption, format_args!("n{id} marks n{peer} alive, which lacks the flow {missing}"));
     }
