@@ -48,7 +48,6 @@ fn damaged_tables_are_repaired_and_logged() -> Result<()> {
     let mut slots = maps.slots()?;
     slots.iter_mut().step_by(100).for_each(|slot| slot.ranks.swap(0, 1));
     let damaged = format!("{} slots differ from the committed state", slots.len().div_ceil(100));
-    batch::write_array(&maps.slots.get(&0, 0)?, &slots, "SLOTS")?;
     let id = (1..64)
         .find(|id| maps.pools.get(id, 0).is_ok_and(|pool| pool.maglev_entries > 0))
         .context("no pool has entries")?;
@@ -60,6 +59,8 @@ fn damaged_tables_are_repaired_and_logged() -> Result<()> {
         .context("one backend has all entries")?
         .backend();
     maglev_entries[0] = MaglevEntry::new(other, other, false);
+    // One write follows the other at once: a repair of the slots also rewrites the pools.
+    batch::write_array(&maps.slots.get(&0, 0)?, &slots, "SLOTS")?;
     batch::write_array(&maps.pool_tables.get(&pool.table.into(), 0)?, &maglev_entries, "MAGLEV_TABLES")?;
 
     wait_until("n2 has repaired its tables", || Ok(tables(&cluster, "n2")? == before[1]))?;

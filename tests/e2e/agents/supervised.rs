@@ -124,7 +124,12 @@ fn backend_gets_no_flows_while_its_application_hangs() -> Result<()> {
 
 fn check_failure_and_recovery(cluster: &Cluster, unresponsive: &AtomicBool) -> Result<()> {
     cluster.lab.start_agents()?;
-    cluster.lab.backends().iter().try_for_each(|backend| wait_for_state(cluster, backend, "alive"))?;
+    for backend in cluster.lab.backends() {
+        // A backend starts out of service, and a new agent may show it alive until enough probes have failed.
+        let supervisor = cluster.lab.process(&format!("{backend}-guard"))?;
+        wait_until("the backend is in service", || Ok(supervisor.log_tail().contains("is in service")))?;
+        wait_for_state(cluster, &backend, "alive")?;
+    }
     unresponsive.store(true, Ordering::Relaxed);
     wait_for_entries(cluster, &["b2", "b3"])?;
     let supervisor = cluster.lab.process("b1-guard")?.log_tail();

@@ -12,7 +12,7 @@ use redirector_ebpf::reason::Reason;
 
 use crate::harness::backends::wait_for_entries;
 use crate::harness::clients::{ensure_calls_move, ensure_reset_on, open_busy, start_calls, wait_for_lines};
-use crate::harness::views::values_of;
+use crate::harness::views::{values_of, wait_for_event};
 use crate::harness::{Cluster, all_service_kinds, targets, wait_until};
 
 /// `on_drain_timeout` of each pool: stateless and stateful, for IPv4 and IPv6.
@@ -105,15 +105,19 @@ fn flows_are_counted_and_end_at_the_timeout(cluster: &mut Cluster) -> Result<()>
     let mut total = 0;
     wait_until("flows are counted", || {
         let before = total;
-        total = total.max(flows_left(&reset_drains(cluster, "n1")?));
+        let drains = reset_drains(cluster, "n1")?;
+        if drains.iter().all(|drain| drain.status.unreported_nodes.is_empty()) {
+            total = total.max(flows_left(&drains));
+        }
         std::thread::sleep(Duration::from_millis(1500));
         Ok(total > 0 && before == total)
     })?;
     let ended = ending.finish();
     ensure!(ended.broken == 0 && on_b1(&ended) > 0, "{ended:#?}");
+    // Each node notices the ends in a scan of its own, so the number falls in steps.
     wait_until("the number falls as flows end, and an estimate is shown", || {
         let drains = reset_drains(cluster, "n1")?;
-        Ok(flows_left(&drains) < total
+        Ok(flows_left(&drains) + on_b1(&ended) <= total
             && drains.iter().any(|drain| drain.status.empty_in_ms > Some(0) && drain.status.flows > 0))
     })?;
     let output = cluster.run_ok("n1", &["get", "backends", "-o", "wide"])?;
@@ -138,9 +142,7 @@ fn flows_are_counted_and_end_at_the_timeout(cluster: &mut Cluster) -> Result<()>
     ensure!(flow_resets >= left, "nodes sent {flow_resets} resets for {left} connections");
     ensure_calls_move(moving)?;
     wait_for_flows(cluster, 0)?;
-    let event_log = cluster.run_ok("n1", &["get", "events"])?;
-    ensure!(event_log.contains("/b1: drain timeout reached, the remaining flows are reset"), "{event_log}");
-    Ok(())
+    wait_for_event(cluster, "n1", "/b1: drain timeout reached, the remaining flows are reset")
 }
 
 #[test]

@@ -9,7 +9,9 @@ use lab::testbed::{Config, Fabric, Json, Lab, Pool, Service, Topology, VIPS4, VI
 use lab::traffic::{ECHO_PORT, HTTP_PORT};
 
 use crate::harness::agents::restart_all_agents;
-use crate::harness::backends::{answering, has_state, wait_for_backends, wait_for_port, wait_for_state};
+use crate::harness::backends::{
+    answering, has_state, wait_for_backends, wait_for_port, wait_for_state, wait_for_state_on_all,
+};
 use crate::harness::consensus::wait_until_redundant;
 use crate::harness::traffic::Idle;
 use crate::harness::{Cluster, all_service_kinds, wait_until};
@@ -64,7 +66,8 @@ fn dead_udp_backend_stays_out_when_agents_restart() -> Result<()> {
     let mut config = all_service_kinds(&topology, &["gue"]);
     config.service.retain(|service| service.protocol == "udp");
     let cluster = Cluster::up(&topology, config)?;
-    wait_for_state(&cluster, "b1", "alive")?;
+    // A node does not evaluate a host that has never answered it.
+    wait_for_state_on_all(&cluster, "b1", "alive")?;
     cluster.lab.unplug("b1")?;
     wait_for_state(&cluster, "b1", "down")?;
     restart_all_agents(&cluster)?;
@@ -98,7 +101,12 @@ fn hundreds_of_pools_of_the_same_hosts_cause_no_suspicion() -> Result<()> {
     cluster.lab.steer("198.18.0.0/16", &["n1"])?;
     // Several checks of each service.
     thread::sleep(Duration::from_secs(12));
-    let paths: Vec<Json> = cluster.lab.paths("n1")?;
+    let mut paths: Vec<Json> = Vec::new();
+    // The command shows no states if the agent responds late.
+    wait_until("all paths have a result", || {
+        paths = cluster.lab.paths("n1")?;
+        Ok(paths.iter().all(|path| !path["health"].is_null() && path["health"]["state"] != "unchecked"))
+    })?;
     let is_well = |path: &&Json| path["health"]["state"] == "alive" && path["health"]["failures"] == 0;
     let well = paths.iter().filter(is_well).count();
     ensure!(well == 700 * 14, "only {well} paths are alive and have never failed");

@@ -12,6 +12,7 @@ use redirector_ebpf::reason::Reason;
 
 use crate::harness::backends::{backends, ensure_new_connections_reach, wait_for_entries};
 use crate::harness::clients::{Requests, ensure_calls_move, ensure_reset_on, open_busy, start_calls, wait_for_replies};
+use crate::harness::views::wait_for_event;
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, ensure_all_ok, pool_of, targets, wait_until};
 
 fn wait_for_paths(cluster: &Cluster, of: &str, alive: usize) -> Result<()> {
@@ -54,8 +55,7 @@ fn new_flows_avoid_a_failed_backend(cluster: &Cluster) -> Result<()> {
     requests.ensure_served_by(&["b2"])?;
     ensure!(cluster.count("n1", Reason::FlowRedispatched)? > 0, "no flow was redispatched");
 
-    let event_log = cluster.run_ok("n1", &["get", "events"])?;
-    ensure!(event_log.contains("/b1 is down: it gets no new flows"), "{event_log}");
+    wait_for_event(cluster, "n1", "/b1 is down: it gets no new flows")?;
     ensure_new_connections_reach(cluster, &["b2"])
 }
 

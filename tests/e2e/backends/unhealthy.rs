@@ -17,7 +17,7 @@ use crate::harness::clients::{Requests, start_calls, wait_for_replies};
 use crate::harness::consensus::wait_until_redundant;
 use crate::harness::servers::HealthEndpoint;
 use crate::harness::traffic::Idle;
-use crate::harness::views::wait_for_problem;
+use crate::harness::views::{wait_for_event, wait_for_problem};
 use crate::harness::{Cluster, all_service_kinds, wait_until};
 
 #[test]
@@ -84,9 +84,7 @@ fn all_backends_are_used_in_panic_mode(cluster: &Cluster, endpoints: &[HealthEnd
     wait_for_entries(cluster, &["b1", "b2", "b3"])?;
     // The tables change shortly before the log and commands show it.
     wait_until("the log shows it", || Ok(cluster.lab.process("n1-agent")?.log_tail().contains("panic mode on")))?;
-    wait_until("the event log shows it", || {
-        Ok(cluster.run_ok("n1", &["get", "events"])?.contains("panic mode: 33 % of pool"))
-    })?;
+    wait_for_event(cluster, "n1", "panic mode: 33 % of pool")?;
     wait_until("`get services` shows it", || Ok(cluster.run_ok("n1", &["get", "services"])?.contains("(PANIC)")))?;
     for backend in backends(cluster, "n1")? {
         let health = backend.health.as_ref().context("the agent reports health")?;

@@ -84,7 +84,8 @@ fn path_with_failing_flows_is_reported_ejected_and_retried() -> Result<()> {
     for backend in cluster.lab.backends() {
         drop_syns(&cluster, &backend, &["eth1"])?;
     }
-    for node in cluster.lab.nodes() {
+    // n1 comes last, so that `why` finds its paths still out. Their first trial begins after 10 s.
+    for node in cluster.lab.nodes().into_iter().rev() {
         wait_until(&format!("{node} ejects paths of the ipip pools, and reports those of the l2 pools"), || {
             Ok(paths(&cluster, &node)?.iter().all(|path| match (path.rank, path.pool.starts_with("ipip")) {
                 (1, true) => is_ejected(path),

@@ -88,7 +88,9 @@ fn commands_match_traffic_during_node_failure() -> Result<()> {
         let what = format!("{victim} is {state}, and {committed}");
         others.iter().try_for_each(|by| {
             wait_until_node_sees(cluster, by, &what, |nodes| {
-                nodes[victim].state.as_str() == state && committed_state(nodes, victim) == committed
+                // If it was the leader, the others have no quorum until their election.
+                let has_leader = nodes.values().any(|node| node.is_leader && node.name != victim);
+                has_leader && nodes[victim].state.as_str() == state && committed_state(nodes, victim) == committed
             })
         })
     };
@@ -106,6 +108,9 @@ fn commands_match_traffic_during_node_failure() -> Result<()> {
     ensure_all_commands_match(&cluster, &others, Some((victim, "down", "down"))).context("while it is down")?;
 
     cluster.lab.heal()?;
+    for by in &others {
+        wait_until_node_sees(&cluster, by, "it replies", |nodes| nodes[victim].state.as_str() != "down")?;
+    }
     wait_until("it is back", || {
         for by in &others {
             let seen = nodes(&cluster, by)?;
@@ -125,7 +130,7 @@ fn commands_match_traffic_during_node_failure() -> Result<()> {
     let is_syncing = |by: &str| {
         Ok(cluster.run_ok(by, &["get", "events"])?.contains("it replies, and receives flows before it serves"))
     };
-    ensure!(holds_on_all(&others, is_syncing)?, "it was never syncing");
+    wait_until("the events say that it was syncing", || holds_on_all(&others, is_syncing))?;
     cluster.lab.wait_until_healthy()?;
     wait_until("it has its share of the slots again", || {
         holds_on_all(&all, |by| Ok(slots_by_owner(&cluster, by)?.get(victim).is_some_and(|share| *share > 5000)))

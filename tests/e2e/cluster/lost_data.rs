@@ -126,6 +126,10 @@ fn cluster_recovers_after_two_of_three_nodes_have_lost_their_data(cluster: &Clus
     wait_until("n2 waits for a quorum", || {
         Ok(nodes_text(cluster, "n2")?.contains("as soon as a quorum of the cluster's voters is reachable"))
     })?;
+    // The recovery keeps only those members that have asked to join.
+    wait_until("n2 and n3 ask n1 to join", || {
+        Ok(consensus_status(cluster, "n1")?["candidates"].as_array().is_some_and(|all| all.len() == 2))
+    })?;
     let output = cluster.run_err("n1", &["remove", "member", "n3"])?;
     ensure!(output.contains("redirector unsafe-recover"), "{output}");
     cluster.run_ok("n1", &["unsafe-recover", "--remove", "n2", "--remove", "n3"])?;

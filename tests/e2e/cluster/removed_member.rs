@@ -11,6 +11,7 @@ use xtask::step;
 
 use super::run_steps;
 use crate::harness::consensus::{nodes, nodes_text, wait_until_member};
+use crate::harness::views::{committed_state, wait_until_node_sees};
 use crate::harness::{Cluster, output_text, wait_at_most, wait_until};
 
 /// Removes several members in one change, which only the API can.
@@ -148,16 +149,21 @@ fn two_drained_nodes_can_be_removed_while_one_of_them_leads() -> Result<()> {
     let output = remove_at_once(&cluster, &["n3", "n4"])?;
     ensure!(output.contains("removes n3 and n4, which serve"), "{output}");
     ["n3", "n4"].iter().try_for_each(|node| cluster.run_ok("n1", &["drain", node]).map(drop))?;
-    // Each round takes several seconds, and the other undrained node may win many elections in a row.
+    // A leader that stops passes the lead to the voter with the longest log, and among equals to the highest id. An
+    // election follows only if that message is lost.
     wait_at_most(Duration::from_secs(180), "n3 or n4 leads", || {
         let Some(name) = leader()? else { return Ok(false) };
         if ["n3", "n4"].contains(&name.as_str()) {
             return Ok(true);
         }
-        cluster.lab.kill_agent(&name)?;
-        thread::sleep(Duration::from_secs(2));
+        cluster.lab.process(&format!("{name}-agent"))?.stop()?;
         cluster.lab.start_agent(&name)?;
         Ok(false)
+    })?;
+    // The removal is refused until the restarted agent has its connections and the committed state again.
+    wait_until_node_sees(&cluster, "n1", "n2 responds, and n3 and n4 are drained", |nodes| {
+        let is_connected = nodes["n2"].cluster_state.as_ref().is_some_and(|member| member.is_connected);
+        is_connected && nodes["n2"].alive && ["n3", "n4"].iter().all(|node| committed_state(nodes, node) == "drained")
     })?;
     let output = remove_at_once(&cluster, &["n3", "n4"])?;
     ensure!(output.contains("- member n3") && output.contains("- member n4"), "{output}");

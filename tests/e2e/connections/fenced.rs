@@ -8,7 +8,7 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use lab::testbed::{Ports, Topology};
 
-use crate::harness::backends::wait_for_state;
+use crate::harness::backends::wait_for_state_on_all;
 use crate::harness::servers::HealthEndpoint;
 use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, all_service_kinds};
 
@@ -63,14 +63,14 @@ fn switch_resets_both_ends_of_waiting_connections() -> Result<()> {
     let endpoints = [HealthEndpoint::start(&cluster, "b1")?, HealthEndpoint::start(&cluster, "b2")?];
     cluster.lab.start_agents()?;
 
-    wait_for_state(&cluster, "b1", "active")?;
+    wait_for_state_on_all(&cluster, "b1", "active")?;
     let queries = Queries::send(&cluster, &listeners[0])?;
     let fault_at = Instant::now();
     endpoints[0].is_unhealthy.store(true, Ordering::Relaxed);
     ensure_reset("clients of a primary that fails its probe", &queries.clients, fault_at)?;
     ensure_reset("sessions on that primary", &queries.servers, fault_at)?;
 
-    wait_for_state(&cluster, "b2", "active")?;
+    wait_for_state_on_all(&cluster, "b2", "active")?;
     let queries = Queries::send(&cluster, &listeners[1])?;
     let fault_at = Instant::now();
     cluster.lab.unplug("b2")?;

@@ -41,12 +41,25 @@ pub(crate) fn wait_for_backends(cluster: &Cluster, backends: &[&str]) -> Result<
 
 /// Returns whether n1 shows this state for a backend in all its pools.
 pub(crate) fn has_state(cluster: &Cluster, backend: &str, state: &str) -> Result<bool> {
-    let all: Vec<Json> = cluster.lab.ask("n1", &["get", "backends"])?;
-    Ok(all.iter().filter(|one| one["name"] == backend).all(|one| one["health"]["state"] == state))
+    has_state_on(cluster, "n1", backend, state)
+}
+
+fn has_state_on(cluster: &Cluster, node: &str, backend: &str, state: &str) -> Result<bool> {
+    let mut listed: Vec<Json> = cluster.lab.ask(node, &["get", "backends"])?;
+    listed.retain(|one| one["name"] == backend);
+    Ok(!listed.is_empty() && listed.iter().all(|one| one["health"]["state"] == state))
 }
 
 pub(crate) fn wait_for_state(cluster: &Cluster, backend: &str, state: &str) -> Result<()> {
     wait_until(&format!("{backend} is {state}"), || has_state(cluster, backend, state))
+}
+
+/// As [`wait_for_state`], for every node. Each runs its own checks, and applies a commit at its own time.
+pub(crate) fn wait_for_state_on_all(cluster: &Cluster, backend: &str, state: &str) -> Result<()> {
+    for node in cluster.lab.nodes() {
+        wait_until(&format!("{backend} is {state} on {node}"), || has_state_on(cluster, &node, backend, state))?;
+    }
+    Ok(())
 }
 
 /// Returns `get backends` of a node.

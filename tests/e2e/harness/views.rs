@@ -47,6 +47,13 @@ pub(crate) fn wait_for_problem(cluster: &Cluster, node: &str, kind: ProblemKind,
     })
 }
 
+/// Waits until `get events` of a node has these words. A thread of its own writes the log, so it lags.
+pub(crate) fn wait_for_event(cluster: &Cluster, node: &str, words: &str) -> Result<()> {
+    let events = || cluster.run_ok(node, &["get", "events"]);
+    let waited = wait_until(&format!("{node} logs `{words}`"), || Ok(events()?.contains(words)));
+    waited.with_context(|| events().unwrap_or_default())
+}
+
 /// Waits until `get nodes` of a node fulfils a condition.
 pub(crate) fn wait_until_node_sees(
     cluster: &Cluster,

@@ -2,6 +2,7 @@
 //! the node is suspected.
 
 use std::collections::BTreeMap;
+use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use lab::testbed::{Between, Cut, Fault, FaultKind, Json, Place, Topology, VIPS4, VIPS6};
@@ -152,6 +153,9 @@ fn unhealthy_node_keeps_a_quarter_of_its_share(cluster: &Cluster) -> Result<()> 
     let others = ["n1", "n2"];
     let share = peers(cluster, "n1")?["n3"].primary_slots;
     let traffic = start_replicated_traffic(cluster)?;
+    let log_file = cluster.lab.directory().join("n3-agent.log");
+    // On a busy machine, the share may have fallen and risen before.
+    let old_lines = fs::read_to_string(&log_file)?.lines().count();
     Fault::new(FaultKind::Link, "n3-a").inject(&cluster.lab)?;
     cluster.lab.fill_to_reserve("n3")?;
     // A quarter share and two full ones: node 3 has a ninth of the slots.
@@ -159,8 +163,8 @@ fn unhealthy_node_keeps_a_quarter_of_its_share(cluster: &Cluster) -> Result<()> 
         holds_on_all(&others, |by| Ok(peers(cluster, by)?["n3"].primary_slots.abs_diff(share / 3) <= share / 20))
     })
     .with_context(|| format!("{:?}; {:?}", cluster.run_ok("n3", &["get", "health"]), peers(cluster, "n1")))?;
-    let log = cluster.lab.process("n3-agent")?.log_tail();
-    let mut steps = log.lines().filter(|line| line.contains("slot share set to"));
+    let log = fs::read_to_string(&log_file)?;
+    let mut steps = log.lines().skip(old_lines).filter(|line| line.contains("slot share set to"));
     for quarters in [3, 2, 1] {
         let step = steps.next().with_context(|| format!("the log has no step to {quarters} quarters:\n{log}"))?;
         ensure!(step.contains(&format!("set to {quarters}/4")), "no step to {quarters} quarters: {step}");

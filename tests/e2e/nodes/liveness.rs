@@ -159,10 +159,12 @@ fn ensure_links_are_shown(cluster: &Cluster) -> Result<()> {
 
 /// Rotates the heartbeat key while the nodes watch each other. A restarted agent uses the new one at once.
 fn rotate_key(cluster: &Cluster) -> Result<()> {
-    let key_in_use = |node| -> Result<[u8; 2]> { Ok(cluster.maps(node)?.liveness.heartbeat_config()?.key_ids) };
+    let key_in_use = |node: &str| -> Result<[u8; 2]> { Ok(cluster.maps(node)?.liveness.heartbeat_config()?.key_ids) };
     let before = key_in_use("n1")?;
     let output = cluster.run_ok("n2", &["pki", "rotate"])?;
     ensure!(output.contains("all nodes use the new heartbeat key"), "{output}");
+    // The command returns when the removal of the old key is committed. The nodes apply that a moment later.
+    wait_until("the old key is gone", || holds_on_all(&NODES, |node| Ok(key_in_use(node)?[1] == 0)))?;
     cluster.lab.process("n1-agent")?.stop()?;
     cluster.lab.start_agent("n1")?;
     wait_for_all(cluster)?;

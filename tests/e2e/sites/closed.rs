@@ -278,5 +278,8 @@ fn status_names_a_filter_that_cannot_be_written(cluster: &Cluster) -> Result<()>
     // This closes its input.
     owner.wait()?;
     named?;
-    wait_until("the filter is back", || Ok(exposures(cluster)?.is_empty()))
+    // `status` has no such problem either while the agent is late.
+    wait_until("the filter is back", || {
+        Ok(nft(cluster, "list tables")?.contains("redirector") && exposures(cluster)?.is_empty())
+    })
 }

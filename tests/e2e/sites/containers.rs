@@ -50,6 +50,7 @@ fn nodes_check_their_containers_as_clients_do_and_restore_their_hosts() -> Resul
         host_is_restored(&cluster)?;
         own_address_cannot_be_spoofed(lab)?;
         blocked_port_takes_the_backend_out(&cluster)?;
+        wait_for_state(&cluster, "n1", "alive")?;
 
         // A rule against spoofing drops the node's own checks, and no packet of a client.
         shell(lab, "n1", &format!("nft add rule inet host blocked iif eth0 ip saddr {} drop", Role::Node(1).v4()))?;

@@ -8,6 +8,7 @@ use lab::testbed::{Config, Lab, Pool, Topology};
 use lab::traffic::{HTTP_PORT, KeptConnection};
 use xtask::step;
 
+use crate::harness::backends::wait_for_entries;
 use crate::harness::consensus::wait_until_redundant;
 use crate::harness::{Cluster, REPLY_TIMEOUT, wait_until};
 
@@ -21,6 +22,8 @@ fn open_sessions(cluster: &Cluster, backend: &str) -> Result<Vec<KeptConnection>
         session.send().and_then(|()| session.receive(REPLY_TIMEOUT))?;
         anyhow::Ok(session)
     };
+    // The nodes apply a switch at different times, and each of them owns some of the sessions.
+    wait_for_entries(cluster, &[backend])?;
     let client = cluster.lab.client();
     wait_until(&format!("{backend} is active"), || client.run(|| open(0).is_ok_and(|one| one.backend == backend)))?;
     client.run(|| (0..8).map(open).collect())?

@@ -7,12 +7,13 @@ use std::io::Write as _;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use lab::testbed::{GUIDE_HOSTS, Topology};
 
 use super::getting_started::Site;
-use crate::harness::{output_text, wait_until};
+use crate::harness::{output_text, wait_at_most};
 
 const README: &str = include_str!("../../../README.md");
 
@@ -24,6 +25,9 @@ const STATUS: &str = "exit status ";
 
 /// A busy machine may add lines to the agent's log, but none with these words.
 const ALARMING: [&str; 3] = ["ERROR", " in term ", "Syncing"];
+
+/// Time limit for a step. On a busy machine, the kernel may need half a minute to verify the BPF programs.
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A command, and the lines that the README shows for it.
 struct Step {
@@ -92,7 +96,7 @@ impl Terminal {
     fn enter(&mut self, command: &str) -> Result<usize> {
         let start = self.text()?.len();
         writeln!(self.shell.stdin.as_mut().context("the shell has no input")?, "{command}\necho {STATUS}$?")?;
-        wait_until("the command has ended", || Ok(self.text()?[start..].contains(STATUS)))?;
+        wait_at_most(STEP_TIMEOUT, "the command has ended", || Ok(self.text()?[start..].contains(STATUS)))?;
         ensure!(self.text()?[start..].contains(&format!("{STATUS}0\n")), "the command fails");
         Ok(start)
     }
@@ -100,7 +104,7 @@ impl Terminal {
     /// Types a step, and waits until the screen has what the README shows.
     fn follow(&mut self, step: &Step) -> Result<()> {
         let mut start = self.enter(step.command)?;
-        wait_until("it prints what the README shows", || {
+        wait_at_most(STEP_TIMEOUT, "it prints what the README shows", || {
             if is_shown(&step.shown, &self.text()?[start..]) {
                 return Ok(true);
             }

@@ -15,7 +15,7 @@ use lab::testbed::{Cut, GROUP, GroupOptions, GroupSite, Lab};
 use xtask::step;
 
 use super::files::{ensure_equal_copies, mount, plain, start, write_synced};
-use super::{BOTH, heal, run, run_ok, wait_for_problem, with_site};
+use super::{BOTH, heal, run, run_ok, stop, wait_for_problem, with_site};
 use crate::harness::{ensure_for, output_text, wait_at_most, wait_until};
 
 /// How long a test watches for a promotion that must not happen: several leases, and the start of a voter.
@@ -190,7 +190,7 @@ fn scrub_repairs_a_block_without_a_reader(site: &GroupSite) -> Result<()> {
     let standby = GroupSite::other(&active);
 
     // The first pass follows the start of a supervisor.
-    site.supervisor(standby)?.stop()?;
+    stop(site, standby)?;
     flip_bit(&plain(site, standby).join("unread"), 700_000)?;
     start(site, standby)?;
     wait_for_repair(site, repairs, "unread", &data)
@@ -208,9 +208,7 @@ fn changes_on_stopped_hosts_destroy_nothing(site: &GroupSite) -> Result<()> {
 
     // The host that stops last is the only one in sync, so its copy is promoted.
     for node in [GroupSite::other(&active), &active] {
-        let supervisor = site.supervisor(node)?;
-        supervisor.signal(libc::SIGTERM);
-        wait_until("the supervisor ends", || Ok(!supervisor.alive()))?;
+        stop(site, node)?;
     }
     flip_bit(&plain(site, &active).join("overwritten"), 300_000)?;
     fs::write(plain(site, GroupSite::other(&active)).join("added"), "by an operator")?;
@@ -243,7 +241,7 @@ fn nft(site: &GroupSite, node: &str, commands: &str) -> Result<String> {
 fn interrupt_resync(site: &GroupSite, name: &str, data: &[u8]) -> Result<String> {
     let (active, _) = site.wait_until_redundant()?;
     let standby = GroupSite::other(&active);
-    site.supervisor(standby)?.stop()?;
+    stop(site, standby)?;
     write_synced(&mount(site, &active).join(name), data)?;
     File::open(mount(site, &active))?.sync_all()?;
 

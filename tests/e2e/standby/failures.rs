@@ -157,8 +157,14 @@ pub(crate) fn ensure_groups_gather(site: &GroupSite, lease: &str) -> Result<()> 
     let wait_until_well = || wait_until("all is well", || Ok(run(site, "n1", &["status"])?.status.success()));
     let (first, _) = heal(site, |node| start_with(site, node, &["--checkpoints"]))?;
     wait_until_well()?;
-    if answering_host(lab, targets[1], REPLY_TIMEOUT)? == first {
-        run_ok(site, &first, &["move", "second"])?;
+    // Only n1 has said so. The holder of the VIP may still lack the active instance, and n2 the standby.
+    let mut second = None;
+    wait_until("the second group serves", || {
+        second = answering_host(lab, targets[1], REPLY_TIMEOUT).ok();
+        Ok(second.is_some())
+    })?;
+    if second.as_ref() == Some(&first) {
+        run_ok(site, "n1", &["move", "second"])?;
         wait_until_well()?;
     }
     wait_for_hosts(lab, &targets, &BOTH, Instant::now())?;

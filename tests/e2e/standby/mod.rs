@@ -45,6 +45,13 @@ fn wait_for_problem(site: &GroupSite, node: &str, words: &[&str]) -> Result<()> 
     })
 }
 
+/// Ends a supervisor in order, so that it unmounts and stores its checksums. `Process::stop` would kill a slow one.
+fn stop(site: &GroupSite, node: &str) -> Result<()> {
+    let supervisor = site.supervisor(node)?;
+    supervisor.signal(libc::SIGTERM);
+    wait_until("the supervisor ends", || Ok(!supervisor.alive()))
+}
+
 /// Ends all faults, and starts the supervisors that have ended. Returns the active node and its token.
 fn heal(site: &GroupSite, start: impl Fn(&str) -> Result<()>) -> Result<(String, u64)> {
     site.lab.heal()?;

@@ -8,7 +8,7 @@ use lab::testbed::{GROUP, GroupOptions, GroupSite};
 
 use super::copies::{flip_bit, set_aside, status, wait_for_role};
 use super::files::{ensure_equal_copies, mount, plain, shell, start, write_synced};
-use super::{BOTH, heal, run_ok, wait_for_problem, with_site};
+use super::{BOTH, heal, run_ok, stop, wait_for_problem, with_site};
 use crate::harness::wait_until;
 
 /// Adds a row, and ends without a checkpoint. So the row is only in the WAL.
@@ -36,14 +36,14 @@ fn file_in_the_mount_point_is_reported_and_kept(site: &GroupSite) -> Result<()> 
     let (active, _) = site.wait_until_redundant()?;
     let standby = GroupSite::other(&active);
     let stray = mount(site, standby).join("linked");
-    site.supervisor(standby)?.stop()?;
+    stop(site, standby)?;
     fs::write(&stray, "stray")?;
     start(site, standby)?;
     wait_for_role(site, standby, "standby")?;
     wait_for_problem(site, &active, &["the mount hides other files"])?;
     ensure!(fs::read(&stray)? == b"new");
 
-    site.supervisor(standby)?.stop()?;
+    stop(site, standby)?;
     ensure!(fs::read(&stray)? == b"stray");
     fs::remove_file(stray)?;
     heal(site, |node| start(site, node)).map(drop)
@@ -62,9 +62,9 @@ fn damaged_journal_is_reported_and_a_wrong_choice_keeps_the_database(site: &Grou
     let (newer, _) = site.wait_until_redundant()?;
     let stale = GroupSite::other(&newer);
     shell(&mount(site, &newer), "sqlite3 db 'pragma journal_mode = wal; create table t (x)'")?;
-    site.supervisor(stale)?.stop()?;
+    stop(site, stale)?;
     (0..3).try_for_each(|_| shell(&mount(site, &newer), INSERT).map(drop))?;
-    site.supervisor(&newer)?.stop()?;
+    stop(site, &newer)?;
     flip_bit(&site.storage(&newer).join("manifest/journal"), 300)?;
 
     BOTH.iter().try_for_each(|node| start(site, node))?;

@@ -17,7 +17,7 @@ use redirector_tables::address::ip;
 use xtask::step;
 
 use crate::harness::backends::{wait_for_port, wait_for_state};
-use crate::harness::views::{paths, problems};
+use crate::harness::views::{paths, problems, wait_for_event};
 use crate::harness::vips::neighbour;
 use crate::harness::{Cluster, REPLY_TIMEOUT, wait_until};
 
@@ -136,8 +136,7 @@ fn new_interface_gets_xdp(cluster: &mut Cluster) -> Result<()> {
     cluster.lab.client().ip(&["neighbour flush dev eth0"])?;
     wait_until_served(cluster)?;
     wait_until("all is well", || Ok(cluster.run("n1", &["status"])?.status.success()))?;
-    let events = cluster.run_ok("n1", &["get", "events"])?;
-    ensure!(events.contains("eth0 was recreated"), "{events}");
+    wait_for_event(cluster, "n1", "eth0 was recreated")?;
     dead_backend_is_noticed(cluster)
 }
 
@@ -220,7 +219,5 @@ fn lost_program_is_attached_again(cluster: &mut Cluster) -> Result<()> {
     // The node has released its VIPs, and must acquire them again.
     cluster.lab.client().ip(&["neighbour flush dev eth0"])?;
     wait_until_served(cluster)?;
-    let events = cluster.run_ok("n1", &["get", "events"])?;
-    ensure!(events.contains("eth0: the driver dropped the XDP program, reattached it"), "{events}");
-    Ok(())
+    wait_for_event(cluster, "n1", "eth0: the driver dropped the XDP program, reattached it")
 }

@@ -8,7 +8,7 @@ use lab::traffic::{ECHO_PORT, HTTP_PORT, upload};
 use redirector_ebpf::reason::Reason;
 
 use crate::harness::servers::set_mtu_probing;
-use crate::harness::views::paths;
+use crate::harness::views::{paths, wait_for_event};
 use crate::harness::{Cluster, WAIT_TIMEOUT, all_service_kinds, pool_of, targets, wait_until};
 
 #[test]
@@ -77,9 +77,8 @@ fn node_learns_the_mtu_behind_a_router() -> Result<()> {
         .run(|| targets.iter().try_for_each(|target| upload(*target, &body, WAIT_TIMEOUT).map(drop)))??;
     let paths = paths(&cluster, "n1")?;
     ensure!(paths.iter().all(|path| path.mtu == 1400), "{paths:#?}");
-    let events = cluster.run_ok("n1", &["get", "events"])?;
     for (router, backend) in [("10.77.0.1", "10.77.2.1"), ("fd77::1", "fd77::2:1")] {
-        ensure!(events.contains(&format!("the router {router} reports an MTU of 1400 towards {backend}")), "{events}");
+        wait_for_event(&cluster, "n1", &format!("the router {router} reports an MTU of 1400 towards {backend}"))?;
     }
     Ok(())
 }

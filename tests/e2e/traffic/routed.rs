@@ -17,7 +17,7 @@ fn all_services_reply_across_routers() -> Result<()> {
     let config = all_service_kinds(&topology, &["gue", "ipip"]);
     let cluster = Cluster::up(&topology, config)?;
     check_requests(&cluster)?;
-    check_datagrams(&cluster, b"one datagram", 12)?;
+    check_datagrams(&cluster, b"one datagram", 16)?;
     check_datagrams(&cluster, &[b'x'; 4000], 12)?;
     check_icmp_echo(&cluster)?;
     ports_without_service_are_rejected(&cluster)?;

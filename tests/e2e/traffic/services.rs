@@ -17,7 +17,7 @@ fn all_services_reply() -> Result<()> {
     let config = all_service_kinds(&topology, &["l2", "ipip", "gue"]);
     let cluster = Cluster::up(&topology, config)?;
     check_requests(&cluster)?;
-    check_datagrams(&cluster, b"one datagram", 12)?;
+    check_datagrams(&cluster, b"one datagram", 16)?;
     // Larger than any MTU: the client sends fragments, which must all reach the same backend.
     check_datagrams(&cluster, &[b'x'; 4000], 12)?;
     check_icmp_echo(&cluster)?;

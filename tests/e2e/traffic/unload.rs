@@ -1,11 +1,10 @@
 //! `load` and `unload`: the data plane without an agent, errors of loading, and complete removal.
 
 use std::collections::BTreeSet;
-use std::fs::Permissions;
+use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
-use std::{fs, io};
 
 use anyhow::{Context, Result, ensure};
 use aya::maps::loaded_maps;
@@ -42,13 +41,13 @@ fn unload_removes_everything(cluster: &Cluster) -> Result<()> {
     let ours = maps_of(cluster)?;
     let program = cluster.program("n1")?.context("no program was attached")?;
     ensure!(fs::metadata(cluster.pins("n1")?)?.mode() & 0o777 == 0o700, "other users can lock the pins");
-    ensure!(ours.len() > 20 && ours.is_subset(&maps()?) && programs()?.contains(&program), "{ours:?}, {program}");
+    ensure!(ours.len() > 20 && ours.is_subset(&maps()) && programs().contains(&program), "{ours:?}, {program}");
 
     cluster.run_ok("n1", &["unload"])?;
     ensure!(!cluster.pins("n1")?.exists(), "pins remain");
     // The kernel releases programs and maps with a delay.
     wait_until("nothing is attached", || Ok(cluster.program("n1")?.is_none()))?;
-    wait_until("program and maps are freed", || Ok(maps()?.is_disjoint(&ours) && !programs()?.contains(&program)))?;
+    wait_until("program and maps are freed", || Ok(maps().is_disjoint(&ours) && !programs().contains(&program)))?;
     let error = cluster.run_err("n1", &["unload"])?;
     ensure!(error.contains("nothing is loaded"), "{error}");
     Ok(())
@@ -163,10 +162,12 @@ fn maps_of(cluster: &Cluster) -> Result<BTreeSet<u32>> {
     Ok(ids)
 }
 
-fn maps() -> io::Result<BTreeSet<u32>> {
-    loaded_maps().map(|info| Ok(info.map_err(io::Error::other)?.id())).collect()
+/// Returns the ids of all maps of the machine. One that is freed during the walk gives an error, and is left out.
+fn maps() -> BTreeSet<u32> {
+    loaded_maps().flatten().map(|info| info.id()).collect()
 }
 
-fn programs() -> io::Result<BTreeSet<u32>> {
-    loaded_programs().map(|info| Ok(info.map_err(io::Error::other)?.id())).collect()
+/// The same for programs.
+fn programs() -> BTreeSet<u32> {
+    loaded_programs().flatten().map(|info| info.id()).collect()
 }

@@ -53,11 +53,14 @@ fn single_node_returns_to_its_old_binary_and_keeps_its_connections() -> Result<(
 fn guard_is_killed(site: &Site) -> Result<()> {
     site.install(&site.copy_of_old()?)?;
     site.start("n1", &upgrade_with(&["--watch", "1h"]))?;
-    site.wait_for_step("n1", MemberStep::Serving)?;
+    let trial = site.wait_for("n1", "the new binary serves", |status| {
+        status.in_turn().is_some_and(|member| member.step == MemberStep::Serving)
+    })?;
     site.cluster.lab.kill_agent("n1")?;
     wait_until("the agent on trial has ended with its guard", || Ok(site.status("n1").is_err()))?;
     site.cluster.lab.heal()?;
-    let status = site.wait_for_end("n1")?;
+    // A new agent first sees older states, such as the end of the upgrade before.
+    let status = site.wait_for("n1", "the upgrade ends", |status| status.id == trial.id && !status.is_active)?;
     ensure!(status.failure.as_ref().is_some_and(|failure| failure.contains("was restarted")), "{status:?}");
     site.ensure_runs("n1", &site.old)
 }

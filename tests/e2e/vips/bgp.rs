@@ -11,6 +11,7 @@ use lab::traffic::{HTTP_PORT, Load};
 use redirector_agent::vip::advertise::route::TABLE;
 
 use crate::harness::bird::{ROUTER, router_bird_config, routes, start_bird, start_bird_with_file, wait_for_next_hops};
+use crate::harness::consensus::wait_until_member;
 use crate::harness::examples::{
     SiteFiles, answering_host, apply_host_profiles, kill_nginx, replace_addresses, start_nginx, wait_until_all_is_well,
     with_logs,
@@ -100,6 +101,7 @@ fn nodes_out_of_service_withdraw_their_routes(cluster: &Cluster) -> Result<()> {
     for node in ["n1", "n3"] {
         cluster.lab.start_agent(node)?;
     }
+    wait_until_member(cluster, "n3")?;
     cluster.run_ok("n3", &["undrain", "n2"])?;
     wait_for_next_hops(cluster, &[1, 2, 3])
 }

@@ -42,6 +42,8 @@ fn three_clean_roots_become_a_redundant_cluster() -> Result<()> {
             witness_joins(&witness, &printed)?;
             upgrade_keeps_the_processes(nodes, &witness)
         })?;
+        // A drill needs more than redundancy: no node may be on its way in or out.
+        wait_for_success(nodes[0], "redirector drill --next --dry-run")?;
         nodes[0].run("systemctl start redirector-drill.service").map(drop)
     };
     with_journals(live(), &[nodes[0], nodes[1], nodes[2], &witness])?;

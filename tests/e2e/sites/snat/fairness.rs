@@ -97,11 +97,17 @@ fn run(lab: &Lab) -> Result<()> {
 fn abandon_connections(lab: &Lab, client: Ipv4Addr, ports: RangeInclusive<u16>) -> Result<usize> {
     /// Real clients repeat a SYN too.
     const ATTEMPTS: usize = 3;
+    /// Further rounds, without SYNs, for a server that is late to close what it has accepted.
+    const LATE_ROUNDS: usize = 16;
 
     let mut stranger = Stranger::new(lab, FLOODED_PORT)?;
+    let mut accepted = HashSet::<u16>::new();
     let mut abandoned = HashSet::new();
-    for _ in 0..ATTEMPTS {
-        let missing: Vec<u16> = ports.clone().filter(|port| !abandoned.contains(port)).collect();
+    for round in 0..ATTEMPTS + LATE_ROUNDS {
+        if round >= ATTEMPTS && accepted.is_subset(&abandoned) {
+            break;
+        }
+        let missing: Vec<u16> = ports.clone().filter(|port| round < ATTEMPTS && !abandoned.contains(port)).collect();
         let sources = missing.into_iter().map(|port| SocketAddrV4::new(client, port));
         stranger.flood_with_syns(sources, |stranger, source, segment| {
             if *source.ip() != client || !(segment.syn() || segment.fin()) {
@@ -109,6 +115,8 @@ fn abandon_connections(lab: &Lab, client: Ipv4Addr, ports: RangeInclusive<u16>) 
             }
             if segment.fin() {
                 abandoned.insert(source.port());
+            } else {
+                accepted.insert(source.port());
             }
             stranger.send_segment(source, ACK, Numbers::following(segment), &[])
         })?;
