@@ -34,7 +34,8 @@ fn explains(cause: &ClusterProblem, effect: &ClusterProblem, hosts: &BackendHost
     let is_same = cause.subject == effect.subject;
     let is_host = || hosts.get(&effect.subject) == Some(&cause.subject);
     match (cause.kind, effect.kind) {
-        (kind, NotRedundant) => kind.explains_lost_redundancy(),
+        // A node that replicates too late has a fault of its own, which lasts when the other one is repaired.
+        (kind, NotRedundant) => effect.subject == "cluster" && kind.explains_lost_redundancy(),
         (kind, NoQuorum) => separates_members(kind),
         (HeartbeatsLost, AgentPortBlocked) | (InterfaceDown | HostPolicy, LinkFaulty) => is_same,
         (InterfaceDown | LinkFaulty, NodeUnhealthy) => is_same,
@@ -74,5 +75,6 @@ mod tests {
         let with_others = [(NodeDown, "n2"), (BackendDown, "web/b1"), (ConnectionsFail, "web")];
         assert_eq!(kinds_after(&with_others), [NodeDown, BackendDown, ConnectionsFail]);
         assert_eq!(kinds_after(&[(NoQuorum, "n1"), (NotRedundant, "cluster")]), [NoQuorum]);
+        assert_eq!(kinds_after(&[(DriverDrops, "n1"), (NotRedundant, "n1")]), [DriverDrops, NotRedundant]);
     }
 }
