@@ -11,6 +11,7 @@ use redirector_policy::state::MemberState;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
+use super::connect::NodeAgent;
 use super::output::duration;
 use super::target::Node;
 
@@ -87,10 +88,7 @@ pub(super) struct RotateKeys {
 }
 
 impl RotateKeys {
-    pub(super) fn run(self) -> Result<()> {
-        let agent = self.node.agent()?;
-        let cluster = self.node.config()?.cluster;
-        agent.client().rotate_keys()?;
+    fn wait_for_end(&self, agent: &NodeAgent) -> Result<()> {
         let until = Time::now() + self.wait;
         while agent.consensus()?.rotates_keys {
             if Time::now() > until {
@@ -102,6 +100,21 @@ impl RotateKeys {
             }
             thread::sleep(POLL_INTERVAL);
         }
+        Ok(())
+    }
+
+    pub(super) fn run(self) -> Result<()> {
+        let agent = self.node.agent()?;
+        let cluster = self.node.config()?.cluster;
+        if let Err(error) = agent.client().rotate_keys() {
+            if !agent.consensus()?.rotates_keys {
+                return Err(error.into());
+            }
+            // The keys of the earlier rotation may be among the stolen ones, so it cannot stand in for this one.
+            self.wait_for_end(&agent).context("an earlier rotation has not ended: run this command again after it")?;
+            agent.client().rotate_keys()?;
+        }
+        self.wait_for_end(&agent)?;
         let members = agent.consensus()?.members;
         let down: Vec<&str> = members
             .iter()

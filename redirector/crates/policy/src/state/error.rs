@@ -38,7 +38,7 @@ pub enum CommandError {
     OtherKind(NodeId),
     #[error("{} is a witness and cannot own slots", name(*.0))]
     Witness(NodeId),
-    #[error("the keys are being replaced: wait until all members have taken each step")]
+    #[error("the keys are being replaced, so this command did nothing: run it again when that rotation has ended")]
     KeyIsChanging,
     #[error("an upgrade is running: `redirector upgrade follow` shows it, and `redirector upgrade abort` ends it")]
     Upgrading,
