@@ -85,7 +85,7 @@ impl Node {
             tracing::warn!("this node is no longer a cluster member: stop its agent, and run `redirector unload`");
         }
         self.controller.set_removed(is_removed);
-        if !self.record().may_lead() {
+        if is_removed {
             self.outputs.push_back(Output::Resign);
         }
     }

@@ -77,6 +77,11 @@ impl Node {
             self.report(delivered.as_ref(), self.is_sending_flows(context), now);
         }
 
+        // A lossy link may lose the transfer too, so each tick repeats it.
+        if !self.record().may_lead() {
+            self.outputs.push_back(Output::Resign);
+        }
+
         // The end of the deferral depends on the alive bits and on the time, and no commit announces it.
         if self.reconciler.awaited().is_some() {
             self.steps.schedule(Step::ReadState);
