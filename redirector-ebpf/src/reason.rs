@@ -82,7 +82,7 @@ reasons! {
     ClientNotAllowed "client-not-allowed" Drop "The source is in none of the service's `clients`.";
     ShedNewFlow "shed-new-flow" Drop "A new flow, denied by the shed level.";
     ShedEstablished "shed-established" Drop "A packet of the lowest priority at the highest shed level.";
-    NewFlowLimit "new-flow-limit" Drop "Too many new flows on this CPU.";
+    NewFlowLimit "new-flow-limit" Drop "Too many new flows of this service on this CPU.";
     SourceLimit "source-limit" Drop "Too many new flows from this source prefix.";
     SnatCheckReply "snat-check-reply" Pass "The reply to a health check from this node's source address.";
     SnatUnknownReply "snat-unknown-reply" Drop "A packet to a source address that belongs to no flow.";
@@ -90,6 +90,7 @@ reasons! {
     SnatNotReady "snat-not-ready" Drop "A new flow, while this node has no source address that it may use.";
     SnatOutOfState "snat-out-of-state" Drop "A segment that belongs to an earlier connection on its source port.";
     SnatContention "snat-contention" Drop "Another CPU took the flow's entry or source port at the same moment.";
+    SnatNoIdentification "snat-no-identification" Drop "A fragment for whose packet no identification is free at its backend.";
     SnatSynDeferred "snat-syn-deferred" Drop "The refusal of a pool's last backend; the client's retransmission goes to the backup pool.";
     SnatSynRefused "snat-syn-refused" Drop "A backend's refusal of a SYN; the client's retransmission goes to another backend.";
     SnatOneWayReply "snat-one-way-reply" Drop "A reply to a service with the scheduler `per-datagram` in mode `snat`.";
@@ -122,7 +123,7 @@ reasons! {
     Decapsulated "decapsulated" Pass "A tunnel packet, decapsulated for this host.";
     FlowInsertLimit "flow-insert-limit" Pass "A flow was served but not inserted, because of the insert limit.";
     FlowBucketFull "flow-bucket-full" Pass "A flow was served but not inserted: both its buckets are full.";
-    FlowEvicted "flow-evicted" Pass "A new flow replaced an unassured or expired one.";
+    FlowEvicted "flow-evicted" Pass "A new flow replaced an unassured or expired one, or one of a service that fills the table.";
     FlowInserted "flow-inserted" Pass "A new flow was inserted.";
     NoPathAlive "no-path-alive" Pass "No path of the backend is alive; the packet was rerouted or took the fallback path.";
     FlowEventLost "flow-event-lost" Pass "A flow event was lost: the ring buffer to the agent is full.";

@@ -49,3 +49,18 @@ pub(crate) fn store_volatile<T>(target: &mut T, value: T) {
     // SAFETY: a reference is valid and aligned, and the stored types need no drop.
     unsafe { target.write_volatile(value) }
 }
+
+/// Returns the same index, but unknown to the compiler, which then neither unrolls a loop over it nor computes with it earlier.
+/// The verifier still knows it.
+#[inline(always)]
+pub fn barrier_index(index: usize) -> usize {
+    #[cfg(target_arch = "bpf")]
+    {
+        let mut hidden = index;
+        // SAFETY: changes nothing.
+        unsafe { core::arch::asm!("{0} += 0", inout(reg) hidden, options(nomem, nostack)) };
+        hidden
+    }
+    #[cfg(not(target_arch = "bpf"))]
+    index
+}

@@ -1,12 +1,14 @@
 //! Finds buckets and records in the segments of the flow tables.
 
 use redirector_ebpf::atomic::SharedU64;
-use redirector_ebpf::tables::flow::Timestamp;
+use redirector_ebpf::tables::eviction::{FlowTable, Victim};
+use redirector_ebpf::tables::flow::{FlowRecord, WAYS};
 use redirector_ebpf::tables::flow_layout::{FlowLayout, FlowSegment, SEGMENT_BUCKETS, SEGMENT_ENTRIES, SharedLayout};
 use redirector_ebpf::tables::load::ENTRIES_PER_WORD;
 use redirector_ebpf::tables::{Bucket, FlowRecord4, FlowRecord6};
+use redirector_ebpf::verifier::barrier_index;
 
-use super::maps;
+use super::{clock, maps};
 
 #[inline(always)]
 fn segment4(number: u32) -> Option<*mut FlowSegment<FlowRecord4>> {
@@ -56,13 +58,16 @@ pub(super) fn record6<'a>(index: u32) -> Option<&'a mut FlowRecord6> {
     Some(unsafe { &mut (*segment).records[remainder::<SEGMENT_ENTRIES>(index)] })
 }
 
+#[inline(always)]
+fn records_of<'a, R>(segment: *mut FlowSegment<R>, bucket: u32) -> &'a [R; WAYS] {
+    // SAFETY: as above.
+    &unsafe { &(*segment).records }.as_chunks().0[remainder::<SEGMENT_BUCKETS>(bucket)]
+}
+
 /// Returns `index % N`. The compiler must not compute it earlier: older verifiers forget the bounds of a spilled number.
 #[inline(always)]
 fn remainder<const N: usize>(index: u32) -> usize {
-    let mut index = index as usize;
-    // SAFETY: changes nothing.
-    unsafe { core::arch::asm!("{0} += 0", inout(reg) index, options(nomem, nostack)) };
-    index % N
+    barrier_index(index as usize) % N
 }
 
 #[inline(always)]
@@ -84,10 +89,51 @@ pub(super) extern "C" fn search_flows6(flow_bits: u64) -> u32 {
     search(true, flow_bits).unwrap_or(u32::MAX)
 }
 
-/// Runs [`Bucket::eviction_rank`], as a global function too.
+/// The flow table of IPv4 or of IPv6.
+struct Family<const V6: bool>;
+
+impl<const V6: bool> FlowTable for Family<V6> {
+    #[inline(always)]
+    fn bucket(&self, index: u32) -> Option<&Bucket> {
+        bucket(V6, index)
+    }
+
+    #[inline(always)]
+    fn records(&self, index: u32) -> Option<impl Fn(usize) -> Option<FlowRecord>> {
+        let number = index / SEGMENT_BUCKETS as u32;
+        let v4 = if V6 { None } else { Some(records_of(segment4(number)?, index)) };
+        let v6 = if V6 { Some(records_of(segment6(number)?, index)) } else { None };
+        Some(move |way: usize| Some(if V6 { v6?[way % WAYS].record() } else { v4?[way % WAYS].record() }))
+    }
+
+    #[inline(always)]
+    fn timeouts(&self) -> Option<&[u32; 8]> {
+        Some(&maps::LOCAL_NODE.get(0)?.idle)
+    }
+
+    #[inline(always)]
+    fn is_spare(&self, index: u32) -> bool {
+        layout(V6).newest().is_spare(index)
+    }
+}
+
+#[inline(always)]
+fn choose_victim(table: &impl FlowTable, index: u32, service: u32) -> Victim {
+    let Some(eviction) = maps::EVICTION.get_ptr_mut(0) else { return Victim::NONE };
+    // SAFETY: a per-CPU value that only this function uses.
+    unsafe { &mut *eviction }.choose(table, index, service as u16, clock::timestamp())
+}
+
+/// Chooses the IPv4 entry to evict, as a global function too.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(super) extern "C" fn eviction_rank(v6: u32, index: u32, seconds: u64, milliseconds: u64) -> u32 {
-    let (Some(bucket), Some(node)) = (bucket(v6 != 0, index), maps::LOCAL_NODE.get(0)) else { return 0 };
-    bucket.eviction_rank(&node.idle, Timestamp { now: 0, seconds, milliseconds })
+pub(super) extern "C" fn choose_victim4(index: u32, service: u32) -> u32 {
+    choose_victim(&Family::<false>, index, service).0
+}
+
+/// The same for IPv6.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(super) extern "C" fn choose_victim6(index: u32, service: u32) -> u32 {
+    choose_victim(&Family::<true>, index, service).0
 }

@@ -25,10 +25,9 @@ pub(crate) enum ErrorKind {
     InterfaceMissing,
     AdjustHead,
     AdjustTail,
-    StoreFragment,
 }
 
-const _: () = assert!(ErrorKind::StoreFragment as usize + 1 == ERROR_KINDS);
+const _: () = assert!(ErrorKind::AdjustTail as usize + 1 == ERROR_KINDS);
 
 /// Records an error. `detail` is a number for its line, such as the result of a helper.
 ///
@@ -75,8 +74,6 @@ extern "C" fn write_line(index: u32, _context: *mut c_void) -> i64 {
         error!("bpf_xdp_adjust_head failed errno={} packets={}", -detail, packets);
     } else if is(ErrorKind::AdjustTail) {
         error!("bpf_xdp_adjust_tail failed errno={} packets={}", -detail, packets);
-    } else if is(ErrorKind::StoreFragment) {
-        error!("cannot store a decision in FRAGMENTS errno={} packets={}", -detail, packets);
     }
     0
 }

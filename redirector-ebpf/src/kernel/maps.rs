@@ -3,7 +3,7 @@
 use aya_ebpf::Global;
 use aya_ebpf::bindings::{bpf_fib_lookup, bpf_timer};
 use aya_ebpf::btf_maps::{
-    Array, ArrayOfMaps, DevMap, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerCpuHashMap, ProgramArray, RingBuf,
+    Array, ArrayOfMaps, DevMap, HashMap, LpmTrie, PerCpuArray, PerCpuHashMap, ProgramArray, RingBuf,
 };
 use aya_ebpf::macros::btf_map;
 use redirector_ebpf::abi::{
@@ -15,8 +15,10 @@ use redirector_ebpf::packet::Address;
 use redirector_ebpf::pipeline::PacketContext;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::client_sequence::{SEQUENCE_CELLS, SequenceCell};
+use redirector_ebpf::tables::eviction::Eviction;
 use redirector_ebpf::tables::flow_event::FlowEvent;
 use redirector_ebpf::tables::flow_layout::{FlowSegment, SEGMENTS, SharedLayout};
+use redirector_ebpf::tables::fragment::{FRAGMENT_SETS, FragmentSet};
 use redirector_ebpf::tables::liveness::{
     HeartbeatConfig, LINKS, LinkRx, LinkTx, LocalStatus, SuspectLatch, TimerState, TrackedPeerCell,
 };
@@ -26,16 +28,16 @@ use redirector_ebpf::tables::nat::NAT_PORTS;
 use redirector_ebpf::tables::passive_check::SYN_RECORDS as SYN_RECORD_COUNT;
 use redirector_ebpf::tables::path_monitor::{MONITORS, PathMonitorConfig, PathMonitorRx, PathMonitorTx};
 use redirector_ebpf::tables::service_cache::{LISTED_WORDS, SETS, ServiceCacheSet};
-use redirector_ebpf::tables::snat::{PORT_TABLE_SIZE, PortClaims, SAVED_SYNS, SavedSyn};
+use redirector_ebpf::tables::snat::{PORT_TABLE_SIZE, PortClaims, PortShare, SAVED_SYNS, SavedSyn};
 use redirector_ebpf::tables::trace::{CapturedPacket, PackedTrace, TraceFilter};
 use redirector_ebpf::tables::{
-    BUDGETS as RATE_LIMIT_COUNT, Backend, ClosedService, FlowRecord4, FlowRecord6, FragmentKey, LocalNode, MaglevEntry,
-    NatKey, NatSource, NeighbourKey, NodeSet, Path, PathTcpStats, Pool, PoolOverride, Route, RouteRanges, SegmentId,
-    Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
+    Backend, ClosedService, FlowRecord4, FlowRecord6, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, NodeSet,
+    Path, PathTcpStats, Pool, PoolOverride, RATE_LIMITS as RATE_LIMIT_COUNT, Route, RouteRanges, SegmentId, Service,
+    ServiceKey, Slot, Traffic, Vip, XdpInterface,
 };
 
 /// Number of kinds of errors that the programs log.
-pub(crate) const ERROR_KINDS: usize = 7;
+pub(crate) const ERROR_KINDS: usize = 6;
 
 /// The errors of one kind.
 #[repr(C)]
@@ -318,17 +320,25 @@ pub(crate) static SNAT_SYNS: Array<SavedSyn, SAVED_SYNS> = Array::new();
 #[btf_map]
 pub(crate) static SNAT_PORTS: ArrayOfMaps<Array<PortClaims, PORT_TABLE_SIZE, MMAPABLE>, 2> = ArrayOfMaps::new();
 
+/// The source ports that only one service may use, by service. Written by the agent.
+#[btf_map]
+pub(crate) static PORT_SHARES: Array<PortShare, 1> = Array::new();
+
+/// The state of the choice of a flow entry to evict. Invalid between packets. Written by XDP.
+#[btf_map]
+pub(crate) static EVICTION: PerCpuArray<Eviction, 1> = PerCpuArray::new();
+
 /// Flow events for the agent, which replicates them. Written by XDP.
 #[btf_map]
 pub(crate) static FLOW_EVENTS: RingBuf<FlowEvent, { 1 << 20 }> = RingBuf::new();
 
 /// Decisions for fragmented packets. Written by XDP.
 #[btf_map]
-pub(crate) static FRAGMENTS: LruHashMap<FragmentKey, u64, 8192> = LruHashMap::new();
+pub(crate) static FRAGMENTS: Array<FragmentSet, FRAGMENT_SETS, MMAPABLE> = Array::new();
 
-/// Rate limits of each CPU. Written by XDP.
+/// Rate limits of each CPU, by service. Written by XDP.
 #[btf_map]
-pub(crate) static RATE_LIMITS: PerCpuArray<u64, { RATE_LIMIT_COUNT as usize }> = PerCpuArray::new();
+pub(crate) static RATE_LIMITS: PerCpuArray<[SharedU64; RATE_LIMIT_COUNT], 1> = PerCpuArray::new();
 
 /// How many of the highest shed levels do not apply on each CPU. Written by the agent.
 #[btf_map]

@@ -1,5 +1,6 @@
 //! The parts that exist only in the kernel: packets as pointers, tables as maps, and the programs.
 
+mod clock;
 mod flow_event;
 mod flow_table;
 mod frame;
@@ -113,7 +114,7 @@ pub(crate) fn redirector_transmit(ctx: XdpContext) -> u32 {
     let context = unsafe { &mut *context };
     let verdict = pipeline::transmit_packet(&mut XdpFrame::new(&ctx), &MapTables::new(&ctx), context);
     if verdict.reason == Reason::ReplyViaKernel {
-        return unsent_reply::hand_over(&ctx);
+        return unsent_reply::hand_over(&ctx, context.service_id());
     }
     xdp_action(verdict)
 }
@@ -126,7 +127,7 @@ pub(crate) fn redirector_nat(ctx: XdpContext) -> u32 {
     // SAFETY: as above.
     let context = unsafe { &mut *context };
     match pipeline::nat::translate(&mut XdpFrame::new(&ctx), &MapTables::new(&ctx), context) {
-        Verdict { reason: Reason::NatReplyUnresolved, .. } => unsent_reply::hand_over(&ctx),
+        Verdict { reason: Reason::NatReplyUnresolved, .. } => unsent_reply::hand_over(&ctx, context.service_id()),
         verdict => xdp_action(verdict),
     }
 }
@@ -159,7 +160,9 @@ pub(crate) fn redirector_nat_reply(ctx: XdpContext) -> u32 {
     // SAFETY: as above.
     let context = unsafe { &mut *context };
     match pipeline::nat::reply::run(&mut XdpFrame::new(&ctx), &MapTables::new(&ctx), context) {
-        Some(Verdict { reason: Reason::NatReplyUnresolved, .. }) => unsent_reply::hand_over(&ctx),
+        Some(Verdict { reason: Reason::NatReplyUnresolved, .. }) => {
+            unsent_reply::hand_over(&ctx, context.reply_service)
+        }
         // Read again: for the reasons that it knows here, LLVM emits a jump out of the program that the verifier rejects.
         Some(verdict) => {
             context.verdict = verdict;

@@ -134,12 +134,34 @@ extern "C" fn try_next_port(_: u64, ctx: *const XdpContext) -> u64 {
     (!goes_on).into()
 }
 
+/// The body of the search for an identification. Returns 1 to end the loop.
+extern "C" fn try_next_identification(_: u64, ctx: *const XdpContext) -> u64 {
+    let Some(context) = maps::PACKET_CONTEXT.get_ptr_mut(0) else { return 1 };
+    // SAFETY: the caller of the loop has lent both values.
+    let goes_on = unsafe { snat::try_next_identification(&MapTables::new(&*ctx), &mut *context) };
+    (!goes_on).into()
+}
+
 /// The body of the search for a backend. Returns 1 to end the loop.
 extern "C" fn try_next_backend(_: u64, ctx: *const XdpContext) -> u64 {
     let Some(context) = maps::PACKET_CONTEXT.get_ptr_mut(0) else { return 1 };
     // SAFETY: the caller of the loop has lent both values.
     let goes_on = unsafe { backend_search::try_next_backend(&MapTables::new(&*ctx), &mut *context) };
     (!goes_on).into()
+}
+
+/// Runs one of these bodies at most `steps` times, and lends it the context.
+#[inline(always)]
+fn search(
+    ctx: *const XdpContext,
+    context: &mut PacketContext,
+    steps: u32,
+    body: extern "C" fn(u64, *const XdpContext) -> u64,
+) {
+    barrier_ref(context);
+    // SAFETY: the callback has the signature that the helper expects, and `ctx` is on this program's stack.
+    unsafe { bpf_loop(steps, body as *mut c_void, ctx.cast_mut().cast(), 0) };
+    barrier_ref(context);
 }
 
 /// Returns the packet context for the shared programs, which learn the packet's interface from it.
@@ -307,20 +329,17 @@ impl Subprograms for MapTables<'_> {
 
     #[inline(always)]
     fn search_backends(&self, context: &mut PacketContext) {
-        let ctx: *const XdpContext = self.ctx;
-        barrier_ref(context);
-        // SAFETY: the callback has the signature that the helper expects, and `ctx` is on this program's stack.
-        unsafe { bpf_loop(backend_search::STEPS_MAX, try_next_backend as *mut c_void, ctx.cast_mut().cast(), 0) };
-        barrier_ref(context);
+        search(self.ctx, context, backend_search::STEPS_MAX, try_next_backend);
     }
 
     #[inline(always)]
     fn search_ports(&self, context: &mut PacketContext) {
-        let ctx: *const XdpContext = self.ctx;
-        barrier_ref(context);
-        // SAFETY: the callback has the signature that the helper expects, and `ctx` is on this program's stack.
-        unsafe { bpf_loop(snat::TRIES, try_next_port as *mut c_void, ctx.cast_mut().cast(), 0) };
-        barrier_ref(context);
+        search(self.ctx, context, snat::TRIES, try_next_port);
+    }
+
+    #[inline(always)]
+    fn search_identifications(&self, context: &mut PacketContext) {
+        search(self.ctx, context, snat::TRIES, try_next_identification);
     }
 
     #[inline(always)]

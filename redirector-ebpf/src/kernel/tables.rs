@@ -2,19 +2,20 @@
 
 use aya_ebpf::btf_maps::lpm_trie::Key;
 use aya_ebpf::helpers::bpf_ktime_get_ns;
-use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
 use aya_ebpf::programs::XdpContext;
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::decap::{DecapParams, DecapTables};
 use redirector_ebpf::packet::{Address, Tuple};
+use redirector_ebpf::pipeline::admission;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::client_sequence::SequenceCell;
+use redirector_ebpf::tables::eviction::Victim;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, SharedRecord, Timestamp};
 use redirector_ebpf::tables::flow_layout::FlowLayout;
-use redirector_ebpf::tables::liveness::{TimerState, link};
+use redirector_ebpf::tables::liveness::link;
 use redirector_ebpf::tables::load::{BackendLoad, PoolClocks};
 use redirector_ebpf::tables::path::alive;
-use redirector_ebpf::tables::snat::{Places, PortClaims, SavedSyn};
+use redirector_ebpf::tables::snat::{Places, PortClaims, PortShare, SavedSyn};
 use redirector_ebpf::tables::{
     Backend, Bucket, ClosedService, DeniedKey, ForwardedBy, FragmentKey, HeartbeatConfig, HeldVip, LinkRx, LinkTx,
     LocalNode, LocalStatus, MaglevEntry, NatKey, NatSource, NeighbourKey, NodeSet, Path, PathMonitorConfig,
@@ -23,8 +24,7 @@ use redirector_ebpf::tables::{
 };
 
 use super::flow_table::{self, record4, record6};
-use super::log::{self, ErrorKind};
-use super::{flow_event, maps, route};
+use super::{clock, flow_event, maps, route};
 
 /// A node's maps.
 pub(crate) struct MapTables<'a> {
@@ -74,6 +74,39 @@ fn count_connection(service: u32, backend: u32) -> u32 {
     count(maps::SERVICE_TRAFFIC.get_ptr_mut(Traffic::ALL_SERVICES));
     count(maps::BACKEND_TRAFFIC.get_ptr_mut(backend).map(<*mut _>::cast));
     0
+}
+
+/// Reads the table of fragments. It is a global function, which the verifier checks once for all callers.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn find_fragment(key: u64) -> u64 {
+    let key = FragmentKey(key);
+    maps::FRAGMENTS.get(key.set()).map_or(0, |set| set.get(key))
+}
+
+/// Writes to that table, likewise. A global function must return a number.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn store_fragment(key: u64, word: u64, owner: u32) -> u32 {
+    let key = FragmentKey(key);
+    maps::FRAGMENTS.get(key.set()).map(|set| set.insert(key, word, owner as u16)).is_some().into()
+}
+
+/// Counts an event against a rate limit, as a global function too.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn try_acquire(service: u32, limit: u32, rate: u32) -> u32 {
+    let word = maps::RATE_LIMITS.get(service).map(|limits| &limits[limit as usize % limits.len()]);
+    admission::try_acquire(word, rate, clock::now()).into()
+}
+
+/// The same for the limit of a source prefix.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn try_acquire_for_source(service: u32, prefix: u64) -> u32 {
+    let Some(node) = maps::LOCAL_NODE.get(0) else { return 1 };
+    let cell = |index| maps::SOURCE_LIMITS.get_ptr_mut(index).map(word);
+    admission::try_acquire_for_source(node, service as u16, prefix, clock::now(), cell).into()
 }
 
 /// Converts a map's word into a shared one.
@@ -275,8 +308,9 @@ impl Tables for MapTables<'_> {
     }
 
     #[inline(always)]
-    fn eviction_rank(&self, v6: bool, index: u32, now: Timestamp) -> u32 {
-        flow_table::eviction_rank(v6.into(), index, now.seconds, now.milliseconds)
+    fn choose_victim(&self, v6: bool, index: u32, service: u16) -> Victim {
+        let service = service.into();
+        Victim(if v6 { flow_table::choose_victim6(index, service) } else { flow_table::choose_victim4(index, service) })
     }
 
     #[inline(always)]
@@ -329,6 +363,11 @@ impl Tables for MapTables<'_> {
     }
 
     #[inline(always)]
+    fn port_share(&self, service: u16) -> PortShare {
+        maps::PORT_SHARES.get(service.into()).copied().unwrap_or_default()
+    }
+
+    #[inline(always)]
     fn emit_flow_event(&self, v6: bool, index: u32, entry: FlowEntry) {
         flow_event::emit(v6, index, entry, self.timestamp().now);
     }
@@ -354,22 +393,18 @@ impl Tables for MapTables<'_> {
     }
 
     #[inline(always)]
-    fn fragment(&self, key: &FragmentKey) -> u64 {
-        // SAFETY: copied at once.
-        unsafe { maps::FRAGMENTS.get(key).copied() }.unwrap_or(0)
+    fn fragment(&self, key: FragmentKey) -> u64 {
+        find_fragment(key.0)
     }
 
     #[inline(always)]
-    fn store_fragment(&self, key: &FragmentKey, decision: u64) {
-        // A full table evicts its least recently used entry.
-        if let Err(result) = maps::FRAGMENTS.insert(key, decision, 0) {
-            log::record(ErrorKind::StoreFragment, result.into());
-        }
+    fn store_fragment(&self, key: FragmentKey, word: u64, owner: u16) {
+        store_fragment(key.0, word, owner.into());
     }
 
     #[inline(always)]
-    fn rate_limit(&self, budget: RateLimit) -> Option<&SharedU64> {
-        maps::RATE_LIMITS.get_ptr_mut(budget as u32).map(word)
+    fn rate_limit(&self, service: u16, limit: RateLimit) -> Option<&SharedU64> {
+        Some(&maps::RATE_LIMITS.get(service.into())?[limit as usize])
     }
 
     #[inline(always)]
@@ -378,22 +413,23 @@ impl Tables for MapTables<'_> {
     }
 
     #[inline(always)]
-    fn source_limit(&self, cell: u32) -> Option<&SharedU64> {
-        maps::SOURCE_LIMITS.get_ptr_mut(cell).map(word)
+    fn try_acquire(&self, service: u16, limit: RateLimit, rate: u32) -> bool {
+        try_acquire(service.into(), limit as u32, rate) != 0
+    }
+
+    #[inline(always)]
+    fn try_acquire_for_source(&self, service: u16, prefix: u64) -> bool {
+        try_acquire_for_source(service.into(), prefix) != 0
     }
 
     #[inline(always)]
     fn now(&self) -> u64 {
-        // SAFETY: the helper has no arguments.
-        unsafe { bpf_ktime_get_coarse_ns() }
+        clock::now()
     }
 
     #[inline(always)]
     fn timestamp(&self) -> Timestamp {
-        match maps::TIMER_STATE.get(0).and_then(TimerState::timestamp) {
-            Some(instant) => instant,
-            None => Timestamp::at(self.now()),
-        }
+        clock::timestamp()
     }
 
     #[inline(always)]

@@ -3,20 +3,38 @@
 //! The kernel would treat them as packets of another host. It drops those if forwarding is off, if `rp_filter` is strict, or
 //! if the firewall's forward policy says so. The agent sends them as packets of this host.
 
+use aya_ebpf::bindings::BPF_RB_AVAIL_DATA;
 use aya_ebpf::bindings::xdp_action::{XDP_DROP, XDP_PASS};
-use aya_ebpf::helpers::{bpf_ktime_get_ns, bpf_xdp_get_buff_len, bpf_xdp_load_bytes};
+use aya_ebpf::helpers::{bpf_ktime_get_ns, bpf_ringbuf_query, bpf_xdp_get_buff_len, bpf_xdp_load_bytes};
 use aya_ebpf::programs::XdpContext;
 use redirector_ebpf::abi::UNSENT_REPLY_BYTES;
+use redirector_ebpf::pipeline::admission;
+use redirector_ebpf::tables::{RateLimit, Tables as _, UNSENT_REPLIES_PER_S};
 
 use super::maps;
+use super::tables::MapTables;
 
 /// An agent whose keepalive is older may have ended.
 const KEEPALIVE_AGE_MAX_NS: u64 = 500_000_000;
 
+/// The queue is crowded with this many bytes: half of its size.
+const CROWDED_BYTES: u64 = 1 << 18;
+
 /// Copies the frame for the agent, and returns the action for the driver. If the agent may not send the reply, the kernel
 /// gets it too: a duplicate does less harm than a loss.
 #[inline(never)]
-pub(super) fn hand_over(ctx: &XdpContext) -> u32 {
+pub(super) fn hand_over(ctx: &XdpContext, service: u16) -> u32 {
+    // SAFETY: the map is a ring buffer.
+    let queued =
+        unsafe { bpf_ringbuf_query((&raw const maps::UNSENT_REPLIES).cast_mut().cast(), BPF_RB_AVAIL_DATA.into()) };
+    // The resets for a flood at one service must leave room for the replies of the others.
+    if queued >= CROWDED_BYTES {
+        let tables = MapTables::new(ctx);
+        let limit = tables.rate_limit(service, RateLimit::UnsentReplies);
+        if !admission::try_acquire(limit, UNSENT_REPLIES_PER_S, tables.now()) {
+            return XDP_PASS;
+        }
+    }
     let Some(record) = maps::UNSENT_SCRATCH.get_ptr_mut(0) else { return XDP_PASS };
     // SAFETY: the context is this program's own.
     let mut last = unsafe { bpf_xdp_get_buff_len(ctx.ctx) }.wrapping_sub(1);

@@ -78,17 +78,16 @@ pub fn is_client_allowed<T: Tables>(tables: &T, context: &PacketContext) -> bool
 /// # Errors
 /// - [`DenyReason::Level`] if the flow's priority is being shed.
 /// - [`DenyReason::Source`] if its source exceeds the rate limit per source.
-/// - [`DenyReason::NewFlows`] if all new flows together exceed the node's rate limit.
+/// - [`DenyReason::NewFlows`] if all new flows of the service exceed the rate limit.
 #[inline(always)]
 pub fn new_flow<T: Tables>(tables: &T, node: &LocalNode, service: &Service, packet: &Packet) -> Result<(), DenyReason> {
     let class = class(service, packet);
     if is_shed(class, node.shed_level) && class > tables.shed_relief() {
         Err(DenyReason::Level)
-    } else if node.new_flows_per_source != 0 && !try_acquire_for_source(tables, node, packet) {
+    } else if node.new_flows_per_source != 0 && !tables.try_acquire_for_source(service.id, source_prefix(packet)) {
         // Before the limit of all flows, so that one source cannot use that up.
         Err(DenyReason::Source)
-    } else if node.new_flows != 0 && !try_acquire(tables.rate_limit(RateLimit::NewFlows), node.new_flows, tables.now())
-    {
+    } else if !is_within_limit(tables, service.id, RateLimit::NewFlows, node.new_flows) {
         Err(DenyReason::NewFlows)
     } else {
         Ok(())
@@ -108,18 +107,35 @@ pub fn any<T: Tables>(tables: &T, node: &LocalNode, service: &Service, packet: &
     }
 }
 
-/// Counts a new flow against the limit of its source prefix: /24 for IPv4, /56 for IPv6.
+/// Counts one event against a service's limit of `rate` per second; 0: no limit. Returns whether it is within the limit.
+#[inline(always)]
+pub fn is_within_limit<T: Tables>(tables: &T, service: u16, limit: RateLimit, rate: u32) -> bool {
+    rate == 0 || tables.try_acquire(service, limit, rate)
+}
+
+/// Returns the /24 or the /56 of the packet's source.
+#[inline(always)]
+fn source_prefix(packet: &Packet) -> u64 {
+    let src = &packet.tuple.src;
+    if packet.v6 { u64::from_be(src.pair(0)) & !0xff } else { u64::from(u32::from_be(src.words[0]) & !0xff) }
+}
+
+/// Counts a new flow against the limit of its source prefix at its service. Returns whether it is within the limit.
 ///
 /// Prefixes share cells, and each shifts the clock by its hash. So the time of another prefix in the cell looks long
 /// past. A flood from forged sources then only restarts the counts, and uses up the limit of no other prefix.
 #[inline(always)]
-fn try_acquire_for_source<T: Tables>(tables: &T, node: &LocalNode, packet: &Packet) -> bool {
-    let src = &packet.tuple.src;
-    let prefix =
-        if packet.v6 { u64::from_be(src.pair(0)) & !0xff } else { u64::from(u32::from_be(src.words[0]) & !0xff) };
-    let hash = mix(prefix.wrapping_mul(node.hash_key[0] | 1), node.hash_key[1] | 1, node.hash_key[2] | 1);
-    let now = tables.now().wrapping_add(hash);
-    try_acquire(tables.source_limit(hash as u32 & (SOURCE_CELLS as u32 - 1)), node.new_flows_per_source, now)
+pub fn try_acquire_for_source<'a>(
+    node: &LocalNode,
+    service: u16,
+    prefix: u64,
+    now: u64,
+    cell: impl Fn(u32) -> Option<&'a SharedU64>,
+) -> bool {
+    let sum = prefix.wrapping_mul(node.hash_key[0] | 1).wrapping_add(service.into());
+    let hash = mix(sum, node.hash_key[1] | 1, node.hash_key[2] | 1);
+    let now = now.wrapping_add(hash);
+    try_acquire(cell(hash as u32 & (SOURCE_CELLS as u32 - 1)), node.new_flows_per_source, now)
 }
 
 /// Counts one event against a limit of `rate` per second. Returns whether it is within the limit. The burst is a tenth

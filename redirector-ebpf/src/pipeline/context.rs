@@ -8,7 +8,7 @@ use crate::heartbeat::Heartbeat;
 use crate::packet::{Packet, Tuple};
 use crate::reason::Verdict;
 use crate::tables::snat::Binding;
-use crate::tables::{ForwardedBy, Service, Tables};
+use crate::tables::{ForwardedBy, FragmentKey, Service, Tables};
 use crate::verifier::store_volatile;
 
 /// What the stages found out about a packet. It is counted, traced, and shown by `why`.
@@ -24,6 +24,10 @@ pub struct PacketContext {
     pub unverified: Option<UnverifiedForward>,
     /// Its service.
     pub service: Option<Service>,
+    /// For a backend's reply, the id of its service; otherwise 0.
+    pub reply_service: u16,
+    /// For a fragment, the key that all fragments of its packet have.
+    pub fragment_key: FragmentKey,
     /// Its slot, if an owner was needed.
     pub slot: u32,
     /// Version of the slot, which goes into the forward header.
@@ -92,6 +96,12 @@ impl Summation {
 }
 
 impl PacketContext {
+    /// Returns the id of the service to which the packet's use of shared resources is charged; 0: none.
+    #[inline(always)]
+    pub fn service_id(&self) -> u16 {
+        self.service.as_ref().map_or(self.reply_service, |service| service.id)
+    }
+
     /// Returns the node that forwarded the packet. Without a forward header or a mark, this looks up the source MAC
     /// address. Few packets need to know.
     #[inline(always)]
@@ -111,6 +121,7 @@ impl PacketContext {
         self.service = None;
         store_volatile(&mut self.is_new_flow, false);
         store_volatile(&mut self.forwarded_by, ForwardedBy::NONE);
+        store_volatile(&mut self.reply_service, 0);
         store_volatile(&mut self.slot, 0);
         store_volatile(&mut self.version, 0);
         store_volatile(&mut self.owner, 0);

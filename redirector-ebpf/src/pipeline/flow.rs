@@ -2,7 +2,7 @@
 //!
 //! A new entry is *unassured* and the first to be evicted. The end of the TCP handshake makes it assured, or another
 //! datagram at least 1 ms later. So floods of SYN, ACK or UDP evict only each other. Inserts have a rate limit of their
-//! own. A bucket of assured entries gives up one whose client has sent nothing after the handshake, which may be forged.
+//! own. A bucket without room [evicts](crate::tables::eviction) an entry of the service that crowds it.
 //!
 //! Midstream pickup: a TCP packet of an unknown flow that is not a SYN. It belongs to a connection older than the last
 //! ownership or pool change, or to an ACK flood. This node sees one direction only and cannot tell. It serves the
@@ -17,7 +17,7 @@ use super::context::PacketContext;
 use crate::flow_hash::FlowHash;
 use crate::packet::{Packet, PacketKind, protocol, tcp};
 use crate::reason::{Reason, StageResult};
-use crate::tables::flow::{Bucket, EVICTION_PRIORITY, FlowEntry, FlowRecord, FlowState, Timestamp, WAYS};
+use crate::tables::flow::{Bucket, FlowEntry, FlowRecord, FlowState, Timestamp, WAYS};
 use crate::tables::snat::Binding;
 use crate::tables::{LocalNode, RateLimit, Service, Tables};
 use crate::verifier::barrier_var;
@@ -296,10 +296,10 @@ pub(super) fn first_state(packet: &Packet) -> FlowState {
 
 /// Whether [`insert`] will succeed, unless another CPU is faster.
 #[inline(always)]
-pub(super) fn has_room<T: Tables>(tables: &T, node: &LocalNode, location: &FlowLocation<'_>) -> bool {
+pub(super) fn has_room<T: Tables>(tables: &T, node: &LocalNode, service: u16, location: &FlowLocation<'_>) -> bool {
     let rate = node.flow_inserts_per_s;
-    let allows = |word| admission::after_event(word, rate, tables.timestamp().now).is_some();
-    !location.is_full() && (rate == 0 || tables.rate_limit(RateLimit::Inserts).is_none_or(allows))
+    let allows = |word| admission::after_event(word, rate, tables.now()).is_some();
+    !location.is_full() && (rate == 0 || tables.rate_limit(service, RateLimit::Inserts).is_none_or(allows))
 }
 
 /// Inserts a flow on `backend`, if its bucket has room and the rate limit allows it. Returns whether it did.
@@ -316,17 +316,15 @@ pub fn insert<T: Tables>(
     if backend == 0 || matches!(packet.kind, PacketKind::Error | PacketKind::LaterFragment) {
         return false;
     }
-    let now = tables.timestamp();
-    if node.flow_inserts_per_s != 0
-        && !admission::try_acquire(tables.rate_limit(RateLimit::Inserts), node.flow_inserts_per_s, now.now)
-    {
+    if !is_within_insert_limit(tables, node, service.id) {
         tables.count(Reason::FlowInsertLimit);
         return false;
     }
-    let Some((way, old, ambiguous)) = find_free_way(tables, packet.v6, location, now) else {
+    let Some((way, old, ambiguous)) = find_free_way(tables, packet.v6, service, location) else {
         tables.count(Reason::FlowBucketFull);
         return false;
     };
+    let now = tables.timestamp();
     let entry = FlowEntry::first(location.tag, backend, first_state(packet), ambiguous, now);
     if !location.bucket.word(way).compare_exchange(old.0, entry.0) {
         // Another CPU took the way first. The flow's next packet tries again.
@@ -353,7 +351,7 @@ pub(super) fn replace_handshake<T: Tables>(tables: &T, context: &PacketContext, 
         return None;
     }
     let now = tables.timestamp();
-    // Priority, idle time and way of the best candidate are one number, as in `Bucket::eviction_rank`.
+    // Priority, idle time and way of the best candidate are one number, so that one comparison is enough.
     let mut best = 0;
     let mut way = 0;
     while way < WAYS {
@@ -364,7 +362,7 @@ pub(super) fn replace_handshake<T: Tables>(tables: &T, context: &PacketContext, 
     }
     let way = best as usize & (WAYS - 1);
     let old = FlowEntry(location.bucket.word(way).load());
-    if !old.is_handshake_only() || !is_within_insert_limit(tables, tables.node()?) {
+    if !old.is_handshake_only() || !is_within_insert_limit(tables, tables.node()?, context.service_id()) {
         return None;
     }
     // The clock is read again each time, since the stack has no room to keep its value.
@@ -383,9 +381,8 @@ pub(super) fn replace_handshake<T: Tables>(tables: &T, context: &PacketContext, 
 }
 
 #[inline(always)]
-fn is_within_insert_limit<T: Tables>(tables: &T, node: &LocalNode) -> bool {
-    let rate = node.flow_inserts_per_s;
-    rate == 0 || admission::try_acquire(tables.rate_limit(RateLimit::Inserts), rate, tables.now())
+fn is_within_insert_limit<T: Tables>(tables: &T, node: &LocalNode, service: u16) -> bool {
+    admission::is_within_limit(tables, service, RateLimit::Inserts, node.flow_inserts_per_s)
 }
 
 /// Finds the way for a new entry: an empty one, else one to evict. Also returns whether the bucket already has an entry
@@ -394,8 +391,8 @@ fn is_within_insert_limit<T: Tables>(tables: &T, node: &LocalNode) -> bool {
 fn find_free_way<T: Tables>(
     tables: &T,
     v6: bool,
+    service: &Service,
     location: &FlowLocation<'_>,
-    now: Timestamp,
 ) -> Option<(usize, FlowEntry, bool)> {
     let first = preferred(location.tag);
     if FlowEntry(location.bucket.word(first).load()).is_empty() && !location.bucket.has_tag(location.tag) {
@@ -421,12 +418,6 @@ fn find_free_way<T: Tables>(
     if empty != 0 {
         return Some(((empty - 1) as usize & (WAYS - 1), FlowEntry(0), ambiguous != 0));
     }
-    let best = u64::from(tables.eviction_rank(v6, location.index, now));
-    if best == 0 {
-        return None;
-    }
-    let way = best as usize & (WAYS - 1);
-    // A packet on another CPU may have assured or refreshed the entry since.
-    let entry = FlowEntry(location.bucket.word(way).load());
-    (entry.eviction_order(way, now) == best % (1 << EVICTION_PRIORITY)).then_some((way, entry, ambiguous != 0))
+    let (way, entry) = tables.choose_victim(v6, location.index, service.id).confirm(location.bucket)?;
+    Some((way, entry, ambiguous != 0))
 }

@@ -14,15 +14,14 @@ use super::service::{self, DefaultAction};
 use super::subprograms::Subprograms;
 use crate::packet::PacketKind;
 use crate::reason::{Reason, StageResult};
-use crate::tables::service::option;
-use crate::tables::{ForwardedBy, FragmentKey, LocalNode, Service, Tables, Vip};
+use crate::tables::service::{option, unmatched};
+use crate::tables::{ForwardedBy, LocalNode, Service, Tables, Vip};
 
 /// Words in the table of fragments, for packets without a service. That of an echo request has the offset of the last
 /// fragment that got a reply.
 const ECHO_REPLY: u64 = 1 << 62;
 const ECHO_PASS: u64 = 1 << 61;
 const PASS: u64 = 1 << 60;
-const TRANSLATE: u64 = 1 << 59;
 
 /// Forwards a fragment to the owner of its fragment slot, or sends a later one where the first one went. `None`: a
 /// first fragment that continues here like an unfragmented packet.
@@ -34,12 +33,15 @@ pub(super) fn choose_destination<T: Subprograms>(
     context: &mut PacketContext,
 ) -> StageResult<Option<Destination>> {
     let word = match context.packet.kind {
-        PacketKind::LaterFragment => tables.fragment(&key(context)),
+        PacketKind::LaterFragment => tables.fragment(context.fragment_key),
         _ if service::find(tables, vip, &context.packet).is_none() => return Ok(None),
         _ => 0,
     };
-    if word & (ECHO_REPLY | ECHO_PASS | PASS | TRANSLATE) != 0 {
+    if word & (ECHO_REPLY | ECHO_PASS | PASS) != 0 {
         return follow_default_action(tables, context, word).map(Some);
+    }
+    if vip.unmatched == unmatched::SNAT {
+        return Ok(Some(Destination::Client));
     }
     let first = FirstDecision::from_word(word);
     if let Some(decision) = &first
@@ -81,7 +83,7 @@ pub(super) fn store_decision<T: Tables>(tables: &T, context: &PacketContext, des
     let pool = tables.backend(backend).map_or(0, |backend| backend.pool);
     let options = context.service.map_or(0, |service| service.options & option::PER_DATAGRAM);
     let decision = FirstDecision { node, backend, service, pool, options };
-    tables.store_fragment(&key(context), decision.to_word());
+    tables.store_fragment(context.fragment_key, decision.to_word(), service);
 }
 
 /// Stores the action for a first fragment without a service, if its later fragments need it.
@@ -91,18 +93,14 @@ pub(super) fn store_default_action<T: Tables>(tables: &T, context: &PacketContex
         DefaultAction::ReplyEcho => ECHO_REPLY,
         DefaultAction::Stop(Reason::IcmpEchoPass) => ECHO_PASS,
         DefaultAction::Stop(Reason::NoServicePass) => PASS,
-        DefaultAction::Translate => TRANSLATE,
         _ => return,
     };
-    tables.store_fragment(&key(context), word);
+    tables.store_fragment(context.fragment_key, word, 0);
 }
 
 /// Handles a later fragment by the word of [`store_default_action`].
 #[inline(always)]
 fn follow_default_action<T: Tables>(tables: &T, context: &PacketContext, word: u64) -> StageResult<Destination> {
-    if word & TRANSLATE != 0 {
-        return Ok(Destination::Client);
-    }
     if word & ECHO_REPLY == 0 {
         return Err(if word & ECHO_PASS != 0 { Reason::IcmpEchoPass } else { Reason::NoServicePass });
     }
@@ -111,24 +109,8 @@ fn follow_default_action<T: Tables>(tables: &T, context: &PacketContext, word: u
     if offset <= word as u16 {
         return Err(Reason::FragmentWithoutFirst);
     }
-    tables.store_fragment(&key(context), ECHO_REPLY | u64::from(offset));
+    tables.store_fragment(context.fragment_key, ECHO_REPLY | u64::from(offset), 0);
     Ok(Destination::Reply(Reply::Echo))
-}
-
-/// Returns the key that all fragments of the packet have.
-#[inline(always)]
-pub(super) fn key(context: &PacketContext) -> FragmentKey {
-    let packet = &context.packet;
-    FragmentKey {
-        src: packet.tuple.src,
-        dst: packet.tuple.dst,
-        id: packet.fragment_id,
-        // Not for IPv6 (RFC 8200, section 4.5): behind destination options, only the first fragment contains the
-        // protocol.
-        protocol: if packet.v6 { 0 } else { packet.tuple.protocol },
-        is_for_ports: 0,
-        pad: [0; 2],
-    }
 }
 
 /// The decision for a fragmented packet. As a word: pool (16 bits), service (16), backend (16), one set bit, node (8),

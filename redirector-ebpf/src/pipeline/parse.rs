@@ -211,9 +211,12 @@ fn skip_extensions<F: Frame>(frame: &F, packet: &mut Packet) -> StageResult<()> 
             protocol::FRAGMENT => {
                 let detail = u16::from_be(extension.detail);
                 let (kind, fragment) = fragment_kind(detail >> 3, detail & 1 == 1);
-                packet.kind = kind;
-                packet.fragment_offset = detail >> 3;
-                packet.fragment_id = if fragment { extension.id } else { 0 };
+                // An atomic fragment header (RFC 6946) must not hide a real one before it from source NAT.
+                if fragment {
+                    packet.kind = kind;
+                    packet.fragment_offset = detail >> 3;
+                    packet.fragment_id = extension.id;
+                }
             }
             protocol::AUTHENTICATION => len = (usize::from(extension.len) + 2) * 4,
             protocol::ROUTING if u16::from_be(extension.detail) & 0xff != 0 => return Err(Reason::RoutingHeader),

@@ -82,7 +82,7 @@ pub fn send<F: Frame, T: Tables>(
     reply: Reply,
 ) -> StageResult<Verdict> {
     if !matches!(reply, Reply::Echo | Reply::FlowReset | Reply::BackendReset)
-        && !admission::try_acquire(tables.rate_limit(RateLimit::Replies), node.replies, tables.now())
+        && !admission::is_within_limit(tables, context.service_id(), RateLimit::Replies, node.replies)
     {
         return Err(match reply {
             Reply::TooBig(_) => Reason::MtuExceeded,

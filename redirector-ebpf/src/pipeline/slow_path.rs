@@ -22,7 +22,7 @@ use crate::reason::{Reason, StageResult, Verdict};
 use crate::tables::path::{alive, kind};
 use crate::tables::service::{option, unmatched};
 use crate::tables::{
-    BackendState, DenyReason, ForwardedBy, LocalNode, Path, Service, Vip, XdpInterface, service_cache,
+    BackendState, DenyReason, ForwardedBy, FragmentKey, LocalNode, Path, Service, Vip, XdpInterface, service_cache,
 };
 use crate::verifier::barrier_ref;
 
@@ -89,6 +89,7 @@ fn choose_destination<F: Frame, T: Subprograms>(
 
     if context.packet.is_fragment() {
         context.hash = FlowHash::of_fragment(&node.hash_key, &context.packet.tuple, context.packet.v6);
+        context.fragment_key = FragmentKey::new(context.hash, context.packet.fragment_id);
         check_sender(tables, node, &vip, context)?;
         if let Some(destination) = fragment::choose_destination(tables, node, &vip, context)? {
             return Ok(destination);
@@ -233,6 +234,9 @@ fn serve<T: Subprograms>(
         Decision::Known(_, found) | Decision::Reopened(_, found, _) => found.entry.0,
         _ => 0,
     };
+    // Read again, or the verifier would check the rest once for each combination of the service's options.
+    let context = barrier_ref(context);
+    let service = &context.service.ok_or(Reason::TablesMissing)?;
     let (decision, is_new_flow) = follow_backend_state(tables, service, &lookup, context, decision);
     context.is_new_flow = is_new_flow;
     let is_forwarded = || !context.forwarded_by(tables).is_none();

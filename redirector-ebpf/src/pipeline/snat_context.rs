@@ -1,6 +1,6 @@
 //! The part of the packet context that belongs to [source NAT](super::snat).
 
-use crate::tables::snat::{Binding, ClaimState, Phase, Places, PortRange, SequenceNumbers};
+use crate::tables::snat::{Binding, ClaimState, Phase, Places, PortRange, PortShare, SequenceNumbers};
 
 /// What the steps of this stage pass on. It is in a map, so the verifier checks each step once for all earlier branches.
 #[derive(Clone, Copy, Debug, Default)]
@@ -15,6 +15,10 @@ pub struct SnatContext {
     pub(super) member: u8,
     /// The backend in the entry of a reply's flow.
     pub(super) backend: u16,
+    /// For a fragment: what the next ones must know about their first one, as a word.
+    pub(super) first_fragment: u64,
+    /// The identification that a fragment gets, as in [`Packet::fragment_id`](crate::packet::Packet::fragment_id).
+    pub(super) identification: u32,
     pub(super) segment: Segment,
     pub(super) update: Update,
     pub(super) search: PortSearch,
@@ -69,6 +73,7 @@ pub(super) struct PortSearch {
     /// Where the ports of the flow's backend are.
     pub(super) places: Places,
     pub(super) range: PortRange,
+    pub(super) share: PortShare,
     /// Selects the next port.
     pub(super) position: u32,
     /// Distance between two positions.
@@ -76,6 +81,8 @@ pub(super) struct PortSearch {
     /// Hashes of the client's network and address.
     pub(super) network: u64,
     pub(super) client: u64,
+    /// For an identification: the position of this node among the members with a source address.
+    pub(super) node_position: u8,
     pub(super) tries: u32,
     /// The port that is tried.
     pub(super) port: u16,

@@ -69,6 +69,8 @@ pub trait Subprograms: Tables {
     /// Calls [`snat::try_next_port`](super::snat::try_next_port) until it returns false. In XDP that is a `bpf_loop`, whose
     /// body the verifier checks once.
     fn search_ports(&self, context: &mut PacketContext);
+    /// The same for [`snat::try_next_identification`](super::snat::try_next_identification).
+    fn search_identifications(&self, context: &mut PacketContext);
     /// [`is_client_allowed`](super::admission::is_client_allowed).
     fn is_client_allowed(&self, context: &PacketContext) -> bool;
     /// Records the decision for `trace`, if it matches the filter.

@@ -5,7 +5,7 @@
 //! cache miss, and one write per second and flow. Bucket and tag identify an entry. The record is read only when a flow
 //! is opened, listed or replicated, not for packets of a known flow.
 //!
-//! Each flow has a main bucket and a spare one. It uses the spare one if the main one is full of assured flows. There
+//! Each flow has a main bucket and a spare one. It uses the spare one if the main one [overflows](Bucket::overflows). There
 //! are half as many spare buckets as main ones. Without them, a table that is 80 % full misses 7 % of its flows.
 
 use super::no_padding;
@@ -32,9 +32,9 @@ pub const FINE_TIMEOUT_MAX_S: u64 = 130 * 60;
 /// A coarse stamp wraps after this many seconds.
 pub const COARSE_RANGE_S: u64 = (STAMP_MASK + 1) << COARSE_SHIFT;
 
-/// The lowest bit of the priority in an entry's rank for eviction. The bits below are its
-/// [order](FlowEntry::eviction_order).
-pub(crate) const EVICTION_PRIORITY: u32 = 17;
+/// So few unassured entries in a bucket are no sign of a flood. They may be real clients that wait for a reply, while
+/// another service's forged flows have taken the other ways.
+pub(super) const FEW_UNASSURED: u64 = 2;
 
 /// One bucket: eight entries in one cache line.
 #[repr(C, align(64))]
@@ -79,31 +79,21 @@ impl Bucket {
         FlowEntry(common).is_assured()
     }
 
-    /// Returns the rank of the entry to evict in a full bucket; 0: none. That is an expired entry, else an unassured one, else
-    /// a handshake without a request or an expired entry that may be half-closed. Among equals, it was idle longest.
+    /// Whether a new flow must use its spare bucket: no entry is empty, and the unassured ones are [few](FEW_UNASSURED).
     #[inline(always)]
-    pub fn eviction_rank(&self, idle: &[u32; 8], now: Timestamp) -> u32 {
-        // The best candidate so far. Its rank is one number, so that one comparison is enough.
-        let mut best = 0;
-        let mut way = 0;
-        while way < WAYS {
-            let entry = FlowEntry(self.word(way).load());
-            let priority = if entry.expired_by_fine_stamp(idle, now) {
-                entry.expired_priority()
-            } else {
-                entry.eviction_priority()
-            };
-            let candidate = barrier_var(now.seconds, priority << EVICTION_PRIORITY | entry.eviction_order(way, now));
-            best = barrier_var(now.seconds, if candidate > best { candidate } else { best });
-            way += 1;
-        }
-        // The request of a young handshake may still come.
-        if best < (1 << EVICTION_PRIORITY | REQUEST_DELAY_S << 4) { 0 } else { best as u32 }
+    pub fn overflows(&self) -> bool {
+        !self.entries.iter().any(|word| word.load() == 0) && self.has_assured(WAYS as u64 - FEW_UNASSURED)
     }
 
-    /// Whether at least half of the entries are assured. Without a branch, like [`FlowEntry::idle_wrapping`].
+    /// Whether at least half of the entries are assured.
     #[inline(always)]
     pub fn is_half_assured(&self) -> bool {
+        self.has_assured(WAYS as u64 / 2)
+    }
+
+    /// Whether at least `count` entries are assured. Without a branch, like [`FlowEntry::idle_wrapping`].
+    #[inline(always)]
+    fn has_assured(&self, count: u64) -> bool {
         let mut assured = 0;
         let mut way = 0;
         while way < WAYS {
@@ -111,7 +101,7 @@ impl Bucket {
             assured += self.word(way).load() & 1 << FlowEntry::ASSURED;
             way += 1;
         }
-        assured >= (WAYS as u64 / 2) << FlowEntry::ASSURED
+        assured >= count << FlowEntry::ASSURED
     }
 }
 
@@ -181,7 +171,7 @@ pub const fn seconds_between(time_s: u64, now_s: u64) -> u64 {
 
 /// A time, with the values for stamps. The timer precomputes it: with a division for each entry that is checked,
 /// inserting a flow took more than twice as long.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Timestamp {
     /// Monotonic nanoseconds.
     pub now: u64,
@@ -398,10 +388,10 @@ impl FlowEntry {
         if self.is_assured() { BY_STATE >> (2 * self.state_bits()) & 3 } else { 2 }
     }
 
-    /// Returns its idle time, its assured bit and its way as one number.
+    /// Returns the bits that the packets of its flow change: the assured bit, the state and the stamp.
     #[inline(always)]
-    pub(crate) fn eviction_order(self, way: usize, now: Timestamp) -> u64 {
-        self.idle_wrapping(now) << 4 | u64::from(self.is_assured()) << 3 | way as u64
+    pub(crate) const fn version(self) -> u32 {
+        (self.0 >> Self::ASSURED) as u32
     }
 
     /// Returns the [priority](Self::eviction_priority) of an expired entry: 3, or 1 after a FIN. That connection may be

@@ -73,7 +73,13 @@ impl Generation {
         self.first + self.size + (spread & self.size.wrapping_sub(1)) / 2
     }
 
-    /// Returns both.
+    /// Whether one of its buckets is a spare one.
+    #[inline(always)]
+    pub const fn is_spare(self, index: u32) -> bool {
+        index >= self.first + self.size
+    }
+
+    /// Returns the main and the spare bucket of a flow.
     #[inline(always)]
     pub const fn buckets_of(self, flow_bits: u64) -> [u32; 2] {
         [self.main_bucket(flow_bits), self.spare_bucket(flow_bits)]
@@ -197,8 +203,7 @@ impl SharedLayout {
         }
         // If the table has just grown, this is still the generation that was the newest one above.
         let [main, spare] = shared()?.load().after(searched).buckets_of(bits(searched));
-        let is_assured = |word: &SharedU64| FlowEntry(word.load()).is_assured();
-        let is_spare = has_tag(bucket(spare)?, bits(spare)) || bucket(main)?.entries.iter().all(is_assured);
+        let is_spare = has_tag(bucket(spare)?, bits(spare)) || bucket(main)?.overflows();
         Some(if is_spare { spare } else { main })
     }
 }

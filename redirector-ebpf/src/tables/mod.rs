@@ -9,10 +9,11 @@
 //! half of a change.
 
 pub mod client_sequence;
+pub mod eviction;
 pub mod flow;
 pub mod flow_event;
 pub mod flow_layout;
-mod fragment;
+pub mod fragment;
 pub mod held_vip;
 pub mod liveness;
 pub mod load;
@@ -117,10 +118,8 @@ pub trait Tables {
     fn flow_layout(&self, v6: bool) -> flow_layout::FlowLayout;
     /// The result of [`SharedLayout::search`](flow_layout::SharedLayout::search); [`u32::MAX`]: none.
     fn search_flow_table(&self, v6: bool, flow_bits: u64) -> u32;
-    /// The [`Bucket::eviction_rank`] of the bucket at this index.
-    fn eviction_rank(&self, v6: bool, index: u32, now: flow::Timestamp) -> u32 {
-        self.bucket(v6, index).zip(self.node()).map_or(0, |(bucket, node)| bucket.eviction_rank(&node.idle, now))
-    }
+    /// The result of [`Eviction::choose`](eviction::Eviction::choose).
+    fn choose_victim(&self, v6: bool, index: u32, service: u16) -> eviction::Victim;
     /// Stores the record of a flow beside its entry.
     fn store_record(&self, v6: bool, index: u32, record: &flow::FlowRecord);
     /// The record at this index. It may belong to an older flow.
@@ -137,22 +136,26 @@ pub trait Tables {
     fn saved_syn(&self, cell: u32) -> Option<&snat::SavedSyn>;
     /// The claims on a source port, by [`snat::Places::of`].
     fn port_claims(&self, place: u32) -> Option<&snat::PortClaims>;
+    /// The source ports that only this service may use.
+    fn port_share(&self, service: u16) -> snat::PortShare;
     /// Sends an event to the agent: a packet changed the entry at this index to `entry`.
     fn emit_flow_event(&self, v6: bool, index: u32, entry: flow::FlowEntry);
     /// Loads the record at this index into the CPU cache, since it will be compared or written.
     fn prefetch_record(&self, _v6: bool, _index: u32) {}
     /// Whether the record at this index has this tuple.
     fn is_tuple(&self, v6: bool, index: u32, tuple: &crate::packet::Tuple) -> bool;
-    /// The decision for the packet's first fragment; 0: unknown.
-    fn fragment(&self, key: &FragmentKey) -> u64;
-    /// Stores the decision for a first fragment. Later fragments follow it.
-    fn store_fragment(&self, key: &FragmentKey, decision: u64);
-    /// A rate limit of this CPU.
-    fn rate_limit(&self, budget: RateLimit) -> Option<&SharedU64>;
+    /// A word about a packet's first fragment; 0: unknown.
+    fn fragment(&self, key: FragmentKey) -> u64;
+    /// [Stores](fragment::FragmentSet::insert) such a word for the later fragments.
+    fn store_fragment(&self, key: FragmentKey, word: u64, owner: u16);
+    /// A rate limit of a service on this CPU. Packets without a service share those of id 0.
+    fn rate_limit(&self, service: u16, limit: RateLimit) -> Option<&SharedU64>;
     /// How many of the highest shed levels do not apply on this CPU, since only others are that overloaded.
     fn shed_relief(&self) -> u8;
-    /// The new-flow limit of a source prefix, by a hash of the prefix.
-    fn source_limit(&self, cell: u32) -> Option<&SharedU64>;
+    /// The result of [`try_acquire`](crate::pipeline::admission::try_acquire) for a [rate limit](Self::rate_limit).
+    fn try_acquire(&self, service: u16, limit: RateLimit, rate: u32) -> bool;
+    /// The result of [`try_acquire_for_source`](crate::pipeline::admission::try_acquire_for_source).
+    fn try_acquire_for_source(&self, service: u16, prefix: u64) -> bool;
     /// Monotonic time in nanoseconds, with the resolution of the kernel's tick.
     fn now(&self) -> u64;
     /// The time with which flow entries are stamped. It is that of the timer's last [round](crate::peer_liveness::IDLE_ROUND).
@@ -193,7 +196,7 @@ pub trait Tables {
     fn count_connection(&self, service: u16, backend: u16);
 }
 
-/// Rate limits of each CPU.
+/// Rate limits of each service on each CPU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub enum RateLimit {
@@ -203,6 +206,8 @@ pub enum RateLimit {
     Inserts = 1,
     /// ICMP errors and TCP resets.
     Replies = 2,
+    /// Replies that wait for the agent, while their queue is crowded.
+    UnsentReplies = 3,
 }
 
 /// Why admission control denied a packet.
@@ -254,7 +259,10 @@ impl DeniedKey {
 }
 
 /// Number of [`RateLimit`]s.
-pub const BUDGETS: u32 = 3;
+pub const RATE_LIMITS: usize = 4;
+
+/// The rate of [`RateLimit::UnsentReplies`], per second.
+pub const UNSENT_REPLIES_PER_S: u32 = 500;
 
 /// Configuration of this node. The agent writes it when it loads the data plane, and when limits or `trace` change.
 #[repr(C)]
@@ -272,13 +280,13 @@ pub struct LocalNode {
     pub cluster: u32,
     /// Number of slots, minus one.
     pub slot_mask: u32,
-    /// New flows per second on each CPU; 0: no limit.
+    /// New flows per second for each service and CPU; 0: no limit.
     pub new_flows: u32,
-    /// New flows per second from each source prefix, on each node; 0: no limit.
+    /// New flows per second from each source prefix, for each service and node; 0: no limit.
     pub new_flows_per_source: u32,
-    /// Inserts per second into the flow table on each CPU; 0: no limit.
+    /// Inserts per second into the flow table for each service and CPU; 0: no limit.
     pub flow_inserts_per_s: u32,
-    /// ICMP errors and TCP resets per second on each CPU.
+    /// ICMP errors and TCP resets per second for each service and CPU.
     pub replies: u32,
     /// Idle timeout of flow entries in seconds, by [`flow::FlowState`].
     pub idle: [u32; 8],

@@ -33,6 +33,10 @@ pub struct NatSource {
     pub port: u16,
     /// The backend's id.
     pub backend: u16,
+    /// The service's id.
+    pub service: u16,
+    /// Zero.
+    pub pad: u16,
 }
 
-no_padding! { NatKey = 20, NatSource = 20 }
+no_padding! { NatKey = 20, NatSource = 24 }

@@ -96,17 +96,6 @@ fn snat_translates_both_directions_with_right_checksums() {
 
 #[test]
 #[ignore = "needs root"]
-fn snat_keeps_the_fragments_of_two_clients_apart() {
-    let site = site();
-    let ids = ["192.0.2.7:9", "192.0.2.8:9"].map(|client| {
-        let fragments = udp(client, "198.51.100.1:80").sized(2_000).fragments(9, 1_200);
-        fragment_id(&site.send(&fragments[0], Reason::Served))
-    });
-    assert_ne!(ids[0], ids[1]);
-}
-
-#[test]
-#[ignore = "needs root"]
 fn snat_translates_icmp_errors_and_their_quotes() {
     let site = site();
     let host = |end: &str| socket(end).ip().to_string();

@@ -111,13 +111,10 @@ fn ack_flood_fills_at_most_half_of_each_bucket() {
     assert!(start >= LASTING as usize, "assured after {start} ms");
     assert_eq!(assured(), [WAYS / 2; 2], "the flood must fill exactly its half");
     for _ in 0..WAYS {
-        let new_flow = flow(&mut random, false);
-        let before: usize = assured().iter().sum();
-        node::send(&tables, &new_flow.clone().syn().bytes());
-        advance_ms(&tables, 2);
-        node::send(&tables, &new_flow.bytes());
-        let now = assured();
-        assert!(now.iter().sum::<usize>() == before + 1 || now.contains(&WAYS), "a new flow was not assured: {now:?}");
+        let count = || tables.entries(false).iter().filter(|(_, word)| FlowEntry(*word).is_assured()).count();
+        let before = count();
+        connect(&tables, &flow(&mut random, false));
+        assert_eq!(count(), before + 1, "a new flow was not assured");
     }
 }
 

@@ -105,7 +105,7 @@ fn serve<F: Frame, T: Subprograms>(
         if service.has(option::SCHEDULED) {
             return None;
         }
-        if needs_entry(service, &lookup, packet) && !flow::has_room(tables, node, location) {
+        if needs_entry(service, &lookup, packet) && !flow::has_room(tables, node, service.id, location) {
             return None;
         }
         if service.has_override() {

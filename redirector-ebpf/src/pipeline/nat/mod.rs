@@ -15,7 +15,6 @@ use rewrite::Side;
 
 use super::context::PacketContext;
 use super::transmit;
-use crate::flow_hash::FlowHash;
 use crate::packet::{Frame, Packet};
 use crate::reason::{Reason, Verdict, XdpAction};
 use crate::tables::{Path, Tables};
@@ -61,11 +60,9 @@ fn try_translate<F: Frame, T: Tables>(frame: &mut F, tables: &T, context: &mut P
     }
     rewrite_tuple(frame, context)?;
 
-    let PacketContext { packet, binding, .. } = &*barrier_ref(context);
+    let PacketContext { packet, binding, snat, .. } = &*barrier_ref(context);
     if binding.is_bound() && packet.is_fragment() {
-        // Two senders may choose the same identification, and now have the same address (RFC 3022, section 6.3).
-        let salt = FlowHash::of_fragment(&tables.node()?.hash_key, &packet.tuple, packet.v6).flow_bits() as u32;
-        rewrite::fragment_id(frame, packet, packet.fragment_id ^ salt)?;
+        rewrite::fragment_id(frame, packet, snat.identification)?;
     }
     Some(())
 }

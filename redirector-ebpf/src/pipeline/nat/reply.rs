@@ -5,14 +5,15 @@
 
 use super::rewrite::{self, Side};
 use super::unfinished;
+use crate::flow_hash::FlowHash;
 use crate::packet::headers::DONT_FRAGMENT;
 use crate::packet::{Frame, Packet, PacketKind};
 use crate::pipeline::context::PacketContext;
 use crate::pipeline::transmit::{self, Link};
-use crate::pipeline::{drill, fragment, parse};
+use crate::pipeline::{drill, parse};
 use crate::reason::{Reason, Verdict};
 use crate::tables::nat::REPLY_COUNTER;
-use crate::tables::{NatKey, NatSource, Route, Tables};
+use crate::tables::{FragmentKey, NatKey, NatSource, Route, Tables};
 use crate::verifier::barrier_ref;
 
 /// Marks the word in the table of fragments that has a reply's port and protocol.
@@ -25,6 +26,7 @@ pub fn run<F: Frame, T: Tables>(frame: &mut F, tables: &T, context: &mut PacketC
     context.packet = parse::network(frame, interface).ok()?;
     parse::transport(frame, &mut barrier_ref(context).packet).ok()?;
     let source = find_source(tables, barrier_ref(context))?;
+    context.reply_service = source.service;
     context.destination = route(frame, tables, &barrier_ref(context).packet)?.0;
     if drill::is_in_drill(tables) {
         tables.count(Reason::Drill);
@@ -43,7 +45,7 @@ fn find_source<'a, T: Tables>(tables: &'a T, context: &PacketContext) -> Option<
     let Packet { tuple, v6, kind, .. } = &context.packet;
     let mut key = NatKey { address: tuple.src, port: tuple.sport, protocol: tuple.protocol, v6: u8::from(*v6) };
     if matches!(kind, PacketKind::LaterFragment) {
-        let word = tables.fragment(&fragment::key(context));
+        let word = tables.fragment(fragment_key(tables, &context.packet)?);
         // Only the first fragment has the port that identifies the service.
         if word & FIRST_FRAGMENT == 0 {
             return None;
@@ -54,9 +56,15 @@ fn find_source<'a, T: Tables>(tables: &'a T, context: &PacketContext) -> Option<
     let source = tables.nat_source(&key)?;
     if matches!(kind, PacketKind::FirstFragment) {
         let word = FIRST_FRAGMENT | u64::from(tuple.protocol) << 16 | u64::from(tuple.sport);
-        tables.store_fragment(&fragment::key(context), word);
+        tables.store_fragment(fragment_key(tables, &context.packet)?, word, source.service);
     }
     Some(source)
+}
+
+#[inline(always)]
+fn fragment_key<T: Tables>(tables: &T, packet: &Packet) -> Option<FragmentKey> {
+    let hash = FlowHash::of_fragment(&tables.node()?.hash_key, &packet.tuple, packet.v6);
+    Some(FragmentKey::new(hash, packet.fragment_id))
 }
 
 /// Returns the [route](Tables::client_route) of a reply.

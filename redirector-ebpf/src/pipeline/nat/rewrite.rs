@@ -85,12 +85,11 @@ pub(super) fn address<F: Frame>(frame: &mut F, l3: usize, v6: bool, side: Side, 
     Some(change)
 }
 
-/// Replaces the identification of a fragment. `None` if the fragment header of IPv6 is not the last extension header.
+/// Replaces the identification of a fragment. The fragment header of IPv6 must be the last extension header.
 #[inline(always)]
 pub(super) fn fragment_id<F: Frame>(frame: &mut F, packet: &Packet, to: u32) -> Option<()> {
     if packet.v6 {
-        let at = usize::from(packet.l4) - size_of::<u32>();
-        return if frame.read::<u32>(at)? == packet.fragment_id { frame.write(at, to) } else { None };
+        return frame.write(usize::from(packet.l4) - size_of::<u32>(), to);
     }
     let l3 = usize::from(packet.l3);
     frame.write(l3 + 4, to as u16)?;

@@ -144,6 +144,9 @@ pub(in crate::pipeline) fn commit<T: Tables>(
         claim.replace_numbers(update.old_numbers, update.numbers);
     }
     if update.action == Action::Pass {
+        if update.phase.is_unanswered() {
+            claim.replace_state(update.old_state, update.old_state.with_phase(update.phase));
+        }
         return Ok(());
     }
     if matches!(update.action, Action::Restart | Action::Renew) {
@@ -181,7 +184,7 @@ fn hold_port<T: Tables>(tables: &T, node: &LocalNode, claim: &Claim, context: &P
     // The other direction or the agent was faster. The count of UDP replies is unknown now.
     let current = claim.state();
     let phase = if is_tcp { update.phase } else { Phase::OPEN };
-    let phase = if is_tcp && phase == old.phase() { current.phase() } else { phase };
+    let phase = if is_tcp && phase.answered() == old.phase().answered() { current.phase().answered() } else { phase };
     let new = current.extended(timeout_s, now_s).with_phase(phase);
     if is_own(claim, current, context) && claim.replace_state(current, new) {
         return Ok(());

@@ -4,12 +4,11 @@
 //! If that packet's first fragment is late or lost, the others must not follow the old ports. So the ports are valid only
 //! for fragments that complete the packet's own length, and only for a moment.
 
-use crate::packet::headers::Udp;
+use crate::packet::headers::{Extension, Icmp, Ipv6, Udp, icmp, icmpv6};
 use crate::packet::{Frame, Packet, PacketKind, protocol};
 use crate::pipeline::context::PacketContext;
-use crate::pipeline::fragment;
 use crate::reason::{Reason, StageResult};
-use crate::tables::{FragmentKey, Tables};
+use crate::tables::Tables;
 
 /// Later fragments must arrive before the clock has advanced by more seconds than this.
 const LIFETIME_S: u16 = 1;
@@ -50,11 +49,14 @@ impl FirstFragment {
     }
 }
 
-/// Stores the ports of a first fragment, or writes them to the tuple of a later one.
+/// Notes the ports of a first fragment in its context, or writes them to the tuple of a later one.
 #[inline(always)]
 pub(super) fn share_ports<F: Frame, T: Tables>(frame: &F, tables: &T, context: &mut PacketContext) -> StageResult<()> {
-    let key = FragmentKey { is_for_ports: 1, ..fragment::key(context) };
     let packet = &mut context.packet;
+    // Another extension header could pose as the fragment header, and keep the identification from being replaced.
+    if packet.v6 && usize::from(packet.l4.wrapping_sub(packet.l3)) != size_of::<Ipv6>() + size_of::<Extension>() {
+        return Err(Reason::TooManyExtHeaders);
+    }
     let now_s = tables.timestamp().seconds as u16;
     if matches!(packet.kind, PacketKind::FirstFragment) {
         let first = FirstFragment {
@@ -64,11 +66,11 @@ pub(super) fn share_ports<F: Frame, T: Tables>(frame: &F, tables: &T, context: &
             time_s: now_s,
             missing: whole_length(frame, packet).saturating_sub(payload_length(packet)),
         };
-        tables.store_fragment(&key, first.word());
+        context.snat.first_fragment = first.word();
         return Ok(());
     }
 
-    let mut first = FirstFragment::from_word(tables.fragment(&key));
+    let mut first = FirstFragment::from_word(tables.fragment(context.fragment_key.for_ports()));
     let is_recent = now_s.wrapping_sub(first.time_s) & FirstFragment::TIME_MASK <= LIFETIME_S;
     let length = payload_length(packet);
     let is_last = is_last_fragment(frame, packet);
@@ -77,12 +79,18 @@ pub(super) fn share_ports<F: Frame, T: Tables>(frame: &F, tables: &T, context: &
         return Err(Reason::FragmentWithoutFirst);
     }
     first.missing = if is_last { 0 } else { first.missing - length };
-    tables.store_fragment(&key, first.word());
+    context.snat.first_fragment = first.word();
 
     packet.tuple.sport = first.sport;
     packet.tuple.dport = first.dport;
     packet.tuple.protocol = if first.is_tcp { protocol::TCP } else { protocol::UDP };
     Ok(())
+}
+
+/// Stores what [`share_ports`] has noted for the next fragments. The service of a reply is known only after its flow.
+#[inline(always)]
+pub(super) fn store_ports<T: Tables>(tables: &T, context: &PacketContext) {
+    tables.store_fragment(context.fragment_key.for_ports(), context.snat.first_fragment, context.service_id());
 }
 
 /// Returns the length of the whole datagram. A TCP header does not have it, so a segment ends with its last fragment.
@@ -100,8 +108,21 @@ fn payload_length(packet: &Packet) -> u16 {
     packet.l3_len.saturating_sub(packet.l4.wrapping_sub(packet.l3))
 }
 
+/// Whether the packet reports that a backend has given up a reassembly. That comes up to a minute after the fragment that it
+/// quotes, when the source port may have another client.
 #[inline(always)]
-fn is_last_fragment<F: Frame>(frame: &F, packet: &Packet) -> bool {
+pub(super) fn is_reassembly_timeout<F: Frame>(frame: &F, packet: &Packet) -> bool {
+    const IN_REASSEMBLY: u8 = 1;
+    let time_exceeded = if packet.v6 { icmpv6::TIME_EXCEEDED } else { icmp::TIME_EXCEEDED };
+    matches!(packet.kind, PacketKind::Error)
+        && frame
+            .read::<Icmp>(packet.l4.into())
+            .is_some_and(|icmp| icmp.kind == time_exceeded && icmp.code == IN_REASSEMBLY)
+}
+
+/// Whether a fragment ends its packet.
+#[inline(always)]
+pub(super) fn is_last_fragment<F: Frame>(frame: &F, packet: &Packet) -> bool {
     // In IPv6, the fragment header of a later fragment is the last one before the payload.
     let (at, more_fragments) = if packet.v6 { (packet.l4.wrapping_sub(6), 1) } else { (packet.l3 + 6, 0x2000) };
     frame.read::<u16>(at.into()).is_none_or(|field| u16::from_be(field) & more_fragments == 0)

@@ -14,11 +14,14 @@
 //! - [`tcp`]: a new flow gets nothing before the response to its own SYN.
 //! - [`udp`]: a port is not reused until its backend has sent nothing for the whole timeout.
 //!
+//! The same holds for the [`identification`] of a fragmented request.
+//!
 //! This stage runs between the slow path's decision and the transmit stage. It only finds the new tuple. The packet is
 //! [rewritten](super::nat::translate) last.
 
 mod bound_flow;
 mod fragments;
+mod identification;
 pub(super) mod known_flow;
 pub(super) mod mtu;
 mod ports;
@@ -28,6 +31,7 @@ mod retry;
 mod tcp;
 mod udp;
 
+pub use identification::try_next_identification;
 pub use ports::{TRIES, try_next_port};
 
 use super::context::PacketContext;
@@ -71,10 +75,7 @@ pub fn run<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut Pa
             verdict::finish(tables, context);
             return tables.translate(frame, context);
         }
-        Ok(destination) => {
-            context.destination = destination.word();
-            return tables.transmit(frame, context);
-        }
+        Ok(_) => return tables.transmit(frame, context),
         Err(reason) => reason,
     };
     context.verdict = Verdict { reason, interface: 0 };
@@ -98,10 +99,20 @@ fn choose_destination<F: Frame, T: Subprograms>(
     let PacketContext { packet, snat, .. } = barrier_ref(context);
     tcp::read_segment(frame, packet, &mut snat.segment);
     let context = barrier_ref(context);
-    match Destination::from_word(context.destination) {
+    let destination = match Destination::from_word(context.destination) {
         Destination::Client => reply::choose_destination(frame, tables, node, context),
         _ => request::choose_destination(frame, tables, node, context),
+    };
+    // Also for a dropped fragment, or the next ones would follow an earlier packet with its identification.
+    if barrier_ref(context).packet.is_fragment() {
+        fragments::store_ports(tables, context);
     }
+    context.destination = destination?.word();
+    let context = barrier_ref(context);
+    if context.packet.is_fragment() {
+        identification::translate(frame, tables, node, context)?;
+    }
+    Ok(Destination::from_word(barrier_ref(context).destination))
 }
 
 /// Whether the packet has a TCP or UDP header of its own.

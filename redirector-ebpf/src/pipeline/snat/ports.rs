@@ -3,6 +3,8 @@
 //! Ports are used in a circle, so that each rests as long as possible. If the next port is not free, the search tries
 //! random ones, and then the reserve. Each client may use only its own small part of the reserve. So when ports run out,
 //! the clients that have most of them are refused first, and the others are still served.
+//!
+//! The tries alternate between the service's own [share](crate::tables::snat::PortShare) and the ports that all services use.
 
 use crate::flow_hash::{FlowHash, hash_by};
 use crate::packet::{Address, Tuple, protocol};
@@ -54,6 +56,8 @@ pub(super) fn allocate<T: Subprograms>(
 
 #[inline(always)]
 fn start_search<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> Option<()> {
+    select_client(tables, node, context);
+    let context = barrier_ref(context);
     let packet = &context.packet;
     let search = &mut context.snat.search;
     let incarnation = tables.heartbeat_config()?.incarnation;
@@ -64,6 +68,16 @@ fn start_search<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketCon
     let cursor = tables.port_claims(search.places.cursor())?.claims[0].advance_cursor();
     search.position = cursor.wrapping_add(incarnation.wrapping_mul(0x9e37_79b9));
     search.stride = context.snat.fingerprint as u32 | 1;
+    Some(())
+}
+
+/// Starts a search among the ports that the packet's service and client may use.
+#[inline(always)]
+pub(super) fn select_client<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) {
+    context.snat.search.share = tables.port_share(context.service_id());
+    let context = barrier_ref(context);
+    let packet = &context.packet;
+    let search = &mut context.snat.search;
     search.best = Availability::Busy;
     search.tries = 0;
 
@@ -78,13 +92,21 @@ fn start_search<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketCon
     };
     search.network = hash(Address { words: network }).position_bits();
     search.client = hash(packet.tuple.src).flow_bits();
-    Some(())
 }
 
 impl PortSearch {
+    /// Selects the next port. Common ports come from the first `blocks` blocks of the range.
     #[inline(always)]
-    fn common_port(&self) -> u16 {
-        (self.range.first + self.position.checked_rem(self.range.common).unwrap_or(0)) as u16
+    pub(super) fn advance(&mut self, blocks: u32) {
+        self.port = if self.tries < COMMON_TRIES { self.common_port(blocks) } else { self.reserve_port() };
+        self.position = self.position.wrapping_add(self.stride);
+        self.tries += 1;
+    }
+
+    #[inline(always)]
+    fn common_port(&self, blocks: u32) -> u16 {
+        let share = if self.tries.is_multiple_of(2) { self.share } else { self.share.of_all_services() };
+        (self.range.first + share.offset(self.position, blocks)) as u16
     }
 
     /// Returns a port of the client's part of the reserve.
@@ -107,9 +129,7 @@ fn select(hash: u64, position: u32, size: u32) -> u32 {
 #[inline(always)]
 pub fn try_next_port<T: Tables>(tables: &T, context: &mut PacketContext) -> bool {
     let search = &mut context.snat.search;
-    search.port = if search.tries < COMMON_TRIES { search.common_port() } else { search.reserve_port() };
-    search.position = search.position.wrapping_add(search.stride);
-    search.tries += 1;
+    search.advance(search.range.blocks());
 
     let availability = availability_of_port(tables, barrier_ref(context)).unwrap_or(Availability::Busy);
     let search = &mut context.snat.search;

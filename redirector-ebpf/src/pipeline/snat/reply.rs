@@ -12,7 +12,7 @@
 //! A SYN-ACK always goes to the member, which needs it to assure the flow.
 
 use super::bound_flow::{self, BoundFlow};
-use super::{has_transport_header, lacks_flows, leave_to_peer, mtu, path_to, retry, tcp, udp};
+use super::{fragments, has_transport_header, lacks_flows, leave_to_peer, mtu, path_to, retry, tcp, udp};
 use crate::flow_hash::FlowHash;
 use crate::packet::Tuple;
 use crate::packet::tcp::{FIN, SYN};
@@ -43,6 +43,10 @@ pub(super) fn choose_destination<F: Frame, T: Subprograms>(
     node: &LocalNode,
     context: &mut PacketContext,
 ) -> StageResult<Destination> {
+    if fragments::is_reassembly_timeout(frame, &context.packet) {
+        return Err(Reason::SnatUnknownReply);
+    }
+    let context = barrier_ref(context);
     let Packet { tuple, v6, .. } = &context.packet;
     context.snat.member = node.snat_sources.member_of(&tuple.dst, *v6).ok_or(Reason::SnatUnknownReply)?;
     let context = barrier_ref(context);
@@ -126,7 +130,9 @@ fn find_flow<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContex
 
     // Another CPU may replace the record during the copy. So the copy is checked, and the record is not read again.
     let context = barrier_ref(context);
-    context.translated = tables.record(context.packet.v6, context.snat.flow_index)?.tuple.reversed();
+    let record = tables.record(context.packet.v6, context.snat.flow_index)?;
+    context.translated = record.tuple.reversed();
+    context.reply_service = record.service;
     let context = barrier_ref(context);
     context.snat.fingerprint =
         FlowHash::of(&node.hash_key, &context.translated.reversed(), context.packet.v6).flow_bits();

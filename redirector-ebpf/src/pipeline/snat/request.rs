@@ -92,7 +92,7 @@ fn find_flow<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContex
         return leave_to_peer(tables, node, barrier_ref(context)).map(Some).ok_or(Reason::SnatNoBinding);
     }
     // Another CPU has taken or evicted the new entry. The client's next try finds room.
-    if flow::has_room(tables, node, &location) {
+    if flow::has_room(tables, node, context.service_id(), &location) {
         return Err(Reason::SnatContention);
     }
     tables.count(Reason::SnatNoFlowEntry);

@@ -12,6 +12,9 @@
 //! Later, all segments pass, and the ends judge them. But a FIN or RST changes the phase only with the sequence number
 //! that the other end expects (RFC 5961, section 3.2). A node learns the numbers from the backend. One that has only a
 //! replica believes no client until the backend has sent.
+//!
+//! A backend that gives up on a vanished client may send neither: its FIN waits behind the unacknowledged data. So the phase
+//! shows whether a retransmission is [unanswered](Phase::is_unanswered), and the agent ends a connection that stays so.
 
 use crate::packet::headers::Tcp;
 use crate::packet::tcp::{ACK, FIN, RST, SYN};
@@ -105,6 +108,7 @@ fn later(number: u32, other: u32) -> u32 {
 /// Follows a segment of the client. `is_assured` is the state of its flow entry.
 #[inline(always)]
 pub(super) fn track_request(update: &mut Update, segment: &Segment, is_assured: bool) {
+    update.phase = update.phase.answered();
     if segment.flags & (SYN | ACK | RST) == SYN && !is_assured {
         return begin_handshake(update, segment);
     }
@@ -183,6 +187,7 @@ pub(super) fn track_reply(update: &mut Update, segment: &Segment) {
         return track_handshake_reply(update, segment);
     }
     update.is_assured = true;
+    update.phase = update.phase.answered();
     if segment.flags & (SYN | ACK | RST) == SYN | ACK {
         // The client has connected again, perhaps through another node. A replica of its last FIN must not close this.
         update.action = Action::Renew;
@@ -195,6 +200,8 @@ pub(super) fn track_reply(update: &mut Update, segment: &Segment) {
     } else if !update.numbers.are_known() || segment.seq == update.numbers.backend {
         finish(update, Phase::CLOSED);
     } else {
+        // A client that still has the connection responds with an ACK (RFC 5961, section 3.2).
+        update.phase = update.phase.unanswered();
         update.action = Action::Pass;
     }
 }
@@ -248,6 +255,8 @@ fn track_backend_data(update: &mut Update, segment: &Segment) {
         update.action = Action::Pass;
     } else if segment.has(FIN) {
         update.binding = update.binding.with(Binding::BACKEND_FIN);
+    } else if is_after(known.backend, segment.seq) && known.are_known() {
+        update.phase = update.phase.unanswered();
     }
 }
 

@@ -152,6 +152,8 @@ impl Phase {
     /// The same after the client's FIN.
     pub const CLIENT_FIN: Self = Self(5);
 
+    /// Added to the last two while the backend waits for a response of the client.
+    const UNANSWERED: u8 = 2;
     const ONE_REQUEST: u8 = 8;
     const MAX: u8 = 15;
 
@@ -165,6 +167,24 @@ impl Phase {
     #[inline(always)]
     pub const fn is_handshake(self) -> bool {
         self.0 & !1 == Self::SYN_SENT.0
+    }
+
+    /// Whether the backend's last segment was a retransmission or a probe, and the client has sent nothing since.
+    #[inline(always)]
+    pub const fn is_unanswered(self) -> bool {
+        self.0 & !1 == Self::OPEN.0 + Self::UNANSWERED
+    }
+
+    /// The phase of a TCP connection after such a segment.
+    #[inline(always)]
+    pub const fn unanswered(self) -> Self {
+        Self(self.0 | (self.0 & Self::OPEN.0) >> 1)
+    }
+
+    /// The phase of a TCP connection without that mark.
+    #[inline(always)]
+    pub const fn answered(self) -> Self {
+        Self(self.0 & !((self.0 & Self::OPEN.0) >> 1))
     }
 
     /// Whether a known number of replies is outstanding.

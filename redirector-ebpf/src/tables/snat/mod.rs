@@ -17,7 +17,7 @@ mod sources;
 pub use binding::{ADDRESSES, Binding};
 pub use claim::{Claim, ClaimState, Phase, PortClaims, REST_S, SequenceNumbers};
 pub use ports::{
-    BOOT_RANGES, CHECK_MAC_PREFIX, CHECK_PORTS, ONE_WAY_PORTS, PORT_TABLE_SIZE, Places, PortRange, ReplyKey,
+    BOOT_RANGES, CHECK_MAC_PREFIX, CHECK_PORTS, ONE_WAY_PORTS, PORT_TABLE_SIZE, Places, PortRange, PortShare, ReplyKey,
 };
 pub use saved_syn::{SAVED_SYNS, SavedSyn};
 pub use sources::{SOURCES, SnatSource, SnatSources, address_index};

@@ -7,14 +7,16 @@
 //! | 2,048 to 49,151 | flows: the *main range* |
 //! | 49,152 to 65,535 | flows of a node that does not know yet which ports it used before: four *boot ranges* |
 //!
-//! The last ports of each range are its *reserve*, of which one client gets only a small part.
+//! The last ports of each range are its *reserve*, of which one client gets only a small part. Each service has a
+//! [`PortShare`] of the others, the *common* ports.
 
 use core::ops::Range;
 
+use super::sources::SOURCES;
 use crate::flow_hash::{FlowHash, HashKey};
 use crate::packet::{Address, Tuple, protocol};
-use crate::tables::LocalStatus;
 use crate::tables::flow::FlowState;
+use crate::tables::{LocalStatus, no_padding};
 
 /// Source ports of services that balance each datagram. Their clients share them, so replies are dropped.
 pub const ONE_WAY_PORTS: Range<u16> = 1024..1280;
@@ -31,6 +33,9 @@ const BOOT_FIRST: u32 = 49_152;
 const BOOT_PORTS: u32 = 4096;
 const BOOT_RESERVE: u32 = 512;
 const MAIN_RESERVE: u32 = 8192;
+
+/// All ranges consist of blocks of this many ports, and the port table of blocks of as many places.
+const BLOCK: u32 = 512;
 
 /// Places of one protocol for the common ports of the main range.
 const COMMON_PLACES: u32 = 1 << 18;
@@ -102,11 +107,16 @@ impl PortRange {
     /// without a replica stay unknown even then, and their backends may send until they would have expired.
     #[inline(always)]
     pub fn is_booting(status: &LocalStatus, idle: &[u32; 8], protocol: u8, now: u64) -> bool {
-        let quarantine_ns = if protocol == protocol::TCP { 0 } else { Self::udp_timeout_s(idle) * 1_000_000_000 };
+        Self::is_booting_for(if protocol == protocol::TCP { 0 } else { Self::udp_timeout_s(idle) }, status, now)
+    }
+
+    /// The same, if backends remember what earlier maps have used for `quarantine_s` seconds.
+    #[inline(always)]
+    pub fn is_booting_for(quarantine_s: u64, status: &LocalStatus, now: u64) -> bool {
         match status.synced_at.load() {
             0 => true,
             LocalStatus::SYNCED_LONG_AGO => false,
-            synced_at => now < synced_at + quarantine_ns,
+            synced_at => now < synced_at + quarantine_s * 1_000_000_000,
         }
     }
 
@@ -121,7 +131,77 @@ impl PortRange {
     pub const fn size(&self) -> u32 {
         self.common + self.reserve
     }
+
+    /// Number of blocks of its common ports.
+    #[inline(always)]
+    pub const fn blocks(&self) -> u32 {
+        self.common / BLOCK
+    }
+
+    /// Number of the ports that a service with this share may use.
+    pub fn size_for(&self, share: PortShare) -> u32 {
+        (share.count() + share.of_all_services().count()).min(BLOCK) * self.blocks() + self.reserve
+    }
+
+    /// Returns one of those: first the reserve, then its own ports, then those of all services.
+    pub fn nth_for(&self, share: PortShare, number: u32) -> u16 {
+        let offset = match number.checked_sub(self.reserve) {
+            None => self.common + number,
+            Some(position) if position < share.count() * self.blocks() => share.offset(position, self.blocks()),
+            Some(position) => share.of_all_services().offset(position, self.blocks()),
+        };
+        (self.first + offset) as u16
+    }
 }
+
+/// The ports of each block that only one service may use. The default is the whole block, for a protocol's only service.
+///
+/// The first half of a block is for all services, and the second half is divided among them. A port has the same offset in
+/// its block as its place, for any backend. So a service cannot fill the places of another one's share.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PortShare {
+    /// Ports of a block before the share.
+    before: u16,
+    /// Ports behind it.
+    behind: u16,
+}
+
+impl PortShare {
+    /// Greatest number of shares. Each has ports for all members, which divide the identifications of fragments that way.
+    const MAX: usize = BLOCK as usize / 2 / SOURCES;
+
+    /// Returns the share of service number `rank` among `services`. Beyond 64 services, several have the same share.
+    pub fn new(rank: usize, services: usize) -> Self {
+        if services <= 1 {
+            return Self::default();
+        }
+        let first = rank * Self::MAX / services;
+        let end = ((rank + 1) * Self::MAX / services).max(first + 1);
+        Self { before: ((Self::MAX + first) * SOURCES) as u16, behind: ((Self::MAX - end) * SOURCES) as u16 }
+    }
+
+    /// Returns the ports that its service uses together with all others.
+    #[inline(always)]
+    pub const fn of_all_services(self) -> Self {
+        Self { before: 0, behind: self.before & (BLOCK as u16 / 2) }
+    }
+
+    /// Number of its ports in a block.
+    #[inline(always)]
+    pub const fn count(self) -> u32 {
+        BLOCK.wrapping_sub(self.before as u32 + self.behind as u32)
+    }
+
+    /// Maps any `position` to one of its ports in so many blocks, in a circle. Returns the distance from the first block.
+    #[inline(always)]
+    pub fn offset(self, position: u32, blocks: u32) -> u32 {
+        let block = position.checked_div(self.count()).and_then(|block| block.checked_rem(blocks)).unwrap_or(0);
+        block * BLOCK + u32::from(self.before) + position.checked_rem(self.count()).unwrap_or(0)
+    }
+}
+
+no_padding! { PortShare = 4 }
 
 /// The tuple of a backend's replies, without the source port that they go to. Each key has all ports for itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -169,7 +249,7 @@ impl Places {
     #[inline(always)]
     pub const fn of(&self, port: u16) -> u32 {
         let port = port as u32;
-        let scattered = self.offset.wrapping_add(port.wrapping_mul(self.stride));
+        let scattered = self.offset.wrapping_add(port.wrapping_mul(self.stride)) / BLOCK * BLOCK + port % BLOCK;
         if port < BOOT_FIRST - MAIN_RESERVE {
             return self.region + scattered % COMMON_PLACES;
         }

@@ -60,9 +60,12 @@ impl SnatSources {
     /// Appends a source address of a member. Ignores what exceeds [`SOURCES`] or [`ADDRESSES`], which a valid
     /// configuration does not.
     pub fn add(&mut self, member: u8, address: Address, v6: bool) {
-        let Some(source) = self.0.iter_mut().find(|source| source.member == member || source.member == 0) else {
+        // A member keeps its position when another one leaves, unless both prefer the same.
+        let mut positions = (0..SOURCES).map(|step| (usize::from(member.wrapping_sub(1)) + step) % SOURCES);
+        let Some(position) = positions.find(|position| [member, 0].contains(&self.0[*position].member)) else {
             return;
         };
+        let source = &mut self.0[position];
         source.member = member;
         let count = &mut source.counts[usize::from(v6)];
         if let Some(unused) = source.addresses[usize::from(v6)].get_mut(usize::from(*count)) {

@@ -14,7 +14,7 @@ use redirector_config::{Config, PortRange, Protocol};
 use redirector_dataplane::flows::PortUsage;
 use redirector_dataplane::flows::scan_thread::{LastScan, Scanned};
 use redirector_ebpf::packet::protocol;
-use redirector_ebpf::tables::snat::{ReplyKey, SnatSources};
+use redirector_ebpf::tables::snat::{PortShare, ReplyKey, SnatSources};
 use redirector_ebpf::tables::{Backend, Path, names, path};
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::liveness::LivenessTables as _;
@@ -68,6 +68,14 @@ impl PortUsageWatch {
         }
     }
 
+    /// Returns the backend and the protocol with the highest usage, if that can cause rejections. After a flood, it may be innocent.
+    pub(crate) fn fullest(&self) -> Option<(u16, Protocol)> {
+        const EXHAUSTED: f64 = 0.7;
+        let all = self.last.iter().flat_map(|(id, usage)| usage.iter().map(move |(name, ratio)| (*id, name, *ratio)));
+        let (backend, name, ratio) = all.max_by(|one, other| one.2.total_cmp(&other.2))?;
+        (ratio >= EXHAUSTED).then_some((backend, if name == "tcp" { Protocol::Tcp } else { Protocol::Udp }))
+    }
+
     /// Returns the usage of a backend. It is empty in other modes, and until the first measurement.
     pub(crate) fn of(&self, backend: u16) -> UsageByProtocol {
         self.last.get(&backend).cloned().unwrap_or_default()
@@ -78,8 +86,8 @@ impl PortUsageWatch {
 struct Task {
     member: u8,
     sources: SnatSources,
-    /// The protocols and ports of the services that may use each pool, by pool id.
-    services: BTreeMap<u16, BTreeSet<(u8, PortRange)>>,
+    /// The protocols, ports and shares of the services that may use each pool, by pool id.
+    services: BTreeMap<u16, BTreeSet<(u8, PortRange, PortShare)>>,
     backends: Arc<BTreeMap<u16, Backend>>,
     paths: Arc<BTreeMap<u16, Path>>,
     last: Arc<Usage>,
@@ -91,11 +99,13 @@ impl Task {
         let mut services: BTreeMap<u16, BTreeSet<_>> = BTreeMap::new();
         for service in config.snat_services() {
             let protocol = if service.protocol == Protocol::Tcp { protocol::TCP } else { protocol::UDP };
+            let id = desired.registry.id(names::kind::SERVICE, &service.name).unwrap_or(0) as u16;
+            let share = desired.port_shares.get(&id).copied().unwrap_or_default();
             let own = id_of(&service.pool);
             let backup = own.and_then(|own| desired.backups.get(&own).copied());
             let canary = service.canary.as_ref().and_then(|canary| id_of(&canary.pool));
             for pool in [own, backup, canary].into_iter().flatten() {
-                services.entry(pool).or_default().extend(service.ports.iter().map(|range| (protocol, *range)));
+                services.entry(pool).or_default().extend(service.ports.iter().map(|range| (protocol, *range, share)));
             }
         }
         Self {
@@ -113,8 +123,9 @@ impl Task {
         let started = clock::thread_cpu_time();
         let usage = match maps.node.get(&0, 0) {
             Ok(node) => {
-                let estimate =
-                    |key: &ReplyKey| maps.flows.port_usage(&node, maps.liveness.local_status(), key, clock::now());
+                let estimate = |key: &ReplyKey, share| {
+                    maps.flows.port_usage(&node, maps.liveness.local_status(), key, share, clock::now())
+                };
                 self.measure(|backend| flows.on(backend) > 0, estimate)
             }
             // The next measurement tries again.
@@ -124,7 +135,7 @@ impl Task {
     }
 
     /// Returns the usage of all backends in mode `snat`. Of a backend with several ports, the fullest one counts.
-    fn measure(&self, has_flows: impl Fn(u16) -> bool, estimate: impl Fn(&ReplyKey) -> PortUsage) -> Usage {
+    fn measure(&self, has_flows: impl Fn(u16) -> bool, estimate: impl Fn(&ReplyKey, PortShare) -> PortUsage) -> Usage {
         let mut usage = Usage::new();
         for (&id, backend) in self.backends.iter() {
             // A port stays in use for a while after its flow.
@@ -133,8 +144,9 @@ impl Task {
 
             let paths = backend.paths.iter().filter_map(|path| self.paths.get(path));
             for path in paths.filter(|path| path.kind == path::kind::SNAT) {
-                for (protocol, port) in self.ports(backend.pool, path) {
-                    let ratio = if is_active { self.ratio(path, protocol, port, &estimate) } else { 0.0 };
+                for (protocol, port, share) in self.ports(backend.pool, path) {
+                    let ratio =
+                        if is_active { self.ratio(path, protocol, port, |key| estimate(key, share)) } else { 0.0 };
                     let name = if protocol == protocol::TCP { "tcp" } else { "udp" };
                     let fullest = usage.entry(id).or_default().entry(name.to_owned()).or_default();
                     *fullest = ratio.max(*fullest);
@@ -145,13 +157,13 @@ impl Task {
     }
 
     /// Returns the protocols and ports at which a backend gets flows. The ports are in network order.
-    fn ports(&self, pool: u16, path: &Path) -> BTreeSet<(u8, u16)> {
+    fn ports(&self, pool: u16, path: &Path) -> BTreeSet<(u8, u16, PortShare)> {
         let mut ports = BTreeSet::new();
-        for &(protocol, range) in self.services.get(&pool).into_iter().flatten() {
+        for &(protocol, range, share) in self.services.get(&pool).into_iter().flatten() {
             if path.remote_port != 0 {
-                ports.insert((protocol, path.remote_port));
+                ports.insert((protocol, path.remote_port, share));
             } else if range.last - range.first < RANGE_PORTS_MAX {
-                ports.extend((range.first..=range.last).map(|port| (protocol, port.to_be())));
+                ports.extend((range.first..=range.last).map(|port| (protocol, port.to_be(), share)));
             }
         }
         ports
@@ -219,7 +231,7 @@ mod tests {
     fn usage_is_that_of_the_fullest_port_over_all_source_addresses() {
         let (task, registry) = site();
         let first = address([192, 0, 2, 101].into());
-        let estimate = |key: &ReplyKey| {
+        let estimate = |key: &ReplyKey, _| {
             let used = match (key.protocol, u16::from_be(key.backend_port)) {
                 (protocol::TCP, 80) => 10,
                 (protocol::TCP, 443) if key.source == first => 100,
@@ -242,7 +254,7 @@ mod tests {
         for (has_flows, used, expected) in
             [(false, 50, 0.0), (true, 50, 0.5), (false, 25, 0.25), (false, 0, 0.0), (false, 50, 0.0)]
         {
-            task.last = Arc::new(task.measure(|_| has_flows, |_| PortUsage { used, total: 100 }));
+            task.last = Arc::new(task.measure(|_| has_flows, |_, _| PortUsage { used, total: 100 }));
             assert_eq!(task.last[&main].get("tcp"), Some(&expected));
         }
     }

@@ -29,7 +29,7 @@ pub struct ScanResult {
     pub drains: DrainScan,
     /// The connections with source NAT that the scan has ended.
     pub resets: Vec<Reset>,
-    /// Idle connections that a scheduler counts, whose clients are asked whether they still exist.
+    /// Idle connections that a scheduler counts or a backend may have given up, whose clients are asked whether they still exist.
     pub idle: Vec<Flow>,
 }
 

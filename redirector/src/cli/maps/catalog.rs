@@ -72,6 +72,7 @@ const FLOWS: &[Map] = &[
     map("BACKEND_LOADS", "open connections and handshakes of backends", backends::loads),
     map("POOL_CLOCKS", "virtual time of the schedulers", backends::pool_clocks),
     map("SNAT_PORTS", "source ports that flows have for source NAT", flows::snat_ports),
+    map("PORT_SHARES", "source ports that only one service may use", flows::port_shares),
     map("FRAGMENTS", "where the further fragments of a packet go", flows::fragments),
     map("FLOW_EVENTS", "queue of changed flows, for flow sync", |decoder| decoder.ring("FLOW_EVENTS")),
 ];
@@ -114,7 +115,7 @@ const COUNTERS: &[Map] = &[
     map("BACKEND_TRAFFIC", "connections, packets and bytes by backend", counters::backends),
     map("DENIED", "packets denied by shedding or a rate limit", counters::denied),
     map("SHED_RELIEF", "the shed level of each CPU", limits::shed_levels),
-    map("RATE_LIMITS", "limits of new flows, inserts and replies", limits::per_cpu),
+    map("RATE_LIMITS", "limits of new flows, inserts and replies, by service", limits::per_cpu),
     map("SOURCE_LIMITS", "limits of new flows, by a hash of the client", limits::per_source),
 ];
 

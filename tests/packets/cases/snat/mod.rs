@@ -1,5 +1,6 @@
 //! Source NAT: which flows keep a port, who gets a backend's packets, and which node translates.
 
+mod fragments;
 mod growth;
 mod ports;
 mod replicas;
@@ -70,7 +71,8 @@ fn rst(packet: Packet) -> Packet {
     packet.flags(|tcp| tcp.rst = true)
 }
 
-/// A node of two. Node 1 owns all slots. It stays in its boot range, whose ports are used up sooner.
+/// A node of two. Node 1 owns all slots. It stays in its boot range, whose ports are used up sooner, and does not
+/// divide them among its services.
 struct Node(MemoryTables);
 
 impl Node {
@@ -81,6 +83,7 @@ impl Node {
     fn of(config: &Config) -> Self {
         let mut tables = node::tables(config);
         tables.desired.slots.iter_mut().for_each(|slot| slot.ranks = [1, 2, 0, 0]);
+        tables.desired.port_shares.clear();
         tables.local_status.synced_at.store(u64::MAX / 2);
         Self(tables)
     }

@@ -70,6 +70,15 @@ fn rejected_flow_is_counted_and_leaves_other_backends_their_ports() {
 }
 
 #[test]
+fn flood_leaves_another_service_of_the_same_backend_its_share() {
+    let mut node = Node::new(1);
+    node.0.desired.port_shares = node::desired(&node::snat_configuration(1)).port_shares;
+    assert!((0..PORTS.size()).filter_map(|number| node.connect(client(number << 8))).count() < PORTS.common as usize);
+    let other = |client| node.source_of(tcp_between(client, (VIP.ip(), 81).into()).syn()).unwrap();
+    assert_eq!(hoarder(500).map(other).collect::<BTreeSet<_>>().len(), 500);
+}
+
+#[test]
 fn port_rests_while_others_are_free() {
     let node = Node::new(1);
     let source = node.connect(client(0)).unwrap();

@@ -18,6 +18,7 @@ use redirector_ebpf::tables::PathTcpStats;
 use redirector_ebpf::tables::client_sequence::SequenceCell;
 use redirector_ebpf::tables::flow::{Bucket, SharedRecord};
 use redirector_ebpf::tables::flow_layout::SharedLayout;
+use redirector_ebpf::tables::fragment::FragmentSet;
 use redirector_ebpf::tables::liveness::{LinkRx, LinkTx, LocalStatus, SuspectLatch, TimerState, TrackedPeerCell};
 use redirector_ebpf::tables::load::{BackendLoad, PoolClocks};
 use redirector_ebpf::tables::path_monitor::{PathMonitorRx, PathMonitorTx};
@@ -207,6 +208,8 @@ unsafe impl Shared for BackendLoad {}
 unsafe impl Shared for PoolClocks {}
 // SAFETY: words.
 unsafe impl Shared for SavedSyn {}
+// SAFETY: words.
+unsafe impl Shared for FragmentSet {}
 // SAFETY: words.
 unsafe impl Shared for SharedRecord {}
 

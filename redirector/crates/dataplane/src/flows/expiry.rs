@@ -4,10 +4,11 @@
 //! keeps the entry for a while as finished. Its replicas then end too, which frees the port.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowState, Timestamp};
-use redirector_ebpf::tables::snat::Binding;
+use redirector_ebpf::tables::snat::{Binding, ClaimState};
 use redirector_ebpf::tables::{BackendState, LocalNode, NodeSet};
 use redirector_policy::backend::catalog::BackendId;
 use redirector_policy::backend::overlay::Overlay;
@@ -15,6 +16,13 @@ use redirector_tables::desired::ids::Registry;
 use redirector_tables::flows::{Flow, Reset};
 
 use super::FlowTables;
+
+/// The idle times at which the client of an unanswered retransmission is tickled, in seconds. TCP retransmits at least every
+/// 120 s, so the backend has given up, unless the client's response has passed another node.
+const TICKLE_IDLE_S: Range<u64> = 130..150;
+
+/// The idle times at which such a connection is reset. Later scans do not read the records of all idle connections again.
+const ABANDONED_IDLE_S: Range<u64> = TICKLE_IDLE_S.end..600;
 
 /// What the rules need to know.
 pub(super) struct Expiry<'a> {
@@ -32,8 +40,12 @@ pub(super) struct Expiry<'a> {
 impl Expiry<'_> {
     /// Returns whether an assured entry needs [`Self::is_over`], and so its record.
     pub(super) fn is_due(&self, entry: FlowEntry) -> bool {
-        let may_have_ended = || entry.is_closed() || entry.expired(&self.node.idle, self.now) || self.is_drained(entry);
-        !self.node.snat_sources.is_empty() && (may_have_ended() || self.moved.contains(&entry.backend()))
+        !self.node.snat_sources.is_empty()
+            && (entry.is_closed()
+                || entry.expired(&self.node.idle, self.now)
+                || (TICKLE_IDLE_S.start..ABANDONED_IDLE_S.end).contains(&entry.idle_s(self.now))
+                || self.is_drained(entry)
+                || self.moved.contains(&entry.backend()))
     }
 
     /// Returns whether these rules apply to a flow: it is a connection with source NAT that one end may still have.
@@ -46,8 +58,10 @@ impl Expiry<'_> {
     }
 
     /// Returns whether a connection is deleted now. If it has ended, this adds it to `resets`.
-    pub(super) fn is_over(&self, flow: &Flow, resets: &mut Vec<Reset>) -> bool {
-        if self.moved.contains(&flow.entry.backend()) && !self.has_port(flow) {
+    /// Only the node that `serves` its slot sees whether the client responds.
+    pub(super) fn is_over(&self, flow: &Flow, serves: bool, resets: &mut Vec<Reset>) -> bool {
+        let has_lost_port = self.moved.contains(&flow.entry.backend()) && self.claim(flow).is_none();
+        if has_lost_port || serves && self.is_unanswered(flow, ABANDONED_IDLE_S) && !self.may_live_on_lost_peer(flow) {
             // No packet can end it any more, and it would count against the backend's limit for hours.
             resets.extend(self.abort(flow));
             return false;
@@ -79,9 +93,8 @@ impl Expiry<'_> {
         if flow.entry.state() != FlowState::UdpNew || !flow.record.binding.is_bound() {
             return false;
         }
-        let ports = self.flows.ports(&self.node.hash_key, &self.node.idle, self.now);
-        let state = self.place(flow).and_then(|place| ports.state_of(flow, place));
-        state.is_some_and(|state| state.phase().is_finished() && !state.is_held(Timestamp::at(self.now).seconds))
+        self.claim(flow)
+            .is_some_and(|state| state.phase().is_finished() && !state.is_held(Timestamp::at(self.now).seconds))
     }
 
     /// Keeps the port of an idle flow for as long as its entry, after the timeout was raised.
@@ -91,9 +104,20 @@ impl Expiry<'_> {
         }
     }
 
-    fn has_port(&self, flow: &Flow) -> bool {
-        let ports = self.flows.ports(&self.node.hash_key, &self.node.idle, self.now);
-        self.place(flow).and_then(|place| ports.state_of(flow, place)).is_some()
+    /// Returns whether the client of a connection must be asked whether it still exists.
+    pub(super) fn needs_tickle(&self, flow: &Flow) -> bool {
+        Self::applies_to(flow) && self.is_unanswered(flow, TICKLE_IDLE_S)
+    }
+
+    fn is_unanswered(&self, flow: &Flow, idle_s: Range<u64>) -> bool {
+        !flow.entry.is_closed()
+            && idle_s.contains(&flow.entry.idle_s(self.now))
+            && self.claim(flow).is_some_and(|state| state.phase().is_unanswered())
+    }
+
+    /// Returns the state of a flow's claim. `None` if it has no port.
+    fn claim(&self, flow: &Flow) -> Option<ClaimState> {
+        self.flows.ports(&self.node.hash_key, &self.node.idle, self.now).state_of(flow, self.place(flow)?)
     }
 
     fn is_drained(&self, entry: FlowEntry) -> bool {
@@ -110,8 +134,7 @@ impl Expiry<'_> {
 
     /// Returns whether a peer behind a partition may serve a connection that looks idle here.
     fn may_live_on_lost_peer(&self, flow: &Flow) -> bool {
-        let ports = self.flows.ports(&self.node.hash_key, &self.node.idle, self.now);
-        let Some(state) = self.place(flow).and_then(|place| ports.state_of(flow, place)) else { return false };
+        let Some(state) = self.claim(flow) else { return false };
         let mut peers = self.node.snat_sources.0.iter().enumerate();
         peers.any(|(position, peer)| state.has_replica(position) && !self.alive.is_alive(peer.member))
     }

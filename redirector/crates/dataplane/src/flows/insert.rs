@@ -5,8 +5,8 @@ use std::ops::Range;
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::packet::Tuple;
 use redirector_ebpf::pipeline::flow::preferred;
-use redirector_ebpf::tables::flow::REQUEST_DELAY_S;
-use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, WAYS};
+use redirector_ebpf::tables::eviction::{Eviction, FlowTable, Victim};
+use redirector_ebpf::tables::flow::{Bucket, FlowEntry, FlowRecord, WAYS};
 use redirector_tables::flows::Flow;
 
 use super::{ATTEMPTS, CompactRecord, FlowTables, Table, is_being_written};
@@ -40,38 +40,35 @@ impl<R: CompactRecord> Table<R> {
         flows.find(|flow| flow.record.tuple == *tuple)
     }
 
-    /// Selects the way for a new entry by the same rules as the flow stage. Also returns whether another entry of the
-    /// bucket has the same tag.
-    fn find_free_way(
-        &self,
-        bucket: usize,
-        new: FlowEntry,
-        idle: &[u32; 8],
-        now: u64,
-    ) -> Option<(usize, FlowEntry, bool)> {
-        let tag = new.tag();
-        let mut best = None;
-        let mut ambiguous = false;
-        for way in 0..WAYS {
-            let word = self.word(bucket, way)?;
-            let entry = FlowEntry(word.load());
-            let fit = match entry {
-                entry if entry.is_empty() => 4 + u64::from(way == preferred(tag)),
-                entry if is_being_written(entry, now) => 0,
-                entry if entry.expired(idle, now) => entry.expired_priority(),
-                entry if yields_to(entry, new, now) => 1,
-                entry => 2 * u64::from(!entry.is_assured()),
-            };
-            let candidate = (fit, entry.idle(now));
-            if fit > 0 && best.is_none_or(|(other, _, _)| candidate > other) {
-                best = Some((candidate, way, entry));
-            }
-            if !entry.is_empty() && entry.tag() == tag {
-                ambiguous = true;
-                word.compare_exchange(entry.0, entry.marked_ambiguous().0);
-            }
+    fn choose_victim(&self, bucket: u32, service: u16, idle: &[u32; 8], now: u64) -> Victim {
+        Eviction::default().choose(&WithTimeouts { table: self, idle }, bucket, service, now.into())
+    }
+
+    /// Marks the entries of a bucket that have this tag as ambiguous. Returns whether there is one.
+    fn mark_ambiguous(&self, bucket: usize, tag: u32) -> bool {
+        let mut is_ambiguous = false;
+        for (_, way, entry) in self.entries(bucket..bucket + 1).filter(|(.., entry)| entry.tag() == tag) {
+            is_ambiguous = true;
+            self.word(bucket, way).map(|word| word.compare_exchange(entry.0, entry.marked_ambiguous().0));
         }
-        best.map(|(_, way, entry)| (way, entry, ambiguous))
+        is_ambiguous
+    }
+
+    /// Selects the way for a new entry by the same rules as the flow stage. Also returns the entry that is there.
+    fn find_free_way(&self, index: usize, new: FlowEntry, copy: &FlowInsert<'_>) -> Option<(usize, FlowEntry)> {
+        let bucket = self.shared_bucket(index)?;
+        let mut ways = std::iter::once(preferred(new.tag())).chain(0..WAYS);
+        if let Some(empty) = ways.find(|way| bucket.word(*way).load() == 0) {
+            return Some((empty, FlowEntry(0)));
+        }
+
+        let service = copy.record.service;
+        let (way, old) = self.choose_victim(index as u32, service, copy.idle, copy.now).confirm(bucket)?;
+        // Otherwise the nodes would keep replacing each other's handshakes.
+        let is_no_better = old.is_handshake_only()
+            && (new.is_handshake_only() || !new.is_open())
+            && self.record(index * WAYS + way)?.service == service;
+        (!is_no_better && !is_being_written(old, copy.now)).then_some((way, old))
     }
 
     fn insert(
@@ -87,20 +84,12 @@ impl<R: CompactRecord> Table<R> {
             let (way, old, ambiguous, result) = match self.find_in(bucket, tag, key, &copy.record.tuple) {
                 Some(flow) if !should_replace(&flow) => return InsertResult::Kept,
                 Some(flow) => (flow.place.1, flow.entry, flow.entry.ambiguous(), InsertResult::Updated),
-                None => match self.find_free_way(bucket, new, copy.idle, copy.now) {
-                    // The selected entry may just have been marked as ambiguous, so read it again.
-                    Some((way, _, ambiguous)) => {
-                        let Some(word) = self.word(bucket, way) else { return InsertResult::Full };
-                        (way, FlowEntry(word.load()), ambiguous, InsertResult::Inserted)
-                    }
-                    None => return InsertResult::Full,
-                },
+                None => {
+                    let ambiguous = self.mark_ambiguous(bucket, tag);
+                    let Some((way, old)) = self.find_free_way(bucket, new, copy) else { break };
+                    (way, old, ambiguous, InsertResult::Inserted)
+                }
             };
-            let is_in_use = old.is_assured() && !old.expired(copy.idle, copy.now) && !yields_to(old, new, copy.now)
-                || is_being_written(old, copy.now);
-            if result == InsertResult::Inserted && is_in_use {
-                continue;
-            }
             let new = if ambiguous { new.marked_ambiguous() } else { new };
             let index = bucket * WAYS + way;
             let Some(word) = self.word(bucket, way) else {
@@ -118,10 +107,28 @@ impl<R: CompactRecord> Table<R> {
     }
 }
 
-/// Returns whether a handshake without a request gives its place to a replica. Otherwise forged handshakes would cost
-/// established connections their redundancy.
-fn yields_to(old: FlowEntry, new: FlowEntry, now: u64) -> bool {
-    old.is_handshake_only() && old.idle(now) >= REQUEST_DELAY_S && new.is_open() && !new.is_handshake_only()
+/// A table as the rules of eviction see it.
+struct WithTimeouts<'a, R> {
+    table: &'a Table<R>,
+    idle: &'a [u32; 8],
+}
+
+impl<R: CompactRecord> FlowTable for WithTimeouts<'_, R> {
+    fn bucket(&self, index: u32) -> Option<&Bucket> {
+        self.table.shared_bucket(index as usize)
+    }
+
+    fn records(&self, index: u32) -> Option<impl Fn(usize) -> Option<FlowRecord>> {
+        Some(move |way| self.table.record(index as usize * WAYS + way))
+    }
+
+    fn timeouts(&self) -> Option<&[u32; 8]> {
+        Some(self.idle)
+    }
+
+    fn is_spare(&self, index: u32) -> bool {
+        self.table.layout().newest().is_spare(index)
+    }
 }
 
 /// A flow from another node, with what is needed to evaluate the entries in its bucket.
@@ -171,9 +178,17 @@ impl FlowTables {
         if v6 { self.v6.find(key, tuple) } else { self.v4.find(key, tuple) }
     }
 
+    /// Returns the entry that a new flow of a service evicts from a bucket.
+    pub(crate) fn choose_victim(&self, v6: bool, bucket: u32, service: u16, idle: &[u32; 8], now: u64) -> Victim {
+        if v6 {
+            self.v6.choose_victim(bucket, service, idle, now)
+        } else {
+            self.v4.choose_victim(bucket, service, idle, now)
+        }
+    }
+
     /// Inserts a flow; `entry` creates its entry from its tag. If the flow exists, it is replaced only if
-    /// `should_replace` agrees. Otherwise an empty, expired or unassured way is used, or that of a handshake without a
-    /// request.
+    /// `should_replace` agrees. Otherwise it takes an empty way, or [evicts](Eviction) an entry as XDP would.
     pub fn insert(
         &self,
         key: &HashKey,

@@ -10,6 +10,7 @@ pub mod scan;
 pub mod scan_thread;
 mod segment;
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path as FilePath;
 use std::sync::Arc;
@@ -179,6 +180,18 @@ impl<R: CompactRecord> Table<R> {
         Occupancy { used: capacity.min(used as u64), capacity }
     }
 
+    /// Estimates the part of the capacity that the selected entries of each service take, from about so many `entries`.
+    fn usage(&self, entries: usize, is_counted: &impl Fn(FlowEntry) -> bool) -> BTreeMap<u16, f64> {
+        let [main, spare] = part_of(self.layout().newest(), 0, self.capacity().div_ceil(entries).max(1));
+        let capacity = (main.len() * WAYS) as f64;
+        let counted = self.entries(main).chain(self.entries(spare)).filter(|&(.., entry)| is_counted(entry));
+        let mut usage = BTreeMap::new();
+        for record in counted.filter_map(|(bucket, way, _)| self.record(bucket * WAYS + way)) {
+            *usage.entry(record.service).or_default() += 1.0 / capacity;
+        }
+        usage
+    }
+
     /// See [`FlowTables::sweep`].
     fn sweep(
         &self,
@@ -332,23 +345,22 @@ impl FlowTables {
         self.v4.occupancy(part, parts, &is_counted).fuller(self.v6.occupancy(part, parts, &is_counted))
     }
 
-    /// Returns how much of the fuller table assured entries take, in per cent. Expired ones count too. It is estimated
-    /// from some thousand buckets.
-    pub(crate) fn fill_percent(&self) -> u32 {
-        self.sample_percent(1 << 15, FlowEntry::is_assured)
+    /// Estimates the part of the fuller table that the selected entries of each service take, by its id. With the spare
+    /// buckets, their sum may reach 1.5.
+    pub fn usage_by_service(&self, is_counted: impl Fn(FlowEntry) -> bool) -> BTreeMap<u16, f64> {
+        self.sample_usage(1 << 15, is_counted)
     }
 
     /// Returns whether closed flows take so much of a table that it may fill up between two slow scans.
     pub fn has_many_closed_flows(&self) -> bool {
-        const MANY_PERCENT: u32 = 15;
-        self.sample_percent(1 << 11, FlowEntry::is_closed) >= MANY_PERCENT
+        const MANY: f64 = 0.15;
+        self.sample_usage(1 << 11, FlowEntry::is_closed).values().sum::<f64>() >= MANY
     }
 
-    /// Estimates the occupancy of the fuller table from so many entries of each.
-    fn sample_percent(&self, entries: usize, is_counted: impl Fn(FlowEntry) -> bool) -> u32 {
-        let parts = |capacity: usize| capacity.div_ceil(entries).max(1);
-        let v4 = self.v4.occupancy(0, parts(self.v4.capacity()), &is_counted);
-        v4.fuller(self.v6.occupancy(0, parts(self.v6.capacity()), &is_counted)).percent() as u32
+    fn sample_usage(&self, entries: usize, is_counted: impl Fn(FlowEntry) -> bool) -> BTreeMap<u16, f64> {
+        let v4 = self.v4.usage(entries, &is_counted);
+        let v6 = self.v6.usage(entries, &is_counted);
+        if v6.values().sum::<f64>() > v4.values().sum() { v6 } else { v4 }
     }
 
     /// Keeps the stamps of flows that may be idle for many hours from wrapping, in part `part` of `parts` of both tables.

@@ -3,8 +3,8 @@
 use redirector_ebpf::flow_hash::{FlowHash, HashKey};
 use redirector_ebpf::tables::flow::{FlowState, Timestamp};
 use redirector_ebpf::tables::snat::{
-    BOOT_RANGES, Binding, Claim, ClaimState, Phase, PortClaims, PortRange, REST_S, ReplyKey, SequenceNumbers,
-    SnatSources,
+    BOOT_RANGES, Binding, Claim, ClaimState, Phase, PortClaims, PortRange, PortShare, REST_S, ReplyKey,
+    SequenceNumbers, SnatSources,
 };
 use redirector_ebpf::tables::snat::{PORT_TABLE_SIZE, Places};
 use redirector_ebpf::tables::{LocalNode, LocalStatus};
@@ -85,17 +85,27 @@ impl FlowTables {
         }
     }
 
-    /// Estimates how many ports this node uses on one of its source addresses for one backend.
-    pub fn port_usage(&self, node: &LocalNode, status: &LocalStatus, key: &ReplyKey, now_ns: u64) -> PortUsage {
+    /// Estimates how many ports this node uses on one of its source addresses for one backend, of those that a service
+    /// with this `share` may use.
+    pub fn port_usage(
+        &self,
+        node: &LocalNode,
+        status: &LocalStatus,
+        key: &ReplyKey,
+        share: PortShare,
+        now_ns: u64,
+    ) -> PortUsage {
         let now_s = Timestamp::at(now_ns).seconds;
         let places = key.places(&node.hash_key);
-        let is_used = |port: &u32| {
-            let claim = self.port_claims(places.of(*port as u16)).and_then(|claims| claims.of(node.id));
+        let is_used = |port: &u16| {
+            let claim = self.port_claims(places.of(*port)).and_then(|claims| claims.of(node.id));
             claim.map(Claim::state).is_some_and(|state| state.is_reserved(status, now_s) || state.is_held(now_s))
         };
         let usage = |range: PortRange| {
-            let used = (0..SAMPLES).map(|sample| range.first + sample * range.size() / SAMPLES).filter(is_used).count();
-            PortUsage { used: used as u32 * range.size() / SAMPLES, total: range.size() }
+            let total = range.size_for(share);
+            let used =
+                (0..SAMPLES).map(|sample| range.nth_for(share, sample * total / SAMPLES)).filter(is_used).count();
+            PortUsage { used: used as u32 * total / SAMPLES, total }
         };
         if !PortRange::is_booting(status, &node.idle, key.protocol, now_ns) {
             return usage(PortRange::MAIN);

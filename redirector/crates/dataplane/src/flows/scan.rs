@@ -3,7 +3,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::{LocalNode, MaglevEntry, NodeSet, Service};
 use redirector_policy::backend::catalog::{BackendId, Catalog, Location, PoolId, PoolSpec, ServiceId};
 use redirector_policy::backend::overlay::Overlay;
-use redirector_policy::flow_expiry::{EntryNeed, FlowExpiry, longest_timeouts};
+use redirector_policy::flow_expiry::{EntryNeed, FlowExpiry, fill_by_service, longest_timeouts};
 use redirector_policy::maglev::idle_entries::ScannedEntry;
 use redirector_tables::committed::ClusterTables;
 use redirector_tables::desired::DesiredTables;
@@ -128,7 +128,9 @@ impl ScanTask {
     fn need(&self, flow: &Flow, tables: &mut MaglevTables, maps: &impl ClusterTables) -> EntryNeed {
         let service = ServiceId(flow.record.service);
         // A peer that has missed the end of a connection would send it back as open, and it would count for hours.
-        if self.has_unsynced_peer && self.catalog.services.get(&service).is_some_and(|service| service.is_scheduled) {
+        // An established one must keep counting.
+        let is_scheduled = self.catalog.services.get(&service).is_some_and(|service| service.is_scheduled);
+        if is_scheduled && (self.has_unsynced_peer || flow.state() == FlowState::Established) {
             return EntryNeed::Needed(Duration::MAX);
         }
         // With source NAT, an entry is closed only after the backend has sent its FIN.
@@ -235,7 +237,10 @@ pub struct FlowScan {
     /// The layouts of the flow tables at the start.
     layouts: [FlowLayout; 2],
     tables: MaglevTables,
+    /// The timeouts of the service with most flows, which are the shortest.
     expiry: FlowExpiry,
+    /// [`FlowExpiry::fill_percent`] by service.
+    fills: BTreeMap<u16, u32>,
     idle: IdleConnections,
     /// By backend, whether the scan counts its flows.
     is_counted: Vec<bool>,
@@ -254,15 +259,17 @@ impl FlowScan {
     /// [`MapsError`].
     pub(crate) fn start(task: ScanTask, maps: &impl ClusterTables, flows: &FlowTables) -> Result<Self, MapsError> {
         let backend_ids = usize::from(u16::MAX) + 1;
+        let fills = fill_by_service(flows.usage_by_service(FlowEntry::is_assured));
         let mut scan = Self {
             part: 0,
             layouts: flows.layouts(),
             tables: MaglevTables::new(),
             expiry: FlowExpiry {
                 timeouts: task.node.idle,
-                fill_percent: flows.fill_percent(),
+                fill_percent: fills.values().copied().max().unwrap_or(0),
                 is_replicated: task.is_replicated,
             },
+            fills,
             idle: IdleConnections::new(&task.catalog, &task.registry, flows),
             // A service with a pool override may have flows on any backend.
             is_counted: vec![!task.overlay.pool_overrides.is_empty(); backend_ids],
@@ -318,7 +325,7 @@ impl FlowScan {
     /// Scans the next part: deletes flows that have expired or whose backend is drained, and looks at the others.
     /// Returns the result after the last part.
     pub(crate) fn step(&mut self, maps: &impl ClusterTables, flows: &FlowTables, time: u64) -> Option<ScanResult> {
-        let Self { task, part, layouts, tables, expiry, idle, is_counted, is_used, result } = self;
+        let Self { task, part, layouts, tables, expiry, fills, idle, is_counted, is_used, result } = self;
         // The record costs a cache miss, so it is read only when the entry would go if it were redundant.
         let may_go = |entry| {
             FlowExpiry::is_in_doubt(entry) && entry.idle(time) > expiry.idle_limit_s(entry, EntryNeed::Redundant)
@@ -341,13 +348,18 @@ impl FlowScan {
                     || task.has_new_timeouts
             },
             |entry, flow| match flow {
-                Some(flow) if Expiry::applies_to(flow) => connections.is_over(flow, &mut resets.borrow_mut()),
+                Some(flow) if Expiry::applies_to(flow) => {
+                    connections.is_over(flow, task.serves(flow), &mut resets.borrow_mut())
+                }
                 Some(flow) if connections.is_answered(flow) => true,
                 _ if task.overlay.drained.contains(&BackendId(entry.backend())) => true,
                 Some(flow) if may_go(entry) => {
+                    let fill_percent = fills.get(&flow.record.service).copied().unwrap_or(0);
+                    let need = task.need(flow, &mut tables.borrow_mut(), maps);
+                    let is_over = entry.idle(time) > FlowExpiry { fill_percent, ..*expiry }.idle_limit_s(entry, need);
                     let is_open = !entry.is_closed() && !entry.expired(&task.node.idle, time);
-                    has_dropped_open_flow.update(|before| before || is_open);
-                    entry.idle(time) > expiry.idle_limit_s(entry, task.need(flow, &mut tables.borrow_mut(), maps))
+                    has_dropped_open_flow.update(|before| before || is_open && is_over);
+                    is_over
                 }
                 _ => {
                     let is_over = is_over(entry, flow.map(|flow| &flow.record), &task.node.idle, time);
@@ -363,7 +375,8 @@ impl FlowScan {
                 if let Some(flow) = flow.filter(|_| task.has_new_timeouts) {
                     connections.extend_claim(&flow);
                 }
-                if idle.is_due(entry, time) && result.idle.len() < TICKLES_MAX {
+                let needs_tickle = idle.is_due(entry, time) || flow.is_some_and(|flow| connections.needs_tickle(&flow));
+                if needs_tickle && result.idle.len() < TICKLES_MAX {
                     result.idle.extend(flow.filter(|flow| task.serves(flow)));
                 }
                 if let Some(flow) = flow.filter(|_| is_counted[usize::from(entry.backend())]) {

@@ -87,6 +87,7 @@ fn has_same_services(desired: &DesiredTables, before: &DesiredTables) -> bool {
     desired.vips == before.vips
         && desired.services == before.services
         && desired.ranges == before.ranges
+        && desired.port_shares == before.port_shares
         && desired.clients == before.clients
         && desired.overlay.pool_overrides == before.overlay.pool_overrides
 }

@@ -22,13 +22,15 @@ use paths::PathMaps;
 use peers::LivenessMaps;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::reason::{Reason, XdpAction};
+use redirector_ebpf::tables::fragment::FragmentSet;
 use redirector_ebpf::tables::liveness::link;
 use redirector_ebpf::tables::names::{Name, NameKey, kind};
 use redirector_ebpf::tables::service_cache::{SETS, ServiceCacheSet};
+use redirector_ebpf::tables::snat::PortShare;
 use redirector_ebpf::tables::trace::TraceFilter;
 use redirector_ebpf::tables::{
-    Backend, ClosedService, DeniedKey, FragmentKey, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, NodeSet,
-    Path, Pool, PoolOverride, SegmentId, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
+    Backend, ClosedService, DeniedKey, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, NodeSet, Path, Pool,
+    PoolOverride, SegmentId, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
 };
 use redirector_tables::desired::ids::Registry;
 use redirector_tables::error::MapsError;
@@ -79,7 +81,7 @@ pub struct Maps {
     pub neighbour_ids: HashMap<MapData, NeighbourKey, u32>,
     pub held4: HashMap<MapData, u32, u32>,
     pub held6: HashMap<MapData, Address, u32>,
-    pub fragments: HashMap<MapData, FragmentKey, u64>,
+    pub port_shares: Array<MapData, PortShare>,
     pub reasons: PerCpuArray<MapData, u64>,
     /// The same map, for reading all counters in one call.
     pub all_reasons: Counters<u64>,
@@ -99,6 +101,15 @@ pub struct Maps {
     pub flows: FlowTables,
     pub liveness: LivenessMaps,
     pub path_health: PathMaps,
+}
+
+/// Returns the owner of each used cell in the table of fragments that is pinned in `directory`.
+///
+/// # Errors
+/// Fails if the map is not pinned there, or cannot be mapped into memory.
+pub fn fragment_owners(directory: &FilePath) -> Result<Vec<u16>, MapsError> {
+    let sets = crate::bpf::mmap::Mapped::<FragmentSet>::open(directory, "FRAGMENTS")?;
+    Ok((0..sets.count).flat_map(|set| sets.shared(set).owners()).collect())
 }
 
 impl Maps {
@@ -142,7 +153,7 @@ impl Maps {
             neighbour_ids: open(directory, "NEIGHBOUR_IDS", Map::HashMap)?,
             held4: open(directory, "HELD_VIPS4", Map::HashMap)?,
             held6: open(directory, "HELD_VIPS6", Map::HashMap)?,
-            fragments: open(directory, "FRAGMENTS", Map::LruHashMap)?,
+            port_shares: open(directory, "PORT_SHARES", Map::Array)?,
             reasons: open(directory, "REASONS", Map::PerCpuArray)?,
             all_reasons: Counters::open(directory, "REASONS")?,
             shed_relief: Counters::open(directory, "SHED_RELIEF")?,

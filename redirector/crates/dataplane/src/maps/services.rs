@@ -21,6 +21,9 @@ pub fn vips_and_services(maps: &mut Maps, desired: &DesiredTables) -> Result<(),
     for (&id, pool_override) in &desired.overlay.pool_overrides {
         maps.pool_overrides.set(id.0.into(), pool_override, 0).map_err(written("POOL_OVERRIDES"))?;
     }
+    for (&id, share) in &desired.port_shares {
+        maps.port_shares.set(id.into(), share, 0).map_err(written("PORT_SHARES"))?;
+    }
     // A service's clients are listed as long as it has the flag.
     for ((bits, data), value) in &desired.clients {
         maps.clients.insert(&Key::new(*bits, *data), value, 0).map_err(written("CLIENTS"))?;

@@ -21,9 +21,6 @@ pub use super::error::LoadError;
 use super::private_directory;
 use crate::bpf::map_in_map;
 
-/// Fragmented packets in transit. An entry is needed only until the last fragment has passed, and the oldest one yields.
-const FRAGMENTS: u32 = 1 << 13;
-
 /// Pinned maps: all that must outlive the program.
 pub const PINNED: &[&str] = &[
     "LOCAL_NODE",
@@ -85,6 +82,7 @@ pub const PINNED: &[&str] = &[
     "FLOW_LAYOUTS",
     "BACKEND_LOADS",
     "SNAT_PORTS",
+    "PORT_SHARES",
     "FLOW_EVENTS",
     "FRAGMENTS",
     "RATE_LIMITS",
@@ -165,7 +163,8 @@ fn sizes(config: &Config) -> Vec<(&'static str, u32)> {
         ("PATH_LATCHES", paths_size(config)),
         ("BACKEND_LOADS", tables.backends),
         ("POOL_CLOCKS", tables.pools),
-        ("FRAGMENTS", FRAGMENTS),
+        ("PORT_SHARES", tables.services),
+        ("RATE_LIMITS", tables.services),
         ("SERVICE_TRAFFIC", tables.services),
         ("BACKEND_TRAFFIC", tables.backends),
         ("PATH_TCP_STATS", tables.backends),
@@ -273,7 +272,7 @@ fn loader<'a>() -> EbpfLoader<'a> {
 /// Fails if the kernel cannot create or pin a map, or if a pinned map cannot be reused.
 pub fn open_decap(directory: &Path) -> Result<Ebpf, LoadError> {
     let mut loader = loader();
-    let of_a_node = ["SERVICE_TRAFFIC", "BACKEND_TRAFFIC", "SOURCE_LIMITS", "PATHS"];
+    let of_a_node = ["SERVICE_TRAFFIC", "BACKEND_TRAFFIC", "SOURCE_LIMITS", "PATHS", "FRAGMENTS"];
     let of_paths = [
         "PATH_ALIVE",
         "MONITOR_TX",

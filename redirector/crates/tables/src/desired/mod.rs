@@ -29,6 +29,7 @@ pub use pools::PoolInputs;
 use redirector_config::{Config, HeartbeatTiming, PassiveCheckMode, Prefix, Protocol};
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::names::{NameKey, kind as named};
+use redirector_ebpf::tables::snat::PortShare;
 use redirector_ebpf::tables::{
     Backend, BackendState, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, NodeSet, Path, SegmentId, Service,
     ServiceKey, Slot, Vip, XdpInterface, path,
@@ -165,6 +166,8 @@ pub struct DesiredTables {
     pub local_clients: Option<LocalClients>,
     /// The interfaces on which the kernel must not answer ARP for the VIPs on `lo`.
     pub arp_interfaces: Vec<String>,
+    /// By the id of each service that may use source NAT.
+    pub port_shares: BTreeMap<u16, PortShare>,
     pub nat_sources: HashMap<NatKey, NatSource>,
     pub pools: DesiredPools,
     /// From what the entries of the pools were computed.

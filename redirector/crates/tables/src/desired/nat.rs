@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use redirector_config::{Config, Mode};
 use redirector_ebpf::tables::path::kind;
-use redirector_ebpf::tables::{NatKey, NatSource};
+use redirector_ebpf::tables::{NatKey, NatSource, names};
 
 use super::probe_target::services_by_pool;
 use super::{DesiredTables, protocol_number};
@@ -22,6 +22,7 @@ impl DesiredTables {
             for backend in &pool.backends {
                 let Some(id) = self.backend_id(&pool.name, &backend.name) else { continue };
                 for service in services.get(pool.name.as_str()).into_iter().flatten() {
+                    let service_id = self.registry.id(names::kind::SERVICE, &service.name).unwrap_or(0) as u16;
                     for port in service.ports.iter().flat_map(|range| range.first..=range.last) {
                         let key = NatKey {
                             address: address(backend.address),
@@ -30,7 +31,10 @@ impl DesiredTables {
                             v6: backend.address.is_ipv6().into(),
                         };
                         let vip = address(service.vip.address());
-                        self.nat_sources.insert(key, NatSource { vip, port: port.to_be(), backend: id });
+                        self.nat_sources.insert(
+                            key,
+                            NatSource { vip, port: port.to_be(), backend: id, service: service_id, pad: 0 },
+                        );
                     }
                 }
             }

@@ -157,6 +157,7 @@ impl DesiredTables {
                 }
             }
         }
+        self.add_port_shares(config);
         Ok(())
     }
 

@@ -2,9 +2,11 @@
 
 use std::net::IpAddr;
 
-use redirector_config::{Config, Prefix};
+use redirector_config::{Config, Prefix, Protocol};
+use redirector_ebpf::tables::names;
 use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::service::{SNAT_BACKENDS, unmatched};
+use redirector_ebpf::tables::snat::PortShare;
 
 use super::DesiredTables;
 use crate::address::{address, ip};
@@ -33,6 +35,18 @@ impl DesiredTables {
         let paths = self.paths.values().filter(|path| path.kind == kind::SNAT);
         let backends: Vec<Prefix> = paths.map(|path| ip(&path.remote, path.outer_v6 != 0).into()).collect();
         self.list_clients(SNAT_BACKENDS, &backends);
+    }
+
+    /// Divides the source ports of each protocol among its services.
+    pub(super) fn add_port_shares(&mut self, config: &Config) {
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            let services = config.snat_services().filter(|service| service.protocol == protocol);
+            let ids: Vec<u32> =
+                services.filter_map(|service| self.registry.id(names::kind::SERVICE, &service.name)).collect();
+            for (rank, id) in ids.iter().enumerate() {
+                self.port_shares.insert(*id as u16, PortShare::new(rank, ids.len()));
+            }
+        }
     }
 }
 

@@ -3,12 +3,13 @@
 use anyhow::Result;
 use redirector_base::clock::now;
 use redirector_config::Prefix;
+use redirector_dataplane::maps::fragment_owners;
 use redirector_ebpf::tables::flow::WAYS;
-use redirector_tables::address::ip;
+use redirector_ebpf::tables::snat::{PortRange, PortShare};
 use redirector_tables::flows::Flow;
 use redirector_types::node::NodeId;
 
-use super::{Contents, Decoder, all, nonzero};
+use super::{Contents, Decoder, nonzero};
 use crate::api::view::names::{protocol, state};
 use crate::cli::maps::entry::{Entry, entry};
 
@@ -84,16 +85,23 @@ fn age_s(flow: &Flow) -> u64 {
     now().saturating_sub(flow.record.since) / 1_000_000_000
 }
 
-pub(in crate::cli::maps) fn fragments(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
-    Ok(Contents::sorted(all(maps.fragments.iter(), "FRAGMENTS")?.into_iter().map(|(key, word)| {
-        // An IPv4 address uses one word of four.
-        let v6 = key.src.words[1..] != [0; 3] || key.dst.words[1..] != [0; 3];
-        // Replies of backends and packets without a service have one of the upper bits.
-        let decision = (word >> 59 == 0 && key.is_for_ports == 0).then_some(word);
-        entry!(protocol: nonzero(key.protocol).map(protocol), source: ip(&key.src, v6),
-            destination: ip(&key.dst, v6), identification: key.id =>
-            service: decision.map(|word| names.service((word >> 16) as u16)),
-            backend: decision.and_then(|word| names.backend_if((word >> 32) as u16)),
-            node: decision.and_then(|word| names.node_if(NodeId((word >> 49) as u8))))
+/// Counts the cells of each service. Their keys are hashes, which name no packet.
+pub(in crate::cli::maps) fn fragments(Decoder { directory, names, .. }: &Decoder) -> Result<Contents<'_>> {
+    let mut owners = fragment_owners(directory)?;
+    owners.sort_unstable();
+    Ok(Contents::of(owners.chunk_by(u16::eq).map(|cells| {
+        let service = nonzero(cells[0]).map(|id| names.service(id));
+        entry!(service: service => cells: cells.len() as u64)
+    })))
+}
+
+pub(in crate::cli::maps) fn port_shares(decoder: &Decoder) -> Result<Contents<'_>> {
+    let services = decoder.maps.services()?;
+    // An entry stays after its service was removed.
+    let mut shares = decoder.array::<PortShare>("PORT_SHARES")?;
+    shares.retain(|(id, _)| services.iter().any(|service| u32::from(service.id) == *id));
+    Ok(Contents::sorted(shares.into_iter().map(|(id, share)| {
+        entry!(service: decoder.names.service(id as u16) =>
+            own_ports: share.count() * PortRange::MAIN.blocks(), usable_ports: PortRange::MAIN.size_for(share))
     })))
 }

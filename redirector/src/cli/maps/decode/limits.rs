@@ -4,21 +4,25 @@ use anyhow::Result;
 use aya::maps::{Map, PerCpuArray};
 use redirector_base::clock::now;
 use redirector_ebpf::pipeline::admission::LEVEL_MAX;
+use redirector_ebpf::tables::{RATE_LIMITS, UNSENT_REPLIES_PER_S};
 
-use super::{Contents, Decoder, all};
+use super::{Contents, Decoder, all, nonzero};
 use crate::cli::maps::entry::entry;
 
 /// The names of [`redirector_ebpf::tables::RateLimit`], by number.
-const NAMES: [&str; redirector_ebpf::tables::BUDGETS as usize] = ["new-flows", "inserts", "replies"];
+const NAMES: [&str; RATE_LIMITS] = ["new-flows", "inserts", "replies", "unsent-replies"];
 
+/// Decodes each limit, with the service that has used most of it.
 pub(in crate::cli::maps) fn per_cpu(decoder: &Decoder) -> Result<Contents<'_>> {
     let node = &decoder.node;
-    let rates = [node.new_flows, node.flow_inserts_per_s, node.replies];
-    let map = PerCpuArray::<_, u64>::try_from(Map::PerCpuArray(decoder.pin("RATE_LIMITS")?))?;
-    let limits = NAMES.into_iter().zip(rates).zip(all(map.iter(), "RATE_LIMITS")?);
-    Ok(Contents::of(limits.map(|((name, rate), cpus)| {
-        let busiest = cpus.iter().copied().max().unwrap_or(0);
-        entry!(limit: name => is_on: rate != 0, per_second_and_cpu: rate, refilled_in_us: left_us(busiest))
+    let rates = [node.new_flows, node.flow_inserts_per_s, node.replies, UNSENT_REPLIES_PER_S];
+    let map = PerCpuArray::<_, [u64; RATE_LIMITS]>::try_from(Map::PerCpuArray(decoder.pin("RATE_LIMITS")?))?;
+    let services = all(map.iter(), "RATE_LIMITS")?;
+    Ok(Contents::of(NAMES.into_iter().zip(rates).enumerate().map(|(limit, (name, rate))| {
+        let times = services.iter().enumerate().flat_map(|(id, cpus)| cpus.iter().map(move |cpu| (cpu[limit], id)));
+        let (time, id) = times.max().filter(|(time, _)| left_us(*time) > 0).unwrap_or_default();
+        entry!(limit: name => is_on: rate != 0, per_second_and_cpu: rate, refilled_in_us: left_us(time),
+            busiest_service: nonzero(id as u16).map(|id| decoder.names.service(id)))
     })))
 }
 

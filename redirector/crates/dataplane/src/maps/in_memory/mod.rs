@@ -21,18 +21,20 @@ use redirector_ebpf::pipeline::{
 };
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::client_sequence::{SEQUENCE_CELLS, SequenceCell};
+use redirector_ebpf::tables::eviction::Victim;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, SharedRecord, WAYS};
 use redirector_ebpf::tables::flow_event::FlowEvent;
 use redirector_ebpf::tables::flow_layout::{FlowLayout, SharedLayout};
+use redirector_ebpf::tables::fragment::{FRAGMENT_SETS, FragmentSet};
 use redirector_ebpf::tables::liveness::{HeartbeatConfig, LINKS, LinkRx, LinkTx, LocalStatus};
 use redirector_ebpf::tables::load::{BackendLoad, PoolClocks};
 use redirector_ebpf::tables::passive_check::SYN_RECORDS;
 use redirector_ebpf::tables::path::{RESOLVED, alive};
 use redirector_ebpf::tables::path_monitor::{PathMonitorConfig, PathMonitorRx, PathMonitorTx};
-use redirector_ebpf::tables::snat::{PortClaims, SAVED_SYNS, SavedSyn};
+use redirector_ebpf::tables::snat::{PortClaims, PortShare, SAVED_SYNS, SavedSyn};
 use redirector_ebpf::tables::{
-    BUDGETS, Backend, Bucket, ClosedService, DeniedKey, ForwardedBy, FragmentKey, HeldVip, LocalNode, MaglevEntry,
-    NatKey, NatSource, NeighbourKey, NodeSet, Path, PathTcpStats, Pool, PoolOverride, RateLimit, Route, SegmentId,
+    Backend, Bucket, ClosedService, DeniedKey, ForwardedBy, FragmentKey, HeldVip, LocalNode, MaglevEntry, NatKey,
+    NatSource, NeighbourKey, NodeSet, Path, PathTcpStats, Pool, PoolOverride, RATE_LIMITS, RateLimit, Route, SegmentId,
     Service, ServiceCacheSet, ServiceKey, Slot, Tables, Vip, XdpInterface,
 };
 use redirector_policy::backend::{BackendId, ServiceId};
@@ -109,8 +111,8 @@ pub struct MemoryTables {
     evicted: RefCell<HashSet<IpAddr>>,
     syn_records: Vec<SharedU64>,
     sequence_cells: Vec<SequenceCell>,
-    fragments: RefCell<HashMap<FragmentKey, u64>>,
-    budgets: [SharedU64; BUDGETS as usize],
+    fragments: Mapped<FragmentSet>,
+    rate_limits: Mapped<[SharedU64; RATE_LIMITS]>,
     sources: Vec<SharedU64>,
     pool_clocks: Mapped<PoolClocks>,
     saved_syns: Mapped<SavedSyn>,
@@ -148,8 +150,8 @@ impl MemoryTables {
             path_tcp_stats: (0..BACKENDS).map(|_| Default::default()).collect(),
             sequence_cells: (0..SEQUENCE_CELLS).map(|_| SequenceCell::default()).collect(),
             syn_records: (0..SYN_RECORDS).map(|_| SharedU64::new(0)).collect(),
-            fragments: RefCell::default(),
-            budgets: [const { SharedU64::new(0) }; BUDGETS as usize],
+            fragments: Mapped::in_memory(FRAGMENT_SETS),
+            rate_limits: Mapped::in_memory(1 << u16::BITS),
             shed_relief: 0,
             pool_clocks: Mapped::in_memory(1 << u16::BITS),
             saved_syns: Mapped::in_memory(SAVED_SYNS),
@@ -338,6 +340,10 @@ impl Tables for MemoryTables {
             .unwrap_or(u32::MAX)
     }
 
+    fn choose_victim(&self, v6: bool, index: u32, service: u16) -> Victim {
+        self.flows.choose_victim(v6, index, service, &self.desired.node.idle, self.now.get())
+    }
+
     fn store_record(&self, v6: bool, index: u32, record: &FlowRecord) {
         self.set_tuple(v6, index, *record);
     }
@@ -370,6 +376,10 @@ impl Tables for MemoryTables {
         self.flows.port_claims(place)
     }
 
+    fn port_share(&self, service: u16) -> PortShare {
+        self.desired.port_shares.get(&service).copied().unwrap_or_default()
+    }
+
     fn emit_flow_event(&self, v6: bool, index: u32, entry: FlowEntry) {
         self.flow_events.borrow_mut().push(FlowEvent::new(v6, index, entry, self.now.get()));
     }
@@ -378,24 +388,29 @@ impl Tables for MemoryTables {
         self.flows.record(v6, index).is_some_and(|record| record.tuple == *tuple)
     }
 
-    fn fragment(&self, key: &FragmentKey) -> u64 {
-        self.fragments.borrow().get(key).copied().unwrap_or(0)
+    fn fragment(&self, key: FragmentKey) -> u64 {
+        self.fragments.shared(key.set() as usize).get(key)
     }
 
-    fn store_fragment(&self, key: &FragmentKey, decision: u64) {
-        self.fragments.borrow_mut().insert(*key, decision);
+    fn store_fragment(&self, key: FragmentKey, word: u64, owner: u16) {
+        self.fragments.shared(key.set() as usize).insert(key, word, owner);
     }
 
-    fn rate_limit(&self, budget: RateLimit) -> Option<&SharedU64> {
-        self.budgets.get(budget as usize)
+    fn rate_limit(&self, service: u16, limit: RateLimit) -> Option<&SharedU64> {
+        Some(&self.rate_limits.get(service.into())?[limit as usize])
     }
 
     fn shed_relief(&self) -> u8 {
         self.shed_relief
     }
 
-    fn source_limit(&self, cell: u32) -> Option<&SharedU64> {
-        self.sources.get(cell as usize)
+    fn try_acquire(&self, service: u16, limit: RateLimit, rate: u32) -> bool {
+        admission::try_acquire(self.rate_limit(service, limit), rate, self.now.get())
+    }
+
+    fn try_acquire_for_source(&self, service: u16, prefix: u64) -> bool {
+        let cell = |index| self.sources.get(index as usize);
+        admission::try_acquire_for_source(&self.desired.node, service, prefix, self.now.get(), cell)
     }
 
     fn now(&self) -> u64 {
@@ -564,6 +579,10 @@ impl Subprograms for MemoryTables {
 
     fn search_ports(&self, context: &mut PacketContext) {
         while snat::try_next_port(self, context) {}
+    }
+
+    fn search_identifications(&self, context: &mut PacketContext) {
+        while snat::try_next_identification(self, context) {}
     }
 
     fn is_client_allowed(&self, context: &PacketContext) -> bool {
