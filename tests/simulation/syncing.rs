@@ -46,7 +46,7 @@ fn reported(view: &[u8], from: &[u8]) -> (u8, SelfState) {
     let desired = compile(&config, key, &node::links(&config), plane.tables.memory.desired.registry.clone())
         .expect("the test configuration is valid");
     let mut controller = LivenessController::new(NodeId(ME));
-    let incarnation = Incarnation { number: INCARNATION, boot_range_rested_for: None };
+    let incarnation = Incarnation { number: INCARNATION, is_first: false, boot_range_rested_for: None };
     let host = Host { boot_id: 1, next_incarnation: || Ok(incarnation), time: Time::ZERO };
     let keys = [heartbeat_key(key, 0)];
     controller.configure(&mut plane.board, &config, &keys, &desired, host).expect("writes to memory do not fail");

@@ -179,7 +179,7 @@ impl Agent {
         plane.install(&desired);
         let mut controller = LivenessController::new(me);
         let next_incarnation = || match bug {
-            InjectedBug::SameIncarnation => Ok(Incarnation { number: 7, boot_range_rested_for: None }),
+            InjectedBug::SameIncarnation => Ok(Incarnation { number: 7, is_first: false, boot_range_rested_for: None }),
             _ => Ok(disk.next_incarnation(now / SECOND)),
         };
         let host_info = HostInfo { boot_id: boot, next_incarnation, time: Time::from_nanos(now) };

@@ -159,6 +159,10 @@ pub fn genesis(
         };
         let mut state = ClusterState::genesis(me, member, slots, content);
         state.config.version = version;
+        // A restored cluster does not know which hosts had its source addresses.
+        if version > ConfigVersion::FIRST {
+            state.mark_sources_used(|_, _| true);
+        }
         // Another table size would move existing flows to other backends.
         for (name, pool) in &mut state.pools {
             let size = pool.size.max(sizes.get(name).copied().unwrap_or(0));

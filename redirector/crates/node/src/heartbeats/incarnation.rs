@@ -12,6 +12,8 @@ use redirector_ebpf::tables::snat::{BOOT_RANGES, PortRange};
 pub struct Incarnation {
     /// Greater than all earlier ones of this host.
     pub number: u32,
+    /// Whether the disk knows no earlier one.
+    pub is_first: bool,
     /// How long ago an earlier incarnation last used the same boot range, at least. `None` if none did.
     pub boot_range_rested_for: Option<Duration>,
 }
@@ -30,7 +32,7 @@ impl IncarnationHistory {
 
         // That incarnation ended before its successor began.
         let rested_for = Duration::from_secs(clock_s.saturating_sub(successor).into());
-        Incarnation { number, boot_range_rested_for: (same_range != 0).then_some(rested_for) }
+        Incarnation { number, is_first: last == 0, boot_range_rested_for: (same_range != 0).then_some(rested_for) }
     }
 }
 
@@ -73,6 +75,7 @@ mod tests {
             history = history.to_string().parse().unwrap();
             let incarnation = history.advance(clock_s);
             assert_eq!(incarnation.boot_range_rested_for, rested_s.map(Duration::from_secs), "at {clock_s}");
+            assert_eq!(incarnation.is_first, ranges.is_empty());
             ranges.push(incarnation.number % BOOT_RANGES);
         }
         assert_eq!(ranges, [1, 2, 3, 0, 1, 2, 3]);

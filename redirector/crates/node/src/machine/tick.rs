@@ -99,7 +99,9 @@ impl Node {
         let mut delivered = context.flow_sync.as_ref().and_then(|flow_sync| flow_sync.delivered());
 
         let maps = context.liveness;
-        self.controller.update_port_sync(maps.local_status(), &context.desired.node, delivered.as_ref(), now);
+        let state = context.committed();
+        let node = &context.desired.node;
+        self.controller.update_port_sync(maps.local_status(), node, delivered.as_ref(), state.as_deref(), now);
         if let Some(delivered) = &mut delivered {
             let ahead = self.controller.peers_ahead(maps, self.reconciler.known());
             delivered.to.retain(|peer| !self.reconciler.blocks_new_peers() && !ahead.contains(peer));

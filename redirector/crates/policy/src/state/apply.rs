@@ -213,6 +213,7 @@ fn configure(state: &mut ClusterState, index: LogIndex, change: &ConfigChange) -
     if state.config.content != content || state.history.present.confirm_within != origin.confirm_within {
         state.history.push(present, undo, origin.clone());
         state.config.version = present.next();
+        state.mark_sources_used(|id, source| !content.has_source(id, source));
         state.config.content = content;
     }
     follow_one_active(state, index);
@@ -408,6 +409,9 @@ fn syncing(state: &mut ClusterState, index: LogIndex, id: NodeId, incarnation: u
         return Err(CommandError::Stale(id));
     }
     member.incarnation = incarnation;
+    if has_lost_its_maps {
+        state.mark_sources_used(|member, _| member == id);
+    }
     if !state.members.iter().any(|(&other, member)| other != id && member.is_present()) {
         // No other node has flows that it needs first.
         return self::member(state, id).map(|member| member.serving_state = ServingState::Up);
@@ -521,6 +525,7 @@ fn leave(state: &mut ClusterState, index: LogIndex, id: NodeId) -> Result<(), Co
         return Err(CommandError::LastVoter(id));
     }
     state.supported_versions.remove(&id);
+    state.mark_sources_used(|member, _| member == id);
     // Without this, the node would keep its old log, and could not join again.
     state
         .removed_disks

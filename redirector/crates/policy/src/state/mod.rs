@@ -26,6 +26,7 @@ mod slots;
 mod tests;
 mod text_change;
 mod unsafe_recover;
+mod used_sources;
 mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -101,6 +102,9 @@ pub struct ClusterState {
     pub drill: Option<Drill>,
     /// UUIDs of the disks that an operator has removed. Their nodes must join with a new log.
     pub removed_disks: BTreeSet<u128>,
+    /// Source addresses that a former member or an earlier incarnation had.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub used_sources: BTreeSet<IpAddr>,
     /// Backends in slow start, by pool, and how many of [`SLOW_START_STEPS`] steps of their weight they have.
     pub slow_start: BTreeMap<String, BTreeMap<String, u8>>,
     /// Draining backends with a timeout, by pool, and how many of [`DRAIN_PARTS`] of that time have passed.

@@ -26,6 +26,7 @@ impl ClusterState {
             );
         }
         self.config.version.0 += GAP;
+        self.mark_sources_used(|_, _| true);
         // The lost nodes may have committed claims. So the fencing token jumps ahead, and the holder claims again.
         for record in self.groups.values_mut() {
             record.unfenced.extend(record.holder.take().map(|holder| holder.node));

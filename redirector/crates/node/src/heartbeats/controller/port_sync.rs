@@ -1,4 +1,7 @@
 //! Tells source NAT which of this node's ports a peer may still use.
+//!
+//! UDP keeps to the boot range for a timeout, unless the node's source addresses were never used. Both the committed
+//! state and the maps must say so: the state knows other hosts, and the maps know reboots before the cluster was created.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -7,6 +10,8 @@ use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::tables::snat::{PortRange, SnatSources, address_index};
 use redirector_ebpf::tables::{LocalNode, LocalStatus};
+use redirector_policy::state::ClusterState;
+use redirector_tables::address::{address, ip};
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
@@ -24,6 +29,8 @@ pub(super) struct PortSync {
     hash_key: Option<HashKey>,
     /// Until when backends may send to the flows that other members had on an address, in monotonic seconds.
     foreign_until_s: HashMap<Address, u64>,
+    /// Whether that includes the addresses that were given up before this agent started.
+    knows_used_sources: bool,
 }
 
 impl LivenessController {
@@ -33,15 +40,45 @@ impl LivenessController {
         status: &LocalStatus,
         node: &LocalNode,
         delivered: Option<&FlowSyncStatus>,
+        state: Option<&ClusterState>,
         now: Time,
     ) {
+        if let Some(state) = state {
+            self.port_sync.learn_used_sources(state, node, now);
+        }
         self.port_sync.update(status, node, delivered, now);
+
+        let may_stop_waiting = status.synced_at.load() > LocalStatus::SYNCED_LONG_AGO && !is_marked_used(status);
+        if may_stop_waiting && state.is_some_and(|state| is_first_user(state, node, self.incarnation)) {
+            status.synced_at.store(LocalStatus::SYNCED_LONG_AGO);
+        }
     }
+}
+
+/// Returns whether the cluster knows no earlier user of any source address of this node.
+fn is_first_user(state: &ClusterState, node: &LocalNode, incarnation: u32) -> bool {
+    [false, true].into_iter().all(|v6| {
+        let mut sources = node.snat_sources.addresses_of(node.id, v6).iter();
+        sources.all(|source| state.is_first_user(NodeId(node.id), incarnation.into(), ip(source, v6)))
+    })
+}
+
+/// Records that this node's addresses may have unknown flows, as a quarantine that has ended. It outlasts the agent.
+fn mark_used(status: &LocalStatus) {
+    let until_s = &status.udp_quarantine_until_s[0];
+    until_s.store(until_s.load().max(1));
+}
+
+fn is_marked_used(status: &LocalStatus) -> bool {
+    status.udp_quarantine_until_s.iter().any(|until_s| until_s.load() != 0)
 }
 
 /// Keeps new UDP flows off this node while backends may still send to the earlier flows of its boot range. Those replies
 /// would reach the new clients.
 pub(super) fn quarantine_boot_range(status: &LocalStatus, node: &LocalNode, incarnation: Incarnation, now: Time) {
+    if !incarnation.is_first && node.snat_sources.of(node.id).is_some() {
+        mark_used(status);
+    }
     let timeout = Duration::from_secs(PortRange::udp_timeout_s(&node.idle));
     let Some(remaining) = incarnation.boot_range_rested_for.and_then(|rested| timeout.checked_sub(rested)) else {
         return;
@@ -57,11 +94,15 @@ pub(super) fn quarantine_boot_range(status: &LocalStatus, node: &LocalNode, inca
 
 impl PortSync {
     fn update(&mut self, status: &LocalStatus, node: &LocalNode, delivered: Option<&FlowSyncStatus>, now: Time) {
+        let position = self.sources.position_of(node.id);
         if self.sources != node.snat_sources {
             self.follow_sources(status, node, Duration::from_nanos(now.as_nanos()).as_secs());
         }
-        // With another key, no claim is found at its place any more.
-        if self.hash_key.replace(node.hash_key).is_some_and(|before| before != node.hash_key) {
+        // With another key, no claim is found at its place any more. At another position, this node would repeat the
+        // fragment identifications of a peer.
+        let has_new_key = self.hash_key.replace(node.hash_key).is_some_and(|before| before != node.hash_key);
+        if position.is_some() && (has_new_key || position != self.sources.position_of(node.id)) {
+            mark_used(status);
             status.synced_at.store(0);
         }
         if self.sources.of(node.id).is_none() {
@@ -82,6 +123,19 @@ impl PortSync {
         }
         if has_all_flows && status.synced_at.load() == 0 {
             status.synced_at.store(now.as_nanos());
+        }
+    }
+
+    /// A new agent does not know when an address was given up, so its timeout starts now.
+    fn learn_used_sources(&mut self, state: &ClusterState, node: &LocalNode, now: Time) {
+        if std::mem::replace(&mut self.knows_used_sources, true) {
+            return;
+        }
+        let until_s = Duration::from_nanos(now.as_nanos()).as_secs() + PortRange::udp_timeout_s(&node.idle);
+        for &source in &state.used_sources {
+            if node.snat_sources.member_of(&address(source), source.is_ipv6()).is_none() {
+                self.foreign_until_s.insert(address(source), until_s);
+            }
         }
     }
 
@@ -107,6 +161,8 @@ impl PortSync {
 
 #[cfg(test)]
 mod tests {
+    use redirector_policy::state::{Command, Content, Member, ServingState};
+
     use super::*;
 
     fn node(addresses: [(u8, u32); 3]) -> LocalNode {
@@ -134,6 +190,71 @@ mod tests {
             assert_eq!(status.synced_at.load(), Time::from_secs(synced_at).as_nanos());
             assert_eq!([1, 2].map(|position| status.peers_synced_s[position].load()), peers_synced);
         }
+    }
+
+    /// Returns a new cluster, and its only node, whose incarnation is 1.
+    fn new_cluster() -> (ClusterState, LocalNode) {
+        let text = "node = { name = 'n1' }
+            interface = [{ name = 'eth0' }]
+            member = [{ name = 'n1', address = '192.0.2.1', interface = 'eth0', source = '192.0.2.101' }]";
+        let config = redirector_config::parse("test", text).unwrap();
+        let member = Member {
+            address: String::new(),
+            weight: 1,
+            membership: None,
+            serving_state: ServingState::Up,
+            draining: false,
+            drained: false,
+            incarnation: 1,
+        };
+        let mut node = LocalNode { id: config.node.id.0, idle: [180; 8], ..LocalNode::default() };
+        node.snat_sources.add(node.id, address(config.members[0].sources[0]), false);
+        (ClusterState::genesis(config.node.id, member, config.cluster.slots, Content::of(&config, "")), node)
+    }
+
+    #[test]
+    fn only_the_first_user_of_an_address_has_all_ports_at_once() {
+        let (new, node) = new_cluster();
+        let id = NodeId(node.id);
+        let mut replaced = new.clone();
+        replaced.apply(new.index.next(), &Command::NodeSyncing { id, incarnation: 2 }).unwrap();
+        for (label, state, number, is_first, has_all_ports) in [
+            ("first start", Some(&new), 1, true, true),
+            ("no committed state", None, 1, true, false),
+            ("reboot before the cluster was created", Some(&new), 1, false, false),
+            ("empty disk, not committed yet", Some(&new), 2, true, false),
+            ("empty disk", Some(&replaced), 2, true, false),
+        ] {
+            let status = LocalStatus::default();
+            let now = Time::from_secs(10);
+            quarantine_boot_range(&status, &node, Incarnation { number, is_first, boot_range_rested_for: None }, now);
+            let mut controller = LivenessController { incarnation: number, ..LivenessController::new(id) };
+            controller.update_port_sync(&status, &node, None, state, now);
+            assert_eq!(status.synced_at.load() == LocalStatus::SYNCED_LONG_AGO, has_all_ports, "{label}");
+        }
+    }
+
+    #[test]
+    fn address_that_was_given_up_before_the_start_is_kept_from_udp_flows() {
+        let (mut state, mut node) = new_cluster();
+        let used = [192, 0, 2, 102].into();
+        state.used_sources.insert(used);
+        let status = LocalStatus::default();
+        let mut controller = LivenessController::new(NodeId(node.id));
+        controller.update_port_sync(&status, &node, None, Some(&state), Time::from_secs(10));
+        node.snat_sources.add(node.id, address(used), false);
+        controller.update_port_sync(&status, &node, None, Some(&state), Time::from_secs(20));
+        assert_eq!(status.udp_quarantine_until_s[address_index(1, false)].load(), 190);
+    }
+
+    #[test]
+    fn node_waits_again_at_another_position() {
+        let status = LocalStatus::default();
+        let mut sync = PortSync::default();
+        sync.update(&status, &node([(5, 102), (1, 101), (3, 103)]), Some(&in_sync(&[3, 5])), Time::from_secs(10));
+        sync.update(&status, &node([(1, 101), (3, 103), (3, 104)]), Some(&in_sync(&[3])), Time::from_secs(20));
+        assert_eq!(status.synced_at.load(), Time::from_secs(20).as_nanos());
+        assert!(is_marked_used(&status));
     }
 
     #[test]
