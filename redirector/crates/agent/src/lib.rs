@@ -146,11 +146,14 @@ impl Agent {
         Some(ConsensusStatus { unconfirmed_s, is_unreplicated: !self.config.running.replication.enabled, ..status })
     }
 
-    /// Describes what works only by rerouting or through a temporary VIP holder. The cluster is not redundant then.
+    /// Describes the faults despite which this node serves, such as by rerouting. The cluster is not redundant then.
     fn partial_failures(&self) -> Vec<String> {
         let mut failures = self.floating_partial_failures();
         if self.cluster.node.record().verdict.is_link_fault() {
             failures.push("has a faulty link".to_owned());
+        }
+        if self.table_growth.failure().is_some() {
+            failures.push("cannot enlarge its flow table".to_owned());
         }
         let unreached = self.unreached_backends();
         if !unreached.is_empty() {

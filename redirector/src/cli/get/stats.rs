@@ -81,7 +81,8 @@ impl GetStats {
         }
         let header = if since.is_some() { "REASON COUNT PER-SECOND MEANING" } else { "REASON COUNT MEANING" };
         let fill = |name: &str, fill: &Fill| {
-            let percent = fill.used as f64 * 100.0 / fill.capacity.max(1) as f64;
+            // Spare buckets and older generations hold flows beyond the capacity.
+            let percent = fill.used.min(fill.capacity) as f64 * 100.0 / fill.capacity.max(1) as f64;
             vec![name.to_owned(), fill.used.to_string(), fill.capacity.to_string(), format!("{percent:.1}%")]
         };
         let FlowTables { ipv4, ipv6 } = &counters.flows;

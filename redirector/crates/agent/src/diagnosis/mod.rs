@@ -5,6 +5,7 @@ mod backends;
 mod cluster;
 mod drops;
 mod findings;
+mod flow_table;
 mod host_policy;
 mod links;
 mod rejections;
@@ -64,6 +65,7 @@ impl Agent {
         problems.extend(self.veths.problem(me));
         problems.extend(self.host_policy_problems());
         problems.extend(self.drops.problems(me));
+        problems.extend(self.flow_table_problem());
         problems.extend(self.snat_problems());
         problems.extend(self.health_problems());
         problems.extend(self.local_check_problem());

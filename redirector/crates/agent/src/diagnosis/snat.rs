@@ -6,6 +6,7 @@ use redirector_base::clock::TimeExt as _;
 use redirector_config::{Config, Protocol};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::LocalStatus;
+use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::snat::{PortRange, address_index};
 use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
 use redirector_tables::liveness::LivenessTables as _;
@@ -45,13 +46,6 @@ impl SnatWatch {
         self.ports.update(count(&Reason::SnatPortsExhausted), now);
         self.flow_entries.update(count(&Reason::SnatNoFlowEntry), now);
     }
-
-    /// Returns the problems of this node. `synced_at` is [`LocalStatus::synced_at`].
-    fn problems(&self, config: &Config, synced_at: u64, now: Time) -> Vec<ClusterProblem> {
-        let node = &config.node.name;
-        let ports = self.ports.problem(node, || port_advice(config, synced_at, now));
-        ports.into_iter().chain(self.flow_entries.problem(node, flow_entry_advice)).collect()
-    }
 }
 
 impl Agent {
@@ -59,9 +53,24 @@ impl Agent {
         let status = self.cluster.liveness.maps.local_status();
         let config = &self.config.running;
         let now = Time::now();
-        let mut problems = self.drops.snat.problems(config, status.synced_at.load(), now);
-        problems.extend(quarantine_problem(config, status, now));
-        problems
+        let SnatWatch { ports, flow_entries } = &self.drops.snat;
+        let ports = ports.problem(&config.node.name, || {
+            let mut advice = port_advice(config, status.synced_at.load(), now);
+            advice.text.extend(self.describe_fullest_ports());
+            advice
+        });
+        let flow_entries = flow_entries.problem(&config.node.name, || flow_entry_advice(self.table_growth.failure()));
+        [ports, flow_entries, quarantine_problem(config, status, now)].into_iter().flatten().collect()
+    }
+
+    /// Returns a further sentence that names the services of the backend with the fewest free ports.
+    fn describe_fullest_ports(&self) -> Option<String> {
+        let desired = &self.data_plane.desired;
+        let (backend, protocol) = self.port_usage.fullest()?;
+        let pool = desired.registry.name(kind::POOL, desired.backends.get(&backend)?.pool.into())?;
+        let services = self.config.running.snat_services().filter(|one| one.pool == pool && one.protocol == protocol);
+        let names: Vec<&str> = services.map(|service| service.name.as_str()).collect();
+        (!names.is_empty()).then(|| format!(". Service {} uses the most ports", names.join(" or ")))
     }
 }
 
@@ -80,10 +89,9 @@ fn quarantine_problem(config: &Config, status: &LocalStatus, now: Time) -> Optio
     Some(ClusterProblem::on_node(ProblemKind::SnatExhausted, &config.node.name, cause, "redirector get nodes"))
 }
 
-fn flow_entry_advice() -> Advice {
-    let text =
-        "it cannot track them: raise `flows4` or `flows6` in [map_sizes], or `flow_inserts_per_second` if that is set";
-    Advice { text: text.to_owned(), command: "redirector get stats" }
+fn flow_entry_advice(growth_failure: Option<&str>) -> Advice {
+    let fix = "raise `flows4` or `flows6` in [map_sizes], or `flow_inserts_per_second` if that is set";
+    Advice { text: format!("it cannot track them: {}", growth_failure.unwrap_or(fix)), command: "redirector get stats" }
 }
 
 /// Explains a lack of ports. The counter does not say of which protocol, so the advice follows the services.
@@ -147,15 +155,15 @@ mod tests {
 
     #[test]
     fn recent_rejections_say_what_to_add() {
-        let config = site("tcp", "");
-        for (reason, advice) in [(Reason::SnatPortsExhausted, "or backends"), (Reason::SnatNoFlowEntry, "flows4")] {
+        for (growth_failure, advice) in [(None, "them: raise `flows4`"), (Some("no memory"), "them: no memory")] {
             let mut watch = SnatWatch::default();
             for (seconds, total, rejected) in [(100, 7, 0), (102, 10, 3), (104, 12, 5), (160, 12, 5), (164, 12, 0)] {
                 let now = Time::from_secs(seconds);
-                watch.update(|counted| if *counted == reason { total } else { 0 }, now);
-                let problems = watch.problems(&config, LocalStatus::SYNCED_LONG_AGO, now);
-                assert_eq!(problems.len(), usize::from(rejected > 0), "at {seconds} s");
-                for ClusterProblem { cause, .. } in problems {
+                watch.update(|reason| if *reason == Reason::SnatNoFlowEntry { total } else { 2 * total }, now);
+                assert_eq!(watch.ports.recent, 2 * rejected);
+                let problem = watch.flow_entries.problem("n1", || flow_entry_advice(growth_failure));
+                assert_eq!(problem.is_some(), rejected > 0, "at {seconds} s");
+                if let Some(ClusterProblem { cause, .. }) = problem {
                     assert!(cause.contains(&format!(" {rejected} new")) && cause.contains(advice), "{cause}");
                 }
             }

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use futures_util::FutureExt as _;
 use redirector_base::clock::TimeExt as _;
 use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::memory;
@@ -19,37 +20,100 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// What a flow needs in its table and for its replication, at most.
 const BYTES_PER_FLOW: u64 = 256;
 
-/// The attempts for IPv4 and for IPv6.
-#[derive(Default)]
-pub(crate) struct TableGrowth([Option<Attempt>; 2]);
+/// A table cannot grow without the agent. So it keeps room for the new flows of this time.
+const RESERVE_TIME: Duration = Duration::from_secs(300);
 
-struct Attempt {
-    task: JoinHandle<()>,
-    began: Time,
-    /// The size of the table before this attempt.
-    from: usize,
+/// Time constant of the average rate of new flows.
+const RATE_WINDOW: Duration = Duration::from_secs(10);
+
+/// Time between two samples for that rate. Even a closed flow stays longer.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Buckets in a sample. At the rate that needs a larger table, they get about 60 flows in a window.
+const SAMPLE_BUCKETS: u32 = 256;
+
+/// The growth of the tables for IPv4 and for IPv6.
+#[derive(Default)]
+pub(crate) struct TableGrowth([Growth; 2]);
+
+#[derive(Default)]
+struct Growth {
+    forecast: Forecast,
+    attempt: Option<JoinHandle<Result<u32>>>,
+    retry_at: Time,
+    /// Why the last attempt has failed.
+    failure: Option<String>,
+    is_needed: bool,
+}
+
+/// Estimates the rate of new flows from samples of a table. The counters of XDP would miss the replicas.
+#[derive(Default)]
+struct Forecast {
+    tags: Vec<Option<u32>>,
+    sampled_at: Time,
+    /// New flows per second in the sample.
+    rate: f64,
+    /// Whether they would fill the table within [`RESERVE_TIME`].
+    lacks_room: bool,
+}
+
+impl Forecast {
+    fn update(&mut self, tags: Vec<Option<u32>>, now: Time) {
+        let new = tags.iter().zip(&self.tags).filter(|(tag, before)| tag.is_some() && tag != before).count();
+        let decay = (-(now - self.sampled_at).div_duration_f64(RATE_WINDOW)).exp();
+        self.rate = self.rate * decay + new as f64 / RATE_WINDOW.as_secs_f64();
+
+        let free = tags.iter().filter(|tag| tag.is_none()).count();
+        self.lacks_room = self.rate * RESERVE_TIME.as_secs_f64() > free as f64;
+        self.tags = tags;
+        self.sampled_at = now;
+    }
 }
 
 impl TableGrowth {
-    /// Starts to grow the tables that are crowded.
+    /// Starts to grow the tables that are crowded, or would soon be full.
     pub(crate) fn update(&mut self, data_plane: &DataPlane, event_log: &EventLog) {
+        for (growth, v6) in self.0.iter_mut().zip([false, true]) {
+            growth.finish_attempt(v6, event_log);
+            growth.update(data_plane, v6, Time::now());
+        }
+    }
+
+    /// Returns why a table that must grow cannot.
+    pub(crate) fn failure(&self) -> Option<&str> {
+        self.0.iter().filter(|growth| growth.is_needed).find_map(|growth| growth.failure.as_deref())
+    }
+}
+
+impl Growth {
+    fn update(&mut self, data_plane: &DataPlane, v6: bool, now: Time) {
         let tables = &data_plane.maps.flows;
-        for (v6, flows) in tables.crowded(&data_plane.desired.table_needs) {
-            let last = &mut self.0[usize::from(v6)];
-            if last.as_ref().is_some_and(|last| !last.task.is_finished() || last.began.elapsed() < RETRY_INTERVAL) {
-                continue;
-            }
-            let from = if v6 { tables.capacity().1 } else { tables.capacity().0 };
-            let is_retry = last.as_ref().is_some_and(|last| last.from == from);
+        let needs = &data_plane.desired.table_needs;
+        let size = if v6 { tables.capacity().1 } else { tables.capacity().0 };
+        let configured = if v6 { needs.flows6 } else { needs.flows4 };
+        if size >= configured as usize {
+            self.is_needed = false;
+            return;
+        }
+
+        if now - self.forecast.sampled_at >= SAMPLE_INTERVAL {
+            self.forecast.update(tables.sample_tags(v6, SAMPLE_BUCKETS), now);
+        }
+        self.is_needed = self.forecast.lacks_room || tables.crowded(needs).any(|(is_v6, _)| is_v6 == v6);
+        if self.is_needed && self.attempt.is_none() && now >= self.retry_at {
             let directory = data_plane.directory.clone();
-            let event_log = event_log.clone();
-            let task = task::spawn_blocking(move || {
-                let result = grow(&directory, v6, from, flows);
-                if result.is_ok() || !is_retry {
-                    report(result, v6, &event_log);
-                }
-            });
-            *last = Some(Attempt { task, began: Time::now(), from });
+            self.attempt = Some(task::spawn_blocking(move || grow(&directory, v6, size, configured)));
+            self.retry_at = now + RETRY_INTERVAL;
+        }
+    }
+
+    fn finish_attempt(&mut self, v6: bool, event_log: &EventLog) {
+        let Some(attempt) = self.attempt.take_if(|attempt| attempt.is_finished()) else { return };
+        let Some(Ok(result)) = attempt.now_or_never() else { return };
+        let is_retry = self.failure.is_some();
+        self.failure = result.as_ref().err().map(|error| format!("{error:#}"));
+        if result.is_ok() || !is_retry {
+            report(result, v6, event_log);
         }
     }
 }
@@ -78,6 +142,25 @@ fn report(result: Result<u32>, v6: bool, event_log: &EventLog) {
         Err(error) => {
             tracing::warn!(family, "cannot enlarge the flow table, will retry: {error:#}");
             event_log.note(Kind::Agent, None, format!("the {family} flow table cannot grow: {error:#}"));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each flow replaces an earlier one, so the table stays almost empty.
+    #[test]
+    fn table_lacks_room_if_five_minutes_of_new_flows_would_fill_it() {
+        let mut forecast = Forecast::default();
+        let mut seconds = 0..u32::MAX;
+        for (flows_per_second, lacks_room) in [(0, false), (9, false), (11, true), (1, false)] {
+            for second in seconds.by_ref().take(60) {
+                let tags = (0..3_000).map(|entry| (entry < flows_per_second).then_some(second)).collect();
+                forecast.update(tags, Time::from_secs(second.into()));
+            }
+            assert_eq!(forecast.lacks_room, lacks_room, "{flows_per_second} flows a second");
         }
     }
 }

@@ -4,7 +4,7 @@
 //! flows keep arriving while the memory is allocated.
 
 use parking_lot::Mutex;
-use redirector_ebpf::tables::flow::WAYS;
+use redirector_ebpf::tables::flow::{FlowEntry, WAYS};
 use redirector_ebpf::tables::flow_layout::{FILTER_WORDS, FlowLayout, FlowSegment, filter_bit};
 use redirector_ebpf::tables::snat::{PORT_TABLE_SIZE, PortClaims};
 use redirector_ebpf::tables::{FlowRecord4, FlowRecord6};
@@ -42,6 +42,13 @@ impl<R: CompactRecord> Table<R> {
         let newest = self.layout().newest();
         let sample = newest.first as usize..(newest.first + newest.size.min(SAMPLE_BUCKETS)) as usize;
         self.entries(sample.clone()).count() * CROWDED_PART >= sample.len() * WAYS
+    }
+
+    fn sample_tags(&self, buckets: u32) -> Vec<Option<u32>> {
+        let newest = self.layout().newest();
+        let sample = newest.first as usize..(newest.first + newest.size.min(buckets)) as usize;
+        let entries = sample.filter_map(|bucket| self.words(bucket)).flatten().map(FlowEntry);
+        entries.map(|entry| (!entry.is_empty()).then_some(entry.tag())).collect()
     }
 
     fn grow(&self, flows: u32) -> Result<(), MapsError> {
@@ -119,6 +126,11 @@ impl FlowTables {
         let v4 = self.v4.is_smaller_than(needs.flows4) && self.v4.is_crowded();
         let v6 = self.v6.is_smaller_than(needs.flows6) && self.v6.is_crowded();
         v4.then_some((false, needs.flows4)).into_iter().chain(v6.then_some((true, needs.flows6)))
+    }
+
+    /// Returns the tag of each entry in the first buckets that get new flows; `None` for an empty entry.
+    pub fn sample_tags(&self, v6: bool, buckets: u32) -> Vec<Option<u32>> {
+        if v6 { self.v6.sample_tags(buckets) } else { self.v4.sample_tags(buckets) }
     }
 
     /// Gives a table room for this many new flows, unless it is that large. Its present flows stay where they are.

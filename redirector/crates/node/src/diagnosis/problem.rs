@@ -69,6 +69,7 @@ kinds! {
     UpgradeStopped "upgrade-stopped" "A rolling upgrade has failed at a member.";
     NodeUnhealthy "node-unhealthy" "A node gives slots away because of its health score.";
     NodeOverloaded "node-overloaded" "A node denies new flows because of its load.";
+    FlowTableFull "flow-table-full" "The flow table of a node is almost full, or cannot grow.";
     SnatExhausted "snat-exhausted" "A node rejects new flows in mode `snat`, for lack of source ports or flow entries.";
     BackendsFull "backends-full" "A node rejects new flows, since all backends of a pool have their `max_connections`.";
     VipExposed "vip-exposed" "A node's kernel accepts packets to a VIP that the configuration forbids.";
