@@ -12,10 +12,10 @@ use std::process::Command;
 use fixtures::decode::{self, Ip};
 use fixtures::packet::Packet;
 
-use super::{BACKEND, SOURCE, VIP};
+use super::{BACKEND, BACKEND6, SOURCE, SOURCE6, VIP, VIP6};
 
 /// Longer than any run, so that the speed of the machine changes no result.
-const TIMEOUT_S: &str = "86400";
+pub(super) const TIMEOUT_S: &str = "86400";
 
 /// The two sides of a network namespace that translates. It ends with them and with its thread.
 pub(super) struct Masquerade {
@@ -33,20 +33,28 @@ impl Masquerade {
             "link set backends up",
             &format!("address add {SOURCE}/24 dev backends"),
             "route add default dev clients",
+            &format!("route add {} dev backends", BACKEND6.ip()),
         ] {
             run("ip", command);
         }
         fs::write("/proc/sys/net/ipv4/ip_forward", "1").expect("enable forwarding");
+        fs::write("/proc/sys/net/ipv6/conf/all/forwarding", "1").expect("enable forwarding");
 
         let rules = format!(
-            "table ip balancer {{
+            "table inet balancer {{
                 chain inbound {{
                     type nat hook prerouting priority dstnat;
-                    ip daddr {vip} meta l4proto {{ tcp, udp }} dnat to {BACKEND};
+                    ip daddr {vip} meta l4proto {{ tcp, udp }} dnat ip to {BACKEND};
+                    ip6 daddr {vip6} meta l4proto udp dnat ip6 to {BACKEND6};
                 }};
-                chain outbound {{ type nat hook postrouting priority srcnat; oifname backends masquerade; }};
+                chain outbound {{
+                    type nat hook postrouting priority srcnat;
+                    oifname backends snat ip6 to {SOURCE6};
+                    oifname backends masquerade;
+                }};
             }}",
-            vip = VIP.ip()
+            vip = VIP.ip(),
+            vip6 = VIP6.ip()
         );
         run("nft", &rules);
         prolong_timeouts().expect("set the timeouts of conntrack");
@@ -55,39 +63,51 @@ impl Masquerade {
 
     /// Sends a client's packet, and returns what the backend's side gets.
     pub(super) fn request(&self, packet: &Packet) -> Option<Ip> {
+        decode_ipv4(&self.request_bytes(&packet.ip_bytes()))
+    }
+
+    /// Like [`Self::request`], for any IP packet. The fragment that completes a datagram releases all of them.
+    pub(super) fn request_bytes(&self, packet: &[u8]) -> Vec<Vec<u8>> {
         forward(packet, &self.clients, &self.backends)
     }
 
     /// Sends a backend's packet, and returns what the clients' side gets.
     pub(super) fn reply(&self, packet: &Packet) -> Option<Ip> {
-        forward(packet, &self.backends, &self.clients)
+        decode_ipv4(&forward(&packet.ip_bytes(), &self.backends, &self.clients))
     }
 }
 
-fn forward(packet: &Packet, mut from: &File, to: &File) -> Option<Ip> {
-    from.write_all(&packet.ip_bytes()).expect("inject a packet");
+fn forward(packet: &[u8], mut from: &File, to: &File) -> Vec<Vec<u8>> {
+    from.write_all(packet).expect("inject a packet");
     // Linux itself answers some packets that belong to no flow.
     receive_all(from);
-    let mut forwarded = receive_all(to);
+    receive_all(to)
+}
+
+/// Returns the only IPv4 packet. The kernel also sends IPv6 packets of its own.
+fn decode_ipv4(packets: &[Vec<u8>]) -> Option<Ip> {
+    let mut forwarded = Vec::new();
+    for packet in packets.iter().filter(|packet| packet[0] >> 4 == 4) {
+        decode::ip(packet, false, &mut forwarded);
+    }
     assert!(forwarded.len() <= 1, "one packet became several: {forwarded:?}");
     forwarded.pop()
 }
 
-/// Returns the IPv4 packets that wait in a device. The kernel also sends IPv6 router solicitations.
-fn receive_all(mut device: &File) -> Vec<Ip> {
+/// Returns the packets that wait in a device.
+fn receive_all(mut device: &File) -> Vec<Vec<u8>> {
     let mut packets = Vec::new();
     let mut buffer = [0; 2_048];
     loop {
         match device.read(&mut buffer) {
-            Ok(len) if buffer[0] >> 4 == 4 => decode::ip(&buffer[..len], false, &mut packets),
-            Ok(_) => {}
+            Ok(len) => packets.push(buffer[..len].to_vec()),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return packets,
             Err(error) => panic!("read a TUN device: {error}"),
         }
     }
 }
 
-fn create_tun(name: &str) -> File {
+pub(super) fn create_tun(name: &str) -> File {
     let device = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open("/dev/net/tun");
     let device = device.expect("open /dev/net/tun");
     // SAFETY: an all-zero `ifreq` is valid.
@@ -118,7 +138,7 @@ fn prolong_timeouts() -> io::Result<()> {
     Ok(())
 }
 
-fn run(program: &str, arguments: &str) {
+pub(super) fn run(program: &str, arguments: &str) {
     let status = Command::new(program).args(arguments.split_whitespace()).status();
     assert!(status.unwrap_or_else(|error| panic!("run {program}: {error}")).success(), "{program} {arguments}");
 }

@@ -18,15 +18,17 @@
 //! - Time is virtual, and conntrack's timeouts are longer than the test. So Linux forgets no flow by age.
 //! - Floods use up only Redirector's ports. A flood's packet goes to Linux too if it gets the port of an earlier flow.
 
+mod backend;
 mod events;
 mod flow;
+mod fragments;
 mod masquerade;
 mod network;
 mod redirector;
 mod transcript;
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use fixtures::decode::{Body, Ip};
 use fixtures::random::Random;
@@ -43,6 +45,9 @@ const SEEDS: u64 = 2;
 const VIP: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(198, 51, 100, 1)), 80);
 const BACKEND: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 11)), 8080);
 const SOURCE: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 101));
+const VIP6: SocketAddr = SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0x100, 0, 0, 0, 0, 1)), 80);
+const BACKEND6: SocketAddr = SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x11)), 8080);
+const SOURCE6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x101);
 
 /// Sizes of the flow table, by turns. A flood fits into the first, and evicts all that it can from the second.
 const TABLE_SIZES: [u32; 2] = [1 << 19, 1 << 12];
@@ -90,9 +95,8 @@ fn run(seed: u64) -> Vec<String> {
     failures
 }
 
-#[test]
-#[ignore = "needs root"]
-fn snat_delivers_only_what_linux_masquerading_delivers() {
+/// Fails if `run` returns a failure for any seed.
+fn check_seeds(run: impl Fn(u64) -> Vec<String>) {
     assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
     let seeds = match number(SEED_ENV) {
@@ -101,4 +105,10 @@ fn snat_delivers_only_what_linux_masquerading_delivers() {
     };
     let failures: Vec<_> = seeds.flat_map(run).collect();
     assert!(failures.is_empty(), "{}\n{SEED_ENV}=N repeats one seed", failures.join("\n"));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn snat_delivers_only_what_linux_masquerading_delivers() {
+    check_seeds(run);
 }

@@ -26,11 +26,13 @@ impl Redirector {
 
     /// Returns what a packet becomes: its translation, or the node's own answer.
     pub(super) fn send(&self, packet: &Packet) -> Option<Ip> {
-        let done = node::send(&self.0, &packet.bytes());
-        if done.verdict.reason.action() == XdpAction::Drop {
-            return None;
-        }
-        decode(&done.bytes).ips.pop()
+        decode(&self.send_frame(&packet.bytes())?).ips.pop()
+    }
+
+    /// Like [`Self::send`], for a frame that may be malformed.
+    pub(super) fn send_frame(&self, frame: &[u8]) -> Option<Vec<u8>> {
+        let done = node::send(&self.0, frame);
+        (done.verdict.reason.action() != XdpAction::Drop).then_some(done.bytes)
     }
 
     /// Returns the reason of the last packet's verdict.
