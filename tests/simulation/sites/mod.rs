@@ -208,6 +208,10 @@ impl Site {
             if self.layout.kind == Kind::Database && !had_served.iter().all(|server| active.contains(server)) {
                 self.allow_service_outage(index, outage::SWITCHOVER);
             }
+            // The checks of a service's port begin when the service gets the pool.
+            if old.pool != pool && active.iter().any(|server| self.servers.health(*server) == Health::Closed(index)) {
+                self.allow_service_outage(index, outage::CLOSED_PORT);
+            }
             if old.pool == pool && active.starts_with(&was_active) && self.servers.faulty().is_empty() {
                 // A further backend moves no flow, not even a stateless UDP flow.
                 self.troubled_at.insert(index, self.world.now);
