@@ -132,6 +132,8 @@ pub struct Plane {
     pub(crate) served_packets: u64,
     /// Whether the timer has woken the heartbeat sender.
     pub(crate) has_peer_event: bool,
+    /// Whether the pipeline has counted each reason.
+    counted: [bool; Reason::ALL.len()],
     next_round: u64,
     me: NodeId,
 }
@@ -196,6 +198,7 @@ impl Plane {
             paths: PathTable::default(),
             served_packets: 0,
             has_peer_event: false,
+            counted: [false; Reason::ALL.len()],
             next_round: 0,
             me: config.node.id,
         }
@@ -209,8 +212,14 @@ impl Plane {
         let verdict = pipeline::fast_path::run(&mut frame, tables)
             .unwrap_or_else(|| pipeline::process_packet(&mut frame, tables, &mut PacketContext::default()));
         self.served_packets += u64::from(matches!(verdict.reason, Reason::Served | Reason::Delivered));
-        tables.counted.borrow_mut().clear();
+        for reason in tables.counted.borrow_mut().drain(..) {
+            self.counted[reason as usize] = true;
+        }
         Done { reason: verdict.reason, backend: tables.last_backend.take(), bytes: frame.bytes().to_vec() }
+    }
+
+    pub(crate) fn has_counted(&self, reason: Reason) -> bool {
+        self.counted[reason as usize]
     }
 
     /// Runs a timer round, if one is due. Returns the newly suspected peers.

@@ -236,6 +236,29 @@ fn forged_handshakes_do_not_last() -> Result {
     finish(site)
 }
 
+/// A backend that has closed its socket gives up without a reset.
+#[test]
+fn download_of_a_vanished_client_ends_but_an_idle_connection_stays() -> Result {
+    let mut site = site(2)?;
+    let vanished = site.new_flow(TCP);
+    let idle = site.new_flow(TCP);
+    site.open(vanished, Habit::Vanishes);
+    site.open(idle, Habit::Idle);
+    for backoff_s in [1, 2, 4] {
+        site.run_for(backoff_s)?;
+        assert_eq!(site.reply(vanished, Reply::Retransmission), SERVED);
+        assert_eq!(site.reply(idle, Reply::Retransmission), SERVED);
+    }
+    assert_eq!(site.send(idle, Segment::Ack), SERVED);
+    assert_eq!(site.flows_with_replicas(), 4);
+
+    // Each leap takes 10.4 s, so these are less than five minutes.
+    (0..28).try_for_each(|_| site.leap(10))?;
+    assert_eq!(site.flows_with_replicas(), 2);
+    site.wait(HOUR)?;
+    finish(site)
+}
+
 /// Checks that old and new connections work while a fault of one node lasts. The invariants excuse only its outage.
 fn serve_during(fault: fn(&mut Site, u8), is_ipv6: bool) -> Result {
     for nodes in [2, 3, 4] {

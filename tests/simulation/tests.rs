@@ -12,6 +12,7 @@ mod restart;
 mod revert_after;
 mod scenarios;
 mod schedulers;
+mod shared_resources;
 mod source_nat;
 mod steps;
 mod syncing;

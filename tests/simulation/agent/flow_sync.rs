@@ -171,6 +171,11 @@ impl Agent {
         self.send_copies(plane, now);
     }
 
+    /// Returns whether the queue of flows for any peer has ever been full.
+    pub(crate) fn has_overflowed(&self) -> bool {
+        self.replication.peers.values().any(|peer| peer.overflows > 0)
+    }
+
     fn send_copies(&mut self, plane: &Plane, now: u64) {
         let names = &plane.tables.memory.desired.registry;
         for batch in self.replication.sender.poll_batches(&Self::flows(plane), names, Time::from_nanos(now)) {

@@ -384,7 +384,7 @@ impl Site {
         panic!("a packet circles: {route:?}");
     }
 
-    fn packet(&self, flow: Flow, segment: Segment) -> packet::Packet {
+    pub(super) fn packet(&self, flow: Flow, segment: Segment) -> packet::Packet {
         if self.is_udp(flow) {
             return packet::udp_between(flow.client, self.layout.target(flow.service));
         }

@@ -281,6 +281,7 @@ impl Layout {
 
     fn pool_text(&self, pool: &Pool) -> String {
         let mode = match self.kind {
+            _ if pool.settings.starts_with("mode") => "",
             Kind::Tunnels => "mode = 'ipip'",
             Kind::Nat => "mode = 'nat'",
             Kind::Snat => "mode = 'snat'",

@@ -11,6 +11,7 @@ mod episodes;
 mod exemptions;
 mod foreign_hosts;
 mod invariants;
+pub mod isolation;
 mod layout;
 mod lossy_link;
 mod moments;
@@ -151,6 +152,13 @@ impl Site {
 
     /// Lets many seconds pass, in leaps.
     pub fn wait(&mut self, seconds: u64) -> Result<(), Failure> {
+        self.leap(seconds)?;
+        self.check_status();
+        self.advance(STEP)
+    }
+
+    /// As [`Self::wait`], without the final check, which opens flows.
+    pub fn leap(&mut self, seconds: u64) -> Result<(), Failure> {
         // Closed UDP ports are checked in turn, and a leap would skip their turns.
         let rechecked_at = self.rechecked_at.values().map(|at| at + SETTLING_TIME).max().unwrap_or(0);
         self.advance(rechecked_at.saturating_sub(self.world.now))?;
@@ -168,8 +176,7 @@ impl Site {
             }
             self.advance(3 * STEP)?;
         }
-        self.check_status();
-        self.advance(STEP)
+        Ok(())
     }
 
     /// Applies a change of the layout, and lets the site settle.

@@ -23,6 +23,8 @@ use super::layout::ServerId;
 pub enum Reply {
     SynAck,
     Data,
+    /// The last data again.
+    Retransmission,
     Fin,
     Rst,
 }
@@ -82,7 +84,12 @@ impl Socket {
             tcp.fin = reply == Reply::Fin;
             tcp.rst = reply == Reply::Rst;
         });
-        if reply == Reply::Data { packet } else { packet.sized(0) }
+        let len = packet.payload.len() as u32;
+        match reply {
+            Reply::Data => packet,
+            Reply::Retransmission => packet.flags(|tcp| tcp.sequence_number = self.send_next.wrapping_sub(len)),
+            Reply::SynAck | Reply::Fin | Reply::Rst => packet.sized(0),
+        }
     }
 }
 
@@ -152,19 +159,26 @@ impl Site {
         Some(self.world.segment.announcer(self.layout.source_address(node))?.0)
     }
 
-    /// Sends a packet from the backend of a flow, and follows it to its end. It must reach no other client.
-    pub fn reply(&mut self, flow: Flow, reply: Reply) -> Outcome {
+    /// Gives the nodes a route to a flow's client. Returns the node that gets the backend's packet, and that packet.
+    pub(super) fn prepare_reply(&mut self, flow: Flow, reply: Reply) -> Option<(NodeId, Packet)> {
         let socket = self.sockets.by_flow[&flow];
         let Tuple { source, destination, .. } = socket.reply_tuple;
-        let Some(holder) = self.world.segment.announcer(destination.ip()) else { return Outcome::Lost };
+        let holder = self.world.segment.announcer(destination.ip())?;
 
         let to_router = Route::new(0, 0, mac_word(packet::ROUTER));
         for plane in self.world.hosts.iter_mut().filter_map(|host| host.plane.as_mut()) {
             plane.tables.memory.routes.insert(address(flow.client.ip()), to_router);
         }
+        Some((holder, socket.packet(reply).from(node::mac_of(source.ip()))))
+    }
 
+    /// Sends a packet from the backend of a flow, and follows it to its end. It must reach no other client.
+    pub fn reply(&mut self, flow: Flow, reply: Reply) -> Outcome {
+        let Some((holder, packet)) = self.prepare_reply(flow, reply) else { return Outcome::Lost };
+        let socket = self.sockets.by_flow[&flow];
+        let destination = socket.reply_tuple.destination;
         let mut route: Vec<NodeId> = vec![holder];
-        let frame = socket.packet(reply).from(node::mac_of(source.ip())).to(node::mac(holder.0, 0)).bytes();
+        let frame = packet.to(node::mac(holder.0, 0)).bytes();
         let outcome = match self.follow(flow, frame, &mut route) {
             // The node has turned a refusal into a SYN for another backend.
             Ok(done) if done.reason == Reason::Served => {
