@@ -11,10 +11,10 @@ use lab::testbed::{Lab, Role, source_addresses, vip4};
 
 use super::servers::{DatagramClient, DatagramServer, read_greeting, start_greeter};
 use super::site::{self, Cases, Service, advertised, ipv4_member, vip};
-use super::stranger::{Numbers, Stranger};
-use crate::harness::REPLY_TIMEOUT;
+use super::stranger::{Numbers, Stranger, crowd};
 use crate::harness::examples::{wait_until_all_is_well, with_logs};
-use crate::harness::raw_frames::ACK;
+use crate::harness::raw_frames::{ACK, SYN};
+use crate::harness::{Cluster, REPLY_TIMEOUT, wait_until};
 
 /// The port of the TCP and the UDP service that one client floods.
 const FLOODED_PORT: u16 = 8000;
@@ -31,8 +31,17 @@ const NEIGHBOUR: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 18, 0, 9));
 /// A client has more ports than a source address.
 const ALL_PORTS: RangeInclusive<u16> = 1..=u16::MAX;
 
-/// A flood that has got fewer ports proves nothing. A node that has just booted has 4,096 ports.
+/// A flood that has got fewer ports proves nothing.
 const HOARDED_MIN: usize = 2_000;
+
+/// The ports of a node that has rebooted.
+const BOOT_PORTS: usize = 4_096;
+
+/// More flows than that, but too few to crowd a new flow table.
+const BURST_FLOWS: usize = 5_000;
+
+/// The size of a flow table that a short flood fills.
+const SMALL_TABLE: u32 = 4_096;
 
 /// Flows of the innocent client to each service.
 const FLOWS: usize = 20;
@@ -54,21 +63,30 @@ fn one_client_cannot_take_a_service_from_the_others() -> Result<()> {
     text += &Service::behind_router("tcp", 1, DOWNLOAD_PORT).tables();
     let cluster = site::build("snatfair", 1, text)?;
     cluster.lab.move_backends_behind_router()?;
-    with_logs(&cluster.lab, run(&cluster.lab))
+    with_logs(&cluster.lab, run(&cluster))
 }
 
-fn run(lab: &Lab) -> Result<()> {
+fn run(cluster: &Cluster) -> Result<()> {
+    let lab = &cluster.lab;
     let backend = lab.host("b1")?;
     let _flooded_tcp = start_greeter(&backend, FLOODED_PORT, 0)?;
     let _other_tcp = start_greeter(&backend, OTHER_PORT, 0)?;
     let _downloads = start_greeter(&backend, DOWNLOAD_PORT, DOWNLOAD_BYTES)?;
     let flooded_udp = DatagramServer::start(&backend, FLOODED_PORT)?;
-    let _other_udp = DatagramServer::start(&backend, OTHER_PORT)?;
+    let other_udp = DatagramServer::start(&backend, OTHER_PORT)?;
     lab.client().ip(&[format!("address add {NEIGHBOUR} dev lo")])?;
     lab.start_agents()?;
     wait_until_all_is_well(lab)?;
 
     let mut cases = Cases::default();
+    cases.run("a new source address has all its UDP ports", || {
+        Stranger::new(lab, OTHER_PORT)?.flood_with_queries(crowd(BURST_FLOWS))?;
+        wait_until("the server has seen more ports", || Ok(other_udp.ports_of(source_addresses(1)[0]) > BOOT_PORTS))
+    });
+    cases.run("the flow table gets room for minutes at that rate", || {
+        let flows = cluster.maps("n1")?.flows;
+        wait_until("the table has grown", || Ok(flows.capacity().0 == site::FLOWS4 as usize))
+    });
     cases.run("a client that abandons connections leaves ports for others", || {
         let abandoned = abandon_connections(lab, HOARDER, ALL_PORTS)?;
         println!("one client has abandoned {abandoned} connections");
@@ -89,6 +107,33 @@ fn run(lab: &Lab) -> Result<()> {
         Ok(())
     });
     cases.finish()
+}
+
+#[test]
+fn service_that_fills_the_flow_table_is_named_and_denies_no_other() -> Result<()> {
+    let innocent = Service::new("tcp", Role::Backend(1).v4().into(), OTHER_PORT);
+    let flooded = Service { mode: "l2", ..Service::new("tcp", Role::Backend(2).v4().into(), FLOODED_PORT) };
+    let mut text = ipv4_member(1) + &advertised(vip4(1), "arp") + &innocent.tables();
+    text += &flooded.tables().replace("[[service]]\n", "[[service]]\nstateful = true\n");
+    let cluster = site::build_with("snatfull", 1, text, SMALL_TABLE, &[vip4(1).into()])?;
+    with_logs(&cluster.lab, fill_flow_table(&cluster))
+}
+
+fn fill_flow_table(cluster: &Cluster) -> Result<()> {
+    let lab = &cluster.lab;
+    let _innocent = start_greeter(&lab.host("b1")?, OTHER_PORT, 0)?;
+    let _flooded = start_greeter(&lab.host("b2")?, FLOODED_PORT, 0)?;
+    lab.start_agents()?;
+    wait_until_all_is_well(lab)?;
+
+    let mut stranger = Stranger::new(lab, FLOODED_PORT)?;
+    wait_until("status names the flooded service", || {
+        stranger.flood_with_segments(crowd(4 * SMALL_TABLE as usize), &[SYN, ACK, ACK])?;
+        let status = String::from_utf8(cluster.run("n1", &["status", "-o", "json"])?.stdout)?;
+        Ok(status.contains(&format!("service tcp{FLOODED_PORT}-v4 fills")))
+    })?;
+    let connect = |_| read_greeting(Role::Client.v4().into(), vip(OTHER_PORT), REPLY_TIMEOUT).map(drop);
+    lab.client().run(|| (0..FLOWS).try_for_each(connect))?
 }
 
 /// Opens a connection from each port, and never closes it. The server does. Returns the number of these connections.

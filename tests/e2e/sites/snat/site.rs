@@ -11,7 +11,7 @@ use crate::harness::Cluster;
 use crate::harness::examples::SiteFiles;
 
 /// The product's default. The lab's is smaller, and floods would fill it.
-const FLOWS4: u32 = 1 << 20;
+pub(super) const FLOWS4: u32 = 1 << 20;
 
 /// Returns the port of the IPv4 VIP.
 pub(super) fn vip(port: u16) -> SocketAddr {
@@ -64,19 +64,32 @@ impl Service {
         let Self { protocol, backend, mode, hash } = self;
         let (vip, address, port) = (self.target().ip(), backend.ip(), backend.port());
         let name = format!("{protocol}{port}-v{}", if vip.is_ipv4() { 4 } else { 6 });
+        let own_port = if *mode == "l2" { String::new() } else { format!(", port = {port}") };
         format!(
             "[[service]]\nname = '{name}'\nvip = '{vip}'\nprotocol = '{protocol}'\nports = {port}\nhash = '{hash}'\n\
              pool = '{name}'\n[[pool]]\nname = '{name}'\nmode = '{mode}'\n\
-             backend = [{{ name = 'only', address = '{address}', port = {port} }}]\n"
+             backend = [{{ name = 'only', address = '{address}'{own_port} }}]\n"
         )
     }
 }
 
 /// Builds a lab with two backends and this cluster file, and starts nothing.
 pub(super) fn build(name: &str, nodes: u8, cluster_file: String) -> Result<Cluster> {
+    build_with(name, nodes, cluster_file, FLOWS4, &[])
+}
+
+/// As [`build`], with room for `flows4` flows, and with VIPs on the backends.
+pub(super) fn build_with(
+    name: &str,
+    nodes: u8,
+    cluster_file: String,
+    flows4: u32,
+    backend_vips: &[IpAddr],
+) -> Result<Cluster> {
     let files = SiteFiles { cluster: cluster_file, ..SiteFiles::example("snat")? };
-    let mut cluster = files.lab(&Topology { nodes, backends: 2, mtu: 1500, ..Topology::for_test(name) }, &[])?;
-    cluster.config.flows4 = Some(FLOWS4);
+    let mut cluster =
+        files.lab(&Topology { nodes, backends: 2, mtu: 1500, ..Topology::for_test(name) }, backend_vips)?;
+    cluster.config.flows4 = Some(flows4);
     cluster.lab.configure(&cluster.config)?;
     files.write(&cluster.lab)?;
     Ok(cluster)

@@ -117,6 +117,21 @@ impl Stranger {
         self.flood(sources, syn, respond)
     }
 
+    /// Sends segments with these flags from each source, and ignores the responses.
+    pub(super) fn flood_with_segments(
+        &mut self,
+        sources: impl Iterator<Item = SocketAddrV4>,
+        flags: &[u8],
+    ) -> Result<()> {
+        let open = |stranger: &Self, source: SocketAddrV4| {
+            flags.iter().try_for_each(|&flags| {
+                let numbers = Numbers { sequence: u32::from(flags != SYN), acknowledgement: 1 };
+                stranger.send_segment(source, flags, numbers, &[])
+            })
+        };
+        self.flood(sources, open, |_, _, _| Ok(()))
+    }
+
     /// Reads what has arrived, and what arrives within this time.
     pub(super) fn listen(&mut self, time: Duration) -> Result<()> {
         self.receive_for(time, &mut |_, _, _| Ok(()))
