@@ -110,12 +110,18 @@ fn check_replaced_entries(small: &SmallTable) -> Result<()> {
     }
     let copies = small.on(4).len();
     ensure!(small.on(1) == assured, "replicated flows replaced assured flows");
-    ensure!(small.on(2).is_empty(), "entries that are not assured were kept");
+    // A main bucket keeps its last two unassured entries, which may wait for their handshakes.
+    let waiting = small.maps.flows.iter(&small.hash_key).filter(|flow| flow.entry.backend() == 2);
+    let waiting: Vec<u32> = waiting.map(|flow| flow.place.0).collect();
+    ensure!(
+        waiting.chunk_by(u32::eq).all(|same_bucket| same_bucket.len() <= 2 && same_bucket[0] < 128),
+        "more entries that are not assured were kept, in the buckets {waiting:?}"
+    );
     // A main bucket that is full of assured entries keeps its expired ones until the next sweep.
     let left = small.on(3).len();
     ensure!(left < expired, "no expired entry was replaced");
     ensure!(
-        copies + assured.len() + left == 1_536 && copies as u32 + full == 6_000,
+        copies + assured.len() + waiting.len() + left == 1_536 && copies as u32 + full == 6_000,
         "{copies} inserted, {full} found their bucket full"
     );
     Ok(())

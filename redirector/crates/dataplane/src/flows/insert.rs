@@ -24,6 +24,13 @@ pub enum InsertResult {
     Full,
 }
 
+/// Why a new entry has got no way.
+enum NoWay {
+    Full,
+    /// A packet has just changed the entry that was to be evicted.
+    Contended,
+}
+
 impl<R: CompactRecord> Table<R> {
     pub(super) fn places(&self) -> u64 {
         (self.buckets() * WAYS) as u64
@@ -55,20 +62,23 @@ impl<R: CompactRecord> Table<R> {
     }
 
     /// Selects the way for a new entry by the same rules as the flow stage. Also returns the entry that is there.
-    fn find_free_way(&self, index: usize, new: FlowEntry, copy: &FlowInsert<'_>) -> Option<(usize, FlowEntry)> {
-        let bucket = self.shared_bucket(index)?;
+    fn find_free_way(&self, index: usize, new: FlowEntry, copy: &FlowInsert<'_>) -> Result<(usize, FlowEntry), NoWay> {
+        let bucket = self.shared_bucket(index).ok_or(NoWay::Full)?;
         let mut ways = std::iter::once(preferred(new.tag())).chain(0..WAYS);
         if let Some(empty) = ways.find(|way| bucket.word(*way).load() == 0) {
-            return Some((empty, FlowEntry(0)));
+            return Ok((empty, FlowEntry(0)));
         }
 
         let service = copy.record.service;
-        let (way, old) = self.choose_victim(index as u32, service, copy.idle, copy.now).confirm(bucket)?;
+        let (way, old) = match self.choose_victim(index as u32, service, copy.idle, copy.now) {
+            Victim::NONE => return Err(NoWay::Full),
+            victim => victim.confirm(bucket).ok_or(NoWay::Contended)?,
+        };
         // Otherwise the nodes would keep replacing each other's handshakes.
         let is_no_better = old.is_handshake_only()
             && (new.is_handshake_only() || !new.is_open())
-            && self.record(index * WAYS + way)?.service == service;
-        (!is_no_better && !is_being_written(old, copy.now)).then_some((way, old))
+            && self.record(index * WAYS + way).is_some_and(|record| record.service == service);
+        if is_no_better || is_being_written(old, copy.now) { Err(NoWay::Full) } else { Ok((way, old)) }
     }
 
     fn insert(
@@ -86,8 +96,11 @@ impl<R: CompactRecord> Table<R> {
                 Some(flow) => (flow.place.1, flow.entry, flow.entry.ambiguous(), InsertResult::Updated),
                 None => {
                     let ambiguous = self.mark_ambiguous(bucket, tag);
-                    let Some((way, old)) = self.find_free_way(bucket, new, copy) else { break };
-                    (way, old, ambiguous, InsertResult::Inserted)
+                    match self.find_free_way(bucket, new, copy) {
+                        Ok((way, old)) => (way, old, ambiguous, InsertResult::Inserted),
+                        Err(NoWay::Contended) => continue,
+                        Err(NoWay::Full) => break,
+                    }
                 }
             };
             let new = if ambiguous { new.marked_ambiguous() } else { new };
