@@ -12,7 +12,7 @@ use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_ebpf::tables::Tables as _;
-use redirector_ebpf::tables::flow::WAYS;
+use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, WAYS};
 use redirector_ebpf::tables::snat::{Claim, ClaimState, Phase, Places, PortRange, ReplyKey, SequenceNumbers};
 use redirector_tables::address::{address, ip};
 use redirector_tables::flows::Flow;
@@ -233,12 +233,21 @@ impl Node {
         node
     }
 
-    /// Creates a node whose buckets have assured flows in all ways but one. So new flows compete for that way.
+    /// Creates a node whose buckets have flows in all ways but one. So new flows compete for that way.
     pub(crate) fn crowded() -> Self {
         let node = Self::new();
         for client in (200..).take(WAYS - 1).map(Client::tcp) {
             node.connect(client);
             node.connect(client.v6());
+        }
+        // Beside fewer than two other unassured entries, a flow is not evicted. Those of other services yield last.
+        for (v6, way) in [(false, 0), (false, 1), (true, 0), (true, 1)] {
+            let tables = node.0.tables();
+            let (index, entry) = tables.entries(v6)[way];
+            let word = tables.bucket(v6, 0).expect("the main bucket").word(index as usize);
+            word.store(FlowEntry(entry).without_assured_bit().0);
+            let record = tables.record(v6, index).expect("each entry has a record");
+            tables.set_tuple(v6, index, FlowRecord { service: 100 + way as u16, ..record });
         }
         node
     }

@@ -23,8 +23,8 @@ fn tables(seed: u64, family: Family, me: u8) -> MemoryTables {
     // Use few buckets, so that some are full.
     config.map_sizes.flows4 = 64;
     config.map_sizes.flows6 = 64;
-    config.limits.new_flows_per_second = random.pick(&[0, 0, 50]);
-    config.limits.new_flows_per_source = random.pick(&[0, 0, 50]);
+    config.limits.new_flows_per_second = random.pick(&[0, 0, 20]);
+    config.limits.new_flows_per_source = random.pick(&[0, 0, 20]);
     config.limits.flow_inserts_per_second = random.pick(&[0, 0, 20]);
     config.limits.min_shed_level = random.pick(&[0, 0, 1, 2, 3]);
     let mut tables = node::tables_of(node::desired(&config), &config);
