@@ -3,7 +3,6 @@
 //! | the client has sent | it may be | or it may be |
 //! |---|---|---|
 //! | a SYN and an ACK | a connection in a client's pool | forged |
-//! | more than that | an idle connection | forged too |
 //! | a FIN | half-closed, waiting for a late response | closed |
 //!
 //! A table with room gives them the benefit of the doubt. Their timeouts shrink as it fills, as the adaptive timeouts of
@@ -20,8 +19,6 @@ const PRESSURE_BEGINS: u32 = 60;
 
 /// Closed flows give up their place first.
 const CLOSED_PRESSURE_BEGINS: u32 = 30;
-/// Established flows give it up last, and only if the hash gives them their backend anyway.
-const ESTABLISHED_PRESSURE_BEGINS: u32 = 90;
 /// Timeouts halve with each such step, in per cent. Two hours are two minutes at 72 %, and four seconds at 82 %.
 const HALVING_STEP: u32 = 2;
 /// A closed flow stays for at least so many seconds: for its last segments, and until its end is replicated.
@@ -50,8 +47,7 @@ pub struct FlowExpiry {
 impl FlowExpiry {
     /// Returns whether [`Self::idle_limit_s`] applies to an entry.
     pub fn is_in_doubt(entry: FlowEntry) -> bool {
-        let states = [FlowState::Midstream, FlowState::Established, FlowState::Closing];
-        entry.is_assured() && states.map(|state| state as u8).contains(&entry.state_bits())
+        entry.is_handshake_only() || entry.is_assured() && entry.state_bits() == FlowState::Closing as u8
     }
 
     /// Returns how many seconds an entry that is in doubt may be idle.
@@ -61,12 +57,7 @@ impl FlowExpiry {
         let halvings = |from| (self.fill_percent.saturating_sub(from) / HALVING_STEP).min(u32::BITS);
         let adaptive = established >> halvings(PRESSURE_BEGINS);
         let closing = timeout(FlowState::Closing);
-        let is_established = entry.state() == FlowState::Established;
         match need {
-            EntryNeed::Redundant if is_established => {
-                (established >> halvings(ESTABLISHED_PRESSURE_BEGINS)).max(REQUEST_DELAY_S).min(established)
-            }
-            EntryNeed::Needed(_) if is_established => established,
             EntryNeed::Redundant if entry.is_closed() && self.is_replicated => {
                 (closing >> halvings(CLOSED_PRESSURE_BEGINS)).max(CLOSED_MIN_S).min(closing)
             }
@@ -116,8 +107,6 @@ mod tests {
         for (state, need, limits) in [
             (FlowState::Midstream, EntryNeed::Redundant, [7500, 7500, 117, 3]),
             (FlowState::Midstream, needed, [7500, 7500, 117, 20]),
-            (FlowState::Established, EntryNeed::Redundant, [7500, 7500, 7500, 3]),
-            (FlowState::Established, needed, [7500; 4]),
             (FlowState::Closing, EntryNeed::Redundant, [30, 2, 2, 2]),
             (FlowState::Closing, needed, [3600, 3600, 117, 30]),
         ] {

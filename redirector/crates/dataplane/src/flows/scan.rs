@@ -128,9 +128,7 @@ impl ScanTask {
     fn need(&self, flow: &Flow, tables: &mut MaglevTables, maps: &impl ClusterTables) -> EntryNeed {
         let service = ServiceId(flow.record.service);
         // A peer that has missed the end of a connection would send it back as open, and it would count for hours.
-        // An established one must keep counting.
-        let is_scheduled = self.catalog.services.get(&service).is_some_and(|service| service.is_scheduled);
-        if is_scheduled && (self.has_unsynced_peer || flow.state() == FlowState::Established) {
+        if self.has_unsynced_peer && self.catalog.services.get(&service).is_some_and(|service| service.is_scheduled) {
             return EntryNeed::Needed(Duration::MAX);
         }
         // With source NAT, an entry is closed only after the backend has sent its FIN.
