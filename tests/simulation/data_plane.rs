@@ -12,7 +12,7 @@ use redirector_dataplane::maps::in_memory::{MemoryFrame, MemoryTables};
 use redirector_ebpf::abi::NODES;
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::flow_hash::HashKey;
-use redirector_ebpf::peer_liveness::{PeerLivenessTables, round};
+use redirector_ebpf::peer_liveness::{PeerLivenessTables, round, shed_level};
 use redirector_ebpf::pipeline::{self, PacketContext};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::liveness::{
@@ -32,6 +32,7 @@ use redirector_tables::liveness::LivenessTables;
 use redirector_types::node::NodeId;
 
 use super::checks::mix;
+use super::hardware::Hardware;
 use super::injected_bugs::InjectedBug;
 use super::path_table::PathTable;
 
@@ -128,6 +129,7 @@ pub struct Plane {
     pub board: Board,
     /// The paths that the agent has taken out.
     pub(crate) paths: PathTable,
+    pub(crate) hardware: Hardware,
     /// Packets that it has sent to backends.
     pub(crate) served_packets: u64,
     /// Whether the timer has woken the heartbeat sender.
@@ -196,6 +198,7 @@ impl Plane {
             tables: SimulatedTables { memory, bug },
             board,
             paths: PathTable::default(),
+            hardware: Hardware::default(),
             served_packets: 0,
             has_peer_event: false,
             counted: [false; Reason::ALL.len()],
@@ -234,6 +237,7 @@ impl Plane {
         let Some(words) = round(&Timer(&self.board, watch), now) else { return Vec::new() };
         if let Some(timer) = Timer(&self.board, watch).timer_state() {
             let node = &mut self.tables.memory.desired.node;
+            node.shed_level = shed_level(node, &self.board.local_status, now);
             node.is_headless = timer.is_headless.load() as u8;
             node.was_headless = timer.was_headless().into();
             self.has_peer_event |= timer.has_changes();

@@ -19,6 +19,7 @@ pub mod data_plane;
 pub mod disk;
 pub mod fault;
 mod foreign_host;
+mod hardware;
 pub mod host;
 pub mod injected_bugs;
 pub mod network;

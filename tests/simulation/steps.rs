@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use fixtures::cluster::{ForwardMode, configuration};
 use redirector_config::{Config, ConfigVersion};
+use redirector_node::configuration::confirm::RunningVersion;
 use redirector_node::heartbeats::controller::LivenessController;
 use redirector_node::ownership::reconciler::Reconciler;
 use redirector_node::{CommittedState, Context, Input, Installed, Node, Output};
@@ -74,6 +75,7 @@ impl Recorder {
     fn poll_output(&mut self) -> Option<Output> {
         let mut context = Context::<Plane> {
             config: &self.config,
+            running: RunningVersion::default(),
             desired: &mut self.desired,
             tables: &mut self.plane.tables,
             liveness: &self.plane.board,
@@ -115,7 +117,7 @@ impl Recorder {
             Output::StateApplied(None) => self.steps.push("slots"),
             Output::StateApplied(Some(_)) => self.steps.push("slots of an incomplete state"),
             Output::ConfigureAddresses => self.steps.push("VIPs"),
-            Output::Measure => self.steps.push("tick"),
+            Output::Measure(_) => self.steps.push("tick"),
             _ => {}
         }
         None

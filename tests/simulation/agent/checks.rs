@@ -135,6 +135,7 @@ pub struct SimulatedChecks {
     hosts: Vec<L4Host>,
     probes: Vec<RunningProbe>,
     result_changes: Rc<Cell<u64>>,
+    pub(super) is_link_lossy: bool,
     random: Random,
     due: Time,
 }
@@ -148,6 +149,7 @@ impl SimulatedChecks {
             hosts: Vec::new(),
             probes: Vec::new(),
             result_changes: Rc::default(),
+            is_link_lossy: false,
             random: Random::new(seed),
             due: Time::ZERO,
         }
@@ -210,8 +212,8 @@ impl SimulatedChecks {
         RunningProbe { target: target.clone(), results: results.into(), times_out_at: None }
     }
 
-    /// Runs a round of checks and probes, if it is due. `is_link_lossy` is only called then.
-    pub(super) fn run(&mut self, responders: &mut impl Responders, is_link_lossy: impl FnOnce() -> bool, now: Time) {
+    /// Runs a round of checks and probes, if it is due.
+    pub(super) fn run(&mut self, responders: &mut impl Responders, now: Time) {
         if now < self.due {
             return;
         }
@@ -219,7 +221,7 @@ impl SimulatedChecks {
         let now = if now - self.due < ROUND / 2 { self.due } else { now };
         self.due = now + ROUND;
 
-        let own_loss = OwnLoss { dropped_at: None, is_link_lossy: is_link_lossy() };
+        let own_loss = OwnLoss { dropped_at: None, is_link_lossy: self.is_link_lossy };
         self.hosts.iter_mut().for_each(|host| host.run_round(responders, own_loss, now));
         self.probes.iter_mut().for_each(|probe| probe.run(responders, &mut self.random, now));
     }

@@ -1,9 +1,9 @@
-//! Runs the product's link meter, as the agent's link watch does.
+//! Carries the node's pings to the hosts of its site, and their replies back.
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use redirector_node::eligibility::meter::{INTERVAL, LinkMeter, LinkReading, Role, Target};
-use redirector_node::eligibility::{check_interval, targets};
+use redirector_node::eligibility::links::Ping;
+use redirector_node::eligibility::meter::{Role, Target};
 use redirector_types::time::Time;
 
 use super::Agent;
@@ -15,38 +15,29 @@ pub(crate) const ROUTER: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 254));
 /// The pings of a node.
 #[derive(Default)]
 pub(super) struct SimulatedLinks {
-    meter: LinkMeter,
-    /// The replies that the next round reads, with the numbers of their pings.
-    replies: Vec<(IpAddr, u64)>,
-    due: Time,
-    /// What the meter said after the last round.
-    reading: LinkReading,
+    /// The pings on their way. `None` without a site: the simulation of a bare cluster has no hosts that would reply.
+    in_flight: Option<Vec<(IpAddr, Ping)>>,
+    /// The replies that the next round reads.
+    pub(super) replies: Vec<(IpAddr, Ping)>,
     /// Whether the node wants to announce routes to its VIPs.
     pub(super) should_serve: bool,
 }
 
 impl SimulatedLinks {
-    fn run(&mut self, responders: &mut impl Responders, now: Time) {
-        if now < self.due {
-            return;
-        }
-        self.due = self.due.max(now - INTERVAL / 2) + INTERVAL;
-        for (from, number) in self.replies.drain(..) {
-            self.meter.handle_reply(from, number, now);
-        }
-        self.meter.run_round(now, |target, number| {
-            self.replies.extend(responders.ping(target.address).then_some((target.address, number)));
-            true
-        });
-        self.reading = self.meter.reading(now);
+    /// Sends pings, and returns those that have left.
+    pub(super) fn send(&mut self, pings: Vec<(Target, Ping)>) -> Vec<(Target, Ping)> {
+        let Some(in_flight) = &mut self.in_flight else { return Vec::new() };
+        in_flight.extend(pings.iter().map(|(target, ping)| (target.address, *ping)));
+        pings
     }
 }
 
 impl Agent {
     /// Sends the pings, L4 checks and probes that are due.
     pub(crate) fn run_checks(&mut self, responders: &mut impl Responders, now: Time) {
-        self.links.run(responders, now);
-        self.checks.run(responders, || self.links.meter.suspects_loss(now), now);
+        let pings = self.links.in_flight.get_or_insert_default().drain(..);
+        self.links.replies.extend(pings.filter(|(to, _)| responders.ping(*to)));
+        self.checks.run(responders, now);
     }
 
     /// Returns whether the node has withdrawn its routes because of its link.
@@ -56,14 +47,6 @@ impl Agent {
 
     pub(super) fn choose_ping_targets(&mut self) {
         let router = Target { interface: "eth0".to_owned(), address: ROUTER, role: Role::Router };
-        let mut targets = targets::choose(self.config.node.id, &self.desired, &[], &[router]);
-        // A single node serves whatever its links do.
-        targets.retain(|_| !self.desired.peers.is_empty());
-        self.links.meter.set_targets(targets);
-    }
-
-    pub(super) fn link_reading(&self) -> LinkReading {
-        let reach = self.links.reading.reach.lowered(&self.node.backends().checks, self.lacks_carrier);
-        LinkReading { reach, check_interval: check_interval(&self.config), ..self.links.reading }
+        self.node.choose_ping_targets(&self.desired, &[], &[router]);
     }
 }

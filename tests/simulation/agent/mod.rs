@@ -11,6 +11,7 @@ mod revert;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 pub(crate) use checks::Responders;
 pub use checks::SimulatedChecks;
@@ -38,7 +39,6 @@ use redirector_node::heartbeats::incarnation::Incarnation;
 use redirector_node::heartbeats::schedule::HeartbeatScheduler;
 use redirector_node::ownership::reconciler;
 use redirector_node::ownership::reconciler::Reconciler;
-use redirector_node::shedding::levels::Levels;
 use redirector_node::{Input, Node};
 use redirector_policy::backend::catalog::{BackendName, Catalog};
 use redirector_policy::raft_status::RaftStatus;
@@ -50,9 +50,8 @@ use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
-use self::revert::Revert;
 use super::data_plane::Plane;
-use super::disk::SimulatedDisk;
+use super::disk::{Committed, SimulatedDisk};
 use super::injected_bugs::InjectedBug;
 use super::{MS, SECOND};
 
@@ -104,7 +103,6 @@ pub struct Agent {
     pub(crate) unserved: BTreeSet<IpAddr>,
     /// When it last was part of a quorum.
     quorum_at: u64,
-    shedding: Levels,
     scanned_at: Time,
     scheduler: HeartbeatScheduler,
     replication: FlowReplication,
@@ -113,7 +111,8 @@ pub struct Agent {
     known: Arc<ClusterState>,
     /// The last write of a configuration, until the maps get it.
     write: Option<DiskWrite>,
-    revert: Revert,
+    /// The record of the configuration in the maps. `None` before the first committed one.
+    running: Option<Committed>,
     boot: u64,
     disk: SimulatedDisk,
     outputs: Vec<AgentOutput>,
@@ -214,7 +213,6 @@ impl Agent {
             lacks_carrier: false,
             unserved: BTreeSet::new(),
             quorum_at: now,
-            shedding: Levels::default(),
             scanned_at: Time::ZERO,
             config,
             desired,
@@ -223,11 +221,15 @@ impl Agent {
             due: Due { tick: now + TICK.as_nanos() as u64, ..Due::default() },
             known: Arc::default(),
             write: None,
-            revert: Revert::new(disk.committed(), wall_clock, time),
+            running: disk.committed(),
             boot,
             disk: disk.clone(),
             outputs: Vec::new(),
         };
+        if let Some(saved) = &agent.running {
+            let age = Duration::from_millis(wall_clock / MS - saved.history.present.at_ms);
+            agent.node.handle(Input::Resumed(saved.version, age), time);
+        }
         if agent.has_reverted() {
             agent.node.handle(Input::Reverted(active_version), time);
         }

@@ -12,9 +12,10 @@ use redirector_node::addresses::floating::FloatingGroup;
 use redirector_node::addresses::holder::AddressInput;
 use redirector_node::addresses::settings::AddressSettings;
 use redirector_node::flow_sync::FlowSync as _;
-use redirector_node::heartbeats::controller::{Host, SelfReport};
-use redirector_node::shedding::load::Load;
-use redirector_node::{CommittedState, Context, Input, Installed, Measurement, Output, RaftView, Timer};
+use redirector_node::heartbeats::controller::Host;
+use redirector_node::{
+    CommittedState, Context, DueMeasurements, Input, Installed, Measurement, Output, RaftView, Timer,
+};
 use redirector_policy::state::{ClusterState, LogIndex};
 use redirector_types::time::Time;
 
@@ -62,12 +63,18 @@ impl Agent {
             let state = Some(self.coordinator.state().clone()).filter(|state| state.index > LogIndex::NONE);
             let mut context = Context::<Plane> {
                 config: &self.config,
+                running: self.running_version(),
                 desired: &mut self.desired,
                 tables: &mut plane.tables,
                 liveness: &plane.board,
                 paths: &self.checks.states,
                 flow_sync: Some(&mut self.replication),
-                raft: Some(RaftView { state, leader: status.leader, can_commit: now < self.quorum_at + QUORUM_GRACE }),
+                raft: Some(RaftView {
+                    state,
+                    leader: status.leader,
+                    has_quorum: status.has_quorum,
+                    can_commit: now < self.quorum_at + QUORUM_GRACE,
+                }),
                 is_busy: matches!(self.write, Some(DiskWrite::Running { .. })),
             };
             let Some(output) = self.node.poll_output(&mut context, time) else { return };
@@ -96,16 +103,22 @@ impl Agent {
             Output::Install(state) => return Some(Input::Installed(self.install(&state, plane, now))),
             Output::RestoreRemovedBackends(state) => return self.restore_removed_backends(&state, plane, now),
             Output::ConfigureChecks => return Some(Input::ChecksConfigured(self.configure_checks(plane, now))),
-            Output::Measure => return Some(Input::Measured(Box::new(self.measure(plane, now)))),
+            Output::Measure(due) => return Some(Input::Measured(Box::new(self.measure(due, plane, now)))),
+            Output::SendPings(pings) => return Some(Input::PingsSent(self.links.send(pings))),
             Output::Timer(Timer::Repair) => return Some(self.scan_flows(plane, now)),
 
             Output::Timer(Timer::Check) => {
-                self.check_confirmation(now);
                 let is_due = now - self.scanned_at >= URGENT_SCAN_INTERVAL;
                 if is_due && plane.tables.memory.flows.has_many_closed_flows() {
                     return Some(self.scan_flows(plane, now));
                 }
             }
+            Output::ShedLevel(shed) => {
+                plane.tables.memory.shed_relief = shed.reliefs.first().copied().unwrap_or(0);
+                plane.tables.memory.desired.node.shed_level = shed.level;
+            }
+            Output::LossyLink(is_lossy) => self.checks.is_link_lossy = is_lossy,
+            Output::Revert(revert) => self.revert(revert, now),
             Output::WriteOverlay(Some(_)) => plane.write_overlay(&self.desired),
             Output::ConfigurePlanner => {
                 self.coordinator.config = commands::planner(&self.config, self.node.reconciler().running_version());
@@ -154,8 +167,8 @@ impl Agent {
         match self.write.take() {
             Some(DiskWrite::Ended { version, is_saved }) if version == state.config.version => {
                 ensure!(is_saved, "the disk is full");
-                let is_running = self.revert.has_reverted_to(&what);
-                self.revert.running = Some(what);
+                let is_running = self.has_reverted_to(&what);
+                self.running = Some(what);
                 if is_running {
                     return Ok(Installed::Unchanged);
                 }
@@ -199,10 +212,10 @@ impl Agent {
 
     pub(super) fn configure_paths(&mut self, plane: &mut Plane, now: Time) {
         self.checks.configure(&self.desired, &mut plane.paths, now);
-        self.choose_ping_targets();
     }
 
     fn configure_addresses(&mut self, plane: &mut Plane, now: Time) {
+        self.choose_ping_targets();
         let followed = self.node.reconciler().followed();
         let moves = followed.map(|state| state.vip_moves.clone());
         let settings = AddressSettings::of(&self.config, followed.map_or(&BTreeMap::new(), |state| &state.vips));
@@ -210,12 +223,15 @@ impl Agent {
         self.handle_address(AddressInput::Settings(settings), plane, now);
     }
 
-    fn measure(&mut self, plane: &mut Plane, now: Time) -> Measurement {
-        let links = self.link_reading();
+    fn measure(&mut self, due: DueMeasurements, plane: &mut Plane, now: Time) -> Measurement {
         self.checks.step(&mut plane.paths, now);
         Measurement {
-            host: SelfReport { links, ..SelfReport::default() },
-            links,
+            load: due.load.then(|| plane.hardware.sample(now)),
+            capacity: self.config.shedding.capacity.into(),
+            metrics: due.metrics.then(|| plane.hardware.metrics()),
+            ping_replies: due.pings.then(|| std::mem::take(&mut self.links.replies)),
+            may_have_receive_drops: false,
+            lacks_carrier: self.lacks_carrier,
             vips_without_carrier: self.lacks_carrier.then(|| self.config.vips[0].address).into_iter().collect(),
             served_packets: plane.served_packets,
             is_attached: true,
@@ -224,7 +240,6 @@ impl Agent {
         }
     }
 
-    /// Scans the flow table, and sets the shed level. A simulated node can only fill that table, or replicate too late.
     fn scan_flows(&mut self, plane: &mut Plane, now: Time) -> Input {
         self.scanned_at = now;
         let memory = &plane.tables.memory;
@@ -236,13 +251,6 @@ impl Agent {
         let task = task.with_unsynced_peer(self.desired.peers.keys().any(|peer| !synced.contains(peer)));
         let is_replicated = self.desired.peers.keys().all(|peer| !alive.is_alive(peer.0) || synced.contains(peer));
         let scan = FlowScan::run(task.with_alive(alive).with_replicated(is_replicated), &plane.tables, &memory.flows);
-
-        let occupancy = memory.flows.sample_occupancy(0, 1, &self.desired.node.idle, now.as_nanos());
-        let is_late = self.replication.peers.values().any(|peer| peer.backlog > 0);
-        let queue = if is_late { 100 } else { 0 };
-        let (load, _) = Load { flows: occupancy.percent() as u8, queue, ..Load::default() }.greatest();
-        self.shedding.observe(load, now);
-        plane.tables.memory.desired.node.shed_level = self.shedding.level();
         Input::FlowsScanned(Box::new(scan.expect("reads from memory do not fail")))
     }
 }

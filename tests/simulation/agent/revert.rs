@@ -1,44 +1,18 @@
-//! Carries out the steps of the product's `Confirmation`, which reverts a version that was not confirmed in time.
-
-use std::time::Duration;
+//! Reverts a version that was not confirmed in time, when the node asks for it.
 
 use redirector_cluster::raft::commands;
 use redirector_node::Input;
-use redirector_node::configuration::confirm::{Confirmation, RunningVersion, Step};
+use redirector_node::configuration::confirm::{Revert, RunningVersion};
 use redirector_policy::state::Origin;
 use redirector_types::time::Time;
 
 use super::outputs::DiskWrite;
 use super::{Agent, compile};
-use crate::MS;
 use crate::data_plane::Plane;
 use crate::disk::Committed;
 
 /// The number of the agent's own proposals. The operator's changes begin at 1.
 const OWN_CHANGE: u64 = 0;
-
-/// What an agent needs to revert its configuration.
-#[derive(Default)]
-pub(super) struct Revert {
-    /// The record of the configuration in the maps. `None` before the first committed one.
-    pub(super) running: Option<Committed>,
-    confirmation: Confirmation,
-}
-
-impl Revert {
-    /// Goes on with the configuration on disk.
-    pub(super) fn new(saved: Option<Committed>, wall_clock: u64, now: Time) -> Self {
-        let Some(saved) = saved else { return Self::default() };
-        let age = Duration::from_millis(wall_clock / MS - saved.history.present.at_ms);
-        Self { confirmation: Confirmation::resume(saved.version, Some(age), now), running: Some(saved) }
-    }
-
-    /// Returns whether the maps have a committed configuration already, since this node has reverted to it.
-    pub(super) fn has_reverted_to(&self, committed: &Committed) -> bool {
-        let is_same = |running: &Committed| running.is_reverted && running.content == committed.content;
-        self.running.as_ref().is_some_and(is_same) && !committed.history.is_unconfirmed()
-    }
-}
 
 /// Returns the record of a node that has returned to the version before.
 fn reverted(running: &Committed) -> Committed {
@@ -50,29 +24,31 @@ fn reverted(running: &Committed) -> Committed {
 impl Agent {
     /// Returns whether the node has reverted its last version by itself.
     pub(crate) fn has_reverted(&self) -> bool {
-        self.revert.running.as_ref().is_some_and(|running| running.is_reverted)
+        self.running.as_ref().is_some_and(|running| running.is_reverted)
     }
 
-    /// Reverts the running version if it was not confirmed in time.
-    pub(super) fn check_confirmation(&mut self, now: Time) {
-        let Some(saved) = self.revert.running.as_ref().filter(|_| self.write.is_none()) else { return };
-        let running = RunningVersion {
-            version: saved.version,
-            confirm_within: self.config.confirm_within,
-            is_reverted: saved.is_reverted,
-        };
-        let status = self.status();
-        let state = self.coordinator.state();
-        let content = match self.revert.confirmation.poll(running, state, &status, now) {
-            Step::Wait => return,
-            Step::RevertLocally => {
+    /// Returns whether the maps have a committed configuration already, since this node has reverted to it.
+    pub(super) fn has_reverted_to(&self, committed: &Committed) -> bool {
+        let is_same = self.running.as_ref().is_some_and(|running| running.content == committed.content);
+        self.has_reverted() && is_same && !committed.history.is_unconfirmed()
+    }
+
+    pub(super) fn running_version(&self) -> RunningVersion {
+        let Some(Committed { version, is_reverted, .. }) = self.running else { return RunningVersion::default() };
+        RunningVersion { version, confirm_within: self.config.confirm_within, is_reverted }
+    }
+
+    pub(super) fn revert(&mut self, revert: Revert, now: Time) {
+        let saved = self.running.as_ref().expect("only a committed version awaits a confirmation");
+        let content = match revert {
+            Revert::Locally => {
                 self.write = Some(DiskWrite::begin(reverted(saved), now));
                 return;
             }
-            Step::Propose => reverted(saved).content,
-            Step::ProposeRunning => saved.content.clone(),
+            Revert::Propose => reverted(saved).content,
+            Revert::ProposeRunning => saved.content.clone(),
         };
-        let command = commands::apply(&content, Origin::default(), Some(saved.version), state);
+        let command = commands::apply(&content, Origin::default(), Some(saved.version), self.coordinator.state());
         self.coordinator.propose(&command, OWN_CHANGE);
     }
 
@@ -86,7 +62,7 @@ impl Agent {
         plane.install(&desired);
         self.desired = desired;
         self.config = config;
-        self.revert.running = Some(saved);
+        self.running = Some(saved);
         self.node.handle(Input::TablesChanged, now);
         self.node.handle(Input::AddressesStale, now);
     }

@@ -50,9 +50,7 @@ fn status(node: &Agent, status: Status) -> StatusResponse {
             }
             None => StatusResponse::Rejected(Rejection::permanent("this node does not replicate flows")),
         },
-        Status::Health => StatusResponse::Health {
-            health: node.host.status(&config.running, node.cluster.node.record().is_impaired()),
-        },
+        Status::Health => StatusResponse::Health { health: node.host.status(&config.running, &node.cluster.node) },
         Status::Breakers => StatusResponse::Breakers { breakers: node.host.breakers.statuses() },
         // The handle adds what takes longer.
         Status::Rates => {

@@ -1,5 +1,5 @@
-//! The condition of this host: its health, load and shed level, and the circuit breakers of what the agent depends on.
-//! The agent measures it, and sends it in heartbeats. This node's share of slots follows from the health score.
+//! Measures this host for the node: its load, its metrics and its links. It also has the circuit breakers of what the agent
+//! depends on.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,16 +10,13 @@ use redirector_base::breaker::{Breaker, BreakerState, Breakers};
 use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_base::netlink::Received;
-use redirector_config::{Config, HealthConfig};
+use redirector_config::Config;
 use redirector_health::host::interface_stats::InterfaceStats;
 use redirector_health::host::{Host, HostCollector};
-use redirector_health::shedding::shedder::LoadShedder;
-use redirector_node::TICK_INTERVAL;
-use redirector_node::eligibility::meter::LinkReading;
-use redirector_node::heartbeats::controller::SelfReport;
-use redirector_node::shedding::metric::{Metrics, Severity};
-use redirector_node::shedding::slot_share::SlotShare;
-use redirector_policy::slots::FULL_SHARE;
+use redirector_health::shedding::shedder::KernelShedder;
+use redirector_node::shedding::load::Sample;
+use redirector_node::shedding::metric::MetricValue;
+use redirector_node::{DueMeasurements, Measurement, Node, TICK_INTERVAL};
 use redirector_types::time::Time;
 use tokio::sync::watch;
 
@@ -30,15 +27,12 @@ use super::reconcile::installer::DataPlane;
 use super::request::HealthStatus;
 use crate::{logging, vip};
 
-/// Interval of the measurements.
-const INTERVAL: Duration = Duration::from_millis(500);
-
 /// Measures the condition of this host.
 pub(super) struct HostHealth {
     pub(crate) breakers: Breakers,
     /// Circuit breaker for writes to the data directory.
     pub(super) disk: Arc<Breaker>,
-    pub(super) load_shedder: LoadShedder,
+    pub(super) load_shedder: KernelShedder,
     pub(super) rates: RateHistory,
     /// Whether XDP is attached to all interfaces, as far as the agent knows.
     pub(super) is_attached: bool,
@@ -46,13 +40,10 @@ pub(super) struct HostHealth {
     pub(super) links: Option<vip::Links>,
     pub(super) link_watch: LinkWatch,
     probes: HostCollector,
-    metrics: Metrics,
-    slot_share: SlotShare,
     /// Measurements that other parts of the agent provide.
     host: Host,
     counts: InterfaceStats,
     received: watch::Receiver<BTreeMap<u32, Received>>,
-    measured_at: Time,
     ticked_at: Time,
 }
 
@@ -68,17 +59,14 @@ impl HostHealth {
             probes: probes.context("cannot monitor the data directory")?,
             breakers,
             disk,
-            load_shedder: LoadShedder::new(config),
+            load_shedder: KernelShedder::new(config),
             rates: RateHistory::default(),
             is_attached: true,
             links: None,
             link_watch: LinkWatch::default(),
-            metrics: Metrics::default(),
-            slot_share: crate::speedup::slot_share(),
             host: Host::default(),
             received: counts.subscribe(),
             counts,
-            measured_at: Time::ZERO,
             ticked_at: Time::ZERO,
         })
     }
@@ -98,70 +86,53 @@ impl HostHealth {
         Some(received?.into_iter().map(|(index, received)| (index, received.packets)).collect())
     }
 
-    /// Measures load and health as far as that is due. Returns what heartbeats say about this node.
+    /// Measures what is due.
     /// `preferred_link_replies` counts the peers that reply on their preferred link, and all that reply.
     pub(super) fn measure(
         &mut self,
+        due: DueMeasurements,
         config: &Config,
         data_plane: &mut DataPlane,
         messaging: Option<&PeerMessaging>,
         preferred_link_replies: impl Fn() -> (usize, usize),
-    ) -> SelfReport {
-        let time = Time::now();
-        let queue = messaging.and_then(PeerMessaging::queue).unwrap_or_default();
-        if let Err(error) = self.load_shedder.observe(config, &mut data_plane.maps, queue, time) {
-            tracing::error!("cannot update the shed level: {}", with_causes(&error));
-        }
-        self.rates.update(&data_plane.maps, self.load_shedder.load());
+    ) -> Measurement {
+        let now = Time::now();
         if self.ticked_at != Time::ZERO {
-            let delay = (time - self.ticked_at).saturating_sub(TICK_INTERVAL);
+            let delay = (now - self.ticked_at).saturating_sub(TICK_INTERVAL);
             self.host.delay = self.host.delay.max(delay);
         }
-        self.ticked_at = time;
-        if time - self.measured_at >= INTERVAL {
-            self.measured_at = time;
+        self.ticked_at = now;
+
+        if due.metrics {
             self.host.preferred_link_replies = preferred_link_replies();
-            self.host.next_hops = data_plane.unresolved_next_hops(config, time);
-            self.host.received = self.counts.news();
-            self.host.denied = self.load_shedder.denied();
-            self.measure_health(time);
-            self.load_shedder.set_receive_drops(self.probes.has_receive_drops().unwrap_or(false));
+            self.host.next_hops = data_plane.unresolved_next_hops(config, now);
         }
-        let links = LinkReading {
-            has_receive_drops: self.probes.has_receive_drops().unwrap_or(true),
-            ..self.link_watch.reading()
-        };
-        SelfReport {
-            health: self.metrics.score(),
-            load: self.load_shedder.load(),
-            shed: self.load_shedder.level(config),
-            share: self.share(&config.health),
-            links: if config.health.drain_when_unhealthy { links } else { LinkReading::default() },
+        Measurement {
+            load: if due.load { self.sample_load(data_plane, messaging, now) } else { None },
+            capacity: self.load_shedder.capacity(&config.shedding),
+            metrics: due.metrics.then(|| self.read_metrics(now)),
+            ping_replies: due.pings.then(|| self.link_watch.replies()),
+            may_have_receive_drops: self.probes.has_receive_drops().unwrap_or(true),
+            lacks_carrier: self.link_watch.lacks_carrier || self.link_watch.host_fault().is_some(),
+            vips_without_carrier: self.link_watch.vips_without_carrier.clone(),
+            is_attached: self.is_attached,
+            ..Measurement::default()
         }
     }
 
-    fn measure_health(&mut self, now: Time) {
-        let readings = self.probes.read(&self.host, now);
+    fn sample_load(&mut self, data_plane: &DataPlane, messaging: Option<&PeerMessaging>, now: Time) -> Option<Sample> {
+        let queue = messaging.and_then(PeerMessaging::queue).unwrap_or_default();
+        let sample = self.load_shedder.sample(&data_plane.maps, queue, now);
+        sample.inspect_err(|error| tracing::error!("cannot measure the load: {}", with_causes(error))).ok()
+    }
+
+    fn read_metrics(&mut self, now: Time) -> Vec<MetricValue> {
+        self.host.received = self.counts.news();
+        self.host.denied = self.load_shedder.denied();
+        let values = self.probes.read(&self.host, now);
         self.host.delay = Duration::ZERO;
-        self.host.received = None;
-        for (metric, value, verdict) in self.metrics.observe(readings, now) {
-            let details = self.metrics.details(metric);
-            match verdict {
-                Severity::Good => tracing::info!(metric, value, "health metric recovered"),
-                Severity::Poor => tracing::warn!(metric, value, details, "health metric is poor"),
-                Severity::Bad => tracing::error!(metric, value, details, "health metric is bad"),
-            }
-        }
-        if self.slot_share.observe(self.metrics.score(), self.metrics.has_failed(), now) {
-            let share = self.slot_share.share();
-            let score = self.metrics.score();
-            tracing::warn!(score, "slot share set to {share}/4 because of the health score");
-        }
-    }
-
-    /// Returns this node's share of slots, in quarters.
-    fn share(&self, settings: &HealthConfig) -> u8 {
-        if settings.drain_when_unhealthy { self.slot_share.share() } else { FULL_SHARE }
+        self.load_shedder.set_receive_drops(self.probes.has_receive_drops().unwrap_or(false));
+        values
     }
 
     /// Returns why this node cannot write what the cluster commits, if it cannot.
@@ -172,18 +143,18 @@ impl HostHealth {
         Some(format!("it cannot write to its data directory: {failure}"))
     }
 
-    /// Returns health and load for `get health`. `hands_over` says whether this node moves its slots and VIPs away.
-    pub(crate) fn status(&self, config: &Config, hands_over: bool) -> HealthStatus {
+    /// Returns health and load for `get health`.
+    pub(crate) fn status(&self, config: &Config, node: &Node) -> HealthStatus {
         let time = Time::now();
         HealthStatus {
-            score: self.metrics.score(),
-            areas: self.metrics.areas(),
-            metrics: self.metrics.statuses(time),
-            slot_share: self.share(&config.health),
-            is_draining: hands_over,
+            score: node.metrics().score(),
+            areas: node.metrics().areas(),
+            metrics: node.metrics().statuses(time),
+            slot_share: node.slot_share(config),
+            is_draining: node.record().is_impaired(),
             storage_failure: self.probes.storage_failure(),
             dropped_log_lines: logging::dropped_lines(),
-            load: self.load_shedder.status(config, time),
+            load: self.load_shedder.status(node.shedder(), config, time),
         }
     }
 }

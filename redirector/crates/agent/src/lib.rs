@@ -142,7 +142,10 @@ impl Agent {
     /// Returns the status of consensus. `own` is what this node reports about its configuration.
     fn consensus_status(&self, own: &ConfigResponse) -> Option<ConsensusStatus> {
         let status = self.cluster.consensus_status(self.config.running.node.id, own, &self.view())?;
-        let unconfirmed_s = self.config.time_to_confirm().map(|left| left.as_secs());
+        let running = self.config.running_version();
+        let time_left =
+            self.cluster.node.confirmation().time_left(running.version, running.confirm_within, Time::now());
+        let unconfirmed_s = time_left.map(|left| left.as_secs());
         Some(ConsensusStatus { unconfirmed_s, is_unreplicated: !self.config.running.replication.enabled, ..status })
     }
 

@@ -56,7 +56,7 @@ impl Agent {
         let unreachable = failed.filter(|(_, cause)| **cause == DownCause::Unreachable);
         let paths = unreachable.filter_map(|(id, _)| desired.backends.get(&id.0)).flat_map(|backend| backend.paths);
         let hops = paths.filter_map(|path| desired.neighbours.get(&desired.paths.get(&path)?.neighbour));
-        let unresponsive = hops.map(|hop| hop.address).chain(self.host.link_watch.unreachable_targets()).collect();
+        let unresponsive = hops.map(|hop| hop.address).chain(self.cluster.node.links().unreachable_targets()).collect();
         self.next_hop_verifier.verify(desired, &unresponsive).await;
     }
 }

@@ -12,7 +12,7 @@ use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::names::kind;
 use redirector_node::addresses::liveness::ClusterLiveness;
 use redirector_node::flow_sync::FlowSync;
-use redirector_node::{CommittedState, Context, Input, MapTypes, Measurement, Output};
+use redirector_node::{CommittedState, Context, DueMeasurements, Input, MapTypes, Measurement, Output};
 use redirector_policy::state::ClusterState;
 use redirector_types::node::{self, NodeId};
 use redirector_types::time::Time;
@@ -44,6 +44,7 @@ impl Agent {
         let Cluster { node, liveness, messaging, consensus, .. } = &mut self.cluster;
         let mut context = Context::<KernelMaps> {
             config: &self.config.running,
+            running: self.config.running_version(),
             desired: &mut self.data_plane.desired,
             tables: &mut self.data_plane.maps,
             liveness: &liveness.maps,
@@ -65,12 +66,22 @@ impl Agent {
             Output::RestoreRemovedBackends(state) => return self.restore_removed_backends(&state).await,
             Output::ConfigureChecks => return Some(Input::ChecksConfigured(self.configure_checks())),
             Output::UpdateInterfaces => return self.update_interfaces().await,
-            Output::Measure => return Some(Input::Measured(Box::new(self.measure()))),
+            Output::Measure(due) => return Some(Input::Measured(Box::new(self.measure(due)))),
+            Output::SendPings(pings) => {
+                return Some(Input::PingsSent(self.host.link_watch.send(pings, &self.data_plane.desired)));
+            }
             Output::Report(report) => return (!consensus?.handle().report(*report)).then_some(Input::ReportFailed),
             Output::CollectGarbage(scan) => {
                 return self.data_plane.collect_garbage(&scan).then_some(Input::TablesChanged);
             }
 
+            Output::ShedLevel(level) => {
+                if let Err(error) = self.host.load_shedder.write(&mut self.data_plane.maps, level) {
+                    tracing::error!("cannot update the shed level: {}", with_causes(&error));
+                }
+            }
+            Output::LossyLink(is_lossy) => self.cluster.liveness.paths.set_lossy_link(is_lossy),
+            Output::Revert(revert) => self.revert_unconfirmed(revert).await,
             Output::WriteOverlay(before) => self.data_plane.write_overlay(before.as_deref()),
             Output::StateApplied(problem) => {
                 consensus?.publish_progress(self.cluster.node.reconciler(), problem);
@@ -162,23 +173,19 @@ impl Agent {
         }
     }
 
-    fn measure(&mut self) -> Measurement {
+    fn measure(&mut self, due: DueMeasurements) -> Measurement {
         let Self { config, data_plane, host, cluster, .. } = self;
-        host.link_watch.measure(&data_plane.desired, &cluster.node.backends().checks, Time::now());
-        cluster.liveness.paths.set_lossy_link(host.link_watch.suspects_loss());
-        let impaired = host.link_watch.hosts_without_large_frames().flat_map(|host| &host.backends);
+        host.rates.update(&data_plane.maps, cluster.node.shedder().load().percent());
+        let impaired = cluster.node.links().hosts_without_large_frames().flat_map(|host| &host.backends);
         cluster.liveness.paths.set_without_large_pings(impaired.copied().collect());
-        let report =
-            host.measure(&config.running, data_plane, cluster.messaging.as_ref(), || cluster.preferred_link_replies());
+        let of_host = host
+            .measure(due, &config.running, data_plane, cluster.messaging.as_ref(), || cluster.preferred_link_replies());
         cluster.liveness.paths.step();
         Measurement {
-            host: report,
-            links: self.host.link_watch.reading(),
-            vips_without_carrier: self.host.link_watch.vips_without_carrier.clone(),
             served_packets: if self.cluster.node.record().is_isolated { self.served_packets() } else { 0 },
-            is_attached: self.host.is_attached,
             has_withdrawn: self.cluster.node.record().is_leaving() && !self.may_attract_clients(),
             turn: self.upgrade.report(),
+            ..of_host
         }
     }
 
@@ -196,7 +203,10 @@ impl Agent {
 
     async fn configure_vips(&mut self) {
         self.set_links(vip::links(&self.config.running).await);
-        self.host.link_watch.configure(&self.config.running, &self.data_plane.desired, self.host.links.as_ref()).await;
+        self.host
+            .link_watch
+            .configure(&mut self.cluster.node, &self.config.running, &self.data_plane.desired, self.host.links.as_ref())
+            .await;
         if let Some(vips) = &mut self.vips {
             let committed = self.cluster.followed().map(|state| &**state);
             vips.configure(&self.config.running, committed, self.host.links.as_ref()).await;

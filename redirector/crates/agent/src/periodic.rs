@@ -42,7 +42,6 @@ impl Agent {
         // During a change, the maps may have a newer configuration than the state that they are compared with.
         let is_settled = !self.is_busy();
         if is_settled {
-            self.check_confirmation().await;
             self.check_canaries().await;
             self.update_dns().await;
             if self.data_plane.check_routes(&self.events.event_log).await {

@@ -9,15 +9,13 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::{Context as _, Result};
 use parking_lot::Mutex;
 use redirector_base::breaker::Breaker;
-use redirector_base::clock::TimeExt as _;
 use redirector_config::{CompletedText, Config, ConfigVersion, Diagnostics, Key, XdpMode, text};
 use redirector_dataplane::host_addresses::{check_advertise, decide_advertise};
-use redirector_node::configuration::confirm::Confirmation;
+use redirector_node::configuration::confirm::RunningVersion;
 use redirector_node::heartbeats::controller;
 use redirector_policy::access::KeyHash;
 use redirector_policy::state::KeySeed;
 use redirector_transport::pki::CaKeys;
-use redirector_types::time::Time;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
@@ -47,7 +45,6 @@ pub(crate) struct ActiveConfig {
     /// The last comparison, for the same reason.
     last_diff: Mutex<Option<LastDiff>>,
     pub(crate) writer: ConfigWriter,
-    pub(crate) confirmation: Confirmation,
     pub(super) traffic: TrafficSamples,
     pub(super) files: OperatorFiles,
     /// Whether the node runs its file, since the committed configuration does not fit its own tables.
@@ -84,7 +81,6 @@ impl ActiveConfig {
         let Startup { mut running, saved, is_provisional, first_file } = startup;
         override_mode(&mut running, mode);
         running.confirm_within = saved.history.present.confirm_within;
-        let proposed_at = UNIX_EPOCH + Duration::from_millis(saved.history.present.at_ms);
         Ok(Self {
             key: key_of(&running)?,
             ca_secrets: Mutex::default(),
@@ -92,7 +88,6 @@ impl ActiveConfig {
             last_read: Mutex::default(),
             last_diff: Mutex::default(),
             writer: ConfigWriter::new(&running.node.data_dir, disk),
-            confirmation: Confirmation::resume(saved.version, proposed_at.elapsed().ok(), Time::now()),
             traffic: TrafficSamples::default(),
             files: OperatorFiles::start(node_file, &running.node.data_dir, first_file)?,
             is_provisional,
@@ -259,9 +254,19 @@ impl ActiveConfig {
         Some(self.saved.before()?.content.objects.with_own(&self.running))
     }
 
-    /// Returns the time that is left to confirm the running version. `None` if it needs no confirmation.
-    pub(crate) fn time_to_confirm(&self) -> Option<Duration> {
-        self.confirmation.time_left(self.saved.version, self.running.confirm_within, Time::now())
+    /// Returns the running version, and whether it awaits a confirmation.
+    pub(crate) fn running_version(&self) -> RunningVersion {
+        RunningVersion {
+            version: self.saved.version,
+            confirm_within: self.running.confirm_within,
+            is_reverted: self.saved.is_committed && self.saved.returned_to.is_some(),
+        }
+    }
+
+    /// Returns the time since the running version was proposed, by the wall clock.
+    pub(crate) fn age(&self) -> Duration {
+        let proposed_at = UNIX_EPOCH + Duration::from_millis(self.saved.history.present.at_ms);
+        proposed_at.elapsed().unwrap_or_default()
     }
 
     /// Returns the configuration of a record, with this node's own tables.

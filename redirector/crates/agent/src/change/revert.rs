@@ -1,10 +1,8 @@
-//! Reverts versions that were not confirmed in time. `confirm.rs` decides when.
+//! Reverts versions that were not confirmed in time. The node decides when.
 
-use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_cluster::raft::commands;
-use redirector_node::configuration::confirm::{RunningVersion, Step};
-use redirector_types::time::Time;
+use redirector_node::configuration::confirm::Revert;
 
 use super::error::ApplyError;
 use super::outcome::{Change, PendingChange};
@@ -16,27 +14,17 @@ use crate::Agent;
 const NOT_CONFIRMED: &str = "missing confirmation";
 
 impl Agent {
-    /// Reverts the running version if it was not confirmed in time.
-    pub(crate) async fn check_confirmation(&mut self) {
-        let Some(status) = self.cluster.consensus.as_ref().map(|consensus| consensus.overview().status) else { return };
-        let version = self.config.saved.version;
-        let running = RunningVersion {
-            version,
-            confirm_within: self.config.running.confirm_within,
-            is_reverted: self.config.saved.is_committed && self.config.saved.returned_to.is_some(),
-        };
-        let committed = self.cluster.state().unwrap_or_default();
-        let step = self.config.confirmation.poll(running, &committed, &status, Time::now());
-        match step {
-            Step::Wait => return,
-            Step::ProposeRunning => return self.propose_local_revert(),
-            Step::Propose | Step::RevertLocally => {}
+    /// Reverts the running version, which was not confirmed in time.
+    pub(crate) async fn revert_unconfirmed(&mut self, revert: Revert) {
+        if revert == Revert::ProposeRunning {
+            return self.propose_local_revert();
         }
+        let version = self.config.saved.version;
         let Some(before) = self.config.saved.before() else {
             return tracing::error!(%version, "cannot revert the unconfirmed version: the history has no earlier one");
         };
         tracing::warn!(%version, "version not confirmed in time, reverting to the previous one");
-        if step == Step::Propose {
+        if revert == Revert::Propose {
             let next = self.config.config_of(&before).map_err(ApplyError::from);
             let removals = Removals { force: true, members: &[] };
             match next.and_then(|next| self.change(&next, &before.content.text, Some(version), removals, NOT_CONFIRMED))

@@ -46,7 +46,7 @@ impl Agent {
     /// fails. The time for the confirmation keeps running.
     pub(crate) async fn confirm(&mut self, expect: Option<ConfigVersion>, by: &str) -> Result<Change, ApplyError> {
         let present = self.config.check_version(expect)?;
-        if self.config.time_to_confirm().is_none() {
+        if self.config.running.confirm_within.is_zero() {
             let newest = self.cluster.state().map_or(present, |state| state.config.version);
             let node = self.config.running.node.name.clone();
             let error =

@@ -71,7 +71,7 @@ impl Agent {
             let next = format!("ping -c 3 -M do -s 1452 {}", host.target.address);
             Some(ClusterProblem::new(ProblemKind::BackendDown, name, cause, next))
         };
-        self.host.link_watch.hosts_without_large_frames().filter_map(problem).collect()
+        self.cluster.node.links().hosts_without_large_frames().filter_map(problem).collect()
     }
 
     /// A replica fails the probe that asks for the primary. A standby that fails only some services is faulty.

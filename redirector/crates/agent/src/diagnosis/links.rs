@@ -2,11 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use redirector_base::clock::TimeExt as _;
 use redirector_base::event_log::Kind;
 use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
 use redirector_node::eligibility::Reach;
 use redirector_node::eligibility::meter::{LinkFinding, LinkSymptom};
 use redirector_types::node::name;
+use redirector_types::time::Time;
 
 use crate::Agent;
 use crate::link_watch::HostFault;
@@ -24,7 +26,7 @@ impl Agent {
     }
 
     fn loses_frames(&self) -> bool {
-        let reading = self.host.link_watch.reading();
+        let reading = self.cluster.node.links().reading();
         reading.is_losing || reading.is_unsteady
     }
 
@@ -37,6 +39,7 @@ impl Agent {
     /// Returns what is wrong with this node's links, and a command that shows it.
     fn describe_link_fault(&self) -> Option<(String, String)> {
         let is_out = self.has_link_fault();
+        let links = self.cluster.node.links();
         let watch = &self.host.link_watch;
         let (fault, command) = match (watch.host_fault(), self.link_finding()) {
             (Some(HostFault::OwnAddress(address)), _) => (format!("it has lost its address {address}"), "ip address"),
@@ -44,9 +47,9 @@ impl Agent {
                 (format!("it has lost its address in the subnet of {vip}"), "ip address")
             }
             // Without a handover, `host-policy` or `interface-down` says all.
-            _ if watch.reading().reach == Reach::NoCarrier && !is_out => return None,
+            _ if links.reading().reach == Reach::NoCarrier && !is_out => return None,
             (Some(HostFault::Forwarding), _) => ("IP forwarding is off".to_owned(), "redirector doctor"),
-            _ if watch.reading().reach == Reach::NoCarrier => {
+            _ if links.reading().reach == Reach::NoCarrier => {
                 ("it has no carrier towards the clients".to_owned(), "ip link")
             }
             (None, Some(LinkFinding { address, .. })) if watch.lacks_route_by(address) => (
@@ -54,7 +57,7 @@ impl Agent {
                 if address.is_ipv4() { "ip route" } else { "ip -6 route" },
             ),
             // No peer gets replies either, or this node would have handed over.
-            (None, Some(finding)) if !is_out && watch.may_filter_pings(finding.address) => return None,
+            (None, Some(finding)) if !is_out && links.may_filter_pings(finding.address, Time::now()) => return None,
             (None, Some(finding)) => return Some((finding.cause.clone(), ping_command(&finding))),
             _ if self.loses_frames() => ("its link has begun to lose frames".to_owned(), "ip -s link"),
             _ if !is_out => return None,
@@ -67,7 +70,12 @@ impl Agent {
     }
 
     fn link_finding(&self) -> Option<LinkFinding> {
-        self.host.link_watch.findings().into_iter().find(|finding| finding.is_certain || self.has_link_fault())
+        self.cluster
+            .node
+            .links()
+            .findings(Time::now())
+            .into_iter()
+            .find(|finding| finding.is_certain || self.has_link_fault())
     }
 
     /// Returns the problem of the site if all nodes have the same finding as this one.

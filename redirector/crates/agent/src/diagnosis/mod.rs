@@ -20,12 +20,14 @@ pub use cluster::lost_redundancy;
 pub(super) use drops::DropWatch;
 pub use findings::{Findings, Heard, PeerFault};
 pub(super) use host_policy::PolicyWatch;
+use redirector_base::clock::TimeExt as _;
 use redirector_cluster::groups::Groups;
 use redirector_config::{DnsName, PoolConfig};
 use redirector_health::bfd::BfdState;
 use redirector_node::diagnosis::problem::{ClusterProblem, PROBLEMS_PER_KIND, ProblemKind, keep_first};
 use redirector_node::shedding::metric::Severity;
 use redirector_policy::slots::FULL_SHARE;
+use redirector_types::time::Time;
 pub(super) use replies::ReplyWatch;
 pub(super) use veths::VethWatch;
 
@@ -51,8 +53,9 @@ impl Agent {
         findings.has_wrong_heartbeats = self.drops.has_wrong_heartbeats();
         findings.faulty_links = self.nodes_with_faulty_links();
         findings.shared_fault = self.shared_link_fault();
-        findings.has_filtered_pings =
-            findings.shared_fault.is_some() && self.host.link_watch.may_be_filtered() && self.host_policy.has_traffic();
+        findings.has_filtered_pings = findings.shared_fault.is_some()
+            && self.cluster.node.links().may_be_filtered(Time::now())
+            && self.host_policy.has_traffic();
         findings.held_vips = vip::held(&self.data_plane.maps).unwrap_or_default();
         findings.nat_replies = self.replies.findings(&self.data_plane.desired);
         let groups = self.cluster.consensus.as_ref().and_then(|consensus| consensus.groups.as_ref());
@@ -195,7 +198,7 @@ impl Agent {
     }
 
     fn health_problems(&self) -> Vec<ClusterProblem> {
-        let health = self.host.status(&self.config.running, false);
+        let health = self.host.status(&self.config.running, &self.cluster.node);
         let mut problems = Vec::new();
         // A node that is healthy again gets its slots back in steps, and needs no operator for that.
         if health.slot_share < FULL_SHARE && health.metrics.iter().any(|metric| metric.severity != Severity::Good) {

@@ -105,7 +105,9 @@ impl Cluster {
 
         let logged = consensus.as_ref().and_then(ConsensusClient::logged_state);
         let reconciler = Reconciler::new(running.node.id, incarnation, logged.as_deref(), liveness.applied(), version);
-        let mut node = Node::new(controller, reconciler, &data_plane.desired, Time::now());
+        let mut node = Node::new(controller, reconciler, &data_plane.desired, Time::now())
+            .with_slot_share(crate::speedup::slot_share());
+        node.handle(Input::Resumed(config.saved.version, config.age()), Time::now());
         if config.saved.returned_to.is_some() {
             node.handle(Input::Reverted(version), Time::now());
         }

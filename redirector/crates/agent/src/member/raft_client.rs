@@ -18,7 +18,7 @@ use redirector_node::RaftView;
 use redirector_node::configuration::confirm::limit_wait;
 use redirector_node::flow_sync::FlowSyncStatus;
 use redirector_node::ownership::reconciler::Reconciler;
-use redirector_policy::raft_status::Role;
+use redirector_policy::raft_status::{RaftStatus, Role};
 use redirector_policy::state::{ClusterState, Command, Content, LogIndex, Origin};
 use redirector_transport::quic::{Counters, PeerCounters, Transport};
 use redirector_types::node::NodeId;
@@ -133,8 +133,8 @@ impl ConsensusClient {
 
     /// Returns what the node needs to know about Raft.
     pub(crate) fn view(&self) -> RaftView {
-        let leader = self.handle.overview().borrow().status.leader;
-        RaftView { state: self.state(), leader, can_commit: self.handle.can_commit() }
+        let RaftStatus { leader, has_quorum, .. } = self.handle.overview().borrow().status;
+        RaftView { state: self.state(), leader, has_quorum, can_commit: self.handle.can_commit() }
     }
 
     /// Returns the state in the log, which may be empty. `None` while the log cannot be read.

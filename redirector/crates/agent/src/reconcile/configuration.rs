@@ -305,12 +305,9 @@ impl Agent {
         saved: SavedConfig,
         refreshed: Vec<NextHop>,
     ) -> Result<(), ApplyError> {
-        let shed_level = self.host.load_shedder.level(&next);
-        desired.node.shed_level = shed_level;
         let committed = self.cluster.state();
         self.cluster.node.prepare_tables(&self.data_plane.desired, &mut desired, committed.as_deref(), Time::now());
         self.data_plane.install(desired, refreshed).await?;
-        self.host.load_shedder.was_written(shed_level);
         self.unchecked_since.get_or_insert(self.config.saved.running_version());
         self.config.running = saved.managed.add_to(next.clone());
         self.config.configured = next;

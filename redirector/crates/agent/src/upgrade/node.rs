@@ -130,7 +130,7 @@ impl Agent {
             return Some(format!("the group {group} has no standby"));
         }
         let loads = self.cluster.node.controller().serving_loads(&liveness.maps);
-        let has_room = can_carry(&loads, self.host.load_shedder.load(), LEVELS[0]);
+        let has_room = can_carry(&loads, self.cluster.node.shedder().load().percent(), LEVELS[0]);
         (!has_room).then(|| "the other nodes cannot carry its load without shedding".to_owned())
     }
 

@@ -12,4 +12,4 @@ mod storage;
 
 pub use collector::{Host, HostCollector};
 pub use neighbours::{Hop, Neighbours, Unresolved};
-pub use pinger::{Ping, Pinger};
+pub use pinger::Pinger;

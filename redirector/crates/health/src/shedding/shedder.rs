@@ -1,25 +1,17 @@
-//! Load shedding. Measures this node's load 12 times a second, derives the shed level, and publishes it to XDP, to
-//! heartbeats and to the agent's own tasks.
-
-use std::time::Duration;
+//! The kernel's side of load shedding: samples the counters, and writes the shed level that the node derives from them.
 
 use redirector_base::proc::{CpuTime, ReceiveBacklog};
 use redirector_config::{Config, SheddingConfig};
 use redirector_dataplane::maps::{Maps, read, written};
-use redirector_ebpf::pipeline::admission::LEVEL_MAX;
 use redirector_ebpf::reason::{Reason, XdpAction};
-use redirector_ebpf::tables::LocalNode;
-use redirector_node::shedding::levels::Levels;
-use redirector_node::shedding::load::{CpuSample, Load, Meter, Sample};
+use redirector_node::shedding::load::{CpuSample, Load, Sample};
+use redirector_node::shedding::shedder::{LoadShedder, ShedLevel};
 use redirector_tables::error::MapsError;
 use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 
 use super::capacity::Capacity;
 use super::work;
-
-/// Interval of the measurements.
-const INTERVAL: Duration = Duration::from_millis(80);
 
 /// Each measurement counts the flows in so many entries of the larger flow table.
 const SAMPLE_ENTRIES: usize = 1024;
@@ -40,32 +32,24 @@ pub struct LoadStatus {
     pub measured: Option<Capacity>,
 }
 
-/// Measures the load and controls the shed level.
+/// Connects a node's [`LoadShedder`] to this host.
 #[derive(Debug, Default)]
-pub struct LoadShedder {
-    meter: Meter,
-    /// The level of the busiest CPU.
-    levels: Levels,
-    cpu_levels: Vec<Levels>,
+pub struct KernelShedder {
     /// The relief of each CPU in the maps. `None` before this agent has written it.
     reliefs: Option<Vec<u8>>,
-    load: Load,
     learnt: Option<Capacity>,
-    measured: Time,
+    /// The part of the flow tables that the last sample has counted.
     part: usize,
     has_receive_drops: bool,
     /// Packets that XDP has dropped until the last measurement.
     denied: u64,
-    /// Level in the maps.
-    written: u8,
 }
 
-impl LoadShedder {
+impl KernelShedder {
     /// Starts with the configured minimum, which the maps have already.
     pub fn new(config: &Config) -> Self {
-        let mut shedder = Self { learnt: Capacity::read(&config.node.data_dir), ..Self::default() };
-        shedder.was_written(config.limits.min_shed_level);
-        shedder
+        work::set_level(config.limits.min_shed_level);
+        Self { learnt: Capacity::read(&config.node.data_dir), ..Self::default() }
     }
 
     /// Reads the measured capacity of this host again.
@@ -74,19 +58,9 @@ impl LoadShedder {
     }
 
     /// Returns the packets per second that this host can handle; 0 if unknown.
-    fn capacity(&self, settings: &SheddingConfig) -> u64 {
+    pub fn capacity(&self, settings: &SheddingConfig) -> u64 {
         let learnt = self.learnt.as_ref().map_or(0, |learnt| learnt.packets_per_second);
         if settings.capacity == 0 { learnt } else { settings.capacity.into() }
-    }
-
-    /// Returns the shed level: the one for the load, or the configured minimum if that is higher.
-    pub fn level(&self, config: &Config) -> u8 {
-        self.levels.level().max(config.limits.min_shed_level)
-    }
-
-    /// Returns the highest part of the load, in percent.
-    pub fn load(&self) -> u8 {
-        self.load.greatest().0
     }
 
     /// Returns the packets that XDP had dropped at the last measurement.
@@ -95,11 +69,11 @@ impl LoadShedder {
     }
 
     /// Returns the load for `get health`.
-    pub fn status(&self, config: &Config, now: Time) -> LoadStatus {
+    pub fn status(&self, shedder: &LoadShedder, config: &Config, now: Time) -> LoadStatus {
         LoadStatus {
-            load: self.load,
-            level: self.level(config),
-            state_age_ms: (now - self.levels.since()).as_millis() as u64,
+            load: shedder.load(),
+            level: shedder.level(config),
+            state_age_ms: (now - shedder.since()).as_millis() as u64,
             capacity: self.capacity(&config.shedding),
             measured: self.learnt.clone().filter(|_| config.shedding.capacity == 0),
         }
@@ -110,78 +84,32 @@ impl LoadShedder {
         self.has_receive_drops = has_receive_drops;
     }
 
-    /// Records that the maps were written with this level.
-    pub fn was_written(&mut self, level: u8) {
-        self.written = level;
-        work::set_level(level);
-    }
-
-    /// Measures the load if that is due, and updates the shed level.
-    ///
-    /// `queue` is the number of flow events that wait for replication, and how many may.
+    /// Applies a level to XDP and to the agent's own work.
     ///
     /// # Errors
-    /// Fails if the counters cannot be read, or the level cannot be read or written. The maps keep their level until
-    /// the next call.
-    pub fn observe(&mut self, config: &Config, maps: &mut Maps, queue: (u64, u64), now: Time) -> Result<(), MapsError> {
-        if now - self.measured >= INTERVAL {
-            self.measured = now;
-            let node = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
-            // While the agent is inactive, the kernel timer lowers the level.
-            self.written = node.shed_level;
-            let sample = self.sample(maps, &node, queue, now)?;
-            let capacity = self.capacity(&config.shedding);
-            self.load = self.meter.observe(sample, capacity, config.shedding.count_softirq);
-            self.cpu_levels.resize(self.meter.cpu_loads().len(), Levels::default());
-            for (levels, load) in self.cpu_levels.iter_mut().zip(self.meter.cpu_loads()) {
-                levels.observe(*load, now);
-            }
-            let before = self.levels.level();
-            let (load, part) = self.load.greatest();
-            if self.levels.observe(load, now) {
-                let level = self.levels.level();
-                if level > before {
-                    tracing::warn!(load, part, level, "shed level raised")
-                } else {
-                    tracing::warn!(load, part, level, "shed level lowered")
-                }
-            }
+    /// Fails if a map cannot be read or written. The maps keep their level until the next call.
+    pub fn write(&mut self, maps: &mut Maps, ShedLevel { level, reliefs }: ShedLevel) -> Result<(), MapsError> {
+        // Before the level, or idle CPUs would deny flows for a moment.
+        if self.reliefs.as_ref() != Some(&reliefs) {
+            maps.shed_relief.set(0, |cpu| reliefs.get(cpu).copied().unwrap_or(0).into())?;
+            self.reliefs = Some(reliefs);
         }
-        self.write_reliefs(config, maps)?;
-        let level = self.level(config);
-        if level != self.written { self.write(maps, level) } else { Ok(()) }
+        write_level(maps, level)
     }
 
     /// Sets the configured minimum before the agent stops, since nothing measures the load afterwards.
     ///
     /// # Errors
     /// Fails if the level cannot be written. The kernel timer then lowers it a little later.
-    pub fn restore_minimum(&mut self, config: &Config, maps: &mut Maps) -> Result<(), MapsError> {
-        self.write(maps, config.limits.min_shed_level)
+    pub fn restore_minimum(&self, config: &Config, maps: &mut Maps) -> Result<(), MapsError> {
+        write_level(maps, config.limits.min_shed_level)
     }
 
-    /// Exempts each CPU from the levels that it has not reached itself.
-    fn write_reliefs(&mut self, config: &Config, maps: &Maps) -> Result<(), MapsError> {
-        let minimum = config.limits.min_shed_level;
-        // Only an overloaded node exempts CPUs, so that a new minimum otherwise applies at once.
-        let cpus = self.cpu_levels.iter().filter(|_| self.levels.level() > minimum);
-        let reliefs: Vec<u8> = cpus.map(|cpu| LEVEL_MAX - cpu.level().max(minimum)).collect();
-        if self.reliefs.as_ref() != Some(&reliefs) {
-            maps.shed_relief.set(0, |cpu| reliefs.get(cpu).copied().unwrap_or(0).into())?;
-            self.reliefs = Some(reliefs);
-        }
-        Ok(())
-    }
-
-    fn write(&mut self, maps: &mut Maps, level: u8) -> Result<(), MapsError> {
-        let mut node = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
-        node.shed_level = level;
-        maps.node.set(0, node, 0).map_err(written("LOCAL_NODE"))?;
-        self.was_written(level);
-        Ok(())
-    }
-
-    fn sample(&mut self, maps: &Maps, node: &LocalNode, queue: (u64, u64), now: Time) -> Result<Sample, MapsError> {
+    /// Reads the counters. `queue` is the number of flow events that wait for replication, and how many may.
+    ///
+    /// # Errors
+    /// Fails if a map cannot be read.
+    pub fn sample(&mut self, maps: &Maps, queue: (u64, u64), now: Time) -> Result<Sample, MapsError> {
         let mut packets = 0;
         let mut denied = 0;
         let mut cpus = Vec::new();
@@ -201,12 +129,24 @@ impl LoadShedder {
         })?;
         self.denied = denied;
         add_cpu_times(&mut cpus);
+
+        let node = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
         let (v4, v6) = maps.flows.capacity();
         let parts = (v4.max(v6) / SAMPLE_ENTRIES).max(1);
         self.part = (self.part + 1) % parts;
         let flows = maps.flows.sample_occupancy(self.part, parts, &node.idle, now.as_nanos());
         Ok(Sample { at: now, packets, cpus, has_receive_drops: self.has_receive_drops, flows, queue })
     }
+}
+
+fn write_level(maps: &mut Maps, level: u8) -> Result<(), MapsError> {
+    let mut node = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
+    if node.shed_level != level {
+        node.shed_level = level;
+        maps.node.set(0, node, 0).map_err(written("LOCAL_NODE"))?;
+    }
+    work::set_level(level);
+    Ok(())
 }
 
 /// Adds the kernel's counters of the CPUs that are online. Without `/proc`, the load does not include soft interrupts.

@@ -7,7 +7,6 @@
 use std::time::Duration;
 
 use redirector_config::ConfigVersion;
-use redirector_policy::raft_status::{RaftStatus, Role};
 use redirector_policy::state::ClusterState;
 use redirector_types::time::Time;
 
@@ -22,20 +21,18 @@ pub fn limit_wait(usual: Duration, within: Duration) -> Duration {
 
 /// What to do about an unconfirmed configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
-    /// Nothing yet.
-    Wait,
+pub enum Revert {
     /// Propose the version before it.
     Propose,
     /// Apply the previous version on this node alone.
-    RevertLocally,
+    Locally,
     /// Propose the running configuration, to which this node has reverted by itself. The other nodes have done so too, or
     /// will, but a new node would get what is committed.
     ProposeRunning,
 }
 
 /// The configuration that a node runs.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct RunningVersion {
     /// The last version that the node has applied.
     pub version: ConfigVersion,
@@ -43,6 +40,14 @@ pub struct RunningVersion {
     pub confirm_within: Duration,
     /// Whether the node has reverted this committed version by itself.
     pub is_reverted: bool,
+}
+
+/// What a node can do for a commit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum QuorumRole {
+    Leader,
+    Follower,
+    NoQuorum,
 }
 
 /// The time since an unconfirmed configuration was applied.
@@ -60,8 +65,8 @@ pub struct Confirmation {
 
 impl Confirmation {
     /// Goes on for a version that has been running for this long. So a restart of the agent does not extend the time.
-    pub fn resume(version: ConfigVersion, age: Option<Duration>, now: Time) -> Self {
-        Self { version, since: Some(now), age_at_start: age.unwrap_or_default(), ..Self::default() }
+    pub(crate) fn resume(version: ConfigVersion, age: Duration, now: Time) -> Self {
+        Self { version, since: Some(now), age_at_start: age, ..Self::default() }
     }
 
     /// Returns the time that is left for the confirmation. `None`: the configuration is confirmed.
@@ -72,38 +77,40 @@ impl Confirmation {
     }
 
     /// Returns the next step. Call it periodically, while no other change is being applied.
-    pub fn poll(&mut self, running: RunningVersion, committed: &ClusterState, raft: &RaftStatus, now: Time) -> Step {
-        let is_leader = raft.role == Role::Leader;
-        let is_still_committed = committed.config.version == running.version && committed.history.is_unconfirmed();
-        if running.is_reverted
-            && is_still_committed
-            && is_leader
-            && raft.has_quorum
-            && self.may_propose_local_revert(now)
+    pub(crate) fn poll(
+        &mut self,
+        running: RunningVersion,
+        committed: Option<&ClusterState>,
+        role: QuorumRole,
+        now: Time,
+    ) -> Option<Revert> {
+        let is_still_committed =
+            committed.is_some_and(|state| state.config.version == running.version && state.history.is_unconfirmed());
+        if running.is_reverted && is_still_committed && role == QuorumRole::Leader && self.may_propose_local_revert(now)
         {
-            return Step::ProposeRunning;
+            return Some(Revert::ProposeRunning);
         }
-        self.step(running.version, running.confirm_within, now, raft.has_quorum, is_leader)
+        self.step(running.version, running.confirm_within, now, role)
     }
 
     /// Returns the next step by the time. `within` is the time for the confirmation; zero: the configuration is confirmed.
-    fn step(&mut self, version: ConfigVersion, within: Duration, now: Time, has_quorum: bool, is_leader: bool) -> Step {
+    fn step(&mut self, version: ConfigVersion, within: Duration, now: Time, role: QuorumRole) -> Option<Revert> {
         if version != self.version {
             *self = Self { version, local_revert_proposed_at: self.local_revert_proposed_at, ..Self::default() };
         }
         if within.is_zero() {
-            return Step::Wait;
+            return None;
         }
         let elapsed = self.age_at_start + (now - *self.since.get_or_insert(now));
         if elapsed < within {
-            Step::Wait
-        } else if !has_quorum || elapsed >= within + PROPOSAL_TIMEOUT {
-            Step::RevertLocally
-        } else if is_leader && !self.has_proposed {
+            None
+        } else if role == QuorumRole::NoQuorum || elapsed >= within + PROPOSAL_TIMEOUT {
+            Some(Revert::Locally)
+        } else if role == QuorumRole::Leader && !self.has_proposed {
             self.has_proposed = true;
-            Step::Propose
+            Some(Revert::Propose)
         } else {
-            Step::Wait
+            None
         }
     }
 
@@ -120,6 +127,7 @@ impl Confirmation {
 
 #[cfg(test)]
 mod tests {
+    use super::QuorumRole::{Follower, Leader, NoQuorum};
     use super::*;
 
     const WITHIN: Duration = Duration::from_secs(60);
@@ -129,14 +137,14 @@ mod tests {
         let mut leader = Confirmation::default();
         let mut follower = Confirmation::default();
         let start = Time::from_secs(1000);
-        assert_eq!(leader.step(ConfigVersion(7), WITHIN, start, true, true), Step::Wait);
-        assert_eq!(follower.step(ConfigVersion(7), WITHIN, start, true, false), Step::Wait);
-        assert_eq!(leader.step(ConfigVersion(7), WITHIN, start + WITHIN, true, true), Step::Propose);
-        assert_eq!(leader.step(ConfigVersion(7), WITHIN, start + WITHIN, true, true), Step::Wait);
-        assert_eq!(follower.step(ConfigVersion(7), WITHIN, start + WITHIN, true, false), Step::Wait);
+        assert_eq!(leader.step(ConfigVersion(7), WITHIN, start, Leader), None);
+        assert_eq!(follower.step(ConfigVersion(7), WITHIN, start, Follower), None);
+        assert_eq!(leader.step(ConfigVersion(7), WITHIN, start + WITHIN, Leader), Some(Revert::Propose));
+        assert_eq!(leader.step(ConfigVersion(7), WITHIN, start + WITHIN, Leader), None);
+        assert_eq!(follower.step(ConfigVersion(7), WITHIN, start + WITHIN, Follower), None);
         assert_eq!(
-            follower.step(ConfigVersion(7), WITHIN, start + WITHIN + PROPOSAL_TIMEOUT, true, false),
-            Step::RevertLocally
+            follower.step(ConfigVersion(7), WITHIN, start + WITHIN + PROPOSAL_TIMEOUT, Follower),
+            Some(Revert::Locally)
         );
     }
 
@@ -144,27 +152,27 @@ mod tests {
     fn node_without_quorum_reverts_by_itself() {
         let mut node = Confirmation::default();
         let start = Time::from_secs(1000);
-        assert_eq!(node.step(ConfigVersion(7), WITHIN, start, false, false), Step::Wait);
-        assert_eq!(node.step(ConfigVersion(7), WITHIN, start + WITHIN, false, false), Step::RevertLocally);
+        assert_eq!(node.step(ConfigVersion(7), WITHIN, start, NoQuorum), None);
+        assert_eq!(node.step(ConfigVersion(7), WITHIN, start + WITHIN, NoQuorum), Some(Revert::Locally));
         let left = |within, after| node.time_left(ConfigVersion(7), within, start + after);
         assert_eq!((left(WITHIN, WITHIN / 4), left(WITHIN, 2 * WITHIN)), (Some(WITHIN * 3 / 4), Some(Duration::ZERO)));
         assert_eq!(left(Duration::ZERO, Duration::ZERO), None);
-        let mut restarted = Confirmation::resume(ConfigVersion(7), Some(WITHIN), Time::from_secs(1000));
-        assert_eq!(restarted.step(ConfigVersion(7), WITHIN, Time::from_secs(1000), false, false), Step::RevertLocally);
+        let mut restarted = Confirmation::resume(ConfigVersion(7), WITHIN, Time::from_secs(1000));
+        assert_eq!(restarted.step(ConfigVersion(7), WITHIN, Time::from_secs(1000), NoQuorum), Some(Revert::Locally));
         // The confirmation comes first.
-        assert_eq!(node.step(ConfigVersion(8), Duration::ZERO, start + WITHIN, false, false), Step::Wait);
+        assert_eq!(node.step(ConfigVersion(8), Duration::ZERO, start + WITHIN, NoQuorum), None);
     }
 
     #[test]
     fn each_version_has_its_full_time() {
         let mut node = Confirmation::default();
         let start = Time::from_secs(1000);
-        assert_eq!(node.step(ConfigVersion(7), WITHIN, start, false, false), Step::Wait);
+        assert_eq!(node.step(ConfigVersion(7), WITHIN, start, NoQuorum), None);
         // No step has seen version 8, which confirmed version 7.
         let next = start + WITHIN * 3 / 4;
         assert_eq!(node.time_left(ConfigVersion(9), WITHIN, next), Some(WITHIN));
-        assert_eq!(node.step(ConfigVersion(9), WITHIN, next, false, false), Step::Wait);
-        assert_eq!(node.step(ConfigVersion(9), WITHIN, start + WITHIN, false, false), Step::Wait);
-        assert_eq!(node.step(ConfigVersion(9), WITHIN, next + WITHIN, false, false), Step::RevertLocally);
+        assert_eq!(node.step(ConfigVersion(9), WITHIN, next, NoQuorum), None);
+        assert_eq!(node.step(ConfigVersion(9), WITHIN, start + WITHIN, NoQuorum), None);
+        assert_eq!(node.step(ConfigVersion(9), WITHIN, next + WITHIN, NoQuorum), Some(Revert::Locally));
     }
 }

@@ -280,8 +280,9 @@ impl LinkMeter {
         }
     }
 
-    /// Runs a round, after the caller has passed on all replies. `send` returns whether the ping counts as sent.
-    pub fn run_round(&mut self, now: Time, mut send: impl FnMut(&Target, u64) -> bool) {
+    /// Begins a round, after the caller has passed on all replies. Returns the due pings with their numbers.
+    pub fn begin_round(&mut self, now: Time) -> Vec<(Target, u64)> {
+        let mut due = Vec::new();
         let is_for_all = self.rounds.is_multiple_of(IDLE_ROUNDS);
         let is_for_remote = self.rounds.is_multiple_of(REMOTE_ROUNDS);
         self.rounds += 1;
@@ -298,12 +299,20 @@ impl LinkMeter {
                 } else {
                     is_for_all || is_needed && series.misses <= SILENT_MISSES
                 };
-                if is_due && send(&series.target, series.sent + 1) {
-                    series.sent += 1;
-                    series.sent_at = now;
-                    series.misses = series.misses.saturating_add(1);
+                if is_due {
+                    due.push((series.target.clone(), series.sent + 1));
                 }
             }
+        }
+        due
+    }
+
+    /// Records that a due ping has left. Only then does a missing reply say anything about the network.
+    pub fn handle_sent(&mut self, to: IpAddr, now: Time) {
+        if let Some(series) = self.interfaces.values_mut().flatten().find(|series| series.target.address == to) {
+            series.sent += 1;
+            series.sent_at = now;
+            series.misses = series.misses.saturating_add(1);
         }
     }
 

@@ -11,6 +11,7 @@
 
 mod grade;
 pub mod large_frames;
+pub mod links;
 pub mod meter;
 pub mod targets;
 #[cfg(test)]
@@ -254,7 +255,7 @@ impl EligibilityRule {
 }
 
 /// Returns how much later another node may notice that a backend is dead.
-pub fn check_interval(config: &Config) -> Duration {
+fn check_interval(config: &Config) -> Duration {
     let intervals = config.pools.iter().map(|pool| {
         let probe = pool.probe.as_ref().map(|probe| probe.interval);
         let interval = pool.health.l4_check.map(|timing| timing.interval).or(probe).unwrap_or_default();

@@ -110,7 +110,8 @@ impl Site {
             return;
         }
         node.replies.drain(..).for_each(|(from, number)| node.meter.handle_reply(from, number, now));
-        node.meter.run_round(now, |target, number| {
+        for (target, number) in node.meter.begin_round(now) {
+            node.meter.handle_sent(target.address, now);
             let host = (0..=ROUTER).find(|host| address(*host) == target.address).unwrap();
             if self.network.delivers(me, host)
                 && self.network.delivers(host, me)
@@ -118,8 +119,7 @@ impl Site {
             {
                 node.replies.push((target.address, number));
             }
-            true
-        });
+        }
 
         let mut links = LinkReading { check_interval: Duration::from_millis(500), ..node.meter.reading(now) };
         links.has_receive_drops = node.has_receive_drops;
@@ -249,10 +249,10 @@ fn late_and_reordered_replies_are_no_loss() {
     let mut site = Site::new(1, &[ROUTER], 0);
     let node = &mut site.nodes[0];
     for _ in 0..100 {
-        node.meter.run_round(site.now, |target, number| {
+        for (target, number) in node.meter.begin_round(site.now) {
+            node.meter.handle_sent(target.address, site.now);
             node.replies.push((target.address, number));
-            true
-        });
+        }
     }
     node.replies.sort_by_key(|(_, number)| number % 2);
     node.replies.iter().for_each(|(from, number)| node.meter.handle_reply(*from, *number, site.now));

@@ -23,7 +23,7 @@ use crate::path_health::backends::cluster_view;
 const JUST_BACK: Duration = Duration::from_secs(2);
 
 impl Node {
-    /// Adds the states of backends to the `next` tables. The caller then writes them over the `current` ones.
+    /// Adds the shed level and the states of backends to the `next` tables. The caller then writes them over the `current` ones.
     pub fn prepare_tables(
         &mut self,
         current: &DesiredTables,
@@ -31,6 +31,7 @@ impl Node {
         committed: Option<&ClusterState>,
         now: Time,
     ) {
+        next.node.shed_level = self.shedder.level_of_load().max(next.node.min_shed_level);
         next.inherit_overlay(current, now);
         self.backends.step(next, committed, now);
         if current.backends.keys().ne(next.backends.keys()) {

@@ -9,6 +9,7 @@ use super::context::{Context, MapTypes};
 use super::input::{CommittedState, Installed};
 use super::output::Output;
 use super::steps::Step;
+use crate::configuration::confirm::QuorumRole;
 
 impl Node {
     pub(super) fn read_state(&mut self) {
@@ -76,6 +77,19 @@ impl Node {
             }
         }
         self.update_membership();
+    }
+
+    pub(super) fn check_confirmation(&mut self, context: &Context<'_, impl MapTypes>, now: Time) {
+        let Some(raft) = &context.raft else { return };
+        let role = if !raft.has_quorum {
+            QuorumRole::NoQuorum
+        } else if raft.leader == Some(self.controller.me()) {
+            QuorumRole::Leader
+        } else {
+            QuorumRole::Follower
+        };
+        let revert = self.confirmation.poll(context.running, raft.state.as_deref(), role, now);
+        self.outputs.extend(revert.map(Output::Revert));
     }
 
     /// A node that is no longer a member gives up its VIPs, and leadership.

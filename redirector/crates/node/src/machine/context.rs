@@ -9,6 +9,7 @@ use redirector_tables::desired::DesiredTables;
 use redirector_tables::liveness::LivenessTables;
 use redirector_types::node::NodeId;
 
+use crate::configuration::confirm::RunningVersion;
 use crate::flow_sync::FlowSync;
 use crate::path_health::backends::PathChecks;
 
@@ -24,6 +25,8 @@ pub trait MapTypes {
 pub struct Context<'a, M: MapTypes> {
     /// The running configuration.
     pub config: &'a Config,
+    /// The version of that configuration.
+    pub running: RunningVersion,
     /// What the maps should hold.
     pub desired: &'a mut DesiredTables,
     /// Slots and Maglev tables.
@@ -46,7 +49,9 @@ pub struct RaftView {
     pub state: Option<Arc<ClusterState>>,
     /// The leader, if one is known.
     pub leader: Option<NodeId>,
-    /// Whether this node is part of a quorum that can commit.
+    /// Whether this node has a quorum at this moment.
+    pub has_quorum: bool,
+    /// Whether this node is part of a quorum that can commit. It outlasts an election.
     pub can_commit: bool,
 }
 

@@ -1,7 +1,9 @@
 //! The events that a node handles.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Result;
 use redirector_config::{ConfigVersion, Prefix};
@@ -9,8 +11,10 @@ use redirector_policy::planner::TurnReport;
 use redirector_policy::state::ClusterState;
 use redirector_tables::scan_result::ScanResult;
 
-use crate::eligibility::meter::LinkReading;
-use crate::heartbeats::controller::SelfReport;
+use crate::eligibility::links::Ping;
+use crate::eligibility::meter::Target;
+use crate::shedding::load::Sample;
+use crate::shedding::metric::MetricValue;
 
 /// An event, or the result of an [`Output`](crate::Output).
 pub enum Input {
@@ -38,6 +42,8 @@ pub enum Input {
     Refused(bool),
     /// This node reverts this unconfirmed version by itself, or has done so before the agent started.
     Reverted(ConfigVersion),
+    /// This version had been running for so long when the agent started.
+    Resumed(ConfigVersion, Duration),
     /// The Raft log or its end was lost, so the earlier versions mean nothing.
     LogLost,
     /// The result of `ReadState`, if there is a committed state.
@@ -48,6 +54,8 @@ pub enum Input {
     ChecksConfigured(Result<()>),
     /// The result of `Measure`.
     Measured(Box<Measurement>),
+    /// The result of `SendPings`: those whose missing reply would say something about the network.
+    PingsSent(Vec<(Target, Ping)>),
     /// The last `Report` could not be queued.
     ReportFailed,
 }
@@ -76,10 +84,18 @@ pub enum Installed {
 /// The condition of this host.
 #[derive(Debug, Default)]
 pub struct Measurement {
-    /// What heartbeats should say about the host.
-    pub host: SelfReport,
-    /// The state of its links, also if the configuration keeps it out of heartbeats.
-    pub links: LinkReading,
+    /// The counters of packets and CPUs. `None` if they were not due, or cannot be read.
+    pub load: Option<Sample>,
+    /// Packets per second that this host can handle; 0 if unknown.
+    pub capacity: u64,
+    /// The metrics of the health score. `None` if they were not due.
+    pub metrics: Option<Vec<MetricValue>>,
+    /// The replies since the last round of pings, each with its sender. `None` if no round was due.
+    pub ping_replies: Option<Vec<(IpAddr, Ping)>>,
+    /// Whether the interfaces lose received packets, or that is not known yet.
+    pub may_have_receive_drops: bool,
+    /// Whether the host lacks a carrier that clients need, or an address or a setting.
+    pub lacks_carrier: bool,
     /// The VIPs with `advertise = "arp"` whose interface has no carrier.
     pub vips_without_carrier: BTreeSet<Prefix>,
     /// The total of the packets that XDP has sent to backends. It is needed only while the node is isolated.

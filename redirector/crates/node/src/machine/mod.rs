@@ -10,6 +10,7 @@ mod backends;
 mod committed;
 pub(crate) mod context;
 pub(crate) mod input;
+mod measurements;
 pub(crate) mod output;
 mod steps;
 mod tick;
@@ -28,12 +29,15 @@ use redirector_types::time::Time;
 use self::audit::AuditSchedule;
 use self::context::{Context, MapTypes};
 use self::input::{CommittedState, Input, Measurement};
+use self::measurements::MeasurementSchedule;
 use self::output::Output;
 use self::steps::{Step, Steps};
 use self::tick::Quiet;
 use self::timers::{Timer, Timers};
 use crate::addresses::liveness::ClusterLiveness;
 use crate::addresses::rejoin::Rejoin;
+use crate::configuration::confirm::Confirmation;
+use crate::eligibility::links::LinkHealth;
 use crate::heartbeats::controller::{Host, LivenessController};
 use crate::heartbeats::incarnation::Incarnation;
 use crate::heartbeats::schedule::HeartbeatPlan;
@@ -41,6 +45,9 @@ use crate::ownership::audit::Audit;
 use crate::ownership::reconciler::Reconciler;
 use crate::path_health::backends::Backends;
 use crate::record::NodeRecord;
+use crate::shedding::metric::Metrics;
+use crate::shedding::shedder::LoadShedder;
+use crate::shedding::slot_share::{RECOVERY_STEP, SlotShare};
 
 /// One node, without sockets, threads, clock or disk. Its caller repeats this:
 ///
@@ -52,11 +59,17 @@ pub struct Node {
     controller: LivenessController,
     reconciler: Reconciler,
     backends: Backends,
+    shedder: LoadShedder,
+    metrics: Metrics,
+    slot_share: SlotShare,
+    links: LinkHealth,
+    confirmation: Confirmation,
     audit: Audit,
     audit_schedule: AuditSchedule,
 
     steps: Steps,
     timers: Timers,
+    measurement_schedule: MeasurementSchedule,
     outputs: VecDeque<Output>,
 
     has_started: bool,
@@ -90,10 +103,16 @@ impl Node {
             controller,
             reconciler,
             backends: Backends::new(desired, now),
+            shedder: LoadShedder::default(),
+            metrics: Metrics::default(),
+            slot_share: SlotShare::full(RECOVERY_STEP),
+            links: LinkHealth::default(),
+            confirmation: Confirmation::default(),
             audit: Audit::default(),
             audit_schedule: AuditSchedule::default(),
             steps,
             timers: Timers::default(),
+            measurement_schedule: MeasurementSchedule::default(),
             outputs: VecDeque::new(),
             has_started: false,
             target: None,
@@ -108,6 +127,12 @@ impl Node {
             unserved: BTreeSet::new(),
             rejoin: Rejoin::default(),
         }
+    }
+
+    /// Starts with another slot share, such as one that recovers faster in tests.
+    #[must_use]
+    pub fn with_slot_share(self, slot_share: SlotShare) -> Self {
+        Self { slot_share, ..self }
     }
 
     /// Handles an event, or the result of an output.
@@ -133,11 +158,13 @@ impl Node {
                 self.update_membership();
             }
             Input::Reverted(version) => self.reconciler.set_reverted_version(version),
+            Input::Resumed(version, age) => self.confirmation = Confirmation::resume(version, age, now),
             Input::LogLost => self.reconciler.forget(),
             Input::State(committed) => self.handle_state(committed),
             Input::Installed(result) => self.handle_installed(result),
             Input::ChecksConfigured(result) => self.handle_checks_configured(result),
-            Input::Measured(measurement) => self.handle_measurement(*measurement, now),
+            Input::Measured(measurement) => self.handle_measurement(*measurement),
+            Input::PingsSent(sent) => self.handle_sent_pings(&sent, now),
             Input::ReportFailed => self.reported = None,
         }
     }
@@ -191,6 +218,11 @@ impl Node {
         &self.backends
     }
 
+    /// Returns the timer of an unconfirmed configuration.
+    pub fn confirmation(&self) -> &Confirmation {
+        &self.confirmation
+    }
+
     /// Returns why this node has not applied the committed state completely.
     pub fn problem(&self) -> Option<&String> {
         self.steps.problem()
@@ -207,6 +239,7 @@ impl Node {
                 Timer::Check => {
                     self.steps.schedule(Step::Audit);
                     self.steps.schedule(Step::Drains);
+                    self.steps.schedule(Step::Confirmation);
                 }
                 Timer::Repair => self.steps.schedule_repair(),
             }
@@ -226,10 +259,14 @@ impl Node {
             Step::NextHops => self.outputs.push_back(Output::ReadNextHops),
             Step::Planner => self.outputs.push_back(Output::ConfigurePlanner),
             Step::Addresses => {
+                self.links.configure(context.config);
                 self.outputs.push_back(Output::ConfigureAddresses);
                 self.schedule_full_tick();
             }
-            Step::Measure if self.has_started => self.outputs.push_back(Output::Measure),
+            Step::Evaluate => self.evaluate_measurement(context.config, now),
+            Step::Measure if self.has_started => {
+                self.outputs.push_back(Output::Measure(self.measurement_schedule.take_due(now)))
+            }
             // A tick would tell the peers that this node can take VIPs over.
             Step::Measure => self.outputs.push_back(Output::PublishStates),
             Step::Tick => self.tick(context, now),
@@ -237,6 +274,7 @@ impl Node {
             Step::View => self.update_view(context, now),
             Step::Audit => self.audit(context, now),
             Step::Drains => self.update_drains(context, now),
+            Step::Confirmation => self.check_confirmation(context, now),
             Step::Timer(timer) => self.outputs.push_back(Output::Timer(timer)),
         }
     }

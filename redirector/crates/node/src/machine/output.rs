@@ -14,6 +14,10 @@ use redirector_types::node::NodeId;
 
 use super::timers::Timer;
 use crate::addresses::liveness::ClusterLiveness;
+use crate::configuration::confirm::Revert;
+use crate::eligibility::links::Ping;
+use crate::eligibility::meter::Target;
+use crate::shedding::shedder::ShedLevel;
 
 /// An action for the caller. Some have a result, which is an [`Input`](crate::Input).
 pub enum Output {
@@ -40,7 +44,16 @@ pub enum Output {
     /// Pass the running configuration and the committed plan to the holder of addresses.
     ConfigureAddresses,
     /// Measure this host, and evaluate the health checks. Result: `Measured`.
-    Measure,
+    Measure(DueMeasurements),
+    /// Write this level, if the maps have another. It follows each sample, since the kernel timer lowers the level while the
+    /// agent stalls.
+    ShedLevel(ShedLevel),
+    /// Send these pings. Result: `PingsSent`.
+    SendPings(Vec<(Target, Ping)>),
+    /// Tell the L4 checks whether this node's own link seems to lose frames.
+    LossyLink(bool),
+    /// Revert the running version, which was not confirmed in time.
+    Revert(Revert),
     /// Send this report to the leader.
     Report(Box<NodeReport>),
     /// Publish the states of peers and backends, which may have changed.
@@ -65,4 +78,15 @@ pub enum Output {
     Repair(Option<NodeId>, &'static str),
     /// Run the caller's own periodic tasks. Sharing the node's timers saves wake-ups.
     Timer(Timer),
+}
+
+/// The optional parts that a [`Measurement`](crate::Measurement) shall have.
+#[derive(Clone, Copy, Debug)]
+pub struct DueMeasurements {
+    /// The counters of packets and CPUs.
+    pub load: bool,
+    /// The metrics of the health score.
+    pub metrics: bool,
+    /// The replies to pings.
+    pub pings: bool,
 }

@@ -27,6 +27,8 @@ pub(super) enum Step {
     NextHops,
     Planner,
     Addresses,
+    /// Evaluates a measurement, before the next one can replace it.
+    Evaluate,
     /// Measures the host, for the tick.
     Measure,
     /// Updates the alive bits and the states of backends, and reports to the leader.
@@ -37,6 +39,8 @@ pub(super) enum Step {
     View,
     Audit,
     Drains,
+    /// Reverts a configuration that was not confirmed in time.
+    Confirmation,
     Timer(Timer),
 }
 
@@ -44,7 +48,8 @@ impl Step {
     /// Returns whether the step runs while a background job prepares a change. The others would change what the job is
     /// based on, or get ahead of it.
     fn runs_while_busy(self) -> bool {
-        let is_for_failover = matches!(self, Self::Checks | Self::Measure | Self::Tick | Self::Unserved | Self::View);
+        let is_for_failover =
+            matches!(self, Self::Checks | Self::Evaluate | Self::Measure | Self::Tick | Self::Unserved | Self::View);
         is_for_failover || matches!(self, Self::FlowScan | Self::Drains | Self::Timer(Timer::Tick | Timer::Check))
     }
 }

@@ -10,7 +10,6 @@ use redirector_types::time::Time;
 
 use super::Node;
 use super::context::{Context, MapTypes};
-use super::input::Measurement;
 use super::output::Output;
 use super::steps::Step;
 use crate::addresses::paused;
@@ -39,25 +38,9 @@ impl Node {
         self.steps.schedule(Step::Measure);
     }
 
-    pub(super) fn handle_measurement(&mut self, measurement: Measurement, now: Time) {
-        assert!(self.has_started, "peers must not count on a node that cannot take VIPs over");
-        // Peers compare their links with this node's, and an upgrade waits for its report. So neither may lag.
-        if measurement.links != self.measurement.links || measurement.turn != self.measurement.turn {
-            self.quiet = None;
-        }
-        let mut report = self.backends.lower_report(measurement.host, &self.controller, now);
-        // With its old configuration, this node would break the connections of newer services. So any peer is healthier.
-        if self.cannot_catch_up {
-            report.health = 0;
-            report.share = 0;
-        }
-        self.controller.set_self_report(report);
-        self.measurement = measurement;
-        self.steps.schedule(Step::Tick);
-    }
-
     pub(super) fn tick(&mut self, context: &mut Context<'_, impl MapTypes>, now: Time) {
         context.liveness.local_status().agent.store(now.as_nanos());
+        self.controller.set_self_report(self.self_report(context.config, now));
         let path_changes = context.paths.changes();
         if self
             .quiet
@@ -178,7 +161,7 @@ impl Node {
         let mut peers = config.members.iter().filter(|member| member.id != config.node.id);
         let is_isolated = config.members.len() > 1 && !peers.any(|peer| self.view.alive.is_alive(peer.id.0));
         // The heartbeats may have used the same cable. This node would defend the addresses on the backends' side.
-        if self.measurement.links.reach == Reach::NoCarrier && is_isolated {
+        if self.links.reading().reach == Reach::NoCarrier && is_isolated {
             unserved.extend(config.members.iter().flat_map(|member| &member.sources).copied().map(Prefix::from));
         }
         // With the return of its carrier, it would take the clients from its peers before it has their flows.

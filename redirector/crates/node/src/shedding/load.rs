@@ -80,6 +80,11 @@ pub struct Load {
 }
 
 impl Load {
+    /// Returns the load that decides the shed level.
+    pub fn percent(&self) -> u8 {
+        self.greatest().0
+    }
+
     /// The greatest part and its name.
     pub fn greatest(&self) -> (u8, &'static str) {
         let Self { softirq, packets, flows: _, queue: _ } = *self;

@@ -20,6 +20,7 @@ use redirector_base::netlink::Neighbour;
 use redirector_ebpf::abi::HEARTBEAT_PORT;
 use redirector_ebpf::pipeline::link_echo;
 use redirector_node::eligibility::large_frames::FrameSize;
+use redirector_node::eligibility::links::Ping;
 use redirector_node::eligibility::meter::{Role, Target};
 use redirector_tables::desired::HostInterface;
 use redirector_types::node::NodeId;
@@ -38,25 +39,15 @@ const REPLIES_MAX: usize = 256;
 /// How long neighbours get ICMP after a damaged reply. ARP has no data that would show the damage.
 const DAMAGE_TIME: Duration = Duration::from_secs(10);
 
-/// One ping of a target.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ping {
-    /// Its number.
-    pub number: u64,
-    /// Its size, if it looks for the loss of large frames.
-    pub size: Option<FrameSize>,
+/// The sizes of pings, by the last two bits of their words.
+const SIZES: [Option<FrameSize>; 3] = [None, Some(FrameSize::Small), Some(FrameSize::Large)];
+
+fn encode(ping: Ping) -> u64 {
+    ping.number << 2 | SIZES.iter().position(|size| *size == ping.size).unwrap_or(0) as u64
 }
 
-impl Ping {
-    const SIZES: [Option<FrameSize>; 3] = [None, Some(FrameSize::Small), Some(FrameSize::Large)];
-
-    fn word(self) -> u64 {
-        self.number << 2 | Self::SIZES.iter().position(|size| *size == self.size).unwrap_or(0) as u64
-    }
-
-    fn from_word(word: u64) -> Option<Self> {
-        Some(Self { number: word >> 2, size: *Self::SIZES.get(word as usize & 3)? })
-    }
+fn decode(word: u64) -> Option<Ping> {
+    Some(Ping { number: word >> 2, size: *SIZES.get(word as usize & 3)? })
 }
 
 /// The sockets for all kinds of pings.
@@ -148,7 +139,7 @@ impl Pinger {
             for _ in 0..REPLIES_MAX {
                 let Ok((length, from)) = socket.recv_from(&mut packet) else { break };
                 let packet = &packet[..length];
-                let ping = packet.last_chunk().and_then(|word| Ping::from_word(u64::from_be_bytes(*word)));
+                let ping = packet.last_chunk().and_then(|word| decode(u64::from_be_bytes(*word)));
                 if let Some(ping) = ping.filter(|ping| packet.ends_with(&self.pattern(*ping))) {
                     replies.push((from.ip(), ping));
                 } else if packet.windows(8).any(|word| word == self.secret.to_be_bytes()) {
@@ -172,7 +163,7 @@ impl Pinger {
     }
 
     fn pattern(&self, ping: Ping) -> Vec<u8> {
-        let unit = [self.secret.to_be_bytes(), ping.word().to_be_bytes()].concat();
+        let unit = [self.secret.to_be_bytes(), encode(ping).to_be_bytes()].concat();
         unit.repeat(PATTERN_BYTES / unit.len())
     }
 }
