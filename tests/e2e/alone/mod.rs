@@ -1,6 +1,5 @@
 //! Tests that measure time or load the whole machine. No other test runs beside them: see `.config/nextest.toml`.
 
-mod bfd;
 mod chaos;
 mod false_suspicions;
 mod flapping;

@@ -25,7 +25,7 @@ const GROUP: u32 = 61_234;
 const NOBODY: u32 = 65_534;
 
 /// Paths below `/v1` that need no parameter, and that a node without peers serves.
-const VIEWS: [&str; 17] = [
+const VIEWS: [&str; 16] = [
     "nodes",
     "services",
     "backends",
@@ -36,7 +36,6 @@ const VIEWS: [&str; 17] = [
     "vips",
     "health",
     "breakers",
-    "bfd",
     "stats",
     "flows",
     "events",

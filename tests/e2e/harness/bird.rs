@@ -6,7 +6,6 @@ use std::net::IpAddr;
 
 use anyhow::{Context, Result, ensure};
 use lab::testbed::{Fabric, Host, Role};
-use redirector_agent::vip::advertise::route::TABLE;
 use serde_json::Value;
 
 use crate::harness::{Cluster, output_text, wait_until};
@@ -26,7 +25,7 @@ pub(crate) fn wait_for_next_hops(cluster: &Cluster, nodes: &[u8]) -> Result<()> 
 }
 
 /// Returns the next hops of a host's route to an address.
-pub(crate) fn next_hops(host: &Host, address: IpAddr) -> Result<BTreeSet<IpAddr>> {
+fn next_hops(host: &Host, address: IpAddr) -> Result<BTreeSet<IpAddr>> {
     let routes = routes(host, &["show", &address.to_string()])?;
     let nested = routes.iter().filter_map(|route| route["nexthops"].as_array()).flatten();
     let gateways = routes.iter().chain(nested).filter_map(|hop| hop["gateway"].as_str());
@@ -53,6 +52,14 @@ pub(crate) fn routes(host: &Host, args: &[&str]) -> Result<Vec<Value>> {
     Ok(routes)
 }
 
+/// Returns how many BFD sessions of the router are up.
+pub(crate) fn bfd_sessions_up(cluster: &Cluster) -> Result<usize> {
+    let socket = cluster.lab.directory().join("r1.bird.ctl");
+    let mut birdc = cluster.lab.host("r1")?.command("birdc");
+    let output = birdc.arg("-s").arg(socket).args(["show", "bfd", "sessions"]).output()?;
+    Ok(output_text(&output).split_whitespace().filter(|word| *word == "Up").count())
+}
+
 /// Starts BIRD with these protocols.
 pub(crate) fn start_bird(cluster: &Cluster, role: Role, protocols: &str) -> Result<()> {
     start_bird_with_file(cluster, role, &format!("router id {};\nprotocol device {{}}\n{protocols}", role.v4()))
@@ -70,25 +77,9 @@ pub(crate) fn start_bird_with_file(cluster: &Cluster, role: Role, text: &str) ->
     Ok(())
 }
 
-/// Returns the BIRD configuration of a node, as in `vips.md`: it learns routes from the agent's table and announces
-/// them.
-pub(crate) fn node_bird_config(node: Role) -> String {
-    let protocols =
-        [("4", node.addresses()[0], ROUTER.addresses()[0]), ("6", node.addresses()[1], ROUTER.addresses()[1])];
-    let text = |(version, own, router): &(&str, IpAddr, IpAddr)| {
-        format!(
-            "protocol kernel vips{version} {{\n  kernel table {TABLE}; learn;\n  \
-             ipv{version} {{ import where krt_source = {TABLE}; export none; }};\n}}\n\
-             protocol bgp router{version} {{\n  local {own} as 65100; neighbor {router} as 65000; multihop 2;\n  \
-             connect delay time 1; connect retry time 1; error wait time 1, 2;\n  \
-             ipv{version} {{ import none; export where source = RTS_INHERIT; next hop self; }};\n}}\n"
-        )
-    };
-    protocols.iter().map(text).collect()
-}
-
+/// Returns the router's protocols: BGP with BFD to each node, and multipath.
 pub(crate) fn router_bird_config(nodes: &[Role]) -> String {
-    let mut text = String::new();
+    let mut text = "protocol bfd {\n  multihop { interval 300 ms; multiplier 3; };\n}\n".to_owned();
     for (family, version) in ["4", "6"].into_iter().enumerate() {
         let own = ROUTER.addresses()[family];
         let bits = if family == 0 { 32 } else { 128 };
@@ -106,7 +97,7 @@ pub(crate) fn router_bird_config(nodes: &[Role]) -> String {
             let address = node.addresses()[family];
             let name = node.name(Fabric::Routed);
             text += &format!(
-                "protocol bgp {name}v{version} {{\n  local {own} as 65000; neighbor {address} as 65100; multihop 2;\n  \
+                "protocol bgp {name}v{version} {{\n  local {own} as 65000; neighbor {address} as 65100; multihop 2; bfd on;\n  \
                  connect delay time 1; connect retry time 1; error wait time 1, 2;\n  \
                  ipv{version} {{ import all; export none; }};\n}}\n"
             );

@@ -191,9 +191,9 @@ pub(crate) fn values_of<T: DeserializeOwned>(cluster: &Cluster, node: &str, list
     entries.iter().map(|entry| &entry[field]).filter(|value| !value.is_null()).map(|value| Ok(value.parse()?)).collect()
 }
 
-/// Returns a part of `get health`: `breakers` or `bfd`.
-pub(crate) fn health_part<T: DeserializeOwned>(cluster: &Cluster, node: &str, part: &str) -> Result<Vec<T>> {
-    Ok(cluster.lab.ask::<Json>(node, &["get", "health"])?[part].parse()?)
+/// Returns the circuit breakers in `get health`.
+pub(crate) fn breakers<T: DeserializeOwned>(cluster: &Cluster, node: &str) -> Result<Vec<T>> {
+    Ok(cluster.lab.ask::<Json>(node, &["get", "health"])?["breakers"].parse()?)
 }
 
 /// Returns the numbers of slots by owner from `get nodes`, and checks their sum.

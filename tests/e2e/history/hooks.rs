@@ -14,7 +14,7 @@ use redirector_config::HookEvent::*;
 
 use super::one_service;
 use crate::harness::backends::TRY;
-use crate::harness::views::health_part;
+use crate::harness::views::breakers;
 use crate::harness::{Cluster, REPLY_TIMEOUT, wait_until};
 
 const HOOK_PORT: u16 = 9000;
@@ -95,7 +95,7 @@ fn wait_for_state(cluster: &Cluster, node: &str, state: &[(HookEvent, &str)]) ->
 
 fn hanging_hook_opens_its_breaker(cluster: &Cluster, node: &str) -> Result<()> {
     wait_until("the breaker of the hanging hook has opened", || {
-        let breakers: Vec<BreakerStatus> = health_part(cluster, node, "breakers")?;
+        let breakers: Vec<BreakerStatus> = breakers(cluster, node)?;
         let mut past =
             breakers.iter().filter(|breaker| breaker.name == "hook hangs").flat_map(|breaker| &breaker.history);
         Ok(past.any(|transition| transition.reason.contains("it took longer than 200ms")))

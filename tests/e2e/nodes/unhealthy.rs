@@ -15,7 +15,7 @@ use xtask::step;
 use crate::harness::bird::routes;
 use crate::harness::consensus::consensus_status;
 use crate::harness::traffic::finish_lossless;
-use crate::harness::views::{health_part, problems};
+use crate::harness::views::{breakers, problems};
 use crate::harness::{Cluster, RECOVERY_TIMEOUT, all_service_kinds, ensure_all_ok, wait_at_most, wait_until};
 
 /// Returns a node's entry in `get nodes` of n1.
@@ -84,7 +84,7 @@ fn fail_and_repair_disk(cluster: &Cluster) -> Result<()> {
     let fsync = metrics.iter().find(|metric| metric["name"] == "fsync-ms").context("a metric for the disk")?;
     ensure!(fsync["severity"] == "bad" && health["is_draining"] == true, "{health:#}");
     wait_until("n3 shows the breakers of hanging disk accesses", || {
-        let breakers: Vec<Json> = health_part(cluster, "n3", "breakers")?;
+        let breakers: Vec<Json> = breakers(cluster, "n3")?;
         let is_open = |name: &str| {
             let breaker = breakers.iter().find(|breaker| breaker["name"] == name);
             breaker.is_some_and(|breaker| {

@@ -10,7 +10,9 @@ use lab::testbed::{Config, Fabric, Role, Topology, VIPS4, VIPS6, vip4, vip6};
 use lab::traffic::{HTTP_PORT, Load};
 use redirector_agent::vip::advertise::route::TABLE;
 
-use crate::harness::bird::{ROUTER, router_bird_config, routes, start_bird, start_bird_with_file, wait_for_next_hops};
+use crate::harness::bird::{
+    ROUTER, bfd_sessions_up, router_bird_config, routes, start_bird, start_bird_with_file, wait_for_next_hops,
+};
 use crate::harness::consensus::wait_until_member;
 use crate::harness::examples::{
     SiteFiles, answering_host, apply_host_profiles, kill_nginx, replace_addresses, start_nginx, wait_until_all_is_well,
@@ -21,6 +23,9 @@ use crate::harness::vips::configure;
 use crate::harness::{Cluster, REPLY_TIMEOUT, ensure_all_ok, targets, wait_until};
 
 const BGP_PORT: u16 = 179;
+
+/// BFD takes 0.9 s, and the rest is for a busy machine. BGP alone would take its hold time of 240 s.
+const DETECTION_LIMIT: Duration = Duration::from_secs(5);
 
 /// Runs the files of `redirector/examples/bgp`.
 #[test]
@@ -52,12 +57,18 @@ fn lab_addresses() -> Vec<(&'static str, IpAddr)> {
     addresses
 }
 
+/// Returns the example's `bird.conf` for a node.
+fn bird_file(node: Role) -> String {
+    let own = [("192.0.2.1", node.v4().into()), ("2001:db8::1", node.v6().into())];
+    let text = replace_addresses(include_str!("../../../redirector/examples/bgp/bird.conf"), &own);
+    replace_addresses(&text, &lab_addresses())
+}
+
 /// Starts nginx and `decap` on the backends, agent and BIRD on the nodes, and BIRD on the router.
 fn start_example(cluster: &Cluster) -> Result<()> {
     let lab = &cluster.lab;
     let backend_file =
         replace_addresses(include_str!("../../../redirector/examples/bgp/backend.toml"), &lab_addresses());
-    let bird_file = replace_addresses(include_str!("../../../redirector/examples/bgp/bird.conf"), &lab_addresses());
     for backend in lab.backends() {
         fs::write(lab.config_file(&backend), &backend_file)?;
         start_nginx(lab, &backend, HTTP_PORT)?;
@@ -67,7 +78,7 @@ fn start_example(cluster: &Cluster) -> Result<()> {
     lab.host("r1")?.ip(&[VIPS4, VIPS6].map(|vips| format!("route del {vips}")))?;
     lab.start_agents()?;
     let nodes: Vec<Role> = (1..=lab.topology().nodes).map(Role::Node).collect();
-    nodes.iter().try_for_each(|node| start_bird_with_file(cluster, *node, &bird_file))?;
+    nodes.iter().try_for_each(|node| start_bird_with_file(cluster, *node, &bird_file(*node)))?;
     start_bird(cluster, ROUTER, &router_bird_config(&nodes))?;
     wait_for_next_hops(cluster, &[1, 2, 3])
 }
@@ -106,14 +117,17 @@ fn nodes_out_of_service_withdraw_their_routes(cluster: &Cluster) -> Result<()> {
     wait_for_next_hops(cluster, &[1, 2, 3])
 }
 
-/// A dead node withdraws nothing, so BGP's hold time ends its routes. No connection breaks. Then an nginx dies.
+/// A dead node withdraws nothing, so BFD ends its routes. No connection breaks. Then an nginx dies.
 fn site_survives_a_node_and_a_server(cluster: &Cluster) -> Result<()> {
     let targets = targets(&cluster.config, HTTP_PORT);
     let mut connections = Idle::open(cluster, &targets, 64)?;
     connections.ensure_on(&["b1", "b2", "b3"])?;
+    wait_until("each node has a BFD session for each IP version", || Ok(bfd_sessions_up(cluster)? == 6))?;
     let died = cluster.lab.kill("n3")?;
     wait_for_next_hops(cluster, &[1, 2])?;
-    println!("the router has dropped the dead node after {:?}", died.elapsed());
+    let detection = died.elapsed();
+    println!("the router has dropped the dead node after {detection:?}");
+    ensure!(detection < DETECTION_LIMIT, "too slow: the router needed {detection:?}");
     connections.ensure_on(&["b1", "b2", "b3"])?;
 
     kill_nginx(&cluster.lab, "b1")?;

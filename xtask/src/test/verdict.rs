@@ -10,7 +10,6 @@
 /// Tests that need a quiet machine, and why. They run a second time if they were too slow or inconclusive.
 pub(super) const MAY_RUN_TWICE: &[(&str, &str)] = &[
     ("alone::false_suspicions::busy_machine_causes_no_suspicions", "a hypervisor may stop a CPU for over 30 ms"),
-    ("alone::bfd::bfd_detects_failures_in_both_directions", "BIRD must wake up within milliseconds"),
     (
         "alone::million::flows_are_listed_and_migrations_do_not_stall_the_agent",
         "a stall of the machine looks like one of the agent",

@@ -52,7 +52,6 @@ pub async fn run<S>(
     // Changes while no agent ran were not reported.
     node.read_interfaces().await;
     node.data_plane.read_next_hops().await;
-    let mut sessions = node.cluster.liveness.start_bfd(&node.config.running)?;
     // Before the first state is read, so that no later one is missed.
     let mut decisions = node.cluster.decisions();
     settle(&mut node).await;
@@ -104,7 +103,6 @@ pub async fn run<S>(
                             handle::respond_to_peer(&mut node, &requests, request, caller).await;
                         }
                     }
-                    Ok(()) = sessions.changed() => node.cluster.liveness.set_sessions(sessions.borrow_and_update().clone()),
                     Ok(()) = decisions.changed() => node.cluster.handle(Input::Committed),
                     Some(finished) = node.jobs.join_next() => node.finish_job(finished).await,
                     Ok(()) = liveness_changes.changed() => node.cluster.handle(Input::PeersChanged),

@@ -62,7 +62,6 @@ fn status(node: &Agent, status: Status) -> StatusResponse {
             })
         }
         Status::Findings => StatusResponse::Findings { findings: Box::new(node.findings()) },
-        Status::Bfd => StatusResponse::Bfd { sessions: liveness.sessions() },
         Status::Paths => StatusResponse::Paths { paths: liveness.path_status() },
         Status::Services => StatusResponse::Services(ServicesStatus {
             down: node.cluster.node.backends().policy.summary().down_services.clone(),

@@ -234,7 +234,7 @@ impl Agent {
         self.observe(all);
     }
 
-    /// Stops load shedding, BFD, consensus and the connections to peers.
+    /// Stops load shedding, consensus and the connections to peers.
     async fn end(&mut self) {
         if let Err(error) = self.host.load_shedder.restore_minimum(&self.config.running, &mut self.data_plane.maps) {
             tracing::error!("cannot reset the shed level, the kernel timer will do it: {}", with_causes(&error));

@@ -38,7 +38,6 @@ pub enum Kind {
     Shedding,
     Health,
     Interface,
-    Bfd,
     Hook,
     Member,
     Witness,
@@ -125,7 +124,7 @@ pub fn diff(old: &Config, new: &Config) -> Vec<Change> {
 }
 
 /// The order of the differences. Objects that others refer to come first.
-const KINDS: [Kind; 20] = [
+const KINDS: [Kind; 19] = [
     Kind::Node,
     Kind::Cluster,
     Kind::Tables,
@@ -136,7 +135,6 @@ const KINDS: [Kind; 20] = [
     Kind::Shedding,
     Kind::Health,
     Kind::Interface,
-    Kind::Bfd,
     Kind::Hook,
     Kind::Member,
     Kind::Witness,
@@ -171,7 +169,6 @@ fn things(config: &Config, other: &Config) -> BTreeMap<(usize, String), Value> {
     let within = humantime::format_duration(config.confirm_within).to_string();
     put(Kind::Confirmation, String::new(), json(&BTreeMap::from([("within", within)])));
     config.interfaces.iter().for_each(|i| put(Kind::Interface, i.name.clone(), json(i)));
-    config.bfds.iter().for_each(|b| put(Kind::Bfd, b.peer.to_string(), json(b)));
     config.hooks.iter().for_each(|h| put(Kind::Hook, h.name.clone(), json(h)));
     config.members.iter().for_each(|m| put(Kind::Member, m.name.clone(), json(m)));
     config.witnesses.iter().for_each(|w| put(Kind::Witness, w.name.clone(), json(w)));

@@ -45,7 +45,6 @@ pub use fuzz::fuzz;
 pub use known_pools::read_changes;
 pub use managed::{Bundle, BundleChanges, ManagedError, ManagedObjects};
 pub use member_text::{CompletedText, keep_unlisted, remove_members, source_field, with_members};
-pub use model::bfd::{BfdAuthKind, BfdConfig, BfdKey, KEY_MAX};
 pub use model::canary::{CanaryConfig, CanaryShare};
 pub use model::checks::{DownAction, L4CheckTiming, PassiveCheckMode, PoolHealthConfig};
 use model::decap;

@@ -59,7 +59,6 @@ impl Objects {
             cluster: _,
             map_sizes: _,
             interfaces: _,
-            bfds: _,
             hooks: _,
             confirm_within: _,
             decap: _,

@@ -9,7 +9,7 @@ use toml_edit::{DocumentMut, TomlError};
 use crate::ConfigVersion;
 
 /// The tables that belong to one node. Nodes and backends read them from their own files only.
-pub(super) const OWN: [&str; 7] = ["node", "cluster", "map_sizes", "interface", "bfd", "hook", "decap"];
+pub(super) const OWN: [&str; 6] = ["node", "cluster", "map_sizes", "interface", "hook", "decap"];
 
 /// The tables that all nodes share.
 const SHARED: [&str; 11] = [

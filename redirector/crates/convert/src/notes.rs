@@ -48,7 +48,7 @@ const KEYWORDS: &[(Fate, &str, &str)] = &[
     (Fate::Lost, "startup_script* shutdown_script* net_namespace*", "move it to the agent's systemd unit"),
     (Fate::Lost, "enable_snmp* enable_traps snmp_socket enable_dbus", "the agent has Prometheus metrics and an API"),
     (Fate::Lost, "track_file vrrp_track_file FILE_CHECK", "write a `command` probe that reads the file"),
-    (Fate::Lost, "bfd_instance track_bfd BFD_CHECK", "add a [[bfd]] for the router; no VIP follows it"),
+    (Fate::Lost, "bfd_instance track_bfd BFD_CHECK", "run BFD in BIRD or FRR; no VIP follows it"),
     (Fate::Changed, "lthreshold", "a full backend gets a new connection as soon as one ends"),
     (Fate::Lost, "lvs_timeouts", "set them in [flow_timeouts]"),
     (Fate::Lost, "persistence_granularity persistence_engine", "`hash` uses the client's address, and no content"),

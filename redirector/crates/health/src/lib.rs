@@ -1,11 +1,10 @@
-//! Observes peers, backends, routers and this host: heartbeats, health checks, BFD and load.
+//! Observes peers, backends, routers and this host: heartbeats, health checks and load.
 //!
 //! It also sheds load, and has the checks of `redirector doctor`. [`redirector_node`] has the rules that turn the
 //! results into states.
 #![deny(missing_docs, unsafe_code)]
 
 pub mod backend;
-pub mod bfd;
 pub mod doctor;
 pub mod heartbeat;
 pub mod host;

@@ -1,10 +1,10 @@
-//! Metrics of this agent and its host: health, load, circuit breakers and BFD.
+//! Metrics of this agent and its host: health, load and circuit breakers.
 
 use std::fmt;
 
 use super::Views;
-use super::encoder::{Encoder, from_ms, from_percent, from_us, word};
-use crate::api::view::{BfdStatus, BreakerStatus, HealthStatus};
+use super::encoder::{Encoder, from_ms, from_percent, word};
+use crate::api::view::{BreakerStatus, HealthStatus};
 
 pub(super) fn agent(out: &mut Encoder, views: &Views) -> fmt::Result {
     let mut t = out.table(views.own(), ["node", "version"], |own| [own.name.clone(), env!("CARGO_PKG_VERSION").into()]);
@@ -57,21 +57,5 @@ pub(super) fn breakers(out: &mut Encoder, breakers: &[BreakerStatus]) -> fmt::Re
     t.counter("breaker_trials", "Trials that it allowed.", |breaker| breaker.counters.trials)?;
     t.counters("breaker_calls", "Its calls, by result.", "result", |BreakerStatus { counters: calls, .. }| {
         [("succeeded", calls.succeeded), ("failed", calls.failed), ("late", calls.late), ("skipped", calls.skipped)]
-    })
-}
-
-pub(super) fn bfd(out: &mut Encoder, sessions: &[BfdStatus]) -> fmt::Result {
-    let mut t = out.table(sessions, ["peer", "interface"], |session| {
-        [session.peer.to_string(), session.interface.clone().unwrap_or_default()]
-    });
-    t.state("bfd_state", "State of a BFD session.", |session| Some(word(session.state)))?;
-    t.state("bfd_remote_state", "State that its peer reports.", |session| Some(word(session.remote_state)))?;
-    t.gauge("bfd_detection_seconds", "Its negotiated detection time.", |session| from_us(session.detection_us))?;
-    t.counter("bfd_ups", "How often it came up.", |session| session.ups)?;
-    t.counter("bfd_downs", "How often it went down.", |session| session.downs)?;
-    t.counter("bfd_sent_packets", "Packets sent.", |session| session.sent)?;
-    t.counter("bfd_received_packets", "Valid packets received.", |session| session.received)?;
-    t.counters("bfd_discarded_packets", "Discarded packets, by reason.", "reason", |session| {
-        session.discarded.iter().map(|(reason, count)| (word(reason), *count))
     })
 }

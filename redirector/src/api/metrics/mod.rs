@@ -49,7 +49,6 @@ pub(super) struct Views {
     backends: Vec<view::Backend>,
     paths: Vec<view::Path>,
     owners: Vec<view::Owner>,
-    bfd: Vec<view::BfdStatus>,
     stats: Option<view::Stats>,
     health: Option<view::HealthStatus>,
     replication: Option<view::Replication>,
@@ -79,7 +78,6 @@ impl Views {
             backends,
             paths: if options.omit.is_none() { view::paths(source)? } else { Vec::new() },
             owners: view::owners(source)?,
-            bfd: view::bfd(source).unwrap_or_default(),
             stats: Some(view::stats(source)?),
             health: view::health(source).ok(),
             replication: view::replication(source).ok(),
@@ -109,7 +107,6 @@ impl Collector for Views {
         host::agent(out, self)?;
         host::health(out, self.health.as_ref())?;
         host::breakers(out, &self.breakers)?;
-        host::bfd(out, &self.bfd)?;
         cluster::summary(out, self.summary.as_ref())?;
         cluster::nodes(out, &self.nodes)?;
         cluster::heartbeats(out, self)?;

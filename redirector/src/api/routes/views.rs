@@ -35,7 +35,6 @@ pub(super) fn readable() -> Routes {
         .routes(routes!(replication))
         .routes(routes!(health))
         .routes(routes!(breakers))
-        .routes(routes!(bfd))
         .routes(routes!(failovers))
         .routes(routes!(incidents))
         .routes(routes!(availability))
@@ -138,12 +137,6 @@ async fn health(node: Node) -> Outcome {
 #[utoipa::path(get, path = "/v1/breakers", tag = "read", responses((status = OK, body = Vec<view::BreakerStatus>)))]
 async fn breakers(node: Node) -> Outcome {
     serve(node, view::breakers).await
-}
-
-/// Show BFD sessions with routers.
-#[utoipa::path(get, path = "/v1/bfd", tag = "read", responses((status = OK, body = Vec<view::BfdStatus>)))]
-async fn bfd(node: Node) -> Outcome {
-    serve(node, view::bfd).await
 }
 
 /// Show how long the failovers took that this agent has seen.

@@ -64,7 +64,6 @@ pub use redirector_cluster::groups::{GroupStatus, InstanceRole, InstanceStatus};
 use redirector_config::Config;
 use redirector_dataplane::maps::{Maps, read};
 use redirector_ebpf::tables::{LocalNode, Traffic};
-pub use redirector_health::bfd::{BfdState, BfdStatus};
 pub use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
 pub use redirector_node::path_health::path_state::PathState;
 pub use redirector_policy::backend::check_result::CheckResult;
@@ -150,11 +149,6 @@ pub(crate) fn breakers(source: &dyn Source) -> Result<Vec<BreakerStatus>, Proble
 
 /// Returns how long the failovers took that this agent has seen.
 pub(crate) fn failovers(source: &dyn Source) -> Result<FailoverTimes, Problem> {
-    source.status()
-}
-
-/// Returns the BFD sessions. It needs the agent.
-pub(crate) fn bfd(source: &dyn Source) -> Result<Vec<BfdStatus>, Problem> {
     source.status()
 }
 

@@ -1,11 +1,11 @@
-//! `get health`: this node's metrics with their thresholds, its load, breakers and BFD sessions. It needs the agent.
+//! `get health`: this node's metrics with their thresholds, its load and its breakers. It needs the agent.
 
 use anyhow::Result;
 use redirector_agent::{HealthStatus, LoadStatus};
 use serde::Serialize;
 
 use super::breakers;
-use crate::api::view::{self, BfdStatus, BreakerStatus};
+use crate::api::view::{self, BreakerStatus};
 use crate::cli::output::{Format, Output, duration, name, text_pairs, text_table, yes};
 use crate::cli::target::Target;
 
@@ -70,16 +70,15 @@ struct Report {
     #[serde(flatten)]
     health: Option<HealthStatus>,
     breakers: Vec<BreakerStatus>,
-    bfd: Vec<BfdStatus>,
 }
 
 pub(super) fn show(target: &Target, output: Output) -> Result<()> {
-    let (health, bfd) = match target.view("/v1/health", view::health) {
-        Ok(health) => (Some(health), target.view("/v1/bfd", view::bfd)?),
-        Err(_) if matches!(target.config(), Ok(Some(own)) if own.is_witness()) => (None, Vec::new()),
+    let health = match target.view("/v1/health", view::health) {
+        Ok(health) => Some(health),
+        Err(_) if matches!(target.config(), Ok(Some(own)) if own.is_witness()) => None,
         Err(error) => return Err(error),
     };
-    let report = Report { health, breakers: target.view("/v1/breakers", view::breakers)?, bfd };
+    let report = Report { health, breakers: target.view("/v1/breakers", view::breakers)? };
     if output.format() != Format::Table {
         return output.print(&report);
     }
@@ -91,5 +90,5 @@ pub(super) fn show(target: &Target, output: Output) -> Result<()> {
     if output.is_wide() {
         breakers::print_transitions(&report.breakers, output)?;
     }
-    output.section(&report.bfd)
+    Ok(())
 }

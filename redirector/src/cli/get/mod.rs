@@ -4,7 +4,6 @@
 
 mod availability;
 mod backends;
-mod bfd;
 mod breakers;
 mod canaries;
 mod drains;
@@ -47,7 +46,7 @@ pub(super) enum Get {
     Flows(flows::Flows),
     /// Show packet counters by reason, and how full the flow tables are.
     Stats(stats::GetStats),
-    /// Show this node's health and load, its circuit breakers, and its BFD sessions with routers.
+    /// Show this node's health and load, and its circuit breakers.
     Health(Plain),
     /// Print the running configuration: the tables that all nodes share.
     Config {

@@ -45,8 +45,7 @@ impl Echo {
     /// Receives a datagram behind the prefix and sends both back, from the address that got the datagram.
     fn echo_one(&self, buffer: &mut [u8], prefix: usize) -> io::Result<()> {
         let arrival = datagram::receive(&self.0, &mut buffer[prefix..])?;
-        let IpAddr::V6(own) = arrival.destination else { return Err(io::ErrorKind::InvalidData.into()) };
-        datagram::send_from(&self.0, &buffer[..prefix + arrival.length], own, arrival.source)
+        datagram::send_from(&self.0, &buffer[..prefix + arrival.length], arrival.destination, arrival.source)
     }
 }
 

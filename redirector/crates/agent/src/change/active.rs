@@ -206,7 +206,6 @@ impl ActiveConfig {
             ("cluster", now.cluster == next.cluster),
             ("map_sizes", now.map_sizes == next.map_sizes),
             ("interface", now.interfaces == next.interfaces),
-            ("bfd", now.bfds == next.bfds),
             ("hook", now.hooks == next.hooks),
         ];
         own.into_iter().find(|(_, same)| !same).map_or(Ok(()), |(part, _)| Err(ApplyError::Own(part)))

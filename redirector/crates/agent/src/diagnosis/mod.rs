@@ -23,7 +23,6 @@ pub(super) use host_policy::PolicyWatch;
 use redirector_base::clock::TimeExt as _;
 use redirector_cluster::groups::Groups;
 use redirector_config::{DnsName, PoolConfig};
-use redirector_health::bfd::BfdState;
 use redirector_node::diagnosis::problem::{ClusterProblem, PROBLEMS_PER_KIND, ProblemKind, keep_first};
 use redirector_node::shedding::metric::Severity;
 use redirector_policy::slots::FULL_SHARE;
@@ -132,13 +131,6 @@ impl Agent {
         let unattached = (!self.host.is_attached).then_some("XDP is not attached to all of its interfaces");
         if let Some(cause) = self.host.links.as_ref().and_then(|links| links.port_problem.as_deref()).or(unattached) {
             problems.push(self.own_problem(ProblemKind::DataPlaneMissing, cause, "redirector doctor"));
-        }
-        let sessions = self.cluster.liveness.sessions();
-        let down: Vec<String> =
-            sessions.iter().filter(|one| one.state != BfdState::Up).map(|one| one.peer.to_string()).collect();
-        if !down.is_empty() {
-            let cause = format!("its BFD session with {} is not up", down.join(", "));
-            problems.push(self.own_problem(ProblemKind::BfdDown, cause, "redirector get health"));
         }
         problems
     }

@@ -15,8 +15,8 @@ use crate::request::{Rejection, StatusReply, StatusResponse};
 const REQUESTS_MAX: usize = 64;
 
 /// Kinds of events that may explain a fault.
-const CONTEXT: [Kind; 8] =
-    [Kind::Agent, Kind::Peer, Kind::Own, Kind::Bfd, Kind::Role, Kind::Consensus, Kind::DetectionPaused, Kind::Disk];
+const CONTEXT: [Kind; 7] =
+    [Kind::Agent, Kind::Peer, Kind::Own, Kind::Role, Kind::Consensus, Kind::DetectionPaused, Kind::Disk];
 
 /// Passes requests to the thread.
 pub(super) struct EventReader(Sender<(NodeHistory, StatusReply)>);

@@ -12,7 +12,6 @@ use redirector_config::{Config, Key};
 use redirector_dataplane::maps::peers::LivenessMaps;
 use redirector_health::backend::checker::Paths;
 use redirector_health::backend::checker::status::PathStatus;
-use redirector_health::bfd::{BfdStatus, Speaker};
 use redirector_health::heartbeat::{HeartbeatSender, LatencyBuckets, LatencySummary};
 use redirector_node::Node;
 use redirector_node::addresses::liveness::ClusterLiveness;
@@ -20,7 +19,6 @@ use redirector_node::heartbeats::controller;
 use redirector_node::heartbeats::controller::{Host, LivenessController};
 use redirector_node::heartbeats::detector::PeerState;
 use redirector_node::heartbeats::incarnation::Incarnation;
-use redirector_policy::backend::check_result::CheckResult;
 use redirector_policy::state::LogIndex;
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::liveness::LivenessTables;
@@ -40,8 +38,6 @@ pub(crate) struct Liveness {
     pub(crate) paths: Paths,
     /// The peers that serve although their agent is inactive, for tasks that wait for responses.
     pub(super) unreachable_agents: watch::Sender<BTreeSet<NodeId>>,
-    /// The thread that runs BFD sessions, if any is configured.
-    speaker: Option<Speaker>,
     event_log: EventLog,
     started: Time,
     /// Why the checks of backends did not start. The node serves nevertheless, and tries again.
@@ -80,7 +76,6 @@ impl Liveness {
             sender,
             paths,
             unreachable_agents: watch::Sender::default(),
-            speaker: None,
             event_log: event_log.clone(),
             started: Time::now(),
             start_error: None,
@@ -137,33 +132,6 @@ impl Liveness {
         let suspected_at = Some(self.maps.latch(node).at.load()).filter(|at| *at >= heard_at).unwrap_or_else(now);
         let heard_at = if heard_at == 0 { suspected_at } else { heard_at };
         ContactLoss { last_heartbeat_ms: heard_at / 1_000_000, suspected_at_ms: suspected_at / 1_000_000 }
-    }
-
-    /// Starts the configured BFD sessions. Returns a receiver of their states.
-    ///
-    /// # Errors
-    /// Fails if the BFD thread cannot start.
-    pub(crate) fn start_bfd(&mut self, config: &Config) -> Result<watch::Receiver<Vec<CheckResult>>> {
-        if config.bfds.is_empty() {
-            return Ok(watch::channel(Vec::new()).1);
-        }
-        let speaker = Speaker::start(&config.bfds, self.event_log.clone())?;
-        Ok(self.speaker.insert(speaker).results())
-    }
-
-    /// Stops the BFD sessions.
-    pub(super) fn stop_bfd(&mut self) {
-        drop(self.speaker.take());
-    }
-
-    /// Returns the BFD sessions for `get health`.
-    pub(crate) fn sessions(&self) -> Vec<BfdStatus> {
-        self.speaker.as_ref().map(Speaker::statuses).unwrap_or_default()
-    }
-
-    /// Applies new states of the BFD sessions.
-    pub(crate) fn set_sessions(&mut self, results: Vec<CheckResult>) {
-        self.paths.set_sessions(results);
     }
 
     /// Returns the paths for `get backends`.

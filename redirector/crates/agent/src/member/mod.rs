@@ -449,9 +449,8 @@ impl Cluster {
         }
     }
 
-    /// Stops BFD, consensus and the connections to peers.
+    /// Stops consensus and the connections to peers.
     pub(super) async fn end(&mut self) {
-        self.liveness.stop_bfd();
         if let Some(consensus) = self.consensus.take() {
             consensus.end().await;
         }

@@ -15,7 +15,6 @@ use redirector_base::moment::Moment;
 use redirector_cluster::flow_sync::Counters;
 use redirector_config::ConfigVersion;
 use redirector_health::backend::checker::status::PathStatus;
-use redirector_health::bfd::BfdStatus;
 use redirector_health::shedding::shedder::LoadStatus;
 use redirector_node::shedding::metric::{AreaStatus, MetricStatus};
 use redirector_types::time::Time;
@@ -50,8 +49,6 @@ pub enum Status {
     Paths,
     /// Backends.
     Backends,
-    /// BFD sessions.
-    Bfd,
     /// Packet rates. There is no last known one.
     Rates,
     /// The health score and the load.
@@ -72,7 +69,7 @@ pub enum Status {
 
 impl Status {
     /// The parts of which a busy agent has a last known state.
-    pub(crate) const ALL: [Self; 13] = [
+    pub(crate) const ALL: [Self; 12] = [
         Self::Version,
         Self::Configuration,
         Self::Nodes,
@@ -80,7 +77,6 @@ impl Status {
         Self::Breakers,
         Self::Paths,
         Self::Backends,
-        Self::Bfd,
         Self::Health,
         Self::Services,
         Self::Failovers,
@@ -109,9 +105,6 @@ pub enum StatusResponse {
         paths: Vec<PathStatus>,
     },
     Backends(BackendsStatus),
-    Bfd {
-        sessions: Vec<BfdStatus>,
-    },
     Rates(RatesStatus),
     Health {
         health: HealthStatus,
@@ -184,7 +177,6 @@ status_part!(Counters, Replication { counters } => serde_json::from_value(counte
 status_part!(Vec<BreakerStatus>, Breakers { breakers } => breakers);
 status_part!(Vec<PathStatus>, Paths { paths } => paths);
 status_part!(BackendsStatus, Backends(backends) => backends);
-status_part!(Vec<BfdStatus>, Bfd { sessions } => sessions);
 status_part!(RatesStatus, Rates(rates) => rates);
 status_part!(HealthStatus, Health { health } => health);
 status_part!(ServicesStatus, Services(services) => services);

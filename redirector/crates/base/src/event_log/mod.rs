@@ -57,8 +57,6 @@ pub enum Kind {
     Peer,
     /// This node became syncing, active or isolated.
     Own,
-    /// A BFD session came up or went down.
-    Bfd,
     /// This node acquired or released a VIP.
     Takeover,
     /// This node's Raft role changed.

@@ -1,7 +1,7 @@
-//! UDP datagrams with what their IP header says: interface, destination and TTL. See cmsg(3).
+//! UDP datagrams with their local address, for an IPv6 or dual-stack socket that is bound to all addresses. See cmsg(3).
 
 use std::io::{self, IoSlice};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd as _};
 
 use socket2::{MsgHdr, SockAddr, SockRef};
@@ -10,7 +10,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes};
 use super::socket::enable;
 use crate::checked;
 
-/// Room for the control messages that [`report_arrivals`] asks for, in bytes.
+/// Room for the control message that [`report_arrivals`] asks for, in bytes.
 const CONTROL_BYTES: usize = 128;
 
 /// `struct cmsghdr`. The length includes it.
@@ -20,15 +20,6 @@ struct ControlHeader {
     length: usize,
     level: i32,
     kind: i32,
-}
-
-/// `struct in_pktinfo`.
-#[derive(FromBytes)]
-#[repr(C)]
-struct PacketInfo4 {
-    interface: u32,
-    _local: [u8; 4],
-    destination: [u8; 4],
 }
 
 /// `struct in6_pktinfo`.
@@ -46,25 +37,16 @@ pub struct Arrival {
     pub length: usize,
     /// The sender.
     pub source: SocketAddr,
-    /// The address that it was sent to; unspecified if unknown.
-    pub destination: IpAddr,
-    /// Index of the receiving interface; 0 if unknown.
-    pub interface: u32,
-    /// TTL or hop limit; 0 if unknown.
-    pub ttl: u8,
+    /// The address that it was sent to.
+    pub destination: Ipv6Addr,
 }
 
-/// Makes the kernel report all fields of an [`Arrival`].
+/// Makes the kernel report the destination of each [`Arrival`].
 ///
 /// # Errors
-/// The descriptor is not an IP socket.
+/// The descriptor is not an IPv6 socket.
 pub fn report_arrivals(socket: impl AsFd) -> io::Result<()> {
-    let (level, options) = if SockRef::from(&socket).local_addr()?.is_ipv6() {
-        (libc::IPPROTO_IPV6, [libc::IPV6_RECVPKTINFO, libc::IPV6_RECVHOPLIMIT])
-    } else {
-        (libc::IPPROTO_IP, [libc::IP_PKTINFO, libc::IP_RECVTTL])
-    };
-    options.into_iter().try_for_each(|option| enable(&socket, level, option))
+    enable(&socket, libc::IPPROTO_IPV6, libc::IPV6_RECVPKTINFO)
 }
 
 /// Receives a datagram, cut to the length of the buffer. It allocates nothing.
@@ -91,35 +73,15 @@ pub fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<Arrival> {
         })
     }?;
     let source = source.as_socket().ok_or(io::ErrorKind::InvalidData)?;
-    let mut arrival = Arrival { length, source, destination: Ipv4Addr::UNSPECIFIED.into(), interface: 0, ttl: 0 };
-    let mut messages = control.get(..control_length).unwrap_or_default();
-    while let Some(rest) = read_control_message(messages, &mut arrival) {
-        messages = rest;
-    }
-    Ok(arrival)
+    let destination = control.get(..control_length).and_then(read_destination).ok_or(io::ErrorKind::InvalidData)?;
+    Ok(Arrival { length, source, destination })
 }
 
-/// Copies the content of the first control message to `arrival`. Returns the other messages.
-fn read_control_message<'a>(messages: &'a [u8], arrival: &mut Arrival) -> Option<&'a [u8]> {
-    let (header, _) = ControlHeader::read_from_prefix(messages).ok()?;
-    let data = messages.get(size_of::<ControlHeader>()..header.length)?;
-    match (header.level, header.kind) {
-        (libc::IPPROTO_IP, libc::IP_PKTINFO) => {
-            let info = PacketInfo4::read_from_bytes(data).ok()?;
-            arrival.destination = info.destination.into();
-            arrival.interface = info.interface;
-        }
-        (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO) => {
-            let info = PacketInfo6::read_from_bytes(data).ok()?;
-            arrival.destination = info.address.into();
-            arrival.interface = info.interface;
-        }
-        (libc::IPPROTO_IP, libc::IP_TTL) | (libc::IPPROTO_IPV6, libc::IPV6_HOPLIMIT) => {
-            arrival.ttl = i32::read_from_bytes(data).ok()? as u8;
-        }
-        _ => {}
-    }
-    messages.get(header.length.next_multiple_of(size_of::<usize>())..)
+/// Reads the control message that [`report_arrivals`] asks for.
+fn read_destination(message: &[u8]) -> Option<Ipv6Addr> {
+    let (header, data) = ControlHeader::read_from_prefix(message).ok()?;
+    let (info, _) = PacketInfo6::read_from_prefix(data).ok()?;
+    (header.level == libc::IPPROTO_IPV6 && header.kind == libc::IPV6_PKTINFO).then(|| info.address.into())
 }
 
 /// Sends a datagram from one of this host's addresses, over an IPv6 socket. Routes select the interface.
@@ -138,45 +100,26 @@ pub fn send_from(socket: &UdpSocket, bytes: &[u8], source: Ipv6Addr, to: SocketA
 
 #[cfg(test)]
 mod tests {
+    use std::net::{IpAddr, Ipv4Addr};
     use std::time::Duration;
 
     use super::*;
-    use crate::net::interface;
 
     fn bind(address: IpAddr) -> UdpSocket {
         let socket = UdpSocket::bind((address, 0)).unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-        report_arrivals(&socket).unwrap();
         socket
-    }
-
-    #[test]
-    fn arrival_has_the_fields_of_the_ip_header() {
-        for address in [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()] {
-            let client = bind(address);
-            let server = bind(address);
-            match address {
-                IpAddr::V4(_) => client.set_ttl(77).unwrap(),
-                IpAddr::V6(_) => SockRef::from(&client).set_unicast_hops_v6(77).unwrap(),
-            }
-            client.send_to(b"too long", server.local_addr().unwrap()).unwrap();
-            let mut buffer = [0; 3];
-            let source = client.local_addr().unwrap();
-            let interface = interface::index("lo").unwrap();
-            let expected = Arrival { length: 3, source, destination: address, interface, ttl: 77 };
-            assert_eq!((receive(&server, &mut buffer).unwrap(), &buffer), (expected, b"too"));
-        }
     }
 
     #[test]
     fn reply_comes_from_the_address_that_was_asked() {
         let client = bind(Ipv4Addr::LOCALHOST.into());
         let server = bind(Ipv6Addr::UNSPECIFIED.into());
+        report_arrivals(&server).unwrap();
         let asked = SocketAddr::from(([127, 0, 0, 9], server.local_addr().unwrap().port()));
         client.send_to(b"?", asked).unwrap();
         let arrival = receive(&server, &mut [0]).unwrap();
-        let IpAddr::V6(own) = arrival.destination else { panic!("{arrival:?}") };
-        send_from(&server, b"!", own, arrival.source).unwrap();
+        send_from(&server, b"!", arrival.destination, arrival.source).unwrap();
         assert_eq!(client.recv_from(&mut [0]).unwrap(), (1, asked));
     }
 }

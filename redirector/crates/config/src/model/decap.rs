@@ -36,7 +36,6 @@ pub(crate) fn decap_alone(root: &mut Reader<'_>) -> DecapConfig {
         "shedding",
         "health",
         "interface",
-        "bfd",
         "hook",
         "member",
         "witness",

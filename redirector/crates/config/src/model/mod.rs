@@ -1,6 +1,5 @@
 //! The types of a configuration, with their defaults.
 
-pub(crate) mod bfd;
 pub(crate) mod canary;
 pub(crate) mod checks;
 pub(crate) mod decap;

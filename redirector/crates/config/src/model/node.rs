@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::text_form;
 use crate::{
-    BfdConfig, DecapConfig, HealthConfig, HeartbeatTiming, HookConfig, InterfaceName, Key, PoolConfig, Protocol,
-    Scheduler, ServiceConfig, SheddingConfig, VipConfig,
+    DecapConfig, HealthConfig, HeartbeatTiming, HookConfig, InterfaceName, Key, PoolConfig, Protocol, Scheduler,
+    ServiceConfig, SheddingConfig, VipConfig,
 };
 
 /// Time limit for the confirmation of a version. An operator needs some seconds to look at the result.
@@ -44,9 +44,6 @@ pub struct Config {
     /// Interfaces on which XDP receives packets.
     #[serde(rename = "interface")]
     pub interfaces: Vec<InterfaceConfig>,
-    /// BFD sessions with routers.
-    #[serde(rename = "bfd")]
-    pub bfds: Vec<BfdConfig>,
     /// Programs and URLs that learn of changes.
     #[serde(rename = "hook")]
     pub hooks: Vec<HookConfig>,

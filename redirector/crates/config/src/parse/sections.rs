@@ -14,7 +14,7 @@ use super::pools::pool;
 use super::reader::{Item, Reader};
 use super::values::{InvalidValue, NOWHERE};
 use super::{listener, members, values, vips};
-use crate::model::{bfd, canary, decap, hook, host, probe};
+use crate::model::{canary, decap, hook, host, probe};
 use crate::named_file::read_regular;
 use crate::*;
 
@@ -49,7 +49,6 @@ pub(crate) fn config(root: &mut Reader<'_>, beside: Option<&Path>, running: Opti
         replication: root.table("replication").map_or_else(ReplicationConfig::default, replication),
         shedding: root.table("shedding").map_or_else(SheddingConfig::default, host::shedding),
         health: root.table("health").map_or_else(HealthConfig::default, host::health),
-        bfds: root.tables("bfd").into_iter().map(bfd::bfd).collect(),
         hooks: root.tables("hook").into_iter().map(hook::hook).collect(),
         members: Vec::new(),
         witnesses: Vec::new(),

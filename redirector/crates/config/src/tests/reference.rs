@@ -31,9 +31,6 @@ const REQUIRED: &str = r#"
 [health]
 [[interface]]
 name = "eth0"
-[[bfd]]
-peer = "192.0.2.254"
-interface = "eth0"
 [[hook]]
 name = "pager"
 url = "https://example.org/"

@@ -75,7 +75,6 @@ enum Owner<'a> {
     Backend(&'a PoolConfig, &'a BackendConfig),
     Node(&'a str),
     Witness(&'a str),
-    BfdNeighbour,
 }
 
 impl fmt::Display for Owner<'_> {
@@ -84,7 +83,6 @@ impl fmt::Display for Owner<'_> {
             Self::Backend(pool, backend) => write!(f, "backend {}/{}", pool.name, backend.name),
             Self::Node(name) => write!(f, "node {name}"),
             Self::Witness(name) => write!(f, "witness {name}"),
-            Self::BfdNeighbour => f.write_str("a BFD neighbour"),
         }
     }
 }
@@ -123,7 +121,6 @@ fn addresses(config: &Config) -> BTreeMap<IpAddr, Reserved<'_>> {
             add(backend.address, owner, false);
         }
     }
-    config.bfds.iter().for_each(|bfd| add(bfd.peer, Owner::BfdNeighbour, false));
     for member in &config.members {
         let owner = Owner::Node(&member.name);
         add(member.next_hop, owner, true);

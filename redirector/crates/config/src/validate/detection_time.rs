@@ -40,7 +40,7 @@ fn detection_time(pool: &PoolConfig, least: Duration) -> String {
         (Some(service), Some((kind, span))) => format!("{service}, a failed {kind} probe after {span}"),
         (Some(service), None) => service,
         (None, Some((kind, span))) => format!("a dead backend is noticed by its {kind} probe after {span}"),
-        (None, None) => "only heartbeats, BFD and lost carriers tell that a backend is dead".to_owned(),
+        (None, None) => "only heartbeats and lost carriers tell that a backend is dead".to_owned(),
     }
 }
 
@@ -88,7 +88,7 @@ mod tests {
                 "pool slow: a dead backend is noticed after 0.3s to 2.3s",
                 "pool app: a dead backend is noticed after 0.4s to 1.0s, a failed http probe after 4.6s to 7.6s",
                 "pool old: a dead backend is noticed by its icmp probe after 4.6s to 7.6s",
-                "pool dark: only heartbeats, BFD and lost carriers tell that a backend is dead",
+                "pool dark: only heartbeats and lost carriers tell that a backend is dead",
             ]
         );
     }

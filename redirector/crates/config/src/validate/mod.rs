@@ -36,7 +36,6 @@ pub(super) fn check(config: &Config, notes: &DiagnosticCollector) {
     if !config.is_witness() {
         interfaces(config, notes);
     }
-    sessions(config, notes);
     unique(
         notes,
         config.hooks.iter().map(|hook| &hook.name),
@@ -145,16 +144,6 @@ fn interfaces(config: &Config, notes: &DiagnosticCollector) {
             check(format_args!("vip[{i}].interface"), interface);
         }
     }
-}
-
-/// Reports equal BFD sessions: an incoming packet would match both.
-fn sessions(config: &Config, notes: &DiagnosticCollector) {
-    let fix = "keep one of the two: each session needs its own peer, or its own interface to it";
-    let known = config.bfds.iter().map(|bfd| match &bfd.interface {
-        Some(interface) => format!("{} on {interface}", bfd.peer),
-        None => format!("{} (multihop)", bfd.peer),
-    });
-    unique(notes, known, |i| format!("bfd[{i}].peer"), fix);
 }
 
 fn members(config: &Config, notes: &DiagnosticCollector) {

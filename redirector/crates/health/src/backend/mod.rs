@@ -1,4 +1,4 @@
-//! Path and backend health: decides which paths and backends are used, from heartbeats, probes, BFD and passive checks.
+//! Path and backend health: decides which paths and backends are used, from heartbeats, probes and passive checks.
 //!
 //! ```text
 //! sender ─ heartbeats ─► ends of paths ─ replies ─► own XDP ─► MONITOR_RX ─► kernel timer ─► PATH_ALIVE ─► packets

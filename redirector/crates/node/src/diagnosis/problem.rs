@@ -58,7 +58,6 @@ kinds! {
     LocalCheckFails "local-check-fails" "A node cannot hold a floating VIP, since its local check fails.";
     VipConflict "vip-conflict" "A host outside the cluster answers ARP or ND for a VIP.";
     VipNotHeld "vip-not-held" "No node answers ARP or ND for a VIP.";
-    BfdDown "bfd-down" "A BFD session with a router is not up.";
     NotAMember "not-a-member" "A node takes no part in the cluster.";
     NodeRemoved "node-removed" "A node was removed from the cluster, and its agent still runs.";
     NoCluster "no-cluster" "No cluster was created yet.";

@@ -35,7 +35,7 @@ pub struct CheckedPath<P, T> {
     probe_uses_path: bool,
     /// Whether the probe uses UDP, where only the application responds, and not its host.
     has_udp_probe: bool,
-    /// Whether it has heartbeats or a BFD session, whose changes nothing announces.
+    /// Whether it has heartbeats, whose changes nothing announces.
     needs_polling: bool,
     /// The results of L4 checks and probe at the last observation.
     pub(super) seen_results: [CheckResult; 2],
@@ -68,7 +68,7 @@ impl<P: SharedProbe, T> CheckedPath<P, T> {
         self.has_udp_probe = watched.probe.as_ref().is_some_and(|target| {
             matches!(target.probe.request, ProbeKind::Udp { .. } | ProbeKind::Dns { .. } | ProbeKind::Sip { .. })
         });
-        self.needs_polling = has_monitor || watched.session.is_some();
+        self.needs_polling = has_monitor;
     }
 
     /// Returns whether all L4 checks of its host time out.

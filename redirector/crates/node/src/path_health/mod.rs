@@ -4,7 +4,7 @@
 //! L4 checks ─► host_check ─► service_results ─┐
 //! probes ─► rise_fall ────────────────────────┤
 //! TCP counters ─► passive ────────────────────┼─► path_state ─► path_set ─► backends ─► overlay of the tables
-//! heartbeats, BFD ────────────────────────────┘
+//! heartbeats ─────────────────────────────────┘
 //! ```
 //!
 //! The kernel timer suspects a path without the agent; see [`redirector_ebpf::path_liveness`]. Only the agent marks a

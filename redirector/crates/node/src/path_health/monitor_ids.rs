@@ -129,7 +129,6 @@ mod tests {
             services: None,
             probe: None,
             passive: PassiveCheckMode::Off,
-            session: None,
         };
         for (one, other, right) in [
             (heartbeats(10, 3), heartbeats(100, 2), heartbeats(10, 3)),

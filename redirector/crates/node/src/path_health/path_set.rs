@@ -31,8 +31,6 @@ pub struct PathSignals {
     pub streak: Option<u32>,
     /// Whether enough heartbeats in a row timed out to suspect it.
     pub is_timed_out: bool,
-    /// The state of its BFD session.
-    pub session: CheckResult,
     /// Whether the passive check keeps it out.
     pub is_ejected: bool,
     /// Whether its backend has several paths and none of them is used.
@@ -100,7 +98,7 @@ impl<P: SharedProbe, T> PathSet<P, T> {
         self.classify_paths();
     }
 
-    /// Makes the next step look at all paths, since a carrier, a BFD session or a passive check has changed.
+    /// Makes the next step look at all paths, since a carrier or a passive check has changed.
     pub fn schedule_full_pass(&mut self) {
         self.needs_full_pass = true;
     }
@@ -260,7 +258,6 @@ fn observation<P: SharedProbe, T>(path: &CheckedPath<P, T>, signals: PathSignals
         services: path.services.result(),
         is_host_unreachable: path.is_host_unreachable(),
         probes: path.probe_result(),
-        session: signals.session,
         flows: if signals.is_ejected { CheckResult::Unhealthy } else { CheckResult::Unknown },
         is_needed: signals.is_needed,
     }

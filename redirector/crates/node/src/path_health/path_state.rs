@@ -53,8 +53,6 @@ pub struct Observation {
     pub is_host_unreachable: bool,
     /// The result of its probe.
     pub probes: CheckResult,
-    /// The state of the BFD session with its next hop or end.
-    pub session: CheckResult,
     /// The result of the passive check.
     pub flows: CheckResult,
     /// Whether its backend has several paths and none of them is used.
@@ -179,13 +177,10 @@ impl PathStateMachine {
         let checks = [
             (PathFault::ServiceFails, seen.services),
             (PathFault::ProbesFail, seen.probes),
-            (PathFault::SessionDown, seen.session),
             (PathFault::PassiveCheckFails, seen.flows),
         ];
-        let failed = checks.into_iter().find(|&(fault, result)| match result {
+        let failed = checks.into_iter().find(|&(_, result)| match result {
             CheckResult::Unhealthy => true,
-            // A BFD session may never come up, so it holds only a path that it has taken out itself.
-            CheckResult::Pending if fault == PathFault::SessionDown => self.is_out_for(fault),
             CheckResult::Pending => !self.admitted,
             CheckResult::Unknown | CheckResult::Healthy => false,
         });
@@ -215,7 +210,7 @@ impl PathStateMachine {
 
 /// Whether anything replies on the path.
 fn has_replied(seen: &Observation) -> bool {
-    seen.streak.is_some() || [seen.services, seen.probes, seen.session].contains(&CheckResult::Healthy)
+    seen.streak.is_some() || [seen.services, seen.probes].contains(&CheckResult::Healthy)
 }
 
 #[cfg(test)]
@@ -232,13 +227,12 @@ mod tests {
         services: CheckResult::Unknown,
         is_host_unreachable: false,
         probes: CheckResult::Unknown,
-        session: CheckResult::Unknown,
         flows: CheckResult::Unknown,
         is_needed: false,
     };
     const LATE: Observation = Observation { streak: Some(0), ..GOOD };
     const OFF: Observation = Observation { on: false, is_timed_out: true, ..LATE };
-    const KINDS: [(&str, Observation); 12] = [
+    const KINDS: [(&str, Observation); 11] = [
         ("nothing known", Observation { streak: None, ..GOOD }),
         ("answers", GOOD),
         ("answers not yet in a row", Observation { streak: Some(2), ..GOOD }),
@@ -249,7 +243,6 @@ mod tests {
         ("no carrier", Observation { on: false, carrier: false, ..GOOD }),
         ("a service fails", Observation { services: CheckResult::Unhealthy, ..GOOD }),
         ("probes fail", Observation { probes: CheckResult::Unhealthy, ..GOOD }),
-        ("session down", Observation { session: CheckResult::Unhealthy, ..GOOD }),
         ("passive check fails", Observation { flows: CheckResult::Unhealthy, ..GOOD }),
     ];
 
@@ -324,15 +317,15 @@ mod tests {
             assert_eq!(PathFault::from_number(fault as u64), Some(fault));
         }
         assert_eq!([0, PathFault::ALL.len() as u64 + 1].map(PathFault::from_number), [None; 2]);
-        for why in [None, Some(PathFault::SessionDown)] {
+        for why in [None, Some(PathFault::ProbesFail)] {
             let mut path = PathStateMachine::new(T);
             path.adopt_down(T, &RULES, why);
             assert!(!path.admitted && path.state == PathState::Suspect && path.why.is_some());
-            assert_eq!(path.is_out_for(PathFault::SessionDown), why.is_some());
+            assert_eq!(path.is_out_for(PathFault::ProbesFail), why.is_some());
             assert_eq!(path.observe(T, &RULES, &GOOD), None, "the hold-down applies");
             assert_eq!(path.observe(T + RULES.hold_down, &RULES, &LATE), None, "it must reply first");
             assert_eq!(path.observe(T + RULES.hold_down, &RULES, &GOOD), Some(PathAction::MarkAlive));
-            assert!(!path.is_out_for(PathFault::SessionDown));
+            assert!(!path.is_out_for(PathFault::ProbesFail));
         }
     }
 

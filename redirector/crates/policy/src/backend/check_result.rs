@@ -30,9 +30,6 @@ pub enum PathFault {
     /// The probe fails.
     #[error("its probes fail")]
     ProbesFail,
-    /// The BFD session went down.
-    #[error("its BFD session is down")]
-    SessionDown,
     /// The passive check fails.
     #[error("its passive check fails")]
     PassiveCheckFails,
@@ -49,11 +46,10 @@ pub enum PathFault {
 
 impl PathFault {
     /// All faults.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 7] = [
         Self::Unreachable,
         Self::NoCarrier,
         Self::ProbesFail,
-        Self::SessionDown,
         Self::PassiveCheckFails,
         Self::ServiceFails,
         Self::DownBefore,

@@ -12,7 +12,7 @@ use super::check_result::PathFault;
 pub enum DownCause {
     /// A check got an unexpected response, or only a probe times out. Established flows may still work.
     Unhealthy,
-    /// Its heartbeats or its BFD session have timed out, but the last check through its path succeeded. Either the host
+    /// Its heartbeats have timed out, but the last check through its path succeeded. Either the host
     /// is dead, or only their responder has stopped.
     Uncertain,
     /// Its host is alive and refuses connections or datagrams: the application has ended.
@@ -31,7 +31,7 @@ impl DownCause {
             (None | Some(PathFault::ProbesFail | PathFault::ServiceFails | PathFault::HostUnreachable), None) => {
                 Self::Unhealthy
             }
-            (Some(PathFault::Unreachable | PathFault::SessionDown), None) if is_usable => Self::Uncertain,
+            (Some(PathFault::Unreachable), None) if is_usable => Self::Uncertain,
             (Some(_), None) => Self::Unreachable,
         }
     }

@@ -107,8 +107,6 @@ pub struct PathChecks {
     pub probe: Option<Target>,
     /// What the passive check does when flows on the path fail.
     pub passive: PassiveCheckMode,
-    /// The BFD session that the path follows, as its index in the configuration.
-    pub session: Option<usize>,
 }
 
 /// The desired state of a pool.

@@ -6,9 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_config::{
-    BackendConfig, BackendState, BfdConfig, ClusterConfig, Config, HeartbeatTiming, L4CheckTiming, MapSizesConfig,
-    MemberConfig, Mode, NamedObjects, NodeConfig, PathConfig, PoolConfig, ProbeConfig, ProbeKind, Protocol, Renames,
-    ServiceConfig,
+    BackendConfig, BackendState, ClusterConfig, Config, HeartbeatTiming, L4CheckTiming, MapSizesConfig, MemberConfig,
+    Mode, NamedObjects, NodeConfig, PathConfig, PoolConfig, ProbeConfig, ProbeKind, Protocol, Renames, ServiceConfig,
 };
 use redirector_ebpf::abi::{GUE_PORT, PATHS};
 use redirector_ebpf::tables::names::kind as named;
@@ -128,7 +127,6 @@ struct SharedInput {
     cluster: ClusterConfig,
     map_sizes: MapSizesConfig,
     heartbeat: HeartbeatTiming,
-    bfds: Vec<BfdConfig>,
     members: Vec<MemberConfig>,
     routed_sources: Vec<IpAddr>,
     interfaces: Vec<XdpInterface>,
@@ -181,7 +179,6 @@ impl DesiredTables {
             cluster: config.cluster.clone(),
             map_sizes: config.map_sizes.clone(),
             heartbeat: config.liveness.heartbeat,
-            bfds: config.bfds.clone(),
             members: config.members.clone(),
             routed_sources: routed_sources(config),
             interfaces: self.interfaces.clone(),
@@ -374,10 +371,6 @@ impl DesiredTables {
         links: &Links,
     ) -> PathChecks {
         let target = far_end(path_entry, next_hop);
-        let session = |bfd: &BfdConfig| match &bfd.interface {
-            Some(over) => bfd.peer == next_hop && over == interface,
-            None => bfd.peer == target,
-        };
         let monitor = |source| PathMonitor { path: Path { mtu: 0, ..*path_entry }, source, target };
         let sends_heartbeats =
             config.cluster.path_heartbeat_key.is_some() && !path_entry.ends_on_node() && interface != XDP_END;
@@ -387,7 +380,6 @@ impl DesiredTables {
             probe: self.probe_target(config, probe, path_entry, (interface, next_hop), checks.vips.as_deref(), links),
             services: self.l4_checks(config, pool, path_entry, (interface, next_hop), &checks.services, links),
             passive: pool.health.passive_check,
-            session: config.bfds.iter().position(session),
         }
     }
 

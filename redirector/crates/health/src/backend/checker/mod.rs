@@ -27,7 +27,7 @@ use redirector_node::path_health::monitor_ids;
 use redirector_node::path_health::passive::TICK;
 use redirector_node::path_health::path_set::PathSet;
 use redirector_node::path_health::path_state::{PathState, RecoveryPolicy};
-use redirector_policy::backend::check_result::{CheckResult, PathFault};
+use redirector_policy::backend::check_result::PathFault;
 use redirector_policy::backend::findings::CheckResults;
 use redirector_policy::backend::{BackendId, BackendPolicy};
 use redirector_tables::desired::{DesiredTables, PathMonitor};
@@ -59,8 +59,6 @@ pub struct Paths {
     prober: Prober,
     l4_checker: L4Checker,
     breakers: Breakers,
-    /// State of the BFD sessions, in the order of the configuration.
-    sessions: Vec<CheckResult>,
     monitor_config: PathMonitorConfig,
     /// Time of the last passive check.
     checked_at: Time,
@@ -92,7 +90,6 @@ impl Paths {
             prober: Prober::new(directory),
             l4_checker: L4Checker::new(directory),
             breakers: breakers.clone(),
-            sessions: Vec::new(),
             monitor_config: PathMonitorConfig::default(),
             checked_at: Time::ZERO,
             checked: CheckedPaths::default(),
@@ -164,8 +161,6 @@ impl Paths {
                         alive_epoch: 0,
                         monitor,
                         interface: row.interface,
-                        session: None,
-                        session_has_reported: false,
                         flows,
                     };
                     let mut monitored = MonitoredPath::new(tracking, clock);
@@ -176,7 +171,6 @@ impl Paths {
             monitored.configure(id, BackendId(path_rank.0), desired, monitor.is_some());
             monitored.services = checked.remove(&id).unwrap_or_default();
             monitored.probed = probed.get(&id).cloned();
-            monitored.tracking.session = watched.session;
             self.maps.set_tracked_path(monitored.tracking.row, tracked_path(id, &monitored, &self.without_carrier));
             self.states.paths.insert(id, monitored);
         }
@@ -269,24 +263,11 @@ impl Paths {
         }
     }
 
-    /// Applies new states of the BFD sessions at once.
-    pub fn set_sessions(&mut self, check_results: Vec<CheckResult>) {
-        self.sessions = check_results;
-        for monitored in self.states.paths.values_mut() {
-            let check_result = monitored.tracking.session.and_then(|at| self.sessions.get(at));
-            monitored.tracking.session_has_reported |=
-                check_result.is_some_and(|check_result| *check_result != CheckResult::Unknown);
-        }
-        self.states.schedule_full_pass();
-        self.step();
-    }
-
     /// Updates the state of the paths and their alive bits.
     pub fn step(&mut self) {
         let clock = Time::now();
         self.run_passive_checks(clock);
-        let mut host =
-            KernelPaths { maps: &self.maps, without_carrier: &self.without_carrier, sessions: &self.sessions };
+        let mut host = KernelPaths { maps: &self.maps, without_carrier: &self.without_carrier };
         self.states.step(&mut host, probe::changes(), clock);
     }
 

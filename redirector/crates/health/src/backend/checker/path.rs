@@ -1,4 +1,4 @@
-//! The agent's side of a path: its row in the timer's list, its heartbeats, its BFD session and its passive check.
+//! The agent's side of a path: its row in the timer's list, its heartbeats and its passive check.
 
 use redirector_dataplane::maps::paths::PathMaps;
 use redirector_ebpf::tables::names::kind;
@@ -6,7 +6,7 @@ use redirector_ebpf::tables::path_monitor::{NO_MONITOR, TrackedPath};
 use redirector_node::path_health::checked_path::CheckedPath;
 use redirector_node::path_health::path_set::{PathChange, PathHost, PathSignals};
 use redirector_node::path_health::path_state::{PathAction, PathState};
-use redirector_policy::backend::check_result::{CheckResult, PathFault};
+use redirector_policy::backend::check_result::PathFault;
 use redirector_tables::desired::DesiredTables;
 use redirector_types::time::Time;
 
@@ -24,28 +24,13 @@ pub(super) struct Tracking {
     pub(super) alive_epoch: u32,
     pub(super) monitor: Option<u16>,
     pub(super) interface: u8,
-    pub(super) session: Option<usize>,
-    /// Whether the BFD session has reported a state since the agent started.
-    pub(super) session_has_reported: bool,
     pub(super) flows: Flows,
-}
-
-impl Tracking {
-    /// Returns the result of its BFD session, given those of all sessions.
-    fn session(&self, results: &[CheckResult]) -> CheckResult {
-        let Some(session) = self.session else { return CheckResult::Unknown };
-        match results.get(session).copied().unwrap_or_default() {
-            CheckResult::Unknown if !self.session_has_reported => CheckResult::Pending,
-            result => result,
-        }
-    }
 }
 
 /// Connects the states of paths to the kernel's maps.
 pub(super) struct KernelPaths<'a> {
     pub(super) maps: &'a PathMaps,
     pub(super) without_carrier: &'a [u8],
-    pub(super) sessions: &'a [CheckResult],
 }
 
 impl PathHost<ProbeResults, Tracking> for KernelPaths<'_> {
@@ -57,7 +42,6 @@ impl PathHost<ProbeResults, Tracking> for KernelPaths<'_> {
             has_monitor: path.monitor.is_some(),
             streak: path.monitor.and_then(|monitor| self.maps.streak(monitor, time)),
             is_timed_out: path.monitor.is_some_and(|monitor| self.maps.is_timed_out(monitor, time)),
-            session: path.session(self.sessions),
             is_ejected: path.flows.is_ejected(now, &is_used),
             is_needed: path.flows.has_no_other_path(&is_used),
         }
