@@ -115,18 +115,13 @@ fn flows_are_counted_and_end_at_the_timeout(cluster: &mut Cluster) -> Result<()>
     let ended = ending.finish();
     ensure!(ended.broken == 0 && on_b1(&ended) > 0, "{ended:#?}");
     // Each node notices the ends in a scan of its own, so the number falls in steps.
-    wait_until("the number falls as flows end, and an estimate is shown", || {
+    wait_until("the number falls as flows end", || {
         let drains = reset_drains(cluster, "n1")?;
-        Ok(flows_left(&drains) + on_b1(&ended) <= total
-            && drains.iter().any(|drain| drain.status.empty_in_ms > Some(0) && drain.status.flows > 0))
+        Ok(flows_left(&drains) + on_b1(&ended) <= total && drains.iter().any(|drain| drain.status.flows > 0))
     })?;
     let output = cluster.run_ok("n1", &["get", "backends", "-o", "wide"])?;
-    ensure!(output.contains("draining") && output.contains("left, the last ends in about"), "{output}");
-    ensure!(
-        drains(cluster, "n1")?
-            .iter()
-            .all(|drain| drain.status.timeout_in_ms.is_none() && drain.status.flows_left_at_timeout.is_none())
-    );
+    ensure!(output.contains("draining") && output.contains("flows left"), "{output}");
+    ensure!(drains(cluster, "n1")?.iter().all(|drain| drain.status.timeout_in_ms.is_none()));
     let left = flows_left(&reset_drains(cluster, "n1")?);
     println!("of {total} flows, {} ended and {left} are left", on_b1(&ended));
     wait_for_flows(cluster, left)?;
@@ -192,7 +187,7 @@ fn drain_command_waits_and_says_what_it_cannot_know(cluster: &Cluster) -> Result
     let error = cluster.run_err("n2", &["drain", "ipip-stateful-v4/b1", "--wait", "5s"])?;
     ensure!(error.contains("ipip-stateful-v4/b1 is not drained after 5s"), "{error}");
     let shown = cluster.run_ok("n1", &["get", "backends", "ipip-stateful-v4/b1"])?;
-    ensure!(shown.contains("EMPTY-IN") && shown.contains("NEXT-HOP") && !shown.contains("b2"), "{shown}");
+    ensure!(shown.contains("TIMEOUT-IN") && shown.contains("NEXT-HOP") && !shown.contains("b2"), "{shown}");
     let long = long.finish();
     ensure!(long.broken == 0 && on_b1(&long) > 0, "{long:#?}");
     let output = cluster.run_ok("n1", &["drain", "ipip-stateful-v4/b1", "--wait", "1m"])?;

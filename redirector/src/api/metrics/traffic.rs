@@ -117,9 +117,6 @@ pub(super) fn backends(out: &mut Encoder, backends: &[Backend]) -> fmt::Result {
     let drains = backends.iter().filter_map(|row| Some((row, row.health.as_ref()?.drain.as_ref()?)));
     let mut t = out.table(drains, ["pool", "backend"], |(row, _)| labels(row));
     t.gauge("drain_flows", "Flows left on a draining backend, on all nodes.", |(_, drain)| drain.flows)?;
-    t.gauge("drain_empty_seconds", "Estimated time until its last flow ends.", |(_, drain)| {
-        from_ms(drain.empty_in_ms)
-    })?;
     t.gauge("drain_timeout_seconds", "Time until its drain timeout.", |(_, drain)| from_ms(drain.timeout_in_ms))
 }
 

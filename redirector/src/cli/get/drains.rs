@@ -4,9 +4,8 @@ use crate::api::view::Drain;
 use crate::cli::output::{Row, cell, duration};
 
 impl Row for Drain {
-    const HEADER: &'static str =
-        "POOL DRAINING STATE FLOWS FLOWS-HERE UNREPORTED EMPTY-IN TIMEOUT-IN LEFT-AT-TIMEOUT ACTION";
-    const WIDE: &'static str = "FLOWS-HERE LEFT-AT-TIMEOUT";
+    const HEADER: &'static str = "POOL DRAINING STATE FLOWS FLOWS-HERE UNREPORTED TIMEOUT-IN ACTION";
+    const WIDE: &'static str = "FLOWS-HERE";
 
     fn cells(&self) -> Vec<String> {
         let status = &self.status;
@@ -18,9 +17,7 @@ impl Row for Drain {
             cell((status.flows > 0 || self.unreported.is_empty()).then_some(status.flows)),
             status.flows_here.to_string(),
             cell((!self.unreported.is_empty()).then(|| self.unreported.join(","))),
-            cell(status.empty_in_ms.map(duration)),
             cell(status.timeout_in_ms.map(duration)),
-            cell(status.flows_left_at_timeout),
             cell(status.action.as_ref()),
         ]
     }

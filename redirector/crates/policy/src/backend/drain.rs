@@ -1,4 +1,4 @@
-//! Progress of draining backends: flows left on this node and on all nodes, the estimated end, and the timeout.
+//! Progress of draining backends: flows left on this node and on all nodes, and the timeout.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 
 use super::catalog::PoolId;
 use super::catalog::{AdminState, BackendId, BackendName, BackendSpec, Catalog};
-use super::drain_estimate::DrainEstimator;
 use super::overlay::Overlay;
 use super::record::BackendPhase;
 use crate::event::{DrainState, Event};
@@ -39,14 +38,9 @@ pub struct DrainStatus {
     /// For how long idle connections that no node tracks may still show up, in ms. `None`: there can be none.
     #[serde(default)]
     pub untracked_for_ms: Option<u64>,
-    /// Estimated time until the last flow ends, in ms, from the last minutes. `None` if no flow has ended yet or the
-    /// backend has not been draining long enough.
-    pub empty_in_ms: Option<u64>,
     /// Time until the drain timeout, in ms. `None` without a timeout.
     pub timeout_in_ms: Option<u64>,
-    /// Estimated number of flows left at the timeout.
-    pub flows_left_at_timeout: Option<u64>,
-    /// What happens to these flows: `reset` or `rehash`.
+    /// What happens to the flows that are left then: `reset` or `rehash`.
     pub action: Option<String>,
     /// Whether the timeout is over.
     pub is_over: bool,
@@ -75,7 +69,8 @@ struct Drain {
     untracked_until: Option<Time>,
     /// Since when no flow was found.
     empty_since: Option<Time>,
-    estimator: DrainEstimator,
+    /// Flows on this node and on the peers that have reported a count.
+    flows: u64,
     unreported: Vec<NodeId>,
     /// The state of the last event.
     published: DrainState,
@@ -140,7 +135,7 @@ impl Drain {
             here: None,
             untracked_until: None,
             empty_since: None,
-            estimator: DrainEstimator::default(),
+            flows: 0,
             unreported: Vec::new(),
             published: DrainState::Draining,
         }
@@ -191,28 +186,20 @@ impl Drain {
 
         let has_none = sum == 0 && self.unreported.is_empty() && self.untracked_until.is_none();
         self.empty_since = has_none.then(|| self.empty_since.unwrap_or(now));
-        // A peer that starts to report would look like new flows and spoil the estimate.
-        if !self.unreported.is_empty() {
-            self.estimator = DrainEstimator::default();
-        }
-        self.estimator.note(sum, now);
+        self.flows = sum;
     }
 
     fn status(&self, now: Time) -> DrainStatus {
         let left = self.timeout.filter(|_| !self.is_over).map(|timeout| self.left(timeout, now));
-        let estimator = self.unreported.is_empty().then_some(&self.estimator);
-        let empty_in = estimator.and_then(DrainEstimator::time_to_empty);
         let untracked_for = self.untracked_until.map(|until| until - now);
         let action = if self.end_action == DownAction::Reset { "reset" } else { "rehash" };
         DrainStatus {
-            flows: self.estimator.flows().unwrap_or(0),
+            flows: self.flows,
             flows_here: self.here.unwrap_or(0),
             unreported_nodes: self.unreported.clone(),
             is_empty: self.is_empty(now),
             untracked_for_ms: untracked_for.map(millis),
-            empty_in_ms: empty_in.map(|time| millis(time.max(untracked_for.unwrap_or_default()))),
             timeout_in_ms: left.map(millis),
-            flows_left_at_timeout: left.and_then(|left| estimator?.left_after(left)),
             action: self.timeout.map(|_| action.to_owned()),
             is_over: self.is_over,
             is_out: self.admin == AdminState::Out,
@@ -282,15 +269,11 @@ impl DrainStatus {
         if !unreported.is_empty() {
             text += &format!(", not counting those of {}", unreported.join(", "));
         }
-        if let Some(ms) = self.empty_in_ms.filter(|_| self.flows > 0) {
-            text += &format!(", the last ends in about {}", about(ms));
-        }
         if let Some(ms) = self.untracked_for_ms {
             text += &format!("; idle connections that no node tracks may show up for another {}", about(ms));
         }
         if let Some(ms) = self.timeout_in_ms.filter(|_| !self.is_empty) {
-            let left = self.flows_left_at_timeout.map_or_else(|| "the rest".to_owned(), |left| format!("about {left}"));
-            text += &format!("; {left} will be {end_action} in {}", about(ms));
+            text += &format!("; the rest will be {end_action} in {}", about(ms));
         }
         text
     }

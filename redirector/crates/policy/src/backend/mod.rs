@@ -13,7 +13,6 @@ pub mod check_result;
 mod decision;
 pub mod down_cause;
 pub mod drain;
-mod drain_estimate;
 pub mod findings;
 mod input;
 pub mod overlay;
