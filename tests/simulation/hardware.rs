@@ -27,9 +27,6 @@ impl Hardware {
     }
 
     pub(crate) fn metrics(&self) -> Vec<MetricValue> {
-        self.bad_metrics
-            .iter()
-            .map(|&metric| MetricValue { metric, value: metric.bad, details: String::new() })
-            .collect()
+        self.bad_metrics.iter().map(|&metric| MetricValue { metric, value: metric.bad }).collect()
     }
 }

@@ -29,11 +29,10 @@ fn traffic_takes_the_first_fabric_that_works() -> Result<()> {
 #[test]
 fn faulty_paths_are_reported_and_used_only_as_a_fallback() -> Result<()> {
     let cluster = start_without_agents("spoilt", &["l2", "ipip"])?;
-    verify_neighbours_often(&cluster, "n1")?;
     cluster.lab.start_agents()?;
     fallback_path_is_used_if_no_path_is_alive(&cluster)?;
     corrupt_heartbeats_fail_a_path_but_rare_losses_do_not(&cluster)?;
-    unresolved_next_hops_are_reported(&cluster)
+    network_metrics_are_measured(&cluster)
 }
 
 fn start_without_agents(name: &str, modes: &[&str]) -> Result<Cluster> {
@@ -282,49 +281,15 @@ fn fallback_path_is_used_if_no_path_is_alive(cluster: &Cluster) -> Result<()> {
     wait_for_ranks(cluster, &[1, 2, 3], "")
 }
 
-/// Unresolved next hops on fabric A must be reported, and reduce the node's network score.
-fn unresolved_next_hops_are_reported(cluster: &Cluster) -> Result<()> {
-    cluster.lab.cut(&Place::fabric(Between::A))?;
-    wait_until("n1 reports the unresolved next hops", || {
-        let (metric, health) = unresolved(cluster, "n1")?;
-        let details = metric["details"].to_string();
-        let network = health["areas"].as_array().and_then(|areas| areas.iter().find(|area| area["area"] == "network"));
-        let points = network.and_then(|network| network["points"].as_u64()).context("the network's points")?;
-        let is_named = details.contains(" on eth1") && !details.contains(" on eth2");
-        Ok(is_named && metric["severity"] == "poor" && (10..25).contains(&points))
-    })?;
-    let (counter, health) = unresolved(cluster, "n1")?;
-    println!("of {}: {}", health["score"], counter["details"]);
+fn network_metrics_are_measured(cluster: &Cluster) -> Result<()> {
+    let health: Json = cluster.lab.ask("n1", &["get", "health"])?;
     let value = |name: &str| {
         let counter = health["metrics"].as_array()?.iter().find(|counter| counter["name"] == name)?;
         counter["value"].as_f64()
     };
     ensure!(value("carrier-%") == Some(100.0) && value("xdp-attached-%") == Some(100.0), "{health:#}");
     ensure!(value("receive-drops-%").is_some(), "{health:#}");
-    cluster.lab.repair(&Place::fabric(Between::A))?;
-    wait_until("n1 resolves all next hops again", || Ok(unresolved(cluster, "n1")?.0["value"] == 0.0))
-}
-
-/// Makes a node's kernel verify its neighbours on fabric A every second instead of once a minute.
-fn verify_neighbours_often(cluster: &Cluster, node: &str) -> Result<()> {
-    let settings = [("base_reachable_time_ms", 1000), ("delay_first_probe_time", 1), ("interval_probe_time_ms", 500)];
-    cluster.lab.host(node)?.run(|| {
-        for family in ["ipv4", "ipv6"] {
-            for (key, value) in settings {
-                let path = format!("/proc/sys/net/{family}/neigh/{}/{key}", Between::A.interface());
-                fs::write(&path, value.to_string()).with_context(|| path.clone())?;
-            }
-        }
-        Ok(())
-    })?
-}
-
-/// Returns the metric for unresolved next hops, and the whole output of `get health`.
-fn unresolved(cluster: &Cluster, node: &str) -> Result<(Json, Json)> {
-    let health: Json = cluster.lab.ask(node, &["get", "health"])?;
-    let metrics = health["metrics"].as_array().context("metrics")?;
-    let metric = metrics.iter().find(|metric| metric["name"] == "next-hops-unresolved-%").context("next hops")?;
-    Ok((metric.clone(), health))
+    Ok(())
 }
 
 fn corrupt_heartbeats_fail_a_path_but_rare_losses_do_not(cluster: &Cluster) -> Result<()> {

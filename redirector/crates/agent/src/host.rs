@@ -105,7 +105,6 @@ impl HostHealth {
 
         if due.metrics {
             self.host.preferred_link_replies = preferred_link_replies();
-            self.host.next_hops = data_plane.unresolved_next_hops(config, now);
         }
         Measurement {
             load: if due.load { self.sample_load(data_plane, messaging, now) } else { None },

@@ -52,15 +52,13 @@ fn text(health: &HealthStatus) -> String {
         ("dropped log lines", health.dropped_log_lines.to_string()),
     ];
     pairs.extend(health.storage_failure.iter().map(|why| ("storage fails", why.clone())));
-    let details = health.metrics.iter().filter_map(|one| one.details.as_deref());
-    let details: String = details.map(|details| format!("\n{details}")).collect();
     let rows = health.metrics.iter().map(|one| {
         let numbers = [one.value.map_or_else(|| "fails".to_owned(), number), number(one.good), number(one.bad)];
         let head = [name(one.area), one.name.clone()].into_iter();
         head.chain(numbers).chain([name(one.severity), duration(one.state_age_ms)]).collect()
     });
     let table = text_table("AREA METRIC VALUE GOOD BAD SEVERITY AGE", rows.collect());
-    format!("{}\n{table}{details}", text_pairs(pairs))
+    format!("{}\n{table}", text_pairs(pairs))
 }
 
 /// The form for JSON and YAML.

@@ -30,7 +30,6 @@ use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::NodeSet;
 use redirector_ebpf::tables::names::kind;
 use redirector_health::backend::tickle::Tickler;
-use redirector_health::host::{Neighbours, Unresolved};
 use redirector_node::ownership::reconciler;
 use redirector_policy::backend::overlay::Overlay;
 use redirector_tables::desired;
@@ -69,8 +68,6 @@ pub(crate) struct DataPlane {
     checked: Mutex<Option<Checked>>,
     /// Directory of the pinned maps and programs.
     pub(crate) directory: PathBuf,
-    /// State of the next hops in the kernel's neighbour table.
-    neighbours: Neighbours,
     /// Next hops that the kernel does not keep resolved.
     refreshed_by_agent: Vec<NextHop>,
     /// Whether the kernel may have deleted its entries of next hops.
@@ -247,7 +244,6 @@ impl DataPlane {
             is_overlay_incomplete: false,
             checked: Mutex::default(),
             directory,
-            neighbours: Neighbours::default(),
             refreshed_by_agent,
             may_lack_next_hops: false,
             routes: route_watch,
@@ -502,29 +498,18 @@ impl DataPlane {
         if std::mem::take(&mut self.may_lack_next_hops) {
             self.refreshed_by_agent = next_hops::add_managed(self.desired.neighbours.values()).await;
         }
-        let time = Time::now();
-        next_hops::read(&mut self.maps, &self.desired, &mut self.neighbours, time).await;
+        next_hops::read(&mut self.maps, &self.desired).await;
     }
 
     /// Handles a changed entry of the neighbour table.
     pub(crate) fn neighbour(&mut self, neighbour: &Neighbour) {
         next_hops::write_mac(&mut self.maps, &self.desired, neighbour);
-        let index = neighbour.index;
-        let address = neighbour.address;
-        let time = Time::now();
-        self.neighbours.observe(index, address, Some(neighbour.state), time);
     }
 
     /// Handles a deleted entry of the neighbour table.
     pub(crate) fn neighbour_gone(&mut self, index: u32, address: IpAddr) {
         // The kernel has not resolved this next hop so far.
         self.may_lack_next_hops |= next_hops::is_permanent(&self.maps, &self.desired, index, address);
-        self.neighbours.observe(index, address, None, Time::now());
-    }
-
-    /// Returns the unresolved next hops, for the health score.
-    pub(crate) fn unresolved_next_hops(&self, config: &Config, time: Time) -> Unresolved {
-        self.neighbours.evaluate(&next_hops::for_health_score(config, &self.desired), time)
     }
 
     /// Checks an interface's program soon: after a change, the driver may no longer run it. Returns the interface's place

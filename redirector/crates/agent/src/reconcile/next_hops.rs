@@ -8,10 +8,8 @@ use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_base::netlink;
 use redirector_base::netlink::{Kept, Neighbour, NeighbourState};
-use redirector_config::Config;
 use redirector_dataplane::maps::{Maps, install};
 use redirector_ebpf::tables::path::PERMANENT;
-use redirector_health::host::{Hop, Neighbours};
 use redirector_tables::address::mac_word;
 use redirector_tables::desired::{DesiredTables, NextHop};
 use redirector_types::time::Time;
@@ -131,11 +129,9 @@ pub(super) async fn release(before: &BTreeMap<u32, NextHop>, now: &BTreeMap<u32,
 }
 
 /// Copies the MAC addresses of all next hops from the kernel's neighbour table.
-pub(crate) async fn read(maps: &mut Maps, desired: &DesiredTables, neighbours: &mut Neighbours, now: Time) {
+pub(crate) async fn read(maps: &mut Maps, desired: &DesiredTables) {
     let all = kernel_table().await;
     write_macs(maps, &desired.neighbours.iter().map(|(id, hop)| (*id, hop)).collect(), &all);
-    let hops = desired.neighbours.values().map(|hop| (hop.interface, hop.address));
-    neighbours.read(hops, all.iter(), now);
 }
 
 /// Returns the kernel's neighbour table.
@@ -144,23 +140,6 @@ async fn kernel_table() -> Vec<Neighbour> {
         tracing::error!(%error, "cannot read the kernel's neighbour table");
         Vec::new()
     })
-}
-
-/// Returns all next hops for the health score, and whether each is a cluster node.
-pub(crate) fn for_health_score(config: &Config, desired: &DesiredTables) -> Vec<Hop> {
-    let links = config.members.iter().flat_map(|member| member.links.iter().map(|link| link.address));
-    let members: BTreeSet<IpAddr> = config.members.iter().map(|member| member.address).chain(links).collect();
-    let hop = |hop: &NextHop| {
-        let name =
-            desired.host_interfaces.iter().find(|(_, link)| link.index == hop.interface).map(|(name, _)| &**name);
-        Hop {
-            interface: hop.interface,
-            name: name.unwrap_or("an interface that no longer exists").to_owned(),
-            address: hop.address,
-            is_peer: hop.peer.is_some() || members.contains(&hop.address),
-        }
-    };
-    desired.neighbours.values().map(hop).collect()
 }
 
 /// Returns whether the maps have the operator's MAC address for a next hop.

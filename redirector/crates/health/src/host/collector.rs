@@ -12,7 +12,6 @@ use redirector_node::shedding::metric::MetricValue;
 use redirector_node::shedding::thresholds::Metric;
 use redirector_types::time::Time;
 
-use super::neighbours::Unresolved;
 use super::receive_drops::ReceiveDrops;
 use super::storage::Storage;
 
@@ -23,8 +22,6 @@ pub struct Host {
     pub interfaces: usize,
     /// How many of them have a carrier, and how many have XDP attached in the configured mode; `None` if not yet known.
     pub links: Option<(usize, usize)>,
-    /// Next hops without a MAC address.
-    pub next_hops: Unresolved,
     /// Received packets by interface index; `None` if they were not counted since the last call.
     pub received: Option<BTreeMap<u32, Received>>,
     /// Packets that XDP dropped on purpose.
@@ -50,11 +47,7 @@ struct Collected {
 
 impl Collected {
     fn add(&mut self, metric: Metric, value: f64) {
-        self.add_with_details(metric, value, String::new());
-    }
-
-    fn add_with_details(&mut self, metric: Metric, value: f64, details: String) {
-        self.readings.push(MetricValue { metric, value, details });
+        self.readings.push(MetricValue { metric, value });
     }
 }
 
@@ -123,10 +116,6 @@ impl HostCollector {
         let (first, responding) = host.preferred_link_replies;
         if responding > 1 {
             collected.add(Metric::FIRST_LINK, share(first, responding));
-        }
-        let hops = &host.next_hops;
-        if hops.of > 0 {
-            collected.add_with_details(Metric::NEXT_HOPS, share(hops.own, hops.of), hops.details.clone());
         }
     }
 

@@ -5,11 +5,9 @@
 
 mod collector;
 pub mod interface_stats;
-mod neighbours;
 mod pinger;
 mod receive_drops;
 mod storage;
 
 pub use collector::{Host, HostCollector};
-pub use neighbours::{Hop, Neighbours, Unresolved};
 pub use pinger::Pinger;

@@ -108,11 +108,10 @@ impl Node {
 
     fn update_health(&mut self, values: Vec<MetricValue>, now: Time) {
         for (metric, value, severity) in self.metrics.observe(values, now) {
-            let details = self.metrics.details(metric);
             match severity {
                 Severity::Good => tracing::info!(metric, value, "health metric recovered"),
-                Severity::Poor => tracing::warn!(metric, value, details, "health metric is poor"),
-                Severity::Bad => tracing::error!(metric, value, details, "health metric is bad"),
+                Severity::Poor => tracing::warn!(metric, value, "health metric is poor"),
+                Severity::Bad => tracing::error!(metric, value, "health metric is bad"),
             }
         }
 

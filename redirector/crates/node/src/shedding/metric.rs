@@ -32,8 +32,6 @@ pub struct MetricValue {
     pub metric: Metric,
     /// The value, in the unit that ends the metric's name.
     pub value: f64,
-    /// Details, if the value alone does not explain the problem; else empty.
-    pub details: String,
 }
 
 impl MetricValue {
@@ -66,9 +64,6 @@ pub struct MetricStatus {
     pub bad: f64,
     pub severity: Severity,
     pub state_age_ms: u64,
-    /// Details, if the value alone does not explain the problem.
-    #[serde(default)]
-    pub details: Option<String>,
 }
 
 /// The status of an area, for display.
@@ -110,12 +105,6 @@ impl Metrics {
         changed
     }
 
-    /// The details of a metric; empty if there are none.
-    pub fn details(&self, name: &str) -> &str {
-        let reading = self.readings.values().find(|(reading, ..)| reading.metric.name == name);
-        reading.map_or("", |(reading, ..)| &reading.details)
-    }
-
     /// An area's points, 0 to 25: those of its worst metric. Metrics without a value do not count.
     pub(crate) fn points(&self, area: Area) -> u8 {
         let grades = self.readings.iter().filter(|((of, _), _)| *of == area).map(|(_, (reading, ..))| reading.grade());
@@ -143,7 +132,6 @@ impl Metrics {
             bad: reading.metric.bad,
             severity: *verdict,
             state_age_ms: (now - *since).as_millis() as u64,
-            details: Some(&reading.details).filter(|details| !details.is_empty()).cloned(),
         };
         self.readings.values().map(status).collect()
     }
@@ -160,7 +148,7 @@ mod tests {
 
     fn reading(area: Area, name: &'static str, value: f64, good: f64, bad: f64) -> MetricValue {
         let metric = Metric { is_vital: area == Area::Storage, ..Metric::new(area, name, good, bad) };
-        MetricValue { metric, value, details: String::new() }
+        MetricValue { metric, value }
     }
 
     #[test]

@@ -125,7 +125,7 @@ mod tests {
     #[test]
     fn single_bad_metric_lowers_the_share_but_not_to_zero() {
         for worst in Metric::ALL.into_iter().filter(|metric| !metric.is_vital) {
-            let reading = |metric: Metric, value| MetricValue { metric, value, details: String::new() };
+            let reading = |metric: Metric, value| MetricValue { metric, value };
             let healthy: Vec<MetricValue> =
                 Metric::ALL.into_iter().map(|metric| reading(metric, metric.good)).collect();
             let mut metrics = Metrics::default();

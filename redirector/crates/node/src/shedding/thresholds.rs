@@ -59,15 +59,13 @@ impl Metric {
     /// Peers that reply on their primary link. A node whose primary link is broken still looks alive over its other
     /// links, so it must give up its slots itself.
     pub const FIRST_LINK: Self = Self::new(Area::Network, "primary-link-replies-%", 50.0, 0.0).vital();
-    /// Next hops without a MAC address for which this node is at fault.
-    pub const NEXT_HOPS: Self = Self::new(Area::Network, "next-hops-unresolved-%", 0.0, 100.0);
     /// Duration of a durable write to the data directory.
     pub const FSYNC: Self = Self::new(Area::Storage, "fsync-ms", 500.0, 4000.0).vital();
     /// Free space of the data directory's file system.
     pub const SPACE: Self = Self::new(Area::Storage, "disk-free-%", 5.0, 0.0);
 
     /// All metrics.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 13] = [
         Self::STEAL,
         Self::SOFTIRQ,
         Self::BUSY,
@@ -79,7 +77,6 @@ impl Metric {
         Self::ATTACHED,
         Self::RECEIVE_DROPS,
         Self::FIRST_LINK,
-        Self::NEXT_HOPS,
         Self::FSYNC,
         Self::SPACE,
     ];
