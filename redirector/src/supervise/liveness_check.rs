@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use redirector_base::breaker::Breakers;
 use redirector_config::ProbeConfig;
 use redirector_health::backend::probe::{ProbeResults, Prober};
 use redirector_tables::desired::checks::Target;
@@ -49,7 +48,7 @@ impl LivenessCheck {
         // Only probes through a path need the maps.
         let mut prober = Prober::new(Path::new(""));
         let targets = [(0, Target::local(probe.clone(), false, CHECK_USER))].into();
-        let results = prober.configure(targets, &Breakers::default()).context("cannot start the probe")?;
+        let results = prober.configure(targets).context("cannot start the probe")?;
         let results = results.into_values().next().context("cannot start the probe")?;
         Ok(Self::Probe(Box::new(RunningProbe { _prober: prober, results, succeeded: 0, timeout })))
     }

@@ -156,14 +156,6 @@ fn paths_follow_their_probes() -> Result<()> {
         named == concerned && named > 0,
         "`why` shows the reason in {named} of {concerned} cases: {explanations:#?}"
     );
-    let opened = |log: &str| {
-        log.lines().filter(|line| line.contains("circuit breaker open for") && line.contains("http")).count()
-    };
-    // The breaker's later test calls fail without a log message.
-    let log = cluster.lab.process("n1-agent")?.log_tail();
-    ensure!(opened(&log) <= 1, "each failed test call is logged: {log}");
-    let breakers = cluster.run_ok("n1", &["get", "health", "-o", "wide"])?;
-    ensure!(breakers.contains("http probe of") && breakers.contains("port 8080 on eth0"), "{breakers}");
 
     let _one = HealthEndpoint::start(&cluster, "b1", &ANY)?;
     wait_for(&cluster, "the HTTP probe succeeds again", |_| false)?;

@@ -8,7 +8,7 @@ use lab::testbed::{Config, Topology};
 use redirector::api::view::ProblemKind;
 
 use crate::harness::backends::backends;
-use crate::harness::views::{wait_for_problem, wait_until_node_sees};
+use crate::harness::views::{paths, wait_for_problem, wait_until_node_sees};
 use crate::harness::{Cluster, output_text, wait_until};
 
 /// Exit status of `apply` if a committed version is not applied on all live nodes.
@@ -140,7 +140,10 @@ fn probe_of_a_vip_without_tun_is_reported_until_it_starts(cluster: &mut Cluster)
     let nodes = cluster.run_ok("n2", &["get", "nodes"])?;
     ensure!(nodes.contains("n2 stays at version ") && nodes.contains("/dev/net/tun"), "{nodes}");
     wait_for_problem(cluster, "n2", ProblemKind::ConfigNotApplied, "/dev/net/tun")?;
-    let has_probes = || Ok(cluster.run_ok("n2", &["get", "health"])?.contains("probe of VIPs"));
+    let has_probes = || {
+        let mut probes = paths(cluster, "n2")?.into_iter().filter_map(|path| path.health?.probe);
+        Ok(probes.any(|probe| probe.succeeded + probe.failed > 0))
+    };
     ensure!(!has_probes()?, "n2 probes without a device");
 
     let agent = restart_without_tun(cluster, "n2")?;

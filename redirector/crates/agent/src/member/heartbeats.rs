@@ -5,7 +5,6 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use redirector_base::boot::boot_id;
-use redirector_base::breaker::Breakers;
 use redirector_base::clock::{TimeExt as _, now};
 use redirector_base::event_log::EventLog;
 use redirector_config::{Config, Key};
@@ -65,12 +64,11 @@ impl Liveness {
         config: &Config,
         keys: &[Key],
         desired: &DesiredTables,
-        breakers: &Breakers,
         event_log: &EventLog,
     ) -> Result<(Self, LivenessController)> {
         let maps = LivenessMaps::open(directory)?;
         let sender = HeartbeatSender::start(directory)?;
-        let paths = Paths::open(directory, breakers)?;
+        let paths = Paths::open(directory)?;
         let mut liveness = Self {
             maps,
             sender,

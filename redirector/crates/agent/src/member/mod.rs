@@ -79,8 +79,7 @@ impl Cluster {
         let running = &config.running;
         let directory = &data_plane.directory;
         let keys = config.heartbeat_keys();
-        let (mut liveness, controller) =
-            Liveness::start(directory, running, &keys, &data_plane.desired, &host.breakers, event_log)?;
+        let (mut liveness, controller) = Liveness::start(directory, running, &keys, &data_plane.desired, event_log)?;
         data_plane.timer.start()?;
         let mut busy_port = None;
         let (mut messaging, problem) = match PeerMessaging::start(running, directory) {

@@ -94,7 +94,7 @@ impl Vips {
     pub(crate) fn start(config: &Config, breakers: &Breakers, event_log: EventLog) -> Result<Self> {
         let (changed, changes) = unbounded();
         let settings = VipSettings::of(config, &BTreeMap::new());
-        let mut local_checks = LocalChecks::new(&settings.pins, breakers);
+        let mut local_checks = LocalChecks::new(&settings.pins);
         let floating = local_checks.configure(config, &[]);
         let handle =
             thread::start(settings, FloatingSettings { groups: floating.clone(), moves: None }, event_log, changed)

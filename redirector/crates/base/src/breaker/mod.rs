@@ -1,5 +1,5 @@
-//! Circuit breakers. Every call to a dependency outside of this process passes one. A dependency that fails gets no
-//! calls for a while, and then one trial call at a time.
+//! Circuit breakers for what the agent depends on: the disk, the routing table and hooks. A dependency that fails
+//! gets no calls for a while, and then one trial call at a time.
 //!
 //! ```text
 //!            threshold of failures within the window

@@ -18,7 +18,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use last_resort::LastResorts;
-use redirector_base::breaker::Breakers;
 use redirector_base::error::with_causes;
 use redirector_base::net;
 use redirector_base::netlink::subnet::SubnetAddress;
@@ -167,13 +166,12 @@ pub(super) fn set_up_host(pins: &Path, groups: &[LocalGroup], held: &BTreeSet<Ip
 /// Runs the local checks of floating VIPs. Its thread starts with the first one.
 pub(super) struct LocalChecks {
     prober: Prober,
-    breakers: Breakers,
     last_resorts: LastResorts,
 }
 
 impl LocalChecks {
-    pub(super) fn new(pins: &Path, breakers: &Breakers) -> Self {
-        Self { prober: Prober::new(pins), breakers: breakers.clone(), last_resorts: LastResorts::default() }
+    pub(super) fn new(pins: &Path) -> Self {
+        Self { prober: Prober::new(pins), last_resorts: LastResorts::default() }
     }
 
     /// Runs the checks of a configuration, and returns its VIP groups. A check that stays the same keeps its result.
@@ -183,7 +181,7 @@ impl LocalChecks {
         let target = |(address, (id, vip)): (&IpAddr, &(u16, &VipConfig))| {
             Some((*id, Target::local(vip.probe.clone()?, address.is_ipv6(), &config.node.check_user)))
         };
-        let results = self.prober.configure(vips.iter().filter_map(target).collect(), &self.breakers);
+        let results = self.prober.configure(vips.iter().filter_map(target).collect());
         let results = results.unwrap_or_else(|error| {
             tracing::error!("cannot start the local checks of VIPs, will retry: {}", with_causes(&error));
             BTreeMap::new()

@@ -15,7 +15,6 @@ use anyhow::{Context as _, Result};
 use input::PathsInput;
 use path::{KernelPaths, MonitoredPath, Tracking, name, tracked_path, why};
 use redirector_base::boot::boot_id;
-use redirector_base::breaker::Breakers;
 use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_config::Config;
@@ -58,7 +57,6 @@ pub struct Paths {
     without_carrier: Vec<u8>,
     prober: Prober,
     l4_checker: L4Checker,
-    breakers: Breakers,
     monitor_config: PathMonitorConfig,
     /// Time of the last passive check.
     checked_at: Time,
@@ -73,7 +71,7 @@ impl Paths {
     ///
     /// # Errors
     /// If a map cannot be opened.
-    pub fn open(directory: &FilePath, breakers: &Breakers) -> Result<Self> {
+    pub fn open(directory: &FilePath) -> Result<Self> {
         let maps = PathMaps::open(directory)?;
         let rows = (0..maps.rows()).map(|row| (row, maps.tracked_path(row)));
         let previous = rows
@@ -89,7 +87,6 @@ impl Paths {
             without_carrier: Vec::new(),
             prober: Prober::new(directory),
             l4_checker: L4Checker::new(directory),
-            breakers: breakers.clone(),
             monitor_config: PathMonitorConfig::default(),
             checked_at: Time::ZERO,
             checked: CheckedPaths::default(),
@@ -120,7 +117,7 @@ impl Paths {
         let min_interval = 1_000_000_000 * self.monitors.len() as u64 / MAX_HEARTBEATS_PER_SECOND;
         let mut ends: BTreeMap<u16, MonitorTarget> = BTreeMap::new();
         let targets = desired.watched.iter().filter_map(|(&id, watched)| Some((id, watched.probe.clone()?)));
-        let probed = self.prober.configure(targets.collect(), &self.breakers).context("probes")?;
+        let probed = self.prober.configure(targets.collect()).context("probes")?;
         let services = desired.watched.iter().filter_map(|(&id, watched)| Some((id, watched.services.as_ref()?)));
         let mut checked = self.l4_checker.configure(services)?;
         for (_, monitored) in self.states.paths.extract_if(.., |id, _| !desired.watched.contains_key(id)) {

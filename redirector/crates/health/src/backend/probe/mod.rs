@@ -1,8 +1,8 @@
 //! Probes: active checks of a path's end, where no agent runs.
 //!
-//! [`ProbeStateMachine`] makes the decisions, without sockets and clock. [`Prober`] runs the probes on its own thread,
-//! each behind a circuit breaker. The other files implement one kind of probe each. Replies are limited in size and
-//! time, and each failure has a short reason.
+//! [`ProbeStateMachine`] makes the decisions, without sockets and clock. [`Prober`] runs the probes on its own thread.
+//! The other files implement one kind of probe each. Replies are limited in size and time, and each failure has a
+//! short reason.
 //!
 //! A probe goes to the address where the path ends: the far end of the tunnel, or the next hop if there is no tunnel.
 //! Its sockets are bound to the path's interface, so that routes do not matter. Sockets cannot be bound to a VLAN, so

@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use redirector_base::breaker::{Breaker, Breakers, Policy};
 use redirector_base::clock::TimeExt as _;
 use redirector_policy::backend::down_cause::CheckFailure;
 use redirector_types::time::Time;
@@ -35,7 +34,6 @@ fn max_concurrent(targets: usize) -> usize {
 /// Probes a target until the task is aborted.
 async fn run(
     results: &ProbeResults,
-    breaker: &Breaker,
     target: &Target,
     vips: Option<&VipConnector>,
     neighbours: &NeighbourProber,
@@ -46,16 +44,7 @@ async fn run(
     loop {
         let due = results.machine().due;
         tokio::time::sleep(due - Time::now()).await;
-        // Before the circuit breaker: its trial call must not time out in this queue.
-        let Ok(one) = tries.acquire().await else { return };
-        let permit = match breaker.acquire() {
-            Ok(permit) => permit,
-            Err(open) => {
-                drop(one);
-                tokio::time::sleep(open.again.max(Duration::from_millis(1))).await;
-                continue;
-            }
-        };
+        let Ok(_permit) = tries.acquire().await else { return };
         let begins = Time::now();
         results.machine().record_start(begins, random());
         let deadline = Deadline::after(target.probe.timeout);
@@ -65,7 +54,6 @@ async fn run(
             Ok(vip) => send_probe(target, &Route::new(target, vip.as_ref()), neighbours, deadline, &mut open).await,
             Err(error) => Err(CheckFailure::unhealthy(format!("cannot reserve a port: {error}"))),
         };
-        permit.report_result(&result);
         turn += usize::from(result.is_ok());
         let ends = Time::now();
         results.machine().record_result(ends, result.map(|()| Some(ends - begins)));
@@ -117,7 +105,6 @@ impl Prober {
     pub fn configure(
         &mut self,
         targets: BTreeMap<u16, Target>,
-        breakers: &Breakers,
     ) -> Result<BTreeMap<u16, Arc<ProbeResults>>, StartError> {
         let wanted: HashSet<&Target> = targets.values().collect();
         for (_, (_, task)) in self.targets.extract_if(|target, _| !wanted.contains(target)) {
@@ -129,7 +116,7 @@ impl Prober {
                 Some((results, _)) => results.clone(),
                 None => {
                     // Each task is recorded at once, so that a later call finds it if the next one cannot start.
-                    let (results, task) = self.start(&target, breakers)?;
+                    let (results, task) = self.start(&target)?;
                     self.targets.insert(target, (results.clone(), task));
                     results
                 }
@@ -144,7 +131,13 @@ impl Prober {
         Ok(probed)
     }
 
-    fn start(&mut self, target: &Target, breakers: &Breakers) -> Result<(Arc<ProbeResults>, AbortHandle), StartError> {
+    /// Returns the number of running tasks.
+    #[cfg(test)]
+    pub(super) fn tasks(&self) -> usize {
+        self.runtime.as_ref().map_or(0, |runtime| runtime.metrics().num_alive_tasks())
+    }
+
+    fn start(&mut self, target: &Target) -> Result<(Arc<ProbeResults>, AbortHandle), StartError> {
         let runtime = match &self.runtime {
             Some(runtime) => runtime,
             None => {
@@ -157,26 +150,14 @@ impl Prober {
             (Some(path), Some(vips)) => Some(vips.connector(path)?),
             (Some(path), none) => Some(none.insert(VipProber::start(&self.directory, runtime)?).connector(path)?),
         };
-        let probe = &target.probe;
-        // While the circuit breaker is not closed, there is one trial per interval.
-        let policy = Policy {
-            failures: probe.fall,
-            window: (probe.interval + probe.timeout) * 2 * probe.fall,
-            timeout: probe.interval,
-            call_timeout: probe.timeout * 2,
-        };
-        let kind = probe.request.name();
-        let port = probe.request.port().map(|port| format!(" port {port}")).unwrap_or_default();
-        let at = if target.vips.is_some() { "VIPs at " } else { "" };
-        let name = format!("{kind} probe of {at}{}{port} on {}", target.address, target.interface);
-        let breaker = breakers.breaker(name, policy);
+        let kind = target.probe.request.name();
         let rules = Rules::of(target);
         let results = Arc::new(ProbeResults::new(kind, ProbeStateMachine::new(rules, Time::now(), random())));
         let own = results.clone();
         let target = target.clone();
         let tries = self.tries.clone();
         let neighbours = self.neighbours.clone();
-        let task = runtime.spawn(async move { run(&own, &breaker, &target, vips.as_ref(), &neighbours, &tries).await });
+        let task = runtime.spawn(async move { run(&own, &target, vips.as_ref(), &neighbours, &tries).await });
         Ok((results, task.abort_handle()))
     }
 }

@@ -28,10 +28,9 @@ async fn tcp_probe_ends_without_a_reset() {
             tokio::spawn(async move { sender.send(greet(stream).await) });
         }
     });
-    let breakers = Breakers::default();
     let mut prober = Prober::new(Path::new("/"));
     let target = target(tcp(port), Duration::from_secs(10));
-    prober.configure(BTreeMap::from([(1, target)]), &breakers).unwrap();
+    prober.configure(BTreeMap::from([(1, target)])).unwrap();
     for _ in 0..5 {
         ends.recv().await.unwrap().expect("the probe ends as a client should");
     }
@@ -94,17 +93,16 @@ fn open_sockets(port: u16) -> usize {
 async fn closed_connections_leave_no_sockets() {
     // This server neither responds nor closes.
     let port = server(b"", b"", NOW, true).await;
-    let breakers = Breakers::default();
     let mut prober = Prober::new(Path::new("/"));
     let kinds = [tcp(port), http(port, None), ProbeKind::Grpc { port, service: String::new() }];
     let targets = kinds.map(|request| target(request, Duration::from_millis(40)));
-    let probed = prober.configure((0..).zip(targets).collect(), &breakers).unwrap();
+    let probed = prober.configure((0..).zip(targets).collect()).unwrap();
     let deadline = Instant::now() + Duration::from_secs(30);
     while probed.values().any(|probed| probed.status().succeeded + probed.status().failed < 3) {
         assert!(Instant::now() < deadline, "{probed:?}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    prober.configure(BTreeMap::new(), &breakers).unwrap();
+    prober.configure(BTreeMap::new()).unwrap();
     while open_sockets(port) > 0 {
         assert!(Instant::now() < deadline, "{} sockets are still open", open_sockets(port));
         tokio::time::sleep(Duration::from_millis(10)).await;

@@ -6,28 +6,22 @@ use super::*;
 
 #[tokio::test]
 async fn probes_survive_a_failed_change_and_end_with_the_next() {
-    // Circuit breakers are listed by name, which has the port.
     let listeners = [listen().await, listen().await];
     // This directory has no maps, which a probe of a VIP needs.
-    let breakers = Breakers::default();
     let mut prober = Prober::new(Path::new("/"));
     let [old, new] = listeners.each_ref().map(|(_, port)| target(tcp(*port), Duration::from_millis(40)));
     let vips = Some(VipPath { path: Default::default(), ifindex: 1, mac: 0, vips: Vec::new() });
     let unusable = Target { vips, ..old.clone() };
-    let before = prober.configure(BTreeMap::from([(1, old.clone())]), &breakers).unwrap();
+    let before = prober.configure(BTreeMap::from([(1, old.clone())])).unwrap();
 
     for _ in 0..3 {
         let targets = BTreeMap::from([(1, old.clone()), (2, new.clone()), (3, unusable.clone())]);
-        assert!(prober.configure(targets, &breakers).is_err());
-        assert_eq!(breakers.statuses().len(), 2, "each running probe has one circuit breaker");
+        assert!(prober.configure(targets).is_err());
+        assert_eq!(prober.tasks(), 2, "no probe runs twice");
     }
-    let after = prober.configure(BTreeMap::from([(1, old)]), &breakers).unwrap();
+    let after = prober.configure(BTreeMap::from([(1, old)])).unwrap();
     assert!(Arc::ptr_eq(&before[&1], &after[&1]), "the old probe has kept its results");
 
-    prober.configure(BTreeMap::new(), &breakers).unwrap();
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while !breakers.statuses().is_empty() {
-        assert!(Instant::now() < deadline, "probes still run: {:?}", breakers.statuses());
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    prober.configure(BTreeMap::new()).unwrap();
+    wait_until_idle(&prober).await;
 }

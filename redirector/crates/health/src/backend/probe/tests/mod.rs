@@ -22,8 +22,6 @@ use http_body_util::Full;
 use hyper::body::Bytes as Body;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use redirector_base::breaker;
-use redirector_base::breaker::Breakers;
 use redirector_config::{Bytes, ProbeConfig, ProbeTarget, QueryType, ResponseCode, StatusRange, Statuses};
 use redirector_policy::backend::check_result::CheckResult;
 use rustls::pki_types::PrivatePkcs8KeyDer;
@@ -152,14 +150,13 @@ async fn hanging_targets_do_not_delay_others() {
         Target { address, next_hop: address, ..target(http(port, None), Duration::from_secs(60)) }
     };
     let hanging = (1..=HANG).map(|number| (number as u16, hang(number))).collect();
-    let breakers = Breakers::default();
     let mut prober = Prober::new(Path::new("/"));
-    let hanging = prober.configure(hanging, &breakers).unwrap();
+    let hanging = prober.configure(hanging).unwrap();
     // Let all of them hang before another target is added.
     tokio::time::sleep(Duration::from_millis(500)).await;
     let mut all: BTreeMap<u16, Target> = (1..=HANG).map(|number| (number as u16, hang(number))).collect();
     all.insert(0, target(http(sound, None), Duration::from_secs(5)));
-    let probes = prober.configure(all, &breakers).unwrap();
+    let probes = prober.configure(all).unwrap();
     while probes[&0].status().succeeded < 5 {
         let failed = hanging.values().map(|probed| probed.status().failed).sum::<u64>();
         assert_eq!(failed, 0, "the probe had to wait for the hanging ones");
@@ -442,32 +439,32 @@ async fn wait_for(probed: &ProbeResults, check_result: CheckResult) {
     }
 }
 
+/// Waits until all tasks of a prober have ended.
+async fn wait_until_idle(prober: &Prober) {
+    let deadline = Instant::now() + Duration::from_secs(10);
+    while prober.tasks() > 0 {
+        assert!(Instant::now() < deadline, "{} probes still run", prober.tasks());
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
 #[tokio::test]
-async fn prober_and_breaker_follow_the_server() {
+async fn prober_follows_the_server() {
     let (listener, port) = listen().await;
-    let breakers = Breakers::default();
     let mut prober = Prober::new(Path::new("/"));
     let target = target(tcp(port), Duration::from_millis(40));
     let targets = BTreeMap::from([(1, target.clone()), (2, target)]);
-    let probed = prober.configure(targets.clone(), &breakers).unwrap();
+    let probed = prober.configure(targets.clone()).unwrap();
     assert!(Arc::ptr_eq(&probed[&1], &probed[&2]), "paths with the same target share a probe");
     wait_for(&probed[&1], CheckResult::Healthy).await;
     drop(listener);
     wait_for(&probed[&1], CheckResult::Unhealthy).await;
     assert!(probed[&1].failure().unwrap().to_string().contains("refused"));
-    let state = || breakers.statuses()[0].state;
-    assert_ne!(state(), breaker::BreakerState::Closed);
-    let again = prober.configure(targets, &breakers).unwrap();
+    let again = prober.configure(targets).unwrap();
     assert!(Arc::ptr_eq(&probed[&1], &again[&1]), "unchanged targets keep their probe");
     let listener = TcpListener::bind((LOCAL, port)).await.unwrap();
     wait_for(&probed[&1], CheckResult::Healthy).await;
-    assert_eq!(state(), breaker::BreakerState::Closed);
-    prober.configure(BTreeMap::new(), &breakers).unwrap();
-    drop((probed, again));
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while !breakers.statuses().is_empty() {
-        assert!(Instant::now() < deadline, "the circuit breaker is still listed");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    prober.configure(BTreeMap::new()).unwrap();
+    wait_until_idle(&prober).await;
     drop(listener);
 }

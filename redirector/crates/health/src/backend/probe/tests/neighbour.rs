@@ -53,9 +53,8 @@ fn neighbour_probes_share_the_sockets_of_their_interface() {
     with_veth(async || {
         let answering = (1..=100).map(|host| IpAddr::from([10, 9, 0, host])).chain([FAR6.into()]);
         let addresses = [IpAddr::from([10, 8, 0, 1])].into_iter().chain(answering);
-        let breakers = Breakers::default();
         let mut prober = Prober::new(Path::new("/"));
-        let results = prober.configure((0..).zip(addresses.map(next_hop)).collect(), &breakers).unwrap();
+        let results = prober.configure((0..).zip(addresses.map(next_hop)).collect()).unwrap();
         for answering in results.values().skip(1) {
             wait_for(answering, CheckResult::Healthy).await;
         }
@@ -65,7 +64,7 @@ fn neighbour_probes_share_the_sockets_of_their_interface() {
         wait_for(&results[&0], CheckResult::Unhealthy).await;
         assert_eq!(packet_sockets(), sockets, "no probe opens a socket");
 
-        prober.configure(BTreeMap::new(), &breakers).unwrap();
+        prober.configure(BTreeMap::new()).unwrap();
         let deadline = Instant::now() + Duration::from_secs(30);
         while !packet_sockets().is_empty() {
             assert!(Instant::now() < deadline, "sockets without probes stay open");
@@ -78,9 +77,8 @@ fn neighbour_probes_share_the_sockets_of_their_interface() {
 #[ignore = "needs root"]
 fn neighbour_probes_continue_when_their_interface_returns() {
     with_veth(async || {
-        let breakers = Breakers::default();
         let mut prober = Prober::new(Path::new("/"));
-        let results = prober.configure([(0, next_hop([10, 9, 0, 1].into()))].into(), &breakers).unwrap();
+        let results = prober.configure([(0, next_hop([10, 9, 0, 1].into()))].into()).unwrap();
         wait_for(&results[&0], CheckResult::Healthy).await;
         ip("link set near down");
         wait_for(&results[&0], CheckResult::Unhealthy).await;
