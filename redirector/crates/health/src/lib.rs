@@ -8,5 +8,6 @@ pub mod backend;
 pub mod doctor;
 pub mod heartbeat;
 pub mod host;
+mod icmp_echo;
 pub mod path_frame;
 pub mod shedding;

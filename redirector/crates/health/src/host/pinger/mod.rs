@@ -30,7 +30,7 @@ use socket2::{Domain, Socket, Type};
 use self::icmp::IcmpSockets;
 use self::neighbours::NeighbourPings;
 
-/// Length of the pattern at the end of a ping. A bad cable damages the shortest frames least, so it fills a heartbeat.
+/// Length of the pattern at the end of a ping. Pings are as long as heartbeats, since short frames hide bit errors.
 const PATTERN_BYTES: usize = 128;
 /// Length of a client's full IP packet.
 const LARGE_BYTES: usize = 1500;
