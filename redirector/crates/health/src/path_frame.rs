@@ -2,11 +2,11 @@
 
 use std::net::IpAddr;
 
+use etherparse::checksum::Sum16BitWords;
 use redirector_ebpf::abi::HEARTBEAT_PORT;
 use redirector_ebpf::heartbeat::{BYTES, Heartbeat};
 use redirector_ebpf::packet::headers::{Mac, ethertype};
 use redirector_ebpf::packet::protocol;
-use redirector_ebpf::pipeline::heartbeat::udp_checksum;
 use redirector_ebpf::tables::Path;
 use redirector_ebpf::tables::path::kind;
 use redirector_tables::address::ip;
@@ -139,9 +139,10 @@ pub(crate) fn write_packet(frame: &mut Vec<u8>, addresses: &FrameAddresses, pack
 
 /// Returns the checksum of TCP, UDP or ICMPv6. The field in `bytes` must be zero.
 pub(crate) fn checksum(addresses: &[u8], protocol: u8, bytes: &[u8]) -> [u8; 2] {
-    let pseudo = u64::from(u16::from_ne_bytes([0, protocol])) + u64::from((bytes.len() as u16).to_be());
-    let sum: u64 = addresses.chunks(2).chain(bytes.chunks(2)).map(word).sum::<u64>() + pseudo;
-    udp_checksum(sum).to_ne_bytes()
+    let length = bytes.len() as u16;
+    let pseudo_header =
+        Sum16BitWords::new().add_slice(addresses).add_2bytes([0, protocol]).add_2bytes(length.to_be_bytes());
+    pseudo_header.add_slice(bytes).to_ones_complement_with_no_zero().to_ne_bytes()
 }
 
 /// Writes the headers before an inner packet of `length` bytes: those of the link layer, and of the tunnel if there is
@@ -202,8 +203,8 @@ fn write_ip(frame: &mut Vec<u8>, source: IpAddr, target: IpAddr, ip: &IpFields) 
             frame.extend([0x40, 0, ip.ttl, ip.protocol, 0, 0]);
             frame.extend(source.octets());
             frame.extend(target.octets());
-            let checksum = !fold(&frame[start..]);
-            frame[start + 10..start + 12].copy_from_slice(&checksum.to_be_bytes());
+            let checksum = Sum16BitWords::new().add_slice(&frame[start..]).ones_complement();
+            frame[start + 10..start + 12].copy_from_slice(&checksum.to_ne_bytes());
             true
         }
         (IpAddr::V6(source), IpAddr::V6(target)) => {
@@ -217,15 +218,4 @@ fn write_ip(frame: &mut Vec<u8>, source: IpAddr, target: IpAddr, ip: &IpFields) 
         }
         _ => false,
     }
-}
-
-fn word(pair: &[u8]) -> u64 {
-    u64::from(u16::from_ne_bytes([pair[0], pair.get(1).copied().unwrap_or(0)]))
-}
-
-/// The one's complement sum of big-endian words (RFC 1071).
-fn fold(bytes: &[u8]) -> u16 {
-    let sum: u32 = bytes.chunks(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]]))).sum();
-    let sum = (sum & 0xffff) + (sum >> 16);
-    (sum + (sum >> 16)) as u16
 }
