@@ -1,16 +1,17 @@
 //! Sends packets that normal sockets cannot send, and captures frames.
 
-use std::ffi::CString;
+use std::io::Read as _;
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result};
 use parking_lot::Mutex;
+use redirector_base::net::{interface, packet_socket};
+use socket2::{Domain, Socket, Type};
 
 /// TCP flag SYN.
 pub(crate) const SYN: u8 = 0x02;
@@ -42,33 +43,9 @@ pub(crate) fn send_segment(from: SocketAddr, to: SocketAddr, flags: u8) -> Resul
 
 /// Sends the payload of an IP packet with this protocol. With `IPPROTO_RAW`, `packet` includes the IP header.
 pub(crate) fn send(protocol: libc::c_int, to: IpAddr, packet: &[u8]) -> Result<()> {
-    let family = if to.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
-    let data = packet.as_ptr().cast();
-    let length = packet.len();
-    // SAFETY: integers in, the descriptor is checked and owned; all bytes zero is a valid address of either family;
-    // address and packet outlive the calls, and their sizes are given.
-    let sent = unsafe {
-        let fd = libc::socket(family, libc::SOCK_RAW | libc::SOCK_CLOEXEC, protocol);
-        ensure!(fd >= 0, "no raw socket: {}", io::Error::last_os_error());
-        let socket = OwnedFd::from_raw_fd(fd);
-        match to {
-            IpAddr::V4(to) => {
-                let mut address: libc::sockaddr_in = std::mem::zeroed();
-                address.sin_family = family as u16;
-                address.sin_addr.s_addr = u32::from_ne_bytes(to.octets());
-                let size = size_of_val(&address) as u32;
-                libc::sendto(socket.as_raw_fd(), data, length, 0, (&raw const address).cast(), size)
-            }
-            IpAddr::V6(to) => {
-                let mut address: libc::sockaddr_in6 = std::mem::zeroed();
-                address.sin6_family = family as u16;
-                address.sin6_addr.s6_addr = to.octets();
-                let size = size_of_val(&address) as u32;
-                libc::sendto(socket.as_raw_fd(), data, length, 0, (&raw const address).cast(), size)
-            }
-        }
-    };
-    ensure!(sent == length as isize, "to {to}: {}", io::Error::last_os_error());
+    let to = SocketAddr::new(to, 0);
+    let socket = Socket::new(Domain::for_address(to), Type::RAW, Some(protocol.into())).context("no raw socket")?;
+    socket.send_to(packet, &to.into()).with_context(|| format!("cannot send to {}", to.ip()))?;
     Ok(())
 }
 
@@ -90,7 +67,7 @@ pub(crate) type Frame = (Instant, Vec<u8>);
 impl Tap {
     /// Starts to capture frames that fulfil `wanted`.
     pub(crate) fn open(interface: &str, wanted: impl Fn(&[u8]) -> bool + Send + 'static) -> Result<Self> {
-        let socket = open_socket(interface)?;
+        let mut socket = open_socket(interface)?;
         let stop = Arc::new(AtomicBool::new(false));
         let frames = Arc::new(Mutex::new(Vec::new()));
         let stopped = stop.clone();
@@ -98,18 +75,14 @@ impl Tap {
         let listen = move || {
             let mut frame = [0; FRAME_MAX];
             while !stopped.load(Ordering::Relaxed) {
-                // SAFETY: the buffer has this size; the kernel truncates longer frames.
-                let len = unsafe { libc::recv(socket.as_raw_fd(), frame.as_mut_ptr().cast(), FRAME_MAX, 0) };
-                match usize::try_from(len) {
+                match socket.read(&mut frame) {
                     Ok(len) if wanted(&frame[..len]) => {
                         let mut kept = kept.lock();
                         kept.push((Instant::now(), frame[..len].to_vec()));
                     }
                     Ok(_) => {}
-                    Err(_) => match io::Error::last_os_error() {
-                        error if error.kind() == io::ErrorKind::WouldBlock => {}
-                        error => return Err(error),
-                    },
+                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                    Err(error) => return Err(error),
                 }
             }
             Ok(())
@@ -130,26 +103,9 @@ impl Tap {
 }
 
 /// Opens a socket for all frames of an interface, with [`POLL`] as receive timeout.
-fn open_socket(interface: &str) -> io::Result<OwnedFd> {
-    let checked = |result: libc::c_int| if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) };
-    let name = CString::new(interface)?;
-    let timeout = libc::timeval { tv_sec: 0, tv_usec: POLL.as_micros() as libc::suseconds_t };
-    let protocol = (libc::ETH_P_ALL as u16).to_be();
-    // SAFETY: integers and a string that ends with NUL in; the descriptor is checked and owned; all bytes zero is a
-    // valid address; address and time outlive the calls, and their sizes are given.
-    unsafe {
-        let index = libc::if_nametoindex(name.as_ptr());
-        let kind = libc::SOCK_RAW | libc::SOCK_CLOEXEC;
-        let socket = OwnedFd::from_raw_fd(checked(libc::socket(libc::AF_PACKET, kind, i32::from(protocol)))?);
-        let mut address: libc::sockaddr_ll = std::mem::zeroed();
-        address.sll_family = libc::AF_PACKET as u16;
-        address.sll_protocol = protocol;
-        address.sll_ifindex = index as i32;
-        let size = size_of_val(&address) as u32;
-        checked(libc::bind(socket.as_raw_fd(), (&raw const address).cast(), size))?;
-        let value = (&raw const timeout).cast();
-        let size = size_of_val(&timeout) as u32;
-        checked(libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_RCVTIMEO, value, size))?;
-        Ok(socket)
-    }
+fn open_socket(name: &str) -> io::Result<Socket> {
+    let socket = packet_socket::open(Type::RAW, 0)?;
+    socket.bind(&packet_socket::socket_address(interface::index(name)?, libc::ETH_P_ALL))?;
+    socket.set_read_timeout(Some(POLL))?;
+    Ok(socket)
 }
