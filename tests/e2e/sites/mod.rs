@@ -14,6 +14,7 @@ mod local_clients;
 mod nat;
 mod readme;
 mod snat;
+mod three_paths;
 mod two_servers;
 
 use anyhow::Result;
