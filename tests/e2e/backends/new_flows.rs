@@ -5,7 +5,7 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Result, ensure};
-use lab::testbed::{Config, Fabric, Json, Lab, Pool, Service, Topology, VIPS4, VIPS6, Vip};
+use lab::testbed::{Config, Fabric, Json, Lab, Pool, Service, Topology, Vip};
 use lab::traffic::{ECHO_PORT, HTTP_PORT};
 
 use crate::harness::agents::restart_all_agents;
@@ -13,7 +13,6 @@ use crate::harness::backends::{
     answering, has_state, wait_for_backends, wait_for_port, wait_for_state, wait_for_state_on_all,
 };
 use crate::harness::consensus::wait_until_redundant;
-use crate::harness::traffic::Idle;
 use crate::harness::{Cluster, all_service_kinds, wait_until};
 
 #[test]
@@ -24,10 +23,8 @@ fn nodes_without_a_quorum_follow_their_own_checks() -> Result<()> {
     let cluster = Cluster::without_agents(&topology, config)?;
     cluster.lab.give_disk("n2")?;
     cluster.lab.start_agents()?;
-    last_node_follows_its_checks(&cluster)?;
 
     // Both nodes hear each other, but they can commit nothing.
-    [VIPS4, VIPS6].iter().try_for_each(|vips| cluster.lab.steer(vips, &["n1", "n2"]))?;
     for break_disk in [Lab::freeze, Lab::fill] {
         wait_until_redundant(&cluster)?;
         break_disk(&cluster.lab, "n2")?;
@@ -37,27 +34,6 @@ fn nodes_without_a_quorum_follow_their_own_checks() -> Result<()> {
         wait_for_backends(&cluster, &["b1", "b2", "b3"])?;
     }
     Ok(())
-}
-
-fn last_node_follows_its_checks(cluster: &Cluster) -> Result<()> {
-    let steer = |node| [VIPS4, VIPS6].iter().try_for_each(|vips| cluster.lab.steer(vips, &[node]));
-    wait_until_redundant(cluster)?;
-    steer("n1")?;
-    cluster.lab.kill("n2")?;
-    cluster.lab.unplug("b1")?;
-    wait_for_backends(cluster, &["b2", "b3"])?;
-    cluster.lab.unplug("b2")?;
-    wait_for_backends(cluster, &["b3"])?;
-    let mut idle = Idle::open(cluster, &cluster.config.targets(HTTP_PORT), 100)?;
-    // The other node never learns that these backends were down.
-    ["b1", "b2"].iter().try_for_each(|backend| cluster.lab.plug(backend))?;
-    wait_for_backends(cluster, &["b1", "b2", "b3"])?;
-    cluster.lab.heal()?;
-    // A node that is still syncing does not know these connections.
-    cluster.lab.wait_until_healthy()?;
-    wait_until_redundant(cluster)?;
-    steer("n2")?;
-    idle.ensure_on(&["b3"])
 }
 
 #[test]

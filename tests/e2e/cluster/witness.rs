@@ -61,32 +61,28 @@ fn cluster_with_witness_survives_any_single_failure() -> Result<()> {
     wait_until("a node is the Raft leader", || Ok(consensus_status(&cluster, "n1")?["leader"] != ID))?;
 
     let traffic = cluster.start_workload()?;
-    let mut seconds = 70;
-    for (victim, survivor) in [("n2", "n1"), ("n1", "n2")] {
-        wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
-        cluster.lab.kill(victim)?;
-        wait_until(&format!("{survivor} shows that it is not redundant"), || {
-            Ok(consensus_status(&cluster, survivor)?["redundant"] == false)
-        })?;
-        wait_until(&format!("{victim} is down"), || Ok(committed_state(&cluster, survivor, victim)? == "down"))?;
-        wait_until(&format!("{victim} owns nothing"), || {
-            let id = victim.as_bytes()[1] - b'0';
-            Ok(!cluster.maps(survivor)?.slots()?.iter().any(|slot| slot.ranks.contains(&id)))
-        })?;
-        wait_until("all flows get replies without it", || Ok(traffic.all_flows_get_replies()))?;
-        let status = apply_change(&mut cluster, survivor, seconds)?;
-        ensure!(status.contains("durable on 2 of 3"), "{status}");
-        let status = consensus_status(&cluster, survivor)?;
-        ensure!(
-            status["quorum"] == true && status["redundant"] == false && status["has_spare_voter"] == false,
-            "{status}"
-        );
-        ensure_output_contains(&cluster, survivor, "not redundant: another fault")?;
-        cluster.lab.heal()?;
-        wait_until(&format!("{victim} is back"), || is_whole(&cluster))?;
-        cluster.lab.wait_for_voters()?;
-        seconds += 1;
-    }
+    // The death of the leader also needs the vote of the witness.
+    let victim = &cluster.lab.leader()?;
+    let survivor = if victim == "n1" { "n2" } else { "n1" };
+    wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
+    cluster.lab.kill(victim)?;
+    wait_until(&format!("{survivor} shows that it is not redundant"), || {
+        Ok(consensus_status(&cluster, survivor)?["redundant"] == false)
+    })?;
+    wait_until(&format!("{victim} is down"), || Ok(committed_state(&cluster, survivor, victim)? == "down"))?;
+    wait_until(&format!("{victim} owns nothing"), || {
+        let id = victim.as_bytes()[1] - b'0';
+        Ok(!cluster.maps(survivor)?.slots()?.iter().any(|slot| slot.ranks.contains(&id)))
+    })?;
+    wait_until("all flows get replies without it", || Ok(traffic.all_flows_get_replies()))?;
+    let status = apply_change(&mut cluster, survivor, 70)?;
+    ensure!(status.contains("durable on 2 of 3"), "{status}");
+    let status = consensus_status(&cluster, survivor)?;
+    ensure!(status["quorum"] == true && status["redundant"] == false && status["has_spare_voter"] == false, "{status}");
+    ensure_output_contains(&cluster, survivor, "not redundant: another fault")?;
+    cluster.lab.heal()?;
+    wait_until(&format!("{victim} is back"), || is_whole(&cluster))?;
+    cluster.lab.wait_for_voters()?;
 
     cluster.lab.process(&format!("{HOST}-agent"))?.kill()?;
     wait_until("the nodes see that the witness is away", || {
@@ -96,7 +92,7 @@ fn cluster_with_witness_survives_any_single_failure() -> Result<()> {
             && witness(&cluster, "n2")?["state"] == "down")
     })?;
     ensure_output_contains(&cluster, "n1", "not redundant for changes")?;
-    let status = apply_change(&mut cluster, "n1", seconds)?;
+    let status = apply_change(&mut cluster, "n1", 71)?;
     ensure!(status.contains("durable on 2 of 3"), "{status}");
     // It starts from what is committed, so a typo in the shared tables does not stop it.
     let file = cluster.lab.config_file(HOST);

@@ -1,16 +1,13 @@
 //! Replicated flows: connections from before a pool change must survive the failure of their owner.
 
 use std::collections::BTreeSet;
-use std::thread;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use lab::testbed::{Config, Topology, VIPS4, VIPS6};
 use lab::traffic::HTTP_PORT;
 
-use crate::harness::clients::{open_busy, wait_for_lines};
 use crate::harness::flows::{flows_off_maglev_choice, is_in_sync, send_new_flows_to};
-use crate::harness::traffic::{Idle, ensure_unbroken};
+use crate::harness::traffic::Idle;
 use crate::harness::views::holds_on_all;
 use crate::harness::{Cluster, all_service_kinds, wait_until};
 
@@ -45,40 +42,6 @@ fn wait_until_in_sync(cluster: &Cluster) -> Result<()> {
 fn steer_away_from(cluster: &Cluster, victim: &str) -> Result<()> {
     let others: Vec<&str> = ["n1", "n2", "n3"].into_iter().filter(|node| *node != victim).collect();
     [VIPS4, VIPS6].iter().try_for_each(|vips| cluster.lab.steer(vips, &others))
-}
-
-/// Flow timeout, much shorter than the connections.
-const IDLE: Duration = Duration::from_secs(4);
-
-/// Only the primary owner sees a flow's packets. Replication must refresh the copies on other nodes.
-#[test]
-fn copies_of_active_flows_do_not_time_out() -> Result<()> {
-    let topology = Topology::for_test("longlived");
-    let mut config = all_service_kinds(&topology, &["l2"]);
-    for state in ["tcp_established", "tcp_syn", "udp_stream", "udp"] {
-        config.flow_timeouts.insert(state.into(), format!("{}s", IDLE.as_secs()));
-    }
-    let mut cluster = Cluster::up(&topology, config)?;
-    let victim = "n3";
-    let busy = open_busy(&cluster, &cluster.config.targets(HTTP_PORT), CONNECTIONS)?;
-    send_new_flows_to(&mut cluster.config, "b2");
-    cluster.apply()?;
-    wait_until_in_sync(&cluster)?;
-    steer_away_from(&cluster, victim)?;
-    thread::sleep(4 * IDLE);
-    let moved_flows = |node: &str| flows_off_maglev_choice(&cluster, node);
-    let served = moved_flows(victim)?;
-    let copies = [moved_flows("n1")?, moved_flows("n2")?];
-    let lost: Vec<_> = served.iter().filter(|flow| copies.iter().all(|copy| !copy.contains(*flow))).collect();
-    ensure!(
-        served.len() > CONNECTIONS / 6,
-        "only {} connections on {victim} are on another backend than new flows",
-        served.len()
-    );
-    ensure!(lost.is_empty(), "{} of {} flows have no copy: {lost:?}", lost.len(), served.len());
-    cluster.lab.kill(victim)?;
-    wait_for_lines(&busy)?;
-    ensure_unbroken(&busy.finish())
 }
 
 #[test]

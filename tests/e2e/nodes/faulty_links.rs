@@ -112,6 +112,7 @@ fn node_with_a_faulty_link_gives_up_vips_routes_and_slots() -> Result<()> {
     for node in lab.nodes() {
         lab.host(&node)?.ip(&[format!("route add default via {}", Role::Client.v4())])?;
     }
+    lab.apply_profiles(&[HostProfile::Firewall], &[])?;
     start(&cluster)?;
     let targets = cluster.config.targets(HTTP_PORT);
 
@@ -125,6 +126,10 @@ fn node_with_a_faulty_link_gives_up_vips_routes_and_slots() -> Result<()> {
 
     let node = holder(&cluster, targets[0].ip())?;
     let clients = Clients { vip: targets[0].ip(), targets: &targets, hosts: &BACKENDS };
+    // A limit on ICMP must not hide the faulty link.
+    for backend in BACKENDS {
+        lab.refuse(backend, "icmp type echo-request limit rate over 5/second drop")?;
+    }
     lossy_node_leaves_although_its_agent_gets_little_cpu_time(&cluster, &node, clients)?;
     repair(&cluster)?;
     wait_until("the VIP is back", || Ok(lab.holders(targets[0].ip())? == [node.as_str()]))?;
@@ -225,19 +230,4 @@ fn nat_gateway_leaves_a_node_with_a_faulty_link() -> Result<()> {
     repair(&cluster)?;
     wait_until("the gateway is back", || Ok(lab.holders(gateway)? == [node.as_str()]))?;
     ensure_leaves(&cluster, &node, clients, || lose_frames(&cluster, &format!("{node}-a"), 50))
-}
-
-#[test]
-fn vip_moves_once_if_half_of_the_frames_are_lost() -> Result<()> {
-    let topology = Topology { backends: 2, ..Topology::for_test("half") };
-    let cluster = Cluster::without_agents(&topology, all_service_kinds(&topology, &["l2"]).with_holders())?;
-    for backend in BACKENDS {
-        cluster.lab.refuse(backend, "icmp type echo-request limit rate over 5/second drop")?;
-    }
-    cluster.lab.apply_profiles(&[HostProfile::Firewall], &[])?;
-    start(&cluster)?;
-    let targets = cluster.config.targets(HTTP_PORT);
-    let node = holder(&cluster, targets[0].ip())?;
-    let clients = Clients { vip: targets[0].ip(), targets: &targets, hosts: &BACKENDS };
-    ensure_leaves(&cluster, &node, clients, || lose_frames(&cluster, &node, 50))
 }

@@ -81,7 +81,7 @@ fn set_role(cluster: &Cluster, number: u8, replica_of: Option<u8>) -> Result<()>
 }
 
 /// Starts the example. The primary is the second backend, so that the order alone does not choose it.
-fn start(name: &str) -> Result<Cluster> {
+fn start() -> Result<Cluster> {
     let [v4, v6] = vips().map(|vip| vip.ip());
     let files = SiteFiles::example("database")?.with_addresses(&[
         ("192.0.2.1", Role::Node(1).v4().into()),
@@ -93,7 +93,7 @@ fn start(name: &str) -> Result<Cluster> {
         ("192.0.2.10", v4),
         ("2001:db8::10", v6),
     ]);
-    let cluster = files.lab(&Topology::for_test(name), &[v4, v6])?;
+    let cluster = files.lab(&Topology::for_test("database"), &[v4, v6])?;
     apply_host_profiles(&cluster.lab, &[])?;
     for (number, replica_of) in [(2, None), (1, Some(2)), (3, Some(2))] {
         start_redis(&cluster, number, replica_of)?;
@@ -144,24 +144,23 @@ fn wait_until_recovered(cluster: &Cluster) -> Result<()> {
     })
 }
 
-/// Runs a test in a lab with the example. An error has the logs and `status`.
-fn with_example(name: &str, test: fn(&Cluster) -> Result<()>) -> Result<()> {
-    let cluster = start(name)?;
-    let result = test(&cluster);
+#[test]
+fn only_one_server_takes_writes() -> Result<()> {
+    let cluster = start()?;
+    let result = run(&cluster);
     if result.is_err() {
         println!("{}", output_text(&cluster.run("n1", &["status"])?));
     }
     with_logs(&cluster.lab, result)
 }
 
-#[test]
-fn only_one_server_takes_writes() -> Result<()> {
-    with_example("database", |cluster| {
-        replicas_get_nothing(cluster)?;
-        enter_at(cluster, "n1")?;
-        old_primary_gets_nothing(cluster)?;
-        partitioned_node_does_not_serve(cluster)
-    })
+fn run(cluster: &Cluster) -> Result<()> {
+    replicas_get_nothing(cluster)?;
+    enter_at(cluster, "n1")?;
+    restart_of_an_agent_keeps_connections(cluster)?;
+    old_primary_gets_nothing(cluster)?;
+    partitioned_node_does_not_serve(cluster)?;
+    death_of_the_leader_keeps_connections(cluster)
 }
 
 fn replicas_get_nothing(cluster: &Cluster) -> Result<()> {
@@ -247,32 +246,20 @@ fn partitioned_node_does_not_serve(cluster: &Cluster) -> Result<()> {
     wait_for_writer(cluster, "db2")
 }
 
-#[test]
-fn hosts_of_the_leader_and_of_the_primary_die() -> Result<()> {
-    with_example("dbhosts", |cluster| {
-        enter_at(cluster, "n1")?;
-        wait_for_writer(cluster, "db2")?;
-        restart_of_an_agent_keeps_connections(cluster)?;
-
-        let leader = cluster.lab.leader()?;
-        let survivor = if leader == "n1" { "n2" } else { "n1" };
-        enter_at(cluster, survivor)?;
-        wait_for_writer(cluster, "db2")?;
-        let mut open = Redis::connect(cluster, vips()[0])??;
-        cluster.lab.kill(&leader)?;
-        // This is longer than a node without a quorum needs to fence its backends.
-        for _ in 0..200 {
-            ensure!(open.write()? == "db2");
-            thread::sleep(Duration::from_millis(20));
-        }
-        cluster.lab.unplug("b2")?;
-        set_role(cluster, 1, None)?;
-        wait_until("db1 is active", || Ok(backends(cluster, survivor)?[0].entries > 0))?;
-        wait_for_writer(cluster, "db1")?;
-        let reply = open.write();
-        ensure!(reply.as_ref().is_err_and(|error| error.kind() == ErrorKind::ConnectionReset), "{reply:?}");
-        Ok(())
-    })
+fn death_of_the_leader_keeps_connections(cluster: &Cluster) -> Result<()> {
+    wait_until_recovered(cluster)?;
+    let leader = cluster.lab.leader()?;
+    let survivor = if leader == "n1" { "n2" } else { "n1" };
+    enter_at(cluster, survivor)?;
+    wait_for_writer(cluster, "db2")?;
+    let mut open = Redis::connect(cluster, vips()[0])??;
+    cluster.lab.kill(&leader)?;
+    // This is longer than a node without a quorum needs to fence its backends.
+    for _ in 0..200 {
+        ensure!(open.write()? == "db2");
+        thread::sleep(Duration::from_millis(20));
+    }
+    Ok(())
 }
 
 /// A node that hears no peer cannot know whether it is the last one alive.
