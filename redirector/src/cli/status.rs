@@ -8,8 +8,8 @@ use anyhow::{Result, bail};
 use clap::builder::styling::{AnsiColor, Style};
 use redirector_agent::logging::wants_colour;
 use redirector_dataplane::program::load;
-use redirector_node::diagnosis::problem::PROBLEMS_PER_KIND;
 use redirector_policy::state::DrillResult;
+use redirector_status::problem::PROBLEMS_PER_KIND;
 
 use super::output::{LINE_MAX, Output, duration, time, wrap};
 use super::target::{Node, Target, require_capabilities};

@@ -4,9 +4,10 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use redirector_agent::upgrade::{MemberStep, UpgradeState, UpgradeStatus, check_own_binary};
+use redirector_agent::upgrade::check_own_binary;
 use redirector_base::clock::TimeExt as _;
 use redirector_policy::state::{LogIndex, RolloutOptions, RolloutRequest};
+use redirector_status::upgrade::{MemberStep, UpgradeState, UpgradeStatus};
 use redirector_types::time::Time;
 
 use super::connect::NodeAgent;

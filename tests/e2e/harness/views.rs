@@ -11,7 +11,7 @@ use lab::traffic::{HTTP_PORT, Load};
 use redirector::api::view::{Flow, Node, Owner, Path, ProblemKind, Summary};
 use redirector::api::why::Explanation;
 use redirector_ebpf::tables::{MaglevEntry, NodeSet, Slot};
-use redirector_node::diagnosis::problem::ClusterProblem;
+use redirector_status::problem::ClusterProblem;
 use serde::de::DeserializeOwned;
 
 use crate::harness::{Cluster, ensure_all_ok, output_text, raw_frames, targets, wait_until};

@@ -6,7 +6,7 @@ mod site;
 
 use anyhow::{Result, ensure};
 use lab::testbed::{Config, Topology};
-use redirector_agent::upgrade::{MemberStep, UpgradeState};
+use redirector_status::upgrade::{MemberStep, UpgradeState};
 use site::{CRASH, HANG, Site, ensure_undisturbed, start_clients, upgrade_with};
 
 use crate::harness::examples::with_logs;

@@ -12,8 +12,8 @@ use lab::testbed::{Config, Lab, Process, Topology, binary};
 use lab::traffic::HTTP_PORT;
 use lab::workload::Workload;
 use redirector::api::Client;
-use redirector_agent::upgrade::{MemberStep, UpgradeStatus};
 use redirector_object::OBJECT;
+use redirector_status::upgrade::{MemberStep, UpgradeStatus};
 use xtask::step;
 
 use crate::harness::traffic::ensure_unbroken;

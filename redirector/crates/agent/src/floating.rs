@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use redirector_node::addresses::liveness::Eligibility;
-use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
+use redirector_status::problem::{ClusterProblem, ProblemKind};
 use redirector_types::node::{NodeId, name};
 
 use super::Agent;

@@ -34,7 +34,7 @@ use super::change::store::SavedConfig;
 use super::change::writer::ConfigWriter;
 use super::credentials;
 use super::data_dir::{self, DISK};
-use super::diagnosis::Findings;
+use super::diagnosis::{NodeSnapshot, transport_snapshot};
 use super::events::EventRecorder;
 use super::member::connections::members;
 use super::member::status::ConsensusStatus;
@@ -254,9 +254,9 @@ impl Witness {
                 StatusResponse::Nodes(NodesStatus { liveness: None, consensus: Some(Box::new(self.status())) })
             }
             Status::Findings => StatusResponse::Findings {
-                findings: Box::new(Findings {
+                findings: Box::new(NodeSnapshot {
                     groups: self.groups.status(),
-                    ..Findings::of_transport(name, "redirector-witness", &self.transport, &BTreeMap::new())
+                    ..transport_snapshot(name, "redirector-witness", &self.transport, &BTreeMap::new())
                 }),
             },
             Status::Breakers => StatusResponse::Breakers { breakers: self.breakers.statuses() },

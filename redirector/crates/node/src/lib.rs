@@ -13,7 +13,6 @@
 //! | [`eligibility`] | whether this node keeps its traffic, or leaves it to peers that serve better |
 //! | [`addresses`] | which VIPs this node holds |
 //! | [`configuration`] | when an unconfirmed configuration is reverted |
-//! | [`diagnosis`] | the problems that `status` names |
 //!
 //! The rules that all nodes apply alike, and those of the leader, are in [`redirector_policy`].
 #![deny(missing_docs, unsafe_code)]
@@ -21,7 +20,6 @@
 pub mod addresses;
 pub mod committed_view;
 pub mod configuration;
-pub mod diagnosis;
 pub mod eligibility;
 pub mod flap_damping;
 pub mod flow_sync;

@@ -17,6 +17,7 @@
 pub mod access;
 pub mod backend;
 pub mod codec;
+pub mod dial_failure;
 pub mod event;
 pub mod flow_expiry;
 pub mod lease;

@@ -3,8 +3,8 @@
 use std::fmt;
 
 use redirector_agent::ConsensusStatus;
-use redirector_agent::upgrade::UpgradeStatus;
 use redirector_health::heartbeat::LatencySummary;
+use redirector_status::upgrade::UpgradeStatus;
 
 use super::Views;
 use super::encoder::{Encoder, Histogram, from_ms, from_percent, from_us, word};

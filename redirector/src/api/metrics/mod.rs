@@ -14,7 +14,7 @@ use prometheus_client::collector::Collector;
 pub(super) use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
 use prometheus_client::encoding::{DescriptorEncoder, prometheus_text};
 use prometheus_client::registry::Registry;
-use redirector_agent::diagnosis::Findings;
+use redirector_agent::diagnosis::NodeSnapshot;
 use serde::Deserialize;
 
 use super::Problem;
@@ -64,7 +64,7 @@ impl Views {
         let breakers = view::breakers(source).unwrap_or_default();
         if is_witness {
             let certificate_expires_at_s =
-                source.status::<Findings>().ok().and_then(|findings| findings.certificate_expires_at_s);
+                source.status::<NodeSnapshot>().ok().and_then(|findings| findings.certificate_expires_at_s);
             return Ok(Self { nodes: view::nodes(source)?, breakers, certificate_expires_at_s, ..Self::default() });
         }
         let view::Survey { summary, nodes, services, vips, backends } = view::survey(source)?;

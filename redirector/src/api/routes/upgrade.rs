@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use axum::Json;
 use redirector_agent::request::{NodesStatus, Operation};
-use redirector_agent::upgrade::UpgradeStatus;
 use redirector_policy::state::{RolloutOptions, RolloutRequest};
+use redirector_status::upgrade::UpgradeStatus;
 use utoipa_axum::routes;
 
 use super::changes::{Outcome, User, change};

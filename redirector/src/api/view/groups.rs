@@ -2,20 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use redirector_agent::diagnosis::Findings;
+use redirector_agent::diagnosis::NodeSnapshot;
 use redirector_cluster::groups::{GroupStatus, InstanceRole, InstanceStatus};
-use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
+use redirector_status::problem::{ClusterProblem, ProblemKind};
 
 use super::Source;
 use crate::api::Problem;
 
 /// Returns all standby groups. It needs the agent.
 pub(crate) fn groups(source: &dyn Source) -> Result<Vec<GroupStatus>, Problem> {
-    let own: Findings = source.status()?;
+    let own: NodeSnapshot = source.status()?;
     if own.groups.iter().all(|group| absent(group) == 0) {
         return Ok(own.groups);
     }
-    let peers = source.ask_peers::<Findings>()?;
+    let peers = source.ask_peers::<NodeSnapshot>()?;
     let peers = peers.iter().filter_map(|peer| peer.response.as_ref().ok());
     Ok(join([&own].into_iter().chain(peers)))
 }
@@ -26,7 +26,7 @@ fn absent(group: &GroupStatus) -> usize {
 
 /// Returns each standby group as the member sees it that knows its newest fencing token and hears most instances. They
 /// report to voters.
-pub(super) fn join<'a>(findings: impl Iterator<Item = &'a Findings>) -> Vec<GroupStatus> {
+pub(super) fn join<'a>(findings: impl Iterator<Item = &'a NodeSnapshot>) -> Vec<GroupStatus> {
     let mut best: BTreeMap<&str, &GroupStatus> = BTreeMap::new();
     for group in findings.flat_map(|findings| &findings.groups) {
         let known = best.entry(&group.name).or_insert(group);

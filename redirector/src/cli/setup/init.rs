@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, bail, ensure};
 use axum::http::StatusCode;
 use redirector_agent::change::store;
-use redirector_agent::diagnosis::Findings;
+use redirector_agent::diagnosis::NodeSnapshot;
 use redirector_base::netlink;
 use redirector_cluster::raft::commands::is_alone;
 use redirector_config::{
@@ -224,7 +224,7 @@ fn reload(agent: &NodeAgent) -> Result<()> {
 
 /// Returns whether the agent uses a certificate. `None` if it does not respond.
 fn has_certificate(agent: &NodeAgent) -> Option<bool> {
-    let findings = agent.quick_client().status::<Findings>().ok()?;
+    let findings = agent.quick_client().status::<NodeSnapshot>().ok()?;
     Some(findings.certificate_expires_at_s.is_some())
 }
 

@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use anyhow::{Context as _, Result, ensure};
 use lab::testbed::{Role, Topology, vip4, vip6};
 use lab::traffic::HTTP_PORT;
-use redirector_agent::upgrade::{MemberStep, UpgradeState};
 use redirector_ebpf::abi::ABI_VERSION;
+use redirector_status::upgrade::{MemberStep, UpgradeState};
 
 use super::site::{CRASH, HANG, Site, ensure_undisturbed, start_clients, upgrade_with};
 use crate::harness::consensus::consensus_status;

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_config::{Change, Config, ConfigFiles, Kind, NamedText, What, diff, text};
-use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
+use redirector_status::problem::{ClusterProblem, ProblemKind};
 
 use super::active::ActiveConfig;
 use super::error::ApplyError;

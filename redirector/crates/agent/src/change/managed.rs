@@ -9,8 +9,8 @@ use redirector_base::clock::TimeExt as _;
 use redirector_cluster::raft::driver::ProposeError;
 use redirector_config::{Bundle, BundleChanges, Config, ConfigVersion, Prefix};
 use redirector_dataplane::host_addresses::{decide_advertise, subnets};
-use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
 use redirector_policy::state::{Command, CommandError};
+use redirector_status::problem::{ClusterProblem, ProblemKind};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, mpsc};
 
 use redirector_base::{file, worker};
 use redirector_config::{ConfigFiles, ConfigVersion};
-use redirector_node::diagnosis::problem::ClusterProblem;
+use redirector_status::problem::ClusterProblem;
 
 use super::{MEMBERS_FILE, store};
 

@@ -11,9 +11,9 @@ use redirector_config::{
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::RESOLVED;
 use redirector_health::backend::checker::faults::{FailingConnections, FaultyPath};
-use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
 use redirector_node::eligibility::targets::BackendHost;
 use redirector_policy::backend::BackendId;
+use redirector_status::problem::{ClusterProblem, ProblemKind};
 
 use crate::Agent;
 

@@ -5,40 +5,38 @@ use std::mem;
 use std::time::UNIX_EPOCH;
 
 use redirector_config::ConfigVersion;
-use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
 use redirector_node::heartbeats::detector::{Peer, PeerState};
 use redirector_policy::state::MemberState;
+use redirector_status::problem::{ClusterProblem, ProblemKind};
 use redirector_transport::quic::{CertificateState, Transport};
 use redirector_types::node::{NodeId, name};
 
-use super::{Findings, Heard, PeerFault};
+use super::{Heard, NodeSnapshot, PeerFault};
 use crate::{Agent, ConsensusStatus, MemberStatus};
 
-impl Findings {
-    /// Returns what the transport and the heartbeats of member `me` show. `unit` is its systemd unit.
-    pub(crate) fn of_transport(
-        me: &str,
-        unit: &str,
-        transport: &Transport,
-        heartbeats: &BTreeMap<NodeId, Peer>,
-    ) -> Self {
-        let mut peers = Vec::new();
-        for (id, counters) in transport.counters().peers {
-            let heard = match heartbeats.get(&id).map(|peer| peer.state) {
-                Some(PeerState::Alive | PeerState::Syncing) => Heard::Agent,
-                Some(PeerState::AgentUnreachable) => Heard::DataPlane,
-                Some(PeerState::Suspect | PeerState::Unknown) => Heard::Nothing,
-                None => Heard::NotAsked,
-            };
-            if !counters.connected || matches!(heard, Heard::DataPlane | Heard::Nothing) {
-                let dial_failure = counters.dial_failure.filter(|_| !counters.connected);
-                peers.push(PeerFault { name: name(id), heard, dial_failure, port: transport.port() });
-            }
+/// Returns what the transport and the heartbeats of member `me` show. `unit` is its systemd unit.
+pub(crate) fn transport_snapshot(
+    me: &str,
+    unit: &str,
+    transport: &Transport,
+    heartbeats: &BTreeMap<NodeId, Peer>,
+) -> NodeSnapshot {
+    let mut peers = Vec::new();
+    for (id, counters) in transport.counters().peers {
+        let heard = match heartbeats.get(&id).map(|peer| peer.state) {
+            Some(PeerState::Alive | PeerState::Syncing) => Heard::Agent,
+            Some(PeerState::AgentUnreachable) => Heard::DataPlane,
+            Some(PeerState::Suspect | PeerState::Unknown) => Heard::Nothing,
+            None => Heard::NotAsked,
+        };
+        if !counters.connected || matches!(heard, Heard::DataPlane | Heard::Nothing) {
+            let dial_failure = counters.dial_failure.filter(|_| !counters.connected);
+            peers.push(PeerFault { name: name(id), heard, dial_failure, port: transport.port() });
         }
-        let certificate_expires_at_s = transport.validity().1.duration_since(UNIX_EPOCH).ok().map(|end| end.as_secs());
-        let problems = certificate_problem(me, unit, transport).into_iter().collect();
-        Self { problems, peers, certificate_expires_at_s, ..Self::default() }
     }
+    let certificate_expires_at_s = transport.validity().1.duration_since(UNIX_EPOCH).ok().map(|end| end.as_secs());
+    let problems = certificate_problem(me, unit, transport).into_iter().collect();
+    NodeSnapshot { problems, peers, certificate_expires_at_s, ..NodeSnapshot::default() }
 }
 
 fn certificate_problem(me: &str, unit: &str, transport: &Transport) -> Option<ClusterProblem> {

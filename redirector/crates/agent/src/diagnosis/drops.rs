@@ -11,7 +11,7 @@ use redirector_base::clock::TimeExt as _;
 use redirector_dataplane::maps::Maps;
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_health::doctor::driver_drops;
-use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
+use redirector_status::problem::{ClusterProblem, ProblemKind};
 use redirector_tables::desired::DesiredTables;
 use redirector_types::time::Time;
 use tokio::task::{JoinHandle, spawn_blocking};

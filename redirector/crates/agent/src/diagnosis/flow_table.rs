@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use redirector_base::clock;
 use redirector_ebpf::tables::names::kind;
-use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
+use redirector_status::problem::{ClusterProblem, ProblemKind};
 
 use crate::Agent;
 

@@ -14,7 +14,7 @@ use redirector_base::netlink::nftables;
 use redirector_dataplane::host_addresses;
 use redirector_dataplane::maps::Maps;
 use redirector_ebpf::reason::Reason;
-use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
+use redirector_status::problem::{ClusterProblem, ProblemKind};
 use redirector_tables::address::ip;
 use redirector_tables::desired::{CompileError, DesiredTables};
 use redirector_types::time::Time;

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use redirector_base::clock::TimeExt as _;
 use redirector_base::event_log::Kind;
-use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
 use redirector_node::eligibility::Reach;
 use redirector_node::eligibility::meter::{LinkFinding, LinkSymptom};
+use redirector_status::problem::{ClusterProblem, ProblemKind};
 use redirector_types::node::name;
 use redirector_types::time::Time;
 

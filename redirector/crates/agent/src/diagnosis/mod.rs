@@ -1,10 +1,9 @@
-//! Finds what is wrong, as far as this node can see it. The view `status` asks each node for its [`Findings`], and joins
+//! Finds what is wrong, as far as this node can see it. The view `status` asks each node for its [`NodeSnapshot`], and joins
 //! them. Only the counters of drops and of replies are read without a request.
 
 mod backends;
 mod cluster;
 mod drops;
-mod findings;
 mod flow_table;
 mod host_policy;
 mod links;
@@ -17,16 +16,17 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 pub use cluster::lost_redundancy;
+pub(crate) use cluster::transport_snapshot;
 pub(super) use drops::DropWatch;
-pub use findings::{Findings, Heard, PeerFault};
 pub(super) use host_policy::PolicyWatch;
 use redirector_base::clock::TimeExt as _;
 use redirector_cluster::groups::Groups;
 use redirector_config::{DnsName, PoolConfig};
-use redirector_node::diagnosis::problem::{ClusterProblem, PROBLEMS_PER_KIND, ProblemKind, keep_first};
 use redirector_node::shedding::metric::Severity;
 use redirector_policy::slots::FULL_SHARE;
 use redirector_types::time::Time;
+use redirector_status::problem::{ClusterProblem, PROBLEMS_PER_KIND, ProblemKind, keep_first};
+pub use redirector_status::snapshot::{Heard, NodeSnapshot, PeerFault};
 pub(super) use replies::ReplyWatch;
 pub(super) use veths::VethWatch;
 
@@ -38,16 +38,16 @@ const LATE_REPLICATION_PERCENT: u8 = 70;
 
 impl Agent {
     /// Returns what this node finds wrong now.
-    pub(super) fn findings(&self) -> Findings {
+    pub(super) fn findings(&self) -> NodeSnapshot {
         let me = &self.config.running.node.name;
         let mut findings = match &self.cluster.messaging {
-            Some(messaging) => Findings::of_transport(
+            Some(messaging) => transport_snapshot(
                 me,
                 "redirector",
                 messaging.transport(),
                 self.cluster.node.controller().detector().peers(),
             ),
-            None => Findings::default(),
+            None => NodeSnapshot::default(),
         };
         findings.has_wrong_heartbeats = self.drops.has_wrong_heartbeats();
         findings.faulty_links = self.nodes_with_faulty_links();
@@ -219,7 +219,7 @@ mod tests {
 
     use redirector_golden::Golden;
     use redirector_policy::codec::Kind;
-    use redirector_transport::quic::DialFailure;
+    use redirector_policy::dial_failure::DialFailure;
 
     use super::*;
     use crate::request::StatusResponse;
@@ -228,7 +228,7 @@ mod tests {
     #[test]
     fn findings_match_their_golden_file() {
         let dial_failure = Some(DialFailure::NoResponse);
-        let findings = Findings {
+        let findings = NodeSnapshot {
             shared_fault: None,
             has_filtered_pings: false,
             problems: vec![ClusterProblem::on_node(ProblemKind::DriverDrops, "n1", "why", "redirector doctor")],

@@ -8,7 +8,7 @@ use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::LocalStatus;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::snat::{PortRange, address_index};
-use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
+use redirector_status::problem::{ClusterProblem, ProblemKind};
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::time::Time;
 

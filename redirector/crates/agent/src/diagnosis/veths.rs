@@ -14,7 +14,7 @@ use redirector_base::net::unfinished::ChecksumSampler;
 use redirector_base::netlink::{self, VethPeer};
 use redirector_config::Config;
 use redirector_health::doctor::veth::{checksum_command, pass_command};
-use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
+use redirector_status::problem::{ClusterProblem, ProblemKind};
 use redirector_tables::desired::Links;
 use redirector_types::time::Time;
 

@@ -18,7 +18,7 @@ use redirector_types::time::Time;
 use tokio::time::sleep;
 
 use super::{RETRY_PAUSE, Server};
-use crate::diagnosis::{Findings, Heard};
+use crate::diagnosis::{Heard, NodeSnapshot};
 use crate::request::Operation;
 
 /// How long a member may seem to respond after its host has died. Its connection times out after 5 s.
@@ -93,7 +93,7 @@ impl Server {
 
     /// Returns whether the data plane of a member without a connection replies. It needs no agent for that.
     async fn answers_heartbeats(&self, name: &str) -> bool {
-        let Ok((findings, _)) = self.agent.status::<Findings>().await else { return true };
+        let Ok((findings, _)) = self.agent.status::<NodeSnapshot>().await else { return true };
         findings.peers.iter().any(|peer| peer.name == name && matches!(peer.heard, Heard::Agent | Heard::DataPlane))
     }
 

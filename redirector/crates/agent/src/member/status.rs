@@ -6,12 +6,12 @@ use redirector_cluster::raft::driver::ConsensusOverview;
 use redirector_config::ConfigVersion;
 use redirector_policy::raft_status::Role;
 use redirector_policy::state::{ClusterState, Drill, LogIndex, Member, MemberState};
+use redirector_status::upgrade::UpgradeStatus;
 use redirector_transport::quic::Counters;
 use redirector_types::node::{NodeId, name};
 use serde::{Deserialize, Serialize};
 
 use super::invalid_input::InvalidInputStats;
-use crate::upgrade::UpgradeStatus;
 
 /// A member in the committed state.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]

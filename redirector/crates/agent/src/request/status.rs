@@ -24,7 +24,7 @@ use utoipa::ToSchema;
 
 use super::reply::{Changed, Rejection};
 use crate::backends::BackendStatus;
-use crate::diagnosis::Findings;
+use crate::diagnosis::NodeSnapshot;
 use crate::history::{FailoverTimes, NodeHistory};
 use crate::member::liveness_status::LivenessStatus;
 use crate::member::status::ConsensusStatus;
@@ -117,7 +117,7 @@ pub enum StatusResponse {
         groups: Vec<FloatingStatus>,
     },
     Findings {
-        findings: Box<Findings>,
+        findings: Box<NodeSnapshot>,
     },
     History {
         history: Box<NodeHistory>,
@@ -182,7 +182,7 @@ status_part!(HealthStatus, Health { health } => health);
 status_part!(ServicesStatus, Services(services) => services);
 status_part!(FailoverTimes, Failovers { times } => times);
 status_part!(Vec<FloatingStatus>, Floating { groups } => groups);
-status_part!(Findings, Findings { findings } => *findings);
+status_part!(NodeSnapshot, Findings { findings } => *findings);
 status_part!(NodeHistory, History { history } => *history);
 status_part!(Moment, Clock { now } => now);
 

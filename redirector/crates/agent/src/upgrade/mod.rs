@@ -23,7 +23,6 @@ mod check;
 mod guard;
 mod node;
 mod process;
-mod status;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -42,7 +41,6 @@ use redirector_health::backend::test_packets::PacketTest;
 use redirector_policy::planner::TurnReport;
 use redirector_policy::state::{ClusterState, Turn};
 use redirector_types::node::NodeId;
-pub use status::{MemberStep, MemberUpgrade, UpgradeState, UpgradeStatus};
 use store::Store;
 use trial::OnTrial;
 use turn::OwnTurn;

@@ -8,9 +8,8 @@
 //! It runs on the transport's thread, so neither a busy agent nor a dead disk delays a renewal.
 
 mod service;
-mod status;
 mod voter;
 
+pub use redirector_policy::lease::status::{GroupStatus, InstanceRole, InstanceStatus};
 pub use service::Groups;
-pub use status::{GroupStatus, InstanceRole, InstanceStatus};
 pub use voter::{ConsensusTask, GroupVoter, POLL_INTERVAL};

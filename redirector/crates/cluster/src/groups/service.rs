@@ -7,6 +7,7 @@ use parking_lot::{Mutex, MutexGuard};
 use quinn::Connection;
 use redirector_base::clock::TimeExt as _;
 use redirector_policy::lease::Request;
+use redirector_policy::lease::status::GroupStatus;
 use redirector_transport::quic::Transport;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
@@ -14,7 +15,6 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::status::GroupStatus;
 use super::voter::{ConsensusTask, GroupVoter, POLL_INTERVAL};
 use crate::raft::driver::Handle;
 

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use redirector_policy::lease::status::{GroupStatus, LastRequest, copies};
 use redirector_policy::lease::{Change, Copies, Renewal, Request, Response, Step, View, Voter};
 use redirector_policy::raft_status::{RaftStatus, Role};
 use redirector_policy::state::{ClusterState, Command};
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
-use super::status::{GroupStatus, LastRequest, copies};
 use crate::raft::driver::TICK;
 
 /// A change that has waited this long is forwarded to the leader, and again after each such time.

@@ -20,6 +20,7 @@ mod instance;
 mod message;
 mod record;
 mod recovery;
+pub mod status;
 #[cfg(test)]
 mod tests;
 mod token;

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use redirector_config::ConfigVersion;
+use redirector_policy::dial_failure::DialFailure;
 use redirector_policy::version::ClusterVersion;
 use redirector_types::node::NodeId;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use super::frame::HEADER;
 
@@ -21,22 +22,6 @@ pub struct Counters {
     pub unknown_senders: u64,
     /// Incoming connections rejected because too many handshakes were running.
     pub over_limit: u64,
-}
-
-/// Why an attempt to connect has failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum DialFailure {
-    /// Nothing came back.
-    NoResponse,
-    /// The peer's certificate is not valid at this time.
-    PeerExpired,
-    /// The peer says that of this node's certificate.
-    OwnExpired,
-    /// One of the two does not trust the other's certificate.
-    Untrusted,
-    /// Any other reason.
-    Other,
 }
 
 /// Counters of one peer.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use quinn::{ConnectError, Connection, ConnectionError};
 use redirector_base::clock::TimeExt as _;
+use redirector_policy::dial_failure::DialFailure;
 use redirector_policy::version::SupportedVersions;
 use redirector_types::node::name;
 use redirector_types::time::Time;
@@ -15,7 +16,7 @@ use super::log_limiter::{is_expiry, is_rejection, is_version_mismatch};
 use super::peer::Peer;
 use super::shared::Shared;
 use super::stream::{FrameReadError, read_last_frame};
-use super::{DialFailure, code, receive};
+use super::{code, receive};
 use crate::pki::NodeName;
 
 /// Timeout of a dial attempt, and of an incoming handshake.

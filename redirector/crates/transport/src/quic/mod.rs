@@ -47,7 +47,7 @@ mod tls;
 
 use std::net::SocketAddr;
 
-pub use counters::{Counters, DialFailure, PeerCounters};
+pub use counters::{Counters, PeerCounters};
 pub use endpoint::{Transport, bind, start};
 pub use error::{RequestError, StartError};
 pub use frame::FrameError;

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
+use redirector_status::problem::{ClusterProblem, ProblemKind};
 
 /// The name of each backend that runs on a node, and that node.
 pub(super) type BackendHosts = HashMap<String, String>;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
+use redirector_status::problem::{ClusterProblem, ProblemKind};
 
 use super::peers::Reports;
 

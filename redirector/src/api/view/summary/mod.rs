@@ -13,15 +13,15 @@ use std::thread;
 use std::time::Duration;
 
 use peers::Reports;
-use redirector_agent::diagnosis::{Findings, Heard, PeerFault, lost_redundancy};
+use redirector_agent::diagnosis::{Heard, NodeSnapshot, PeerFault, lost_redundancy};
 use redirector_agent::request::{PeerResponse, Rejection};
-use redirector_agent::upgrade::UpgradeStatus;
 use redirector_agent::{ConsensusStatus, Tolerance};
 use redirector_cluster::groups::GroupStatus;
 use redirector_config::ConfigVersion;
-use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind, keep_first};
+use redirector_policy::dial_failure::DialFailure;
 use redirector_policy::state::{Drill, DrillResult};
-use redirector_transport::quic::DialFailure;
+use redirector_status::problem::{ClusterProblem, ProblemKind, keep_first};
+use redirector_status::upgrade::UpgradeStatus;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 pub use verdict::{ClusterHealth, StatusReport, Verdict};
@@ -144,9 +144,9 @@ pub(crate) struct Survey {
 /// Looks at the whole cluster once.
 pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
     let objects = || Ok::<_, Problem>((nodes(source)?, services(source)?, vips(source)?, backends(source)?));
-    let own = source.status_soon::<Findings>();
+    let own = source.status_soon::<NodeSnapshot>();
     let has_agent = own.is_some();
-    let ask_peers = || if has_agent { source.ask_peers::<Findings>().unwrap_or_default() } else { Vec::new() };
+    let ask_peers = || if has_agent { source.ask_peers::<NodeSnapshot>().unwrap_or_default() } else { Vec::new() };
     let (objects, responses) = while_asking(ask_peers, objects);
     let (nodes, services, vips, backends) = objects?;
     let me = nodes.iter().find(|node| node.is_self).map(|node| node.name.clone()).unwrap_or_default();
@@ -198,14 +198,14 @@ pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
 }
 
 /// Returns the summary of a node that was removed. Its former peers ignore it, so it would blame them for all else.
-fn summary_if_removed(own: &Findings) -> Option<Summary> {
+fn summary_if_removed(own: &NodeSnapshot) -> Option<Summary> {
     let removal = own.problems.iter().find(|problem| problem.kind == ProblemKind::NodeRemoved)?;
     let node = removal.subject.clone();
     Some(Summary { node, has_agent: true, problems: vec![removal.clone()], ..Summary::default() })
 }
 
 /// Returns the findings of the peers that have responded, and a problem for each other one.
-fn sort_responses(responses: Vec<PeerResponse<Findings, Rejection>>) -> (Reports, Vec<ClusterProblem>) {
+fn sort_responses(responses: Vec<PeerResponse<NodeSnapshot, Rejection>>) -> (Reports, Vec<ClusterProblem>) {
     let mut reports = Reports::new();
     let mut unanswered = Vec::new();
     for PeerResponse { name, response, .. } in responses {
@@ -221,7 +221,7 @@ fn sort_responses(responses: Vec<PeerResponse<Findings, Rejection>>) -> (Reports
 }
 
 /// Returns what the maps show while the agent does not respond.
-fn findings_without_agent(me: &str, nodes: &[Node], vips: &[Vip]) -> Findings {
+fn findings_without_agent(me: &str, nodes: &[Node], vips: &[Vip]) -> NodeSnapshot {
     let cause = "its agent does not respond: it forwards, but checks no backend and cannot ask the other nodes";
     let fault = |node: &Node| {
         let heard = match node.state {
@@ -231,11 +231,11 @@ fn findings_without_agent(me: &str, nodes: &[Node], vips: &[Vip]) -> Findings {
         };
         Some(PeerFault { name: node.name.clone(), heard, dial_failure: None, port: 0 })
     };
-    Findings {
+    NodeSnapshot {
         problems: vec![ClusterProblem::on_node(ProblemKind::AgentDown, me, cause, "systemctl restart redirector")],
         peers: nodes.iter().filter_map(fault).collect(),
         held_vips: vips.iter().filter(|vip| vip.is_held).filter_map(|vip| vip.address.parse().ok()).collect(),
-        ..Findings::default()
+        ..NodeSnapshot::default()
     }
 }
 

@@ -3,12 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use redirector_agent::diagnosis::{Findings, Heard, PeerFault};
-use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
-use redirector_transport::quic::DialFailure;
+use redirector_agent::diagnosis::{Heard, NodeSnapshot, PeerFault};
+use redirector_policy::dial_failure::DialFailure;
+use redirector_status::problem::{ClusterProblem, ProblemKind};
 
 /// The findings of the nodes that have responded, by name.
-pub(super) type Reports = BTreeMap<String, Findings>;
+pub(super) type Reports = BTreeMap<String, NodeSnapshot>;
 
 /// A node that reports a fault, and the peer.
 type Pair<'a> = (&'a str, &'a PeerFault);
@@ -36,7 +36,7 @@ pub(super) fn problems(reports: &Reports) -> Vec<ClusterProblem> {
 }
 
 /// Returns what is wrong between a node and a peer: with their heartbeats, and with their connection.
-fn kinds(node: &Findings, peer: &PeerFault, reports: &Reports) -> impl Iterator<Item = ProblemKind> {
+fn kinds(node: &NodeSnapshot, peer: &PeerFault, reports: &Reports) -> impl Iterator<Item = ProblemKind> {
     let runs = |peer: &PeerFault| {
         reports.contains_key(&peer.name) || peer.dial_failure.is_some_and(|failure| failure != DialFailure::NoResponse)
     };
@@ -163,13 +163,13 @@ mod tests {
         dial_failure: Option<DialFailure>,
         is_key_wrong: bool,
     ) -> String {
-        let findings = |peers: &[&str]| Findings {
+        let findings = |peers: &[&str]| NodeSnapshot {
             peers: peers
                 .iter()
                 .map(|name| PeerFault { name: (*name).to_owned(), heard, dial_failure, port: 4201 })
                 .collect(),
             has_wrong_heartbeats: is_key_wrong,
-            ..Findings::default()
+            ..NodeSnapshot::default()
         };
         let reports = reports.iter().map(|(node, peers)| ((*node).to_owned(), findings(peers))).collect();
         let names =

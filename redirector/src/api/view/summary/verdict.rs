@@ -3,7 +3,7 @@
 //! A summary stores no verdict. It follows from the problems each time, so it cannot contradict them.
 
 use redirector_agent::Tolerance;
-use redirector_node::diagnosis::problem::{ClusterProblem, ProblemKind};
+use redirector_status::problem::{ClusterProblem, ProblemKind};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -101,7 +101,7 @@ impl Summary {
 
 #[cfg(test)]
 mod tests {
-    use redirector_agent::diagnosis::{Findings, lost_redundancy};
+    use redirector_agent::diagnosis::{NodeSnapshot, lost_redundancy};
     use redirector_agent::{ConsensusStatus, MemberStatus};
     use redirector_config::ConfigVersion;
     use redirector_policy::state::MemberState::{self, Drained, Up, Witness};
@@ -173,9 +173,10 @@ mod tests {
     fn removed_node_reports_only_its_removal() {
         let problems =
             [ProblemKind::BackendDown, ProblemKind::NodeRemoved].map(|kind| ClusterProblem::new(kind, "lb3", "", ""));
-        let summary = summary_if_removed(&Findings { problems: problems.into(), ..Findings::default() }).unwrap();
+        let summary =
+            summary_if_removed(&NodeSnapshot { problems: problems.into(), ..NodeSnapshot::default() }).unwrap();
         assert_eq!(summary.problems.len(), 1);
         assert_eq!(summary.verdict().headline, "unknown: lb3 was removed from the cluster");
-        assert!(summary_if_removed(&Findings::default()).is_none());
+        assert!(summary_if_removed(&NodeSnapshot::default()).is_none());
     }
 }

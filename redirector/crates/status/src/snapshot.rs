@@ -3,15 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use redirector_cluster::groups::GroupStatus;
-use redirector_node::diagnosis::problem::ClusterProblem;
-use redirector_transport::quic::DialFailure;
+use redirector_policy::dial_failure::DialFailure;
+use redirector_policy::lease::status::GroupStatus;
 use serde::{Deserialize, Serialize};
+
+use crate::problem::ClusterProblem;
 
 /// What one node or witness has found.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Findings {
+pub struct NodeSnapshot {
     /// The problems that it can name alone.
     pub problems: Vec<ClusterProblem>,
     /// The peers that it does not hear, or cannot talk to. What the others see decides which node is at fault.

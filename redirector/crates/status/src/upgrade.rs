@@ -114,7 +114,8 @@ impl MemberStep {
 }
 
 impl UpgradeStatus {
-    pub(crate) fn of(state: &ClusterState) -> Self {
+    /// Reads it from the committed state.
+    pub fn of(state: &ClusterState) -> Self {
         let next = ClusterVersion(state.cluster_version.0.saturating_add(1));
         let all_support =
             !state.members.is_empty() && state.members.keys().all(|id| state.supported_by(*id).contains(next));

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use redirector_policy::lease::{Condition, Copies, NoRecovery, Report, View, describe_choices, recoverable};
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
+
+use super::{Condition, Copies, NoRecovery, Report, View, describe_choices, recoverable};
 
 /// An instance whose last report is older than this and than its lease is absent.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -95,11 +96,13 @@ impl InstanceRole {
 }
 
 /// What the last request of an instance has said.
-pub(super) struct LastRequest {
-    pub(super) report: Report,
+pub struct LastRequest {
+    /// What the instance says about itself.
+    pub report: Report,
     /// Whether it has renewed a lease. A restarted supervisor does not renew that of its predecessor.
-    pub(super) renews: bool,
-    pub(super) at: Time,
+    pub renews: bool,
+    /// When the voter received it.
+    pub at: Time,
 }
 
 impl LastRequest {
@@ -109,7 +112,7 @@ impl LastRequest {
 }
 
 /// Returns the copies of the files that instances with this view have reported.
-pub(super) fn copies(view: &View, requests: &BTreeMap<NodeId, LastRequest>, now: Time) -> Copies {
+pub fn copies(view: &View, requests: &BTreeMap<NodeId, LastRequest>, now: Time) -> Copies {
     let is_current =
         |request: &LastRequest| request.is_recent(view, now) && request.report.revision == view.record.revision;
     let current = requests.iter().filter(|(node, request)| view.hosts.contains_key(node) && is_current(request));
@@ -137,7 +140,8 @@ fn role(view: &View, node: NodeId, request: &LastRequest, is_connected: bool) ->
 }
 
 impl GroupStatus {
-    pub(super) fn of(name: &str, view: &View, requests: &BTreeMap<NodeId, LastRequest>, now: Time) -> Self {
+    /// Joins the committed record with the last request of each instance.
+    pub fn of(name: &str, view: &View, requests: &BTreeMap<NodeId, LastRequest>, now: Time) -> Self {
         let View { record, lease, hosts, .. } = view;
         let request = |node: NodeId| requests.get(&node).filter(|it| it.is_recent(view, now));
         let report = |node: NodeId| request(node).map(|request| &request.report);

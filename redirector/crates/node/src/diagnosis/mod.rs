@@ -1,3 +1,0 @@
-//! What is wrong with a node or its cluster.
-
-pub mod problem;
